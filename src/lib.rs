@@ -3,6 +3,7 @@
 #[macro_use]
 mod say;
 
+mod address;
 pub mod cli;
 pub mod client;
 pub mod dev;

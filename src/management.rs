@@ -500,9 +500,13 @@ fn unreachable(address: &str) -> impl Fn(std::io::Error) -> AskError + '_ {
 
 fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
     let result: Result<Result<T, String>, _> = serde_json::from_slice(answer);
-    result
-        .map_err(|e| AskError::Unreachable { address: address.into(), what: format!("answer cannot be read: {e}") })?
-        .map_err(AskError::Refused)
+    result.map_err(|e| AskError::Unreachable { address: address.into(), what: format!("answer cannot be read: {e}") })?.map_err(|why| {
+        match why.contains("unknown variant `") {
+            // The JSON parser's message lists every request that the server knows.
+            true => AskError::Refused(format!("{address} runs an older release that does not support this command; upgrade it")),
+            false => AskError::Refused(why),
+        }
+    })
 }
 
 /// Asks from a thread that may block, as anybody.
@@ -540,7 +544,8 @@ pub async fn ask_async<T: DeserializeOwned>(address: &str, ask: &Ask, timeout: D
     };
     match tokio::time::timeout(timeout, exchange).await {
         Ok(Ok(frame)) => decode(address, &frame.head),
-        Ok(Err(e)) => Err(unreachable(address)(e)),
+        // With TLS 1.3, a rejected client certificate shows only at the first read.
+        Ok(Err(e)) => Err(unreachable(address)(brickraft_net::identity::explain(e))),
         Err(_) => Err(unreachable(address)(std::io::ErrorKind::TimedOut.into())),
     }
 }
@@ -548,6 +553,7 @@ pub async fn ask_async<T: DeserializeOwned>(address: &str, ask: &Ask, timeout: D
 /// The same to the same address, which adds the port where it is missing.
 #[must_use]
 pub fn with_port(address: &str) -> String {
+    let address = &crate::address::bracketed(address);
     let has_port = match address.rsplit_once(':') {
         Some((host, port)) => port.parse::<u16>().is_ok() && (!host.contains(':') || host.starts_with('[')),
         None => false,
@@ -580,5 +586,6 @@ mod tests {
         assert_eq!(with_port("10.0.0.1:7"), "10.0.0.1:7");
         assert_eq!(with_port("[::1]:7"), "[::1]:7");
         assert_eq!(with_port("[::1]"), "[::1]:24007");
+        assert_eq!(with_port("fd00::2"), "[fd00::2]:24007");
     }
 }

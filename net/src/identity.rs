@@ -197,7 +197,12 @@ pub fn explain(e: io::Error) -> io::Error {
             | AlertDescription::CertificateUnknown,
         ) => "the credential is of another cluster; `brickraft credential create NAME` on a server of this one makes one".into(),
         rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            "the credential has expired; `brickraft credential create NAME` on a server makes another".into()
+            "the certificate has expired according to the server's clock; check that clock, or create a new credential with \
+             `brickraft credential create NAME`"
+                .into()
+        }
+        rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }) => {
+            "the server's certificate has expired or is not yet valid according to this machine's clock; check both clocks".into()
         }
         why => format!("TLS: {why}"),
     };

@@ -1,14 +1,16 @@
 //! Who speaks on the brick port, and what is open to whom.
 //!
 //! In a cluster that is not secure, whoever reaches the port may do anything, as with GlusterFS. In a secure one (`cluster secure`)
-//! questions that only read are answered to all, and what changes something must come from one who [proves](Proof) that he may.
+//! the state of servers and volumes is public, file names require a credential, and changes require an administrator ([`Proof`]).
 
+use super::admin::Admin;
 use super::keys::Keys;
 use crate::management::Ask;
 use crate::records::ClusterView;
 use anyhow::{Result, bail, ensure};
 use brickraft_engine::types::NodeId;
 use brickraft_fs::volume::options::Options;
+use brickraft_fs::wire::FEATURES;
 use brickraft_net::identity::{CREDENTIALS, Guard, Shown};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -88,30 +90,53 @@ pub fn is_secure(view: &ClusterView, keys: &Keys) -> bool {
     keys.guard() != Guard::Open || view.authority().is_some_and(|authority| authority.secure)
 }
 
-/// Whether a question tells something, and changes nothing. What is not named here is a change.
-const fn only_reads(ask: &Ask) -> bool {
-    if let Ask::VolumeProfile { what, .. } = ask {
-        return what.only_reads();
-    }
-    matches!(
-        ask,
+/// What a request requires in a secured cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Requires {
+    /// Nothing. The answer must contain no file names, or pass through `redact::disclose`.
+    Nothing,
+    /// Any credential, read-only too.
+    Credential,
+    /// Root on the server, another server, or a credential that is not read-only.
+    Administrator,
+}
+
+/// A request that is not listed here is for administrators only.
+const fn requires(ask: &Ask) -> Requires {
+    match ask {
         Ask::PeerStatus
-            | Ask::PoolList
-            | Ask::VolumeList
-            | Ask::VolumeInfo { .. }
-            | Ask::VolumeStatus { .. }
-            | Ask::VolumeHealInfo { .. }
-            | Ask::VolumeRebalanceStatus { .. }
-            | Ask::VolumeView { .. }
-            | Ask::Whoami
-            | Ask::BrickStatus
-            | Ask::VolumeClients { .. }
-            | Ask::VolumeDetail { .. }
-            | Ask::BrickClients { .. }
-            | Ask::BrickDetail { .. }
-            | Ask::Survey
-            | Ask::HostSurvey
-    )
+        | Ask::PoolList
+        | Ask::VolumeList
+        | Ask::VolumeInfo { .. }
+        | Ask::VolumeStatus { .. }
+        | Ask::VolumeHealInfo { .. }
+        | Ask::VolumeRebalanceStatus { .. }
+        | Ask::VolumeView { .. }
+        | Ask::Whoami
+        | Ask::BrickStatus
+        | Ask::VolumeClients { .. }
+        | Ask::VolumeDetail { .. }
+        | Ask::BrickClients { .. }
+        | Ask::BrickDetail { .. }
+        | Ask::Survey
+        | Ask::HostSurvey => Requires::Nothing,
+        Ask::VolumeProfile { what, .. } if what.only_reads() => Requires::Credential,
+        _ => Requires::Administrator,
+    }
+}
+
+impl Admin {
+    /// Whether `caller` may see the names of files in `volume`, or with `None` in all volumes. A read-only credential sees them
+    /// only for a volume that it may mount.
+    pub(super) async fn may_see_names(&self, caller: &Caller, volume: Option<&str>) -> bool {
+        let view = self.cluster.view();
+        match (caller.proof(&view), volume) {
+            _ if !is_secure(&view, &self.keys) => true,
+            (Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. }, _) => true,
+            (Proof::Credential { .. }, Some(volume)) => self.bricks.guests().may_mount(volume, caller, FEATURES).await.is_ok(),
+            (Proof::Credential { .. }, None) | (Proof::None, _) => false,
+        }
+    }
 }
 
 /// Refuses a question of who may not ask it.
@@ -127,18 +152,19 @@ pub fn check(ask: &Ask, caller: &Caller, view: &ClusterView, keys: &Keys) -> Res
         );
         return Ok(());
     }
-    if only_reads(ask) || !is_secure(view, keys) {
+    if requires(ask) == Requires::Nothing || !is_secure(view, keys) {
         return Ok(());
     }
     match caller.proof(view) {
         Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. } => Ok(()),
+        Proof::Credential { .. } if requires(ask) == Requires::Credential => Ok(()),
         Proof::Credential { name, .. } => bail!("the credential {name} is read-only: it changes nothing of the cluster"),
         Proof::None if caller.shown.is_some() => {
             bail!("the credential is not good any more: it was revoked, or made anew (brickraft credential list)")
         }
         Proof::None => bail!(
-            "the cluster is secure: changes come from root on one of its servers (sudo), or with --credential FILE, which \
-             `brickraft credential create NAME` makes there"
+            "the cluster is secured: run this command as root on one of its servers (sudo), or pass --credential FILE (create one \
+             there with `brickraft credential create NAME`)"
         ),
     }
 }

@@ -7,8 +7,10 @@ use super::config::{ServerConfig, port_of, url_address};
 use super::figures::Recorder;
 use super::join::{self, JoinFile};
 use super::keys::Keys;
+use super::redact::disclose;
 use super::url::Url;
 use crate::management::{Ask, RunningBrick, Whoami, ask_async};
+use crate::profile::What;
 use crate::records::ClusterView;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_engine::kv::types::Keyspace;
@@ -102,7 +104,9 @@ impl Admin {
             Ask::VolumeInfo { name } => value(self.volume_info(name.as_deref()).await?),
             Ask::VolumeStatus { name } => value(self.volume_status(name.as_deref()).await?),
             Ask::VolumeHeal { name, full } => value(self.volume_heal(&name, full).await?),
-            Ask::VolumeHealInfo { name } => value(self.volume_heal_info(&name).await?),
+            Ask::VolumeHealInfo { name } => {
+                value(disclose(self.volume_heal_info(&name).await?, self.may_see_names(caller, Some(&name)).await))
+            }
             Ask::VolumeScrub { name } => value(self.volume_scrub(&name).await?),
             Ask::ClusterSecure { rotate } => self.cluster_secure(rotate).await,
             Ask::CredentialCreate { name, read_only, public_key } => self.credential_create(&name, read_only, &public_key).await,
@@ -113,9 +117,15 @@ impl Admin {
             Ask::VolumeReset { name, option } => self.volume_reset(&name, option.as_deref()).await,
             Ask::VolumeClients { name } => value(self.volume_clients(&name).await?),
             Ask::VolumeDetail { name } => value(self.volume_detail(name.as_deref()).await?),
-            Ask::Survey => value(self.survey().await?),
-            Ask::HostSurvey => value(self.host_survey().await?),
-            Ask::VolumeProfile { name, what } => value(self.volume_profile(&name, what).await?),
+            Ask::Survey => value(disclose(self.survey().await?, self.may_see_names(caller, None).await)),
+            Ask::HostSurvey => value(disclose(self.host_survey().await?, self.may_see_names(caller, None).await)),
+            Ask::VolumeProfile { name, what } => {
+                if matches!(what, What::Top(..)) && !self.may_see_names(caller, Some(&name)).await {
+                    super::volumes::exists(&self.cluster.view(), &name)?;
+                    bail!("a read-only credential sees file names only in volumes that it may mount (brickraft volume status {name})");
+                }
+                value(self.volume_profile(&name, what).await?)
+            }
             Ask::BrickProfile { volume, what } => value(self.brick_profile(&volume, what)),
             Ask::VolumeView { name, features } => {
                 self.bricks.guests().may_mount(&name, caller, features).await?;

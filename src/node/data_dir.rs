@@ -3,6 +3,7 @@
 use super::config::ServerConfig;
 use super::join::{is_member, member_dir};
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_engine::wal::WalConfig;
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, OpenOptionsExt as _};
@@ -18,6 +19,30 @@ const ETCDS: [&str; 2] = ["snap", "wal"];
 const LEFT: &str = ".left";
 /// Strangers that a refusal names; of more it says that there are more.
 const NAMED_MAX: usize = 3;
+
+/// Room for the store's file, besides the log.
+const STORE_BYTES_MIN: u64 = 4 << 20;
+
+/// Refuses to create `members` new members below `dir` if their logs, of two preallocated segments each, would fill its disk.
+///
+/// # Errors
+/// Too little space is free; the message names `dir` and `flag`.
+pub(crate) fn check_space(dir: &Path, flag: &str, members: u64) -> Result<()> {
+    let needed = members * (2 * WalConfig::default().segment_bytes + STORE_BYTES_MIN);
+    let absolute = std::path::absolute(dir).with_context(|| format!("{flag} {}", dir.display()))?;
+    // Some file systems report no size.
+    let disk = absolute.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok()).filter(|disk| disk.f_blocks > 0);
+    let is_root = rustix::process::geteuid().is_root();
+    let free = disk.map_or(u64::MAX, |disk| disk.f_frsize.saturating_mul(if is_root { disk.f_bfree } else { disk.f_bavail }));
+    ensure!(
+        free >= needed,
+        "not enough disk space in {}: {} MiB are needed, {} MiB are free; free some space, or choose another directory with {flag}",
+        dir.display(),
+        needed >> 20,
+        free >> 20
+    );
+    Ok(())
+}
 
 /// Makes a directory, and those above it, that nobody else may look into, as etcd does: users' keys lie there, and secrets among them.
 pub(super) fn make_private(dir: &Path) -> std::io::Result<()> {
@@ -65,7 +90,7 @@ pub(super) fn check(config: &ServerConfig) -> Result<()> {
         is_note || std::path::absolute(path).is_ok_and(|path| told.iter().any(|told| told.starts_with(&path)))
     })?);
     if strangers.is_empty() {
-        return Ok(());
+        return check_space(dir, "--data-dir", 1);
     }
     let more = if strangers.len() > NAMED_MAX { ", ..." } else { "" };
     let named: Vec<String> = strangers.iter().take(NAMED_MAX).map(|p| p.display().to_string()).collect();

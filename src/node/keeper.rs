@@ -35,7 +35,10 @@ async fn register(config: ServerConfig, node: NodeId, cluster: Cluster) {
     let listen_brick = config.listen_brick.as_deref().unwrap_or_default();
     let listened = listen_brick.rsplit_once(':').map_or_else(String::new, |(h, _)| h.to_owned());
     let host = config.host.clone().or(told).unwrap_or(listened);
-    let record = NodeRecord { id: node, address: format!("{host}:{}", port_of(listen_brick)), host };
+    let address = format!("{host}:{}", port_of(listen_brick));
+    // Until the first probe shows its address, a server that listens everywhere is listed under its host name.
+    let host = crate::address::hostname().filter(|_| super::config::is_wildcard(&address)).unwrap_or(host);
+    let record = NodeRecord { id: node, host, address };
     loop {
         // A server that was probed is not a member until it has caught up.
         if cluster.member().last_status().membership.contains(node)

@@ -56,6 +56,7 @@ pub mod keeper;
 mod keyed;
 pub(crate) mod keys;
 mod leases;
+mod lookup;
 mod member;
 mod mover;
 mod names;
@@ -65,6 +66,7 @@ mod peers;
 mod port;
 mod process;
 mod profile;
+mod redact;
 mod removal;
 mod replace;
 pub mod restore;
@@ -133,6 +135,8 @@ impl Node {
     pub fn start(config: &ServerConfig) -> Result<Self> {
         config.check()?;
         process::raise_descriptors();
+        let urls = config.listen_peer.iter().chain(config.client_urls()).filter(|url| !url.scheme.is_unix());
+        urls.map(|url| &url.address).chain(&config.listen_brick).for_each(|address| lookup::warn_if_unreachable(address));
         data_dir::check(config)?;
         let lock = data_dir::lock(&config.data_dir)?;
         let (ended_tx, ended) = mpsc::channel();

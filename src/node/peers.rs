@@ -2,6 +2,8 @@
 
 use super::admin::{Admin, PEER_ALIVE, PEER_ANSWER, host_of_url};
 use super::cluster::Change;
+use super::lookup::own_name;
+use crate::address::bracketed;
 use crate::management::{Ask, JoinRequest, PeerStatus, Whoami, ask_async, with_port};
 use crate::records::{BrickRecord, ClusterView, NodeRecord, node_key};
 use anyhow::{Context, Result, bail, ensure};
@@ -11,7 +13,6 @@ use brickraft_engine::types::NodeId;
 use serde_json::{Value, json};
 use std::net::{IpAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
-use tokio::net::TcpStream;
 
 /// How long a new member may take to catch up before it is left a learner.
 const CATCH_UP: Duration = Duration::from_secs(40);
@@ -53,9 +54,10 @@ impl Admin {
         }
         ensure!(them.members <= 1, "{host} is already part of another cluster (of {} servers)", them.members);
         ensure!(them.empty, "{host} has volumes or keys of its own, which it would lose; empty its data directory first");
-        let lost = self.lost_at(&host, &address, them.member_id).await?;
+        self.check_reachable(&address, &them)?;
         let here = self.own_address_towards(&address).await?;
-        self.tell_own_address(&here).await?;
+        let lost = self.lost_at(&host, &address, them.member_id).await?;
+        self.tell_own_address(here).await?;
         let (id, voters) = self.add_member(&host, &address, &them).await?;
         if !lost.is_empty() {
             return Ok(json!({ "voters": voters, "warning": self.succeed(&lost, id, None).await? }));
@@ -70,14 +72,9 @@ impl Admin {
         Ok(json!({ "voters": voters, "warning": note }))
     }
 
-    /// The address by which the probed server sees us.
-    async fn own_address_towards(&self, address: &str) -> Result<String> {
-        let stream = tokio::time::timeout(PEER_ALIVE, TcpStream::connect(address)).await.context("connect")??;
-        Ok(stream.local_addr()?.ip().to_string())
-    }
-
     /// A lone server without advertised addresses does not know its own; the first probe shows it.
-    async fn tell_own_address(&self, here: &str) -> Result<()> {
+    async fn tell_own_address(&self, ip: IpAddr) -> Result<()> {
+        let here = bracketed(&ip.to_string());
         let member = self.cluster.member();
         let membership = member.members(true).await.map_err(quorum)?;
         let me = membership.info(self.node).cloned().unwrap_or_default();
@@ -100,12 +97,13 @@ impl Admin {
         if known.is_none_or(|n| n.address.starts_with("0.0.0.0") || n.address.starts_with("[::]")) {
             let record = NodeRecord {
                 id: self.node,
-                host: here.to_owned(),
+                host: here.clone(),
                 address: format!("{here}:{}", self.config.listen_brick.as_deref().map_or(0, super::config::port_of)),
             };
             self.cluster.commit(&[], vec![Change::put(node_key(self.node), &record)]).await?;
         }
-        match own_name(here).await {
+        // Cloned machines may share a host name.
+        match own_name(ip).await.filter(|name| view.nodes.values().all(|n| n.id == self.node || n.host != *name)) {
             Some(name) => self.call_by_name(self.node, &name).await,
             None => Ok(()),
         }
@@ -245,7 +243,12 @@ impl Admin {
         let is_it = |n: &&NodeRecord| n.host == host || n.address == address || format!("{:016x}", n.id.0) == host;
         let has_bricks = |n: &&NodeRecord| view.bricks.values().any(|b| b.node == n.id);
         let found = self.pool(view).find(is_it).or_else(|| view.nodes.values().filter(has_bricks).find(is_it));
-        found.with_context(|| {
+        let on_host = || match self.servers_on(view, host)[..] {
+            // With a port, only that very address is meant.
+            [only] if address != host => view.nodes.get(&only),
+            _ => None,
+        };
+        found.or_else(on_host).with_context(|| {
             let others: Vec<&str> = self.pool(view).filter(|n| n.id != self.node).map(|n| n.host.as_str()).collect();
             format!("{host} is not part of cluster; its peers are: {}", if others.is_empty() { "none".into() } else { others.join(", ") })
         })
@@ -290,21 +293,6 @@ fn introduced(host: &str, them: &Whoami) -> MemberInfo {
         peer_urls: urls(&them.peer_urls, them.peer_port),
         client_urls: urls(&them.client_urls, them.client_port),
     }
-}
-
-/// A name of this host that leads to `here`: its own, or one that /etc/hosts has.
-async fn own_name(here: &str) -> Option<String> {
-    let here: IpAddr = here.parse().ok().filter(|ip: &IpAddr| !ip.is_loopback())?;
-    let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
-    let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let entries = hosts.lines().map(|l| l.split('#').next().unwrap_or_default().split_whitespace().collect::<Vec<_>>());
-    let listed = entries.filter(|e| e.first().is_some_and(|ip| ip.parse() == Ok(here))).flat_map(|e| e[1..].to_vec());
-    for name in std::iter::once(own.as_str()).chain(listed).filter(|n| !n.is_empty()) {
-        if tokio::net::lookup_host((name, 0)).await.is_ok_and(|mut found| found.any(|a| a.ip() == here)) {
-            return Some(name.to_owned());
-        }
-    }
-    None
 }
 
 /// What keeps a server in the cluster, and how it gets free.

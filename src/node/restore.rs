@@ -20,6 +20,9 @@ use std::path::Path;
 /// The store's cache while it is filled, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
 
+/// Suffix of the member's directory until it is complete.
+const RESTORING: &str = ".restoring";
+
 /// What is to be made.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the names are those of the flags")]
@@ -44,7 +47,7 @@ pub struct Restored {
     pub missing: Vec<String>,
 }
 
-/// Makes the data directory; all or nothing: it gets its name last.
+/// Makes the data directory; all or nothing: the member's directory in it gets its name last.
 ///
 /// A member at a peer URL that the old cluster knew keeps the id that it had there, because volumes know their servers
 /// by it. The cluster's id is new, so that nobody of the old cluster is let in.
@@ -63,11 +66,7 @@ pub fn restore<R: Read + Seek>(plan: &Restore<'_>, backup: &mut BackupReader<R>)
         plan.advertise_peer_urls
     );
     let dir = plan.data_dir;
-    match std::fs::read_dir(dir) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-        Err(e) => bail!("data-dir {} could not be read: {e}", dir.display()),
-        Ok(mut entries) => ensure!(entries.next().is_none(), "data-dir {} not empty or could not be read", dir.display()),
-    }
+    let existed = check_empty(dir)?;
     let summary = backup.summary().map_err(|e| anyhow!("{e}"))?;
     let old: Membership = match &summary.membership {
         Some(bytes) => postcard::from_bytes(bytes).context("the backup's membership cannot be read")?,
@@ -80,21 +79,42 @@ pub fn restore<R: Read + Seek>(plan: &Restore<'_>, backup: &mut BackupReader<R>)
     let lineage =
         format!("{}\nrestored {:016x} {} {} {}", plan.token, summary.cluster_id, summary.hash, plan.bump_revision, plan.mark_compacted);
     let identity = Identity { cluster_id: cluster_id_of(&founders, &lineage), member_id, name: plan.name.to_owned() };
-    let making = free_name(dir, ".restoring");
+    // The directory itself is never replaced: it may be a mount point or a symbolic link.
+    let making = free_name(&join::member_dir(dir), RESTORING);
     let made = make(plan, backup, &making, &founders, &identity).and_then(|records| {
-        let _ = std::fs::remove_dir(dir);
-        std::fs::rename(&making, dir).with_context(|| format!("rename {} to {}", making.display(), dir.display()))?;
-        let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        std::fs::File::open(parent).and_then(|d| d.sync_all()).with_context(|| format!("sync {}", parent.display()))?;
+        let member = join::member_dir(dir);
+        std::fs::rename(&making, &member).with_context(|| format!("rename {} to {}", making.display(), member.display()))?;
+        for dir in [dir.to_owned(), dir.join("..")].iter().take(if existed { 1 } else { 2 }) {
+            std::fs::File::open(dir).and_then(|d| d.sync_all()).with_context(|| format!("sync {}", dir.display()))?;
+        }
         Ok(records)
     });
     if made.is_err() {
         let _ = std::fs::remove_dir_all(&making);
+        if !existed {
+            let _ = std::fs::remove_dir(dir);
+        }
     }
     let records = made?;
     let bricks = records.bricks.values().filter(|b| !founders.contains(b.node));
     let missing: BTreeSet<String> = bricks.map(|b| b.host.clone()).collect();
     Ok(Restored { identity, records, missing: missing.into_iter().collect() })
+}
+
+/// Refuses a directory that holds more than `lost+found` and the remains of an interrupted restore. Returns whether it exists.
+fn check_empty(dir: &Path) -> Result<bool> {
+    let entries = match std::fs::read_dir(dir) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        entries => entries.with_context(|| format!("data-dir {} could not be read", dir.display()))?,
+    };
+    for entry in entries {
+        let name = entry.with_context(|| format!("data-dir {} could not be read", dir.display()))?.file_name();
+        let name = name.to_string_lossy();
+        if name != "lost+found" && !name.starts_with(&format!("member{RESTORING}")) {
+            bail!("data-dir {} not empty or could not be read: it contains {name}", dir.display());
+        }
+    }
+    Ok(true)
 }
 
 fn sorted(urls: &[String]) -> Vec<&str> {
@@ -118,11 +138,10 @@ fn founders(plan: &Restore<'_>, old: &Membership, old_cluster: u64) -> Membershi
 fn make<R: Read + Seek>(
     plan: &Restore<'_>,
     backup: &mut BackupReader<R>,
-    dir: &Path,
+    member: &Path,
     founders: &Membership,
     identity: &Identity,
 ) -> Result<ClusterView> {
-    let member = join::member_dir(dir);
     let log = member.join(super::join::LOG);
     make_private(&log).with_context(|| format!("create {}", log.display()))?;
     let store = Store::open(&member.join(super::join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
@@ -131,6 +150,6 @@ fn make<R: Read + Seek>(
     let io = DiskIo::open(&log).with_context(|| format!("open the log's directory {}", log.display()))?;
     let options = Refound { bump_revision: plan.bump_revision, mark_compacted: plan.mark_compacted, ..Refound::default() };
     refound(io, WalConfig::default(), &store, founders, options)?;
-    identity.claim(&member)?;
+    identity.claim(member)?;
     Ok(build(&all.kvs))
 }

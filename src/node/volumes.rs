@@ -4,7 +4,7 @@ use super::access::who_may_mount;
 use super::admin::{Admin, PEER_ANSWER, check_brick_path};
 use super::cluster::{Change, Expect};
 use super::options::TRIES_MAX;
-use crate::management::{Ask, BrickName, BrickStatus, ClientStatus, VolumeInfo, VolumeView, with_port};
+use crate::management::{Ask, BrickName, BrickStatus, ClientStatus, VolumeInfo, VolumeView};
 use crate::records::{BrickRecord, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_engine::types::NodeId;
@@ -13,7 +13,6 @@ pub(super) use brickraft_fs::volume::record::GROUPS_MAX;
 use brickraft_fs::wire::GROUPS;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 /// GlusterFS's bound.
@@ -81,31 +80,7 @@ pub(super) fn brick_names(view: &ClusterView, ids: impl IntoIterator<Item = Bric
     ids.into_iter().map(|id| BrickName { id, name: name(id) }).collect()
 }
 
-fn addresses(host: &str) -> BTreeSet<IpAddr> {
-    let name = with_port(host.trim_start_matches('[').trim_end_matches(']'));
-    name.to_socket_addrs().map(|a| a.map(|a| a.ip()).collect()).unwrap_or_default()
-}
-
 impl Admin {
-    /// The server that `host` names.
-    pub(super) fn find_node(&self, view: &ClusterView, host: &str) -> Result<NodeId> {
-        if let Some(node) = self.pool(view).find(|n| n.host == host) {
-            return Ok(node.id);
-        }
-        let wanted = addresses(host);
-        ensure!(!wanted.is_empty(), "Host {host} is not known: its name cannot be resolved");
-        let same = |other: &str| !addresses(other).is_disjoint(&wanted);
-        if let Some(node) = self.pool(view).find(|n| same(&n.host) || n.address.rsplit_once(':').is_some_and(|(h, _)| same(h))) {
-            return Ok(node.id);
-        }
-        // A lone server may be called by any of its own addresses. (Others that have not written their records yet count.)
-        let lone = self.cluster.member().last_status().membership.ids().count() <= 1;
-        if lone && wanted.iter().any(|ip| std::net::TcpListener::bind((*ip, 0)).is_ok()) {
-            return Ok(self.node);
-        }
-        bail!("Host {host} is not in 'Peer in Cluster' state (brickraft peer probe {host})")
-    }
-
     pub(super) async fn volume_create(&self, name: &str, replica: usize, bricks: &[String], force: bool) -> Result<Value> {
         check_name(name)?;
         ensure!(!bricks.is_empty(), "volume create: {name}: no bricks named");

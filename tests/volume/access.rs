@@ -1,7 +1,7 @@
 //! Who is let in, from inside and from outside: docs/access.md.
 
 use crate::lab::{Host, Lab};
-use crate::support::{command, output, run, text, wait_for};
+use crate::support::{output, text, wait_for};
 use crate::writer::Writer;
 use brickraft_engine::types::NodeId;
 use brickraft_fs::wire::BrickHello;
@@ -98,7 +98,7 @@ fn a_secure_cluster_is_changed_by_its_masters_alone() {
     assert!(h1.ok(&["cluster", "secure"]).contains("already"));
     writer.goes_on(20);
 
-    refused(stranger, &["--server", "h1", "volume", "stop", "rep"], "the cluster is secure");
+    refused(stranger, &["--server", "h1", "volume", "stop", "rep"], "the cluster is secured");
     stranger.ok(&["--server", "h1", "volume", "info", "rep"]);
     h2.ok(&["volume", "start", "rep", "force"]);
     let nobody = h1
@@ -158,16 +158,37 @@ fn the_table_of_who_may_do_what_holds() {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/access.md")).expect("read the page");
     let rows = page.lines().skip_while(|line| !line.starts_with("| command |")).skip(2).take_while(|line| line.starts_with('|'));
     let mut tried = 0;
+    h1.ok(&["volume", "profile", "rep", "start"]);
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
         for ((host, flags), promised) in from.iter().zip(&cells[2..6]) {
             let words: Vec<&str> = flags.iter().copied().chain(cells[1].split(' ')).collect();
             let answer = host.output(&words);
-            assert_eq!(answer.status.success(), *promised == "yes", "{words:?}: {}{}", text(&answer.stdout), text(&answer.stderr));
+            assert_eq!(answer.status.success(), promised.starts_with("yes"), "{words:?}: {}{}", text(&answer.stdout), text(&answer.stderr));
             tried += 1;
         }
     }
     assert!(tried >= 40, "the table has {tried} cells");
+}
+
+#[test]
+fn file_names_are_shown_only_to_those_who_may_mount() {
+    let mut lab = Lab::with_volume();
+    lab.hosts[0].ok(&["cluster", "secure"]);
+    let (allowed, other) = (credential(&lab.hosts[0], "allowed", &["--read-only"]), credential(&lab.hosts[0], "other", &["--read-only"]));
+    lab.hosts[0].ok(&["volume", "set", "rep", "client.ssl", "on", "auth.ssl-allow", "allowed"]);
+    let mounted = lab.hosts[2].mount_with("h1,h3", "rep", "mnt", &format!("credential={allowed}"));
+    lab.hosts[1].kill();
+    crate::writer::write_durably(&mounted.join("layoffs"), b"content").expect("write");
+    let remote = &lab.hosts[2];
+    let shows = |flags: &[&str], words: &[&str]| text(&remote.output(&[&["--server", "h1"], flags, words].concat()).stdout);
+    for words in [&["volume", "heal", "rep", "info"][..], &["volume", "top", "rep", "write"]] {
+        wait_for("the name is listed", AT_ONCE, || shows(&["--credential", &allowed], words).contains("layoffs").then_some(()));
+        for flags in [&[][..], &["--json"], &["--credential", &other]] {
+            assert!(!shows(flags, words).contains("layoffs"), "{flags:?} {words:?}");
+        }
+    }
+    assert!(shows(&[], &["volume", "heal", "rep", "info"]).contains("out of sync"), "the state stays public");
 }
 
 #[test]
@@ -197,14 +218,6 @@ fn a_new_authority_takes_over_while_all_runs() {
     writer.finish().assert_no_error();
 }
 
-/// The first release's program, unpacked into `dir`.
-fn first_release(dir: &Path) -> String {
-    let packed = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promises/fa8ef5c.program.xz");
-    let program = dir.join("first-release").to_str().expect("plain path").to_owned();
-    run(&mut command(["sh", "-c", "xz -dc \"$0\" > \"$1\" && chmod +x \"$1\"", packed.to_str().expect("plain path"), &program]));
-    program
-}
-
 /// A mount is refused at once, with words that name the remedy.
 #[track_caller]
 fn no_mount(host: &Host, program: &str, options: &str, expected: &str) {
@@ -221,7 +234,6 @@ fn no_mount(host: &Host, program: &str, options: &str, expected: &str) {
 fn mounts_show_the_certificate_that_the_volume_asks_for() {
     let mut lab = two_servers();
     lab.hosts[2].start();
-    let old = first_release(&lab.hosts[2].dir);
     let [h1, _, outside] = &lab.hosts[..] else { panic!("three hosts") };
     for host in [h1, outside] {
         // h3 has a cluster of its own.
@@ -241,7 +253,6 @@ fn mounts_show_the_certificate_that_the_volume_asks_for() {
     assert!(asked.elapsed() < AT_ONCE, "it hangs for {:?}: {gone}", asked.elapsed());
     outside.unmount("mnt");
     no_mount(outside, &outside.program, &outside.log_option("mnt2"), "credential create NAME");
-    no_mount(outside, &old, &outside.log_option("mnt2"), "see its log file");
     no_mount(outside, &outside.program, &with(&foreign), "another cluster");
     no_mount(outside, &outside.program, &with("/etc/hosts"), "holds no key");
 

@@ -7,7 +7,7 @@ use super::counts::Counts;
 use super::disks::{Disks, Room};
 use super::hosts::{Host, Hosts, Passed};
 use crate::node::bricks::Bricks;
-use crate::records::{BrickRecord, ClusterView};
+use crate::records::{BrickRecord, ClusterView, VolumeStatus};
 use brickraft_engine::types::NodeId;
 use brickraft_fs::replica::{BrickId, GroupInfo};
 use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState};
@@ -28,7 +28,7 @@ const LOOK_AT_DISKS: Duration = Duration::from_secs(10);
 pub(super) struct Look {
     pub(super) own: Vec<Own>,
     pub(super) members: Vec<Member>,
-    /// How many bricks each group with one here has, by volume and number.
+    /// How many bricks each group of a started volume has, by volume and number.
     pub(super) groups: BTreeMap<(String, usize), u64>,
     /// How many of them are in sync, of those whose primary is here.
     pub(super) in_sync: BTreeMap<(String, usize), u64>,
@@ -86,11 +86,12 @@ fn look(bricks: &Bricks, disks: &Disks, hosts: &mut Hosts) -> Look {
     let mounts = bricks.guests().mounts();
     let passed = hosts.look(&mounts, |session| bricks.shares().account(session));
     let mut look = Look { mounts, passed, ..Look::default() };
+    // Every server reports every group, so that an alert can fire for a group whose own servers are all down.
+    for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
+        look.groups.extend(volume.group_numbers().map(|group| ((volume.name.clone(), group), volume.groups[group].len() as u64)));
+    }
     for (id, status) in bricks.status() {
         let Some(record) = view.bricks.get(&id) else { continue };
-        let group = (record.volume.clone(), record.group);
-        let size = view.group(&record.volume, record.group).map_or(0, |config| config.members.len());
-        look.groups.insert(group, size as u64);
         let info = status.ok().and_then(|_| bricks.with_core(id, |core, _, _| core.info()));
         let running = info.as_ref().and_then(|info| {
             Some(Running {

@@ -88,9 +88,13 @@ fn states(page: &mut Page, all: &[&Look]) {
     let help = "Whether a brick has every acknowledged change, told by the server with the group's primary. 1 if it has, 0 otherwise.";
     page.metric(("brickraft_brick_in_sync", "gauge"), help, all.iter().flat_map(|look| &look.members).map(in_sync));
     let group = |((volume, group), count): (&(String, usize), &u64)| (labels(&[("volume", volume), ("group", &group.to_string())]), *count);
-    // Several servers of this process may have bricks of one group.
+    // Several servers may run in this process.
     let sizes: BTreeMap<_, _> = all.iter().flat_map(|look| &look.groups).map(group).collect();
-    page.metric(("brickraft_group_bricks", "gauge"), "Bricks of a replica group, told by each server that has one of them.", sizes);
+    page.metric(
+        ("brickraft_group_bricks", "gauge"),
+        "Number of bricks in a replica group of a started volume. Reported by every server.",
+        sizes,
+    );
     let in_sync = all.iter().flat_map(|look| &look.in_sync).map(group);
     page.metric(
         ("brickraft_group_in_sync_bricks", "gauge"),

@@ -16,7 +16,7 @@ use brickraft_engine::raft::Membership;
 use brickraft_engine::types::NodeId;
 use brickraft_fs::replica::{BrickId, GroupConfig};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long the other servers have, all at the same time, so that an answer goes out within a second whoever is away.
 const OTHERS: Duration = Duration::from_millis(800);
@@ -39,8 +39,22 @@ struct Answer {
 
 /// Asks another server how it is.
 async fn ask(address: String) -> Answer {
+    let began = Instant::now();
+    let answer = timed(ask_async::<Host>(&address, &Ask::HostSurvey, OTHERS)).await;
+    let left = OTHERS.saturating_sub(began.elapsed());
+    if answer.told.is_ok() || left < OTHERS / 4 {
+        return answer;
+    }
+    // A wrong clock makes TLS fail. The answer without TLS is not authenticated, so only its clock is used.
+    let anonymous = move || crate::management::ask::<Host>(&address, &Ask::HostSurvey, left);
+    let anonymous = async { tokio::task::spawn_blocking(anonymous).await.unwrap_or_else(|e| Err(AskError::Refused(e.to_string()))) };
+    Answer { clock: timed(anonymous).await.clock, ..answer }
+}
+
+/// Awaits a server's answer and compares its clock with ours.
+async fn timed(request: impl Future<Output = Result<Host, AskError>>) -> Answer {
     let asked = clock_us();
-    let told = ask_async::<Host>(&address, &Ask::HostSurvey, OTHERS).await;
+    let told = request.await;
     let error_us = clock_us().saturating_sub(asked) / 2;
     // Its clock was read at some time in between.
     let ahead = |host: &Host| host.clock_us.cast_signed() - (asked + error_us).cast_signed();
@@ -85,8 +99,8 @@ impl Admin {
         match answer {
             None => Server { why: Some("it has not told its address yet".into()), ..known },
             Some(Answer { told: Ok(machine), clock }) => Server { answers: true, machine: Some(machine), clock, ..known },
-            Some(Answer { told: Err(AskError::Unreachable { what, .. }), .. }) => Server { why: Some(plain(&what)), ..known },
-            Some(Answer { told: Err(e), .. }) => Server { answers: true, why: Some(e.to_string()), ..known },
+            Some(Answer { told: Err(AskError::Unreachable { what, .. }), clock }) => Server { why: Some(plain(&what)), clock, ..known },
+            Some(Answer { told: Err(e), clock }) => Server { answers: true, why: Some(e.to_string()), clock, ..known },
         }
     }
 }

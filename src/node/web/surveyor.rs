@@ -1,6 +1,7 @@
 //! Where the page's facts and their verdict come from.
 
 use crate::node::admin::Admin;
+use crate::node::redact::disclose;
 use crate::node::survey::survey_etcd;
 use crate::survey::{Finding, Kind, Remedy, Severity, Survey, Verdict, judge, judge_etcd};
 use anyhow::{Context, Result};
@@ -63,6 +64,11 @@ async fn ask(bricks: &Asking) -> Result<Survey> {
 /// The part of the bricks' thread.
 pub(in crate::node) async fn answer(admin: Rc<Admin>, mut asked: Asked) {
     while let Some(to) = asked.recv().await {
-        let _ = to.send(admin.survey_with_load().await);
+        // Viewers are users of the store at most; they have no credential of the cluster.
+        let survey = admin.survey_with_load().await;
+        let _ = to.send(survey.map(|survey| {
+            let is_open = !survey.secure;
+            disclose(survey, is_open)
+        }));
     }
 }

@@ -117,7 +117,7 @@ fn certificate(host: &str, c: &Certificate, now: u64) -> Option<Finding> {
 }
 
 fn clock(server: &Server) -> Option<Finding> {
-    let differs = server.clock.filter(|c| c.at_least_us() > CLOCKS_US_MAX)?;
+    let differs = server.clock.filter(|c| server.machine.is_some() && c.at_least_us() > CLOCKS_US_MAX)?;
     let way = if differs.ahead_us > 0 { "ahead" } else { "behind" };
     let seconds = differs.at_least_us() as f64 / 1e6;
     let what = format!("{}: its clock is {seconds:.1} s {way}: files' times depend on the server that wrote them", server.host);

@@ -3,6 +3,7 @@
 mod copies;
 mod machines;
 mod members;
+mod skew;
 mod store;
 
 use super::{Finding, Kind, Remedy, Severity, Survey, Verdict, start_line};
@@ -10,7 +11,8 @@ use super::{Finding, Kind, Remedy, Severity, Survey, Verdict, start_line};
 /// What the facts come to. Whatever is not known is told, and is no good news.
 #[must_use]
 pub fn judge(survey: &Survey) -> Verdict {
-    let mut findings = members::findings(survey);
+    let mut findings = skew::findings(survey);
+    findings.extend(members::findings(survey));
     findings.extend(copies::findings(survey));
     findings.extend(machines::findings(survey));
     findings.extend(store::alarms(survey));
