@@ -7,8 +7,10 @@ mod whereabouts;
 use crate::cli::{ensure_directory, is_dead};
 use crate::client;
 use crate::management::{Ask, BRICK_PORT, VolumeInfo, VolumeStatusReport, ask, ask_as};
+use crate::node::data_dir::check_space;
+use crate::node::join::is_member;
 use crate::node::url::Url;
-use crate::node::{Ended, Node, ServerConfig};
+use crate::node::{Ended, Node, Removed, ServerConfig};
 use crate::records::VolumeStatus;
 use crate::signals::Stop;
 use crate::speaker::Speaker;
@@ -74,18 +76,36 @@ pub fn run(args: &DevArgs, json_output: bool) -> Result<()> {
     let mount_dir = mount_dir.map(|m| prepare_mount_point(&m)).transpose()?;
     ports::check(args)?;
     let members: Vec<ServerConfig> = (0..MEMBERS.len()).map(|i| member(args, &dir, i)).collect();
+    check_space(&dir, "--dir", members.iter().filter(|m| !is_member(&m.data_dir)).count() as u64)?;
     whereabouts::correct(&members, &dir, &stop)?;
-    let mut nodes = Vec::new();
-    for config in &members {
-        nodes.push(Node::start(config).with_context(|| format!("start {}", config.name))?);
+    let mut running = start_members(&members)?;
+    let result = serve(args, &dir, mount_dir.as_deref(), &stop, &mut running, json_output);
+    for member in &mut running {
+        member.node.stop_bricks();
     }
-    let server = format!("{}:{}", MEMBERS[0], args.brick_port);
-    let result = serve(args, &dir, &server, mount_dir.as_deref(), &stop, &nodes, json_output);
-    for node in &mut nodes {
-        node.stop_bricks();
-    }
-    nodes.into_iter().for_each(Node::stop);
+    running.into_iter().for_each(|member| member.node.stop());
     result
+}
+
+/// A member that runs.
+struct Running {
+    /// Its index in [`MEMBERS`].
+    index: usize,
+    node: Node,
+}
+
+/// Starts the members, except those that were removed from the cluster.
+fn start_members(members: &[ServerConfig]) -> Result<Vec<Running>> {
+    let mut running = Vec::new();
+    for (index, config) in members.iter().enumerate() {
+        match Node::start(config) {
+            Ok(node) => running.push(Running { index, node }),
+            Err(e) if e.is::<Removed>() => eprintln!("{} was removed from the cluster and is not started", MEMBERS[index]),
+            Err(e) => return Err(e.context(format!("start {} in {}", config.name, config.data_dir.display()))),
+        }
+    }
+    ensure!(!running.is_empty(), "all members were removed from the cluster; start a new one with another --dir");
+    Ok(running)
 }
 
 /// This program as a shell finds it from any directory.
@@ -187,19 +207,21 @@ fn put_aside(dir: &Path, name: &str) -> Result<PathBuf> {
     Ok(brick)
 }
 
-fn volume(dir: &Path, server: &str, stop: &Stop) -> Result<()> {
+/// Creates and starts the volume if necessary. `hosts` are the members that run.
+fn volume(dir: &Path, hosts: &[&str], server: &str, stop: &Stop) -> Result<()> {
     let timeout = Duration::from_secs(10);
     until("the first election", stop, || {
         let nodes: Vec<Value> = ask(server, &Ask::PoolList, timeout)?;
-        ensure!(nodes.len() == MEMBERS.len(), "only {} of {} members are there", nodes.len(), MEMBERS.len());
+        ensure!(nodes.len() >= hosts.len(), "only {} of {} members have registered", nodes.len(), hosts.len());
         Ok(())
     })?;
     let volumes: Vec<VolumeInfo> = until("reading the volumes", stop, || Ok(ask(server, &Ask::VolumeInfo { name: None }, timeout)?))?;
     let status = volumes.iter().find(|v| v.volume.name == VOLUME).map(|v| v.volume.status);
     if status.is_none() {
-        let brick = |i: usize| Ok(format!("{}:{}", MEMBERS[i], put_aside(dir, &format!("brick-{}", i + 1))?.display()));
-        let bricks = (0..2).map(brick).collect::<Result<_>>()?;
-        ask_as::<Value>(&Speaker::User, server, &Ask::VolumeCreate { name: VOLUME.into(), replica: 2, bricks, force: true }, timeout)
+        let brick = |i: usize| Ok(format!("{}:{}", hosts[i], put_aside(dir, &format!("brick-{}", i + 1))?.display()));
+        let replica = hosts.len().min(2);
+        let bricks = (0..replica).map(brick).collect::<Result<_>>()?;
+        ask_as::<Value>(&Speaker::User, server, &Ask::VolumeCreate { name: VOLUME.into(), replica, bricks, force: true }, timeout)
             .context("create the volume")?;
     }
     if status != Some(VolumeStatus::Started) {
@@ -209,25 +231,30 @@ fn volume(dir: &Path, server: &str, stop: &Stop) -> Result<()> {
     until("starting the bricks", stop, || {
         let status: Vec<VolumeStatusReport> = ask(server, &Ask::VolumeStatus { name: Some(VOLUME.into()) }, timeout)?;
         let bricks = &status.first().context("the volume is not started")?.bricks;
-        match bricks.iter().find(|b| !b.online || !matches!(b.state.as_str(), "primary" | "in sync")) {
+        // The brick of a removed member does not come back.
+        let mut expected = bricks.iter().filter(|b| hosts.iter().any(|host| b.name.starts_with(&format!("{host}:"))));
+        match expected.find(|b| !b.online || !matches!(b.state.as_str(), "primary" | "in sync")) {
             None => Ok(()),
             Some(b) => bail!("brick {} is {}{}", b.name, b.state, b.error.as_ref().map(|e| format!(": {e}")).unwrap_or_default()),
         }
     })
 }
 
-fn serve(args: &DevArgs, dir: &Path, server: &str, mount_dir: Option<&Path>, stop: &Stop, nodes: &[Node], json_output: bool) -> Result<()> {
-    volume(dir, server, stop)?;
-    let servers: Vec<String> = MEMBERS.iter().map(|m| format!("{m}:{}", args.brick_port)).collect();
+fn serve(args: &DevArgs, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running: &mut Vec<Running>, json_output: bool) -> Result<()> {
+    let hosts: Vec<&str> = running.iter().map(|member| MEMBERS[member.index]).collect();
+    let servers: Vec<String> = hosts.iter().map(|m| format!("{m}:{}", args.brick_port)).collect();
+    let server = servers[0].as_str();
+    volume(dir, &hosts, server, stop)?;
     let mount = match mount_dir {
         Some(m) => {
             let client = client::open(&servers, VOLUME, ClientOptions::default(), None)?;
-            let options = MountOptions { source: format!("{}:{VOLUME}", MEMBERS[0]), ..MountOptions::default() };
+            let source = if args.brick_port == BRICK_PORT { hosts[0] } else { server };
+            let options = MountOptions { source: format!("{source}:{VOLUME}"), ..MountOptions::default() };
             Some(Mount::new(Arc::new(client), m, &options).with_context(|| format!("mount on {} (--no-mount does without)", m.display()))?)
         }
         None => None,
     };
-    let endpoints: Vec<String> = MEMBERS.iter().map(|m| format!("http://{m}:{}", args.client_port)).collect();
+    let endpoints: Vec<String> = hosts.iter().map(|m| format!("http://{m}:{}", args.client_port)).collect();
     if json_output {
         println!("{}", json!({ "ready": true, "mount": mount_dir, "endpoints": endpoints, "server": server, "dir": dir }));
     } else {
@@ -237,11 +264,16 @@ fn serve(args: &DevArgs, dir: &Path, server: &str, mount_dir: Option<&Path>, sto
         if stop.wanted() {
             break Ok(());
         }
-        if let Some(ended) = nodes.iter().find_map(|n| n.wait(Duration::from_millis(30))) {
-            match ended {
-                Ended::Failed(why) => break Err(anyhow::anyhow!(why)),
-                Ended::Restart | Ended::Stopped => break Ok(()),
+        let ended = running.iter().enumerate().find_map(|(at, member)| Some((at, member.node.wait(Duration::from_millis(30))?)));
+        match ended {
+            None => {}
+            Some((_, Ended::Failed(why))) => break Err(anyhow::anyhow!(why)),
+            Some((at, Ended::Stopped)) if running.len() > 1 => {
+                let removed = running.remove(at);
+                eprintln!("{} was removed from the cluster and has stopped", MEMBERS[removed.index]);
+                removed.node.stop();
             }
+            Some((_, Ended::Restart | Ended::Stopped)) => break Ok(()),
         }
     };
     if let (Some(mount), Some(m)) = (mount, mount_dir) {
@@ -282,8 +314,10 @@ fn unmount(mount: Mount, dir: &Path) {
 /// What a new user sees first. Each suggestion works as it stands, wherever it is typed.
 fn greet(args: &DevArgs, server: &str, mount_dir: Option<&Path>, endpoints: &[String]) {
     let me = program();
-    let server_flag = if args.brick_port == BRICK_PORT { String::new() } else { format!(" --server {server}") };
-    let endpoints_flag = if args.client_port == 2379 { String::new() } else { format!(" --endpoints {}", endpoints.join(",")) };
+    let has_first = server.starts_with(MEMBERS[0]);
+    let server_flag = if has_first && args.brick_port == BRICK_PORT { String::new() } else { format!(" --server {server}") };
+    let endpoints_flag =
+        if has_first && args.client_port == 2379 { String::new() } else { format!(" --endpoints {}", endpoints.join(",")) };
     // Who came by sudo types the next line as himself.
     let sudo = std::env::var_os("SUDO_UID").is_some();
     println!("etcd endpoints: {}", endpoints.join(","));

@@ -4,17 +4,17 @@
 //! value only behind `=`, the last of several wins, and status 2 for what cannot be read. So the words are brought into
 //! the one form `--flag=value` here, and clap does the rest.
 
+use super::config::layers::Source;
 pub(super) use super::config::text::truth;
-use super::config::text::{decode, truth_in_file};
+use super::config::yaml;
 use super::server::{self, ServerFlags};
 use crate::node::url::Url;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use brickraft_net::etcd::ETCD_VERSION;
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use serde_json::Value;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -44,10 +44,6 @@ const URL_FLAGS: [&str; 6] = [
     "initial_advertise_peer_urls",
 ];
 
-/// The flags that take a duration and mean something here; in a file they may be numbers, of nanoseconds.
-const DURATION_FLAGS: [&str; 3] =
-    ["watch-progress-notify-interval", "experimental-watch-progress-notify-interval", "discovery-request-timeout"];
-
 /// A flag and its value, in the order in which they were given.
 pub(super) type Given = Vec<(String, String)>;
 
@@ -70,7 +66,9 @@ impl From<anyhow::Error> for Refusal {
 /// etcd's flags, with etcd's defaults.
 fn command() -> Command {
     let mut command = ServerFlags::augment_args(Command::new("etcd")).args_override_self(true);
+    command = command.mut_arg("name", |a| a.help("Human-readable name for this member"));
     for (id, default) in [
+        ("name", "default"),
         ("listen_client_urls", "http://localhost:2379"),
         ("listen_peer_urls", "http://localhost:2380"),
         ("initial_advertise_peer_urls", "http://localhost:2380"),
@@ -131,80 +129,6 @@ fn read_words(command: &Command, words: &[String]) -> Result<Given, Refusal> {
     Ok(given)
 }
 
-/// A YAML value as the flag's: lists are joined with commas.
-fn flag_value(arg: &Arg, value: &Value) -> Result<Option<String>> {
-    let name = arg.get_long().unwrap_or_default();
-    let text = match value {
-        Value::Null => return Ok(None),
-        Value::String(text) => text.trim().to_owned(),
-        Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(|item| flag_value(arg, item)).filter_map(Result::transpose).collect::<Result<_>>()?;
-            items.join(",")
-        }
-        Value::Number(number) if DURATION_FLAGS.contains(&name) => format!("{:.0}ns", number.as_f64().unwrap_or(0.0)),
-        Value::Object(_) => bail!("{name} has keys of its own where a value is wanted"),
-        other => other.to_string(),
-    };
-    if !is_bool(arg) || text.is_empty() {
-        return Ok(Some(text).filter(|text| !text.is_empty()));
-    }
-    truth_in_file(&text).map(|truth| Some(truth.to_string())).with_context(|| format!("{name}: {text:?} is neither true nor false"))
-}
-
-/// The flag behind a key of a group.
-fn name_in_group(group: &str, key: &str) -> String {
-    match (group, key) {
-        ("client-transport-security", "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
-        ("peer-transport-security", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-        ("peer-transport-security", key) if !key.starts_with("peer-") => format!("peer-{key}"),
-        ("discovery-config", "username") => "discovery-user".into(),
-        ("discovery-config", key) => format!("discovery-{key}"),
-        (_, key) => key.to_owned(),
-    }
-}
-
-/// The flags in a group of keys; that about discovery has groups of its own.
-fn read_group(group: &str, keys: &Value, add: &mut dyn FnMut(String, &Value) -> Result<()>) -> Result<()> {
-    for (key, value) in keys.as_object().into_iter().flatten() {
-        if group == "discovery-config" && value.is_object() {
-            read_group(group, value, add)?;
-        } else {
-            add(name_in_group(group, key), value)?;
-        }
-    }
-    Ok(())
-}
-
-/// Reads a configuration file: the flags' names are its keys, and those about TLS and discovery stand in groups of their own. As
-/// in etcd, keys that nobody knows are passed over; `notes` has them.
-fn read_config(command: &Command, path: &Path, notes: &mut Vec<String>) -> Result<Given> {
-    let bytes = std::fs::read(path).with_context(|| format!("open {}", path.display()))?;
-    let text = decode(bytes).with_context(|| path.display().to_string())?;
-    let file: Value = serde_saphyr::from_str(&text).map_err(|e| anyhow!("{}: error converting YAML to JSON: {e}", path.display()))?;
-    let mut given = Given::new();
-    let mut add = |name: String, value: &Value| -> Result<()> {
-        match find(command, &name) {
-            Some(arg) => {
-                let value = flag_value(arg, value).with_context(|| path.display().to_string())?;
-                given.extend(value.map(|value| (name, value)));
-            }
-            None => notes.push(format!("{}: {name} is not known and has no effect", path.display())),
-        }
-        Ok(())
-    };
-    let Some(keys) = file.as_object() else {
-        return if file.is_null() { Ok(given) } else { Err(anyhow!("{} holds no keys with values", path.display())) };
-    };
-    for (key, value) in keys {
-        if matches!(key.as_str(), "client-transport-security" | "peer-transport-security" | "discovery-config") {
-            read_group(key, value, &mut add)?;
-        } else {
-            add(key.clone(), value)?;
-        }
-    }
-    Ok(given)
-}
-
 /// The flags in clap's form; a boolean that clap knows without a value is there or not.
 pub(super) fn clap_words(command: &Command, given: &Given) -> Vec<String> {
     let mut words = vec!["etcd".to_owned()];
@@ -246,8 +170,11 @@ fn parse(words: &[String], environment: bool) -> Result<(ServerFlags, bool), Ref
     let file = given.iter().rfind(|(name, _)| name == "config-file").map(|(_, file)| file.clone()).or_else(from_environment);
     let file = file.filter(|f| !f.is_empty());
     let mut notes = Vec::new();
+    let mut source = None;
     if let Some(file) = file.as_ref().filter(|_| !shown) {
-        given = read_config(&command, Path::new(file), &mut notes)?;
+        let settings = yaml::read(&command, Path::new(file), &mut notes)?;
+        given = settings.iter().map(|setting| (setting.flag.clone(), setting.value.clone())).collect();
+        source = Some(Source { path: file.into(), settings });
     }
     if file.is_some() || !environment {
         command = command.mut_args(|a| a.env(Resettable::Reset));
@@ -270,15 +197,26 @@ fn parse(words: &[String], environment: bool) -> Result<(ServerFlags, bool), Ref
     let mut args = ServerFlags::from_arg_matches(&matches).map_err(|e| Refusal::Flags(e.to_string()))?;
     args.store_only = true;
     args.notes = notes;
+    args.source = source;
     let by_default = |id| matches.value_source(id) == Some(ValueSource::DefaultValue);
     if by_default("data_dir") {
-        args.data_dir = PathBuf::from(format!("{}.etcd", args.name));
+        args.data_dir = PathBuf::from(format!("{}.etcd", args.name()));
     }
     if by_default("initial_cluster") && !args.discovery.is_given() {
         let urls = args.initial_advertise_peer_urls.split(',').filter(|u| !u.is_empty());
-        args.initial_cluster = urls.map(|url| format!("{}={}", args.name, url.trim())).collect::<Vec<_>>().join(",");
+        args.initial_cluster = urls.map(|url| format!("{}={}", args.name(), url.trim())).collect::<Vec<_>>().join(",");
     }
     Ok((args, shown))
+}
+
+/// The flags that `etcd --config-file PATH` would run with.
+pub(super) fn flags_from_file(path: &Path) -> Result<ServerFlags> {
+    match parse(&[format!("--config-file={}", path.display())], false) {
+        Ok((flags, _)) => Ok(flags),
+        Err(Refusal::Config(e)) => Err(e),
+        Err(Refusal::Flags(why)) => Err(anyhow!(why)),
+        Err(Refusal::Help) => unreachable!("--help was not given"),
+    }
 }
 
 fn help() {
@@ -351,7 +289,7 @@ mod tests {
     #[test]
     fn defaults_are_etcds() {
         let args = parsed("");
-        assert_eq!((args.name.as_str(), args.data_dir.as_path()), ("default", Path::new("default.etcd")));
+        assert_eq!((args.name().as_str(), args.data_dir.as_path()), ("default", Path::new("default.etcd")));
         assert_eq!(args.initial_cluster, "default=http://localhost:2380");
         let args = parsed("--name x --initial-advertise-peer-urls=http://a:1,http://b:1");
         assert_eq!(args.data_dir, Path::new("x.etcd"));
@@ -363,7 +301,7 @@ mod tests {
         let args = parsed(
             "-name a --name=b -data-dir /d --pre-vote -strict-reconfig-check=false --snapshot-count 10000 -initial-cluster-state new",
         );
-        assert_eq!((args.name.as_str(), args.data_dir.as_path()), ("b", Path::new("/d")));
+        assert_eq!((args.name().as_str(), args.data_dir.as_path()), ("b", Path::new("/d")));
         assert_eq!(parsed("--data-dir=--odd").data_dir, Path::new("--odd"));
         assert_eq!(refused("--nonsense"), "flag provided but not defined: -nonsense");
         assert_eq!(refused("-name"), "flag needs an argument: -name");
@@ -381,6 +319,25 @@ mod tests {
     }
 
     #[test]
+    fn yaml_values_are_read_as_they_were_meant() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let path = dir.path().join("etcd.yml");
+        let config = |text: &str| {
+            std::fs::write(&path, text).expect("write");
+            flags_from_file(&path).and_then(|flags| flags.config()).unwrap_or_else(|e| panic!("{text}: {e:#}"))
+        };
+        for name in ["01", "1.10", "0x1f", "1e3", "no", "True", "1_000", ".inf", "123456789012345678901234567890"] {
+            assert_eq!(config(&format!("# größe\nname: {name} # comment\n")).name, name);
+        }
+        assert_eq!(config("name: a\nname: b\n").name, "b");
+        assert_eq!(config("name: a\nname:\n").name, "default");
+        assert_eq!(config("initial-cluster-token: &x 007\nname: *x\n").name, "007");
+        assert_eq!(config("base: &base {name: 02}\n<<: *base\n").name, "02");
+        let numbers = config("quota-backend-bytes: 8.589934592e+09\nmax-txn-ops: 1e+03\nheartbeat-interval: 50.0\n");
+        assert_eq!((numbers.quota_bytes, numbers.txn_ops_max, numbers.heartbeat.as_millis()), (8 << 30, 1000, 50));
+    }
+
+    #[test]
     fn a_file_is_all_there_is() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("etcd.yml");
@@ -388,7 +345,7 @@ mod tests {
                     cipher-suites: []\nclient-transport-security:\n  auto-tls: false\npeer-transport-security:\n  auto-tls: false\nunheard-of: 1\n";
         std::fs::write(&path, text).expect("write");
         let args = parsed(&format!("--name flag --config-file {}", path.display()));
-        assert_eq!((args.name.as_str(), args.data_dir.as_path()), ("f", Path::new("f.etcd")));
+        assert_eq!((args.name().as_str(), args.data_dir.as_path()), ("f", Path::new("f.etcd")));
         assert!(refused("--config-file /nowhere/at-all").contains("/nowhere/at-all"));
         // As people save it: Windows' ends of lines, a mark of the byte order, YAML 1.1's booleans, durations in nanoseconds.
         let text = "name: 'f'\r\nlog-level: DEBUG\r\npre-vote: Yes\r\nforce-new-cluster: on\r\nexperimental-watch-progress-notify-interval: 6e11\r\n\

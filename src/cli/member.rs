@@ -202,6 +202,12 @@ fn where_to_listen(name: &str, url: &str) -> String {
         );
     }
     let tls = if url.scheme.is_tls() { " --peer-cert-file CERT --peer-key-file KEY --peer-trusted-ca-file CA" } else { "" };
+    if host.starts_with('[') {
+        let (scheme, port) = (if tls.is_empty() { "http" } else { "https" }, url.port());
+        return format!(
+            " --listen-peer-urls '{scheme}://[::]:{port}' --listen-client-urls 'http://[::]:2379' --listen-brick-addr '[::]:{BRICK_PORT}'{tls}"
+        );
+    }
     if url.port() == 2380 && tls.is_empty() {
         return String::new();
     }

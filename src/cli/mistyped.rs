@@ -2,6 +2,8 @@
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
+use std::error::Error as _;
+use std::num::{IntErrorKind, ParseIntError};
 
 /// Words that users of GlusterFS and etcd know: below which command, and what is said to who types them.
 const ELSEWHERE: &[(&str, &[&str], &str)] = &[
@@ -134,10 +136,21 @@ fn hint(cli: &Command, args: &[String], e: &Error) -> String {
         (ErrorKind::UnknownArgument, Some(flag), ..) if flag.starts_with("--") => {
             let (_, at) = understood(cli, args, flag);
             let flags: Vec<String> = at.get_arguments().filter_map(clap::Arg::get_long).map(|f| format!("--{f}")).collect();
-            did_you_mean(flag.split('=').next().unwrap_or_default(), flags.iter().map(String::as_str))
+            let flag = flag.split('=').next().unwrap_or_default();
+            did_you_mean(flag, flags.iter().map(String::as_str).filter(|other| *other != flag))
         }
         _ => String::new(),
     }
+}
+
+/// Replaces the standard library's description of a malformed number.
+fn reword(message: &str, e: &Error) -> String {
+    let Some(cause) = e.source().and_then(|cause| cause.downcast_ref::<ParseIntError>()) else { return message.to_owned() };
+    let plain = match cause.kind() {
+        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "the number is out of range",
+        _ => "expected a whole number",
+    };
+    message.replace(&cause.to_string(), plain)
 }
 
 /// A usage error as one line: what is wrong, what was probably meant, and the usage where the parser tells it.
@@ -152,6 +165,7 @@ pub(super) fn explain(mut cli: Command, args: &[String], e: &Error) -> String {
     let line = told.collect::<Vec<_>>().join("; ");
     let line = line.strip_prefix("error: ").unwrap_or(&line);
     let (wrong, usage) = line.split_once("; Usage:").unwrap_or((line, ""));
+    let wrong = reword(wrong, e);
     let usage = if usage.is_empty() { String::new() } else { format!("; usage:{usage}") };
     format!("{wrong}{}{usage}", hint(&cli, args, e))
 }
@@ -193,6 +207,7 @@ mod tests {
             ("volume list --sever=h", "`--server`"),
             ("volume info --xml", "`--json`"),
             ("volume start v forc", "`force`"),
+            ("dev --peer-port x", "expected a whole number"),
             ("frobnicate", "`brickraft --help` lists"),
             ("volume frobnicate", "`brickraft volume --help` lists"),
         ] {

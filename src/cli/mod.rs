@@ -10,6 +10,7 @@ mod doctor;
 mod endpoint;
 mod etcd;
 mod etcd_flags;
+mod flag_order;
 mod flags;
 mod log;
 mod log_outputs;
@@ -33,7 +34,8 @@ use crate::say;
 use crate::speaker::{self, Speaker};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use print::Printer;
 use serde::de::DeserializeOwned;
 use std::ffi::OsString;
@@ -115,6 +117,8 @@ enum Command {
 /// What a command works with.
 pub(crate) struct Context_ {
     server: String,
+    /// The user chose `server`; it is not just the default.
+    is_server_named: bool,
     speaker: Speaker,
     print: Printer,
     ask_back: bool,
@@ -143,11 +147,24 @@ impl Context_ {
     }
 }
 
+/// The command line, and whether it or the environment names a server.
+fn parse(args: &[OsString]) -> Result<(Cli, bool), clap::Error> {
+    let matches = Cli::command().try_get_matches_from(args)?;
+    Ok((Cli::from_arg_matches(&matches)?, matches.value_source("server") != Some(ValueSource::DefaultValue)))
+}
+
 /// Runs the command line; the process's exit code.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args: Vec<OsString> = args.into_iter().collect();
-    let cli = match Cli::try_parse_from(&args) {
-        Ok(cli) => cli,
+    let mut args: Vec<OsString> = args.into_iter().collect();
+    let mut parsed = parse(&args);
+    if parsed.as_ref().is_err_and(|e| e.kind() == ErrorKind::UnknownArgument)
+        && let Some(reordered) = flag_order::command_first(Cli::command(), &args)
+    {
+        args = reordered;
+        parsed = parse(&args);
+    }
+    let (cli, is_server_named) = match parsed {
+        Ok(parsed) => parsed,
         Err(e) if !e.use_stderr() || e.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             let _ = e.print();
             return if e.use_stderr() { ExitCode::from(1) } else { ExitCode::SUCCESS };
@@ -176,7 +193,13 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(1);
         }
     };
-    let context = Context_ { server: with_port(&cli.server), speaker, print, ask_back: cli.mode.as_deref() != Some("script") && !cli.json };
+    let context = Context_ {
+        server: with_port(&cli.server),
+        is_server_named,
+        speaker,
+        print,
+        ask_back: cli.mode.as_deref() != Some("script") && !cli.json,
+    };
     let result = match cli.command {
         Command::Status(args) => match status::run(&context, &args) {
             Ok(code) => return code,

@@ -29,9 +29,9 @@ use std::time::{Duration, Instant};
 
 #[derive(Debug, Args)]
 pub(crate) struct ServerFlags {
-    /// Human-readable name for this member
-    #[arg(long, env = "ETCD_NAME", default_value = "default")]
-    pub(super) name: String,
+    /// Human-readable name for this member; the host name by default
+    #[arg(long, env = "ETCD_NAME")]
+    name: Option<String>,
     /// Path to the data directory
     #[arg(long, env = "ETCD_DATA_DIR", default_value = "/var/lib/brickraft")]
     pub(super) data_dir: PathBuf,
@@ -158,6 +158,12 @@ fn listen(flag: &str, text: &str) -> Result<Vec<Url>> {
 }
 
 impl ServerFlags {
+    /// `--name`, else the host name. An `--initial-cluster` that lists a member `default` relies on etcd's default name.
+    pub(super) fn name(&self) -> String {
+        let is_listed = self.initial_cluster.split(',').any(|member| member.trim().starts_with("default="));
+        self.name.clone().or_else(|| crate::address::hostname().filter(|_| !is_listed)).unwrap_or_else(|| "default".into())
+    }
+
     pub(super) fn config(&self) -> Result<ServerConfig> {
         self.unused.check()?;
         ensure!(
@@ -178,7 +184,7 @@ impl ServerFlags {
         // Once it is a member, nobody asks how the cluster began: as in etcd.
         let cluster = initial_cluster(&self.initial_cluster);
         Ok(ServerConfig {
-            name: self.name.clone(),
+            name: self.name(),
             data_dir: self.data_dir.clone(),
             listen_client: listen("--listen-client-urls", &self.listen_client_urls)?,
             advertise_client_urls: list(&self.advertise_client_urls),

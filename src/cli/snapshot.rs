@@ -14,6 +14,9 @@ use std::io::{BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+/// The values of `--write-out`.
+const FORMATS: [&str; 4] = ["simple", "table", "json", "fields"];
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
     /// Store a member's state in a file
@@ -25,9 +28,9 @@ pub(crate) enum Snapshot {
     /// Check a file and say what is in it
     Status {
         file: PathBuf,
-        /// How the answer is printed
-        #[arg(short = 'w', long = "write-out", default_value = "simple", value_parser = ["simple", "table", "json"])]
-        write_out: String,
+        /// Use one of etcdutl's output formats instead of labelled lines
+        #[arg(short = 'w', long = "write-out", value_parser = FORMATS)]
+        write_out: Option<String>,
         #[command(flatten)]
         everywhere: Everywhere,
     },
@@ -62,6 +65,12 @@ pub(crate) struct RestoreArgs {
     /// Count everything before the new revision as compacted
     #[arg(long)]
     mark_compacted: bool,
+    /// Accepted for compatibility with etcdutl; the log is always kept in the data directory
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// Output format; "json" is the same as --json
+    #[arg(short = 'w', long = "write-out", value_parser = FORMATS)]
+    write_out: Option<String>,
     #[command(flatten)]
     everywhere: Everywhere,
 }
@@ -76,9 +85,17 @@ pub(crate) fn run(command: &Snapshot) -> Result<()> {
             }
             Ok(())
         }
-        Snapshot::Status { file, write_out, everywhere } => status(file, if everywhere.json { "json" } else { write_out }),
+        Snapshot::Status { file, write_out, everywhere } => {
+            let default = is_called_as_etcd_tool().then_some("simple");
+            status(file, if everywhere.json { Some("json") } else { write_out.as_deref().or(default) })
+        }
         Snapshot::Restore(args) => run_restore(args),
     }
+}
+
+/// Whether this program runs under the name of one of etcd's tools, whose output scripts parse.
+fn is_called_as_etcd_tool() -> bool {
+    std::env::args_os().next().is_some_and(|program| ["etcdutl", "etcdctl"].iter().any(|tool| Path::new(&program).ends_with(tool)))
 }
 
 /// To another name first, so that the file is whole wherever it is.
@@ -121,15 +138,17 @@ fn open(what: &str, path: &Path, skip_hash: bool, passes: u64) -> Result<BackupR
         .map_err(|e| anyhow!("{}: {e}", path.display()))
 }
 
-fn status(path: &Path, write_out: &str) -> Result<()> {
+fn status(path: &Path, write_out: Option<&str>) -> Result<()> {
     let s = open("check", path, false, 1)?.summary().map_err(|e| anyhow!("{}: {e}", path.display()))?;
     match write_out {
-        "json" => println!("{}", json!({ "hash": s.hash, "revision": s.revision.0, "totalKey": s.keys, "totalSize": s.bytes })),
-        "table" => {
+        Some("json") => println!("{}", json!({ "hash": s.hash, "revision": s.revision.0, "totalKey": s.keys, "totalSize": s.bytes })),
+        Some("table") => {
             let row = vec![format!("{:x}", s.hash), s.revision.0.to_string(), s.keys.to_string(), human_bytes(s.bytes)];
             println!("{}", grid(&["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"], &[row]));
         }
-        _ => println!("{:x}, {}, {}, {}", s.hash, s.revision.0, s.keys, human_bytes(s.bytes)),
+        Some("fields") => println!("\"Hash\" : {}\n\"Revision\" : {}\n\"Keys\" : {}\n\"Size\" : {}", s.hash, s.revision.0, s.keys, s.bytes),
+        Some(_) => println!("{:x}, {}, {}, {}", s.hash, s.revision.0, s.keys, human_bytes(s.bytes)),
+        None => println!("Hash: {:x}\nRevision: {}\nTotal keys: {}\nTotal size: {}", s.hash, s.revision.0, s.keys, human_bytes(s.bytes)),
     }
     Ok(())
 }
@@ -139,6 +158,9 @@ fn run_restore(args: &RestoreArgs) -> Result<()> {
         (args.bump_revision > 0) == args.mark_compacted,
         "--mark-compacted required if --bump-revision > 0, and not allowed without it"
     );
+    if args.wal_dir.is_some() {
+        eprintln!("note: --wal-dir has no effect: the log is kept in the data directory");
+    }
     let members = initial_cluster(&args.initial_cluster)?;
     let data_dir = args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.etcd", args.name)));
     let urls: Vec<String> = args.initial_advertise_peer_urls.split(',').map(|u| u.trim().to_owned()).collect();
@@ -157,7 +179,7 @@ fn run_restore(args: &RestoreArgs) -> Result<()> {
     drop(backup);
     let (member, cluster) = (made.identity.member_id.0, made.identity.cluster_id);
     let volumes: Vec<&str> = made.records.volumes.keys().map(String::as_str).collect();
-    if args.everywhere.json {
+    if args.everywhere.json || args.write_out.as_deref() == Some("json") {
         let left_out = &made.missing;
         println!(
             "{}",

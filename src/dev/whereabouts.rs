@@ -2,10 +2,10 @@
 //! data elsewhere, or on other ports, that is corrected before any brick is opened: one that is looked for in the wrong place would
 //! start anew, empty.
 
-use super::{MEMBERS, UP, VOLUME};
+use super::{MEMBERS, Running, UP, VOLUME, start_members};
+use crate::node::ServerConfig;
 use crate::node::cluster::{Change, all_records, build, succeeded, transaction};
 use crate::node::url::Url;
-use crate::node::{Node, ServerConfig};
 use crate::records::{BrickRecord, ClusterView, brick_key, node_key};
 use crate::signals::Stop;
 use anyhow::{Context, Result, bail, ensure};
@@ -50,17 +50,15 @@ pub(super) fn correct(members: &[ServerConfig], dir: &Path, stop: &Stop) -> Resu
 
 /// Runs the coordination store alone, and changes what it has to say.
 fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> {
-    let mut nodes = Vec::new();
-    for member in members {
-        nodes.push(Node::start(&ServerConfig { listen_brick: None, ..member.clone() }).with_context(|| format!("start {}", member.name))?);
-    }
+    let stores: Vec<ServerConfig> = members.iter().map(|member| ServerConfig { listen_brick: None, ..member.clone() }).collect();
+    let running = start_members(&stores)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start a runtime")?;
     let told = runtime.block_on(async {
         let mut moved = Vec::new();
-        for (node, member) in nodes.iter().zip(members) {
+        for Running { index, node } in &running {
             let status = node.member().last_status();
             let mut info = status.membership.info(status.id).cloned().unwrap_or_default();
-            let url = &member.listen_peer[0];
+            let url = &members[*index].listen_peer[0];
             let known = info.peer_urls.iter().find_map(|u| u.parse::<Url>().ok());
             if let Some(known) = known.filter(|known| known != url) {
                 forward(&known.address, &url.address).await;
@@ -68,10 +66,10 @@ fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> 
                 moved.push((status.id, info));
             }
         }
-        let ids: Vec<NodeId> = nodes.iter().map(|n| n.member().last_status().id).collect();
+        let ids: Vec<(NodeId, &str)> = running.iter().map(|m| (m.node.member().last_status().id, MEMBERS[m.index])).collect();
         let started = Instant::now();
         // Each member in its turn: one may wait for an answer that was lost with a connection to a former port.
-        for node in nodes.iter().cycle() {
+        for Running { node, .. } in running.iter().cycle() {
             let changed = tokio::time::timeout(ATTEMPT, change(node.member(), &moved, &ids, now)).await;
             match changed.unwrap_or_else(|e| Err(e.into())) {
                 Ok(()) => break,
@@ -86,7 +84,7 @@ fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> 
         }
         Ok(())
     });
-    nodes.into_iter().for_each(Node::stop);
+    running.into_iter().for_each(|member| member.node.stop());
     told
 }
 
@@ -110,7 +108,7 @@ async fn forward(from: &str, to: &str) {
     });
 }
 
-async fn change(member: &MemberHandle, moved: &[(NodeId, MemberInfo)], ids: &[NodeId], now: &Whereabouts) -> Result<()> {
+async fn change(member: &MemberHandle, moved: &[(NodeId, MemberInfo)], ids: &[(NodeId, &str)], now: &Whereabouts) -> Result<()> {
     let known = |id| member.last_status().membership.info(id).map(|i| i.peer_urls.clone());
     for (id, info) in moved.iter().filter(|(id, info)| known(*id).as_ref() != Some(&info.peer_urls)) {
         member.conf_change(ConfChange::Update(*id, info.clone())).await?;
@@ -124,9 +122,9 @@ async fn change(member: &MemberHandle, moved: &[(NodeId, MemberInfo)], ids: &[No
 }
 
 /// The records of servers and bricks that name another place.
-fn corrections(view: &ClusterView, ids: &[NodeId], now: &Whereabouts) -> Vec<Change> {
+fn corrections(view: &ClusterView, ids: &[(NodeId, &str)], now: &Whereabouts) -> Vec<Change> {
     let mut changes = Vec::new();
-    for (id, host) in ids.iter().zip(MEMBERS) {
+    for (id, host) in ids {
         let address = format!("{host}:{}", now.brick_port);
         if let Some(node) = view.nodes.get(id).filter(|n| n.address != address) {
             changes.push(Change::put(node_key(*id), &crate::records::NodeRecord { address, ..node.clone() }));

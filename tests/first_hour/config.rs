@@ -72,3 +72,17 @@ fn a_server_runs_by_its_file_below_variables_and_flags() {
     let logged = fs::read_to_string(&log).expect("the log file");
     assert!(logged.contains("name=from-variable") && data.is_dir(), "{logged}");
 }
+
+#[test]
+fn the_yaml_of_etcd_is_checked_too() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    for name in ["etcd.yml", "etcd.conf"] {
+        let path = dir.path().join(name);
+        fs::write(&path, "name: a\nname: 01\nquota-backend-bytes: 8.589934592e+09\nunheard-of: 1\n").expect("write");
+        let said = run(command([BRICKRAFT, "config", "check"]).arg(&path));
+        assert!(said.contains("sets 2 options") && said.contains("unheard-of"), "{said}");
+        refused(&path, "name: a\nelection-timeout: 300\n", &[&format!("{name}:2: "), "5 times"]);
+        refused(&path, "client-transport-security:\n  cert-file: /no/such/file\n", &[&format!("{name}:2: "), "/no/such/file"]);
+    }
+    refused(&dir.path().join("etcd.yml"), "name: [a\n", &["etcd.yml: not valid YAML", "line 1"]);
+}

@@ -64,3 +64,16 @@ fn its_data_goes_on_elsewhere_and_after_its_volume_is_gone() {
     assert_eq!(std::fs::read_dir(dev.mnt()).expect("list").count(), 0);
     assert_eq!(std::fs::read(moved.join("brick-1.deleted-1/file")).expect("read what was deleted"), b"content");
 }
+
+#[test]
+fn it_goes_on_without_a_detached_member() {
+    let mut dev = Dev::start();
+    dev.brickraft(&["peer", "detach", "127.0.0.3"]);
+    dev.daemon.wait_line("127.0.0.3 was removed", Duration::from_secs(60));
+    std::fs::write(dev.mnt().join("file"), "content").expect("write");
+    dev.stop();
+    let data = dev.data();
+    dev.start_elsewhere(&data, &["--peer-port", "3380"]);
+    assert_eq!(std::fs::read(dev.mnt().join("file")).expect("read"), b"content");
+    assert!(dev.brickraft(&["peer", "status"]).contains("Number of Peers: 1"));
+}

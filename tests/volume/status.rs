@@ -76,9 +76,12 @@ fn a_cluster_that_loses_servers_says_so_at_once() {
     lab.hosts[2].kill();
     lab.hosts[0].start();
     let (code, said) = status(&lab, 2);
-    assert!(code == 2 && said.contains("127.0.0.1:24007 does not answer") && said.contains("\n      brickraft server\n"), "{code}: {said}");
-    assert!(said.contains("h2:24007 does not answer either") && said.contains("brickraft --server h1:24007 status"), "{said}");
+    assert!(code == 2 && said.contains("Reported by h1:24007") && said.contains("h3 does not answer"), "{code}: {said}");
+    lab.hosts[0].kill();
+    let (code, said) = status(&lab, 2);
+    assert!(code == 2 && said.contains("h1:24007 does not answer") && said.contains("h2:24007 does not answer"), "{code}: {said}");
     assert_eq!(verdict(&lab, 2), ("in danger".into(), vec!["no-answer".into()]));
+    lab.hosts[0].start();
     lab.hosts[1].start();
     lab.hosts[2].start();
     becomes_well(&lab);

@@ -26,10 +26,10 @@ const ODD_QUOTES: [char; 8] = ['“', '”', '„', '‘', '’', '‚', '«', '
 
 /// A key of the file and its value, as the flag takes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Setting {
+pub(in crate::cli) struct Setting {
     /// The flag's long name.
-    pub(super) flag: String,
-    pub(super) value: String,
+    pub(in crate::cli) flag: String,
+    pub(in crate::cli) value: String,
     pub(super) line: usize,
 }
 
@@ -88,13 +88,18 @@ fn parse(text: &str) -> Result<Document<String>, Problem> {
 }
 
 /// A value as the flag's: lists are joined with commas.
-fn flag_text(value: &Value) -> Result<String, String> {
+/// `as_written` is the file's text if the flag takes text: the name `1.10` must not become `1.1`.
+fn flag_text(value: &Value, as_written: Option<&str>) -> Result<String, String> {
+    let written = as_written.zip(value.span()).and_then(|(file, span)| file.get(span));
+    if let (Value::Integer(_) | Value::Float(_), Some(written)) = (value, written) {
+        return Ok(written.to_owned());
+    }
     Ok(match value {
         Value::String(text) => text.value().trim().to_owned(),
         Value::Integer(number) => number.value().to_string(),
         Value::Float(number) => number.value().to_string(),
         Value::Boolean(truth) => truth.value().to_string(),
-        Value::Array(items) => items.iter().map(flag_text).collect::<Result<Vec<_>, _>>()?.join(","),
+        Value::Array(items) => items.iter().map(|item| flag_text(item, as_written)).collect::<Result<Vec<_>, _>>()?.join(","),
         Value::Datetime(_) => return Err("no option takes a date; put text in \"quotes\"".into()),
         Value::InlineTable(_) => return Err("has keys of its own where a value is wanted".into()),
     })
@@ -133,12 +138,12 @@ fn unknown(command: &Command, key: &str) -> String {
 }
 
 /// One key with its value; `None` where it says nothing, as a variable that is empty.
-fn setting(command: &Command, key: &str, item: &Item, line: usize) -> Result<Option<Setting>, String> {
+fn setting(command: &Command, key: &str, item: &Item, line: usize, file: &str) -> Result<Option<Setting>, String> {
     let Some(value) = item.as_value() else {
         return Err("there are no sections; remove this line, and put the keys below it at the top level".into());
     };
     let arg = find(command, key).ok_or_else(|| unknown(command, key))?;
-    let text = flag_text(value)?;
+    let text = flag_text(value, Some(file).filter(|_| !Number::is_taken_by(arg.get_long().unwrap_or_default())))?;
     if text.is_empty() {
         return Ok(None);
     }
@@ -160,7 +165,7 @@ pub(super) fn contents(command: &Command, text: &str) -> Contents {
     for (key, item) in table {
         let place = table.key(key).and_then(toml_edit::Key::span).or_else(|| item.span()).map_or(0, |span| span.start);
         let line = line_at(document.raw(), place);
-        match setting(command, key, item, line) {
+        match setting(command, key, item, line, document.raw()) {
             Ok(setting) => contents.settings.extend(setting),
             Err(why) => contents.problems.push(Problem { line, why: format!("{key}: {why}") }),
         }
@@ -173,9 +178,17 @@ pub(super) fn contents(command: &Command, text: &str) -> Contents {
 /// # Errors
 /// It cannot be read, or is no text.
 pub(super) fn read(command: &Command, path: &Path) -> Result<Contents> {
+    Ok(contents(command, &text_of(path)?))
+}
+
+/// The text of a configuration file.
+///
+/// # Errors
+/// It cannot be read, is too large, or is not text.
+pub(super) fn text_of(path: &Path) -> Result<String> {
     let open = || format!("open {}", path.display());
     let mut bytes = Vec::new();
     File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes)).with_context(open)?;
     ensure!(bytes.len() as u64 <= BYTES_MAX, "{} has more than {BYTES_MAX} bytes; that is no configuration file", path.display());
-    Ok(contents(command, &decode(bytes).with_context(|| path.display().to_string())?))
+    decode(bytes).with_context(|| path.display().to_string())
 }

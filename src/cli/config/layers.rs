@@ -67,8 +67,8 @@ pub(super) fn command() -> Command {
 /// What a file says, and where: errors that name a flag are shown where it stands.
 #[derive(Clone, Debug, Default)]
 pub(in crate::cli) struct Source {
-    pub(super) path: PathBuf,
-    pub(super) settings: Vec<Setting>,
+    pub(in crate::cli) path: PathBuf,
+    pub(in crate::cli) settings: Vec<Setting>,
 }
 
 impl Source {
@@ -110,7 +110,9 @@ pub(super) fn settle(command: Command, settings: &[Setting], matches: Option<&Ar
     let given = settings.iter().filter(|s| is_open(&s.flag)).map(|s| (s.flag.clone(), s.value.clone())).collect();
     let mut words: Vec<OsString> = clap_words(&command, &given).into_iter().map(OsString::from).collect();
     words.extend(matches.map(|matches| typed(&command, matches)).unwrap_or_default());
-    let matches = command.try_get_matches_from(words).map_err(|e| anyhow!("{}", e.to_string().lines().next().unwrap_or_default()))?;
+    let matches = command
+        .try_get_matches_from(words)
+        .map_err(|e| anyhow!("{}", e.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")))?;
     Ok(ServerFlags::from_arg_matches(&matches)?)
 }
 
@@ -154,6 +156,14 @@ mod tests {
         assert_eq!((config.learners_max, config.initial_cluster.len()), (4, 2));
         let config = started("strict-reconfig-check = false\nlease-reads = false", &["--strict-reconfig-check", "--lease-reads"]);
         assert!(config.is_ok_and(|c| c.lease_reads && c.strict_changes));
+    }
+
+    #[test]
+    fn a_server_is_named_after_its_host_unless_told_otherwise() {
+        let name = |text, words: &[&str]| started(text, words).expect("good").name;
+        assert_eq!(name("", &[]), crate::address::hostname().unwrap_or_else(|| "default".into()));
+        assert_eq!(name("", &["--initial-cluster=b=http://b:1,default=http://a:1"]), "default");
+        assert_eq!([name("name = 1.10", &[]), name("name = 0x1f", &[])], ["1.10", "0x1f"]);
     }
 
     #[test]

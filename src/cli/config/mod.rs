@@ -5,10 +5,11 @@ pub(super) mod layers;
 pub(super) mod numbers;
 mod sample;
 pub(super) mod text;
+pub(super) mod yaml;
 
 use super::Context_;
 use crate::node::join::is_member;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use clap::Subcommand;
 use layers::{DEFAULT_FILE, Source, command_without_variables, settle};
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
-    /// Read a configuration file as a server would, and say what is wrong with it
+    /// Validate a configuration file: TOML for `brickraft server`, or etcd's YAML
     Check {
         #[arg(default_value = DEFAULT_FILE)]
         file: PathBuf,
@@ -26,9 +27,22 @@ pub(crate) enum Config {
     Default,
 }
 
+/// Whether the file is etcd's YAML: by its extension, else by its content.
+fn is_yaml(path: &Path) -> Result<bool> {
+    Ok(match path.extension().and_then(|extension| extension.to_str()) {
+        Some("yml" | "yaml") => true,
+        Some("toml") => false,
+        _ => yaml::is_mapping(&file::text_of(path)?),
+    })
+}
+
 /// What is wrong with a file, a line each; else what it says that does nothing.
 fn check(path: &Path) -> Result<(Vec<String>, Source)> {
-    let contents = file::read(&command_without_variables(), path)?;
+    let etcd_flags = is_yaml(path)?.then(|| super::etcd::flags_from_file(path)).transpose()?;
+    let contents = match &etcd_flags {
+        Some(flags) => file::Contents { settings: flags.source.clone().unwrap_or_default().settings, problems: Vec::new() },
+        None => file::read(&command_without_variables(), path)?,
+    };
     let mut wrong: Vec<String> = contents.problems.iter().map(|p| format!("{}:{}: {}", path.display(), p.line, p.why)).collect();
     for setting in contents.settings.iter().filter(|s| s.flag.ends_with("-file")) {
         if let Err(e) = File::open(&setting.value) {
@@ -39,14 +53,14 @@ fn check(path: &Path) -> Result<(Vec<String>, Source)> {
         bail!("{}", wrong.join("\n"));
     }
     let source = Source { path: path.to_owned(), settings: contents.settings };
-    let flags = settle(command_without_variables(), &source.settings, None)?;
+    let flags = etcd_flags.map_or_else(|| settle(command_without_variables(), &source.settings, None), Ok)?;
     let as_a_whole = || {
         let config = flags.config()?;
         config.check()?;
         if is_member(&config.data_dir) { Ok(()) } else { config.check_beginning() }
     };
     as_a_whole().map_err(|e| source.place(e))?;
-    Ok((flags.without_effect(), source))
+    Ok(([flags.notes.clone(), flags.without_effect()].concat(), source))
 }
 
 pub(crate) fn run(context: &Context_, command: &Config) -> Result<()> {
@@ -56,8 +70,6 @@ pub(crate) fn run(context: &Context_, command: &Config) -> Result<()> {
             Ok(())
         }
         Config::Check { file } => {
-            let is_yaml = file.extension().is_some_and(|e| e == "yml" || e == "yaml");
-            ensure!(!is_yaml, "{}: YAML is for this program under the name etcd: etcd --config-file FILE", file.display());
             let (notes, source) = check(file)?;
             let options: BTreeMap<&str, &str> = source.settings.iter().map(|s| (s.flag.as_str(), s.value.as_str())).collect();
             let answer = serde_json::json!({ "file": file, "options": options, "notes": notes });

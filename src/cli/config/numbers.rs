@@ -71,6 +71,11 @@ impl Number {
         NUMBERS.iter().find(|n| n.flag == flag)
     }
 
+    /// Whether a number in a file is a quantity for `flag`, as opposed to text that looks like a number.
+    pub(super) fn is_taken_by(flag: &str) -> bool {
+        Self::of(flag).is_some() || flag == "auto-compaction-retention"
+    }
+
     fn read(&self, text: &str) -> Option<i128> {
         let text = text.trim();
         text.parse().ok().or_else(|| match self.counts {

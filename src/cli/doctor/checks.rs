@@ -60,6 +60,7 @@ pub(super) fn checks(m: &Machine) -> Vec<Check> {
 
 fn server(m: &Machine) -> Check {
     match &m.server {
+        Err(_) if m.is_client_only => good("Server", "none; this machine is a client"),
         Err(why) => slow("Server", why.clone(), "Its limits, bricks, ports and clocks are not known", &["brickraft server"]),
         Ok(survey) => {
             let ours = survey.servers.iter().find(|s| s.local).and_then(|s| s.machine.as_ref());
@@ -79,12 +80,11 @@ fn server(m: &Machine) -> Check {
 fn io_uring(kernel: &Kernel) -> Check {
     match &kernel.io_uring {
         Ok(()) => good("io_uring", format!("works (Linux {})", kernel.release)),
-        Err(why) => bad(
-            Severity::Danger,
+        Err(why) => slow(
             "io_uring",
-            why.clone(),
-            "No server can run here, and no data be kept; a container's seccomp profile may forbid it, too",
-            vec![Remedy::anywhere("sysctl -w kernel.io_uring_disabled=0")],
+            format!("unavailable: {why}"),
+            "Disk I/O falls back to ordinary system calls, which is slower, and scrub cannot verify checksums. In a container, check the seccomp profile",
+            &["sysctl -w kernel.io_uring_disabled=0"],
         ),
     }
 }
@@ -182,7 +182,7 @@ fn cache(place: &Place) -> Check {
             &what,
             format!("{on}, without barriers"),
             "A power cut loses what fsync had promised, unless the disk's cache has a battery",
-            vec![Remedy::anywhere(format!("mount -o remount,barrier=1 {}  # and take nobarrier out of /etc/fstab", place.mount.display()))],
+            vec![Remedy::anywhere(format!("mount -o remount,barrier {}  # and remove nobarrier from /etc/fstab", place.mount.display()))],
         ),
         (_, Some(true)) => good(&what, format!("{on}; its write cache is emptied at each fsync")),
         (_, Some(false)) => good(&what, format!("{on}; no write cache that a power cut empties")),
@@ -289,7 +289,8 @@ fn ports_of(host: &str, ports: &[&Port]) -> Vec<Check> {
             Use::Clients => (Severity::Degraded, "Clients of the store cannot use it"),
         };
         let number = port.address.rsplit_once(':').map_or("", |(_, number)| number);
-        let open = Remedy::on(host, format!("iptables -I INPUT -p tcp --dport {number} -j ACCEPT"));
+        let iptables = if port.address.starts_with('[') { "ip6tables" } else { "iptables" };
+        let open = Remedy::on(host, format!("{iptables} -I INPUT -p tcp --dport {number} -j ACCEPT"));
         bad(severity, &what, format!("{} cannot be reached: {why}", port.address), costs, vec![open])
     };
     closed.into_iter().map(one).collect()
@@ -320,6 +321,7 @@ mod tests {
             kernel: Kernel { release: "6.14.0".into(), io_uring: Ok(()), fuse: true, fuse_uring: Some(true), passthrough: Some(true) },
             clock: Clock::Synchronised,
             is_root: true,
+            is_client_only: false,
             server: Ok(Survey { servers: vec![server("h1", true), other], ..Survey::default() }),
             open_files_max: Some(1 << 20),
             locked_bytes_max: Some(8 << 20),
@@ -332,14 +334,14 @@ mod tests {
     type Case = (fn(&mut Machine), Severity, &'static str, &'static str);
 
     const CASES: &[Case] = &[
-        (|m| m.kernel.io_uring = Err("EPERM".into()), Severity::Danger, "io_uring", "sysctl -w kernel.io_uring_disabled=0"),
+        (|m| m.kernel.io_uring = Err("EPERM".into()), Severity::Degraded, "io_uring", "sysctl -w kernel.io_uring_disabled=0"),
         (|m| m.kernel.fuse = false, Severity::Degraded, "FUSE", "modprobe fuse"),
         (|m| m.kernel.fuse_uring = Some(false), Severity::Degraded, "FUSE over io_uring", "echo Y > /sys/module/fuse"),
         (|m| m.kernel.passthrough = None, Severity::Degraded, "FUSE passthrough", "modprobe configs"),
         (|m| m.open_files_max = Some(1024), Severity::Degraded, "Open files", "ulimit -Hn"),
         (|m| (m.kernel.release, m.is_root) = ("5.11.2".into(), false), Severity::Degraded, "Locked memory", "ulimit -l"),
         (|m| m.clock = Clock::Alone, Severity::Degraded, "Clock", "apt install chrony"),
-        (|m| m.places[0].barriers = false, Severity::Danger, "Disk of h1:/data/brick", "mount -o remount,barrier=1 /"),
+        (|m| m.places[0].barriers = false, Severity::Danger, "Disk of h1:/data/brick", "mount -o remount,barrier /"),
         (
             |m| m.places[1].file_system = "tmpfs".into(),
             Severity::Danger,

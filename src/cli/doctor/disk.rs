@@ -1,9 +1,11 @@
 //! What the store's log and the bricks lie on, and how fast an fsync is there.
 
 use crate::survey::{Host, Survey, plain};
+use rustix::fs::{Mode, OFlags};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -50,21 +52,30 @@ pub(super) fn look(survey: Option<&Survey>, server: Option<&Host>, data_dir: &Pa
 
 fn place(brick: Option<(String, String)>, dir: &Path, measured_in: &Path) -> Place {
     let info = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let device = dir.metadata().ok().map(|found| (rustix::fs::major(found.dev()), rustix::fs::minor(found.dev())));
-    let found = device.and_then(|device| info.lines().rev().find_map(|line| mounted(line, device, dir)));
-    let (file_system, mount, barriers) = found.unwrap_or_default();
+    let found = mount_id(dir).and_then(|id| info.lines().find_map(|line| mounted(line, id)));
+    let (file_system, mount, barriers, source) = found.unwrap_or_default();
+    // Btrfs reports an anonymous device number for its files; the disk is the mount's source.
+    let disk = source.metadata().ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev());
+    let device = disk.or_else(|| Some(dir.metadata().ok()?.dev())).map(|dev| (rustix::fs::major(dev), rustix::fs::minor(dev)));
     let fsync = fsync(measured_in).map_err(|e| plain(&e.to_string()));
     Place { brick, dir: dir.to_owned(), file_system, mount, barriers, volatile_cache: device.and_then(volatile_cache), fsync }
 }
 
-/// Kind, mount point and barriers, if the line is of that device and above the directory.
-fn mounted(line: &str, device: (u32, u32), dir: &Path) -> Option<(String, PathBuf, bool)> {
+/// The id of the mount that contains `dir`. Unlike a device number or a path prefix, it is right for subvolumes and symbolic links.
+fn mount_id(dir: &Path) -> Option<u64> {
+    let opened = rustix::fs::open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", opened.as_raw_fd())).ok()?;
+    info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok())
+}
+
+/// Type, mount point, barriers and source, if this line of mountinfo describes the mount `id`.
+fn mounted(line: &str, id: u64) -> Option<(String, PathBuf, bool, PathBuf)> {
     let (point, system) = line.split_once(" - ")?;
-    let (point, mut system): (Vec<&str>, _) = (point.split(' ').collect(), system.split(' '));
-    let is_it = point.get(2)? == &format!("{}:{}", device.0, device.1) && dir.starts_with(point.get(4)?);
-    let (kind, options) = (system.next()?, system.nth(1)?);
+    let (mut point, mut system) = (point.split(' '), system.split(' '));
+    point.next().filter(|first| first.parse() == Ok(id))?;
+    let (kind, source, options) = (system.next()?, system.next()?, system.next()?);
     let barriers = !options.split(',').any(|o| matches!(o, "nobarrier" | "barrier=0"));
-    is_it.then(|| (kind.to_owned(), PathBuf::from(point[4]), barriers))
+    Some((kind.to_owned(), point.nth(3)?.replace("\\040", " ").into(), barriers, source.into()))
 }
 
 /// Whether the disk has a cache that must be emptied. A partition has its disk's.
@@ -110,9 +121,8 @@ mod tests {
     #[test]
     fn barriers_are_read_from_the_table_of_mounts() {
         let line = |options: &str| format!("6 28 8:1 / /data rw,relatime shared:1 - ext4 /dev/sda1 {options}");
-        let read = |options: &str| mounted(&line(options), (8, 1), Path::new("/data/brick")).map(|(_, _, barriers)| barriers);
+        let read = |options: &str| mounted(&line(options), 6).map(|(_, _, barriers, _)| barriers);
         assert_eq!([read("rw"), read("rw,barrier=0"), read("rw,nobarrier,discard")], [Some(true), Some(false), Some(false)]);
-        assert_eq!(mounted(&line("rw"), (8, 2), Path::new("/data/brick")), None);
-        assert_eq!(mounted(&line("rw"), (8, 1), Path::new("/database")), None);
+        assert_eq!(mounted(&line("rw"), 28), None);
     }
 }

@@ -10,6 +10,7 @@ mod ports;
 
 use super::Context_;
 use crate::management::{Ask, AskError, ask_as};
+use crate::node::join::is_member;
 use crate::survey::{Remedy, Severity, Survey, plain};
 use anyhow::Result;
 use checks::{Check, checks};
@@ -44,6 +45,8 @@ struct Machine {
     is_root: bool,
     /// What the server of this machine knows, or why it does not tell.
     server: Result<Survey, String>,
+    /// It only mounts volumes, so no server is expected.
+    is_client_only: bool,
     /// The limits of the server, or else of this process.
     open_files_max: Option<u64>,
     locked_bytes_max: Option<u64>,
@@ -70,13 +73,15 @@ fn examine(c: &Context_, args: &DoctorArgs) -> Machine {
     let server = ask_here(c);
     let ours = server.as_ref().ok().and_then(|s| s.servers.iter().find(|s| s.local)?.machine.as_ref());
     let limit = |resource| getrlimit(resource).maximum;
+    let is_client_only = server.is_err() && !c.is_server_named && !is_member(&args.data_dir) && super::status::is_client_only();
     Machine {
+        is_client_only,
         kernel: kernel::look(),
         clock: clock::look(),
         is_root: geteuid().is_root(),
         open_files_max: ours.map_or_else(|| limit(Resource::Nofile), |m| m.open_files_max),
         locked_bytes_max: ours.map_or_else(|| limit(Resource::Memlock), |m| m.locked_bytes_max),
-        places: disk::look(server.as_ref().ok(), ours, &args.data_dir),
+        places: if is_client_only { Vec::new() } else { disk::look(server.as_ref().ok(), ours, &args.data_dir) },
         ports: server.as_ref().map(ports::look).unwrap_or_default(),
         server,
     }

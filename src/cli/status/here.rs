@@ -25,10 +25,11 @@ pub(super) struct Here {
 }
 
 impl Here {
-    /// The servers that it was mounted from.
+    /// The servers that it, or its branches, were mounted from.
     pub(super) fn servers(&self) -> impl Iterator<Item = &str> {
-        let hosts = self.volume.as_ref().and_then(|source| source.rsplit_once(':')).map_or("", |(hosts, _)| hosts);
-        hosts.split(',').filter(|host| !host.is_empty())
+        // `HOSTS:VOLUME`, or `HOST:PORT:VOLUME/DIR=PERMISSION`; the name of a local branch begins with a slash.
+        let sources = self.volume.iter().chain(&self.branches).filter_map(|source| source.split('/').next()?.rsplit_once(':'));
+        sources.flat_map(|(hosts, _)| hosts.split(',')).filter(|host| !host.is_empty())
     }
 }
 
@@ -72,5 +73,7 @@ mod tests {
         let here = |volume: Option<&str>| Here { on: "/m".into(), volume: volume.map(str::to_owned), branches: Vec::new(), trouble: None };
         assert_eq!(here(Some("h1,h2:24008:rep")).servers().collect::<Vec<_>>(), ["h1", "h2:24008"]);
         assert_eq!(here(None).servers().count(), 0);
+        let union = Here { branches: vec!["/a:b=rw".into(), "[fd00::1]:24007:rep/x:y=ro".into()], ..here(None) };
+        assert_eq!(union.servers().collect::<Vec<_>>(), ["[fd00::1]:24007"]);
     }
 }

@@ -4,7 +4,10 @@ mod here;
 mod text;
 
 use super::Context_;
-use crate::management::{Ask, AskError, Whoami, ask, ask_as, with_port};
+use crate::address::{host_of, is_loopback};
+use crate::management::{Ask, AskError, ask_as, with_port};
+use crate::node::ServerConfig;
+use crate::node::join::is_member;
 use crate::survey::{Finding, Kind, Remedy, Severity, Survey, Verdict, is_packaged, judge, plain, start_line};
 use anyhow::Result;
 use clap::Args;
@@ -20,8 +23,6 @@ use std::time::{Duration, Instant};
 const PERIOD: Duration = Duration::from_secs(2);
 /// How long the server may take. It gives the others less than a second.
 const ANSWER: Duration = Duration::from_millis(1500);
-/// How long others have to say that they are there, when it does not answer.
-const OTHERS: Duration = Duration::from_millis(800);
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
@@ -39,6 +40,8 @@ struct Report {
     cluster: Option<Survey>,
     /// Volumes and unions that are mounted on this host.
     mounted_here: Vec<Here>,
+    /// The server that answered.
+    asked: Option<String>,
 }
 
 pub(crate) fn run(c: &Context_, args: &StatusArgs) -> Result<ExitCode> {
@@ -46,7 +49,10 @@ pub(crate) fn run(c: &Context_, args: &StatusArgs) -> Result<ExitCode> {
     loop {
         let began = Instant::now();
         let report = report(c);
-        c.print.show(&report, |report| if is_screen { on_screen(&text::report(report)) } else { text::report(report) });
+        c.print.show(&report, |report| {
+            let text = text::report(report, &c.server);
+            if is_screen { on_screen(&text) } else { text }
+        });
         if !args.watch || !is_read() {
             return Ok(report.verdict.severity().into());
         }
@@ -78,39 +84,63 @@ fn report(c: &Context_) -> Report {
         let here = scope.spawn(here::look);
         (ask_as::<Survey>(&c.speaker, &c.server, &Ask::Survey, ANSWER), here.join().unwrap_or_default())
     });
-    match told {
-        Ok(survey) => Report { verdict: judge(&survey), cluster: Some(survey), mounted_here },
-        Err(e) => Report { verdict: Verdict::of(vec![no_answer(&c.server, &e, &mounted_here)]), cluster: None, mounted_here },
+    let mut silent = match told {
+        Ok(survey) => return Report { verdict: judge(&survey), cluster: Some(survey), mounted_here, asked: Some(c.server.clone()) },
+        Err(e) => vec![(c.server.clone(), e)],
+    };
+    let of_mounts: BTreeSet<String> = mounted_here.iter().flat_map(Here::servers).map(with_port).collect();
+    let others: Vec<&String> = of_mounts.iter().filter(|other| **other != c.server).collect();
+    if !c.is_server_named && !others.is_empty() {
+        if !of_mounts.contains(&c.server) && !has_server_data() {
+            // This machine is only a client: no server is expected here.
+            silent.clear();
+        }
+        for (other, told) in ask_all(c, &others) {
+            match told {
+                Ok(survey) => return Report { verdict: judge(&survey), cluster: Some(survey), mounted_here, asked: Some(other) },
+                Err(e) => silent.push((other, e)),
+            }
+        }
     }
+    Report { verdict: Verdict::of(vec![no_answer(&silent)]), cluster: None, mounted_here, asked: None }
 }
 
-/// The server does not answer: what can be said all the same. Mounts of this host name others.
-fn no_answer(server: &str, e: &AskError, here: &[Here]) -> Finding {
-    let (what, mut remedies) = match e {
+/// Asks several servers in parallel.
+fn ask_all(c: &Context_, servers: &[&String]) -> Vec<(String, Result<Survey, AskError>)> {
+    std::thread::scope(|scope| {
+        let ask = |server: &&String| {
+            let server = (*server).clone();
+            scope.spawn(move || (server.clone(), ask_as(&c.speaker, &server, &Ask::Survey, ANSWER)))
+        };
+        let asked: Vec<_> = servers.iter().map(ask).collect();
+        asked.into_iter().filter_map(|answer| answer.join().ok()).collect()
+    })
+}
+
+/// Whether a server has run on this machine with the default data directory.
+fn has_server_data() -> bool {
+    is_member(&ServerConfig::default().data_dir)
+}
+
+/// Whether this machine mounts volumes and has no server's data.
+pub(super) fn is_client_only() -> bool {
+    !has_server_data() && here::look().iter().any(|mount| mount.servers().any(|server| !is_loopback(host_of(&with_port(server)))))
+}
+
+/// No server answers: lists each with its reason.
+fn no_answer(silent: &[(String, AskError)]) -> Finding {
+    let explain = |(server, e): &(String, AskError)| match e {
         AskError::Unreachable { what, .. } => {
-            let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
-            let is_here = matches!(host, "localhost" | "[::1]") || host.starts_with("127.");
-            let line = start_line(is_packaged());
-            let start = if is_here { Remedy::anywhere(line) } else { Remedy::on(host, line) };
-            (format!("{server} does not answer ({})", plain(what)), vec![start])
+            let (host, line) = (host_of(server), start_line(is_packaged()));
+            let start = if is_loopback(host) { Remedy::anywhere(line) } else { Remedy::on(host, line) };
+            (format!("{server} does not answer ({})", plain(what)), start)
         }
-        AskError::Refused(why) => (format!("{server} does not tell how it is: {why}"), vec![Remedy::anywhere("brickraft peer status")]),
-        AskError::WrongPort { .. } => (e.to_string(), vec![Remedy::anywhere("brickraft --server HOST:PORT status")]),
+        AskError::Refused(why) => (format!("{server} refused the request: {why}"), Remedy::anywhere("brickraft peer status")),
+        AskError::WrongPort { .. } => (e.to_string(), Remedy::anywhere("brickraft --server HOST:PORT status")),
     };
-    let mut told = format!("Nothing is known of the cluster: {what}");
-    let named: BTreeSet<String> = here.iter().flat_map(Here::servers).map(with_port).filter(|other| other != server).collect();
-    let asked: Vec<_> = std::thread::scope(|scope| {
-        let ask = |other| scope.spawn(move || ask::<Whoami>(other, &Ask::Whoami, OTHERS).is_ok());
-        let asked: Vec<_> = named.iter().map(|other| (other, ask(other))).collect();
-        asked.into_iter().map(|(other, answer)| (other, answer.join().unwrap_or(false))).collect()
-    });
-    for (other, answers) in asked {
-        told.push_str(&format!("; {other} {}", if answers { "answers" } else { "does not answer either" }));
-        if answers {
-            remedies.push(Remedy::anywhere(format!("brickraft --server {other} status")));
-        }
-    }
-    Finding { severity: Severity::Danger, kind: Kind::NoAnswer, what: told, volumes: Vec::new(), remedies }
+    let (reasons, remedies): (Vec<String>, Vec<Remedy>) = silent.iter().map(explain).unzip();
+    let what = format!("Cluster state unknown: {}", reasons.join("; "));
+    Finding { severity: Severity::Danger, kind: Kind::NoAnswer, what, volumes: Vec::new(), remedies }
 }
 
 #[cfg(test)]
@@ -121,7 +151,7 @@ mod tests {
     fn a_server_that_is_down_is_told_with_what_to_start() {
         let down = |server: &str| {
             let e = AskError::Unreachable { address: server.into(), what: "Connection refused".into() };
-            no_answer(server, &e, &[])
+            no_answer(&[(server.into(), e)])
         };
         let here = down("127.0.0.1:24007");
         assert_eq!((here.severity, here.remedies), (Severity::Danger, vec![Remedy::anywhere(start_line(is_packaged()))]));

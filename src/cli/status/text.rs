@@ -10,12 +10,15 @@ use std::collections::BTreeSet;
 /// Names of mounts' hosts in a line, at most.
 const HOSTS_MAX: usize = 4;
 
-pub(super) fn report(r: &Report) -> String {
+/// `usual` is the server that is asked first.
+pub(super) fn report(r: &Report, usual: &str) -> String {
     let mut parts = vec![findings(&r.verdict.state, &r.verdict.findings)];
     if let Some(survey) = &r.cluster {
         parts.extend([servers(survey), volumes(survey), heals(survey), moves(survey)]);
     }
     parts.push(mounted(&r.mounted_here));
+    let other = r.asked.as_ref().filter(|asked| *asked != usual);
+    parts.extend(other.map(|asked| format!("Reported by {asked}; no server answers on this machine\n")));
     parts.retain(|part| !part.is_empty());
     parts.join("\n")
 }
