@@ -18,7 +18,7 @@ cd /srv
 ip link set lo up
 export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=127.0.0.1:2379
 fail() { echo "$*" >&2; exit 1; }
-wait_for() { for _ in $(seq 300); do "$@" > /dev/null 2>&1 && return; sleep 0.2; done; fail "after a minute: $*"; }
+wait_for() { local end=$((SECONDS + 60)); until "$@" > /srv/wait.log 2>&1; do [ $SECONDS -lt $end ] || fail "after a minute: $*: $(cat /srv/wait.log)"; sleep 0.2; done; }
 
 dev_start() { "$program" dev --dir /srv/dev --mount /srv/m > /srv/dev.log 2>&1 & dev=$!; wait_for grep -q ^ready /srv/dev.log; }
 dev_stop() { kill -INT "$dev"; wait "$dev" || fail "dev ended badly: $(tail -1 /srv/dev.log)"; }
@@ -55,6 +55,93 @@ fill_tree() {
     touch -d '2020-02-02 02:02:02.123456789 UTC' "$1/docs/long"
 }
 
+# Since 0.2.0: a secured cluster of real servers, with volumes of several groups. It lies in an image, so that inode numbers and
+# ctimes are as the release left them.
+cluster_image() { mkdir -p c && mount -o loop cluster.img c; }
+br() { "$program" --mode script "$@"; }
+bricks() { local volume=$1 n; shift; for n; do echo "127.0.0.${n%[a-z]}:/srv/c/$volume.$n"; done; }
+server() {
+    local host=127.0.0.$1
+    "$program" server --name "s$1" --data-dir "/srv/c/s$1" --listen-client-urls "http://$host:2379" --advertise-client-urls "http://$host:2379" \
+        --listen-peer-urls "http://$host:2380" --initial-advertise-peer-urls "http://$host:2380" --listen-brick-addr "$host:24007" >> "s$1.log" 2>&1 &
+    servers+=($!)
+    wait_for br peer status --server "$host"
+}
+cluster_start() { servers=(); for n in 1 2 3; do server $n; done; }
+cluster_stop() { kill "${servers[@]}"; for pid in "${servers[@]}"; do wait "$pid" || fail "a server failed: $(tail -n 3 s?.log)"; done; }
+attach() { mkdir -p "$1"; "$program" mount -f "127.0.0.1:$1" "$1" -o credential=/srv/c/app.credential >> mount.log 2>&1 & mounted=$!; wait_for mountpoint "$1"; }
+detach() { umount "$1"; wait "$mounted" || fail "the mount of $1 failed: $(tail -n 3 mount.log)"; }
+definitions() {
+    br volume list
+    for volume in wide grown; do br volume info $volume | grep -o '127[0-9.]*:/srv[^ ]*'; done
+    br volume get wide client.ssl | grep -ow 'on\|off'
+    br volume get wide cluster.min-free-disk | grep -o '[0-9]*%'
+    br credential list | grep -ow app
+    etcdctl get leased --write-out=fields | grep '"Lease"\|"Value"'
+}
+# Directories in every group, one that is spread over all of them, and names whose data is in another group.
+fill_groups() {
+    fill_tree "$1"
+    mkdir "$1/spread"; setfattr -n user.brickraft.spread -v 1 "$1/spread"
+    for i in $(seq 16); do mkdir "$1/d$i"; for name in "d$i/stays" "d$i/moves" "spread/f$i"; do numbers "$i" 30 > "$1/$name"; done; done
+    for i in $(seq 8); do mv "$1/d$i/moves" "$1/d$((i + 8))/moved"; ln "$1/d$i/stays" "$1/d$((i + 8))/linked"; done
+    mv "$1/d1" "$1/d2/below"
+}
+make_cluster() {
+    truncate -s 4G cluster.img; mkfs.ext4 -q -N 16384 -O ^has_journal cluster.img; cluster_image
+    cluster_start
+    br peer probe 127.0.0.2; br peer probe 127.0.0.3; br cluster secure
+    br credential create app --read-only --output /srv/c/app.credential
+    etcdctl put leased held --lease "$(etcdctl lease grant 1000000000 | cut -d' ' -f2)"
+    br volume create wide replica 2 $(bricks wide 1a 2a 2b 3b 3c 1c) force
+    br volume set wide client.ssl on cluster.min-free-disk 7%
+    br volume create grown replica 2 $(bricks grown 1a 2a) force
+    for volume in wide grown; do br volume start $volume; wait_for br status; attach $volume; fill_groups $volume; detach $volume; done
+    br volume add-brick grown $(bricks grown 2b 3b) force; br volume rebalance grown start --wait
+    for volume in wide grown; do attach $volume; tree $volume > $volume.txt; detach $volume; done
+    wait_for br status
+    definitions > definitions.txt
+    "$program" snapshot save /srv/cluster.db
+    # All at once, so that no brick leaves its group after the snapshot.
+    kill -KILL "${servers[@]}"; wait
+    fstrim c; wait_for umount c
+}
+check_volumes() {
+    wait_for br status
+    for volume in wide grown; do
+        attach $volume
+        tree $volume | diff $volume.txt - || fail "volume $volume is not as it was, $1"
+        for dir in $volume/d? $volume/spread; do echo "$1" > "$dir/written"; [ "$(cat "$dir/written")" = "$1" ]; rm "$dir/written"; done
+        detach $volume
+    done
+}
+check_cluster() {
+    cluster_image
+    br brick export --to /srv/exported c/wide.{1a,2b,3c} > export.log 2>&1 || fail "$(tail -n 3 export.log)"
+    diff <(grep '^[0-9a-f]\{64\}' wide.txt) <(tree exported | grep '^[0-9a-f]\{64\}') || fail "the export does not hold the files"
+    for round in first second; do
+        cluster_start
+        check_volumes "at the $round start"
+        definitions | diff definitions.txt - || fail "the definitions are not as they were, at the $round start"
+        if br mount 127.0.0.1:wide wide > refused.log 2>&1; then fail "a mount without a credential was admitted"; fi
+        cluster_stop
+    done
+}
+# The snapshot with the bricks as they were when it was taken.
+check_cluster_backup() {
+    wait_for umount c; rm cluster.img; tar -xJf "$archive" cluster.img; cluster_image
+    for n in 1 2 3; do
+        rm -r "c/s$n"
+        br snapshot restore /srv/cluster.db --data-dir "/srv/c/s$n" --name "s$n" --initial-advertise-peer-urls "http://127.0.0.$n:2380" \
+            --initial-cluster s1=http://127.0.0.1:2380,s2=http://127.0.0.2:2380,s3=http://127.0.0.3:2380 > restore.log 2>&1 || fail "$(tail -1 restore.log)"
+    done
+    cluster_start
+    wait_for br status
+    br cluster secure; rm c/app.credential; br credential create app2 --read-only --output /srv/c/app.credential
+    check_volumes "after the restore"
+    cluster_stop
+}
+
 case $what in
 make)
     mkdir m u
@@ -76,7 +163,8 @@ make)
     tree u > u.txt
     union_stop
     wait_for umount b; sleep 1
-    tar --xattrs --xattrs-include='*' --acls --sparse --hole-detection=raw -cJf "$archive" dev backup.db branches.img ./*.txt
+    make_cluster
+    tar --xattrs --xattrs-include='*' --acls --sparse --hole-detection=raw -cJf "$archive" dev backup.db branches.img cluster.{db,img} ./*.txt
     ;;
 check)
     tar --xattrs --xattrs-include='*' --acls -xJf "$archive"
@@ -94,6 +182,7 @@ check)
         echo "$round" > u/written; [ "$(cat u/written)" = "$round" ]; rm u/written
         union_stop
     done
+    if [ -e cluster.img ]; then check_cluster; check_cluster_backup; fi
     "$program" snapshot restore /srv/backup.db --data-dir /srv/restored --name m0 --initial-cluster m0=http://127.0.0.1:2380 \
         --initial-advertise-peer-urls http://127.0.0.1:2380 > restore.log 2>&1 || fail "$(tail -1 restore.log)"
     "$program" server --name m0 --data-dir /srv/restored > server.log 2>&1 &

@@ -1,7 +1,7 @@
 //! What a release promised stays true: the data that its program wrote opens whole, and its command lines work.
 //!
 //! Files are named after the release's commit. For a new one, `data.sh make BINARY NAME.tar.xz` writes its data with its own
-//! program, `NAME.txt` gets the command lines of its README, and `NAME.program.xz` the program itself, built small.
+//! program, and `NAME.txt` gets the command lines of its manual. The program itself stays outside the repository: see `upgrade.rs`.
 
 #[path = "../volume/lab.rs"]
 #[allow(dead_code, reason = "not all of it is used here")]
@@ -27,7 +27,8 @@ fn releases(ending: &str) -> Vec<PathBuf> {
     found
 }
 
-/// A cluster's members, bricks, a backup, and a union's branches with whiteouts, renamed directories and lazy copies.
+/// A cluster's members, bricks, a backup, and a union's branches with whiteouts, renamed directories and lazy copies. Since 0.2.0 also a
+/// secured cluster with volumes of several groups, and its backup.
 #[test]
 fn data_of_each_release_opens_whole() {
     for archive in releases(".tar.xz") {

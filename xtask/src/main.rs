@@ -8,7 +8,7 @@ mod deb;
 mod suites;
 
 use anyhow::{Context, Result, bail, ensure};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::OnceLock;
 use std::time::Instant;
@@ -37,6 +37,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("setpriv", "util-linux"),
     ("getfacl", "acl"),
     ("strip", "binutils"),
+    ("zstd", "zstd"),
+    ("lintian", "lintian"),
     ("chromium", "chromium"),
     ("chromedriver", "chromium-driver"),
 ];
@@ -50,6 +52,11 @@ const TOOLS: &[(&str, &str)] = &[("fsx", "0.3.2"), ("pjdfstest", "0.2.2")];
 
 /// No documentation has code to run, and looking for it takes a minute.
 const TARGETS: [&str; 3] = ["--lib", "--bins", "--tests"];
+
+/// Names the directory of the released programs, which are too large for the repository.
+const RELEASED: &str = "BRICKRAFT_RELEASED";
+/// What the names of the tests that need them begin with.
+const UPGRADE_TESTS: &str = "upgrade::a_cluster_is_upgraded";
 
 const USAGE: &str = "usage: cargo xtask test [FILTER...] | setup | suites [etcd-client|etcd3] | deb";
 
@@ -77,7 +84,7 @@ fn main() -> ExitCode {
 
 fn found(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let extra = ["/usr/sbin", "/sbin"].map(std::path::PathBuf::from);
+    let extra = ["/usr/sbin", "/sbin"].map(PathBuf::from);
     std::env::split_paths(&path).chain(extra).any(|dir| dir.join(program).is_file())
 }
 
@@ -221,7 +228,7 @@ fn lint() -> Result<()> {
     }
     for manifest in ["Cargo.toml", "benches/Cargo.toml"] {
         let manifest = ["--manifest-path", manifest];
-        run(cargo().arg("fmt").args(manifest).args(["--all", "--check"])).context("`cargo fmt` mends this")?;
+        run(cargo().arg("fmt").args(manifest).args(["--all", "--check"])).context("`cargo fmt` fixes this")?;
         let clippy = ["--quiet", "--workspace", "--all-targets", "--target-dir", "target", "--", "-D", "warnings"];
         run(cargo().arg("clippy").args(manifest).args(clippy))?;
     }
@@ -231,6 +238,7 @@ fn lint() -> Result<()> {
 /// Cargo's own runner, so that nothing but the toolchain is needed; its closing lines end the output. With filters only
 /// the tests that they name.
 fn test(filters: &[String]) -> Result<()> {
+    let released = released()?;
     if filters.is_empty() {
         timed("rustfmt and clippy", lint)?;
     }
@@ -243,9 +251,23 @@ fn test(filters: &[String]) -> Result<()> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         tests.env("RUST_TEST_THREADS", (2 * cores).to_string());
     }
+    match &released {
+        Some(dir) => tests.env(RELEASED, dir),
+        None => tests.args(["--skip", UPGRADE_TESTS]),
+    };
     let status = tests.status().context("run cargo test")?;
+    if released.is_none() {
+        eprintln!("xtask: the rolling-upgrade test was left out: set {RELEASED} to the directory of the released programs to run it");
+    }
     ensure!(status.success(), "tests failed");
     Ok(())
+}
+
+/// The directory of the released programs, if the variable names one.
+fn released() -> Result<Option<PathBuf>> {
+    let Some(dir) = std::env::var_os(RELEASED).filter(|dir| !dir.is_empty()).map(PathBuf::from) else { return Ok(None) };
+    ensure!(dir.is_dir(), "{RELEASED}={}: not a directory; unset it to leave the rolling-upgrade test out", dir.display());
+    Ok(Some(dir.canonicalize()?))
 }
 
 /// Tells how long a part took.
