@@ -272,6 +272,9 @@ pub(crate) fn run(args: &ServerFlags) -> Result<()> {
         tracing::warn!("{note}");
     }
     let signals = Stop::install()?;
+    if config.listen_brick.is_some() {
+        bound_start_up()?;
+    }
     let node = match start(&config, &signals) {
         // Nobody should start it again and again for that.
         Err(e) if e.is::<Removed>() => {
@@ -323,6 +326,16 @@ fn serves(config: &ServerConfig, status: &MemberStatus, started: Instant) -> boo
     let told = status.membership.info(status.id).is_some_and(|info| !info.client_urls.is_empty());
     let nothing_to_tell = config.advertise_client_urls.is_empty() && config.listen_client.iter().all(Url::is_wildcard);
     status.leader.is_some() && (told || nothing_to_tell || started.elapsed() > INTRODUCTION)
+}
+
+/// Reports readiness to systemd after a while even without a leader: boot and package upgrades must not wait for other servers.
+fn bound_start_up() -> Result<()> {
+    const START_UP_MAX: Duration = Duration::from_secs(10);
+    std::thread::Builder::new().name("start-up".into()).spawn(|| {
+        std::thread::sleep(START_UP_MAX);
+        tell_service_manager();
+    })?;
+    Ok(())
 }
 
 /// systemd's `Type=notify`, as etcd has it: the variable names a datagram socket, `@` standing for an abstract one.
