@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 /// `dev`'s flags.
 #[derive(Debug, Args)]
 pub struct DevArgs {
-    /// Keep the data here [default: brickraft-dev under the user's state home]
+    /// Data directory [default: brickraft-dev in $XDG_STATE_HOME or ~/.local/state]
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Mount the volume here [default: DIR/mnt]
@@ -38,13 +38,13 @@ pub struct DevArgs {
     /// Do not mount
     #[arg(long)]
     no_mount: bool,
-    /// The port of the etcd endpoints on 127.0.0.1, 127.0.0.2 and 127.0.0.3
+    /// Client port of the etcd endpoints on 127.0.0.1, 127.0.0.2 and 127.0.0.3
     #[arg(long, default_value_t = 2379, value_parser = clap::value_parser!(u16).range(1..))]
     client_port: u16,
-    /// The port at which members meet
+    /// Port for peer traffic
     #[arg(long, default_value_t = 2380, value_parser = clap::value_parser!(u16).range(1..))]
     peer_port: u16,
-    /// The port of bricks, mounts and management
+    /// Port for brick, mount and management traffic
     #[arg(long, default_value_t = BRICK_PORT, value_parser = clap::value_parser!(u16).range(1..))]
     brick_port: u16,
 }
@@ -61,7 +61,7 @@ const UP: Duration = Duration::from_secs(60);
 pub fn run(args: &DevArgs, json_output: bool) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!(
-            "`dev` needs root, because bricks keep owners and trusted attributes and the mount serves all users. Run: sudo {} dev",
+            "`dev` needs root to set file owners and trusted.* attributes on bricks, and to mount for all users. Run: sudo {} dev",
             program()
         );
     }
@@ -130,8 +130,8 @@ fn lock(dir: &Path) -> Result<std::fs::File> {
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => bail!(
-            "`dev` is running already, with its data in {}: Ctrl-C in its terminal stops it. A second one beside it needs --dir, --client-port, \
-             --peer-port and --brick-port of its own",
+            "`dev` is running already with its data in {}; stop it with Ctrl-C in its terminal. A second instance needs its own \
+             --dir, --client-port, --peer-port and --brick-port",
             dir.display()
         ),
         Err(e) => Err(e).with_context(|| format!("lock {}", dir.display())),
@@ -141,7 +141,7 @@ fn lock(dir: &Path) -> Result<std::fs::File> {
 fn default_dir() -> Result<PathBuf> {
     let home = || std::env::var_os("HOME").map(|h| Path::new(&h).join(".local/state"));
     let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(home);
-    Ok(state.context("neither XDG_STATE_HOME nor HOME is set; name a directory with --dir")?.join("brickraft-dev"))
+    Ok(state.context("neither XDG_STATE_HOME nor HOME is set; specify a directory with --dir")?.join("brickraft-dev"))
 }
 
 /// Makes the directory, and gives its full name; what a killed run left mounted there is taken away.
@@ -156,12 +156,12 @@ fn prepare_mount_point(dir: &Path) -> Result<PathBuf> {
     let dir = dir.canonicalize()?;
     ensure!(
         holders::mounted(&dir).is_none(),
-        "something is mounted on {} already: end that by `umount {}`, or name another place with --mount",
+        "something is already mounted on {}; run `umount {}`, or choose another directory with --mount",
         dir.display(),
         quoted(&dir)
     );
     let mut entries = std::fs::read_dir(&dir).with_context(|| format!("read {}", dir.display()))?;
-    ensure!(entries.next().is_none(), "the mount point {} is not empty: name another one with --mount", dir.display());
+    ensure!(entries.next().is_none(), "the mount point {} is not empty; choose another with --mount", dir.display());
     Ok(dir)
 }
 
@@ -250,7 +250,7 @@ fn serve(args: &DevArgs, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, runn
             let client = client::open(&servers, VOLUME, ClientOptions::default(), None)?;
             let source = if args.brick_port == BRICK_PORT { hosts[0] } else { server };
             let options = MountOptions { source: format!("{source}:{VOLUME}"), ..MountOptions::default() };
-            Some(Mount::new(Arc::new(client), m, &options).with_context(|| format!("mount on {} (--no-mount does without)", m.display()))?)
+            Some(Mount::new(Arc::new(client), m, &options).with_context(|| format!("mount on {} (--no-mount skips this)", m.display()))?)
         }
         None => None,
     };
@@ -303,7 +303,7 @@ fn unmount(mount: Mount, dir: &Path) {
         let holders = held.holders();
         if result.is_some() || !holders.is_empty() {
             let who = if holders.is_empty() { "another process".into() } else { holders.join(", ") };
-            eprintln!("{} is held by {who}; it is taken away all the same", dir.display());
+            eprintln!("{} is in use by {who}; detaching it anyway", dir.display());
             break;
         }
     }
@@ -332,7 +332,7 @@ fn greet(args: &DevArgs, server: &str, mount_dir: Option<&Path>, endpoints: &[St
     }
     println!("  {me}{server_flag} volume status {VOLUME}");
     println!("  {me} member list{endpoints_flag}");
-    println!("ready; Ctrl-C stops everything, the data stays");
+    println!("ready; Ctrl-C stops everything and keeps the data");
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 #       static_configs:
 #         - targets: [HOST1:2379, HOST2:2379, HOST3:2379]
 #
-# docs/metrics.md tells what each metric means.
+# docs/metrics.md describes each metric.
 
 groups:
   - name: brickraft-volumes
@@ -17,8 +17,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.brick }} of volume {{ $labels.volume }} lacks changes"
-          description: "It is away, or is healed just now: brickraft volume status {{ $labels.volume }}"
+          summary: "{{ $labels.brick }} of volume {{ $labels.volume }} is out of sync"
+          description: "The brick is offline or being healed. See brickraft volume status {{ $labels.volume }}"
 
       - alert: BrickDown
         expr: brickraft_brick_up == 0
@@ -26,8 +26,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.brick }} of volume {{ $labels.volume }} does not run, though its server does"
-          description: "brickraft volume status {{ $labels.volume }} says why"
+          summary: "{{ $labels.brick }} of volume {{ $labels.volume }} is down, although its server is up"
+          description: "For the reason, see brickraft volume status {{ $labels.volume }}"
 
       - alert: LastCopy
         expr: |
@@ -37,8 +37,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "One copy is left of a part of volume {{ $labels.volume }}"
-          description: "If its disk fails now, data is lost: brickraft volume status {{ $labels.volume }}"
+          summary: "Replica group {{ $labels.group }} of volume {{ $labels.volume }} has only one in-sync brick"
+          description: "If its disk fails, data will be lost. See brickraft volume status {{ $labels.volume }}"
 
       - alert: VolumeStands
         expr: |
@@ -48,8 +48,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "A part of volume {{ $labels.volume }} has no primary: mounts wait"
-          description: "The bricks that have every change are away: brickraft volume status {{ $labels.volume }}"
+          summary: "Replica group {{ $labels.group }} of volume {{ $labels.volume }} has no primary; client I/O is blocked"
+          description: "All in-sync bricks are offline. See brickraft volume status {{ $labels.volume }}"
 
       - alert: HealDoesNotEnd
         expr: brickraft_heal_entries > 0
@@ -57,8 +57,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.brick }} of volume {{ $labels.volume }} has not been whole for two hours"
-          description: "brickraft volume heal {{ $labels.volume }} info names what is left, and why"
+          summary: "{{ $labels.brick }} of volume {{ $labels.volume }} has had entries to heal for two hours"
+          description: "brickraft volume heal {{ $labels.volume }} info lists the remaining entries and errors"
 
       - alert: BrickNearlyFull
         expr: |
@@ -68,7 +68,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The disk of {{ $labels.brick }} has less than a tenth left, of its room or of its inodes"
+          summary: "The disk of {{ $labels.brick }} has less than 10% free space or inodes"
           description: "Remove files, or add bricks: brickraft volume add-brick {{ $labels.volume }}"
 
       - alert: DamagedFiles
@@ -77,8 +77,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} files of {{ $labels.brick }} are damaged, and were not mended from another copy"
-          description: "Look at the disk, and at brickraft volume heal {{ $labels.volume }} info"
+          summary: "{{ $value }} files on {{ $labels.brick }} are corrupted and have not been repaired"
+          description: "Check the disk, and see brickraft volume heal {{ $labels.volume }} info"
 
   - name: brickraft-store
     rules:
@@ -88,7 +88,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The server {{ $labels.instance }} does not answer"
+          summary: "Server {{ $labels.instance }} is unreachable"
 
       - alert: NoLeader
         expr: etcd_server_has_leader == 0
@@ -96,8 +96,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The member {{ $labels.instance }} knows no leader: it takes no changes"
-          description: "A majority of the members must run and reach each other: brickraft peer status"
+          summary: "Member {{ $labels.instance }} has no leader and cannot accept writes"
+          description: "A majority of the members must be up and able to reach each other. See brickraft peer status"
 
       - alert: SlowFsync
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
@@ -105,8 +105,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The log's disk of {{ $labels.instance }} takes {{ $value }} s to sync"
-          description: "Elections and changes of primaries become slow; give --data-dir a faster disk"
+          summary: "p99 WAL fsync latency on {{ $labels.instance }} is {{ $value }} s"
+          description: "Writes, elections and failovers are slow. Move --data-dir to a faster disk"
 
       - alert: UnionDown
         expr: brickraft_union_up == 0
@@ -114,5 +114,5 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The union on {{ $labels.mountpoint }} of {{ $labels.instance }} does not answer"
-          description: "Its log in /var/log/brickraft says why; unmount it and mount it again"
+          summary: "The union on {{ $labels.mountpoint }} of {{ $labels.instance }} is not responding"
+          description: "Check its log in /var/log/brickraft, then unmount it and mount it again"

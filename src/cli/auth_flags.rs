@@ -8,13 +8,13 @@ use std::time::Duration;
 
 #[derive(Debug, Args)]
 pub(super) struct AuthArgs {
-    /// Clients' tokens: "simple", or "jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m"
+    /// Authentication token type: "simple", or "jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m"
     #[arg(long, env = "ETCD_AUTH_TOKEN", default_value = "simple")]
     auth_token: String,
     /// Time to live of simple tokens, in seconds
     #[arg(long, env = "ETCD_AUTH_TOKEN_TTL", default_value_t = 300)]
     auth_token_ttl: u32,
-    /// Cost of hashing passwords with bcrypt: each step doubles it
+    /// bcrypt cost for hashing passwords; each step doubles the time
     #[arg(long, env = "ETCD_BCRYPT_COST", default_value_t = BCRYPT_COST_DEFAULT)]
     bcrypt_cost: u32,
 }
@@ -36,7 +36,7 @@ impl AuthArgs {
         };
         let settings = AuthSettings { bcrypt_cost: self.bcrypt_cost, tokens };
         if settings.cost() != self.bcrypt_cost {
-            tracing::warn!("--bcrypt-cost {}: bcrypt's costs go from 4 to 31; using {}", self.bcrypt_cost, settings.cost());
+            tracing::warn!("--bcrypt-cost {}: must be from 4 to 31; using {}", self.bcrypt_cost, settings.cost());
         }
         Ok(settings)
     }

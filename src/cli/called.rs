@@ -15,16 +15,16 @@ const MOUNT_FAILED: i32 = 32;
 /// What its helpers are asked for besides.
 #[derive(Debug, Args)]
 pub(super) struct Called {
-    /// mount(8) called
+    /// Called by mount(8)
     #[arg(long, hide = true)]
     helper: bool,
     /// Do everything but mount
     #[arg(long, hide = true)]
     pub(super) fake: bool,
-    /// Pass over options that nobody knows
+    /// Ignore unknown options
     #[arg(long, hide = true)]
     pub(super) sloppy: bool,
-    /// Mount in the mount namespace of this process, or that this file stands for
+    /// Mount in the mount namespace of this process ID or namespace file
     #[arg(long, hide = true)]
     namespace: Option<PathBuf>,
 }
@@ -56,7 +56,7 @@ impl Called {
         match self.namespace {
             // Its own name may lead to nothing there.
             Some(_) => Ok("/proc/self/exe".into()),
-            None => std::env::current_exe().context("find this program's file"),
+            None => std::env::current_exe().context("find the path of this executable"),
         }
     }
 }

@@ -15,20 +15,20 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Credential {
-    /// Write a credential to a file, which lets its owner in from elsewhere
+    /// Create a credential file for access from other machines
     Create {
-        /// What it is called in lists and in auth.ssl-allow
+        /// The credential's name, as used in auth.ssl-allow
         name: String,
-        /// It may mount volumes, and change nothing of the cluster
+        /// Allow mounting volumes, but no changes to the cluster
         #[arg(long)]
         read_only: bool,
-        /// Where to [default: NAME.credential]
+        /// Output file [default: NAME.credential]
         #[arg(long, short = 'o', value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Those that there are
+    /// List credentials
     List,
-    /// End one, at once
+    /// Revoke a credential immediately
     Revoke { name: String },
 }
 
@@ -37,10 +37,9 @@ pub(crate) fn run(c: &Context_, command: &Credential) -> Result<()> {
         Credential::Create { name, read_only, output } => create(c, name, *read_only, output.as_deref()),
         Credential::List => {
             let all: Vec<Value> = c.ask(&Ask::CredentialList).map_err(|e| anyhow!("credential list: failed: {e}"))?;
-            c.print.show(
-                &all,
-                |all| if all.is_empty() { "No credentials; `brickraft credential create` makes one".into() } else { list(all) },
-            );
+            c.print.show(&all, |all| {
+                if all.is_empty() { "No credentials; create one with `brickraft credential create`".into() } else { list(all) }
+            });
             Ok(())
         }
         Credential::Revoke { name } => {
@@ -55,7 +54,7 @@ pub(crate) fn run(c: &Context_, command: &Credential) -> Result<()> {
 fn list(all: &[Value]) -> String {
     let row = |one: &Value| {
         let may = if one["read_only"] == true { "mount" } else { "mount, change the cluster" };
-        let authority = if one["old"] == true { "old: make it anew" } else { "current" };
+        let authority = if one["old"] == true { "old: recreate it" } else { "current" };
         vec![one["name"].as_str().unwrap_or_default().to_owned(), may.into(), authority.into()]
     };
     table(&["Name", "May", "Authority"], &all.iter().map(row).collect::<Vec<_>>())
@@ -64,9 +63,9 @@ fn list(all: &[Value]) -> String {
 /// The key is made here and leaves this machine in the file only: the server signs what belongs to it.
 fn create(c: &Context_, name: &str, read_only: bool, output: Option<&Path>) -> Result<()> {
     let failed = |e: &dyn std::fmt::Display| anyhow!("credential create: {name}: failed: {e}");
-    ensure!(!name.contains('/'), failed(&"a name has no slash; --output says where the file goes"));
+    ensure!(!name.contains('/'), failed(&"the name must not contain a slash; use --output to choose the file"));
     let path = output.map_or_else(|| PathBuf::from(format!("{name}.credential")), Path::to_owned);
-    let key = KeyPair::generate().context("make a key")?;
+    let key = KeyPair::generate().context("generate a key")?;
     let public_key = hex::encode(key.der_bytes());
     // First of all, so that nothing is signed for a file that cannot be written.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
@@ -85,7 +84,7 @@ fn create(c: &Context_, name: &str, read_only: bool, output: Option<&Path>) -> R
     let path = std::path::absolute(&path)?;
     c.print.show(&json!({ "credential": path }), |_| {
         format!(
-            "credential create: {name}: success: {0}\nuse it by `brickraft --credential {0} ...`, or mount -o credential={0}",
+            "credential create: {name}: success: {0}\nuse it with `brickraft --credential {0} ...`, or mount -o credential={0}",
             path.display()
         )
     });

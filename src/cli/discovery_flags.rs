@@ -14,37 +14,37 @@ const ANSWER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(super) struct DiscoveryArgs {
-    /// URL of a list at an etcd's v2 API, by which the founders of a new cluster find each other
+    /// Discovery URL used to bootstrap the cluster (etcd v2 discovery)
     #[arg(long, env = "ETCD_DISCOVERY", default_value = "", hide_default_value = true)]
     discovery: String,
-    /// The same at an etcd's v3 API: comma-separated endpoints
+    /// Comma-separated endpoints of the discovery service (etcd v3 discovery)
     #[arg(long, env = "ETCD_DISCOVERY_ENDPOINTS", default_value = "", hide_default_value = true)]
     discovery_endpoints: String,
-    /// The list's token there
+    /// Discovery token of the cluster (etcd v3 discovery)
     #[arg(long, env = "ETCD_DISCOVERY_TOKEN", default_value = "", hide_default_value = true)]
     discovery_token: String,
-    /// How long a request to the discovery service may take
+    /// Timeout for requests to the discovery service
     #[arg(long, env = "ETCD_DISCOVERY_REQUEST_TIMEOUT", default_value = "5s", hide = true)]
     discovery_request_timeout: String,
-    /// Endpoints without a scheme speak no TLS
+    /// Disable TLS for discovery endpoints without a scheme
     #[arg(
         long, env = "ETCD_DISCOVERY_INSECURE_TRANSPORT", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, hide = true,
         default_value = "true", default_missing_value = "true", value_parser = BoolishValueParser::new()
     )]
     discovery_insecure_transport: bool,
-    /// Take any certificate of the discovery service
+    /// Skip verification of the discovery service's certificate
     #[arg(
         long, env = "ETCD_DISCOVERY_INSECURE_SKIP_TLS_VERIFY", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, hide = true,
         default_value = "false", default_missing_value = "true", value_parser = BoolishValueParser::new()
     )]
     discovery_insecure_skip_tls_verify: bool,
-    /// Certificate authorities for the discovery service
+    /// CA bundle for verifying the discovery service
     #[arg(long, env = "ETCD_DISCOVERY_CACERT", default_value = "", hide = true)]
     discovery_cacert: String,
-    /// Certificate to show to it
+    /// Client certificate file for the discovery service
     #[arg(long, env = "ETCD_DISCOVERY_CERT", default_value = "", hide = true)]
     discovery_cert: String,
-    /// Its key
+    /// Client key file for the discovery service
     #[arg(long, env = "ETCD_DISCOVERY_KEY", default_value = "", hide = true)]
     discovery_key: String,
 }
@@ -58,7 +58,7 @@ fn take_apart(url: &str) -> Result<(String, String, Option<bool>)> {
         Some(_) => bail!("{url}: the scheme must be http or https"),
     };
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    ensure!(!host.is_empty(), "{url} names no host");
+    ensure!(!host.is_empty(), "{url} has no host");
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let port = if tls == Some(true) { 443 } else { 80 };
     Ok((if has_port { host.to_owned() } else { format!("{host}:{port}") }, path.trim_end_matches('/').to_owned(), tls))
@@ -81,7 +81,7 @@ impl DiscoveryArgs {
         );
         if !self.discovery.is_empty() {
             let (address, path, tls) = take_apart(&self.discovery).context("--discovery")?;
-            ensure!(!path.is_empty(), "--discovery={}: the URL names no list, such as https://HOST/TOKEN", self.discovery);
+            ensure!(!path.is_empty(), "--discovery={}: the URL has no token; expected https://HOST/TOKEN", self.discovery);
             let tls = match tls {
                 Some(true) => Some(Connector::for_protocol(b"http/1.1", &systems_trust()?, None).context("--discovery")?),
                 _ => None,

@@ -50,43 +50,43 @@ impl Args for Everywhere {
 /// All texts, because etcdctl counts an empty variable as none.
 #[derive(Debug, Args)]
 pub(crate) struct Endpoint {
-    /// Comma-separated URLs of members' client ports [default: those of --server, or 127.0.0.1:2379]
+    /// Comma-separated client URLs [default: those of --server, or 127.0.0.1:2379]
     #[arg(long, env = "ETCDCTL_ENDPOINTS", default_value = "", hide_default_value = true)]
     endpoints: String,
-    /// NAME[:PASSWORD], where users are in use; without a password it is asked for
+    /// NAME[:PASSWORD] for authentication; prompts for the password if it is omitted
     #[arg(long, env = "ETCDCTL_USER", default_value = "", hide_default_value = true)]
     user: String,
-    /// The password, where --user does not have it
+    /// Password for authentication; --user is then only the name
     #[arg(long, env = "ETCDCTL_PASSWORD", default_value = "", hide_default_value = true, hide_env_values = true)]
     password: String,
-    /// Certificate authorities for servers' certificates; the system's by default
+    /// CA bundle for verifying server certificates [default: the system's]
     #[arg(long, env = "ETCDCTL_CACERT", default_value = "", hide_default_value = true)]
     cacert: String,
-    /// Certificate to show to servers
+    /// TLS client certificate file
     #[arg(long, env = "ETCDCTL_CERT", default_value = "", hide_default_value = true)]
     cert: String,
-    /// Its key
+    /// TLS client key file
     #[arg(long, env = "ETCDCTL_KEY", default_value = "", hide_default_value = true)]
     key: String,
-    /// Take any certificate of a server
+    /// Skip verification of server certificates
     #[arg(
         long, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true"
     )]
     insecure_skip_tls_verify: String,
-    /// With =false, endpoints without a scheme speak TLS
+    /// With =false, use TLS for endpoints without a scheme
     #[arg(
         long, env = "ETCDCTL_INSECURE_TRANSPORT", num_args = 0..=1, require_equals = true,
         default_value = "true", default_missing_value = "true"
     )]
     insecure_transport: String,
-    /// How long a connection may take to come about
+    /// Timeout for establishing a connection
     #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", default_value = "2s")]
     dial_timeout: String,
-    /// How long an answer may take, connections not counted; backups may take as long as they do
+    /// Timeout for a request, excluding the dial timeout; does not apply to snapshots
     #[arg(long, env = "ETCDCTL_COMMAND_TIMEOUT", default_value = "5s")]
     command_timeout: String,
-    /// How the answer is printed
+    /// Output format
     #[arg(
         short = 'w', long = "write-out", env = "ETCDCTL_WRITE_OUT", default_value = "simple",
         value_parser = ["simple", "table", "json"]
@@ -103,21 +103,21 @@ pub(super) fn given(text: &str) -> Option<&str> {
 fn truth(flag: &str, text: &str, default: bool) -> Result<bool> {
     match given(text) {
         None => Ok(default),
-        Some(text) => super::etcd::truth(text).with_context(|| format!("--{flag}={text}: true or false is wanted")),
+        Some(text) => super::etcd::truth(text).with_context(|| format!("--{flag}={text}: expected true or false")),
     }
 }
 
 pub(super) fn duration(flag: &str, text: &str, default: Duration) -> Result<Duration> {
     match given(text) {
         None => Ok(default),
-        Some(text) => go_duration(text).with_context(|| format!("--{flag}={text}: a duration such as 5s is wanted")),
+        Some(text) => go_duration(text).with_context(|| format!("--{flag}={text}: expected a duration such as 5s")),
     }
 }
 
 /// The system's authorities.
 pub(super) fn systems_trust() -> Result<Trust> {
     let found = rustls_native_certs::load_native_certs();
-    ensure!(!found.certs.is_empty(), "this system has no certificate authorities (package ca-certificates): name some by --cacert");
+    ensure!(!found.certs.is_empty(), "no CA certificates found on this system (package ca-certificates); specify a bundle with --cacert");
     Ok(Trust::Der(found.certs.iter().map(|c| c.to_vec()).collect()))
 }
 
@@ -131,7 +131,7 @@ impl Endpoint {
     async fn all(&self) -> Result<Vec<String>> {
         if let Some(endpoints) = given(&self.endpoints) {
             let endpoints = list(endpoints);
-            ensure!(!endpoints.is_empty(), "--endpoints: no endpoint is given");
+            ensure!(!endpoints.is_empty(), "--endpoints: no endpoint given");
             return Ok(endpoints);
         }
         let Some(server) = &self.everywhere.server else { return Ok(vec![ENDPOINT.into()]) };
@@ -150,7 +150,7 @@ impl Endpoint {
         let all = self.all().await?;
         // What a server says are the URLs of one member.
         ensure!(all.len() == 1 || self.endpoints.is_empty(), "snapshot must be requested to one selected node, not multiple {all:?}");
-        all.into_iter().next().context("--endpoints: no endpoint is given")
+        all.into_iter().next().context("--endpoints: no endpoint given")
     }
 
     /// What speaks TLS to `endpoint`; `None` where it speaks none. As in etcdctl: the scheme decides, and without one, whether
@@ -227,7 +227,7 @@ impl Endpoint {
                 Err(e) => last = Some(e),
             }
         }
-        Err(last.unwrap_or_else(|| anyhow::anyhow!("--endpoints: no endpoint is given")))
+        Err(last.unwrap_or_else(|| anyhow::anyhow!("--endpoints: no endpoint given")))
     }
 }
 
@@ -254,13 +254,13 @@ impl Drop for Silent {
 
 fn ask_password() -> Result<String> {
     let tty = || std::fs::File::options().read(true).write(true).open("/dev/tty");
-    let mut out = tty().context("--user has no password, and there is no terminal to ask for it")?;
+    let mut out = tty().context("--user has no password, and there is no terminal to prompt for one")?;
     let silent = Silent::start();
-    write!(out, "Password: ").context("ask for the password")?;
+    write!(out, "Password: ").context("prompt for the password")?;
     let mut password = String::new();
     BufReader::new(tty()?).read_line(&mut password).context("read the password")?;
     drop(silent);
-    writeln!(out).context("ask for the password")?;
+    writeln!(out).context("prompt for the password")?;
     Ok(password.trim_end_matches(['\r', '\n']).to_owned())
 }
 

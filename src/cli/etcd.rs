@@ -22,16 +22,16 @@ use std::process::ExitCode;
 const USAGE: &str = "Usage:
 
   etcd [flags]
-    Start a member of a coordination store (brickraft, speaking etcd's API).
+    Start a member of the coordination store (brickraft, serving etcd's API).
 
   etcd --version
-    Show the version of etcd that the API is equal to.
+    Show the etcd version whose API is implemented.
 
   etcd -h | --help
     Show this help.
 
   etcd --config-file FILE
-    Read the flags from a YAML file; other flags and environment variables are ignored then.
+    Read the flags from a YAML file; other flags and environment variables are then ignored.
 ";
 
 /// The flags that take URLs.
@@ -101,7 +101,7 @@ fn read_words(command: &Command, words: &[String]) -> Result<Given, Refusal> {
             let first = if word == "--" { words.next() } else { Some(word) };
             let Some(first) = first else { break };
             if given.is_empty() && matches!(first.as_str(), "gateway" | "grpc-proxy") {
-                return Err(anyhow!("`etcd {first}` is not supported yet: clients reach the members themselves").into());
+                return Err(anyhow!("`etcd {first}` is not supported yet: connect clients directly to the members").into());
             }
             return Err(anyhow!("'{first}' is not a valid flag").into());
         };
@@ -190,7 +190,7 @@ fn parse(words: &[String], environment: bool) -> Result<(ServerFlags, bool), Ref
         let value = told(ContextKind::InvalidValue);
         match &file {
             None => Refusal::Flags(format!("invalid value \"{value}\" for flag -{flag}: parse error")),
-            Some(file) => anyhow!("{file}: {flag} cannot be {value:?}").into(),
+            Some(file) => anyhow!("{file}: invalid value {value:?} for {flag}").into(),
         }
     })?;
     check_urls(&matches, file.is_none())?;

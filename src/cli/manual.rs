@@ -25,9 +25,9 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Manual {
-    /// Write them below a directory, as packages have them below /usr
+    /// Install man pages and shell completions under a prefix
     Write {
-        /// Such as /usr/local
+        /// The prefix, such as /usr/local
         dir: PathBuf,
     },
 }

@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Member {
-    /// All members
+    /// List all members
     List {
         #[command(flatten)]
         endpoint: Endpoint,
     },
-    /// Add a member, before its server is started with --initial-cluster-state existing
+    /// Add a member; then start its server with --initial-cluster-state existing
     Add {
         name: String,
         /// Comma-separated peer URLs of the new member
         #[arg(long)]
         peer_urls: String,
-        /// It gets the log but does not vote
+        /// Add it as a learner (a non-voting member)
         #[arg(long)]
         learner: bool,
         #[command(flatten)]
@@ -36,7 +36,7 @@ pub(crate) enum Member {
         #[command(flatten)]
         endpoint: Endpoint,
     },
-    /// Give a member other peer URLs
+    /// Update a member's peer URLs
     Update {
         id: String,
         /// Comma-separated peer URLs
@@ -45,30 +45,30 @@ pub(crate) enum Member {
         #[command(flatten)]
         endpoint: Endpoint,
     },
-    /// Let a learner vote
+    /// Promote a learner to a voting member
     Promote {
         id: String,
         #[command(flatten)]
         endpoint: Endpoint,
     },
-    /// Put a new member in the place of a dead one: add it as a learner, wait until it has caught up, let it vote, and only
-    /// then remove the dead one
+    /// Replace a failed member: add the new one as a learner, wait until it has caught up, promote it, and
+    /// then remove the failed one
     Replace(Replace),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Replace {
-    /// The dead member's id
+    /// The failed member's ID
     old: String,
     /// The new member's name
     name: String,
     /// Comma-separated peer URLs of the new member
     #[arg(long)]
     peer_urls: String,
-    /// How long the new member may take to start and catch up, in seconds
+    /// Seconds to wait for the new member to start and catch up
     #[arg(long, default_value_t = 3600)]
     wait_s: u64,
-    /// Also when the old member still answers
+    /// Replace the old member even if it is still reachable
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -171,7 +171,7 @@ fn say_added(name: &str, added: &Members) -> String {
     format!(
         "Member {:16x} added to cluster {:16x}\n\n\
          ETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={cluster:?}\nETCD_INITIAL_ADVERTISE_PEER_URLS={urls:?}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n\n\
-         Start it with these variables, or so (as `etcd`, where the others run as `etcd`):\n\n    \
+         Start it with these variables, or with this command (as `etcd`, where the others run as `etcd`):\n\n    \
          brickraft server --name {} --initial-cluster-state existing --initial-cluster {} --initial-advertise-peer-urls {}{}",
         added.added,
         added.cluster_id,
@@ -231,7 +231,7 @@ impl Replace {
         let new = match all.members.iter().find(|m| m.peer_urls == wanted) {
             // A run that broke off is taken up.
             Some(m) if m.id != old => m.clone(),
-            Some(_) => bail!("the new member needs peer URLs of its own: {} are those of the member to be replaced", self.peer_urls),
+            Some(_) => bail!("the new member needs its own peer URLs: {} belong to the member being replaced", self.peer_urls),
             None => {
                 let added = client.member_add(wanted, true).await?;
                 self.say(&say_added(&self.name, &added));
@@ -243,7 +243,7 @@ impl Replace {
             self.promote(&client, new.id).await?;
         }
         self.say(&format!("Member {:x} promoted in cluster {:x}", new.id, all.cluster_id));
-        let left = client.member_remove(old).await.context("the new member votes; the old one could not be removed")?;
+        let left = client.member_remove(old).await.context("the new member was promoted, but the old one could not be removed")?;
         say_changed(&self.endpoint, old, "removed from", &left);
         Ok(())
     }
@@ -258,11 +258,7 @@ impl Replace {
         for url in &old.client_urls {
             let alive = async { Ok::<_, anyhow::Error>(self.endpoint.open(url).await?.is_alive().await?) };
             let answer = tokio::time::timeout(Duration::from_secs(2), alive).await;
-            ensure!(
-                !matches!(answer, Ok(Ok(true))),
-                "member {:x} answers at {url}: it is not dead; use --force to replace it all the same",
-                old.id
-            );
+            ensure!(!matches!(answer, Ok(Ok(true))), "member {:x} is still reachable at {url}; use --force to replace it anyway", old.id);
         }
         Ok(())
     }
@@ -274,7 +270,7 @@ impl Replace {
                 Ok(_) => return Ok(()),
                 Err(e) if e.says("etcdserver: can only promote a learner member") => return Ok(()),
                 Err(e) if started.elapsed() >= Duration::from_secs(self.wait_s) => {
-                    return Err(e).context("the new member has not caught up; run the command again to go on waiting");
+                    return Err(e).context("the new member has not caught up; run the command again to keep waiting");
                 }
                 // Not yet there, or a moment without a leader.
                 Err(e) if e.says(NOT_IN_SYNC) || !e.says("etcdserver: member not found") => tokio::time::sleep(PAUSE).await,

@@ -7,13 +7,13 @@ use std::num::{IntErrorKind, ParseIntError};
 
 /// Words that users of GlusterFS and etcd know: below which command, and what is said to who types them.
 const ELSEWHERE: &[(&str, &[&str], &str)] = &[
-    ("volume", &["tier"], "not supported yet: all disks of a volume are of one kind"),
+    ("volume", &["tier"], "not supported yet: volumes have no storage tiers"),
     ("volume", &["quota", "inode-quota"], "not supported yet"),
     ("volume", &["statedump", "geo-replication"], "not supported yet; `brickraft volume status` shows the bricks"),
     ("volume", &["clear-locks", "barrier"], "not supported yet"),
-    ("volume", &["bitrot"], "contents are verified by `brickraft volume scrub NAME`"),
-    ("volume", &["sync"], "there is no need to: every server knows all volumes"),
-    ("volume", &["log"], "servers and mounts log to standard error, or where `brickraft mount -o log-file=` says"),
+    ("volume", &["bitrot"], "use `brickraft volume scrub NAME` to verify file contents"),
+    ("volume", &["sync"], "not needed: every server has the configuration of all volumes"),
+    ("volume", &["log"], "servers log to standard error, and mounts to the file set with `brickraft mount -o log-file=`"),
     (
         "",
         &[
@@ -33,10 +33,10 @@ const ELSEWHERE: &[(&str, &[&str], &str)] = &[
             "defrag",
             "compaction",
         ],
-        "etcdctl has it: ETCDCTL_API=3 etcdctl --endpoints=127.0.0.1:2379 ...",
+        "use etcdctl: ETCDCTL_API=3 etcdctl --endpoints=127.0.0.1:2379 ...",
     ),
-    ("", &["umount", "unmount"], "a mount goes away by `umount DIRECTORY`"),
-    ("", &["version"], "`brickraft --version` tells it"),
+    ("", &["umount", "unmount"], "use `umount DIRECTORY`"),
+    ("", &["version"], "use `brickraft --version`"),
 ];
 
 /// How many single mistakes (a letter too many, too few, another one, or two exchanged) lie between two words.
@@ -119,7 +119,7 @@ fn unknown_command(cli: &Command, args: &[String], word: &str) -> String {
         (true, Some(meant)) => format!("did you mean `{base} {meant}`?"),
         (true, None) => format!("`{base} --help` lists the commands"),
     };
-    format!("{said}: there is no such command; {next}")
+    format!("{said}: unknown command; {next}")
 }
 
 /// What is said besides to a line that the parser refused.

@@ -52,16 +52,16 @@ pub use union::{helper as union_helper, is_helper as is_union_helper};
 #[derive(Debug, Parser)]
 #[command(name = "brickraft", version)]
 pub struct Cli {
-    /// The server to ask, HOST or HOST:PORT
+    /// The server to connect to: HOST or HOST:PORT
     #[arg(long, global = true, env = "BRICKRAFT_SERVER", default_value_t = format!("127.0.0.1:{BRICK_PORT}"))]
     server: String,
-    /// Ask with this credential, a file that `brickraft credential create` made
+    /// Authenticate with this file from `brickraft credential create`
     #[arg(long, global = true, value_name = "FILE", env = speaker::CREDENTIAL)]
     credential: Option<PathBuf>,
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
-    /// "script" never asks back
+    /// "script" disables confirmation prompts
     #[arg(long, global = true, value_parser = ["script", "interactive"])]
     mode: Option<String>,
     #[command(subcommand)]
@@ -70,42 +70,42 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a three-member cluster with a replicated volume on this machine, mounted, until Ctrl-C
+    /// Run a local three-member cluster with a mounted replicated volume, until Ctrl-C
     Dev(crate::dev::DevArgs),
-    /// Whether all is well in the whole cluster, and what to do if not; exit code 0, 1 (degraded) or 2 (in danger)
+    /// Show cluster health and suggested fixes; exit code 0 (well), 1 (degraded) or 2 (in danger)
     Status(status::StatusArgs),
-    /// What this machine lacks for full speed and safety, and the line that mends it
+    /// Check this machine for performance and safety problems, and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// Run a server
     Server(Box<server::ServerArgs>),
-    /// Servers of the trusted pool
+    /// Manage the servers of the trusted pool
     #[command(subcommand)]
     Peer(peer::Peer),
-    /// The trusted pool, this server included
+    /// Show the trusted pool, including this server
     #[command(subcommand)]
     Pool(peer::Pool),
-    /// Volumes
+    /// Manage volumes
     #[command(subcommand)]
     Volume(volume::Volume),
-    /// Directories of bricks
+    /// Work directly on brick directories
     #[command(subcommand)]
     Brick(brick::Brick),
-    /// Who may do what in the cluster
+    /// Secure the cluster and rotate its certificates
     #[command(subcommand)]
     Cluster(secure::Cluster),
-    /// Files that let their owners change the cluster or mount its volumes from elsewhere
+    /// Manage credentials for administration and mounts from other machines
     #[command(subcommand)]
     Credential(credential::Credential),
-    /// Members of the coordination store
+    /// Manage the members of the coordination store
     #[command(subcommand)]
     Member(member::Member),
-    /// Backups of the coordination store
+    /// Save, check and restore snapshots of the coordination store
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
-    /// Configuration files
+    /// Check and generate configuration files
     #[command(subcommand)]
     Config(config::Config),
-    /// Man pages, and completions for shells
+    /// Generate man pages and shell completions
     #[command(subcommand, hide = true)]
     Manual(manual::Manual),
     /// Mount a volume: HOST:VOLUME DIRECTORY
@@ -234,7 +234,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-const NOT_ROOT: &str = "an ordinary user may not do this; run it as root (sudo)";
+const NOT_ROOT: &str = "permission denied; run this command as root (sudo)";
 
 /// The kernel refused for want of rights what it would have done for root.
 fn may_not(e: &anyhow::Error) -> bool {
@@ -245,6 +245,6 @@ fn may_not(e: &anyhow::Error) -> bool {
 /// Refuses a path whose nearest part that exists is no directory.
 pub(crate) fn ensure_directory(flag: &str, path: &Path) -> Result<()> {
     let there = path.ancestors().find(|p| p.exists());
-    ensure!(there.is_none_or(Path::is_dir), "{} is not a directory; name another with {flag}", there.unwrap_or(path).display());
+    ensure!(there.is_none_or(Path::is_dir), "{} is not a directory; choose another with {flag}", there.unwrap_or(path).display());
     Ok(())
 }

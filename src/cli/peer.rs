@@ -13,33 +13,33 @@ const REPLACED: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Peer {
-    /// Take a server into the cluster
+    /// Add a server to the cluster
     Probe {
-        /// HOST or HOST:PORT, where `brickraft server` runs
+        /// HOST or HOST:PORT of a running `brickraft server`
         host: String,
     },
-    /// Take a server out of the cluster
+    /// Remove a server from the cluster
     Detach {
-        /// As `peer status` shows it
+        /// The host, as shown by `peer status`
         host: String,
-        /// "force": also when it does not answer
+        /// "force": detach it even if it is unreachable
         #[arg(value_parser = ["force"])]
         force: Option<String>,
     },
-    /// Put a server in the place of another, lost or not, with all that it had
+    /// Replace a server, failed or not, and move its bricks to the new one
     Replace {
-        /// As `peer status` shows it
+        /// The host, as shown by `peer status`
         old: String,
-        /// HOST or HOST:PORT, where `brickraft server` runs
+        /// HOST or HOST:PORT of a running `brickraft server`
         new: String,
     },
-    /// The other servers
+    /// Show the status of the other servers
     Status,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Pool {
-    /// All servers
+    /// List all servers
     List,
 }
 
@@ -53,7 +53,9 @@ pub(crate) fn run(c: &Context_, command: &Peer) -> Result<()> {
             });
         }
         Peer::Detach { host, force } => {
-            if !c.confirm("Mounts that name this peer alone have to name another one from their next start on. Do you want to proceed?")? {
+            if !c.confirm(
+                "Mounts that list only this peer must be given another server before they are mounted again. Do you want to proceed?",
+            )? {
                 return Ok(());
             }
             let ask = Ask::PeerDetach { host: host.clone(), force: force.is_some() };
@@ -63,9 +65,8 @@ pub(crate) fn run(c: &Context_, command: &Peer) -> Result<()> {
         Peer::Replace { old, new } => {
             let question = Ask::PeerReplace { old: old.clone(), new: new.clone() };
             let answer: Value = ask_as(&c.speaker, &c.server, &question, REPLACED).map_err(|e| anyhow!("peer replace: failed: {e}"))?;
-            c.print.show(&answer, |a| {
-                format!("peer replace: success: `brickraft volume heal NAME info` shows how far its copies are{}", note(a))
-            });
+            c.print
+                .show(&answer, |a| format!("peer replace: success: `brickraft volume heal NAME info` shows the heal progress{}", note(a)));
         }
         Peer::Status => {
             let peers: Vec<PeerStatus> = c.ask(&Ask::PeerStatus).map_err(|e| anyhow!("peer status: failed: {e}"))?;

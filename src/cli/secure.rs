@@ -9,9 +9,9 @@ use serde_json::Value;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cluster {
-    /// From now on servers speak TLS with each other, and only root on one of them, or a credential, changes anything
+    /// Enable TLS between servers, and require root on a server or a credential for all changes
     Secure,
-    /// Make a new authority; servers get new certificates while all runs
+    /// Create a new certificate authority and reissue the servers' certificates without downtime
     Rotate,
 }
 
@@ -25,11 +25,9 @@ pub(crate) fn run(c: &Context_, command: &Cluster) -> Result<()> {
         Some(already) => format!("cluster {verb}: success. {already}"),
         None if !a["warning"].is_null() => format!("cluster {verb}: success{}", note(a)),
         None if rotate => "cluster rotate: success: all servers have new certificates".into(),
-        None => {
-            "cluster secure: success: changes come from root on a server, or with --credential FILE (brickraft credential create NAME). \
-                         Who may mount a volume, its options say (client.ssl, auth.allow)"
-                .into()
-        }
+        None => "cluster secure: success: changes now require root on a server, or --credential FILE (brickraft credential create NAME). \
+             To restrict mounts, set the volume options client.ssl or auth.allow"
+            .into(),
     });
     Ok(())
 }

@@ -38,7 +38,7 @@ pub(crate) struct ServerFlags {
     /// Comma-separated URLs to listen on for client traffic
     #[arg(long, env = "ETCD_LISTEN_CLIENT_URLS", default_value = "http://0.0.0.0:2379")]
     listen_client_urls: String,
-    /// Comma-separated URLs to listen on for client traffic besides, for those who speak HTTP only
+    /// Comma-separated additional URLs to listen on for HTTP client traffic
     #[arg(long, env = "ETCD_LISTEN_CLIENT_HTTP_URLS", default_value = "", hide_default_value = true)]
     listen_client_http_urls: String,
     /// Comma-separated client URLs to advertise
@@ -47,70 +47,70 @@ pub(crate) struct ServerFlags {
     /// Comma-separated URLs to listen on for peer traffic
     #[arg(long, env = "ETCD_LISTEN_PEER_URLS", default_value = "http://0.0.0.0:2380")]
     listen_peer_urls: String,
-    /// Comma-separated URLs to listen on for /metrics and the health pages alone
+    /// Comma-separated URLs to listen on for /metrics and the health endpoints only
     #[arg(long, env = "ETCD_LISTEN_METRICS_URLS", default_value = "")]
     listen_metrics_urls: String,
     /// Comma-separated peer URLs to advertise to the rest of the cluster
     #[arg(long, env = "ETCD_INITIAL_ADVERTISE_PEER_URLS", default_value = "")]
     pub(super) initial_advertise_peer_urls: String,
-    /// Members of a new cluster: name=url,name=url; without it, a cluster of one that others probe or that probes others
+    /// Initial cluster configuration: name=url,name=url; if omitted, start a single-server cluster that `peer probe` can extend
     #[arg(long, env = "ETCD_INITIAL_CLUSTER", default_value = "")]
     pub(super) initial_cluster: String,
-    /// "new" or "existing"
+    /// Initial cluster state: "new" or "existing"
     #[arg(long, env = "ETCD_INITIAL_CLUSTER_STATE", default_value = "new", value_parser = ["new", "existing"])]
     initial_cluster_state: String,
-    /// Token that tells clusters with the same members apart
+    /// Initial cluster token; distinguishes clusters that have the same members
     #[arg(long, env = "ETCD_INITIAL_CLUSTER_TOKEN", default_value = DEFAULT_TOKEN)]
     initial_cluster_token: String,
     /// Heartbeat interval, in milliseconds
     #[arg(long, env = "ETCD_HEARTBEAT_INTERVAL", default_value_t = 100, value_parser = number::<u64>("heartbeat-interval"))]
     heartbeat_interval: u64,
-    /// Election time-out, in milliseconds
+    /// Election timeout, in milliseconds
     #[arg(long, env = "ETCD_ELECTION_TIMEOUT", default_value_t = 1000, value_parser = number::<u64>("election-timeout"))]
     election_timeout: u64,
-    /// Answer linearizable reads from the leader's lease, without asking a majority each time: right only while no two
-    /// members' clocks run more than 10 % apart; set it on all members
+    /// Serve linearizable reads from the leader's lease instead of contacting a quorum each time. Safe only if the members'
+    /// clock rates differ by less than 10%. Set it on all members
     #[arg(long, env = "BRICKRAFT_LEASE_READS")]
     lease_reads: bool,
-    /// Add no voter while another one does not answer; with =false, the majority is all that counts
+    /// Reject adding a voter while another voter is unreachable; with =false, only a quorum is required
     #[arg(long, env = "ETCD_STRICT_RECONFIG_CHECK", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "true", default_missing_value = "true", value_parser = BoolishValueParser::new())]
     strict_reconfig_check: bool,
-    /// How many learners the cluster may have at a time
+    /// Maximum number of learners in the cluster
     #[arg(long, env = "ETCD_MAX_LEARNERS", visible_alias = "experimental-max-learners", default_value_t = 1)]
     max_learners: usize,
-    /// Become a cluster of one with all that this member knows, when the others are lost for good
+    /// Force a new single-member cluster from this member's data; use it only when the other members are permanently lost
     #[arg(long, env = "ETCD_FORCE_NEW_CLUSTER", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", value_parser = BoolishValueParser::new())]
     force_new_cluster: bool,
-    /// Raise NOSPACE and refuse writes when the store uses more than so many bytes; 0: no limit
+    /// Raise the NOSPACE alarm and reject writes when the store exceeds this size in bytes; 0 is unlimited
     #[arg(long, env = "ETCD_QUOTA_BACKEND_BYTES", default_value_t = 0, allow_negative_numbers = true, value_parser = number::<i64>("quota-backend-bytes"))]
     quota_backend_bytes: i64,
-    /// Largest client request, in bytes
+    /// Maximum client request size, in bytes
     #[arg(long, env = "ETCD_MAX_REQUEST_BYTES", default_value_t = crate::node::config::REQUEST_BYTES_MAX, value_parser = number::<usize>("max-request-bytes"))]
     max_request_bytes: usize,
-    /// Most operations in one transaction
+    /// Maximum number of operations in a transaction
     #[arg(long, env = "ETCD_MAX_TXN_OPS", default_value_t = crate::node::config::TXN_OPS_MAX)]
     max_txn_ops: usize,
-    /// "periodic" or "revision"
+    /// Auto-compaction mode: "periodic" or "revision"
     #[arg(long, env = "ETCD_AUTO_COMPACTION_MODE", default_value = "periodic")]
     auto_compaction_mode: String,
-    /// How much history is kept: hours or a duration (periodic), or a number (revision); 0: all
+    /// History to retain: hours or a duration (periodic), or a number of revisions (revision); 0 disables auto-compaction
     #[arg(long, env = "ETCD_AUTO_COMPACTION_RETENTION", default_value = "0")]
     auto_compaction_retention: String,
-    /// How often a watch that asked for progress hears of it when nothing happens: a duration of at least 100ms; 0: 10m
+    /// Interval of progress notifications on idle watches: at least 100ms; 0 means 10m
     #[arg(long, env = "ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value = "0s")]
     watch_progress_notify_interval: String,
-    /// The same under the name that etcd 3.5 gives it
+    /// etcd 3.5's name for --watch-progress-notify-interval
     #[arg(long, env = "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value = "0s")]
     experimental_watch_progress_notify_interval: String,
-    /// What is logged: debug, info, warn, error, panic or fatal; the variable BRICKRAFT_LOG says it in more detail
+    /// Log level: debug, info, warn, error, panic or fatal; BRICKRAFT_LOG sets levels per module
     #[arg(long, env = "ETCD_LOG_LEVEL", default_value = "info", ignore_case = true, value_parser = ["debug", "info", "warn", "error", "panic", "fatal"])]
     log_level: String,
     #[command(flatten)]
     pub(super) log_outputs: LogOutputs,
-    /// Comma-separated origins whose pages a browser may let read what the pages and the JSON gateway answer
+    /// Comma-separated origins allowed for cross-origin requests (CORS) to the HTTP endpoints and the JSON gateway
     #[arg(long, env = "ETCD_CORS", default_value = "*")]
     cors: String,
-    /// Comma-separated names by which pages and JSON gateway may be asked without TLS
+    /// Comma-separated host names accepted in HTTP requests without TLS
     #[arg(long, env = "ETCD_HOST_WHITELIST", default_value = "*")]
     host_whitelist: String,
     /// Serve the JSON gateway under /v3/
@@ -119,7 +119,7 @@ pub(crate) struct ServerFlags {
         default_value = "true", default_missing_value = "true", value_parser = BoolishValueParser::new()
     )]
     enable_grpc_gateway: bool,
-    /// HOST:PORT for bricks, mounts and management
+    /// HOST:PORT to listen on for brick, mount and management traffic
     #[arg(long, env = "BRICKRAFT_LISTEN_BRICK_ADDR", default_value = "0.0.0.0:24007")]
     listen_brick_addr: String,
     /// Started as `etcd`: a member of the coordination store and nothing else.
@@ -179,7 +179,7 @@ impl ServerFlags {
         }
         let most = self.max_request_bytes.min(REQUEST_BYTES_LIMIT);
         if most < self.max_request_bytes {
-            tracing::warn!("--max-request-bytes={}: larger requests than {most} bytes are refused all the same", self.max_request_bytes);
+            tracing::warn!("--max-request-bytes={} exceeds the maximum; using {most}", self.max_request_bytes);
         }
         // Once it is a member, nobody asks how the cluster began: as in etcd.
         let cluster = initial_cluster(&self.initial_cluster);
@@ -221,7 +221,7 @@ impl ServerFlags {
     }
 
     fn watch_progress_interval(&self) -> Result<Duration> {
-        let read = |flag: &str, text: &str| go_duration(text).with_context(|| format!("--{flag}={text}: a duration such as 10m is wanted"));
+        let read = |flag: &str, text: &str| go_duration(text).with_context(|| format!("--{flag}={text}: expected a duration such as 10m"));
         let new = read("watch-progress-notify-interval", &self.watch_progress_notify_interval)?;
         let old = read("experimental-watch-progress-notify-interval", &self.experimental_watch_progress_notify_interval)?;
         let chosen = if new.is_zero() { old } else { new };
@@ -248,7 +248,7 @@ fn start(config: &ServerConfig, signals: &Stop) -> Result<Node> {
     std::thread::Builder::new().name("start".into()).spawn(move || {
         signals.wait();
         if !is_started.load(Ordering::Relaxed) {
-            tracing::info!("told to stop");
+            tracing::info!("received a signal; shutting down");
             std::process::exit(0);
         }
     })?;
@@ -295,7 +295,7 @@ pub(crate) fn run(args: &ServerFlags) -> Result<()> {
     let mut told = false;
     loop {
         if signals.wanted() {
-            tracing::info!("told to stop");
+            tracing::info!("received a signal; shutting down");
             node.stop();
             return Ok(());
         }
@@ -349,17 +349,17 @@ fn tell_service_manager() {
     };
     let sent = address.and_then(|a| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &a));
     if let Err(e) = sent {
-        tracing::warn!(%e, "tell the service manager (NOTIFY_SOCKET={name})");
+        tracing::warn!(%e, "notify systemd (NOTIFY_SOCKET={name})");
     }
 }
 
 /// The same process anew: with the same flags, as the member that it was told to become.
 fn restart() -> Result<()> {
-    let program = std::env::current_exe().context("find this program's file")?;
+    let program = std::env::current_exe().context("find the path of this executable")?;
     let mut args = std::env::args_os();
     let mut command = std::process::Command::new(program);
     if let Some(name) = args.next() {
         command.arg0(name);
     }
-    Err(command.args(args).exec()).context("start anew")
+    Err(command.args(args).exec()).context("restart the server")
 }

@@ -19,13 +19,13 @@ const FORMATS: [&str; 4] = ["simple", "table", "json", "fields"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
-    /// Store a member's state in a file
+    /// Save a snapshot of the store to a file
     Save {
         file: PathBuf,
         #[command(flatten)]
         endpoint: Endpoint,
     },
-    /// Check a file and say what is in it
+    /// Verify a snapshot file and show its hash, revision, key count and size
     Status {
         file: PathBuf,
         /// Use one of etcdutl's output formats instead of labelled lines
@@ -34,35 +34,35 @@ pub(crate) enum Snapshot {
         #[command(flatten)]
         everywhere: Everywhere,
     },
-    /// Make the data directory of a new cluster's member out of a file
+    /// Restore a snapshot into the data directory of a new cluster's member
     Restore(RestoreArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     file: PathBuf,
-    /// The directory to be made; NAME.etcd by default
+    /// The data directory to create [default: NAME.etcd]
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Human-readable name of the member
     #[arg(long, default_value = "default")]
     name: String,
-    /// Members of the new cluster: name=url,name=url
+    /// Initial cluster configuration: name=url,name=url
     #[arg(long, default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// Token that tells clusters with the same members apart
+    /// Initial cluster token; distinguishes clusters that have the same members
     #[arg(long, default_value = DEFAULT_TOKEN)]
     initial_cluster_token: String,
     /// This member's peer URLs
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
-    /// Do not check the hash at the file's end
+    /// Skip the snapshot's integrity check
     #[arg(long)]
     skip_hash_check: bool,
-    /// Let the revision grow by so much
+    /// Increase the latest revision by this amount
     #[arg(long, default_value_t = 0)]
     bump_revision: u64,
-    /// Count everything before the new revision as compacted
+    /// Mark all revisions before the new one as compacted
     #[arg(long)]
     mark_compacted: bool,
     /// Accepted for compatibility with etcdutl; the log is always kept in the data directory
@@ -196,7 +196,7 @@ fn run_restore(args: &RestoreArgs) -> Result<()> {
         );
     }
     if !made.missing.is_empty() {
-        eprintln!("note: servers with bricks that are no members of the new cluster, by their peer URLs: {}", made.missing.join(", "));
+        eprintln!("note: these servers have bricks, but their peer URLs are not in the new cluster: {}", made.missing.join(", "));
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ macro_rules! flags {
                 )]
                 $bname: bool,
             )*
-            /// Years for which certificates are valid that are made here
+            /// Validity of self-signed certificates, in years
             #[arg(long, env = "ETCD_SELF_SIGNED_CERT_VALIDITY", default_value_t = 1)]
             self_signed_cert_validity: u32,
         }
@@ -29,48 +29,48 @@ macro_rules! flags {
 }
 
 flags! {
-    /// Certificate for clients
+    /// TLS certificate file for client connections
     cert_file = "ETCD_CERT_FILE",
-    /// Its key
+    /// TLS key file for client connections
     key_file = "ETCD_KEY_FILE",
-    /// Certificate authorities for clients' certificates; with it, clients must show one
+    /// CA bundle for verifying client certificates; if set, clients must present one
     trusted_ca_file = "ETCD_TRUSTED_CA_FILE",
-    /// Revoked clients' certificates
+    /// Certificate revocation list for clients
     client_crl_file = "ETCD_CLIENT_CRL_FILE",
-    /// Certificate for peers
+    /// TLS certificate file for peer connections
     peer_cert_file = "ETCD_PEER_CERT_FILE",
-    /// Its key
+    /// TLS key file for peer connections
     peer_key_file = "ETCD_PEER_KEY_FILE",
-    /// Certificate that is shown to peers, where it is another one
+    /// Certificate file for outgoing peer connections, if it differs from --peer-cert-file
     peer_client_cert_file = "ETCD_PEER_CLIENT_CERT_FILE",
-    /// Its key
+    /// Key file for outgoing peer connections
     peer_client_key_file = "ETCD_PEER_CLIENT_KEY_FILE",
-    /// Certificate authorities for peers' certificates
+    /// CA bundle for verifying peer certificates
     peer_trusted_ca_file = "ETCD_PEER_TRUSTED_CA_FILE",
-    /// Revoked peers' certificates
+    /// Certificate revocation list for peers
     peer_crl_file = "ETCD_PEER_CRL_FILE",
-    /// Hosts, comma-separated, for one of which a client's certificate must be good
+    /// Comma-separated host names allowed in client certificates
     client_cert_allowed_hostname = "ETCD_CLIENT_CERT_ALLOWED_HOSTNAME",
-    /// Common names, comma-separated, one of which a client's certificate must have
+    /// Comma-separated common names allowed in client certificates
     client_cert_allowed_cn = "ETCD_CLIENT_CERT_ALLOWED_CN",
-    /// Common names, comma-separated, one of which a peer's certificate must have
+    /// Comma-separated common names allowed in peer certificates
     peer_cert_allowed_cn = "ETCD_PEER_CERT_ALLOWED_CN",
-    /// Hosts, comma-separated, for one of which a peer's certificate must be good
+    /// Comma-separated host names allowed in peer certificates
     peer_cert_allowed_hostname = "ETCD_PEER_CERT_ALLOWED_HOSTNAME",
-    /// Cipher suites, comma-separated, by Go's names
+    /// Comma-separated TLS cipher suites, with Go's names
     cipher_suites = "ETCD_CIPHER_SUITES",
-    /// Oldest version of TLS: TLS1.2 or TLS1.3
+    /// Minimum TLS version: TLS1.2 or TLS1.3
     tls_min_version = "ETCD_TLS_MIN_VERSION",
-    /// Newest version of TLS
+    /// Maximum TLS version
     tls_max_version = "ETCD_TLS_MAX_VERSION",
     ;
-    /// Clients must show a certificate, whose common name says who they are
+    /// Require client certificates; the common name is the user name
     client_cert_auth = "ETCD_CLIENT_CERT_AUTH",
-    /// Make a certificate for clients
+    /// Generate a self-signed certificate for client connections
     auto_tls = "ETCD_AUTO_TLS",
-    /// Peers must show a certificate
+    /// Require peer certificates
     peer_client_cert_auth = "ETCD_PEER_CLIENT_CERT_AUTH",
-    /// Make a certificate for peers
+    /// Generate a self-signed certificate for peer connections
     peer_auto_tls = "ETCD_PEER_AUTO_TLS",
 }
 

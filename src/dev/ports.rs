@@ -22,7 +22,7 @@ pub(super) fn check(args: &DevArgs) -> Result<()> {
         match listen(port) {
             Ok(()) => {}
             Err(e) if e.kind() == ErrorKind::AddrInUse => taken.push((flag, port)),
-            Err(e) => bail!("listen on port {port} of {}: {e}; {flag} takes another one", MEMBERS.join(", ")),
+            Err(e) => bail!("listen on port {port} of {}: {e}; choose another port with {flag}", MEMBERS.join(", ")),
         }
     }
     if taken.is_empty() {

@@ -43,7 +43,7 @@ pub(super) fn correct(members: &[ServerConfig], dir: &Path, stop: &Stop) -> Resu
         return Ok(());
     }
     if members.iter().all(|m| crate::node::join::is_member(&m.data_dir)) {
-        tell(members, &now, stop).context("tell the cluster where it is now")?;
+        tell(members, &now, stop).context("update the cluster's directories and ports")?;
     }
     std::fs::write(&file, serde_json::to_vec_pretty(&now)?).with_context(|| format!("write {}", file.display()))
 }
@@ -75,9 +75,9 @@ fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> 
                 Ok(()) => break,
                 Err(_) if stop.wanted() => bail!("stopped before it was ready"),
                 Err(e) if started.elapsed() > UP => {
-                    return Err(e.context(
-                        "the members know each other by their former ports, and do not meet there; start once while nobody else uses those",
-                    ));
+                    return Err(
+                        e.context("the members cannot reach each other on their previous ports; start once while those ports are free")
+                    );
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
@@ -93,7 +93,7 @@ fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> 
 async fn forward(from: &str, to: &str) {
     let listener = match TcpListener::bind(from).await {
         Ok(listener) => listener,
-        Err(e) => return tracing::warn!(%from, %e, "the former port of a member is not free"),
+        Err(e) => return tracing::warn!(%from, %e, "a member's previous port is in use"),
     };
     let to = to.to_owned();
     tokio::spawn(async move {
@@ -116,7 +116,7 @@ async fn change(member: &MemberHandle, moved: &[(NodeId, MemberInfo)], ids: &[(N
     let (records, _) = member.range(Keyspace::System, &all_records(), false).await?;
     let changes = corrections(&build(&records.kvs), ids, now);
     if !changes.is_empty() {
-        ensure!(succeeded(member.propose(transaction(&[], changes)).await?)?, "the records could not be changed");
+        ensure!(succeeded(member.propose(transaction(&[], changes)).await?)?, "the cluster records could not be updated");
     }
     Ok(())
 }

@@ -146,10 +146,7 @@ impl Admin {
 pub fn check(ask: &Ask, caller: &Caller, view: &ClusterView, keys: &Keys) -> Result<()> {
     if matches!(ask, Ask::Join(_) | Ask::Entrust(_)) {
         // A lone server looks for itself whether it is free to join.
-        ensure!(
-            keys.guard() == Guard::Open,
-            "it has a secure cluster of its own, which strangers do not end; empty its data directory first"
-        );
+        ensure!(keys.guard() == Guard::Open, "it belongs to a secured cluster of its own; empty its data directory first");
         return Ok(());
     }
     if requires(ask) == Requires::Nothing || !is_secure(view, keys) {
@@ -158,9 +155,9 @@ pub fn check(ask: &Ask, caller: &Caller, view: &ClusterView, keys: &Keys) -> Res
     match caller.proof(view) {
         Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. } => Ok(()),
         Proof::Credential { .. } if requires(ask) == Requires::Credential => Ok(()),
-        Proof::Credential { name, .. } => bail!("the credential {name} is read-only: it changes nothing of the cluster"),
+        Proof::Credential { name, .. } => bail!("the credential {name} is read-only and cannot run this command"),
         Proof::None if caller.shown.is_some() => {
-            bail!("the credential is not good any more: it was revoked, or made anew (brickraft credential list)")
+            bail!("the credential is no longer valid: it was revoked or recreated (brickraft credential list)")
         }
         Proof::None => bail!(
             "the cluster is secured: run this command as root on one of its servers (sudo), or pass --credential FILE (create one \
@@ -181,16 +178,16 @@ pub fn check_certificate(volume: &str, options: Options<'_>, caller: &Caller, vi
         Proof::Server(_) => Ok(()),
         Proof::Credential { name, .. } if options.allows_certificate(&name) => Ok(()),
         Proof::Credential { name, .. } => {
-            bail!("Volume {volume} does not take the credential {name} (brickraft volume get {volume} auth.ssl-allow)")
+            bail!("Volume {volume} does not allow the credential {name} (brickraft volume get {volume} auth.ssl-allow)")
         }
         _ if view.authority().is_none() => {
-            bail!("Volume {volume} asks for a certificate (client.ssl), and there is none before `brickraft cluster secure`")
+            bail!("Volume {volume} requires a certificate (client.ssl); run `brickraft cluster secure` first")
         }
         _ if caller.shown.is_some() => {
-            bail!("Volume {volume}: the credential is not good any more: it was revoked, or made anew (brickraft credential list)")
+            bail!("Volume {volume}: the credential is no longer valid: it was revoked or recreated (brickraft credential list)")
         }
         _ => bail!(
-            "Volume {volume} asks for a certificate (client.ssl): make one by `brickraft credential create NAME` on a server, and mount with \
+            "Volume {volume} requires a certificate (client.ssl): run `brickraft credential create NAME` on a server, and mount with \
              -o credential=FILE"
         ),
     }
@@ -200,12 +197,12 @@ pub fn check_certificate(volume: &str, options: Options<'_>, caller: &Caller, vi
 #[must_use]
 pub fn who_may_mount(options: Options<'_>) -> String {
     let who = match (options.needs_certificate(), options.allow().to_string()) {
-        (true, _) => "who has a credential (client.ssl, auth.ssl-allow)".to_owned(),
-        (false, hosts) if hosts == "*" => "whoever reaches port 24007 of its servers (options auth.allow, client.ssl)".to_owned(),
+        (true, _) => "clients with a credential (client.ssl, auth.ssl-allow)".to_owned(),
+        (false, hosts) if hosts == "*" => "any host that can reach port 24007 of its servers (options auth.allow, client.ssl)".to_owned(),
         (false, hosts) => format!("{hosts} (auth.allow)"),
     };
     let reject = options.reject().to_string();
-    if reject == "none" { who } else { format!("{who}, but not {reject} (auth.reject)") }
+    if reject == "none" { who } else { format!("{who}, except {reject} (auth.reject)") }
 }
 
 #[cfg(test)]

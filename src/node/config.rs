@@ -44,8 +44,9 @@ impl AutoCompaction {
             "periodic" | "" => {
                 let time = match retention.parse::<u64>() {
                     Ok(hours) => Duration::from_secs(hours.saturating_mul(3600)),
-                    Err(_) => go_duration(retention)
-                        .with_context(|| format!("--auto-compaction-retention {retention:?}: neither hours nor a duration such as 10m"))?,
+                    Err(_) => go_duration(retention).with_context(|| {
+                        format!("--auto-compaction-retention {retention:?}: expected a number of hours, or a duration such as 10m")
+                    })?,
                 };
                 Ok(if time.is_zero() { Self::Off } else { Self::Periodic(time) })
             }
@@ -53,10 +54,10 @@ impl AutoCompaction {
                 let kept = retention
                     .parse()
                     .ok()
-                    .with_context(|| format!("--auto-compaction-retention {retention:?}: not a number of revisions"))?;
+                    .with_context(|| format!("--auto-compaction-retention {retention:?}: expected a number of revisions"))?;
                 Ok(if kept == 0 { Self::Off } else { Self::Revision(kept) })
             }
-            other => bail!("--auto-compaction-mode {other:?}: it must be periodic or revision"),
+            other => bail!("--auto-compaction-mode {other:?}: must be periodic or revision"),
         }
     }
 }
@@ -227,7 +228,7 @@ impl ServerConfig {
     pub fn check_beginning(&self) -> Result<()> {
         ensure!(
             !self.join_existing || self.initial_cluster.len() > 1,
-            "--initial-cluster-state existing needs --initial-cluster with this member and at least one that runs"
+            "--initial-cluster-state existing needs --initial-cluster with this member and at least one running member"
         );
         if !self.initial_cluster.is_empty() {
             let me = self.initial_cluster.iter().find(|m| m.name == self.name);
@@ -252,7 +253,7 @@ impl ServerConfig {
 /// A Unix socket, an unknown scheme, or no port.
 pub fn url_address(url: &str) -> Result<String> {
     let parsed: Url = url.parse()?;
-    ensure!(!parsed.scheme.is_unix(), "{url}: a Unix socket is nothing that other hosts can reach");
+    ensure!(!parsed.scheme.is_unix(), "{url}: other hosts cannot reach a Unix socket");
     Ok(parsed.address)
 }
 

@@ -76,8 +76,9 @@ pub(super) fn check(config: &ServerConfig) -> Result<()> {
     let etcds: Vec<String> = ETCDS.iter().map(|name| member.join(name)).filter(|p| p.exists()).map(|p| p.display().to_string()).collect();
     ensure!(
         etcds.is_empty(),
-        "--data-dir {} holds the data of an etcd member ({}), which brickraft cannot read; nothing there was changed. To take its keys over, \
-         start this server with a --data-dir of its own beside the running etcd, and copy them: etcdctl --endpoints=ETCD make-mirror THIS-SERVER",
+        "--data-dir {} holds the data of an etcd member ({}), which brickraft cannot read; nothing there was changed. To migrate its \
+         keys, start this server with its own --data-dir while etcd is running, and copy them: etcdctl --endpoints=ETCD make-mirror \
+         THIS-SERVER",
         dir.display(),
         etcds.join(", ")
     );
@@ -95,8 +96,8 @@ pub(super) fn check(config: &ServerConfig) -> Result<()> {
     let more = if strangers.len() > NAMED_MAX { ", ..." } else { "" };
     let named: Vec<String> = strangers.iter().take(NAMED_MAX).map(|p| p.display().to_string()).collect();
     bail!(
-        "--data-dir {} holds what brickraft did not write ({}{more}); nothing there was changed. Give the server a directory of its own, such as \
-         --data-dir {}",
+        "--data-dir {} contains files that brickraft did not write ({}{more}); nothing there was changed. Give the server its own \
+         directory, such as --data-dir {}",
         dir.display(),
         named.join(", "),
         dir.join("brickraft").display()
@@ -138,7 +139,7 @@ pub(crate) fn free_name(path: &Path, ending: &str) -> PathBuf {
 /// The file system's own.
 pub(super) fn put_aside(dir: &Path) -> Result<PathBuf> {
     let aside = free_name(dir, LEFT);
-    std::fs::rename(dir, &aside).with_context(|| format!("put {} aside as {}", dir.display(), aside.display()))?;
+    std::fs::rename(dir, &aside).with_context(|| format!("rename {} to {}", dir.display(), aside.display()))?;
     Ok(aside)
 }
 
@@ -147,8 +148,8 @@ pub(super) fn put_aside(dir: &Path) -> Result<PathBuf> {
 /// # Errors
 /// The file system's own.
 pub(super) fn remove_socket(path: &str) -> Result<()> {
-    let kind = std::fs::symlink_metadata(path).with_context(|| format!("look at {path}"))?.file_type();
-    ensure!(kind.is_socket(), "{path} is there and is no socket; name another path, or move it away");
+    let kind = std::fs::symlink_metadata(path).with_context(|| format!("stat {path}"))?.file_type();
+    ensure!(kind.is_socket(), "{path} exists and is not a socket; move it, or choose another path");
     std::fs::remove_file(path).with_context(|| format!("remove the old socket {path}"))
 }
 
@@ -219,6 +220,6 @@ mod tests {
         lock(dir.path()).expect("locked");
         assert_eq!(std::fs::read(&lock_file).expect("read"), b"somebody's");
         let name = lock_file.to_str().expect("UTF-8");
-        assert!(remove_socket(name).expect_err("a file").to_string().contains("is no socket") && lock_file.exists());
+        assert!(remove_socket(name).expect_err("a file").to_string().contains("is not a socket") && lock_file.exists());
     }
 }

@@ -65,7 +65,7 @@ impl Names {
         let mut known = self.known.borrow_mut();
         let before = known.remove(name);
         if found.is_none() && before.is_none() {
-            tracing::warn!(name, "the host's name cannot be looked up: options of volumes that name it mean nobody by it");
+            tracing::warn!(name, "cannot resolve the host name; it matches no client in auth.allow or auth.reject");
         }
         let addresses = found.or(before.map(|known| known.addresses)).unwrap_or_default();
         known.insert(name.to_owned(), Known { at: Instant::now(), addresses });

@@ -64,8 +64,8 @@ impl Admin {
         }
         let note = match voters {
             2 => Some(
-                "a cluster of two cannot lose either server without stopping writes; a third member fixes it, and needs no bricks: \
-                 run `brickraft server` on any small machine and probe it",
+                "a cluster of two cannot lose either server without stopping writes; add a third member, which needs no bricks: run \
+                 `brickraft server` on any small machine and probe it",
             ),
             _ => None,
         };
@@ -181,7 +181,8 @@ impl Admin {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         bail!(
-            "{host} was told to join, and has not come back since: look at its log, start it, and run `brickraft peer probe {host}` again"
+            "{host} accepted the request to join, but did not come back after restarting; check its log, start it, and run \
+             `brickraft peer probe {host}` again"
         )
     }
 
@@ -199,7 +200,7 @@ impl Admin {
                 Ok(membership) => return Ok(membership.voters.len()),
                 Err(MemberError::NotLearner) => return Ok(self.cluster.member().last_status().membership.voters.len()),
                 Err(e) if started.elapsed() > CATCH_UP => bail!(
-                    "{host} has joined, but did not catch up in {} s, so it does not vote yet ({e}); it is tried again with the next `peer probe`",
+                    "{host} has joined, but did not catch up in {} s, so it does not vote yet ({e}); run `peer probe` again to retry",
                     CATCH_UP.as_secs()
                 ),
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -217,7 +218,7 @@ impl Admin {
         let membership = self.cluster.member().members(true).await.map_err(quorum)?;
         if membership.voters.len() == 2 && membership.is_voter(node.id) && !force {
             let reachable = ask_async::<Whoami>(&node.address, &Ask::Whoami, PEER_ALIVE).await.is_ok();
-            ensure!(reachable, "{host} does not answer; use 'force' to detach it all the same");
+            ensure!(reachable, "{host} does not answer; use 'force' to detach it anyway");
         }
         self.forget(node.id).await?;
         Ok(json!({}))
@@ -303,10 +304,10 @@ fn still_needed(view: &ClusterView, host: &str, bricks: &[&BrickRecord]) -> Stri
         1 => String::new(),
         n => format!(" or `brickraft volume remove-brick {volume} replica {} {brick} force`", n - 1),
     };
-    let others = if bricks.len() > 1 { format!(", and so for {} more", bricks.len() - 1) } else { String::new() };
+    let others = if bricks.len() > 1 { format!(", and likewise for {} more", bricks.len() - 1) } else { String::new() };
     format!(
-        "Peer {host} hosts one or more bricks: put another server in its place (`brickraft peer replace {host} NEW-HOST`), or free it of \
-         each, by `brickraft volume replace-brick {volume} {brick} HOST:/DIR commit force`{fewer}{others}"
+        "Peer {host} hosts one or more bricks: replace the server (`brickraft peer replace {host} NEW-HOST`), or move each brick \
+         with `brickraft volume replace-brick {volume} {brick} HOST:/DIR commit force`{fewer}{others}"
     )
 }
 

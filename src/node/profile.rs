@@ -29,7 +29,7 @@ impl Admin {
         }
         let mut of = |id: BrickId, name: String| {
             let why = view.bricks.get(&id).and_then(|brick| silent.get(&brick.node)).cloned();
-            let error = Some(why.unwrap_or_else(|| "its server does not know it yet".to_owned()));
+            let error = Some(why.unwrap_or_else(|| "its server has not loaded it yet".to_owned()));
             known.remove(&name).unwrap_or(BrickProfile { name, error, ..BrickProfile::default() })
         };
         let bricks: Vec<BrickProfile> = bricks.into_iter().map(|brick| of(brick.id, brick.name)).collect();
@@ -50,7 +50,7 @@ impl Admin {
         let bricks = own.map(|record| {
             let told = self.bricks.with_meter(record.id, |meter, now| (answer(meter, now, what), top(meter, now, what)));
             let Some((mut told, top)) = told else {
-                let error = Some("the brick does not run".to_owned());
+                let error = Some("the brick is not running".to_owned());
                 return BrickProfile { name: record.to_string(), error, ..BrickProfile::default() };
             };
             told.name = record.to_string();

@@ -69,12 +69,12 @@ pub fn restore<R: Read + Seek>(plan: &Restore<'_>, backup: &mut BackupReader<R>)
     let existed = check_empty(dir)?;
     let summary = backup.summary().map_err(|e| anyhow!("{e}"))?;
     let old: Membership = match &summary.membership {
-        Some(bytes) => postcard::from_bytes(bytes).context("the backup's membership cannot be read")?,
+        Some(bytes) => postcard::from_bytes(bytes).context("the snapshot's member list cannot be read")?,
         None => Membership::default(),
     };
     let founders = founders(plan, &old, summary.cluster_id);
     let member_id =
-        founders.voters.iter().find(|(_, info)| info.name == plan.name).map(|(id, _)| *id).context("two members have one name")?;
+        founders.voters.iter().find(|(_, info)| info.name == plan.name).map(|(id, _)| *id).context("two members have the same name")?;
     // Members that restored something else do not fit, and must not meet.
     let lineage =
         format!("{}\nrestored {:016x} {} {} {}", plan.token, summary.cluster_id, summary.hash, plan.bump_revision, plan.mark_compacted);

@@ -88,7 +88,7 @@ impl FromStr for Url {
             _ => bail!("URL scheme must be http, https, unix, or unixs: {url}"),
         };
         if scheme.is_unix() {
-            ensure!(!rest.is_empty(), "no path of a socket: {url}");
+            ensure!(!rest.is_empty(), "the socket path is missing: {url}");
             return Ok(Self { scheme, address: rest.to_owned() });
         }
         let (address, path) = rest.split_once('/').unwrap_or((rest, ""));

@@ -208,12 +208,12 @@ fn a_new_authority_takes_over_while_all_runs() {
     writer.goes_on(20);
     let [h1, h2, stranger] = &lab.hosts[..] else { panic!("three hosts") };
     stranger.ok(&["--server", "h1", "--credential", &old, "volume", "start", "rep", "force"]);
-    assert!(h1.ok(&["credential", "list"]).contains("make it anew"));
+    assert!(h1.ok(&["credential", "list"]).contains("recreate it"));
     // The mount's file is replaced, and the old authority with its last credential is gone.
     h1.ok(&["credential", "revoke", "old"]);
     fs::remove_file(&old).expect("remove the old file");
     assert_eq!(credential(h1, "old", &[]), old);
-    assert!(!h2.ok(&["credential", "list"]).contains("make it anew"));
+    assert!(!h2.ok(&["credential", "list"]).contains("recreate it"));
     writer.goes_on(20);
     writer.finish().assert_no_error();
 }
@@ -239,7 +239,7 @@ fn mounts_show_the_certificate_that_the_volume_asks_for() {
         // h3 has a cluster of its own.
         host.ok(&["cluster", "secure"]);
     }
-    refused(h1, &["peer", "probe", "h3"], "a secure cluster of its own");
+    refused(h1, &["peer", "probe", "h3"], "a secured cluster of its own");
     let (good, other) = (credential(h1, "good", &["--read-only"]), credential(h1, "other", &[]));
     let foreign = credential(outside, "good", &[]);
     let with = |file: &str| format!("{},credential={file}", outside.log_option("mnt2"));
@@ -247,7 +247,7 @@ fn mounts_show_the_certificate_that_the_volume_asks_for() {
     crate::writer::write_durably(&plain.join("file"), b"content").expect("write before");
 
     h1.ok(&["volume", "set", "rep", "client.ssl", "on"]);
-    assert!(h1.ok(&["volume", "status", "rep"]).contains("May mount: who has a credential"));
+    assert!(h1.ok(&["volume", "status", "rep"]).contains("May mount: clients with a credential"));
     let asked = Instant::now();
     let gone = fs::write(plain.join("file"), "changed").expect_err("a mount without a certificate goes on");
     assert!(asked.elapsed() < AT_ONCE, "it hangs for {:?}: {gone}", asked.elapsed());
@@ -266,7 +266,7 @@ fn mounts_show_the_certificate_that_the_volume_asks_for() {
     assert!(fs::read(mounted.join("large")).expect("read") == large, "TLS changes what is read");
 
     h1.ok(&["volume", "set", "rep", "auth.ssl-allow", "good"]);
-    no_mount(outside, &outside.program, &with(&other), "does not take the credential other");
+    no_mount(outside, &outside.program, &with(&other), "does not allow the credential other");
     crate::writer::write_durably(&mounted.join("file"), b"changed").expect("write with the one that is allowed");
     h1.ok(&["credential", "revoke", "good"]);
     let asked = Instant::now();

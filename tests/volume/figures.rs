@@ -141,7 +141,7 @@ fn top(host: &Host, primary: &str) {
     let read = host.ok(&["volume", "top", "rep", "read-perf", "brick", primary]);
     assert!(read.contains("MBps Filename") && read.contains(" /dir/first "), "{read}");
     let none = host.output(&["volume", "top", "rep", "read", "brick", "h9:/b"]);
-    assert!(!none.status.success() && text(&none.stderr).contains("none of its bricks"), "{none:?}");
+    assert!(!none.status.success() && text(&none.stderr).contains("not part of the volume"), "{none:?}");
 }
 
 /// Whoever looks for the reason of a failure finds it in both logs, under one name.

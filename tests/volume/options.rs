@@ -21,7 +21,7 @@ fn pool_of_two() -> Lab {
     let [h1, h2, _] = &lab.hosts[..] else { panic!("three hosts") };
     h1.ok(&["peer", "probe", "h2"]);
     let made = h1.ok(&["volume", "create", "rep", "replica", "2", &h1.brick_name("brick"), &h2.brick_name("brick")]);
-    assert!(made.contains("may mount: whoever reaches port 24007"), "{made}");
+    assert!(made.contains("may mount: any host that can reach port 24007"), "{made}");
     lab
 }
 

@@ -80,7 +80,7 @@ fn parse(text: &str) -> Result<Document<String>, Problem> {
             Some(better) => text = better,
             None => {
                 let told = e.message().lines().next().unwrap_or_default();
-                return Err(Problem { line, why: format!("{told}; a line is KEY = VALUE, with text in \"quotes\"") });
+                return Err(Problem { line, why: format!("{told}; expected KEY = VALUE, with strings in \"quotes\"") });
             }
         }
         mended += 1;
@@ -100,8 +100,8 @@ fn flag_text(value: &Value, as_written: Option<&str>) -> Result<String, String> 
         Value::Float(number) => number.value().to_string(),
         Value::Boolean(truth) => truth.value().to_string(),
         Value::Array(items) => items.iter().map(|item| flag_text(item, as_written)).collect::<Result<Vec<_>, _>>()?.join(","),
-        Value::Datetime(_) => return Err("no option takes a date; put text in \"quotes\"".into()),
-        Value::InlineTable(_) => return Err("has keys of its own where a value is wanted".into()),
+        Value::Datetime(_) => return Err("no option takes a date; put strings in \"quotes\"".into()),
+        Value::InlineTable(_) => return Err("expected a value, found a table".into()),
     })
 }
 
@@ -134,7 +134,7 @@ fn unknown(command: &Command, key: &str) -> String {
         Some(_) => format!("; did you mean `{plain}`?"),
         None => did_you_mean(plain, names()),
     };
-    format!("there is no such option{}", if hint.is_empty() { "; `brickraft config default` lists all" } else { &hint })
+    format!("there is no such option{}", if hint.is_empty() { "; `brickraft config default` lists all options" } else { &hint })
 }
 
 /// One key with its value; `None` where it says nothing, as a variable that is empty.
@@ -189,6 +189,10 @@ pub(super) fn text_of(path: &Path) -> Result<String> {
     let open = || format!("open {}", path.display());
     let mut bytes = Vec::new();
     File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes)).with_context(open)?;
-    ensure!(bytes.len() as u64 <= BYTES_MAX, "{} has more than {BYTES_MAX} bytes; that is no configuration file", path.display());
+    ensure!(
+        bytes.len() as u64 <= BYTES_MAX,
+        "{} is larger than {BYTES_MAX} bytes, which is too large for a configuration file",
+        path.display()
+    );
     decode(bytes).with_context(|| path.display().to_string())
 }

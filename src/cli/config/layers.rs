@@ -30,7 +30,8 @@ impl Deref for ServerArgs {
 impl Args for ServerArgs {
     fn augment_args(command: Command) -> Command {
         let file = Arg::new(FILE_FLAG).long(FILE_FLAG).value_name("FILE").env("BRICKRAFT_CONFIG_FILE");
-        let help = "Configuration file (TOML), below variables and flags; /etc/brickraft/brickraft.toml where that exists";
+        let help = "Configuration file (TOML); flags and environment variables override it [default: /etc/brickraft/brickraft.toml, if it \
+             exists]";
         ServerFlags::augment_args(command.arg(file.value_parser(ValueParser::path_buf()).help(help)))
     }
 

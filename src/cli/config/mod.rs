@@ -23,7 +23,7 @@ pub(crate) enum Config {
         #[arg(default_value = DEFAULT_FILE)]
         file: PathBuf,
     },
-    /// Print a file that explains every option, with its default
+    /// Print a commented configuration file with all defaults
     Default,
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn run(context: &Context_, command: &Config) -> Result<()> {
             let answer = serde_json::json!({ "file": file, "options": options, "notes": notes });
             context.print.show(&answer, |_| {
                 let notes = notes.iter().map(|note| format!("\nnote: {note}")).collect::<String>();
-                format!("{}: good, sets {} options{notes}", file.display(), source.settings.len())
+                format!("{}: valid, sets {} options{notes}", file.display(), source.settings.len())
             });
             Ok(())
         }

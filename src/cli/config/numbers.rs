@@ -119,7 +119,7 @@ pub(in crate::cli) fn number<T: TryFrom<i128> + 'static>(
     flag: &'static str,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
     move |text| {
-        let number = Number::of(flag).ok_or_else(|| format!("{flag} takes no number"))?;
+        let number = Number::of(flag).ok_or_else(|| format!("{flag} does not take a number"))?;
         number.read(text).and_then(|n| T::try_from(n).ok()).ok_or_else(|| format!("must be {}", number.allowed()))
     }
 }

@@ -6,10 +6,10 @@ use crate::cli::etcd::is_bool;
 use clap::Arg;
 
 const HEAD: &str = "\
-# What `brickraft server` runs with (TOML). Each option stands here with its default; remove the # in front of the ones that you change.
+# Configuration of `brickraft server` (TOML). Each option is shown with its default; uncomment the ones that you change.
 #
-# Variables count more than this file, and flags count more than variables: every key is a flag's long name, as in --data-dir.
-# `brickraft config check` tells whether a server would take the file. Sizes and times may have units (2GB, 30s); lists may be TOML's.
+# Each key is the long name of a flag, such as --data-dir. Environment variables override this file, and flags override both.
+# `brickraft config check` validates the file. Sizes and durations may have units (2GB, 30s); lists may be TOML arrays.
 ";
 
 /// The width of its comments.

@@ -6,8 +6,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 pub(in crate::cli) fn decode(bytes: Vec<u8>) -> Result<String> {
     let wide = |read: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes[2..].as_chunks::<2>();
-        ensure!(rest.is_empty(), "half a character at the end of UTF-16");
-        String::from_utf16(&units.iter().map(|unit| read(*unit)).collect::<Vec<_>>()).context("no valid UTF-16")
+        ensure!(rest.is_empty(), "truncated UTF-16 character at the end of the file");
+        String::from_utf16(&units.iter().map(|unit| read(*unit)).collect::<Vec<_>>()).context("invalid UTF-16")
     };
     match bytes.get(..2) {
         Some([0xff, 0xfe]) => wide(u16::from_le_bytes),
@@ -15,10 +15,10 @@ pub(in crate::cli) fn decode(bytes: Vec<u8>) -> Result<String> {
         _ => {
             let text = String::from_utf8(bytes).map_err(|e| {
                 let line = 1 + e.as_bytes()[..e.utf8_error().valid_up_to()].iter().filter(|b| **b == b'\n').count();
-                anyhow!("line {line} is no UTF-8; save the file as UTF-8")
+                anyhow!("line {line} is not valid UTF-8; save the file as UTF-8")
             })?;
             // In UTF-16 every other byte of plain letters is zero.
-            ensure!(!text.contains('\0'), "there are zero bytes in it, as in UTF-16 without its mark; save the file as UTF-8");
+            ensure!(!text.contains('\0'), "the file contains NUL bytes and may be UTF-16 without a byte order mark; save it as UTF-8");
             Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
         }
     }

@@ -61,7 +61,7 @@ pub(super) fn checks(m: &Machine) -> Vec<Check> {
 fn server(m: &Machine) -> Check {
     match &m.server {
         Err(_) if m.is_client_only => good("Server", "none; this machine is a client"),
-        Err(why) => slow("Server", why.clone(), "Its limits, bricks, ports and clocks are not known", &["brickraft server"]),
+        Err(why) => slow("Server", why.clone(), "Its limits, bricks, ports and clocks cannot be checked", &["brickraft server"]),
         Ok(survey) => {
             let ours = survey.servers.iter().find(|s| s.local).and_then(|s| s.machine.as_ref());
             if ours.is_some_and(|m| m.root) {
@@ -70,7 +70,7 @@ fn server(m: &Machine) -> Check {
             slow(
                 "Server",
                 "does not run as root",
-                "It can have no bricks, which keep owners and trusted attributes",
+                "It cannot host bricks, which need root to set file owners and trusted.* attributes",
                 &["sudo brickraft server"],
             )
         }
@@ -91,10 +91,10 @@ fn io_uring(kernel: &Kernel) -> Check {
 
 fn fuse(kernel: &Kernel) -> Vec<Check> {
     if !kernel.fuse {
-        return vec![slow("FUSE", "there is no /dev/fuse", "Neither volumes nor unions can be mounted here", &["modprobe fuse"])];
+        return vec![slow("FUSE", "/dev/fuse is missing", "Volumes and unions cannot be mounted on this machine", &["modprobe fuse"])];
     }
     const RING: &str = "FUSE over io_uring";
-    const TWICE: &str = "Each request of a union takes two system calls instead of one";
+    const TWICE: &str = "Each request to a union takes two system calls instead of one";
     let ring = match kernel.fuse_uring {
         Some(true) => good(RING, "on"),
         Some(false) => slow(
@@ -103,18 +103,23 @@ fn fuse(kernel: &Kernel) -> Vec<Check> {
             TWICE,
             &["echo Y > /sys/module/fuse/parameters/enable_uring", "echo 'options fuse enable_uring=1' > /etc/modprobe.d/fuse.conf"],
         ),
-        None => slow(RING, format!("Linux {} has none", kernel.release), TWICE, &["apt install linux-image-amd64  # Linux 6.14 or newer"]),
+        None => slow(
+            RING,
+            format!("not supported by Linux {}", kernel.release),
+            TWICE,
+            &["apt install linux-image-amd64  # Linux 6.14 or newer"],
+        ),
     };
     const PASS: &str = "FUSE passthrough";
-    const ITSELF: &str = "Unions with `passthrough` read and write large files by way of a process, not in the kernel";
+    const ITSELF: &str = "Unions with `passthrough` handle large files in user space instead of in the kernel";
     const NEWER: &str = "apt install linux-image-amd64  # Linux 6.9 or newer, with CONFIG_FUSE_PASSTHROUGH";
     let pass = match kernel.passthrough {
         Some(true) => good(PASS, "built in"),
-        Some(false) => slow(PASS, format!("Linux {} was built without", kernel.release), ITSELF, &[NEWER]),
+        Some(false) => slow(PASS, format!("not built into Linux {}", kernel.release), ITSELF, &[NEWER]),
         None if kernel.version() >= (6, 9) => {
-            slow(PASS, "the kernel does not tell whether it was built in", ITSELF, &["modprobe configs  # shows /proc/config.gz"])
+            slow(PASS, "unknown: the kernel configuration is not available", ITSELF, &["modprobe configs  # shows /proc/config.gz"])
         }
-        None => slow(PASS, format!("Linux {} has none", kernel.release), ITSELF, &[NEWER]),
+        None => slow(PASS, format!("not supported by Linux {}", kernel.release), ITSELF, &[NEWER]),
     };
     vec![ring, pass]
 }
@@ -123,33 +128,33 @@ fn open_files(m: &Machine) -> Check {
     match m.open_files_max {
         Some(n) if n < OPEN_FILES => slow(
             "Open files",
-            format!("{n} at most"),
-            "Mounts beyond that are sent away: each takes two, and one for each operation under way",
+            format!("limit {n}"),
+            "Further mounts are refused: each needs two descriptors per replica group, plus one per concurrent operation",
             &["ulimit -Hn 1048576 && ulimit -n 1048576  # before `brickraft server`; in a systemd unit: LimitNOFILE=1048576"],
         ),
-        limit => good("Open files", limit.map_or_else(|| "no limit".into(), |n| format!("{n} at most"))),
+        limit => good("Open files", limit.map_or_else(|| "no limit".into(), |n| format!("limit {n}"))),
     }
 }
 
 /// Kernels before 5.12 count rings as locked memory, but not root's.
 fn locked_memory(m: &Machine) -> Check {
-    let limit = m.locked_bytes_max.map_or_else(|| "no limit".into(), |n| format!("{} KiB at most", n >> 10));
+    let limit = m.locked_bytes_max.map_or_else(|| "no limit".into(), |n| format!("limit {} KiB", n >> 10));
     let is_counted = m.kernel.version() < (5, 12) && !m.is_root;
     if is_counted && m.locked_bytes_max.is_some_and(|n| n < LOCKED_BYTES) {
         let line = "ulimit -l unlimited  # before `brickraft server`; in a systemd unit: LimitMEMLOCK=infinity";
-        return slow("Locked memory", limit, "This kernel counts io_uring's rings: bricks may not start", &[line]);
+        return slow("Locked memory", limit, "This kernel counts io_uring rings as locked memory; bricks may fail to start", &[line]);
     }
-    good("Locked memory", if is_counted { limit } else { format!("{limit}; this kernel does not count rings") })
+    good("Locked memory", if is_counted { limit } else { format!("{limit}; does not apply to io_uring here") })
 }
 
 fn clock(clock: &Clock) -> Check {
     match clock {
-        Clock::Synchronised => good("Clock", "synchronised"),
-        Clock::Kept(by) => good("Clock", format!("kept right by {by}")),
+        Clock::Synchronised => good("Clock", "synchronized"),
+        Clock::Kept(by) => good("Clock", format!("synchronized by {by}")),
         Clock::Alone => slow(
             "Clock",
-            "nothing keeps it right",
-            "Files' times jump when another server takes over, and certificates may count as ended",
+            "not synchronized",
+            "File timestamps may jump at failover, and certificates may be treated as expired",
             &["apt install chrony"],
         ),
     }
@@ -164,29 +169,25 @@ fn cache(place: &Place) -> Check {
     let what = format!("Disk of {}", name(place));
     let on = format!("{} on {}", place.file_system, place.mount.display());
     match (place.file_system.as_str(), place.volatile_cache) {
-        ("", _) => {
-            slow(&what, "not known", "Whether it keeps what is synced is not known", &[&format!("findmnt -T {}", place.dir.display())])
-        }
-        ("tmpfs" | "ramfs", _) => {
-            bad(Severity::Danger, &what, on, "It is memory: all is lost when the machine restarts", vec![elsewhere(place)])
-        }
+        ("", _) => slow(&what, "unknown", "Write cache mode unknown", &[&format!("findmnt -T {}", place.dir.display())]),
+        ("tmpfs" | "ramfs", _) => bad(Severity::Danger, &what, on, "Data is kept in memory and is lost at reboot", vec![elsewhere(place)]),
         ("overlay", _) => bad(
             Severity::Danger,
             &what,
             on,
-            "It is a container's own layer: all is lost when the container is removed",
+            "Data is in the container's writable layer and is lost when the container is removed",
             vec![elsewhere(place)],
         ),
         (_, Some(true) | None) if !place.barriers => bad(
             Severity::Danger,
             &what,
             format!("{on}, without barriers"),
-            "A power cut loses what fsync had promised, unless the disk's cache has a battery",
+            "A power failure can lose synced data, unless the disk's write cache is battery-backed",
             vec![Remedy::anywhere(format!("mount -o remount,barrier {}  # and remove nobarrier from /etc/fstab", place.mount.display()))],
         ),
-        (_, Some(true)) => good(&what, format!("{on}; its write cache is emptied at each fsync")),
-        (_, Some(false)) => good(&what, format!("{on}; no write cache that a power cut empties")),
-        (_, None) => good(&what, format!("{on}; it is told to empty its write cache, if it has one, at each fsync")),
+        (_, Some(true)) => good(&what, format!("{on}; write-back cache, flushed at each fsync")),
+        (_, Some(false)) => good(&what, format!("{on}; no volatile write cache")),
+        (_, None) => good(&what, format!("{on}; the write cache, if any, is flushed at each fsync")),
     }
 }
 
@@ -211,16 +212,16 @@ fn fsync(place: &Place, is_root: bool) -> Check {
     match &place.fsync {
         Err(why) => {
             let line = if is_root { format!("ls -ld {}", place.dir.display()) } else { "sudo brickraft doctor".into() };
-            slow(&what, format!("not measured: {why}"), "How fast the disk is is not known", &[&line])
+            slow(&what, format!("not measured: {why}"), "Disk latency unknown", &[&line])
         }
         Ok((median, longest)) => {
-            let found = format!("{}, at most {}", ms(*median), ms(*longest));
+            let found = format!("median {}, max {}", ms(*median), ms(*longest));
             if *median <= FSYNC_MAX {
                 return good(&what, found);
             }
             let costs = match place.brick {
-                None => "Each change in the store waits for it on a majority of the servers",
-                Some(_) => "Each fsync of a program waits for it on all copies",
+                None => "Every write to the store waits for an fsync on a majority of the servers",
+                Some(_) => "Every fsync by an application waits for all replicas",
             };
             bad(Severity::Degraded, &what, found, costs, vec![elsewhere(place)])
         }
@@ -235,9 +236,9 @@ fn others(survey: &Survey) -> Vec<Check> {
         let what = format!("Clock of {}", server.host);
         let ms = |us: u64| us as f64 / 1e3;
         let way = if clock.ahead_us < 0 { "behind" } else { "ahead" };
-        let found = format!("{:.1} ms {way}, give or take {:.1}", ms(clock.ahead_us.unsigned_abs()), ms(clock.error_us));
+        let found = format!("{:.1} ms {way} (+/- {:.1} ms)", ms(clock.ahead_us.unsigned_abs()), ms(clock.error_us));
         all.push(if clock.at_least_us() > CLOCKS_US_MAX {
-            let costs = "Files' times jump when another server takes over; programs that compare them, such as make, go wrong";
+            let costs = "File timestamps jump at failover, which confuses programs such as make";
             bad(Severity::Degraded, &what, found, costs, vec![Remedy::on(&server.host, "apt install chrony")])
         } else {
             good(&what, found)
@@ -247,7 +248,7 @@ fn others(survey: &Survey) -> Vec<Check> {
     for server in &survey.servers {
         let release = server.machine.as_ref().map(|m| m.version.as_str());
         // Who is away is told by the ports, and by `status`.
-        if let Some(release) = release.or(server.answers.then_some("an older one")) {
+        if let Some(release) = release.or(server.answers.then_some("an older version")) {
             releases.entry(release).or_default().push(&server.host);
         }
     }
@@ -258,8 +259,8 @@ fn others(survey: &Survey) -> Vec<Check> {
         slow(
             "Releases",
             each.join("; "),
-            "What is new works once all have the newest",
-            &["brickraft --version  # on each: install the newest"],
+            "New features are available only after all servers are upgraded",
+            &["brickraft --version  # on each server; upgrade the older ones"],
         )
     });
     all
@@ -279,19 +280,19 @@ fn ports_of(host: &str, ports: &[&Port]) -> Vec<Check> {
     }
     if closed.len() == ports.len() {
         let start = Remedy::on(host, "brickraft server");
-        let costs = "It is down, or cut off: there are fewer copies, and fewer members may fail";
-        return vec![bad(Severity::Degraded, &what, format!("none can be reached: {}", closed[0].1), costs, vec![start])];
+        let costs = "The server is down or unreachable, which reduces redundancy and fault tolerance";
+        return vec![bad(Severity::Degraded, &what, format!("all unreachable: {}", closed[0].1), costs, vec![start])];
     }
     let one = |(port, why): (&&Port, &String)| {
         let (severity, costs) = match port.of {
-            Use::Bricks => (Severity::Danger, "Its copies fall behind, and mounts do not find it"),
-            Use::Members => (Severity::Danger, "The members of the store cannot agree with it: it counts as lost"),
+            Use::Bricks => (Severity::Danger, "Its bricks fall out of sync, and mounts cannot reach them"),
+            Use::Members => (Severity::Danger, "It cannot take part in the store's quorum"),
             Use::Clients => (Severity::Degraded, "Clients of the store cannot use it"),
         };
         let number = port.address.rsplit_once(':').map_or("", |(_, number)| number);
         let iptables = if port.address.starts_with('[') { "ip6tables" } else { "iptables" };
         let open = Remedy::on(host, format!("{iptables} -I INPUT -p tcp --dport {number} -j ACCEPT"));
-        bad(severity, &what, format!("{} cannot be reached: {why}", port.address), costs, vec![open])
+        bad(severity, &what, format!("{} is unreachable: {why}", port.address), costs, vec![open])
     };
     closed.into_iter().map(one).collect()
 }

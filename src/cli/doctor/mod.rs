@@ -31,7 +31,7 @@ const ANSWER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Where a server that is not running keeps its data, or is to
+    /// The data directory to check if no server is running
     #[arg(long, value_name = "DIR", default_value = "/var/lib/brickraft")]
     data_dir: PathBuf,
 }
@@ -91,19 +91,19 @@ fn examine(c: &Context_, args: &DoctorArgs) -> Machine {
 fn ask_here(c: &Context_) -> Result<Survey, String> {
     let mut addresses = c.server.to_socket_addrs().map_err(|e| format!("{}: {e}", c.server))?;
     if !addresses.any(|a| TcpListener::bind((a.ip(), 0)).is_ok()) {
-        return Err(format!("{} is another machine: run `brickraft doctor` there for what concerns its server", c.server));
+        return Err(format!("{} is another machine; run `brickraft doctor` there to check its server", c.server));
     }
     ask_as(&c.speaker, &c.server, &Ask::Survey, ANSWER).map_err(|e| match e {
-        AskError::Unreachable { address, what } => format!("none answers at {address} ({})", plain(&what)),
+        AskError::Unreachable { address, what } => format!("no server at {address} ({})", plain(&what)),
         e => e.to_string(),
     })
 }
 
 fn text(report: &Report) -> String {
     let mut text = match report.severity {
-        Severity::Note => "NOTHING TO DO\n".to_owned(),
-        Severity::Degraded => "THERE IS SOMETHING TO MEND\n".to_owned(),
-        Severity::Danger => "DATA IS ENDANGERED\n".to_owned(),
+        Severity::Note => "No problems found\n".to_owned(),
+        Severity::Degraded => "Problems found\n".to_owned(),
+        Severity::Danger => "Problems found: data is at risk\n".to_owned(),
     };
     let width = report.checks.iter().map(|c| c.what.chars().count()).max().unwrap_or(0);
     for check in &report.checks {

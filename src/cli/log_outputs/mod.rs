@@ -14,16 +14,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// The flags about it.
 #[derive(Debug, Args)]
 pub(super) struct LogOutputs {
-    /// Where the log goes, comma-separated: stderr, stdout, files
+    /// Comma-separated log destinations: stderr, stdout or file paths
     #[arg(long, env = "ETCD_LOG_OUTPUTS", default_value = "default")]
     log_outputs: String,
-    /// Put the log file aside when it is large; it must be the only one of --log-outputs
+    /// Rotate the log file; --log-outputs must name exactly one file
     #[arg(
         long, env = "ETCD_ENABLE_LOG_ROTATION", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true", value_parser = BoolishValueParser::new()
     )]
     enable_log_rotation: bool,
-    /// When, and for how long: maxsize in megabytes, maxage in days, maxbackups in files (0: without end), compress with gzip
+    /// Log rotation settings: maxsize (megabytes), maxage (days), maxbackups (files; 0 is unlimited), compress (gzip)
     #[arg(
         long,
         env = "ETCD_LOG_ROTATION_CONFIG_JSON",

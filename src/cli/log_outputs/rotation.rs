@@ -39,7 +39,7 @@ impl Rotation {
         let parsed: Self = serde_json::from_str(json).with_context(|| format!("--log-rotation-config-json={json}"))?;
         ensure!(parsed.size_max_mb > 0, "--log-rotation-config-json: maxsize must be at least 1 (megabyte)");
         if parsed.localtime {
-            bail!("--log-rotation-config-json: localtime is not supported yet; old files are named by UTC");
+            bail!("--log-rotation-config-json: localtime is not supported yet; rotated files are named in UTC");
         }
         Ok(parsed)
     }

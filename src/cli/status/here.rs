@@ -48,11 +48,11 @@ fn one(mounted: &Mounted) -> Here {
     // A union's source is a word that means nothing.
     let volume = Some(mounted.source.clone()).filter(|source| mounted.kind != UnionMount::TYPE && source.contains(':'));
     let (branches, trouble) = match volume {
-        Some(_) => (Vec::new(), look_at(&on, PATIENCE, volume_trouble).unwrap_or_else(|| Some("waits for its servers".into()))),
+        Some(_) => (Vec::new(), look_at(&on, PATIENCE, volume_trouble).unwrap_or_else(|| Some("waiting for its servers".into()))),
         None => match look_at(&on, PATIENCE, told_branches) {
             Some(Ok(branches)) => (branches.unwrap_or_default().into_iter().map(|(branch, may)| format!("{branch}={may}")).collect(), None),
             Some(Err(e)) => (Vec::new(), Some(format!("{e:#}"))),
-            None => (Vec::new(), Some("does not answer".into())),
+            None => (Vec::new(), Some("not responding".into())),
         },
     };
     Here { on, volume, branches, trouble }
@@ -61,7 +61,7 @@ fn one(mounted: &Mounted) -> Here {
 /// Asked is for the room, which the kernel remembers nothing of.
 fn volume_trouble(dir: &Path) -> Option<String> {
     let e = rustix::fs::statvfs(dir).err()?;
-    Some(if is_dead(Some(e.raw_os_error())) { format!("its process is gone: umount {}", dir.display()) } else { e.to_string() })
+    Some(if is_dead(Some(e.raw_os_error())) { format!("its process has exited: umount {}", dir.display()) } else { e.to_string() })
 }
 
 #[cfg(test)]

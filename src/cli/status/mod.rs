@@ -26,7 +26,7 @@ const ANSWER: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Look again every 2 seconds, until Ctrl-C
+    /// Refresh every 2 seconds, until Ctrl-C
     #[arg(long, short = 'w')]
     watch: bool,
 }

@@ -50,7 +50,7 @@ fn size(bytes: u64) -> String {
 }
 
 fn room(room: Option<(u64, u64)>) -> String {
-    room.map_or_else(|| "not known".into(), |(free, total)| format!("{} of {}", size(free), size(total)))
+    room.map_or_else(|| "unknown".into(), |(free, total)| format!("{} of {}", size(free), size(total)))
 }
 
 fn servers(survey: &Survey) -> String {
@@ -66,17 +66,17 @@ fn servers(survey: &Survey) -> String {
             role.into(),
             if s.answers { "up" } else { "AWAY" }.into(),
             room(disk),
-            s.machine.as_ref().map_or_else(|| "not known".into(), |m| m.version.clone()),
+            s.machine.as_ref().map_or_else(|| "unknown".into(), |m| m.version.clone()),
         ]
     };
-    table(&["Server", "Role", "State", "Free for the store", "Release"], &survey.servers.iter().map(row).collect::<Vec<_>>())
+    table(&["Server", "Role", "State", "Store disk free", "Version"], &survey.servers.iter().map(row).collect::<Vec<_>>())
 }
 
 fn volumes(survey: &Survey) -> String {
     if survey.volumes.is_empty() {
         // A server that has just started learns of them from the others.
         let is_led = survey.servers.iter().any(|s| s.leader && s.answers);
-        return if is_led { "No volumes\n" } else { "Volumes are not known\n" }.into();
+        return if is_led { "No volumes\n" } else { "Volumes unknown\n" }.into();
     }
     let row = |v: &Volume| {
         if !v.started {
@@ -86,7 +86,7 @@ fn volumes(survey: &Survey) -> String {
         let good = copies().filter(|c| c.state == BrickState::InSync).count();
         vec![v.name.clone(), format!("{good} of {} in sync", copies().count()), room(v.room()), hosts(v)]
     };
-    table(&["Volume", "Copies", "Free", "Used by"], &survey.volumes.iter().map(row).collect::<Vec<_>>())
+    table(&["Volume", "Copies", "Free", "Mounted by"], &survey.volumes.iter().map(row).collect::<Vec<_>>())
 }
 
 /// Where a volume is mounted.
@@ -102,11 +102,11 @@ fn heals(survey: &Survey) -> String {
     let row = |name: &str, h: &Heal| {
         let more = if h.at_least { " or more" } else { "" };
         let rate = if h.rate > 0 { format!("{}/s", size(h.rate)) } else { String::new() };
-        let left = h.left_s.map_or_else(|| "not known yet".into(), |s| format!("{s} s"));
+        let left = h.left_s.map_or_else(|| "unknown".into(), |s| format!("{s} s"));
         vec![name.to_owned(), h.state.clone(), format!("{}{more}", h.entries), rate, left]
     };
     let rows: Vec<_> = copies.filter_map(|c| c.heal.as_ref().map(|h| row(&c.name, h))).collect();
-    if rows.is_empty() { String::new() } else { table(&["Heal of", "State", "Objects left", "Rate", "Time left"], &rows) }
+    if rows.is_empty() { String::new() } else { table(&["Healing brick", "State", "Entries left", "Rate", "Time left"], &rows) }
 }
 
 /// Rebalances and removals of bricks, until nothing is left to do about them.
@@ -114,20 +114,26 @@ fn moves(survey: &Survey) -> String {
     let (mut rows, mut notes) = (Vec::new(), String::new());
     for (name, m) in survey.volumes.iter().filter_map(|v| Some((&v.name, v.rebalance.as_ref()?))) {
         let (state, left) = match m.state {
-            RebalanceState::Running => ("in progress", m.left_s.map_or_else(|| "not known yet".into(), |s| format!("{s} s"))),
+            RebalanceState::Running => ("in progress", m.left_s.map_or_else(|| "unknown".into(), |s| format!("{s} s"))),
             RebalanceState::Stopped => ("stopped", String::new()),
             RebalanceState::Completed if m.leaving.is_empty() => continue,
             RebalanceState::Completed => {
-                notes +=
-                    &format!("The bricks hold nothing any more: brickraft volume remove-brick {name} {} commit\n", m.leaving.join(" "));
+                notes += &format!(
+                    "Data migration is complete; finish with: brickraft volume remove-brick {name} {} commit\n",
+                    m.leaving.join(" ")
+                );
                 ("completed", String::new())
             }
         };
-        notes.extend(m.why.iter().map(|why| format!("{name} waits: {why}\n")));
+        notes.extend(m.why.iter().map(|why| format!("{name} is waiting: {why}\n")));
         let by = if m.leaving.is_empty() { "rebalance" } else { "remove-brick" };
         rows.push(vec![name.clone(), by.into(), state.into(), format!("{} %", m.percent), m.files.to_string(), size(m.bytes), left]);
     }
-    if rows.is_empty() { notes } else { table(&["Data moves in", "By", "State", "Done", "Files", "Size", "Time left"], &rows) + &notes }
+    if rows.is_empty() {
+        notes
+    } else {
+        table(&["Migrating volume", "Operation", "State", "Done", "Files", "Size", "Time left"], &rows) + &notes
+    }
 }
 
 fn mounted(here: &[Here]) -> String {
@@ -136,7 +142,7 @@ fn mounted(here: &[Here]) -> String {
         let trouble = h.trouble.as_ref().map_or_else(String::new, |why| format!(" - {why}"));
         vec![h.on.display().to_string(), what + &trouble]
     };
-    if here.is_empty() { String::new() } else { table(&["Mounted here", "What"], &here.iter().map(row).collect::<Vec<_>>()) }
+    if here.is_empty() { String::new() } else { table(&["Mounted here", "Source"], &here.iter().map(row).collect::<Vec<_>>()) }
 }
 
 #[cfg(test)]

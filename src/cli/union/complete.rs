@@ -20,7 +20,7 @@ pub(super) fn step(union: &Union, ino: u64) -> Result<bool> {
         Ok(whole) => Ok(!whole),
         // It was let go of meanwhile.
         Err(Errno::ESTALE) => Ok(false),
-        Err(e) => Err(e).context("copy up the rest"),
+        Err(e) => Err(e).context("complete the copy-up"),
     }
 }
 
@@ -36,8 +36,8 @@ pub(super) fn complete(dir: &Path, path: Option<&Path>, print: Printer) -> Resul
         visit(&at, (&dir, device), &mut waiting, &mut done).with_context(|| at.display().to_string())?;
     }
     print.show(&serde_json::json!({ "files": done.files, "failed": done.failed }), |_| match done.files {
-        1 => "1 file is whole\n".to_owned(),
-        files => format!("{files} files are whole\n"),
+        1 => "1 file completed\n".to_owned(),
+        files => format!("{files} files completed\n"),
     });
     ensure!(done.failed == 0, "{} files could not be copied up", done.failed);
     Ok(())

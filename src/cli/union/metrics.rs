@@ -43,17 +43,17 @@ impl Figures {
 
 /// The end of each name, its kind, what it is, and its value.
 const METRICS: [(&str, &str, &str, fn(&Figures) -> f64); 7] = [
-    ("branches", "gauge", "Branches of a union.", |f| f.branches as f64),
-    ("size_bytes", "gauge", "Its size, as df shows it.", |f| f.size_bytes as f64),
-    ("free_bytes", "gauge", "What is left of that.", |f| f.free_bytes as f64),
-    ("copy_ups_total", "counter", "Files that were copied up.", |f| f.copy_ups as f64),
-    ("copy_up_bytes_total", "counter", "The sizes of those that were copied at once.", |f| f.copy_up_bytes as f64),
-    ("copy_up_seconds_total", "counter", "The time that copy-ups took.", |f| f.copy_up_seconds),
-    ("copy_up_failures_total", "counter", "Copy-ups that failed.", |f| f.copy_up_failures as f64),
+    ("branches", "gauge", "Number of branches in the union.", |f| f.branches as f64),
+    ("size_bytes", "gauge", "Size of the union in bytes, as shown by df.", |f| f.size_bytes as f64),
+    ("free_bytes", "gauge", "Bytes available in the union, as shown by df.", |f| f.free_bytes as f64),
+    ("copy_ups_total", "counter", "Files copied up.", |f| f.copy_ups as f64),
+    ("copy_up_bytes_total", "counter", "Bytes copied up, excluding lazy copy-ups.", |f| f.copy_up_bytes as f64),
+    ("copy_up_seconds_total", "counter", "Time spent in copy-ups, in seconds.", |f| f.copy_up_seconds),
+    ("copy_up_failures_total", "counter", "Failed copy-ups.", |f| f.copy_up_failures as f64),
 ];
 
 pub(super) fn run(print: Printer) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "union metrics: unions answer root only (sudo)");
+    ensure!(rustix::process::geteuid().is_root(), "union metrics: must be run as root (sudo)");
     let all: BTreeMap<String, Option<Figures>> = mounts()?
         .into_iter()
         .filter(super::control::is_served)
@@ -62,7 +62,7 @@ pub(super) fn run(print: Printer) -> Result<()> {
     print.show(&all, |all| {
         let (mut page, each) = (Page::default(), || all.iter().map(|(point, told)| (labels(&[("mountpoint", point)]), told)));
         let up = each().map(|(labels, told)| (labels, u8::from(told.is_some())));
-        page.metric(("brickraft_union_up", "gauge"), "Whether a mounted union answers. 1 if it does, 0 otherwise.", up);
+        page.metric(("brickraft_union_up", "gauge"), "Whether the mounted union responds (1) or not (0).", up);
         for (name, kind, help, value) in METRICS {
             page.metric(
                 (&format!("brickraft_union_{name}"), kind),

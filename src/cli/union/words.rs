@@ -21,8 +21,8 @@ pub(in crate::cli) fn cut(text: &str, at: char) -> Result<Vec<&str>> {
             _ => {}
         }
     }
-    ensure!(!quoted, "{text}: a quote is not closed");
-    ensure!(!escaped, "{text}: a backslash at the end");
+    ensure!(!quoted, "{text}: unterminated quote");
+    ensure!(!escaped, "{text}: trailing backslash");
     parts.push(&text[start..]);
     Ok(parts)
 }
@@ -43,7 +43,7 @@ pub(super) fn plain(text: &str) -> Result<String> {
                     out.extend(bytes.next());
                 } else {
                     let number = std::str::from_utf8(&digits).ok().and_then(|d| u8::from_str_radix(d, 8).ok());
-                    let Some(byte) = number.filter(|_| digits.len() == 3) else { bail!("{text}: a backslash wants three octal digits") };
+                    let Some(byte) = number.filter(|_| digits.len() == 3) else { bail!("{text}: an octal escape needs three digits") };
                     out.push(byte);
                 }
             }

@@ -44,9 +44,9 @@ pub(super) fn read(words: &[String], verbs: &[&str]) -> Result<Words> {
                 bail!("{word} volumes are not supported yet; `replica N` keeps N copies")
             }
             verb if verbs.contains(&verb) => read.verbs.push(word),
-            _ if word.starts_with('/') => bail!("{word}: whose directory? Write HOST:{word}"),
+            _ if word.starts_with('/') => bail!("{word}: the host is missing; write HOST:{word}"),
             _ if !word.contains(':') => {
-                bail!("{word} is not a brick, HOST:/DIRECTORY{}", did_you_mean(&word, verbs.iter().copied().chain(VALUED)))
+                bail!("{word} is not a brick; expected HOST:/DIRECTORY{}", did_you_mean(&word, verbs.iter().copied().chain(VALUED)))
             }
             _ => read.bricks.push(word),
         }
@@ -61,7 +61,7 @@ fn done(c: &Context_, verb: &str, ask: &Ask, said: &str) -> Result<()> {
 }
 
 fn healing(name: &str) -> String {
-    format!("; `brickraft volume heal {name} info` shows how far its copy is")
+    format!("; `brickraft volume heal {name} info` shows the heal progress")
 }
 
 pub(super) fn replace(c: &Context_, name: &str, words: &[String]) -> Result<()> {
@@ -72,9 +72,9 @@ pub(super) fn replace(c: &Context_, name: &str, words: &[String]) -> Result<()> 
     };
     ensure!(
         read.verbs == ["commit", "force"],
-        "volume replace-brick: type `commit force` at the end: brickraft volume replace-brick {name} {old} {new} commit force"
+        "volume replace-brick: add `commit force` at the end: brickraft volume replace-brick {name} {old} {new} commit force"
     );
-    ensure!(old != new, "volume replace-brick: the same directory again is `brickraft volume reset-brick {name} {old} commit force`");
+    ensure!(old != new, "volume replace-brick: to reuse the same directory, run `brickraft volume reset-brick {name} {old} commit force`");
     let ask = Ask::VolumeReplaceBrick { name: name.to_owned(), old: old.clone(), new: new.clone() };
     done(c, "replace-brick", &ask, &format!(": replace-brick commit force operation successful{}", healing(name)))
 }
@@ -85,7 +85,9 @@ pub(super) fn reset(c: &Context_, name: &str, words: &[String]) -> Result<()> {
         [brick] => brick,
         // As GlusterFS has it: its new directory is named too.
         [brick, again] if brick == again => brick,
-        [old, new] => bail!("volume reset-brick: another directory is `brickraft volume replace-brick {name} {old} {new} commit force`"),
+        [old, new] => {
+            bail!("volume reset-brick: to use another directory, run `brickraft volume replace-brick {name} {old} {new} commit force`")
+        }
         _ => bail!("volume reset-brick: usage: brickraft volume reset-brick {name} HOST:/DIR start | commit force"),
     };
     let verbs: Vec<&str> = read.verbs.iter().map(String::as_str).collect();
@@ -93,11 +95,12 @@ pub(super) fn reset(c: &Context_, name: &str, words: &[String]) -> Result<()> {
         ["start"] => (
             true,
             format!(
-                ": reset-brick start operation successful; the brick stands still until\n    brickraft volume reset-brick {name} {brick} commit force"
+                ": reset-brick start operation successful; the brick stays offline until you run\n    brickraft volume reset-brick \
+                 {name} {brick} commit force"
             ),
         ),
         ["commit"] | ["commit", "force"] => (false, format!(": reset-brick commit operation successful{}", healing(name))),
-        _ => bail!("volume reset-brick: type `start` at the end, and `commit force` once the disk is there again"),
+        _ => bail!("volume reset-brick: add `start` at the end, and `commit force` once the disk is back"),
     };
     done(c, "reset-brick", &Ask::VolumeResetBrick { name: name.to_owned(), brick: brick.clone(), start }, &said)
 }
@@ -110,7 +113,7 @@ pub(super) fn add(c: &Context_, name: &str, words: &[String]) -> Result<()> {
         let next = if a["groups"].is_null() {
             healing(name)
         } else {
-            format!("; `brickraft volume rebalance {name} start` moves their share of the files there")
+            format!("; run `brickraft volume rebalance {name} start` to move files onto the new bricks")
         };
         format!("volume add-brick: success{next}{}", note(a))
     });
@@ -131,28 +134,28 @@ pub(super) fn remove(c: &Context_, name: &str, words: &[String], wait: bool) -> 
                 c,
                 "remove-brick start",
                 &ask,
-                &format!("; their data moves to the others: brickraft volume remove-brick {name} {bricks} status"),
+                &format!("; data is being migrated to the other bricks: brickraft volume remove-brick {name} {bricks} status"),
             )
         }
         ["status"] => rebalance::status(c, name, wait),
         ["stop"] => rebalance::stop(c, name),
         ["commit"] if read.replica.is_none() => {
-            if !c.confirm("The volume forgets the bricks. Do you want to continue?")? {
+            if !c.confirm("The bricks will be removed from the volume. Do you want to continue?")? {
                 return Ok(());
             }
             let ask = Ask::VolumeRemoveGroups { name: name.to_owned(), bricks: read.bricks, commit: true };
             done(c, "remove-brick commit", &ask, "")
         }
         ["force"] => {
-            if !c.confirm("The bricks' files stay, but the volume forgets them. Do you want to continue?")? {
+            if !c.confirm("The bricks will be removed from the volume; their files stay on disk. Do you want to continue?")? {
                 return Ok(());
             }
             let ask = Ask::VolumeRemoveBrick { name: name.to_owned(), replica: read.replica, bricks: read.bricks };
-            done(c, "remove-brick", &ask, "; the files stay in the directory, and `add-brick` takes it back with what it has")
+            done(c, "remove-brick", &ask, "; the files stay in the directory, and `add-brick` can reuse them")
         }
         _ => bail!(
-            "volume remove-brick: type one of these at the end: `start`, `status`, `stop` and `commit` move the data of all copies away first; \
-             `replica N ... force` keeps N copies"
+            "volume remove-brick: add `start`, `status`, `stop` or `commit` to migrate a replica group's data and remove it, or \
+             `replica N ... force` to reduce the replica count to N"
         ),
     }
 }

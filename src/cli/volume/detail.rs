@@ -15,11 +15,11 @@ pub(super) fn status(c: &Context_, name: &str, words: &[String]) -> Result<()> {
         ["clients"] => clients(c, name),
         ["detail"] => detail(c, name),
         [word] if NOT_YET.contains(&word) => {
-            bail!("volume status: {word} is not supported yet; `clients` and `detail` are")
+            bail!("volume status: {word} is not supported yet; use `clients` or `detail`")
         }
         _ => {
             let meant = did_you_mean(&words[0], ["clients", "detail"]);
-            bail!("volume status: {}: not understood{meant}; usage: brickraft volume status {name} [clients | detail]", words.join(" "))
+            bail!("volume status: {}: unrecognized word{meant}; usage: brickraft volume status {name} [clients | detail]", words.join(" "))
         }
     }
 }
@@ -29,7 +29,7 @@ fn clients(c: &Context_, name: &str) -> Result<()> {
         c.ask(&Ask::VolumeClients { name: name.to_owned() }).map_err(|e| anyhow!("volume status: {name}: failed: {e}"))?;
     c.print.show(&clients, |clients| {
         if clients.is_empty() {
-            return format!("No host has volume {name} mounted and in use");
+            return format!("No clients are connected to volume {name}");
         }
         let row = |client: &ClientStatus| {
             let host = client.host.clone().unwrap_or_else(|| client.address.to_string());

@@ -29,12 +29,13 @@ pub(super) fn scrub(c: &Context_, name: &str, wait: bool) -> Result<()> {
         let began = report.groups.iter().all(|g| g.heals.iter().any(|h| h.state == SCRUB));
         ensure!(
             began,
-            "volume scrub: {name}: failed: a group has no two copies in sync, or is being healed: brickraft volume heal {name} info"
+            "volume scrub: {name}: failed: a replica group has fewer than two bricks in sync, or is being healed: brickraft volume \
+             heal {name} info"
         );
         return follow(c, SCRUB, report);
     }
     c.print.show(&report, |r| {
-        format!("volume scrub: {name}: success: `brickraft volume heal {name} info` shows how far it is\n{}", heal_text(r))
+        format!("volume scrub: {name}: success: `brickraft volume heal {name} info` shows the progress\n{}", heal_text(r))
     });
     Ok(())
 }
@@ -56,11 +57,11 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
         }
         ["split-brain", ..] => bail!("volume heal: there is no split brain to resolve: a group has one primary at a time"),
         ["enable" | "disable" | "granular-entry-heal", ..] => {
-            bail!("volume heal: {}: there is no such switch: copies that differ are always healed", words.join(" "))
+            bail!("volume heal: {}: not configurable: self-heal is always enabled", words.join(" "))
         }
         _ => {
             let meant = did_you_mean(words[words.len() - 1], ["full", "info", "scrub", "statistics", "summary", "split-brain"]);
-            bail!("volume heal: {}: not understood{meant}; usage: brickraft volume heal {name} [full | info | scrub]", words.join(" "))
+            bail!("volume heal: {}: unrecognized word{meant}; usage: brickraft volume heal {name} [full | info | scrub]", words.join(" "))
         }
     };
     let report: HealReport = c.ask(&ask).map_err(|e| anyhow!("volume heal: {name}: failed: {e}"))?;
@@ -73,9 +74,9 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
             [_, "heal-count"] => count_text(r),
             _ => heal_text(r),
         },
-        _ => format!(
-            "Launching heal operation on volume {name} has been successful\n`brickraft volume heal {name} info` shows how far it is"
-        ),
+        _ => {
+            format!("Launching heal operation on volume {name} has been successful\n`brickraft volume heal {name} info` shows the progress")
+        }
     });
     Ok(())
 }

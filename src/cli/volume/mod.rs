@@ -19,12 +19,11 @@ use wait::Wait;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Volume {
-    /// Make a volume of directories on servers
+    /// Create a volume from directories on the servers
     #[command(
         override_usage = "brickraft volume create NAME [replica N] HOST:/DIRECTORY... [force]",
-        after_help = "replica N: N copies of everything. With more directories than N, each N neighbours hold the same, and\n\
-                      \x20          files are spread over these groups; without it there is one copy\n\
-                      force: also in the root partition, and several copies on one server"
+        after_help = "replica N: keep N copies of each file (default 1). Every N consecutive bricks form a replica group,\n           and \
+             files are distributed over the groups\nforce: allow bricks on the root partition, and several copies on one server"
     )]
     Create {
         /// The volume's name
@@ -33,42 +32,41 @@ pub(crate) enum Volume {
         #[arg(required = true, hide = true)]
         words: Vec<String>,
     },
-    /// Let clients in
+    /// Start a volume, so that clients can mount it
     Start {
         name: String,
-        /// Also when it is started already
+        /// Succeed even if the volume is already started
         #[arg(value_parser = ["force"])]
         force: Option<String>,
     },
-    /// Shut clients out
+    /// Stop a volume; clients lose access to it
     Stop {
         name: String,
-        /// Taken for GlusterFS's sake
+        /// Accepted for compatibility with GlusterFS
         #[arg(value_parser = ["force"])]
         force: Option<String>,
     },
-    /// Forget a stopped volume; the bricks' files stay
+    /// Delete a stopped volume; the files on its bricks are kept
     Delete { name: String },
-    /// What the volumes are
+    /// Show the configuration of volumes
     Info {
-        /// One volume; without it, or with "all", all of them
+        /// A volume name, or "all" (the default)
         name: Option<String>,
     },
-    /// How their bricks are, and who has them mounted
+    /// Show the status of bricks and clients
     #[command(
         override_usage = "brickraft volume status [NAME [clients | detail]]",
-        after_help = "clients: which hosts have the volume mounted\n\
-                      detail: what its bricks lie on, and the room there"
+        after_help = "clients: list the hosts that have the volume mounted\ndetail: show each brick's file system and free space"
     )]
     Status {
-        /// One volume; without it, or with "all", all of them
+        /// A volume name, or "all" (the default)
         name: Option<String>,
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Their names
+    /// List volume names
     List,
-    /// Put a brick in the place of another, lost or not
+    /// Replace a brick, failed or not
     #[command(name = "replace-brick", override_usage = "brickraft volume replace-brick NAME OLD-HOST:/DIR NEW-HOST:/DIR commit force")]
     ReplaceBrick {
         /// The volume's name
@@ -76,7 +74,7 @@ pub(crate) enum Volume {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Stop a brick for work on its disk, and begin again in the same directory
+    /// Take a brick offline for disk maintenance, and bring it back in the same directory
     #[command(name = "reset-brick", override_usage = "brickraft volume reset-brick NAME HOST:/DIR start | commit force")]
     ResetBrick {
         /// The volume's name
@@ -84,12 +82,12 @@ pub(crate) enum Volume {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Add room, or keep more copies
+    /// Add capacity or increase the replica count
     #[command(
         name = "add-brick",
         override_usage = "brickraft volume add-brick NAME [replica N] HOST:/DIR... [force]",
-        after_help = "Without `replica`: as many bricks as the volume has copies, or a multiple; `rebalance` fills them.\n\
-                      replica N: more copies, on one more brick for each that there is"
+        after_help = "Without `replica`: add a multiple of the replica count of bricks, then run `rebalance`.\nreplica N: raise the replica \
+             count; give one brick per replica group for each new copy"
     )]
     AddBrick {
         /// The volume's name
@@ -97,7 +95,7 @@ pub(crate) enum Volume {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Take bricks away once their data has moved, or keep fewer copies
+    /// Migrate data off bricks and remove them, or reduce the replica count
     #[command(
         name = "remove-brick",
         override_usage = "brickraft volume remove-brick NAME HOST:/DIR... start | status | stop | commit\n       \
@@ -111,7 +109,7 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Move files so that all bricks are filled evenly
+    /// Redistribute files evenly over all bricks
     #[command(override_usage = "brickraft volume rebalance NAME start | status | stop")]
     Rebalance {
         /// The volume's name
@@ -121,13 +119,11 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Bring copies that differ in line again, or show how far that is
+    /// Start self-heal, or show its progress
     #[command(
         override_usage = "brickraft volume heal NAME [full | info [summary | split-brain] | statistics heal-count | scrub]",
-        after_help = "Without a further word: heal what is known to differ, which happens by itself too\n\
-                      full: compare everything\n\
-                      info: show what is left to heal, and how far that is\n\
-                      scrub: verify contents, as `brickraft volume scrub` does"
+        after_help = "Without arguments: heal the entries known to differ (this also happens automatically)\nfull: compare all entries\ninfo: \
+             show the entries left to heal, and the progress\nscrub: verify file contents, like `brickraft volume scrub`"
     )]
     Heal {
         /// The volume's name
@@ -137,13 +133,11 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Which operations its bricks carry out, and how long they take
+    /// Show operation counts and latencies per brick
     #[command(
         override_usage = "brickraft volume profile NAME start | info [peek | incremental [peek] | cumulative | clear] | stop",
-        after_help = "start: count from now on\n\
-                      info: show what was counted since the start, and since the last `info`\n\
-                      peek: the same, and let the interval go on\n\
-                      clear: begin to count anew"
+        after_help = "start: start profiling\ninfo: show statistics since the start, and since the last `info`\npeek: show them without \
+             starting a new interval\nclear: reset the statistics"
     )]
     Profile {
         /// The volume's name
@@ -151,13 +145,12 @@ pub(crate) enum Volume {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Which files are used most
+    /// List the most used files
     #[command(
         override_usage = "brickraft volume top NAME open | read | write | opendir | readdir | read-perf | write-perf\n       \
                           [brick HOST:/DIR] [list-cnt N]",
-        after_help = "open, read, write, opendir, readdir: the files and directories for which bricks were asked for that most often\n\
-                      read-perf, write-perf: those of the fastest reads and writes\n\
-                      list-cnt N: so many, of 100"
+        after_help = "open, read, write, opendir, readdir: the files and directories with the most calls of that kind\nread-perf, write-perf: \
+             the files with the highest read or write throughput\nlist-cnt N: the number of entries to list, at most 100"
     )]
     Top {
         /// The volume's name
@@ -165,7 +158,7 @@ pub(crate) enum Volume {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Change options of a volume; `set help` lists them
+    /// Set volume options; `set help` lists them
     #[command(override_usage = "brickraft volume set NAME OPTION VALUE [OPTION VALUE]...\n       brickraft volume set help")]
     Set {
         /// The volume's name
@@ -181,7 +174,7 @@ pub(crate) enum Volume {
         #[arg(default_value = "all")]
         option: String,
     },
-    /// Give options their defaults again
+    /// Reset volume options to their defaults
     #[command(override_usage = "brickraft volume reset NAME [OPTION] [force]")]
     Reset {
         /// The volume's name
@@ -189,7 +182,7 @@ pub(crate) enum Volume {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Verify content signatures on all bricks and heal what does not match
+    /// Verify file checksums on all bricks and heal mismatches
     Scrub {
         /// The volume's name
         name: String,
@@ -201,7 +194,7 @@ pub(crate) enum Volume {
 /// Reads `[replica N] BRICK... [force]`.
 fn create_words(words: &[String]) -> Result<(usize, Vec<String>, bool)> {
     let read = bricks::read(words, &["force"])?;
-    ensure!(read.replica != Some(1), "replica count should be greater than 1; for a single copy leave `replica` out");
+    ensure!(read.replica != Some(1), "replica count should be greater than 1; for a single copy, omit `replica`");
     Ok((read.replica.unwrap_or(1), read.bricks, !read.verbs.is_empty()))
 }
 
@@ -249,7 +242,7 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
     }
 }
 
-const NO_VOLUMES: &str = "No volumes present in cluster; `brickraft volume create` makes one";
+const NO_VOLUMES: &str = "No volumes present in cluster; create one with `brickraft volume create`";
 
 fn create(c: &Context_, name: &str, words: &[String]) -> Result<()> {
     let failed = |e: &dyn std::fmt::Display| anyhow!("volume create: {name}: failed: {e}");

@@ -87,7 +87,7 @@ pub(super) fn get(c: &Context_, name: &str, option: &str) -> Result<()> {
     let failed = |e: &dyn std::fmt::Display| anyhow!("volume get: {name}: failed: {e}");
     let volumes: Vec<VolumeInfo> = c.ask(&Ask::VolumeInfo { name: Some(name.to_owned()) }).map_err(|e| failed(&e))?;
     let [VolumeInfo { volume, .. }] = &volumes[..] else {
-        bail!("volume get: name one volume (brickraft volume list)");
+        bail!("volume get: specify one volume (brickraft volume list)");
     };
     let mut options = all(volume);
     if option != "all" {
@@ -97,7 +97,7 @@ pub(super) fn get(c: &Context_, name: &str, option: &str) -> Result<()> {
             None => match options::find(option).map_err(|e| failed(&explain(&e)))? {
                 Found::Here(row) => row.key,
                 Found::Foreign(foreign) if foreign.value().is_some() => foreign.key,
-                Found::Foreign(foreign) => bail!(failed(&format!("{option} is not here: {}", foreign.text))),
+                Found::Foreign(foreign) => bail!(failed(&format!("{option} is not supported: {}", foreign.text))),
             },
         };
         options.retain(|other, _| *other == key);
@@ -118,7 +118,8 @@ fn help(c: &Context_) {
             format!("Option: {}\nDefault Value: {}\nValues: {}\nDescription: {}\n\n", row.key, row.default, row.kind.range(), row.text)
         };
         let note = format!(
-            "{NOTES}NAME VALUE notes whatever you like. Of GlusterFS's other options, those are taken whose value says how it is here anyway."
+            "{NOTES}NAME VALUE stores free text. Other GlusterFS options are accepted only with the value that matches brickraft's \
+             behavior."
         );
         OPTIONS.iter().map(about).collect::<String>() + &note
     });

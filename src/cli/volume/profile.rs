@@ -20,14 +20,15 @@ fn read(name: &str, words: &[String]) -> Result<What> {
         ["info", "incremental", "peek"] => Info::IncrementalPeek,
         ["info", "cumulative"] => Info::Cumulative,
         ["info", "clear"] => Info::Clear,
-        [.., "nfs"] => bail!("there is no NFS server to profile; leave `nfs` out"),
+        [.., "nfs"] => bail!("there is no NFS server to profile; omit `nfs`"),
         _ => {
             let meant = did_you_mean(
                 words.last().map_or("", String::as_str),
                 ["start", "stop", "info", "peek", "incremental", "cumulative", "clear"],
             );
             bail!(
-                "{}not understood{meant}; usage: brickraft volume profile {name} start | info [peek | incremental [peek] | cumulative | clear] | stop",
+                "{}unrecognized word{meant}; usage: brickraft volume profile {name} start | info [peek | incremental [peek] | \
+                 cumulative | clear] | stop",
                 if words.is_empty() { String::new() } else { words.join(" ") + ": " }
             )
         }
@@ -49,7 +50,7 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String]) -> Result<()> {
 
 /// The bricks that have not heard of it.
 fn silent(profile: &Profile) -> String {
-    profile.bricks.iter().filter_map(|brick| Some(format!("\nnote: not on {}: {}", brick.name, brick.error.as_ref()?))).collect()
+    profile.bricks.iter().filter_map(|brick| Some(format!("\nnote: failed on {}: {}", brick.name, brick.error.as_ref()?))).collect()
 }
 
 fn brick_text(brick: &BrickProfile, what: What) -> String {

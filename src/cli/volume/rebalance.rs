@@ -21,18 +21,18 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String], wait: bool) -> Res
             if wait {
                 return start_and_wait(c, "rebalance", name, &ask);
             }
-            simple(c, "rebalance", name, &ask, &format!(": `brickraft volume rebalance {name} status --wait` shows how far it is"))
+            simple(c, "rebalance", name, &ask, &format!(": `brickraft volume rebalance {name} status --wait` shows the progress"))
         }
         ["status"] => status(c, name, wait),
         ["stop"] => stop(c, name),
         ["fix-layout", ..] => {
-            bail!("volume rebalance: fix-layout is not needed: new directories use all bricks once `start` has moved their share")
+            bail!("volume rebalance: fix-layout is not needed: after `start` has completed, new directories use all bricks")
         }
         [] => bail!("volume rebalance: usage: brickraft volume rebalance {name} start | status | stop"),
         [word, ..] => {
             let meant = did_you_mean(word, ["start", "status", "stop"]);
             bail!(
-                "volume rebalance: {}: not understood{meant}; usage: brickraft volume rebalance {name} start | status | stop",
+                "volume rebalance: {}: unrecognized word{meant}; usage: brickraft volume rebalance {name} start | status | stop",
                 words.join(" ")
             )
         }
@@ -41,7 +41,7 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String], wait: bool) -> Res
 
 pub(super) fn stop(c: &Context_, name: &str) -> Result<()> {
     let ask = Ask::VolumeRebalance { name: name.to_owned(), start: false };
-    simple(c, "rebalance", name, &ask, ": what has moved stays where it is; `start` goes on")
+    simple(c, "rebalance", name, &ask, ": migrated data stays where it is; `start` resumes")
 }
 
 /// Has data begin to move, and stays until it has.
@@ -56,7 +56,7 @@ pub(super) fn status(c: &Context_, name: &str, wait: bool) -> Result<()> {
     if wait {
         report = until_over(c, &format!("rebalance {name}"), (&ask, report), |report| unfinished(&report.rebalance))?;
         let is_complete = report.rebalance.state == RebalanceState::Completed;
-        ensure!(is_complete, "volume rebalance: {name}: it was stopped before its end; `start` goes on");
+        ensure!(is_complete, "volume rebalance: {name}: stopped before completion; `start` resumes it");
     }
     c.print.show(&report, |r| text(name, r));
     Ok(())
@@ -68,7 +68,7 @@ fn unfinished(r: &Rebalance) -> Option<Reading> {
         total: Some(r.buckets + r.left),
         bytes: r.bytes,
         elapsed: Some(Duration::from_secs(r.seconds())),
-        note: r.why.as_ref().map_or_else(|| format!("{} files moved", r.files), |why| format!("it waits: {why}")),
+        note: r.why.as_ref().map_or_else(|| format!("{} files moved", r.files), |why| format!("waiting: {why}")),
     })
 }
 
@@ -98,13 +98,16 @@ fn text(name: &str, report: &RebalanceReport) -> String {
     let mut text = table(&heads, &[row]);
     let bricks: Vec<&str> = report.bricks.iter().map(|b| b.name.as_str()).collect();
     if !bricks.is_empty() {
-        text.push_str(&format!("Data moves away from {}\n", bricks.join(", ")));
+        text.push_str(&format!("Migrating data off {}\n", bricks.join(", ")));
         if r.state == RebalanceState::Completed {
-            text.push_str(&format!("They hold nothing any more: brickraft volume remove-brick {name} {} commit\n", bricks.join(" ")));
+            text.push_str(&format!(
+                "Data migration is complete; finish with: brickraft volume remove-brick {name} {} commit\n",
+                bricks.join(" ")
+            ));
         }
     }
     if r.skipped > 0 {
-        text.push_str(&format!("{} files of large directories stayed: they are open, or have several names\n", r.skipped));
+        text.push_str(&format!("{} files in large directories were skipped because they are open or have hard links\n", r.skipped));
     }
     if let Some(why) = &r.why {
         text.push_str(&format!("It waits: {why}\n"));
@@ -136,7 +139,7 @@ mod tests {
             assert!(shown.contains(part), "{part}: {shown}");
         }
         report.rebalance.skipped = 7;
-        assert!(text("v", &report).contains("7 files of large directories stayed"));
+        assert!(text("v", &report).contains("7 files in large directories were skipped"));
         report.rebalance.end(RebalanceState::Completed);
         assert!(text("v", &report).contains("remove-brick v a:/b commit"));
     }

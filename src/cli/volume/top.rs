@@ -35,7 +35,7 @@ fn read(name: &str, words: &[String]) -> Result<Typed> {
     let (first, mut rest) = words.split_first().map(|(first, rest)| (first.as_str(), rest.iter())).with_context(usage)?;
     ensure!(first != "clear", "clear is not supported yet");
     let Some((_, by)) = KINDS.into_iter().find(|(kind, _)| *kind == first) else {
-        bail!("{first}: not understood{}; {}", did_you_mean(first, KINDS.map(|(kind, _)| kind)), usage())
+        bail!("{first}: unrecognized word{}; {}", did_you_mean(first, KINDS.map(|(kind, _)| kind)), usage())
     };
     let mut typed = Typed { by, brick: None, count: TOP_MAX };
     while let Some(word) = rest.next() {
@@ -48,10 +48,10 @@ fn read(name: &str, words: &[String]) -> Result<Typed> {
                 typed.count = in_range.with_context(|| format!("list-cnt {count}: should be a number from 1 to {TOP_MAX}"))?;
             }
             "bs" | "count" => {
-                bail!("{word}: to measure a brick by writing to it is not supported yet; without it, the fastest calls are shown")
+                bail!("{word}: benchmarking a brick is not supported yet; omit it to list the fastest calls")
             }
-            "nfs" => bail!("there is no NFS server; leave `nfs` out"),
-            _ => bail!("{word}: not understood{}; {}", did_you_mean(word, ["brick", "list-cnt"]), usage()),
+            "nfs" => bail!("there is no NFS server; omit `nfs`"),
+            _ => bail!("{word}: unrecognized word{}; {}", did_you_mean(word, ["brick", "list-cnt"]), usage()),
         }
     }
     Ok(typed)
@@ -64,7 +64,7 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String]) -> Result<()> {
     let mut profile: Profile = c.ask(&ask).map_err(|e| failed(&e))?;
     if let Some(brick) = brick {
         profile.bricks.retain(|b| b.name == brick);
-        let none = || failed(&format!("brick {brick} is none of its bricks (brickraft volume info {name})"));
+        let none = || failed(&format!("brick {brick} is not part of the volume (brickraft volume info {name})"));
         ensure!(!profile.bricks.is_empty(), none());
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -15,7 +15,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Wait {
-    /// Show how far it is until it is over; Ctrl-C leaves it running
+    /// Wait for completion and show progress; Ctrl-C leaves the operation running
     #[arg(long)]
     pub(super) wait: bool,
 }
@@ -33,7 +33,7 @@ pub(super) fn until_over<T: DeserializeOwned>(
         std::thread::sleep(PAUSE);
         match c.ask(ask) {
             Ok(next) => (report, heard) = (next, Instant::now()),
-            Err(e) if heard.elapsed() >= SILENCE_MAX => bail!("{what}: it is not known whether it has ended: {e}"),
+            Err(e) if heard.elapsed() >= SILENCE_MAX => bail!("{what}: cannot determine whether it has completed: {e}"),
             Err(_) => {}
         }
     }

@@ -171,7 +171,7 @@ impl Meter {
             gfid = %begun.object,
             ms = took.as_millis() as u64,
             more = silent,
-            "an operation had trouble: {what}"
+            "slow or failed operation: {what}"
         );
     }
 }

@@ -76,16 +76,12 @@ fn each<'a, V>(all: &[&'a Look], value: impl Fn(&'a Running) -> Option<V>) -> im
 fn states(page: &mut Page, all: &[&Look]) {
     let own = || all.iter().flat_map(|look| &look.own);
     let up = |own: &Own| (brick(&own.name), u8::from(own.running.is_some()));
-    page.metric(
-        ("brickraft_brick_up", "gauge"),
-        "Whether a brick of this server runs, as it should. 1 if it does, 0 otherwise.",
-        own().map(up),
-    );
+    page.metric(("brickraft_brick_up", "gauge"), "Whether the brick is running (1) or not (0).", own().map(up));
     let primary = |own: &Own| (brick(&own.name), u8::from(own.running.as_ref().is_some_and(|r| r.is_primary)));
-    let help = "Whether a brick of this server is its group's primary. 1 if it is, 0 otherwise.";
+    let help = "Whether the brick is the primary of its replica group (1) or not (0).";
     page.metric(("brickraft_brick_primary", "gauge"), help, own().map(primary));
     let in_sync = |member: &Member| (brick(&member.name), u8::from(member.in_sync));
-    let help = "Whether a brick has every acknowledged change, told by the server with the group's primary. 1 if it has, 0 otherwise.";
+    let help = "Whether the brick has every acknowledged change (1) or not (0). Reported by the primary's server.";
     page.metric(("brickraft_brick_in_sync", "gauge"), help, all.iter().flat_map(|look| &look.members).map(in_sync));
     let group = |((volume, group), count): (&(String, usize), &u64)| (labels(&[("volume", volume), ("group", &group.to_string())]), *count);
     // Several servers may run in this process.
@@ -98,7 +94,7 @@ fn states(page: &mut Page, all: &[&Look]) {
     let in_sync = all.iter().flat_map(|look| &look.in_sync).map(group);
     page.metric(
         ("brickraft_group_in_sync_bricks", "gauge"),
-        "Those of them that are in sync, told by the server with the primary.",
+        "Number of in-sync bricks in a replica group. Reported by the primary's server.",
         in_sync,
     );
 }
@@ -107,10 +103,10 @@ fn rooms(page: &mut Page, all: &[&Look]) {
     let mut room = |name, help, value: fn(super::disks::Room) -> u64| {
         page.metric((name, "gauge"), help, each(all, |running| running.room.map(value)));
     };
-    room("brickraft_brick_size_bytes", "Size of the file system that a brick lies on.", |room| room.bytes);
-    room("brickraft_brick_free_bytes", "What is left of it for the brick.", |room| room.free_bytes);
-    room("brickraft_brick_inodes", "Inodes of the file system that a brick lies on; 0 where it does not count them.", |room| room.inodes);
-    room("brickraft_brick_free_inodes", "Those of them that are free.", |room| room.free_inodes);
+    room("brickraft_brick_size_bytes", "Size of the brick's file system in bytes.", |room| room.bytes);
+    room("brickraft_brick_free_bytes", "Bytes available on the brick's file system.", |room| room.free_bytes);
+    room("brickraft_brick_inodes", "Total inodes of the brick's file system; 0 if it does not count them.", |room| room.inodes);
+    room("brickraft_brick_free_inodes", "Free inodes of the brick's file system.", |room| room.free_inodes);
 }
 
 /// Who asked, as the label says it.
@@ -118,29 +114,25 @@ const FROM: [(Asker, &str); 2] = [(Asker::Mount, "mount"), (Asker::Primary, "pri
 
 fn operations(page: &mut Page, all: &[&Look]) {
     const TIMES: &str = "brickraft_brick_operation_duration_seconds";
-    page.head(TIMES, "histogram", "From when a brick was asked for an operation, by a mount or by its group's primary, to its answer.");
+    page.head(TIMES, "histogram", "Latency of brick operations requested by mounts or by the group's primary.");
     for (brick, counts) in each(all, |running| Some(&running.counts)) {
         for (from, asker) in FROM {
             (0..KINDS).for_each(|kind| times(&mut page.0, TIMES, &format!("{brick},from=\"{asker}\""), counts, (from, kind)));
         }
     }
     let read = each(all, |running| Some(running.counts.read_bytes));
-    page.metric(("brickraft_brick_read_bytes_total", "counter"), "Bytes of files that a brick gave to mounts.", read);
+    page.metric(("brickraft_brick_read_bytes_total", "counter"), "File data read from the brick by mounts, in bytes.", read);
     let written = each(all, |running| Some(running.counts.written_bytes))
         .flat_map(|(brick, written)| FROM.map(|(from, asker)| (format!("{brick},from=\"{asker}\""), written[from as usize])));
     page.metric(
         ("brickraft_brick_written_bytes_total", "counter"),
-        "Bytes of files that a brick was given, by mounts or by its group's primary.",
+        "File data written to the brick by mounts or by the group's primary, in bytes.",
         written,
     );
     let errors = each(all, |running| Some(&running.counts)).flat_map(|(brick, counts)| {
         counts.errors().map(move |(errno, count)| (format!("{brick},error=\"{}\"", error_name(errno)), count)).collect::<Vec<_>>()
     });
-    page.metric(
-        ("brickraft_brick_errors_total", "counter"),
-        "Operations that a brick refused, by error; ENOENT and ENODATA are everyday answers.",
-        errors,
-    );
+    page.metric(("brickraft_brick_errors_total", "counter"), "Failed brick operations by error. ENOENT and ENODATA are normal.", errors);
 }
 
 fn times(page: &mut String, name: &str, labels: &str, counts: &Counts, (from, kind): (Asker, usize)) {
@@ -161,27 +153,19 @@ fn heals(page: &mut Page, all: &[&Look]) {
     let members = all.iter().flat_map(|look| &look.members).map(|member| (brick(&member.name), member.entries));
     page.metric(
         ("brickraft_heal_entries", "gauge"),
-        "Objects that are to be healed on a brick, told by the server with the group's primary.",
+        "Entries waiting to be healed on the brick. Reported by the primary's server.",
         members,
     );
     let spliced = each(all, |running| Some(running.counts.spliced_bytes));
-    page.metric(("brickraft_brick_spliced_bytes_total", "counter"), "Bytes of reads that a brick has sent without a copy.", spliced);
+    page.metric(("brickraft_brick_spliced_bytes_total", "counter"), "File data sent by zero-copy reads, in bytes.", spliced);
     let healed = each(all, |running| Some(running.counts.heal_bytes));
-    page.metric(
-        ("brickraft_brick_heal_bytes_total", "counter"),
-        "Bytes that a brick was sent by its group's primary to be compared and healed.",
-        healed,
-    );
+    page.metric(("brickraft_brick_heal_bytes_total", "counter"), "Data received from the group's primary for self-heal, in bytes.", healed);
     let scrubbed = each(all, |running| Some(running.counts.scrub_bytes));
-    page.metric(
-        ("brickraft_brick_scrub_bytes_total", "counter"),
-        "Bytes of files that a brick has read again to find damage, or to sign them.",
-        scrubbed,
-    );
+    page.metric(("brickraft_brick_scrub_bytes_total", "counter"), "File data read to compute or verify checksums, in bytes.", scrubbed);
     let rotten = each(all, |running| Some(running.rotten));
     page.metric(
         ("brickraft_damaged_files", "gauge"),
-        "Files of a brick whose content is not what was signed, and that are not mended yet.",
+        "Files on the brick that failed checksum verification and are not repaired yet.",
         rotten,
     );
 }
@@ -193,7 +177,7 @@ fn volumes(page: &mut Page, all: &[&Look]) {
     for (volume, host, _) in mounts {
         *hosts.entry(labels(&[("volume", volume), ("host", &host.to_string())])).or_default() += 1;
     }
-    page.metric(("brickraft_mounts", "gauge"), "Mounts of a volume that use bricks of this server, by the address of their host.", hosts);
+    page.metric(("brickraft_mounts", "gauge"), "Mounts connected to this server's bricks, by volume and client address.", hosts);
     let mut passed = |name, help, value: fn(&Passed) -> u64| {
         let mut sums: BTreeMap<String, u64> = BTreeMap::new();
         for ((volume, host), passed) in all.iter().flat_map(|look| &look.passed) {
@@ -201,20 +185,18 @@ fn volumes(page: &mut Page, all: &[&Look]) {
         }
         page.metric((name, "counter"), help, sums);
     };
-    passed("brickraft_mount_received_bytes_total", "Bytes that this server received from the mounts of a host.", |passed| passed.received);
-    passed("brickraft_mount_sent_bytes_total", "Bytes that this server sent to the mounts of a host.", |passed| passed.sent);
+    passed("brickraft_mount_received_bytes_total", "Bytes received from the mounts of a client host.", |passed| passed.received);
+    passed("brickraft_mount_sent_bytes_total", "Bytes sent to the mounts of a client host.", |passed| passed.sent);
     let leases = each(all, |running| Some(running.leases));
-    page.metric(("brickraft_brick_leases", "gauge"), "Leases on directories that a brick has lent to mounts.", leases);
+    page.metric(("brickraft_brick_leases", "gauge"), "Directory leases that the brick has granted to mounts.", leases);
     let mut moves = |name, help, value: fn(&Move) -> u64| {
         let each = all.iter().flat_map(|look| &look.moves).map(|m| (labels(&[("volume", &m.volume)]), value(m)));
         page.metric((name, "gauge"), help, each);
     };
-    moves("brickraft_rebalance_running", "Whether data of a volume moves between its groups. 1 if it does, 0 otherwise.", |m| {
-        m.is_running.into()
-    });
-    moves("brickraft_rebalance_moved_files", "Files that the last rebalance of a volume has moved so far.", |m| m.rebalance.files);
-    moves("brickraft_rebalance_moved_bytes", "Bytes of theirs.", |m| m.rebalance.bytes);
-    moves("brickraft_rebalance_left_buckets", "Buckets, of 65,536, that are still to move.", |m| m.rebalance.left);
+    moves("brickraft_rebalance_running", "Whether a rebalance is running (1) or not (0).", |m| m.is_running.into());
+    moves("brickraft_rebalance_moved_files", "Files moved by the current or last rebalance.", |m| m.rebalance.files);
+    moves("brickraft_rebalance_moved_bytes", "Bytes moved by the current or last rebalance.", |m| m.rebalance.bytes);
+    moves("brickraft_rebalance_left_buckets", "Buckets left to move, out of 65,536.", |m| m.rebalance.left);
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl Surveyor {
             Self::Bricks(bricks) => match ask(bricks).await {
                 Ok(survey) => (judge(&survey), Some(survey)),
                 Err(e) => {
-                    let what = format!("Nothing is known of the cluster: {e}");
+                    let what = format!("Cluster state unknown: {e}");
                     let remedies = vec![Remedy::anywhere("brickraft --server ANOTHER-HOST status")];
                     let finding = Finding { severity: Severity::Danger, kind: Kind::NoAnswer, what, volumes: Vec::new(), remedies };
                     (Verdict::of(vec![finding]), None)
@@ -58,7 +58,7 @@ async fn ask(bricks: &Asking) -> Result<Survey> {
     let (to, answer) = oneshot::channel();
     // What is not sent is not answered either.
     let _ = bricks.try_send(to);
-    tokio::time::timeout(ANSWER, answer).await.ok().and_then(Result::ok).context("this server's bricks do not answer")?
+    tokio::time::timeout(ANSWER, answer).await.ok().and_then(Result::ok).context("this server's brick service is not responding")?
 }
 
 /// The part of the bricks' thread.

@@ -101,7 +101,7 @@ fn the_page_follows_a_brick_that_dies_and_heals() {
     page.sees("#verdict", &["degraded", "h2 does not answer", "brickraft server"]);
     page.sees(".brick", &["h2:/srv/rep", "away"]);
     work(&mount, "meanwhile", 40);
-    page.sees(".job", &["Heal of h2:/srv/rep", "waiting", "objects to do"]);
+    page.sees(".job", &["Heal of h2:/srv/rep", "waiting", "objects left"]);
     page.picture("degraded");
 
     // With room for a part of what it lacks, the heal lasts until it has been seen.
@@ -125,8 +125,8 @@ fn the_page_follows_a_brick_that_dies_and_heals() {
     h2.kill();
     page.sees("#verdict", &["in danger", "No majority", "rep"]);
     h3.kill();
-    page.sees("#trouble", &["This server does not answer", "how it was at"]);
-    assert_eq!(page.eval("document.title"), "not known · brickraft");
+    page.sees("#trouble", &["This server is not responding", "state as of"]);
+    assert_eq!(page.eval("document.title"), "unknown · brickraft");
     assert_eq!(page.errors(), [] as [Value; 0]);
 }
 
@@ -167,7 +167,7 @@ fn the_removal_of_bricks_shows_its_progress() {
     brickraft(server, "volume add-brick rep h1:/srv/new h3:/srv/new");
     page.sees(".brick", &["h1:/srv/new"]);
     page.sees(".job", &["Rebalance of rep", "completed"]);
-    assert!(!status(server).contains("Data moves"), "nothing is left to do");
+    assert!(!status(server).contains("Migrating volume"), "nothing is left to do");
 }
 
 fn the_plots_are_read_by_keyboard(page: &Browser) {

@@ -11,15 +11,15 @@ const MOUNTS_MAX = 500;
 const TONES = {
   good: ["well", "up", "in sync", "completed"],
   warn: ["degraded", "healing", "stopped"],
-  bad: ["in danger", "danger", "away", "down", "not served"],
+  bad: ["in danger", "danger", "away", "down", "unavailable"],
   busy: ["running"],
 };
-const BRICK_STATES = { "in-sync": "in sync", stopped: "down", unknown: "not known" };
+const BRICK_STATES = { "in-sync": "in sync", stopped: "down", unknown: "unknown" };
 /** What each verdict means, and the path of its sign. */
 const VERDICTS = {
-  well: ["All data is there, as often as it should be.", "M7 12.5l3.5 3.5 6.5-7.5"],
-  degraded: ["All data can be used, but something is missing, on its way, or not known.", "M12 6.5v6.5m0 4v.1"],
-  "in danger": ["Data cannot be used, or the next failure may lose it.", "M8 8l8 8m0-8l-8 8"],
+  well: ["All data is available and fully replicated.", "M7 12.5l3.5 3.5 6.5-7.5"],
+  degraded: ["All data is available, but something is down, healing or unknown.", "M12 6.5v6.5m0 4v.1"],
+  "in danger": ["Data is unavailable, or one more failure may lose it.", "M8 8l8 8m0-8l-8 8"],
 };
 
 const tone = (state) => Object.keys(TONES).find((name) => TONES[name].includes(state)) ?? "plain";
@@ -55,7 +55,7 @@ function server(s) {
     el(
       "div",
       el("div.title", el("h3", s.host), badge(state)),
-      facts(role, s.machine && `release ${s.machine.version}`, s.local && "this server"),
+      facts(role, s.machine && `version ${s.machine.version}`, s.local && "this server"),
       facts(s.why ?? (room ? `${size(room.free_bytes)} free for the store` : s.address)),
     ),
   );
@@ -64,7 +64,7 @@ function server(s) {
 /** A disk, filled as far as it is. */
 function tank(percent) {
   if (percent === null) return el("div.tank.unknown");
-  const meter = { role: "meter", "aria-label": "Disk in use", "aria-valuenow": percent, "--fill": `${percent}%` };
+  const meter = { role: "meter", "aria-label": "Disk usage", "aria-valuenow": percent, "--fill": `${percent}%` };
   return set(el(percent > 90 ? "div.tank.bad" : "div.tank"), meter);
 }
 
@@ -79,7 +79,7 @@ function brick(copy, volume, servers) {
     el(
       "div",
       el("div.title", el("h4", copy.name), badge(state)),
-      percent === null ? facts("fill level not known") : facts(`${percent} % full`, `${size(room.free_bytes)} of ${size(room.total_bytes)} free`),
+      percent === null ? facts("disk usage unknown") : facts(`${percent} % full`, `${size(room.free_bytes)} of ${size(room.total_bytes)} free`),
       notes.length > 0 && facts(...notes),
     ),
   );
@@ -97,7 +97,7 @@ function volume(v, servers) {
   ];
   const about = v.started ? facts(`${good} of ${count(copies(v).length, "brick")} in sync`, count(v.mounts.length, "mount")) : badge("not started");
   const isStuck = v.started && v.groups.some((g) => !g.serves);
-  return el("div.card.volume", el("div.title", el("h3", v.name), isStuck && badge("not served"), about), v.groups.map(group));
+  return el("div.card.volume", el("div.title", el("h3", v.name), isStuck && badge("unavailable"), about), v.groups.map(group));
 }
 
 function job(name, state, percent, ...details) {
@@ -109,7 +109,7 @@ const timeLeft = (seconds) => seconds !== null && `about ${duration(Math.max(1, 
 
 function heal({ name, state, heal: h }) {
   const runs = ["healing", "in-sync"].includes(state) && h.state !== "waiting";
-  const left = h.entries > 0 && `${h.at_least ? "at least " : ""}${count(h.entries, "object")} to do`;
+  const left = h.entries > 0 && `${h.at_least ? "at least " : ""}${count(h.entries, "object")} left`;
   const details = runs ? facts(h.state, left, h.rate && `${size(h.rate)}/s`, timeLeft(h.left_s)) : facts(left);
   if (h.state === "scrub") return job(`Scrub of ${name}`, "running", h.percent, details);
   return job(`Heal of ${name}`, runs ? "healing" : "waiting", h.percent, details);
@@ -121,7 +121,7 @@ function move({ name, rebalance: m }) {
     removes ? `Removal of ${m.leaving.join(", ")} from ${name}` : `Rebalance of ${name}`,
     m.state,
     m.percent,
-    facts(`${count(m.files, "file")} moved`, size(m.bytes), timeLeft(m.left_s), m.why && `it waits: ${m.why}`),
+    facts(`${count(m.files, "file")} moved`, size(m.bytes), timeLeft(m.left_s), m.why && `waiting: ${m.why}`),
     removes && m.state === "completed" && remedy({ run: `brickraft volume remove-brick ${name} ${m.leaving.join(" ")} commit` }),
   );
 }
@@ -136,10 +136,10 @@ function mounts(volumes, at) {
   const all = volumes.flatMap((v) => v.mounts.map((m) => [m.host ?? m.address, v.name, duration(at - m.since), size(m.read), size(m.written)]));
   const row = (tag, cells) => el("tr", cells.map((cell) => el(tag, cell)));
   const rows = all.slice(0, MOUNTS_MAX).map((cells) => row("td", cells));
-  const table = el("table", el("thead", row("th", ["Host", "Volume", "For", "Sent", "Received"])), el("tbody", rows));
+  const table = el("table", el("thead", row("th", ["Host", "Volume", "Connected for", "Sent", "Received"])), el("tbody", rows));
   return [
     el("h2", "Mounts ", all.length > rows.length && el("small", `the first ${rows.length} of ${all.length}`)),
-    el("div.card", all.length > 0 ? table : el("p.empty", "No mount is known.")),
+    el("div.card", all.length > 0 ? table : el("p.empty", "No mounts.")),
   ];
 }
 
@@ -147,7 +147,7 @@ function mounts(volumes, at) {
 export function drawCluster(report) {
   const { servers = [], volumes = [], at } = report.cluster ?? {};
   // A server that has just started learns of volumes from the others.
-  const none = servers.some((s) => s.leader && s.answers) ? "No volumes yet." : "Volumes are not known.";
+  const none = servers.some((s) => s.leader && s.answers) ? "No volumes yet." : "Volumes unknown.";
   const drawn = volumes.length > 0 ? volumes.map((v) => volume(v, servers)) : el("p.card.empty", none);
   show(byId("verdict"), verdict(report.verdict));
   show(byId("servers"), servers.length > 0 && [el("h2", "Servers"), el("div.card.pool", tiles(servers, servers.map(server)))]);

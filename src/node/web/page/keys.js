@@ -28,7 +28,7 @@ async function list(prefix, trail) {
   const { keys = [], more, error } = answer;
   shown = { prefix, trail, keys };
   const focused = document.activeElement;
-  byId("list").replaceChildren(...(keys.length > 0 ? keys.map(row) : [el("li.empty", error ?? "No keys here that you may read.")]));
+  byId("list").replaceChildren(...(keys.length > 0 ? keys.map(row) : [el("li.empty", error ?? "No readable keys with this prefix.")]));
   byId("list").scrollTop = 0;
   byId("previous").disabled = trail.length === 0;
   byId("next").disabled = !more;
@@ -51,17 +51,17 @@ function row(key) {
 function details({ value, bytes, created, modified, version, lease }) {
   const isCut = value.length / 2 < bytes;
   const text = valueText(value, isCut);
-  const facts = { Size: size(bytes), Version: version, Created: `rev. ${created}`, Changed: `rev. ${modified}`, Lease: lease ?? "none" };
+  const facts = { Size: size(bytes), Version: version, Created: `rev. ${created}`, Modified: `rev. ${modified}`, Lease: lease ?? "none" };
   return [
     el("dl", Object.entries(facts).map(([name, fact]) => el("div", el("dt", name), el("dd", `${fact}`)))),
     set(text === null ? el("pre.dump", dump(value)) : el("pre", text), { tabindex: 0 }),
-    isCut && el("p.empty", `These are the first ${size(value.length / 2)}.`),
+    isCut && el("p.empty", `Showing the first ${size(value.length / 2)}.`),
   ];
 }
 
 /** Reads the page again that was shown last. */
 export function openKeys() {
-  show(byId("value"), el("p.empty", "Choose a key to see its value."));
+  show(byId("value"), el("p.empty", "Select a key to see its value."));
   list(shown.prefix, shown.trail);
 }
 

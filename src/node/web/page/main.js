@@ -53,7 +53,7 @@ async function look() {
   } catch (error) {
     // A login has overtaken the question.
     if (asker !== user()) return;
-    if (!(error instanceof Unknown)) tell("not known", `${error.message}.${heard ? ` This is how it was at ${clock(heard)}.` : ""}`);
+    if (!(error instanceof Unknown)) tell("unknown", `${error.message}.${heard ? ` Showing the state as of ${clock(heard)}.` : ""}`);
     else if (heard === null && asker === null) askForLogin();
     else forget();
   }

@@ -13,9 +13,9 @@ export async function ask(name, question) {
     headers: { "brickraft-ticket": sessionStorage.getItem("ticket") ?? "" },
     signal: AbortSignal.timeout(PATIENCE_MS),
   }).catch(() => {
-    throw new Error("This server does not answer");
+    throw new Error("This server is not responding");
   });
-  const answer = await response.json().catch(() => ({ error: `The answer cannot be read (status ${response.status})` }));
+  const answer = await response.json().catch(() => ({ error: `Invalid response (status ${response.status})` }));
   if (response.status === 401) throw new Unknown(answer.error);
   if (answer.error) throw new Error(answer.error);
   return answer;
