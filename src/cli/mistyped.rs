@@ -132,7 +132,7 @@ fn hint(cli: &Command, args: &[String], e: &Error) -> String {
         (ErrorKind::InvalidValue, _, Some(value), Some(ContextValue::Strings(valid))) => {
             did_you_mean(value, valid.iter().map(String::as_str))
         }
-        (ErrorKind::UnknownArgument, Some("--xml"), ..) => "; did you mean `--json`?".into(),
+        (ErrorKind::UnknownArgument, Some("--xml" | "--write-out"), ..) => "; did you mean `--json`?".into(),
         (ErrorKind::UnknownArgument, Some(flag), ..) if flag.starts_with("--") => {
             let (_, at) = understood(cli, args, flag);
             let flags: Vec<String> = at.get_arguments().filter_map(clap::Arg::get_long).map(|f| format!("--{f}")).collect();
@@ -143,14 +143,18 @@ fn hint(cli: &Command, args: &[String], e: &Error) -> String {
     }
 }
 
-/// Replaces the standard library's description of a malformed number.
+/// Replaces the parsers' own descriptions of a malformed value.
 fn reword(message: &str, e: &Error) -> String {
-    let Some(cause) = e.source().and_then(|cause| cause.downcast_ref::<ParseIntError>()) else { return message.to_owned() };
-    let plain = match cause.kind() {
-        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "the number is out of range",
-        _ => "expected a whole number",
+    let Some(cause) = e.source() else { return message.to_owned() };
+    let original = cause.to_string();
+    let range = original.split_once(" is not in ").and_then(|(_, range)| range.split_once("..="));
+    let plain = match (cause.downcast_ref::<ParseIntError>().map(ParseIntError::kind), range) {
+        (Some(IntErrorKind::PosOverflow | IntErrorKind::NegOverflow), _) => "the number is out of range".to_owned(),
+        (Some(_), _) => "expected a whole number".to_owned(),
+        (None, Some((min, max))) => format!("must be from {min} to {max}"),
+        (None, None) => original.replace("value was not a boolean", "expected true or false"),
     };
-    message.replace(&cause.to_string(), plain)
+    message.replace(&original, &plain)
 }
 
 /// A usage error as one line: what is wrong, what was probably meant, and the usage where the parser tells it.
@@ -208,6 +212,9 @@ mod tests {
             ("volume info --xml", "`--json`"),
             ("volume start v forc", "`force`"),
             ("dev --peer-port x", "expected a whole number"),
+            ("dev --peer-port 0", "must be from 1 to 65535"),
+            ("server --auto-tls=maybe", "expected true or false"),
+            ("volume list --write-out json", "`--json`"),
             ("frobnicate", "`brickraft --help` lists"),
             ("volume frobnicate", "`brickraft volume --help` lists"),
         ] {

@@ -124,6 +124,11 @@ pub(super) fn command_without_variables() -> Command {
 
 fn read(path: &Path, matches: &ArgMatches) -> Result<ServerFlags> {
     let contents = file::read(&command_without_variables(), path)?;
+    ensure!(
+        contents.problems.is_empty() || !super::is_yaml(path)?,
+        "{}: `brickraft server` reads TOML (see `brickraft config default`); YAML is read when this program runs as `etcd`",
+        path.display()
+    );
     let told = contents.problems.iter().map(|p| format!("{}:{}: {}", path.display(), p.line, p.why));
     ensure!(contents.problems.is_empty(), "{}", told.collect::<Vec<_>>().join("\n"));
     let mut flags = settle(command(), &contents.settings, Some(matches))?;

@@ -1,6 +1,6 @@
 //! etcd's `--enable-log-rotation`: a log file that is put aside once it is large, and the old ones removed.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use serde::Deserialize;
 use std::fs::{self, File};
 use std::io::Write;
@@ -36,7 +36,10 @@ impl Rotation {
     /// # Errors
     /// What is wrong with the text.
     pub(super) fn parse(json: &str) -> Result<Self> {
-        let parsed: Self = serde_json::from_str(json).with_context(|| format!("--log-rotation-config-json={json}"))?;
+        let parsed: Self = serde_json::from_str(json).map_err(|e| {
+            let example = r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "compress": false}"#;
+            anyhow!("--log-rotation-config-json={json}: invalid at column {}; expected JSON such as {example}", e.column())
+        })?;
         ensure!(parsed.size_max_mb > 0, "--log-rotation-config-json: maxsize must be at least 1 (megabyte)");
         if parsed.localtime {
             bail!("--log-rotation-config-json: localtime is not supported yet; rotated files are named in UTC");
