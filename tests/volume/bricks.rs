@@ -1,5 +1,8 @@
 //! Bricks whose disk is missing, full, or takes less than the other's.
 
+mod content;
+mod file_systems;
+
 use crate::lab::Lab;
 use crate::support::{run, text, wait_for};
 use std::fs;

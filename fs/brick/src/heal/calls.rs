@@ -18,6 +18,8 @@ pub const OBJECTS_MAX: usize = 1024;
 pub const ENTRIES_MAX: usize = 2048;
 /// Most bytes that one [`HealCall::Sums`] reads.
 pub const SUM_BYTES_MAX: u64 = 1 << 20;
+/// Most bytes of one object's extended attributes: they travel in one message.
+pub const XATTRS_BYTES_MAX: u64 = 3 << 20;
 
 /// The gfid of an entry that the index does not know: what lies there is not ours, or not the object that the
 /// index has under its gfid.
@@ -78,7 +80,7 @@ impl From<&Attr> for ExactAttr {
     }
 }
 
-/// A content signature: valid only while size and mtime are these.
+/// A content signature. The brick removes it before it changes the content; it is also void once size or mtime differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
     /// xxh3-128 of the content.
@@ -134,7 +136,8 @@ pub enum HealCall {
     Truncate { gfid: Gfid, size: u64 },
     /// Removes an object that should not be there. `ENOTEMPTY`: it has entries or names.
     Remove { gfid: Gfid },
-    /// Gives the object a signature if size and mtime are the signature's; `ESTALE` otherwise.
+    /// Gives the object a signature if size and mtime are the signature's, and the content has not changed since `Sums`
+    /// or `Entries` began to read it; `ESTALE` otherwise.
     Sign { gfid: Gfid, signature: Signature },
     /// Several, in order, until one fails. -> `Batch`
     Batch(Vec<HealCall>),
@@ -146,6 +149,10 @@ pub enum HealCall {
     Restore { parent: Gfid, name: Bytes, gfid: Gfid, dir: Option<(ExactAttr, Vec<(Bytes, Bytes)>)> },
     /// The buckets that may hold objects, of the 256 whose number's upper byte is `part`. -> `Buckets`
     Filled { part: u8 },
+    /// The ranges from `offset` on and before `end` that have disk space, also beyond the end of the file. -> `Allocated`
+    Allocated { gfid: Gfid, offset: u64, end: u64 },
+    /// Reserves disk space; size and content stay.
+    Reserve { gfid: Gfid, offset: u64, len: u64 },
 }
 
 /// The answer to a [`HealCall`]; calls without `->` answer `Done`.
@@ -184,6 +191,11 @@ pub enum HealReturn {
         failed: Option<Errno>,
     },
     Buckets(Vec<Bucket>),
+    /// Ranges as (start, end). `next`: where to go on; `None` at the end.
+    Allocated {
+        ranges: Vec<(u64, u64)>,
+        next: Option<u64>,
+    },
 }
 
 /// What a brick answers to a call.

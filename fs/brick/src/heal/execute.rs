@@ -1,10 +1,11 @@
 //! The far end of a heal: one call, executed on a brick's store.
 
 use super::calls::{
-    CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, OBJECTS_MAX, ObjectInfo, SUM_BYTES_MAX,
+    CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, OBJECTS_MAX, ObjectInfo, Place, SUM_BYTES_MAX,
+    XATTRS_BYTES_MAX,
 };
 use super::scrub::{chunk_sum, signature};
-use super::store::HealStore;
+use super::store::{HealStore, Reader};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
@@ -29,11 +30,27 @@ pub fn execute<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealRes
         | HealCall::Limbo
         | HealCall::Lost { .. }
         | HealCall::Filled { .. }
+        | HealCall::Allocated { .. }
         | HealCall::Signature { .. } => query(store, call),
-        HealCall::PlaceDir { gfid, parent, name } => store.heal_place_dir(*gfid, *parent, name).map(HealReturn::Moved),
-        HealCall::ToLimbo { gfid } => store.heal_to_limbo(*gfid).map(HealReturn::Moved),
+        HealCall::PlaceDir { gfid, parent, name } => {
+            let before = store.heal_place_dir(*gfid, *parent, name)?;
+            store.heal_set_signature(*parent, None)?;
+            moved(store, before)
+        }
+        HealCall::ToLimbo { gfid } => {
+            let before = store.heal_to_limbo(*gfid)?;
+            moved(store, before)
+        }
         _ => change(store, call).map(|()| HealReturn::Done),
     }
+}
+
+/// A directory has left the place `before`, so the signature of the directory above it is void.
+fn moved<S: HealStore + ?Sized>(store: &mut S, before: Option<Place>) -> HealResult {
+    if let Some(Place::At { parent, .. }) = &before {
+        store.heal_set_signature(*parent, None)?;
+    }
+    Ok(HealReturn::Moved(before))
 }
 
 fn batch<S: HealStore + ?Sized>(store: &mut S, calls: &[HealCall]) -> HealResult {
@@ -67,11 +84,25 @@ fn query<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
             HealReturn::Stats(gfids.iter().map(|g| stat(store, *g)).collect::<Result<_, _>>()?)
         }
         HealCall::Entries { dir, cookie, max } => {
+            if *cookie == 0 {
+                store.heal_watch(*dir, Reader::Comparison);
+            }
             let (entries, next) = store.heal_entries(*dir, *cookie, (*max as usize).clamp(1, ENTRIES_MAX))?;
             HealReturn::Entries { entries, next }
         }
         HealCall::Lookup { parent, name } => HealReturn::Entry(store.heal_lookup(*parent, name)?),
-        HealCall::Xattrs { gfid } => HealReturn::Xattrs(store.heal_xattrs(*gfid)?),
+        HealCall::Xattrs { gfid } => {
+            let xattrs = store.heal_xattrs(*gfid)?;
+            // Earlier releases let a file have more than a message holds.
+            if xattrs.iter().map(|(_, value)| value.len() as u64).sum::<u64>() > XATTRS_BYTES_MAX {
+                return Err(Errno::E2BIG);
+            }
+            HealReturn::Xattrs(xattrs)
+        }
+        HealCall::Allocated { gfid, offset, end } => {
+            let (ranges, next) = store.heal_allocated(*gfid, *offset, *end)?;
+            HealReturn::Allocated { ranges, next }
+        }
         HealCall::Sums { gfid, offset, end } => sums(store, *gfid, *offset, *end)?,
         HealCall::Read { gfid, offset, len } if *len as usize <= CALL_BYTES_MAX => {
             HealReturn::Data { extents: extents(store, *gfid, *offset, offset.saturating_add(u64::from(*len)))? }
@@ -95,8 +126,11 @@ fn query<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
 fn change<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> Result<(), Errno> {
     match call {
         HealCall::Make { gfid, kind, rdev, target } => store.heal_make(*gfid, *kind, *rdev, target.as_deref()),
-        HealCall::Link { parent, name, gfid } => store.heal_link(*parent, name, *gfid),
-        HealCall::Unlink { parent, name } => store.heal_unlink(*parent, name),
+        HealCall::Link { parent, name, gfid } => {
+            store.heal_link(*parent, name, *gfid).and_then(|()| store.heal_set_signature(*parent, None))
+        }
+        HealCall::Unlink { parent, name } => store.heal_unlink(*parent, name).and_then(|()| store.heal_set_signature(*parent, None)),
+        HealCall::Reserve { gfid, offset, len } => store.heal_reserve(*gfid, *offset, *len),
         HealCall::SetAttr { gfid, attr } => store.heal_set_attr(*gfid, attr),
         HealCall::SetXattr { gfid, name, value } => store.heal_set_xattr(*gfid, name, value.as_deref()),
         HealCall::Truncate { gfid, size } => {
@@ -124,7 +158,10 @@ fn change<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> Result<(), E
         HealCall::Remove { gfid } if !gfid.is_top() => store.heal_remove(*gfid),
         HealCall::Sign { gfid, signature: s } => {
             let (attr, _) = store.heal_stat(*gfid)?;
-            if attr.size != s.size && attr.kind == FileKind::File || attr.mtime != s.mtime {
+            if attr.size != s.size && attr.kind == FileKind::File
+                || attr.mtime != s.mtime
+                || !store.heal_unchanged(*gfid, Reader::Comparison)
+            {
                 return Err(Errno::ESTALE);
             }
             store.heal_set_signature(*gfid, Some(&signature::encode(s)))
@@ -181,6 +218,9 @@ fn extents<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, start: u64, end: u6
 fn sums<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, offset: u64, end: u64) -> HealResult {
     if !offset.is_multiple_of(CHUNK_BYTES) {
         return Err(Errno::EINVAL);
+    }
+    if offset == 0 {
+        store.heal_watch(gfid, Reader::Comparison);
     }
     let (mut at, mut read, mut chunks) = (offset, 0, Vec::new());
     while at < end {

@@ -25,7 +25,7 @@
 //! Files that only the target has go once the directories of their bucket are equal; directories last.
 //!
 //! **Data** is compared by the sums of 128 KiB chunks, and only chunks that differ travel; a chunk of zeros counts as a
-//! hole.
+//! hole. Disk space is compared after that (`allocation.rs`).
 //!
 //! **The source may have lost things itself**, by somebody's hand in its directory (`loss.rs`): its index knows an object
 //! that has no name. A heal that takes a brick back in asks (`HealCall::Lost`) before it takes a name away. Where the
@@ -51,6 +51,7 @@
 //! Weaker than it could be: equal files are read on both sides, since there is no tree of sums over buckets that would make
 //! their comparison cheap.
 
+mod allocation;
 mod calls;
 mod changes;
 mod cx;
@@ -70,12 +71,12 @@ mod work;
 
 pub use calls::{
     CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, NameEntry, OBJECTS_MAX, ObjectInfo, Place,
-    STRANGER, SUM_BYTES_MAX, Signature,
+    STRANGER, SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
 pub use changes::{ChangeLimits, ChangeSet};
 pub use execute::{BATCH_CALLS_MAX, execute, xattr_sum};
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub use loss::Loss;
-pub use store::HealStore;
+pub use store::{HealStore, Reader};
 pub use task::{Task, Work};
 pub use wire::{SPREAD_MAX, Side, WINDOW_MAX};

@@ -1,8 +1,9 @@
-//! One object made equal: existence, data, attributes, extended attributes, in this order.
+//! One object made equal: existence, data, disk space, attributes, extended attributes, in this order.
 //!
 //! Attributes come after the data because writing moves the mtime and drops set-id bits; extended attributes come
 //! after the owner because changing the owner drops `security.capability`.
 
+use super::allocation::{has_reservation, heal_allocation};
 use super::calls::{CALL_BYTES_MAX, CHUNK_BYTES, ExactAttr, HealCall, HealReturn, ObjectInfo};
 use super::cx::Cx;
 use super::wire::{self, Window};
@@ -12,6 +13,8 @@ use std::collections::BTreeMap;
 
 /// Copies under way for one file.
 const COPIES_MAX: usize = 4;
+/// All of a file, as ranges.
+const WHOLE: [(u64, u64); 1] = [(0, u64::MAX)];
 
 /// Whether the target's attributes must be set. Access times are the brick's own affair.
 pub(super) fn attr_differs(source: &Attr, target: &Attr) -> bool {
@@ -39,6 +42,12 @@ pub(super) async fn heal_file(cx: &Cx, source: &ObjectInfo, target: Option<&Obje
         for (start, end) in data {
             changed |= heal_data(cx, gfid, *start, *end, false).await?;
         }
+        // Truncation has released the space beyond the end. Without a range, space alone may have changed, anywhere.
+        let beyond = (s.size != t.size).then_some((s.size, u64::MAX));
+        let ranges = if data.is_empty() { WHOLE.to_vec() } else { data.iter().copied().chain(beyond).collect() };
+        for range in ranges {
+            changed |= heal_allocation(cx, s, range).await?;
+        }
     }
     finish_object(cx, source, Some(target), changed).await
 }
@@ -52,21 +61,33 @@ async fn make_file(cx: &Cx, source: &ObjectInfo) -> Result<(), Errno> {
         calls.push(HealCall::Truncate { gfid, size: attr.size });
         batch(cx, calls).await?;
         heal_data(cx, gfid, 0, u64::MAX, true).await?;
-        return finish_object(cx, source, None, true).await;
+        return finish_with_allocation(cx, source).await;
     }
+    let mut data = Vec::new();
     if is_file && attr.size > 0 {
         let read = HealCall::Read { gfid, offset: 0, len: attr.size as u32 };
         let extents = wire::data(cx.ask(read).await?)?;
         cx.counts().bytes_sent += extents.iter().map(|(_, d)| d.len() as u64).sum::<u64>();
         calls.push(HealCall::Truncate { gfid, size: attr.size });
+        data.clone_from(&extents);
         calls.push(HealCall::Write { gfid, hole: None, extents });
+    }
+    if is_file && has_reservation(cx, attr, &data).await? {
+        batch(cx, calls).await?;
+        return finish_with_allocation(cx, source).await;
     }
     calls.push(HealCall::SetAttr { gfid, attr: ExactAttr::from(attr) });
     batch(cx, calls).await?;
     if source.xattr_sum == 0 { Ok(()) } else { heal_xattrs(cx, gfid, false).await.map(drop) }
 }
 
-async fn batch(cx: &Cx, calls: Vec<HealCall>) -> Result<(), Errno> {
+/// The rest of a new file that has its data.
+async fn finish_with_allocation(cx: &Cx, source: &ObjectInfo) -> Result<(), Errno> {
+    heal_allocation(cx, &source.attr, WHOLE[0]).await?;
+    finish_object(cx, source, None, true).await
+}
+
+pub(super) async fn batch(cx: &Cx, calls: Vec<HealCall>) -> Result<(), Errno> {
     match cx.tell(HealCall::Batch(calls)).await? {
         HealReturn::Batch { failed: None, .. } => Ok(()),
         HealReturn::Batch { failed: Some(e), .. } => Err(e),

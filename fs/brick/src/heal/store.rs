@@ -5,8 +5,18 @@
 //! the heal restores them at the end by `heal_set_attr`.
 
 use super::calls::{ExactAttr, NameEntry, Place};
+use crate::store::extents::Ranges;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid};
 use bytes::Bytes;
+
+/// Who sums an object's content in order to sign or verify it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reader {
+    /// The brick's background scrub, which reads one file at a time.
+    Patrol,
+    /// A comparison with another brick.
+    Comparison,
+}
 
 /// The primitives. Errors are `ENOENT` where the object or the parent is not there, `EIO` where the disk fails.
 pub trait HealStore {
@@ -63,6 +73,15 @@ pub trait HealStore {
     fn heal_write(&mut self, gfid: Gfid, offset: u64, data: &Bytes) -> Result<(), Errno>;
     /// Leaves a hole, the size unchanged (`FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE`).
     fn heal_punch(&mut self, gfid: Gfid, offset: u64, len: u64) -> Result<(), Errno>;
+    /// The ranges within `offset..end` that have disk space: see [`allocated_page`](crate::store::extents::allocated_page).
+    /// `EOPNOTSUPP` from a store that does not track space.
+    fn heal_allocated(&mut self, _gfid: Gfid, _offset: u64, _end: u64) -> Result<(Ranges, Option<u64>), Errno> {
+        Err(Errno::EOPNOTSUPP)
+    }
+    /// Reserves space; size and content stay (`FALLOC_FL_KEEP_SIZE`).
+    fn heal_reserve(&mut self, _gfid: Gfid, _offset: u64, _len: u64) -> Result<(), Errno> {
+        Err(Errno::EOPNOTSUPP)
+    }
     /// Sets the size.
     fn heal_truncate(&mut self, gfid: Gfid, size: u64) -> Result<(), Errno>;
     /// Removes an object from the brick: an empty directory wherever it stands (also only its stale index entry), or a
@@ -76,4 +95,11 @@ pub trait HealStore {
     fn heal_signature(&mut self, gfid: Gfid) -> Result<Option<Bytes>, Errno>;
     /// Sets or removes `trusted.brickraft.sum`. The file's data must be durable before its signature is.
     fn heal_set_signature(&mut self, gfid: Gfid, value: Option<&[u8]>) -> Result<(), Errno>;
+    /// `reader` begins to sum the object's content.
+    fn heal_watch(&mut self, _gfid: Gfid, _reader: Reader) {}
+    /// Whether the content is known to be what it was at `reader`'s last [`HealStore::heal_watch`]. A store that does not track
+    /// changes says yes, and leaves it to size and mtime.
+    fn heal_unchanged(&mut self, _gfid: Gfid, _reader: Reader) -> bool {
+        true
+    }
 }

@@ -190,4 +190,5 @@ expect!(sums, HealReturn::Sums { chunks, next } => (chunks, next), (Vec<(u64, u1
 expect!(data, HealReturn::Data { extents } => extents, Vec<(u64, bytes::Bytes)>);
 expect!(gfids, HealReturn::Gfids(g) => g, Vec<brickraft_vocabulary::fop::Gfid>);
 expect!(buckets, HealReturn::Buckets(b) => b, Vec<brickraft_vocabulary::fop::Bucket>);
+expect!(allocated, HealReturn::Allocated { ranges, next } => (ranges, next), (Vec<(u64, u64)>, Option<u64>));
 expect!(signature, HealReturn::Signature(s) => s, Option<super::Signature>);

@@ -32,7 +32,7 @@ pub(super) fn sync_op(gfid: Gfid, data_only: bool) -> DataOp {
 }
 
 impl<S: Disk> ReplicaCore<S> {
-    pub(super) fn start_change(&mut self, ticket: Ticket, r: ClientRequest, confirmed: bool) {
+    pub(super) fn start_change(&mut self, ticket: Ticket, mut r: ClientRequest, confirmed: bool) {
         match self.sessions.known(r.session, r.op) {
             Known::New => {}
             known => {
@@ -59,7 +59,7 @@ impl<S: Disk> ReplicaCore<S> {
                 _ => self.busy(&r),
             };
         }
-        if let Err(e) = self.check_fence(&r).and_then(|()| self.check_gate(&r.fop)) {
+        if let Err(e) = self.check_fence(&r).and_then(|()| self.check_gate(&r.fop)).and_then(|()| self.fit_to_limits(&mut r.fop)) {
             self.order.done(ticket);
             return self.refused(&r, e, confirmed);
         }
@@ -67,7 +67,9 @@ impl<S: Disk> ReplicaCore<S> {
             Fop::Write { gfid, offset } => self.start_write(ticket, r, confirmed, (gfid, Some(offset))),
             Fop::Append { gfid } => self.start_write(ticket, r, confirmed, (gfid, None)),
             Fop::Fsync { gfid, data_only } => self.start_fsync(ticket, r, confirmed, gfid, data_only),
-            Fop::SetXattr { gfid, .. } if !self.others().is_empty() && self.store.query(&Fop::GetAttr { gfid }).is_ok() => {
+            Fop::SetXattr { gfid, .. } | Fop::Fallocate { gfid, .. }
+                if !self.others().is_empty() && self.store.query(&Fop::GetAttr { gfid }).is_ok() =>
+            {
                 let time = self.time_of(&r);
                 self.launch(Launch { others_first: Some(ticket), ..launch_of(&r, time, gfid) });
             }
@@ -164,6 +166,13 @@ impl<S: Disk> ReplicaCore<S> {
             }
         };
         let offset = offset.unwrap_or(end);
+        // As on a local file system, a write that crosses the limit is short, and one that starts beyond it fails.
+        let room = self.group_limits().file_bytes.saturating_sub(offset);
+        if room == 0 && !r.payload.is_empty() {
+            self.order.done(ticket);
+            return self.refused(&r, Errno::EFBIG, confirmed);
+        }
+        r.payload.truncate(usize::try_from(room).unwrap_or(usize::MAX));
         r.fop = Fop::Write { gfid, offset };
         let time = self.time_of(&r);
         let seq = self.launch(Launch { size_before: end, ..launch_of(&r, time, gfid) });

@@ -13,12 +13,14 @@ use super::types::{BrickId, ClientRequest, PeerMsg, RepOp};
 use super::{Disk, ReplicaCore, Task};
 use crate::heal::{Direction, HealItem, HealPlan, Healer, Step, heal_objects};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Reply, StatFs};
+use brickraft_vocabulary::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply, StatFs};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// Most repairs that wait.
 const REPAIRS_MAX: usize = 256;
+
+const NO_DATA: (u64, u64) = (0, 0);
 
 /// A question to another brick.
 pub(super) struct Ask {
@@ -56,8 +58,10 @@ pub(super) struct RepairJob {
     peer: BrickId,
     /// The mtimes say who is right. Otherwise this brick is: the difference is of our own making, and no damage.
     judge: bool,
-    /// What may differ of a file's data; all of it, unless known.
+    /// What may differ of a file's data; all of it, unless known. [`NO_DATA`]: only attributes and disk space.
     data: Option<(u64, u64)>,
+    /// The ops whose traces it removes.
+    undoes: Vec<u64>,
 }
 
 impl RepairJob {
@@ -202,7 +206,7 @@ impl<S: Disk> ReplicaCore<S> {
                 if agree(&mine, &theirs) || changing {
                     return self.again(request);
                 }
-                let job = RepairJob { request: Some(request), probe: ask.probe, peer: from, judge: true, data: None };
+                let job = RepairJob { request: Some(request), probe: ask.probe, peer: from, judge: true, data: None, undoes: Vec::new() };
                 self.queue_repair(job);
             }
         }
@@ -241,24 +245,33 @@ impl<S: Disk> ReplicaCore<S> {
         let Some(&gfid) = f.touches.first() else { return };
         let data = match &f.rep {
             RepOp::Fop { fop: Fop::Write { offset, .. }, .. } => Some((*offset, offset.saturating_add(f.payload.len() as u64))),
-            RepOp::Fop { fop: Fop::SetXattr { .. }, .. } => Some((0, 0)),
+            RepOp::Fop { fop: Fop::SetXattr { .. }, .. } => Some(NO_DATA),
+            RepOp::Fop { fop: Fop::Fallocate { mode: 0 | FALLOC_KEEP_SIZE, .. }, .. } => Some(NO_DATA),
+            RepOp::Fop { fop: Fop::Fallocate { offset, len, .. }, .. } => Some((*offset, offset.saturating_add(*len))),
             _ => None,
         };
         let probe = Fop::GetAttr { gfid };
         for peer in self.others() {
             // Who writes to a full disk does so again and again.
-            let known = self.p.repairs.iter_mut().find(|j| !j.judge && j.peer == peer && j.probe == probe);
+            let alike = |j: &RepairJob| (j.data == Some(NO_DATA)) == (data == Some(NO_DATA));
+            let known = self.p.repairs.iter_mut().find(|j| !j.judge && j.peer == peer && j.probe == probe && alike(j));
             if let Some(job) = known {
+                job.undoes.push(seq);
                 job.data = job.data.zip(data).map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
             } else {
-                self.queue_repair(RepairJob { request: None, probe: probe.clone(), peer, judge: false, data });
+                self.queue_repair(RepairJob { request: None, probe: probe.clone(), peer, judge: false, data, undoes: vec![seq] });
             }
         }
     }
 
+    /// Whether a repair of what the op `seq` left is still queued.
+    pub(super) fn awaits_repair(&self, seq: u64) -> bool {
+        self.p.repairs.iter().any(|job| job.undoes.contains(&seq))
+    }
+
     /// Two bricks differ in an object, and no signature speaks for either: as if somebody had opened it.
     pub(super) fn judge_by_time(&mut self, gfid: Gfid, peer: BrickId) {
-        self.queue_repair(RepairJob { request: None, probe: Fop::GetAttr { gfid }, peer, judge: true, data: None });
+        self.queue_repair(RepairJob { request: None, probe: Fop::GetAttr { gfid }, peer, judge: true, data: None, undoes: Vec::new() });
     }
 
     /// The repair has its turn in the order.
@@ -299,6 +312,7 @@ impl<S: Disk> ReplicaCore<S> {
         let moved = self.move_repair(&mut r);
         if matches!(moved, Moved::Done) {
             self.order.done(r.ticket);
+            r.job.undoes.iter().for_each(|&seq| self.repaired(seq));
             if let Some(request) = r.job.request {
                 self.again(request);
             }
@@ -348,7 +362,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
         let healer = match r.job.data {
             Some(range) => {
-                let item = HealItem { data: vec![range], ..HealItem::default() };
+                let item = HealItem { data: if range == NO_DATA { Vec::new() } else { vec![range] }, ..HealItem::default() };
                 heal_objects(direction, objects.into_iter().map(|g| (g, item.clone())).collect::<BTreeMap<_, _>>())
             }
             None => Healer::new(direction, HealPlan::objects(objects)),

@@ -88,6 +88,15 @@ pub(super) struct Held {
     pub flights: usize,
 }
 
+/// A change that failed or was cut short, and may have left different traces on the bricks. Until they are equal again its answer
+/// waits, and it does not count as complete: a new primary would repair it too.
+#[derive(Debug)]
+pub(super) struct Undoing {
+    pub clients: Vec<(u64, u64)>,
+    pub touches: Vec<Gfid>,
+    result: FopResult,
+}
+
 /// What a new flight needs.
 pub(super) struct Launch {
     pub session: u64,
@@ -282,6 +291,7 @@ impl<S: Disk> ReplicaCore<S> {
         if undo {
             // Those that took it lose it again.
             f.waiting.clear();
+            self.tell_join(seq);
             self.queue_self_repair(seq);
             return self.complete(seq);
         }
@@ -386,8 +396,10 @@ impl<S: Disk> ReplicaCore<S> {
         if !f.is_sync() {
             self.sessions.remember(f.session, f.op, result.clone());
         }
-        for (conn, request) in &f.clients {
-            self.reply(*conn, *request, result.clone().map_err(ReplicaError::Errno), Bytes::new());
+        if !f.is_sync() && self.awaits_repair(seq) {
+            self.p.undoing.insert(seq, Undoing { clients: f.clients, touches: f.touches, result });
+        } else {
+            self.reply_to_all(&f.clients, &result);
         }
         for id in &f.held {
             if let Some(h) = self.p.held.get_mut(id) {
@@ -398,6 +410,21 @@ impl<S: Disk> ReplicaCore<S> {
                     self.reply(h.conn, h.request, h.result, h.payload);
                 }
             }
+        }
+    }
+
+    fn reply_to_all(&mut self, clients: &[(u64, u64)], result: &FopResult) {
+        for &(conn, request) in clients {
+            self.reply(conn, request, result.clone().map_err(ReplicaError::Errno), Bytes::new());
+        }
+    }
+
+    /// A repair of what the op `seq` left has ended: answers it if that was the last.
+    pub(super) fn repaired(&mut self, seq: u64) {
+        if !self.awaits_repair(seq)
+            && let Some(undone) = self.p.undoing.remove(&seq)
+        {
+            self.reply_to_all(&undone.clients, &undone.result);
         }
     }
 

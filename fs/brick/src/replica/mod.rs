@@ -11,8 +11,9 @@
 //!
 //! - *Primary*. Names and attributes are changed on its own disk first (a refusal ends there), then the op
 //!   goes to the others in parallel with the next `seq`; data goes to the own disk and to the others at once. An append
-//!   gets its place when its turn has come here, and is an ordinary write from then on. An extended attribute goes to the
-//!   others first, since file systems differ in what they take: what one of them refuses is refused.
+//!   gets its place when its turn has come here, and is an ordinary write from then on. What exceeds the limits of a
+//!   member's file system is refused ([`limits`]). An extended attribute or an fallocate goes to the others first: what one of
+//!   them has no space for is refused.
 //!   Conflicting ops run in one order on each disk ([`order`]); secondaries take ops in strict seq order, each
 //!   once, and acknowledge each. Unacknowledged ops are sent again; a `seq` is known to a secondary for as long
 //!   as the same brick (under the same incarnation) is primary, over epochs too.
@@ -111,6 +112,7 @@ mod gate;
 mod heal_calls;
 mod heal_server;
 mod join;
+mod limits;
 mod locks;
 mod missed;
 mod order;
@@ -261,6 +263,7 @@ pub struct ReplicaCore<S> {
     o: outsider::Outsider,
     heals: heal_server::HealServer,
     patrol: Patrol,
+    limits: limits::MemberLimits,
     leaving: bool,
     wiped: bool,
     dead: bool,
@@ -283,11 +286,18 @@ impl<S: Disk> ReplicaCore<S> {
     ///
     /// # Errors
     /// None at present.
-    pub fn with_timing(brick: BrickId, store: S, now: Time, seed: u64, timing: ReplicaTiming) -> Result<Self, crate::store::StoreError> {
+    pub fn with_timing(
+        brick: BrickId,
+        mut store: S,
+        now: Time,
+        seed: u64,
+        timing: ReplicaTiming,
+    ) -> Result<Self, crate::store::StoreError> {
         let mut rng = SmallRng::seed_from_u64(seed);
         let meta = store.meta();
         let incarnation = next_incarnation(meta.incarnation, &mut rng);
         let attempt = rng.random();
+        let limits = limits::MemberLimits::load(brick, &mut store);
         Ok(Self {
             timing,
             brick,
@@ -314,6 +324,7 @@ impl<S: Disk> ReplicaCore<S> {
             o: outsider::Outsider::new(attempt),
             heals: heal_server::HealServer::default(),
             patrol: Patrol::new(seed),
+            limits,
             leaving: false,
             wiped: false,
             dead: false,
@@ -377,14 +388,23 @@ impl<S: Disk> ReplicaCore<S> {
             // Thousands say this each second, and nothing waits for it.
             ReplicaEvent::SessionAlive(session) => return self.locks_of_session_live(session),
             ReplicaEvent::SessionGone(session) => self.on_session_gone(session),
+            ReplicaEvent::Peer { from, msg: PeerMsg::NeedConfig { epoch: limits::CARRIER_EPOCH }, payload } => {
+                self.on_limits(from, &payload)
+            }
             ReplicaEvent::Peer { from, msg, payload } => self.on_peer(from, msg, payload),
-            ReplicaEvent::PeerUp(brick) => self.on_peer_up(brick),
+            ReplicaEvent::PeerUp(brick) => {
+                self.announce_limits(brick, true);
+                self.on_peer_up(brick);
+            }
             ReplicaEvent::PeerDown(brick) => self.on_peer_down(brick, false),
             ReplicaEvent::PeerDead(brick) => self.on_peer_down(brick, true),
             ReplicaEvent::Config(config) => self.on_config(config),
             ReplicaEvent::Lease(until) => self.lease = until,
             ReplicaEvent::StoreReady => {}
-            ReplicaEvent::Timer => self.tick(),
+            ReplicaEvent::Timer => {
+                self.tick_limits();
+                self.tick();
+            }
             ReplicaEvent::ProposalDone { expect_epoch, committed } => self.on_proposal_done(expect_epoch, committed),
             ReplicaEvent::Admin { id, request } => self.on_admin(id, request),
             ReplicaEvent::Leave => self.leaving = true,
@@ -513,13 +533,14 @@ impl<S: Disk> ReplicaCore<S> {
     /// The time of a client's change: what it says, unless its clock is wrong.
     fn time_of(&mut self, r: &ClientRequest) -> TimeSpec {
         const WRONG: i64 = 3;
-        match r.time.filter(|time| (time.sec - self.wall.sec).abs() < WRONG) {
+        let time = match r.time.filter(|time| (time.sec - self.wall.sec).abs() < WRONG) {
             Some(time) => {
                 self.last_time = self.last_time.max(time);
                 time
             }
             None => self.op_time(),
-        }
+        };
+        self.group_limits().clamp_time(time)
     }
 
     fn fatal(&mut self, why: String) {

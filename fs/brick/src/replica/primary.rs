@@ -2,7 +2,7 @@
 
 use super::checkpoint::Checkpoint;
 use super::confirm::{Ask, Repair, RepairJob};
-use super::flight::{Flight, Held};
+use super::flight::{Flight, Held, Undoing};
 use super::join::Join;
 use super::locks::{Locks, is_lock};
 use super::missed::Missed;
@@ -42,6 +42,8 @@ pub(super) struct Primary {
     /// Changes under way by session and op; the flight once there is one.
     pub by_op: BTreeMap<(u64, u64), Option<u64>>,
     pub held: BTreeMap<u64, Held>,
+    /// By the op's number.
+    pub undoing: BTreeMap<u64, Undoing>,
     pub ids: u64,
     pub asks: BTreeMap<u64, Ask>,
     /// Changes that wait until the group is not frozen, and all requests until it serves.
@@ -122,7 +124,7 @@ impl Primary {
 
     /// All ops up to this one are complete.
     pub fn complete(&self) -> u64 {
-        self.flights.first_key_value().map_or(self.seq, |(&first, _)| first - 1)
+        self.flights.keys().next().into_iter().chain(self.undoing.keys().next()).min().map_or(self.seq, |first| first - 1)
     }
 }
 
@@ -206,7 +208,8 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// Puts a request into the order. `confirmed`: other bricks were asked already.
     pub(super) fn admit(&mut self, r: ClientRequest, confirmed: bool) {
-        let full = self.order.len() + self.p.flights.len() >= REQUESTS_MAX || self.p.held.len() + self.p.asks.len() >= REQUESTS_MAX;
+        let full = self.order.len() + self.p.flights.len() + self.p.undoing.len() >= REQUESTS_MAX
+            || self.p.held.len() + self.p.asks.len() >= REQUESTS_MAX;
         if full || (self.p.bytes >= FLIGHT_BYTES_MAX && !r.payload.is_empty()) {
             return self.busy(&r);
         }
@@ -356,7 +359,8 @@ impl<S: Disk> ReplicaCore<S> {
         let config = self.group.clone();
         let p = std::mem::take(&mut self.p);
         let mut waiting: Vec<(u64, u64)> = Vec::new();
-        let begun: Vec<_> = p.flights.values().flat_map(|f| f.clients.iter().copied()).collect();
+        let begun: Vec<_> =
+            p.flights.values().map(|f| &f.clients).chain(p.undoing.values().map(|u| &u.clients)).flatten().copied().collect();
         p.flights.values().filter_map(|f| f.others_first).for_each(|ticket| self.order.done(ticket));
         waiting.extend(p.held.values().map(|h| (h.conn, h.request)));
         waiting.extend(p.asks.values().filter_map(|a| a.client()));
@@ -381,6 +385,7 @@ impl<S: Disk> ReplicaCore<S> {
         for (seq, f) in p.flights {
             self.s.recent.insert(seq, f.touches);
         }
+        self.s.recent.extend(p.undoing.into_iter().map(|(seq, u)| (seq, u.touches)));
         self.sessions.forget_opens();
     }
 }

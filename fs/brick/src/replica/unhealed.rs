@@ -42,8 +42,19 @@ pub(super) struct Unhealed {
     pub again: Time,
 }
 
-/// An error's text without its number.
+/// Why an object was not copied. A limit of the file system is named as such, since waiting does not help there.
 fn reason(e: Errno) -> String {
+    let limit = match e {
+        Errno::ENAMETOOLONG => Some("name or symbolic link too long"),
+        Errno::EFBIG => Some("file too large"),
+        Errno::EMLINK => Some("too many hard links"),
+        Errno::E2BIG => Some("extended attributes too large"),
+        Errno::ERANGE => Some("timestamp or extended attribute out of range"),
+        _ => None,
+    };
+    if let Some(limit) = limit {
+        return format!("{limit} for the brick's file system");
+    }
     let text = e.to_string();
     text.split_once(" (os error").map_or(text.as_str(), |(words, _)| words).to_owned()
 }

@@ -44,13 +44,17 @@ mod bucket_set;
 mod check;
 pub mod conformance;
 mod dir;
+pub mod extents;
+mod limits;
 mod objects;
 mod place;
 mod pointer;
 mod sim;
+mod watch;
 
 pub use bucket_set::{BUCKET_COUNT, BucketSet};
 pub use dir::{DirStore, PlainBrick, gfid_of, pointer_of};
+pub use limits::{Limits, xattr_cost};
 pub use place::{Place, file_system, has_data_disk, locate};
 pub use sim::SimStore;
 
@@ -58,6 +62,7 @@ use crate::heal::HealStore;
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, Fop, FopResult, Gfid, TimeSpec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::os::fd::RawFd;
 use std::path::PathBuf;
 
@@ -202,6 +207,24 @@ pub trait BrickStore: HealStore {
     /// # Errors
     /// The bitmap could not be written.
     fn reset_dirty(&mut self, keep: &BucketSet) -> Result<(), Errno>;
+
+    // ---- limits ----
+
+    /// What this brick's file system can hold; `None`: not known.
+    fn limits(&self) -> Option<Limits> {
+        None
+    }
+    /// What [`BrickStore::set_member_limits`] saved last.
+    fn member_limits(&mut self) -> BTreeMap<u64, Limits> {
+        BTreeMap::new()
+    }
+    /// Saves the limits of the group's bricks, by their ids. They become durable with the next sync.
+    ///
+    /// # Errors
+    /// The disk's.
+    fn set_member_limits(&mut self, _limits: &BTreeMap<u64, Limits>) -> Result<(), Errno> {
+        Ok(())
+    }
 
     // ---- file operations ----
 

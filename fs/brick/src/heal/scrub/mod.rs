@@ -2,7 +2,8 @@
 //!
 //! Each brick goes over its own files in the background ([`Patrol`], and [`Hasher`], which reads them on a thread of its own). It
 //! signs those that were left alone: their content's sum, with the size and mtime that it had, goes into an extended attribute. A
-//! file that is not what was signed is compared with another brick's.
+//! file that is not what was signed is compared with another brick's. The store removes a signature before it changes the content,
+//! and tells whether a file changed while it was read, so neither depends on the mtime.
 //!
 //! A [`Scrubber`] compares two bricks: attributes, names and contents. Where they differ it asks [`decide`].
 

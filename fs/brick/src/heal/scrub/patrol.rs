@@ -5,7 +5,7 @@
 //! changed lately is signed before the round comes by: its buckets are noted at each checkpoint.
 
 use super::signature;
-use crate::heal::{HealCall, HealStore, OBJECTS_MAX, Signature};
+use crate::heal::{HealStore, OBJECTS_MAX, Reader, Signature};
 use crate::store::BucketSet;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid, TimeSpec};
@@ -144,6 +144,14 @@ impl Patrol {
 
     /// The next file to be read. `wall`: the time of day, by which files have theirs.
     pub fn next<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace) -> Next {
+        let next = self.choose(store, now, wall, pace);
+        if let Next::File(job) = &next {
+            store.heal_watch(job.gfid, Reader::Patrol);
+        }
+        next
+    }
+
+    fn choose<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace) -> Next {
         let again = self.rotten.iter().find(|(_, (at, _))| *at <= now).map(|(g, _)| *g);
         if let Some(gfid) = again {
             match look(store, gfid, wall, pace.rest) {
@@ -179,7 +187,8 @@ impl Patrol {
 
     /// The file was read: the sum of its content, and its length. True: the copy is not what was signed.
     pub fn done<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool {
-        let same = store.heal_stat(job.gfid).is_ok_and(|(attr, _)| (attr.size, attr.mtime) == (job.size, job.mtime));
+        let same = store.heal_unchanged(job.gfid, Reader::Patrol)
+            && store.heal_stat(job.gfid).is_ok_and(|(attr, _)| (attr.size, attr.mtime) == (job.size, job.mtime));
         let as_signed = match (read, job.signed) {
             _ if !same => true,
             (Ok((_, length)), _) if length != job.size => true,
@@ -187,7 +196,7 @@ impl Patrol {
             (Ok((sum, _)), None) => {
                 let signature = Signature { sum, size: job.size, mtime: job.mtime };
                 // Without room for it the file stays unsigned.
-                let _ = crate::heal::execute(store, &HealCall::Sign { gfid: job.gfid, signature });
+                let _ = store.heal_set_signature(job.gfid, Some(&signature::encode(&signature)));
                 true
             }
             // The disk cannot read it. Without a signature nothing says what it should be; whoever reads it hears of it.

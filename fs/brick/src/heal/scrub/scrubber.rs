@@ -57,11 +57,12 @@ pub struct Finding {
     seen: [Option<Seal>; 2],
 }
 
-/// What changes with an object: size, mtime, mode, sum of its extended attributes.
-type Seal = (u64, TimeSpec, u32, u128);
+/// What changes with an object: size, mtime, ctime, mode, sum of its extended attributes. The ctime shows a change whose mtime was
+/// set back; like the rest, it only keeps an object from being judged.
+type Seal = (u64, TimeSpec, TimeSpec, u32, u128);
 
 fn seal(o: &Option<ObjectInfo>) -> Option<Seal> {
-    o.as_ref().map(|o| (o.attr.size, o.attr.mtime, o.attr.mode, o.xattr_sum))
+    o.as_ref().map(|o| (o.attr.size, o.attr.mtime, o.attr.ctime, o.attr.mode, o.xattr_sum))
 }
 
 /// What a scrub found.

@@ -6,6 +6,7 @@ mod model;
 mod rounds;
 mod scrubs;
 mod stores;
+mod tracking;
 mod world;
 
 use super::*;

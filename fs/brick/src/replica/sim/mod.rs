@@ -3,6 +3,7 @@
 mod check;
 mod client;
 mod heals;
+mod limits;
 mod locks;
 mod recipes;
 mod regrouped;

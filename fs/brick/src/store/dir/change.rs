@@ -2,7 +2,7 @@
 
 use super::DirStore;
 use super::sys::{self, Res};
-use crate::store::{OpCtx, check};
+use crate::store::{OpCtx, check, extents};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, SetAttr, TimeSpec};
 
 /// The modes that are handed to the file system: keep size, punch hole, collapse, zero, insert, unshare.
@@ -31,6 +31,11 @@ impl DirStore {
         let mut mtime = set.mtime;
         if let Some(size) = set.size {
             let file = self.file(gfid)?;
+            if size == 0 {
+                self.unsign_journaled(gfid, &file)?;
+            } else {
+                self.unsign_file(gfid, &file)?;
+            }
             sys::truncate(&file, size)?;
             mtime = mtime.or(Some(ctx.time));
         }
@@ -54,7 +59,9 @@ impl DirStore {
         }
         let file = self.file(gfid)?;
         self.mark_for_data(gfid)?;
-        sys::fallocate(&file, mode, offset, len)?;
+        self.unsign_file(gfid, &file)?;
+        sys::point();
+        extents::fallocate(&file, mode, offset, len)?;
         // File systems touch the mtime in every mode, by their own clock.
         self.set_mtime(gfid, ctx.time)
     }
@@ -68,7 +75,7 @@ impl DirStore {
         check::xattr(name, value)?;
         let obj = self.find(gfid)?.0;
         self.note(&[gfid.bucket()])?;
-        obj.at(&self.handles.private).set_xattr(name, value, flags)
+        Self::set_xattr_over_signature(obj.at(&self.handles.private), name, value, flags)
     }
 
     pub(super) fn remove_xattr(&mut self, gfid: Gfid, name: &[u8]) -> Res<()> {

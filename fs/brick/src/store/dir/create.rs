@@ -2,7 +2,8 @@
 
 use super::bitmap::{self, Bitmap};
 use super::handles::Handles;
-use super::{DirStore, data::DataPath, own, sys};
+use super::{DirStore, data::DataPath, own, probe, sys};
+use crate::store::watch::Watched;
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use rustix::fs::FlockOperation;
@@ -131,9 +132,16 @@ impl DirStore {
             data,
             listings: Vec::new(),
             precedent: None,
+            limits: None,
+            unsigned: BTreeSet::new(),
+            watched: Watched::default(),
             latched: false,
         };
         store.sweep().map_err(errno_error(&path, "put away what an interrupted change left"))?;
+        match probe::limits(&store.handles.private) {
+            Ok(limits) => store.limits = Some(limits),
+            Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot measure the limits of the brick's file system"),
+        }
         Ok(store)
     }
 }

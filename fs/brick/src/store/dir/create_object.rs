@@ -128,6 +128,7 @@ impl DirStore {
         self.data.named(node.gfid, parent);
         if node.kind == FileKind::File {
             self.bitmap.made(node.gfid);
+            self.note_unsigned(node.gfid);
         }
         let stat = match self.handles.open_file(node.gfid) {
             Some(file) => sys::stat_fd(&file)?,

@@ -33,6 +33,8 @@ enum Job {
         offset: u64,
         len: usize,
     },
+    /// The sync that makes the removal of a signature durable, and the write that waits for it.
+    Unsign(WriteOp),
     Sync {
         group: u64,
     },
@@ -41,6 +43,15 @@ enum Job {
         token: u64,
         thread: JoinHandle<Res<()>>,
     },
+}
+
+/// A write that has not started.
+struct WriteOp {
+    token: u64,
+    gfid: Gfid,
+    file: Arc<File>,
+    offset: u64,
+    data: Bytes,
 }
 
 /// The syncs that together answer one `Fsync`.
@@ -96,6 +107,15 @@ impl DataPath {
 
     pub(super) fn forget(&mut self, gfid: Gfid) {
         self.named.remove(&gfid);
+    }
+
+    pub(super) fn is_writing(&self, gfid: Gfid) -> bool {
+        self.writing.contains_key(&gfid)
+    }
+
+    /// A sync outside of the ring failed.
+    pub(super) const fn latch(&mut self) {
+        self.latched = true;
     }
 
     pub(super) fn pending(&self) -> usize {
@@ -179,8 +199,19 @@ impl DirStore {
             return Ok(());
         }
         self.mark_for_data(gfid)?;
+        let must_sync = self.begin_unsign(gfid, &file)?;
         let writing = self.data.writing.entry(gfid).or_default();
         *writing = (writing.0 + 1, writing.1.max(time));
+        let write = WriteOp { token, gfid, file: Arc::clone(&file), offset, data };
+        if must_sync {
+            self.data.start(Job::Unsign(write), FileOp::Fsync { file, data_only: false });
+        } else {
+            self.write(write);
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, WriteOp { token, gfid, file, offset, data }: WriteOp) {
         let (len, job) = (data.len(), Job::Write { token, gfid, file: Arc::clone(&file), offset, len: data.len() });
         if len > AT_ONCE_MAX {
             self.data.start(job, FileOp::Write { file, offset, data });
@@ -189,7 +220,6 @@ impl DirStore {
             let written = file.write_at(&data, offset);
             self.job_ended(job, FileDone::Write(written));
         }
-        Ok(())
     }
 
     /// Marks a file's bucket dirty, before its data is changed.
@@ -282,6 +312,15 @@ impl DirStore {
                 });
                 self.data.done.push((token, DataDone::Write(attr)));
             }
+            (Job::Unsign(write), FileDone::Fsync(Ok(()))) => {
+                self.note_unsigned(write.gfid);
+                self.write(write);
+            }
+            (Job::Unsign(write), _) => {
+                self.data.latched = true;
+                let failed = self.written(write.gfid, &write.file, Err(Errno::EIO));
+                self.data.done.push((write.token, DataDone::Write(failed.map(|(_, attr)| attr))));
+            }
             (Job::Sync { group }, FileDone::Fsync(result)) => self.data.sync_ended(group, result.map_err(Errno::from)),
             // Where the ring is not a real one the pipe cannot be read by it: the thread is waited for here.
             (Job::SyncAll { token, thread }, FileDone::Read(_)) => {
@@ -299,6 +338,8 @@ impl DirStore {
 
     /// A write has ended: gives the file the write's time, whatever clock this brick has.
     fn written(&mut self, gfid: Gfid, file: &File, result: Res<usize>) -> Res<(usize, Attr)> {
+        // A reader that began while the write was under way may have missed it.
+        self.watched.changed(gfid);
         let mut time = None;
         if let Some((in_flight, latest)) = self.data.writing.get_mut(&gfid) {
             *in_flight -= 1;

@@ -5,7 +5,8 @@ use super::create_object::NewNode;
 use super::handles::{DirPlace, Obj, leaf_path, limbo_path, orphan_path};
 use super::sweep::gfids_of;
 use super::sys::{self, At, Res};
-use crate::heal::{ExactAttr, HealStore, NameEntry, Place, STRANGER};
+use crate::heal::{ExactAttr, HealStore, NameEntry, Place, Reader, STRANGER};
+use crate::store::extents::{self, Ranges};
 use crate::store::{BrickStore, XATTR_SUM, check};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Gfid, RENAME_NOREPLACE, TimeSpec};
 use bytes::Bytes;
@@ -376,6 +377,10 @@ impl HealStore for DirStore {
 
     fn heal_set_attr(&mut self, gfid: Gfid, attr: &ExactAttr) -> Res<()> {
         let (obj, stat) = self.find(gfid)?;
+        // The file system would clamp it silently, and the copies would differ.
+        if self.limits.is_some_and(|limits| limits.clamp_time(attr.mtime).sec != attr.mtime.sec) {
+            return Err(Errno::ERANGE);
+        }
         self.mark(&[gfid.bucket()])?;
         let at = obj.at(&self.handles.private);
         at.chown(Some(attr.uid), Some(attr.gid))?;
@@ -389,7 +394,14 @@ impl HealStore for DirStore {
         check::xattr(name, value.unwrap_or_default())?;
         let obj = self.find(gfid)?.0;
         self.mark(&[gfid.bucket()])?;
-        set_or_remove(obj.at(&self.handles.private), name, value)
+        let at = obj.at(&self.handles.private);
+        match value {
+            Some(value) => Self::set_xattr_over_signature(at, name, value, 0),
+            None => match at.remove_xattr(name) {
+                Err(Errno::ENODATA) => Ok(()),
+                other => other,
+            },
+        }
     }
 
     fn heal_write(&mut self, gfid: Gfid, offset: u64, data: &Bytes) -> Res<()> {
@@ -406,6 +418,18 @@ impl HealStore for DirStore {
         }
         self.mark(&[gfid.bucket()])?;
         sys::fallocate(&file, FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE, offset, len)
+    }
+
+    fn heal_allocated(&mut self, gfid: Gfid, offset: u64, end: u64) -> Res<(Ranges, Option<u64>)> {
+        let file = self.file(gfid)?;
+        Ok(extents::allocated_page(&file, offset, end)?)
+    }
+
+    fn heal_reserve(&mut self, gfid: Gfid, offset: u64, len: u64) -> Res<()> {
+        let file = self.file(gfid)?;
+        self.mark(&[gfid.bucket()])?;
+        sys::point();
+        Ok(extents::fallocate(&file, FALLOC_KEEP_SIZE, offset, len)?)
     }
 
     fn heal_truncate(&mut self, gfid: Gfid, size: u64) -> Res<()> {
@@ -464,17 +488,27 @@ impl HealStore for DirStore {
     }
 
     fn heal_set_signature(&mut self, gfid: Gfid, value: Option<&[u8]>) -> Res<()> {
-        let obj = self.find(gfid)?.0;
-        set_or_remove(obj.at(&self.handles.private), XATTR_SUM.as_bytes(), value)
+        let (obj, stat) = self.find(gfid)?;
+        match (value, obj) {
+            (Some(value), obj) => {
+                self.unsigned.remove(&gfid);
+                obj.at(&self.handles.private).set_xattr(XATTR_SUM.as_bytes(), value, 0)
+            }
+            (None, Obj::Dir(dir)) => self.unsign_journaled(gfid, &dir),
+            (None, Obj::Leaf(_)) if sys::kind(&stat) == FileKind::File => {
+                let file = self.file(gfid)?;
+                self.unsign_file(gfid, &file)
+            }
+            // Only files and directories are signed.
+            (None, Obj::Leaf(_)) => Ok(()),
+        }
     }
-}
 
-fn set_or_remove(at: At<'_>, name: &[u8], value: Option<&[u8]>) -> Res<()> {
-    match value {
-        Some(value) => at.set_xattr(name, value, 0),
-        None => match at.remove_xattr(name) {
-            Err(Errno::ENODATA) => Ok(()),
-            other => other,
-        },
+    fn heal_watch(&mut self, gfid: Gfid, reader: Reader) {
+        self.watched.begin(gfid, reader);
+    }
+
+    fn heal_unchanged(&mut self, gfid: Gfid, reader: Reader) -> bool {
+        self.watched.is_unchanged(gfid, reader) && !self.data.is_writing(gfid)
     }
 }

@@ -1,6 +1,7 @@
 //! [`DirStore`]: a brick in a directory of a Linux file system. See FORMAT.md, "brick", for what lies where.
 //!
 //! - `create` makes and opens bricks, `own` is their identity, `bitmap` what is dirty, `sweep` repairs after a cut, `plain` looks at one that may be in use;
+//! - `probe` measures the file system's limits, `signature` removes signatures before changes;
 //! - `handles` finds objects by gfid, `sys` has the system calls;
 //! - `query`, `create_object`, `pointer`, `remove`, `change` and `data` are the file operations, `heal` is heal's.
 
@@ -15,8 +16,10 @@ mod listing;
 mod own;
 mod plain;
 mod pointer;
+mod probe;
 mod query;
 mod remove;
+mod signature;
 mod sweep;
 mod sys;
 #[cfg(test)]
@@ -24,17 +27,22 @@ mod tests;
 
 pub use plain::{PlainBrick, gfid_of, pointer_of};
 
-use crate::store::{BrickMeta, BrickStore, BucketSet, DataDone, DataOp, OpCtx, PRIVATE_DIR, StoreError};
+use crate::store::watch::Watched;
+use crate::store::{BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, PRIVATE_DIR, StoreError};
+use crate::touches::{Touch, touches};
 use bitmap::Bitmap;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::pointer::Pointer;
 use bytes::Bytes;
 use handles::Handles;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+/// Of the directory `.brickraft`: the limits of the group's bricks.
+const XATTR_LIMITS: &[u8] = b"trusted.brickraft.limits";
 
 /// A brick in a directory. Made by [`DirStore::create`], opened by [`DirStore::open`]; one process at a time.
 pub struct DirStore {
@@ -56,6 +64,11 @@ pub struct DirStore {
     listings: Vec<listing::Listing>,
     /// Forgotten when a directory's mode or ACL may have changed: by a client, by a heal, and behind our back.
     precedent: Option<create_object::Precedent>,
+    /// Of the file system; `None`: they could not be measured.
+    limits: Option<Limits>,
+    /// Objects that are known to have no signature.
+    unsigned: BTreeSet<Gfid>,
+    watched: Watched,
     /// A write of identity or bitmap failed.
     latched: bool,
 }
@@ -153,6 +166,20 @@ impl BrickStore for DirStore {
         self.in_bitmap(|bitmap| bitmap.replace(keep))
     }
 
+    fn limits(&self) -> Option<Limits> {
+        self.limits
+    }
+
+    fn member_limits(&mut self) -> BTreeMap<u64, Limits> {
+        let saved = sys::At::Fd(&self.handles.private).get_xattr(XATTR_LIMITS).unwrap_or_default();
+        postcard::from_bytes(&saved).unwrap_or_default()
+    }
+
+    fn set_member_limits(&mut self, limits: &BTreeMap<u64, Limits>) -> Result<(), Errno> {
+        let bytes = postcard::to_allocvec(limits).map_err(|_| Errno::EINVAL)?;
+        sys::At::Fd(&self.handles.private).set_xattr(XATTR_LIMITS, &bytes, 0)
+    }
+
     fn query(&mut self, fop: &Fop) -> FopResult {
         self.run_query(fop)
     }
@@ -164,6 +191,12 @@ impl BrickStore for DirStore {
     fn apply(&mut self, fop: &Fop, ctx: &OpCtx) -> FopResult {
         if let Fop::SetAttr { gfid, .. } | Fop::SetXattr { gfid, .. } | Fop::MkDir { gfid, .. } = fop {
             self.precedent.take_if(|precedent| precedent.parent == *gfid);
+        }
+        for (gfid, _) in touches(fop).filter(|(_, touch)| *touch == Touch::Names) {
+            // If there is no such directory, the operation itself says so.
+            if let Ok(dir) = self.handles.dir(gfid) {
+                self.unsign_journaled(gfid, &dir)?;
+            }
         }
         match fop {
             Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } => self.make(fop, ctx).map(Reply::Attr),

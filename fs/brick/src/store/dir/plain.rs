@@ -5,7 +5,7 @@ use super::own;
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID};
 use brickraft_vocabulary::fop::{FileKind, Gfid};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
-use brickraft_vocabulary::pointer::Pointer;
+use brickraft_vocabulary::pointer::{Pointer, parse_far_name};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -71,6 +71,16 @@ impl PlainBrick {
             return Some(leaf);
         }
         self.dir(gfid, 0).filter(|dir| gfid_of(dir) == Some(gfid))
+    }
+
+    /// The objects that other groups name, each with what names it: of a directory its parent, of all else a pointer. A file is
+    /// listed once for each of its pointers.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn far_objects(&self) -> std::io::Result<impl Iterator<Item = std::io::Result<(Gfid, Gfid)>> + use<>> {
+        let entries = std::fs::read_dir(self.private.join(FAR))?;
+        Ok(entries.filter_map(|entry| entry.map(|entry| parse_far_name(entry.file_name().as_bytes())).transpose()))
     }
 
     fn dir(&self, gfid: Gfid, depth: usize) -> Option<PathBuf> {

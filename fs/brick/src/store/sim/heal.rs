@@ -3,7 +3,7 @@
 use super::SimStore;
 use super::node::Node;
 use super::tree::Res;
-use crate::heal::{ExactAttr, HealStore, NameEntry, Place};
+use crate::heal::{ExactAttr, HealStore, NameEntry, Place, Reader};
 use crate::store::{BrickStore, check};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid};
 use bytes::Bytes;
@@ -125,6 +125,7 @@ impl HealStore for SimStore {
     fn heal_make(&mut self, gfid: Gfid, kind: FileKind, rdev: u64, target: Option<&[u8]>) -> Res<()> {
         let target = target.unwrap_or_default();
         check::new_node(gfid, kind, target)?;
+        self.check_target(target)?;
         if kind == FileKind::Dir {
             return Err(Errno::EINVAL);
         }
@@ -299,9 +300,21 @@ impl HealStore for SimStore {
 
     fn heal_set_signature(&mut self, gfid: Gfid, value: Option<&[u8]>) -> Res<()> {
         self.tree.get(gfid)?;
+        let Some(value) = value else {
+            self.unsign(gfid);
+            return Ok(());
+        };
         self.change(&[], |t| {
-            t.get_mut(gfid)?.signature = value.map(Bytes::copy_from_slice);
+            t.get_mut(gfid)?.signature = Some(Bytes::copy_from_slice(value));
             Ok(())
         })
+    }
+
+    fn heal_watch(&mut self, gfid: Gfid, reader: Reader) {
+        self.watched.begin(gfid, reader);
+    }
+
+    fn heal_unchanged(&mut self, gfid: Gfid, reader: Reader) -> bool {
+        self.watched.is_unchanged(gfid, reader) && !self.writing.contains_key(&gfid)
     }
 }

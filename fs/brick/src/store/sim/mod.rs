@@ -12,9 +12,11 @@ mod tree;
 
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
-use crate::store::{BrickMeta, BrickStore, BucketSet, DataDone, DataOp, OpCtx, StoreError, bits, check};
+use crate::store::watch::Watched;
+use crate::store::{BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, StoreError, bits, check};
+use crate::touches::{Touch, touches};
 use brickraft_vocabulary::fop::{
-    Attr, Bucket, DirEntry, Errno, FileKind, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, StatFs, TimeSpec,
+    Attr, Bucket, DirEntry, Errno, FALLOC_PUNCH_HOLE, FileKind, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, StatFs, TimeSpec,
 };
 use brickraft_vocabulary::pointer::Pointer;
 use bytes::Bytes;
@@ -54,6 +56,9 @@ pub struct SimStore {
     full: bool,
     /// The next write ends after so many bytes.
     cut_short: Option<usize>,
+    limits: Limits,
+    member_limits: BTreeMap<u64, Limits>,
+    watched: Watched,
     fail_sync: bool,
     latched: bool,
 }
@@ -77,6 +82,9 @@ impl SimStore {
             intact: true,
             full: false,
             cut_short: None,
+            limits: Limits::NONE,
+            member_limits: BTreeMap::new(),
+            watched: Watched::default(),
             fail_sync: false,
             latched: false,
         }
@@ -98,9 +106,37 @@ impl SimStore {
         self.full = full;
     }
 
-    /// The disk runs full in the midst of the next write, after `bytes`, and has room again after it.
+    /// The disk runs full in the midst of the next write or fallocate, after `bytes`, and has room again after it.
     pub fn cut_next_write(&mut self, bytes: usize) {
         self.cut_short = Some(bytes);
+    }
+
+    /// The limits that it reports. It enforces only the one for symbolic links itself.
+    pub fn set_limits(&mut self, limits: Limits) {
+        self.limits = limits;
+    }
+
+    fn check_target(&self, target: &[u8]) -> Res<()> {
+        if target.len() as u64 > self.limits.symlink_bytes { Err(Errno::ENAMETOOLONG) } else { Ok(()) }
+    }
+
+    /// Removes an object's signature before its content changes.
+    fn unsign(&mut self, gfid: Gfid) {
+        self.watched.changed(gfid);
+        if self.tree.get(gfid).is_ok_and(|node| node.signature.is_some()) {
+            // This fails only on a brick that was wiped, where the change fails too.
+            let _ = self.change(&[], |t| t.get_mut(gfid).map(|node| node.signature = None));
+        }
+    }
+
+    /// One that is cut short keeps what it has done, as a file system does.
+    fn fallocate(&mut self, gfid: Gfid, offset: u64, len: u64, mode: u32, time: TimeSpec) -> FopResult {
+        if self.full && mode & FALLOC_PUNCH_HOLE == 0 {
+            return Err(Errno::ENOSPC);
+        }
+        let done = self.cut_short.take().map_or(len, |bytes| len.min(bytes as u64));
+        self.change(&[gfid.bucket()], |t| t.fallocate(gfid, offset, done, mode, time))?;
+        if done < len { Err(Errno::ENOSPC) } else { Ok(Reply::Done) }
     }
 
     /// The next sync fails, and every one after it.
@@ -201,6 +237,7 @@ impl SimStore {
 
     fn finish_write(&mut self, gfid: Gfid, offset: u64, data: &[u8], time: TimeSpec) -> Res<Attr> {
         let data = &data[..self.cut_short.take().map_or(data.len(), |n| n.min(data.len()))];
+        self.unsign(gfid);
         let mut latest = time;
         if let Some((in_flight, max)) = self.writing.get_mut(&gfid) {
             latest = *max;
@@ -249,6 +286,19 @@ impl BrickStore for SimStore {
 
     fn reset_dirty(&mut self, keep: &BucketSet) -> Res<()> {
         self.dirty = keep.clone();
+        Ok(())
+    }
+
+    fn limits(&self) -> Option<Limits> {
+        Some(self.limits)
+    }
+
+    fn member_limits(&mut self) -> BTreeMap<u64, Limits> {
+        self.member_limits.clone()
+    }
+
+    fn set_member_limits(&mut self, limits: &BTreeMap<u64, Limits>) -> Res<()> {
+        self.member_limits.clone_from(limits);
         Ok(())
     }
 
@@ -307,9 +357,11 @@ impl BrickStore for SimStore {
 
     fn apply(&mut self, fop: &Fop, ctx: &OpCtx) -> FopResult {
         let time = ctx.time;
+        touches(fop).filter(|(_, touch)| matches!(touch, Touch::Names | Touch::Range { .. })).for_each(|(gfid, _)| self.unsign(gfid));
         match fop {
             Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } | Fop::Point { .. } => {
                 let (parent, name, gfid, node) = new_node(fop)?;
+                self.check_target(&node.target)?;
                 let point = matches!(fop, Fop::Point { .. });
                 if self.full && self.tree.entry(parent, name)?.is_none() {
                     return Err(Errno::ENOSPC);
@@ -336,9 +388,7 @@ impl BrickStore for SimStore {
                 self.change(&buckets, |t| t.rename((*parent, name), (*new_parent, new_name), *flags, time))
             }
             Fop::SetAttr { gfid, set } => self.change(&[gfid.bucket()], |t| t.set_attr(*gfid, set, time)).map(Reply::Attr),
-            Fop::Fallocate { gfid, offset, len, mode } => {
-                self.change(&[gfid.bucket()], |t| t.fallocate(*gfid, *offset, *len, *mode, time)).map(|()| Reply::Done)
-            }
+            Fop::Fallocate { gfid, offset, len, mode } => self.fallocate(*gfid, *offset, *len, *mode, time),
             Fop::SetXattr { .. } if self.full => Err(Errno::ENOSPC),
             Fop::SetXattr { gfid, name, value, flags } => {
                 self.change(&[gfid.bucket()], |t| t.set_xattr(*gfid, name, Some(value), *flags)).map(|()| Reply::Done)

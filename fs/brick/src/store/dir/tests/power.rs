@@ -116,3 +116,61 @@ fn what_a_power_cut_leaves_is_marked_dirty() {
     }
     assert!(survived > 20, "{survived}: the cuts came too early to show anything");
 }
+
+const FILE: Gfid = Gfid([7; 16]);
+
+/// A brick on `disk` with [`FILE`], which has one block of data.
+fn brick_with_file(disk: &Disk) -> DirStore {
+    let path = PathBuf::from(disk.at("disk/brick"));
+    DirStore::create(&path, BrickMeta::default()).unwrap();
+    let mut store = DirStore::open(&path).unwrap();
+    let create = Fop::Create { parent: Gfid::ROOT, name: "file".into(), gfid: FILE, mode: 0o644, uid: 0, gid: 0, open: false };
+    store.apply(&create, &OpCtx::default()).unwrap();
+    store.heal_write(FILE, 0, &vec![1; 4096].into()).unwrap();
+    store
+}
+
+/// Data that is overwritten in place can reach the disk long before the journal does.
+#[test]
+fn no_power_cut_brings_back_the_signature_of_content_that_was_overwritten() {
+    let disk = Disk::new();
+    let mut store = brick_with_file(&disk);
+    store.heal_set_signature(FILE, Some(b"signed")).unwrap();
+    sys::sync_fs(&store.handles.root).unwrap();
+    store.submit(1, DataOp::Write { gfid: FILE, offset: 0, data: vec![2; 10].into(), time: Default::default() });
+    let mut done = Vec::new();
+    while done.is_empty() {
+        store.reap(&mut done);
+    }
+    assert!(matches!(done[..], [(1, DataDone::Write(Ok(_)))]), "{done:?}");
+    disk.lose_power();
+    drop(store);
+    disk.unmount();
+    disk.mount();
+    assert_eq!(DirStore::open(Path::new(&disk.at("disk/brick"))).unwrap().heal_signature(FILE), Ok(None));
+}
+
+#[test]
+fn an_fallocate_that_runs_out_of_space_changes_nothing() {
+    use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE};
+    let disk = Disk::new();
+    let mut store = brick_with_file(&disk);
+    std::fs::write(disk.at("disk/filler"), vec![1; 20 << 20]).unwrap();
+    let fallocate = |offset, len, mode| Fop::Fallocate { gfid: FILE, offset, len, mode };
+    // A hole, a reservation within the file, and one beyond its end.
+    store.apply(&fallocate(1 << 20, 1 << 20, 0), &OpCtx::default()).unwrap();
+    store.apply(&fallocate(3 << 20, 1 << 20, FALLOC_KEEP_SIZE), &OpCtx::default()).unwrap();
+    let state = |store: &mut DirStore| {
+        let attr = store.heal_stat(FILE).unwrap().0;
+        (attr.size, attr.mtime, store.heal_allocated(FILE, 0, u64::MAX).unwrap(), store.heal_read(FILE, 0, 8).unwrap())
+    };
+    let before = state(&mut store);
+    assert_eq!(before.2.0, [(0, 4096), (1 << 20, 2 << 20), (3 << 20, 4 << 20)]);
+    for mode in [0, FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE] {
+        // More than is free, and more than the disk.
+        for len in [30 << 20, 1 << 30] {
+            assert_eq!(store.apply(&fallocate(0, len, mode), &OpCtx::default()), Err(Errno::ENOSPC));
+            assert_eq!(state(&mut store), before, "mode {mode}, {len} bytes");
+        }
+    }
+}
