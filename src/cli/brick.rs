@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 pub(crate) enum Brick {
     /// Write a volume's files as a plain tree, out of its bricks' directories; no server is needed
     #[command(after_help = "One brick of each replica group; for a volume of one group any brick that is in sync.\n\
-                            Owners, modes, times, ACLs, extended attributes, hard links and holes stay as they are.")]
+                            Owners, modes, times, ACLs, extended attributes, hard links, holes and reserved space are kept.\n\
+                            If a group is missing, the rest is exported, files without a name go to lost+found, and the exit status is 1.")]
     Export {
         /// An empty directory, or one that is to be made
         #[arg(long, value_name = "DIRECTORY")]
@@ -32,6 +33,9 @@ pub(crate) fn run(c: &Context_, command: &Brick) -> Result<()> {
     }
     let found = Bricks::look(bricks).map_err(|e| e.context("brick export"))?;
     prepare(to).map_err(|e| e.context("brick export"))?;
+    for group in &found.missing {
+        eprintln!("warning: exporting without {group}");
+    }
     let began = Instant::now();
     let done = watched(&found, to).map_err(|e| e.context("brick export"))?;
     c.print.show(&done, |done| {
@@ -39,8 +43,12 @@ pub(crate) fn run(c: &Context_, command: &Brick) -> Result<()> {
         if done.failed > done.failures.len() as u64 {
             text.push_str(&format!("and {} more\n", done.failed - done.failures.len() as u64));
         }
+        if let Some(dir) = &done.lost_and_found {
+            text.push_str(&format!("{dir}: {} files and directories without a name, and the list of missing paths\n", done.nameless));
+        }
         text + &summary(done, began.elapsed())
     });
+    ensure!(found.missing.is_empty(), "brick export: the export is incomplete without {}", found.missing.join("; "));
     ensure!(done.failed == 0, "brick export: {} names could not be copied", done.failed);
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! One object copied as it is: kind, data, owner, mode, extended attributes, times.
+//! One object copied as it is: kind, data, reserved space, owner, mode, extended attributes, times.
 
-use brickraft_fs::store::PRIVATE_XATTR_PREFIX;
+use brickraft_fs::fop::FALLOC_KEEP_SIZE;
+use brickraft_fs::store::{PRIVATE_XATTR_PREFIX, extents};
 use rustix::fs::{self, AtFlags, CWD, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
 use std::ffi::CStr;
 use std::fs::{File, Metadata};
@@ -14,23 +15,41 @@ const STEP_BYTES: u64 = 16 << 20;
 const READ_BYTES: usize = 1 << 20;
 /// Extended attributes: the longest list of names, and the longest value.
 const XATTR_BYTES_MAX: usize = 65_536;
+const XATTR_CAPABILITY: &str = "security.capability";
 
-/// Makes what is not a directory, without its attributes. `copied` hears of data.
-pub(super) fn make(from: &Path, meta: &Metadata, to: &Path, copied: &mut dyn FnMut(u64)) -> io::Result<()> {
+/// Makes what is not a directory, without its attributes. `copied` hears of data. Returns the ranges that have disk space in the
+/// original and are holes in the copy: see [`reserve`].
+pub(super) fn make(from: &Path, meta: &Metadata, to: &Path, copied: &mut dyn FnMut(u64)) -> io::Result<extents::Ranges> {
     let kind = meta.file_type();
     if kind.is_symlink() {
-        return std::os::unix::fs::symlink(std::fs::read_link(from)?, to);
+        return std::os::unix::fs::symlink(std::fs::read_link(from)?, to).map(|()| Vec::new());
     }
     if !kind.is_file() {
         let rdev = if kind.is_char_device() || kind.is_block_device() { meta.rdev() } else { 0 };
         let kind = fs::FileType::from_raw_mode(meta.mode());
-        return Ok(fs::mknodat(CWD, to, kind, Mode::from_raw_mode(0o600), rdev)?);
+        fs::mknodat(CWD, to, kind, Mode::from_raw_mode(0o600), rdev)?;
+        return Ok(Vec::new());
     }
     // One that is replaced by a pipe meanwhile must not hold us up.
     let flags = i32::try_from((fs::OFlags::NOFOLLOW | fs::OFlags::NONBLOCK).bits()).unwrap_or_default();
     let input = File::options().read(true).custom_flags(flags).open(from)?;
     let output = File::options().write(true).create_new(true).mode(0o600).open(to)?;
-    data(&input, &output, copied)
+    data(&input, &output, copied)?;
+    Ok(extents::subtract(&extents::allocated(&input, 0, u64::MAX)?, &extents::allocated(&output, 0, u64::MAX)?))
+}
+
+/// Reserves disk space in a finished copy, where its file system can.
+pub(super) fn reserve(path: &Path, ranges: &[(u64, u64)]) -> io::Result<()> {
+    let flags = i32::try_from((fs::OFlags::NOFOLLOW | fs::OFlags::NONBLOCK).bits()).unwrap_or_default();
+    let file = File::options().write(true).custom_flags(flags).open(path)?;
+    let mtime = file.metadata()?.modified()?;
+    // fallocate drops file capabilities.
+    let mut capability = [0; 64];
+    let capability = fs::fgetxattr(&file, XATTR_CAPABILITY, &mut capability).ok().map(|bytes| &capability[..bytes]);
+    let reserved = ranges.iter().try_for_each(|(start, end)| extents::fallocate(&file, FALLOC_KEEP_SIZE, *start, end - start));
+    capability.into_iter().try_for_each(|value| fs::fsetxattr(&file, XATTR_CAPABILITY, value, XattrFlags::empty()))?;
+    file.set_modified(mtime)?;
+    reserved.or_else(|e| if e.kind() == io::ErrorKind::Unsupported { Ok(()) } else { Err(e) })
 }
 
 fn data(from: &File, to: &File, copied: &mut dyn FnMut(u64)) -> io::Result<()> {

@@ -1,9 +1,10 @@
 //! A volume's files out of its bricks' directories, without a server: a plain tree.
 //!
 //! A brick is a plain tree itself. What it lacks is what other groups have: there the name is a pointer, which is followed into
-//! the brick of the other group.
+//! the brick of the other group. Where groups are missing, the rest is exported ([`lost`]).
 
 mod copy;
+mod lost;
 mod share;
 
 pub(crate) use share::Share;
@@ -11,9 +12,10 @@ pub(crate) use share::Share;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_fs::fop::Gfid;
 use brickraft_fs::gate::Passage;
+use brickraft_fs::store::extents::Ranges;
 use brickraft_fs::store::{PRIVATE_DIR, PlainBrick, gfid_of, pointer_of};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -34,21 +36,29 @@ pub(crate) struct Exported {
     pub failed: u64,
     /// The first of them, and why.
     pub failures: Vec<String>,
+    /// The groups of which no brick was given, each with the bricks that it had.
+    pub missing_groups: Vec<String>,
+    /// Files and directories that were found without a name, because their directory was in such a group.
+    pub nameless: u64,
+    /// Where they were put.
+    pub lost_and_found: Option<String>,
 }
 
-/// One brick of each replica group of a volume.
+/// One brick of each replica group of a volume, or of some.
 #[derive(Debug)]
 pub(crate) struct Bricks {
     all: Vec<PlainBrick>,
-    /// The one that has the root directory.
-    root: usize,
+    /// The one that has the root directory; `None`: its group is missing.
+    root: Option<usize>,
+    /// The groups of which there is no brick, in words.
+    pub missing: Vec<String>,
 }
 
 impl Bricks {
     /// Looks at the directories.
     ///
     /// # Errors
-    /// One is no brick, they are of different volumes, two hold the same, or a group is missing.
+    /// One is no brick, they are of different volumes, or two hold the same.
     pub fn look(paths: &[PathBuf]) -> Result<Self> {
         let mut found: BTreeMap<usize, PlainBrick> = BTreeMap::new();
         let mut known: Option<Share> = None;
@@ -65,17 +75,16 @@ impl Bricks {
             found.insert(group, brick);
             known = known.or(share);
         }
-        let Some(share) = known else { return Ok(Self { all: found.into_values().collect(), root: 0 }) };
+        let Some(share) = known else { return Ok(Self { all: found.into_values().collect(), root: Some(0), missing: Vec::new() }) };
         let missing: Vec<String> = (0..share.groups.len())
             .filter(|group| !share.groups[*group].is_empty() && !found.contains_key(group))
             .map(|group| format!("group {} of {}: name one of {}", group + 1, share.groups.len(), share.groups[group].join(", ")))
             .collect();
-        ensure!(missing.is_empty(), "volume {} is not whole without {}", share.volume, missing.join("; "));
         // Directories move, and bricks were told of it when they last started, or by their gates.
         let has_root = |brick: &PlainBrick| brick.gate().map(|gate| gate.passage(0, Gfid::ROOT.bucket()) != Passage::Gone);
         let root = found.iter().position(|(group, brick)| has_root(brick).unwrap_or(*group == share.root));
-        let root = root.context("no brick has the root directory")?;
-        Ok(Self { all: found.into_values().collect(), root })
+        ensure!(root.is_some() || !missing.is_empty(), "no brick has the root directory");
+        Ok(Self { all: found.into_values().collect(), root, missing })
     }
 
     /// The data of all files, holes left out; counted for as long as that is `wanted`.
@@ -131,6 +140,12 @@ struct Export<'a> {
     done: Exported,
     /// Files of several names, by the first.
     links: BTreeMap<Gfid, PathBuf>,
+    /// Only while groups are missing: the objects that were exported by way of a pointer, or without a name.
+    reached: BTreeSet<Gfid>,
+    /// Names of objects that none of the bricks has.
+    missing: Vec<PathBuf>,
+    /// Space that copies are still to reserve. It comes last, so that it never takes the room that data needs.
+    reservations: Vec<(PathBuf, Ranges)>,
     steps: Vec<Step>,
     told: &'a mut dyn FnMut(&Exported),
 }
@@ -140,18 +155,34 @@ struct Export<'a> {
 /// # Errors
 /// Nothing more can be written there. What cannot be copied by itself is counted, and holds up nothing.
 pub(crate) fn export(bricks: &Bricks, to: &Path, told: &mut dyn FnMut(&Exported)) -> Result<Exported> {
-    let first = Step::Enter { from: bricks.all[bricks.root].path().to_owned(), to: to.to_owned() };
-    let mut this = Export { bricks, done: Exported::default(), links: BTreeMap::new(), steps: vec![first], told };
-    while let Some(step) = this.steps.pop() {
-        match step {
-            Step::Enter { from, to } => this.enter(from, to)?,
-            Step::Leave { from, meta, to } => this.check(&to, copy::dress(&from, &meta, &to))?,
-        }
+    let root = bricks.root.map(|root| bricks.all[root].path());
+    let steps = root.map(|from| Step::Enter { from: from.to_owned(), to: to.to_owned() }).into_iter().collect();
+    let done = Exported { missing_groups: bricks.missing.clone(), ..Exported::default() };
+    let (links, reached, missing, reservations) = Default::default();
+    let mut this = Export { bricks, done, links, reached, missing, reservations, steps, told };
+    this.run()?;
+    if !bricks.missing.is_empty() {
+        this.salvage(to)?;
+        root.into_iter().try_for_each(|from| this.restore_root(from, to))?;
+    }
+    for (path, ranges) in std::mem::take(&mut this.reservations) {
+        let reserved = copy::reserve(&path, &ranges);
+        this.check(&path, reserved.map_err(|e| io::Error::other(format!("the data is copied, but its space cannot be reserved: {e}"))))?;
     }
     Ok(this.done)
 }
 
 impl Export<'_> {
+    fn run(&mut self) -> Result<()> {
+        while let Some(step) = self.steps.pop() {
+            match step {
+                Step::Enter { from, to } => self.enter(from, to)?,
+                Step::Leave { from, meta, to } => self.check(&to, copy::dress(&from, &meta, &to))?,
+            }
+        }
+        Ok(())
+    }
+
     /// Notes a failure; one of the whole target ends the export.
     fn check(&mut self, path: &Path, done: io::Result<()>) -> Result<()> {
         let Err(e) = done else { return Ok(()) };
@@ -195,8 +226,15 @@ impl Export<'_> {
         let mut meta = from.symlink_metadata()?;
         if let Some(pointer) = pointer_of(&from, &meta) {
             gfid = pointer.to;
-            from = self.bricks.find(gfid).ok_or_else(|| io::Error::other("none of the bricks has it"))?;
+            let Some(found) = self.bricks.find(gfid) else {
+                self.missing.push(to.to_owned());
+                return Err(io::Error::other("none of the bricks has it"));
+            };
+            from = found;
             meta = from.symlink_metadata()?;
+            if !self.bricks.missing.is_empty() && !self.reached.insert(gfid) && meta.is_dir() {
+                return Err(io::Error::other(format!("the directory was already exported, perhaps to lost+found as {gfid}")));
+            }
         }
         if meta.is_dir() {
             std::fs::create_dir(to)?;
@@ -208,10 +246,13 @@ impl Export<'_> {
             return std::fs::hard_link(first, to);
         }
         let (done, told) = (&mut self.done, &mut self.told);
-        copy::make(&from, &meta, to, &mut |bytes| {
+        let unreserved = copy::make(&from, &meta, to, &mut |bytes| {
             done.bytes += bytes;
             told(done);
         })?;
+        if !unreserved.is_empty() {
+            self.reservations.push((to.to_owned(), unreserved));
+        }
         // One of its links is the brick's own.
         if meta.nlink() > 2 {
             self.links.insert(gfid, to.to_owned());
