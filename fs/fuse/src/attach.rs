@@ -11,7 +11,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-/// What the kernel reads ahead of a sequential reader, KiB: its default for FUSE is 128.
+/// What the kernel reads ahead of a sequential reader, KiB: its default for FUSE is 128. Over loopback that does as well, and 4 MiB does
+/// worse; 1 MiB is meant for networks with latency.
 const READ_AHEAD_KB: u32 = 1024;
 
 /// Flags of a mount, as mount(8) has words for them.

@@ -1,4 +1,8 @@
 //! A brick's steps, each by itself and in every way that the kernel offers: which of them are worth building in.
+//!
+//! By `perf/results/path.md`, bricks use only splice from a file to a socket, for large reads. Splice from a socket does not fit, because a
+//! primary keeps the data to send it on. Zero-copy sends (over loopback), linked operations and batched small writes cost more CPU than the
+//! plain way, and registered buffers and batched reads save too little.
 
 mod ring;
 mod ways;
