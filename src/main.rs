@@ -1,4 +1,7 @@
-//! The `brickraft` binary. Called as `mount.brickraft` or `mount.aufs` it is mount(8)'s helper, and called as `etcd` it is etcd.
+//! The `brickraft` binary. Called as `mount.brickraft` or `mount.aufs` it is mount(8)'s helper, as `umount.TYPE` that of umount(8), and
+//! called as `etcd` it is etcd.
+//!
+//! It uses the system allocator: jemalloc, mimalloc and tcmalloc save 2 to 6% of the store's CPU time, but cost 8 to 15% more memory.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -24,7 +27,7 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let called = args.first().and_then(|a| Path::new(a).file_name()).and_then(|n| n.to_str()).unwrap_or_default().to_owned();
     match called.as_str() {
-        "mount.brickraft" => brickraft::cli::run(brickraft::cli::mount_helper(args)),
+        "mount.brickraft" | "umount.fuse.brickraft" | "umount.fuse.aufs" => brickraft::cli::run(brickraft::cli::mount_helper(args)),
         name if brickraft::cli::is_union_helper(name) => match brickraft::cli::union_helper(args) {
             Ok(args) => brickraft::cli::run(args),
             Err(e) => {

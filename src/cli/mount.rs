@@ -1,17 +1,21 @@
 //! `brickraft mount`, and `mount.brickraft` as mount(8) calls it.
 
+pub(super) mod lingering;
+pub(super) mod source;
+mod umount;
+
 use super::called::{self, Called};
 use super::flags::{self, Generic};
 use super::print::Printer;
 use super::union::cut;
 use crate::client;
-use crate::management::with_port;
 use crate::signals::Stop;
 use crate::speaker::Credential;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use brickraft_fs::fuse::{Mount, MountFlags, MountOptions, Mounted, Transport, detach, mounts, set_flags};
-use brickraft_fs::volume::ClientOptions;
+use brickraft_fs::fuse::{Mount, MountFlags, MountOptions, Mounted, Transport, detach, identity, mounts, set_flags};
+use brickraft_fs::volume::{ClientOptions, VolumeClient};
 use clap::Args;
+use lingering::{Record, Resource};
 use rustix::io::Errno;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -20,16 +24,35 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[derive(Debug, Args)]
 pub(crate) struct MountArgs {
-    /// HOST[,HOST...]:VOLUME
+    /// HOST[,HOST...]:VOLUME; IPv6 addresses in brackets
     source: String,
     /// The directory to mount on
     dir: PathBuf,
-    /// ro, nosuid, nodev, noexec, noatime, sync..., remount; log-level=, log-file= (/var/log/brickraft/DIR.log), backup-volfile-servers=HOST:HOST,
-    /// attribute-timeout=, entry-timeout=, reader-thread-count=, op-timeout= (seconds that an operation waits for a server before it fails; 60), credential= (a file of `brickraft credential create`), io_uring and noio_uring (whether requests come over io_uring; by default where the kernel is ready for it), quick-umount (do not let umount(2) wait for the servers)
+    /// Mount options, separated by commas
+    ///
+    /// ro, nosuid, nodev, noexec, noatime, sync, remount and others: as in mount(8).
+    ///
+    /// bg: if the volume is not available, keep retrying in the background.
+    ///
+    /// credential=FILE: authenticate with a file from `brickraft credential create`.
+    ///
+    /// backup-volfile-servers=HOST:HOST: more servers to ask for the volume.
+    ///
+    /// op-timeout=SECONDS: how long an operation waits for a server before it fails (60).
+    ///
+    /// attribute-timeout=SECONDS, entry-timeout=SECONDS: how long the kernel may cache attributes and names (1).
+    ///
+    /// reader-thread-count=N: threads that serve the kernel (8).
+    ///
+    /// io_uring, noio_uring: require or forbid FUSE over io_uring (used where available).
+    ///
+    /// sync-umount: umount(2) itself waits until everything is written. This prevents suspending the machine and freezing the container.
+    ///
+    /// log-level=LEVEL, log-file=FILE: logging (/var/log/brickraft/DIR.log).
     #[arg(short = 'o')]
     options: Vec<String>,
     /// Stay in the foreground until unmounted
@@ -38,16 +61,31 @@ pub(crate) struct MountArgs {
     /// Tell on this standard output when the mount is live (used by the background process)
     #[arg(long, hide = true)]
     tell_ready: bool,
+    /// Unmount instead (used by umount(8)'s helper)
+    #[arg(long, hide = true)]
+    umount: bool,
+    /// A flag for umount(8)
+    #[arg(long, hide = true, requires = "umount")]
+    umount_flag: Vec<OsString>,
     #[command(flatten)]
     called: Called,
 }
 
 /// What the line that the background process prints begins with.
 const READY: &str = "mounted";
+/// What that line begins with when the process keeps retrying; the reason follows.
+const RETRYING: &str = "retrying: ";
+/// The pause between two attempts with `bg`.
+const RETRY: Duration = Duration::from_secs(2);
+/// How long `bg` retries: 10,000 minutes, as NFS does.
+const RETRY_MAX: Duration = Duration::from_secs(600_000);
 /// Where processes that serve mounts write what they have to say, each in a file named after its mount point.
 const LOGS: &str = "/var/log/brickraft";
 /// The options that only a volume has, or a union too.
-const WORDS: [&str; 12] = [
+const WORDS: &[&str] = &[
+    "bg",
+    "fg",
+    "sync-umount",
     "credential",
     "quick-umount",
     "log-level",
@@ -72,6 +110,8 @@ struct Parsed {
     log_level: Option<String>,
     log_file: Option<String>,
     credential: Option<PathBuf>,
+    /// Keep retrying while the volume is not available.
+    retry: bool,
 }
 
 pub(super) fn seconds(name: &str, value: &str) -> Result<Duration> {
@@ -94,7 +134,7 @@ pub(super) fn log_level(value: &str) -> Result<&'static str> {
 }
 
 fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
-    let mut p = Parsed { mount: MountOptions { farewell: true, ..MountOptions::default() }, ..Parsed::default() };
+    let mut p = Parsed::default();
     let words = options.iter().map(|o| cut(o, ',')).collect::<Result<Vec<_>>>()?.concat();
     for option in words.into_iter().filter(|o| !o.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
@@ -103,10 +143,11 @@ fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
         }
         match name {
             "log-level" => p.log_level = Some(log_level(value)?.to_owned()),
-            "quick-umount" => p.mount.farewell = false,
+            "bg" | "fg" => p.retry = name == "bg",
+            "sync-umount" | "quick-umount" => p.mount.farewell = name == "sync-umount",
             "credential" => p.credential = Some(std::path::absolute(value).with_context(|| format!("option {option}"))?),
             "log-file" => p.log_file = Some(value.to_owned()),
-            "backup-volfile-servers" | "backupvolfile-server" => p.backup.extend(value.split(':').map(str::to_owned)),
+            "backup-volfile-servers" | "backupvolfile-server" => p.backup.extend(source::backup_servers(value)),
             "attribute-timeout" => p.mount.attribute_timeout = seconds(name, value)?,
             "entry-timeout" => p.mount.entry_timeout = seconds(name, value)?,
             "op-timeout" => p.client.op_timeout = seconds(name, value)?.max(Duration::from_secs(1)),
@@ -121,22 +162,13 @@ fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
             "noio_uring" => p.mount.transport = Transport::Device,
             "negative-timeout" | "direct-io-mode" => bail!("option {name} is not supported yet"),
             _ if sloppy => {}
-            _ => bail!("{}", flags::unknown(option, &WORDS)),
+            _ => bail!("{}", flags::unknown(option, WORDS)),
         }
     }
     p.mount.flags = p.generic.flags(MountFlags::default());
     p.client.write_behind = !(p.mount.flags.sync || p.mount.flags.dir_sync);
     p.mount.labels.clone_from(&p.generic.labels);
     Ok(p)
-}
-
-/// Reads `HOST[,HOST...]:VOLUME`.
-fn source(text: &str) -> Result<(Vec<String>, String)> {
-    let (hosts, volume) =
-        text.rsplit_once(':').filter(|(h, v)| !h.is_empty() && !v.is_empty()).with_context(|| format!("{text}: not HOST:VOLUME"))?;
-    let volume = volume.trim_start_matches('/');
-    ensure!(!volume.contains('/'), "{text}: mounting a subdirectory is not supported yet");
-    Ok((hosts.split(',').map(with_port).collect(), volume.to_owned()))
 }
 
 /// Whether an error of a mount point says that nobody serves it any more. The kernel may remember attributes of its root for a while, but never
@@ -172,6 +204,9 @@ pub(super) fn mounted_on(dir: &Path) -> Result<Option<Mounted>> {
 }
 
 pub(crate) fn run(args: &MountArgs, print: Printer) -> Result<()> {
+    if args.umount {
+        return umount::run(&args.dir, &args.umount_flag);
+    }
     args.called.carry_out(print, || mount(args, print))
 }
 
@@ -181,11 +216,11 @@ fn mount(args: &MountArgs, print: Printer) -> Result<()> {
     if parsed.generic.remount {
         return remount(&dir, &parsed.generic, args.called.fake);
     }
-    let (mut servers, volume) = source(&args.source)?;
+    let (mut servers, volume) = source::read(&args.source)?;
     if args.called.fake {
         return Ok(());
     }
-    servers.extend(parsed.backup.iter().map(|h| with_port(h)));
+    servers.extend(parsed.backup.iter().cloned());
     ensure!(mounted_on(&dir)?.is_none(), "{} is already mounted or mount point busy", dir.display());
     if args.foreground || args.tell_ready {
         return serve(&args.source, &servers, &volume, &dir, &parsed, args.tell_ready);
@@ -196,9 +231,11 @@ fn mount(args: &MountArgs, print: Printer) -> Result<()> {
     for o in &args.options {
         command.arg("-o").arg(o);
     }
-    in_background(command, &dir, parsed.log_level.as_deref(), parsed.log_file.as_deref())?;
-    if print.json {
-        print.show(&serde_json::json!({ "mounted": dir }), |_| String::new());
+    match in_background(command, &dir, parsed.log_level.as_deref(), parsed.log_file.as_deref())? {
+        Started::Mounted if print.json => print.show(&serde_json::json!({ "mounted": dir }), |_| String::new()),
+        Started::Mounted => {}
+        Started::Retrying(why) if print.json => print.show(&serde_json::json!({ "retrying": dir, "reason": why }), |_| String::new()),
+        Started::Retrying(why) => eprintln!("{} is not mounted yet, retrying in the background: {why}", dir.display()),
     }
     Ok(())
 }
@@ -212,19 +249,52 @@ fn remount(dir: &Path, generic: &Generic, fake: bool) -> Result<()> {
     if fake { Ok(()) } else { set_flags(dir, flags).with_context(|| format!("remount {}", dir.display())) }
 }
 
-fn serve(source: &str, servers: &[String], volume: &str, dir: &Path, parsed: &Parsed, tell_ready: bool) -> Result<()> {
+fn serve(source: &str, servers: &[String], volume: &str, dir: &Path, parsed: &Parsed, mut tell_ready: bool) -> Result<()> {
     let stop = Stop::install()?;
-    let client = client::open(servers, volume, parsed.client, Credential::find(parsed.credential.as_deref())?)?;
-    let options = MountOptions { source: source.to_owned(), ..parsed.mount.clone() };
+    let Some(client) = connect(servers, volume, parsed, &stop, &mut tell_ready)? else { return Ok(()) };
+    let resource = Resource::Volume(client.volume().volume.id);
+    lingering::wait_for(&resource)?;
+    let farewell = parsed.mount.farewell || !Record::is_possible();
+    let options = MountOptions { source: source.to_owned(), farewell, ..parsed.mount.clone() };
+    // Several processes may have been retrying for this directory; one of them mounts.
+    let turn = parsed.retry.then(|| std::fs::File::open(dir).and_then(|dir| dir.lock().map(|()| dir)).ok());
+    ensure!(mounted_on(dir)?.is_none(), "{} is already mounted or mount point busy", dir.display());
     let mount = Mount::new(Arc::new(client), dir, &options).with_context(|| format!("mount on {}", dir.display()))?;
-    is_live(stop, dir, tell_ready)?;
+    drop(turn);
+    let record = identity(dir).ok().and_then(|(device, _)| Record::new(device, &[resource]));
+    is_live(stop, dir, true, tell_ready)?;
     let ended = mount.wait().context("serve the mount");
     tidy_log();
+    record.iter().for_each(Record::finish);
     ended
 }
 
-/// The mount on `dir` works: says so to who waits in [`in_background`], and ends its session once a signal asks for it.
-pub(super) fn is_live(stop: Stop, dir: &Path, tell_ready: bool) -> Result<()> {
+/// Opens the volume. With `bg` it retries, and clears `tell_ready` once it has told the waiting command so. `None`: a signal ended that.
+fn connect(servers: &[String], volume: &str, parsed: &Parsed, stop: &Stop, tell_ready: &mut bool) -> Result<Option<VolumeClient>> {
+    let (until, mut logged) = (Instant::now() + RETRY_MAX, String::new());
+    while !stop.wanted() {
+        let why = match client::open(servers, volume, parsed.client, Credential::find(parsed.credential.as_deref())?) {
+            Ok(client) => return Ok(Some(client)),
+            // Refusals are retried too: a server that has just started may not know the volume yet.
+            Err(e) if parsed.retry && Instant::now() < until => e.to_string().replace('\n', " "),
+            Err(e) => return Err(e.into()),
+        };
+        if why != logged {
+            tracing::warn!("{RETRYING}{why}");
+        }
+        if std::mem::take(tell_ready) {
+            writeln!(std::io::stdout(), "{RETRYING}{why}")?;
+        }
+        logged = why;
+        std::thread::sleep(RETRY);
+    }
+    Ok(None)
+}
+
+/// The mount on `dir` works: says so to who waits in [`in_background`], and ends its session once a signal asks for it. `network`: it
+/// depends on servers.
+pub(super) fn is_live(stop: Stop, dir: &Path, network: bool, tell_ready: bool) -> Result<()> {
+    umount::register(dir, network);
     let dir = dir.to_owned();
     if tell_ready {
         let mut out = std::io::stdout();
@@ -255,8 +325,15 @@ pub(super) fn tidy_log() {
     }
 }
 
-/// Starts a process that serves a mount on `dir`, and waits until it says that it is [`READY`]; else its last words are the error.
-pub(super) fn in_background(mut command: Command, dir: &Path, log_level: Option<&str>, log_file: Option<&str>) -> Result<()> {
+/// What became of a process that [`in_background`] started.
+pub(super) enum Started {
+    Mounted,
+    /// It keeps trying, after this failure.
+    Retrying(String),
+}
+
+/// Starts a process that serves a mount on `dir`, and waits until it is [`READY`] or [`RETRYING`]; else its last line is the error.
+pub(super) fn in_background(mut command: Command, dir: &Path, log_level: Option<&str>, log_file: Option<&str>) -> Result<Started> {
     if let Some(level) = log_level {
         command.env("BRICKRAFT_LOG", level);
     }
@@ -274,7 +351,10 @@ pub(super) fn in_background(mut command: Command, dir: &Path, log_level: Option<
     let mut line = String::new();
     BufReader::new(child.stdout.take().context("its standard output")?).read_line(&mut line).context("wait for the mount")?;
     if line.trim_end() == READY {
-        return Ok(());
+        return Ok(Started::Mounted);
+    }
+    if let Some(why) = line.trim_end().strip_prefix(RETRYING) {
+        return Ok(Started::Retrying(why.to_owned()));
     }
     let _ = child.wait();
     let mut said = Vec::new();
@@ -284,14 +364,18 @@ pub(super) fn in_background(mut command: Command, dir: &Path, log_level: Option<
             let _ = std::fs::remove_file(log_of(dir));
         }
     } else if let Some(mut stderr) = child.stderr.take() {
-        stderr.read_to_end(&mut said).context("read the mount's last words")?;
+        stderr.read_to_end(&mut said).context("read the mount's error output")?;
     }
     let said = String::from_utf8_lossy(&said);
-    bail!("{}", said.lines().rfind(|l| !l.is_empty()).unwrap_or("the process that was to serve the mount ended without a word"))
+    bail!("{}", said.lines().rfind(|l| !l.is_empty()).unwrap_or("the mount's process exited without a message"))
 }
 
-/// `mount.brickraft SOURCE DIR [-o OPTIONS]`, as mount(8) calls it.
+/// `mount.brickraft SOURCE DIR [-o OPTIONS]` as mount(8) calls it, or `umount.TYPE DIR` as umount(8) does.
 pub fn helper(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut args = args.into_iter().peekable();
+    if args.peek().and_then(|program| Path::new(program).file_stem()).is_some_and(|name| name == "umount.fuse") {
+        return umount::words(args);
+    }
     let (names, rest) = called::words(args);
     ["brickraft", "mount"].map(OsString::from).into_iter().chain(names).chain(rest).collect()
 }
@@ -299,16 +383,6 @@ pub fn helper(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sources_are_read() {
-        assert_eq!(source("a:rep").expect("plain"), (vec!["a:24007".into()], "rep".into()));
-        assert_eq!(source("a,b:/rep").expect("two"), (vec!["a:24007".into(), "b:24007".into()], "rep".into()));
-        assert_eq!(source("127.0.0.1:24008:rep").expect("port").0, ["127.0.0.1:24008"]);
-        for bad in ["rep", ":rep", "a:", "a:rep/sub"] {
-            assert!(source(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn the_helper_takes_mounts_own_flags() {

@@ -2,6 +2,7 @@
 
 use crate::stack::{Stack, System, own_mounts};
 use crate::support::{BRICKRAFT, Unmount, command, output, run, text, wait_for};
+use rustix::mount::UnmountFlags;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -21,6 +22,45 @@ fn helper(stack: &Stack, name: &str) -> String {
     link.to_str().expect("a path").to_owned()
 }
 
+/// As umount(2): it neither calls a helper nor asks the file system anything.
+fn umount_without_helper(dir: &Path) {
+    // A child that another test is starting may have our descriptors for a moment.
+    wait_for("the mount is not busy", Duration::from_secs(10), || rustix::mount::unmount(dir, UnmountFlags::empty()).ok());
+}
+
+/// Continues a stopped process when dropped.
+struct Stopped(String);
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        output(command(["kill", "-CONT"]).arg(&self.0));
+    }
+}
+
+#[test]
+fn until_its_process_has_finished_the_branch_is_busy_and_the_next_mount_waits() {
+    own_mounts();
+    // The stopped process must not hold up the unions of other tests.
+    run(&mut command(["mount", "-t", "tmpfs", "-o", "X-mount.mkdir", "run", "/run/brickraft"]));
+    let stack = Stack::new(System::Ours);
+    run(command(["mount", "-t", "tmpfs", "upper"]).arg(stack.upper()));
+    let _upper = Unmount(stack.upper());
+    stack.mount_with(",volatile");
+    fs::write(stack.mnt().join("file"), "kept").expect("write");
+    let stopped = Stopped(stack.says("pid"));
+    run(command(["kill", "-STOP"]).arg(&stopped.0));
+    let said = output(command(["umount", "--internal-only", "--no-canonicalize"]).arg(stack.mnt()));
+    assert!(said.status.success(), "{said:?}");
+    assert!(text(&output(command(["umount"]).arg(stack.upper())).stderr).contains("busy"));
+    let mut next = stack.command(",volatile").spawn().expect("mount again");
+    std::thread::sleep(Duration::from_millis(500));
+    assert_eq!(next.try_wait().expect("look"), None, "the next mount did not wait");
+    drop(stopped);
+    assert!(next.wait().expect("wait").success());
+    assert_eq!(fs::read_to_string(stack.mnt().join("file")).expect("read"), "kept");
+    stack.unmount();
+}
+
 #[test]
 fn umount_returns_when_all_is_on_the_branch_and_nobody_has_it_open() {
     own_mounts();
@@ -30,13 +70,19 @@ fn umount_returns_when_all_is_on_the_branch_and_nobody_has_it_open() {
     run(command(["mkfs.ext4", "-q"]).arg(&image));
     fs::write(stack.lower().join("below"), "below").expect("write");
     let _image = Unmount(stack.upper());
-    for (n, options) in [",volatile", ",volatile,io_uring", "", ",lazy-cpup=1", ",passthrough,io_uring"].into_iter().enumerate() {
+    let all =
+        [",volatile", ",volatile,io_uring", "", ",lazy-cpup=1", ",passthrough,io_uring", ",volatile,sync-umount", ",io_uring,sync-umount"];
+    for (n, options) in all.into_iter().enumerate() {
         run(command(["mount", "-o", "loop"]).arg(&image).arg(stack.upper()));
         // A union that did not end in order would be refused.
         stack.mount_with(options);
         fs::write(stack.mnt().join(n.to_string()), vec![7; 2 << 20]).expect("write");
         let pid = stack.says("pid");
-        stack.unmount();
+        if options.contains("sync-umount") {
+            umount_without_helper(&stack.mnt());
+        } else {
+            stack.unmount();
+        }
         // At once, and not busy.
         run(command(["umount"]).arg(stack.upper()));
         let right_then = fs::read(&image).expect("read");
@@ -51,7 +97,7 @@ fn umount_returns_when_all_is_on_the_branch_and_nobody_has_it_open() {
 fn a_killed_process_ends_though_it_waits_for_itself_and_its_mount_is_spoken_of() {
     for transport in TRANSPORTS {
         let stack = Stack::new(System::Ours);
-        stack.mount_with(&format!(",{transport}"));
+        stack.mount_with(&format!(",{transport},sync-umount"));
         fs::write(stack.mnt().join("file"), "x").expect("write");
         let pid = stack.says("pid");
         run(command(["kill", "-KILL"]).arg(&pid));
@@ -69,7 +115,7 @@ fn a_killed_process_ends_though_it_waits_for_itself_and_its_mount_is_spoken_of()
 fn a_remount_is_let_through_and_the_next_umount_waits_again() {
     own_mounts();
     let stack = Stack::new(System::Ours);
-    stack.mount_with(",volatile");
+    stack.mount_with(",volatile,sync-umount");
     let second = stack.path("second");
     fs::create_dir(&second).expect("mkdir");
     let _second = Unmount(second.clone());

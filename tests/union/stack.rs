@@ -2,6 +2,7 @@
 
 use crate::support::{BRICKRAFT, Unmount, command, output, run, text, wait_for};
 use std::fs;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -87,11 +88,14 @@ impl Stack {
         run(&mut self.command(more));
     }
 
+    /// Ours is unmounted by the helper that umount(8) calls where the package is installed.
     #[track_caller]
     pub fn unmount(&self) {
+        let mut umount = command([if self.system == System::Ours { BRICKRAFT } else { "umount" }]);
+        umount.arg0(if self.system == System::Ours { "umount.fuse.aufs" } else { "umount" }).arg(self.mnt());
         // A child that another test is starting has copies of all our descriptors until it has begun its program.
         let said = wait_for("the mount is not busy", Duration::from_secs(3), || {
-            Some(output(command(["umount"]).arg(self.mnt()))).filter(|said| !text(&said.stderr).contains("target is busy"))
+            Some(output(&mut umount)).filter(|said| !text(&said.stderr).contains("target is busy"))
         });
         assert!(said.status.success(), "umount: {}", text(&said.stderr));
     }

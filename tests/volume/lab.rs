@@ -160,9 +160,10 @@ impl Host {
         format!("log-file={}", self.dir.join(format!("{on}.log")).display())
     }
 
+    /// Unmounts as the package's umount helper does: everything is written when this returns.
     #[track_caller]
     pub fn unmount(&self, on: &str) {
-        run(self.command(["umount"]).arg(self.dir.join(on)));
+        run(self.command([BRICKRAFT, "mount", "--umount", "none"]).arg(self.dir.join(on)));
     }
 
     /// The processes on this host besides its holder and its server.

@@ -1,4 +1,7 @@
-//! What has to be done before umount(2) returns.
+//! Makes umount(2) wait for the serving process: the mount option `sync-umount`.
+//!
+//! It is off by default, because a process that waits for a FUSE reply cannot be frozen: while it is on, the machine cannot suspend and the
+//! container cannot be paused. The default is in `src/cli/mount/lingering.rs`.
 //!
 //! The kernel tells a FUSE file system that lies on no block device of its unmount by ending the connection, and nobody waits for what is done
 //! after that: whoever copies or unmounts a branch next would find it half written, or busy. But the unmount needs the file system's lock for
@@ -132,7 +135,7 @@ impl Farewell {
     pub(super) fn start(&self, device: u64, last: impl FnOnce() + Send + 'static, then: impl FnOnce() + Send + 'static) {
         if let Err(e) = self.try_start(device, last, then) {
             self.0.end();
-            tracing::info!(%e, "umount(2) does not wait for what is left to be done");
+            tracing::info!(%e, "umount(2) will not wait for the mount's process");
         }
     }
 
@@ -256,7 +259,7 @@ impl Shared {
         while Instant::now() < until {
             state = self.told.wait_timeout(state, LOOK).unwrap_or_else(PoisonError::into_inner).0;
             if state.over {
-                return Err(io::Error::other("ustat(2) or close_range(2) is not to be had"));
+                return Err(io::Error::other("ustat(2) or close_range(2) is not available"));
             }
             let asker = &state.askers[state.last];
             if let Question::Held(_) = asker.question {

@@ -6,7 +6,7 @@
 
 use super::metrics::Figures;
 use anyhow::{Context, Result, ensure};
-use brickraft_fs::fuse::{Mounted, UnionMount, mounts};
+use brickraft_fs::fuse::{Mounted, UnionMount};
 use brickraft_fs::union::Union;
 use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Where the sockets are.
 const DIR: &str = "/run/brickraft";
@@ -23,8 +23,6 @@ const DIR: &str = "/run/brickraft";
 const MESSAGE_MAX: u64 = 1 << 20;
 /// A branch on a volume may take this long to be opened.
 const ANSWER: Duration = Duration::from_secs(120);
-/// An unmounted union's process may take this long to bring everything to the disks.
-const END: Duration = Duration::from_secs(120);
 
 /// The question.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -38,9 +36,6 @@ pub(super) struct Asked {
     /// Or whether the mount shall be read-only once a branch can be written to.
     #[serde(default)]
     pub(super) read_only: Option<bool>,
-    /// Or whether it is unmounted, and its process is bringing things to an end.
-    #[serde(default)]
-    pub(super) ended: bool,
     /// Or for its figures.
     #[serde(default)]
     pub(super) figures: bool,
@@ -162,18 +157,4 @@ fn exchange(path: &Path, asked: &Asked) -> Result<Answer> {
     let mut line = String::new();
     BufReader::new((&stream).take(MESSAGE_MAX)).read_line(&mut line).context("the answer")?;
     serde_json::from_str(&line).context("the answer")
-}
-
-/// Waits for the processes of unions that are unmounted already: what they have to bring to an end may be in the branches of the next one. As a rule
-/// umount(2) has waited for that.
-pub(super) fn wait_for_the_ended() {
-    let Ok(mounted) = mounts() else { return };
-    let live: Vec<PathBuf> = mounted.iter().map(|m| socket(m.device)).collect();
-    let until = Instant::now() + END;
-    for path in std::fs::read_dir(DIR).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| !live.contains(path)) {
-        let question = Asked { ended: true, ..Asked::default() };
-        while matches!(ask_by(&path, &question), Ok(Ok(true))) && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
 }

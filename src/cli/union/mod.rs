@@ -4,15 +4,18 @@ mod complete;
 mod control;
 mod metrics;
 mod options;
+mod pins;
 mod words;
 mod writers;
 
 use super::called::{self, Called};
+use super::mount::lingering::{self, Record, Resource};
 use super::mount::{dead, in_background, is_dead, is_live, mount_point, mounted_on, tidy_log};
 use super::print::Printer;
 use crate::client;
 use crate::speaker::Credential;
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_engine::io::uring::bare;
 use brickraft_fs::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_fs::fuse::{Caching, Mount, MountFlags, UnionMount, UnionMountOptions, identity, set_flags, set_point_flags};
 use brickraft_fs::union::{BranchChange, BranchConfig, BranchSource, Perm, Udba, Union, UnionConfig};
@@ -21,8 +24,10 @@ use brickraft_fs::volume::VolumeClient;
 use clap::{Args, Subcommand};
 use control::{Asked, Control};
 use options::{BranchSpec, Change, Options, Place, branch_text};
+use pins::Pins;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -47,7 +52,7 @@ pub(crate) struct UnionArgs {
     dir: Option<PathBuf>,
     /// AUFS's options. br=BRANCH:BRANCH... (also br:, dirs=), topmost first, each with =rw, =ro or =rr (and +wh); a branch is a directory or HOST:VOLUME[/DIR].
     /// create=tdp|rr|mfs|pmfs..., cpup=tdp|bup|bu, udba=notify|reval|none (notify, the default, is reval where the kernel cannot tell of
-    /// changes made directly in a branch), layout=aufs|overlay, always-whiteout, noplink, sum, dirren=off, lazy-cpup=SIZE (files of so many bytes, as 4G, are copied up block by block as they are written to), volatile (nothing is synced until the unmount), passthrough, io_uring; ro, noatime, nodev...;
+    /// changes made directly in a branch), layout=aufs|overlay, always-whiteout, noplink, sum, dirren=off, lazy-cpup=SIZE (files of so many bytes, as 4G, are copied up block by block as they are written to), volatile (nothing is synced until the unmount), passthrough, io_uring, sync-umount; ro, noatime, nodev...;
     /// remount with append:, prepend:, add:N:, mod:, del: on a live union
     #[arg(short = 'o')]
     options: Vec<String>,
@@ -125,7 +130,7 @@ fn mount(args: &UnionArgs, print: Printer) -> Result<()> {
             ensure!(path.is_dir(), "branch {}: not a directory", path.display());
         }
     }
-    control::wait_for_the_ended();
+    lingering::wait_for(&Resource::Branches)?;
     if args.foreground || args.tell_ready {
         return serve(&args.source, &dir, &options, args.tell_ready);
     }
@@ -184,8 +189,15 @@ impl Volumes {
             client::open(&servers, volume, self.options.client, Credential::find(None)?)
                 .with_context(|| format!("branch {server}:{volume}"))?,
         );
+        lingering::wait_for(&Resource::Volume(client.volume().volume.id))?;
         open.insert(key, client.clone());
         Ok(client)
+    }
+
+    /// What the union writes to.
+    fn resources(&self) -> Vec<Resource> {
+        let open = self.open.lock().expect("no panic holds it");
+        open.values().map(|client| Resource::Volume(client.volume().volume.id)).chain([Resource::Branches]).collect()
     }
 
     /// A branch as the union takes it; `first` decides what it may do where nothing is said.
@@ -246,16 +258,18 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
     let config = UnionConfig { branches, ..options.union.clone() };
     let mount_options = mount_options(source, options, local);
     let union = Arc::new(Union::open(config)?);
+    let sync_umount = options.sync_umount || !Record::is_possible();
+    // Where umount(2) waits, the branches are closed when it returns.
+    let pins = (!sync_umount).then(Arc::<Pins>::default);
+    pins.iter().for_each(|pins| pins.update(&union, None));
     let mount = UnionMount::new(Arc::clone(&union), dir, &mount_options).with_context(|| format!("mount on {}", dir.display()))?;
-    let (change, ask_for, has_ended) = (mount.changer(), mount.asker(), mount.ended());
-    let made = volumes.clone();
+    let (change, ask_for) = (mount.changer(), mount.asker());
     let (device, _) = identity(dir).with_context(|| format!("stat {}", dir.display()))?;
+    let record = Record::new(device, &volumes.resources()).map(Arc::new);
+    let (made, pinned, recorded) = (volumes.clone(), pins.clone(), record.clone());
     let control = Control::listen(dir, Arc::clone(&union), move |asked| {
         if let Some(ino) = asked.complete {
             return complete::step(&union, ino);
-        }
-        if asked.ended {
-            return Ok(has_ended());
         }
         if let Some(read_only) = asked.read_only {
             ask_for(read_only);
@@ -267,6 +281,8 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
             let changed = check_change(&union, device, c).and_then(|()| Ok(change(made.change(c)?)?));
             changed
                 .with_context(|| if done == 0 { change_text(c) } else { format!("{} (what stands before it was done)", change_text(c)) })?;
+            pinned.iter().for_each(|pins| pins.update(&union, Some(device)));
+            recorded.iter().try_for_each(|record| record.list(&made.resources()))?;
         }
         Ok(false)
     });
@@ -284,13 +300,26 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
         volumes.close();
         tidy_log();
     };
-    if !options.quick_umount {
+    if sync_umount {
         mount.at_the_end(close.clone());
     }
-    is_live(stop, dir, tell_ready)?;
+    is_live(stop, dir, !local, tell_ready)?;
     let ended = mount.wait().context("serve the mount");
     close();
-    ended
+    ended?;
+    exit(pins.as_deref(), record.as_deref())
+}
+
+/// Closes the branches, and only then releases those who wait for that. Other threads still own the descriptors, so nothing may be dropped.
+fn exit(pins: Option<&Pins>, record: Option<&Record>) -> ! {
+    let mut kept = pins.map(Pins::descriptors).unwrap_or_default();
+    kept.extend(record.map(AsRawFd::as_raw_fd));
+    if let Err(e) = bare::close_files_except(&kept) {
+        tracing::warn!(%e, "the branches stay open until the process ends");
+    }
+    pins.into_iter().for_each(Pins::release);
+    record.into_iter().for_each(Record::finish);
+    std::process::exit(0)
 }
 
 /// Refuses what would take the ground from under somebody's feet: a branch that lies on the union itself, and the end of one that files are

@@ -63,8 +63,8 @@ pub(super) struct Options {
     lazy_cpup: Option<Change>,
     pub(super) threads: Option<usize>,
     pub(super) writeback: bool,
-    /// umount(2) waits for nothing.
-    pub(super) quick_umount: bool,
+    /// umount(2) waits for the serving process.
+    pub(super) sync_umount: bool,
     pub(super) passthrough: bool,
     pub(super) transport: Transport,
     pub(super) client: ClientOptions,
@@ -124,7 +124,7 @@ impl Options {
                 self.threads = Some(n.with_context(|| format!("option {word}: must be from 1 to 64"))?);
             }
             "writeback" => self.writeback = true,
-            "quick-umount" => self.quick_umount = true,
+            "sync-umount" | "quick-umount" => self.sync_umount = name == "sync-umount",
             "passthrough" => self.passthrough = true,
             "io_uring" => self.transport = Transport::Ring,
             "noio_uring" => self.transport = Transport::Device,
@@ -132,7 +132,7 @@ impl Options {
             "log-level" => self.log_level = Some(crate::cli::mount::log_level(value)?.to_owned()),
             "log-file" => self.log_file = Some(plain(value)?),
             "op-timeout" => self.client.op_timeout = crate::cli::mount::seconds(name, value)?.max(Duration::from_secs(1)),
-            "backup-volfile-servers" => self.backup.extend(value.split(':').map(with_port)),
+            "backup-volfile-servers" => self.backup.extend(crate::cli::mount::source::backup_servers(value)),
             _ => {
                 let Some((_, instead)) = NOTED.iter().find(|(noted, _)| *noted == name) else { return Ok(false) };
                 // What it is anyway.
@@ -211,7 +211,8 @@ fn size(word: &str, value: &str) -> Result<u64> {
 }
 
 /// The options that mean something here, to tell the nearest of a mistyped one.
-const WORDS: [&str; 40] = [
+const WORDS: [&str; 41] = [
+    "sync-umount",
     "userxattr",
     "quick-umount",
     "br",
@@ -328,6 +329,10 @@ fn branches(text: &str) -> Result<Vec<BranchSpec>> {
         let hint = || format!("branch {word}: neither a directory nor HOST:VOLUME");
         ensure!(permission.is_none(), hint());
         let mut host = first;
+        // An IPv6 address, cut at its colons.
+        while host.starts_with('[') && !host.ends_with(']') {
+            host = format!("{host}:{}", words.next().with_context(hint)?);
+        }
         if let Some(port) = words.next_if(|w| !w.is_empty() && w.bytes().all(|b| b.is_ascii_digit())) {
             host = format!("{host}:{port}");
         }
@@ -380,6 +385,14 @@ pub(super) fn branch_text(place: &Place, permission: Option<Perm>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_branch_may_name_its_server_by_an_ipv6_address() {
+        let found = branches("[fd00::1]:rep/c1/=rw:[::1]:24008:rep/:/no").expect("reads");
+        let names: Vec<String> = found.iter().map(|branch| branch_text(&branch.place, None)).collect();
+        assert_eq!(names, ["[fd00::1]:24007:rep/c1", "[::1]:24008:rep", "/no"]);
+        assert!(branches("[fd00::1:rep").is_err());
+    }
     use brickraft_fs::fuse::MountFlags;
     use brickraft_fs::union::{Access, CopyUpPolicy, CreatePolicy, Udba};
 

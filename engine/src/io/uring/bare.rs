@@ -141,11 +141,19 @@ impl Drop for Asker {
 /// # Errors
 /// Where there is no /proc.
 pub fn close_files() -> io::Result<()> {
+    close_files_except(&[])
+}
+
+/// As [`close_files`], but leaves `kept` open.
+///
+/// # Errors
+/// Where there is no /proc.
+pub fn close_files_except(kept: &[RawFd]) -> io::Result<()> {
     let is_device = |file: &Path| file.metadata().is_ok_and(|found| found.file_type().is_char_device());
     let is_file = |file: &Path| std::fs::read_link(file).is_ok_and(|to| to.starts_with("/")) && !is_device(file);
     let files = std::fs::read_dir("/proc/self/fd")?.flatten().filter(|entry| is_file(&entry.path()));
     let numbers: Vec<RawFd> = files.filter_map(|entry| entry.file_name().to_str()?.parse::<RawFd>().ok()).filter(|fd| *fd > 2).collect();
-    for fd in numbers {
+    for fd in numbers.into_iter().filter(|fd| !kept.contains(fd)) {
         // SAFETY: whoever uses it still gets an error, or another file of a process that does nothing any more but end.
         unsafe { libc::close(fd) };
     }
