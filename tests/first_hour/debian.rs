@@ -87,6 +87,22 @@ impl Debian {
         wait_for("systemd", PATIENCE, || ["running", "degraded"].contains(&state().trim()).then_some(()));
     }
 
+    /// Shuts it down in order, and boots it again.
+    pub fn reboot(&mut self) {
+        self.shell("systemctl poweroff");
+        run(self.lxc("lxc-wait").args(["-s", "STOPPED", "-t", &PATIENCE.as_secs().to_string()]));
+        self.boot();
+    }
+
+    /// Whether the freezer, which suspend uses too, can stop all of its processes. They are thawed again.
+    pub fn can_be_frozen(&self) -> bool {
+        let mut freeze = command(["timeout", "30", "lxc-freeze", "-n", &self.netns.name, "-P"]);
+        let frozen = output(freeze.arg(self.dir.path().join("lxc"))).status.success();
+        let state = run(self.lxc("lxc-info").arg("--state"));
+        run(&mut self.lxc("lxc-unfreeze"));
+        frozen && state.contains("FROZEN")
+    }
+
     /// Kills all of its processes at once.
     pub fn crash(&mut self) {
         run(self.lxc("lxc-stop").arg("-k"));

@@ -85,8 +85,8 @@ fn put(root: &Path, asset: &Value, place: &dyn Fn(&str) -> PathBuf) -> Result<()
         let new = root.join(&to);
         fs::copy(&file, &new).with_context(|| format!("copy {}", file.display()))?;
         fs::set_permissions(&new, Permissions::from_mode(mode))?;
-        // As Debian has its pages, and cargo-deb too.
-        if to.starts_with("usr/share/man") {
+        // Debian's policy wants these compressed.
+        if to.starts_with("usr/share/man") || to.file_stem().is_some_and(|name| name == "changelog") {
             run(Command::new("gzip").args(["-9n"]).arg(&new))?;
         }
     }
@@ -126,6 +126,18 @@ fn control(package: &Value, deb: &Value, binary: &Path, root: &Path) -> Result<(
     Ok((out, format!("brickraft_{version}_{architecture}.deb")))
 }
 
+/// Adds Debian's changelog, whose first entry must be for this version.
+fn changelog(root: &Path, package: &Value, deb: &Value) -> Result<()> {
+    let (path, entry) = (text(deb, "changelog")?, format!("brickraft ({}-{REVISION})", text(package, "version")?));
+    ensure!(fs::read_to_string(path).with_context(|| format!("read {path}"))?.starts_with(&entry), "{path} must begin with {entry}");
+    put(root, &serde_json::json!([path, "usr/share/doc/brickraft/changelog.Debian", "644"]), &|source| source.into())
+}
+
+/// The checksums that `dpkg --verify` compares. dpkg keeps those of configuration files by itself.
+fn md5sums(root: &Path) -> Result<Vec<u8>> {
+    run(Command::new("sh").args(["-c", "find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum"]).current_dir(root))
+}
+
 /// Lets the program write what the package has of it, below `dir`.
 fn generate(binary: &Path, dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
@@ -154,10 +166,14 @@ pub fn build(binary: &Path, generated: &Path, to: &Path, compression: &str) -> R
     for asset in deb["assets"].as_array().context("[package.metadata.deb] has no assets")? {
         put(&root, asset, &place)?;
     }
+    changelog(&root, &package, deb)?;
     let (control, name) = control(&package, deb, &stripped, &root)?;
-    fs::write(root.join("DEBIAN/control"), control)?;
     let files: Vec<&str> = deb["conf-files"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    fs::write(root.join("DEBIAN/conffiles"), files.join("\n") + "\n")?;
+    for (name, content) in [("control", control.into()), ("conffiles", (files.join("\n") + "\n").into()), ("md5sums", md5sums(&root)?)] {
+        let new = root.join("DEBIAN").join(name);
+        fs::write(&new, content)?;
+        fs::set_permissions(&new, Permissions::from_mode(0o644))?;
+    }
     for script in ["postinst", "prerm", "postrm"] {
         let new = root.join("DEBIAN").join(script);
         fs::copy(Path::new(text(deb, "maintainer-scripts")?).join(script), &new).with_context(|| format!("copy {script}"))?;

@@ -37,6 +37,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("setpriv", "util-linux"),
     ("getfacl", "acl"),
     ("strip", "binutils"),
+    ("faketime", "faketime"),
     ("zstd", "zstd"),
     ("lintian", "lintian"),
     ("chromium", "chromium"),
