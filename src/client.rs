@@ -1,6 +1,7 @@
 //! The client of a volume on TCP.
 
 use crate::management::{Ask, AskError, VolumeView, ask_as};
+use crate::node::config::is_wildcard;
 use crate::speaker::{Credential, Speaker, connector};
 use brickraft_fs::volume::network::{self, Network, Unanswered};
 use brickraft_fs::volume::{ClientOptions, OpenError, VolumeClient};
@@ -84,12 +85,17 @@ impl Tcp {
 impl Network for Tcp {
     fn view(&self, server: &str, volume: &str, timeout: Duration) -> Result<VolumeView, Unanswered> {
         let ask = Ask::VolumeView { name: volume.into(), features: FEATURES };
-        ask_as(&self.0, server, &ask, timeout).map_err(|e| match e {
+        let mut view: VolumeView = ask_as(&self.0, server, &ask, timeout).map_err(|e| match e {
             AskError::Refused(why) => Unanswered::Refused(why),
             // Its own text recommends `--server`, which mounts do not have.
             AskError::Unreachable { address, what } => Unanswered::Unreachable(format!("{address}: {what}")),
             e => Unanswered::Unreachable(e.to_string()),
-        })
+        })?;
+        // A single server that listens on all addresses does not know which one its mounts use.
+        for address in view.bricks.values_mut().chain(&mut view.servers).filter(|address| is_wildcard(address)) {
+            server.clone_into(address);
+        }
+        Ok(view)
     }
 
     fn connect(&self, address: &str, hello: &ClientHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {

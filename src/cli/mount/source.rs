@@ -1,5 +1,6 @@
 //! The names of servers and volumes in a mount's source and options.
 
+use crate::address::split_hosts;
 use crate::management::with_port;
 use anyhow::{Context, Result, ensure};
 
@@ -15,12 +16,7 @@ pub(super) fn read(text: &str) -> Result<(Vec<String>, String)> {
 
 /// Reads the value of `backup-volfile-servers`: hosts with colons between them, IPv6 addresses in brackets.
 pub(in crate::cli) fn backup_servers(value: &str) -> Vec<String> {
-    let mut bracketed = false;
-    let separates = move |c: char| {
-        bracketed = c == '[' || bracketed && c != ']';
-        c == ':' && !bracketed
-    };
-    value.split(separates).filter(|host| !host.is_empty()).map(with_port).collect()
+    split_hosts(value).filter(|host| !host.is_empty()).map(with_port).collect()
 }
 
 #[cfg(test)]
