@@ -99,6 +99,14 @@ pub struct MembersAnswer {
     pub has_leader: bool,
 }
 
+/// Follows a [`MembersAnswer`] in the same frame. Releases before 0.3.0 neither send nor read it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MemberHealth {
+    /// Its disk hangs or refuses writes.
+    pub disk_stalled: bool,
+}
+
 /// How long a member may take to say who belongs to its cluster.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -174,13 +182,22 @@ async fn connect(address: &PeerAddress, tls: Option<&PeerTls>) -> io::Result<Str
 /// # Errors
 /// The connection's own; `InvalidData` when somebody else answers.
 pub async fn ask_members(address: &PeerAddress, tls: Option<&PeerTls>) -> io::Result<MembersAnswer> {
+    ask_health(address, tls).await.map(|(answer, _)| answer)
+}
+
+/// As [`ask_members`], with what the member says of its own health.
+///
+/// # Errors
+/// As [`ask_members`].
+pub async fn ask_health(address: &PeerAddress, tls: Option<&PeerTls>) -> io::Result<(MembersAnswer, MemberHealth)> {
     let ask = async {
         let mut stream = connect(address, tls).await?;
         stream.write_all(&Preface::Members.bytes()).await?;
         stream.write_all(&encode(0, &[], 0)).await?;
         stream.flush().await?;
         let answer = greet_back(stream).await?;
-        postcard::from_bytes(&answer.head).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+        let (members, rest) = postcard::take_from_bytes(&answer.head).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        Ok((members, postcard::from_bytes(rest).unwrap_or_default()))
     };
     tokio::time::timeout(ASK_TIMEOUT, ask).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
@@ -188,13 +205,14 @@ pub async fn ask_members(address: &PeerAddress, tls: Option<&PeerTls>) -> io::Re
 async fn answer_members(me: &Me, mut write: impl AsyncWrite + Unpin) -> io::Result<()> {
     let answer = {
         let status = me.status.borrow();
-        MembersAnswer {
+        let members = MembersAnswer {
             cluster_id: me.who.cluster_id,
             applied: status.applied,
             membership: status.membership.clone(),
             kind: me.who.kind,
             has_leader: status.leader.is_some(),
-        }
+        };
+        (members, MemberHealth { disk_stalled: status.disk_stalled })
     };
     let head = postcard::to_allocvec(&answer).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
     write.write_all(&encode(0, &head, 0)).await?;

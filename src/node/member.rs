@@ -11,7 +11,7 @@ use super::tls::{self, Stamp};
 use super::url::Url;
 use super::web::{self, Asking, Surveyor};
 use anyhow::{Context, Result, anyhow, ensure};
-use brickraft_engine::io::disk::DiskIo;
+use brickraft_engine::io::background::BackgroundIo;
 use brickraft_engine::kv::Store;
 use brickraft_engine::kv::types::Command;
 use brickraft_engine::member::identity::{Identity, InitialMember, bootstrap, member_id};
@@ -114,7 +114,8 @@ async fn open(
     let stats = SharedStats::default();
     let store = Store::open(&dir.join(join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
     let store = Arc::new(store);
-    let io = DiskIo::open(&dir.join(join::LOG)).with_context(|| format!("open the log's directory {}", dir.join(join::LOG).display()))?;
+    let io =
+        BackgroundIo::open(&dir.join(join::LOG)).with_context(|| format!("open the log's directory {}", dir.join(join::LOG).display()))?;
     let member_config = MemberConfig {
         id,
         cluster_id,
@@ -124,6 +125,7 @@ async fn open(
         strict_changes: config.strict_changes,
         learners_max: config.learners_max,
         spool_dir: Some(dir.clone()),
+        probe_dirs: vec![dir.join(join::LOG), dir.clone()],
         request_bytes_max: config.request_bytes_max,
         force_new_cluster: config.force_new_cluster,
         stats: stats.clone(),
@@ -140,12 +142,13 @@ async fn open(
         peers::start(who, peer_ports, tls, addresses_rx, handle.status_watch(), traffic.clone())
     };
     spawn_local(follow_membership(handle.clone(), addresses));
-    spawn_local(introduce(handle.clone(), config.clone()));
+    let (publish, published) = watch::channel(false);
+    spawn_local(introduce(handle.clone(), config.clone(), publish));
     spawn_local(super::compactor::run(handle.clone(), config.auto_compaction));
     follow_certificates(config, read, peer_tls.clone(), client_ports.iter().find_map(|port| port.tls.clone()));
     let (closing, closed) = watch::channel(false);
     let surveyor = if config.listen_brick.is_some() { Surveyor::Bricks(bricks) } else { Surveyor::Etcd(handle.clone(), peer_tls.clone()) };
-    let settings = settings(config, stats, traffic, surveyor);
+    let settings = Settings { published: Some(published), ..settings(config, stats, traffic, surveyor) };
     for port in client_ports {
         let mut closed = closed.clone();
         let serve = brickraft_net::etcd::serve_with(port, handle.clone(), settings.clone(), async move {
@@ -416,7 +419,8 @@ async fn follow_membership(handle: MemberHandle, addresses_tx: watch::Sender<Add
 }
 
 /// Tells the cluster this member's name and client URLs, as etcd's members do once they run.
-async fn introduce(handle: MemberHandle, config: ServerConfig) {
+async fn introduce(handle: MemberHandle, config: ServerConfig, published: watch::Sender<bool>) {
+    let mut changes = handle.status_watch();
     let told = |status: &MemberStatus| status.membership.info(status.id).cloned();
     let client_urls = if config.advertise_client_urls.is_empty() {
         config.listen_client.iter().filter(|u| !u.is_wildcard()).map(ToString::to_string).collect()
@@ -424,7 +428,7 @@ async fn introduce(handle: MemberHandle, config: ServerConfig) {
         config.advertise_client_urls.clone()
     };
     loop {
-        let status = handle.last_status();
+        let status = changes.borrow_and_update().clone();
         if status.stopped.is_some() {
             return;
         }
@@ -432,17 +436,20 @@ async fn introduce(handle: MemberHandle, config: ServerConfig) {
             let keep = client_urls.is_empty();
             let wanted = if keep { info.client_urls.clone() } else { client_urls.clone() };
             if info.name == config.name && info.client_urls == wanted {
-                return;
+                break;
             }
             if status.role == Role::Leader || status.leader.is_some() {
                 let command = Command::MemberAttributes { id: status.id, name: config.name.clone(), client_urls: wanted };
                 if handle.propose(command).await.is_ok() {
-                    return;
+                    break;
                 }
             }
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        if let Ok(Err(_)) = tokio::time::timeout(Duration::from_millis(200), changes.changed()).await {
+            return;
+        }
     }
+    published.send_replace(true);
 }
 
 #[cfg(test)]

@@ -62,6 +62,8 @@ pub enum Kind {
     PastDamage,
     /// A disk is nearly full.
     DiskFull,
+    /// The disk of a member's data directory hangs or refuses writes.
+    DiskStalled,
     /// A certificate ends soon, or has ended.
     CertificateEnds,
     /// Whoever reaches the ports may change everything.

@@ -76,6 +76,9 @@ pub struct Server {
     pub why: Option<String>,
     /// How far its clock is ahead of that of the server that tells.
     pub clock: Option<ClockDifference>,
+    /// As [`Host::disk_stalled`], for a member that was started as `etcd` and so has no `machine`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_stalled: bool,
 }
 
 /// Between two servers' clocks.
@@ -120,6 +123,9 @@ pub struct Host {
     pub leader: Option<NodeId>,
     /// The store's term in which that is so.
     pub term: u64,
+    /// The disk of its data directory hangs or refuses writes.
+    #[serde(default)]
+    pub disk_stalled: bool,
     /// The data directory.
     pub data: Disk,
     /// Its bricks of started volumes.

@@ -4,11 +4,13 @@
 //! - [`Io`] is what the log needs: named files in one directory, durable writes, readiness.
 //! - [`disk::DiskIo`] picks the fastest safe variant that kernel and file system allow:
 //!   [`uring_io::UringIo`] or [`std_io::StdIo`].
+//! - [`background::BackgroundIo`] does the same for a thread that must not block when the disk hangs.
 //! - [`sim::SimIo`] is a deterministic disk with power cuts and faults.
 //! - [`ring::FileRing`] is the general ring for the data files of a brick.
 //!
 //! `unsafe` lives in [`uring`] alone. All implementations pass [`conformance`].
 
+pub mod background;
 pub mod buf;
 pub mod conformance;
 pub mod disk;
@@ -23,6 +25,7 @@ pub use buf::{AlignedBuf, BLOCK_BYTES};
 use std::fmt::Debug;
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::task::Poll;
 
 /// The longest range that one [`IoOp::Zero`] may cover.
 pub const ZERO_BYTES_MAX: usize = 1 << 20;
@@ -70,6 +73,17 @@ pub struct Completion {
     pub data: Option<AlignedBuf>,
 }
 
+/// A change of the directory, for [`Io::poll_change`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DirChange {
+    /// Creates an empty file unless it exists.
+    Create(String),
+    /// Renames the first to the second.
+    Rename(String, String),
+    /// Removes a name.
+    Remove(String),
+}
+
 /// Storage for a log: named files in one directory.
 ///
 /// `submit` and `reap` never wait for the disk (except in [`std_io::StdIo`], which has nothing better);
@@ -92,6 +106,16 @@ pub trait Io {
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a name. Durable only after a sync of the directory.
     fn remove(&mut self, name: &str) -> io::Result<()>;
+
+    /// Starts or continues a change of the directory. After `Pending`, call it again with the same change until it is ready;
+    /// [`Self::readiness`] need not signal that. The default blocks.
+    fn poll_change(&mut self, change: &DirChange) -> Poll<io::Result<()>> {
+        Poll::Ready(match change {
+            DirChange::Create(name) => self.open(name, true).map(|file| self.close(file)),
+            DirChange::Rename(from, to) => self.rename(from, to),
+            DirChange::Remove(name) => self.remove(name),
+        })
+    }
 
     /// Starts `op` at once. Operations in flight are not ordered among each other. An error here means
     /// that `op` was not started and has no completion.

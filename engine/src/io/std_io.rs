@@ -7,13 +7,41 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Files of one directory, by plain system calls.
 pub struct StdIo {
     dir: Dir,
-    files: Vec<Option<File>>,
+    dir_handle: Arc<File>,
+    files: Vec<Option<Arc<File>>>,
     done: Vec<Completion>,
-    zeros: AlignedBuf,
+    zeros: Arc<AlignedBuf>,
+}
+
+/// An operation with the file that it needs, so that any thread can run it.
+pub(super) struct DetachedOp {
+    op: IoOp<usize>,
+    /// `None`: the handle was closed.
+    file: Option<Arc<File>>,
+    zeros: Arc<AlignedBuf>,
+}
+
+impl DetachedOp {
+    /// Blocks for as long as the disk needs.
+    pub(super) fn run(self, token: u64) -> Completion {
+        let result = self.file.as_deref().ok_or_else(closed).and_then(|file| match &self.op {
+            IoOp::Write { offset, data, durable, .. } => {
+                file.write_all_at(data.as_slice(), *offset)?;
+                if *durable { file.sync_data() } else { Ok(()) }
+            }
+            IoOp::Zero { offset, len, .. } => {
+                file.write_all_at(self.zeros.as_slice().get(..*len).ok_or(io::ErrorKind::InvalidInput)?, *offset)
+            }
+            IoOp::Fsync { .. } | IoOp::SyncDir => file.sync_all(),
+        });
+        let data = if let IoOp::Write { data, .. } = self.op { Some(data) } else { None };
+        Completion { token, result, data }
+    }
 }
 
 impl StdIo {
@@ -22,27 +50,21 @@ impl StdIo {
     /// # Errors
     /// When the directory cannot be opened.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        Ok(Self { dir: Dir::open(dir)?, files: Vec::new(), done: Vec::new(), zeros: AlignedBuf::zeroed(ZERO_BYTES_MAX) })
+        let dir = Dir::open(dir)?;
+        let (dir_handle, zeros) = (Arc::new(dir.handle.try_clone()?), Arc::new(AlignedBuf::zeroed(ZERO_BYTES_MAX)));
+        Ok(Self { dir, dir_handle, files: Vec::new(), done: Vec::new(), zeros })
     }
 
-    fn file(&self, file: usize) -> io::Result<&File> {
+    fn file(&self, file: usize) -> io::Result<&Arc<File>> {
         self.files.get(file).and_then(Option::as_ref).ok_or_else(closed)
     }
 
-    fn run(&self, op: &IoOp<usize>) -> io::Result<()> {
-        match op {
-            IoOp::Write { file, offset, data, durable } => {
-                let file = self.file(*file)?;
-                file.write_all_at(data.as_slice(), *offset)?;
-                if *durable { file.sync_data() } else { Ok(()) }
-            }
-            IoOp::Fsync { file } => self.file(*file)?.sync_all(),
-            IoOp::Zero { file, offset, len } => {
-                let zeros = self.zeros.as_slice().get(..*len).ok_or(io::ErrorKind::InvalidInput)?;
-                self.file(*file)?.write_all_at(zeros, *offset)
-            }
-            IoOp::SyncDir => self.dir.handle.sync_all(),
-        }
+    pub(super) fn detach(&self, op: IoOp<usize>) -> DetachedOp {
+        let file = match op {
+            IoOp::Write { file, .. } | IoOp::Fsync { file } | IoOp::Zero { file, .. } => self.file(file).ok(),
+            IoOp::SyncDir => Some(&self.dir_handle),
+        };
+        DetachedOp { op, file: file.cloned(), zeros: self.zeros.clone() }
     }
 }
 
@@ -55,7 +77,7 @@ impl Io for StdIo {
 
     fn open(&mut self, name: &str, create: bool) -> io::Result<usize> {
         let file = self.dir.open_file(name, create)?;
-        Ok(keep(&mut self.files, file))
+        Ok(keep(&mut self.files, Arc::new(file)))
     }
 
     fn close(&mut self, file: usize) {
@@ -81,9 +103,7 @@ impl Io for StdIo {
     }
 
     fn submit(&mut self, token: u64, op: IoOp<usize>) -> io::Result<()> {
-        let result = self.run(&op);
-        let data = if let IoOp::Write { data, .. } = op { Some(data) } else { None };
-        self.done.push(Completion { token, result, data });
+        self.done.push(self.detach(op).run(token));
         Ok(())
     }
 

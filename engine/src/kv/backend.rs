@@ -17,8 +17,6 @@ pub(super) const UNSYNCED_BYTES_MAX: u64 = if cfg!(test) { 32 << 10 } else { 8 <
 /// What is known of the store's files without a look at them.
 #[derive(Debug, Default)]
 pub(super) struct Figures {
-    /// Length of the engine's file.
-    pub len: AtomicU64,
     /// How long the disk took to make durable what was written.
     pub syncs: Histogram,
     /// Read transactions of the engine that are open.
@@ -36,10 +34,20 @@ impl Figures {
     }
 }
 
+/// An open file of the storage engine. Its readers keep it open, also after defragmentation has replaced it.
+#[derive(Debug)]
+pub(super) struct Engine {
+    pub db: Database,
+    /// The file's length.
+    pub len: Arc<AtomicU64>,
+    pub figures: Arc<Figures>,
+}
+
 /// Passes everything on, and keeps figures.
 #[derive(Debug)]
 struct Measured<B> {
     inner: B,
+    len: Arc<AtomicU64>,
     figures: Arc<Figures>,
     /// Bytes written since the last sync.
     unsynced: AtomicU64,
@@ -48,7 +56,7 @@ struct Measured<B> {
 impl<B: StorageBackend> StorageBackend for Measured<B> {
     fn len(&self) -> io::Result<u64> {
         let len = self.inner.len()?;
-        self.figures.len.store(len, Ordering::Relaxed);
+        self.len.store(len, Ordering::Relaxed);
         Ok(len)
     }
 
@@ -58,7 +66,7 @@ impl<B: StorageBackend> StorageBackend for Measured<B> {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.inner.set_len(len)?;
-        self.figures.len.store(len, Ordering::Relaxed);
+        self.len.store(len, Ordering::Relaxed);
         Ok(())
     }
 
@@ -102,24 +110,29 @@ impl<B: StorageBackend> StorageBackend for Measured<B> {
     }
 }
 
-/// The engine on a backend, and the backend's figures as they go.
-pub(super) fn open_backend(backend: impl StorageBackend, path: &Path, cache_bytes: usize) -> Result<(Database, Arc<Figures>), StoreError> {
-    let figures = Arc::<Figures>::default();
-    let backend = Measured { inner: backend, figures: Arc::clone(&figures), unsynced: AtomicU64::new(0) };
+/// The engine on a backend, counting in `figures`.
+pub(super) fn open_backend(
+    backend: impl StorageBackend,
+    path: &Path,
+    cache_bytes: usize,
+    figures: Arc<Figures>,
+) -> Result<Engine, StoreError> {
+    let len = Arc::<AtomicU64>::default();
+    let backend = Measured { inner: backend, len: Arc::clone(&len), figures: Arc::clone(&figures), unsynced: AtomicU64::new(0) };
     // The engine trusts its pages once the header is accepted, and may panic on a file that something else
     // altered. What is on the disk must never take the process down without a word.
     let opened = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)
     }));
     match opened {
-        Ok(Ok(db)) => Ok((db, figures)),
+        Ok(Ok(db)) => Ok(Engine { db, len, figures }),
         Ok(Err(error)) => Err(open_error(path, &error)),
         Err(_) => Err(open_failed(path, "the storage engine gave up on its content".into(), REJOIN)),
     }
 }
 
 /// The engine on a file.
-pub(super) fn open_file(path: &Path, cache_bytes: usize) -> Result<(Database, Arc<Figures>), StoreError> {
+pub(super) fn open_file(path: &Path, cache_bytes: usize, figures: Arc<Figures>) -> Result<Engine, StoreError> {
     let file = std::fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -128,7 +141,7 @@ pub(super) fn open_file(path: &Path, cache_bytes: usize) -> Result<(Database, Ar
         .open(path)
         .map_err(|e| open_failed(path, e.to_string(), "check that the directory exists and is writable"))?;
     let backend = redb::backends::FileBackend::new(file).map_err(|e| open_error(path, &e))?;
-    open_backend(backend, path, cache_bytes)
+    open_backend(backend, path, cache_bytes, figures)
 }
 
 /// Has a missing file made by `make` under another name, so that a crash in the midst of it leaves no half
@@ -147,8 +160,13 @@ pub(super) fn make_file(path: &Path, make: impl FnOnce(&Path) -> Result<(), Stor
         _ => make(new)?,
     }
     std::fs::rename(new, path).map_err(failed)?;
+    sync_parent(path).map_err(failed)
+}
+
+/// Makes the name of a file durable.
+pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    std::fs::File::open(parent).and_then(|dir| dir.sync_all()).map_err(failed)
+    std::fs::File::open(parent)?.sync_all()
 }
 
 pub(super) const REJOIN: &str = "remove this member's data and let it join again (its peers have everything)";

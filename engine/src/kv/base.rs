@@ -1,6 +1,6 @@
 //! The file as the last checkpoint left it, open for reading. It stays as it is while somebody holds it.
 
-use super::backend::Figures;
+use super::backend::Engine;
 use super::codec::{Current, Logged, META, META_HISTORY, META_MEMBERSHIP, META_STATE, PLAIN_TABLES, Rev, State, damaged, tables_of};
 use super::current::{self, Found, Keys};
 use super::error::StoreError;
@@ -11,7 +11,7 @@ use super::read::{Numbers, Span};
 use super::runs::{OldVersion, OldVersions};
 use super::types::Keyspace;
 use bytes::Bytes;
-use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable};
+use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable};
 use std::cmp::Ordering;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -32,14 +32,14 @@ pub(super) struct Base {
 /// A read transaction, counted while it is open.
 pub(super) struct OpenRead {
     txn: ReadTransaction,
-    figures: Arc<Figures>,
+    pub engine: Arc<Engine>,
 }
 
 impl OpenRead {
-    fn new(db: &Database, figures: &Arc<Figures>) -> Result<Self, StoreError> {
-        let txn = db.begin_read()?;
-        figures.reads.fetch_add(1, Relaxed);
-        Ok(Self { txn, figures: Arc::clone(figures) })
+    fn new(engine: &Arc<Engine>) -> Result<Self, StoreError> {
+        let txn = engine.db.begin_read()?;
+        engine.figures.reads.fetch_add(1, Relaxed);
+        Ok(Self { txn, engine: Arc::clone(engine) })
     }
 }
 
@@ -59,7 +59,7 @@ impl std::fmt::Debug for OpenRead {
 
 impl Drop for OpenRead {
     fn drop(&mut self) {
-        self.figures.reads.fetch_sub(1, Relaxed);
+        self.engine.figures.reads.fetch_sub(1, Relaxed);
     }
 }
 
@@ -100,8 +100,8 @@ pub(super) fn read_state_of(txn: &ReadTransaction) -> Result<(State, Option<Byte
 
 impl Base {
     /// `known`: what is known of each key space's file.
-    pub(super) fn open(db: &Database, history: &Arc<History>, known: [Known; 2]) -> Result<Self, StoreError> {
-        let txn = OpenRead::new(db, &history.figures)?;
+    pub(super) fn open(engine: &Arc<Engine>, history: &Arc<History>, known: [Known; 2]) -> Result<Self, StoreError> {
+        let txn = OpenRead::new(engine)?;
         let (state, _) = read_state_of(&txn)?;
         let keyspace = |keyspace: Keyspace, known| -> Result<BaseKeyspace, StoreError> {
             let [current, log, index] = tables_of(keyspace);

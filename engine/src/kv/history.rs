@@ -92,6 +92,10 @@ impl History {
         Self { storage, bytes: AtomicU64::new(account.bytes()), figures }
     }
 
+    pub(super) fn storage(&self) -> &dyn Storage {
+        &*self.storage
+    }
+
     /// Bytes that blocks take, as of the last checkpoint.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
@@ -275,8 +279,13 @@ impl Ledger {
         self.freed.push_back(Freed { reader: Arc::downgrade(reader), ranges: committed.freed });
     }
 
+    /// `reader` reads the current checkpoint from a file that was replaced: what is freed later waits for it too.
+    pub(super) fn replaced(&mut self, reader: &Arc<OpenRead>) {
+        self.freed.push_back(Freed { reader: Arc::downgrade(reader), ranges: Vec::new() });
+    }
+
     /// Gives back the space that nobody reads any more. What cannot be given back now is tried again next time: whatever is wrong, nothing is lost.
-    fn sweep(&mut self, storage: &dyn Storage) {
+    pub(super) fn sweep(&mut self, storage: &dyn Storage) {
         if let Err(e) = self.try_sweep(storage) {
             tracing::warn!("cannot give back space of the store's history, it stays in use: {e}");
         }

@@ -17,7 +17,8 @@
 //! | `store.rs` | the face: open, apply, checkpoint, reads; `tally.rs` counts them |
 //! | `codec.rs`, `backend.rs` | tables and records; opening redb |
 //! | `snapshot.rs`, `backup.rs` | the stream both ways; backup files |
-//! | `watch.rs` + `lookup.rs`, `lessor.rs` | the watch hub; the leader's clock on leases |
+//! | `watch.rs` + `lookup.rs`, `lessor.rs` | the watch hub; the leader's clock on leases, and `lease_checkpoint.rs` what its successor learns of it |
+//! | `defragment.rs`, `hash.rs` | a smaller file; hashes of the state |
 //!
 //! # Invariants
 //!
@@ -145,11 +146,14 @@ mod block;
 mod check;
 mod codec;
 mod current;
+mod defragment;
 mod error;
 mod fold;
+mod hash;
 mod history;
 mod keys;
 mod known;
+mod lease_checkpoint;
 mod lessor;
 mod lookup;
 mod order;
@@ -171,7 +175,9 @@ pub use alarm::adds;
 pub use backup::{Backup, BackupError, BackupReader, BackupSummary, Refound};
 pub use check::check_command;
 pub use error::{ReadError, StoreError};
+pub(crate) use lease_checkpoint::{LeaseCheckpoint, SavedLeases};
 pub use lessor::Lessor;
+pub(crate) use lessor::Saved;
 pub use pages::{RangeEnd, RangePage, RangePages};
 pub use snapshot::{RestoreWriter, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotHeader, SnapshotReader};
 pub use store::{ApplyEntry, ApplyOutcome, EventPage, LeaseInfo, MemberAttributes, Store, StoreSizes, Wanted};

@@ -329,7 +329,7 @@ impl RestoreWriter {
     pub(super) fn new(inner: Arc<Inner>, ledger: &mut Ledger) -> Result<Self, StoreError> {
         let mut appender = Appender::new(&inner.history, ledger);
         appender.free_all();
-        let mut txn = inner.db.begin_write()?;
+        let mut txn = inner.engine().db.begin_write()?;
         txn.set_durability(Durability::Immediate)?;
         txn.set_quick_repair(true);
         for (_, table, _) in SNAPSHOT_TABLES {

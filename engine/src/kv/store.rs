@@ -3,7 +3,7 @@
 use super::alarm::Alarms;
 use super::apply::{Wants, Writer, lease_keys};
 use super::auth::AuthState;
-use super::backend::{Figures, make_file, open_backend, open_file};
+use super::backend::{Engine, make_file, open_backend, open_file};
 use super::backup::Refound;
 use super::base::{Base, read_account, read_state, read_state_of};
 use super::codec::{
@@ -11,6 +11,7 @@ use super::codec::{
     State, damaged, tables_of,
 };
 use super::current;
+use super::defragment::StoreFile;
 use super::error::{ReadError, StoreError};
 use super::fold::{Folded, Folding, Pace, fold};
 use super::history::{Account, Committed, History, Ledger};
@@ -25,13 +26,12 @@ use super::types::{Alarm, Applied, Command, Event, KeyValue, Keyspace, RangeRequ
 use crate::histogram::HistogramView;
 use crate::types::{Index, NodeId, Revision, Term};
 use bytes::Bytes;
-use redb::{Database, ReadableTable as _, TableHandle as _, WriteTransaction};
+use redb::{ReadableTable as _, TableHandle as _, WriteTransaction};
 use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use xxhash_rust::xxh3::Xxh3;
 
 /// A page of history holds about so many bytes of keys and values, unless one revision alone has more.
 const EVENT_PAGE_BYTES_MAX: usize = 1 << 20;
@@ -134,12 +134,13 @@ struct Layers {
 /// Locks are taken in the order of the fields, `layers` for moments only.
 #[derive(Debug)]
 pub(super) struct Inner {
-    pub(super) db: Database,
+    /// `None` on storage that was given.
+    pub(super) file: Option<StoreFile>,
     pub(super) history: Arc<History>,
     /// [`AuthState::mark`] of the users, for a look without a lock.
     auth_mark: AtomicU64,
     /// Held over each checkpoint.
-    folding: Mutex<Folding>,
+    pub(super) folding: Mutex<Folding>,
     /// Those who wait for it: then a checkpoint does not take its time.
     awaited: AtomicUsize,
     /// Held over each batch, and while layers are exchanged.
@@ -148,6 +149,10 @@ pub(super) struct Inner {
     /// Memory that `recent` and `frozen` take.
     recent_bytes: AtomicUsize,
     frozen_bytes: AtomicUsize,
+    /// See [`Store::may_block`].
+    may_block: AtomicBool,
+    /// The keys of all leases as they were before the long batch that is being applied.
+    attached_before: Mutex<Option<Arc<OwnedRows>>>,
     /// Of the user's key space.
     tally: Tally<AtomicU64>,
     pub(super) restoring: AtomicBool,
@@ -170,6 +175,20 @@ fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
 }
 
 impl Inner {
+    pub(super) fn base(&self) -> Arc<Base> {
+        Arc::clone(&lock(&self.layers).base)
+    }
+
+    pub(super) fn engine(&self) -> Arc<Engine> {
+        Arc::clone(&lock(&self.layers).base.txn.engine)
+    }
+
+    /// Has readers use another file with the same content. The caller holds `folding` and the old base.
+    pub(super) fn set_base(&self, base: Base) {
+        let _turn = lock(&self.writer);
+        lock(&self.layers).base = Arc::new(base);
+    }
+
     /// The file was replaced by other content, and nothing was applied over it.
     pub(super) fn replace(
         &self,
@@ -180,7 +199,7 @@ impl Inner {
         committed: Committed,
     ) -> Result<(), StoreError> {
         let mut folding = lock(&self.folding);
-        let base = Arc::new(Base::open(&self.db, &self.history, <[Known; 2]>::default())?);
+        let base = Arc::new(Base::open(&self.engine(), &self.history, <[Known; 2]>::default())?);
         folding.ledger.committed(&self.history, committed, &lock(&self.layers).base.txn);
         let _turn = lock(&self.writer);
         self.auth_mark.store(auth.mark(), Ordering::Release);
@@ -193,7 +212,7 @@ impl Inner {
 /// The multi-version store. Share it in an `Arc`: reads work from any thread, writers take turns.
 #[derive(Debug)]
 pub struct Store {
-    inner: Arc<Inner>,
+    pub(super) inner: Arc<Inner>,
 }
 
 /// A checkpoint that has begun.
@@ -259,8 +278,9 @@ fn count_keys(txn: &WriteTransaction) -> Result<u64, StoreError> {
 impl Store {
     /// Opens or makes the store in a file. `cache_bytes` bounds the memory that it uses.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Self, StoreError> {
-        make_file(path, |new| Self::with_engine(open_file(new, cache_bytes)?, |_| Ok(Box::new(SegmentFiles::beside(new)))).map(drop))?;
-        Self::with_engine(open_file(path, cache_bytes)?, |account| {
+        let open = |path: &Path| open_file(path, cache_bytes, Arc::default());
+        make_file(path, |new| Self::with_engine(open(new)?, None, |_| Ok(Box::new(SegmentFiles::beside(new)))).map(drop))?;
+        Self::with_engine(open(path)?, Some(StoreFile::opened(path, cache_bytes)), |account| {
             let files = SegmentFiles::beside(path);
             files.recover(account.end, &account.live)?;
             Ok(Box::new(files))
@@ -273,22 +293,23 @@ impl Store {
         history: impl redb::StorageBackend,
         cache_bytes: usize,
     ) -> Result<Self, StoreError> {
-        let engine = open_backend(tables, Path::new("(given storage)"), cache_bytes)?;
-        Self::with_engine(engine, |_| Ok(Box::new(OneFile(history))))
+        let engine = open_backend(tables, Path::new("(given storage)"), cache_bytes, Arc::default())?;
+        Self::with_engine(engine, None, |_| Ok(Box::new(OneFile(history))))
     }
 
     fn with_engine(
-        (db, figures): (Database, Arc<Figures>),
+        engine: Engine,
+        file: Option<StoreFile>,
         storage: impl FnOnce(&Account) -> Result<Box<dyn Storage>, StoreError>,
     ) -> Result<Self, StoreError> {
-        let mut txn = db.begin_write()?;
+        let mut txn = engine.db.begin_write()?;
         txn.set_quick_repair(true);
         let (state, membership, account, alarms, auth) = initialise(&txn)?;
         txn.commit()?;
-        let history = Arc::new(History::new(storage(&account)?, &account, figures));
-        let base = Arc::new(Base::open(&db, &history, <[Known; 2]>::default())?);
+        let history = Arc::new(History::new(storage(&account)?, &account, Arc::clone(&engine.figures)));
+        let base = Arc::new(Base::open(&Arc::new(engine), &history, <[Known; 2]>::default())?);
         let inner = Inner {
-            db,
+            file,
             history,
             auth_mark: AtomicU64::new(auth.mark()),
             folding: Mutex::new(Folding { ledger: Ledger::new(account), ..Folding::default() }),
@@ -297,6 +318,8 @@ impl Store {
             layers: Mutex::new(Layers { recent: Arc::default(), frozen: None, base, state, alarms, auth: Arc::new(auth), membership }),
             recent_bytes: AtomicUsize::new(0),
             frozen_bytes: AtomicUsize::new(0),
+            may_block: AtomicBool::new(false),
+            attached_before: Mutex::new(None),
             tally: Tally::default(),
             restoring: AtomicBool::new(false),
             broken: AtomicBool::new(false),
@@ -333,19 +356,6 @@ impl Store {
     #[must_use]
     pub fn auth_mark(&self) -> u64 {
         self.inner.auth_mark.load(Ordering::Acquire)
-    }
-
-    /// A hash over the auth store's records: equal on members that have applied the same.
-    pub fn hash_auth(&self) -> Result<u64, StoreError> {
-        let mut hash = Xxh3::new();
-        for item in self.table(AUTH)?.range::<&[u8]>(..)? {
-            let (key, value) = item?;
-            for part in [key.value(), value.value()] {
-                hash.update(&(part.len() as u64).to_le_bytes());
-                hash.update(part);
-            }
-        }
-        Ok(hash.digest())
     }
 
     /// What members told about themselves. Removed members' entries may linger: look up by membership.
@@ -387,6 +397,29 @@ impl Store {
         })
     }
 
+    /// As [`Self::apply_with`], for a batch that may take long. [`Self::lease_keys`], which the permission check of a lease renewal
+    /// needs, answers meanwhile from the state before it.
+    pub(crate) fn apply_long(&self, batch: &[ApplyEntry], wants: Wants<'_>) -> Result<Vec<ApplyOutcome>, StoreError> {
+        if self.auth_mark() != 0 {
+            let before = Arc::new(self.table(ATTACHED)?);
+            *lock(&self.inner.attached_before) = Some(before);
+        }
+        let outcomes = self.apply_with(batch, wants);
+        let _before = lock(&self.inner.attached_before).take();
+        outcomes
+    }
+
+    /// Whether even a read of one key may wait for long now, for a large batch or for a slow disk. The member sets it on its own
+    /// thread beforehand, so other tasks of that thread can rely on it.
+    #[must_use]
+    pub fn may_block(&self) -> bool {
+        self.inner.may_block.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_may_block(&self, may_block: bool) {
+        self.inner.may_block.store(may_block, Ordering::Relaxed);
+    }
+
     /// Runs `f` on the state in memory; what it did is seen once it is done.
     fn write<R>(&self, wants: Wants<'_>, f: impl FnOnce(&mut Writer<'_>) -> Result<R, StoreError>) -> Result<R, StoreError> {
         let _turn = self.take_turn()?;
@@ -412,7 +445,7 @@ impl Store {
         Ok(result)
     }
 
-    fn take_turn(&self) -> Result<MutexGuard<'_, ()>, StoreError> {
+    pub(super) fn take_turn(&self) -> Result<MutexGuard<'_, ()>, StoreError> {
         let turn = lock(&self.inner.writer);
         match () {
             () if self.inner.restoring.load(Ordering::Acquire) => Err(StoreError::Restoring),
@@ -466,13 +499,13 @@ impl Store {
                 pace(done);
             }
         };
-        let Inner { db, history, .. } = &*self.inner;
-        let folded = fold((db, history), &read_lock(&overlay), state, membership.as_ref(), &mut folding, garbage_max, &pace);
+        let (engine, history) = (self.inner.engine(), &self.inner.history);
+        let folded = fold((&engine.db, history), &read_lock(&overlay), state, membership.as_ref(), &mut folding, garbage_max, &pace);
         let old = self.layers().base;
         let folded = folded.and_then(|Folded { state, committed, written: [user, system] }| {
             let [known_user, known_system] = old.keyspaces.each_ref().map(|keyspace| &keyspace.known);
             let known = [known_user.and(user), known_system.and(system)];
-            Ok((state, committed, Arc::new(Base::open(db, history, known)?)))
+            Ok((state, committed, Arc::new(Base::open(&engine, history, known)?)))
         });
         let (folded, committed, base) = folded.inspect_err(|_| self.inner.broken.store(true, Ordering::Release))?;
         drop(ManuallyDrop::into_inner(open));
@@ -544,7 +577,7 @@ impl Store {
     }
 
     /// A table without revisions as it is now: copies what changed since the last checkpoint.
-    fn table(&self, table: Def) -> Result<OwnedRows, StoreError> {
+    pub(super) fn table(&self, table: Def) -> Result<OwnedRows, StoreError> {
         let place = place_of(table)?;
         let layers = self.layers();
         let mut changes: Changes = layers.frozen.as_deref().map(|f| read_lock(f).plain[place].clone()).unwrap_or_default();
@@ -633,7 +666,23 @@ impl Store {
 
     /// The keys attached to a lease, in order.
     pub fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, StoreError> {
-        self.with_table(ATTACHED, |attached| lease_keys(attached, id))
+        let (layers, place) = (self.layers(), place_of(ATTACHED)?);
+        // A long batch publishes its copy before it takes the lock.
+        let recent = layers.recent.try_read().ok();
+        let before = if recent.is_none() { lock(&self.inner.attached_before).clone() } else { None };
+        if let Some(before) = before {
+            return lease_keys(&before.rows(), id);
+        }
+        // Copied, so that batches do not wait while the file is read.
+        let prefix = id.to_be_bytes();
+        let mut changes = Changes::new();
+        for layer in
+            [layers.frozen.as_deref().map(read_lock), Some(recent.unwrap_or_else(|| read_lock(&layers.recent)))].into_iter().flatten()
+        {
+            let own = layer.plain[place].range(Bytes::copy_from_slice(&prefix)..).take_while(|(key, _)| key.starts_with(&prefix));
+            changes.extend(own.map(|(key, value)| (key.clone(), value.clone())));
+        }
+        lease_keys(&Rows { layers: [Some(&changes), None], base: &layers.base.plain[place] }, id)
     }
 
     /// File and record sizes.
@@ -641,7 +690,7 @@ impl Store {
     pub fn sizes(&self) -> StoreSizes {
         let Inner { history, .. } = &*self.inner;
         let in_use_bytes = self.state().used_bytes + self.recent_bytes() as u64;
-        let file_bytes = history.figures.len.load(Ordering::Relaxed) + history.bytes();
+        let file_bytes = self.inner.engine().len.load(Ordering::Relaxed) + history.bytes();
         StoreSizes { file_bytes: file_bytes.max(in_use_bytes), in_use_bytes }
     }
 
@@ -661,56 +710,6 @@ impl Store {
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.inner.tally.view()
-    }
-
-    /// A hash over what is visible at the compaction revision and the history from there to `revision` (0:
-    /// now): equal on members with equal history, whatever their garbage collection got to. With the
-    /// compaction revision and the revision it covers (etcd HashKV).
-    pub fn hash_kv(&self, keyspace: Keyspace, revision: Revision) -> Result<(u32, Revision, Revision), ReadError> {
-        let reading = self.reading(keyspace);
-        let view = reading.view();
-        view.check_revision(revision)?;
-        let revision = if revision.0 == 0 { view.revision } else { revision.0 };
-        let mut hash = Xxh3::new();
-        view.for_each_at(view.compact, |kv| {
-            hash.update(&kv.key);
-            hash.update(&kv.mod_revision.0.to_le_bytes());
-        })?;
-        let after = |main: u64| Rev { main: main.saturating_add(1), sub: 0 };
-        let mut record = Vec::new();
-        view.for_each_logged(after(view.compact), after(revision), |rev, logged| {
-            record.clear();
-            logged.encode(&mut record);
-            hash.update(&rev.key());
-            hash.update(&record);
-            Ok(true)
-        })?;
-        let digest = hash.digest();
-        let short = u32::try_from((digest >> 32) ^ (digest & 0xffff_ffff)).unwrap_or(0);
-        Ok((short, Revision(view.compact), Revision(revision)))
-    }
-
-    /// A hash over all that members agree on at one applied index: both key spaces with their history from the
-    /// compaction on, leases, alarms, and what members told (etcd Hash; there over its file).
-    pub fn hash_all(&self) -> Result<u32, ReadError> {
-        let mut hash = Xxh3::new();
-        for keyspace in [Keyspace::User, Keyspace::System] {
-            let (part, compact, revision) = self.hash_kv(keyspace, Revision(0))?;
-            for number in [u64::from(part), compact.0, revision.0] {
-                hash.update(&number.to_le_bytes());
-            }
-        }
-        for table in [LEASES, ATTACHED, MEMBERS, ALARMS, AUTH] {
-            for item in self.table(table)?.range::<&[u8]>(..)? {
-                let (key, value) = item?;
-                for part in [key.value(), value.value()] {
-                    hash.update(&(part.len() as u64).to_le_bytes());
-                    hash.update(part);
-                }
-            }
-        }
-        let digest = hash.digest();
-        Ok(u32::try_from((digest >> 32) ^ (digest & 0xffff_ffff)).unwrap_or(0))
     }
 
     /// Makes a restored store the first state of a new cluster, one entry further and one term later than the old

@@ -138,6 +138,7 @@ impl Tbl<'_> {
 }
 
 /// A table at one moment, to be read at leisure.
+#[derive(Debug)]
 pub(super) struct OwnedRows {
     pub changes: Changes,
     pub base: Arc<Base>,

@@ -5,11 +5,12 @@ use super::envelope::{Envelope, RequestId};
 use super::job::StoreJob;
 use super::types::{MemberError, MemberOutput};
 use crate::io::Io;
-use crate::kv::types::{Command, CommandResponse, KvError};
-use crate::kv::{ApplyEntry, ApplyOutcome, MemberAttributes, StoreError};
+use crate::kv::types::{Command, CommandResponse, KvError, TxnOp, TxnRequest};
+use crate::kv::{ApplyEntry, ApplyOutcome, MemberAttributes, Store, StoreError, WatchHub};
 use crate::raft::{ConfChange, Membership};
 use crate::types::{Entry, EntryKind, Index, NodeId, Term, Time};
 use crate::wal::{LogBatch, SnapshotMark};
+use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,6 +19,8 @@ use std::time::Duration;
 const BATCH_ENTRIES_MAX: usize = 2048;
 /// Bytes of entries in one store transaction, unless one entry is larger.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Keys that a batch may touch and still be applied on the member's thread.
+const SHORT_KEYS_MAX: usize = 4096;
 /// While more than this waits to be applied, new proposals are refused.
 pub(super) const TO_APPLY_BYTES_MAX: usize = 128 << 20;
 /// Memory of applied changes that causes a checkpoint, which puts them into the store's file.
@@ -34,6 +37,7 @@ pub(super) const RECENT_BYTES_HURRY: usize = 128 << 20;
 const GARBAGE_PAUSE: Duration = Duration::from_millis(200);
 
 /// What applying an entry means for this member, besides the store's part.
+#[derive(Debug)]
 enum Effect {
     None,
     Answer(RequestId),
@@ -44,20 +48,91 @@ enum Effect {
     Members(Option<Membership>),
 }
 
+/// Committed entries that are applied together. Never empty.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    entries: Vec<ApplyEntry>,
+    effects: Vec<Effect>,
+    bytes: usize,
+}
+
+impl Batch {
+    /// Applies it to the store and tells the watchers. `long`: see [`Store::apply_long`].
+    pub(super) fn run(&mut self, store: &Store, hub: &mut WatchHub, long: bool) -> Result<Vec<ApplyOutcome>, String> {
+        let wants = |keyspace, key: &Bytes| hub.wants(keyspace, key);
+        let outcomes = if long { store.apply_long(&self.entries, &wants) } else { store.apply_with(&self.entries, &wants) };
+        let mut outcomes = outcomes.map_err(|e| format!("apply up to entry {}: {e}", self.last()))?;
+        if outcomes.len() != self.effects.len() {
+            return Err(format!("the store answered {} of {} entries", outcomes.len(), self.effects.len()));
+        }
+        for outcome in outcomes.iter_mut().filter(|outcome| !outcome.skipped) {
+            hub.on_events(outcome.keyspace, outcome.applied.revision, &std::mem::take(&mut outcome.events));
+        }
+        // Freeing large commands takes time too.
+        self.entries.iter_mut().for_each(|entry| entry.command = None);
+        Ok(outcomes)
+    }
+
+    fn last(&self) -> Index {
+        self.entries.last().map_or(Index(0), |entry| entry.index)
+    }
+
+    /// Whether it is known to touch few keys.
+    fn is_short(&self) -> bool {
+        let keys = self.entries.iter().filter_map(|entry| entry.command.as_ref()).map(keys_touched);
+        keys.sum::<Option<usize>>().is_some_and(|keys| keys <= SHORT_KEYS_MAX)
+    }
+}
+
+/// How many keys a command reads or writes; `None` where that depends on what the store holds.
+fn keys_touched(command: &Command) -> Option<usize> {
+    fn span(range_end: &Bytes) -> Option<usize> {
+        range_end.is_empty().then_some(1)
+    }
+    fn txn_keys(txn: &TxnRequest) -> Option<usize> {
+        let ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
+            TxnOp::Put(_) => Some(1),
+            TxnOp::Range(range) => span(&range.range_end),
+            TxnOp::DeleteRange(delete) => span(&delete.range_end),
+            TxnOp::Txn(inner) => txn_keys(inner),
+        });
+        ops.chain(txn.compare.iter().map(|compare| span(&compare.range_end))).sum()
+    }
+    match command.unwrapped().1 {
+        Command::DeleteRange(_, delete) => span(&delete.range_end),
+        Command::Txn(_, txn) => txn_keys(txn),
+        Command::LeaseRevoke { .. } => None,
+        _ => Some(1),
+    }
+}
+
 impl<I: Io> MemberCore<I> {
-    /// Applies one batch. Waits while the store is being replaced, or a checkpoint cannot keep up.
+    /// Applies one batch, in place if it is short and the disk is well, else in a task. Waits while such a task runs, while the store
+    /// is being replaced, or a checkpoint cannot keep up.
     pub(super) fn apply(&mut self, now: Time) -> Result<bool, String> {
-        if self.to_apply.is_empty() || self.transfers.installing() || (self.job && self.store.recent_bytes() > RECENT_BYTES_MAX) {
+        if self.to_apply.is_empty() || self.watches_busy() || self.transfers.installing() {
             return Ok(false);
         }
-        let mut batch = Vec::new();
-        let mut effects = Vec::new();
-        let mut bytes = 0;
+        if self.job && self.store.recent_bytes() > RECENT_BYTES_MAX {
+            return Ok(false);
+        }
+        let Some(mut batch) = self.take_batch()? else { return Ok(true) };
+        if self.tasks.offloaded && (self.disk.is_suspect() || !batch.is_short()) {
+            self.lend_hub(now, Some(batch));
+        } else {
+            let outcomes = batch.run(&self.store, &mut self.hub, false)?;
+            self.on_batch_applied(now, batch, outcomes)?;
+        }
+        Ok(true)
+    }
+
+    fn take_batch(&mut self) -> Result<Option<Batch>, String> {
+        let mut batch = Batch::default();
         // Copied for the first change of it.
         let mut membership = Cow::Borrowed(&self.membership);
         while let Some(entry) = self.to_apply.front() {
             let length = size(entry) as usize;
-            if !batch.is_empty() && (batch.len() >= BATCH_ENTRIES_MAX || bytes + length > BATCH_BYTES_MAX) {
+            if !batch.entries.is_empty() && (batch.entries.len() >= BATCH_ENTRIES_MAX || batch.bytes + length > BATCH_BYTES_MAX) {
                 break;
             }
             let Some(entry) = self.to_apply.pop_front() else { break };
@@ -66,25 +141,27 @@ impl<I: Io> MemberCore<I> {
             if entry.index <= self.applied {
                 continue;
             }
-            bytes += length;
+            batch.bytes += length;
             let (item, effect) = decode(&entry, &mut membership)?;
             self.sizes.push_back(size(&entry));
-            batch.push(item);
-            effects.push(effect);
+            self.leases.observe(&entry);
+            batch.entries.push(item);
+            batch.effects.push(effect);
         }
-        let (Some(first), Some(last)) = (batch.first(), batch.last()) else { return Ok(true) };
-        if first.index != self.applied.next() {
-            return Err(format!("entry {} follows applied entry {}", first.index, self.applied));
+        match batch.entries.first() {
+            None => Ok(None),
+            Some(first) if first.index == self.applied.next() => Ok(Some(batch)),
+            Some(first) => Err(format!("entry {} follows applied entry {}", first.index, self.applied)),
         }
-        let (index, term) = (last.index, last.term);
-        let terms: Vec<_> = batch.iter().map(|e| e.term).collect();
-        let outcomes =
-            self.store.apply_with(&batch, &|ks, key| self.hub.wants(ks, key)).map_err(|e| format!("apply up to entry {index}: {e}"))?;
-        if outcomes.len() != effects.len() {
-            return Err(format!("the store answered {} of {} entries", outcomes.len(), effects.len()));
-        }
+    }
+
+    pub(super) fn on_batch_applied(&mut self, now: Time, batch: Batch, outcomes: Vec<ApplyOutcome>) -> Result<(), String> {
+        let index = batch.last();
+        let Batch { entries, effects, bytes } = batch;
+        let terms = entries.iter().map(|entry| entry.term);
         self.applied = index;
         self.raft.on_applied(index);
+        self.leases.on_applied(index);
         self.since_checkpoint += bytes as u64;
         for ((outcome, effect), term) in outcomes.into_iter().zip(effects).zip(terms) {
             if term > self.applied_term {
@@ -96,7 +173,6 @@ impl<I: Io> MemberCore<I> {
             }
             self.on_applied_entry(now, outcome, effect, term);
         }
-        self.applied_term = term;
         if std::mem::take(&mut self.promote_now) {
             self.promote(now)?;
         }
@@ -104,13 +180,10 @@ impl<I: Io> MemberCore<I> {
         self.on_conf_applied(now, index, Term(0));
         self.release_reads();
         self.release_confirmed(now);
-        Ok(true)
+        Ok(())
     }
 
     fn on_applied_entry(&mut self, now: Time, outcome: ApplyOutcome, effect: Effect, term: Term) {
-        if !outcome.skipped {
-            self.hub.on_events(outcome.keyspace, outcome.applied.revision, &outcome.events);
-        }
         let index = outcome.index;
         let ok = outcome.applied.result.is_ok();
         match effect {

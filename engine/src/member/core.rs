@@ -1,11 +1,14 @@
 //! The member's state machine and the order in which things happen in it.
 
+use super::disk::DiskWatch;
 use super::job::{StoreDone, StoreJob};
 use super::leader::LeaderSide;
+use super::leases::Leases;
 use super::origin::Origin;
 use super::recovery::{self, OpenError, Start};
 use super::snapshot::Transfers;
 use super::stats::SharedStats;
+use super::task::Tasks;
 use super::types::{MemberConfig, MemberError, MemberEvent, MemberOutput, MemberStatus, PeerMessage};
 use crate::io::Io;
 use crate::kv::types::Keyspace;
@@ -42,6 +45,10 @@ pub struct MemberCore<I: Io> {
     pub(super) origin: Origin,
     pub(super) leader: LeaderSide,
     pub(super) lessor: Lessor,
+    pub(super) leases: Leases,
+    pub(super) disk: DiskWatch,
+    pub(super) tasks: Tasks,
+    /// An empty one while a task has it.
     pub(super) hub: WatchHub,
     pub(super) transfers: Transfers,
     /// Committed entries that are not applied, and their size.
@@ -87,12 +94,17 @@ impl<I: Io> MemberCore<I> {
             ..RaftConfig::new(config.id)
         };
         let sizes = opened.initial.entries.iter().take_while(|e| e.index <= opened.applied).map(size).collect();
+        let mut leases = Leases::default();
+        opened.initial.entries.iter().take_while(|e| e.index <= opened.applied).for_each(|e| leases.observe(e));
         let compacted = opened.initial.snapshot.index;
         let raft = RaftCore::new(raft_config, opened.initial, now, rng.random())?;
         let mut core = Self {
             origin: Origin::new(rng.random(), now),
             leader: LeaderSide::default(),
             lessor: Lessor::new(),
+            leases,
+            disk: DiskWatch::new(config.probe_dirs.clone(), now),
+            tasks: Tasks::default(),
             hub: WatchHub::new(WatchConfig::default(), &store),
             transfers: Transfers::new(rng.random()),
             raft,
@@ -180,27 +192,34 @@ impl<I: Io> MemberCore<I> {
     }
 
     fn try_advance(&mut self, now: Time) -> Result<(), String> {
+        self.watch_disk(now);
         if !self.transfers.installing() && self.raft.next_timeout() <= now {
             self.raft.handle_timeout(now);
         }
+        self.revoke_expired(now);
+        self.checkpoint_leases(now);
         self.again = true;
+        // With a backlog, one batch a turn, so that messages leave in between.
+        let mut backlog = false;
         for _ in 0..ROUNDS_MAX {
             self.flush_origin(now);
             self.flush_confirm(now);
             let mut progress = self.take_raft_output(now)?;
             progress |= self.poll_log(now)?;
-            progress |= self.apply(now)?;
+            if !backlog && self.apply(now)? {
+                (progress, backlog) = (true, !self.to_apply.is_empty());
+            }
+            progress |= self.release_renewals(now);
             if !progress {
-                self.again = false;
+                self.again = backlog;
                 break;
             }
         }
         self.origin_tick(now);
         self.check_moving(now);
-        self.revoke_expired(now);
-        self.drive_transfers(now)?;
+        self.drive_transfers(now);
         self.maintain(now);
-        self.again |= self.hub.catch_up(&self.store).map_err(|e| format!("read history for watchers: {e}"))?;
+        self.flush_tasks(now)?;
         self.check_stopped(now);
         Ok(())
     }
@@ -267,6 +286,7 @@ impl<I: Io> MemberCore<I> {
                 break;
             }
             self.persisting.pop_front();
+            self.disk.log_progress = now;
             self.config.stats.log_write.record(now.since(since));
             self.raft.on_persisted(now, seq);
             progress = true;
@@ -276,6 +296,11 @@ impl<I: Io> MemberCore<I> {
             progress |= self.held.is_none();
         }
         Ok(progress)
+    }
+
+    /// When the oldest log write that is not durable was handed over.
+    pub(super) fn oldest_log_write(&self) -> Option<Time> {
+        self.persisting.front().map(|(_, _, since)| *since)
     }
 
     /// The next thing that the member wants done.
@@ -296,10 +321,11 @@ impl<I: Io> MemberCore<I> {
         let others = [
             self.origin.next_timeout(),
             self.leader.next_timeout(),
-            if self.leader_since().is_some() { self.lessor.next_deadline() } else { None },
+            if self.leader_since().is_some() && !self.disk.is_stalled() { self.lessor.next_deadline() } else { None },
             self.transfers.next_timeout(&self.config),
             if self.since_checkpoint > 0 && !self.job { Some(self.checkpoint_due) } else { None },
             self.stopping,
+            self.disk_timeout(),
         ];
         for other in others.into_iter().flatten() {
             next = next.min(other);
@@ -326,7 +352,7 @@ impl<I: Io> MemberCore<I> {
         if self.stopping.is_some() {
             return;
         }
-        match self.best_successor() {
+        match self.best_successor(&[]) {
             Some(to) if self.leads() => {
                 self.raft.transfer_leader(now, to);
                 self.stopping = Some(now.after(self.handover_max()));
@@ -362,6 +388,7 @@ impl<I: Io> MemberCore<I> {
             last_index: self.raft.last_index(),
             membership: self.members.clone(),
             stopped: self.stopped.clone(),
+            disk_stalled: self.disk.is_stalled(),
         }
     }
 
@@ -369,11 +396,14 @@ impl<I: Io> MemberCore<I> {
     pub fn show_figures(&self) {
         let stats = &self.config.stats;
         let store = |figure: &AtomicU64, value: u64| figure.store(value, Ordering::Relaxed);
-        let WatchCounts { watchers, slow, pending_events } = self.hub.counts(Keyspace::User);
         store(&stats.committed, self.raft.committed().0);
         store(&stats.applied, self.applied.0);
         store(&stats.log_bytes, self.wal.written_bytes());
         store(&stats.late_heartbeats, self.raft.late_heartbeats());
+        if self.watches_busy() {
+            return;
+        }
+        let WatchCounts { watchers, slow, pending_events } = self.hub.counts(Keyspace::User);
         store(&stats.watchers, watchers as u64);
         store(&stats.slow_watchers, slow as u64);
         store(&stats.pending_events, pending_events as u64);

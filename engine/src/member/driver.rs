@@ -8,13 +8,14 @@ use super::core::MemberCore;
 use super::handle::{Call, Clock, Control, Inbox, ReplyTo};
 use super::job::{StoreDone, StoreJob};
 use super::stats::SharedStats;
+use super::task::{Task, TaskDone};
 use super::types::{MemberError, MemberEvent, MemberOutput, PeerMessage};
 use super::watches::WatchSink;
 use crate::io::Io;
 use crate::io::uring::Readiness;
 use crate::kv::WatchId;
 use crate::types::{NodeId, Time};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,8 +32,8 @@ const BATCH_MAX: usize = 1024;
 const REST_MAX: Duration = Duration::from_millis(10);
 /// And for less than this it does not sleep: waking up has its price.
 const REST_MIN: Duration = Duration::from_millis(2);
-/// Entries that a turn longer than this applied are slow (etcd `--experimental-warning-apply-duration`).
-const SLOW_APPLY: Duration = Duration::from_millis(100);
+/// Watchers are fed for about so long in one turn.
+const FEED_MAX: Duration = Duration::from_millis(10);
 /// Events of one watcher in one update.
 const WATCH_EVENTS_MAX: usize = 1000;
 
@@ -87,6 +88,15 @@ struct Watcher {
     waiting: bool,
 }
 
+/// A call about watchers that came while a task had them.
+enum Deferred {
+    Call(Call),
+    Control(Control),
+}
+
+/// A task's result; `None` when it panicked.
+type Finished = Option<TaskDone>;
+
 struct Driver<I: Io> {
     core: MemberCore<I>,
     inbox: Inbox,
@@ -96,13 +106,19 @@ struct Driver<I: Io> {
     watchers: BTreeMap<WatchId, Watcher>,
     /// Watchers whose stream has room again.
     roomy: BTreeSet<WatchId>,
+    /// Where feeding them goes on.
+    fed_next: WatchId,
+    /// Bounded by the number of watches and of streams, each of which waits for the watch that it asked for.
+    deferred: VecDeque<Deferred>,
+    /// Bounded by the number of tasks.
+    finished: (mpsc::UnboundedSender<Finished>, mpsc::UnboundedReceiver<Finished>),
     alarm: Alarm,
     /// Tells a running checkpoint not to rest: somebody waits for the end.
     hurry: Arc<AtomicBool>,
     job: Option<JoinHandle<StoreDone>>,
     stop_replies: Vec<oneshot::Sender<()>>,
     ended: Option<Result<(), DriverError>>,
-    shown: Option<(crate::raft::Role, crate::types::Term, Option<NodeId>)>,
+    shown: Option<(crate::raft::Role, crate::types::Term, Option<NodeId>, bool)>,
     dropped: u64,
     stats: SharedStats,
 }
@@ -128,6 +144,7 @@ enum Woken {
     Peers(Vec<(NodeId, PeerMessage)>),
     Unreachable(NodeId),
     Job(StoreDone),
+    Task(Box<Finished>),
     /// Timer, or the log's descriptor.
     Other,
 }
@@ -136,7 +153,8 @@ enum Woken {
 ///
 /// # Errors
 /// The cause, after which the process should exit: the log is not usable any more.
-pub async fn run<I: Io>(core: MemberCore<I>, inbox: Inbox, transport: Transport) -> Result<(), DriverError> {
+pub async fn run<I: Io>(mut core: MemberCore<I>, inbox: Inbox, transport: Transport) -> Result<(), DriverError> {
+    core.offload_tasks();
     let fd = match core.io().readiness() {
         Some(fd) => Some(Readiness::new(&fd).map_err(DriverError::Readiness)?),
         None => None,
@@ -150,6 +168,9 @@ pub async fn run<I: Io>(core: MemberCore<I>, inbox: Inbox, transport: Transport)
         next_request: 1,
         watchers: BTreeMap::new(),
         roomy: BTreeSet::new(),
+        fed_next: WatchId(0),
+        deferred: VecDeque::new(),
+        finished: mpsc::unbounded_channel(),
         alarm: Alarm::new(),
         hurry: Arc::default(),
         job: None,
@@ -180,8 +201,11 @@ impl<I: Io> Driver<I> {
         let before = self.core.applied();
         self.core.advance(now);
         let applied = self.core.applied().0.saturating_sub(before.0);
-        if applied > 0 && self.now().since(now) > SLOW_APPLY {
-            self.stats.slow_applies.fetch_add(applied, Ordering::Relaxed);
+        if applied > 0 {
+            self.stats.count_applied(applied, self.now().since(now));
+        }
+        while let Some(task) = self.core.poll_task() {
+            self.start_task(task);
         }
         while let Some(output) = self.core.poll_output() {
             self.output(output);
@@ -229,10 +253,42 @@ impl<I: Io> Driver<I> {
         }));
     }
 
+    fn start_task(&mut self, task: Task) {
+        let (store, finished, is_probe) = (self.core.store().clone(), self.finished.0.clone(), task.is_probe());
+        let run = move || {
+            let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| task.run(&store)));
+            drop(store);
+            let _ = finished.send(done.ok());
+        };
+        if !is_probe {
+            tokio::task::spawn_blocking(run);
+        } else if let Err(e) = std::thread::Builder::new().name("disk-probe".into()).spawn(run) {
+            self.ended = Some(Err(DriverError::Fatal(format!("start a thread: {e}"))));
+        }
+    }
+
+    fn task_done(&mut self, now: Time, finished: Finished) {
+        let Some(done) = finished else {
+            self.ended = Some(Err(DriverError::Fatal("a task of the store panicked".into())));
+            return;
+        };
+        self.core.task_done(now, done);
+        // Watchers get their turn before the next task takes them.
+        while !self.core.watches_busy()
+            && let Some(deferred) = self.deferred.pop_front()
+        {
+            match deferred {
+                Deferred::Call(call) => self.call(now, call),
+                Deferred::Control(control) => self.control(now, control),
+            }
+        }
+        self.feed_watchers();
+    }
+
     /// Shows the status where it changed in something that others act on.
     fn show(&mut self) {
         let raft = self.core.raft();
-        let key = (raft.role(), raft.term(), raft.leader());
+        let key = (raft.role(), raft.term(), raft.leader(), self.core.disk.is_stalled());
         if self.shown != Some(key) || self.ended.is_some() {
             self.shown = Some(key);
             self.inbox.status.send_replace(self.core.status());
@@ -241,7 +297,7 @@ impl<I: Io> Driver<I> {
 
     async fn wait(&mut self, fd: Option<&Readiness>) -> Woken {
         let timeout = self.core.next_timeout();
-        if timeout == Time(0) {
+        if timeout == Time(0) || (!self.roomy.is_empty() && !self.core.watches_busy()) {
             // More to do at once; let the runtime's other tasks have a turn.
             tokio::task::yield_now().await;
             return Woken::Other;
@@ -270,6 +326,7 @@ impl<I: Io> Driver<I> {
             biased;
             control = self.inbox.control.recv() => Woken::Control(control),
             () = readable => Woken::Other,
+            Some(finished) = self.finished.1.recv() => Woken::Task(Box::new(finished)),
             n = self.transport.incoming.recv_many(&mut peers, BATCH_MAX), if !self.transport.incoming.is_closed() => {
                 if n == 0 { Woken::Other } else { Woken::Peers(peers) }
             }
@@ -305,6 +362,7 @@ impl<I: Io> Driver<I> {
                 self.job = None;
                 self.core.handle(now, MemberEvent::JobDone(done));
             }
+            Woken::Task(finished) => self.task_done(now, *finished),
             Woken::Other => {}
         }
     }
@@ -312,6 +370,9 @@ impl<I: Io> Driver<I> {
     /// Takes what else waits, so that it shares the turn.
     fn drain(&mut self) {
         let now = self.now();
+        while let Ok(finished) = self.finished.1.try_recv() {
+            self.task_done(now, finished);
+        }
         for _ in 0..BATCH_MAX {
             let Ok((from, msg)) = self.transport.incoming.try_recv() else { break };
             self.core.handle(now, MemberEvent::Peer { from, msg });
@@ -334,6 +395,7 @@ impl<I: Io> Driver<I> {
                 self.replies.insert(id, reply);
                 self.core.handle(now, MemberEvent::Request { id, req: request });
             }
+            Call::Watch { .. } if self.core.watches_busy() => self.deferred.push_back(Deferred::Call(call)),
             Call::Watch { keyspace, request, sink, reply } => {
                 let id = self.core.watch_create(keyspace, request);
                 if reply.send(Ok(id)).is_err() {
@@ -349,6 +411,9 @@ impl<I: Io> Driver<I> {
 
     fn control(&mut self, now: Time, control: Control) {
         match control {
+            Control::CancelWatch(_) | Control::WatchProgress(_) if self.core.watches_busy() => {
+                self.deferred.push_back(Deferred::Control(control));
+            }
             Control::CancelWatch(id) => {
                 self.core.watch_cancel(id);
                 self.watchers.remove(&id);
@@ -372,11 +437,24 @@ impl<I: Io> Driver<I> {
     }
 
     fn feed_watchers(&mut self) {
+        if self.core.watches_busy() {
+            return;
+        }
         while let Some(id) = self.core.watch_ready() {
             self.roomy.insert(id);
         }
-        while let Some(id) = self.roomy.pop_first() {
+        if self.roomy.is_empty() {
+            return;
+        }
+        // In rotation, so that none starves when the time is up.
+        let until = Instant::now() + FEED_MAX;
+        while let Some(id) = self.roomy.range(self.fed_next..).next().or(self.roomy.first()).copied() {
+            self.roomy.remove(&id);
             self.feed(id);
+            self.fed_next = WatchId(id.0 + 1);
+            if Instant::now() >= until {
+                break;
+            }
         }
     }
 
@@ -421,6 +499,10 @@ impl<I: Io> Driver<I> {
         if let Some(job) = self.job.take() {
             let _ = job.await;
         }
+        // The store must be free when this returns, and a last checkpoint should hold the batch that is being applied.
+        let (sender, mut finished) = self.finished;
+        drop(sender);
+        while finished.recv().await.is_some() {}
         if result.is_ok() {
             let store = self.core.store().clone();
             if let Ok(Err(e)) = tokio::task::spawn_blocking(move || store.checkpoint()).await {

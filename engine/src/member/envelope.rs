@@ -1,5 +1,6 @@
 //! What stands in a normal log entry: a command, and who waits for its outcome.
 
+use crate::kv::auth::Identity;
 use crate::kv::types::Command;
 use crate::types::NodeId;
 use bytes::Bytes;
@@ -54,5 +55,62 @@ impl Envelope {
     /// When they are no envelope: an entry of a newer version, or damage that every checksum missed.
     pub fn decode(data: &Bytes) -> Result<Self, postcard::Error> {
         crate::shared::decode(data)
+    }
+}
+
+/// What an entry does to a lease, if it succeeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LeaseChange {
+    Grant(i64),
+    Revoke(i64),
+}
+
+/// The beginning of a [`Command`]: the same variants in the same order.
+#[derive(Deserialize)]
+enum Head {
+    Put,
+    DeleteRange,
+    Txn,
+    Compact,
+    LeaseGrant(i64),
+    LeaseRevoke(i64),
+    MemberAttributes,
+    Alarm,
+    Auth,
+    /// The inner command follows.
+    As(#[allow(dead_code, reason = "read to skip it")] Option<Identity>),
+}
+
+impl LeaseChange {
+    /// Reads only the beginning of an encoded envelope.
+    pub(super) fn of(data: &[u8]) -> Option<Self> {
+        let ((_, mut head), rest) = postcard::take_from_bytes::<(RequestId, Head)>(data).ok()?;
+        if let Head::As(_) = head {
+            head = postcard::from_bytes(rest).ok()?;
+        }
+        match head {
+            Head::LeaseGrant(id) => Some(Self::Grant(id)),
+            Head::LeaseRevoke(id) => Some(Self::Revoke(id)),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::types::{Keyspace, PutRequest};
+
+    #[test]
+    fn lease_changes_are_read_from_the_beginning_of_an_entry() {
+        for (command, expected) in [
+            (Command::LeaseGrant { id: -7, ttl_s: 5 }, Some(LeaseChange::Grant(-7))),
+            (Command::LeaseRevoke { id: i64::MAX }, Some(LeaseChange::Revoke(i64::MAX))),
+            (Command::Put(Keyspace::User, PutRequest { lease: 7, ..PutRequest::default() }), None),
+        ] {
+            for command in [command.clone(), Command::As { who: None, command: Box::new(command) }] {
+                assert_eq!(LeaseChange::of(&Envelope { request: RequestId::NOBODY, command }.encode().unwrap()), expected);
+            }
+        }
     }
 }

@@ -145,7 +145,17 @@ impl MemberHandle {
         if !serializable {
             self.read_index().await?;
         }
-        self.store.range(keyspace, request).map_err(Into::into)
+        let request = request.clone();
+        Ok(self.read_store(move |store| store.range(keyspace, &request)).await??)
+    }
+
+    /// Runs `read` on the blocking pool. Any read of keys or leases may wait for the disk or for a large request that is being applied.
+    ///
+    /// # Errors
+    /// When `read` panics, or the runtime shuts down.
+    pub async fn read_store<R: Send + 'static>(&self, read: impl FnOnce(&Store) -> R + Send + 'static) -> Result<R, MemberError> {
+        let store = self.store.clone();
+        tokio::task::spawn_blocking(move || read(&store)).await.map_err(|e| MemberError::Storage(format!("read: {e}")))
     }
 
     /// A queue for the updates of many watches.
@@ -188,10 +198,15 @@ impl MemberHandle {
     /// # Errors
     /// As [`Self::read_index`]. A lease that does not exist is no error: `remaining_s` is -1.
     pub async fn lease_ttl(&self, id: i64, keys: bool) -> Result<LeaseTtl, MemberError> {
-        match self.request(MemberRequest::LeaseTimeToLive { id, keys }).await? {
-            MemberReply::LeaseTtl(ttl) => Ok(ttl),
-            _ => Err(unexpected()),
+        let MemberReply::LeaseTtl(mut ttl) = self.request(MemberRequest::LeaseTimeToLive { id, keys: false }).await? else {
+            return Err(unexpected());
+        };
+        // Read here and not on the leader's thread: there may be any number of them.
+        if keys && ttl.granted_s > 0 {
+            self.read_index().await?;
+            ttl.keys = self.read_store(move |store| store.lease_keys(id)).await??;
         }
+        Ok(ttl)
     }
 
     /// Renews the node lease of `node`, which counts from the moment returned: the one before the request left.

@@ -1,19 +1,16 @@
 //! What a member does for the others while it leads: it takes forwarded proposals, answers questions whose
-//! answer needs a confirmed leader, lets leases run out and remembers when it heard of which node.
+//! answer needs a confirmed leader, and remembers when it heard of which node.
 
 use super::core::MemberCore;
-use super::envelope::{Envelope, RequestId};
+use super::leases::Renewal;
 use super::types::{Answer, Ask, AskError, Forward, LeaseTtl, MemberError, MemberOutput, MemberReply, NodeLeases, PeerMessage, Proposal};
 use crate::io::Io;
-use crate::kv::types::{Command, KvError};
 use crate::raft::{ConfChange, ConfError, ProposeError, Role};
 use crate::types::{Index, NodeId, Term, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Leases whose revocation is proposed at once; the others follow at the next turn.
-const REVOKE_MAX: usize = 256;
 /// Confirmation rounds on their way; later questions share the next one.
 const ROUNDS_MAX: usize = 8;
 /// Questions that wait at the leader; more are told to come again.
@@ -123,7 +120,7 @@ impl<I: Io> MemberCore<I> {
         if term != self.raft.term() || !self.leads() {
             return;
         }
-        let accepted = self.leader.accepted.entry((from, session)).or_default();
+        let mut accepted = self.leader.accepted.remove(&(from, session)).unwrap_or_default();
         if done_below > accepted.floor {
             accepted.floor = done_below;
             accepted.numbers = accepted.numbers.split_off(&done_below);
@@ -131,17 +128,18 @@ impl<I: Io> MemberCore<I> {
         let mut last = Index(0);
         for Proposal { number, data } in proposals {
             let fresh = number >= accepted.floor && !accepted.numbers.contains(&number);
-            if fresh && let Ok(index) = self.raft.propose(now, data) {
+            if fresh && let Ok(index) = self.append_command(now, data) {
                 accepted.numbers.insert(number);
                 last = index;
             }
         }
+        self.leader.accepted.insert((from, session), accepted);
         self.raft.expect_commit(from, last);
     }
 
     /// Takes a question, of this member's own clients as well.
     pub(super) fn on_ask(&mut self, now: Time, from: NodeId, id: u64, ask: Ask) {
-        if !self.leads() || self.leader.waiting() >= ASKS_MAX {
+        if !self.leads() || self.leader.waiting() + self.leases.renewals.len() >= ASKS_MAX {
             return self.answer(now, from, id, Err(AskError::Retry));
         }
         match ask {
@@ -152,11 +150,16 @@ impl<I: Io> MemberCore<I> {
                 }
                 self.leader.confirm.push(Waiting { from, id, ask });
             }
+            Ask::LeaseKeepAlive(lease) => {
+                // It came in time, however long the answer takes. Extending a lease needs no confirmation.
+                self.lessor.renew(now, lease);
+                self.leader.confirm.push(Waiting { from, id, ask });
+            }
             _ => self.leader.confirm.push(Waiting { from, id, ask }),
         }
     }
 
-    fn answer(&mut self, now: Time, to: NodeId, id: u64, result: Result<Answer, AskError>) {
+    pub(super) fn answer(&mut self, now: Time, to: NodeId, id: u64, result: Result<Answer, AskError>) {
         if to == self.config.id {
             self.on_answer(now, to, id, result);
         } else {
@@ -231,12 +234,15 @@ impl<I: Io> MemberCore<I> {
     pub(super) fn on_confirmed(&mut self, now: Time, round: u64, index: Index) {
         let Some(waiting) = self.leader.rounds.remove(&round) else { return };
         for w in waiting {
-            // The asker waits for its own store; only leases and node leases are answered out of this one.
-            if matches!(w.ask, Ask::ReadIndex) {
-                self.raft.expect_commit(w.from, index);
-                self.answer(now, w.from, w.id, Ok(Answer::ReadIndex(index)));
-            } else {
-                self.leader.confirmed.entry(index).or_default().push(w);
+            match w.ask {
+                // The asker waits for its own store.
+                Ask::ReadIndex => {
+                    self.raft.expect_commit(w.from, index);
+                    self.answer(now, w.from, w.id, Ok(Answer::ReadIndex(index)));
+                }
+                Ask::NodeAlive(_) => self.answer(now, w.from, w.id, Ok(Answer::NodeAlive)),
+                Ask::LeaseKeepAlive(lease) => self.leases.renewals.push(Renewal { from: w.from, id: w.id, lease, index }),
+                Ask::LeaseTtl { .. } | Ask::ConfChange(_) => self.leader.confirmed.entry(index).or_default().push(w),
             }
         }
         self.release_confirmed(now);
@@ -257,16 +263,9 @@ impl<I: Io> MemberCore<I> {
             }
             for w in entry.remove() {
                 let result = match w.ask {
-                    Ask::LeaseKeepAlive(id) => match self.lessor.renew(now, id) {
-                        Some(ttl_s) => {
-                            self.config.stats.leases_renewed.fetch_add(1, Ordering::Relaxed);
-                            Ok(Answer::LeaseKeepAlive { ttl_s })
-                        }
-                        None => Err(AskError::Refused(MemberError::Kv(KvError::LeaseNotFound))),
-                    },
+                    Ask::LeaseTtl { keys: true, .. } if self.store.may_block() => Err(AskError::Retry),
                     Ask::LeaseTtl { id, keys } => self.lease_left(now, id, keys).map_err(AskError::Refused),
-                    Ask::NodeAlive(_) => Ok(Answer::NodeAlive),
-                    Ask::ReadIndex | Ask::ConfChange(_) => Err(AskError::Retry),
+                    _ => Err(AskError::Retry),
                 };
                 self.answer(now, w.from, w.id, result);
             }
@@ -283,9 +282,7 @@ impl<I: Io> MemberCore<I> {
 
     /// An entry of the leader's own term is applied, and so is everything that earlier leaders left.
     pub(super) fn promote(&mut self, now: Time) -> Result<(), String> {
-        let leases = self.store.leases().map_err(|e| format!("read leases: {e}"))?;
-        // Until this member was elected, the old leader may have renewed leases for clients.
-        self.lessor.promote(now, &leases, self.config.election_timeout);
+        self.take_over_leases(now)?;
         self.leader.since = Some(now);
         self.release_confirmed(now);
         Ok(())
@@ -299,6 +296,9 @@ impl<I: Io> MemberCore<I> {
         let waiting = old.confirm.into_iter().chain(old.rounds.into_values().flatten()).chain(old.confirmed.into_values().flatten());
         for w in waiting {
             self.answer(now, w.from, w.id, Err(AskError::Retry));
+        }
+        for renewal in std::mem::take(&mut self.leases.renewals) {
+            self.answer(now, renewal.from, renewal.id, Err(AskError::Retry));
         }
         self.leader.conf = old.conf;
         self.leader.moving = old.moving;
@@ -352,24 +352,9 @@ impl<I: Io> MemberCore<I> {
         self.outputs.push_back(MemberOutput::Reply { id: client, result });
     }
 
-    /// Proposes the end of leases that ran out.
-    pub(super) fn revoke_expired(&mut self, now: Time) {
-        if self.leader.since.is_none() || self.lessor.next_deadline().is_none_or(|d| d > now) {
-            return;
-        }
-        for id in self.lessor.expired(now, REVOKE_MAX) {
-            let request = RequestId::NOBODY;
-            let command = Command::LeaseRevoke { id };
-            // What is refused now is reported by the lessor again.
-            if let Ok(data) = (Envelope { request, command }).encode() {
-                let _ = self.raft.propose(now, data);
-            }
-        }
-    }
-
     /// The voter that has most of the log, to hand leadership to.
-    pub(super) fn best_successor(&self) -> Option<NodeId> {
-        let voters = self.raft.membership().voters.keys().copied().filter(|id| *id != self.config.id);
+    pub(super) fn best_successor(&self, except: &[NodeId]) -> Option<NodeId> {
+        let voters = self.raft.membership().voters.keys().copied().filter(|id| *id != self.config.id && !except.contains(id));
         let known = voters.filter_map(|id| self.raft.progress(id).map(|p| (p.recent_active, p.matched, id)));
         known.max().map(|(_, _, id)| id)
     }

@@ -6,6 +6,9 @@
 //! - `watches`: the updates of many watches in one queue;
 //! - `origin`: requests of this member's clients until they have their outcome;
 //! - `leader`: what it does for all while it leads;
+//! - `leases`: renewals, expiry and checkpoints of leases;
+//! - `disk`: notices a stalled disk, and hands leadership over;
+//! - `task`: long work beside the member's thread;
 //! - `apply`: committed entries into the store, checkpoints, compaction of the log;
 //! - `snapshot`: state to and from other members;
 //! - `recovery`: the state out of log and store, a table of cases;
@@ -26,9 +29,14 @@
 //!   A member that installs a snapshot loses sight of its own commands in flight: those time out.
 //!
 //! **Questions to the leader** (ReadIndex, lease keep-alive and time to live, node lease) all wait for a ReadIndex round of
-//! the leader; one round serves all that wait. Keep-alives too, so that a deposed leader renews nothing: the next leader
-//! gives leases their full time (plus an election time-out), after it has applied everything of earlier terms. Leases that
-//! ran out are proposed as `LeaseRevoke` by the leader; followers read no clock.
+//! the leader; one round serves all that wait. Keep-alives too, so that a deposed leader renews nothing. The next leader,
+//! once it has applied everything of earlier terms, gives each lease the time that its predecessor saved in the log, or else
+//! its full time plus an election time-out. Leases that ran out are proposed as `LeaseRevoke` by the leader; followers read
+//! no clock.
+//!
+//! **Nothing long runs on the member's thread.** A batch that may touch any number of keys, history for watchers that lag, and
+//! the chunks of snapshots are tasks. Heartbeats, votes, log writes and lease renewals go on meanwhile. Short batches are applied
+//! in place, which spares two thread switches, unless the disk is slow.
 //!
 //! **Order of durability.** Raft holds back what must wait for the disk. Applying changes memory. A checkpoint puts what
 //! was applied into the store's file, and is durable before the log gets its mark. The log keeps a tail for slow followers.
@@ -40,7 +48,7 @@
 //! | proposals are refused (`too many requests`) above | 128 MiB of unapplied entries |
 //!
 //! - Checkpoints and restores of snapshots are jobs beside the member's thread. Consensus goes on meanwhile (votes,
-//!   heartbeats, log writes and acknowledgements), so a slow disk costs no leader its office. During a checkpoint applying
+//!   heartbeats, log writes and acknowledgements), so a long checkpoint costs no leader its office. During a checkpoint applying
 //!   goes on too; only a restore makes it wait.
 //! - All members checkpoint at about the same place of the log, so at full speed everybody would feel it. So a checkpoint
 //!   takes most of the time until the next (as PostgreSQL's do), resting in between, unless memory fills up, the member
@@ -77,16 +85,19 @@
 mod alone;
 mod apply;
 mod core;
+mod disk;
 pub mod driver;
 pub mod envelope;
 pub mod handle;
 pub mod identity;
 pub mod job;
 mod leader;
+mod leases;
 mod origin;
 mod recovery;
 mod snapshot;
 pub mod stats;
+pub mod task;
 pub mod types;
 pub mod watches;
 

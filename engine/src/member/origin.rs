@@ -270,9 +270,13 @@ impl<I: Io> MemberCore<I> {
     fn propose_own(&mut self, now: Time) {
         let term = self.raft.term();
         while let Some(number) = self.origin.unsent.front().copied() {
-            if let Some(Pending { kind: Kind::Propose { data, sent: sent @ None, .. }, .. }) = self.origin.pending.get_mut(&number) {
-                match self.raft.propose(now, data.clone()) {
-                    Ok(_) => *sent = Some(Sent { term, at: now }),
+            if let Some(Pending { kind: Kind::Propose { data, sent: None, .. }, .. }) = self.origin.pending.get(&number) {
+                match self.append_command(now, data.clone()) {
+                    Ok(_) => {
+                        if let Some((_, sent)) = self.origin.pending.get_mut(&number).and_then(|p| p.offer(term)) {
+                            *sent = Some(Sent { term, at: now });
+                        }
+                    }
                     // Not leader, or handing over: wait for who comes. Busy: wait for commits.
                     Err(ProposeError::Busy) => break,
                     Err(_) => {

@@ -6,9 +6,10 @@
 
 use super::core::{GROUP, MemberCore};
 use super::job::{Spool, StoreJob};
+use super::task::Work;
 use super::types::{MemberConfig, MemberOutput, PeerMessage, SnapshotChunk, SnapshotProgress};
 use crate::io::Io;
-use crate::kv::{SnapshotReader, StoreError};
+use crate::kv::{SavedLeases, SnapshotReader, StoreError};
 use crate::raft::{Body, Message, SnapshotMeta};
 use crate::types::{Index, NodeId, Term, Time};
 use crate::wal::{LogBatch, SnapshotMark};
@@ -21,13 +22,35 @@ const SENDING_MAX: usize = 3;
 /// Without an acknowledgement for so long, the window is sent again.
 const RESEND: Duration = Duration::from_secs(1);
 
+/// Chunks that wait to be spooled; the sender's window is smaller.
+const UNSPOOLED_MAX: usize = 64;
+
+/// Reads a snapshot one chunk ahead, since the last chunk must say that it is the last.
+#[derive(Debug)]
+pub(super) struct ChunkSource {
+    reader: SnapshotReader,
+    ahead: Option<Bytes>,
+}
+
+impl ChunkSource {
+    /// Blocks. Afterwards `ahead` is `None` if that was the last chunk.
+    pub(super) fn read(&mut self) -> Result<Bytes, String> {
+        let mut next = || self.reader.next_chunk().map_err(|e| format!("read a snapshot: {e}"));
+        let chunk = match self.ahead.take() {
+            Some(chunk) => chunk,
+            None => next()?.unwrap_or_default(),
+        };
+        self.ahead = next()?;
+        Ok(chunk)
+    }
+}
+
 struct Sending {
     transfer: u64,
     term: Term,
-    reader: SnapshotReader,
+    /// `None` while a task has it, and after the last chunk.
+    source: Option<Box<ChunkSource>>,
     meta: SnapshotMeta,
-    /// Read ahead, since the last chunk must say that it is the last.
-    ahead: Option<Bytes>,
     /// Sent and not acknowledged.
     window: VecDeque<(u64, Bytes, bool)>,
     next: u64,
@@ -40,8 +63,14 @@ struct Receiving {
     transfer: u64,
     term: Term,
     meta: SnapshotMeta,
+    /// Chunks that have arrived, and that are in the spool.
     next: u64,
-    spool: Spool,
+    spooled: u64,
+    unspooled: VecDeque<Bytes>,
+    /// The last chunk has arrived.
+    complete: bool,
+    /// `None` before the first chunk, and while a task has it.
+    spool: Option<Spool>,
 }
 
 struct Installing {
@@ -56,6 +85,8 @@ pub(super) struct Transfers {
     next_transfer: u64,
     sending: BTreeMap<NodeId, Sending>,
     receiving: Option<Receiving>,
+    /// A task writes a chunk, perhaps of a transfer that has been given up.
+    spooling: bool,
     installing: Option<Installing>,
     /// The last one that was installed, in case the sender did not hear of it.
     installed: Option<(NodeId, u64)>,
@@ -64,7 +95,7 @@ pub(super) struct Transfers {
 impl Transfers {
     /// `first` is random, so that a restarted sender's transfers have other numbers.
     pub(super) fn new(first: u64) -> Self {
-        Self { next_transfer: first, sending: BTreeMap::new(), receiving: None, installing: None, installed: None }
+        Self { next_transfer: first, sending: BTreeMap::new(), receiving: None, spooling: false, installing: None, installed: None }
     }
 
     /// The oldest state that is being sent; its follower will need the log from there on.
@@ -93,60 +124,67 @@ impl<I: Io> MemberCore<I> {
             return Ok(());
         }
         // The log goes on from the last checkpoint, and to take one now would make everybody wait.
-        let mut reader = self.store.last_checkpoint().map_err(|e| format!("read a snapshot: {e}"))?;
+        let reader = self.store.last_checkpoint().map_err(|e| format!("read a snapshot: {e}"))?;
         let header = reader.header();
         let membership = match &header.membership {
             Some(bytes) => postcard::from_bytes(bytes).map_err(|e| format!("decode membership: {e}"))?,
             None => return Err("the store has no membership".into()),
         };
         let meta = SnapshotMeta { index: header.index, term: header.term, membership };
-        let ahead = reader.next_chunk().map_err(|e| format!("read a snapshot: {e}"))?;
+        let source = Some(Box::new(ChunkSource { reader, ahead: None }));
         let transfer = self.transfers.next_transfer;
         self.transfers.next_transfer = transfer.wrapping_add(1);
         tracing::info!(to = %format_args!("{:016x}", to.0), index = meta.index.0, "snapshot: start to send");
         let window = VecDeque::new();
         let term = self.raft.term();
-        let sending = Sending { transfer, term, reader, meta, ahead, window, next: 0, progress_at: now, sent_at: now };
+        let sending = Sending { transfer, term, source, meta, window, next: 0, progress_at: now, sent_at: now };
         self.transfers.sending.insert(to, sending);
         Ok(())
     }
 
-    /// Fills windows, sends again, gives up.
-    pub(super) fn drive_transfers(&mut self, now: Time) -> Result<(), String> {
+    /// Fills windows, sends again, gives up; spools and installs.
+    pub(super) fn drive_transfers(&mut self, now: Time) {
+        self.drive_receiving(now);
         let targets: Vec<NodeId> = self.transfers.sending.keys().copied().collect();
         for to in targets {
             let Some(s) = self.transfers.sending.get(&to) else { continue };
             if !self.leads() || s.term != self.raft.term() || now.since(s.progress_at) >= self.config.snapshot_stall {
                 self.end_transfer(now, to, false);
             } else {
-                self.fill_window(now, to)?;
+                self.fill_window(now, to);
             }
         }
-        Ok(())
     }
 
-    fn fill_window(&mut self, now: Time, to: NodeId) -> Result<(), String> {
-        let Some(s) = self.transfers.sending.get_mut(&to) else { return Ok(()) };
-        let mut out = Vec::new();
-        if now.since(s.sent_at) >= RESEND && !s.window.is_empty() {
-            s.sent_at = now;
-            out.extend(s.window.iter().cloned());
+    fn fill_window(&mut self, now: Time, to: NodeId) {
+        let Some(s) = self.transfers.sending.get_mut(&to) else { return };
+        if s.window.len() < self.config.snapshot_window_max
+            && let Some(source) = s.source.take()
+        {
+            self.tasks.start(Work::ReadChunk((to, s.transfer), source));
         }
-        while s.window.len() < self.config.snapshot_window_max {
-            let Some(data) = s.ahead.take() else { break };
-            s.ahead = s.reader.next_chunk().map_err(|e| format!("read a snapshot: {e}"))?;
-            let chunk = (s.next, data, s.ahead.is_none());
-            s.next += 1;
-            s.sent_at = now;
-            s.window.push_back(chunk.clone());
-            out.push(chunk);
+        if now.since(s.sent_at) >= RESEND {
+            self.send_window(now, to, 0);
         }
-        let (transfer, term, meta) = (s.transfer, s.term, s.meta.clone());
-        for (seq, data, last) in out {
-            let chunk = SnapshotChunk { transfer, term, meta: meta.clone(), seq, data, last };
-            self.send(to, PeerMessage::Snapshot(chunk));
+    }
+
+    /// Sends the chunks of the window but for the first `skip`.
+    fn send_window(&mut self, now: Time, to: NodeId, skip: usize) {
+        let Some(s) = self.transfers.sending.get_mut(&to) else { return };
+        s.sent_at = now;
+        for (seq, data, last) in s.window.iter().skip(skip).cloned() {
+            let chunk = SnapshotChunk { transfer: s.transfer, term: s.term, meta: s.meta.clone(), seq, data, last };
+            self.outputs.push_back(MemberOutput::Send { to, msg: PeerMessage::Snapshot(chunk) });
         }
-        Ok(())
+    }
+
+    pub(super) fn on_chunk_read(&mut self, now: Time, (to, transfer): (NodeId, u64), source: Box<ChunkSource>, data: Bytes) {
+        let Some(s) = self.transfers.sending.get_mut(&to).filter(|s| s.transfer == transfer) else { return };
+        s.source = source.ahead.is_some().then_some(source);
+        let sent = s.window.len();
+        s.window.push_back((s.next, data, s.source.is_none()));
+        s.next += 1;
+        self.send_window(now, to, sent);
     }
 
     fn end_transfer(&mut self, now: Time, to: NodeId, ok: bool) {
@@ -193,47 +231,71 @@ impl<I: Io> MemberCore<I> {
             return self.acknowledge(from, transfer, SnapshotProgress::Refused);
         }
         let Some(r) = &mut self.transfers.receiving else { return };
-        if chunk.seq == r.next {
-            if let Err(e) = r.spool.push(&chunk.data) {
-                tracing::warn!(error = %e, "snapshot: spool");
-                self.transfers.receiving = None;
-                return self.acknowledge(from, transfer, SnapshotProgress::Refused);
-            }
-            r.next += 1;
-            if chunk.last {
-                return self.install(now);
-            }
+        if chunk.seq == r.next && !r.complete && r.unspooled.len() < UNSPOOLED_MAX {
+            r.unspooled.push_back(chunk.data);
+            (r.next, r.complete) = (r.next + 1, chunk.last);
+        } else if !self.disk.is_stalled() {
+            // A member whose disk hangs stays silent, so that the sender gives up and lets its log go.
+            let spooled = r.spooled;
+            self.acknowledge(from, transfer, SnapshotProgress::Received(spooled));
         }
-        let next = r.next;
-        self.acknowledge(from, transfer, SnapshotProgress::Received(next));
     }
 
     fn begin_receiving(&mut self, now: Time, from: NodeId, chunk: &SnapshotChunk) -> bool {
         if !self.raft.begin_snapshot_install(now, from, chunk.term, &chunk.meta) || chunk.meta.index <= self.applied {
             return false;
         }
-        let spool = match Spool::new(self.config.spool_dir.as_deref()) {
-            Ok(spool) => spool,
-            Err(e) => {
-                tracing::warn!(error = %e, "snapshot: make the spool");
-                return false;
-            }
-        };
         let (transfer, term, meta) = (chunk.transfer, chunk.term, chunk.meta.clone());
-        self.transfers.receiving = Some(Receiving { from, transfer, term, meta, next: 0, spool });
+        let fresh = Receiving { from, transfer, term, meta, next: 0, spooled: 0, unspooled: VecDeque::new(), complete: false, spool: None };
+        if let Some(spool) = self.transfers.receiving.replace(fresh).and_then(|old| old.spool) {
+            self.tasks.start(Work::Discard(spool));
+        }
         true
+    }
+
+    /// Spools the next chunk, or installs the snapshot once all are spooled and nothing else works on the store.
+    fn drive_receiving(&mut self, now: Time) {
+        let busy = self.job || self.watches_busy();
+        let Some(r) = self.transfers.receiving.as_mut().filter(|_| !self.transfers.spooling) else { return };
+        if let Some(data) = r.unspooled.pop_front() {
+            self.transfers.spooling = true;
+            self.tasks.start(Work::Spool((r.from, r.transfer), r.spool.take(), self.config.spool_dir.clone(), data));
+        } else if r.complete && !busy {
+            self.install(now);
+        }
+    }
+
+    pub(super) fn on_spooled(&mut self, (from, transfer): (NodeId, u64), spool: std::io::Result<Spool>) {
+        self.transfers.spooling = false;
+        let current = self.transfers.receiving.as_mut().filter(|r| (r.from, r.transfer) == (from, transfer));
+        match (current, spool) {
+            (Some(r), Ok(spool)) => {
+                r.spool = Some(spool);
+                r.spooled += 1;
+                let spooled = r.spooled;
+                self.acknowledge(from, transfer, SnapshotProgress::Received(spooled));
+            }
+            (Some(_), Err(e)) => {
+                tracing::warn!(error = %e, "snapshot: spool");
+                self.transfers.receiving = None;
+                self.acknowledge(from, transfer, SnapshotProgress::Refused);
+            }
+            (None, Ok(spool)) => self.tasks.start(Work::Discard(spool)),
+            (None, Err(_)) => {}
+        }
     }
 
     /// All chunks are here. The log may have caught up by itself meanwhile: then they are not wanted any more.
     fn install(&mut self, now: Time) {
-        let Some(r) = self.transfers.receiving.take() else { return };
-        let wanted = r.meta.index > self.applied && !self.job && self.raft.begin_snapshot_install(now, r.from, r.term, &r.meta);
-        if !wanted {
-            return self.acknowledge(r.from, r.transfer, SnapshotProgress::Refused);
+        let Some(Receiving { from, transfer, term, meta, next, spool: Some(spool), .. }) = self.transfers.receiving.take() else { return };
+        // Raft may have an answer to send.
+        self.again = true;
+        if meta.index <= self.applied || !self.raft.begin_snapshot_install(now, from, term, &meta) {
+            self.tasks.start(Work::Discard(spool));
+            return self.acknowledge(from, transfer, SnapshotProgress::Refused);
         }
-        self.acknowledge(r.from, r.transfer, SnapshotProgress::Received(r.next));
-        self.transfers.installing = Some(Installing { from: r.from, transfer: r.transfer, chunks: r.next, meta: r.meta });
-        self.start_job(StoreJob::Restore(r.spool));
+        self.transfers.installing = Some(Installing { from, transfer, chunks: next, meta });
+        self.start_job(StoreJob::Restore(spool));
     }
 
     /// The store holds the snapshot, durably. If the power fails before the log's mark is durable, recovery
@@ -262,6 +324,8 @@ impl<I: Io> MemberCore<I> {
         self.attributes = self.store.member_attributes().map_err(|e| format!("read member attributes: {e}"))?;
         self.refresh_members();
         self.hub.on_restore(&self.store);
+        self.leases.saved = SavedLeases::default();
+        self.leases.on_applied(meta.index);
         // Outcomes of this member's own commands may be in the snapshot, where nobody finds them; the term rule
         // must not take those for lost, so it is not applied here: they time out.
         self.forget_sent();
@@ -275,8 +339,8 @@ impl<I: Io> MemberCore<I> {
         Ok(())
     }
 
-    /// While its state is being replaced a member does not stand for election, not even when asked to.
+    /// While its state is being replaced or its disk is slow, a member does not take leadership over.
     pub(super) fn campaign_held(&self, msg: &Message) -> bool {
-        self.transfers.installing() && matches!(msg.body, Body::TimeoutNow)
+        (self.transfers.installing() || self.disk.is_suspect()) && matches!(msg.body, Body::TimeoutNow)
     }
 }

@@ -3,7 +3,7 @@
 use crate::histogram::{Histogram, HistogramView};
 use crate::types::NodeId;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ const ROUND_TRIP_FIRST_BOUND_US: u64 = 100;
 /// Leases' times, from one second on, as etcd's.
 const LEASE_BOUNDS: u32 = 24;
 const LEASE_FIRST_BOUND_US: u64 = 1_000_000;
+/// Entries that took longer than this to apply are slow (etcd `--experimental-warning-apply-duration`).
+const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 /// How long heartbeats and their answers took, by peer. Behind a lock: there are some in a second.
 #[derive(Debug, Default)]
@@ -64,6 +66,8 @@ pub struct Stats {
     pub applied: AtomicU64,
     /// Entries applied in a turn of the member's that took long.
     pub slow_applies: AtomicU64,
+    /// How often the disk stalled.
+    pub disk_stalls: AtomicU64,
     /// Bytes written to the log.
     pub log_bytes: AtomicU64,
     /// Linearizable reads of this member's clients that ran out of time.
@@ -84,6 +88,15 @@ pub struct Stats {
     pub slow_watchers: AtomicU64,
     /// Events that wait for room on their streams.
     pub pending_events: AtomicU64,
+}
+
+impl Stats {
+    /// So many entries were applied together, which took so long.
+    pub(super) fn count_applied(&self, entries: u64, took: Duration) {
+        if took > SLOW_APPLY {
+            self.slow_applies.fetch_add(entries, Ordering::Relaxed);
+        }
+    }
 }
 
 /// Shared by the member and its readers.

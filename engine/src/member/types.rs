@@ -49,6 +49,8 @@ pub struct MemberConfig {
     pub wal: crate::wal::WalConfig,
     /// Where a snapshot that arrives is kept until it is complete; `None`: in memory.
     pub spool_dir: Option<std::path::PathBuf>,
+    /// Directories whose disks are probed with a small write, twice in an election time-out.
+    pub probe_dirs: Vec<std::path::PathBuf>,
     /// Become the only member of the cluster, with all that log and store hold (etcd `--force-new-cluster`).
     pub force_new_cluster: bool,
     /// A snapshot transfer without progress for so long is given up.
@@ -78,6 +80,7 @@ impl Default for MemberConfig {
             snapshot_window_max: 4,
             wal: crate::wal::WalConfig::default(),
             spool_dir: None,
+            probe_dirs: Vec::new(),
             force_new_cluster: false,
             snapshot_stall: Duration::from_secs(10),
             stats: super::stats::SharedStats::default(),
@@ -204,6 +207,8 @@ pub struct MemberStatus {
     pub membership: Membership,
     /// Set once the member has stopped, with the cause.
     pub stopped: Option<String>,
+    /// Its disk hangs or refuses writes.
+    pub disk_stalled: bool,
 }
 
 impl MemberStatus {

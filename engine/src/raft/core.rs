@@ -36,6 +36,14 @@ pub struct RaftCore {
     pub(super) election_at: Time,
     /// When this node was started: what it promised before, it has forgotten.
     pub(super) started: Time,
+    /// Started with a log from earlier elections, which may be an older copy that lacks votes.
+    pub(super) restarted: bool,
+    /// The log is known to equal the current leader's up to here, by appends since this node was started.
+    pub(super) verified: Index,
+    /// What a log must reach to hold everything that this node knows to be committed: last term, last index.
+    pub(super) floor: (Term, Index),
+    /// The driver forbids campaigns; see [`RaftCore::hold_campaigns`].
+    pub(super) campaigns_held: bool,
     pub(super) writes: Writes,
     pub(super) out: Outbox,
     announced: Option<RoleChange>,
@@ -131,6 +139,10 @@ impl Outbox {
             last.body = body;
             return;
         }
+        // The latest reply confirms all earlier rounds, so a hung disk does not make this queue grow.
+        if matches!(body, Body::HeartbeatReply { .. }) {
+            self.held.retain(|(s, t, held)| (*s, *t) != (seq, to) || !matches!(held.body, Body::HeartbeatReply { .. }));
+        }
         self.held.push_back((seq, to, Message { term, body }));
     }
 
@@ -171,6 +183,10 @@ impl RaftCore {
             leader: None,
             heard: None,
             started: now,
+            restarted: term > Term(1),
+            verified: Index(0),
+            floor: (Term(0), Index(0)),
+            campaigns_held: false,
             election_at: now,
             writes: Writes { commit: hard.commit, ..Writes::default() },
             out: Outbox::default(),
@@ -194,6 +210,18 @@ impl RaftCore {
         self.now = now;
         self.check_proposal(data.len())?;
         Ok(self.append_own(EntryKind::Normal, data))
+    }
+
+    /// Appends a no-op entry that carries `data` for the driver. Flow control does not apply: the driver bounds these.
+    ///
+    /// # Errors
+    /// This node does not lead, or is handing over.
+    pub fn propose_noop(&mut self, now: Time, data: Bytes) -> Result<Index, ProposeError> {
+        self.now = now;
+        match self.check_proposal(0) {
+            Ok(()) | Err(ProposeError::Busy) => Ok(self.append_own(EntryKind::Noop, data)),
+            Err(e) => Err(e),
+        }
     }
 
     pub(super) fn check_proposal(&self, bytes: usize) -> Result<(), ProposeError> {
@@ -252,10 +280,10 @@ impl RaftCore {
         if now < self.election_at {
             return;
         }
-        if self.is_promotable() {
+        if self.may_campaign() {
             self.campaign(self.config.pre_vote);
         } else {
-            self.leader = None; // silent for too long; a learner waits for whoever comes
+            self.leader = None; // silent for too long; wait for whoever comes
             self.reset_election_timer();
         }
     }
@@ -384,6 +412,16 @@ impl RaftCore {
     /// latter, the one node whose log is long enough might not stand (thesis, section 4.2.2).
     pub(super) fn is_promotable(&self) -> bool {
         self.log.may_count(self.config.id)
+    }
+
+    /// Whether this node may start a campaign now.
+    pub(super) fn may_campaign(&self) -> bool {
+        self.is_promotable() && !self.campaigns_held && self.reaches_floor(self.log.last(), self.log.last_term())
+    }
+
+    /// While `held`, this node starts no campaign, not even at the leader's request. It still votes.
+    pub fn hold_campaigns(&mut self, held: bool) {
+        self.campaigns_held = held;
     }
 }
 

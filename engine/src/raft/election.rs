@@ -36,6 +36,7 @@ impl RaftCore {
         }
         self.leader = leader;
         self.heard = None;
+        self.verified = Index(0);
         self.reset_election_timer();
     }
 
@@ -81,8 +82,17 @@ impl RaftCore {
         }
     }
 
+    /// Whether a candidate's log holds at least what this node's does, and what this node knows to be committed.
+    fn is_electable(&self, last: Index, last_term: Term) -> bool {
+        self.log.is_covered_by(last, last_term) && self.reaches_floor(last, last_term)
+    }
+
+    pub(super) fn reaches_floor(&self, last: Index, last_term: Term) -> bool {
+        last_term >= self.floor.0 && last >= self.floor.1
+    }
+
     pub(super) fn on_pre_vote(&mut self, from: NodeId, next: Term, last: Index, last_term: Term) {
-        let granted = next > self.term && self.log.is_covered_by(last, last_term);
+        let granted = next > self.term && self.is_electable(last, last_term);
         self.out.send(self.term, from, Body::PreVoteReply { next, granted });
         if next > self.term && !granted {
             self.hurry_election();
@@ -95,7 +105,7 @@ impl RaftCore {
         // It has missed the leader as long as the candidate has, or it would not have heard the question: unless it has just been
         // started, and there is one that it has not heard yet.
         let silent = self.leader.is_some() || self.now >= self.started.after(self.config.election_timeout);
-        if !silent || !self.config.pre_vote || !matches!(self.state, State::Follower) || !self.is_promotable() {
+        if !silent || !self.config.pre_vote || !matches!(self.state, State::Follower) || !self.may_campaign() {
             return;
         }
         if self.members().voters.len() <= 3 {
@@ -107,7 +117,7 @@ impl RaftCore {
 
     pub(super) fn on_vote(&mut self, from: NodeId, last: Index, last_term: Term) {
         let free = self.vote == Some(from) || (self.vote.is_none() && self.leader.is_none());
-        if !free || !self.log.is_covered_by(last, last_term) {
+        if !free || !self.is_electable(last, last_term) {
             return self.out.send(self.term, from, Body::VoteReply { granted: false });
         }
         if self.vote.is_none() {
@@ -185,7 +195,8 @@ impl RaftCore {
         let timeout = self.config.election_timeout;
         let heard = self.heard.is_some_and(|at| now < at.after(timeout));
         // A node that was just started may have heard a leader, which relies on that, before it died.
-        let fresh = self.config.lease_reads && now < self.started.after(timeout);
+        // If its disk is an older copy, it must also hear that leader before it votes a second time in the leader's term.
+        let fresh = (self.config.lease_reads || self.restarted) && now < self.started.after(timeout);
         matches!(self.state, State::Leader(_)) || (self.leader.is_some() && heard) || fresh
     }
 
@@ -207,6 +218,8 @@ impl RaftCore {
         if self.leader != Some(from) || !self.is_promotable() {
             return self.ignore("TimeoutNow, but not from the leader to a voter");
         }
-        self.start_campaign(false, true);
+        if self.may_campaign() {
+            self.start_campaign(false, true);
+        }
     }
 }

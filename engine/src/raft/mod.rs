@@ -92,6 +92,16 @@
 //! is right while no two clocks run more than 10 % apart. A handed-over leadership has no lease, and a voter that was just
 //! started gives nobody a vote for a time-out, since it has forgotten whom it heard. `read.rs` has the argument.
 //!
+//! **A node whose disk was replaced by an older copy** has lost entries and votes, which Raft assumes never happens.
+//!
+//! - It takes a heartbeat's commit index only for entries that it has compared with this leader's. Otherwise it refuses, and
+//!   the leader forgets the match index and probes again.
+//! - It neither campaigns nor votes with a log that lacks what it has heard to be committed (`floor`).
+//! - After any restart it grants no vote for an election time-out, so that a living leader reaches it first, and it counts
+//!   that leader as its vote in the term.
+//! - If no leader reaches it, it cannot know. It then votes by its old log, and entries that only it and the missing nodes
+//!   held can be lost.
+//!
 //! **The commit index in `HardState`** is a hint that rides along with other writes; it never causes one.
 //!
 //! **Back-off after divergence** jumps by term on both sides (binary search), so it takes a few round trips however long

@@ -17,6 +17,7 @@ impl RaftCore {
             return self.ignore(reason);
         }
         let end = Index(prev.0 + entries.len() as u64);
+        self.floor.1 = self.floor.1.max(commit);
         // What is committed here is the same there: only the rest needs a look.
         let (mut prev, mut prev_term) = (prev, prev_term);
         let known = self.log.commit();
@@ -47,16 +48,27 @@ impl RaftCore {
             }
             self.log.append(entry);
         }
+        self.verified = self.verified.max(end);
         self.log.commit_to(commit.min(end));
         self.promise(from, end, Body::AppendOk { matched: end });
     }
 
-    /// A commit index that the leader has capped at what this node is known to hold.
-    pub(super) fn follow_commit(&mut self, commit: Index) {
-        if commit > self.log.last() {
-            return self.ignore("commit index past the end of the log");
+    /// Follows a commit index that the leader has capped at what this node acknowledged. That alone proves nothing: the log
+    /// may since have been replaced by an older copy, which ends earlier or holds entries that were later overwritten.
+    pub(super) fn follow_commit(&mut self, from: NodeId, commit: Index) {
+        if commit <= self.verified.max(self.log.commit()) || self.log.term_at(commit) == Some(self.term) {
+            return self.log.commit_to(commit);
         }
-        self.log.commit_to(commit);
+        self.floor.1 = self.floor.1.max(commit);
+        if commit > self.log.last() {
+            // The lost entries' terms are unknown. Only a log that reaches this term is sure to hold them.
+            self.floor.0 = self.term;
+            self.ignore("commit index past the end of the log");
+        }
+        let hint = Index(commit.0 - 1).min(self.log.last());
+        if let Some(hint_term) = self.log.term_at(hint) {
+            self.out.send(self.term, from, Body::AppendRefused { prev: commit, hint, hint_term });
+        }
     }
 }
 
@@ -107,8 +119,21 @@ impl RaftCore {
         let now = self.now;
         let Some(peer) = self.peer(from) else { return };
         peer.heard = Some(now);
+        // The follower lacks entries that it acknowledged. A refusal that was overtaken looks the same; it costs one probe.
+        let lost = agreed < peer.matched;
+        if lost {
+            tracing::warn!(
+                member = format_args!("{:016x}", from.0),
+                acknowledged = peer.matched.0,
+                has = agreed.0,
+                "a member has lost log entries that it acknowledged (was its data directory restored from a backup?); sending them again"
+            );
+            peer.matched = Index(0);
+            peer.commit_sent = Index(0);
+        }
         let stale = match peer.state {
             ProgressState::Snapshot => true,
+            _ if lost => false,
             ProgressState::Replicate => prev <= peer.matched,
             ProgressState::Probe => prev != Index(peer.next.0 - 1),
         };

@@ -38,6 +38,7 @@ impl RaftCore {
             return false;
         }
         let commit = self.log.commit();
+        self.floor.1 = self.floor.1.max(meta.index);
         if meta.index <= commit {
             self.promise(from, commit, Body::AppendOk { matched: commit });
             return false;

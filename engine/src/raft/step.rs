@@ -38,13 +38,13 @@ impl RaftCore {
             }
             Body::Heartbeat { commit, round } => {
                 if self.accept_leader(from) {
-                    self.follow_commit(commit);
+                    self.follow_commit(from, commit);
                     self.promise(from, crate::types::Index(0), Body::HeartbeatReply { round });
                 }
             }
             Body::Commit { commit } => {
                 if self.accept_leader(from) {
-                    self.follow_commit(commit);
+                    self.follow_commit(from, commit);
                 }
             }
             Body::AppendOk { matched } => self.on_append_ok(from, matched),
@@ -102,6 +102,8 @@ impl RaftCore {
         if self.leader.is_none() {
             self.become_follower(Some(from));
         }
+        // This term has its leader. A node that lost its vote with an older copy of its disk must not elect a second one.
+        self.vote.get_or_insert(from);
         self.heard = Some(self.now);
         self.reset_election_timer();
         true

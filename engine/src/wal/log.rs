@@ -292,7 +292,10 @@ impl<I: Io> Wal<I> {
                 floor = Some(done.floor);
             }
         }
-        floor.map_or(Ok(()), |floor| self.segments.retire(&mut self.io, floor))
+        if let Some(floor) = floor {
+            self.segments.retire(floor);
+        }
+        Ok(())
     }
 
     /// Starts batches for as long as depth and segments allow; whether any was started.

@@ -58,8 +58,8 @@ fn create<I: Io>(io: &mut I, config: &WalConfig, found: &[u64]) -> Result<Start<
     }
     let log_id = if config.log_id == 0 { rand::random::<u64>() | 1 } else { config.log_id };
     let mut segments = Segments::new(log_id, config.segment_bytes, [], []);
-    segments.prepare(io, 1)?;
     while segments.highest() == 0 {
+        segments.prepare(io, 1)?;
         let mut done = Vec::new();
         io.wait().map_err(WalError::io("prepare the first segment"))?;
         io.reap(&mut done).map_err(WalError::io("prepare the first segment"))?;

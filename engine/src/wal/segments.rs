@@ -8,8 +8,9 @@
 
 use super::format::{SEGMENT_HEADER_BYTES, SegmentHeader, segment_name};
 use super::types::WalError;
-use crate::io::{AlignedBuf, Io, IoOp, ZERO_BYTES_MAX};
+use crate::io::{AlignedBuf, DirChange, Io, IoOp, ZERO_BYTES_MAX};
 use std::collections::BTreeMap;
+use std::task::Poll;
 
 /// Tokens of preparation; batches use their numbers, which are far below.
 pub const PREPARE_TOKEN: u64 = 1 << 62;
@@ -25,6 +26,8 @@ pub struct Segments<F> {
     /// Below the durable floor, by number, with their handles and sizes.
     retired: BTreeMap<u64, Option<F>>,
     preparing: Option<Preparing<F>>,
+    /// The change of the directory that is under way.
+    changing: Option<DirChange>,
 }
 
 struct Preparing<F> {
@@ -55,6 +58,7 @@ impl<F: Copy + std::fmt::Debug + PartialEq> Segments<F> {
             ready: live.into_iter().map(|s| (s, None)).collect(),
             retired: retired.into_iter().map(|s| (s, None)).collect(),
             preparing: None,
+            changing: None,
         }
     }
 
@@ -82,47 +86,55 @@ impl<F: Copy + std::fmt::Debug + PartialEq> Segments<F> {
         }
     }
 
-    /// All segments below `floor` are superfluous, durably.
-    pub fn retire<I: Io<File = F>>(&mut self, io: &mut I, floor: u64) -> Result<(), WalError> {
+    /// All segments below `floor` are superfluous, durably. [`Self::prepare`] removes or recycles them.
+    pub fn retire(&mut self, floor: u64) {
         let live = self.ready.split_off(&floor);
         self.retired.append(&mut std::mem::replace(&mut self.ready, live));
-        while self.retired.len() > RETIRED_MAX {
-            // The lowest first: what is left stays contiguous, whatever part of this a power cut keeps.
-            let Some((segment, file)) = self.retired.pop_first() else { break };
-            if let Some(file) = file {
-                io.close(file);
-            }
-            let name = segment_name(segment);
-            io.remove(&name).map_err(WalError::io(format!("remove segment {name}")))?;
-        }
-        Ok(())
     }
 
-    /// Starts preparing the segment after the highest one, if that is at or below `wanted` and nothing is
-    /// being prepared.
+    /// Removes surplus segments, and starts preparing the segment after the highest one if that is at or below `wanted` and
+    /// nothing is being prepared. Never waits for a change of the directory: the next call goes on with it.
     pub fn prepare<I: Io<File = F>>(&mut self, io: &mut I, wanted: u64) -> Result<(), WalError> {
-        if self.preparing.is_some() || self.highest() >= wanted {
-            return Ok(());
-        }
-        let segment = self.highest() + 1;
-        let name = segment_name(segment);
-        while let Some((old, file)) = self.retired.pop_first() {
-            let old_name = segment_name(old);
-            let file = match file {
-                Some(file) => file,
-                None => io.open(&old_name, false).map_err(WalError::io(format!("open segment {old_name}")))?,
-            };
-            if io.len(file).map_err(WalError::io(format!("stat segment {old_name}")))? == self.segment_bytes {
-                io.rename(&old_name, &name).map_err(WalError::io(format!("rename segment {old_name} to {name}")))?;
-                self.preparing = Some(Preparing { segment, file, step: Step::SyncRename });
-                return self.start(io);
+        loop {
+            if self.changing.is_none() {
+                self.changing = self.next_change(io, wanted)?;
             }
-            io.close(file);
-            io.remove(&old_name).map_err(WalError::io(format!("remove segment {old_name}")))?;
+            let Some(change) = &self.changing else { return Ok(()) };
+            let Poll::Ready(result) = io.poll_change(change) else { return Ok(()) };
+            let (action, next) = match change {
+                DirChange::Create(name) => (format!("create segment {name}"), Some((name, Step::Zero(0)))),
+                DirChange::Rename(old, name) => (format!("rename segment {old} to {name}"), Some((name, Step::SyncRename))),
+                DirChange::Remove(name) => (format!("remove segment {name}"), None),
+            };
+            result.map_err(WalError::io(action))?;
+            if let Some((name, step)) = next {
+                let file = io.open(name, false).map_err(WalError::io(format!("open segment {name}")))?;
+                self.preparing = Some(Preparing { segment: self.highest() + 1, file, step });
+                if matches!(step, Step::Zero(_)) { self.advance(io) } else { self.start(io) }?;
+            }
+            self.changing = None;
         }
-        let file = io.open(&name, true).map_err(WalError::io(format!("create segment {name}")))?;
-        self.preparing = Some(Preparing { segment, file, step: Step::Zero(0) });
-        self.advance(io)
+    }
+
+    fn next_change<I: Io<File = F>>(&mut self, io: &mut I, wanted: u64) -> Result<Option<DirChange>, WalError> {
+        let surplus = self.retired.len() > RETIRED_MAX;
+        if !surplus && (self.preparing.is_some() || self.highest() >= wanted) {
+            return Ok(None);
+        }
+        let name = segment_name(self.highest() + 1);
+        // The lowest first: what is left stays contiguous, whatever part of this a power cut keeps.
+        let Some((old, file)) = self.retired.pop_first() else { return Ok(Some(DirChange::Create(name))) };
+        let old = segment_name(old);
+        if let Some(file) = file {
+            io.close(file);
+        }
+        if surplus {
+            return Ok(Some(DirChange::Remove(old)));
+        }
+        let file = io.open(&old, false).map_err(WalError::io(format!("open segment {old}")))?;
+        let len = io.len(file).map_err(WalError::io(format!("stat segment {old}")));
+        io.close(file);
+        Ok(Some(if len? == self.segment_bytes { DirChange::Rename(old, name) } else { DirChange::Remove(old) }))
     }
 
     /// Takes in that the operation in flight is done.

@@ -11,6 +11,9 @@ use pb::cluster_server::Cluster;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
+/// How long the member list of a member that has just started waits for that member's own entry.
+const PUBLISH_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(1);
+
 /// How often it is tried to promote a learner that was added as a voter.
 const PROMOTE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -111,6 +114,9 @@ impl Cluster for Api {
 
     async fn member_list(&self, request: Request<pb::MemberListRequest>) -> Result<Response<pb::MemberListResponse>, Status> {
         self.admit_named(&request).await?;
+        if self.has_leader() {
+            let _ = tokio::time::timeout(PUBLISH_WAIT_MAX, self.published()).await;
+        }
         let membership = self.handle().members(request.into_inner().linearizable).await.map_err(ApiError::from)?;
         Ok(Response::new(pb::MemberListResponse { header: Some(self.cluster_header()), members: members(&membership) }))
     }

@@ -6,6 +6,7 @@ use super::auth::Caller;
 use super::metrics::StreamApi;
 use super::pb::etcdserverpb as pb;
 use super::status::ApiError;
+use brickraft_engine::kv::Store;
 use brickraft_engine::kv::auth::Grants;
 use brickraft_engine::kv::types::{Command, KvError};
 use brickraft_engine::member::MemberError;
@@ -130,7 +131,8 @@ impl Lease for Api {
     async fn lease_leases(&self, request: Request<pb::LeaseLeasesRequest>) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let (caller, _) = self.caller(request);
         caller.check_user().await?;
-        let leases = self.handle().store().leases().map_err(MemberError::from).map_err(ApiError::from)?;
+        let leases = self.handle().read_store(Store::leases).await.map_err(ApiError::from)?;
+        let leases = leases.map_err(MemberError::from).map_err(ApiError::from)?;
         for lease in &leases {
             caller.check_lease(lease.id, Grants::read).await?;
         }

@@ -11,12 +11,17 @@ use brickraft_engine::types::NodeId;
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 use pb::maintenance_server::Maintenance;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+/// Among the errors of a status.
+const DISK_STALLED: &str = "etcdserver: disk stalled";
 /// Portions of a snapshot that wait for a slow client.
 const SNAPSHOT_QUEUE_MAX: usize = 4;
+/// How long a write at the quota waits for compacted history to be removed.
+const COLLECT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 fn alarm_member(alarm: Alarm) -> pb::AlarmMember {
     pb::AlarmMember { member_id: alarm.member.0, alarm: i32::from(alarm.kind as u8) }
@@ -37,6 +42,21 @@ impl Api {
     pub(super) async fn check_quota(&self, command: &Command) -> Result<(), ApiError> {
         if self.has_room(command) {
             return Ok(());
+        }
+        // Another member may have taken a compaction that is not applied here yet.
+        self.handle().read_index().await?;
+        // Space that a compaction has freed must not raise the alarm again before it is collected.
+        let store = self.handle().store();
+        let compacted = store.compact_revision(Keyspace::User);
+        let deadline = tokio::time::Instant::now() + COLLECT_WAIT_MAX;
+        loop {
+            let collected = store.collected_revision(Keyspace::User) >= compacted;
+            if self.has_room(command) {
+                return Ok(());
+            } else if collected || tokio::time::Instant::now() >= deadline {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let quota = self.settings().quota_bytes;
         let alarm = Alarm { member: NodeId(self.0.member_id), kind: AlarmType::NoSpace };
@@ -136,6 +156,9 @@ impl Maintenance for Api {
         if status.leader.is_none() {
             errors.push(MemberError::NoLeader.to_string());
         }
+        if status.disk_stalled {
+            errors.push(DISK_STALLED.to_owned());
+        }
         errors.extend(self.handle().store().alarms().into_iter().map(alarm_text));
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.header(status.revision)),
@@ -156,7 +179,14 @@ impl Maintenance for Api {
 
     async fn defragment(&self, request: Request<pb::DefragmentRequest>) -> Result<Response<pb::DefragmentResponse>, Status> {
         self.admit_root(&request).await?;
-        // The store reuses free space as it goes: nothing to do, and nothing to stop the world for.
+        // This member may not have applied the compaction that the client has just made at another one.
+        if self.has_leader() {
+            let _ = self.handle().read_index().await;
+        }
+        let store = self.handle().store().clone();
+        let done = tokio::task::spawn_blocking(move || store.defragment()).await;
+        let done = done.map_err(|_| ApiError::Internal("defragmentation was given up"))?;
+        done.map_err(MemberError::from).map_err(ApiError::from)?;
         // etcd's answer has no header, and clients' tests know that.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }

@@ -336,6 +336,12 @@ fn server(page: &mut Page, api: &Api, metrics: &Metrics) {
     page.gauge("etcd_server_has_leader", "Whether a leader is known. 1 is known, 0 is not.", u8::from(status.leader.is_some()));
     page.gauge("etcd_server_is_leader", "Whether this member leads. 1 if it does, 0 otherwise.", u8::from(status.is_leader()));
     page.gauge("etcd_server_is_learner", "Whether this member is a learner. 1 if it is, 0 otherwise.", u8::from(status.is_learner));
+    page.gauge(
+        "brickraft_store_disk_stalled",
+        "1 while the data directory's disk hangs or refuses writes, else 0.",
+        u8::from(status.disk_stalled),
+    );
+    page.counter("brickraft_store_disk_stalls_total", "Times that the data directory's disk stalled.", load(&metrics.member.disk_stalls));
     page.counter("etcd_server_leader_changes_seen_total", "Changes of leader that this member saw.", load(&metrics.member.leader_changes));
     // The status is shown when something else changes in it.
     let committed = load(&metrics.member.committed).max(status.committed.0);

@@ -169,6 +169,8 @@ pub struct Settings {
     pub auth: AuthSettings,
     /// What is shown at `/ui`; `None`: nothing.
     pub site: Option<web::Site>,
+    /// Turns true once the member list has this member's name and client URLs; `None`: nobody publishes them.
+    pub published: Option<Receiver<bool>>,
 }
 
 impl Settings {
@@ -192,6 +194,7 @@ impl Default for Settings {
             metrics: Arc::default(),
             auth: AuthSettings::default(),
             site: None,
+            published: None,
         }
     }
 }
@@ -264,6 +267,14 @@ impl Api {
     fn has_leader(&self) -> bool {
         let status = self.0.status.borrow();
         status.leader.is_some() && status.stopped.is_none()
+    }
+
+    /// Waits until this member is in the member list with its client URLs, from which clients learn their endpoints.
+    async fn published(&self) {
+        if let Some(mut published) = self.settings().published.clone() {
+            // The sender goes away when the member stops.
+            let _ = published.wait_for(|published| *published).await;
+        }
     }
 
     /// The kinds of alarms that are raised, by name.

@@ -107,9 +107,20 @@ async fn read(api: &Api, serializable: bool) -> Result<(), String> {
         return Err("server is stopping".into());
     }
     let request = RangeRequest { key: Bytes::from_static(b"\0health"), limit: 1, ..Default::default() };
-    let read = api.handle().range(Keyspace::User, &request, serializable);
+    if !serializable && api.0.status.borrow().disk_stalled {
+        return Err("disk stalled".into());
+    }
+    let read = async {
+        if !serializable {
+            api.published().await;
+        } else if api.handle().store().may_block() {
+            // A member that applies a large request is alive, and must not be restarted for it.
+            return Ok(());
+        }
+        api.handle().range(Keyspace::User, &request, serializable).await.map(drop)
+    };
     match tokio::time::timeout(CHECK_TIMEOUT, read).await {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok(())) => Ok(()),
         Ok(Err(e)) => Err(format!("range error: {e}")),
         Err(_) => Err("range error: request timed out".into()),
     }

@@ -33,6 +33,11 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Requests and streams open on one connection; those who wait for a lock count too.
 const STREAMS_MAX: u32 = 100_000;
+/// What a client may send on one stream before it is read.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// The same for a connection. h2 charges each unread small frame up to 256 bytes, and closes the connection when that exceeds half
+/// of this window. So it must cover a stream's window full of the smallest requests, of 9 bytes, in a frame each.
+const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 /// Requests that were cancelled before they were begun. A client whose time is up cancels all that it has at once.
 const CANCELLED_MAX: usize = 100_000;
 /// Headers of a request, in bytes: tokens of 20 KB are no rarity.
@@ -117,6 +122,8 @@ fn http(streams: Streams) -> auto::Builder<Streams> {
         .timer(TokioTimer::new())
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(CANCELLED_MAX)
         // What a client sends on streams that have ended here meanwhile is no fault of its own, and this would be counted

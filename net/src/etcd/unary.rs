@@ -9,6 +9,7 @@ use super::auth::Caller;
 use super::peer_name::ClientCertName;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::TryFutureExt as _;
+use futures_util::future::Either;
 use http_body::{Frame, SizeHint};
 use prost::Message;
 use std::pin::Pin;
@@ -22,6 +23,8 @@ use tonic::{Code, Status};
 
 /// Before each message: whether it is compressed, and its length in four bytes.
 pub(super) const PREFIX_LEN: usize = 5;
+/// A larger answer is encoded on the blocking pool, so that it does not delay heartbeats.
+pub(super) const IN_PLACE_BYTES_MAX: usize = 256 << 10;
 const SERVICE: &str = "/etcdserverpb.KV/";
 const STATUS: header::HeaderName = header::HeaderName::from_static("grpc-status");
 const ENCODING: &str = "grpc-encoding";
@@ -172,10 +175,13 @@ pub(super) fn timed_out() -> Status {
 fn begin<Q, A, F>(caller: Caller, message: Bytes, call: impl FnOnce(Caller, Q) -> F) -> Result<Answer, Status>
 where
     Q: Message + Default,
-    A: Message,
+    A: Message + 'static,
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
-    Ok(Box::pin(call(caller, decode(message)?).map_ok(|answer| encode(&answer))))
+    Ok(Box::pin(call(caller, decode(message)?).and_then(|answer| match answer.encoded_len() {
+        length @ ..=IN_PLACE_BYTES_MAX => Either::Left(std::future::ready(Ok(encode(&answer, length)))),
+        length => Either::Right(tokio::task::spawn_blocking(move || encode(&answer, length)).map_err(|e| Status::internal(e.to_string()))),
+    })))
 }
 
 /// The length of the message that begins here; `None`: that is not there yet.
@@ -203,8 +209,7 @@ fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|e| Status::internal(e.to_string()))
 }
 
-fn encode(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
+fn encode(message: &impl Message, length: usize) -> Bytes {
     let mut bytes = BytesMut::with_capacity(PREFIX_LEN + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
@@ -294,7 +299,7 @@ mod tests {
     #[test]
     fn an_answer_is_a_message_and_then_a_status() {
         let put = PutRequest { key: Bytes::from_static(b"k"), ..PutRequest::default() };
-        let bytes = encode(&put);
+        let bytes = encode(&put, put.encoded_len());
         assert_eq!(message_length(&bytes, 1000).unwrap(), Some(bytes.len() - PREFIX_LEN));
         assert_eq!(decode::<PutRequest>(bytes.slice(PREFIX_LEN..)).unwrap(), put);
         let (response, code) = response(Ok(bytes.clone()));

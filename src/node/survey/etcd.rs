@@ -4,20 +4,21 @@ use super::{OTHERS, alarms, clock_s, member};
 use crate::node::member::peer_address;
 use crate::survey::{Server, Survey, plain};
 use brickraft_engine::member::MemberHandle;
-use brickraft_net::peers::{PeerTls, ask_members};
+use brickraft_net::peers::{PeerTls, ask_health};
 
 /// The members, and who of them answers. Of one that answers, `why` tells what keeps it from taking part.
 pub(in crate::node) async fn survey_etcd(handle: &MemberHandle, tls: Option<&PeerTls>) -> Survey {
     let status = handle.last_status();
-    let (cluster_id, leader) = (status.cluster_id, status.leader);
+    let (cluster_id, leader, stalled) = (status.cluster_id, status.leader, status.disk_stalled);
     let mut asked = tokio::task::JoinSet::new();
     for id in status.membership.ids() {
         let (known, tls) = (member(&status.membership, id, status.id), tls.cloned());
         asked.spawn_local(async move {
-            let told = if known.local { Ok(leader.is_some()) } else { has_leader(&known.peer_urls, cluster_id, tls).await };
+            let told = if known.local { Ok((leader.is_some(), stalled)) } else { health(&known.peer_urls, cluster_id, tls).await };
             let answers = told.is_ok();
-            let why = told.map_or_else(Some, |is_led| (!is_led).then(|| "it knows no leader".to_owned()));
-            Server { address: known.peer_urls.join(", "), leader: leader == Some(id), answers, why, ..known }
+            let disk_stalled = matches!(told, Ok((_, true)));
+            let why = told.map_or_else(Some, |(is_led, _)| (!is_led).then(|| "it knows no leader".to_owned()));
+            Server { address: known.peer_urls.join(", "), leader: leader == Some(id), answers, why, disk_stalled, ..known }
         });
     }
     let mut servers = asked.join_all().await;
@@ -25,11 +26,11 @@ pub(in crate::node) async fn survey_etcd(handle: &MemberHandle, tls: Option<&Pee
     Survey { at: clock_s(), servers, alarms: alarms(handle), ..Survey::default() }
 }
 
-/// Whether the member there knows a leader, or why it does not tell.
-async fn has_leader(urls: &[String], cluster_id: u64, tls: Option<PeerTls>) -> Result<bool, String> {
+/// Whether the member there knows a leader and whether its disk has stalled, or why it does not tell.
+async fn health(urls: &[String], cluster_id: u64, tls: Option<PeerTls>) -> Result<(bool, bool), String> {
     let address = peer_address(urls).ok_or("it has not told its address yet")?;
-    match tokio::time::timeout(OTHERS, ask_members(&address, tls.as_ref())).await {
-        Ok(Ok(answer)) if answer.cluster_id == cluster_id => Ok(answer.has_leader),
+    match tokio::time::timeout(OTHERS, ask_health(&address, tls.as_ref())).await {
+        Ok(Ok((answer, health))) if answer.cluster_id == cluster_id => Ok((answer.has_leader, health.disk_stalled)),
         Ok(Ok(_)) => Err("a member of another cluster is there".into()),
         Ok(Err(e)) => Err(plain(&e.to_string())),
         Err(_) => Err(format!("not within {} ms", OTHERS.as_millis())),

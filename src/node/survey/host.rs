@@ -44,6 +44,7 @@ impl Admin {
             locked_bytes_max: getrlimit(Resource::Memlock).current,
             leader: status.leader,
             term: status.term.0,
+            disk_stalled: status.disk_stalled,
             data,
             bricks,
             mounts,

@@ -16,6 +16,7 @@ pub fn judge(survey: &Survey) -> Verdict {
     findings.extend(copies::findings(survey));
     findings.extend(machines::findings(survey));
     findings.extend(store::alarms(survey));
+    findings.extend(store::stalled_disks(survey));
     // One that is away is taken to be installed as the others are.
     let start = start_line(survey.servers.iter().filter_map(|s| s.machine.as_ref()).any(|m| m.packaged));
     findings.iter_mut().flat_map(|f| &mut f.remedies).filter(|r| r.run == start_line(false)).for_each(|r| r.run = start.into());
@@ -25,7 +26,7 @@ pub fn judge(survey: &Survey) -> Verdict {
 /// The same for a cluster that was started as `etcd`, of which members and alarms are known.
 #[must_use]
 pub fn judge_etcd(survey: &Survey) -> Verdict {
-    Verdict::of(store::members(survey).into_iter().chain(store::alarms(survey)).collect())
+    Verdict::of(store::members(survey).into_iter().chain(store::alarms(survey)).chain(store::stalled_disks(survey)).collect())
 }
 
 /// A finding about no volume in particular.

@@ -12,6 +12,22 @@ pub(super) fn alarms(survey: &Survey) -> impl Iterator<Item = Finding> {
     })
 }
 
+/// Members that answer but cannot write. They count for no majority of writers.
+pub(super) fn stalled_disks(survey: &Survey) -> impl Iterator<Item = Finding> {
+    let is_stalled = |s: &&Server| s.disk_stalled || s.machine.as_ref().is_some_and(|m| m.disk_stalled);
+    let voters = || survey.servers.iter().filter(|s| s.voter);
+    let writable = voters().filter(|s| s.answers && !is_stalled(s)).count() > voters().count() / 2;
+    survey.servers.iter().filter(is_stalled).map(move |server| {
+        let (severity, effect) = if writable {
+            (Severity::Degraded, "The other members carry on, and it catches up when the disk responds")
+        } else {
+            (Severity::Danger, "Too few members can write, so the coordination store accepts no changes")
+        };
+        let what = format!("The disk of the data directory on {} has stalled: it hangs or refuses writes. {effect}", server.host);
+        finding(severity, Kind::DiskStalled, what, vec![Remedy::on(&server.host, "journalctl --dmesg --priority=warning")])
+    })
+}
+
 pub(super) fn members(survey: &Survey) -> Vec<Finding> {
     let voters = || survey.servers.iter().filter(|s| s.voter);
     let (all, answering) = (voters().count(), voters().filter(|s| s.answers).count());

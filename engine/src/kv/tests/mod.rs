@@ -2,6 +2,7 @@
 
 mod auth;
 mod crash;
+mod defragment;
 mod history;
 mod layers;
 mod model;

@@ -1,10 +1,10 @@
-//! Power cuts, partitions, lost and doubled messages at random moments, under writes and reads at every member.
+//! Power cuts, hung disks, partitions, lost and doubled messages at random moments, under writes and reads at every member.
 //!
 //! What is checked: an acknowledged write is there at the end, on every member; no write is there twice; a write
 //! that failed for certain is not there; a linearizable read sees every write acknowledged before it was asked for.
 
 use super::cluster::{Cluster, put};
-use crate::kv::types::Applied;
+use crate::kv::types::{Applied, Command, Compare, CompareOp, CompareTarget, TxnOp, TxnRequest};
 use crate::member::{MemberError, MemberReply, MemberRequest};
 use crate::types::{NodeId, Revision};
 use rand::Rng as _;
@@ -30,7 +30,16 @@ impl Load {
             self.next_key += 1;
             let key = format!("key{:06}", self.next_key);
             let value = "x".repeat(c.rng.random_range(1..400));
-            let request = c.request(id, MemberRequest::Propose(put(&key, &value)));
+            // A comparison over a range makes it a task.
+            let command = match put(&key, &value) {
+                Command::Put(keyspace, put) if c.rng.random_bool(0.2) => {
+                    let (key, range_end) = ("a".into(), "b".into());
+                    let compare = vec![Compare { key, range_end, op: CompareOp::Equal, target: CompareTarget::Version(0) }];
+                    Command::Txn(keyspace, TxnRequest { compare, success: vec![TxnOp::Put(put)], failure: Vec::new() })
+                }
+                command => command,
+            };
+            let request = c.request(id, MemberRequest::Propose(command));
             self.writes.insert(request, (id, key));
         }
         self.check(c);
@@ -78,7 +87,7 @@ impl Load {
 fn trouble(c: &mut Cluster) {
     let ids = c.ids();
     let id = ids[c.rng.random_range(0..ids.len())];
-    match c.rng.random_range(0..10) {
+    match c.rng.random_range(0..12) {
         0..=2 if c.alive(id) => c.power_cut(id),
         3 => c.isolate(id),
         4 => {
@@ -88,8 +97,9 @@ fn trouble(c: &mut Cluster) {
         5 => c.cut.clear(),
         6 => c.loss = c.rng.random_range(0.0..0.2),
         7 => c.twice = c.rng.random_range(0.0..0.2),
+        8 => (c.node(id).log_hung, c.node(id).store_hung) = (c.rng.random_bool(0.5), c.rng.random_bool(0.5)),
         _ if !c.alive(id) => c.start(id),
-        _ => {}
+        _ => c.nodes.values_mut().for_each(|node| (node.log_hung, node.store_hung) = (false, false)),
     }
 }
 

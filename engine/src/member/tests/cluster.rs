@@ -1,10 +1,12 @@
 //! The simulated cluster.
 
 use crate::io::sim::{SimDisk, SimIo};
+use crate::io::{AlignedBuf, BLOCK_BYTES, Io as _, IoOp};
 use crate::kv::Store;
 use crate::kv::types::{Command, Keyspace, PutRequest, RangeRequest};
 use crate::member::identity::{InitialMember, bootstrap, member_id};
 use crate::member::job::StoreJob;
+use crate::member::task::Task;
 use crate::member::{MemberConfig, MemberCore, MemberError, MemberEvent, MemberOutput, MemberReply, MemberRequest, PeerMessage, Start};
 use crate::types::{NodeId, Revision, Time};
 use crate::wal::WalConfig;
@@ -62,6 +64,13 @@ pub struct Node {
     pub core: Option<MemberCore<SimIo>>,
     disk_at: Option<Time>,
     job: Option<(Time, StoreJob)>,
+    tasks: Vec<(Time, Task)>,
+    /// Log writes do not complete.
+    pub log_hung: bool,
+    /// Jobs and tasks do not complete.
+    pub store_hung: bool,
+    /// What tasks other than probes take, besides a random moment.
+    pub task_time: Duration,
     pub fatal: Option<String>,
     pub stopped: bool,
 }
@@ -135,7 +144,20 @@ impl Cluster {
 
     fn add_node(&mut self, id: NodeId, start: Start) {
         let disk = SimDisk::new(self.rng.random());
-        let node = Node { disk, backends: Default::default(), start, core: None, disk_at: None, job: None, fatal: None, stopped: false };
+        let node = Node {
+            disk,
+            backends: Default::default(),
+            start,
+            core: None,
+            disk_at: None,
+            job: None,
+            tasks: Vec::new(),
+            log_hung: false,
+            store_hung: false,
+            task_time: Duration::ZERO,
+            fatal: None,
+            stopped: false,
+        };
         self.nodes.insert(id, node);
         self.start(id);
     }
@@ -152,8 +174,9 @@ impl Cluster {
         node.disk.set_manual(false);
         let [tables, history] = node.backends.clone();
         let store = Arc::new(Store::with_backend(tables, history, 4 << 20).expect("open the store"));
-        let core = MemberCore::open(config, node.start.clone(), node.disk.open(), store, self.now, seed).expect("open the member");
+        let mut core = MemberCore::open(config, node.start.clone(), node.disk.open(), store, self.now, seed).expect("open the member");
         node.disk.set_manual(true);
+        core.offload_tasks();
         node.core = Some(core);
         (node.fatal, node.stopped, node.disk_at) = (None, false, None);
         self.settle(id);
@@ -167,8 +190,39 @@ impl Cluster {
         node.backends = node.backends.each_ref().map(Backend::after_power_cut);
         node.core = None;
         node.job = None;
+        node.tasks.clear();
         node.disk_at = None;
         node.disk.power_cut(seed);
+    }
+
+    /// A copy of the disks of a member that does not run.
+    pub fn back_up(&self, id: NodeId) -> (SimDisk, [Backend; 2]) {
+        let node = &self.nodes[&id];
+        let copy = SimDisk::new(1);
+        let (mut from, mut to) = (node.disk.open(), copy.open());
+        for name in from.list().unwrap() {
+            let (source, file) = (from.open(&name, false).unwrap(), to.open(&name, true).unwrap());
+            let mut data = AlignedBuf::zeroed((from.len(source).unwrap() as usize).next_multiple_of(BLOCK_BYTES));
+            from.read_at(source, 0, data.as_mut_slice()).unwrap();
+            to.submit(0, IoOp::Write { file, offset: 0, data, durable: true }).unwrap();
+        }
+        to.submit(0, IoOp::SyncDir).unwrap();
+        (copy, node.backends.each_ref().map(Backend::after_power_cut))
+    }
+
+    /// Starts a member on what [`Self::back_up`] gave.
+    pub fn start_from(&mut self, id: NodeId, backup: (SimDisk, [Backend; 2])) {
+        let node = self.nodes.get_mut(&id).unwrap();
+        (node.disk, node.backends) = backup;
+        self.start(id);
+    }
+
+    pub fn node(&mut self, id: NodeId) -> &mut Node {
+        self.nodes.get_mut(&id).unwrap()
+    }
+
+    pub fn others(&self, id: NodeId) -> Vec<NodeId> {
+        self.ids().into_iter().filter(|other| *other != id).collect()
     }
 
     pub fn alive(&self, id: NodeId) -> bool {
@@ -223,6 +277,10 @@ impl Cluster {
                 MemberOutput::RoleChanged(_) | MemberOutput::MembershipChanged(_) => {}
             }
         }
+        while let Some(task) = core.poll_task() {
+            let extra = if task.is_probe() { Duration::ZERO } else { node.task_time };
+            node.tasks.push((now.after(extra + Duration::from_micros(self.rng.random_range(50..5_000))), task));
+        }
         if node.disk_at.is_none() && node.disk.in_flight() > 0 {
             node.disk_at = Some(now.after(Duration::from_micros(self.rng.random_range(50..3_000))));
         }
@@ -250,8 +308,8 @@ impl Cluster {
         for node in self.nodes.values() {
             let Some(core) = &node.core else { continue };
             next = next.min(core.next_timeout());
-            next = next.min(node.disk_at.unwrap_or(Time(u64::MAX)));
-            next = next.min(node.job.as_ref().map_or(Time(u64::MAX), |(at, _)| *at));
+            let store = node.job.iter().map(|(at, _)| *at).chain(node.tasks.iter().map(|(at, _)| *at));
+            next = store.filter(|_| !node.store_hung).chain(node.disk_at.filter(|_| !node.log_hung)).fold(next, Time::min);
         }
         // With nobody alive, time passes all the same.
         if next == Time(u64::MAX) { self.now.after(Duration::from_millis(10)) } else { next.max(self.now) }
@@ -276,13 +334,17 @@ impl Cluster {
                 continue;
             }
             let mut events = vec![MemberEvent::Timer];
-            if node.disk_at.take_if(|at| *at <= now).is_some() {
+            if node.disk_at.take_if(|at| *at <= now && !node.log_hung).is_some() {
                 node.disk.complete(self.rng.random_range(1..=node.disk.in_flight().max(1)));
                 events.push(MemberEvent::IoReady);
             }
-            if let Some((_, job)) = node.job.take_if(|(at, _)| *at <= now) {
+            if let Some((_, job)) = node.job.take_if(|(at, _)| *at <= now && !node.store_hung) {
                 let store = node.core.as_ref().unwrap().store().clone();
                 events.push(MemberEvent::JobDone(job.run(&store, &|_, _| Duration::ZERO)));
+            }
+            for (_, task) in node.tasks.extract_if(.., |(at, _)| *at <= now && !node.store_hung) {
+                let core = node.core.as_mut().unwrap();
+                core.task_done(now, task.run(core.store()));
             }
             for event in events {
                 self.handle(id, event);
@@ -356,6 +418,8 @@ impl Cluster {
         self.cut.clear();
         (self.loss, self.twice) = (0.0, 0.0);
         for id in self.ids() {
+            let node = self.node(id);
+            (node.log_hung, node.store_hung, node.task_time) = (false, false, Duration::ZERO);
             if !self.alive(id) {
                 self.start(id);
             }

@@ -5,5 +5,8 @@ mod auth;
 mod chaos;
 mod cluster;
 mod driver;
+mod leases;
 mod membership;
+mod rollback;
 mod scenarios;
+mod stalls;

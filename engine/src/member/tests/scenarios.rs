@@ -119,7 +119,7 @@ fn leases_run_out_unless_kept_alive() {
     let Ok(MemberReply::LeaseTtl(left)) = c.ask(follower, MemberRequest::LeaseTimeToLive { id: 7, keys: true }) else { panic!("ttl") };
     assert_eq!((left.granted_s, left.keys.len()), (5, 1));
     assert!(left.remaining_s >= 4);
-    // A new leader gives it its full time again.
+    // It is renewed regularly, so its deadline is not saved, and a new leader gives it its full time again.
     c.run(Duration::from_secs(3));
     c.power_cut(leader);
     c.until("another leader", |c| c.leader().is_some_and(|l| l != leader));

@@ -199,7 +199,7 @@ impl Caller {
         if grants.is_everything() {
             return Ok(());
         }
-        let keys = self.handle().store().lease_keys(id).map_err(MemberError::from)?;
+        let keys = self.handle().read_store(move |store| store.lease_keys(id)).await?.map_err(MemberError::from)?;
         Ok(keys.iter().try_for_each(|key| may(&grants, key, b""))?)
     }
 
@@ -267,7 +267,7 @@ impl Caller {
         }
     }
 
-    /// Reads a range. One key is read in place; a range may hold any number of them, and must not stall the thread
+    /// Reads a range. One key is read in place unless the store is busy; a range may hold any number of them, and must not stall the thread
     /// that serves everybody else.
     pub(in super::super) async fn range(&self, request: RangeRequest, serializable: bool) -> Result<(RangeResponse, Revision), ApiError> {
         if !serializable {
@@ -279,7 +279,7 @@ impl Caller {
         if let Some((key, end)) = &named {
             self.grants().await?.read(key, end)?;
         }
-        let answer = if request.range_end.is_empty() {
+        let answer = if request.range_end.is_empty() && !store.may_block() {
             store.range(Keyspace::User, &request)
         } else {
             let store = store.clone();

@@ -228,6 +228,15 @@ async fn read_more(body: &mut Body, buffer: &mut BytesMut, bytes_max: usize) -> 
     }
 }
 
+/// An answer as JSON; a large one is converted on the blocking pool.
+async fn to_json(method: &MethodDescriptor, message: Bytes) -> Result<String, String> {
+    let output = method.output();
+    if message.len() <= unary::IN_PLACE_BYTES_MAX {
+        return json::from_message(&output, message);
+    }
+    tokio::task::spawn_blocking(move || json::from_message(&output, message)).await.map_err(|e| e.to_string())?
+}
+
 /// The one answer of a method that does not stream.
 async fn whole(mut body: Body, method: &MethodDescriptor) -> Result<Response<Body>, Status> {
     let mut buffer = BytesMut::new();
@@ -240,7 +249,7 @@ async fn whole(mut body: Body, method: &MethodDescriptor) -> Result<Response<Bod
         }
     }
     let message = json::take_message(&mut buffer).ok_or_else(|| Status::internal("no answer"))?;
-    let shown = json::from_message(&method.output(), message).map_err(Status::internal)?;
+    let shown = to_json(method, message).await.map_err(Status::internal)?;
     let mut response = pages::response(StatusCode::OK, JSON, shown);
     response.headers_mut().insert("grpc-metadata-content-type", HeaderValue::from_static("application/grpc"));
     Ok(response)
@@ -268,7 +277,7 @@ fn lines(mut body: Body, method: MethodDescriptor) -> Response<Body> {
                         pieces.push(error_line(&status));
                     }
                     while let Some(message) = json::take_message(&mut buffer) {
-                        pieces.push(match json::from_message(&method.output(), message) {
+                        pieces.push(match to_json(&method, message).await {
                             Ok(result) => format!("{{\"result\":{result}}}\n").into(),
                             Err(e) => error_line(&Status::internal(e)),
                         });
