@@ -135,7 +135,7 @@ mod tests {
         let bricks = vec![BrickName { id: 1, name: "a:/b".into() }];
         let mut report = RebalanceReport { bricks, rebalance };
         let shown = text("v", &report);
-        for part in ["200", "8.0 MB", "about 100", "about 4.0 MB", "in progress", "away from a:/b"] {
+        for part in ["200", "8.0 MB", "about 100", "about 4.0 MB", "in progress", "data off a:/b"] {
             assert!(shown.contains(part), "{part}: {shown}");
         }
         report.rebalance.skipped = 7;
