@@ -454,7 +454,10 @@ fn orphans<S: Subject>(s: &mut S) {
     assert_eq!(stat(s, id(1)).unwrap().nlink, 0);
     assert_eq!(&read(s, id(2), 0, 9).unwrap()[..], b"b");
     assert_eq!(write(s, id(1), 1, b"!", 5).unwrap().size, 2);
-    assert_eq!(do_it(s, &Fop::Link { gfid: id(1), parent: Gfid::ROOT, name: b("back") }, 1), Err(Errno::ENOENT));
+    // O_TMPFILE and linkat.
+    must(s, &Fop::Link { gfid: id(1), parent: Gfid::ROOT, name: b("back") });
+    assert_eq!((s.store().orphans(), stat(s, id(1)).unwrap().nlink), (Ok(vec![id(2)]), 1));
+    must(s, &unlink(Gfid::ROOT, "back"));
     s.reopen();
     assert_eq!(s.store().orphans(), Ok(vec![id(1), id(2)]));
     assert_eq!(&read(s, id(1), 0, 9).unwrap()[..], b"a!");

@@ -286,7 +286,7 @@ impl DirStore {
     pub(super) fn link(&mut self, gfid: Gfid, parent: Gfid, name: &[u8], ctx: &OpCtx) -> Res<Attr> {
         check::name(parent, name)?;
         let dir = self.handles.dir(parent).map_err(|e| self.parent_error(parent, e))?;
-        let path = match self.handles.leaf(gfid, false) {
+        let path = match self.handles.leaf(gfid, self.has_orphans) {
             Ok((path, stat)) => {
                 self.refuse_pointer(gfid, &stat, None, None)?;
                 path
@@ -302,6 +302,13 @@ impl DirStore {
         self.note(&[parent.bucket(), gfid.bucket()])?;
         self.displace(&dir, name)?;
         sys::link(&self.handles.private, &path, &dir, name)?;
+        let indexed = leaf_path(gfid);
+        if path != indexed {
+            // An open file without a name (O_TMPFILE) returns to the index. If this is cut off, the sweep at the next start does it.
+            self.handles.in_bucket(gfid, |private| sys::rename(private, &path, private, &indexed, 0)).inspect_err(|_| {
+                let _ = sys::unlink(&dir, name);
+            })?;
+        }
         self.touched(&dir, ctx.time);
         self.data.named(gfid, parent);
         self.attr_of(gfid)

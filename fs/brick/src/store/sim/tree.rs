@@ -157,9 +157,6 @@ impl Tree {
         check::name(parent, name)?;
         self.dir(parent)?;
         let node = self.get(gfid)?;
-        if node.orphan {
-            return Err(Errno::ENOENT);
-        }
         if node.is_dir() || node.pointer().is_some() {
             return Err(Errno::EPERM);
         }
@@ -169,6 +166,7 @@ impl Tree {
             None => {}
         }
         self.enter(parent, name, gfid)?;
+        self.get_mut(gfid)?.orphan = false;
         self.touch(parent, time);
         self.attr(gfid)
     }
