@@ -1,6 +1,7 @@
 //! The connections of mounts.
 
 use super::access::Caller;
+use super::atime;
 use super::bricks::Bricks;
 use super::desk::{Desk, Place};
 use super::guests::Stay;
@@ -150,7 +151,8 @@ async fn requests(
     let is_alone = || stay.is_same_for_all() && sessions.borrow_mut().is_alone(Instant::now(), hello.brick, hello.session);
     let (mut desk, open_desk) = (None, || Desk::new(bricks, hello.brick, hello.session));
     while let Some(frame) = line.next(incoming).await? {
-        let (message, Behind { hold, user }) = ClientMessage::read(&frame.head).map_err(|e| invalid(format!("client's message: {e}")))?;
+        let (message, Behind { hold, user }, no_atime) =
+            ClientMessage::read_with(&frame.head).map_err(|e| invalid(format!("client's message: {e}")))?;
         match message {
             ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
                 line.expect(frame.id, &fop);
@@ -159,6 +161,7 @@ async fn requests(
                     continue;
                 }
                 let passage = leases.clear((bricks, stay), brick, std::iter::once(&fop)).await;
+                atime::prepare(bricks, hello.brick, &fop, no_atime);
                 if stay.anonymous(user) != Ok(None) {
                     let (place, through) = (Place { op, acked, retry, epoch }, Through { fence, hold });
                     let (reply, payload) =
@@ -193,6 +196,7 @@ async fn requests(
                 steps.iter().filter_map(Step::fop).for_each(|fop| line.expect(frame.id, fop));
                 let place = Place { op: first, acked, retry, epoch };
                 let passage = leases.clear((bricks, stay), brick, steps.iter().filter_map(Step::fop)).await;
+                steps.iter().filter_map(Step::fop).for_each(|fop| atime::prepare(bricks, hello.brick, fop, no_atime));
                 let (outcomes, data) = desk.get_or_insert_with(open_desk).several((stay, user), place, &steps, frame.payload).await;
                 if outcomes.is_ok() {
                     passage.ends();

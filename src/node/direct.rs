@@ -2,12 +2,13 @@
 //! mount does not end with them.
 
 use super::access::Caller;
+use super::atime;
 use super::bricks::Bricks;
 use super::port::invalid;
 use super::splice::Pages;
 use brickraft_fs::fop::{PAYLOAD_BYTES_MAX, Reply};
 use brickraft_fs::replica::{BrickId, ReplicaEvent};
-use brickraft_fs::wire::{DirectRead, NoticeHello, ServerMessage};
+use brickraft_fs::wire::{DirectRead, NoAtime, NoticeHello, ServerMessage};
 use brickraft_net::frame::{HEADER_BYTES, encode};
 use brickraft_net::server::{Accepted, PATIENCE, send};
 use brickraft_net::stream::WriteHalf;
@@ -36,6 +37,8 @@ pub(super) async fn serve(mut peer: Accepted, caller: &Caller, bricks: &Rc<Brick
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
             line.expect(frame.id, &read.fop());
+            // A file's first read went through the primary, which has updated the access time if the mount wants that.
+            atime::prepare(bricks, brick, &read.fop(), NoAtime { files: true, dirs: true });
             if let Some(sent) = splice(bricks, (brick, session), (frame.id, &read), &mut peer.write).await? {
                 line.answered(frame.id, sent);
                 continue;

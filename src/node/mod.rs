@@ -35,6 +35,7 @@
 
 mod access;
 mod admin;
+mod atime;
 mod authority;
 pub mod bricks;
 mod clients;

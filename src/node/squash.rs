@@ -174,7 +174,7 @@ impl Check<'_> {
     }
 
     async fn drop_set_id(&mut self, attr: &Attr) -> Checked {
-        let Some(mode) = without_set_id(attr, false) else { return Ok(()) };
+        let Some(mode) = without_set_id(attr, attr.gid == self.who.gid) else { return Ok(()) };
         let set = SetAttr { mode: Some(mode), ..SetAttr::default() };
         self.desk.change(self.epoch, Fop::SetAttr { gfid: attr.gfid, set }).await
     }

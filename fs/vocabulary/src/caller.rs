@@ -30,7 +30,13 @@ pub struct User {
 /// What is answered by who would have to wait in a thread that may not: another thread tries again. No error of the kernel's.
 pub const ELSEWHERE: Errno = Errno(i32::MAX);
 
+/// How long a request has waited before umount(8)'s is given up, and before any other is.
+const UMOUNT_PATIENCE: Duration = Duration::from_millis(150);
+const PATIENCE: Duration = Duration::from_millis(600);
+
 thread_local! {
+    static BEGAN: Cell<Option<Instant>> = const { Cell::new(None) };
+    static MUST_FINISH: Cell<bool> = const { Cell::new(false) };
     static HURRIES: Cell<bool> = const { Cell::new(false) };
     static USER: Cell<Option<User>> = const { Cell::new(None) };
     static CALLER: Cell<u32> = const { Cell::new(0) };
@@ -42,7 +48,9 @@ thread_local! {
 pub fn begin(caller: u32, user: User) {
     CALLER.set(caller);
     USER.set(Some(user));
-    HOLDS.set(Some(Instant::now() + LONG));
+    let now = Instant::now();
+    BEGAN.set(Some(now));
+    HOLDS.set(Some(now + LONG));
     ALONE.set(None);
 }
 
@@ -104,6 +112,23 @@ pub fn keeps(limit: Duration) -> Duration {
 pub fn is_killed() -> bool {
     let caller = CALLER.get();
     caller != 0 && killed::is_killed(caller)
+}
+
+/// True when this thread's request should end with EINTR instead of waiting on. Programs do not expect that of a disk, so a signal with a
+/// handler counts only if the servers have `stalled`, and not if they are merely slow or failing over.
+#[must_use]
+pub fn is_interrupted(stalled: bool) -> bool {
+    let (caller, waited) = (CALLER.get(), BEGAN.get().map_or(Duration::ZERO, |began| began.elapsed()));
+    let signalled = || killed::is_killed(caller) || (stalled && !MUST_FINISH.get() && killed::wants_to_leave(caller));
+    caller != 0 && ((waited >= UMOUNT_PATIENCE && killed::is_umount(caller)) || (waited >= PATIENCE && signalled()))
+}
+
+/// Runs work that no program would repeat after EINTR, such as releasing a lock. Only SIGKILL interrupts it.
+pub fn uninterruptible<T>(work: impl FnOnce() -> T) -> T {
+    let before = MUST_FINISH.replace(true);
+    let result = work();
+    MUST_FINISH.set(before);
+    result
 }
 
 #[cfg(test)]

@@ -14,6 +14,26 @@ pub fn is_interrupted(thread: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{thread}/status")).map_or(true, |status| has_signal(&status))
 }
 
+/// Signals that do not ask a process to stop what it is doing: SIGCHLD to SIGURG, SIGVTALRM, SIGPROF, SIGWINCH, and glibc's own two.
+const ROUTINE: u64 = 0x7f << 16 | 0x7 << 25 | 0x3 << 31;
+
+/// True when the thread is in a system call and has a signal pending that should interrupt it. A page fault cannot be interrupted: an error
+/// there becomes SIGBUS.
+pub fn wants_to_leave(thread: u32) -> bool {
+    let read = |file: &str| std::fs::read_to_string(format!("/proc/{thread}/{file}"));
+    read("status").is_ok_and(|status| has_interrupt(&status))
+        && read("syscall").is_ok_and(|call| call.starts_with(|c: char| c.is_ascii_digit()))
+}
+
+/// True for umount(8). It calls stat and statfs on the mount point only to save time, and unmounts also when they fail.
+pub fn is_umount(thread: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{thread}/comm")).is_ok_and(|name| name == "umount\n")
+}
+
+fn has_interrupt(status: &str) -> bool {
+    pending(status) & !mask(status, "SigBlk:") & !ROUTINE != 0
+}
+
 /// A set of signals in the text of /proc/PID/status.
 fn mask(status: &str, name: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix(name));
@@ -44,6 +64,8 @@ mod tests {
         assert!(has_signal(&status(2, 0, 0)) && has_signal(&status(0, 3, 1)));
         assert!(!has_signal(&status(0, 0, 1)) && !has_signal(&status(2, 2, 2)));
         assert!(is_interrupted(u32::MAX));
+        let interrupts = |signal: u32| has_interrupt(&status(0, 1 << (signal - 1), 0));
+        assert!([1, 2, 10, 14, 15].into_iter().all(interrupts) && ![17, 18, 20, 23, 27, 28, 33].into_iter().any(interrupts));
     }
 
     #[test]

@@ -7,12 +7,14 @@
 //! - [`leases`]: which buckets a mount may rely on while others are there;
 //! - [`caller`], [`killed`] and [`roam`]: what a thread that serves the kernel knows beside the operation;
 //! - [`listing`]: a directory page by page, whichever brick answers;
+//! - [`errseq`]: which descriptor gets the error of a change that was already acknowledged;
 //! - [`key`]: who speaks for a mount;
 //! - [`locks`]: who has locked what;
 //! - [`acl`] and [`lru`]: small things that several parts need.
 
 pub mod acl;
 pub mod caller;
+pub mod errseq;
 pub mod fop;
 pub mod gate;
 pub mod group;

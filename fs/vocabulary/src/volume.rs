@@ -1,10 +1,12 @@
 //! The top of a translator stack as the FUSE session sees it.
 
 use crate::caller::Alone;
+use crate::errseq::WriteErrors;
 use crate::fop::{Errno, Fop, Gfid, LockHow, Reply};
 use crate::listing::Order;
 use crate::locks::Lock;
 use crate::steps::{Outcome, Step, one_by_one};
+use crate::wire::NoAtime;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +110,22 @@ pub trait Volume: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Tells the servers that the client is leaving; called once, at the end.
+    /// Errors of changes that had been acknowledged, for callers that report them to each descriptor. `None`: there are no such errors.
+    fn write_errors(&self) -> Option<&WriteErrors> {
+        None
+    }
+
+    /// As [`Self::flush`], but leaves errors in [`Self::write_errors`].
+    ///
+    /// # Errors
+    /// The servers could not be asked.
+    fn prepare_close(&self, gfid: Gfid) -> Result<(), Errno> {
+        self.flush(gfid)
+    }
+
+    /// Which reads leave access times as they are, from now on.
+    fn set_no_atime(&self, _no_atime: NoAtime) {}
+
+    /// Tells the servers that the client is leaving. A mount may call it several times at its end.
     fn close(&self) {}
 }

@@ -148,19 +148,50 @@ impl ClientMessage {
         }
     }
 
+    /// The same with a [`NoAtime`] at the end, which older servers ignore.
+    ///
+    /// # Panics
+    /// Never: it is plain data.
+    #[must_use]
+    pub fn encode_with(&self, hold: u64, user: User, no_atime: NoAtime) -> Vec<u8> {
+        let head = self.encode(Behind { hold, user: Some(user) });
+        if no_atime == NoAtime::default() { head } else { postcard::to_extend(&no_atime, head).expect("plain data") }
+    }
+
     /// Reads both back.
     ///
     /// # Errors
     /// It is none.
     pub fn read(head: &[u8]) -> Result<(Self, Behind), postcard::Error> {
+        Self::read_with(head).map(|(message, behind, _)| (message, behind))
+    }
+
+    /// Reads what [`Self::encode_with`] or [`Self::encode`] wrote.
+    ///
+    /// # Errors
+    /// It is no message.
+    pub fn read_with(head: &[u8]) -> Result<(Self, Behind, NoAtime), postcard::Error> {
         let (message, rest) = postcard::take_from_bytes(head)?;
         if rest.is_empty() {
-            return Ok((message, Behind::default()));
+            return Ok((message, Behind::default(), NoAtime::default()));
         }
         let (hold, rest) = postcard::take_from_bytes(rest)?;
-        let user = if rest.is_empty() { None } else { Some(postcard::from_bytes(rest)?) };
-        Ok((message, Behind { hold, user }))
+        if rest.is_empty() {
+            return Ok((message, Behind { hold, user: None }, NoAtime::default()));
+        }
+        let (user, rest) = postcard::take_from_bytes(rest)?;
+        let no_atime = if rest.is_empty() { NoAtime::default() } else { postcard::from_bytes(rest)? };
+        Ok((message, Behind { hold, user: Some(user) }, no_atime))
     }
+}
+
+/// Which reads of a request must not update the access time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NoAtime {
+    /// Reads of files.
+    pub files: bool,
+    /// Listings.
+    pub dirs: bool,
 }
 
 /// What stands behind a message. Servers that do not know it pass over it.
@@ -265,6 +296,14 @@ mod tests {
                 assert_eq!(postcard::from_bytes(&head), Ok(message.clone()), "an older server");
             }
         }
+    }
+
+    #[test]
+    fn older_servers_ignore_no_atime() {
+        let (message, user, no_atime) = (ClientMessage::Here, User { uid: 5, gid: 6 }, NoAtime { files: false, dirs: true });
+        let head = message.encode_with(0, user, no_atime);
+        assert_eq!(ClientMessage::read_with(&head), Ok((message.clone(), Behind { hold: 0, user: Some(user) }, no_atime)));
+        assert_eq!(postcard::from_bytes(&head), Ok((message, 0_u64, user)), "as 0.2.0 reads it");
     }
 
     #[test]

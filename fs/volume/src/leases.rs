@@ -5,7 +5,7 @@ use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, LockHow};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::volume::{Locked, Volume};
-use brickraft_vocabulary::wire::DirectRead;
+use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::sync::Weak;
 
 /// Who relies on leases.
@@ -28,6 +28,21 @@ pub(crate) trait Lends: Volume {
     /// As [`Volume::lock`], on a file that no other mount uses just now.
     fn lock_unshared(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.lock(gfid, lock, how)
+    }
+
+    /// The write verifier: it grows whenever the bricks may have lost changes that they acknowledged but did not sync.
+    fn verifier(&self) -> u64 {
+        0
+    }
+
+    /// Whether the group has been unreachable or has refused service for longer than a failover takes.
+    fn is_stalled(&self) -> bool {
+        false
+    }
+
+    /// Which reads leave access times as they are.
+    fn no_atime(&self) -> NoAtime {
+        NoAtime::default()
     }
 
     /// The group's epoch, if there is a brick in it that may be read directly.

@@ -31,10 +31,12 @@ mod several;
 mod sole;
 mod spread;
 mod trouble;
+mod unsynced;
 mod view;
 mod write_behind;
 
 use brickraft_vocabulary::caller::{self, Alone};
+use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::group::{BrickId, ReplicaError};
 use brickraft_vocabulary::key::SessionKey;
@@ -44,7 +46,7 @@ use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, ServerMessage};
+use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, ServerMessage};
 use bytes::Bytes;
 use leases::{Borrower, Lends};
 use locks::Locks;
@@ -55,7 +57,7 @@ use session::Session;
 use sole::{Answer, Sole};
 use spread::Spread;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, Once, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use trouble::Told;
 use view::{Route, View};
@@ -103,6 +105,8 @@ const RETRY_WAIT: Duration = Duration::from_millis(20);
 pub struct VolumeClient {
     view: Arc<View>,
     groups: Arc<Spread<WriteBehind<GroupClient>>>,
+    errors: Arc<WriteErrors>,
+    closed: Once,
 }
 
 /// The client of one replica group.
@@ -155,14 +159,16 @@ impl VolumeClient {
         let view = Arc::new(View::open(network.into(), servers, volume)?);
         let (known, of) = (Arc::clone(&view), Arc::clone(&view));
         let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
+        let errors = Arc::<WriteErrors>::default();
+        let shared = Arc::clone(&errors);
         let client = move |group| {
             let view = Arc::new(of.of_group(group));
             let known = Arc::clone(&view);
-            WriteBehind::new(GroupClient::new(view, options), move || known.behind(options.write_behind))
+            WriteBehind::with_errors(GroupClient::new(view, options), Arc::clone(&shared), move || known.behind(options.write_behind))
         };
         let groups = Arc::new(Spread::new(Box::new(source), client));
         news::follow(&view, &groups);
-        Ok(Self { view, groups })
+        Ok(Self { view, groups, errors, closed: Once::new() })
     }
 
     /// What the client knows of the volume.
@@ -235,10 +241,11 @@ impl Client {
         if !self.view.is_in_service() {
             self.view.refresh_slowly(self.view.route().version);
         }
-        while self.view.is_in_service() {
+        while self.view.is_in_service() && !self.is_closed() {
             let route = self.view.route();
             let again = match self.introduce(&route, deadline).and_then(|features| attempt(&route, features, broken, deadline)) {
                 Ok(outcome) => {
+                    self.session.attempted(true);
                     trouble::tell(self.session.id, told, began.elapsed(), outcome.as_ref().err().copied());
                     return outcome;
                 }
@@ -249,7 +256,8 @@ impl Client {
             }
             broken |= matches!(again, Again::Broken);
             let waited = began.elapsed();
-            if waited >= self.options.patience && caller::is_killed() {
+            self.session.attempted(false);
+            if caller::is_interrupted(self.session.is_stalled()) {
                 return Err(rustix::io::Errno::INTR.into());
             }
             self.prepare_retry(&again, &route, waited);
@@ -311,7 +319,7 @@ impl Client {
         // Another mount may change at any moment what this one learns, unless there is none.
         caller::learns(answered.map_or_else(|| self.sole.alone(), |answer| answer.alone));
         let sent = Instant::now();
-        let head = message.encode(Behind { hold, user: Some(caller::user()) });
+        let head = message.encode_with(hold, caller::user(), self.view.no_atime());
         let (head, data) = connection.call(&head, payload, &mut self.patience(route, deadline)).map_err(|e| {
             tracing::debug!(%e, brick = route.primary, "connection lost");
             Again::Broken
@@ -374,14 +382,16 @@ impl Client {
     fn patience(&self, route: &Route, deadline: Instant) -> impl FnMut(Duration) -> bool {
         let mut asked = Duration::ZERO;
         move |waited| {
+            if self.is_closed() || caller::is_interrupted(self.session.is_stalled()) {
+                return false;
+            }
             if waited >= self.options.patience && waited - asked >= ASK_AGAIN {
                 asked = waited;
                 // What others have learnt meanwhile has not helped this call: ask on from there.
                 self.view.refresh(self.view.route().version);
             }
             // The same primary under a new epoch still has the request and will answer it, if it is the same process.
-            let wanted = self.view.life() == route.life() && self.view.is_in_service() && Instant::now() < deadline;
-            wanted && !(waited >= self.options.patience && caller::is_killed())
+            self.view.life() == route.life() && self.view.is_in_service() && Instant::now() < deadline
         }
     }
 
@@ -436,7 +446,7 @@ impl Client {
     fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
         let route = self.view.route();
-        if let Ok(mut connection) = self.connection(&route) {
+        if let Some(mut connection) = (!self.session.is_stalled()).then(|| self.connection(&route).ok()).flatten() {
             let goodbye = ClientMessage::Goodbye.encode(Behind::default());
             // The server answers a goodbye by closing.
             let _ = connection.call(&goodbye, &[], &mut |waited| waited < self.options.connect_timeout);
@@ -475,7 +485,19 @@ impl Volume for VolumeClient {
     }
 
     fn flush(&self, gfid: Gfid) -> Result<(), Errno> {
+        self.groups.flush(gfid).and_then(|()| self.errors.take(gfid))
+    }
+
+    fn write_errors(&self) -> Option<&WriteErrors> {
+        Some(&self.errors)
+    }
+
+    fn prepare_close(&self, gfid: Gfid) -> Result<(), Errno> {
         self.groups.flush(gfid)
+    }
+
+    fn set_no_atime(&self, no_atime: NoAtime) {
+        self.view.set_no_atime(no_atime);
     }
 
     fn order_of(&self, dir: Gfid) -> Order {
@@ -487,7 +509,7 @@ impl Volume for VolumeClient {
     }
 
     fn close(&self) {
-        self.groups.close();
+        self.closed.call_once(|| self.groups.close());
     }
 }
 
@@ -542,6 +564,18 @@ impl Lends for GroupClient {
     fn lock_unshared(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         caller::waits()?;
         self.0.lock(gfid, lock, how, true)
+    }
+
+    fn verifier(&self) -> u64 {
+        self.0.view.verifier()
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.0.session.is_stalled()
+    }
+
+    fn no_atime(&self) -> NoAtime {
+        self.0.view.no_atime()
     }
 
     fn direct_epoch(&self, options: write_behind::Behind) -> Option<u64> {

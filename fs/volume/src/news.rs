@@ -12,13 +12,28 @@ use std::time::Duration;
 
 /// Between two looks. Somebody who replaces all servers in less time loses the mounts that stood still.
 const LOOK: Duration = Duration::from_secs(5);
+/// Between two looks at the unsynced changes.
+const UNSYNCED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the volume's servers for as long as there is a view of it.
 pub(super) fn follow(view: &Arc<View>, groups: &Arc<Spread<WriteBehind<GroupClient>>>) {
     let (view, groups) = (Arc::downgrade(view), Arc::downgrade(groups));
+    let tended = groups.clone();
+    if let Err(e) = std::thread::Builder::new().name("unsynced".into()).spawn(move || tend_unsynced(&tended)) {
+        tracing::warn!(%e, "cannot start the thread that syncs old changes");
+    }
     let follower = std::thread::Builder::new().name("news".into());
     if let Err(e) = follower.spawn(move || look(&view, &groups)) {
         tracing::warn!(%e, "cannot start the thread that follows the volume's servers");
+    }
+}
+
+/// A thread of its own, because a sync can take long.
+fn tend_unsynced(groups: &Weak<Spread<WriteBehind<GroupClient>>>) {
+    loop {
+        std::thread::sleep(UNSYNCED_INTERVAL);
+        let Some(groups) = groups.upgrade() else { return };
+        groups.clients().for_each(WriteBehind::tend_unsynced);
     }
 }
 

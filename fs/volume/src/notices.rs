@@ -59,6 +59,7 @@ impl Client {
 
     /// Does as a notice says. The answer.
     fn notice(&self, head: &[u8]) -> &'static [u8] {
+        self.session.heard();
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => drop(self.view.learn(config)),
             Ok(Notice::GiveBack(buckets)) => {

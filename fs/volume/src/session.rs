@@ -5,9 +5,12 @@ use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::key::SessionKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 /// A primary that hung up so often is one of the last release: it does not know the question.
 const HUNG_UP_MAX: u32 = 3;
+/// A group that shows no sign of serving for so long is not just failing over.
+const STALL: Duration = Duration::from_millis(3500);
 
 #[derive(Debug)]
 pub(super) struct Session {
@@ -27,6 +30,9 @@ struct State {
     hung_up: ((BrickId, u64), u32),
     /// No server could be told that a file was closed, and none has done anything since.
     cut_off: bool,
+    /// The last sign that the group serves: an outcome, or a notice while no attempt is failing.
+    alive: Option<Instant>,
+    failed: Option<Instant>,
 }
 
 /// The numbers of operations; they count as under way until this is dropped.
@@ -56,6 +62,7 @@ impl Session {
 
     pub(super) fn begin(&self, operations: usize) -> Ticket<'_> {
         let mut state = self.state.lock().expect("no panic holds it");
+        state.alive.get_or_insert_with(Instant::now);
         let op = state.last_op + 1;
         state.last_op += operations as u64;
         state.under_way.insert(op);
@@ -71,6 +78,24 @@ impl Session {
     /// True when it is in vain to tell the servers that a file was closed.
     pub(super) fn is_cut_off(&self) -> bool {
         self.state.lock().expect("no panic holds it").cut_off
+    }
+
+    /// An attempt has ended, with an outcome or without.
+    pub(super) fn attempted(&self, served: bool) {
+        let mut state = self.state.lock().expect("no panic holds it");
+        state.failed = (!served).then(Instant::now);
+        state.alive = served.then(Instant::now).or(state.alive);
+    }
+
+    /// The primary has sent a notice.
+    pub(super) fn heard(&self) {
+        let mut state = self.state.lock().expect("no panic holds it");
+        state.alive = state.failed.is_none_or(|failed| failed.elapsed() >= STALL).then(Instant::now).or(state.alive);
+    }
+
+    /// See [`crate::leases::Lends::is_stalled`].
+    pub(super) fn is_stalled(&self) -> bool {
+        self.state.lock().expect("no panic holds it").alive.is_some_and(|alive| alive.elapsed() >= STALL)
     }
 
     /// Counts opens that have succeeded, and releases, which the kernel does not repeat. `reached`: a server has answered.

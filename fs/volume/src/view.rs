@@ -5,6 +5,7 @@ use crate::record::{VolumeStatus, VolumeView};
 use crate::spread::Known;
 use crate::write_behind::Behind;
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
+use brickraft_vocabulary::wire::NoAtime;
 use std::sync::{Arc, Mutex, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,8 @@ pub(super) struct Route {
     pub(super) epoch: u64,
     /// Changes whenever the route does.
     pub(super) version: u64,
+    /// Counts the configurations that shared no running in-sync brick with the one known before.
+    verifier: u64,
 }
 
 impl Route {
@@ -63,6 +66,7 @@ struct State {
     /// Of each group; one at least.
     routes: Vec<Route>,
     service: Service,
+    no_atime: NoAtime,
 }
 
 /// Whether clients may use the volume, as far as it is known.
@@ -104,7 +108,7 @@ impl View {
                     let shared = Arc::new(Shared {
                         network,
                         name: name.into(),
-                        state: RwLock::new(State { view, routes, service: Service::Open }),
+                        state: RwLock::new(State { view, routes, service: Service::Open, no_atime: NoAtime::default() }),
                         asking: Mutex::new(Instant::now()),
                         refusal: Mutex::default(),
                     });
@@ -138,6 +142,19 @@ impl View {
         self.shared.state.read().expect("no panic holds it").routes[self.group].life()
     }
 
+    /// See [`crate::leases::Lends::verifier`].
+    pub(super) fn verifier(&self) -> u64 {
+        self.shared.state.read().expect("no panic holds it").routes[self.group].verifier
+    }
+
+    pub(super) fn no_atime(&self) -> NoAtime {
+        self.shared.state.read().expect("no panic holds it").no_atime
+    }
+
+    pub(super) fn set_no_atime(&self, no_atime: NoAtime) {
+        self.shared.state.write().expect("no panic holds it").no_atime = no_atime;
+    }
+
     /// The group's bricks that are in sync, with their addresses.
     pub(super) fn in_sync(&self) -> Vec<(BrickId, String)> {
         let view = &self.shared.state.read().expect("no panic holds it").view;
@@ -151,9 +168,10 @@ impl View {
         if state.view.groups.get(self.group).is_none_or(|known| known.epoch >= config.epoch) {
             return false;
         }
+        let verifier = state.routes[self.group].verifier + u64::from(all_restarted(&state.view.groups[self.group], &config));
         state.view.groups[self.group] = config;
         let version = state.routes[self.group].version + 1;
-        state.routes[self.group] = route_of(&state.view, self.group, version);
+        state.routes[self.group] = Route { verifier, ..route_of(&state.view, self.group, version) };
         true
     }
 
@@ -358,8 +376,10 @@ impl Shared {
         for group in state.routes.len()..view.groups.len() {
             state.routes.push(route_of(&view, group, 1));
         }
-        for (group, route) in state.routes.iter_mut().enumerate() {
-            let next = route_of(&view, group, route.version + 1);
+        let State { routes, view: old, .. } = &mut *state;
+        for (group, route) in routes.iter_mut().enumerate() {
+            let restarted = old.groups.get(group).zip(view.groups.get(group)).is_some_and(|(old, new)| all_restarted(old, new));
+            let next = Route { verifier: route.verifier + u64::from(restarted), ..route_of(&view, group, route.version + 1) };
             if next.epoch != route.epoch || next.address != route.address {
                 (*route, moved) = (next, true);
             }
@@ -367,6 +387,11 @@ impl Shared {
         state.view = view;
         stale && !moved
     }
+}
+
+/// Whether no brick has stayed in sync and running from `old` to `new`. A brick gets a new incarnation when it restarts or falls out of sync.
+fn all_restarted(old: &GroupConfig, new: &GroupConfig) -> bool {
+    old != new && !new.incarnations.iter().any(|(&brick, &life)| new.holds(brick, life) && old.holds(brick, life))
 }
 
 fn route_of(view: &VolumeView, group: usize, version: u64) -> Route {
@@ -378,5 +403,24 @@ fn route_of(view: &VolumeView, group: usize, version: u64) -> Route {
         address: view.bricks.get(&group.primary).cloned().unwrap_or_default(),
         epoch: group.epoch,
         version,
+        verifier: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verifier_changes_only_when_no_brick_kept_running() {
+        let config = |in_sync: &[BrickId], lives: [u64; 2]| GroupConfig {
+            in_sync: in_sync.to_vec(),
+            ..GroupConfig::initial(&[1, 2], [(1, lives[0]), (2, lives[1])].into())
+        };
+        let rolling =
+            [config(&[1, 2], [1, 1]), config(&[2], [1, 1]), config(&[2, 1], [2, 1]), config(&[1], [2, 1]), config(&[1, 2], [2, 2])];
+        assert!(!rolling.windows(2).any(|step| all_restarted(&step[0], &step[1])));
+        assert!(all_restarted(&rolling[0], &rolling[3]), "the mount missed the steps in between");
+        assert!(all_restarted(&rolling[1], &config(&[2], [1, 2])), "the survivor restarted too");
     }
 }

@@ -97,7 +97,7 @@ impl Client {
                 Some(cover) if cover == Cover::Moving || !is_stuck => {
                     drop(state);
                     std::thread::sleep(MOMENT);
-                    if how != LockHow::GiveUp && caller::is_killed() {
+                    if how != LockHow::GiveUp && caller::is_interrupted(self.session.is_stalled()) {
                         return Err(Errno::EINTR);
                     }
                 }

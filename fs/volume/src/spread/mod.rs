@@ -95,6 +95,11 @@ impl<V: Volume> Spread<V> {
         self.groups.get(number)
     }
 
+    /// The clients of the groups that have been used.
+    pub(crate) fn clients(&self) -> impl Iterator<Item = &V> {
+        self.groups.opened()
+    }
+
     /// One step: an operation of the group that has `of`.
     fn ask(&self, of: Gfid, fop: &Fop) -> Result<Reply, Errno> {
         self.at_home(of, |_, group| group.call(fop, &[])).map(|(reply, _)| reply)
@@ -257,6 +262,8 @@ impl<V: Volume> Volume for Spread<V> {
         }
         let reply = match fop {
             Fop::Release { gfid } => return self.release(*gfid, fop),
+            Fop::Lookup { parent, name } if name == ".." => self.ask(*parent, fop),
+            Fop::Objects { first, last, after: Some(after) } if first == last => self.ask(*after, fop),
             Fop::Lookup { parent, name } => self.look(At { parent: *parent, name }).map(|named| Reply::Attr(named.attr)),
             Fop::ReadDir { gfid, plus, .. } => self.list(*gfid, fop, *plus),
             Fop::StatFs => self.statfs().map(Reply::StatFs),
@@ -333,6 +340,13 @@ impl<V: Volume> Volume for Spread<V> {
     }
 
     fn close(&self) {
-        self.groups.opened().for_each(Volume::close);
+        // All at once, so that the waits for unreachable groups do not add up.
+        std::thread::scope(|scope| {
+            for group in self.groups.opened() {
+                if std::thread::Builder::new().name("close".into()).spawn_scoped(scope, || group.close()).is_err() {
+                    group.close();
+                }
+            }
+        });
     }
 }

@@ -16,8 +16,6 @@ const SET_ID: u32 = 0o6000;
 const SHORT: usize = 60;
 /// Every file system that bricks lie on takes files of so many bytes.
 const FILE_BYTES: u64 = 1 << 40;
-/// Files of which it is remembered that a change failed.
-const FAILURES_MAX: usize = 10_000;
 
 /// A row of steps that is one change of one object, with what goes before it.
 pub(super) fn single(steps: &[Step]) -> Option<(&Fop, Through, Option<u32>)> {
@@ -47,6 +45,7 @@ impl State {
     /// Puts an operation off.
     pub(super) fn put_off(&mut self, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
         let user = caller::user();
+        self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
             self.queue.push(Late { fop, data: payload.to_vec(), user, time, changed, also: Vec::new() });
         }
@@ -65,7 +64,7 @@ impl State {
             return None;
         }
         let late = self.queue.has_room(payload.len());
-        let room = late && matches!(self.room, Some((_, true)));
+        let room = late && self.room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(*parent, name, alone)?,
             Fop::GetAttr { gfid } => {
@@ -88,7 +87,7 @@ impl State {
             Fop::SetAttr { gfid, set } if room => self.set_attr(*gfid, set, fop)?,
             Fop::Unlink { parent, name } if late => self.remove(*parent, name, false)?,
             Fop::RmDir { parent, name } if late => self.remove(*parent, name, true)?,
-            Fop::Rename { parent, name, new_parent, new_name, flags } if late => {
+            Fop::Rename { parent, name, new_parent, new_name, flags } if room => {
                 self.rename((*parent, name), (*new_parent, new_name), fop, *flags)?
             }
             Fop::Release { gfid } if self.queue.take_back_open(*gfid) => plain(Reply::Done),
@@ -107,7 +106,7 @@ impl State {
     fn certain(&self, gfid: Gfid) -> Option<Attr> {
         let is_file = self.known.attr(gfid, Sure::Nearly)?.kind == FileKind::File;
         let is_enough = is_file || self.queue.holds_up(&Needs::object(gfid)) || self.known.is_recent_dir(gfid);
-        self.known.attr(gfid, if is_enough { Sure::Nearly } else { Sure::Exactly }).cloned()
+        self.known.attr(gfid, if is_enough { Sure::Nearly } else { Sure::Exactly }).map(|attr| self.known.shown(attr))
     }
 
     fn look(&self, parent: Gfid, name: &Bytes, alone: Option<Alone>) -> Option<Outcome> {
@@ -131,7 +130,7 @@ impl State {
 
     /// The servers hear of it later, and look for damage then.
     fn open(&mut self, open: &Step, gfid: Gfid, alone: Option<Alone>) -> Option<Vec<Outcome>> {
-        let attr = self.known.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File)?.clone();
+        let attr = self.known.shown(self.known.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File)?);
         let open = open.fop().filter(|_| self.queue.has_room(0))?;
         self.put_off(open.clone(), &[], TimeSpec::default(), 0);
         caller::learns(alone);
@@ -286,11 +285,9 @@ impl State {
             return tracing::debug!(fop = ?late.fop, %e, "what was put off was refused");
         }
         tracing::error!(fop = ?late.fop, %e, "a change that was put off was not carried out");
-        if let Some(gfid) = late.object() {
-            if self.failures.len() >= FAILURES_MAX {
-                self.failures.clear();
-            }
-            self.failures.insert(gfid, e);
+        // A failed fsync has lost nothing. Its caller asks again, because of the distrust.
+        if late.is_change() {
+            late.touches().for_each(|gfid| self.errors.record(gfid, e));
         }
         self.distrust();
     }

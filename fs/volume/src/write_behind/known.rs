@@ -7,6 +7,7 @@
 mod requests;
 
 use super::scope::{Basis, Scope};
+use super::shown::Shown;
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, FileKind, Fop, Gfid, NAME_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::listing::Order;
@@ -50,8 +51,8 @@ pub(super) struct Known {
     new_dirs: Option<(u64, u64, u32)>,
     /// What was listed last, in order.
     listed: Vec<Gfid>,
-    /// The time of an object's last change as its brick has it, and as users were told it before that was known. They go on seeing that.
-    ctimes: HashMap<Gfid, (TimeSpec, TimeSpec)>,
+    /// It outlives all else: applications remember what they saw.
+    shown: Shown,
 }
 
 /// How far an object's attributes are as the servers have them.
@@ -205,6 +206,7 @@ impl Known {
         self.time += 1;
         let time = self.time;
         self.scope.changes(gfid, time);
+        self.shown.changes(gfid);
         let object = self.entry(gfid);
         (object.changed, object.attr) = (time, None);
         time
@@ -213,6 +215,7 @@ impl Known {
     /// The same for a change whose outcome is certain.
     pub(super) fn foresee(&mut self, attr: Attr, sure: Sure) -> u64 {
         let (gfid, time) = (attr.gfid, self.touch(attr.gfid));
+        self.shown.predict(&attr);
         let object = self.entry(gfid);
         if let Some(plain) = &mut object.dir.plain {
             (plain.mode, plain.gid) = (attr.mode, attr.gid);
@@ -254,36 +257,28 @@ impl Known {
         if !self.holds(attr.gfid, asked) {
             return;
         }
+        self.shown.confirm(attr);
         let object = self.entry(attr.gfid);
-        let told = object.attr.as_ref().filter(|_| object.sure != Sure::Exactly).map(|told| told.ctime);
-        if let Some(told) = told.filter(|told| *told != attr.ctime) {
-            if self.ctimes.len() >= OBJECTS_MAX {
-                self.ctimes.clear();
-            }
-            self.ctimes.insert(attr.gfid, (attr.ctime, told));
-        }
-        let mut attr = attr.clone();
-        self.show(&mut attr);
-        let object = self.entry(attr.gfid);
-        (object.attr, object.sure, object.seen) = (Some(attr), Sure::Exactly, Some(Instant::now()));
+        (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(Instant::now()));
     }
 
-    /// Makes attributes what users have seen before.
-    fn show(&self, attr: &mut Attr) {
-        if let Some((_, told)) = self.ctimes.get(&attr.gfid).filter(|(real, _)| *real == attr.ctime) {
-            attr.ctime = *told;
-        }
+    /// Attributes as applications see them ([`Shown`]).
+    pub(super) fn shown(&self, attr: &Attr) -> Attr {
+        let mut attr = attr.clone();
+        self.shown.apply(&mut attr);
+        attr
     }
 
     /// The same for all in answers of the servers.
-    pub(super) fn show_all(&self, outcomes: &mut [Outcome]) {
-        if self.ctimes.is_empty() {
-            return;
-        }
+    pub(super) fn show_all(&mut self, outcomes: &mut [Outcome]) {
+        let mut show = |attr: &mut Attr| {
+            self.shown.confirm(attr);
+            self.shown.apply(attr);
+        };
         for (reply, _) in outcomes.iter_mut().flatten() {
             match reply {
-                Reply::Attr(attr) | Reply::Written { attr, .. } => self.show(attr),
-                Reply::Entries { entries, .. } => entries.iter_mut().filter_map(|e| e.attr.as_mut()).for_each(|attr| self.show(attr)),
+                Reply::Attr(attr) | Reply::Written { attr, .. } => show(attr),
+                Reply::Entries { entries, .. } => entries.iter_mut().filter_map(|e| e.attr.as_mut()).for_each(&mut show),
                 _ => {}
             }
         }

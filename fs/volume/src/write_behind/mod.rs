@@ -12,7 +12,7 @@
 //!   before that time it puts things off, and they are under way at once. Whoever is in the way of a lease has it given back first
 //!   ([`Borrower::give_back`]). A new primary is told where something is put off, and keeps the others from there until that is done.
 //! - **Refusals.** Only what cannot be refused is put off: the name is free, the disk has room, the same was done in the same directory
-//!   before. If a disk fails nevertheless, the file's next fsync or close says so, and the log. For some time nothing is put off then.
+//!   before. If a disk fails nevertheless, fsync and close say so ([`WriteErrors`]), and the log. For some time nothing is put off then.
 //! - **Loss.** With the mount's host goes what was put off in the last moments ([`LINGER`], and the way to the servers), as with a local file
 //!   system that has not been synced. An fsync waits for all that it covers.
 
@@ -23,15 +23,19 @@ mod known;
 mod overtaken_tests;
 mod queue;
 mod reads;
+mod room;
 mod scope;
 #[cfg(test)]
 mod shared_tests;
+mod shown;
 #[cfg(test)]
 mod tests;
 
 use crate::leases::{Borrower, Lends};
+use crate::unsynced::Unsynced;
 use brickraft_vocabulary::caller::{self, Alone, User};
-use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply, StatFs, TimeSpec};
+use brickraft_vocabulary::errseq::WriteErrors;
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::listing::{Order, PAGE_BYTES};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
@@ -41,8 +45,8 @@ use clock::Clock;
 use foresee::single;
 use known::{Known, far_object};
 use queue::{Late, Needs, Queue};
+use room::Room;
 use scope::{Basis, OFTEN};
-use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
@@ -62,9 +66,8 @@ const DISTRUST: Duration = Duration::from_secs(10);
 const GIVEN_BACK: Duration = Duration::from_secs(1);
 /// How often who waits looks whether he was killed.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// What must be free on the servers, in bytes and in objects.
-const ROOM_BYTES: u64 = 256 << 20;
-const ROOM_OBJECTS: u64 = 10_000;
+/// An unmount drops the deferred changes once the servers have confirmed none of them for so long.
+const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// What the volume's options allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +91,7 @@ struct Shared<V> {
     volume: V,
     options: Box<dyn Fn() -> Behind + Send + Sync>,
     state: Mutex<State>,
+    unsynced: Unsynced,
     /// There is something to send, or somebody waits for it.
     work: Condvar,
     /// Something was done.
@@ -103,21 +107,32 @@ struct State {
     /// How many wait for something that was put off.
     waiting: usize,
     /// Why what was put off for a file was not done.
-    failures: HashMap<Gfid, Errno>,
+    errors: Arc<WriteErrors>,
     trusted: Option<Instant>,
-    /// Whether there is room on the servers, and when they said so.
-    room: Option<(Instant, bool)>,
+    room: Room,
     used: Option<Instant>,
     has_sender: bool,
     is_closed: bool,
 }
 
 impl<V: Lends> WriteBehind<V> {
+    #[cfg(test)]
     pub(super) fn new(volume: V, options: impl Fn() -> Behind + Send + Sync + 'static) -> Self {
-        let (state, work, done) = Default::default();
-        let shared = Arc::new(Shared { volume, options: Box::new(options), state, work, done });
+        Self::with_errors(volume, Arc::default(), options)
+    }
+
+    /// `errors` are those of the whole mount.
+    pub(super) fn with_errors(volume: V, errors: Arc<WriteErrors>, options: impl Fn() -> Behind + Send + Sync + 'static) -> Self {
+        let (unsynced, state) = (Unsynced::new(Arc::clone(&errors)), Mutex::new(State { errors, ..State::default() }));
+        let (work, done) = Default::default();
+        let shared = Arc::new(Shared { volume, options: Box::new(options), state, unsynced, work, done });
         shared.volume.lends_to(Arc::<Shared<V>>::downgrade(&shared));
         Self(shared)
+    }
+
+    /// See [`Unsynced::tend`].
+    pub(super) fn tend_unsynced(&self) {
+        self.0.unsynced.tend(&self.0.volume, Instant::now());
     }
 }
 
@@ -184,6 +199,9 @@ impl<V: Lends> Shared<V> {
             Self::start(self, &mut state);
         }
         let was_empty = state.queue.is_empty();
+        if was_empty && state.room.is_older_than(room::AGE_MAX) {
+            self.work.notify_one();
+        }
         let outcomes = state.answer(steps, payload, basis)?;
         if state.waiting > 0 && matches!(single(steps), Some((Fop::Release { .. }, ..))) {
             // It may have taken back what they wait for.
@@ -195,12 +213,16 @@ impl<V: Lends> Shared<V> {
         Some(outcomes)
     }
 
+    fn is_interrupted(&self) -> bool {
+        caller::is_interrupted(self.volume.is_stalled())
+    }
+
     /// Who changes things faster than the servers can take them waits here.
     fn wait_for_room(&self, steps: &[Step], bytes: usize) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let looks = |fop: &Fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Read { .. } | Fop::ReadDir { .. });
         let changes = steps.last().and_then(Step::fop).is_some_and(|fop| !looks(fop));
-        while changes && caller::may_wait() && !state.queue.has_room(bytes) && self.lasting().is_some() && !caller::is_killed() {
+        while changes && caller::may_wait() && !state.queue.has_room(bytes) && self.lasting().is_some() && !self.is_interrupted() {
             (state, _) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
         }
         state
@@ -268,18 +290,20 @@ impl<V: Lends> Shared<V> {
 
     /// One request; whether the lease was given.
     fn request(&self, lease: Option<(Gfid, bool)>, steps: &[Step], payload: &[u8]) -> (bool, Vec<Outcome>) {
-        match (lease, steps) {
-            (None, [Step::Do { fop, through, .. }]) => (false, vec![self.volume.call_through(fop, payload, *through)]),
-            (None, _) => (false, self.volume.several(steps, payload)),
+        let mut lent = false;
+        let outcomes = self.unsynced.track(&self.volume, steps, payload, || match (lease, steps) {
+            (None, [Step::Do { fop, through, .. }]) => vec![self.volume.call_through(fop, payload, *through)],
+            (None, _) => self.volume.several(steps, payload),
             (Some((gfid, writes)), _) => {
                 let lease = Step::Lease { bucket: gfid.bucket(), writes };
                 let all: Vec<Step> = std::iter::once(lease).chain(steps.iter().cloned()).collect();
                 let mut outcomes = self.volume.several(&all, payload);
                 // An error there is that of the whole request.
-                let lent = outcomes.first().is_some_and(Result::is_ok) && matches!(outcomes.remove(0), Ok((Reply::Leased, _)));
-                (lent, outcomes)
+                lent = outcomes.first().is_some_and(Result::is_ok) && matches!(outcomes.remove(0), Ok((Reply::Leased, _)));
+                outcomes
             }
-        }
+        });
+        (lent, outcomes)
     }
 
     /// Asks the servers, once they have done what was put off before.
@@ -294,6 +318,7 @@ impl<V: Lends> Shared<V> {
         let (lent, mut outcomes) = self.request(lease, steps, payload);
         let mut state = self.state();
         state.clock.hear(steps, &outcomes, asked);
+        steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).for_each(|(fop, bytes)| state.room.charge(fop, bytes));
         let shown = Needs::shown(steps, &outcomes);
         if state.queue.changed_since(confirmed, &shown) {
             drop(state);
@@ -311,7 +336,7 @@ impl<V: Lends> Shared<V> {
                     Some((gfid, _)) => state.known.scope().refused(gfid.bucket()),
                     None => {}
                 }
-                let now = state.clock.roughly();
+                let now = (!self.volume.no_atime().files).then(|| state.clock.roughly());
                 state.known.end(steps, &outcomes, begun, now);
             }
             // Whatever somebody else has learnt meanwhile may have been before this change.
@@ -327,7 +352,7 @@ impl<V: Lends> Shared<V> {
 
     /// Why something that was put off for a file was not done; once.
     fn failure(&self, gfid: Gfid) -> Result<(), Errno> {
-        self.state().failures.remove(&gfid).map_or(Ok(()), Err)
+        self.state().errors.take(gfid)
     }
 
     /// Syncs an object in the same request as what was put off for it. False: the servers must be asked, or asked again.
@@ -365,10 +390,29 @@ impl<V: Lends> Shared<V> {
         while state.queue.holds_up(needs) && !killed && until.is_none_or(|until| Instant::now() < until) {
             let (next, waited) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
             state = next;
-            killed = waited.timed_out() && caller::is_killed();
+            killed = waited.timed_out() && self.is_interrupted();
         }
         state.waiting -= 1;
         if killed { Err(Errno::EINTR) } else { Ok(state) }
+    }
+
+    /// Waits for the deferred changes for as long as the servers make progress, and logs those that are left.
+    fn drain(&self) {
+        let mut state = self.state();
+        state.waiting += 1;
+        self.work.notify_one();
+        while state.queue.has_changes() {
+            let confirmed = state.queue.confirmed();
+            let stuck = |state: &mut State| state.queue.confirmed() == confirmed && state.queue.has_changes();
+            let waited;
+            (state, waited) = self.done.wait_timeout_while(state, UNMOUNT_WAIT_MAX, stuck).expect("no panic holds it");
+            if waited.timed_out() {
+                let what = state.queue.describe();
+                tracing::error!("unmount: no server answered for {} s; dropping {what}", UNMOUNT_WAIT_MAX.as_secs());
+                break;
+            }
+        }
+        state.waiting -= 1;
     }
 
     // ---- the sender ----
@@ -390,7 +434,7 @@ impl<V: Lends> Shared<V> {
             if state.is_closed {
                 return false;
             }
-            if state.room.is_some() {
+            if !state.room.is_older_than(RENEW) {
                 (state, _) = self.work.wait_timeout(state, RENEW).expect("no panic holds it");
             }
         }
@@ -407,7 +451,7 @@ impl<V: Lends> Shared<V> {
             (state, _) = self.work.wait_timeout(state, LINGER).expect("no panic holds it");
         }
         let batch = state.queue.take();
-        let is_due = state.room.is_none_or(|(seen, _)| seen.elapsed() >= RENEW);
+        let is_due = state.room.is_older_than(RENEW);
         drop(state);
         self.send(&batch);
         if is_due {
@@ -430,7 +474,7 @@ impl<V: Lends> Shared<V> {
                 &joined
             }
         };
-        let outcomes = self.volume.several(&steps, payload);
+        let (_, outcomes) = self.request(None, &steps, payload);
         self.state().ended(batch, &outcomes);
         self.done.notify_all();
     }
@@ -438,13 +482,12 @@ impl<V: Lends> Shared<V> {
     /// It also keeps this mount alone.
     fn look_for_room(&self) {
         caller::begin(0, User::default());
-        let has_room = match self.volume.call(&Fop::StatFs, &[]) {
-            Ok((Reply::StatFs(StatFs { bavail, frsize, files, ffree, .. }), _)) => {
-                bavail.saturating_mul(frsize.into()) >= ROOM_BYTES && (files == 0 || ffree >= ROOM_OBJECTS)
-            }
-            _ => false,
+        let (asked, used) = (Instant::now(), self.state().room.used());
+        let free = match self.volume.call(&Fop::StatFs, &[]) {
+            Ok((Reply::StatFs(free), _)) => Some(free),
+            _ => None,
         };
-        self.state().room = Some((Instant::now(), has_room));
+        self.state().room.measure(free, asked, used);
     }
 }
 
@@ -472,11 +515,12 @@ impl<V: Lends> Volume for WriteBehind<V> {
             (Some(outcomes), _) => last(outcomes),
             (None, Fop::Read { gfid, offset, len }) => self.0.read((*gfid, *offset, *len), ask),
             (None, _) => ask(),
-        }?;
-        if let Fop::Fsync { gfid, .. } = fop {
+        };
+        // The object may be missing because its creation failed or was lost.
+        if let (Fop::Fsync { gfid, .. }, Ok(_) | Err(Errno::ENOENT)) = (fop, &outcome) {
             self.0.failure(*gfid)?;
         }
-        Ok(outcome)
+        outcome
     }
 
     fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
@@ -517,14 +561,14 @@ impl<V: Lends> Volume for WriteBehind<V> {
         if !(self.0.options)().flushes {
             self.0.settle(&Needs::object(gfid))?;
         }
-        self.0.failure(gfid)?;
+        self.0.unsynced.verify(&self.0.volume)?;
         self.0.volume.flush(gfid)
     }
 
     fn close(&self) {
         // The servers close by themselves what is open.
         self.0.state().queue.drop_closes();
-        let _ = self.0.settle(&Needs::all());
+        self.0.drain();
         self.0.state().is_closed = true;
         self.0.work.notify_all();
         self.0.volume.close();

@@ -16,6 +16,8 @@ const BYTES_MAX: usize = 8 << 20;
 const CHANGED_MAX: usize = 16 * WAITING_MAX;
 /// So many of the last ones are looked through for the opening of a file.
 const LOOKS_BACK_MAX: usize = 32;
+/// Objects and names that a line of the log lists.
+const DESCRIBED_MAX: usize = 20;
 
 /// An operation that was put off.
 #[derive(Debug)]
@@ -31,16 +33,11 @@ pub(super) struct Late {
 }
 
 impl Late {
-    /// The object whose state shows whether it was done.
-    pub(super) fn object(&self) -> Option<Gfid> {
-        touched(&self.fop).and_then(|[_, object]| object)
-    }
-
-    const fn is_change(&self) -> bool {
+    pub(super) const fn is_change(&self) -> bool {
         !matches!(self.fop, Fop::Open { .. } | Fop::Release { .. } | Fop::Fsync { .. })
     }
 
-    fn touches(&self) -> impl Iterator<Item = Gfid> {
+    pub(super) fn touches(&self) -> impl Iterator<Item = Gfid> {
         touched(&self.fop).into_iter().flatten().flatten().chain(self.also.iter().copied())
     }
 }
@@ -97,6 +94,7 @@ impl Needs {
         for step in steps {
             match (step, step.fop()) {
                 (Step::DropSetId { gfid, .. }, _) => needs.objects.push(*gfid),
+                (_, Some(Fop::Lookup { parent, name })) if name == ".." => needs.objects.push(*parent),
                 // What stands behind the name shows afterwards ([`Needs::shown`]).
                 (_, Some(Fop::Lookup { parent, name })) => needs.names.push((*parent, name.clone())),
                 // It may take the place of a directory in which something is being made.
@@ -148,6 +146,7 @@ pub(super) struct Queue {
     bytes: usize,
     /// Operations that are under way.
     sent: usize,
+    sent_bytes: usize,
     /// How many of all these touch an object.
     touched: HashMap<Gfid, usize>,
     /// How many of them make, take or move a name.
@@ -184,6 +183,20 @@ impl Queue {
 
     pub(super) const fn confirmed(&self) -> u64 {
         self.confirmed
+    }
+
+    /// Whether a change is unconfirmed. Opens and closes do not count.
+    pub(super) const fn has_changes(&self) -> bool {
+        self.changes > self.confirmed
+    }
+
+    /// The unconfirmed changes, for the log.
+    pub(super) fn describe(&self) -> String {
+        let objects = self.changed.iter().filter(|(_, change)| **change > self.confirmed).map(|(gfid, _)| gfid);
+        let objects: Vec<_> = objects.take(DESCRIBED_MAX).collect();
+        let names: Vec<_> = self.names.keys().take(DESCRIBED_MAX).map(|(_, name)| String::from_utf8_lossy(name)).collect();
+        let (changes, bytes) = (self.changes - self.confirmed, self.bytes + self.sent_bytes);
+        format!("{changes} unwritten changes with {bytes} bytes of data, among them to the gfids {objects:?} and the names {names:?}")
     }
 
     /// Whether an answer that shows these objects may lack a change, if it was asked for when so many were `confirmed`.
@@ -267,12 +280,13 @@ impl Queue {
         let count = self.waiting.iter().take(LATE_MAX).enumerate().take_while(fits).count();
         let batch: Vec<Late> = self.waiting.drain(..count).collect();
         self.sent += batch.len();
-        self.bytes -= batch.iter().map(|late| late.data.len()).sum::<usize>();
+        self.sent_bytes = batch.iter().map(|late| late.data.len()).sum();
+        self.bytes -= self.sent_bytes;
         batch
     }
 
     pub(super) fn done(&mut self, batch: &[Late]) {
-        self.sent -= batch.len();
+        (self.sent, self.sent_bytes) = (self.sent - batch.len(), 0);
         self.confirmed += batch.iter().filter(|late| late.is_change()).count() as u64;
         if self.changed.len() > CHANGED_MAX {
             self.changed.retain(|_, change| *change > self.confirmed);

@@ -4,7 +4,7 @@ use super::foresee::plain;
 use super::*;
 use crate::spread::tests::groups::{Client, Life, Servers};
 use crate::spread::tests::tree::{Op, act, dump, random_op, walk};
-use brickraft_vocabulary::fop::{Attr, RENAME_EXCHANGE};
+use brickraft_vocabulary::fop::{Attr, RENAME_EXCHANGE, StatFs};
 use brickraft_vocabulary::steps::{fits, one_by_one};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -351,7 +351,8 @@ fn a_refusal_is_told_once_by_fsync_or_close_and_nothing_is_put_off_after_it() {
     assert_eq!((write(a), write(b)), (Ok(()), Ok(())), "they are put off");
     assert_eq!((fsync(a), fsync(a)), (Err(Errno::ENOSPC), Ok(())));
     volume.0.settle(&Needs::all()).unwrap();
-    assert_eq!((volume.flush(b), volume.flush(b), volume.flush(c)), (Err(Errno::ENOSPC), Ok(()), Ok(())));
+    let close = |gfid| volume.flush(gfid).and_then(|()| volume.0.failure(gfid));
+    assert_eq!((close(b), close(b), close(c)), (Err(Errno::ENOSPC), Ok(()), Ok(())));
     assert_eq!(write(c), Err(Errno::ENOSPC), "now it waits for the answer");
 }
 
@@ -370,6 +371,40 @@ fn without_room_everything_waits_and_the_servers_are_not_asked_without_end() {
     std::thread::sleep(2 * RENEW);
     let asked = says.requests.load(Ordering::Relaxed) - before;
     assert!(asked < 10, "{asked} requests of a mount that does nothing");
+}
+
+#[test]
+fn nothing_is_deferred_on_an_old_or_used_up_measurement_of_free_space() {
+    let (volume, _) = mount(&Servers::new(1), true);
+    (0..4).for_each(|n| drop(volume.in_order(&[file(n).1], &[]).unwrap()));
+    // With the state locked, the sender cannot measure again.
+    let (mut state, basis, gfid) = (volume.0.state(), volume.0.basis().unwrap(), file(3).0);
+    let write = [Step::Do { fop: Fop::Write { gfid, offset: 0 }, through: Through::default(), bytes: 1 }];
+    let ample = StatFs { bavail: 1 << 20, frsize: 4096, files: 1 << 20, ffree: 1 << 20, ..StatFs::default() };
+    let mut is_deferred = |free, age, allocated| {
+        let used = state.room.used();
+        state.room.measure(Some(free), Instant::now() - age, used);
+        state.room.charge(&Fop::Fallocate { gfid, offset: 0, len: allocated, mode: 0 }, 0);
+        state.answer(&write, b"x", basis).is_some()
+    };
+    assert!(is_deferred(ample, Duration::ZERO, 1 << 30));
+    assert!(!is_deferred(ample, room::AGE_MAX, 0) && !is_deferred(ample, Duration::ZERO, 4 << 30));
+    assert!(!is_deferred(StatFs { ffree: 100, ..ample }, Duration::ZERO, 0));
+}
+
+#[test]
+fn a_directory_keeps_the_attributes_that_were_predicted_for_it() {
+    let (volume, says) = mount(&Servers::new(1), true);
+    (0..4).for_each(|n| act_as_kernel(&volume, &Op::Mkdir(format!("/d{n}"))).unwrap());
+    let dir = walk(&volume, "/d3").unwrap().gfid;
+    let gfid = Gfid::in_bucket(dir.bucket(), [9; 14]);
+    let create = Fop::Create { parent: dir, name: "f".into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
+    assert!(volume.0.answer_now(&[Step::plain(create)], &[]).is_some(), "it is deferred");
+    let stat = || walk(&volume, "/d3").map(|attr| (attr.mtime, attr.ctime, attr.size)).unwrap();
+    let predicted = stat();
+    volume.0.settle(&Needs::all()).unwrap();
+    says.alone(false);
+    assert_eq!(stat(), predicted);
 }
 
 #[test]

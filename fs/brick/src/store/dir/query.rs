@@ -86,6 +86,14 @@ impl DirStore {
         self.handles.file(gfid, self.has_orphans)
     }
 
+    /// A directory, as the brick keeps it open for listings.
+    ///
+    /// # Errors
+    /// `ENOENT`, or the disk's.
+    pub fn directory(&mut self, gfid: Gfid) -> Result<std::sync::Arc<File>, Errno> {
+        self.handles.dir(gfid)
+    }
+
     pub(super) fn attr_of(&mut self, gfid: Gfid) -> Res<Attr> {
         let (_, stat) = self.find(gfid)?;
         Ok(sys::attr(gfid, &stat))

@@ -89,6 +89,11 @@ impl Group {
         let data = match fop {
             Fop::Read { gfid, offset, len } => DataOp::Read { gfid: *gfid, offset: *offset, len: *len },
             Fop::Write { gfid, offset } => DataOp::Write { gfid: *gfid, offset: *offset, data: Bytes::copy_from_slice(payload), time },
+            Fop::Append { gfid } => {
+                let Reply::Attr(attr) = self.store.query(&Fop::GetAttr { gfid: *gfid })? else { return Err(Errno::EIO) };
+                DataOp::Write { gfid: *gfid, offset: attr.size, data: Bytes::copy_from_slice(payload), time }
+            }
+            Fop::Fsync { gfid: Gfid::FAR, data_only: true } => DataOp::SyncAll,
             Fop::Fsync { gfid, data_only } => DataOp::Fsync { gfid: *gfid, data_only: *data_only },
             Fop::Release { .. } => {
                 self.note_open(mount, fop);
@@ -147,6 +152,11 @@ impl Servers {
     /// Another group, which holds nothing; once.
     pub fn grow(&self) {
         self.record.lock().unwrap().groups.push(vec![self.groups.len() as u64]);
+    }
+
+    /// A group's disk loses what was not synced.
+    pub fn power_cut(&self, group: usize, rng: &mut rand::rngs::SmallRng) {
+        self.groups[group].lock().unwrap().store.power_cut(rng);
     }
 
     /// Servers of their own with the same on their disks, and nothing locked or open.

@@ -128,8 +128,8 @@ impl Known {
         self.forget();
     }
 
-    /// It has ended; `now` is the servers' time.
-    pub(in crate::write_behind) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: TimeSpec) {
+    /// It has ended; `now` is the servers' time, if reads update access times.
+    pub(in crate::write_behind) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
         begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
         for behind in begun.behind {
             match behind {
@@ -242,10 +242,10 @@ impl Known {
     }
 
     /// A file was read. Its time of the last access changes as bricks have it that are mounted with `relatime`, the default.
-    fn accessed(&mut self, gfid: Gfid, now: TimeSpec) {
+    fn accessed(&mut self, gfid: Gfid, now: Option<TimeSpec>) {
         let Some(object) = self.objects.get_mut(&gfid) else { return };
         object.was_read = true;
-        let Some(attr) = &mut object.attr else { return };
+        let (Some(attr), Some(now)) = (&mut object.attr, now) else { return };
         if attr.atime <= attr.mtime.max(attr.ctime) || attr.atime.sec + DAY < now.sec {
             attr.atime = now;
         }
@@ -270,7 +270,7 @@ impl Known {
     }
 
     /// Takes in the answer to a question.
-    fn learn(&mut self, fop: &Fop, outcome: &Outcome, asked: Asked, now: TimeSpec) {
+    fn learn(&mut self, fop: &Fop, outcome: &Outcome, asked: Asked, now: Option<TimeSpec>) {
         match (fop, outcome) {
             (Fop::Lookup { parent, name }, Ok((Reply::Attr(attr), _))) => {
                 self.learn_attr(attr, asked.of(attr.gfid));
@@ -393,7 +393,7 @@ mod tests {
         let steps = [Step::plain(fop)];
         let mut begun = known.begin(&steps);
         meanwhile(known, &mut begun);
-        known.end(&steps, &[plain(reply)], begun, TimeSpec::default());
+        known.end(&steps, &[plain(reply)], begun, None);
     }
 
     fn look_up(known: &mut Known, meanwhile: impl FnOnce(&mut Known, &mut Begun)) {

@@ -1,0 +1,128 @@
+//! Tracks changes that the bricks have acknowledged but not synced, so that fsync can report their loss.
+//!
+//! Such a change is safe as long as one in-sync brick keeps running. The *write verifier* ([`Lends::verifier`], as in NFS) changes when the
+//! mount cannot tell that one did: all bricks of the group restarted, or the mount missed the configurations in between. That alone does not
+//! mean loss, since page caches survive a restart of the servers. So the mount keeps what it expects to find ([`claims`]), reads it back
+//! after a change of the verifier ([`verify`]), and records EIO for each object that differs. This needs nothing from the servers.
+//!
+//! Lost changes are not sent again: they could overwrite what other mounts have written since.
+//!
+//! A claim ends with an fsync that covers it, or with the sync of the whole group that the mount asks for after [`UNSYNCED_MAX`].
+
+mod claims;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+use crate::leases::Lends;
+use brickraft_vocabulary::caller;
+use brickraft_vocabulary::errseq::WriteErrors;
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::steps::{Outcome, Step};
+use claims::{Claims, Stamp, is_tracked};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+/// Age of the oldest claim at which the mount has the whole group synced. Bricks sync as often for their checkpoints.
+const UNSYNCED_MAX: Duration = Duration::from_secs(60);
+/// Syncs all that a group has.
+const SYNC_GROUP: Fop = Fop::Fsync { gfid: Gfid::FAR, data_only: true };
+
+/// The unsynced changes of one mount in one replica group.
+#[derive(Debug)]
+pub(crate) struct Unsynced {
+    claims: Mutex<Claims>,
+    /// Shared by changes in flight, exclusive while an object is read back.
+    changing: RwLock<()>,
+    errors: Arc<WriteErrors>,
+}
+
+impl Unsynced {
+    pub(crate) fn new(errors: Arc<WriteErrors>) -> Self {
+        Self { claims: Mutex::default(), changing: RwLock::default(), errors }
+    }
+
+    fn claims(&self) -> MutexGuard<'_, Claims> {
+        self.claims.lock().expect("no panic holds it")
+    }
+
+    /// Runs `send`, which has `group` carry out `steps`, and notes the changes and syncs among them. When an fsync returns, the loss of any
+    /// earlier change has been recorded in the mount's errors.
+    pub(crate) fn track(&self, group: &impl Lends, steps: &[Step], payload: &[u8], send: impl FnOnce() -> Vec<Outcome>) -> Vec<Outcome> {
+        let changes = steps.iter().filter_map(Step::fop).any(is_tracked);
+        if !changes && !steps.iter().any(|step| matches!(step.fop(), Some(Fop::Fsync { .. }))) {
+            return send();
+        }
+        let changing = changes.then(|| self.changing.read().unwrap_or_else(PoisonError::into_inner));
+        let (verifier, before) = (group.verifier(), self.claims().last());
+        let mut outcomes = send();
+        let (now, mut claims, mut rest, mut unverified) = (group.verifier(), self.claims(), payload, Vec::new());
+        let stamp = Stamp { number: claims.next(), verifier, user: caller::user() };
+        for (at, (step, outcome)) in steps.iter().zip(&outcomes).enumerate() {
+            let data;
+            (data, rest) = rest.split_at(step.bytes().min(rest.len()));
+            match (step.fop(), outcome) {
+                (Some(fop @ Fop::Fsync { .. }), Ok(_) | Err(Errno::ENOENT)) if claims.is_stale(now) => unverified.push((at, fop)),
+                (Some(fop @ Fop::Fsync { .. }), Ok(_)) => claims.synced(fop, |number| number <= before || number == stamp.number),
+                (Some(fop), Ok((reply, _))) => claims.note(fop, data, reply, stamp),
+                _ => {}
+            }
+        }
+        drop((claims, changing));
+        for (at, fsync) in unverified {
+            // What is there after the fsync was there during it, and is durable.
+            match self.verify(group) {
+                Ok(()) if outcomes[at].is_ok() => self.claims().synced(fsync, |number| number <= before),
+                Ok(()) => {}
+                Err(e) => outcomes[at] = Err(e),
+            }
+        }
+        outcomes
+    }
+
+    /// Reads back all that was acknowledged under an earlier verifier, and records an error for each object that lost a change.
+    ///
+    /// # Errors
+    /// The servers did not answer. The rest is left for the next call.
+    pub(crate) fn verify(&self, group: &impl Lends) -> Result<(), Errno> {
+        let verifier = group.verifier();
+        if !self.claims().is_stale(verifier) {
+            return Ok(());
+        }
+        caller::waits()?;
+        let objects = self.claims().stale_objects(verifier);
+        for gfid in objects {
+            let _quiet = self.changing.write().unwrap_or_else(PoisonError::into_inner);
+            let stale = self.claims().stale(gfid, verifier);
+            let lost = verify::lost(group, gfid, &stale)?;
+            if !lost.is_empty() {
+                tracing::error!(%gfid, "unsynced changes are missing after all bricks of the group restarted; fsync will report EIO");
+            }
+            lost.iter().for_each(|gfid| self.errors.record(*gfid, Errno::EIO));
+            self.claims().verified(gfid, verifier, lost.is_empty());
+        }
+        let mut claims = self.claims();
+        if claims.take_untracked(verifier) {
+            tracing::error!("all bricks of the group restarted with more unsynced changes than the mount can check; fsync will report EIO");
+            self.errors.record_for_all(Errno::EIO);
+        }
+        claims.find_oldest();
+        Ok(())
+    }
+
+    /// Background work, about once a second: finds losses early, and bounds the age and the number of claims.
+    pub(crate) fn tend(&self, group: &impl Lends, now: Instant) {
+        let sync = || {
+            if self.claims().is_due(now, UNSYNCED_MAX) {
+                let outcomes = self.track(group, &[Step::plain(SYNC_GROUP)], &[], || vec![group.call(&SYNC_GROUP, &[])]);
+                if outcomes == [Err(Errno::EREMCHG)] {
+                    // The group was removed after its files had been moved.
+                    *self.claims() = Claims::default();
+                }
+            }
+        };
+        if !group.is_stalled() && self.verify(group).is_ok() {
+            sync();
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Compares claims with what the bricks have.
+
+use super::claims::{Claim, Expect, Part};
+use brickraft_vocabulary::caller;
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_DATA};
+use brickraft_vocabulary::volume::Volume;
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Writes and changes of owner clear the set-id bits, so they are not compared.
+const MODE_BITS: u32 = 0o1777;
+
+/// The objects that have lost a change, going by the claims about `gfid`: that object, and those whose names in it are wrong.
+///
+/// # Errors
+/// The servers did not answer.
+pub(super) fn lost(group: &impl Volume, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<Vec<Gfid>, Errno> {
+    if claims.is_empty() {
+        return Ok(Vec::new());
+    }
+    let user = caller::user();
+    let lost = compare(group, gfid, claims);
+    caller::acts_for(user);
+    match lost {
+        // Removed, or moved to another group. If its creation was lost, the claim about its name shows that.
+        Err(Errno::ENOENT | Errno::EREMCHG) => Ok(Vec::new()),
+        Err(e @ (Errno::ENOTCONN | Errno::EINTR)) => Err(e),
+        Err(_) => Ok(vec![gfid]),
+        lost => lost,
+    }
+}
+
+fn compare(group: &impl Volume, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<Vec<Gfid>, Errno> {
+    let (Reply::Attr(attr), _) = group.call(&Fop::GetAttr { gfid }, &[])? else { return Err(Errno::EIO) };
+    let mut lost = Vec::new();
+    for (part, Claim { expect, stamp }) in claims {
+        caller::acts_for(stamp.user);
+        if let Part::Name(name) = part {
+            let found = look_up(group, gfid, name)?;
+            let (holds, expected) = match expect {
+                Expect::Object(object) => (found.is_some_and(|found| found.is_same_object(*object)), Some(*object)),
+                Expect::SomeObject => (found.is_some(), None),
+                Expect::Absent => (found.is_none(), None),
+                _ => (false, None),
+            };
+            if !holds {
+                lost.extend([Some(gfid), expected.or(found)].into_iter().flatten());
+            }
+        } else if !holds(group, &attr, part, expect)? {
+            lost.push(gfid);
+            break;
+        }
+    }
+    Ok(lost)
+}
+
+fn look_up(group: &impl Volume, parent: Gfid, name: &Bytes) -> Result<Option<Gfid>, Errno> {
+    match group.call(&Fop::Lookup { parent, name: name.clone() }, &[]) {
+        Ok((Reply::Pointer { to, .. }, _)) => Ok(Some(to)),
+        Ok((reply, _)) => Ok(reply.object()),
+        Err(Errno::ENOENT) => Ok(None),
+        Err(e) => Err(e),
+    }
+}
+
+fn holds(group: &impl Volume, attr: &Attr, part: &Part, expect: &Expect) -> Result<bool, Errno> {
+    let gfid = attr.gfid;
+    Ok(match (part, expect) {
+        (Part::Range(at), Expect::Data(data)) => read(group, gfid, *at, data.len() as u32)? == *data,
+        (Part::Range(at), Expect::Checksum { len, sum }) => xxh3_64(&read(group, gfid, *at, *len)?) == *sum,
+        (Part::Range(at), Expect::Zeros { end }) => is_zero(group, gfid, *at, attr.size.min(*end))?,
+        (_, Expect::Size(size)) => attr.size == *size,
+        (_, Expect::Reserved { size, bytes }) => attr.size >= *size && attr.blocks.saturating_mul(512) >= *bytes,
+        (_, Expect::Attributes(set)) => {
+            set.mode.is_none_or(|mode| (mode ^ attr.mode) & MODE_BITS == 0)
+                && set.uid.is_none_or(|uid| uid == attr.uid)
+                && set.gid.is_none_or(|gid| gid == attr.gid)
+                && set.mtime.is_none_or(|mtime| mtime == attr.mtime)
+        }
+        (Part::Xattr(name), _) => match (group.call(&Fop::GetXattr { gfid, name: name.clone() }, &[]), expect) {
+            (Ok((Reply::Data(value), _)), Expect::Value(sum)) => xxh3_64(&value) == *sum,
+            (Ok(_), _) => false,
+            (Err(Errno::ENODATA), _) => matches!(expect, Expect::Absent),
+            (Err(e), _) => return Err(e),
+        },
+        _ => false,
+    })
+}
+
+fn read(group: &impl Volume, gfid: Gfid, offset: u64, len: u32) -> Result<Bytes, Errno> {
+    group.call(&Fop::Read { gfid, offset, len }, &[]).map(|(_, data)| data)
+}
+
+/// Skips holes, which may be as large as the file.
+fn is_zero(group: &impl Volume, gfid: Gfid, mut offset: u64, end: u64) -> Result<bool, Errno> {
+    while offset < end {
+        offset = match group.call(&Fop::Lseek { gfid, offset, whence: SEEK_DATA }, &[]) {
+            Ok((Reply::Offset(data), _)) if data < end => data.max(offset),
+            Ok(_) | Err(Errno::ENXIO) => break,
+            Err(e) => return Err(e),
+        };
+        let len = (end - offset).min(PAYLOAD_BYTES_MAX as u64);
+        if read(group, gfid, offset, len as u32)?.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+        offset += len;
+    }
+    Ok(true)
+}

@@ -1,0 +1,49 @@
+//! What a mount knows of the free space on its group's bricks. A change that needs space is deferred only while this is recent and ample.
+
+use brickraft_vocabulary::fop::{Fop, StatFs};
+use std::time::{Duration, Instant};
+
+/// What must stay free, in bytes and in inodes. It covers what others use up between two measurements.
+const RESERVE_BYTES: u64 = 256 << 20;
+const RESERVE_INODES: u64 = 10_000;
+/// A measurement counts for so long. (Unit tests count requests, and must not depend on the machine's load.)
+pub(super) const AGE_MAX: Duration = Duration::from_millis(if cfg!(test) { 20_000 } else { 500 });
+
+/// See the module's text.
+#[derive(Debug, Default)]
+pub(super) struct Room {
+    /// When the last measurement was requested.
+    pub(super) measured: Option<Instant>,
+    /// Bytes that this mount has written or allocated so far.
+    used: u64,
+    /// How far `used` may grow.
+    limit: u64,
+}
+
+impl Room {
+    pub(super) const fn used(&self) -> u64 {
+        self.used
+    }
+
+    pub(super) fn is_older_than(&self, age: Duration) -> bool {
+        self.measured.is_none_or(|measured| measured.elapsed() >= age)
+    }
+
+    pub(super) fn is_ample(&self) -> bool {
+        self.used < self.limit && !self.is_older_than(AGE_MAX)
+    }
+
+    /// Counts an operation with `bytes` of payload.
+    pub(super) fn charge(&mut self, fop: &Fop, bytes: usize) {
+        // No disk is so large, and the counter must not overflow.
+        const CHARGE_MAX: u64 = 1 << 48;
+        self.used = self.used.wrapping_add(if let Fop::Fallocate { len, .. } = fop { CHARGE_MAX.min(*len) } else { bytes as u64 });
+    }
+
+    /// Takes a measurement that was requested at `asked`, when `used` bytes had been counted.
+    pub(super) fn measure(&mut self, free: Option<StatFs>, asked: Instant, used: u64) {
+        let free = free.filter(|free| free.files == 0 || free.ffree >= RESERVE_INODES);
+        let spare = free.map_or(0, |free| free.bavail.saturating_mul(free.frsize.into()).saturating_sub(RESERVE_BYTES));
+        (self.measured, self.limit) = (Some(asked), used.saturating_add(spare));
+    }
+}
