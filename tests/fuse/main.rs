@@ -1,9 +1,13 @@
 //! The mount as applications see it, over a whole cluster on one machine.
 
 mod applications;
+mod cluster;
+mod durability;
 mod fencing;
 mod fsx;
+mod outage;
 mod posix;
+mod semantics;
 mod survival;
 
 #[path = "../support/mod.rs"]

@@ -1,5 +1,6 @@
 //! Open directories: what one answer of the servers held beyond what the kernel's buffer took.
 
+use brickraft_vocabulary::errseq;
 use brickraft_vocabulary::fop::DirEntry;
 use brickraft_vocabulary::listing::{Cursor, Order};
 use std::collections::{HashMap, VecDeque};
@@ -20,6 +21,8 @@ pub(super) struct DirStream {
     pub(super) cursor: Cursor,
     pub(super) end: bool,
     pub(super) plus: bool,
+    /// Which errors of deferred or lost changes it has been told.
+    pub(super) errors: errseq::Cursor,
 }
 
 #[derive(Debug, Default)]
@@ -28,11 +31,11 @@ pub(super) struct Dirs {
 }
 
 impl Dirs {
-    pub(super) fn open(&self, order: Order) -> u64 {
+    pub(super) fn open(&self, order: Order, errors: errseq::Cursor) -> u64 {
         let mut open = self.open.lock().expect("no panic holds it");
         open.0 += 1;
         let handle = open.0;
-        open.1.insert(handle, Arc::new(Mutex::new(DirStream { cursor: Cursor::new(order), ..DirStream::default() })));
+        open.1.insert(handle, Arc::new(Mutex::new(DirStream { cursor: Cursor::new(order), errors, ..DirStream::default() })));
         handle
     }
 

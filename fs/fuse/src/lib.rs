@@ -5,8 +5,10 @@
 
 mod attach;
 mod convert;
+mod device;
 mod dirs;
 mod edge;
+mod export;
 mod farewell;
 mod handler;
 mod handles;
@@ -14,7 +16,9 @@ mod locks;
 mod nodes;
 mod retries;
 mod ring;
+mod seek;
 mod serve;
+mod set_id;
 mod union;
 mod wire;
 
@@ -23,12 +27,14 @@ use brickraft_vocabulary::fop::PAYLOAD_BYTES_MAX;
 use brickraft_vocabulary::volume::Volume;
 use edge::Edge;
 use farewell::Farewell;
-use fuser::{Config, MountOption, Session, SessionACL};
+use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use locks::waiters_max;
 use ring::{Plan, Ring, possible_cpus};
 use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 pub use attach::{MountFlags, Mounted, SetFlag, detach, mounts, set_flags, set_point_flags};
@@ -56,6 +62,8 @@ pub struct MountOptions {
     pub transport: Transport,
     /// umount(2) returns when the volume is closed, where that is possible. This takes copies of the process that wait.
     pub farewell: bool,
+    /// Inode numbers fit into 32 bits, for old programs. Two objects may then have the same one.
+    pub ino32: bool,
 }
 
 impl Default for MountOptions {
@@ -69,6 +77,7 @@ impl Default for MountOptions {
             threads: 8,
             transport: Transport::Preferred,
             farewell: false,
+            ino32: false,
         }
     }
 }
@@ -76,7 +85,9 @@ impl Default for MountOptions {
 /// A live mount.
 #[derive(Debug)]
 pub struct Mount {
-    session: fuser::BackgroundSession,
+    session: JoinHandle<io::Result<()>>,
+    /// For a mount that fusermount has made.
+    unmounter: SessionUnmounter,
     ring: Option<Ring>,
     dir: PathBuf,
 }
@@ -93,47 +104,47 @@ impl Mount {
         let by_ring = options.transport.wants_ring()?;
         let mut config = Config::default();
         config.acl = SessionACL::All;
-        // Beside rings the device has only FORGETs to tell.
-        config.n_threads = Some(if by_ring { 1 } else { options.threads.max(1) });
-        config.clone_fd = true;
         let (farewell, kept_max) = (Farewell::default(), waiters_max(by_ring));
         let edge = Arc::new(Edge::new(Arc::clone(&volume), options.clone(), farewell.clone(), kept_max));
         let what = What { kind: Self::TYPE, source: &options.source, flags: options.flags, labels: &options.labels };
-        let (session, ring) = match attach::attach(dir, what) {
+        let detached = |_: &io::Error| drop(attach::detach(dir));
+        let (mut session, by_ring) = match attach::attach(dir, what) {
             Ok(device) => {
-                let detached = |_: &io::Error| drop(attach::detach(dir));
-                let raw = Arc::new(device.try_clone()?);
                 let fs = VolumeFs::new(Arc::clone(&edge), by_ring);
-                let session = Session::from_fd(fs, device, SessionACL::All, config).and_then(Session::spawn).inspect_err(detached)?;
-                let threads = options.threads.max(2 * possible_cpus());
-                let plan = Plan { payload_bytes: PAYLOAD_BYTES_MAX, threads, gathers: true, kept_max };
-                (session, by_ring.then(|| Ring::start(&raw, plan, &edge)).transpose().inspect_err(detached)?)
+                (Session::from_fd(fs, device, SessionACL::All, config).inspect_err(detached)?, by_ring)
             }
             // fusermount may do it for an ordinary user.
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
-                let fs = VolumeFs::new(edge, false);
-                config.n_threads = Some(options.threads.max(1));
+                let fs = VolumeFs::new(Arc::clone(&edge), false);
                 config.mount_options = by_fusermount(options);
-                let session = Session::new(fs, dir, &config).and_then(Session::spawn);
-                (session.map_err(|other| io::Error::new(e.kind(), format!("{e}, and fusermount says: {other}")))?, None)
+                let session = Session::new(fs, dir, &config);
+                (session.map_err(|other| io::Error::new(e.kind(), format!("{e}, and fusermount says: {other}")))?, false)
             }
             Err(e) => return Err(e),
         };
+        let raw = Arc::new(session.as_fd().try_clone_to_owned().inspect_err(detached)?);
+        edge.device.get_or_init(|| Arc::clone(&raw));
+        let unmounter = session.unmount_callable();
+        // Beside rings the device has only FORGETs to tell.
+        let threads = if by_ring { 1 } else { options.threads };
+        let session = device::serve(session, Arc::clone(&raw), Arc::clone(&edge), threads).inspect_err(detached)?;
+        let plan = Plan { payload_bytes: PAYLOAD_BYTES_MAX, threads: options.threads.max(2 * possible_cpus()), gathers: true, kept_max };
+        let ring = by_ring.then(|| Ring::start(&raw, plan, &edge)).transpose().inspect_err(detached)?;
         let device = attach::device_of(dir)?;
         attach::read_ahead(device);
         if options.farewell {
             farewell.start(device, move || volume.close(), || ());
         }
-        Ok(Self { session, ring, dir: dir.to_owned() })
+        Ok(Self { session, unmounter, ring, dir: dir.to_owned() })
     }
 
     /// Unmounts and waits until the last request is answered.
     ///
     /// # Errors
     /// `EBUSY` while the mount is in use.
-    pub fn unmount(self) -> io::Result<()> {
+    pub fn unmount(mut self) -> io::Result<()> {
         match attach::unmount(&self.dir) {
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => self.session.umount_and_join(),
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => self.unmounter.unmount().and_then(|()| self.wait()),
             unmounted => unmounted.and_then(|()| self.wait()),
         }
     }
@@ -143,7 +154,7 @@ impl Mount {
     /// # Errors
     /// What ended the session other than an unmount.
     pub fn wait(self) -> io::Result<()> {
-        let ended = self.session.join();
+        let ended = self.session.join().unwrap_or_else(|_| Err(io::Error::other("the thread that served the mount panicked")));
         if let Some(ring) = self.ring {
             ring.join();
         }

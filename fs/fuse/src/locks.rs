@@ -1,7 +1,9 @@
 //! fcntl(2) and flock(2) on a volume: the servers decide, and who waits has a thread of its own.
 //!
 //! The kernel tells when a process closes a file (FLUSH), which ends its fcntl locks there, and when an open file is closed for
-//! the last time (RELEASE), which ends flock's and those of open file descriptions.
+//! the last time (RELEASE), which ends flock's and those of open file descriptions. close(2) does not wait for the RELEASE, so requests for
+//! locks on the same file do ([`Locks::after_closes`]). The kernel does not say which fcntl locks belong to open file descriptions: they are
+//! those whose owner no FLUSH has named.
 
 use super::ring::possible_cpus;
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
@@ -10,8 +12,8 @@ use brickraft_vocabulary::volume::{Locked, Volume};
 use brickraft_vocabulary::{caller, killed};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 /// Most processes of a mount that wait for a lock; beyond, ENOLCK.
 const WAITERS_MAX: usize = 512;
@@ -25,8 +27,8 @@ pub(super) fn waiters_max(by_ring: bool) -> usize {
 pub(super) const F_RDLCK: i32 = 0;
 pub(super) const F_WRLCK: i32 = 1;
 pub(super) const F_UNLCK: i32 = 2;
-/// The numbers of flock(2): x86-64, those of 64 bits that came later, and 32 bits. No other call that locks has one of them.
-const FLOCK: [&str; 3] = ["73", "32", "143"];
+/// How long after a FLUSH its RELEASE is waited for. There is none if the file is still open elsewhere.
+const RELEASE_WAIT: Duration = Duration::from_millis(250);
 
 /// What the kernel wants locked, and for whom.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +45,8 @@ pub(super) struct Wanted {
     pub(super) pid: u32,
     /// The thread that waits for the answer.
     pub(super) thread: u32,
-    /// Whether it asks by flock(2); `None`: that has to be found out.
-    pub(super) flock: Option<bool>,
+    /// Whether it asks by flock(2).
+    pub(super) flock: bool,
 }
 
 /// What bars a lock: `struct flock`.
@@ -61,24 +63,8 @@ impl Wanted {
         if !matches!(self.kind, F_RDLCK | F_WRLCK | F_UNLCK) {
             return Err(Errno::EINVAL);
         }
-        // Only flock(2) always means the whole file.
-        let looks_so = || (self.start, self.end) == (0, WHOLE_FILE) && is_in_flock(self.thread);
-        let flock = self.flock.unwrap_or_else(looks_so);
-        Ok(Lock { owner: self.owner, flock, exclusive: self.kind == F_WRLCK, start: self.start, end: self.end, pid: self.pid })
+        Ok(Lock { owner: self.owner, flock: self.flock, exclusive: self.kind == F_WRLCK, start: self.start, end: self.end, pid: self.pid })
     }
-}
-
-/// Whether a thread that waits for the kernel does so in flock(2).
-fn is_in_flock(thread: u32) -> bool {
-    for _ in 0..100 {
-        match std::fs::read_to_string(format!("/proc/{thread}/syscall")) {
-            // It has asked, and is about to fall asleep.
-            Ok(call) if call.starts_with("running") => std::thread::yield_now(),
-            Ok(call) => return call.split(' ').next().is_some_and(|number| FLOCK.contains(&number)),
-            Err(_) => return false,
-        }
-    }
-    false
 }
 
 /// An owner that has locked something through a handle, or has tried to.
@@ -89,6 +75,18 @@ struct Owner {
     flock: bool,
     /// In which hold it has locks; 0: in none.
     hold: u64,
+    state: OwnerState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OwnerState {
+    Active,
+    /// Another owner closed the handle at that time, so its RELEASE may be on the way.
+    MayEnd(Instant),
+    /// The RELEASE is giving up its locks.
+    Ending,
+    /// Its own FLUSH has given them up.
+    Ended,
 }
 
 /// The locks of a mount's open files.
@@ -97,13 +95,13 @@ pub(super) struct Locks {
     handles: Mutex<HashMap<u64, Vec<Owner>>>,
     waiting: AtomicUsize,
     waiters_max: usize,
-    /// Closed files whose locks are being given up.
-    closing: AtomicUsize,
+    /// A RELEASE has given up its locks.
+    released: Condvar,
 }
 
 impl Locks {
     pub(super) fn new(volume: Arc<dyn Volume>, waiters_max: usize) -> Self {
-        Self { volume, handles: Mutex::default(), waiting: AtomicUsize::new(0), waiters_max, closing: AtomicUsize::new(0) }
+        Self { volume, handles: Mutex::default(), waiting: AtomicUsize::new(0), waiters_max, released: Condvar::new() }
     }
 
     fn handles(&self) -> MutexGuard<'_, HashMap<u64, Vec<Owner>>> {
@@ -115,10 +113,49 @@ impl Locks {
         self.handles().get(&handle).and_then(|owners| owners.iter().map(|o| o.hold).find(|&hold| hold != 0)).unwrap_or(0)
     }
 
+    /// How long to wait for the next RELEASE that may end locks of the same file. `owner`: only that one's count.
+    fn next_close(handles: &HashMap<u64, Vec<Owner>>, wanted: &Wanted, owner: Option<u64>, asked: Instant) -> Option<Duration> {
+        let others = handles.iter().filter(|(handle, _)| **handle != wanted.handle).flat_map(|(_, owners)| owners);
+        let holders = others.filter(|o| o.gfid == wanted.gfid && o.hold != 0 && owner.is_none_or(|owner| owner == o.owner));
+        let wait = |o: &Owner| match o.state {
+            OwnerState::MayEnd(since) => RELEASE_WAIT.checked_sub(since.min(asked).elapsed()),
+            OwnerState::Ending => Some(RELEASE_WAIT),
+            OwnerState::Active | OwnerState::Ended => None,
+        };
+        holders.filter_map(wait).min()
+    }
+
+    fn await_closes(&self, wanted: &Wanted, owner: Option<u64>, asked: Instant) -> Result<(), Errno> {
+        let mut handles = self.handles();
+        while let Some(wait) = Self::next_close(&handles, wanted, owner, asked) {
+            if caller::is_killed() {
+                return Err(Errno::EINTR);
+            }
+            handles = self.released.wait_timeout(handles, wait).expect("no panic holds it").0;
+        }
+        Ok(())
+    }
+
+    /// Runs `attempt` as if the locks of handles that were just closed were gone. It is repeated if one of them may have barred it.
+    fn after_closes<T>(
+        &self,
+        wanted: &Wanted,
+        attempt: impl Fn() -> Result<T, Errno>,
+        is_barred: impl Fn(&Result<T, Errno>) -> bool,
+    ) -> Result<T, Errno> {
+        let asked = Instant::now();
+        // The owner of an open file's locks is its address, which the kernel may have reused already.
+        self.await_closes(wanted, Some(wanted.owner), asked)?;
+        let is_closing = Self::next_close(&self.handles(), wanted, None, asked).is_some();
+        let outcome = attempt();
+        if is_closing && is_barred(&outcome) { self.await_closes(wanted, None, asked).and_then(|()| attempt()) } else { outcome }
+    }
+
     /// F_GETLK.
     pub(super) fn test(&self, wanted: &Wanted) -> Result<Option<Barring>, Errno> {
         let lock = wanted.lock()?;
-        Ok(match self.volume.lock(wanted.gfid, Lock { flock: false, ..lock }, LockHow::Test)? {
+        let test = || self.volume.lock(wanted.gfid, Lock { flock: false, ..lock }, LockHow::Test);
+        Ok(match self.after_closes(wanted, test, |found| matches!(found, Ok(Locked::BarredBy(Some(_)))))? {
             Locked::BarredBy(Some(l)) => {
                 Some(Barring { start: l.start, end: l.end, kind: if l.exclusive { F_WRLCK } else { F_RDLCK }, pid: l.pid })
             }
@@ -135,12 +172,7 @@ impl Locks {
         if wanted.kind == F_UNLCK {
             return answer(self.give_up(wanted.gfid, lock));
         }
-        let mut outcome = self.take(&wanted, lock, LockHow::Try);
-        // A file that was closed before has given its locks up as soon as its closing is over.
-        while outcome == Err(Errno::EAGAIN) && !waits && self.closing.load(Ordering::Acquire) > 0 {
-            std::thread::sleep(Duration::from_millis(1));
-            outcome = self.take(&wanted, lock, LockHow::Try);
-        }
+        let outcome = self.after_closes(&wanted, || self.take(&wanted, lock, LockHow::Try), |taken| !waits && *taken == Err(Errno::EAGAIN));
         if outcome != Err(Errno::EAGAIN) || !waits {
             return answer(outcome);
         }
@@ -188,16 +220,16 @@ impl Locks {
             return Err(Errno::EIO);
         }
         let known = owners.iter().position(|o| (o.owner, o.flock) == (lock.owner, lock.flock)).unwrap_or_else(|| {
-            owners.push(Owner { gfid: wanted.gfid, owner: lock.owner, flock: lock.flock, hold: 0 });
+            owners.push(Owner { gfid: wanted.gfid, owner: lock.owner, flock: lock.flock, hold: 0, state: OwnerState::Active });
             owners.len() - 1
         });
-        owners[known].hold = hold.unwrap_or(owners[known].hold);
+        (owners[known].hold, owners[known].state) = (hold.unwrap_or(owners[known].hold), OwnerState::Active);
         Ok(())
     }
 
     /// Gives up a range. An owner without a lock counts on none, unless it has lost one: that stays known until the file is closed.
     fn give_up(&self, gfid: Gfid, lock: Lock) -> Result<(), Errno> {
-        if self.volume.lock(gfid, lock, LockHow::GiveUp)? == Locked::None {
+        if caller::uninterruptible(|| self.volume.lock(gfid, lock, LockHow::GiveUp))? == Locked::None {
             let mut handles = self.handles();
             let of = |o: &&mut Owner| (o.gfid, o.owner, o.flock) == (gfid, lock.owner, lock.flock);
             for o in handles.values_mut().flatten().filter(of).filter(|o| self.volume.keeps(o.hold)) {
@@ -211,10 +243,21 @@ impl Locks {
     ///
     /// # Errors
     /// [`caller::ELSEWHERE`].
-    pub(super) fn flush(&self, gfid: Gfid, owner: u64) -> Result<(), Errno> {
-        let asked = self.handles().values().flatten().any(|o| (o.gfid, o.owner, o.flock) == (gfid, owner, false));
+    pub(super) fn flush(&self, gfid: Gfid, handle: u64, owner: u64) -> Result<(), Errno> {
+        let (mut handles, mut asked) = (self.handles(), false);
+        for (of, o) in handles.iter_mut().flat_map(|(of, owners)| owners.iter_mut().map(move |o| (*of, o))) {
+            match o.state {
+                OwnerState::Ended | OwnerState::Ending => {}
+                _ if (o.gfid, o.owner, o.flock) == (gfid, owner, false) => {
+                    caller::waits()?;
+                    (o.state, asked) = (OwnerState::Ended, true);
+                }
+                _ if of == handle => o.state = OwnerState::MayEnd(Instant::now()),
+                _ => {}
+            }
+        }
+        drop(handles);
         if asked {
-            caller::waits()?;
             self.end(gfid, owner, false);
         }
         Ok(())
@@ -225,24 +268,26 @@ impl Locks {
     /// # Errors
     /// [`caller::ELSEWHERE`].
     pub(super) fn release(&self, handle: u64) -> Result<(), Errno> {
-        if !self.handles().contains_key(&handle) {
-            return Ok(());
-        }
+        let mut handles = self.handles();
+        let Some(owners) = handles.get_mut(&handle) else { return Ok(()) };
         caller::waits()?;
-        let owners = self.handles().remove(&handle).unwrap_or_default();
+        owners.retain(|o| o.state != OwnerState::Ended);
+        owners.iter_mut().for_each(|o| o.state = OwnerState::Ending);
+        let owners = owners.clone();
+        drop(handles);
         for o in owners {
             self.end(o.gfid, o.owner, o.flock);
         }
+        self.handles().remove(&handle);
+        self.released.notify_all();
         Ok(())
     }
 
     fn end(&self, gfid: Gfid, owner: u64, flock: bool) {
-        self.closing.fetch_add(1, Ordering::AcqRel);
         let whole = Lock { owner, flock, exclusive: false, start: 0, end: WHOLE_FILE, pid: 0 };
         if let Err(e) = self.give_up(gfid, whole) {
             tracing::warn!(%gfid, %e, "the locks of a closed file were not given up");
         }
-        self.closing.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -275,7 +320,7 @@ mod tests {
         let volume = Arc::new(Generous(AtomicU64::new(5)));
         let locks = Locks::new(volume.clone(), WAITERS_MAX);
         let gfid = Gfid([3; 16]);
-        let wanted = |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: None };
+        let wanted = |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false };
         let lock = wanted(1).lock().expect("a lock");
         assert_eq!((locks.take(&wanted(1), lock, LockHow::Try), locks.hold_of(1), locks.hold_of(2)), (Ok(()), 5, 0));
         locks.give_up(gfid, lock).expect("given up");
@@ -290,20 +335,30 @@ mod tests {
         assert_eq!((locks.hold_of(1), locks.hold_of(2)), (0, 0));
     }
 
+    /// Locks of this mount that are released, by owner.
+    #[derive(Default)]
+    struct Released(Mutex<Vec<u64>>);
+
+    impl Volume for Released {
+        fn call(&self, _: &Fop, _: &[u8]) -> Result<(Reply, Bytes), Errno> {
+            Err(Errno::ENOSYS)
+        }
+
+        fn lock(&self, _: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+            self.0.lock().expect("no panic").extend((how == LockHow::GiveUp).then_some(lock.owner));
+            Ok(if how == LockHow::GiveUp { Locked::None } else { Locked::In(1) })
+        }
+    }
+
     #[test]
-    fn flock_is_told_from_fcntl() {
-        let file = tempfile::tempfile().expect("a file");
-        let other = std::fs::File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file))).expect("open it again");
-        file.lock().expect("flock");
-        let (tell, told) = std::sync::mpsc::channel();
-        let waits = std::thread::spawn(move || {
-            tell.send(rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned()).expect("told");
-            other.lock().expect("flock");
-        });
-        let thread = told.recv().expect("its number");
-        std::thread::sleep(Duration::from_millis(100));
-        assert!(is_in_flock(thread) && !is_in_flock(u32::MAX));
-        drop(file);
-        waits.join().expect("it got the lock");
+    fn a_late_release_leaves_the_locks_that_a_process_took_after_its_close() {
+        let (volume, gfid) = (Arc::new(Released::default()), Gfid([3; 16]));
+        let locks = Arc::new(Locks::new(volume.clone(), WAITERS_MAX));
+        let wanted = |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false };
+        locks.set(wanted(1), false, |outcome| outcome.expect("locked"));
+        locks.flush(gfid, 1, 9).expect("closed");
+        locks.set(wanted(2), false, |outcome| outcome.expect("locked"));
+        locks.release(1).expect("released");
+        assert_eq!(*volume.0.lock().expect("no panic"), [9]);
     }
 }

@@ -1,12 +1,14 @@
-//! Inode numbers: the kernel's names for objects.
+//! Node ids, which are the kernel's names for objects, and inode numbers, which applications see. Both stay the same over remounts.
 //!
-//! The number is the last 64 bits of the gfid, so it stays the same over remounts; the root's is 1, as
-//! FUSE wants it. Should two live objects share those bits, the later one gets the next free number. A file that has gone to another
-//! bucket keeps its number.
+//! A node id is the first 64 bits of the gfid, which suffice to find the object again (`export`); the root's is 1, as FUSE wants it. Should two
+//! live objects share those bits, the later one gets the next free id. A live file that goes to another bucket keeps its id.
+//! An inode number is the last 64 bits, which never change.
 
+use super::set_id::SET_GID;
 use brickraft_vocabulary::caller::{self, Alone};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, TimeSpec};
 use brickraft_vocabulary::listing::Order;
+use bytes::Bytes;
 use fuser::INodeNo;
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -15,6 +17,20 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
     live: Mutex<HashMap<u64, Node>>,
+    /// Locked after `live`.
+    index: Mutex<Index>,
+}
+
+/// A name in a directory.
+type Place = (Gfid, Bytes);
+
+/// Other ways to the live nodes.
+#[derive(Debug, Default)]
+struct Index {
+    /// By gfid without its bucket.
+    ids: HashMap<Gfid, u64>,
+    /// Directories by their places.
+    dirs: HashMap<Place, u64>,
 }
 
 #[derive(Debug)]
@@ -23,6 +39,10 @@ struct Node {
     is_dir: bool,
     lookups: u64,
     content: Content,
+    /// Of a directory: where the kernel has it.
+    place: Option<Place>,
+    /// Its group, if it has the set-group-id bit.
+    set_gid_group: Option<u32>,
     /// Of a directory: since when this mount had been alone as the kernel began to keep its listing, and whose cookies that has.
     listed: Option<(Instant, Order)>,
 }
@@ -46,16 +66,14 @@ struct Content {
 }
 
 impl Nodes {
-    /// The number of `gfid`, without a lookup counted: for listings.
-    pub(super) fn number(&self, gfid: Gfid) -> INodeNo {
-        let live = self.live.lock().expect("no panic holds it");
-        INodeNo(slot(&live, gfid))
+    fn index(&self) -> std::sync::MutexGuard<'_, Index> {
+        self.index.lock().expect("no panic holds it")
     }
 
     /// Counts one lookup, as each answer with an entry does.
     pub(super) fn looked_up(&self, attr: &Attr) -> INodeNo {
         let mut live = self.live.lock().expect("no panic holds it");
-        let number = slot(&live, attr.gfid);
+        let number = *self.index().ids.entry(identity(attr.gfid)).or_insert_with(|| free_id(&live, attr.gfid));
         let node = live.entry(number).or_insert_with(|| Node::new(attr));
         node.lookups += 1;
         node.note(attr);
@@ -65,13 +83,37 @@ impl Nodes {
     /// Remembers what an answer without a lookup told of a live object.
     pub(super) fn seen(&self, attr: &Attr) {
         let mut live = self.live.lock().expect("no panic holds it");
-        let number = slot(&live, attr.gfid);
         if attr.gfid == Gfid::ROOT {
-            live.entry(number).or_insert_with(|| Node { lookups: 1, ..Node::new(attr) });
-        }
-        if let Some(node) = live.get_mut(&number) {
+            live.entry(INodeNo::ROOT.0).or_insert_with(|| Node { lookups: 1, ..Node::new(attr) }).note(attr);
+        } else if let Some(node) = self.index().ids.get(&identity(attr.gfid)).and_then(|number| live.get_mut(number)) {
             node.note(attr);
         }
+    }
+
+    /// The kernel is told that a directory has this name.
+    pub(super) fn found_at(&self, ino: INodeNo, place: Place) {
+        let mut live = self.live.lock().expect("no panic holds it");
+        self.index().place(&mut live, ino.0, Some(place));
+    }
+
+    /// A rename through this mount has succeeded.
+    pub(super) fn renamed(&self, from: Place, to: Place, exchanged: bool) {
+        let mut live = self.live.lock().expect("no panic holds it");
+        let mut index = self.index();
+        let (source, target) = (index.dirs.get(&from).copied(), index.dirs.get(&to).copied());
+        for (number, place) in [(target, exchanged.then_some(from)), (source, Some(to))] {
+            number.into_iter().for_each(|number| index.place(&mut live, number, place.clone()));
+        }
+    }
+
+    /// The directory in which the kernel has a directory.
+    pub(super) fn parent(&self, ino: INodeNo) -> Option<Gfid> {
+        self.live.lock().expect("no panic holds it").get(&ino.0)?.place.as_ref().map(|(parent, _)| *parent)
+    }
+
+    /// The group of an object that had the set-group-id bit when it was last seen.
+    pub(super) fn set_gid_group(&self, ino: INodeNo) -> Option<u32> {
+        self.live.lock().expect("no panic holds it").get(&ino.0)?.set_gid_group
     }
 
     /// What a read through an open file is told without a question to the servers, where that is known.
@@ -177,9 +219,26 @@ impl Nodes {
         if let Some(node) = live.get_mut(&ino.0) {
             node.lookups = node.lookups.saturating_sub(lookups);
             if node.lookups == 0 {
+                let mut index = self.index();
+                index.ids.remove(&identity(node.gfid));
+                index.place(&mut live, ino.0, None);
                 live.remove(&ino.0);
             }
         }
+    }
+}
+
+impl Index {
+    fn place(&mut self, live: &mut HashMap<u64, Node>, number: u64, place: Option<Place>) {
+        let Some(node) = live.get_mut(&number).filter(|node| node.place != place) else { return };
+        if let Some(old) = std::mem::replace(&mut node.place, place.clone())
+            && self.dirs.get(&old) == Some(&number)
+        {
+            self.dirs.remove(&old);
+        }
+        self.dirs.extend(place.map(|place| (place, number)));
+        // The kernel's listing has the old `..`.
+        node.listed = None;
     }
 }
 
@@ -198,11 +257,13 @@ impl Content {
 
 impl Node {
     fn new(attr: &Attr) -> Self {
-        Self { gfid: attr.gfid, is_dir: attr.kind == FileKind::Dir, lookups: 0, content: Content::default(), listed: None }
+        let (gfid, is_dir) = (attr.gfid, attr.kind == FileKind::Dir);
+        Self { gfid, is_dir, lookups: 0, content: Content::default(), place: None, set_gid_group: None, listed: None }
     }
 
     fn note(&mut self, attr: &Attr) {
         self.gfid = attr.gfid;
+        self.set_gid_group = (attr.mode & SET_GID != 0).then_some(attr.gid);
         if attr.kind != FileKind::Dir {
             self.content.told = None;
             if self.content.paged.is_none_or(|(mtime, _)| mtime != attr.mtime) {
@@ -212,14 +273,33 @@ impl Node {
     }
 }
 
-/// The number that `gfid` has or would get.
-fn slot(live: &HashMap<u64, Node>, gfid: Gfid) -> u64 {
-    let mut number = u64::from_be_bytes(gfid.0[8..].try_into().expect("8 of 16 bytes"));
-    // 0 is no inode and 1 is the root's.
-    while (number <= 1 && gfid != Gfid::ROOT) || live.get(&number).is_some_and(|n| !n.gfid.is_same_object(gfid)) {
+const fn identity(gfid: Gfid) -> Gfid {
+    gfid.moved_to(Bucket(0))
+}
+
+/// The id for an object that has none.
+fn free_id(live: &HashMap<u64, Node>, gfid: Gfid) -> u64 {
+    if gfid == Gfid::ROOT {
+        return INodeNo::ROOT.0;
+    }
+    let mut number = (u128::from_be_bytes(gfid.0) >> 64) as u64;
+    // 0 is no node and 1 is the root's.
+    while number <= 1 || live.contains_key(&number) {
         number = number.wrapping_add(1);
     }
     number
+}
+
+/// An object's `st_ino`; `small`: folded into 32 bits.
+pub(super) fn inode_number(gfid: Gfid, small: bool) -> u64 {
+    let number = u128::from_be_bytes(gfid.0) as u64;
+    let number = if small { (number ^ (number >> 32)) & u64::from(u32::MAX) } else { number };
+    if gfid == Gfid::ROOT { 1 } else { number.max(2) }
+}
+
+/// Goes into file handles with the node id, and tells objects apart that share that.
+pub(super) fn generation(gfid: Gfid) -> u64 {
+    if gfid == Gfid::ROOT { 0 } else { u64::from(u128::from_be_bytes(gfid.0) as u32) }
 }
 
 #[cfg(test)]
@@ -250,13 +330,15 @@ mod tests {
         assert_eq!(nodes.looked_up(&attr(Gfid::ROOT)), INodeNo::ROOT);
         let mut twin = [7; 16];
         let a = Gfid(twin);
-        twin[2] = 8;
+        twin[12] = 8;
         let b = Gfid(twin);
         let (ino_a, ino_b) = (nodes.looked_up(&attr(a)), nodes.looked_up(&attr(b)));
         assert_ne!(ino_a, ino_b);
         assert_eq!(nodes.gfid(ino_a), Ok(a));
         assert_eq!(nodes.gfid(ino_b), Ok(b));
-        assert_eq!(nodes.number(a), ino_a);
+        assert_eq!(nodes.looked_up(&attr(a)), ino_a);
+        assert_eq!([false, true].map(|small| inode_number(Gfid::ROOT, small)), [1, 1]);
+        assert!(inode_number(a, true) > 1 && inode_number(b, true) <= u32::MAX.into() && inode_number(a, false) != inode_number(b, false));
     }
 
     #[test]

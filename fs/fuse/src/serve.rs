@@ -1,21 +1,23 @@
-//! Requests of a volume that come over io_uring. What is not here is answered with ENOSYS, as fuser does.
+//! Decodes a volume's requests, whether they come over io_uring or by the device. What is not here is answered with ENOSYS.
 
-use super::convert::node_kind;
+use super::convert::{errno, node_kind};
 use super::edge::{Asker, Change, Edge, Write};
 use super::handles::FENCE_IOCTL;
 use super::locks::{Barring, F_UNLCK, Wanted};
 use super::ring::{Length, Service, keep_until_the_end};
 use super::wire::{EntryOut, FSYNC_FDATASYNC, Head, Numbers, Out, cut, handle_of, names, opcode, set_attr};
 use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns};
-use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind};
 use fuser::{FileHandle, INodeNo, WriteFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const GETATTR_FH: u32 = 1;
 const LK_FLOCK: u32 = 1;
+const SETXATTR_ACL_KILL_SGID: u32 = 1;
 
 /// What ioctl(2) says of a number that means nothing here.
 const ENOTTY: Errno = Errno(25);
@@ -24,7 +26,7 @@ type Res<T> = Result<T, Errno>;
 
 /// A request without its payload.
 #[derive(Clone, Copy)]
-struct Call<'a> {
+pub(super) struct Call<'a> {
     asker: Asker,
     opcode: u32,
     ino: INodeNo,
@@ -32,7 +34,7 @@ struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    fn new(header: &[u8; 40], op: &'a [u8; 128]) -> Self {
+    pub(super) fn new(header: &[u8; 40], op: &'a [u8]) -> Self {
         let head = Head::new(header);
         let user = User { uid: head.uid, gid: head.gid };
         Self { asker: Asker { pid: head.pid, user }, opcode: head.opcode, ino: INodeNo(head.node), op: Numbers(op) }
@@ -55,7 +57,7 @@ impl<'a> Call<'a> {
             kind: self.op.u32(32).cast_signed(),
             pid: self.op.u32(36),
             thread: self.asker.pid,
-            flock: Some(self.op.u32(40) & LK_FLOCK != 0),
+            flock: self.op.u32(40) & LK_FLOCK != 0,
         })
     }
 }
@@ -64,13 +66,11 @@ impl<'a> Call<'a> {
 struct Kept(Option<(FuseEntry, Arc<FuseReturns>)>);
 
 impl Kept {
-    fn answer(mut self, outcome: Res<()>) {
-        self.give(outcome.err().map_or(0, |e| e.0));
-    }
-
-    fn give(&mut self, error: i32) {
+    fn give(&mut self, answer: Res<&[u8]>) {
         if let Some((mut entry, returns)) = self.0.take() {
-            entry.answer(|_| Some((error, 0)));
+            entry.answer(|request| {
+                Some(answer.map_or_else(|e| (errno(e).code(), 0), |body| (0, Out::new(request.payload).bytes(body).len())))
+            });
             returns.give(entry);
         }
     }
@@ -78,12 +78,8 @@ impl Kept {
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        self.give(Errno::EIO.0);
+        self.give(Err(Errno::EIO));
     }
-}
-
-fn attributes(payload: &mut [u8], ino: INodeNo, (attr, ttl): &(Attr, Duration)) -> usize {
-    Out::new(payload).attr_out(*ttl, ino.0, attr).len()
 }
 
 impl Service for Edge {
@@ -91,7 +87,8 @@ impl Service for Edge {
         let FuseRequest { header, op, payload, len } = request;
         match self.answer(Call::new(header, op), payload, len) {
             Ok(bytes) => (0, bytes),
-            Err(e) => (e.0, 0),
+            Err(ELSEWHERE) => (ELSEWHERE.0, 0),
+            Err(e) => (errno(e).code(), 0),
         }
     }
 
@@ -99,21 +96,15 @@ impl Service for Edge {
         keep_until_the_end(&self.farewell, entry, returns)
     }
 
-    /// A lock may be waited for without end.
     fn finish(&self, mut entry: FuseEntry, returns: &Arc<FuseReturns>) {
-        let call = Call::new(entry.header(), entry.op());
-        let wanted = (call.opcode == opcode::SETLKW).then(|| call.lock(self));
-        match wanted {
-            Some(Ok(wanted)) => {
-                let kept = Kept(Some((entry, Arc::clone(returns))));
-                self.locks.set(wanted, true, move |outcome| kept.answer(outcome));
-            }
-            Some(Err(e)) => Kept(Some((entry, Arc::clone(returns)))).answer(Err(e)),
-            None => {
-                entry.answer(|request| Some(self.serve(request)));
-                returns.give(entry);
-            }
+        let (header, op) = (*entry.header(), *entry.op());
+        let call = Call::new(&header, &op);
+        if self.needs_a_thread(call) {
+            let mut kept = Kept(Some((entry, Arc::clone(returns))));
+            return self.answer_later(call, move |answer| kept.give(answer));
         }
+        entry.answer(|request| Some(self.serve(request)));
+        returns.give(entry);
     }
 
     /// Most may be answered by what the mount knows; these never are.
@@ -136,7 +127,32 @@ impl Service for Edge {
 }
 
 impl Edge {
-    fn answer(&self, call: Call<'_>, payload: &mut [u8], len: usize) -> Res<usize> {
+    fn attributes(&self, payload: &mut [u8], (attr, ttl): &(Attr, Duration)) -> usize {
+        Out::new(payload).attr_out(*ttl, self.number(attr.gfid), attr).len()
+    }
+
+    /// Whether a request may wait for other requests of this mount, and must therefore not occupy a thread that serves the kernel.
+    pub(super) fn needs_a_thread(&self, call: Call<'_>) -> bool {
+        call.opcode == opcode::SETLKW || (call.opcode == opcode::LSEEK && self.may_be_mapped(call.ino))
+    }
+
+    /// Serves such a request. `reply` may be called by another thread, later.
+    pub(super) fn answer_later(&self, call: Call<'_>, reply: impl FnOnce(Res<&[u8]>) + Send + 'static) {
+        if call.opcode == opcode::LSEEK {
+            return self.lseek_mapped(call.asker, call.opened(), (call.op.u64(8), call.op.u32(16)), move |found| {
+                let mut body = [0; 8];
+                let found = found.map(|at| Out::new(&mut body).u64(at).len());
+                reply(found.map(|len| &body[..len]));
+            });
+        }
+        match call.lock(self) {
+            Ok(wanted) => self.locks.set(wanted, true, move |outcome| reply(outcome.map(|()| &[][..]))),
+            Err(e) => reply(Err(e)),
+        }
+    }
+
+    /// Serves a request whose names or data are the first `len` bytes of `payload`. The answer replaces them; its length is returned.
+    pub(super) fn answer(&self, call: Call<'_>, payload: &mut [u8], len: usize) -> Res<usize> {
         let Call { asker, ino, op, .. } = call;
         match call.opcode {
             opcode::READ => {
@@ -154,7 +170,7 @@ impl Edge {
                 Ok(Out::new(payload).u32(written).u32(0).len())
             }
             opcode::READDIR | opcode::READDIRPLUS => self.read_dir(call, payload),
-            opcode::LOOKUP | opcode::SYMLINK | opcode::MKNOD | opcode::MKDIR | opcode::LINK | opcode::CREATE => {
+            opcode::LOOKUP | opcode::SYMLINK | opcode::MKNOD | opcode::MKDIR | opcode::LINK | opcode::CREATE | opcode::TMPFILE => {
                 self.enter(call, payload, len)
             }
             opcode::UNLINK | opcode::RMDIR | opcode::RENAME | opcode::RENAME2 => self.leave(call, &payload[..len]).map(|()| 0),
@@ -174,13 +190,13 @@ impl Edge {
         let Call { asker, ino, op, .. } = call;
         let nothing = |()| 0;
         match call.opcode {
-            opcode::GETATTR => self.getattr(asker, ino, op.u32(0) & GETATTR_FH != 0).map(|told| attributes(payload, ino, &told)),
+            opcode::GETATTR => self.getattr(asker, ino, op.u32(0) & GETATTR_FH != 0).map(|told| self.attributes(payload, &told)),
             opcode::SETATTR => {
                 let (set, sheds) = set_attr(op);
                 // With FUSE_HANDLE_KILLPRIV_V2 the kernel says it of a new size alone.
                 let sheds = set.size.is_some().then_some(sheds).filter(|_| set.uid.is_none() && set.gid.is_none());
                 let change = Change { set, handle: handle_of(op).map(FileHandle), sheds };
-                self.setattr(asker, ino, change).map(|told| attributes(payload, ino, &told))
+                self.setattr(asker, ino, change).map(|told| self.attributes(payload, &told))
             }
             opcode::READLINK => self.readlink(asker, ino).map(|target| Out::new(payload).bytes(&target).len()),
             opcode::ACCESS => self.access(asker, ino).map(nothing),
@@ -197,8 +213,9 @@ impl Edge {
                 self.dirs.close(op.u64(0));
                 Ok(0)
             }
-            opcode::FLUSH => self.flush(asker, ino, op.u64(16)).map(nothing),
-            opcode::FSYNC | opcode::FSYNCDIR => self.fsync(asker, ino, op.u32(8) & FSYNC_FDATASYNC != 0).map(nothing),
+            opcode::FLUSH => self.flush(asker, call.opened(), op.u64(16)).map(nothing),
+            opcode::FSYNC => self.fsync(asker, call.opened(), op.u32(8) & FSYNC_FDATASYNC != 0).map(nothing),
+            opcode::FSYNCDIR => self.fsync_dir(asker, call.opened(), op.u32(8) & FSYNC_FDATASYNC != 0).map(nothing),
             opcode::FALLOCATE => self.fallocate(asker, call.opened(), (op.u64(8), op.u64(16)), op.u32(24)).map(nothing),
             opcode::LSEEK => self.lseek(asker, call.opened(), op.u64(8), op.u32(16)).map(|at| Out::new(payload).u64(at).len()),
             opcode::GETLK => {
@@ -245,10 +262,12 @@ impl Edge {
                 let [name] = cut(sent)?;
                 self.link(asker, INodeNo(op.u64(0)), ino, name)?
             }
-            opcode::CREATE => {
-                let [name] = cut(sent)?;
-                let flags = OFlags::from_bits_retain(op.u32(0));
-                let (entry, handle, how) = self.create(asker, (ino, name), (op.u32(4), op.u32(8)), flags)?;
+            opcode::CREATE | opcode::TMPFILE => {
+                let ([name], flags, mode) = (cut(sent)?, OFlags::from_bits_retain(op.u32(0)), (op.u32(4), op.u32(8)));
+                let (entry, handle, how) = match call.opcode {
+                    opcode::CREATE => self.create(asker, (ino, name), mode, flags)?,
+                    _ => self.create_unnamed(asker, ino, mode, flags)?,
+                };
                 return Ok(Out::new(payload).entry(&entry.out()).u64(handle.0).u32(how.bits()).u32(0).len());
             }
             _ => {
@@ -279,7 +298,8 @@ impl Edge {
             opcode::SETXATTR => {
                 let ([name], value) = names(sent).ok_or(Errno::EINVAL)?;
                 let value = value.get(..op.u32(0) as usize).ok_or(Errno::EINVAL)?;
-                self.set_xattr(asker, ino, name, value, op.u32(4)).map(|()| 0)
+                let kills = self.extended_setxattr.load(Ordering::Relaxed) && op.u32(8) & SETXATTR_ACL_KILL_SGID != 0;
+                self.set_xattr(asker, ino, (name, value), op.u32(4), kills).map(|()| 0)
             }
             opcode::REMOVEXATTR => self.remove_xattr(asker, ino, cut::<1>(sent)?[0]).map(|()| 0),
             opcode::GETXATTR => {
@@ -297,11 +317,11 @@ impl Edge {
         let (offset, size) = (call.op.u64(8), (call.op.u32(16) as usize).min(payload.len()));
         let mut out = Out::new(&mut payload[..size]);
         if call.opcode == opcode::READDIR {
-            self.list(call.asker, call.opened(), offset, false, |e, next| !out.dirent(self.nodes.number(e.gfid).0, next, e.kind, &e.name))?;
+            self.list(call.asker, call.opened(), offset, false, |e, next| !out.dirent(self.number(e.gfid), next, e.kind, &e.name))?;
             return Ok(out.len());
         }
         self.list_plus(call.asker, call.opened(), offset, |e, next, entry| {
-            let ino = entry.map_or_else(|| self.nodes.number(e.gfid), |entry| entry.ino).0;
+            let ino = self.number(e.gfid);
             // Of `.` and `..` a name and a number, and nothing for the kernel to remember.
             let shown = entry.map_or_else(EntryOut::default, |entry| entry.out());
             !out.direntplus(&shown, ino, next, e.kind, &e.name)

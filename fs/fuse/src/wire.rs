@@ -1,4 +1,4 @@
-//! FUSE's messages as bytes, for requests that come over io_uring: fuser reads those of the device itself. Layouts: the kernel's
+//! FUSE's messages as bytes, for all requests of volumes and for those of unions that come over io_uring. Layouts: the kernel's
 //! `include/uapi/linux/fuse.h`, protocol 7.31 and later.
 
 #![allow(clippy::host_endian_bytes, reason = "the kernel's own memory")]
@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 /// The operations, by their numbers.
 pub(super) mod opcode {
     pub(crate) const LOOKUP: u32 = 1;
+    pub(crate) const FORGET: u32 = 2;
     pub(crate) const GETATTR: u32 = 3;
     pub(crate) const SETATTR: u32 = 4;
     pub(crate) const READLINK: u32 = 5;
@@ -42,6 +43,7 @@ pub(super) mod opcode {
     pub(crate) const CREATE: u32 = 35;
     pub(crate) const DESTROY: u32 = 38;
     pub(crate) const IOCTL: u32 = 39;
+    pub(crate) const BATCH_FORGET: u32 = 42;
     pub(crate) const FALLOCATE: u32 = 43;
     pub(crate) const READDIRPLUS: u32 = 44;
     pub(crate) const RENAME2: u32 = 45;

@@ -1,0 +1,39 @@
+//! File handles (open_by_handle_at(2), NFS). A handle holds a node id and a generation. For a node that it does not know, the kernel looks up
+//! `.` in it, and `..` to connect a directory to the root.
+
+use super::edge::Edge;
+use brickraft_vocabulary::caller::ELSEWHERE;
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, Reply};
+use bytes::Bytes;
+use fuser::INodeNo;
+
+impl Edge {
+    /// The object with this node id, which may come from an earlier mount.
+    pub(super) fn find(&self, ino: INodeNo) -> Result<Attr, Errno> {
+        let gfid = self.nodes.gfid(ino).or_else(|_| self.search(ino))?;
+        self.call_attr(&Fop::GetAttr { gfid })
+    }
+
+    /// A node id is the first half of a gfid, so the object is the next one in its bucket's index.
+    fn search(&self, ino: INodeNo) -> Result<Gfid, Errno> {
+        let after = Gfid((u128::from(ino.0) << 64).to_be_bytes());
+        match self.call(&Fop::Objects { first: after.bucket().0, last: after.bucket().0, after: Some(after) }) {
+            Ok(Reply::Objects(next)) => {
+                next.first().map(|(gfid, ..)| *gfid).filter(|gfid| gfid.0[..8] == after.0[..8]).ok_or(Errno::ESTALE)
+            }
+            Err(e @ (ELSEWHERE | Errno::EINTR | Errno::ENOTCONN)) => Err(e),
+            _ => Err(Errno::ESTALE),
+        }
+    }
+
+    /// The directory that holds a directory; for the root, the root.
+    pub(super) fn parent(&self, ino: INodeNo, dir: Gfid) -> Result<Gfid, Errno> {
+        if let Some(parent) = (dir == Gfid::ROOT).then_some(dir).or_else(|| self.nodes.parent(ino)) {
+            return Ok(parent);
+        }
+        match self.call(&Fop::Lookup { parent: dir, name: Bytes::from_static(b"..") })? {
+            Reply::Pointer { to, .. } => Ok(to),
+            _ => Err(Errno::EIO),
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Three servers as processes of their own, each with a disk that can lose power.
+
+use crate::support::dev::enter;
+use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, output, run, text, wait_for};
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The machine may be busy with other tests.
+pub const PATIENCE: Duration = Duration::from_secs(90);
+
+pub struct Mount {
+    pub dir: PathBuf,
+    _unmount: Unmount,
+    pub process: Daemon,
+}
+
+pub struct Cluster {
+    // Dropped in this order.
+    servers: [Option<Daemon>; 3],
+    disks: Vec<Unmount>,
+    netns: Netns,
+    pub dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    pub fn start() -> Self {
+        let dir = tempfile::Builder::new().prefix("brickraft-cluster-").tempdir().expect("temporary directory");
+        let mut cluster = Self { servers: Default::default(), disks: Vec::new(), netns: Netns::new(), dir };
+        for n in 0..3 {
+            let disk = cluster.disk(n);
+            fs::create_dir(&disk).expect("mkdir");
+            File::create(disk.with_extension("img")).and_then(|image| image.set_len(1 << 30)).expect("make the image");
+            run(command(["mkfs.xfs", "-q"]).arg(disk.with_extension("img")));
+            cluster.mount_disk(n);
+            cluster.disks.push(Unmount(disk));
+        }
+        cluster.boot(&[0, 1, 2]);
+        cluster.brickraft(&["peer", "probe", "127.0.0.2"]);
+        cluster.brickraft(&["peer", "probe", "127.0.0.3"]);
+        cluster
+    }
+
+    pub fn disk(&self, n: usize) -> PathBuf {
+        self.dir.path().join(format!("disk{n}"))
+    }
+
+    fn mount_disk(&self, n: usize) {
+        run(command(["mount", "-o", "loop"]).arg(self.disk(n).with_extension("img")).arg(self.disk(n)));
+    }
+
+    pub fn boot(&mut self, servers: &[usize]) {
+        for &n in servers {
+            let (host, log) = (format!("127.0.0.{}", n + 1), self.dir.path().join(format!("server{n}.log")));
+            let mut c = enter(&self.netns, [BRICKRAFT, "server", "--name", &format!("s{n}"), "--data-dir"]);
+            c.arg(self.dir.path().join(format!("data{n}"))).arg(format!("--listen-brick-addr={host}:24007"));
+            c.args(["listen-client", "advertise-client"].map(|flag| format!("--{flag}-urls=http://{host}:2379")));
+            c.args(["listen-peer", "initial-advertise-peer"].map(|flag| format!("--{flag}-urls=http://{host}:2380")));
+            self.servers[n] = Some(Daemon::spawn(c, &log));
+        }
+        for n in servers {
+            let status = || output(&mut enter(&self.netns, [BRICKRAFT, "peer", "status", "--server", &format!("127.0.0.{}", n + 1)]));
+            wait_for("a server answers", PATIENCE, || status().status.success().then_some(()));
+        }
+    }
+
+    pub fn signal(&self, servers: &[usize], signal: &str) {
+        servers.iter().filter_map(|n| self.servers[*n].as_ref()).for_each(|server| server.signal(signal));
+    }
+
+    /// The processes die together; their page caches stay.
+    pub fn kill(&mut self, servers: &[usize]) {
+        self.signal(servers, "STOP");
+        servers.iter().filter_map(|n| self.servers[*n].take()).for_each(|mut server| server.kill());
+    }
+
+    /// The same, and their disks lose what was not synced.
+    pub fn cut_power(&mut self, servers: &[usize]) {
+        self.signal(servers, "STOP");
+        servers.iter().for_each(|n| drop(run(command(["xfs_io", "-x", "-c", "shutdown"]).arg(self.disk(*n)))));
+        self.kill(servers);
+        for &n in servers {
+            wait_for("the disk is free", PATIENCE, || output(command(["umount"]).arg(self.disk(n))).status.success().then_some(()));
+            self.mount_disk(n);
+        }
+    }
+
+    #[track_caller]
+    fn brickraft(&self, words: &[&str]) {
+        run(enter(&self.netns, [BRICKRAFT, "--mode", "script"]).args(words).env("BRICKRAFT_SERVER", "127.0.0.1"));
+    }
+
+    /// A started volume with a brick on each of these servers.
+    pub fn create(&self, name: &str, copies: usize, servers: &[usize]) {
+        let mut words = vec!["volume".to_owned(), "create".to_owned(), name.to_owned()];
+        words.extend((copies > 1).then(|| ["replica".to_owned(), copies.to_string()]).into_iter().flatten());
+        words.extend(servers.iter().map(|n| format!("127.0.0.{}:{}", n + 1, self.disk(*n).join(name).display())));
+        self.brickraft(&words.iter().map(String::as_str).chain(["force"]).collect::<Vec<_>>());
+        self.brickraft(&["volume", "start", name]);
+        self.in_sync(name);
+    }
+
+    /// Waits until all bricks are in sync; the position of the first primary among them.
+    pub fn in_sync(&self, name: &str) -> usize {
+        wait_for("all bricks are in sync", PATIENCE, || {
+            let status = output(enter(&self.netns, [BRICKRAFT, "--json", "volume", "status", name]).env("BRICKRAFT_SERVER", "127.0.0.3"));
+            let volumes: serde_json::Value = serde_json::from_str(&text(&status.stdout)).ok()?;
+            let states: Vec<_> = volumes[0]["bricks"].as_array()?.iter().map(|brick| &brick["state"]).collect();
+            states.iter().position(|state| *state == "primary").filter(|_| states.iter().all(|s| *s == "primary" || *s == "in sync"))
+        })
+    }
+
+    /// Mounts a volume on the directory `on`.
+    pub fn mount(&self, name: &str, on: &str, options: &str) -> Mount {
+        let dir = self.dir.path().join(on);
+        fs::create_dir_all(&dir).expect("mkdir");
+        let mut c = enter(&self.netns, [BRICKRAFT, "mount", "--foreground", &format!("127.0.0.1:{name}"), "-o", options]);
+        c.arg(&dir);
+        let process = Daemon::spawn(c, &dir.with_extension("log"));
+        let mounted = |mounts: String| mounts.lines().any(|l| l.split(' ').nth(1) == dir.to_str()).then_some(());
+        wait_for("the mount", PATIENCE, || mounted(fs::read_to_string("/proc/self/mounts").expect("mounts")));
+        Mount { _unmount: Unmount(dir.clone()), process, dir }
+    }
+}
+
+impl Mount {
+    /// Unmounts, and waits until the process has ended.
+    pub fn unmount(&mut self) {
+        // A process that another test forks has this test's descriptors until it executes its program.
+        wait_for("the unmount", PATIENCE, || output(command(["umount"]).arg(&self.dir)).status.success().then_some(()));
+        assert!(self.process.ended_well(PATIENCE), "{}", self.process.log());
+    }
+}

@@ -1,0 +1,58 @@
+//! Signals and unmounts while no server answers.
+
+use crate::cluster::{Cluster, PATIENCE};
+use crate::support::{command, wait_for};
+use std::fs::{self, File};
+use std::io::Write;
+use std::time::Duration;
+
+/// Exits with 3 when its handler has run, and with 4 when a routine signal has interrupted the call.
+const WAITER: &str = "
+import ctypes, signal, sys
+signal.signal(signal.SIGINT, lambda *_: sys.exit(3)); signal.signal(signal.SIGCHLD, lambda *_: sys.exit(4))
+open(sys.argv[2], 'w'); ctypes.CDLL(None).access(sys.argv[1].encode(), 0)";
+
+#[test]
+fn with_frozen_servers_a_signal_interrupts_and_an_unmount_ends() {
+    let mut cluster = Cluster::start();
+    cluster.create("v", 2, &[0, 1]);
+    cluster.create("w", 2, &[0, 1]);
+    // Neither may end because its calls time out.
+    let (mut idle, mut busy) = (cluster.mount("v", "idle", "op-timeout=600,noio_uring"), cluster.mount("w", "busy", "op-timeout=600"));
+    fs::write(idle.dir.join("file"), "written").expect("write");
+    File::open(idle.dir.join("file")).and_then(|file| file.sync_all()).expect("fsync");
+    let mut file = File::create(busy.dir.join("file")).expect("create");
+    // A mount defers writes once it has been alone for a while. Only then does one return while the servers are frozen.
+    let write = |mut file: File| std::thread::spawn(move || file.write_all(b"deferred").map(|()| file));
+    wait_for("a deferred write", PATIENCE, || {
+        (0..100).for_each(|_| file.write_all(b"x").expect("write"));
+        cluster.signal(&[0, 1, 2], "STOP");
+        let writer = write(file.try_clone().expect("dup"));
+        std::thread::sleep(Duration::from_millis(300));
+        let is_deferred = writer.is_finished();
+        if !is_deferred {
+            cluster.signal(&[0, 1, 2], "CONT");
+        }
+        writer.join().expect("the writer").expect("write");
+        is_deferred.then_some(())
+    });
+    drop(file);
+
+    let ready = cluster.dir.path().join("ready");
+    let mut waiter = command(["python3", "-c", WAITER]).arg(idle.dir.join("missing")).arg(&ready).spawn().expect("python3");
+    wait_for("the waiter", PATIENCE, || ready.exists().then_some(()));
+    std::thread::sleep(Duration::from_millis(500));
+    let pid = rustix::process::Pid::from_child(&waiter);
+    rustix::process::kill_process(pid, rustix::process::Signal::CHILD).expect("kill");
+    std::thread::scope(|scope| {
+        scope.spawn(|| busy.unmount());
+        std::thread::sleep(Duration::from_secs(5));
+        assert!(waiter.try_wait().expect("wait").is_none(), "SIGCHLD has interrupted it");
+        rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("kill");
+        assert_eq!(wait_for("the waiter's end", PATIENCE, || waiter.try_wait().expect("wait")).code(), Some(3));
+        idle.unmount();
+    });
+    assert!(!idle.process.log().contains("dropping"), "{}", idle.process.log());
+    assert!(busy.process.log().contains("unwritten changes with"), "{}", busy.process.log());
+    cluster.kill(&[0, 1, 2]);
+}
