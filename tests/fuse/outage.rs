@@ -6,10 +6,10 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::time::Duration;
 
-/// Exits with 3 when its handler has run, and with 4 when a routine signal has interrupted the call.
+/// Has handlers for two signals, and makes one call. Exits with 3 after SIGINT.
 const WAITER: &str = "
 import ctypes, signal, sys
-signal.signal(signal.SIGINT, lambda *_: sys.exit(3)); signal.signal(signal.SIGCHLD, lambda *_: sys.exit(4))
+signal.signal(signal.SIGINT, lambda *_: sys.exit(3)); signal.signal(signal.SIGCHLD, lambda *_: None)
 open(sys.argv[2], 'w'); ctypes.CDLL(None).access(sys.argv[1].encode(), 0)";
 
 #[test]

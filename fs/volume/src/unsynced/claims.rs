@@ -26,7 +26,7 @@ pub(super) enum Part {
     Range(u64),
     Size,
     Reservation,
-    /// An append shows that earlier content is gone.
+    /// An append found a size that earlier claims rule out.
     Tail,
     Name(Bytes),
     Attributes,
@@ -237,15 +237,30 @@ impl Claims {
         }
     }
 
-    /// An append found the end of the file at `end`, and is about to replace the claims behind it. Either another mount has truncated the
-    /// file or their data was lost; the latter is assumed if the verifier has changed since they were made.
+    /// The end of the last claimed data, which the file's size must reach.
+    fn written_end(&self, gfid: Gfid) -> Option<(u64, Stamp)> {
+        self.all.range((gfid, Part::Range(0))..(gfid, Part::Size)).rev().find_map(|((_, part), claim)| match (part, &claim.expect) {
+            (_, Expect::Zeros { .. }) => None,
+            (Part::Range(at), expect) => Some((expect.end(*at), claim.stamp)),
+            _ => None,
+        })
+    }
+
+    /// An append found the end of the file at `end`, and is about to hide that the claims expect another size. Either another mount has
+    /// changed the size or a change was lost; the latter is assumed once the verifier differs from that of the claim.
     fn check_tail(&mut self, gfid: Gfid, end: u64) {
-        let ranges = self.all.range((gfid, Part::Range(0))..(gfid, Part::Size)).rev();
-        let mut written = ranges.filter(|(_, claim)| !matches!(claim.expect, Expect::Zeros { .. }));
-        if let Some(((_, Part::Range(at)), claim)) = written.next()
-            && claim.expect.end(*at) > end
-        {
-            self.insert(gfid, Part::Tail, Expect::Unknown, claim.stamp);
+        let contradicted = [Part::Size, Part::Reservation, Part::Tail].into_iter().filter_map(|part| {
+            let claim = self.all.get(&(gfid, part))?;
+            let holds = match claim.expect {
+                Expect::Size(size) => size == end,
+                Expect::Reserved { size, .. } => size <= end,
+                _ => false,
+            };
+            (!holds).then_some(claim.stamp)
+        });
+        let cut_short = self.written_end(gfid).filter(|(written, _)| *written > end).map(|(_, stamp)| stamp);
+        if let Some(stamp) = contradicted.chain(cut_short).reduce(Stamp::merged) {
+            self.insert(gfid, Part::Tail, Expect::Unknown, stamp);
         }
     }
 
@@ -256,6 +271,8 @@ impl Claims {
     }
 
     fn allocate(&mut self, gfid: Gfid, (start, end): (u64, u64), mode: u32, stamp: Stamp) {
+        // Zeros may replace the data whose claim also stood for the file's size.
+        let written = self.written_end(gfid);
         if mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE) != 0 {
             self.range(gfid, start, Expect::Zeros { end }, stamp);
         }
@@ -263,6 +280,7 @@ impl Claims {
             Some(Claim { expect: Expect::Reserved { size, bytes }, stamp: old }) => (*size, *bytes, stamp.merged(*old)),
             _ => (0, 0, stamp),
         };
+        let (size, stamp) = written.map_or((size, stamp), |(end, older)| (size.max(end), stamp.merged(older)));
         let size = if mode & FALLOC_KEEP_SIZE == 0 { size.max(end) } else { size };
         let bytes = if mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE) == 0 { bytes.max(end - start) } else { 0 };
         self.grow(gfid, size);

@@ -7,11 +7,13 @@ use crate::spread::tests::groups::{Client, Life, Servers};
 use crate::spread::tests::tree::{Op, dump};
 use brickraft_brick::replica::touched;
 use brickraft_vocabulary::fop::RENAME_EXCHANGE;
+use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::leases::{Leases, Touched};
 use brickraft_vocabulary::listing::pages;
 use brickraft_vocabulary::steps::{fits, one_by_one};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A group's primary, which gives leases.
