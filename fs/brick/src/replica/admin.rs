@@ -82,6 +82,8 @@ impl<S: Disk> ReplicaCore<S> {
         infos.extend(self.p.scrub.as_ref().map(|s| s.info(self.now)));
         for &brick in self.group.members.iter().filter(|b| !self.group.in_sync.contains(b)) {
             let (waits, left) = self.p.unhealed.get(&brick).map_or(("waiting", 0), |u| (u.what.as_str(), u.count));
+            let waits =
+                if self.lacks_changes_of(brick) { "cannot start: it has changes that the primary lacks (volume recover)" } else { waits };
             let mut info = HealInfo { brick, state: waits.to_owned(), buckets_left: left, ..HealInfo::default() };
             if let Some(j) = self.p.join.as_ref().filter(|j| j.brick == brick) {
                 let progress = j.progress(self.now);

@@ -7,6 +7,9 @@
 //!   what the old one heard, so it counts from the moment it became leader. A leader that stood still itself (a machine
 //!   that was paused, or starved) does not count that time: what others sent it meanwhile is still on its way in.
 //! - The last in-sync brick is never removed: it has what nobody else has.
+//!
+//! The caller commits a proposal only while a brick that stays is running without a [`Conflict`](super::Conflict): a lease shows
+//! that its server is up, not that its disk is.
 
 use super::types::{BrickId, ConfigProposal, GroupConfig};
 use brickraft_engine::types::{NodeId, Time};

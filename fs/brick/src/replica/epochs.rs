@@ -10,8 +10,10 @@
 //! | yes | no, and so is my disk | none | nothing: better no answer than a wrong one |
 //! | yes | no | none | I am the last: take the group under my new incarnation |
 //! | yes | no | one lives, and is in sync by its own word | my old process is dead: take myself out |
-//! | yes | no | all restarted too | the most recent takes the group alone: of those that were last in sync under the incarnation which the group knows (not from an old copy put back), the one with the greatest checkpoint mark, then the most dirty buckets, then the primary, then the lowest id |
-//! | yes | no | not all heard | wait; the controller removes bricks of dead nodes |
+//! | yes | no | all restarted too | the most recent takes the group alone: of those that were last in sync under the incarnation which the group knows (not from an old copy put back), the one with the latest change in its history, then the greatest checkpoint mark, then the most dirty buckets, then the primary, then the lowest id |
+//! | yes | no | not all heard | wait; the controller removes bricks of dead nodes, and a server those that it cannot start |
+//!
+//! No brick takes the group while one that is out of sync is known to have newer data ([`super::lineage`]).
 //!
 //! In the last two rows every brick has all that was synced. What was acknowledged but not synced survives the
 //! death of processes; after a power cut of all bricks it may be lost, as on any file system.
@@ -29,16 +31,21 @@ impl<S: Disk> ReplicaCore<S> {
             epoch: self.group.epoch,
             synced_epoch: self.meta.synced_epoch,
             in_sync: self.role != Role::Outsider,
-            held: self.lineage(),
+            held: self.held(),
             dirty: u32::try_from(self.store.dirty().len()).unwrap_or(u32::MAX),
         }
     }
 
     /// The incarnation under which this disk was last in sync, as far as it can know: the group's, if it is the one
     /// that was offered last (the process may have died before it heard that it was taken).
-    fn lineage(&self) -> u64 {
+    fn held(&self) -> u64 {
         let recorded = self.group.incarnations.get(&self.brick).copied().unwrap_or(0);
         if recorded == self.meta.incarnation { recorded } else { self.meta.held }
+    }
+
+    /// Whether this disk is the one that the group recorded, and not an empty one or an earlier copy.
+    pub(super) fn is_recorded_copy(&self) -> bool {
+        self.held() == self.group.incarnations.get(&self.brick).copied().unwrap_or(0)
     }
 
     /// Before the group is told to take this brick in under its incarnation: the disk must know it. False: it cannot.
@@ -46,7 +53,7 @@ impl<S: Disk> ReplicaCore<S> {
         if self.meta.incarnation == self.incarnation {
             return true;
         }
-        let meta = crate::store::BrickMeta { held: self.lineage(), incarnation: self.incarnation, ..self.meta };
+        let meta = crate::store::BrickMeta { held: self.held(), incarnation: self.incarnation, ..self.meta };
         if let Err(e) = self.store.set_meta(meta) {
             self.fatal(format!("cannot note the incarnation: {e}"));
             return false;
@@ -64,6 +71,7 @@ impl<S: Disk> ReplicaCore<S> {
             // The store's answer is older than what this brick has acted in: wait for the present one.
             return;
         }
+        self.save_history();
         let before = self.role;
         let holds = config.holds(self.brick, self.incarnation);
         let mut meta = self.meta;
@@ -158,7 +166,7 @@ impl<S: Disk> ReplicaCore<S> {
         let now = self.now;
         let peer = self.peers.entry(brick).or_default();
         (peer.down, peer.dead, peer.heard) = (false, false, now);
-        self.send(brick, PeerMsg::Hello(self.identity()));
+        self.send_hello(brick);
         if self.role == Role::Primary {
             self.resend_all(Some(brick));
         }
@@ -176,7 +184,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
     }
 
-    fn on_hello(&mut self, from: BrickId, identity: Identity) {
+    fn on_hello(&mut self, from: BrickId, identity: Identity, history: &[u8]) {
         let known = self.peers.get(&from).and_then(|p| p.hello);
         self.peers.entry(from).or_default().hello = Some((identity, self.now));
         if identity.epoch < self.group.epoch && self.group.epoch != 0 {
@@ -186,8 +194,13 @@ impl<S: Disk> ReplicaCore<S> {
         }
         // Tell one that asks who is in sync; those who are settled do not chat.
         let news = known.is_none_or(|(k, _)| k != identity);
-        if news || (!identity.in_sync && self.role != Role::Outsider) {
-            self.send(from, PeerMsg::Hello(self.identity()));
+        let could_join = self.may_be_healed();
+        let wanted = self.on_history(from, identity.epoch, history);
+        if news || wanted || (!identity.in_sync && self.role != Role::Outsider) {
+            self.send_hello(from);
+        }
+        if self.role == Role::Outsider && !self.group.in_sync.contains(&self.brick) && !could_join && self.may_be_healed() {
+            self.ask_for_heal();
         }
     }
 
@@ -204,7 +217,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.p.suspects.remove(&from);
         }
         match msg {
-            PeerMsg::Hello(identity) => return self.on_hello(from, identity),
+            PeerMsg::Hello(identity) => return self.on_hello(from, identity, &payload),
             PeerMsg::Config(config) => return self.on_config(config),
             PeerMsg::NeedConfig { epoch } => {
                 if epoch < self.group.epoch {
@@ -251,7 +264,7 @@ impl<S: Disk> ReplicaCore<S> {
             return self.on_heal(from, tag, &payload);
         }
         if let PeerMsg::JoinReady { attempt, seq, orphans, replies, .. } = msg {
-            return self.on_join_ready(attempt, seq, &orphans, replies);
+            return self.on_join_ready(attempt, seq, &orphans, replies, payload);
         }
         if self.role != Role::Secondary {
             return;
@@ -274,7 +287,7 @@ impl<S: Disk> ReplicaCore<S> {
                 self.s.asked = true;
                 self.send_recent();
             }
-            PeerMsg::TookOver { seq, orphans, replies, .. } => self.on_took_over(seq, &orphans, replies),
+            PeerMsg::TookOver { seq, orphans, replies, .. } => self.on_took_over(seq, &orphans, replies, &payload),
             PeerMsg::Checkpoint { mark, .. } => self.on_checkpoint(mark),
             PeerMsg::CheckpointCommit { mark, .. } => self.on_checkpoint_commit(mark),
             _ => {}
@@ -298,7 +311,10 @@ impl<S: Disk> ReplicaCore<S> {
         self.ticked = self.now;
         if self.now.since(self.intact_at) >= self.timing.intact {
             self.intact_at = self.now;
-            self.check_intact();
+            if self.check_intact() && self.store.history_went_back() {
+                // It is opened again, and then compared like any restored copy.
+                return self.fatal("an earlier copy was written over the brick while it was running".to_owned());
+            }
         }
         match self.role {
             Role::Primary => self.tick_primary(),
@@ -363,13 +379,13 @@ impl<S: Disk> ReplicaCore<S> {
         let others = self.others();
         if others.is_empty() {
             // Not with an old copy, and not with an empty disk: better no answer than a wrong one.
-            return went_on(self.brick, &self.identity()).then(alone);
+            return self.conflict().is_none().then(alone);
         }
         let fresh = |b: &BrickId| {
             let (identity, at) = self.peers.get(b).and_then(|p| p.hello)?;
             (self.now.since(at) < self.timing.hello * 4).then_some(identity)
         };
-        if !went_on(self.brick, &self.identity()) {
+        if !self.is_recorded_copy() {
             // An old copy put back, or an empty disk: whoever is right, it is another.
             let new = self.group.without(&[self.brick])?;
             return Some(new);
@@ -383,8 +399,11 @@ impl<S: Disk> ReplicaCore<S> {
             all.push((*b, fresh(b).filter(|i| !i.in_sync)?));
         }
         all.retain(|(b, i)| went_on(*b, i));
-        let best = all.iter().max_by_key(|(b, i)| (i.synced_epoch, i.dirty, *b == self.group.primary, std::cmp::Reverse(*b)))?;
-        (best.0 == self.brick).then(alone)
+        // All must rank alike, and a brick of an older release knows no histories.
+        let by_history = all.iter().all(|(b, _)| self.saved_seq(*b).is_some());
+        let seq = |b: BrickId| self.saved_seq(b).filter(|_| by_history);
+        let best = all.iter().max_by_key(|(b, i)| (seq(*b), i.synced_epoch, i.dirty, *b == self.group.primary, std::cmp::Reverse(*b)))?;
+        (best.0 == self.brick && !self.is_outdated()).then(alone)
     }
 
     pub(super) fn propose_if_due(&mut self) {
@@ -421,6 +440,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.leaving = false;
         } else if self.others().is_empty() && !self.data.values().any(|t| *t == DataTask::LeaveSync) && self.p.flights.is_empty() {
             self.leaving = false;
+            self.save_history();
             self.submit(DataTask::LeaveSync, DataOp::SyncAll);
         }
     }
@@ -432,7 +452,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
         for brick in self.group.members.clone() {
             if brick != self.brick {
-                self.send(brick, PeerMsg::Hello(self.identity()));
+                self.send_hello(brick);
             }
         }
         true

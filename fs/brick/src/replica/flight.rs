@@ -139,6 +139,7 @@ impl<S: Disk> ReplicaCore<S> {
             began: self.now,
             sent: (self.now, 0),
         };
+        self.record_change(seq, &flight.rep, flight.time);
         if !flight.is_sync() {
             for &g in &flight.touches {
                 self.p.touch.entry(g).or_default().insert(seq);

@@ -111,6 +111,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.p.suspects.insert(from, true);
             return;
         }
+        self.note_asks_for_heal(from);
         if let Some(j) = &mut self.p.join {
             let same = j.brick == from && j.attempt == attempt;
             if same {
@@ -276,7 +277,7 @@ impl<S: Disk> ReplicaCore<S> {
         let replies = self.sessions.table();
         let orphans = self.store.orphans().unwrap_or_default();
         let msg = PeerMsg::JoinReady { epoch: self.group.epoch, attempt: j.attempt, seq: self.p.seq, orphans, replies };
-        self.send(j.brick, msg);
+        self.send_with(j.brick, msg, self.history_to_adopt());
     }
 
     pub(super) fn on_join_ready_done(&mut self, from: BrickId, attempt: u64, seq: u64) {

@@ -38,6 +38,8 @@
 //!   Where another in-sync brick lives, the restarted one takes itself out, for its old process is dead.
 //! - *Return*. Out of sync, a brick asks the primary to be healed; see [`join`]. What differs lies in the
 //!   buckets that either has marked dirty since the checkpoint that both remember, or else anywhere.
+//! - *Restored copies*. The records may be wrong after a brick or the store was restored from a backup. So each brick keeps its own
+//!   [`History`], and asks only a primary for a heal whose history covers it; see [`lineage`].
 //! - *Checkpoint*. While all members are in sync, all sync their disks, note a mark, and clear their
 //!   bitmaps but for what was touched meanwhile; see [`checkpoint`]. Bricks with different marks cannot
 //!   be compared by bitmap: full heal.
@@ -111,8 +113,10 @@ mod flight;
 mod gate;
 mod heal_calls;
 mod heal_server;
+mod history;
 mod join;
 mod limits;
+mod lineage;
 mod locks;
 mod missed;
 mod order;
@@ -135,6 +139,8 @@ mod sim;
 
 pub use crate::touches::is_change;
 pub use gate::buckets;
+pub use history::{History, PRIMARIES_MAX, Position};
+pub use lineage::Conflict;
 pub use locks::{HOLDS_MAX, WAITERS_MAX};
 pub use sessions::{REPLIES_MAX, SESSIONS_MAX};
 pub use touched::{changes, touched};
@@ -225,6 +231,7 @@ enum DataTask {
     LeaveSync,
     /// Out of sync, while it is healed.
     EarlySync,
+    History,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -241,6 +248,7 @@ pub struct ReplicaCore<S> {
     brick: BrickId,
     store: S,
     meta: BrickMeta,
+    lineage: lineage::Lineage,
     /// What this process runs under. `meta.incarnation` is the last one that was offered to the group, durable before it was.
     incarnation: u64,
     rng: SmallRng,
@@ -301,6 +309,7 @@ impl<S: Disk> ReplicaCore<S> {
         Ok(Self {
             timing,
             brick,
+            lineage: lineage::Lineage::new(&store.history()),
             store,
             meta,
             incarnation,
@@ -443,6 +452,7 @@ impl<S: Disk> ReplicaCore<S> {
                 self.start(ticket);
             }
             moved |= self.advance_primary();
+            moved |= self.save_history_if_due();
             if !moved || self.dead {
                 break;
             }
@@ -490,6 +500,7 @@ impl<S: Disk> ReplicaCore<S> {
             DataTask::Replicated(seq, ticket) => self.replicated_done(seq, ticket, outcome),
             DataTask::Checkpoint(mark) => self.checkpoint_synced_here(mark, outcome),
             DataTask::JoinSync(attempt) => self.join_synced(attempt, outcome),
+            DataTask::History => self.history_synced(&outcome),
             DataTask::EarlySync => self.synced_early(),
             DataTask::LeaveSync => self.out.push_back(ReplicaOutput::Left { last: true }),
         }

@@ -26,6 +26,7 @@ struct Ready {
     primary: (BrickId, Option<u64>),
     seq: u64,
     replies: ReplyTable,
+    history: Bytes,
     synced: bool,
 }
 
@@ -56,6 +57,16 @@ impl<S: Disk> ReplicaCore<S> {
             return;
         }
         self.sync_early();
+        if self.may_be_healed() {
+            self.ask_for_heal();
+        } else {
+            // The answer brings the primary's history.
+            self.o.sent = self.now;
+            self.send_hello(self.group.primary);
+        }
+    }
+
+    pub(super) fn ask_for_heal(&mut self) {
         // Without a lease it would soon be taken out again. And a write of before that still runs would go over what is healed.
         if self.leaving || self.wiped || self.now >= self.lease || self.is_writing() {
             return;
@@ -66,10 +77,20 @@ impl<S: Disk> ReplicaCore<S> {
         self.send_with(self.group.primary, msg, dirty);
     }
 
+    /// Whether the present primary has finished a heal of this brick, which has not been taken in yet.
+    pub(super) fn is_healed_by_primary(&self) -> bool {
+        self.o.ready.as_ref().is_some_and(|ready| ready.primary == self.primary_process())
+    }
+
+    fn primary_process(&self) -> (BrickId, Option<u64>) {
+        (self.group.primary, self.group.incarnations.get(&self.group.primary).copied())
+    }
+
     /// Something was healed here.
     pub(super) fn note_healed(&mut self) {
         let now = self.now;
         self.o.synced.get_or_insert(now);
+        self.note_heal_begun();
     }
 
     fn sync_early(&mut self) {
@@ -99,7 +120,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
     }
 
-    pub(super) fn on_join_ready(&mut self, attempt: u64, seq: u64, orphans: &[Gfid], replies: ReplyTable) {
+    pub(super) fn on_join_ready(&mut self, attempt: u64, seq: u64, orphans: &[Gfid], replies: ReplyTable, history: Bytes) {
         if self.role != super::Role::Outsider || attempt != self.o.attempt {
             return;
         }
@@ -113,8 +134,7 @@ impl<S: Disk> ReplicaCore<S> {
             return;
         }
         self.drop_other_orphans(orphans);
-        let primary = (self.group.primary, self.group.incarnations.get(&self.group.primary).copied());
-        self.o.ready = Some(Ready { primary, seq, replies, synced: false });
+        self.o.ready = Some(Ready { primary: self.primary_process(), seq, replies, history, synced: false });
         self.submit(DataTask::JoinSync(seq), DataOp::SyncAll);
     }
 
@@ -126,6 +146,9 @@ impl<S: Disk> ReplicaCore<S> {
         let Some(r) = &mut self.o.ready else { return };
         if r.seq == seq {
             r.synced = true;
+            let history = r.history.clone();
+            self.adopt_history(&history);
+            self.save_history();
             self.send(self.group.primary, PeerMsg::JoinReadyDone { epoch, attempt, seq });
         }
     }
@@ -135,8 +158,7 @@ impl<S: Disk> ReplicaCore<S> {
         self.s = super::secondary::Secondary::default();
         let Some(ready) = self.o.ready.take() else { return };
         self.sessions.replace_table(ready.replies);
-        let primary = (self.group.primary, self.group.incarnations.get(&self.group.primary).copied());
-        if ready.primary == primary {
+        if ready.primary == self.primary_process() {
             self.s.next = Some(ready.seq + 1);
         }
         self.new_attempt();

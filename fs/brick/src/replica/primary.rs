@@ -155,6 +155,10 @@ impl<S: Disk> ReplicaCore<S> {
         if self.now >= self.lease {
             return self.refuse(&r, ReplicaError::NoLease);
         }
+        // It would answer with old data, and each change would make the copies diverge.
+        if self.is_outdated() {
+            return self.refuse(&r, ReplicaError::Busy);
+        }
         self.sessions.ack(r.session, r.acked);
         if self.p.serving && self.is_repeated(&r) {
             return;
@@ -325,6 +329,7 @@ impl<S: Disk> ReplicaCore<S> {
         self.tick_join();
         self.tick_scrub();
         self.tick_checkpoint();
+        self.tick_history();
         self.tick_grace();
         self.tick_locks();
     }

@@ -66,6 +66,7 @@ impl<S: Disk> ReplicaCore<S> {
             next += 1;
             let keys: Vec<_> = received.touches.iter().map(|&g| (g, Exclusive)).collect();
             let ticket = self.order.admit(&keys);
+            self.record_change(received.seq, &received.rep, received.time);
             if !is_sync(&received.rep) {
                 if let Some((_, keep)) = &mut self.s.keep {
                     keep.extend(received.touches.iter().map(|g| g.bucket()));

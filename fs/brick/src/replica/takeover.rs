@@ -140,7 +140,7 @@ impl<S: Disk> ReplicaCore<S> {
         t.telling.insert(brick);
         t.began = self.now;
         let msg = self.took_over();
-        self.send(brick, msg);
+        self.send_with(brick, msg, self.history_to_adopt());
     }
 
     fn took_over(&mut self) -> PeerMsg {
@@ -151,7 +151,7 @@ impl<S: Disk> ReplicaCore<S> {
     pub(super) fn tick_take_over(&mut self) {
         let (now, epoch, pause) = (self.now, self.group.epoch, self.timing.retransmit);
         let again = self.p.take_over.as_ref().is_some_and(|t| t.asking && now.since(t.sent) >= pause && !t.telling.is_empty());
-        let told = again.then(|| self.took_over());
+        let told = again.then(|| (self.took_over(), self.history_to_adopt()));
         let Some(t) = &mut self.p.take_over else { return };
         if !t.asking || now.since(t.sent) < pause {
             return;
@@ -159,7 +159,7 @@ impl<S: Disk> ReplicaCore<S> {
         t.sent = now;
         let mut again: Vec<(BrickId, PeerMsg, Bytes)> = Vec::new();
         again.extend(t.asked.iter().map(|&b| (b, PeerMsg::TakeOver { epoch }, Bytes::new())));
-        again.extend(told.iter().flat_map(|m| t.telling.iter().map(|&b| (b, m.clone(), Bytes::new()))));
+        again.extend(told.iter().flat_map(|(m, history)| t.telling.iter().map(|&b| (b, m.clone(), history.clone()))));
         let overdue = t.talk.as_mut().map(|talk| talk.overdue(now, pause));
         for (to, msg, payload) in again {
             self.send_with(to, msg, payload);
@@ -178,9 +178,10 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     /// The secondary's side: the new primary has made us equal.
-    pub(super) fn on_took_over(&mut self, seq: u64, orphans: &[Gfid], replies: ReplyTable) {
+    pub(super) fn on_took_over(&mut self, seq: u64, orphans: &[Gfid], replies: ReplyTable, history: &[u8]) {
         if self.s.next.is_none() {
             self.drop_other_orphans(orphans);
+            self.adopt_history(history);
             self.s.next = Some(seq + 1);
             self.s.asked = false;
             self.s.recent.clear();

@@ -75,6 +75,9 @@ pub const XATTR_GFID: &str = "trusted.brickraft.gfid";
 /// The content signature (see [`crate::heal::scrub`]).
 pub const XATTR_SUM: &str = "trusted.brickraft.sum";
 
+/// Longest record that [`BrickStore::set_history`] takes.
+pub const HISTORY_BYTES_MAX: usize = 4072;
+
 /// Who a brick is and how far it got. Durable and checksummed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrickMeta {
@@ -224,6 +227,32 @@ pub trait BrickStore: HealStore {
     /// The disk's.
     fn set_member_limits(&mut self, _limits: &BTreeMap<u64, Limits>) -> Result<(), Errno> {
         Ok(())
+    }
+
+    // ---- the history (see [`crate::replica::History`]) ----
+
+    /// The last record that was written; empty if there is none.
+    fn history(&self) -> Bytes {
+        Bytes::new()
+    }
+    /// Replaces the record atomically. Durable on return.
+    ///
+    /// # Errors
+    /// It could not be written; `EOPNOTSUPP` from a store that keeps none.
+    fn set_history(&mut self, _record: &[u8]) -> Result<(), Errno> {
+        Err(Errno::EOPNOTSUPP)
+    }
+    /// Replaces the record atomically. It is durable when [`BrickStore::reap`] returns `token` with [`DataDone::Synced`].
+    ///
+    /// # Errors
+    /// As [`BrickStore::set_history`]; `token` is not returned then.
+    fn submit_history(&mut self, _token: u64, _record: &[u8]) -> Result<(), Errno> {
+        Err(Errno::EOPNOTSUPP)
+    }
+
+    /// Whether an earlier record has taken the place of the last one: a backup was copied over the open brick.
+    fn history_went_back(&mut self) -> bool {
+        false
     }
 
     // ---- file operations ----

@@ -7,5 +7,6 @@ mod limits;
 mod locks;
 mod recipes;
 mod regrouped;
+mod restored;
 mod seeds;
 mod world;

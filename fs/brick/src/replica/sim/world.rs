@@ -3,8 +3,8 @@
 use super::client::Client;
 use crate::replica::controller::{Controller, ControllerConfig, ControllerInput};
 use crate::replica::{
-    BrickId, ClientRequest, ConfigProposal, GroupConfig, PeerMsg, ReplicaCore, ReplicaError, ReplicaEvent, ReplicaOutput, ReplicaTiming,
-    Role,
+    BrickId, ClientRequest, ConfigProposal, Conflict, GroupConfig, PeerMsg, ReplicaCore, ReplicaError, ReplicaEvent, ReplicaOutput,
+    ReplicaTiming, Role,
 };
 use crate::store::{BrickMeta, BrickStore, DataDone, DataOp, SimStore};
 use brickraft_engine::types::{NodeId, Time};
@@ -75,6 +75,8 @@ pub struct World {
     pub tables_lost: Vec<Time>,
     /// When power was cut.
     pub cuts: Vec<Time>,
+    /// A brick or the store was restored from a backup. Otherwise no brick may ever find a conflict of histories.
+    pub restored: bool,
     said: BTreeMap<BrickId, String>,
 }
 
@@ -103,6 +105,7 @@ impl World {
             trace: seed,
             tables_lost: Vec::new(),
             cuts: Vec::new(),
+            restored: false,
             said: BTreeMap::new(),
             verbose: std::env::var_os("BRICKRAFT_SIM_VERBOSE").is_some(),
         };
@@ -245,6 +248,7 @@ impl World {
         }
         let Some(core) = &mut node.core else { return };
         core.handle(now, wall, event);
+        assert!(self.restored || matches!(core.conflict(), None | Some(Conflict::Replaced)), "brick {brick}: {:?}", core.conflict());
         if self.verbose {
             let info = core.info();
             let text = format!(
@@ -372,7 +376,10 @@ impl World {
             leader_since: Some(Time(1)),
         };
         for (_, proposal) in self.controller.poll(self.now, &input) {
-            self.commit(None, proposal);
+            // As a server does: only while a brick that stays can serve.
+            if proposal.new.in_sync.iter().any(|b| self.nodes[b].core.as_ref().is_some_and(|core| core.conflict().is_none())) {
+                self.commit(None, proposal);
+            }
         }
         self.post(ms(50), Event::Control);
     }

@@ -76,6 +76,7 @@ impl DirStore {
         try_out(&private).map_err(|(reason, e)| StoreError::Unsuitable { path: path.into(), reason: format!("{reason}: {e}") })?;
         sys::At::Fd(&root).set_xattr(XATTR_GFID.as_bytes(), &Gfid::ROOT.0, 0).map_err(errno_error(path, "set the root's gfid"))?;
         bitmap::create_bitmap(&private).map_err(io_error(private_path, "write the bitmap"))?;
+        super::history::allocate(&private).map_err(io_error(private_path, "write the history"))?;
         // The identity last: with it, it is a brick.
         own::write_meta(&private, private_path, &meta)?;
         // Once more for the spare.
@@ -117,6 +118,7 @@ impl DirStore {
         let index = sys::open_dir(&private, b"index").map_err(errno_error(&private_path, "open the index"))?;
         let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open far"))?;
         let bitmap = Bitmap::open(&private, &private_path)?;
+        let history = super::history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
         let data = DataPath::new().map_err(io_error(&path, "make the ring for data"))?;
         let handles = Handles::new(root, private, far);
         let mut store = Self {
@@ -124,6 +126,7 @@ impl DirStore {
             index,
             meta,
             bitmap,
+            history,
             handles,
             kept: BTreeSet::new(),
             has_orphans: true,

@@ -38,6 +38,10 @@ enum Job {
     Sync {
         group: u64,
     },
+    History {
+        token: u64,
+        counter: u64,
+    },
     /// One byte in a pipe, from the thread that waits for the file system.
     SyncAll {
         token: u64,
@@ -116,6 +120,11 @@ impl DataPath {
     /// A sync outside of the ring failed.
     pub(super) const fn latch(&mut self) {
         self.latched = true;
+    }
+
+    /// Syncs the history file after the write with this counter.
+    pub(super) fn sync_history(&mut self, token: u64, file: Arc<File>, counter: u64) {
+        self.start(Job::History { token, counter }, FileOp::Fsync { file, data_only: true });
     }
 
     pub(super) fn pending(&self) -> usize {
@@ -322,6 +331,12 @@ impl DirStore {
                 self.data.done.push((write.token, DataDone::Write(failed.map(|(_, attr)| attr))));
             }
             (Job::Sync { group }, FileDone::Fsync(result)) => self.data.sync_ended(group, result.map_err(Errno::from)),
+            (Job::History { token, counter }, FileDone::Fsync(result)) => {
+                if result.is_ok() {
+                    self.history.synced(counter);
+                }
+                self.data.done.push((token, DataDone::Synced(result.map_err(Errno::from))));
+            }
             // Where the ring is not a real one the pipe cannot be read by it: the thread is waited for here.
             (Job::SyncAll { token, thread }, FileDone::Read(_)) => {
                 let result = thread.join().unwrap_or(Err(Errno::EIO));
@@ -332,7 +347,7 @@ impl DirStore {
             (Job::Read { token }, _) => self.data.done.push((token, DataDone::Read(Err(Errno::EIO)))),
             (Job::Write { token, .. }, _) => self.data.done.push((token, DataDone::Write(Err(Errno::EIO)))),
             (Job::Sync { group }, _) => self.data.sync_ended(group, Err(Errno::EIO)),
-            (Job::SyncAll { token, .. }, _) => self.data.done.push((token, DataDone::Synced(Err(Errno::EIO)))),
+            (Job::SyncAll { token, .. } | Job::History { token, .. }, _) => self.data.done.push((token, DataDone::Synced(Err(Errno::EIO)))),
         }
     }
 

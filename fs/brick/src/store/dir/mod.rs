@@ -12,6 +12,7 @@ mod create_object;
 mod data;
 mod handles;
 mod heal;
+mod history;
 mod listing;
 mod own;
 mod plain;
@@ -50,6 +51,7 @@ pub struct DirStore {
     index: File,
     meta: BrickMeta,
     bitmap: Bitmap,
+    history: history::HistoryFile,
     handles: Handles,
     /// Objects that are open somewhere.
     kept: BTreeSet<Gfid>,
@@ -178,6 +180,27 @@ impl BrickStore for DirStore {
     fn set_member_limits(&mut self, limits: &BTreeMap<u64, Limits>) -> Result<(), Errno> {
         let bytes = postcard::to_allocvec(limits).map_err(|_| Errno::EINVAL)?;
         sys::At::Fd(&self.handles.private).set_xattr(XATTR_LIMITS, &bytes, 0)
+    }
+
+    fn history(&self) -> Bytes {
+        self.history.record()
+    }
+
+    fn set_history(&mut self, record: &[u8]) -> Result<(), Errno> {
+        let (file, counter) = self.history.write(&self.handles.private, record)?;
+        file.sync_data()?;
+        self.history.synced(counter);
+        Ok(())
+    }
+
+    fn submit_history(&mut self, token: u64, record: &[u8]) -> Result<(), Errno> {
+        let (file, counter) = self.history.write(&self.handles.private, record)?;
+        self.data.sync_history(token, file, counter);
+        Ok(())
+    }
+
+    fn history_went_back(&mut self) -> bool {
+        self.history.went_back(&self.handles.private)
     }
 
     fn query(&mut self, fop: &Fop) -> FopResult {

@@ -53,6 +53,14 @@ impl PlainBrick {
         &self.meta
     }
 
+    /// Its history record, as [`BrickStore::history`](crate::store::BrickStore::history) gives it.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn history(&self) -> std::io::Result<bytes::Bytes> {
+        super::history::HistoryFile::peek(&File::open(&self.private)?)
+    }
+
     /// What its group says of its buckets; `None`: it was never told.
     #[must_use]
     pub fn gate(&self) -> Option<Gate> {

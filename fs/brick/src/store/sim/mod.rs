@@ -44,6 +44,10 @@ struct Pending {
 pub struct SimStore {
     meta: BrickMeta,
     dirty: BucketSet,
+    /// The history record as it was last written, and as it is durable.
+    history: (Bytes, Bytes),
+    /// Tokens of the syncs of the history that are under way.
+    history_syncs: Vec<u64>,
     tree: Tree,
     journal: Journal,
     pending: Vec<Pending>,
@@ -72,6 +76,8 @@ impl SimStore {
         Self {
             meta,
             dirty: BucketSet::new(),
+            history: Default::default(),
+            history_syncs: Vec::new(),
             tree,
             journal,
             pending: Vec::new(),
@@ -302,6 +308,22 @@ impl BrickStore for SimStore {
         Ok(())
     }
 
+    fn history(&self) -> Bytes {
+        self.history.0.clone()
+    }
+
+    fn set_history(&mut self, record: &[u8]) -> Res<()> {
+        self.history.0 = Bytes::copy_from_slice(record);
+        self.history.1 = self.history.0.clone();
+        Ok(())
+    }
+
+    fn submit_history(&mut self, token: u64, record: &[u8]) -> Res<()> {
+        self.history.0 = Bytes::copy_from_slice(record);
+        self.history_syncs.push(token);
+        Ok(())
+    }
+
     fn bare_entries(&mut self, _: Gfid, entries: &[DirEntry]) -> Bytes {
         bits(entries, |entry| self.tree.get(entry.gfid).is_ok_and(|node| node.xattrs.keys().all(|name| check::is_private_xattr(name))))
     }
@@ -417,6 +439,10 @@ impl BrickStore for SimStore {
     }
 
     fn reap(&mut self, out: &mut Vec<(u64, DataDone)>) {
+        if !self.stalled && !self.history_syncs.is_empty() && self.jitter.as_mut().is_none_or(|rng| rng.random_bool(0.3)) {
+            self.history.1 = self.history.0.clone();
+            self.done.extend(self.history_syncs.drain(..).map(|token| (token, DataDone::Synced(Ok(())))));
+        }
         match self.jitter.take() {
             jitter if self.stalled => self.jitter = jitter,
             None => std::mem::take(&mut self.pending).into_iter().for_each(|p| self.finish(p)),
@@ -434,7 +460,7 @@ impl BrickStore for SimStore {
     }
 
     fn pending(&self) -> usize {
-        self.pending.len() + self.done.len()
+        self.pending.len() + self.history_syncs.len() + self.done.len()
     }
 
     fn keep_orphan(&mut self, gfid: Gfid, keep: bool) -> Res<()> {

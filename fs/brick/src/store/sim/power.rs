@@ -145,6 +145,9 @@ impl SimStore {
     /// The machine loses power and the brick is opened again: what was not durable may be lost or torn.
     pub fn power_cut(&mut self, rng: &mut SmallRng) {
         self.tree.nodes = self.journal.cut(rng);
+        if self.history.0 != self.history.1 && rng.random_bool(0.7) {
+            self.history.0 = self.history.1.clone();
+        }
         self.restart();
     }
 
@@ -162,6 +165,8 @@ impl SimStore {
     fn restart(&mut self) {
         self.pending.clear();
         self.done.clear();
+        self.history_syncs.clear();
+        self.history.1 = self.history.0.clone();
         self.writing.clear();
         self.latched = false;
         self.tree.touched.clear();
