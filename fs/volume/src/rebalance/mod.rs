@@ -31,6 +31,7 @@ mod pace;
 mod picture;
 mod prepare;
 mod record;
+mod salvage;
 mod span;
 #[cfg(test)]
 mod tests;
@@ -134,6 +135,14 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
     /// What ended it. The record then says that it still runs, so that another mover goes on, unless that is in vain.
     pub fn run(&mut self) -> Result<(), Trouble> {
         let mut volume = self.begin()?;
+        if let Some(lost) = volume.rebalance.as_ref().and_then(|rebalance| rebalance.salvage.as_deref()) {
+            self.salvage(&volume, lost)?;
+            let end = |_: &mut VolumeRecord, rebalance: &mut Rebalance| {
+                rebalance.salvage = None;
+                rebalance.end(RebalanceState::Completed);
+            };
+            return self.note(end).map(drop);
+        }
         if !volume.apart {
             self.prepare(&volume)?;
             volume = self.note(|volume, _| volume.apart = true)?;

@@ -70,6 +70,10 @@ pub struct Rebalance {
     /// What it waits for.
     #[serde(default)]
     pub why: Option<String>,
+    /// Set while a recovery is finished: the mover rewrites the gates, puts what lost its name with these ranges of buckets into
+    /// `/lost+found`, and moves nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub salvage: Option<Vec<(u16, u16)>>,
 }
 
 /// Now, in seconds since 1970.
@@ -99,7 +103,15 @@ impl Rebalance {
             began: now(),
             ended: None,
             why: None,
+            salvage: None,
         }
+    }
+
+    /// Turns it into a run that salvages the `lost` ranges of buckets, and any that were still to be salvaged. Its mover is replaced.
+    pub fn salvage(&mut self, lost: impl IntoIterator<Item = (u16, u16)>) {
+        let mut ranges = self.salvage.take().unwrap_or_default();
+        ranges.extend(lost);
+        *self = Self { term: self.term + 1, salvage: Some(ranges), ..Self::begin(Some(self), Vec::new()) };
     }
 
     /// It ends now.

@@ -124,6 +124,49 @@ fn what_is_there_stays_while_groups_come_and_go() {
     }
 }
 
+/// The objects that can be reached by a path.
+fn reachable(volume: &dyn Volume) -> BTreeSet<Gfid> {
+    let (mut all, mut dirs) = (BTreeSet::new(), vec![Gfid::ROOT]);
+    while let Some(dir) = dirs.pop() {
+        for page in brickraft_vocabulary::listing::pages(volume, dir, true) {
+            for entry in page.expect("a listing").into_iter().filter(|entry| entry.attr.is_some()) {
+                all.insert(entry.gfid);
+                dirs.extend((entry.kind == brickraft_vocabulary::fop::FileKind::Dir).then_some(entry.gfid));
+            }
+        }
+    }
+    all
+}
+
+#[test]
+fn what_survives_a_lost_group_gets_a_name_even_if_movers_die() {
+    let mut adopted = 0;
+    for seed in 0..30 {
+        let (servers, _) = filled(seed, 3, 200);
+        let (lost, table) = (seed as usize % 3, servers.record.lock().unwrap().buckets.clone());
+        let mut surviving = reachable(&servers.mount().volume);
+        surviving.retain(|gfid| table.group_of(gfid.bucket()) != lost);
+        {
+            let mut record = servers.record.lock().unwrap();
+            let range = table.ranges[lost];
+            record.buckets = table.with_all(range.first..=range.last, (lost + 1) % 3);
+            record.groups[lost].clear();
+            record.rebalance.insert(Rebalance::begin(None, Vec::new())).salvage([(range.first, range.last)]);
+        }
+        let moved = servers.record.lock().unwrap().buckets.clone();
+        assert!((1..1000).any(|requests| go_on(&servers, requests).is_ok()), "seed {seed}");
+        assert_eq!((state(&servers), &servers.record.lock().unwrap().buckets), (Some(RebalanceState::Completed), &moved));
+        let volume = &servers.mount().volume;
+        let mut found = reachable(volume);
+        if let Ok(dir) = walk(volume, "/lost+found") {
+            found.remove(&dir.gfid);
+            adopted += names(volume, dir.gfid).len();
+        }
+        assert_eq!(found, surviving, "seed {seed}");
+    }
+    assert!(adopted > 10, "only {adopted} objects lost their names");
+}
+
 #[test]
 fn mounts_see_nothing_of_it_while_they_work() {
     for seed in 0..40 {
