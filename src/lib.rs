@@ -13,6 +13,7 @@ pub mod node;
 pub mod profile;
 mod prometheus;
 pub mod records;
+pub mod recovery;
 pub mod signals;
 pub mod speaker;
 pub mod survey;

@@ -4,7 +4,7 @@ use crate::node::keys::Handover;
 use crate::records::{NodeRecord, VolumeRecord};
 use crate::speaker::{self, Speaker};
 use brickraft_engine::types::NodeId;
-use brickraft_fs::replica::{AdminRequest, BrickId, GroupInfo};
+use brickraft_fs::replica::{AdminRequest, BrickId, Conflict, GroupInfo};
 use brickraft_fs::volume::rebalance::Rebalance;
 pub use brickraft_fs::volume::record::VolumeView;
 use brickraft_net::frame::{Preface, encode};
@@ -133,6 +133,18 @@ pub enum Ask {
         bricks: Vec<String>,
         commit: bool,
     },
+    /// Rebuild a volume's records from its bricks. Answered by [`crate::recovery::Report`].
+    VolumeRecover {
+        name: String,
+        /// Directories to examine besides those that the store and the bricks' labels name.
+        bricks: Vec<String>,
+        /// Copies to continue from, whatever the others have.
+        sources: Vec<String>,
+        /// Accept the report's losses.
+        force: bool,
+        /// The decisions of the report that was shown; `None`: only report.
+        agreed: Option<Vec<(String, crate::recovery::Action)>>,
+    },
     VolumeSet {
         name: String,
         /// Names and values as they were typed; all are taken, or none.
@@ -195,6 +207,15 @@ pub enum Ask {
     /// The brick is to leave its group's in-sync set, so that another one is primary. It comes back by itself.
     BrickLeave {
         brick: BrickId,
+    },
+    /// What does this directory say about itself? Answered by [`crate::recovery::Examined`].
+    BrickExamine {
+        path: String,
+    },
+    /// The brick is out of sync from `epoch` on, and is to be healed although it has changes that the primary lacks.
+    BrickDiscard {
+        brick: BrickId,
+        epoch: u64,
     },
     /// Ask the brick itself.
     BrickAdmin {
@@ -336,6 +357,9 @@ pub struct RunningBrick {
     /// Of a primary: how many objects are to be healed on each brick of its group that is out of sync.
     #[serde(default)]
     pub entries: Vec<(BrickId, u64)>,
+    /// Why it runs, but neither serves nor is healed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conflict: Option<Conflict>,
 }
 
 /// One line of `volume status`.
@@ -358,6 +382,9 @@ pub struct BrickStatus {
     /// Objects that are to be healed on it: 0 where it is in sync. None where nobody can tell.
     #[serde(default)]
     pub entries: Option<u64>,
+    /// Why it neither serves nor is healed until `volume recover`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conflict: Option<Conflict>,
 }
 
 /// The answer to [`Ask::VolumeStatus`], one for each volume.

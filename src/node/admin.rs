@@ -74,6 +74,7 @@ impl Admin {
                 | Ask::VolumeRemoveBrick { .. }
                 | Ask::VolumeRebalance { .. }
                 | Ask::VolumeRemoveGroups { .. }
+                | Ask::VolumeRecover { .. }
                 | Ask::VolumeSet { .. }
                 | Ask::VolumeReset { .. }
         );
@@ -100,6 +101,9 @@ impl Admin {
             Ask::VolumeRebalanceStatus { name } => value(self.rebalance_status(&name).await?),
             Ask::VolumeRemoveGroups { name, bricks, commit: false } => self.remove_start(&name, &bricks).await,
             Ask::VolumeRemoveGroups { name, bricks, commit: true } => self.remove_commit(&name, &bricks).await,
+            Ask::VolumeRecover { name, bricks, sources, force, agreed } => {
+                value(self.volume_recover(&name, (&bricks, &sources), force, agreed.as_deref()).await?)
+            }
             Ask::VolumeList => value(self.cluster.read().await?.volumes.keys().collect::<Vec<_>>()),
             Ask::VolumeInfo { name } => value(self.volume_info(name.as_deref()).await?),
             Ask::VolumeStatus { name } => value(self.volume_status(name.as_deref()).await?),
@@ -136,6 +140,8 @@ impl Admin {
             Ask::BrickPrepare { volume, brick, path, force } => brick_prepare(&volume, brick, &path, force),
             Ask::BrickRelease { volume, brick, path } => brick_release(&volume, brick, &path).await,
             Ask::BrickTake { volume, brick, only, path, force } => self.brick_take(&volume, brick, only, &path, force).await,
+            Ask::BrickExamine { path } => value(super::recover::brick_examine(&path).await?),
+            Ask::BrickDiscard { brick, epoch } => value(self.brick_discard(brick, epoch).await?),
             Ask::BrickLeave { brick } => value(self.bricks.step_down(brick).await),
             Ask::BrickAdmin { brick, request } => value(self.bricks.admin(brick, request).await.context("the brick does not run here")?),
             Ask::BrickClients { volume } => value(self.bricks.clients(&volume)),
@@ -150,6 +156,7 @@ impl Admin {
                     pid: std::process::id(),
                     port,
                     entries: self.bricks.entries_left(id),
+                    conflict: self.bricks.with_core(id, |core, _, _| core.conflict()).flatten(),
                 });
                 value(bricks.collect::<Vec<_>>())
             }
@@ -247,7 +254,10 @@ pub(super) fn brick_prepare(volume: &str, brick: BrickId, path: &str, force: boo
     }
     let meta = BrickMeta { volume: volume_id(volume)?, brick, ..BrickMeta::default() };
     DirStore::create(dir, meta).map_err(|e| match e {
-        StoreError::AlreadyBrick { .. } => anyhow!("{path} is already part of a volume; name another directory"),
+        StoreError::AlreadyBrick { .. } => anyhow!(
+            "{path} is already part of a volume; name another directory. If the cluster has lost that volume's records, \
+             `brickraft volume recover NAME HOST:{path}` brings it back"
+        ),
         StoreError::NotEmpty { .. } => anyhow!("{path} is not empty; name another directory, or empty it"),
         e @ (StoreError::Unsuitable { .. } | StoreError::Io { .. }) => as_user(anyhow!("{e}")),
         e => anyhow!("{e}"),

@@ -9,6 +9,7 @@ use super::shares::Shares;
 use crate::export::Share;
 use crate::management::ClientStatus;
 use crate::records::{BrickRecord, ClusterView, VolumeStatus, group_key};
+use crate::recovery::{Examined, Label};
 use brickraft_engine::io::uring::Readiness;
 use brickraft_engine::member::Clock;
 use brickraft_engine::types::{NodeId, Time};
@@ -44,6 +45,8 @@ const FAREWELL: Duration = Duration::from_millis(500);
 /// How long an operation of the server's own may take.
 const CALL: Duration = Duration::from_secs(5);
 
+const AHEAD: &str = "it is newer than the store's records; if that lasts, run `brickraft volume recover NAME`";
+
 /// All bricks of this server.
 pub struct Bricks {
     node: NodeId,
@@ -54,6 +57,8 @@ pub struct Bricks {
     homes: OnceCell<Homes>,
     running: RefCell<BTreeMap<BrickId, Rc<Brick>>>,
     failed: RefCell<BTreeMap<BrickId, (String, Time)>>,
+    /// Bricks that are not started because they have seen later records than this server has. After a boot that passes in a moment.
+    ahead: RefCell<BTreeMap<BrickId, Examined>>,
     conns: RefCell<BTreeMap<u64, mpsc::UnboundedSender<Frame>>>,
     next_conn: Cell<u64>,
     lease: Cell<Time>,
@@ -73,6 +78,8 @@ struct Brick {
     group: String,
     core: RefCell<ReplicaCore<DirStore>>,
     meter: RefCell<Meter>,
+    /// The label that is on its disk, once that is known.
+    label: RefCell<Option<Label>>,
     /// Each with where it goes, and whose certificate it wants, if it speaks TLS.
     links: RefCell<BTreeMap<BrickId, ((String, Option<NodeId>), Link)>>,
     admin: RefCell<BTreeMap<u64, oneshot::Sender<GroupInfo>>>,
@@ -131,6 +138,17 @@ fn note_share(record: &BrickRecord, view: &ClusterView) {
     }
 }
 
+impl Brick {
+    /// Keeps the brick's copy of the volume's records current. A write that fails is tried again with the next reconciliation.
+    fn update_label(&self, record: &BrickRecord, view: &ClusterView) {
+        let Some(label) = Label::of(&record.volume, view).filter(|label| self.label.borrow().as_ref() != Some(label)) else { return };
+        match label.write(Path::new(&record.path), wall().sec.cast_unsigned()) {
+            Ok(()) => *self.label.borrow_mut() = Some(label),
+            Err(e) => tracing::warn!(path = %record.path, "cannot update the volume's label, which `volume recover` reads: {e:#}"),
+        }
+    }
+}
+
 impl Bricks {
     /// Follows the cluster's records from now on, and runs the bricks that they give to `node`.
     pub fn start(node: NodeId, cluster: Cluster, pool: Pool) -> Rc<Self> {
@@ -146,6 +164,7 @@ impl Bricks {
             homes: OnceCell::new(),
             running: RefCell::default(),
             failed: RefCell::default(),
+            ahead: RefCell::default(),
             conns: RefCell::default(),
             next_conn: Cell::new(1),
             lease: Cell::new(Time(0)),
@@ -193,6 +212,7 @@ impl Bricks {
             }
         }
         self.failed.borrow_mut().retain(|id, _| view.bricks.get(id).is_some_and(wanted));
+        self.ahead.borrow_mut().retain(|id, _| view.bricks.get(id).is_some_and(wanted));
         for reset in view.bricks.values().filter(|b| b.reset && b.node == self.node) {
             let why = format!("it stands still until `brickraft volume reset-brick {} {reset} commit force`", reset.volume);
             self.failed.borrow_mut().insert(reset.id, (why, Time(0)));
@@ -207,6 +227,7 @@ impl Bricks {
         let running: Vec<_> = self.running.borrow().values().cloned().collect();
         for brick in running {
             let Some(config) = view.groups.get(&brick.group) else { continue };
+            view.bricks.get(&brick.id).inspect(|record| brick.update_label(record, view));
             self.connect(&brick, config, view);
             self.handle(&brick, ReplicaEvent::Config(config.clone()));
         }
@@ -217,6 +238,15 @@ impl Bricks {
         if let Some((_, at)) = self.failed.borrow().get(&record.id)
             && now.since(*at) < REOPEN
         {
+            return;
+        }
+        let was_ahead = self.ahead.borrow_mut().remove(&record.id).is_some();
+        if let Some(disk) = Examined::read(Path::new(&record.path)).ok().filter(|disk| disk.is_ahead_of(record, view)) {
+            if !was_ahead {
+                tracing::info!(path = %record.path, "the brick is newer than this server's records; it starts when they have caught up");
+            }
+            self.failed.borrow_mut().remove(&record.id);
+            self.ahead.borrow_mut().insert(record.id, disk);
             return;
         }
         match self.try_open(record, view, homes) {
@@ -269,6 +299,7 @@ impl Bricks {
             group: group_key(&record.volume, record.group),
             core: RefCell::new(core),
             meter: RefCell::new(Meter::new(record.id, self.clock.now())),
+            label: RefCell::default(),
             links: RefCell::default(),
             admin: RefCell::default(),
             next_admin: Cell::new(1),
@@ -539,7 +570,23 @@ impl Bricks {
         let running = self.running.borrow();
         let failed = self.failed.borrow();
         let good = running.values().map(|b| (b.id, Ok(b.core.borrow().incarnation())));
-        good.chain(failed.iter().map(|(&id, (why, _))| (id, Err(why.clone())))).collect()
+        let ahead: Vec<_> = self.ahead.borrow().keys().map(|&id| (id, Err(AHEAD.to_owned()))).collect();
+        good.chain(failed.iter().map(|(&id, (why, _))| (id, Err(why.clone())))).chain(ahead).collect()
+    }
+
+    /// The bricks of this server that could not be opened, or whose disk failed.
+    pub(super) fn failed(&self) -> Vec<BrickId> {
+        self.failed.borrow().keys().copied().collect()
+    }
+
+    /// Whether some brick waits for newer records than this server has.
+    pub(super) fn any_ahead(&self) -> bool {
+        !self.ahead.borrow().is_empty()
+    }
+
+    /// Whether this one would wait even with `view`.
+    pub(super) fn is_ahead_of(&self, record: &BrickRecord, view: &ClusterView) -> bool {
+        self.ahead.borrow().get(&record.id).is_some_and(|disk| disk.is_ahead_of(record, view))
     }
 
     /// Takes every brick out of its group, so that clients go on elsewhere at once, and closes it.

@@ -5,6 +5,7 @@ use super::cluster::{Change, Expect};
 use super::volumes::{GROUPS_MAX, SAME_SERVER, apart, brick_names, exists, first_config, not_started};
 use crate::management::{ClientStatus, RebalanceReport};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
+use crate::recovery::Examined;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_fs::replica::BrickId;
 use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState};
@@ -91,6 +92,8 @@ impl Admin {
 
     /// Begins to move data to where it belongs.
     pub(super) async fn rebalance_start(&self, name: &str) -> Result<Value> {
+        let view = self.cluster.read().await?;
+        self.examine_volume(&view, exists(&view, name)?).await?;
         self.change_volume(name, |volume| {
             ensure!(volume.status == VolumeStatus::Started, not_started(name));
             check_idle(volume)?;
@@ -110,6 +113,7 @@ impl Admin {
         self.change_volume(name, |volume| {
             ensure!(is_running(volume), "no data of volume {name} is being moved");
             if let Some(rebalance) = &mut volume.rebalance {
+                ensure!(rebalance.salvage.is_none(), "volume {name} is finishing a recovery, which moves no data and cannot be stopped");
                 rebalance.end(RebalanceState::Stopped);
             }
             Ok(())
@@ -133,6 +137,7 @@ impl Admin {
     pub(super) async fn remove_start(&self, name: &str, bricks: &[String]) -> Result<Value> {
         let view = self.cluster.read().await?;
         let gone = self.find_bricks(&view, exists(&view, name)?, bricks)?;
+        self.examine_volume(&view, exists(&view, name)?).await?;
         self.change_volume(name, |volume| {
             ensure!(volume.status == VolumeStatus::Started, not_started(name));
             check_idle(volume)?;
@@ -154,7 +159,56 @@ impl Admin {
         let holds = volume.buckets.ranges.iter().any(|range| groups.contains(&range.group));
         let named = bricks.join(" ");
         ensure!(!holds, "they still hold data: `brickraft volume remove-brick {name} {named} start` moves it to the others first");
+        self.examine_volume(&view, volume).await?;
+        self.commit_removal(&view, volume.clone(), &groups).await?;
+        let records: Vec<BrickRecord> = gone.iter().filter_map(|brick| view.bricks.get(brick)).cloned().collect();
+        self.release(&view, &volume.id, &records).await;
+        Ok(json!({}))
+    }
+
+    /// Drops groups of which no copy is left. Their buckets go to the others, empty; their directories are not touched.
+    pub(super) async fn drop_groups(&self, view: &ClusterView, volume: &VolumeRecord, gone: &BTreeSet<BrickId>) -> Result<Value> {
+        let (name, groups) = (&volume.name, whole_groups(view, volume, gone)?);
+        ensure!(volume.status == VolumeStatus::Started, not_started(name));
+        let mut lost: Vec<_> = volume.buckets.ranges.iter().filter(|r| groups.contains(&r.group)).map(|r| (r.first, r.last)).collect();
+        let disks = self.examine_volume(view, volume).await?;
+        if let Some(whole) = gone.iter().find(|brick| disks.get(brick).is_some_and(Examined::has_data)) {
+            let names =
+                |ids: &mut dyn Iterator<Item = BrickId>| brick_names(view, ids).into_iter().map(|b| b.name).collect::<Vec<_>>().join(" ");
+            let (whole, all) = (names(&mut std::iter::once(*whole)), names(&mut gone.iter().copied()));
+            let next = if lost.is_empty() { "commit` removes these bricks" } else { "start` moves the data to the other groups" };
+            bail!(
+                "{whole} still has a copy, and `force` only drops groups that are lost. `brickraft volume remove-brick {name} {all} {next}; \
+                 if the group does not serve, first run `brickraft volume recover {name}`"
+            );
+        }
         let mut next = volume.clone();
+        lost.sort_unstable_by_key(|(first, last)| std::cmp::Reverse(last - first));
+        for &(first, last) in &lost {
+            let held = |group: &usize| {
+                next.buckets.ranges.iter().filter(|r| r.group == *group).map(|r| u32::from(r.last - r.first) + 1).sum::<u32>()
+            };
+            let heir = volume.group_numbers().filter(|group| !groups.contains(group)).min_by_key(held).context("no group is left")?;
+            next.buckets = next.buckets.with_all(first..=last, heir);
+        }
+        // A mover that waits for the lost group is replaced too.
+        if !lost.is_empty() || is_running(volume) {
+            let rebalance = next.rebalance.get_or_insert_with(|| Rebalance::begin(None, Vec::new()));
+            // What has arrived from a lost group is all that is left of it.
+            rebalance.moving.take_if(|moving| groups.contains(&moving.from));
+            rebalance.salvage(lost.iter().copied());
+        }
+        self.commit_removal(view, next, &groups).await?;
+        tracing::warn!(volume = name, ?groups, "dropped replica groups that are lost");
+        let warning = "the files of these bricks are gone from the volume. What was in their directories and survives on other bricks \
+                       appears in lost+found";
+        Ok(json!({ "dropped": groups.len(), "warning": (!lost.is_empty()).then_some(warning) }))
+    }
+
+    /// Commits `next` without these groups, which hold no buckets in it.
+    async fn commit_removal(&self, view: &ClusterView, mut next: VolumeRecord, groups: &[usize]) -> Result<()> {
+        let name = &next.name.clone();
+        let gone: Vec<BrickId> = groups.iter().flat_map(|group| next.groups[*group].clone()).collect();
         groups.iter().for_each(|group| next.groups[*group].clear());
         if let Some(rebalance) = &mut next.rebalance {
             // Their numbers are free for new groups, which are not leaving.
@@ -168,8 +222,6 @@ impl Admin {
         changes.extend(gone.iter().map(|brick| Change::Delete(brick_key(*brick))));
         let expect = [Expect::At(volume_key(name), view.revision(&volume_key(name)))];
         ensure!(self.cluster.commit(&expect, changes).await?, "volume {name} has been changed by somebody else; try again");
-        let records: Vec<BrickRecord> = gone.iter().filter_map(|brick| view.bricks.get(brick)).cloned().collect();
-        self.release(&view, &volume.id, &records).await;
-        Ok(json!({}))
+        Ok(())
     }
 }

@@ -23,11 +23,18 @@ impl Admin {
             let mut bricks = Vec::new();
             for (g, ids) in v.groups.iter().enumerate() {
                 let config = config(g);
+                let has_primary = running.get(&config.primary).is_some_and(|b| config.holds(b.id, b.incarnation));
                 for name in brick_names(&view, ids.iter().copied()) {
                     let here = running.get(&name.id);
                     let online = here.is_some_and(|b| b.error.is_none());
-                    let state = brick_state(&config, name.id, here.map(|b| b.incarnation));
-                    let error = here.and_then(|b| b.error.clone());
+                    let conflict = here.and_then(|b| b.conflict);
+                    let state = match brick_state(&config, name.id, here.map(|b| b.incarnation)) {
+                        "healing" if !online || !has_primary => "out of sync",
+                        _ if conflict.is_some() => "out of sync",
+                        state => state,
+                    };
+                    let advice = |conflict| format!("it {} (brickraft volume recover {})", crate::survey::describe(conflict), v.name);
+                    let error = here.and_then(|b| b.error.clone()).or_else(|| conflict.map(advice));
                     bricks.push(BrickStatus {
                         name: name.name,
                         id: name.id,
@@ -36,6 +43,7 @@ impl Admin {
                         pid: here.map(|b| b.pid).filter(|_| online),
                         port: here.map(|b| b.port).filter(|_| online),
                         error,
+                        conflict,
                         entries: if matches!(state, "primary" | "in sync") { Some(0) } else { left.get(&name.id).copied() },
                     });
                 }

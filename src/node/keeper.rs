@@ -5,6 +5,7 @@ use super::admin::host_of_url;
 use super::bricks::Bricks;
 use super::cluster::{Change, Cluster, Expect};
 use super::config::{ServerConfig, port_of};
+use super::failover::{shrink, withdraw_failed};
 use crate::records::{ClusterView, NodeRecord, node_key};
 use brickraft_engine::member::NodeLeases;
 use brickraft_engine::types::NodeId;
@@ -26,7 +27,13 @@ pub const CONTROL: Duration = Duration::from_millis(100);
 /// Runs for as long as the server.
 pub async fn run(config: ServerConfig, node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
     bricks.keep_homes(&config.data_dir);
-    tokio::join!(register(config, node, cluster.clone()), renew(node, cluster.clone(), bricks.clone()), control(cluster, bricks));
+    let withdraw = withdraw_failed(bricks.clone(), node);
+    tokio::join!(
+        register(config, node, cluster.clone()),
+        renew(node, cluster.clone(), bricks.clone()),
+        control(node, cluster, bricks),
+        withdraw
+    );
 }
 
 /// Writes this server's own record, unless the probing server has.
@@ -67,7 +74,7 @@ async fn renew(node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
     }
 }
 
-async fn control(cluster: Cluster, bricks: Rc<Bricks>) {
+async fn control(node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
     let mut controller = controller();
     let mut ticks = interval(CONTROL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -80,8 +87,8 @@ async fn control(cluster: Cluster, bricks: Rc<Bricks>) {
         let now = leases.as_ref().map_or_else(|| cluster.member().clock().now(), |l| l.now);
         let input = controller_input(&cluster.view(), leases);
         for (group, proposal) in controller.poll(now, &input) {
-            tracing::warn!(group, in_sync = ?proposal.new.in_sync, "a server's lease has run out; its bricks leave their groups");
-            bricks.commit(&group, &proposal).await;
+            let why = "a server's lease has run out; its bricks leave their groups";
+            tokio::task::spawn_local(shrink(bricks.clone(), node, group, proposal, why));
         }
     }
 }

@@ -73,7 +73,8 @@ fn last_copy(view: &ClusterView, volume: &str, gone: &[BrickId]) -> String {
     format!(
         "the last good copy would be lost: no other brick than {} is in sync. Keep its server up (or start it) until \
          `brickraft volume heal {volume} info` shows another one in sync, and try again; \
-         `brickraft volume add-brick {volume} replica N HOST:/DIR` adds one",
+         `brickraft volume add-brick {volume} replica N HOST:/DIR` adds one. If its disk is lost, `brickraft volume recover {volume}` \
+         shows what is left",
         names.join(", ")
     )
 }
@@ -161,7 +162,7 @@ impl Admin {
     }
 
     /// Has a server make a directory a brick of a volume, or take back what is there.
-    async fn take(
+    pub(super) async fn take(
         &self,
         view: &ClusterView,
         volume: &VolumeRecord,
@@ -281,6 +282,10 @@ impl Admin {
         let volume = exists(&view, name)?;
         let have = volume.replica;
         let gone = self.find_bricks(&view, volume, bricks)?;
+        let is_whole = |group: &Vec<BrickId>| !group.is_empty() && group.iter().all(|brick| gone.contains(brick));
+        if volume.group_numbers().count() > 1 && replica.is_none_or(|n| n == have) && volume.groups.iter().any(is_whole) {
+            return self.drop_groups(&view, volume, &gone).await;
+        }
         let mut each =
             volume.groups.iter().filter(|group| !group.is_empty()).map(|group| group.iter().filter(|b| gone.contains(b)).count());
         let first = each.next().unwrap_or_default();

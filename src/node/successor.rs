@@ -5,14 +5,15 @@
 //! server.
 
 use super::admin::{Admin, PEER_ALIVE};
-use super::cluster::Change;
+use super::cluster::{Change, Expect};
 use super::peers::quorum;
-use super::replace::Regroup;
+use super::volumes::exists;
 use crate::management::{Ask, Whoami, ask_async, with_port};
-use crate::records::{BrickRecord, ClusterView, NodeRecord, node_key};
+use crate::records::{BrickRecord, ClusterView, NodeRecord, brick_key, node_key};
 use anyhow::{Context, Result, ensure};
 use brickraft_engine::raft::{ConfChange, MemberInfo};
 use brickraft_engine::types::NodeId;
+use brickraft_fs::replica::BrickId;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -78,12 +79,30 @@ impl Admin {
     async fn inherit(&self, brick: &BrickRecord, heir: NodeId, host: Option<&str>) -> Result<Option<String>> {
         let host = host.map_or_else(|| brick.host.clone(), str::to_owned);
         let moved = BrickRecord { node: heir, host, reset: false, ..brick.clone() };
-        let anew = BrickRecord { id: rand::random::<u64>().max(1), ..moved.clone() };
-        let Err(why) = self.put_in_place(brick, anew, brick.on_root).await else { return Ok(None) };
+        let view = self.cluster.read().await?;
+        let volume = exists(&view, &brick.volume)?;
+        let config = view.group(&brick.volume, brick.group).context("the volume has no group")?;
+        let others: Vec<BrickId> = config.in_sync.iter().copied().filter(|other| *other != brick.id).collect();
+        let running = self.running(&view, others.iter().copied()).await;
+        let serves = others.iter().filter_map(|other| running.get(other)).any(|b| b.error.is_none() && config.holds(b.id, b.incarnation));
+        let placed = if serves {
+            let anew = BrickRecord { id: rand::random::<u64>().max(1), ..moved.clone() };
+            let Err(why) = self.put_in_place(brick, anew, brick.on_root).await else { return Ok(None) };
+            Err(why)
+        } else {
+            // Nobody could heal a new brick, and this one may be the best copy: it keeps its identity and its place in the group.
+            match self.take(&view, volume, &moved, Some(brick.id), brick.on_root).await {
+                // An empty one with that identity leaves the group by itself, unless it was the last in sync.
+                Err(_) if !others.is_empty() => self.take(&view, volume, &moved, None, brick.on_root).await.map(drop),
+                taken => taken.map(drop),
+            }
+        };
+        let key = brick_key(brick.id);
+        let committed = self.cluster.commit(&[Expect::At(key.clone(), view.revision(&key))], vec![Change::put(key, &moved)]).await?;
+        ensure!(committed, "{brick} was changed by another command; try again");
+        let Err(why) = placed else { return Ok(None) };
         tracing::warn!(brick = %moved, "not made anew: {why:#}");
-        let name = moved.to_string();
-        self.regroup(&Regroup { volume: &brick.volume, gone: &[brick.id], come: &[moved], last: true }).await?;
-        Ok(Some(format!("brick {name} of volume {} is not there yet: {why:#}", brick.volume)))
+        Ok(Some(format!("brick {moved} of volume {} is not there yet: {why:#}", brick.volume)))
     }
 
     pub(super) async fn peer_replace(&self, old: &str, new: &str) -> Result<Value> {

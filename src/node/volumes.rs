@@ -20,7 +20,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// Copies of one file at most.
 pub(super) const REPLICA_MAX: usize = 16;
 
-fn check_name(name: &str) -> Result<()> {
+pub(super) fn check_name(name: &str) -> Result<()> {
     ensure!(!name.is_empty(), "volume name must not be empty");
     ensure!(name.len() <= NAME_BYTES_MAX, "Volume name exceeds {NAME_BYTES_MAX} characters");
     ensure!(
@@ -29,6 +29,15 @@ fn check_name(name: &str) -> Result<()> {
     );
     ensure!(!name.starts_with('-') && name != "all", "Volume name should not be \"{name}\"");
     Ok(())
+}
+
+/// Reads `HOST:/DIR`.
+pub(super) fn split_brick(brick: &str) -> Result<(&str, String)> {
+    let split = brick.split_once(":/").filter(|(host, _)| !host.is_empty());
+    let (host, path) = split.with_context(|| format!("Wrong brick type: {brick}, use <HOSTNAME>:<export-dir-abs-path>"))?;
+    let path = format!("/{}", path.trim_end_matches('/'));
+    check_brick_path(&path)?;
+    Ok((host, path))
 }
 
 /// How many volumes are named to who asked for one that does not exist.
@@ -136,11 +145,7 @@ impl Admin {
     pub(super) fn place(&self, view: &ClusterView, name: &str, bricks: &[String]) -> Result<Vec<BrickRecord>> {
         let mut records: Vec<BrickRecord> = Vec::new();
         for brick in bricks {
-            let Some((host, path)) = brick.split_once(":/").map(|(h, p)| (h, format!("/{}", p.trim_end_matches('/')))) else {
-                bail!("Wrong brick type: {brick}, use <HOSTNAME>:<export-dir-abs-path>");
-            };
-            ensure!(!host.is_empty(), "Wrong brick type: {brick}, use <HOSTNAME>:<export-dir-abs-path>");
-            check_brick_path(&path)?;
+            let (host, path) = split_brick(brick)?;
             let node = self.find_node(view, host)?;
             ensure!(!records.iter().any(|b| b.node == node && b.path == path), "Found duplicate exports {brick}");
             if let Some(used) = view.bricks.values().find(|b| b.node == node && b.path == path) {

@@ -74,6 +74,10 @@ pub enum Kind {
     Versions,
     /// Somebody answers, but does not tell how he is.
     Unknown,
+    /// Bricks contradict the store's records or each other, as after a restore; `volume recover` resolves it.
+    Conflict,
+    /// A rebalance or the removal of bricks is not progressing.
+    MoveStalled,
 }
 
 /// A line to type.

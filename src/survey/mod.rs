@@ -20,7 +20,7 @@ pub use verdict::{judge, judge_etcd};
 
 use crate::management::{ClientStatus, DiskDetail};
 use brickraft_engine::types::NodeId;
-use brickraft_fs::replica::{BrickId, HealInfo};
+use brickraft_fs::replica::{BrickId, Conflict, HealInfo};
 use brickraft_fs::volume::rebalance::{Rebalance, RebalanceState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -70,6 +70,9 @@ pub struct Server {
     pub leader: bool,
     /// It answers, if only to say no.
     pub answers: bool,
+    /// Another server answers at its address, as after a reinstallation.
+    #[serde(default)]
+    pub replaced: bool,
     /// What it says of itself.
     pub machine: Option<Host>,
     /// Why it does not.
@@ -101,6 +104,9 @@ impl ClockDifference {
 /// What a server says of itself: the answer to [`Ask::HostSurvey`](crate::management::Ask::HostSurvey).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Host {
+    /// The ids of its cluster and of itself, as `CLUSTER/MEMBER` in hexadecimal digits; releases before 0.3.0 do not send them.
+    #[serde(default)]
+    pub member: Option<String>,
     /// Its release.
     pub version: String,
     /// Its kernel's.
@@ -159,6 +165,9 @@ pub struct HostBrick {
     pub incarnation: Option<u64>,
     /// Why it does not.
     pub why: Option<String>,
+    /// Why it needs `volume recover`.
+    #[serde(default)]
+    pub conflict: Option<Conflict>,
     /// It is its group's primary and serves.
     pub serves: bool,
     /// Files whose content is not what was signed, and that wait to be mended.
@@ -266,6 +275,15 @@ pub struct Brick {
     pub complete: bool,
     /// Why it does not run.
     pub why: Option<String>,
+    /// Why it needs `volume recover`. Its state is then `Stopped`.
+    #[serde(default)]
+    pub conflict: Option<Conflict>,
+    /// Its state is `Healing`, but no copy is serving that could heal it.
+    #[serde(default)]
+    pub waiting: bool,
+    /// Its server is no longer a member of the cluster, and must not return with its old data directory.
+    #[serde(default)]
+    pub server_removed: bool,
     /// Files that wait to be mended; `None`: not known.
     pub rotten: Option<u64>,
     /// How far it is, while it is healed.
@@ -329,6 +347,17 @@ pub(crate) fn is_packaged() -> bool {
 /// The line that starts a server.
 pub(crate) const fn start_line(packaged: bool) -> &'static str {
     if packaged { "systemctl start brickraft" } else { "brickraft server" }
+}
+
+/// What is the matter with a brick, to follow its name.
+pub(crate) const fn describe(conflict: Conflict) -> &'static str {
+    match conflict {
+        Conflict::AheadOfRecords => "is newer than the store's records, which were restored or taken from a server that was behind",
+        Conflict::Outdated => "is recorded as current but has older data than another copy",
+        Conflict::Replaced => "is recorded as current but is empty or an earlier copy",
+        Conflict::Newer => "has newer data than the copy that is recorded as current",
+        Conflict::Diverged => "has diverged from the copy in use: each has changes that the other lacks",
+    }
 }
 
 /// What an error says, without the number that the kernel has for it.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::management::DiskDetail;
+use brickraft_fs::replica;
 
 const DAY_S: u64 = 24 * 3600;
 const NOW: u64 = 1_800_000_000;
@@ -129,7 +130,7 @@ const MEMBERS: &[Case] = &[
         |s| (s.servers[2].machine, s.servers[2].why) = (None, Some("another version".into())),
         Degraded,
         &[Unknown],
-        "h3 answers, but does not tell how it is (another version)",
+        "h3 answers, but does not report its state (another version)",
         "on h3: brickraft --version",
     ),
     (
@@ -176,7 +177,7 @@ const COPIES: &[Case] = &[
         },
         Danger,
         &[LastCopy],
-        "one good copy is left, h1:/data/brick; h2:/data/brick does not run (not mounted)",
+        "one good copy is left, h1:/data/brick; h2:/data/brick is not running (not mounted)",
         "if its disk is mounted again, or a new one is: brickraft volume reset-brick rep h2:/data/brick commit force",
     ),
     (
@@ -188,7 +189,7 @@ const COPIES: &[Case] = &[
         },
         Danger,
         &[LastCopy, ServerAway, ServerAway, NoSpare],
-        "rep: one good copy is left, h1:/data/brick; h2:/data/brick is away and h3:/data/brick is away",
+        "rep: one good copy is left, h1:/data/brick; h2:/data/brick is offline and h3:/data/brick is offline",
         "on h2: brickraft server",
     ),
     (
@@ -197,12 +198,12 @@ const COPIES: &[Case] = &[
         |s| {
             lose(s, 2);
             let copy = &mut copies(s)[0];
-            (copy.state, copy.complete) = (BrickState::Healing, false);
+            (copy.state, copy.complete, copy.waiting) = (BrickState::Healing, false, true);
             s.volumes[0].groups[0].serves = false;
         },
         Danger,
         &[NoCopy, ServerAway],
-        "rep cannot be used: no good copy is there. h2:/data/brick has everything; h1:/data/brick is being healed and h2:/data/brick is away",
+        "rep cannot be used: no good copy is available. h2:/data/brick has everything; h1:/data/brick is out of date and waits",
         "on h2: brickraft server",
     ),
     (
@@ -226,7 +227,7 @@ const COPIES: &[Case] = &[
         |s| copies(s).iter_mut().for_each(|c| (c.state, c.rotten) = (BrickState::Unknown, None)),
         Degraded,
         &[Unknown],
-        "rep: whether it can be used is not known",
+        "rep: it is not known whether it can be used",
         "brickraft volume status rep",
     ),
     (
@@ -235,7 +236,7 @@ const COPIES: &[Case] = &[
         |s| s.volumes[0].groups[0].serves = false,
         Degraded,
         &[TakingOver],
-        "rep: a copy is taking over",
+        "rep: failover is in progress",
         "brickraft status",
     ),
     (
@@ -254,7 +255,7 @@ const COPIES: &[Case] = &[
         |s| copies(s)[0].rotten = Some(3),
         Degraded,
         &[Damage],
-        "3 files of h1:/data/brick changed on the disk; they are mended from another copy",
+        "3 files of h1:/data/brick changed on the disk; they will be repaired from another copy",
         "brickraft volume heal rep info",
     ),
     (
@@ -272,8 +273,86 @@ const COPIES: &[Case] = &[
         |s| s.volumes[0].groups[0].damage = vec!["scrub: 1 objects differ".into()],
         Note,
         &[PastDamage],
-        "rep: damage was found lately: scrub: 1 objects differ",
+        "rep: damage was found recently: scrub: 1 objects differ",
         "brickraft volume heal rep info",
+    ),
+];
+
+const DISASTERS: &[Case] = &[
+    (
+        "the records are older than the bricks",
+        (3, 2),
+        |s| {
+            copies(s).iter_mut().for_each(|c| (c.state, c.conflict) = (BrickState::Stopped, Some(replica::Conflict::AheadOfRecords)));
+            s.volumes[0].groups[0].serves = false;
+        },
+        Danger,
+        &[Kind::Conflict],
+        "rep cannot be used until it is recovered: h1:/data/brick is newer than the store's records",
+        "brickraft volume recover rep",
+    ),
+    (
+        "the copies have diverged, and one serves",
+        (3, 2),
+        |s| {
+            let copy = &mut copies(s)[1];
+            (copy.state, copy.complete, copy.conflict) = (BrickState::Stopped, false, Some(replica::Conflict::Diverged));
+        },
+        Danger,
+        &[Kind::Conflict],
+        "h2:/data/brick has diverged",
+        "brickraft volume recover rep",
+    ),
+    (
+        "the disk of the last copy in sync is not there",
+        (3, 1),
+        |s| copies(s)[0].state = BrickState::Stopped,
+        Danger,
+        &[NoCopy, SingleCopy],
+        "is not running",
+        "if the brick's disk is not mounted, on h1: mount -a",
+    ),
+    (
+        "a copy's server was left out of a forced cluster",
+        (3, 2),
+        |s| (copies(s)[1].state, copies(s)[1].server_removed) = (BrickState::Away, true),
+        Danger,
+        &[LastCopy],
+        "h2:/data/brick is on a server that is no longer in the cluster",
+        "if h2 is running again with an empty data directory: brickraft peer probe h2",
+    ),
+    (
+        "a server was reinstalled",
+        (5, 2),
+        |s| {
+            lose(s, 5);
+            s.servers[4].replaced = true;
+        },
+        Degraded,
+        &[ServerAway],
+        "h5 answers at h5:24007, but is not a member",
+        "if h5 is running again with an empty data directory: brickraft peer probe h5",
+    ),
+    (
+        "a heal does not start",
+        (3, 2),
+        |s| (copies(s)[1].state, copies(s)[1].heal) = (BrickState::Healing, Some(Heal { state: "waiting".into(), ..Heal::default() })),
+        Degraded,
+        &[FewerCopies],
+        "its heal has not started",
+        "brickraft volume heal rep info",
+    ),
+    (
+        "a rebalance is blocked",
+        (3, 2),
+        |s| {
+            s.volumes[0].rebalance =
+                Some(Move::of(&Rebalance { why: Some("full".into()), ..Rebalance::begin(None, Vec::new()) }, Vec::new()))
+        },
+        Degraded,
+        &[MoveStalled],
+        "rep: the rebalance is blocked: full",
+        "brickraft volume rebalance rep status",
     ),
 ];
 
@@ -284,7 +363,7 @@ const MACHINES: &[Case] = &[
         |s| machine(s, 2).bricks[0].disk = disk("/data", 7),
         Degraded,
         &[DiskFull],
-        "h2: /data is 93 % full; it has files of rep",
+        "h2: /data is 93 % full; it holds bricks of rep",
         "brickraft volume add-brick rep HOST:/DIR...",
     ),
     ("it is full", (3, 2), |s| machine(s, 2).bricks[0].disk = disk("/data", 0), Danger, &[DiskFull], "h2: /data is 100 % full", ""),
@@ -303,7 +382,7 @@ const MACHINES: &[Case] = &[
         |s| machine(s, 3).data = Disk { path: "/var".into(), room: None, why: Some("it hangs".into()) },
         Degraded,
         &[Unknown],
-        "h3: how much room /var has is not known: it hangs",
+        "h3: the free space of /var is unknown: it hangs",
         "on h3: df /var",
     ),
     (
@@ -315,7 +394,7 @@ const MACHINES: &[Case] = &[
         },
         Degraded,
         &[CertificateEnds],
-        "h1: the certificate for the store's clients (/etc/c.pem) ends in 12 days",
+        "h1: the certificate for the store's clients (/etc/c.pem) expires in 12 days",
         "on h1: cp NEW.pem /etc/c.pem",
     ),
     (
@@ -324,7 +403,7 @@ const MACHINES: &[Case] = &[
         |s| machine(s, 1).certificates[0].until = NOW - 1,
         Danger,
         &[CertificateEnds],
-        "has ended",
+        "has expired",
         "brickraft cluster rotate",
     ),
     (
@@ -350,7 +429,7 @@ const MACHINES: &[Case] = &[
 
 #[test]
 fn each_case_gets_its_verdict() {
-    for &(what, (servers, copies), happens, severity, kinds, says, line) in [MEMBERS, COPIES, MACHINES].into_iter().flatten() {
+    for &(what, (servers, copies), happens, severity, kinds, says, line) in [MEMBERS, COPIES, DISASTERS, MACHINES].into_iter().flatten() {
         let mut survey = well(servers, copies);
         happens(&mut survey);
         let verdict = judge(&survey);

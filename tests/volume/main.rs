@@ -16,6 +16,7 @@ mod locks;
 mod midway;
 mod mounts;
 mod options;
+mod recovery;
 mod refusals;
 mod replace;
 mod spared;

@@ -147,11 +147,14 @@ pub(super) fn remove(c: &Context_, name: &str, words: &[String], wait: bool) -> 
             done(c, "remove-brick commit", &ask, "")
         }
         ["force"] => {
-            if !c.confirm("The bricks will be removed from the volume; their files stay on disk. Do you want to continue?")? {
+            if !c.confirm("Files that only these bricks hold will be gone from the volume. Do you want to continue?")? {
                 return Ok(());
             }
             let ask = Ask::VolumeRemoveBrick { name: name.to_owned(), replica: read.replica, bricks: read.bricks };
-            done(c, "remove-brick", &ask, "; the files stay in the directory, and `add-brick` can reuse them")
+            let answer: Value = c.ask(&ask).map_err(|e| anyhow!("volume remove-brick: failed: {e}"))?;
+            let kept = "; the files stay in the directory, and `add-brick` can reuse them";
+            c.print.show(&answer, |a| format!("volume remove-brick: success{}{}", if a["dropped"].is_null() { kept } else { "" }, note(a)));
+            Ok(())
         }
         _ => bail!(
             "volume remove-brick: add `start`, `status`, `stop` or `commit` to migrate a replica group's data and remove it, or \

@@ -6,6 +6,7 @@ mod health;
 mod options;
 mod profile;
 mod rebalance;
+mod recover;
 mod top;
 mod wait;
 
@@ -99,7 +100,10 @@ pub(crate) enum Volume {
     #[command(
         name = "remove-brick",
         override_usage = "brickraft volume remove-brick NAME HOST:/DIR... start | status | stop | commit\n       \
-                          brickraft volume remove-brick NAME replica N HOST:/DIR... force"
+                          brickraft volume remove-brick NAME [replica N] HOST:/DIR... force",
+        after_help = "start: move the data of whole replica groups to the others; `commit` then removes them\n\
+                      replica N ... force: keep N copies\n\
+                      force without `replica`: drop whole replica groups that are lost for good, and give up their files"
     )]
     RemoveBrick {
         /// The volume's name
@@ -132,6 +136,23 @@ pub(crate) enum Volume {
         words: Vec<String>,
         #[command(flatten)]
         wait: Wait,
+    },
+    /// Rebuild a volume's records from its bricks, after the store or a brick was lost or restored
+    #[command(
+        override_usage = "brickraft volume recover NAME [HOST:/DIR...] [source-brick HOST:/DIR]... [force] [--dry-run]",
+        after_help = "It examines the bricks, shows what it will do, and asks before it does it.\n\
+                      HOST:/DIR: a brick that the store does not know; one is enough, since it names the others\n\
+                      source-brick: continue from this copy instead of the newest, as when copies have diverged\n\
+                      force: accept the data loss that the plan states"
+    )]
+    Recover {
+        /// The volume's name
+        name: String,
+        #[arg(hide = true)]
+        words: Vec<String>,
+        /// Show the plan and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Show operation counts and latencies per brick
     #[command(
@@ -234,6 +255,7 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
         Volume::Rebalance { name, words, wait } => rebalance::run(c, name, words, wait.wait),
         Volume::Heal { name, words, wait } => health::heal(c, name, words, wait.wait),
         Volume::Scrub { name, wait } => health::scrub(c, name, wait.wait),
+        Volume::Recover { name, words, dry_run } => recover::run(c, name, words, *dry_run),
         Volume::Profile { name, words } => profile::run(c, name, words),
         Volume::Top { name, words } => top::run(c, name, words),
         Volume::Set { name, words } => options::set(c, name, words),

@@ -9,6 +9,7 @@ use crate::node::tls::TlsFiles;
 use crate::records::{BrickRecord, VolumeStatus};
 use crate::survey::{Certificate, Disk, Heal, Host, HostBrick, VolumeMounts, look};
 use anyhow::Result;
+use brickraft_fs::replica::Conflict;
 use brickraft_net::identity::ends;
 use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeSet;
@@ -27,13 +28,21 @@ impl Admin {
         let disks: Vec<_> = records.iter().map(|b| disk(PathBuf::from(&b.path))).collect();
         let volumes: BTreeSet<&String> = records.iter().map(|b| &b.volume).collect();
         let mounts = volumes.into_iter().map(|v| VolumeMounts { volume: v.clone(), clients: self.bricks.clients(v) }).collect();
+        // A brick is newer than the records only if it is newer than those that a majority has.
+        let confirmed = if self.bricks.any_ahead() { tokio::time::timeout(DISK, self.cluster.read()).await.ok() } else { None };
+        let confirmed = confirmed.and_then(Result::ok);
         let mut bricks = Vec::new();
         for (record, disk) in records.iter().zip(disks) {
-            bricks.push(HostBrick { disk: disk.await, ..self.host_brick(record) });
+            let mut brick = HostBrick { disk: disk.await, ..self.host_brick(record) };
+            if confirmed.as_ref().is_some_and(|view| self.bricks.is_ahead_of(record, view)) {
+                brick.conflict = Some(Conflict::AheadOfRecords);
+            }
+            bricks.push(brick);
         }
         let data = data.await;
         let status = self.cluster.member().last_status();
         Ok(Host {
+            member: Some(self.member_name(self.node)),
             version: env!("CARGO_PKG_VERSION").into(),
             kernel: std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
             clock_us: clock_us(),
@@ -56,17 +65,18 @@ impl Admin {
     fn host_brick(&self, record: &BrickRecord) -> HostBrick {
         let states = self.bricks.status();
         let state = states.into_iter().find(|(id, _)| *id == record.id).map(|(_, state)| state);
-        let info = self.bricks.with_core(record.id, |core, _, _| core.info());
+        let info = self.bricks.with_core(record.id, |core, _, _| (core.info(), core.conflict()));
         let (incarnation, why) = match state {
             Some(Ok(incarnation)) => (Some(incarnation), None),
             Some(Err(why)) => (None, Some(why)),
-            None => (None, Some("it is just being started".into())),
+            None => (None, Some("it is starting".into())),
         };
         let told = HostBrick { id: record.id, incarnation, why, ..HostBrick::default() };
         match info {
             None => told,
-            Some(info) => HostBrick {
-                serves: info.role == "primary",
+            Some((info, conflict)) => HostBrick {
+                serves: info.role == "primary" && conflict.is_none(),
+                conflict,
                 rotten: info.rotten,
                 heals: info.heals.into_iter().map(Heal::from).collect(),
                 damage: info.damage,

@@ -9,7 +9,7 @@ use super::access::is_secure;
 use super::admin::Admin;
 use crate::management::{Ask, AskError, ClientStatus, ask_async};
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, VolumeStatus};
-use crate::survey::{Brick, BrickState, ClockDifference, Group, Host, HostBrick, Move, Server, Survey, Volume, plain};
+use crate::survey::{Brick, BrickState, ClockDifference, Group, Host, HostBrick, Move, Server, Survey, Volume, describe, plain};
 use anyhow::Result;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::raft::Membership;
@@ -91,13 +91,21 @@ impl Admin {
         Ok(Survey { at: clock_s(), secure: is_secure(&view, &self.keys), servers, volumes, alarms: alarms(self.cluster.member()) })
     }
 
+    /// See [`Host::member`].
+    fn member_name(&self, id: NodeId) -> String {
+        format!("{:016x}/{:016x}", self.cluster_id, id.0)
+    }
+
     fn server(&self, view: &ClusterView, membership: &Membership, id: NodeId, answer: Option<Answer>) -> Server {
         let mut known = member(membership, id, self.node);
         if let Some(node) = view.nodes.get(&id) {
             (known.host, known.address) = (node.host.clone(), node.address.clone());
         }
         match answer {
-            None => Server { why: Some("it has not told its address yet".into()), ..known },
+            None => Server { why: Some("it has not registered its address yet".into()), ..known },
+            Some(Answer { told: Ok(machine), .. }) if machine.member.as_ref().is_some_and(|member| *member != self.member_name(id)) => {
+                Server { replaced: true, why: Some("the server at that address is not a member of this cluster".into()), ..known }
+            }
             Some(Answer { told: Ok(machine), clock }) => Server { answers: true, machine: Some(machine), clock, ..known },
             Some(Answer { told: Err(AskError::Unreachable { what, .. }), clock }) => Server { why: Some(plain(&what)), clock, ..known },
             Some(Answer { told: Err(e), clock }) => Server { answers: true, why: Some(e.to_string()), clock, ..known },
@@ -167,6 +175,7 @@ fn copy(
     let record = view.bricks.get(&id);
     let server = record.and_then(|b| servers.iter().find(|s| s.id == b.node));
     let incarnation = told.and_then(|b| b.incarnation);
+    let conflict = told.and_then(|b| b.conflict);
     let state = match (server, told) {
         (Some(server), _) if !server.answers => BrickState::Away,
         // It was removed from the members, and its bricks were not.
@@ -174,6 +183,7 @@ fn copy(
         (Some(_), None) => BrickState::Unknown,
         (Some(_), Some(_)) => match incarnation {
             None => BrickState::Stopped,
+            Some(_) if conflict.is_some() => BrickState::Stopped,
             Some(incarnation) if config.holds(id, incarnation) => BrickState::InSync,
             Some(_) => BrickState::Healing,
         },
@@ -184,9 +194,12 @@ fn copy(
         host: record.map(|b| server.map_or(&b.host, |s| &s.host).clone()).unwrap_or_default(),
         state,
         complete: config.in_sync.contains(&id),
-        why: told.and_then(|b| b.why.clone()),
+        why: conflict.map(|conflict| format!("it {}", describe(conflict))).or_else(|| told.and_then(|b| b.why.clone())),
+        conflict,
+        waiting: state == BrickState::Healing && primary.is_none(),
+        server_removed: server.is_none_or(|s| s.replaced),
         rotten: told.filter(|b| b.incarnation.is_some()).map(|b| b.rotten),
-        heal: primary.and_then(|p| p.heals.iter().find(|h| h.brick == id)).cloned(),
+        heal: primary.filter(|_| conflict.is_none()).and_then(|p| p.heals.iter().find(|h| h.brick == id)).cloned(),
         disk: told.map(|b| b.disk.clone()),
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
         let what = if survey.secure {
             format!("The cluster was secured, but there is no certificate on {}, as after a restore", list(&uncertified))
         } else {
-            "The cluster is open: whoever reaches port 24007 of a server may change everything".to_owned()
+            "The cluster is open: anyone who can reach port 24007 of a server can administer it".to_owned()
         };
         found.push(finding(Severity::Note, Kind::Open, what, vec![Remedy::anywhere("brickraft cluster secure")]));
     }
@@ -43,8 +43,8 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
 }
 
 fn unknown_disk(host: &str, disk: &Disk) -> Finding {
-    let why = disk.why.as_deref().unwrap_or("it does not tell");
-    let what = format!("{host}: how much room {} has is not known: {why}", disk.path.display());
+    let why = disk.why.as_deref().unwrap_or("no reason given");
+    let what = format!("{host}: the free space of {} is unknown: {why}", disk.path.display());
     finding(Severity::Degraded, Kind::Unknown, what, vec![Remedy::on(host, format!("df {}", disk.path.display()))])
 }
 
@@ -56,8 +56,10 @@ fn store_disk(host: &str, disk: &Disk) -> Option<Finding> {
         _ => return None,
     };
     let free = room.free_bytes >> 20;
-    let what =
-        format!("{host}: {free} MiB are left on {}, where the coordination store is; without room its member stops", room.mount.display());
+    let what = format!(
+        "{host}: {free} MiB are left on {}, which holds the coordination store; the member stops when it is full",
+        room.mount.display()
+    );
     Some(finding(severity, Kind::DiskFull, what, vec![Remedy::on(host, format!("du -xh {} | sort -h | tail", room.mount.display()))]))
 }
 
@@ -86,7 +88,8 @@ fn brick_disks(survey: &Survey, host: &str, machine: &Host) -> Vec<Finding> {
     for (mount, (room, volumes)) in full {
         let volumes: Vec<String> = volumes.into_iter().cloned().collect();
         let severity = if free(room) < FREE_LEFT { Severity::Danger } else { Severity::Degraded };
-        let what = format!("{host}: {} is {:.0} % full; it has files of {}", mount.display(), (1.0 - free(room)) * 100.0, list(&volumes));
+        let what =
+            format!("{host}: {} is {:.0} % full; it holds bricks of {}", mount.display(), (1.0 - free(room)) * 100.0, list(&volumes));
         let more = volumes.iter().map(|v| Remedy::anywhere(format!("brickraft volume add-brick {v} HOST:/DIR...")));
         found.push(Finding { severity, kind: Kind::DiskFull, what, remedies: more.collect(), volumes });
     }
@@ -99,14 +102,14 @@ fn certificate(host: &str, c: &Certificate, now: u64) -> Option<Finding> {
         return None;
     }
     let (severity, ends) = match left {
-        0 => (Severity::Danger, "has ended: nobody believes it any more".to_owned()),
-        _ => (Severity::Degraded, format!("ends in {} days", left / DAY_S)),
+        0 => (Severity::Danger, "has expired and is rejected".to_owned()),
+        _ => (Severity::Degraded, format!("expires in {} days", left / DAY_S)),
     };
     let remedy = match &c.file {
         None => Remedy::anywhere("brickraft cluster rotate"),
         Some(file) if c.made_here => {
             let dir = file.parent().unwrap_or(file);
-            Remedy::on(host, format!("rm -r {}", dir.display())).when("you restart the server after it, which makes another")
+            Remedy::on(host, format!("rm -r {}", dir.display())).when("you then restart the server, which generates a new one")
         }
         // It is read again when it changes.
         Some(file) => Remedy::on(host, format!("cp NEW.pem {}", file.display())),
@@ -120,7 +123,7 @@ fn clock(server: &Server) -> Option<Finding> {
     let differs = server.clock.filter(|c| server.machine.is_some() && c.at_least_us() > CLOCKS_US_MAX)?;
     let way = if differs.ahead_us > 0 { "ahead" } else { "behind" };
     let seconds = differs.at_least_us() as f64 / 1e6;
-    let what = format!("{}: its clock is {seconds:.1} s {way}: files' times depend on the server that wrote them", server.host);
+    let what = format!("{}: its clock is {seconds:.1} s {way}: file timestamps depend on which server is primary", server.host);
     Some(finding(Severity::Note, Kind::Clocks, what, vec![Remedy::on(&server.host, "brickraft doctor")]))
 }
 
@@ -133,7 +136,7 @@ fn versions(survey: &Survey) -> Option<Finding> {
     }
     (releases.len() > 1).then(|| {
         let each: Vec<String> = releases.iter().map(|(release, hosts)| format!("{release} on {}", list(hosts))).collect();
-        let what = format!("The servers run different releases: {}. What is new works once all have the newest", each.join("; "));
+        let what = format!("The servers run different releases: {}. New features become available once all are upgraded", each.join("; "));
         finding(Severity::Note, Kind::Versions, what, Vec::new())
     })
 }

@@ -16,16 +16,12 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
         return found;
     }
     found.extend(cut_off.iter().map(|s| {
-        let what = format!(
-            "{} answers, but does not follow the leader of the coordination store: the way between their ports may be closed",
-            s.host
-        );
+        let what = format!("{} answers, but does not follow the leader of the coordination store: its peer port may be blocked", s.host);
         finding(Severity::Degraded, Kind::CutOff, what, vec![Remedy::on(&s.host, "brickraft doctor")])
     }));
     found.extend(spare(voters.len(), answering - cut_off.len(), needed, "brickraft peer probe HOST"));
     if leader.is_none() {
-        let what =
-            "The coordination store has no leader just now: changes wait until its members have chosen one, which takes a second or two";
+        let what = "The coordination store has no leader: changes wait for the election, which takes a second or two";
         let remedies = vec![Remedy::anywhere("brickraft status"), Remedy::anywhere("brickraft doctor").when("it stays so")];
         found.push(finding(Severity::Degraded, Kind::NoLeader, what.into(), remedies));
     }
@@ -42,10 +38,22 @@ fn start(server: &Server) -> Remedy {
     Remedy::on(&server.host, "brickraft server")
 }
 
+/// The ways to give a server that is no longer a member a successor. Its old data directory must not be started again.
+pub(super) fn rejoin(host: &str) -> Vec<Remedy> {
+    vec![
+        Remedy::anywhere(format!("brickraft peer probe {host}")).when(format!("{host} is running again with an empty data directory")),
+        Remedy::anywhere(format!("brickraft peer replace {host} NEW-HOST")).when("it is lost for good"),
+    ]
+}
+
 /// `decides`: there is a majority, which can put another server in the place of this one.
 fn server(server: &Server, decides: bool) -> Option<Finding> {
     let host = &server.host;
     let why = server.why.as_deref().map_or_else(String::new, |why| format!(" ({why})"));
+    if server.replaced {
+        let what = format!("{host} answers at {}, but is not a member of this cluster: it has another data directory", server.address);
+        return Some(finding(Severity::Degraded, Kind::ServerAway, what, if decides { rejoin(host) } else { Vec::new() }));
+    }
     if !server.answers {
         let lost = Remedy::anywhere(format!("brickraft peer replace {host} NEW-HOST")).when("it is lost for good");
         return Some(finding(
@@ -59,7 +67,7 @@ fn server(server: &Server, decides: bool) -> Option<Finding> {
         return Some(finding(
             Severity::Degraded,
             Kind::Unknown,
-            format!("{host} answers, but does not tell how it is{why}"),
+            format!("{host} answers, but does not report its state{why}"),
             vec![Remedy::on(host, "brickraft --version")],
         ));
     }
@@ -80,11 +88,12 @@ fn no_majority(voters: &[&Server], answering: usize, needed: usize) -> Finding {
     };
     let what = format!(
         "No majority: {answering} of {} members of the coordination store answer, and {needed} are needed. Nothing can be changed, and volumes \
-         stand still, until {back}",
+         are unavailable, until {back}",
         voters.len(),
     );
-    let alone = Remedy::anywhere("brickraft server --force-new-cluster").when("they are all lost for good, on one that is left");
-    finding(Severity::Danger, Kind::NoMajority, what, away.into_iter().map(|s| start(s)).chain([alone]).collect())
+    let alone = Remedy::anywhere("brickraft server --force-new-cluster")
+        .when("their data directories are all lost for good, once on one surviving server");
+    finding(Severity::Danger, Kind::NoMajority, what, away.into_iter().filter(|s| !s.replaced).map(|s| start(s)).chain([alone]).collect())
 }
 
 /// How many more may fail. `add`: the line that adds a server.
@@ -94,17 +103,22 @@ pub(super) fn spare(voters: usize, answering: usize, needed: usize, add: &str) -
     }
     let probe = vec![Remedy::anywhere(add)];
     Some(match voters {
-        1 => finding(Severity::Note, Kind::NoSpare, "There is one server: while it is down, everything is".into(), probe),
+        1 => finding(
+            Severity::Note,
+            Kind::NoSpare,
+            "There is one server: while it is down, the store and all volumes are unavailable".into(),
+            probe,
+        ),
         2 => finding(
             Severity::Note,
             Kind::NoSpare,
-            "A cluster of two servers stands still when either is down; a third one mends that, and needs no bricks".into(),
+            "A cluster of two servers stops when either is down; a third server prevents that, and needs no bricks".into(),
             probe,
         ),
         _ => finding(
             Severity::Degraded,
             Kind::NoSpare,
-            format!("No other member may fail now: {answering} of {voters} take part, and {needed} are needed"),
+            format!("No other member may fail now: {answering} of {voters} are available, and {needed} are needed"),
             Vec::new(),
         ),
     })
