@@ -11,6 +11,8 @@ mod recovery;
 mod servers;
 mod setup;
 mod snapshot;
+mod space;
+mod stalls;
 
 #[path = "../support/mod.rs"]
 mod support;

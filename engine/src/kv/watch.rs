@@ -74,6 +74,8 @@ struct Watcher {
     next: Revision,
     queue: VecDeque<Arc<Event>>,
     queued_bytes: usize,
+    /// Taken off the front of the queue by [`WatchHub::prepare`].
+    prepared: Option<Box<WatchOutput>>,
     /// The consumer knows that there is output, or will be told: no need to tell again.
     announced: bool,
     progress_due: bool,
@@ -126,7 +128,7 @@ impl Watcher {
     }
 
     fn has_output(&self) -> bool {
-        !self.queue.is_empty() || self.compacted.is_some() || (self.progress_due && self.mode == Mode::Synced)
+        self.prepared.is_some() || !self.queue.is_empty() || self.compacted.is_some() || (self.progress_due && self.mode == Mode::Synced)
     }
 }
 
@@ -225,6 +227,7 @@ impl WatchHub {
             next,
             queue: VecDeque::new(),
             queued_bytes: 0,
+            prepared: None,
             announced: false,
             progress_due: false,
             compacted: None,
@@ -411,6 +414,18 @@ impl WatchHub {
         });
     }
 
+    /// Copies the events of a very large revision for the watchers that are about to be told of it, so that [`Self::poll`] is quick.
+    pub(crate) fn prepare(&mut self) {
+        for id in &self.ready {
+            let large = |w: &&mut Box<Watcher>| w.prepared.is_none() && w.queue.len() > self.config.queue_events_max;
+            if let Some(watcher) = self.watchers.get_mut(id).filter(large) {
+                let before = watcher.queue.len();
+                watcher.prepared = watcher.take(before).map(Box::new);
+                self.sides[watcher.keyspace as usize].counts.pending_events -= before;
+            }
+        }
+    }
+
     /// A watcher that has output. It is told once; its consumer then polls until `None`, at its own pace,
     /// after which the watcher is told again when there is more.
     pub fn next_ready(&mut self) -> Option<WatchId> {
@@ -429,7 +444,7 @@ impl WatchHub {
         let watcher = self.watchers.get_mut(&id)?;
         let side = &mut self.sides[watcher.keyspace as usize];
         let before = watcher.queue.len();
-        let output = watcher.take(events_max);
+        let output = watcher.prepared.take().map(|output| *output).or_else(|| watcher.take(events_max));
         side.counts.pending_events -= before - watcher.queue.len();
         if watcher.mode == Mode::Parked
             && watcher.compacted.is_none()

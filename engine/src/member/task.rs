@@ -86,6 +86,7 @@ impl Task {
 fn run_with_hub(store: &Store, hub: &mut WatchHub, batch: Option<Batch>) -> Result<Applied, String> {
     let applied = batch.map(|mut batch| batch.run(store, hub, true).map(|outcomes| (batch, outcomes))).transpose()?;
     hub.catch_up(store).map_err(|e| format!("read history for watchers: {e}"))?;
+    hub.prepare();
     Ok(applied)
 }
 

@@ -4,6 +4,7 @@
 
 use super::answers::{Answers, Outlet};
 use super::auth::Caller;
+use super::offload::Offload;
 use super::pb::etcdserverpb as pb;
 use super::status::ApiError;
 use super::{Api, check, convert};
@@ -180,7 +181,7 @@ impl Kv for Api {
 
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
         let (caller, message) = self.caller(request);
-        caller.kv_range(message).await.map(Response::new)
+        caller.kv_range(message).await.map(Offload::response)
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
@@ -190,12 +191,12 @@ impl Kv for Api {
 
     async fn delete_range(&self, request: Request<pb::DeleteRangeRequest>) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let (caller, message) = self.caller(request);
-        caller.kv_delete_range(message).await.map(Response::new)
+        caller.kv_delete_range(message).await.map(Offload::response)
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
         let (caller, message) = self.caller(request);
-        caller.kv_txn(message).await.map(Response::new)
+        caller.kv_txn(message).await.map(Offload::response)
     }
 
     async fn compact(&self, request: Request<pb::CompactionRequest>) -> Result<Response<pb::CompactionResponse>, Status> {

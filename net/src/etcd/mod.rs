@@ -22,6 +22,7 @@
 //! | `unary.rs` | takes KV's calls off HTTP; all others go through tonic's routes |
 //! | `streams.rs`, `answers.rs` | a connection's requests and streams, in the connection's task |
 //! | `authority.rs` | the connection itself: mends what etcd 3.4's Go client sends, counts bytes, and has small answers leave together |
+//! | `offload.rs` | large answers of tonic's services are encoded on the blocking pool |
 //! | `check.rs` | bounds; what a command may hold is `kv::check_command` |
 //! | `convert.rs` | the only place where signed wire numbers become the store's unsigned ones |
 //! | `status.rs` | the one map from errors to gRPC codes and etcd's texts |
@@ -108,6 +109,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod metrics;
+mod offload;
 mod pages;
 pub mod pb;
 mod peer_name;

@@ -3,6 +3,7 @@
 use super::access::{Access, Guarded};
 use super::authority::ClientStream;
 use super::front::Front;
+use super::offload::Offloading;
 use super::pb::etcdserverpb::{
     auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
     maintenance_server::MaintenanceServer, watch_server::WatchServer,
@@ -190,8 +191,8 @@ async fn accept(listener: Listener, tls: Option<Acceptor>, api: Api, accepted: m
 
 fn services(api: &Api) -> Routes {
     let bytes_max = api.settings().limits.message_bytes_max();
-    Routes::new(KvServer::new(api.clone()).max_decoding_message_size(bytes_max))
-        .add_service(WatchServer::new(api.clone()).max_decoding_message_size(bytes_max))
+    Routes::new(Offloading(KvServer::new(api.clone()).max_decoding_message_size(bytes_max)))
+        .add_service(Offloading(WatchServer::new(api.clone()).max_decoding_message_size(bytes_max)))
         .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(bytes_max))
         .add_service(ClusterServer::new(api.clone()).max_decoding_message_size(bytes_max))
         .add_service(MaintenanceServer::new(api.clone()).max_decoding_message_size(bytes_max))

@@ -9,6 +9,7 @@ use super::answers::{Answers, Outlet};
 use super::auth::Caller;
 use super::convert;
 use super::metrics::{OpenStream, StreamApi};
+use super::offload::Offload;
 use super::pb::etcdserverpb as pb;
 use super::pb::mvccpb;
 use super::status::ApiError;
@@ -28,6 +29,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Watches on one stream.
 const WATCHES_MAX: usize = 100_000;
+/// An update with more events is converted and encoded on the blocking pool.
+const IN_PLACE_EVENTS_MAX: usize = 4096;
 /// The id in answers that belong to no watch, or to all.
 const NO_WATCH: i64 = -1;
 
@@ -55,6 +58,7 @@ struct Progress {
 struct Session {
     api: Caller,
     out: Outlet<Answer>,
+    offload: Offload,
     watches: Watches,
     /// For as long as the stream lives.
     _open: OpenStream,
@@ -297,11 +301,18 @@ impl Session {
     }
 
     async fn events(&self, id: i64, fragment: bool, revision: Revision, events: Vec<Event>) {
+        let large = events.len() > IN_PLACE_EVENTS_MAX;
+        if large {
+            self.offload.switch().await;
+        }
         let events = events.into_iter().map(convert::event).collect();
         let bytes_max = if fragment { self.api.settings().limits.request_bytes_max } else { usize::MAX };
         let parts = fragments(events, bytes_max);
         let last = parts.len() - 1;
         for (i, events) in parts.into_iter().enumerate() {
+            if large && i > 0 {
+                self.offload.switch().await;
+            }
             let part = pb::WatchResponse { watch_id: id, fragment: i < last, events, ..Default::default() };
             self.send(revision, part).await;
         }
@@ -361,18 +372,21 @@ impl Watch for Api {
     async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let (caller, requests) = self.caller(request);
         caller.require_a_leader()?;
+        let offload = Offload::default();
         let session = |out| Session {
             watches: caller.handle().watches(),
             _open: OpenStream::new(caller.settings().metrics.clone()),
             api: caller,
             out,
+            offload: offload.clone(),
             running: BTreeMap::new(),
             ids: BTreeMap::new(),
             next_id: 0,
             progress: Progress::default(),
             ticks: None,
         };
-        Ok(Response::new(Answers::of(|out| session(out).run(requests))))
+        let answers = Answers::of(|out| session(out).run(requests));
+        Ok(offload.attach(answers))
     }
 }
 

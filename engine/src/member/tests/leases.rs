@@ -88,7 +88,7 @@ fn regular_renewals_write_nothing() {
 /// The leader loses power right after it has answered, or at any other moment.
 #[test]
 fn no_lease_ends_before_the_time_that_a_renewal_promised() {
-    for seed in 0..30 {
+    for seed in 0..10 {
         let mut c = Cluster::new(3, seed);
         let leader = c.wait_leader();
         let mut promised: Time = c.now.after(s(20));

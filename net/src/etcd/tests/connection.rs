@@ -44,6 +44,38 @@ fn cancelled_calls_leave_the_connection_open() {
     });
 }
 
+#[test]
+fn thousands_of_watches_are_asked_for_at_once_in_a_frame_each() {
+    const WATCHES: usize = 4000;
+    with_server(|s| async move {
+        let mut socket = TcpStream::connect(s.address.trim_start_matches("http://")).await.expect("connect");
+        let text = |name: &[u8], value: &str| [name, &[u8::try_from(value.len()).expect("a short one")], value.as_bytes()].concat();
+        let head = [&[0x83, 0x86][..], &text(&[0x04], "/etcdserverpb.Watch/Watch"), &text(&[0x0f, 0x10], "application/grpc")].concat();
+        // Windows of 16 MiB for the answers.
+        let mut bytes =
+            [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]), &frame(8, 0, 0, &[1, 0, 0, 0])].concat();
+        bytes.extend(frame(1, 4, 1, &head));
+        bytes.extend(frame(0, 0, 1, &[0, 0, 0, 0, 5, 10, 3, 10, 1, b'a']).repeat(WATCHES));
+        socket.write_all(&bytes).await.expect("ask");
+        let (mut answers, mut created) = (Vec::new(), 0);
+        while created < WATCHES {
+            let mut start = [0; 9];
+            socket.read_exact(&mut start).await.expect("the connection goes on");
+            let [a, b, c, kind, ..] = start;
+            let mut rest = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
+            socket.read_exact(&mut rest).await.expect("a frame");
+            assert_ne!(kind, 7, "go away: {}", String::from_utf8_lossy(&rest));
+            answers.extend(rest.into_iter().filter(|_| kind == 0));
+            while let Some(end) = answers.get(4).map(|length| 5 + usize::from(*length)).filter(|end| *end <= answers.len()) {
+                let answer = <pb::WatchResponse as prost::Message>::decode(&answers[5..end]).expect("an answer");
+                assert!(answer.created && !answer.canceled, "{answer:?}");
+                answers.drain(..end);
+                created += 1;
+            }
+        }
+    });
+}
+
 async fn open(s: &Server, path: &str, protocol: &str) -> tokio_tungstenite::WebSocketStream<TcpStream> {
     let host = s.address.trim_start_matches("http://");
     let mut request = format!("ws://{host}{path}").into_client_request().expect("a request");
