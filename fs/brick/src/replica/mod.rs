@@ -543,8 +543,9 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// The time of a client's change: what it says, unless its clock is wrong.
     fn time_of(&mut self, r: &ClientRequest) -> TimeSpec {
-        const WRONG: i64 = 3;
-        let time = match r.time.filter(|time| (time.sec - self.wall.sec).abs() < WRONG) {
+        // Applications have seen a deferred change's time, and slow disks can delay the change for long.
+        const PLAUSIBLE_SECONDS: std::ops::Range<i64> = -60..3;
+        let time = match r.time.filter(|time| PLAUSIBLE_SECONDS.contains(&time.sec.saturating_sub(self.wall.sec))) {
             Some(time) => {
                 self.last_time = self.last_time.max(time);
                 time
