@@ -190,8 +190,8 @@ fn run_restore(args: &RestoreArgs) -> Result<()> {
     println!("restored {} to {}: member {member:016x} of the new cluster {cluster:016x}", args.file.display(), data_dir.display());
     if !volumes.is_empty() {
         eprintln!(
-            "note: volumes {}: their files are in the bricks, not in the backup; a volume serves again if no brick of it has left \
-             or come back since the backup was made",
+            "note: volumes {}: their files are in the bricks, not in the backup; if the bricks have changed since it was \
+             made, `brickraft volume recover NAME` brings the volume back",
             volumes.join(", ")
         );
     }

@@ -19,6 +19,9 @@ const DISK: Duration = Duration::from_secs(7);
 /// Directories that one recovery examines: twice the largest volume, since labels also name replaced bricks.
 const DIRECTORIES_MAX: usize = 2 * GROUPS_MAX * REPLICA_MAX;
 
+/// Attempts to examine all bricks while the records stay the same.
+const TRIES_MAX: usize = 5;
+
 /// Which servers answer; each is asked once.
 type Reachable = BTreeMap<NodeId, bool>;
 
@@ -32,8 +35,7 @@ impl Admin {
         agreed: Option<&[(String, Action)]>,
     ) -> Result<Report> {
         check_name(name)?;
-        let view = self.cluster.read().await?;
-        let found = self.discover(&view, name, bricks, sources).await?;
+        let (view, found) = self.discover_at_rest(name, bricks, sources).await?;
         let mut recovery = plan(name, &view, &found)?;
         let report = &recovery.report;
         let Some(agreed) = agreed.filter(|_| report.changes) else { return Ok(recovery.report) };
@@ -48,6 +50,24 @@ impl Admin {
         }
         recovery.report.applied = true;
         Ok(recovery.report)
+    }
+
+    /// The records and the bricks at one moment. A brick that follows a failover meanwhile would look newer than the records.
+    async fn discover_at_rest(&self, name: &str, bricks: &[String], sources: &[String]) -> Result<(ClusterView, Vec<Found>)> {
+        let state = |view: &ClusterView| {
+            let volume = view.volumes.get(name);
+            let groups = volume.into_iter().flat_map(VolumeRecord::group_numbers).map(|group| view.revision(&group_key(name, group)));
+            (volume.map(|volume| volume.buckets.version), groups.collect::<Vec<_>>())
+        };
+        let mut view = self.cluster.read().await?;
+        for _ in 0..TRIES_MAX {
+            let found = self.discover(&view, name, bricks, sources).await?;
+            let before = std::mem::replace(&mut view, self.cluster.read().await?);
+            if state(&before) == state(&view) {
+                return Ok((view, found));
+            }
+        }
+        bail!("the records of volume {name} keep changing, so it seems to be in use; see `brickraft status`, and try again")
     }
 
     /// Examines the named directories and those in the store, then all that their labels name.

@@ -123,7 +123,8 @@ impl<'a> Group<'a> {
         } else if !missing.is_empty() {
             losses.push(format!("if {} kept serving without {name}, all {later} are lost, including synced ones", missing.join(" or ")));
         } else if self.candidates.len() > 1 && disk.history.last().is_none() {
-            losses.push(format!("the bricks do not record which is newest (they were last written before 0.3.0), so {name} is a guess"));
+            let hint = "compare their directories, and name the right one with `source-brick`";
+            losses.push(format!("no change is recorded on these bricks since release 0.3.0, so {name} is a guess; {hint}"));
         }
         if disk.history.is_healing() {
             losses.push(format!("{name} was being healed, so its files may mix older and newer data"));

@@ -165,10 +165,12 @@ fn upgrade(site: &mut Site) {
 
 fn lose_the_store(site: &mut Site) {
     site.follow("Back up");
-    // At once, so that no majority is left to drop a brick from its group, which would outdate the snapshot.
-    ip(&site.switch, "link set sw down");
     site.host("h3").run("tar -C /srv -xf /var/backups/rep.tar && grep http://h4:2380 /var/backups/members");
     site.has_everything("h3", "/srv");
+    // The snapshot becomes outdated: it calls a brick current that then misses a file.
+    site.host("h2").run("systemctl stop brickraft");
+    site.write("after-the-snapshot");
+    ip(&site.switch, "link set sw down");
     site.hand_out("var/backups/store.db");
     for host in SURVIVORS {
         let machine = site.host(host);

@@ -7,7 +7,7 @@ use crate::cli::print::table;
 use crate::cli::progress::Reading;
 use crate::management::{Ask, HealReport, VolumeStatusReport};
 use anyhow::{Result, anyhow, bail, ensure};
-use brickraft_fs::replica::{BrickId, GroupInfo, HealInfo};
+use brickraft_fs::replica::{BrickId, Conflict, GroupInfo, HealInfo};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -47,15 +47,12 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
         ["full"] => Ask::VolumeHeal { name: name.to_owned(), full: true },
         ["info"] | ["info", "summary"] | ["statistics"] | ["statistics", "heal-count"] => Ask::VolumeHealInfo { name: name.to_owned() },
         ["scrub"] => return scrub(c, name, wait),
-        ["info", "split-brain"] => {
-            // The question is whether there is such a volume.
-            c.ask::<Value>(&Ask::VolumeInfo { name: Some(name.to_owned()) }).map_err(|e| anyhow!("volume heal: {name}: failed: {e}"))?;
-            c.print.show(&Vec::<String>::new(), |_| {
-                "Number of entries in split-brain: 0 (a group has one primary at a time; there is no split brain)".into()
-            });
-            return Ok(());
+        ["info", "split-brain"] => return diverged(c, name),
+        ["split-brain", ..] => {
+            bail!(
+                "volume heal: files are never in split brain. If whole bricks have diverged after a restore: brickraft volume recover {name}"
+            )
         }
-        ["split-brain", ..] => bail!("volume heal: there is no split brain to resolve: a group has one primary at a time"),
         ["enable" | "disable" | "granular-entry-heal", ..] => {
             bail!("volume heal: {}: not configurable: self-heal is always enabled", words.join(" "))
         }
@@ -77,6 +74,21 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
         _ => {
             format!("Launching heal operation on volume {name} has been successful\n`brickraft volume heal {name} info` shows the progress")
         }
+    });
+    Ok(())
+}
+
+/// Lists the bricks that have diverged. A group has one primary at a time, so only a restore can cause that.
+fn diverged(c: &Context_, name: &str) -> Result<()> {
+    let failed = |e| anyhow!("volume heal: {name}: failed: {e}");
+    // `volume status` refuses a volume that is not started; it has nothing to list.
+    c.ask::<Value>(&Ask::VolumeInfo { name: Some(name.to_owned()) }).map_err(failed)?;
+    let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: None }).map_err(failed)?;
+    let bricks = volumes.into_iter().filter(|volume| volume.name == name).flat_map(|volume| volume.bricks);
+    let names: Vec<String> = bricks.filter(|brick| brick.conflict == Some(Conflict::Diverged)).map(|brick| brick.name).collect();
+    c.print.show(&names, |names| {
+        let each = names.iter().map(|brick| format!("Brick {brick} has diverged (brickraft volume recover {name})\n"));
+        format!("{}Number of entries in split-brain: {}", each.collect::<String>(), names.len())
     });
     Ok(())
 }

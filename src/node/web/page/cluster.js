@@ -69,7 +69,8 @@ function tank(percent) {
 }
 
 function brick(copy, volume, servers) {
-  const state = volume.started ? (BRICK_STATES[copy.state] ?? copy.state) : "not started";
+  const running = copy.waiting ? "waiting" : (BRICK_STATES[copy.state] ?? copy.state);
+  const state = volume.started ? running : "not started";
   const room = copy.disk?.room;
   const percent = room?.total_bytes ? Math.round(100 * (1 - room.free_bytes / room.total_bytes)) : null;
   const notes = [copy.why ?? copy.disk?.why, copy.rotten && count(copy.rotten, "damaged file")].filter(Boolean);
