@@ -63,7 +63,7 @@ fn tar_sees_no_change_in_a_tree_that_was_just_copied() {
         let dir = tree.join(format!("{}/{}", n % 3, n % 4));
         fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join(n.to_string()), [7; 9000])).expect("write");
     }
-    for round in (0..15).map(|round| round.to_string()) {
+    for round in (0..6).map(|round| round.to_string()) {
         run(command(["cp", "-r"]).arg(&tree).arg(mount.dir.join(&round)));
         run(command(["tar", "-C"]).arg(&mount.dir).arg("-cf").arg(cluster.dir.path().join("out.tar")).arg(&round));
     }

@@ -37,9 +37,13 @@ impl Clock {
     /// What was asked at `asked`, by this host's clock, was answered now.
     pub(super) fn hear(&mut self, steps: &[Step], outcomes: &[Outcome], asked: i128) {
         let between = (asked + here()) / 2;
+        // A slow answer says little about the servers' time, and they replace times that are too far off.
+        let is_telling = self.ahead.is_none() || between - asked < SECOND / 2;
         for (fop, outcome) in steps.iter().zip(outcomes).filter_map(|(step, outcome)| Some((step.fop()?, outcome))) {
             if let Some(told) = told(fop, outcome) {
+                let ahead = self.ahead;
                 self.set(told, between);
+                self.ahead = if is_telling { self.ahead } else { ahead };
             }
             match (fop, outcome) {
                 (Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } | Fop::Rename { parent, .. }, Ok(_)) => {

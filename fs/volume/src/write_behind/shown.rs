@@ -9,7 +9,7 @@ use std::collections::HashMap;
 /// Predictions that are kept. The older half goes when there are more.
 const OBJECTS_MAX: usize = 200_000;
 /// A real ctime that is more seconds after the predicted one belongs to a later change.
-const DELAY_SECONDS_MAX: i64 = 10;
+const DELAY_SECONDS_MAX: i64 = 60;
 
 /// By object: the predicted attributes, and the brick's ctime for that state once it is known.
 #[derive(Debug, Default)]
