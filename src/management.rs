@@ -495,7 +495,7 @@ pub enum AskError {
     #[error("{0}")]
     Refused(String),
     /// The server cannot be reached.
-    #[error("{address}: {what} (is `brickraft server` running there? another server can be named with --server)")]
+    #[error("{address}: {what} (is `brickraft server` running there? Use --server to choose another server)")]
     Unreachable {
         /// The server.
         address: String,
@@ -504,8 +504,8 @@ pub enum AskError {
     },
     /// Somebody listens there who does not understand the question.
     #[error(
-        "{address}: who listens there does not speak of volumes and peers. That is port {BRICK_PORT} of a `brickraft server`, or its \
-         --listen-brick-addr; 2379 is for etcd's clients"
+        "{address}: the service on that port is not a brickraft server. Use port {BRICK_PORT}, or the server's --listen-brick-addr; \
+         2379 is for etcd clients"
     )]
     WrongPort {
         /// The server.
@@ -527,7 +527,7 @@ fn unreachable(address: &str) -> impl Fn(std::io::Error) -> AskError + '_ {
 
 fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
     let result: Result<Result<T, String>, _> = serde_json::from_slice(answer);
-    result.map_err(|e| AskError::Unreachable { address: address.into(), what: format!("answer cannot be read: {e}") })?.map_err(|why| {
+    result.map_err(|e| AskError::Unreachable { address: address.into(), what: format!("invalid response: {e}") })?.map_err(|why| {
         match why.contains("unknown variant `") {
             // The JSON parser's message lists every request that the server knows.
             true => AskError::Refused(format!("{address} runs an older release that does not support this command; upgrade it")),

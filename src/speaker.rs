@@ -67,7 +67,7 @@ fn stamp(path: &Path) -> Option<(u64, i64, i64)> {
 fn read(path: &Path) -> Result<Connector> {
     let text = std::fs::read_to_string(path).with_context(|| format!("read the credential {}", path.display()))?;
     let identity = Identity::read(&text).and_then(|identity| identity.connector());
-    identity.map_err(|e| anyhow!("{}: {e}; `brickraft credential create NAME` on a server makes a good one", path.display()))
+    identity.map_err(|e| anyhow!("{}: {e}; create a new one with `brickraft credential create NAME` on a server", path.display()))
 }
 
 impl Credential {

@@ -27,10 +27,10 @@ const REGISTRY: &str = "/_etcd/registry";
 #[derive(Debug, Error)]
 pub enum DiscoveryError {
     /// Nobody ever said how many there are to be.
-    #[error("{0}: size key not found: whoever made the token must say there how many members the cluster is to have")]
+    #[error("{0}: size key not found: set the expected cluster size under the discovery token")]
     SizeNotFound(String),
     /// Not a number that a cluster can have.
-    #[error("{0}: size key is bad: {1:?} is no number from 1 to {SIZE_MAX}")]
+    #[error("{0}: size key is bad: {1:?} is not a number from 1 to {SIZE_MAX}")]
     BadSize(String, String),
     /// The service refuses.
     #[error("{0}: the discovery service says {1}")]
@@ -176,7 +176,7 @@ impl Registry {
             match serde_json::from_slice(&body) {
                 Ok(answer) => Ok((status, answer)),
                 Err(_) if !status.is_success() => Ok((status, Answer::default())),
-                Err(e) => Err(DiscoveryError::Refused(self.name(), format!("no JSON of etcd's v2 API: {e}"))),
+                Err(e) => Err(DiscoveryError::Refused(self.name(), format!("not a response of etcd's v2 API: {e}"))),
             }
         };
         tokio::pin!(answer);

@@ -188,14 +188,14 @@ pub fn explain(e: io::Error) -> io::Error {
     let Some(why) = e.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else { return e };
     let text = match why {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            "the server is of another cluster than the credential".into()
+            "the server belongs to another cluster than the credential".into()
         }
         rustls::Error::AlertReceived(
             AlertDescription::UnknownCA
             | AlertDescription::DecryptError
             | AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown,
-        ) => "the credential is of another cluster; `brickraft credential create NAME` on a server of this one makes one".into(),
+        ) => "the credential belongs to another cluster; run `brickraft credential create NAME` on a server of this one".into(),
         rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
             "the certificate has expired according to the server's clock; check that clock, or create a new credential with \
              `brickraft credential create NAME`"

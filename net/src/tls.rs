@@ -40,7 +40,7 @@ pub enum TlsError {
     #[error("unexpected TLS cipher suite \"{0}\"")]
     Suite(String),
     /// Names of cipher suites, none of which is offered.
-    #[error("none of the cipher suites {0} is offered, only: {1}")]
+    #[error("none of the cipher suites {0} is supported; supported are: {1}")]
     NoSuite(String, String),
     /// A version that there is not.
     #[error("unexpected TLS version \"{0}\", must be one of TLS1.2, TLS1.3")]
@@ -148,7 +148,7 @@ impl Policy {
             return Err(TlsError::NoSuite(missing.join(","), offered.join(",")));
         }
         if !missing.is_empty() {
-            tracing::warn!("cipher suites that are not offered, being weak: {}", missing.join(","));
+            tracing::warn!("ignoring weak cipher suites: {}", missing.join(","));
         }
         let always = provider.cipher_suites.iter().filter(|s| s.tls13().is_some() && !chosen.contains(s)).copied().collect::<Vec<_>>();
         chosen.extend(always);
@@ -256,7 +256,7 @@ pub(crate) fn certificates(what: &'static str, pem: &[u8]) -> Result<Vec<Certifi
     let found: Vec<_> =
         CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|e| TlsError::Pem { what, why: e.to_string() })?;
     if found.is_empty() {
-        return Err(TlsError::Pem { what, why: "it holds no certificate in PEM".into() });
+        return Err(TlsError::Pem { what, why: "no PEM certificate found".into() });
     }
     Ok(found)
 }

@@ -143,7 +143,9 @@ impl Admin {
             Ask::BrickExamine { path } => value(super::recover::brick_examine(&path).await?),
             Ask::BrickDiscard { brick, epoch } => value(self.brick_discard(brick, epoch).await?),
             Ask::BrickLeave { brick } => value(self.bricks.step_down(brick).await),
-            Ask::BrickAdmin { brick, request } => value(self.bricks.admin(brick, request).await.context("the brick does not run here")?),
+            Ask::BrickAdmin { brick, request } => {
+                value(self.bricks.admin(brick, request).await.context("the brick is not running on this server")?)
+            }
             Ask::BrickClients { volume } => value(self.bricks.clients(&volume)),
             Ask::BrickDetail { volume } => value(self.brick_detail(&volume).await),
             Ask::RootOwner { volume, uid, gid } => self.root_owner(&volume, uid, gid).await,
@@ -170,7 +172,7 @@ impl Admin {
             let answer = Box::pin(self.dispatch(ask, &Caller::OURSELVES, SocketAddr::from(([127, 0, 0, 1], 0)))).await?;
             return Ok(serde_json::from_value(answer)?);
         }
-        let address = view.nodes.get(&node).map(|n| n.address.clone()).with_context(|| format!("server {:016x} is not known", node.0))?;
+        let address = view.nodes.get(&node).map(|n| n.address.clone()).with_context(|| format!("unknown server {:016x}", node.0))?;
         Ok(ask_async(&address, &ask, timeout).await?)
     }
 
@@ -196,8 +198,8 @@ impl Admin {
         let me = self.whoami().await?;
         ensure!(me.cluster_id != request.cluster_id, "already a member of this cluster");
         ensure!(me.members <= 1, "is a member of another cluster of {} servers", me.members);
-        ensure!(me.empty, "holds volumes or keys of its own; it would lose them");
-        tracing::info!(host = %request.host, cluster = format_args!("{:016x}", request.cluster_id), %caller, %seen_by, "joining a cluster; starting anew as its member");
+        ensure!(me.empty, "has volumes or keys of its own, which would be lost");
+        tracing::info!(host = %request.host, cluster = format_args!("{:016x}", request.cluster_id), %caller, %seen_by, "joining a cluster; restarting as its member");
         join::write(&self.config.data_dir, &JoinFile { request: request.clone() })?;
         let restart = self.restart.clone();
         // The answer must get out first.
@@ -228,12 +230,12 @@ pub(super) fn check_brick_path(path: &str) -> Result<()> {
     ensure!(p.is_absolute(), "brick path {path} must be absolute (HOST:/DIRECTORY)");
     ensure!(p.components().all(|c| matches!(c, Component::RootDir | Component::Normal(_))), "brick path {path} must not contain . or ..");
     ensure!(p.components().count() > 1, "the root directory cannot be a brick");
-    ensure!(!path.chars().any(char::is_control) && path.len() < 4096, "brick path has characters that are not allowed");
+    ensure!(!path.chars().any(char::is_control) && path.len() < 4096, "brick path is too long or contains control characters");
     Ok(())
 }
 
 pub(super) fn volume_id(volume: &str) -> Result<u128> {
-    u128::from_str_radix(volume, 16).map_err(|_| anyhow!("{volume} is no volume id"))
+    u128::from_str_radix(volume, 16).map_err(|_| anyhow!("{volume} is not a volume ID"))
 }
 
 pub(super) fn brick_prepare(volume: &str, brick: BrickId, path: &str, force: bool) -> Result<Value> {
@@ -258,7 +260,7 @@ pub(super) fn brick_prepare(volume: &str, brick: BrickId, path: &str, force: boo
             "{path} is already part of a volume; name another directory. If the cluster has lost that volume's records, \
              `brickraft volume recover NAME HOST:{path}` brings it back"
         ),
-        StoreError::NotEmpty { .. } => anyhow!("{path} is not empty; name another directory, or empty it"),
+        StoreError::NotEmpty { .. } => anyhow!("{path} is not empty; empty it, or choose another directory"),
         e @ (StoreError::Unsuitable { .. } | StoreError::Io { .. }) => as_user(anyhow!("{e}")),
         e => anyhow!("{e}"),
     })?;
@@ -267,7 +269,8 @@ pub(super) fn brick_prepare(volume: &str, brick: BrickId, path: &str, force: boo
 
 /// What the kernel refused may be for want of rights.
 fn as_user(e: anyhow::Error) -> anyhow::Error {
-    let why = "`brickraft server` does not run as root there, and bricks keep owners and trusted attributes: start it by sudo";
+    let why =
+        "`brickraft server` does not run as root there, which bricks need to set file owners and trusted.* attributes; start it with sudo";
     if rustix::process::geteuid().is_root() { e } else { e.context(why) }
 }
 

@@ -43,7 +43,7 @@ fn authority_params(name: &str) -> CertificateParams {
 }
 
 fn issuer(authority: &Authority, sealing_key: &[u8; KEY_BYTES]) -> Result<Issuer<'static, KeyPair>> {
-    let sealed = hex::decode(&authority.key).context("the authority's key is no text of ours")?;
+    let sealed = hex::decode(&authority.key).context("the authority's key has an invalid format")?;
     let key = open(sealing_key, &sealed).context("the authority's key was sealed by another cluster")?;
     let key = KeyPair::from_pem(std::str::from_utf8(&key)?).context("read the authority's key")?;
     Ok(Issuer::new(authority_params(&authority.name), key))
@@ -56,15 +56,18 @@ fn issuer(authority: &Authority, sealing_key: &[u8; KEY_BYTES]) -> Result<Issuer
 pub(super) fn renew(record: &mut AuthorityRecord, sealing_key: &[u8; KEY_BYTES]) -> Result<()> {
     ensure!(
         record.authorities.len() < AUTHORITIES_MAX,
-        "{AUTHORITIES_MAX} authorities are in use already: make the credentials of the oldest anew, or revoke them (brickraft credential list)"
+        "{AUTHORITIES_MAX} certificate authorities are already in use; recreate or revoke the credentials of the oldest (brickraft \
+         credential list)"
     );
     let generation = record.generation + 1;
     let name = format!("brickraft authority {generation} {:08x}", rand::random::<u32>());
-    let key = KeyPair::generate().context("make the authority's key")?;
+    let key = KeyPair::generate().context("generate the authority's key")?;
     let params = authority_params(&name);
-    let certificate = params.self_signed(&key).context("make the authority's certificate")?.pem();
+    let certificate = params.self_signed(&key).context("create the authority's certificate")?.pem();
     let bridge = match record.authorities.last() {
-        Some(before) => Some(params.signed_by(&key, &issuer(before, sealing_key)?).context("sign the new authority by the old one")?.pem()),
+        Some(before) => {
+            Some(params.signed_by(&key, &issuer(before, sealing_key)?).context("sign the new authority with the old one")?.pem())
+        }
         None => None,
     };
     let key = hex::encode(&seal(sealing_key, key.serialize_pem().as_bytes()));
@@ -102,8 +105,8 @@ fn sign(
     good_for: u32,
     key: &impl PublicKeyData,
 ) -> Result<Signed> {
-    let authority = record.authorities.last().context("the cluster has no authority")?;
-    let mut params = CertificateParams::new(hosts).context("a certificate's names")?;
+    let authority = record.authorities.last().context("the cluster has no certificate authority")?;
+    let mut params = CertificateParams::new(hosts).context("set the certificate's subject names")?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
     params.distinguished_name.push(DnType::CommonName, name);
@@ -132,7 +135,7 @@ pub(super) fn trusted(record: &AuthorityRecord) -> String {
 /// # Errors
 /// The authority cannot be read.
 pub(super) fn server(record: &AuthorityRecord, sealing_key: &[u8; KEY_BYTES], id: u64) -> Result<String> {
-    let key = KeyPair::generate().context("make a key")?;
+    let key = KeyPair::generate().context("generate a key")?;
     let hosts = vec![ANY_SERVER.to_owned(), server_name(id)];
     let signed = sign(record, sealing_key, (SERVERS, &format!("{id:016x}")), hosts, SERVER_DAYS, &key)?;
     Ok(format!("{}{}{}", signed.chain, key.serialize_pem(), trusted(record)))

@@ -135,7 +135,7 @@ pub fn transaction(expect: &[Expect], changes: Vec<Change>) -> Command {
 pub fn succeeded(applied: Applied) -> Result<bool> {
     match applied.result.map_err(|e| anyhow!("cluster store: {e}"))? {
         CommandResponse::Op(OpResponse::Txn { succeeded, .. }) => Ok(succeeded),
-        other => bail!("cluster store: unexpected answer {other:?}"),
+        other => bail!("cluster store: unexpected response {other:?}"),
     }
 }
 
@@ -143,7 +143,7 @@ pub fn succeeded(applied: Applied) -> Result<bool> {
 fn explain(e: MemberError) -> anyhow::Error {
     match e {
         MemberError::NoLeader | MemberError::Timeout | MemberError::TimeoutLeaderFail | MemberError::LeaderChanged => {
-            anyhow!("the cluster has no majority at present, so nothing can be decided ({e}); see `brickraft peer status`")
+            anyhow!("the cluster has no majority, so its configuration cannot be read or changed ({e}); see `brickraft peer status`")
         }
         e => anyhow!("cluster store: {e}"),
     }

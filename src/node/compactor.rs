@@ -40,7 +40,7 @@ pub async fn run(member: MemberHandle, mode: AutoCompaction) {
         if status.is_leader() && target > member.store().compact_revision(Keyspace::User) {
             match member.propose(Command::Compact { keyspace: Keyspace::User, revision: target }).await {
                 Ok(_) => tracing::info!(revision = target.0, "auto-compaction"),
-                Err(e) => tracing::warn!(%e, revision = target.0, "auto-compaction failed; it is tried again"),
+                Err(e) => tracing::warn!(%e, revision = target.0, "auto-compaction failed; will retry"),
             }
         }
     }

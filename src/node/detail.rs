@@ -67,7 +67,7 @@ impl Admin {
             let look = tokio::task::spawn_blocking(move || disk_of(Path::new(&path)));
             let disk = match tokio::time::timeout(DISK, look).await {
                 Ok(Ok(disk)) => disk,
-                _ => Err(format!("its disk has not answered for {} s", DISK.as_secs())),
+                _ => Err(format!("its disk has not responded for {} s", DISK.as_secs())),
             };
             details.push(BrickDetail { id: brick.id, name: brick.to_string(), disk });
         }

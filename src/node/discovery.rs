@@ -16,7 +16,10 @@ const TELL_INTERVAL: Duration = Duration::from_secs(10);
 /// # Errors
 /// The service refuses, there is no such list, or it is complete without this server.
 pub async fn find_founders(config: &ServerConfig, registries: &[Registry]) -> Result<Vec<InitialMember>> {
-    ensure!(!config.advertise_peer_urls.is_empty(), "discovery needs --initial-advertise-peer-urls, by which the others reach this server");
+    ensure!(
+        !config.advertise_peer_urls.is_empty(),
+        "discovery needs --initial-advertise-peer-urls, so that the other members can reach this server"
+    );
     // The same after a restart, so that the place on the list is kept.
     let id = format!("{:x}", member_id(&config.advertise_peer_urls, &config.token, 0).0);
     let own: Vec<String> = config.advertise_peer_urls.iter().map(|url| format!("{}={url}", config.name)).collect();
@@ -25,27 +28,27 @@ pub async fn find_founders(config: &ServerConfig, registries: &[Registry]) -> Re
     let mut is_listed = false;
     for registry in registries.iter().cycle() {
         let found = match look(registry, &id, &own, &mut is_listed).await {
-            Err(e @ DiscoveryError::Silent(..)) => Err(format!("{e}; it is tried again")),
+            Err(e @ DiscoveryError::Silent(..)) => Err(format!("{e}; will retry")),
             Err(e) => return Err(e.into()),
             Ok((size, founders)) => {
                 let place = founders.iter().position(|(key, _)| *key == id);
                 if founders.len() >= size && place.is_none_or(|place| place >= size) {
                     bail!(
-                        "discovery: cluster is full: {size} other servers are on the list; add this one with `member add`, or use a new token"
+                        "discovery: cluster is full: {size} other servers are registered; add this one with `member add`, or use a \
+                         new token"
                     );
                 }
                 if founders.len() >= size {
                     let all: Vec<&str> = founders[..size].iter().map(|(_, value)| value.as_str()).collect();
-                    tracing::info!(cluster = all.join(","), "discovery found all founders");
+                    tracing::info!(cluster = all.join(","), "discovery found all initial members");
                     let members = initial_cluster(&all.join(","))?;
-                    ensure!(
-                        members.len() == size,
-                        "discovery: found duplicate name: each server needs a --name of its own: {}",
-                        all.join(",")
-                    );
+                    ensure!(members.len() == size, "discovery: found duplicate name: each server needs a unique --name: {}", all.join(","));
                     return Ok(members);
                 }
-                Ok(format!("{} of {size} founders are on the discovery service's list; waiting for the others", founders.len()))
+                Ok(format!(
+                    "{} of {size} initial members have registered with the discovery service; waiting for the others",
+                    founders.len()
+                ))
             }
         };
         if told.is_none_or(|at| at.elapsed() > TELL_INTERVAL) {
@@ -57,7 +60,7 @@ pub async fn find_founders(config: &ServerConfig, registries: &[Registry]) -> Re
         }
         tokio::time::sleep(LOOK).await;
     }
-    bail!("--discovery-endpoints names no endpoint")
+    bail!("--discovery-endpoints is empty")
 }
 
 /// The list, once this server is on it or can no longer be.

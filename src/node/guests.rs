@@ -77,7 +77,7 @@ impl Rights {
             self.read_only.set(Some(Instant::now()));
         }
         match may {
-            Err(why) if before != May::Nothing => tracing::warn!("a mount is cut off: {why}"),
+            Err(why) if before != May::Nothing => tracing::warn!("disconnecting a mount: {why}"),
             Ok(May::Read | May::All) if before == May::Nothing => {}
             _ => return,
         }
@@ -240,7 +240,7 @@ impl Guests {
     ) -> io::Result<Stay> {
         let (may, is_first) = self.keyed.admits(Instant::now(), session, key);
         if !may {
-            tracing::warn!(%caller, session = format_args!("{session:016x}"), "refused: it speaks for another mount's session, without its key");
+            tracing::warn!(%caller, session = format_args!("{session:016x}"), "connection refused: missing or wrong key for this session");
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         if is_first {
@@ -257,7 +257,7 @@ impl Guests {
         if let Some(volume) = volume_of(&view, brick) {
             stay.rights.squash.set(squash(volume, session));
             let may = self.judge(&view, volume, caller).await.map(|()| beyond_the_door(volume, session)).unwrap_or_else(|why| {
-                tracing::warn!("a mount's calls are refused: {why}");
+                tracing::warn!("refusing a mount's requests: {why}");
                 May::Nothing
             });
             // Else a change of the options was faster.
@@ -277,8 +277,8 @@ impl Guests {
         let record = exists(&view, volume)?;
         if record.options().squash().is_on() && features & USERS == 0 {
             bail!(
-                "Volume {volume} has server.root-squash or server.all-squash on, and this mount does not say who asks: install this \
-                 release on its host and mount again, or turn the option off (brickraft volume reset {volume} server.root-squash)"
+                "Volume {volume} has server.root-squash or server.all-squash on, and this mount is too old to send user IDs: upgrade \
+                 brickraft on its host and mount again, or turn the option off (brickraft volume reset {volume} server.root-squash)"
             );
         }
         self.admits(&view, record, caller).await
@@ -291,7 +291,7 @@ impl Guests {
         let is_called = |name: &str| self.names.lead(name, address);
         self.names.look_up(&reject.names().collect::<Vec<_>>()).await;
         if reject.include(address, is_called) {
-            bail!("Volume {name} may not be mounted from {address}: {REJECT} names it (brickraft volume get {name} {REJECT})");
+            bail!("Volume {name} may not be mounted from {address}: it is listed in {REJECT} (brickraft volume get {name} {REJECT})");
         }
         if address.is_loopback() || allow.include(address, |_| false) {
             return Ok(());
@@ -301,7 +301,7 @@ impl Guests {
         if allow.include(address, is_called) || pool.into_iter().any(is_called) {
             return Ok(());
         }
-        bail!("Volume {name} may not be mounted from {address}: {ALLOW} does not name it (brickraft volume get {name} {ALLOW})")
+        bail!("Volume {name} may not be mounted from {address}: it is not listed in {ALLOW} (brickraft volume get {name} {ALLOW})")
     }
 
     /// The hosts of the pool's servers. The record of one that was detached may outlive that.

@@ -64,7 +64,7 @@ impl Homes {
             std::fs::rename(new, self.file(brick))
         };
         if let Err(error) = write() {
-            tracing::warn!(path = %place.path.display(), %error, "cannot remember which file system the brick lies on");
+            tracing::warn!(path = %place.path.display(), %error, "cannot record the brick's file system");
         }
     }
 
@@ -80,7 +80,7 @@ impl Homes {
 
     /// Whether the brick may start anew, as an empty one, at `place`, where it is not.
     pub fn may_start_anew(&self, brick: BrickId, place: &Place) -> Result<(), String> {
-        let home = here(place).map_err(|e| format!("{}: ask for its file system: {e}", place.path.display()))?;
+        let home = here(place).map_err(|e| format!("{}: cannot identify its file system: {e}", place.path.display()))?;
         let mut entries = std::fs::read_dir(&place.path).map(|all| all.filter_map(Result::ok).map(|e| e.file_name())).ok();
         let found = Found {
             marked: place.path.join(".brickraft").is_dir(),
@@ -90,7 +90,7 @@ impl Homes {
         decide(known.as_ref(), &home, found).map_err(|why| format!("{}: {why}", place.path.display()))?;
         if entries.is_none() {
             let path = place.path.display();
-            return Err(format!("{path} is gone: make it (mkdir {path}), and the brick starts there anew and is healed"));
+            return Err(format!("{path} is missing; create it (mkdir {path}) to start an empty brick there and heal it"));
         }
         Ok(())
     }
@@ -102,15 +102,15 @@ fn here(place: &Place) -> io::Result<Home> {
 }
 
 fn decide(known: Option<&Home>, home: &Home, found: Found) -> Result<(), String> {
-    const ANEW: &str = "if the brick is to start anew in this directory, and to be healed, make .brickraft in it (mkdir)";
+    const ANEW: &str = "to start an empty brick in this directory and heal it, create .brickraft in it (mkdir)";
     match known {
         _ if found.marked => Ok(()),
-        None => Err(format!("no brick is there: is its disk mounted? ({ANEW})")),
+        None => Err(format!("no brick found: is its disk mounted? ({ANEW})")),
         Some(k) if k.mount != home.mount => {
-            Err(format!("its disk is missing: mount it at {}, and the brick starts by itself ({ANEW})", k.mount.display()))
+            Err(format!("its disk is missing: mount it at {}, and the brick starts automatically ({ANEW})", k.mount.display()))
         }
         Some(k) if k.file_system != home.file_system && !found.empty => {
-            Err(format!("another disk than the brick's is mounted at {}, with files on it ({ANEW})", k.mount.display()))
+            Err(format!("a different, non-empty disk is mounted at {} ({ANEW})", k.mount.display()))
         }
         Some(_) => Ok(()),
     }
@@ -128,7 +128,7 @@ mod tests {
         let decide = |known: Option<&Home>, now: Home, found| decide(known, &now, found);
         assert!(decide(Some(&known), home("/disk", 1), files).is_ok(), "somebody removed what was ours");
         assert!(decide(Some(&known), home("/disk", 2), empty).is_ok(), "a new disk in the old one's place");
-        assert!(decide(Some(&known), home("/disk", 2), files).expect_err("somebody else's").contains("another disk"));
+        assert!(decide(Some(&known), home("/disk", 2), files).expect_err("somebody else's").contains("a different"));
         assert!(decide(Some(&known), home("/", 3), empty).expect_err("not mounted").contains("mount it at /disk"));
         assert!(decide(None, home("/", 3), empty).expect_err("not known").contains("mounted?"));
         assert!(decide(Some(&known), home("/", 3), Found { marked: true, empty: true }).is_ok(), "the operator said so");

@@ -43,7 +43,7 @@ pub async fn find_self(config: &ServerConfig, tls: Option<&PeerTls>) -> Result<J
             match peers::ask_members(address, tls).await {
                 Ok(answer) => known = Some(answer),
                 Err(e) => {
-                    tracing::debug!(address = %address.address, %e, "ask for the membership");
+                    tracing::debug!(address = %address.address, %e, "request the member list");
                     continue;
                 }
             }
@@ -60,7 +60,7 @@ pub async fn find_self(config: &ServerConfig, tls: Option<&PeerTls>) -> Result<J
         }
         match known {
             None => bail!(
-                "cannot fetch cluster info from peer urls: nobody answers at {}",
+                "cannot fetch cluster info from peer urls: no response from {}",
                 addresses.iter().map(|a| a.address.as_str()).collect::<Vec<_>>().join(", ")
             ),
             Some(answer) => {

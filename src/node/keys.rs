@@ -99,7 +99,7 @@ fn read(path: &Path) -> Result<Option<Held>> {
 }
 
 fn bytes(key: &Secret) -> Result<[u8; KEY_BYTES]> {
-    hex::decode(&key.0).and_then(|key| key.try_into().ok()).context("the sealing key is none of ours")
+    hex::decode(&key.0).and_then(|key| key.try_into().ok()).context("the sealing key is invalid")
 }
 
 /// Whether the certificate is good for long enough, by this server's clock.
@@ -219,9 +219,10 @@ impl Keys {
                     }
                 }
                 result => {
-                    let why = result.err().map_or_else(|| "this server was not given its key".to_owned(), |e| format!("{e:#}"));
+                    let why =
+                        result.err().map_or_else(|| "this server has not received the authority's key".to_owned(), |e| format!("{e:#}"));
                     if told != why {
-                        tracing::error!(%why, "the cluster's authority cannot be used; `brickraft cluster secure` makes another");
+                        tracing::error!(%why, "the cluster's certificate authority cannot be used; `brickraft cluster secure` creates a new one");
                         told = why;
                     }
                     continue;
@@ -229,7 +230,7 @@ impl Keys {
             }
             told.clear();
             if record.secure && self.guard() == Guard::Open {
-                tracing::info!("the cluster is secure: its servers believe certificates only");
+                tracing::info!("the cluster is secured: servers now require certificates from each other");
                 self.0.guard.send_replace(Guard::Closing);
                 let this = self.clone();
                 tokio::task::spawn_local(async move {
@@ -247,7 +248,7 @@ impl Keys {
             return true;
         }
         let told = cluster.commit(&[], vec![Change::put(identity_key(id), &ours)]).await;
-        told.inspect_err(|e| tracing::debug!(%e, "tell of the certificate")).is_ok()
+        told.inspect_err(|e| tracing::debug!(%e, "record this server's certificate")).is_ok()
     }
 }
 

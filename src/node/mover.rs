@@ -56,7 +56,7 @@ impl Book {
         let (tx, rx) = answers::sync_channel(1);
         let _ = self.questions.send(question(tx));
         // Without an answer it is not known whether the record was changed.
-        rx.recv().unwrap_or_else(|_| Err("the server ends".into())).map_err(Trouble::Record)
+        rx.recv().unwrap_or_else(|_| Err("the server is shutting down".into())).map_err(Trouble::Record)
     }
 }
 
@@ -71,7 +71,7 @@ impl Ledger for Book {
                 return Ok(after);
             }
         }
-        Err(Trouble::Record(format!("volume {} is being changed by others all the time", self.name)))
+        Err(Trouble::Record(format!("volume {} keeps being changed concurrently", self.name)))
     }
 
     fn rest(&self, worked: Duration) -> Result<(), Trouble> {
@@ -85,7 +85,7 @@ async fn answer(cluster: Cluster, name: String, mut questions: mpsc::UnboundedRe
         match question {
             Question::Read(to) => {
                 let read = cluster.read().await.map_err(|e| e.to_string()).and_then(|view| {
-                    let volume = view.volumes.get(&name).cloned().ok_or_else(|| format!("volume {name} does not exist any more"))?;
+                    let volume = view.volumes.get(&name).cloned().ok_or_else(|| format!("volume {name} no longer exists"))?;
                     Ok((volume, view.revision(&key)))
                 });
                 let _ = to.send(read);
@@ -115,14 +115,14 @@ fn begin(cluster: &Cluster, pool: &Pool, view: &ClusterView, name: &str) -> std:
     let book = Book { name: name.to_owned(), questions, stop: stop.clone(), rests: Cell::new(1) };
     let speaker = Speaker::Server(pool.clone());
     let thread = std::thread::Builder::new().name("mover".into()).spawn(move || {
-        tracing::info!(volume = book.name, "moves data between the volume's groups");
+        tracing::info!(volume = book.name, "rebalance started");
         let trouble = match rebalance(client::network(speaker), &servers, &book.name, &book) {
-            Ok(()) => return tracing::info!(volume = book.name, "all data is in its group"),
+            Ok(()) => return tracing::info!(volume = book.name, "rebalance completed"),
             Err(Trouble::Over) => return,
             Err(e) => e,
         };
         let why = trouble.to_string();
-        tracing::warn!(volume = book.name, %why, "data cannot be moved; it is tried again");
+        tracing::warn!(volume = book.name, %why, "data migration failed; will retry");
         let told = book.change(&mut |volume| {
             if let Some(rebalance) = &mut volume.rebalance {
                 rebalance.why = Some(why.clone());
@@ -151,7 +151,7 @@ pub(super) async fn run(cluster: Cluster, pool: Pool) {
             if !works.contains_key(name) {
                 match begin(&cluster, &pool, &view, name) {
                     Ok(work) => _ = works.insert(name.clone(), work),
-                    Err(e) => tracing::warn!(%e, "cannot start a thread that moves data"),
+                    Err(e) => tracing::warn!(%e, "cannot start the rebalance thread"),
                 }
             }
         }

@@ -33,14 +33,14 @@ impl Admin {
                 return Ok(result);
             }
         }
-        bail!("Volume {name} is being changed by others all the time; try again")
+        bail!("Volume {name} keeps being changed concurrently; try again")
     }
 
     pub(super) async fn volume_set(&self, name: &str, typed: &[(String, String)]) -> Result<Value> {
-        ensure!(!typed.is_empty(), "no option is named");
+        ensure!(!typed.is_empty(), "no option given");
         let settings = typed.iter().map(|(key, value)| options::read(key, value)).collect::<Result<Vec<_>, _>>()?;
         let already = settings.iter().filter_map(|setting| match setting {
-            Setting::Already(key, why) => Some(format!("{key} is so in any case: {why}")),
+            Setting::Already(key, why) => Some(format!("{key} has no effect: {why}")),
             Setting::Note(..) => None,
         });
         let mut notes: Vec<String> = already.collect();
@@ -48,7 +48,7 @@ impl Admin {
             settings.iter().filter_map(|s| if let Setting::Note(key, value) = s { Some((key, value)) } else { None }).collect();
         // GlusterFS's word for options of the whole cluster.
         if name == "all" {
-            ensure!(set.is_empty(), "options are set for each volume by its name (brickraft volume list)");
+            ensure!(set.is_empty(), "options are set per volume; specify its name (brickraft volume list)");
             return Ok(json!({ "warning": note(&notes) }));
         }
         let volume = self
@@ -93,7 +93,7 @@ impl Admin {
             let is_older = answer.is_err_and(|e| e.to_string().contains(UNREADABLE));
             deaf.extend(view.nodes.get(&node).filter(|_| is_older).map(|n| n.host.as_str()));
         }
-        (!deaf.is_empty()).then(|| format!("servers of an older release do not heed it until they are upgraded: {}", deaf.join(", ")))
+        (!deaf.is_empty()).then(|| format!("servers of an older release ignore this until they are upgraded: {}", deaf.join(", ")))
     }
 
     /// Gives the root directory of a started volume the owner that the options name; what is said when that fails.
@@ -109,15 +109,15 @@ impl Admin {
                 Err(_) if began.elapsed() < OWNED => tokio::time::sleep(Duration::from_millis(100)).await,
                 Err(e) => {
                     let again = format!("brickraft volume start {} force", volume.name);
-                    return Some(format!("the volume's root directory has not got its owner yet ({e:#}); `{again}` tries it again"));
+                    return Some(format!("the owner of the volume's root directory could not be set ({e:#}); run `{again}` to retry"));
                 }
             }
         }
     }
 
     async fn ask_for_root(&self, view: &ClusterView, volume: &str, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
-        let config = view.root_group(volume).context("the volume has no group")?;
-        let brick = view.bricks.get(&config.primary).context("the group's primary is not known")?;
+        let config = view.root_group(volume).context("the volume has no replica group")?;
+        let brick = view.bricks.get(&config.primary).context("the group's primary is unknown")?;
         let ask = Ask::RootOwner { volume: volume.to_owned(), uid, gid };
         self.ask_node::<Value>(view, brick.node, ask, PEER_ANSWER).await.map(drop)
     }
@@ -125,19 +125,19 @@ impl Admin {
     /// Has the primary, which runs here, change the owner of the volume's root directory on all bricks.
     pub(super) async fn root_owner(&self, volume: &str, uid: Option<u32>, gid: Option<u32>) -> Result<Value> {
         let view = self.cluster.view();
-        let config = view.root_group(volume).context("the volume has no group")?;
+        let config = view.root_group(volume).context("the volume has no replica group")?;
         let set = SetAttr { uid, gid, ..SetAttr::default() };
         match self.bricks.call(config.primary, config.epoch, Fop::SetAttr { gfid: Gfid::ROOT, set }).await {
             Some(Ok(_)) => Ok(json!({})),
             Some(Err(ReplicaError::Errno(e))) => Err(anyhow!("{e}")),
             Some(Err(e)) => Err(anyhow!("the primary: {e}")),
-            None => bail!("the primary does not run here"),
+            None => bail!("the primary is not running on this server"),
         }
     }
 }
 
 /// What a server answers to a question that it does not know begins with this, in all releases.
-pub(super) const UNREADABLE: &str = "the question cannot be read";
+pub(super) const UNREADABLE: &str = "invalid request";
 
 fn note(notes: &[String]) -> Option<String> {
     (!notes.is_empty()).then(|| notes.join("\nnote: "))

@@ -41,7 +41,7 @@ pub async fn serve(listener: TcpListener, bricks: Rc<Bricks>, admin: Rc<Admin>) 
                         told = Some(Instant::now());
                         tracing::warn!(
                             %caller,
-                            "mounts are sent away: the limit of open files leaves no room for more (ulimit -n; LimitNOFILE= in a systemd unit)"
+                            "refusing connections: the open file limit is reached (ulimit -n; LimitNOFILE= in a systemd unit)"
                         );
                     }
                     continue;
@@ -68,7 +68,9 @@ fn listen_locally(listener: &TcpListener) -> Option<UnixListener> {
         listener.set_nonblocking(true)?;
         UnixListener::from_std(listener)
     };
-    listen().inspect_err(|e| tracing::warn!(%e, "no Unix socket for this machine's root; he needs a credential in a secure cluster")).ok()
+    listen()
+        .inspect_err(|e| tracing::warn!(%e, "cannot listen on the local Unix socket; root will need a credential in a secured cluster"))
+        .ok()
 }
 
 async fn accept(listener: &TcpListener, local: Option<&UnixListener>) -> io::Result<(Stream, Caller)> {
@@ -117,7 +119,7 @@ async fn connection(
         Preface::Brick => Box::pin(brick(accepted, &caller, bricks, admin)).await,
         // Its many questions take much room, which a mount's connection need not have.
         Preface::Management => Box::pin(management(accepted, &caller, seen_by, admin)).await,
-        Preface::Member | Preface::Members => Err(invalid("members meet at the peer port")),
+        Preface::Member | Preface::Members => Err(invalid("members must connect to the peer port")),
     }
 }
 
@@ -127,10 +129,10 @@ async fn brick(mut peer: Accepted, caller: &Caller, bricks: &Rc<Bricks>, admin: 
         let of = |id| view.bricks.get(&id);
         let group = |id| of(id).map(|b| (b.volume.as_str(), b.group));
         if !of(hello.from).is_some_and(|b| caller.is_server(b.node, view, &admin.keys)) {
-            return Err(invalid(format!("who speaks for brick {:016x} has not proved that he is its server", hello.from)));
+            return Err(invalid(format!("the peer is not authenticated as the server of brick {:016x}", hello.from)));
         }
         if group(hello.from) != group(hello.to) {
-            return Err(invalid(format!("brick {:016x} is not of the same group as brick {:016x}", hello.from, hello.to)));
+            return Err(invalid(format!("brick {:016x} is not in the same replica group as brick {:016x}", hello.from, hello.to)));
         }
         Ok(())
     };
@@ -142,7 +144,7 @@ async fn brick(mut peer: Accepted, caller: &Caller, bricks: &Rc<Bricks>, admin: 
         check(&bricks.view())?;
         let msg: PeerMsg = postcard::from_bytes(&frame.head).map_err(|e| invalid(format!("brick's message: {e}")))?;
         if !bricks.deliver(hello.to, ReplicaEvent::Peer { from: hello.from, msg, payload: frame.payload }) {
-            return Err(io::Error::new(io::ErrorKind::NotFound, format!("brick {:016x} does not run here", hello.to)));
+            return Err(io::Error::new(io::ErrorKind::NotFound, format!("brick {:016x} is not running on this server", hello.to)));
         }
     }
     Ok(())
@@ -152,7 +154,7 @@ async fn management(mut peer: Accepted, caller: &Caller, seen_by: SocketAddr, ad
     while let Some(frame) = peer.frames.next().await? {
         let result = match serde_json::from_slice(&frame.head) {
             Ok(ask) => admin.answer(ask, caller, seen_by).await,
-            Err(e) => Err(format!("the question cannot be read (is it from another version of brickraft?): {e}")),
+            Err(e) => Err(format!("invalid request (is it from another version of brickraft?): {e}")),
         };
         let head = serde_json::to_vec(&result).expect("plain data");
         // Who does not read this is not asked for more.

@@ -29,7 +29,7 @@ fn pace(bricks: &Bricks, id: BrickId) -> Option<(Pace, u64)> {
 pub(super) async fn run(bricks: Rc<Bricks>, id: BrickId) {
     let hasher = match bricks.hasher() {
         Ok(hasher) => hasher,
-        Err(e) => return tracing::error!(%e, "start the thread that reads files again: contents are not verified"),
+        Err(e) => return tracing::error!(%e, "cannot start the scrubber thread; file contents will not be verified"),
     };
     loop {
         let Some((pace, rate)) = pace(&bricks, id) else {
@@ -74,6 +74,6 @@ async fn tell_primary(bricks: &Bricks, id: BrickId, gfid: Gfid) {
     };
     let ask = Ask::BrickAdmin { brick: primary, request: AdminRequest::Mend(gfid) };
     if let Err(e) = ask_async::<Value>(address, &ask, PEER_ANSWER).await {
-        tracing::warn!(%gfid, %e, "the primary does not hear of a damaged file yet");
+        tracing::warn!(%gfid, %e, "cannot report a damaged file to the primary yet");
     }
 }

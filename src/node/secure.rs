@@ -39,9 +39,9 @@ pub(super) async fn tidy(cluster: &Cluster, view: &ClusterView, record: &Authori
     let mut left = record.clone();
     left.authorities.retain(|a| a.generation >= oldest);
     match cluster.commit(&[unchanged(view, AUTHORITY_KEY.into())], vec![Change::put(AUTHORITY_KEY.into(), &left)]).await {
-        Ok(true) => tracing::info!("an authority that nobody is from any more is trusted no longer"),
+        Ok(true) => tracing::info!("removed an old certificate authority that is no longer in use"),
         Ok(false) => {}
-        Err(e) => tracing::debug!(%e, "forget an old authority"),
+        Err(e) => tracing::debug!(%e, "remove an old certificate authority"),
     }
 }
 
@@ -53,7 +53,7 @@ impl Admin {
                 return Ok(answer);
             }
         }
-        bail!("the authority is being changed by somebody else; try again")
+        bail!("the certificate authority is being changed concurrently; try again")
     }
 
     /// None when somebody else was faster.
@@ -63,9 +63,9 @@ impl Admin {
         let opens = |key: &[u8; 32]| !record.authorities.is_empty() && authority::server(&record, key, self.node.0).is_ok();
         match self.keys.sealing_key().filter(opens) {
             Some(key) if rotate => authority::renew(&mut record, &key)?,
-            Some(_) if record.secure => return Ok(Some(json!({ "note": "the cluster is secure already" }))),
+            Some(_) if record.secure => return Ok(Some(json!({ "note": "the cluster is already secured" }))),
             Some(_) => {}
-            None if rotate => bail!("there is no authority to rotate; `brickraft cluster secure` makes one"),
+            None if rotate => bail!("there is no certificate authority to rotate; run `brickraft cluster secure` first"),
             None => record = self.found_authority(&view, &record).await?,
         }
         if !self.put_authority(&view, &record).await? {
@@ -73,7 +73,7 @@ impl Admin {
         }
         let late = self.wait_for_certificates(record.generation).await?;
         if !record.secure {
-            ensure!(late.is_empty(), "{} did not get a certificate in time; look at its log, and try again", late.join(", "));
+            ensure!(late.is_empty(), "{} did not get a certificate in time; check its log, and try again", late.join(", "));
             let view = self.cluster.read().await?;
             if !self.put_authority(&view, &AuthorityRecord { secure: true, ..record }).await? {
                 return Ok(None);
@@ -98,7 +98,7 @@ impl Admin {
         for node in self.pool(view).filter(|node| node.id != self.node) {
             let handover = self.handover(&sealing_key, &record, node.id);
             if let Err(e) = ask_async::<Value>(&node.address, &Ask::Entrust(handover), PEER_ANSWER).await {
-                bail!("{}: {e}. Every server of the pool must run, with this release, to get its certificate", node.host);
+                bail!("{}: {e}. All servers must be up and run this release to get their certificates", node.host);
             }
         }
         self.keys.take(&sealing_key)?;
@@ -129,9 +129,11 @@ impl Admin {
         let (Some(record), Some(key)) = (view.authority(), self.keys.sealing_key()) else { return Ok(()) };
         let handover = self.handover(&key, record, member_id);
         match ask_async::<Value>(address, &Ask::Entrust(handover), PEER_ANSWER).await {
-            Err(e) if record.secure => bail!("it gets no certificate ({e}), which it needs in a secure cluster; does it run this release?"),
+            Err(e) if record.secure => {
+                bail!("cannot give it a certificate ({e}), which a secured cluster requires; does it run this release?")
+            }
             Err(e) => {
-                tracing::warn!(address, %e, "the server gets no certificate");
+                tracing::warn!(address, %e, "cannot give the server a certificate");
                 Ok(())
             }
             Ok(_) => Ok(()),
@@ -156,23 +158,23 @@ impl Admin {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
         ensure!(
             (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_plain) && !name.starts_with(['-', '.']),
-            "{name:?} is no name for a credential: up to {NAME_BYTES_MAX} letters, digits, - _ . @"
+            "{name:?} is not a valid credential name: use up to {NAME_BYTES_MAX} letters, digits, - _ . @"
         );
         for _ in 0..TRIES {
             if let Some(answer) = self.try_credential_create(name, read_only, public_key).await? {
                 return Ok(answer);
             }
         }
-        bail!("credentials are being changed by somebody else; try again")
+        bail!("credentials are being changed concurrently; try again")
     }
 
     /// None when somebody else was faster.
     async fn try_credential_create(&self, name: &str, read_only: bool, public_key: &str) -> Result<Option<Value>> {
         let view = self.cluster.read().await?;
-        let record = view.authority().context("the cluster has no authority yet; `brickraft cluster secure` makes it")?;
-        let key = self.keys.sealing_key().context("this server was not given the authority's key; ask another one (--server)")?;
-        ensure!(!view.credentials.contains_key(name), "there is a credential {name} already; `brickraft credential revoke {name}` ends it");
-        ensure!(view.credentials.len() < CREDENTIALS_MAX, "there are {CREDENTIALS_MAX} credentials already; revoke some");
+        let record = view.authority().context("the cluster has no certificate authority yet; run `brickraft cluster secure` first")?;
+        let key = self.keys.sealing_key().context("this server has not received the authority's key; use another one (--server)")?;
+        ensure!(!view.credentials.contains_key(name), "credential {name} already exists; `brickraft credential revoke {name}` removes it");
+        ensure!(view.credentials.len() < CREDENTIALS_MAX, "the limit of {CREDENTIALS_MAX} credentials is reached; revoke some");
         let signed = authority::credential(record, &key, name, public_key)?;
         let made = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let credential = CredentialRecord { serial: signed.serial, read_only, generation: record.generation, made };
@@ -192,7 +194,7 @@ impl Admin {
 
     pub(super) async fn credential_revoke(&self, name: &str) -> Result<Value> {
         let view = self.cluster.read().await?;
-        ensure!(view.credentials.contains_key(name), "there is no credential {name} (brickraft credential list)");
+        ensure!(view.credentials.contains_key(name), "credential {name} does not exist (brickraft credential list)");
         self.cluster.commit(&[], vec![Change::Delete(credential_key(name))]).await?;
         Ok(json!({}))
     }

@@ -124,7 +124,7 @@ impl Line {
                 break;
             }
             let waits = tokio::time::timeout(UNANSWERED, room).await;
-            waits.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "nothing that the mount has asked is answered"))?;
+            waits.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "none of the mount's pending requests was answered"))?;
         }
         // Many requests may lie in the buffer: the others have their turn between them.
         consume_budget().await;
@@ -132,7 +132,7 @@ impl Line {
         let bytes = HEADER_BYTES + frame.head.len() + frame.payload.len();
         self.share.read.set(self.share.read.get() + bytes as u64);
         match self.under_way.borrow_mut().entry(frame.id) {
-            Entry::Occupied(_) => return Err(invalid(format!("request {} comes again before its answer", frame.id))),
+            Entry::Occupied(_) => return Err(invalid(format!("request {} was repeated before its reply", frame.id))),
             Entry::Vacant(new) => new.insert(bytes),
         };
         self.take(1, bytes);

@@ -101,7 +101,7 @@ impl Admin {
         let committed = self.cluster.commit(&[Expect::At(key.clone(), view.revision(&key))], vec![Change::put(key, &moved)]).await?;
         ensure!(committed, "{brick} was changed by another command; try again");
         let Err(why) = placed else { return Ok(None) };
-        tracing::warn!(brick = %moved, "not made anew: {why:#}");
+        tracing::warn!(brick = %moved, "could not recreate the brick: {why:#}");
         Ok(Some(format!("brick {moved} of volume {} is not there yet: {why:#}", brick.volume)))
     }
 
@@ -117,7 +117,7 @@ impl Admin {
         }
         let heir = self.peer(&view, new).map(|n| n.id).or_else(|_| self.find_node(&view, new))?;
         ensure!(heir != lost.id, "{old} and {new} are the same server");
-        let host = with_port(new).rsplit_once(':').map(|(host, _)| host.to_owned()).context("no host is named")?;
+        let host = with_port(new).rsplit_once(':').map(|(host, _)| host.to_owned()).context("no host given")?;
         if self.is_up(&view, lost.id).await {
             for brick in view.bricks.values().filter(|b| b.node == lost.id) {
                 let anew = BrickRecord { id: rand::random::<u64>().max(1), node: heir, host: host.clone(), reset: false, ..brick.clone() };

@@ -68,11 +68,11 @@ pub async fn follow(files: TlsFiles, read: Stamp, renew: impl Fn() -> Result<()>
         }
         match renew() {
             Ok(()) => {
-                tracing::info!(files = ?files.named().collect::<Vec<_>>(), "certificates were read again");
+                tracing::info!(files = ?files.named().collect::<Vec<_>>(), "certificates reloaded");
                 used = now;
             }
             Err(e) if refused.as_ref() != Some(&now) => {
-                tracing::warn!("the files of certificates have changed and cannot be used; what was read before stays in use: {e:#}");
+                tracing::warn!("the changed certificate files cannot be loaded; the previous certificates stay in use: {e:#}");
                 refused = Some(now);
             }
             Err(_) => {}
@@ -106,7 +106,7 @@ impl TlsFiles {
                 }
                 ensure!(!self.cert_auth, "{} needs {} and {}", flag("client-cert-auth"), flag("cert-file"), flag("key-file"));
                 if self.allowed != Allowed::default() {
-                    tracing::warn!("{} restricts nobody: without TLS nobody shows a certificate", self.allowed_flag(side));
+                    tracing::warn!("{} has no effect without TLS", self.allowed_flag(side));
                 }
                 return Ok(None);
             }
@@ -117,12 +117,12 @@ impl TlsFiles {
             ),
         };
         if wants.is_none() && !urls.is_empty() {
-            tracing::warn!("the scheme of {} is not HTTPS: key and certificate are not used there", urls[0]);
+            tracing::warn!("the scheme of {} is not HTTPS; the key and certificate are ignored for it", urls[0]);
         }
         let authorities = self.authorities.as_deref().map(|f| read(f, &flag("trusted-ca-file"))).transpose()?;
         ensure!(!self.cert_auth || authorities.is_some(), "{} needs {}", flag("client-cert-auth"), flag("trusted-ca-file"));
         let is_checked = authorities.is_some() || self.allowed == Allowed::default();
-        ensure!(is_checked, "{} needs {}: certificates are not looked at without it", self.allowed_flag(side), flag("trusted-ca-file"));
+        ensure!(is_checked, "{} needs {}: certificates are not verified without it", self.allowed_flag(side), flag("trusted-ca-file"));
         ensure!(
             self.allowed.common_names.is_empty() || self.allowed.hosts.is_empty(),
             "{0}cert-allowed-cn and {0}cert-allowed-hostname are mutually exclusive",
@@ -156,7 +156,7 @@ impl TlsFiles {
         let Some(ours) = self.credentials(PEER, urls, data_dir, years)? else { return Ok(None) };
         ensure!(
             ours.authorities.is_some() || self.certificate.is_none(),
-            "--peer-cert-file needs --peer-trusted-ca-file, by which the other members' certificates are checked"
+            "--peer-cert-file needs --peer-trusted-ca-file to verify the other members' certificates"
         );
         let shown = match (&self.client_certificate, &self.client_key) {
             (None, None) => ours.clone(),
@@ -182,21 +182,21 @@ fn own_certificate(dir: &Path, urls: &[Url], years: u32) -> Result<(Vec<u8>, Vec
     // One without the other: a start was cut off, or it is none of ours.
     for path in [&certificate, &key].into_iter().filter(|path| path.exists()) {
         let aside = super::data_dir::put_aside(path)?;
-        tracing::warn!("{} had no use by itself, and is put aside as {}", path.display(), aside.display());
+        tracing::warn!("{} is unusable without its counterpart and was renamed to {}", path.display(), aside.display());
     }
     ensure!((1..=100).contains(&years), "--self-signed-cert-validity: {years} is not between 1 and 100 years");
     let hosts = urls.iter().filter(|u| !u.scheme.is_unix()).filter_map(|u| u.address.rsplit_once(':'));
     let mut names: Vec<String> = hosts.map(|(host, _)| host.trim_matches(['[', ']']).to_owned()).collect();
     names.dedup();
-    let mut params = rcgen::CertificateParams::new(names).context("a certificate's names")?;
+    let mut params = rcgen::CertificateParams::new(names).context("set the certificate's subject names")?;
     params.distinguished_name.push(rcgen::DnType::OrganizationName, "etcd");
     let now = SystemTime::now();
     // Clocks that are a little behind must not find it not yet valid.
     params.not_before = (now - Duration::from_secs(3600)).into();
     params.not_after = (now + Duration::from_secs(u64::from(years) * 365 * 24 * 3600)).into();
     params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth, rcgen::ExtendedKeyUsagePurpose::ClientAuth];
-    let pair = rcgen::KeyPair::generate().context("make a key")?;
-    let made = params.self_signed(&pair).context("make a certificate")?;
+    let pair = rcgen::KeyPair::generate().context("generate a key")?;
+    let made = params.self_signed(&pair).context("create a certificate")?;
     let (certificate_pem, key_pem) = (made.pem(), pair.serialize_pem());
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     std::fs::write(&certificate, &certificate_pem).with_context(|| format!("write {}", certificate.display()))?;

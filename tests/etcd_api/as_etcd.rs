@@ -128,7 +128,7 @@ fn defaults_flags_and_refusals_are_etcds() {
     let kept = std::fs::read(&identity).expect("read");
     std::fs::remove_file(&identity).expect("remove");
     let ended = output(&mut host.etcd(&[]));
-    assert!(!ended.status.success() && text(&ended.stderr).contains("identity, is not there: bring it back"), "{}", text(&ended.stderr));
+    assert!(!ended.status.success() && text(&ended.stderr).contains("rebuild it from its peers"), "{}", text(&ended.stderr));
     std::fs::write(&identity, kept).expect("write");
     let mut daemon = host.start(&[]);
     assert_eq!(run(&mut host.etcdctl(&["get", "a"])), "a\n1\n");
@@ -228,7 +228,7 @@ fn tls_lets_in_whom_it_should() {
     assert!(!output(&mut with("ca.crt", "mallory", &["get", "a"])).status.success(), "a stranger's certificate was taken");
     assert!(!output(&mut with("ca.crt", "elsewhere", &["get", "a"])).status.success(), "a certificate for another host was taken");
     for told in [
-        "not offered, being weak: TLS_RSA_WITH_AES_256_CBC_SHA",
+        "ignoring weak cipher suites: TLS_RSA_WITH_AES_256_CBC_SHA",
         "\"elsewhere\" is for none of those that are allowed: a.example, localhost",
     ] {
         assert!(daemon.log().contains(told), "{told}: {}", daemon.log());
@@ -270,7 +270,7 @@ fn tls_lets_in_whom_it_should() {
     }
     next.save(&moved.path().join("ca.crt"));
     std::fs::copy(moved.path().join("server.crt"), host.path("server.crt")).expect("copy");
-    let warned = || daemon.log().contains("what was read before stays in use").then_some(());
+    let warned = || daemon.log().contains("the previous certificates stay in use").then_some(());
     wait_for("a warning", Duration::from_secs(10), warned);
     assert_eq!(run(&mut with("ca.crt", "alice", &["get", "a"])), "a\n1\n");
     for name in ["server.key", "alice.crt", "alice.key", "ca.crt"] {
@@ -336,7 +336,7 @@ fn our_own_commands_speak_tls_as_etcdctl_does() {
         c
     };
     assert_eq!(run(&mut with_variables(&["snapshot", "save", "saved.db"])), "Snapshot saved at saved.db\n");
-    assert!(run(&mut brickraft(&host, &["snapshot", "status", "saved.db"])).contains(", 0, "));
+    assert!(run(&mut brickraft(&host, &["snapshot", "status", "saved.db"])).contains("Total keys: 0"));
     assert_eq!(mode(&host.path("saved.db")), 0o600);
     // No token is asked for where users are not in use: etcd says so.
     refused(with_variables(&["member", "list"]).env("ETCDCTL_USER", "root:pw"), "authentication is not enabled");

@@ -109,7 +109,7 @@ fn a_dead_member_is_replaced_without_losing_the_majority() {
     let endpoints = living.iter().map(|&i| client(i)).collect::<Vec<_>>().join(",");
     let new = urls(3);
     let words = ["member", "replace", &old, "m3", &new, "--endpoints", &endpoints];
-    s.brickraft_refused(&words, "it is not dead");
+    s.brickraft_refused(&words, "is still reachable");
     s.kill(dead);
     s.wait_leader(&living);
     // The command is cut off in the midst, and taken up again.

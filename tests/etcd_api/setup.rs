@@ -46,7 +46,7 @@ fn what_others_wrote_is_refused_and_stays() {
     let file = s.dir.path().join("file");
     std::fs::write(&file, "1").expect("write");
     let said = output(&mut s.server(3, &["--listen-client-http-urls", &format!("unix://{}", file.display())]));
-    assert!(!said.status.success() && text(&said.stderr).contains("is no socket"), "{}", text(&said.stderr));
+    assert!(!said.status.success() && text(&said.stderr).contains("is not a socket"), "{}", text(&said.stderr));
     assert_eq!(std::fs::read(&file).expect("still there"), b"1");
 }
 

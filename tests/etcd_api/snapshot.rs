@@ -235,7 +235,7 @@ fn a_restored_cluster_finds_its_volumes() {
     for i in 0..3 {
         std::fs::rename(s.data(i), s.dir.path().join(format!("old{i}"))).expect("rename");
         let said = restore(&s, i, &s.dir.path().join("saved.db"), &[0, 1, 2], &[]);
-        assert!(said.contains("note: volumes rep: ") && !said.contains("no members"), "{said}");
+        assert!(said.contains("note: volumes rep: ") && !said.contains("not in the new cluster"), "{said}");
         s.start(i, &["--initial-cluster", &cluster(&[0, 1, 2]), "--initial-cluster-token", "again"]);
     }
     s.wait_leader(&[0, 1, 2]);
@@ -273,5 +273,5 @@ fn a_restored_cluster_finds_its_volumes() {
     s.stop(0);
     std::fs::remove_dir_all(s.data(0)).expect("remove");
     let said = restore(&s, 0, &s.dir.path().join("saved.db"), &[0], &[]);
-    assert!(said.contains(&format!("no members of the new cluster, by their peer URLs: {}", host(1))), "{said}");
+    assert!(said.contains(&format!("peer URLs are not in the new cluster: {}", host(1))), "{said}");
 }

@@ -99,118 +99,124 @@ pub const OPTIONS: &[Row] = &[
         key: ALLOW,
         kind: Kind::Hosts,
         default: "*",
-        text: "Who may mount the volume: addresses (10.0.0.7), patterns of them (10.0.0.*), networks (10.0.0.0/24) and host names, with commas \
-               between them. The pool's own servers may as well, unless auth.reject names them.",
+        text: "Comma-separated clients that may mount the volume: addresses (10.0.0.7), address patterns (10.0.0.*), networks \
+             (10.0.0.0/24, fd00::/64) and host names. The pool's own servers are always allowed, unless auth.reject lists them.",
     },
     Row {
         key: REJECT,
         kind: Kind::Hosts,
         default: hosts::NONE,
-        text: "Who may not mount the volume, written as for auth.allow, which it overrides.",
+        text: "Clients that may not mount the volume, in the format of auth.allow. Takes precedence over auth.allow.",
     },
     Row {
         key: SSL_ALLOW,
         kind: Kind::Text,
         default: "*",
-        text: "With client.ssl on: the credentials that may mount the volume, by name, with commas between them; * for all.",
+        text: "Comma-separated names of the credentials that may mount the volume when client.ssl is on; * allows all.",
     },
     Row {
         key: CLIENT_SSL,
         kind: Kind::Switch,
         default: "off",
-        text: "Mounts must show a credential of the cluster (brickraft credential create, mount -o credential=FILE); what they send is encrypted.",
+        text: "Require mounts to present a credential (brickraft credential create, mount -o credential=FILE) and to use TLS.",
     },
     Row {
         key: READ_ONLY,
         kind: Kind::Switch,
         default: "off",
-        text: "The servers refuse every change that a mount asks for (EROFS), whatever its own options say. Copies are healed as always.",
+        text: "Reject all changes from mounts with EROFS, regardless of their mount options. Self-heal continues.",
     },
     Row {
         key: OWNER[0],
         kind: Kind::Id,
         default: NOBODY,
-        text: "The user that owns the volume's root directory: given when the option is set, and whenever the volume is started. -1 leaves \
-               it as it is.",
+        text: "Owner of the volume's root directory, applied when the option is set and whenever the volume starts. -1 leaves it unchanged.",
     },
-    Row { key: OWNER[1], kind: Kind::Id, default: NOBODY, text: "The group of the volume's root directory, as storage.owner-uid." },
+    Row { key: OWNER[1], kind: Kind::Id, default: NOBODY, text: "Group of the volume's root directory, applied like storage.owner-uid." },
     Row {
         key: ROOT_SQUASH,
         kind: Kind::Switch,
         default: "off",
-        text: "Root counts as the anonymous user, on whichever host: the servers check what he may do, and he owns what he makes as that user.",
+        text: "Map requests from root, on any host, to the anonymous user. The servers check permissions and create files as that user.",
     },
-    Row { key: ALL_SQUASH, kind: Kind::Switch, default: "off", text: "All users count as the anonymous user." },
-    Row { key: ANONYMOUS[0], kind: Kind::Number(0, ID_MAX), default: "65534", text: "The anonymous user." },
-    Row { key: ANONYMOUS[1], kind: Kind::Number(0, ID_MAX), default: "65534", text: "The anonymous user's group; he is in no other." },
+    Row { key: ALL_SQUASH, kind: Kind::Switch, default: "off", text: "Map requests from all users to the anonymous user." },
+    Row { key: ANONYMOUS[0], kind: Kind::Number(0, ID_MAX), default: "65534", text: "UID of the anonymous user." },
+    Row {
+        key: ANONYMOUS[1],
+        kind: Kind::Number(0, ID_MAX),
+        default: "65534",
+        text: "GID of the anonymous user, who has no supplementary groups.",
+    },
     Row {
         key: MIN_FREE,
         kind: Kind::Percent,
         default: "10%",
-        text: "A replica group of which less is free gets no new files while others have room. What is in its directories is found as always.",
+        text: "A replica group with less free space than this gets no new files while other groups have space. Existing files are not \
+             affected.",
     },
     Row {
         key: THROTTLE,
         kind: Kind::Words(THROTTLES),
         default: "normal",
-        text: "How much of one thread's time a rebalance takes: a fifth, a third, or all.",
+        text: "Share of one thread's time that a rebalance may use: a fifth, a third, or all of it.",
     },
     Row {
         key: WRITE_BEHIND,
         kind: Kind::Switch,
         default: "on",
-        text: "While no other mount is at work in the same directory, the servers get a mount's changes a few milliseconds after they \
-               returned, many at once. fsync waits for them. With off each change waits for the servers; mounts hear of that within five \
-               seconds.",
+        text: "While no other mount uses the same directory, return from changes immediately and send them in batches a few \
+             milliseconds later. fsync waits for them. When off, each change waits for the servers. Mounts apply this setting within \
+             five seconds.",
     },
-    Row { key: FLUSH_BEHIND, kind: Kind::Switch, default: "on", text: "With off, close(2) waits for what was written to the file." },
+    Row {
+        key: FLUSH_BEHIND,
+        kind: Kind::Switch,
+        default: "on",
+        text: "When off, close(2) waits until the file's writes have reached the servers.",
+    },
     Row {
         key: QUICK_READ,
         kind: Kind::Switch,
         default: "on",
-        text: "Where several files of a directory are read, its other files of up to 64 KiB are fetched ahead. That sets their atime.",
+        text: "When several files in a directory are read, prefetch its other files of up to 64 KiB. This updates their atime.",
     },
     Row {
         key: DIRECT_READ,
         kind: Kind::Switch,
         default: "on",
-        text: "Reads of a file that nobody changes skip the primary's queue, and large ones are sent without a copy.",
+        text: "Reads of files that are not being modified bypass the primary's queue, and large reads use zero-copy.",
     },
     Row {
         key: CHOOSE_LOCAL,
         kind: Kind::Switch,
         default: "on",
-        text: "A mount reads from a copy on its own host, while that is in sync and nobody changes the file.",
+        text: "Read from a brick on the client's own host, if it is in sync and the file is not being modified.",
     },
     Row {
         key: scrub::BITROT,
         kind: Kind::Switch,
         default: "on",
-        text: "Each brick signs its files and reads them again in the background. What is not as it was signed is mended from another copy.",
+        text: "Each brick computes checksums of its files and verifies them in the background. Corrupted files are repaired from \
+             another replica.",
     },
     Row {
         key: scrub::REST,
         kind: Kind::Number(1, 30 * 86_400),
         default: "120",
-        text: "How long nobody has changed a file when it is signed, in seconds.",
+        text: "Seconds that a file must remain unmodified before its checksum is computed.",
     },
-    Row { key: scrub::EVERY, kind: Kind::Words(scrub::ROUNDS), default: "weekly", text: "How often all files are read again." },
-    Row {
-        key: scrub::RATE,
-        kind: Kind::Words(scrub::THROTTLES),
-        default: "lazy",
-        text: "How fast: 16, 64 or 256 MiB a second on each brick.",
-    },
+    Row { key: scrub::EVERY, kind: Kind::Words(scrub::ROUNDS), default: "weekly", text: "How often all files are verified." },
+    Row { key: scrub::RATE, kind: Kind::Words(scrub::THROTTLES), default: "lazy", text: "Scrub rate per brick: 16, 64 or 256 MiB/s." },
 ];
 
 /// Why an option cannot be set so. The texts are for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
     /// There is none of that name.
-    #[error("option {0} does not exist (brickraft volume set help lists all)")]
+    #[error("option {0} does not exist (brickraft volume set help lists all options)")]
     Unknown(String),
     /// Several end so.
-    #[error("option {0}: which one, {1}?")]
+    #[error("option {0} is ambiguous: {1}?")]
     Ambiguous(String, String),
     /// The value is none of the option's.
     #[error("option {0}: {1}")]
@@ -288,7 +294,7 @@ pub fn read(key: &str, value: &str) -> Result<Setting, OptionError> {
         let named =
             !note.is_empty() && note.len() <= NOTE_BYTES_MAX && note.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
         let value = Kind::Text.read(value).ok().filter(|_| named);
-        let value = value.ok_or_else(|| OptionError::Foreign(key.into(), "a note is user.NAME and one line of text".into()))?;
+        let value = value.ok_or_else(|| OptionError::Foreign(key.into(), "expected user.NAME and one line of text".into()))?;
         return Ok(Setting::Note(key.into(), value));
     }
     match find(key)? {
@@ -301,7 +307,7 @@ pub fn read(key: &str, value: &str) -> Result<Setting, OptionError> {
             if foreign.holds(value) {
                 return Ok(Setting::Already(key.into(), foreign.text));
             }
-            Err(OptionError::Foreign(key.into(), format!("{value} is not possible here: {}", foreign.text)))
+            Err(OptionError::Foreign(key.into(), format!("{value} is not supported: {}", foreign.text)))
         }
     }
 }
@@ -378,10 +384,10 @@ impl Kind {
         match self {
             Self::Switch => "on or off".into(),
             Self::Number(min, max) => format!("a number from {min} to {max}"),
-            Self::Percent => "a part from 0% to 100%".into(),
+            Self::Percent => "a percentage from 0% to 100%".into(),
             Self::Size(min, max) => format!("a size from {} to {}", sized(min), sized(max)),
             Self::Id => format!("a number from 0 to {ID_MAX}, or {NOBODY}"),
-            Self::Hosts => "addresses, networks or host names with commas between them, * for all, or none".into(),
+            Self::Hosts => "comma-separated addresses, networks or host names, * for all, or none".into(),
             Self::Words(words) => words.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(", "),
             Self::Text => "one line of text".into(),
         }

@@ -231,7 +231,7 @@ impl Client {
         }
         let scheme = if tls.is_some() { "https" } else { "http" };
         let authority = if target.unix { "localhost" } else { target.address };
-        let origin: Uri = format!("{scheme}://{authority}").parse().map_err(|_| failed("it is no HOST:PORT".into()))?;
+        let origin: Uri = format!("{scheme}://{authority}").parse().map_err(|_| failed("expected HOST:PORT".into()))?;
         // The connector below sees to TLS, so tonic must not ask for its own.
         let channel = Channel::from_shared(format!("http://{authority}")).map_err(|e| failed(e.to_string()))?.origin(origin);
         let channel = match dial.request_timeout {

@@ -144,7 +144,7 @@ mod tests {
             ("raed-only on", "did you mean `read-only`?"),
             ("auth.allow", "the value is missing"),
             ("read-only maybe", "on or off"),
-            ("performance.cache-size 1GB", "memory that is free"),
+            ("performance.cache-size 1GB", "page cache"),
         ] {
             let why = read(typed).expect_err(typed).to_string();
             assert!(why.contains(answer), "{typed}: {why}");

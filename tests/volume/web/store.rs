@@ -93,7 +93,7 @@ fn keys_are_shown_as_text_to_those_who_may_read_them() {
     }
     etcdctl(host, "auth enable");
     log_in(&page, "ada", "wrong");
-    page.sees("#refused", &["wrong"]);
+    page.sees("#refused", &["Invalid"]);
     page.press(&["a", ENTER]);
     page.sees("#place", &["4 keys"]);
     assert_eq!(page.texts("#list li"), ["/config/mail", "/jobs/10", "/jobs/11", "/jobs/12"]);

@@ -62,81 +62,81 @@ const fn not(key: &'static str, text: &'static str) -> Foreign {
     Foreign { key, here: Here::Different, text }
 }
 
-const KERNEL_CACHES: &str = "the kernel of each mount's machine keeps files in the memory that is free; there is no size to set";
-const ONLY_ALONE: &str = "only a mount that is alone does without the servers, and with performance.write-behind off none does";
+const KERNEL_CACHES: &str = "the client kernel's page cache is used; there is no size to set";
+const ONLY_ALONE: &str = "only a mount with exclusive access defers changes; performance.write-behind off disables that";
 const ONE_MAJORITY: &str =
-    "only bricks in sync serve, and a majority of the pool's servers decides which those are, so there is no split brain";
-const HEALED_AT_ONCE: &str = "copies that differ are healed by themselves, at once";
-const SERVERS_SSL: &str = "servers speak TLS with whoever begins it; client.ssl decides whether mounts must";
+    "only in-sync bricks serve, and a majority of the pool's servers decides which those are, so there is no split brain";
+const HEALED_AT_ONCE: &str = "self-heal is always enabled and starts immediately";
+const SERVERS_SSL: &str = "servers always accept TLS; client.ssl makes it mandatory for mounts";
 
 /// The table: names before families.
 pub const FOREIGN: &[Foreign] = &[
     // What `gluster volume info` shows of every volume.
-    is("nfs.disable", "on", "there is no NFS server in brickraft; clients mount by `brickraft mount`"),
-    is("transport.address-family", "inet", "servers listen where --listen-brick-addr of `brickraft server` says"),
-    is("storage.fips-mode-rchecksum", "on", "contents are compared by xxh3 sums, without MD5"),
-    is("performance.client-io-threads", "on", "a mount works with several threads (brickraft mount -o reader-thread-count=N)"),
+    is("nfs.disable", "on", "there is no NFS server in brickraft; clients use `brickraft mount`"),
+    is("transport.address-family", "inet", "set the address with `brickraft server --listen-brick-addr`"),
+    is("storage.fips-mode-rchecksum", "on", "contents are compared with xxh3 checksums, not MD5"),
+    is("performance.client-io-threads", "on", "threads are set per mount (brickraft mount -o reader-thread-count=N)"),
     // Caches and threads.
     not("performance.cache-size", KERNEL_CACHES),
     not("performance.cache-max-file-size", KERNEL_CACHES),
     not("performance.cache-min-file-size", KERNEL_CACHES),
-    not("performance.cache-refresh-timeout", "a mount never shows what another one has changed since"),
+    not("performance.cache-refresh-timeout", "caches are always invalidated when another mount makes a change"),
     is("performance.io-cache", "on", KERNEL_CACHES),
-    is("performance.read-ahead", "on", "the kernel of each mount's machine reads ahead"),
-    is("performance.readdir-ahead", "on", "a listing is fetched in large parts"),
-    is("performance.parallel-readdir", "off", "one server lists a directory"),
+    is("performance.read-ahead", "on", "the client kernel does the read-ahead"),
+    is("performance.readdir-ahead", "on", "directory listings are always fetched in large batches"),
+    is("performance.parallel-readdir", "off", "a directory is listed by a single server"),
     is("performance.open-behind", "off", ONLY_ALONE),
     is("performance.nl-cache", "off", ONLY_ALONE),
     is(
         "performance.stat-prefetch",
         "on",
-        "attributes come with listings, and a mount keeps them (brickraft mount -o attribute-timeout=SECONDS)",
+        "directory listings include attributes, and mounts cache them (brickraft mount -o attribute-timeout=SECONDS)",
     ),
     at_most(
         "performance.md-cache-timeout",
         1,
-        "a mount keeps attributes for a second at most, and never longer than they hold (brickraft mount -o attribute-timeout=SECONDS)",
+        "mounts cache attributes for at most a second, and only while they are valid (brickraft mount -o attribute-timeout=SECONDS)",
     ),
-    is("performance.cache-invalidation", "on", "a mount never shows what another one has changed since"),
-    is("features.cache-invalidation", "on", "a mount never shows what another one has changed since"),
-    not("performance.io-thread-count", "bricks have no threads for their disks: these work by io_uring"),
-    not("performance.*", "it tunes a part of GlusterFS that is not here; `brickraft mount --help` lists what a mount can be told"),
+    is("performance.cache-invalidation", "on", "caches are always invalidated when another mount makes a change"),
+    is("features.cache-invalidation", "on", "caches are always invalidated when another mount makes a change"),
+    not("performance.io-thread-count", "bricks use io_uring instead of I/O threads"),
+    not("performance.*", "it tunes a GlusterFS component that brickraft does not have; `brickraft mount --help` lists the mount options"),
     // Failures.
-    at_most("network.ping-timeout", 3, "a server that vanishes is noticed within 3 seconds"),
-    not("network.frame-timeout", "each mount has its own: brickraft mount -o op-timeout=SECONDS"),
+    at_most("network.ping-timeout", 3, "a failed server is detected within 3 seconds"),
+    not("network.frame-timeout", "it is set per mount: brickraft mount -o op-timeout=SECONDS"),
     is("cluster.quorum-type", "auto", ONE_MAJORITY),
     not("cluster.quorum-count", ONE_MAJORITY),
     is("cluster.server-quorum-type", "server", ONE_MAJORITY),
     is("cluster.server-quorum-ratio", "51%", ONE_MAJORITY),
     is("cluster.favorite-child-policy", "none", ONE_MAJORITY),
-    is("cluster.ensure-durability", "on", "what fsync returned for is on the disk of every brick in sync"),
+    is("cluster.ensure-durability", "on", "fsync always waits for the disks of all in-sync bricks"),
     // Healing.
     is("cluster.self-heal-daemon", "on", HEALED_AT_ONCE),
     is("cluster.data-self-heal", "on", HEALED_AT_ONCE),
     is("cluster.metadata-self-heal", "on", HEALED_AT_ONCE),
     is("cluster.entry-self-heal", "on", HEALED_AT_ONCE),
     is("cluster.granular-entry-heal", "on", HEALED_AT_ONCE),
-    is("cluster.data-self-heal-algorithm", "diff", "only what differs is copied"),
+    is("cluster.data-self-heal-algorithm", "diff", "self-heal always copies only the differences"),
     at_most("cluster.heal-timeout", 5, HEALED_AT_ONCE),
     // Where files and reads go.
-    not("cluster.read-hash-mode", "the primary brick answers all reads, so that no mount sees an old copy"),
-    not("cluster.*", "it is not supported yet, or tunes a part of GlusterFS that is not here"),
-    is("features.shard", "off", "a file lies whole on each of its bricks"),
-    not("features.shard-block-size", "a file lies whole on each of its bricks"),
-    is("features.worm", "off", "files that can be written once are not supported yet; features.read-only refuses all changes"),
-    is("features.trash", "off", "a removed file is gone; trash is not supported yet"),
+    not("cluster.read-hash-mode", "reads are always served by an in-sync brick; see cluster.choose-local"),
+    not("cluster.*", "it is not supported yet, or tunes a GlusterFS component that brickraft does not have"),
+    is("features.shard", "off", "files are stored whole on each brick"),
+    not("features.shard-block-size", "files are stored whole on each brick"),
+    is("features.worm", "off", "WORM is not supported yet; features.read-only rejects all changes"),
+    is("features.trash", "off", "trash is not supported yet"),
     is("features.quota", "off", "quotas are not supported yet"),
-    is("features.uss", "off", "snapshots of volumes are not supported yet"),
+    is("features.uss", "off", "volume snapshots are not supported yet"),
     // Who may what.
     is("server.ssl", "on", SERVERS_SSL),
-    is("server.allow-insecure", "on", "a mount's port says nothing of who it is; auth.allow names who may mount"),
+    is("server.allow-insecure", "on", "client source ports are not checked; use auth.allow to restrict mounts"),
     // What is told.
-    not("diagnostics.brick-log-level", "a server has one for all that it does: brickraft server --log-level LEVEL"),
-    not("diagnostics.client-log-level", "each mount has its own: brickraft mount -o log-level=LEVEL"),
-    is("diagnostics.latency-measurement", "on", "bricks always count, and `brickraft volume profile NAME info` shows it"),
-    is("diagnostics.count-fop-hits", "on", "bricks always count, and `brickraft volume profile NAME info` shows it"),
-    not("diagnostics.*", "it tunes a part of GlusterFS that is not here"),
-    not("group", "there are no groups of options; set each by its name"),
+    not("diagnostics.brick-log-level", "it is set per server: brickraft server --log-level LEVEL"),
+    not("diagnostics.client-log-level", "it is set per mount: brickraft mount -o log-level=LEVEL"),
+    is("diagnostics.latency-measurement", "on", "statistics are always collected; see `brickraft volume profile NAME info`"),
+    is("diagnostics.count-fop-hits", "on", "statistics are always collected; see `brickraft volume profile NAME info`"),
+    not("diagnostics.*", "it tunes a GlusterFS component that brickraft does not have"),
+    not("group", "option groups are not supported; set each option individually"),
 ];
 
 #[cfg(test)]
@@ -157,8 +157,8 @@ mod tests {
         for (key, value, instead) in [
             ("nfs.disable", "off", "brickraft mount"),
             ("network.ping-timeout", "1", "3 seconds"),
-            ("performance.cache-size", "1GB", "memory that is free"),
-            ("cache-size", "1GB", "memory that is free"),
+            ("performance.cache-size", "1GB", "page cache"),
+            ("cache-size", "1GB", "page cache"),
             ("performance.least-prio-threads", "1", "brickraft mount"),
             ("server.allow-insecure", "off", "auth.allow"),
             ("cluster.quorum-count", "1", "majority"),

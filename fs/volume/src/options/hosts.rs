@@ -80,11 +80,11 @@ impl Entry {
                 return Ok(Self::Pattern(text.to_ascii_lowercase()));
             }
             return Err(format!(
-                "'{text}': a pattern fits addresses (10.0.0.*), not names; write the names, or the network that the hosts are in (10.0.0.0/24)"
+                "'{text}': wildcards match addresses (10.0.0.*), not names; list the names, or use a network (10.0.0.0/24)"
             ));
         }
         if text.contains('(') {
-            return Err(format!("'{text}': rights for one directory of a volume are not supported yet"));
+            return Err(format!("'{text}': per-directory access is not supported yet"));
         }
         let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
         // `10.0.0` and `10.0.0.300` are slips.
@@ -151,7 +151,7 @@ mod tests {
             ("10.0.0.300", "not an address"),
             ("10.0.0", "not an address"),
             ("a,,b", "not an address"),
-            ("*.example.com", "write the names"),
+            ("*.example.com", "list the names"),
             ("/dir(10.0.0.1)", "not supported yet"),
             ("a b", "not an address"),
         ] {

@@ -150,7 +150,10 @@ fn is_hmac(method: Algorithm) -> bool {
 }
 
 fn unfit(which: &'static str) -> impl Fn(Error) -> TokenSpecError {
-    move |e| TokenSpecError::Key(which, e.to_string())
+    move |e| {
+        let why = if *e.kind() == ErrorKind::InvalidKeyFormat { "expected a PEM key of that type".to_owned() } else { e.to_string() };
+        TokenSpecError::Key(which, why)
+    }
 }
 
 fn private_key(method: Algorithm, bytes: &[u8]) -> Result<EncodingKey, TokenSpecError> {

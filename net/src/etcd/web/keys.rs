@@ -153,7 +153,7 @@ async fn fill(caller: &Caller, mut page: Page, start: &Bound, end: &Bound) -> Re
             }
         }
     });
-    read.await.map_err(|_| ApiError::Internal("a read was given up"))?
+    read.await.map_err(|_| ApiError::Internal("the read was cancelled"))?
 }
 
 /// `None`: there is no such key.

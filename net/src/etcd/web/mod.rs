@@ -136,7 +136,7 @@ impl Web {
             ("POST", "api/keys") => Ok(told(&keys::list(&self.reader(&head).await?, read(body, keys_bytes_max).await?).await?)),
             ("POST", "api/value") => {
                 let value = keys::value(&self.reader(&head).await?, read(body, keys_bytes_max).await?).await?;
-                value.as_ref().map(told).ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "There is no such key"))
+                value.as_ref().map(told).ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "Key not found"))
             }
             ("POST", "api/login") => self.log_in(read(body, LOGIN_BYTES_MAX).await?).await,
             ("POST", "api/logout") => {
@@ -145,9 +145,9 @@ impl Web {
             }
             ("GET" | "HEAD", _) => match self.site.files.iter().find(|file| file.name == name) {
                 Some(file) => Ok(pages::response(StatusCode::OK, file.kind, file.text)),
-                None => Err(Refusal::new(StatusCode::NOT_FOUND, "There is no such page")),
+                None => Err(Refusal::new(StatusCode::NOT_FOUND, "Page not found")),
             },
-            _ => Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "The page only shows")),
+            _ => Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "This page is read-only")),
         }
     }
 
@@ -183,7 +183,7 @@ impl Web {
 
     async fn log_in(&self, Password { name, password }: Password) -> Answer {
         let _ = tokio::time::timeout(CATCH_UP, self.api.handle().read_index()).await;
-        let wrong = || Refusal::new(StatusCode::UNAUTHORIZED, "The name or the password is wrong");
+        let wrong = || Refusal::new(StatusCode::UNAUTHORIZED, "Invalid user name or password");
         let auth = match self.api.check_password(&name, &password).await {
             Ok(auth) => auth,
             Err(e) if e.code() == Code::ResourceExhausted => return Err(e.into()),
