@@ -327,7 +327,7 @@ fn our_own_commands_speak_tls_as_etcdctl_does() {
     refused(&mut list(&["--cacert=ca.crt", https[0]]), "CertificateRequired");
     refused(&mut list(&["--cert=alice.crt", https[0]]), "KeyFile and CertFile must both be present[key: , cert: alice.crt]");
     refused(&mut list(&["--cacert=none.crt", https[0]]), "--cacert: read none.crt");
-    refused(&mut list(&["--dial-timeout=x"]), "--dial-timeout=x: a duration such as 5s is wanted");
+    refused(&mut list(&["--dial-timeout=x"]), "--dial-timeout=x: expected a duration such as 5s");
     // From the environment, where what is empty counts as not there.
     let with_variables = |words: &[&str]| {
         let mut c = brickraft(&host, words);

@@ -68,7 +68,7 @@ fn flags_of_etcds_do_what_they_say() {
     }
     let mut daemon = Daemon::spawn(command, &s.dir.path().join("log0"));
     daemon.wait_line("ready to serve client requests", PATIENCE);
-    for told in ["--wal-dir has no effect", "larger requests than 10485760 bytes are refused"] {
+    for told in ["--wal-dir has no effect", "exceeds the maximum; using 10485760"] {
         assert!(daemon.log().contains(told) && std::fs::read_to_string(&log).expect("a log").contains(told), "{told}: {}", daemon.log());
     }
     let ask = |name: &str, origin: &str| {
