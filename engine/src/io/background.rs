@@ -50,6 +50,7 @@ impl Worker {
                     return;
                 }
                 // It fails only when the counter is full, and then the reader is woken anyway.
+                #[allow(clippy::host_endian_bytes, reason = "an eventfd takes the kernel's byte order")]
                 let _ = rustix::io::write(&wake, &1_u64.to_ne_bytes());
             }
         })?;

@@ -262,6 +262,9 @@ impl<I: Io> Driver<I> {
         };
         if !is_probe {
             tokio::task::spawn_blocking(run);
+        } else if self.core.config.probe_dirs.is_empty() {
+            // It has nothing to write, and would measure only the scheduler.
+            run();
         } else if let Err(e) = std::thread::Builder::new().name("disk-probe".into()).spawn(run) {
             self.ended = Some(Err(DriverError::Fatal(format!("start a thread: {e}"))));
         }

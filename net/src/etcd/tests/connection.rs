@@ -57,7 +57,7 @@ fn thousands_of_watches_are_asked_for_at_once_in_a_frame_each() {
         bytes.extend(frame(1, 4, 1, &head));
         bytes.extend(frame(0, 0, 1, &[0, 0, 0, 0, 5, 10, 3, 10, 1, b'a']).repeat(WATCHES));
         socket.write_all(&bytes).await.expect("ask");
-        let (mut answers, mut created) = (Vec::new(), 0);
+        let (mut answers, mut created) = (Vec::<u8>::new(), 0);
         while created < WATCHES {
             let mut start = [0; 9];
             socket.read_exact(&mut start).await.expect("the connection goes on");
