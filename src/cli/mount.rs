@@ -46,6 +46,8 @@ pub(crate) struct MountArgs {
     ///
     /// attribute-timeout=SECONDS, entry-timeout=SECONDS: how long the kernel may cache attributes and names (1).
     ///
+    /// enable-ino32: inode numbers that fit in 32 bits, for old programs.
+    ///
     /// reader-thread-count=N: threads that serve the kernel (8).
     ///
     /// io_uring, noio_uring: require or forbid FUSE over io_uring (used where available).
@@ -85,6 +87,7 @@ const LOGS: &str = "/var/log/brickraft";
 const WORDS: &[&str] = &[
     "bg",
     "fg",
+    "enable-ino32",
     "sync-umount",
     "credential",
     "quick-umount",
@@ -157,6 +160,13 @@ fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
                     .ok()
                     .filter(|n| (1..=64).contains(n))
                     .with_context(|| format!("option {option}: must be from 1 to 64"))?;
+            }
+            "enable-ino32" => {
+                p.mount.ino32 = match value {
+                    "" | "1" | "on" | "yes" | "true" => true,
+                    "0" | "off" | "no" | "false" => false,
+                    _ => bail!("option {option}: must be on or off"),
+                };
             }
             "io_uring" => p.mount.transport = Transport::Ring,
             "noio_uring" => p.mount.transport = Transport::Device,

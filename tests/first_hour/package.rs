@@ -17,7 +17,7 @@ fn is_complete(debian: &Debian) {
     let needrestart = r#"do "/etc/needrestart/conf.d/brickraft.conf"; for $unit (@ARGV) { $unit =~ $_ and print "$unit $nrconf{override_rc}{$_}" for keys %{$nrconf{override_rc}} }"#;
     let exempt = debian.run(&format!("perl -e '{needrestart}' brickraft.service brickraft-mount@srv.service"));
     assert_eq!(exempt, "brickraft-mount@srv.service 0");
-    assert!(debian.run("brickraft config check").contains("good"));
+    assert!(debian.run("brickraft config check").contains(", sets "));
     assert!(debian.run("bash -c '. /usr/share/bash-completion/completions/brickraft && complete -p brickraft'").contains("brickraft"));
     for (line, said) in [
         ("mount -t brickraft no-volume /mnt", "no-volume: not HOST:VOLUME"),
@@ -124,12 +124,18 @@ fn needs_no_majority(debian: &mut Debian) {
     assert!(!mounted && reasons.iter().all(|reason| why.contains(reason)) && !why.contains("--server"), "{why}");
     // A second attempt, beside that of the boot.
     assert!(debian.run("mount /srv/hand").contains("retrying in the background"));
+    let processes = "grep -lsz '^/srv/hand$' /proc/[0-9]*/cmdline | wc -l";
+    assert_eq!(debian.run(processes), "2\n");
 
     debian.run("cd /etc/brickraft; mv good.toml brickraft.toml; systemctl start brickraft");
     wait_for_file(debian, "/srv/films");
     wait_for_file(debian, "/srv/hand");
-    debian.run("until test $(grep -lsz '^/srv/hand$' /proc/[0-9]*/cmdline | wc -l) = 1; do sleep 0.1; done");
-    debian.run("umount /srv/hand && ! grep /srv/hand /proc/mounts");
+    debian.run(&format!("until test $({processes}) = 1; do sleep 0.1; done"));
+
+    // As at a shutdown while the servers are down.
+    debian.run("systemctl stop brickraft && systemctl stop srv-hand.mount brickraft-mount@srv-films");
+    debian.run("! grep -e /srv/hand -e /srv/films /proc/mounts && ! journalctl -u srv-hand.mount -u 'brickraft*' | grep 'timed out. [TK]'");
+    debian.run("systemctl start brickraft brickraft-mount@srv-films");
 }
 
 #[test]

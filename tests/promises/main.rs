@@ -18,30 +18,34 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use support::{BRICKRAFT, command, output, text};
 
-/// This directory's files that end in `ending`.
-fn releases(ending: &str) -> Vec<PathBuf> {
+/// Checks each of this directory's files that end in `ending`, all at once: most of a check is waiting.
+fn for_each_release(ending: &str, check: fn(&Path)) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promises");
     let files = fs::read_dir(dir).expect("read the directory").map(|e| e.expect("entry").path());
     let found: Vec<PathBuf> = files.filter(|f| f.to_string_lossy().ends_with(ending)).collect();
     assert!(!found.is_empty(), "no release has a file *{ending}");
-    found
+    std::thread::scope(|scope| {
+        for file in &found {
+            scope.spawn(move || check(file));
+        }
+    });
 }
 
 /// A cluster's members, bricks, a backup, and a union's branches with whiteouts, renamed directories and lazy copies. Since 0.2.0 also a
 /// secured cluster with volumes of several groups, and its backup.
 #[test]
 fn data_of_each_release_opens_whole() {
-    for archive in releases(".tar.xz") {
+    for_each_release(".tar.xz", |archive| {
         let script = archive.with_file_name("data.sh");
-        let ended = output(command(["bash".as_ref(), script.as_os_str(), "check".as_ref(), BRICKRAFT.as_ref()]).arg(&archive));
+        let ended = output(command(["bash".as_ref(), script.as_os_str(), "check".as_ref(), BRICKRAFT.as_ref()]).arg(archive));
         assert!(ended.status.success(), "{}:\n{}{}", archive.display(), text(&ended.stdout), text(&ended.stderr));
-    }
+    });
 }
 
 /// Each line as its README had it, on three hosts with helpers linked into their own /sbin.
 #[test]
 fn command_lines_of_each_release_work() {
-    for lines in releases(".txt") {
+    for_each_release(".txt", |lines| {
         let lab = Lab::with_cluster();
         let host = &lab.hosts[0];
         let stage = "set -e; mkdir -p up work srv; mount -t overlay -o lowerdir=/sbin,upperdir=up,workdir=work overlay /sbin";
@@ -51,9 +55,9 @@ fn command_lines_of_each_release_work() {
             output(&mut host.command(["timeout", "60", "bash", "-c", &there]))
         };
         assert!(run(&stage).status.success(), "{}", text(&run(&stage).stderr));
-        for line in fs::read_to_string(&lines).expect("read the lines").lines().filter(|l| !l.is_empty() && !l.starts_with('#')) {
+        for line in fs::read_to_string(lines).expect("read the lines").lines().filter(|l| !l.is_empty() && !l.starts_with('#')) {
             let ended = run(line);
             assert!(ended.status.success(), "{}: {line}\n{}{}", lines.display(), text(&ended.stdout), text(&ended.stderr));
         }
-    }
+    });
 }
