@@ -25,7 +25,7 @@ fn wrong_lines_are_refused_in_words() {
     let (u, l, mnt) = (stack.upper(), stack.lower(), stack.mnt());
     let (u, l, mnt) = (u.to_str().expect("path"), l.to_str().expect("path"), mnt.to_str().expect("path"));
     let union = |options: &str, says: &str| refused(&[BRICKRAFT, "union", "-o", options, mnt], says);
-    union("udba=none", "no branches are given");
+    union("udba=none", "no branches given");
     union(&format!("br={u},nonsense"), "unknown option nonsense");
     union(&format!("br={u}=wr"), "expected rw, ro or rr");
     union(&format!("br={u}:/no/such/directory"), "/no/such/directory: not a directory");
@@ -203,7 +203,7 @@ fn a_union_is_no_branch_of_itself() {
     let mnt = stack.mnt();
     for branch in [mnt.clone(), mnt.join("dir")] {
         let change = format!("remount,append:{}", branch.display());
-        refused(&[BRICKRAFT, "union", "-o", &change, mnt.to_str().expect("path")], "lies on this very union");
+        refused(&[BRICKRAFT, "union", "-o", &change, mnt.to_str().expect("path")], "is inside this union");
     }
     assert_eq!(run(command(["timeout", "20", "ls"]).arg(&mnt)), "dir\n");
 }
@@ -265,7 +265,7 @@ fn what_fstab_says_of_branches_is_no_obstacle_to_a_remount() {
     assert_eq!(list(&mnt), format!("{}=rw\n{}=ro\n{}=ro\n", u.display(), l.display(), more.display()));
     assert_eq!(remount(&fstab, "ro"), "");
     assert!(fs::write(mnt.join("x"), "x").is_err(), "written to a read-only mount");
-    assert!(remount("dirs=/other", "rw").contains("passed over"));
+    assert!(remount("dirs=/other", "rw").contains("is ignored on remount"));
     fs::write(mnt.join("x"), "x").expect("writable again");
     // Who may write there could put a socket of his own in the place of ours.
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata("/run/brickraft").expect("stat").permissions());

@@ -90,7 +90,7 @@ impl Control {
         std::thread::Builder::new().name("union-control".into()).spawn(move || {
             for stream in listener.incoming().flatten() {
                 if let Err(e) = answer(stream, &union, &act) {
-                    tracing::warn!("a question about the union: {e:#}");
+                    tracing::warn!("control request failed: {e:#}");
                 }
             }
         })?;
@@ -107,8 +107,8 @@ impl Control {
 }
 
 fn answer(mut stream: UnixStream, union: &Union, act: &impl Fn(&Asked) -> Result<bool>) -> Result<()> {
-    let peer = rustix::net::sockopt::socket_peercred(&stream).context("who asks")?;
-    ensure!(peer.uid.is_root(), "user {} asked", peer.uid.as_raw());
+    let peer = rustix::net::sockopt::socket_peercred(&stream).context("identify the caller")?;
+    ensure!(peer.uid.is_root(), "refused a request from user {}", peer.uid.as_raw());
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut line = String::new();
     BufReader::new((&stream).take(MESSAGE_MAX)).read_line(&mut line)?;
@@ -127,7 +127,7 @@ fn answer(mut stream: UnixStream, union: &Union, act: &impl Fn(&Asked) -> Result
 pub(super) fn ask(mount: &Path, asked: &Asked) -> Result<bool> {
     let path = socket(device(mount)?);
     ask_by(&path, asked)
-        .with_context(|| format!("ask the process that serves {} by {}", mount.display(), path.display()))?
+        .with_context(|| format!("contact the process that serves {} through {}", mount.display(), path.display()))?
         .map_err(anyhow::Error::msg)
 }
 
@@ -155,6 +155,6 @@ fn exchange(path: &Path, asked: &Asked) -> Result<Answer> {
     text.push('\n');
     stream.write_all(text.as_bytes())?;
     let mut line = String::new();
-    BufReader::new((&stream).take(MESSAGE_MAX)).read_line(&mut line).context("the answer")?;
-    serde_json::from_str(&line).context("the answer")
+    BufReader::new((&stream).take(MESSAGE_MAX)).read_line(&mut line).context("read the response")?;
+    serde_json::from_str(&line).context("read the response")
 }

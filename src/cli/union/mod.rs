@@ -47,25 +47,25 @@ const FILES_MAX: u64 = 1 << 20;
 pub(crate) struct UnionArgs {
     #[command(subcommand)]
     command: Option<UnionCommand>,
-    /// The directory to mount on
+    /// The mount point
     #[arg(required = true)]
     dir: Option<PathBuf>,
     /// AUFS's options. br=BRANCH:BRANCH... (also br:, dirs=), topmost first, each with =rw, =ro or =rr (and +wh); a branch is a directory or HOST:VOLUME[/DIR].
-    /// create=tdp|rr|mfs|pmfs..., cpup=tdp|bup|bu, udba=notify|reval|none (notify, the default, is reval where the kernel cannot tell of
-    /// changes made directly in a branch), layout=aufs|overlay, always-whiteout, noplink, sum, dirren=off, lazy-cpup=SIZE (files of so many bytes, as 4G, are copied up block by block as they are written to), volatile (nothing is synced until the unmount), passthrough, io_uring, sync-umount; ro, noatime, nodev...;
+    /// create=tdp|rr|mfs|pmfs..., cpup=tdp|bup|bu, udba=notify|reval|none (the default, notify, falls back to reval where the kernel cannot report
+    /// changes made directly in a branch), layout=aufs|overlay, always-whiteout, noplink, sum, dirren=off, lazy-cpup=SIZE (files of at least SIZE, such as 4G, are copied up block by block as they are written), volatile (nothing is synced until unmount), passthrough, io_uring, sync-umount; ro, noatime, nodev...;
     /// remount with append:, prepend:, add:N:, mod:, del: on a live union
     #[arg(short = 'o')]
     options: Vec<String>,
     /// Stay in the foreground until unmounted
     #[arg(long, short = 'f')]
     foreground: bool,
-    /// What /proc/mounts shows as the source
+    /// The source shown in /proc/mounts
     #[arg(long, hide = true, default_value = "none")]
     source: String,
-    /// Tell on this standard output when the mount is live (used by the background process)
+    /// Report readiness on standard output (used by the background process)
     #[arg(long, hide = true)]
     tell_ready: bool,
-    /// What was written without -o, where it was
+    /// Options given without -o
     #[arg(hide = true)]
     beyond: Option<PathBuf>,
     #[command(flatten)]
@@ -74,18 +74,18 @@ pub(crate) struct UnionArgs {
 
 #[derive(Debug, Subcommand)]
 enum UnionCommand {
-    /// The branches of the union that is mounted on DIR, topmost first
+    /// List the branches of the union mounted on DIR, topmost first
     List {
         /// The mount point
         dir: PathBuf,
     },
-    /// The figures of all unions of this host, as Prometheus reads them
+    /// Print Prometheus metrics for all unions on this host
     Metrics,
-    /// Copies up what `lazy-cpup` left in the lower branches: of all files below DIR, or of one
+    /// Complete the copy-ups that `lazy-cpup` deferred, for all files under DIR or for one path
     Complete {
         /// The mount point, or a directory of the union
         dir: PathBuf,
-        /// A file or directory, from DIR
+        /// A file or directory, relative to DIR
         path: Option<PathBuf>,
     },
 }
@@ -104,11 +104,11 @@ pub(crate) fn run(args: &UnionArgs, print: Printer) -> Result<()> {
 }
 
 fn mount(args: &UnionArgs, print: Printer) -> Result<()> {
-    let dir = args.dir.as_deref().context("no directory is given")?;
+    let dir = args.dir.as_deref().context("no mount point given")?;
     let are_options = dir.to_str().is_some_and(|d| ["br=", "br:", "dirs="].iter().any(|word| d.starts_with(word)));
     ensure!(
         !are_options && args.beyond.is_none(),
-        "options are given with -o: brickraft union -o {} {}",
+        "pass options with -o: brickraft union -o {} {}",
         if are_options { dir } else { Path::new("br=DIR:DIR") }.display(),
         args.beyond.as_deref().unwrap_or(Path::new("DIR")).display()
     );
@@ -120,7 +120,7 @@ fn mount(args: &UnionArgs, print: Printer) -> Result<()> {
     if options.generic.remount {
         return if args.called.fake { Ok(()) } else { remount(&dir, &options) };
     }
-    ensure!(!options.branches.is_empty(), "no branches are given: -o br=DIR:DIR");
+    ensure!(!options.branches.is_empty(), "no branches given: -o br=DIR:DIR");
     if args.called.fake {
         return Ok(());
     }
@@ -237,9 +237,11 @@ fn check_dir(volume: &dyn Volume, sub: &Path) -> Result<()> {
         let name = name.as_bytes().to_vec().into();
         parent = match volume.call(&Fop::Lookup { parent, name }, &[]) {
             Ok((Reply::Attr(found), _)) => found.gfid,
-            Err(Errno::ENOENT) => bail!("the volume has no such directory: mount the volume and make it (mkdir -p {})", sub.display()),
-            Err(e) => return Err(e).context("look for the directory"),
-            Ok(_) => bail!("the server answered something else"),
+            Err(Errno::ENOENT) => {
+                bail!("the directory does not exist in the volume: mount the volume and create it (mkdir -p {})", sub.display())
+            }
+            Err(e) => return Err(e).context("look up the directory"),
+            Ok(_) => bail!("unexpected response from the server"),
         };
     }
     Ok(())
@@ -250,7 +252,7 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
     open_many();
     // When memory runs short while a request is served, the kernel must not wait for pages of this very mount.
     if let Err(e) = rustix::process::configure_io_flusher_behavior(true) {
-        tracing::info!(%e, "not marked as a process that writes for others");
+        tracing::info!(%e, "cannot mark this process as an I/O flusher");
     }
     let volumes = Arc::new(Volumes { options: options.clone(), open: Mutex::default() });
     let branches = options.branches.iter().enumerate().map(|(i, b)| volumes.branch(b, i == 0)).collect::<Result<Vec<_>>>()?;
@@ -279,8 +281,9 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
         for (done, c) in changes.iter().enumerate() {
             // Each against what those before it led to.
             let changed = check_change(&union, device, c).and_then(|()| Ok(change(made.change(c)?)?));
-            changed
-                .with_context(|| if done == 0 { change_text(c) } else { format!("{} (what stands before it was done)", change_text(c)) })?;
+            changed.with_context(|| {
+                if done == 0 { change_text(c) } else { format!("{} (the changes before it were applied)", change_text(c)) }
+            })?;
             pinned.iter().for_each(|pins| pins.update(&union, Some(device)));
             recorded.iter().try_for_each(|record| record.list(&made.resources()))?;
         }
@@ -329,7 +332,7 @@ fn check_change(union: &Union, device: u64, change: &Change) -> Result<()> {
         Change::Add(_, spec) | Change::Append(spec) => {
             if let Place::Local(path) = &spec.place {
                 let (its_device, _) = identity(path).with_context(|| format!("branch {}", path.display()))?;
-                ensure!(its_device != device, "branch {} lies on this very union", path.display());
+                ensure!(its_device != device, "branch {} is inside this union", path.display());
             }
             return Ok(());
         }
@@ -381,7 +384,7 @@ fn remount(dir: &Path, options: &Options) -> Result<()> {
     ensure!(is_union(dir)?, "no union is mounted on {}", dir.display());
     // mount(8) hands over what fstab says of the mount point as well.
     if !options.branches.is_empty() && !are_all_there(dir, &options.branches).unwrap_or(true) {
-        eprintln!("warning: the branches of a live union are changed by append, prepend, add, mod and del; what br= says was passed over");
+        eprintln!("warning: br= is ignored on remount; use append, prepend, add, mod or del to change branches");
     }
     if !options.changes.is_empty() {
         let text: Vec<String> = options.changes.iter().map(change_text).collect();
@@ -433,7 +436,7 @@ pub(in crate::cli) fn told_branches(dir: &Path) -> Result<Option<Vec<(String, St
     let len = match rustix::fs::getxattr(dir, "user.brickraft.branches", value.as_mut_slice()) {
         Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP) => return Ok(None),
         Err(e) if is_dead(Some(e.raw_os_error())) => return Err(dead(dir)),
-        asked => asked.with_context(|| format!("ask the union on {}", dir.display()))?,
+        asked => asked.with_context(|| format!("query the union on {}", dir.display()))?,
     };
     value.truncate(len);
     let text = String::from_utf8_lossy(&value);

@@ -105,9 +105,9 @@ impl Options {
         out.union.check()?;
         ensure!(
             out.generic.remount || out.changes.is_empty(),
-            "append, prepend, add, mod and del change a live union: give them with remount"
+            "append, prepend, add, mod and del change a mounted union: use them with remount"
         );
-        ensure!(!(out.passthrough && out.writeback), "writeback and passthrough exclude each other (the kernel's rule): give one");
+        ensure!(!(out.passthrough && out.writeback), "writeback and passthrough exclude each other");
         Ok(out)
     }
 
@@ -150,7 +150,7 @@ impl Options {
             let mut list = branches(value)?;
             match (list.pop(), list.is_empty()) {
                 (Some(one), true) => Ok(one),
-                _ => bail!("option {name}:{value}: give one branch"),
+                _ => bail!("option {name}:{value}: specify exactly one branch"),
             }
         };
         match name {
@@ -158,18 +158,20 @@ impl Options {
             "append" => self.changes.push(Change::Append(one(value)?)),
             "prepend" => self.changes.push(Change::Add(0, one(value)?)),
             "add" | "ins" => {
-                let (at, branch) = value.split_once(':').with_context(|| format!("option {name}:{value}: not {name}:NUMBER:BRANCH"))?;
-                let at = at.parse().with_context(|| format!("option {name}:{value}: {at:?} is no position"))?;
+                let (at, branch) =
+                    value.split_once(':').with_context(|| format!("option {name}:{value}: expected {name}:NUMBER:BRANCH"))?;
+                let at = at.parse().with_context(|| format!("option {name}:{value}: {at:?} is not a position"))?;
                 self.changes.push(Change::Add(at, one(branch)?));
             }
             "mod" => {
                 let branch = one(value)?;
-                let permission = branch.permission.with_context(|| format!("option mod:{value}: give the new permission, mod:DIR=rw"))?;
+                let permission =
+                    branch.permission.with_context(|| format!("option mod:{value}: specify the new permission, as in mod:DIR=rw"))?;
                 self.changes.push(Change::Modify(branch.place, permission));
             }
             "del" => {
                 let branch = one(value)?;
-                ensure!(branch.permission.is_none(), "option del:{value}: no permission is wanted");
+                ensure!(branch.permission.is_none(), "option del:{value}: does not take a permission");
                 self.changes.push(Change::Delete(branch.place));
             }
             _ => return Ok(false),
@@ -197,7 +199,7 @@ impl Options {
             ("dirren", "" | "on") => u.dirren = true,
             ("nodirren", "") | ("dirren", "off") => u.dirren = false,
             ("plink" | "noplink" | "nolazy-cpup" | "volatile" | "sum" | "nosum" | "dirren" | "nodirren", _) => {
-                bail!("option {word}: no such value")
+                bail!("option {word}: invalid value")
             }
             _ => return Ok(false),
         }
@@ -207,7 +209,7 @@ impl Options {
 
 /// Bytes, with or without K, M, G or T.
 fn size(word: &str, value: &str) -> Result<u64> {
-    bytes(value).filter(|n| *n > 0).with_context(|| format!("option {word}: must be a size, as 512M or 4G"))
+    bytes(value).filter(|n| *n > 0).with_context(|| format!("option {word}: must be a size, such as 512M or 4G"))
 }
 
 /// The options that mean something here, to tell the nearest of a mistyped one.
@@ -300,11 +302,11 @@ const WITHOUT_EFFECT: [&str; 38] = [
 /// AUFS's options that would do something there, and what happens here instead.
 const NOTED: [(&str, &str); 7] = [
     ("shwh", "whiteouts stay hidden"),
-    ("diropq", "a new directory hides what lower branches have of its name, as with diropq=w"),
+    ("diropq", "a new directory is always opaque, as with diropq=w"),
     ("coo", "a file is copied up when it is changed"),
-    ("fhsm", "files stay in the branch that they are in"),
-    ("acsfs", "the branches' own permissions count as ever"),
-    ("refrof", "nothing has to be reopened"),
+    ("fhsm", "files are never moved between branches"),
+    ("acsfs", "the branches' own permissions always apply"),
+    ("refrof", "files never need to be reopened"),
     ("dlgt", "branches are accessed as root"),
 ];
 
@@ -318,10 +320,10 @@ const ATTRIBUTES: [&str; 11] = ["unpin", "coo_reg", "coo_all", "moo", "fhsm", "i
 fn branches(text: &str) -> Result<Vec<BranchSpec>> {
     let mut out = Vec::new();
     let mut words = cut(text, ':')?.into_iter().peekable();
-    ensure!(!text.is_empty(), "no branches are given");
+    ensure!(!text.is_empty(), "no branches given");
     while let Some(word) = words.next() {
         let (first, permission) = permission(word)?;
-        ensure!(!first.is_empty(), "branches {text}: one is empty");
+        ensure!(!first.is_empty(), "branches {text}: empty branch");
         if first.starts_with(['/', '.']) || Path::new(&first).is_dir() {
             out.push(BranchSpec { place: local(&first)?, permission });
             continue;
@@ -366,7 +368,7 @@ fn volume_place(host: &str, volume: &str, sub: &str) -> Result<Place> {
     let sub = Path::new(sub.trim_matches('/'));
     ensure!(
         sub.components().all(|c| matches!(c, Component::Normal(_))),
-        "branch {host}:{volume}/{}: a path without . and ..",
+        "branch {host}:{volume}/{}: the path must not contain . or ..",
         sub.display()
     );
     Ok(Place::Volume { server: with_port(host), volume: volume.to_owned(), sub: sub.to_owned() })
@@ -470,14 +472,14 @@ mod tests {
         for (bad, said) in [
             ("nonsense", "unknown option nonsense"),
             ("dirs=", "no branches"),
-            ("dirs=/no1::/no2", "one is empty"),
+            ("dirs=/no1::/no2", "empty branch"),
             ("dirs=nohost", "neither a directory nor HOST:VOLUME"),
             ("dirs=/no1=xx", "expected rw, ro or rr"),
             ("dirs=/no1=rw+wh", "expected rw, ro or rr"),
-            ("dirs=h:vol/../x", "without . and .."),
+            ("dirs=h:vol/../x", "must not contain . or .."),
             ("append:/no1", "with remount"),
-            ("remount,mod:/no1", "give the new permission"),
-            ("remount,add:x:/no1", "is no position"),
+            ("remount,mod:/no1", "specify the new permission"),
+            ("remount,add:x:/no1", "is not a position"),
             ("remount,del:/no1:/no2", "one branch"),
             ("create=mfsrr", "expected tdp"),
             ("cpup=best", "expected tdp, bup or bu"),
@@ -488,10 +490,10 @@ mod tests {
             ("lazy-cpup=0", "must be a size"),
             ("lazy-cpup", "must be a size"),
             ("lazy-cpup=99999999T", "must be a size"),
-            ("nolazy-cpup=1G", "no such value"),
+            ("nolazy-cpup=1G", "invalid value"),
             ("lazy-cpup=1G,layout=overlay", "exclude each other"),
             ("lazy-cpup=1G,volatile", "exclude each other"),
-            ("volatile=yes", "no such value"),
+            ("volatile=yes", "invalid value"),
         ] {
             let why = format!("{:#}", parse(bad).expect_err(bad));
             assert!(why.contains(said), "{bad}: {why}");
