@@ -22,25 +22,25 @@ enum Takes {
 /// A flag: its name, what it takes, and why it has no effect.
 struct Flag(&'static str, Takes, &'static str);
 
-const LOG: &str = "the log's segments are recycled, and checkpoints follow its size";
+const LOG: &str = "WAL segments are recycled, and checkpoints depend on the WAL's size";
 const STORE: &str = "it tunes bbolt, which is not used";
-const GRPC: &str = "its default is what is done";
+const GRPC: &str = "the default is always used";
 const V2: &str = "the v2 API is not served";
-const CHECKS: &str = "the log and the store check their own sums";
-const TRACE: &str = "there is no tracing";
-const OUTPUT: &str = "the log has one form";
-const DISCOVERY: &str = "each request to the discovery service has a connection of its own";
+const CHECKS: &str = "the WAL and the store always verify their checksums";
+const TRACE: &str = "tracing is not supported";
+const OUTPUT: &str = "there is only one log format";
+const DISCOVERY: &str = "each discovery request uses a new connection";
 
 /// See the module's text.
 const FLAGS: &[Flag] = &[
-    Flag("wal-dir", Takes::Text, "the log lies in the data directory"),
+    Flag("wal-dir", Takes::Text, "the WAL is kept in the data directory"),
     Flag("snapshot-count", Takes::Text, LOG),
     Flag("max-snapshots", Takes::Text, LOG),
     Flag("max-wals", Takes::Text, LOG),
     Flag("experimental-snapshot-catchup-entries", Takes::Text, LOG),
     Flag("snapshot-catchup-entries", Takes::Text, LOG),
-    Flag("initial-election-tick-advance", Takes::Bool, "elections need no ticks"),
-    Flag("experimental-wait-cluster-ready-timeout", Takes::Text, "clients are served from the first moment"),
+    Flag("initial-election-tick-advance", Takes::Bool, "elections do not use ticks"),
+    Flag("experimental-wait-cluster-ready-timeout", Takes::Text, "clients are served immediately"),
     Flag("backend-bbolt-freelist-type", Takes::Text, STORE),
     Flag("experimental-backend-bbolt-freelist-type", Takes::Text, STORE),
     Flag("backend-batch-interval", Takes::Text, STORE),
@@ -54,20 +54,20 @@ const FLAGS: &[Flag] = &[
     Flag("bootstrap-defrag-threshold-megabytes", Takes::Text, STORE),
     Flag("experimental-memory-mlock", Takes::Bool, STORE),
     Flag("memory-mlock", Takes::Bool, STORE),
-    Flag("experimental-stop-grpc-service-on-defrag", Takes::Bool, "defragmentation stops nothing"),
+    Flag("experimental-stop-grpc-service-on-defrag", Takes::Bool, "defragmentation does not block requests"),
     Flag("max-concurrent-streams", Takes::Text, GRPC),
-    Flag("grpc-keepalive-min-time", Takes::Text, "clients may ping as often as they like"),
+    Flag("grpc-keepalive-min-time", Takes::Text, "client pings are not rate-limited"),
     Flag("grpc-keepalive-interval", Takes::Text, GRPC),
     Flag("grpc-keepalive-timeout", Takes::Text, GRPC),
-    Flag("socket-reuse-port", Takes::Bool, "ports are not shared"),
-    Flag("socket-reuse-address", Takes::Bool, "addresses are always used again"),
-    Flag("raft-read-timeout", Takes::Text, "members speak a protocol of their own"),
-    Flag("raft-write-timeout", Takes::Text, "members speak a protocol of their own"),
-    Flag("experimental-set-member-localaddr", Takes::Bool, "the system chooses the address that connections come from"),
-    Flag("discovery-fallback", Takes::Text, "a server that no discovery service takes ends"),
+    Flag("socket-reuse-port", Takes::Bool, "SO_REUSEPORT is not used"),
+    Flag("socket-reuse-address", Takes::Bool, "SO_REUSEADDR is always set"),
+    Flag("raft-read-timeout", Takes::Text, "members use brickraft's own peer protocol"),
+    Flag("raft-write-timeout", Takes::Text, "members use brickraft's own peer protocol"),
+    Flag("experimental-set-member-localaddr", Takes::Bool, "the kernel chooses the source address"),
+    Flag("discovery-fallback", Takes::Text, "a server exits if discovery fails"),
     Flag("discovery-proxy", Takes::Only(&[""]), "not supported yet"),
     Flag("discovery-srv", Takes::Only(&[""]), "not supported yet"),
-    Flag("discovery-srv-name", Takes::Text, "it belongs to --discovery-srv"),
+    Flag("discovery-srv-name", Takes::Text, "it applies only to --discovery-srv"),
     Flag("discovery-user", Takes::Only(&[""]), "not supported yet"),
     Flag("discovery-password", Takes::Only(&[""]), "not supported yet"),
     Flag("discovery-keepalive-timeout", Takes::Text, DISCOVERY),
@@ -83,15 +83,15 @@ const FLAGS: &[Flag] = &[
     Flag("proxy-dial-timeout", Takes::Text, V2),
     Flag("proxy-write-timeout", Takes::Text, V2),
     Flag("proxy-read-timeout", Takes::Text, V2),
-    Flag("client-cert-file", Takes::Text, "nothing connects to clients"),
-    Flag("client-key-file", Takes::Text, "nothing connects to clients"),
-    Flag("experimental-peer-skip-client-san-verification", Takes::Bool, "a member's certificate is not held against its address"),
-    Flag("peer-skip-client-san-verification", Takes::Bool, "a member's certificate is not held against its address"),
-    Flag("enable-pprof", Takes::Bool, "there are no Go profiles; use perf(1)"),
-    Flag("metrics", Takes::Text, "all metrics are always there"),
-    Flag("logger", Takes::Text, "there is one logger"),
+    Flag("client-cert-file", Takes::Text, "the server makes no connections to clients"),
+    Flag("client-key-file", Takes::Text, "the server makes no connections to clients"),
+    Flag("experimental-peer-skip-client-san-verification", Takes::Bool, "peer certificates are not checked against the peer's address"),
+    Flag("peer-skip-client-san-verification", Takes::Bool, "peer certificates are not checked against the peer's address"),
+    Flag("enable-pprof", Takes::Bool, "Go profiles are not available; use perf(1)"),
+    Flag("metrics", Takes::Text, "all metrics are always exported"),
+    Flag("logger", Takes::Text, "there is only one logger"),
     Flag("log-format", Takes::Text, OUTPUT),
-    Flag("disable-log-sampling", Takes::Bool, "every line is logged"),
+    Flag("disable-log-sampling", Takes::Bool, "log lines are not sampled"),
     Flag("debug", Takes::Bool, "use --log-level=debug"),
     Flag("log-package-levels", Takes::Text, "use BRICKRAFT_LOG"),
     Flag("experimental-enable-distributed-tracing", Takes::Bool, TRACE),
@@ -112,14 +112,14 @@ const FLAGS: &[Flag] = &[
     Flag("compact-hash-check-time", Takes::Text, CHECKS),
     Flag("experimental-enable-lease-checkpoint", Takes::Bool, "lease checkpoints are always on"),
     Flag("experimental-enable-lease-checkpoint-persist", Takes::Bool, "lease checkpoints are always on"),
-    Flag("experimental-downgrade-check-time", Takes::Text, "members do not downgrade each other"),
-    Flag("downgrade-check-time", Takes::Text, "members do not downgrade each other"),
+    Flag("experimental-downgrade-check-time", Takes::Text, "downgrades are not supported"),
+    Flag("downgrade-check-time", Takes::Text, "downgrades are not supported"),
     Flag("experimental-warning-apply-duration", Takes::Text, "slow requests are not logged"),
     Flag("warning-apply-duration", Takes::Text, "slow requests are not logged"),
     Flag("experimental-warning-unary-request-duration", Takes::Text, "slow requests are not logged"),
     Flag("warning-unary-request-duration", Takes::Text, "slow requests are not logged"),
     Flag("feature-gates", Takes::Text, "there are none"),
-    Flag("unsafe-no-fsync", Takes::Bool, "what is acknowledged is on disk"),
+    Flag("unsafe-no-fsync", Takes::Bool, "acknowledged writes are always synced to disk"),
 ];
 
 /// The flags of this table that were given.

@@ -115,7 +115,7 @@ async fn open(
     let store = Store::open(&dir.join(join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
     let store = Arc::new(store);
     let io =
-        BackgroundIo::open(&dir.join(join::LOG)).with_context(|| format!("open the log's directory {}", dir.join(join::LOG).display()))?;
+        BackgroundIo::open(&dir.join(join::LOG)).with_context(|| format!("open the WAL directory {}", dir.join(join::LOG).display()))?;
     let member_config = MemberConfig {
         id,
         cluster_id,
@@ -210,8 +210,8 @@ async fn plan(config: &ServerConfig, tls: Option<&PeerTls>) -> Result<Plan> {
         Some(_) => Identity::give_up(&dir)?,
         None => ensure!(
             !join::is_member(&config.data_dir),
-            "{} holds a log and a store, but the file that says whose they are, identity, is not there: bring it back, or remove this member's \
-             data and rebuild it from its peers",
+            "{} holds a log and a store, but its identity file is missing: restore that file, or remove this member's data and \
+             rebuild it from its peers",
             dir.display()
         ),
     }
@@ -278,7 +278,7 @@ fn joined(config: &ServerConfig, file: &JoinFile) -> Result<Plan> {
             if found.is_some() {
                 // The cluster of one that this server was before it was probed.
                 let aside = data_dir::put_aside(&dir)?;
-                tracing::info!("what this server was before it joined is put aside as {}, and needed no more", aside.display());
+                tracing::info!("the data from before this server joined was moved to {} and can be deleted", aside.display());
                 data_dir::make_private(&dir).with_context(|| format!("create {}", dir.display()))?;
             }
             identity.claim(&dir)?;
@@ -376,7 +376,7 @@ async fn bind(config: &ServerConfig) -> Result<(Vec<PeerPort>, Vec<Port>)> {
 
 /// A host name may have several addresses; as etcd does, an IPv4 one is taken where there is one.
 async fn bind_tcp(address: &str) -> Result<TcpListener> {
-    let mut found: Vec<_> = tokio::net::lookup_host(address).await.with_context(|| format!("look up {address}"))?.collect();
+    let mut found: Vec<_> = tokio::net::lookup_host(address).await.with_context(|| format!("resolve {address}"))?.collect();
     found.sort_by_key(std::net::SocketAddr::is_ipv6);
     let first = *found.first().with_context(|| format!("{address} has no address"))?;
     Ok(TcpListener::bind(first).await?)

@@ -17,7 +17,7 @@ pub(in crate::node) async fn survey_etcd(handle: &MemberHandle, tls: Option<&Pee
             let told = if known.local { Ok((leader.is_some(), stalled)) } else { health(&known.peer_urls, cluster_id, tls).await };
             let answers = told.is_ok();
             let disk_stalled = matches!(told, Ok((_, true)));
-            let why = told.map_or_else(Some, |(is_led, _)| (!is_led).then(|| "it knows no leader".to_owned()));
+            let why = told.map_or_else(Some, |(is_led, _)| (!is_led).then(|| "it has no leader".to_owned()));
             Server { address: known.peer_urls.join(", "), leader: leader == Some(id), answers, why, disk_stalled, ..known }
         });
     }
@@ -28,11 +28,11 @@ pub(in crate::node) async fn survey_etcd(handle: &MemberHandle, tls: Option<&Pee
 
 /// Whether the member there knows a leader and whether its disk has stalled, or why it does not tell.
 async fn health(urls: &[String], cluster_id: u64, tls: Option<PeerTls>) -> Result<(bool, bool), String> {
-    let address = peer_address(urls).ok_or("it has not told its address yet")?;
+    let address = peer_address(urls).ok_or("it has not registered its address yet")?;
     match tokio::time::timeout(OTHERS, ask_health(&address, tls.as_ref())).await {
         Ok(Ok((answer, health))) if answer.cluster_id == cluster_id => Ok((answer.has_leader, health.disk_stalled)),
-        Ok(Ok(_)) => Err("a member of another cluster is there".into()),
+        Ok(Ok(_)) => Err("that address belongs to a member of another cluster".into()),
         Ok(Err(e)) => Err(plain(&e.to_string())),
-        Err(_) => Err(format!("not within {} ms", OTHERS.as_millis())),
+        Err(_) => Err(format!("timed out after {} ms", OTHERS.as_millis())),
     }
 }

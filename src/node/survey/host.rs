@@ -114,7 +114,7 @@ fn disk(path: PathBuf) -> impl Future<Output = Disk> {
         match found {
             Some(Ok(room)) => Disk { path, room: Some(room), why: None },
             Some(Err(why)) => Disk { path, room: None, why: Some(why) },
-            None => Disk { path, room: None, why: Some(format!("its disk has not answered for {} ms", DISK.as_millis())) },
+            None => Disk { path, room: None, why: Some(format!("its disk has not responded for {} ms", DISK.as_millis())) },
         }
     }
 }
