@@ -49,8 +49,9 @@ fn figures_tell_what_two_mounts_did() {
         scope.spawn(|| write(&first.join("dir/first"), BLOCKS, BLOCK));
         scope.spawn(|| write(&second.join("second"), BLOCKS, BLOCK));
     });
-    assert_eq!(fs::read(second.join("dir/first")).expect("read").len(), BLOCKS * BLOCK);
     assert_eq!(fs::read(second.join("none")).expect_err("nothing is there").kind(), std::io::ErrorKind::NotFound);
+    // Last, since metrics are published once a second: a page that counts it counts everything.
+    assert_eq!(fs::read(second.join("dir/first")).expect("read").len(), BLOCKS * BLOCK);
 
     let (primary, other) = if lab.primary() == 0 { (h1, h2) } else { (h2, h1) };
     metrics(primary, other, WRITTEN);
@@ -73,11 +74,11 @@ fn metrics(primary: &Host, other: &Host, written: f64) {
     wait_for("all that was written is told", TOLD, || {
         let (here, there) = (page(primary), figure(&page(other), WRITTEN, &[its, replica]));
         let has_room = figure(&here, "brickraft_brick_size_bytes", &[own]).is_some();
-        (has_room && there == Some(written) && figure(&here, WRITTEN, &[own, mount]) == there).then_some(())
+        let has_read = figure(&here, "brickraft_brick_read_bytes_total", &[own]) >= Some(written / 2.0);
+        (has_room && has_read && there == Some(written) && figure(&here, WRITTEN, &[own, mount]) == there).then_some(())
     });
     let (here, there) = (page(primary), page(other));
     assert_eq!(figure(&there, WRITTEN, &[its, mount]), Some(0.0), "mounts write to the primary alone");
-    assert!(figure(&here, "brickraft_brick_read_bytes_total", &[own]) >= Some(written / 2.0), "{here}");
     let calls = |page, operation, from| {
         figure(page, "brickraft_brick_operation_duration_seconds_count", &[("volume", "rep"), ("operation", operation), from])
     };
