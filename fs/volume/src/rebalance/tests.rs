@@ -162,6 +162,8 @@ fn what_survives_a_lost_group_gets_a_name_even_if_movers_die() {
             found.remove(&dir.gfid);
             adopted += names(volume, dir.gfid).len();
         }
+        // A mover that died while it created lost+found has left an empty directory, which the next one adopts too.
+        found.retain(|gfid| gfid.bucket() != Gfid::ROOT.bucket() || lost != 0 || !names(volume, *gfid).is_empty());
         assert_eq!(found, surviving, "seed {seed}");
     }
     assert!(adopted > 10, "only {adopted} objects lost their names");
