@@ -73,7 +73,10 @@ impl<S: Disk> ReplicaCore<S> {
         // It is the other brick that says what is to be here.
         let _ = self.store.heal_swept(false);
         let result: HealResult = match postcard::from_bytes::<HealCall>(payload) {
-            Ok(call) => crate::heal::execute(&mut self.store, &call),
+            Ok(call) => {
+                self.forget_undone(&call);
+                crate::heal::execute(&mut self.store, &call)
+            }
             Err(_) => Err(Errno::EINVAL),
         };
         let answer = Bytes::from(postcard::to_allocvec(&result).unwrap_or_default());

@@ -4,6 +4,7 @@ use super::flight::written;
 use super::order::{Mode::Exclusive, Ticket};
 use super::types::{BrickId, PeerMsg, RepOp};
 use super::{DataTask, Disk, ReplicaCore, Role, Task};
+use crate::heal::HealCall;
 use crate::store::{BucketSet, DataDone, DataOp, OpCtx};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
 use bytes::Bytes;
@@ -39,6 +40,8 @@ pub(super) struct Secondary {
     pub running: BTreeMap<u64, Received>,
     /// Ops of this and of earlier primaries that are not known to be on all bricks, and what they touch.
     pub recent: BTreeMap<u64, Vec<Gfid>>,
+    /// Session and op number of the incomplete ops whose success is in the reply table.
+    pub remembered: BTreeMap<u64, (u64, u64)>,
     /// Queries that wait for an op.
     pub queries: Vec<(BrickId, u64, u64, Fop)>,
     /// A checkpoint under way: its mark, and what is touched meanwhile.
@@ -85,6 +88,7 @@ impl<S: Disk> ReplicaCore<S> {
 
     pub(super) fn on_complete(&mut self, complete: u64) {
         self.s.recent = self.s.recent.split_off(&(complete + 1));
+        self.s.remembered = self.s.remembered.split_off(&(complete + 1));
         // One epoch's worth of patience: a lost acknowledgement is asked for while the op is not complete.
         self.s.outcomes = self.s.outcomes.split_off(&(complete + 1));
     }
@@ -155,6 +159,7 @@ impl<S: Disk> ReplicaCore<S> {
             && !is_sync(&r.rep)
         {
             self.sessions.remember(r.session, r.op, Ok(reply.clone()));
+            self.s.remembered.insert(r.seq, (r.session, r.op));
         }
         if self.role != Role::Secondary {
             return;
@@ -162,6 +167,24 @@ impl<S: Disk> ReplicaCore<S> {
         let result = result.map(|_| ());
         self.s.outcomes.insert(r.seq, result);
         self.send(self.group.primary, PeerMsg::Ack { epoch: self.group.epoch, seq: r.seq, result });
+    }
+
+    /// The primary repairs a file to undo an op that failed elsewhere. If this brick took over with the op's success in its reply
+    /// table, it would report a change that is not there.
+    pub(super) fn forget_undone(&mut self, call: &HealCall) {
+        match call {
+            HealCall::Batch(calls) => calls.iter().for_each(|call| self.forget_undone(call)),
+            HealCall::Write { gfid, .. }
+            | HealCall::Truncate { gfid, .. }
+            | HealCall::SetXattr { gfid, .. }
+            | HealCall::Reserve { gfid, .. } => {
+                let undone = self.s.recent.iter().filter(|(_, touches)| touches.contains(gfid));
+                for (session, op) in undone.filter_map(|(seq, _)| self.s.remembered.remove(seq)) {
+                    self.sessions.forget(session, op);
+                }
+            }
+            _ => {}
+        }
     }
 
     pub(super) fn on_query(&mut self, from: BrickId, id: u64, after: u64, fop: Fop) {
@@ -202,6 +225,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
         self.s.next = None;
         self.s.outcomes.clear();
+        self.s.remembered.clear();
         self.s.queries.clear();
         self.s.keep = None;
         self.s.asked = false;

@@ -153,6 +153,11 @@ impl Sessions {
         }
     }
 
+    /// The op was undone, so a retry must carry it out again.
+    pub fn forget(&mut self, session: u64, op: u64) {
+        self.session(session).replies.remove(&op);
+    }
+
     /// The reply table, to be taken over by another brick.
     pub fn table(&self) -> ReplyTable {
         let seen = self.sessions.iter().filter(|(_, s)| s.seen || !s.replies.is_empty());
