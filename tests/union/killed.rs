@@ -134,9 +134,12 @@ fn what_was_under_way_when_it_was_killed_is_done_or_not_begun() {
         stack.mount();
         let mnt = stack.mnt();
         let pid = stack.says("pid");
+        // The time runs from the end of one change of each kind, however slow the machine is.
+        let (started, start) = std::sync::mpsc::channel();
         let killer = std::thread::spawn({
             let pid = pid.clone();
             move || {
+                let _ = start.iter().nth(KINDS.len() - 1);
                 std::thread::sleep(Duration::from_micros(7_000 + trial * trial * 1_300));
                 run(&mut command(["kill", "-KILL", &pid]));
             }
@@ -146,10 +149,12 @@ fn what_was_under_way_when_it_was_killed_is_done_or_not_begun() {
             let path = mnt.join(format!("{}{}", KINDS[kind].name, done[kind]));
             alive = (KINDS[kind].change)(&path).is_ok();
             if alive {
+                let _ = started.send(());
                 done[kind] += 1;
                 kind = (kind + 1) % KINDS.len();
             }
         }
+        drop(started);
         killer.join().expect("kill");
         wait_for("its end", Duration::from_secs(10), || (!Path::new(&format!("/proc/{pid}")).exists()).then_some(()));
         output(command(["umount", "-l"]).arg(&mnt));
