@@ -140,7 +140,7 @@ impl Admin {
             Ask::BrickPrepare { volume, brick, path, force } => brick_prepare(&volume, brick, &path, force),
             Ask::BrickRelease { volume, brick, path } => brick_release(&volume, brick, &path).await,
             Ask::BrickTake { volume, brick, only, path, force } => self.brick_take(&volume, brick, only, &path, force).await,
-            Ask::BrickExamine { path } => value(super::recover::brick_examine(&path).await?),
+            Ask::BrickExamine { path } => value(self.brick_examine(&path).await?),
             Ask::BrickDiscard { brick, epoch } => value(self.brick_discard(brick, epoch).await?),
             Ask::BrickLeave { brick } => value(self.bricks.step_down(brick).await),
             Ask::BrickAdmin { brick, request } => {

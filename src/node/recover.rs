@@ -9,7 +9,7 @@ use crate::recovery::{Action, Examined, Found, Recovery, Report, plan};
 use crate::survey::{look, plain};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_engine::types::NodeId;
-use brickraft_fs::replica::BrickId;
+use brickraft_fs::replica::{BrickId, Conflict};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -159,6 +159,16 @@ impl Admin {
         self.cluster.commit(&expect, changes).await
     }
 
+    /// A server's part: reads what a directory says about itself, without waiting for a hung disk on this thread.
+    pub(super) async fn brick_examine(&self, path: &str) -> Result<Examined> {
+        check_brick_path(path)?;
+        let path = PathBuf::from(path);
+        let examined = tokio::task::spawn_blocking(move || look(&path, DISK, Examined::read)).await?;
+        let disk = examined.with_context(|| format!("its disk has not answered for {} s", DISK.as_secs()))??;
+        let conflict = self.bricks.with_core(disk.brick, |core, _, _| core.conflict()).flatten();
+        Ok(Examined { outdated: conflict == Some(Conflict::Outdated), ..disk })
+    }
+
     /// A server's part: lets a brick that is out of sync in `epoch` give up the changes that only it has.
     pub(super) async fn brick_discard(&self, brick: BrickId, epoch: u64) -> Result<()> {
         let asked = Instant::now();
@@ -171,12 +181,4 @@ impl Admin {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-}
-
-/// A server's part: reads what a directory says about itself, without waiting for a hung disk on this thread.
-pub(super) async fn brick_examine(path: &str) -> Result<Examined> {
-    check_brick_path(path)?;
-    let path = PathBuf::from(path);
-    let examined = tokio::task::spawn_blocking(move || look(&path, DISK, Examined::read)).await?;
-    examined.with_context(|| format!("its disk has not answered for {} s", DISK.as_secs()))?
 }

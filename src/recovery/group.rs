@@ -56,7 +56,7 @@ impl<'a> Group<'a> {
         let members = self.members_with(source.disk);
         let of_members = self.candidates.iter().filter(|c| members.contains(&c.disk.brick));
         let overwritten: Vec<_> = of_members.filter(|c| !source.disk.history.covers(&c.disk.history)).copied().collect();
-        let complete = self.is_complete(source.disk);
+        let complete = self.is_complete(source.disk) && !source.disk.outdated;
         let config = (!complete || !overwritten.is_empty()).then(|| self.promote(source.disk, &members, &overwritten));
         Some(Decision { source, members, config, complete, overwritten })
     }

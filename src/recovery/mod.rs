@@ -42,6 +42,8 @@ pub struct Examined {
     pub gate: Option<String>,
     /// The volume has or had several replica groups.
     pub distributed: bool,
+    /// It is running, and has stopped serving because another brick reported newer data.
+    pub outdated: bool,
 }
 
 impl Examined {
@@ -62,6 +64,7 @@ impl Examined {
             label: Label::read(path),
             gate: brick.gate().map(|gate| gate.to_string()),
             distributed: !matches!(crate::export::Share::read(path), Ok(None)),
+            outdated: false,
         })
     }
 

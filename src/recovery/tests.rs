@@ -83,6 +83,13 @@ fn right_records_are_left_alone_even_if_a_brick_is_away() {
 }
 
 #[test]
+fn an_outdated_copy_can_be_promoted_when_the_newer_one_is_lost() {
+    let view = store(&[&[1, 2]]);
+    let recovery = plan("v", &view, &[with(disk(1, &view, 5, &[(1, 9)]), |disk| disk.outdated = true), unreachable(2)]).expect("a plan");
+    assert!(recovery.configs[&0].epoch == 6 && recovery.report.losses.len() == 1, "{recovery:?}");
+}
+
+#[test]
 fn the_newest_copy_wins_whatever_the_store_says() {
     let (view, none) = (store(&[&[1, 2]]), ClusterView::default());
     let found = [disk(1, &view, 5, &[(1, 9)]), disk(2, &view, 8, &[(1, 9), (2, 3)])];

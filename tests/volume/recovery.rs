@@ -261,6 +261,10 @@ fn an_old_copy_never_overwrites_a_newer_one() {
     site.restore_old_brick("second");
     site.start(1);
     site.says("cannot be used until it is recovered");
+    site.kill(&[1]);
+    site.refused("brickraft volume recover rep", "DATA LOSS: if h2:/srv/brick kept serving");
+    site.start(1);
+    site.says("h2:/srv/brick has newer data");
     assert!(!site.follow("A brick restored from a backup").contains("DATA LOSS"));
     site.has("first second");
 
