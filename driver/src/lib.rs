@@ -10,7 +10,10 @@
 //! Code that runs under a driver must also avoid the two other sources of randomness: `tokio::select!` without `biased`, and the
 //! iteration order of a hash map with random keys.
 
+pub mod collections;
+pub mod sync;
 pub mod task;
+pub mod thread;
 
 use rand::distr::{Distribution, StandardUniform};
 use rand::rngs::SmallRng;
