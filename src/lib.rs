@@ -3,17 +3,10 @@
 #[macro_use]
 mod say;
 
-mod address;
 pub mod cli;
-pub mod client;
 pub mod dev;
-mod export;
-pub mod management;
 pub mod node;
-pub mod profile;
-mod prometheus;
-pub mod records;
-pub mod recovery;
 pub mod signals;
-pub mod speaker;
-pub mod survey;
+
+use brickraft_management::{address, export, prometheus};
+pub use brickraft_management::{client, profile, protocol as management, records, recovery, speaker, survey};

@@ -8,7 +8,7 @@ use super::join::{self, JoinFile};
 use super::keys::Keys;
 use super::removal;
 use super::tls::{self, Stamp};
-use super::url::Url;
+use super::url::{Url, peer_address};
 use super::web::{self, Asking, Surveyor};
 use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_engine::io::background::BackgroundIo;
@@ -20,7 +20,7 @@ use brickraft_engine::member::{Clock, MemberConfig, MemberCore, MemberHandle, Me
 use brickraft_engine::raft::{Membership, Role};
 use brickraft_engine::types::NodeId;
 use brickraft_net::etcd::{Access, Limits, Metrics, Port, Settings};
-use brickraft_net::peers::{self, Addresses, PeerAddress, PeerPort, PeerTls, Tls, Who};
+use brickraft_net::peers::{self, Addresses, PeerPort, PeerTls, Tls, Who};
 use brickraft_net::stream::Listener;
 use brickraft_net::tls::Acceptor;
 use brickraft_net::traffic::Traffic;
@@ -304,12 +304,6 @@ fn lone(config: &ServerConfig) -> InitialMember {
 
 fn info(config: &ServerConfig, member: &InitialMember) -> brickraft_engine::raft::MemberInfo {
     brickraft_engine::raft::MemberInfo { name: config.name.clone(), peer_urls: member.peer_urls.clone(), client_urls: Vec::new() }
-}
-
-/// The first URL that a member can be reached by.
-pub(super) fn peer_address(urls: &[String]) -> Option<PeerAddress> {
-    let usable = urls.iter().filter_map(|u| u.parse::<Url>().ok()).find(|u| !u.scheme.is_unix())?;
-    Some(PeerAddress { tls: usable.scheme.is_tls(), address: usable.address })
 }
 
 fn addresses(membership: &Membership) -> Addresses {

@@ -1,90 +1,15 @@
-//! A server: a member of the coordination store on one thread, the bricks and the management port on another.
-//!
-//! # How a server joins
-//!
-//! - **`peer probe HOST`**: the prober asks HOST who it is (`Ask::Whoami`), adds a learner with a fresh id to the
-//!   membership, tells HOST (`Ask::Join`), and promotes it once it has caught up. HOST must be a lone server that holds
-//!   nothing. It writes `join.json`, and starts the process anew (exec) as that member. A lone server does not know its own
-//!   address until the first probe shows it. The learner is added without an address, which the members learn once HOST has
-//!   started anew.
-//! - **etcd's recipe**: after `member add`, a server with `--initial-cluster-state existing` asks the members that
-//!   `--initial-cluster` names for the membership (a preface of its own on the peer port). It finds itself by its peer
-//!   URLs, writes `join.json`, and goes on as a probed one.
-//!
-//! A member that was removed while it was down is told by nobody, since nobody lets it in. So without a leader for 3 s it
-//! asks the question of etcd's recipe, and believes an answer only from who has applied at least what it has itself. It
-//! notes the removal, so that it does not start again.
-//!
-//! Greetings and that answer also say whether the member is `etcd` or `brickraft server` (`Kind` in `net/src/peers.rs`).
-//! The bricks' keeper and controller run in the server that leads, so the two kinds must not mix, and do not let each other
-//! in. One that has had no leader since its start ends when it hears that the others have one. So the odd one ends,
-//! whichever kind it is, and never one of those that work.
-//!
-//! # Failure of a server, and who decides
-//!
-//! - *Process dead* (its port refuses the connection): bricks of the same group see it at once. Any in-sync one proposes
-//!   the configuration without it, naming the dead incarnation. No lease is waited for.
-//! - *Host gone or cut off*: its node lease runs out, 0.9 s after the last renewal that was *sent*, plus 0.15 s on the
-//!   leader's clock. The controller at the Raft leader then takes its bricks out. A new leader counts from the start of its
-//!   own term. The primary also takes out a secondary that does not answer for a second.
-//! - *Clients* ask all servers at once for the volume's view when an answer takes longer than 0.6 s, and every 0.2 s from
-//!   then on. They send the operation again, with its number, to whoever is primary now.
-//!
-//! Management (`src/management.rs`) is JSON over the frames that all our protocols use: one question, one answer. The
-//! command line, mounts and servers use it.
+//! A server process: its threads and sockets around the member of the coordination store, management and the bricks.
 
-mod access;
-mod admin;
-mod atime;
-mod authority;
-pub mod bricks;
-mod clients;
-pub mod cluster;
 mod compactor;
-pub mod config;
-pub(crate) mod data_dir;
-mod desk;
-mod detail;
-mod direct;
 mod discovery;
-mod failover;
-mod figures;
-mod groups;
-mod guests;
-mod health;
-mod homes;
-pub(crate) mod join;
-pub mod keeper;
-mod keyed;
-pub(crate) mod keys;
-mod leases;
-mod lookup;
 mod member;
-mod mover;
-mod names;
-mod notices;
-mod options;
-mod peers;
-mod port;
 mod process;
-mod profile;
-mod recover;
-mod redact;
 mod removal;
-mod replace;
-pub mod restore;
-mod scrub;
-mod secure;
-mod shares;
-mod sole;
-mod splice;
-mod squash;
-mod successor;
-mod survey;
-pub mod tls;
-pub mod url;
-mod volumes;
 mod web;
+
+use brickraft_management::node::{admin, figures, keys, lookup, mover, port, redact, survey};
+pub use brickraft_management::node::{bricks, cluster, config, keeper, restore, tls, url};
+pub(crate) use brickraft_management::node::{data_dir, join};
 
 pub use config::ServerConfig;
 pub use removal::Removed;

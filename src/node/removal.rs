@@ -2,7 +2,7 @@
 //! start again; one of `etcd` among those of `brickraft server`, or the other way round, says so and ends.
 
 use super::join::member_dir;
-use super::member::peer_address;
+use super::url::peer_address;
 use anyhow::{Context, Result};
 use brickraft_engine::member::{MemberHandle, MemberStatus};
 use brickraft_engine::types::Index;

@@ -27,7 +27,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 fn sources() -> Vec<PathBuf> {
-    ["engine", "net", "fs", "src", "tests", "xtask"].iter().flat_map(|dir| files(&root().join(dir), "rs")).collect()
+    ["driver", "engine", "net", "fs", "management", "src", "tests", "xtask"].iter().flat_map(|dir| files(&root().join(dir), "rs")).collect()
 }
 
 #[test]

@@ -1,0 +1,145 @@
+//! The client of a volume on TCP.
+
+use crate::node::config::is_wildcard;
+use crate::protocol::{Ask, AskError, VolumeView, ask_as};
+use crate::speaker::{Credential, Speaker, connector};
+use brickraft_net::client::Connection;
+use brickraft_net::frame::Preface;
+use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello};
+use brickraft_volume::network::{self, Network, Unanswered};
+use brickraft_volume::{ClientOptions, OpenError, VolumeClient};
+use bytes::Bytes;
+use serde::Serialize;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a server may take to answer a new mount.
+const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Learns of `volume` from one of `servers` (`host:port`). With a credential all goes over TLS.
+///
+/// # Errors
+/// No server answers, or there is no such volume, or it is not started. The error lists each server with its reason.
+pub fn open(servers: &[String], volume: &str, options: ClientOptions, credential: Option<Credential>) -> Result<VolumeClient, OpenError> {
+    let speaker = credential.map_or(Speaker::Anybody, Speaker::With);
+    let mut servers = servers.to_vec();
+    let first = first_to_serve(&Arc::new(Tcp(speaker.clone())), &servers, volume)?;
+    servers.rotate_left(first);
+    VolumeClient::open(network(speaker), &servers, volume, options)
+}
+
+/// The index of the first of `servers` that serves `volume`. All are asked at once, so that their timeouts do not add up.
+fn first_to_serve(network: &Arc<Tcp>, servers: &[String], volume: &str) -> Result<usize, Unanswered> {
+    let ask = |server: &String| {
+        let (network, server, volume) = (Arc::clone(network), server.clone(), volume.to_owned());
+        std::thread::spawn(move || network.view(&server, &volume, ASK_TIMEOUT))
+    };
+    let asked: Vec<_> = servers.iter().map(ask).collect();
+    let mut failures = Vec::new();
+    for (index, answer) in asked.into_iter().enumerate() {
+        match answer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+            Ok(_) => return Ok(index),
+            Err(e) => failures.push(e),
+        }
+    }
+    Err(summary(servers, &failures, volume))
+}
+
+/// One error for the `failures` of all `servers`.
+fn summary(servers: &[String], failures: &[Unanswered], volume: &str) -> Unanswered {
+    let reason = |(server, failure): (&String, &Unanswered)| {
+        let why = failure.to_string();
+        if why.starts_with(server) { why } else { format!("{server}: {why}") }
+    };
+    let reasons = servers.iter().zip(failures).map(reason).collect::<Vec<_>>().join("; ");
+    let refusals: Vec<String> = failures.iter().filter(|e| matches!(e, Unanswered::Refused(_))).map(ToString::to_string).collect();
+    match refusals.first() {
+        None => Unanswered::Unreachable(format!("no server of volume {volume} answers: {reasons} (is `brickraft server` running there?)")),
+        Some(why) if refusals.len() == servers.len() && refusals.iter().all(|other| other == why) => Unanswered::Refused(why.clone()),
+        Some(_) => Unanswered::Refused(format!("no server provides volume {volume}: {reasons}")),
+    }
+}
+
+/// The servers of a volume, as `speaker` reaches them.
+pub(crate) fn network(speaker: Speaker) -> Box<dyn Network> {
+    Box::new(Tcp(speaker))
+}
+
+#[derive(Debug)]
+struct Tcp(Speaker);
+
+impl Tcp {
+    fn open(&self, address: &str, preface: Preface, hello: &impl Serialize, timeout: Duration) -> io::Result<Stream> {
+        let hello = postcard::to_allocvec(hello).expect("plain data");
+        let connection = match &self.0 {
+            Speaker::With(credential) => credential.connect(address, preface, &hello, timeout),
+            Speaker::Server(pool) => Connection::open_with(address, connector(pool).as_ref(), preface, &hello, timeout),
+            Speaker::Anybody | Speaker::User => Connection::open(address, preface, &hello, timeout),
+        };
+        connection.map(Stream)
+    }
+}
+
+impl Network for Tcp {
+    fn view(&self, server: &str, volume: &str, timeout: Duration) -> Result<VolumeView, Unanswered> {
+        let ask = Ask::VolumeView { name: volume.into(), features: FEATURES };
+        let mut view: VolumeView = ask_as(&self.0, server, &ask, timeout).map_err(|e| match e {
+            AskError::Refused(why) => Unanswered::Refused(why),
+            // Its own text recommends `--server`, which mounts do not have.
+            AskError::Unreachable { address, what } => Unanswered::Unreachable(format!("{address}: {what}")),
+            e => Unanswered::Unreachable(e.to_string()),
+        })?;
+        // A single server that listens on all addresses does not know which one its mounts use.
+        for address in view.bricks.values_mut().chain(&mut view.servers).filter(|address| is_wildcard(address)) {
+            server.clone_into(address);
+        }
+        Ok(view)
+    }
+
+    fn connect(&self, address: &str, hello: &ClientHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {
+        Ok(Box::new(self.open(address, Preface::Client, hello, timeout)?))
+    }
+
+    fn is_here(&self, address: &str) -> bool {
+        // The way to an address of one's own begins at that address. Nothing is sent.
+        let is_own = |to: SocketAddr| -> io::Result<bool> {
+            let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            socket.connect(to)?;
+            Ok(socket.local_addr()?.ip() == to.ip())
+        };
+        address.to_socket_addrs().is_ok_and(|mut all| all.any(|to| to.ip().is_loopback() || is_own(to).unwrap_or(false)))
+    }
+
+    fn connect_to_read(&self, address: &str, hello: &NoticeHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {
+        Ok(Box::new(self.open(address, Preface::Direct, hello, timeout)?))
+    }
+
+    fn notices(&self, address: &str, hello: &NoticeHello, timeout: Duration) -> io::Result<Box<dyn network::Notices>> {
+        Ok(Box::new(self.open(address, Preface::Notices, hello, timeout)?))
+    }
+}
+
+#[derive(Debug)]
+struct Stream(Connection);
+
+impl network::Connection for Stream {
+    fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)> {
+        self.0.call_into(head, into, go_on)
+    }
+
+    fn call(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
+        self.0.call(head, payload, go_on)
+    }
+}
+
+impl network::Notices for Stream {
+    fn next(&mut self, patience: Duration) -> io::Result<Bytes> {
+        self.0.listen(patience)
+    }
+
+    fn answer(&mut self, head: &[u8]) -> io::Result<()> {
+        self.0.heard(head)
+    }
+}

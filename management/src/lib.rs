@@ -1,0 +1,23 @@
+//! Cluster management: what a cluster should look like, and the next step towards it.
+//!
+//! | module | holds |
+//! |---|---|
+//! | [`records`] | servers, volumes, bricks and groups as the coordination store keeps them |
+//! | [`protocol`], [`speaker`], [`client`] | requests to a server's management port, and who sends them |
+//! | [`node`] | one server's part: its configuration, its answers to requests, its bricks, failover and rebalance |
+//! | [`survey`] | the facts and the verdict of `brickraft status` |
+//! | [`recovery`], [`export`] | rebuilding records from bricks, and copying files out of bricks |
+//!
+//! It knows neither FUSE nor the command line.
+
+pub mod address;
+pub mod client;
+pub mod export;
+pub mod node;
+pub mod profile;
+pub mod prometheus;
+pub mod protocol;
+pub mod records;
+pub mod recovery;
+pub mod speaker;
+pub mod survey;

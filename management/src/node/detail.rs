@@ -1,0 +1,92 @@
+//! `volume status NAME clients` and `detail`: who has a volume mounted, and what its bricks lie on.
+
+use super::admin::{Admin, PEER_ALIVE, PEER_ANSWER};
+use super::volumes::{exists, not_started};
+use crate::protocol::{Ask, BrickDetail, ClientStatus, DiskDetail};
+use crate::records::VolumeStatus;
+use anyhow::{Result, ensure};
+use brickraft_brick::replica::BrickId;
+use brickraft_brick::store::{file_system, locate};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::Path;
+use std::time::Duration;
+
+/// A disk that does not answer for so long is said to be stuck; less than [`PEER_ANSWER`].
+const DISK: Duration = Duration::from_secs(5);
+
+impl Admin {
+    /// The mounts of a volume, as far as its servers can be reached.
+    pub(super) async fn volume_clients(&self, name: &str) -> Result<Vec<ClientStatus>> {
+        let view = self.cluster.view();
+        let volume = exists(&view, name)?;
+        ensure!(volume.status == VolumeStatus::Started, not_started(name));
+        let mut sessions: BTreeMap<u64, ClientStatus> = BTreeMap::new();
+        for node in view.servers_of(volume.groups.iter().flatten().copied()) {
+            let ask = Ask::BrickClients { volume: name.to_owned() };
+            for client in self.ask_node::<Vec<ClientStatus>>(&view, node, ask, PEER_ALIVE).await.unwrap_or_default() {
+                // One that has just turned to another brick may be known to both.
+                match sessions.entry(client.session) {
+                    Entry::Vacant(new) => drop(new.insert(client)),
+                    Entry::Occupied(mut known) => known.get_mut().add(&client),
+                }
+            }
+        }
+        Ok(sessions.into_values().collect())
+    }
+
+    pub(super) async fn volume_detail(&self, name: Option<&str>) -> Result<Vec<BrickDetail>> {
+        let view = self.cluster.view();
+        let mut details = Vec::new();
+        for volume in Self::select(&view, name)? {
+            let mut known: BTreeMap<BrickId, BrickDetail> = BTreeMap::new();
+            let mut silent = BTreeMap::new();
+            for node in view.servers_of(volume.groups.iter().flatten().copied()) {
+                let ask = Ask::BrickDetail { volume: volume.name.clone() };
+                match self.ask_node::<Vec<BrickDetail>>(&view, node, ask, PEER_ANSWER).await {
+                    Ok(found) => known.extend(found.into_iter().map(|brick| (brick.id, brick))),
+                    Err(e) => drop(silent.insert(node, format!("{e:#}"))),
+                }
+            }
+            for brick in super::volumes::brick_names(&view, volume.groups.iter().flatten().copied()) {
+                let why = || view.bricks.get(&brick.id).and_then(|b| silent.get(&b.node)).cloned().unwrap_or_default();
+                let disk = known.remove(&brick.id).map_or_else(|| Err(why()), |found| found.disk);
+                details.push(BrickDetail { id: brick.id, name: brick.name, disk });
+            }
+        }
+        Ok(details)
+    }
+
+    /// What this server's bricks of a volume lie on.
+    pub(super) async fn brick_detail(&self, volume: &str) -> Vec<BrickDetail> {
+        let view = self.cluster.view();
+        let mut details = Vec::new();
+        for brick in view.bricks.values().filter(|b| b.node == self.node && b.volume == volume) {
+            let path = brick.path.clone();
+            // A disk that hangs must hold up no brick of the others.
+            let look = tokio::task::spawn_blocking(move || disk_of(Path::new(&path)));
+            let disk = match tokio::time::timeout(DISK, look).await {
+                Ok(Ok(disk)) => disk,
+                _ => Err(format!("its disk has not responded for {} s", DISK.as_secs())),
+            };
+            details.push(BrickDetail { id: brick.id, name: brick.to_string(), disk });
+        }
+        details
+    }
+}
+
+/// The file system that a directory lies on.
+pub(super) fn disk_of(path: &Path) -> Result<DiskDetail, String> {
+    let place = locate(path).map_err(|e| e.to_string())?;
+    let (file_system, device) = file_system(&place).map_err(|e| e.to_string())?;
+    let room = rustix::fs::statvfs(&place.path).map_err(|e| format!("{}: {e}", place.path.display()))?;
+    Ok(DiskDetail {
+        file_system,
+        device,
+        mount: place.mount,
+        free_bytes: room.f_bavail * room.f_frsize,
+        total_bytes: room.f_blocks * room.f_frsize,
+        free_inodes: room.f_favail,
+        total_inodes: room.f_files,
+    })
+}

@@ -1,0 +1,160 @@
+//! Looks at the bricks of a server once a second, and leaves a copy for whoever asks.
+//!
+//! Each thing is told by one server alone, so that sums over all of them are right: of a brick that is its own server, of a group, and of
+//! the volume as a whole, the one with the (first) group's primary.
+
+use super::counts::Counts;
+use super::disks::{Disks, Room};
+use super::hosts::{Host, Hosts, Passed};
+use crate::node::bricks::Bricks;
+use crate::records::{BrickRecord, ClusterView, VolumeStatus};
+use brickraft_brick::replica::{BrickId, GroupInfo};
+use brickraft_engine::types::NodeId;
+use brickraft_volume::rebalance::{Rebalance, RebalanceState};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::rc::{Rc, Weak};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Between two looks at the bricks.
+const LOOK: Duration = Duration::from_secs(1);
+/// Between two looks at their disks.
+const LOOK_AT_DISKS: Duration = Duration::from_secs(10);
+
+/// What one server tells.
+#[derive(Default)]
+pub(super) struct Look {
+    pub(super) own: Vec<Own>,
+    pub(super) members: Vec<Member>,
+    /// How many bricks each group of a started volume has, by volume and number.
+    pub(super) groups: BTreeMap<(String, usize), u64>,
+    /// How many of them are in sync, of those whose primary is here.
+    pub(super) in_sync: BTreeMap<(String, usize), u64>,
+    pub(super) moves: Vec<Move>,
+    /// Volume, host and session.
+    pub(super) mounts: BTreeSet<(String, IpAddr, u64)>,
+    pub(super) passed: BTreeMap<Host, Passed>,
+}
+
+/// A brick.
+pub(super) struct Name {
+    pub(super) volume: String,
+    /// `HOST:/DIR`.
+    pub(super) brick: String,
+}
+
+impl Name {
+    fn of(record: &BrickRecord) -> Self {
+        Self { volume: record.volume.clone(), brick: record.to_string() }
+    }
+}
+
+/// A brick of this server.
+pub(super) struct Own {
+    pub(super) name: Name,
+    /// `None`: it does not run, though it should.
+    pub(super) running: Option<Running>,
+}
+
+pub(super) struct Running {
+    pub(super) is_primary: bool,
+    pub(super) rotten: u64,
+    pub(super) leases: u64,
+    pub(super) room: Option<Room>,
+    pub(super) counts: Box<Counts>,
+}
+
+/// A brick of a group whose primary is here: nobody else knows this.
+pub(super) struct Member {
+    pub(super) name: Name,
+    pub(super) in_sync: bool,
+    /// Objects that are to be healed.
+    pub(super) entries: u64,
+}
+
+/// How far the last rebalance of a volume is.
+pub(super) struct Move {
+    pub(super) volume: String,
+    pub(super) is_running: bool,
+    pub(super) rebalance: Rebalance,
+}
+
+fn look(bricks: &Bricks, disks: &Disks, hosts: &mut Hosts) -> Look {
+    let view = bricks.view();
+    let mounts = bricks.guests().mounts();
+    let passed = hosts.look(&mounts, |session| bricks.shares().account(session));
+    let mut look = Look { mounts, passed, ..Look::default() };
+    // Every server reports every group, so that an alert can fire for a group whose own servers are all down.
+    for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
+        look.groups.extend(volume.group_numbers().map(|group| ((volume.name.clone(), group), volume.groups[group].len() as u64)));
+    }
+    for (id, status) in bricks.status() {
+        let Some(record) = view.bricks.get(&id) else { continue };
+        let info = status.ok().and_then(|_| bricks.with_core(id, |core, _, _| core.info()));
+        let running = info.as_ref().and_then(|info| {
+            Some(Running {
+                is_primary: info.role == "primary",
+                rotten: info.rotten,
+                leases: bricks.leases().lent(id) as u64,
+                room: disks.room(id),
+                counts: bricks.with_meter(id, |meter, _| Box::new(meter.counts.clone()))?,
+            })
+        });
+        look.own.push(Own { name: Name::of(record), running });
+        if let Some(info) = info.filter(|info| info.role == "primary") {
+            look_as_primary(&mut look, &view, record, &info);
+        }
+    }
+    look
+}
+
+fn look_as_primary(look: &mut Look, view: &ClusterView, own: &BrickRecord, info: &GroupInfo) {
+    look.in_sync.insert((own.volume.clone(), own.group), info.config.in_sync.len() as u64);
+    let entries = |brick: BrickId| info.heals.iter().filter(|h| h.brick == brick).map(|h| h.entries).sum::<u64>();
+    let members = info.config.members.iter().filter_map(|id| Some((id, view.bricks.get(id)?)));
+    look.members.extend(members.map(|(id, record)| Member {
+        name: Name::of(record),
+        in_sync: info.config.in_sync.contains(id),
+        entries: entries(*id),
+    }));
+    let Some(volume) = view.volumes.get(&own.volume).filter(|volume| volume.group_numbers().next() == Some(own.group)) else { return };
+    if let Some(rebalance) = &volume.rebalance {
+        let is_running = rebalance.state == RebalanceState::Running;
+        look.moves.push(Move { volume: own.volume.clone(), is_running, rebalance: rebalance.clone() });
+    }
+}
+
+/// By server, since `brickraft dev` has several in one process.
+static LOOKS: Mutex<BTreeMap<NodeId, Look>> = Mutex::new(BTreeMap::new());
+
+pub(super) fn looks() -> MutexGuard<'static, BTreeMap<NodeId, Look>> {
+    LOOKS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Looks at a server's bricks for as long as it has any.
+pub(in crate::node) async fn follow(node: NodeId, bricks: Weak<Bricks>) {
+    let (disks, mut hosts) = (Rc::<Disks>::default(), Hosts::default());
+    let mut looked_at_disks: Option<(Instant, usize)> = None;
+    while let Some(here) = bricks.upgrade() {
+        let found = look(&here, &disks, &mut hosts);
+        let running = paths(&here);
+        // A new brick's disk is looked at at once.
+        if looked_at_disks.is_none_or(|(at, count)| at.elapsed() >= LOOK_AT_DISKS || count != running.len()) {
+            looked_at_disks = Some((Instant::now(), running.len()));
+            disks.ask(running);
+        }
+        looks().insert(node, found);
+        drop(here);
+        tokio::time::sleep(LOOK).await;
+    }
+    looks().remove(&node);
+}
+
+/// Where the bricks lie that run.
+fn paths(bricks: &Bricks) -> Vec<(BrickId, PathBuf)> {
+    let view = bricks.view();
+    let running = bricks.status().into_iter().filter(|(_, status)| status.is_ok());
+    running.filter_map(|(id, _)| Some((id, PathBuf::from(&view.bricks.get(&id)?.path)))).collect()
+}

@@ -1,0 +1,159 @@
+//! Moves the volumes' data between their groups: a thread for each volume with a rebalance under way, on the server that leads.
+//!
+//! A new leader goes on where the earlier one was: the volume's record tells what was on its way.
+
+use super::cluster::{Change, Cluster, Expect};
+use super::options::TRIES_MAX;
+use crate::client;
+use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
+use crate::speaker::Speaker;
+use brickraft_net::identity::Pool;
+use brickraft_volume::rebalance::{Ledger, RebalanceState, Trouble, rebalance};
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc as answers};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+
+/// Between two looks whether there is something to do.
+const LOOK: Duration = Duration::from_secs(1);
+/// After a group's refusal, of a full disk for one, before it is tried again.
+const AGAIN: Duration = Duration::from_secs(30);
+/// A mover rests for a multiple of what it worked (`cluster.rebal-throttle`), but never for longer than this at once.
+const REST_MAX: Duration = Duration::from_millis(500);
+
+/// A volume's record, and its revision.
+type Read = Result<(VolumeRecord, u64), String>;
+
+/// What a mover's thread asks of the bricks' thread, which speaks with the store.
+enum Question {
+    Read(answers::SyncSender<Read>),
+    /// Whether the record still had that revision, and was changed.
+    Write(Box<VolumeRecord>, u64, answers::SyncSender<Result<bool, String>>),
+}
+
+struct Book {
+    name: String,
+    questions: mpsc::UnboundedSender<Question>,
+    stop: Arc<AtomicBool>,
+    /// How many times what it worked the mover rests.
+    rests: Cell<u32>,
+}
+
+impl Book {
+    fn pause(&self, pause: Duration) -> Result<(), Trouble> {
+        if self.stop.load(Ordering::Relaxed) {
+            return Err(Trouble::Over);
+        }
+        std::thread::sleep(pause.min(REST_MAX));
+        Ok(())
+    }
+
+    fn ask<T>(&self, question: impl FnOnce(answers::SyncSender<Result<T, String>>) -> Question) -> Result<T, Trouble> {
+        let (tx, rx) = answers::sync_channel(1);
+        let _ = self.questions.send(question(tx));
+        // Without an answer it is not known whether the record was changed.
+        rx.recv().unwrap_or_else(|_| Err("the server is shutting down".into())).map_err(Trouble::Record)
+    }
+}
+
+impl Ledger for Book {
+    fn change(&self, change: &mut dyn FnMut(&mut VolumeRecord) -> Result<(), Trouble>) -> Result<VolumeRecord, Trouble> {
+        for _ in 0..TRIES_MAX {
+            let (before, revision) = self.ask(Question::Read)?;
+            self.rests.set(before.options().mover_rests());
+            let mut after = before.clone();
+            change(&mut after)?;
+            if after == before || self.ask(|to| Question::Write(Box::new(after.clone()), revision, to))? {
+                return Ok(after);
+            }
+        }
+        Err(Trouble::Record(format!("volume {} keeps being changed concurrently", self.name)))
+    }
+
+    fn rest(&self, worked: Duration) -> Result<(), Trouble> {
+        self.pause(worked * self.rests.get())
+    }
+}
+
+async fn answer(cluster: Cluster, name: String, mut questions: mpsc::UnboundedReceiver<Question>) {
+    let key = volume_key(&name);
+    while let Some(question) = questions.recv().await {
+        match question {
+            Question::Read(to) => {
+                let read = cluster.read().await.map_err(|e| e.to_string()).and_then(|view| {
+                    let volume = view.volumes.get(&name).cloned().ok_or_else(|| format!("volume {name} no longer exists"))?;
+                    Ok((volume, view.revision(&key)))
+                });
+                let _ = to.send(read);
+            }
+            Question::Write(volume, revision, to) => {
+                let changes = vec![Change::put(key.clone(), &*volume)];
+                let _ = to.send(cluster.commit(&[Expect::At(key.clone(), revision)], changes).await.map_err(|e| e.to_string()));
+            }
+        }
+    }
+}
+
+/// A mover's thread.
+struct Work {
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+fn is_wanted(volume: &VolumeRecord) -> bool {
+    volume.status == VolumeStatus::Started && volume.rebalance.as_ref().is_some_and(|r| r.state == RebalanceState::Running)
+}
+
+fn begin(cluster: &Cluster, pool: &Pool, view: &ClusterView, name: &str) -> std::io::Result<Work> {
+    let servers: Vec<String> = view.nodes.values().map(|node| node.address.clone()).collect();
+    let (questions, asked) = mpsc::unbounded_channel();
+    let stop = Arc::new(AtomicBool::new(false));
+    let book = Book { name: name.to_owned(), questions, stop: stop.clone(), rests: Cell::new(1) };
+    let speaker = Speaker::Server(pool.clone());
+    let thread = std::thread::Builder::new().name("mover".into()).spawn(move || {
+        tracing::info!(volume = book.name, "rebalance started");
+        let trouble = match rebalance(client::network(speaker), &servers, &book.name, &book) {
+            Ok(()) => return tracing::info!(volume = book.name, "rebalance completed"),
+            Err(Trouble::Over) => return,
+            Err(e) => e,
+        };
+        let why = trouble.to_string();
+        tracing::warn!(volume = book.name, %why, "data migration failed; will retry");
+        let told = book.change(&mut |volume| {
+            if let Some(rebalance) = &mut volume.rebalance {
+                rebalance.why = Some(why.clone());
+            }
+            Ok(())
+        });
+        let began = Instant::now();
+        while told.is_ok() && matches!(trouble, Trouble::Refused(_)) && began.elapsed() < AGAIN && book.pause(REST_MAX).is_ok() {}
+    })?;
+    spawn_local(answer(cluster.clone(), name.to_owned(), asked));
+    Ok(Work { stop, thread })
+}
+
+/// Runs for as long as the server.
+pub async fn run(cluster: Cluster, pool: Pool) {
+    let mut works: BTreeMap<String, Work> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let (view, leads) = (cluster.view(), cluster.member().last_status().is_leader());
+        let wanted = |name: &String| leads && view.volumes.get(name).is_some_and(is_wanted);
+        for (name, work) in &works {
+            work.stop.store(!wanted(name), Ordering::Relaxed);
+        }
+        works.retain(|_, work| !work.thread.is_finished());
+        for name in view.volumes.keys().filter(|name| wanted(name)) {
+            if !works.contains_key(name) {
+                match begin(&cluster, &pool, &view, name) {
+                    Ok(work) => _ = works.insert(name.clone(), work),
+                    Err(e) => tracing::warn!(%e, "cannot start the rebalance thread"),
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! `volume replace-brick`, `reset-brick`, `add-brick` and `remove-brick`: which bricks hold a volume's copies.
+//!
+//! The volume's record, its groups' configurations and the bricks' records change in one transaction. Running bricks and mounts
+//! follow it. A brick that came is out of sync, and is healed as any that returns.
+//!
+//! - **The last brick in sync never leaves**, and one that stays must be up.
+//! - **A primary steps down before it leaves**, as at its server's stop: it could answer reads for a moment longer. A dead one
+//!   loses its place by its lease. A secondary answers nobody, so the transaction alone takes it out.
+//! - **A brick that comes has an id of its own**, so that nothing the old one still says is taken for its word. An exception is the
+//!   last good copy whose disk was brought to another server: it goes on as what it is.
+
+use super::admin::{Admin, PEER_ANSWER, brick_prepare, check_brick_path, open_stopped, volume_id};
+use super::cluster::{Change, Expect};
+use super::volumes::{REPLICA_MAX, SAME_SERVER, apart, exists, too_old};
+use crate::protocol::{Ask, Taken};
+use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
+use anyhow::{Context, Result, bail, ensure};
+use brickraft_brick::replica::{BrickId, GroupConfig};
+use brickraft_brick::store::{BrickMeta, BrickStore, StoreError, locate};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// How long a primary may take to step down, or the others to notice that it is dead.
+const STEP_DOWN: Duration = Duration::from_secs(15);
+/// How long one that is asked to may take to answer.
+const LEAVES: Duration = Duration::from_secs(4);
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What becomes of a volume's bricks.
+pub(super) struct Regroup<'a> {
+    pub(super) volume: &'a str,
+    /// Who leaves.
+    pub(super) gone: &'a [BrickId],
+    /// Who comes, in the places of those who leave. One that is in `gone` too stays what it is, with another record.
+    pub(super) come: &'a [BrickRecord],
+    /// The last one in sync may be among those that stay what they are.
+    pub(super) last: bool,
+}
+
+/// A group that is to change.
+struct Step<'a> {
+    group: usize,
+    config: &'a GroupConfig,
+    next: GroupConfig,
+}
+
+/// What becomes of each group that a brick leaves or comes to.
+fn steps<'a>(view: &'a ClusterView, volume: &VolumeRecord, wanted: &Regroup<'_>) -> Result<Vec<Step<'a>>> {
+    let (mut steps, mut found) = (Vec::new(), 0);
+    for group in volume.group_numbers() {
+        let config = view.group(&volume.name, group).context("the volume has no group")?;
+        let gone: Vec<BrickId> = wanted.gone.iter().copied().filter(|b| config.members.contains(b)).collect();
+        let come: Vec<BrickId> = wanted.come.iter().filter(|b| b.group == group).map(|b| b.id).collect();
+        found += gone.len();
+        if gone.is_empty() && come.is_empty() {
+            continue;
+        }
+        let next = match config.regrouped(&gone, &come) {
+            Some(next) => next,
+            None if wanted.last => config.clone(),
+            None => bail!("{}", last_copy(view, &volume.name, &gone)),
+        };
+        steps.push(Step { group, config, next });
+    }
+    ensure!(found == wanted.gone.len(), "somebody else has changed the bricks of volume {} meanwhile", volume.name);
+    Ok(steps)
+}
+
+fn last_copy(view: &ClusterView, volume: &str, gone: &[BrickId]) -> String {
+    let names: Vec<String> = gone.iter().filter_map(|b| view.bricks.get(b)).map(ToString::to_string).collect();
+    format!(
+        "the last good copy would be lost: no other brick than {} is in sync. Keep its server up (or start it) until \
+         `brickraft volume heal {volume} info` shows another one in sync, and try again; \
+         `brickraft volume add-brick {volume} replica N HOST:/DIR` adds one. If its disk is lost, `brickraft volume recover {volume}` \
+         shows what is left",
+        names.join(", ")
+    )
+}
+
+impl Admin {
+    /// The volume's brick that `HOST:/DIR` names. Its server may be gone, and its name with it.
+    fn find_brick(&self, view: &ClusterView, volume: &VolumeRecord, name: &str) -> Result<BrickRecord> {
+        let (host, path) =
+            name.split_once(":/").with_context(|| format!("Wrong brick type: {name}, use <HOSTNAME>:<export-dir-abs-path>"))?;
+        let path = format!("/{}", path.trim_end_matches('/'));
+        let bricks: Vec<&BrickRecord> = volume.groups.iter().flatten().filter_map(|b| view.bricks.get(b)).collect();
+        let at_path = || bricks.iter().filter(|b| b.path == path);
+        let named = at_path().find(|b| b.host == host || view.nodes.get(&b.node).is_some_and(|n| n.host == host));
+        let found = named.or_else(|| self.find_node(view, host).ok().and_then(|node| at_path().find(|b| b.node == node)));
+        found.map(|b| (*b).clone()).with_context(|| {
+            let all: Vec<String> = bricks.iter().map(ToString::to_string).collect();
+            format!("Incorrect source brick {name} for volume {}; its bricks are {}", volume.name, all.join(", "))
+        })
+    }
+
+    /// The same for several.
+    pub(super) fn find_bricks(&self, view: &ClusterView, volume: &VolumeRecord, names: &[String]) -> Result<BTreeSet<BrickId>> {
+        ensure!(!names.is_empty(), "no bricks named");
+        names.iter().map(|name| self.find_brick(view, volume, name).map(|brick| brick.id)).collect()
+    }
+
+    /// Changes the bricks of a volume.
+    pub(super) async fn regroup(&self, wanted: &Regroup<'_>) -> Result<()> {
+        let asked = Instant::now();
+        loop {
+            let view = self.cluster.read().await?;
+            let volume = exists(&view, wanted.volume)?;
+            let steps = steps(&view, volume, wanted)?;
+            let held_up = match self.held_up(&view, volume, wanted.gone, &steps).await? {
+                Some(why) => why,
+                None if self.commit_regroup(&view, volume, wanted, &steps).await? => return Ok(()),
+                None => format!("volume {} is being changed by somebody else; try again", wanted.volume),
+            };
+            ensure!(asked.elapsed() < STEP_DOWN, held_up);
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Why the bricks cannot leave just now. Asks a primary among them to step down.
+    async fn held_up(&self, view: &ClusterView, volume: &VolumeRecord, gone: &[BrickId], steps: &[Step<'_>]) -> Result<Option<String>> {
+        for Step { config, next, .. } in steps {
+            let leaves = config.members.iter().any(|b| gone.contains(b));
+            if volume.status != VolumeStatus::Started || !leaves || next == *config {
+                continue;
+            }
+            if gone.contains(&config.primary) {
+                let primary = view.bricks.get(&config.primary).context("the group's primary is not known")?;
+                let _ = self.ask_node::<Value>(view, primary.node, Ask::BrickLeave { brick: primary.id }, LEAVES).await;
+                return Ok(Some(format!("{primary} is primary, and does not step down")));
+            }
+            let running = self.running(view, next.in_sync.iter().copied()).await;
+            if !running.values().any(|b| b.error.is_none() && next.holds(b.id, b.incarnation)) {
+                let name = &volume.name;
+                return Ok(Some(format!("no other good copy of volume {name} is up (brickraft volume status {name})")));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn commit_regroup(&self, view: &ClusterView, volume: &VolumeRecord, wanted: &Regroup<'_>, steps: &[Step<'_>]) -> Result<bool> {
+        let mut volume = volume.clone();
+        for step in steps {
+            volume.groups[step.group].clone_from(&step.next.members);
+            // All groups have as many copies, so all change together where that changes.
+            volume.replica = step.next.members.len();
+        }
+        let volume_key = volume_key(wanted.volume);
+        let at = |key: &str| Expect::At(key.to_owned(), view.revision(key));
+        let group_key = |step: &Step<'_>| group_key(wanted.volume, step.group);
+        let mut expect = vec![at(&volume_key)];
+        expect.extend(steps.iter().map(|step| at(&group_key(step))));
+        // Its server must not be detached meanwhile.
+        expect.extend(wanted.come.iter().map(|b| at(&node_key(b.node))));
+        let stays = |brick: &BrickId| steps.iter().any(|step| step.next.members.contains(brick));
+        let mut changes = vec![Change::put(volume_key, &volume)];
+        changes.extend(steps.iter().map(|step| Change::put(group_key(step), &step.next)));
+        changes.extend(wanted.gone.iter().filter(|b| !stays(b)).map(|b| Change::Delete(brick_key(*b))));
+        changes.extend(wanted.come.iter().map(|b| Change::put(brick_key(b.id), b)));
+        self.cluster.commit(&expect, changes).await
+    }
+
+    /// Has a server make a directory a brick of a volume, or take back what is there.
+    pub(super) async fn take(
+        &self,
+        view: &ClusterView,
+        volume: &VolumeRecord,
+        brick: &BrickRecord,
+        only: Option<BrickId>,
+        force: bool,
+    ) -> Result<Taken> {
+        let take = Ask::BrickTake { volume: volume.id.clone(), brick: brick.id, only, path: brick.path.clone(), force };
+        let taken: Taken = self.ask_node(view, brick.node, take, PEER_ANSWER).await?;
+        if !volume.is_plain() && !taken.groups {
+            if !taken.was_there {
+                self.release(view, &volume.id, std::slice::from_ref(brick)).await;
+            }
+            bail!(too_old(brick));
+        }
+        Ok(taken)
+    }
+
+    /// Has a server make a brick of its directory, or take back the one that is there; then the volume has it in the place of
+    /// `old`. The last good copy may come back with its disk, when its own server is gone.
+    pub(super) async fn put_in_place(&self, old: &BrickRecord, mut new: BrickRecord, force: bool) -> Result<()> {
+        let view = self.cluster.read().await?;
+        let volume = exists(&view, &old.volume)?;
+        let config = view.group(&old.volume, old.group).context("the volume has no group")?;
+        let is_last = config.in_sync == [old.id];
+        let is_lost = is_last && !self.is_up(&view, old.node).await;
+        ensure!(!is_last || is_lost, last_copy(&view, &old.volume, &[old.id]));
+        new.group = old.group;
+        let taken = match self.take(&view, volume, &new, is_last.then_some(old.id), force).await {
+            Ok(taken) => taken,
+            Err(e) if is_last => bail!("{} ({e:#})", last_copy(&view, &old.volume, &[old.id])),
+            Err(e) => return Err(e.context(new.to_string())),
+        };
+        (new.id, new.on_root) = (taken.brick, taken.on_root);
+        let come = [new];
+        let done = self.regroup(&Regroup { volume: &old.volume, gone: &[old.id], come: &come, last: is_last }).await;
+        if done.is_err() && !taken.was_there {
+            self.release(&view, &volume.id, &come).await;
+        }
+        done
+    }
+
+    pub(super) async fn replace_brick(&self, name: &str, old: &str, new: &str) -> Result<Value> {
+        let view = self.cluster.read().await?;
+        let old = self.find_brick(&view, exists(&view, name)?, old)?;
+        let mut new = self.place(&view, name, &[new.to_owned()])?;
+        let new = new.pop().context("no new brick is named")?;
+        self.put_in_place(&old, new, true).await?;
+        Ok(json!({}))
+    }
+
+    /// `start`: the brick stops, and its disk can be taken out. Else it begins again in the same directory, with what is there.
+    pub(super) async fn reset_brick(&self, name: &str, brick: &str, start: bool) -> Result<Value> {
+        let view = self.cluster.read().await?;
+        let volume = exists(&view, name)?;
+        let brick = self.find_brick(&view, volume, brick)?;
+        let change = |reset| [BrickRecord { reset, ..brick.clone() }];
+        if !brick.reset {
+            self.regroup(&Regroup { volume: name, gone: &[brick.id], come: &change(true), last: false }).await?;
+        }
+        if start {
+            return Ok(json!({}));
+        }
+        let take = Ask::BrickTake { volume: volume.id.clone(), brick: brick.id, only: None, path: brick.path.clone(), force: true };
+        self.ask_node::<Taken>(&view, brick.node, take, PEER_ANSWER).await.with_context(|| brick.to_string())?;
+        self.regroup(&Regroup { volume: name, gone: &[brick.id], come: &change(false), last: false }).await?;
+        Ok(json!({}))
+    }
+
+    pub(super) async fn add_brick(&self, name: &str, replica: Option<usize>, bricks: &[String], force: bool) -> Result<Value> {
+        let view = self.cluster.read().await?;
+        let volume = exists(&view, name)?;
+        let numbers: Vec<usize> = volume.group_numbers().collect();
+        let (have, groups) = (volume.replica, numbers.len());
+        ensure!(!bricks.is_empty(), "no bricks named");
+        let Some(replica) = replica.filter(|n| *n != have) else { return self.add_groups(name, bricks, force).await };
+        ensure!(
+            replica > have,
+            "volume {name} has {have} copies already; `brickraft volume remove-brick {name} replica {replica} ...` lowers that"
+        );
+        ensure!(replica <= REPLICA_MAX, "replica count should be from 1 to {REPLICA_MAX}");
+        let each = replica - have;
+        ensure!(
+            bricks.len() == each * groups,
+            "replica {replica} needs {} more bricks than the {} that there are; {} are named",
+            each * groups,
+            have * groups,
+            bricks.len()
+        );
+        let mut come = self.place(&view, name, bricks)?;
+        come.iter_mut().enumerate().for_each(|(at, brick)| brick.group = numbers[at / each]);
+        let all: Vec<&BrickRecord> = view.bricks.values().filter(|b| b.volume == name).chain(&come).collect();
+        ensure!(force || apart(all, volume.groups.len()), SAME_SERVER);
+        let mut made = Vec::new();
+        let mut failed = None;
+        for brick in &mut come {
+            match self.take(&view, volume, brick, None, force).await {
+                Ok(taken) => {
+                    brick.on_root = taken.on_root;
+                    made.extend((!taken.was_there).then(|| brick.clone()));
+                }
+                Err(e) => failed = failed.or_else(|| Some(e.context(brick.to_string()))),
+            }
+        }
+        let done = match failed {
+            Some(e) => Err(e),
+            None => self.regroup(&Regroup { volume: name, gone: &[], come: &come, last: false }).await,
+        };
+        if done.is_err() {
+            self.release(&view, &volume.id, &made).await;
+        }
+        done.map(|()| json!({}))
+    }
+
+    pub(super) async fn remove_brick(&self, name: &str, replica: Option<usize>, bricks: &[String]) -> Result<Value> {
+        let view = self.cluster.read().await?;
+        let volume = exists(&view, name)?;
+        let have = volume.replica;
+        let gone = self.find_bricks(&view, volume, bricks)?;
+        let is_whole = |group: &Vec<BrickId>| !group.is_empty() && group.iter().all(|brick| gone.contains(brick));
+        if volume.group_numbers().count() > 1 && replica.is_none_or(|n| n == have) && volume.groups.iter().any(is_whole) {
+            return self.drop_groups(&view, volume, &gone).await;
+        }
+        let mut each =
+            volume.groups.iter().filter(|group| !group.is_empty()).map(|group| group.iter().filter(|b| gone.contains(b)).count());
+        let first = each.next().unwrap_or_default();
+        ensure!(
+            each.all(|n| n == first),
+            "volume {name} has {} replica groups: name as many bricks of each (`brickraft volume info {name}`; neighbours hold the same), or move \
+             whole groups away: `brickraft volume remove-brick {name} HOST:/DIR... start`",
+            volume.group_numbers().count()
+        );
+        let left = have - first;
+        ensure!(left > 0, "these are all bricks of volume {name}; `brickraft volume delete {name}` forgets a volume");
+        let said = format!("`replica {left}` is what is left of {have} copies without these; type it to say so");
+        ensure!(replica == Some(left), "{}", replica.map_or_else(|| said.clone(), |n| format!("replica {n} does not fit: {said}")));
+        let gone: Vec<BrickId> = gone.into_iter().collect();
+        self.regroup(&Regroup { volume: name, gone: &gone, come: &[], last: false }).await?;
+        Ok(json!({}))
+    }
+
+    /// A server's part of it: makes `path` the brick that it is to be. What a brick of the same volume left there is kept, and
+    /// compared when it is healed. `only`: nothing but this brick, which must be there, is wanted.
+    pub(super) async fn brick_take(&self, volume: &str, brick: BrickId, only: Option<BrickId>, path: &str, force: bool) -> Result<Value> {
+        check_brick_path(path)?;
+        let dir = Path::new(path);
+        let place = locate(dir).map_err(anyhow::Error::new)?;
+        if let Some(mount) = self.bricks.home_elsewhere(brick, &place) {
+            bail!("the brick's disk is missing: mount it, or the one in its place, at {}", mount.display());
+        }
+        let mut store = match open_stopped(dir).await {
+            Ok(store) => store,
+            Err(StoreError::Locked { .. }) => bail!("{path} is in use by a brick that runs"),
+            Err(e) if only.is_some() => bail!("the disk of the brick that was lost is not at {path}: {e}"),
+            Err(StoreError::NotABrick { .. }) => return taken_anew(volume, brick, path, force),
+            Err(StoreError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+                return taken_anew(volume, brick, path, force);
+            }
+            Err(e) => bail!("{e}"),
+        };
+        let meta = store.meta();
+        ensure!(meta.volume == volume_id(volume)?, "{path} is already part of a volume, another one; name another directory");
+        ensure!(only.is_none_or(|id| id == meta.brick), "{path} has another brick than the one that was lost");
+        let brick = only.unwrap_or(brick);
+        if meta.brick != brick {
+            store.set_meta(BrickMeta { brick, ..meta })?;
+        }
+        Ok(serde_json::to_value(Taken { brick, was_there: true, on_root: super::bricks::on_root_file_system(dir), groups: true })?)
+    }
+}
+
+fn taken_anew(volume: &str, brick: BrickId, path: &str, force: bool) -> Result<Value> {
+    let made = brick_prepare(volume, brick, path, force)?;
+    Ok(serde_json::to_value(Taken { brick, was_there: false, on_root: made["on_root"].as_bool().unwrap_or(false), groups: true })?)
+}

@@ -1,0 +1,205 @@
+//! What a server knows of the whole cluster, for `brickraft status`: it asks all others at once, and joins what they say with the records.
+
+mod etcd;
+mod host;
+
+pub use etcd::survey_etcd;
+
+use super::access::is_secure;
+use super::admin::Admin;
+use crate::protocol::{Ask, AskError, ClientStatus, ask_async};
+use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, VolumeStatus};
+use crate::survey::{Brick, BrickState, ClockDifference, Group, Host, HostBrick, Move, Server, Survey, Volume, describe, plain};
+use anyhow::Result;
+use brickraft_brick::replica::{BrickId, GroupConfig};
+use brickraft_engine::member::MemberHandle;
+use brickraft_engine::raft::Membership;
+use brickraft_engine::types::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// How long the other servers have, all at the same time, so that an answer goes out within a second whoever is away.
+const OTHERS: Duration = Duration::from_millis(800);
+
+/// Microseconds since 1970.
+pub(super) fn clock_us() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| u64::try_from(d.as_micros()).unwrap_or(u64::MAX))
+}
+
+/// Seconds since 1970.
+pub fn clock_s() -> u64 {
+    clock_us() / 1_000_000
+}
+
+/// A server's answer, or why there is none.
+struct Answer {
+    told: Result<Host, AskError>,
+    clock: Option<ClockDifference>,
+}
+
+/// Asks another server how it is.
+async fn ask(address: String) -> Answer {
+    let began = Instant::now();
+    let answer = timed(ask_async::<Host>(&address, &Ask::HostSurvey, OTHERS)).await;
+    let left = OTHERS.saturating_sub(began.elapsed());
+    if answer.told.is_ok() || left < OTHERS / 4 {
+        return answer;
+    }
+    // A wrong clock makes TLS fail. The answer without TLS is not authenticated, so only its clock is used.
+    let anonymous = move || crate::protocol::ask::<Host>(&address, &Ask::HostSurvey, left);
+    let anonymous = async { tokio::task::spawn_blocking(anonymous).await.unwrap_or_else(|e| Err(AskError::Refused(e.to_string()))) };
+    Answer { clock: timed(anonymous).await.clock, ..answer }
+}
+
+/// Awaits a server's answer and compares its clock with ours.
+async fn timed(request: impl Future<Output = Result<Host, AskError>>) -> Answer {
+    let asked = clock_us();
+    let told = request.await;
+    let error_us = clock_us().saturating_sub(asked) / 2;
+    // Its clock was read at some time in between.
+    let ahead = |host: &Host| host.clock_us.cast_signed() - (asked + error_us).cast_signed();
+    let clock = told.as_ref().ok().map(|host| ClockDifference { ahead_us: ahead(host), error_us });
+    Answer { told, clock }
+}
+
+impl Admin {
+    /// The whole cluster. Without a majority the last known records must do: that is when they are needed most.
+    pub(super) async fn survey(&self) -> Result<Survey> {
+        let mut survey = self.survey_with_load().await?;
+        survey.take_loads();
+        Ok(survey)
+    }
+
+    /// The same, with each server's last hour.
+    pub async fn survey_with_load(&self) -> Result<Survey> {
+        let view = self.cluster.view();
+        let membership = self.cluster.member().last_status().membership;
+        let others: Vec<NodeRecord> = self.pool(&view).filter(|n| n.id != self.node).cloned().collect();
+        let asked: Vec<_> = others.iter().map(|n| (n.id, tokio::task::spawn_local(ask(n.address.clone())))).collect();
+        let ours = Answer { told: Ok(self.host_survey().await?), clock: None };
+        let mut answers = BTreeMap::from([(self.node, ours)]);
+        for (id, answer) in asked {
+            answers.insert(id, answer.await?);
+        }
+        let mut servers: Vec<Server> = membership.ids().map(|id| self.server(&view, &membership, id, answers.remove(&id))).collect();
+        // Whoever knows of the latest term knows the leader.
+        let latest = servers.iter().filter_map(|s| s.machine.as_ref()).max_by_key(|m| (m.term, m.leader.is_some()));
+        let leader = latest.and_then(|m| m.leader);
+        servers.iter_mut().for_each(|s| s.leader = Some(s.id) == leader);
+        servers.sort_by(|a, b| a.host.cmp(&b.host));
+        let volumes = view.volumes.values().map(|v| volume(&view, v, &servers)).collect();
+        Ok(Survey { at: clock_s(), secure: is_secure(&view, &self.keys), servers, volumes, alarms: alarms(self.cluster.member()) })
+    }
+
+    /// See [`Host::member`].
+    fn member_name(&self, id: NodeId) -> String {
+        format!("{:016x}/{:016x}", self.cluster_id, id.0)
+    }
+
+    fn server(&self, view: &ClusterView, membership: &Membership, id: NodeId, answer: Option<Answer>) -> Server {
+        let mut known = member(membership, id, self.node);
+        if let Some(node) = view.nodes.get(&id) {
+            (known.host, known.address) = (node.host.clone(), node.address.clone());
+        }
+        match answer {
+            None => Server { why: Some("it has not registered its address yet".into()), ..known },
+            Some(Answer { told: Ok(machine), .. }) if machine.member.as_ref().is_some_and(|member| *member != self.member_name(id)) => {
+                Server { replaced: true, why: Some("the server at that address is not a member of this cluster".into()), ..known }
+            }
+            Some(Answer { told: Ok(machine), clock }) => Server { answers: true, machine: Some(machine), clock, ..known },
+            Some(Answer { told: Err(AskError::Unreachable { what, .. }), clock }) => Server { why: Some(plain(&what)), clock, ..known },
+            Some(Answer { told: Err(e), clock }) => Server { answers: true, why: Some(e.to_string()), clock, ..known },
+        }
+    }
+}
+
+/// A server, by the membership alone.
+fn member(membership: &Membership, id: NodeId, local: NodeId) -> Server {
+    let info = membership.info(id).cloned().unwrap_or_default();
+    Server {
+        id,
+        host: if info.name.is_empty() { format!("{:016x}", id.0) } else { info.name },
+        peer_urls: info.peer_urls,
+        client_urls: info.client_urls,
+        local: id == local,
+        voter: membership.is_voter(id),
+        ..Server::default()
+    }
+}
+
+fn alarms(member: &MemberHandle) -> BTreeSet<String> {
+    member.store().alarms().into_iter().map(|alarm| alarm.kind.name().to_owned()).collect()
+}
+
+/// A volume, with what the servers say of it.
+fn volume(view: &ClusterView, record: &VolumeRecord, servers: &[Server]) -> Volume {
+    let group = |g: usize| {
+        let config = view.group(&record.name, g).cloned().unwrap_or_default();
+        let told = |id: BrickId| machines(servers).flat_map(|m| &m.bricks).find(|b| b.id == id);
+        // After a change of primary the one before may not know yet that it is over.
+        let primary = record.groups[g].iter().filter_map(|&id| told(id)).find(|b| b.serves && (b.id == config.primary));
+        let copies = record.groups[g].iter().map(|&id| copy((view, &config), id, told(id), primary, servers)).collect();
+        Group { serves: primary.is_some(), copies, damage: primary.map(|p| p.damage.clone()).unwrap_or_default() }
+    };
+    let started = record.status == VolumeStatus::Started;
+    let mut mounts: BTreeMap<u64, ClientStatus> = BTreeMap::new();
+    let each = machines(servers).flat_map(|m| &m.mounts).filter(|m| m.volume == record.name).flat_map(|m| &m.clients);
+    for client in each {
+        // One that has just turned to another brick may be known to both.
+        mounts.entry(client.session).and_modify(|known| known.add(client)).or_insert_with(|| client.clone());
+    }
+    Volume {
+        name: record.name.clone(),
+        started,
+        groups: record.group_numbers().map(group).collect(),
+        mounts: mounts.into_values().collect(),
+        rebalance: record.rebalance.as_ref().map(|rebalance| {
+            let leaving = rebalance.emptied.iter().filter_map(|g| record.groups.get(*g)).flatten();
+            Move::of(rebalance, leaving.filter_map(|id| view.bricks.get(id)).map(BrickRecord::to_string).collect())
+        }),
+    }
+}
+
+fn machines(servers: &[Server]) -> impl Iterator<Item = &Host> {
+    servers.iter().filter_map(|s| s.machine.as_ref())
+}
+
+/// One copy: by the records, by its server, and by its group's primary.
+fn copy(
+    (view, config): (&ClusterView, &GroupConfig),
+    id: BrickId,
+    told: Option<&HostBrick>,
+    primary: Option<&HostBrick>,
+    servers: &[Server],
+) -> Brick {
+    let record = view.bricks.get(&id);
+    let server = record.and_then(|b| servers.iter().find(|s| s.id == b.node));
+    let incarnation = told.and_then(|b| b.incarnation);
+    let conflict = told.and_then(|b| b.conflict);
+    let state = match (server, told) {
+        (Some(server), _) if !server.answers => BrickState::Away,
+        // It was removed from the members, and its bricks were not.
+        (None, _) => BrickState::Away,
+        (Some(_), None) => BrickState::Unknown,
+        (Some(_), Some(_)) => match incarnation {
+            None => BrickState::Stopped,
+            Some(_) if conflict.is_some() => BrickState::Stopped,
+            Some(incarnation) if config.holds(id, incarnation) => BrickState::InSync,
+            Some(_) => BrickState::Healing,
+        },
+    };
+    Brick {
+        id,
+        name: record.map_or_else(|| format!("{id:016x}"), BrickRecord::to_string),
+        host: record.map(|b| server.map_or(&b.host, |s| &s.host).clone()).unwrap_or_default(),
+        state,
+        complete: config.in_sync.contains(&id),
+        why: conflict.map(|conflict| format!("it {}", describe(conflict))).or_else(|| told.and_then(|b| b.why.clone())),
+        conflict,
+        waiting: state == BrickState::Healing && primary.is_none(),
+        server_removed: server.is_none_or(|s| s.replaced),
+        rotten: told.filter(|b| b.incarnation.is_some()).map(|b| b.rotten),
+        heal: primary.filter(|_| conflict.is_none()).and_then(|p| p.heals.iter().find(|h| h.brick == id)).cloned(),
+        disk: told.map(|b| b.disk.clone()),
+    }
+}

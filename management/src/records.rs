@@ -1,0 +1,284 @@
+//! What the cluster remembers of itself: the values in the coordination store's system key space, as JSON.
+//!
+//! | key | value |
+//! |---|---|
+//! | `node/<id>` | [`NodeRecord`] |
+//! | `volume/<name>` | [`VolumeRecord`] |
+//! | `brick/<id>` | [`BrickRecord`] |
+//! | `group/<volume>/<number>` | [`GroupConfig`] |
+//! | `authority/cluster` | [`AuthorityRecord`] |
+//! | `identity/<id>` | [`IdentityRecord`] |
+//! | `credential/<name>` | [`CredentialRecord`] |
+//!
+//! Ids are written as 16 hexadecimal digits.
+//!
+//! The members' key-value store has two key spaces with revisions of their own. etcd clients reach the user's only, so
+//! `etcdctl del --prefix ""` cannot delete a volume, and the cluster's own writes do not move the revisions that clients
+//! see.
+//!
+//! A volume has 65,536 buckets, and its record a table that says which replica group has which (`fs/volume/src/placement.rs`).
+
+use brickraft_brick::replica::{BrickId, GroupConfig};
+use brickraft_engine::types::NodeId;
+use brickraft_vocabulary::fop::Gfid;
+pub use brickraft_volume::record::{BucketRange, BucketTable, VolumeRecord, VolumeStatus};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// A server of the trusted pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    /// Its member id in the coordination store.
+    pub id: NodeId,
+    /// The name that it was probed by, or its own.
+    pub host: String,
+    /// Where its management and brick port answers, `host:port`.
+    pub address: String,
+}
+
+/// A brick.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrickRecord {
+    /// Random, never reused.
+    pub id: BrickId,
+    /// Its volume's name.
+    pub volume: String,
+    /// Its group in the volume.
+    pub group: usize,
+    /// The server that holds it.
+    pub node: NodeId,
+    /// The server's name as given at creation.
+    pub host: String,
+    /// The directory.
+    pub path: String,
+    /// It was allowed to lie on the root file system (`force`).
+    pub on_root: bool,
+    /// It stands still for work on its disk (`volume reset-brick ... start`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reset: bool,
+}
+
+/// `HOST:/DIR`.
+impl fmt::Display for BrickRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.host, self.path)
+    }
+}
+
+/// The cluster's own authority, by which its servers and credentials prove who they are (`src/node/authority.rs`).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuthorityRecord {
+    /// Counts the authorities that there have been.
+    pub generation: u64,
+    /// Servers believe only certificates, and strangers change nothing.
+    pub secure: bool,
+    /// Those that are trusted; the last one signs.
+    pub authorities: Vec<Authority>,
+}
+
+/// One authority.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Authority {
+    /// Its number.
+    pub generation: u64,
+    /// Its common name.
+    pub name: String,
+    /// Its certificate, in PEM.
+    pub certificate: String,
+    /// The same, signed by the authority before it.
+    pub bridge: Option<String>,
+    /// Its key, sealed, in hexadecimal digits.
+    pub key: String,
+}
+
+/// What a server has of the authority.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdentityRecord {
+    /// The authority that has signed its certificate.
+    pub generation: u64,
+}
+
+/// A credential that is good.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CredentialRecord {
+    /// The serial number of its certificate.
+    pub serial: String,
+    /// It may ask and mount, and change nothing of the cluster.
+    pub read_only: bool,
+    /// The authority that has signed it.
+    pub generation: u64,
+    /// When it was made, in seconds since 1970.
+    pub made: u64,
+}
+
+/// The key of the authority's record.
+pub const AUTHORITY_KEY: &str = "authority/cluster";
+
+/// The key of what a server has of the authority.
+#[must_use]
+pub fn identity_key(id: NodeId) -> String {
+    format!("identity/{:016x}", id.0)
+}
+
+/// The key of a credential's record.
+#[must_use]
+pub fn credential_key(name: &str) -> String {
+    format!("credential/{name}")
+}
+
+/// The key of a server's record.
+#[must_use]
+pub fn node_key(id: NodeId) -> String {
+    format!("node/{:016x}", id.0)
+}
+
+/// The key of a volume's record.
+#[must_use]
+pub fn volume_key(name: &str) -> String {
+    format!("volume/{name}")
+}
+
+/// The key of a brick's record.
+#[must_use]
+pub fn brick_key(id: BrickId) -> String {
+    format!("brick/{id:016x}")
+}
+
+/// The key of a replica group's configuration.
+#[must_use]
+pub fn group_key(volume: &str, group: usize) -> String {
+    format!("group/{volume}/{group}")
+}
+
+/// All records, as one member last saw them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterView {
+    /// The servers.
+    pub nodes: BTreeMap<NodeId, NodeRecord>,
+    /// The volumes by name.
+    pub volumes: BTreeMap<String, VolumeRecord>,
+    /// The bricks.
+    pub bricks: BTreeMap<BrickId, BrickRecord>,
+    /// The group configurations by key.
+    pub groups: BTreeMap<String, GroupConfig>,
+    /// The cluster's own authority, under [`AUTHORITY_KEY`] if there is one.
+    pub authority: BTreeMap<String, AuthorityRecord>,
+    /// What each server has of it.
+    pub identities: BTreeMap<NodeId, IdentityRecord>,
+    /// The credentials by name.
+    pub credentials: BTreeMap<String, CredentialRecord>,
+    /// When each record that could be read was last changed, by key.
+    revisions: BTreeMap<String, u64>,
+}
+
+impl ClusterView {
+    /// Takes one change in. What cannot be read is logged and left out: an older binary must not stumble
+    /// over a newer one's records.
+    pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>, revision: u64) {
+        let Ok(key) = std::str::from_utf8(key) else { return };
+        let Some((kind, rest)) = key.split_once('/') else { return };
+        let taken = match kind {
+            "node" => set(&mut self.nodes, hex(rest).map(NodeId), key, value),
+            "volume" => set(&mut self.volumes, Some(rest.to_owned()), key, value),
+            "authority" => set(&mut self.authority, Some(key.to_owned()), key, value),
+            "identity" => set(&mut self.identities, hex(rest).map(NodeId), key, value),
+            "credential" => set(&mut self.credentials, Some(rest.to_owned()), key, value),
+            "brick" => set(&mut self.bricks, hex(rest), key, value),
+            "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
+            _ => false,
+        };
+        // What could not be read keeps its old revision here, so that nobody puts an older record in its place.
+        match value {
+            Some(_) if taken => drop(self.revisions.insert(key.to_owned(), revision)),
+            Some(_) => {}
+            None => drop(self.revisions.remove(key)),
+        }
+    }
+
+    /// The store's revision at which a record was last changed, as a compare-and-swap needs it; 0: there is none.
+    #[must_use]
+    pub fn revision(&self, key: &str) -> u64 {
+        self.revisions.get(key).copied().unwrap_or(0)
+    }
+
+    /// The cluster's own authority.
+    #[must_use]
+    pub fn authority(&self) -> Option<&AuthorityRecord> {
+        self.authority.get(AUTHORITY_KEY)
+    }
+
+    /// The configuration of a volume's group.
+    #[must_use]
+    pub fn group(&self, volume: &str, group: usize) -> Option<&GroupConfig> {
+        self.groups.get(&group_key(volume, group))
+    }
+
+    /// The configuration of the group that has a volume's root directory.
+    #[must_use]
+    pub fn root_group(&self, volume: &str) -> Option<&GroupConfig> {
+        self.group(volume, self.volumes.get(volume)?.buckets.group_of(Gfid::ROOT.bucket()))
+    }
+
+    /// The servers that hold these bricks.
+    #[must_use]
+    pub fn servers_of(&self, bricks: impl IntoIterator<Item = BrickId>) -> BTreeSet<NodeId> {
+        bricks.into_iter().filter_map(|brick| Some(self.bricks.get(&brick)?.node)).collect()
+    }
+
+    /// Where a brick answers, `host:port`.
+    #[must_use]
+    pub fn brick_address(&self, brick: BrickId) -> Option<&str> {
+        let brick = self.bricks.get(&brick)?;
+        self.nodes.get(&brick.node).map(|n| n.address.as_str())
+    }
+}
+
+fn hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+/// False: it cannot be read.
+fn set<K: Ord, V: serde::de::DeserializeOwned>(map: &mut BTreeMap<K, V>, id: Option<K>, key: &str, value: Option<&[u8]>) -> bool {
+    let Some(id) = id else { return false };
+    match value.map(serde_json::from_slice) {
+        None => drop(map.remove(&id)),
+        Some(Ok(v)) => drop(map.insert(id, v)),
+        Some(Err(e)) => {
+            tracing::warn!(key, %e, "cluster store: unreadable record");
+            return false;
+        }
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_release_reads_one_group_and_refuses_several() {
+        #[derive(Deserialize, Debug)]
+        struct First {
+            ranges: Vec<BucketRange>,
+        }
+        let text = |groups| serde_json::to_string(&BucketTable::equal(groups)).expect("plain data");
+        assert_eq!(serde_json::from_str::<First>(&text(1)).expect("one group").ranges.len(), 1);
+        assert!(serde_json::from_str::<First>(&text(2)).is_err());
+        for groups in [1, 2, 5] {
+            assert_eq!(serde_json::from_str::<BucketTable>(&text(groups)).expect("this release"), BucketTable::equal(groups));
+        }
+    }
+
+    #[test]
+    fn a_record_of_a_later_release_is_left_alone() {
+        let key = group_key("rep", 0);
+        let config = serde_json::to_vec(&GroupConfig::initial(&[1], BTreeMap::new())).expect("plain data");
+        let mut view = ClusterView::default();
+        view.apply(key.as_bytes(), Some(&config), 5);
+        view.apply(key.as_bytes(), Some(b"{}"), 6);
+        assert_eq!((view.group("rep", 0).map(|g| g.epoch), view.revision(&key)), (Some(1), 5), "a compare-and-swap by it fails");
+        view.apply(key.as_bytes(), None, 7);
+        assert_eq!((view.group("rep", 0), view.revision(&key)), (None, 0));
+    }
+}
