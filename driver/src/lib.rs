@@ -11,6 +11,7 @@
 //! iteration order of a hash map with random keys.
 
 pub mod collections;
+pub mod mutation;
 pub mod sync;
 pub mod task;
 pub mod thread;

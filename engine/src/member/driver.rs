@@ -1,4 +1,4 @@
-//! Runs a member on a tokio current-thread runtime.
+//! Runs a member on an event loop: a tokio current-thread runtime, or a simulator's (see [`brickraft_driver`]).
 //!
 //! One task owns the core. A turn takes everything that waits in the channels before it lets the core advance, so that
 //! the proposals of many clients make one log write and one append to each follower.
@@ -15,6 +15,8 @@ use crate::io::Io;
 use crate::io::uring::Readiness;
 use crate::kv::WatchId;
 use crate::types::{NodeId, Time};
+use brickraft_driver::since;
+use brickraft_driver::task::{self, Cancelled};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,9 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use thiserror::Error;
 use tokio::sync::mpsc::{self, error::TrySendError};
-use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
-use tokio::time::Sleep;
+use tokio::sync::{Notify, oneshot};
 
 /// Events that one turn takes from each channel.
 const BATCH_MAX: usize = 1024;
@@ -58,23 +58,44 @@ pub enum DriverError {
     Readiness(#[source] std::io::Error),
 }
 
+type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Tells when the log has completions.
+enum LogReady {
+    /// They are there as soon as a write is submitted.
+    Never,
+    Descriptor(Readiness),
+    Notified(Arc<Notify>),
+}
+
+impl LogReady {
+    async fn wait(&self) {
+        match self {
+            // A descriptor fails only when the runtime shuts down, and this task with it.
+            Self::Descriptor(fd) if fd.ready().await.is_ok() => {}
+            Self::Notified(notify) => notify.notified().await,
+            _ => std::future::pending().await,
+        }
+    }
+}
+
 /// The runtime's timer, set anew only for an earlier time: that costs the runtime a system call, even from its own thread.
 /// One that fires too early makes a turn in which nothing is due.
 struct Alarm {
-    sleep: Pin<Box<Sleep>>,
+    sleep: BoxFuture<()>,
     /// When it fires; `None`: it has.
     at: Option<Time>,
 }
 
 impl Alarm {
     fn new() -> Self {
-        Self { sleep: Box::pin(tokio::time::sleep(Duration::ZERO)), at: None }
+        Self { sleep: Box::pin(std::future::pending()), at: None }
     }
 
     /// Returns at `time` or before.
     async fn wait(&mut self, clock: &Clock, time: Time) {
         if self.at.is_none_or(|at| time < at) {
-            self.sleep.as_mut().reset(tokio::time::Instant::from_std(clock.instant(time)));
+            self.sleep = Box::pin(task::sleep_until(clock.instant(time)));
             self.at = Some(time);
         }
         self.sleep.as_mut().await;
@@ -115,7 +136,7 @@ struct Driver<I: Io> {
     alarm: Alarm,
     /// Tells a running checkpoint not to rest: somebody waits for the end.
     hurry: Arc<AtomicBool>,
-    job: Option<JoinHandle<StoreDone>>,
+    job: Option<BoxFuture<Result<StoreDone, Cancelled>>>,
     stop_replies: Vec<oneshot::Sender<()>>,
     ended: Option<Result<(), DriverError>>,
     shown: Option<(crate::raft::Role, crate::types::Term, Option<NodeId>, bool)>,
@@ -125,14 +146,14 @@ struct Driver<I: Io> {
 
 /// Sleeps until `due` has passed since `begun`, unless it becomes urgent to go on; says for how long.
 fn rest(begun: Instant, due: Duration, urgent: &dyn Fn() -> bool) -> Duration {
-    let start = begun.elapsed();
+    let start = since(begun);
     let mut now = start;
     if due < start + REST_MIN {
         return Duration::ZERO;
     }
     while now < due && !urgent() {
         std::thread::sleep(REST_MAX.min(due - now));
-        now = begun.elapsed();
+        now = since(begun);
     }
     now - start
 }
@@ -153,12 +174,29 @@ enum Woken {
 ///
 /// # Errors
 /// The cause, after which the process should exit: the log is not usable any more.
-pub async fn run<I: Io>(mut core: MemberCore<I>, inbox: Inbox, transport: Transport) -> Result<(), DriverError> {
-    core.offload_tasks();
-    let fd = match core.io().readiness() {
-        Some(fd) => Some(Readiness::new(&fd).map_err(DriverError::Readiness)?),
-        None => None,
+pub async fn run<I: Io>(core: MemberCore<I>, inbox: Inbox, transport: Transport) -> Result<(), DriverError> {
+    let ready = match core.io().readiness() {
+        Some(fd) => LogReady::Descriptor(Readiness::new(&fd).map_err(DriverError::Readiness)?),
+        None => LogReady::Never,
     };
+    drive(core, inbox, transport, ready).await
+}
+
+/// As [`run`], for a log without a descriptor, such as a simulated one: `log_ready` is notified when it has completions.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_notified<I: Io>(
+    core: MemberCore<I>,
+    inbox: Inbox,
+    transport: Transport,
+    log_ready: Arc<Notify>,
+) -> Result<(), DriverError> {
+    drive(core, inbox, transport, LogReady::Notified(log_ready)).await
+}
+
+async fn drive<I: Io>(mut core: MemberCore<I>, inbox: Inbox, transport: Transport, ready: LogReady) -> Result<(), DriverError> {
+    core.offload_tasks();
     let mut driver = Driver {
         stats: core.stats().clone(),
         core,
@@ -184,7 +222,7 @@ pub async fn run<I: Io>(mut core: MemberCore<I>, inbox: Inbox, transport: Transp
         if let Some(result) = driver.ended.take() {
             break result;
         }
-        let woken = driver.wait(fd.as_ref()).await;
+        let woken = driver.wait(&ready).await;
         driver.take(woken);
         driver.drain();
     };
@@ -246,11 +284,11 @@ impl<I: Io> Driver<I> {
 
     fn spawn(&mut self, job: StoreJob) {
         let (store, hurry) = (self.core.store().clone(), self.hurry.clone());
-        self.job = Some(tokio::task::spawn_blocking(move || {
-            let begun = Instant::now();
+        self.job = Some(Box::pin(task::blocking(move || {
+            let begun = brickraft_driver::now();
             let urgent = || hurry.load(Ordering::Relaxed) || store.recent_bytes() > RECENT_BYTES_HURRY;
             job.run(&store, &|over, done| rest(begun, over.mul_f64(done.clamp(0.0, 1.0)), &urgent))
-        }));
+        })));
     }
 
     fn start_task(&mut self, task: Task) {
@@ -261,7 +299,7 @@ impl<I: Io> Driver<I> {
             let _ = finished.send(done.ok());
         };
         if !is_probe {
-            tokio::task::spawn_blocking(run);
+            drop(task::blocking(run));
         } else if self.core.config.probe_dirs.is_empty() {
             // It has nothing to write, and would measure only the scheduler.
             run();
@@ -298,27 +336,16 @@ impl<I: Io> Driver<I> {
         }
     }
 
-    async fn wait(&mut self, fd: Option<&Readiness>) -> Woken {
+    async fn wait(&mut self, log: &LogReady) -> Woken {
         let timeout = self.core.next_timeout();
         if timeout == Time(0) || (!self.roomy.is_empty() && !self.core.watches_busy()) {
             // More to do at once; let the runtime's other tasks have a turn.
-            tokio::task::yield_now().await;
+            task::yield_now().await;
             return Woken::Other;
         }
         let clock = self.inbox.clock;
         let mut calls = Vec::new();
         let mut peers = Vec::new();
-        let readable = async {
-            match fd {
-                Some(fd) => {
-                    // It fails only when the runtime shuts down, and this task with it.
-                    if fd.ready().await.is_err() {
-                        std::future::pending::<()>().await;
-                    }
-                }
-                None => std::future::pending().await,
-            }
-        };
         let job = async {
             match &mut self.job {
                 Some(job) => job.await,
@@ -328,7 +355,7 @@ impl<I: Io> Driver<I> {
         tokio::select! {
             biased;
             control = self.inbox.control.recv() => Woken::Control(control),
-            () = readable => Woken::Other,
+            () = log.wait() => Woken::Other,
             Some(finished) = self.finished.1.recv() => Woken::Task(Box::new(finished)),
             n = self.transport.incoming.recv_many(&mut peers, BATCH_MAX), if !self.transport.incoming.is_closed() => {
                 if n == 0 { Woken::Other } else { Woken::Peers(peers) }
@@ -450,12 +477,12 @@ impl<I: Io> Driver<I> {
             return;
         }
         // In rotation, so that none starves when the time is up.
-        let until = Instant::now() + FEED_MAX;
+        let until = brickraft_driver::now() + FEED_MAX;
         while let Some(id) = self.roomy.range(self.fed_next..).next().or(self.roomy.first()).copied() {
             self.roomy.remove(&id);
             self.feed(id);
             self.fed_next = WatchId(id.0 + 1);
-            if Instant::now() >= until {
+            if brickraft_driver::now() >= until {
                 break;
             }
         }
@@ -508,7 +535,7 @@ impl<I: Io> Driver<I> {
         while finished.recv().await.is_some() {}
         if result.is_ok() {
             let store = self.core.store().clone();
-            if let Ok(Err(e)) = tokio::task::spawn_blocking(move || store.checkpoint()).await {
+            if let Ok(Err(e)) = task::blocking(move || store.checkpoint()).await {
                 tracing::warn!(error = %e, "member: last checkpoint; the next start replays the log");
             }
         }

@@ -22,13 +22,13 @@ impl Clock {
     /// A clock that starts now, at 1 s, so that nothing lies before 0.
     #[must_use]
     pub fn start() -> Self {
-        Self(Instant::now())
+        Self(brickraft_driver::now())
     }
 
     /// The time.
     #[must_use]
     pub fn now(&self) -> Time {
-        Time(1_000_000).after(self.0.elapsed())
+        Time(1_000_000).after(brickraft_driver::since(self.0))
     }
 
     /// The instant at which [`Self::now`] says `time`.
@@ -155,7 +155,7 @@ impl MemberHandle {
     /// When `read` panics, or the runtime shuts down.
     pub async fn read_store<R: Send + 'static>(&self, read: impl FnOnce(&Store) -> R + Send + 'static) -> Result<R, MemberError> {
         let store = self.store.clone();
-        tokio::task::spawn_blocking(move || read(&store)).await.map_err(|e| MemberError::Storage(format!("read: {e}")))
+        brickraft_driver::task::blocking(move || read(&store)).await.map_err(|e| MemberError::Storage(format!("read: {e}")))
     }
 
     /// A queue for the updates of many watches.
