@@ -19,8 +19,40 @@ macro_rules! mutations {
 }
 
 mutations! {
-    /// A brick answers an fsync without syncing.
+    /// The leader of the store commits an entry that only it has.
+    CommitWithoutMajority,
+    /// A member answers a linearizable read without asking the leader.
+    SkipReadIndex,
+    /// Bricks answer the fsync of a file without syncing its data.
     SkipFsync,
+    /// The primary acknowledges a change before the secondaries have applied it.
+    AckBeforeSecondary,
+    /// A primary ignores the epoch that replaces it.
+    IgnoreEpoch,
+    /// A primary serves after its server's lease has ended.
+    ServeAfterLease,
+    /// A brick is healed from a copy that is older than its own.
+    HealFromOlderCopy,
+    /// A heal leaves out what was changed while the brick was away.
+    HealSkipsMissedChanges,
+    /// A heal leaves out what is changed while it runs.
+    HealSkipsNewChanges,
+    /// Bricks forget their replies, so a retried operation is carried out again.
+    ForgetReplies,
+    /// A primary never removes a file that was unlinked while it was open.
+    KeepOrphans,
+    /// A server lets a conflicting operation pass without recalling the lease.
+    DropRecall,
+    /// A mount answers a recall, but keeps its cache.
+    KeepCacheAfterRecall,
+    /// A mount answers a recall before it has delivered its deferred changes.
+    AnswerRecallEarly,
+    /// A mount uses its cache after its leases have ended.
+    CacheAfterLease,
+    /// A mount does not report the changes that a power cut of all bricks has lost.
+    HideLostWrites,
+    /// A mount does not report the failure of a deferred change.
+    HideDeferredErrors,
 }
 
 #[cfg(debug_assertions)]

@@ -152,7 +152,7 @@ fn rest(begun: Instant, due: Duration, urgent: &dyn Fn() -> bool) -> Duration {
         return Duration::ZERO;
     }
     while now < due && !urgent() {
-        std::thread::sleep(REST_MAX.min(due - now));
+        brickraft_driver::thread::sleep(REST_MAX.min(due - now));
         now = since(begun);
     }
     now - start

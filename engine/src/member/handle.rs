@@ -6,6 +6,7 @@ use crate::kv::types::{Applied, Command, Keyspace, RangeRequest, RangeResponse};
 use crate::kv::{Store, WatchId, WatchRequest};
 use crate::raft::{ConfChange, Membership};
 use crate::types::{Index, NodeId, Revision, Time};
+use brickraft_driver::mutation::Mutation;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -142,7 +143,7 @@ impl MemberHandle {
         request: &RangeRequest,
         serializable: bool,
     ) -> Result<(RangeResponse, Revision), MemberError> {
-        if !serializable {
+        if !serializable && !Mutation::SkipReadIndex.is_on() {
             self.read_index().await?;
         }
         let request = request.clone();

@@ -2,6 +2,7 @@
 
 use super::membership::Membership;
 use crate::types::NodeId;
+use brickraft_driver::mutation::Mutation;
 
 /// How many of `voters` are a majority.
 pub(super) fn majority(voters: usize) -> usize {
@@ -18,7 +19,7 @@ pub(super) fn reached(members: &Membership, mut yes: impl FnMut(NodeId) -> bool)
 /// Quadratic in the number of voters, which is at most seven or so, and without allocation.
 pub(super) fn agreed(members: &Membership, value: impl Fn(NodeId) -> u64) -> u64 {
     let candidates = members.voters.keys().map(|id| value(*id));
-    candidates.filter(|v| reached(members, |id| value(id) >= *v)).max().unwrap_or(0)
+    candidates.filter(|v| reached(members, |id| value(id) >= *v) || Mutation::CommitWithoutMajority.is_on()).max().unwrap_or(0)
 }
 
 #[cfg(test)]
