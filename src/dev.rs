@@ -4,21 +4,21 @@ mod holders;
 mod ports;
 mod whereabouts;
 
-use crate::cli::{ensure_directory, is_dead};
-use crate::client;
-use crate::management::{Ask, BRICK_PORT, VolumeInfo, VolumeStatusReport, ask, ask_as};
-use crate::node::data_dir::check_space;
-use crate::node::join::is_member;
-use crate::node::url::Url;
-use crate::node::{Ended, Node, Removed, ServerConfig};
-use crate::records::VolumeStatus;
-use crate::signals::Stop;
-use crate::speaker::Speaker;
+use crate::node::{Ended, Node, Removed};
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_cli::signals::Stop;
+use brickraft_cli::{DevArgs as Args, ensure_directory, eprintln, is_dead, println};
 use brickraft_engine::member::identity::InitialMember;
 use brickraft_fs::fuse::{Mount, MountOptions, detach};
 use brickraft_fs::volume::ClientOptions;
-use clap::Args;
+use brickraft_management::client;
+use brickraft_management::node::ServerConfig;
+use brickraft_management::node::data_dir::check_space;
+use brickraft_management::node::join::is_member;
+use brickraft_management::node::url::Url;
+use brickraft_management::protocol::{Ask, BRICK_PORT, VolumeInfo, VolumeStatusReport, ask, ask_as};
+use brickraft_management::records::VolumeStatus;
+use brickraft_management::speaker::Speaker;
 use holders::Held;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -26,28 +26,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// `dev`'s flags.
-#[derive(Debug, Args)]
-pub struct DevArgs {
-    /// Data directory [default: brickraft-dev in $XDG_STATE_HOME or ~/.local/state]
-    #[arg(long)]
-    dir: Option<PathBuf>,
-    /// Mount the volume here [default: DIR/mnt]
-    #[arg(long, conflicts_with = "no_mount")]
-    mount: Option<PathBuf>,
-    /// Do not mount
-    #[arg(long)]
-    no_mount: bool,
-    /// Client port of the etcd endpoints on 127.0.0.1, 127.0.0.2 and 127.0.0.3
-    #[arg(long, default_value_t = 2379, value_parser = clap::value_parser!(u16).range(1..))]
-    client_port: u16,
-    /// Port for peer traffic
-    #[arg(long, default_value_t = 2380, value_parser = clap::value_parser!(u16).range(1..))]
-    peer_port: u16,
-    /// Port for brick, mount and management traffic
-    #[arg(long, default_value_t = BRICK_PORT, value_parser = clap::value_parser!(u16).range(1..))]
-    brick_port: u16,
-}
+/// The flags of `brickraft dev`.
+#[deprecated(note = "moved to `brickraft_cli::DevArgs`")]
+pub type DevArgs = Args;
 
 const MEMBERS: [&str; 3] = ["127.0.0.1", "127.0.0.2", "127.0.0.3"];
 const VOLUME: &str = "dev";
@@ -58,7 +39,7 @@ const UP: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// What keeps the cluster from starting, or ended it.
-pub fn run(args: &DevArgs, json_output: bool) -> Result<()> {
+pub fn run(args: &Args, json_output: bool) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!(
             "`dev` needs root to set file owners and trusted.* attributes on bricks, and to mount for all users. Run: sudo {} dev",
@@ -165,7 +146,7 @@ fn prepare_mount_point(dir: &Path) -> Result<PathBuf> {
     Ok(dir)
 }
 
-fn member(args: &DevArgs, dir: &Path, i: usize) -> ServerConfig {
+fn member(args: &Args, dir: &Path, i: usize) -> ServerConfig {
     let name = |i: usize| format!("member-{}", i + 1);
     let peer_url = |i: usize| format!("http://{}:{}", MEMBERS[i], args.peer_port);
     let host = MEMBERS[i];
@@ -240,7 +221,7 @@ fn volume(dir: &Path, hosts: &[&str], server: &str, stop: &Stop) -> Result<()> {
     })
 }
 
-fn serve(args: &DevArgs, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running: &mut Vec<Running>, json_output: bool) -> Result<()> {
+fn serve(args: &Args, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running: &mut Vec<Running>, json_output: bool) -> Result<()> {
     let hosts: Vec<&str> = running.iter().map(|member| MEMBERS[member.index]).collect();
     let servers: Vec<String> = hosts.iter().map(|m| format!("{m}:{}", args.brick_port)).collect();
     let server = servers[0].as_str();
@@ -312,7 +293,7 @@ fn unmount(mount: Mount, dir: &Path) {
 }
 
 /// What a new user sees first. Each suggestion works as it stands, wherever it is typed.
-fn greet(args: &DevArgs, server: &str, mount_dir: Option<&Path>, endpoints: &[String]) {
+fn greet(args: &Args, server: &str, mount_dir: Option<&Path>, endpoints: &[String]) {
     let me = program();
     let has_first = server.starts_with(MEMBERS[0]);
     let server_flag = if has_first && args.brick_port == BRICK_PORT { String::new() } else { format!(" --server {server}") };

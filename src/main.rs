@@ -27,8 +27,8 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let called = args.first().and_then(|a| Path::new(a).file_name()).and_then(|n| n.to_str()).unwrap_or_default().to_owned();
     match called.as_str() {
-        "mount.brickraft" | "umount.fuse.brickraft" | "umount.fuse.aufs" => brickraft::cli::run(brickraft::cli::mount_helper(args)),
-        name if brickraft::cli::is_union_helper(name) => match brickraft::cli::union_helper(args) {
+        "mount.brickraft" | "umount.fuse.brickraft" | "umount.fuse.aufs" => brickraft::cli::run(brickraft_cli::mount_helper(args)),
+        name if brickraft_cli::is_union_helper(name) => match brickraft_cli::union_helper(args) {
             Ok(args) => brickraft::cli::run(args),
             Err(e) => {
                 eprintln!("{name}: {e:#}");

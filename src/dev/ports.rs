@@ -1,7 +1,8 @@
 //! The ports that `dev` needs, looked at before anything is started.
 
-use super::{DevArgs, MEMBERS};
+use super::MEMBERS;
 use anyhow::{Result, bail, ensure};
+use brickraft_cli::DevArgs;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 

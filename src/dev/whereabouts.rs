@@ -3,16 +3,16 @@
 //! start anew, empty.
 
 use super::{MEMBERS, Running, UP, VOLUME, start_members};
-use crate::node::ServerConfig;
-use crate::node::cluster::{Change, all_records, build, succeeded, transaction};
-use crate::node::url::Url;
-use crate::records::{BrickRecord, ClusterView, brick_key, node_key};
-use crate::signals::Stop;
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_cli::signals::Stop;
 use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::raft::{ConfChange, MemberInfo};
 use brickraft_engine::types::NodeId;
+use brickraft_management::node::ServerConfig;
+use brickraft_management::node::cluster::{Change, all_records, build, succeeded, transaction};
+use brickraft_management::node::url::Url;
+use brickraft_management::records::{BrickRecord, ClusterView, brick_key, node_key};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -35,14 +35,17 @@ struct Whereabouts {
 /// The members do not come together.
 pub(super) fn correct(members: &[ServerConfig], dir: &Path, stop: &Stop) -> Result<()> {
     let brick = members[0].listen_brick.as_deref().unwrap_or_default();
-    let now =
-        Whereabouts { dir: dir.to_owned(), peer_port: members[0].listen_peer[0].port(), brick_port: crate::node::config::port_of(brick) };
+    let now = Whereabouts {
+        dir: dir.to_owned(),
+        peer_port: members[0].listen_peer[0].port(),
+        brick_port: brickraft_management::node::config::port_of(brick),
+    };
     let file = dir.join("dev.json");
     let before = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Whereabouts>(&text).ok());
     if before.as_ref() == Some(&now) {
         return Ok(());
     }
-    if members.iter().all(|m| crate::node::join::is_member(&m.data_dir)) {
+    if members.iter().all(|m| brickraft_management::node::join::is_member(&m.data_dir)) {
         tell(members, &now, stop).context("update the cluster's directories and ports")?;
     }
     std::fs::write(&file, serde_json::to_vec_pretty(&now)?).with_context(|| format!("write {}", file.display()))
@@ -127,7 +130,7 @@ fn corrections(view: &ClusterView, ids: &[(NodeId, &str)], now: &Whereabouts) ->
     for (id, host) in ids {
         let address = format!("{host}:{}", now.brick_port);
         if let Some(node) = view.nodes.get(id).filter(|n| n.address != address) {
-            changes.push(Change::put(node_key(*id), &crate::records::NodeRecord { address, ..node.clone() }));
+            changes.push(Change::put(node_key(*id), &brickraft_management::records::NodeRecord { address, ..node.clone() }));
         }
     }
     // The volume that `dev` made itself shows where everything was.

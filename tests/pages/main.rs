@@ -27,7 +27,10 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 fn sources() -> Vec<PathBuf> {
-    ["driver", "engine", "net", "fs", "management", "src", "tests", "xtask"].iter().flat_map(|dir| files(&root().join(dir), "rs")).collect()
+    ["driver", "engine", "net", "fs", "management", "cli", "src", "tests", "xtask"]
+        .iter()
+        .flat_map(|dir| files(&root().join(dir), "rs"))
+        .collect()
 }
 
 #[test]

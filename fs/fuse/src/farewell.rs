@@ -1,7 +1,7 @@
 //! Makes umount(2) wait for the serving process: the mount option `sync-umount`.
 //!
 //! It is off by default, because a process that waits for a FUSE reply cannot be frozen: while it is on, the machine cannot suspend and the
-//! container cannot be paused. The default is in `src/cli/mount/lingering.rs`.
+//! container cannot be paused. The default is in `cli/src/mount/lingering.rs`.
 //!
 //! The kernel tells a FUSE file system that lies on no block device of its unmount by ending the connection, and nobody waits for what is done
 //! after that: whoever copies or unmounts a branch next would find it half written, or busy. But the unmount needs the file system's lock for

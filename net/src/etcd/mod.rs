@@ -86,7 +86,7 @@
 //!
 //! # The command line as etcd
 //!
-//! `src/cli/etcd.rs` brings Go's ways of writing flags into one form and hands them to the same clap definition that
+//! `cli/src/etcd.rs` brings Go's ways of writing flags into one form and hands them to the same clap definition that
 //! `brickraft server` has, so a new flag is there under both names. What has no meaning here stands in a table
 //! (`etcd_flags.rs`), which docs/etcd.md lists.
 

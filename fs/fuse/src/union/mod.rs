@@ -2,7 +2,7 @@
 //!
 //! **There are no open files here**, but with `passthrough` (`opens`).
 //!
-//! `src/cli/union` is the command and the process that serves. Branches on volumes use the volume client in the same process.
+//! `cli/src/union` is the command and the process that serves. Branches on volumes use the volume client in the same process.
 //!
 //! | file | what |
 //! |---|---|

@@ -1,0 +1,92 @@
+//! `credential`.
+
+use super::Context_;
+use super::print::table;
+use anyhow::{Context, Result, anyhow, ensure};
+use brickraft_management::protocol::Ask;
+use brickraft_net::hex;
+use clap::Subcommand;
+use rcgen::{KeyPair, PublicKeyData};
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Credential {
+    /// Create a credential file for access from other machines
+    Create {
+        /// The credential's name, as used in auth.ssl-allow
+        name: String,
+        /// Allow mounting volumes, but no changes to the cluster
+        #[arg(long)]
+        read_only: bool,
+        /// Output file [default: NAME.credential]
+        #[arg(long, short = 'o', value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+    /// List credentials
+    List,
+    /// Revoke a credential immediately
+    Revoke { name: String },
+}
+
+pub(crate) fn run(c: &Context_, command: &Credential) -> Result<()> {
+    match command {
+        Credential::Create { name, read_only, output } => create(c, name, *read_only, output.as_deref()),
+        Credential::List => {
+            let all: Vec<Value> = c.ask(&Ask::CredentialList).map_err(|e| anyhow!("credential list: failed: {e}"))?;
+            c.print.show(&all, |all| {
+                if all.is_empty() { "No credentials; create one with `brickraft credential create`".into() } else { list(all) }
+            });
+            Ok(())
+        }
+        Credential::Revoke { name } => {
+            let ask = Ask::CredentialRevoke { name: name.clone() };
+            let answer: Value = c.ask(&ask).map_err(|e| anyhow!("credential revoke: {name}: failed: {e}"))?;
+            c.print.show(&answer, |_| format!("credential revoke: {name}: success"));
+            Ok(())
+        }
+    }
+}
+
+fn list(all: &[Value]) -> String {
+    let row = |one: &Value| {
+        let may = if one["read_only"] == true { "mount" } else { "mount, change the cluster" };
+        let authority = if one["old"] == true { "old: recreate it" } else { "current" };
+        vec![one["name"].as_str().unwrap_or_default().to_owned(), may.into(), authority.into()]
+    };
+    table(&["Name", "May", "Authority"], &all.iter().map(row).collect::<Vec<_>>())
+}
+
+/// The key is made here and leaves this machine in the file only: the server signs what belongs to it.
+fn create(c: &Context_, name: &str, read_only: bool, output: Option<&Path>) -> Result<()> {
+    let failed = |e: &dyn std::fmt::Display| anyhow!("credential create: {name}: failed: {e}");
+    ensure!(!name.contains('/'), failed(&"the name must not contain a slash; use --output to choose the file"));
+    let path = output.map_or_else(|| PathBuf::from(format!("{name}.credential")), Path::to_owned);
+    let key = KeyPair::generate().context("generate a key")?;
+    let public_key = hex::encode(key.der_bytes());
+    // First of all, so that nothing is signed for a file that cannot be written.
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    let mut file = file.map_err(|e| failed(&format!("{}: {e}", path.display())))?;
+    let written = c.ask::<Value>(&Ask::CredentialCreate { name: name.to_owned(), read_only, public_key }).map_err(|e| failed(&e)).and_then(
+        |signed| {
+            let part = |name: &str| signed[name].as_str().context("the server's answer has no certificate");
+            let text = format!("{}{}{}", part("chain")?, key.serialize_pem(), part("trusted")?);
+            file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))
+        },
+    );
+    if let Err(e) = written {
+        let _ = std::fs::remove_file(&path);
+        return Err(e);
+    }
+    let path = std::path::absolute(&path)?;
+    c.print.show(&json!({ "credential": path }), |_| {
+        format!(
+            "credential create: {name}: success: {0}\nuse it with `brickraft --credential {0} ...`, or mount -o credential={0}",
+            path.display()
+        )
+    });
+    Ok(())
+}

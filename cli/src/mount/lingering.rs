@@ -1,0 +1,154 @@
+//! Processes that are still writing after their mount is gone.
+//!
+//! umount(2) of a FUSE file system does not wait for the process that serves it, which may still have changes to deliver or branches to
+//! close. So each such process holds a lock on a [`Record`] until it has finished, and the next mount and the umount helper wait for that
+//! lock.
+//!
+//! Whether a process's file system still exists is read from sysfs. The process is never asked: it may be frozen, and its mount may be in
+//! another namespace.
+
+use anyhow::{Context, Result, ensure};
+use rustix::fs::{major, minor};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Has an entry `MAJOR:MINOR` for each FUSE file system. Device numbers are reused; the inode numbers of these entries are not.
+const DEVICES: &str = "/sys/class/bdi";
+/// How long a process may take to finish.
+const WAIT_MAX: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(2);
+
+/// What a process may be writing to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Resource {
+    /// Local branches of a union.
+    Branches,
+    /// The volume with this id.
+    Volume(String),
+}
+
+impl Resource {
+    fn line(&self) -> String {
+        match self {
+            Self::Branches => "branches\n".into(),
+            Self::Volume(id) => format!("volume {id}\n"),
+        }
+    }
+}
+
+/// Where this user's records are.
+fn directory() -> Option<PathBuf> {
+    let run = if rustix::process::geteuid().is_root() { "/run".into() } else { std::env::var_os("XDG_RUNTIME_DIR")? };
+    Some(Path::new(&run).join("brickraft/serving"))
+}
+
+fn device_name(device: u64) -> String {
+    format!("{}:{}", major(device), minor(device))
+}
+
+/// A name for the file system that has the number `device` now, and for no other.
+fn record_name(device: &str) -> std::io::Result<String> {
+    Ok(format!("{device}-{}", fs::symlink_metadata(Path::new(DEVICES).join(device))?.ino()))
+}
+
+/// A locked file that lists what this process writes to.
+#[derive(Debug)]
+pub(crate) struct Record {
+    file: File,
+    path: PathBuf,
+}
+
+impl Record {
+    /// Whether records can be kept here. If not, umount(2) has to do the waiting.
+    pub(crate) fn is_possible() -> bool {
+        let usable = |dir: PathBuf| {
+            DirBuilder::new().recursive(true).mode(0o755).create(&dir).is_ok()
+                && rustix::fs::access(&dir, rustix::fs::Access::WRITE_OK).is_ok()
+        };
+        fs::read_dir(DEVICES).is_ok_and(|mut devices| devices.next().is_some()) && directory().is_some_and(usable)
+    }
+
+    /// Records that this process serves the file system `device`. A failure is logged.
+    pub(crate) fn new(device: u64, resources: &[Resource]) -> Option<Self> {
+        let create = || -> Result<Self> {
+            let path = directory().context("no runtime directory")?.join(record_name(&device_name(device))?);
+            let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+            file.try_lock()?;
+            let record = Self { file, path };
+            record.list(resources)?;
+            Ok(record)
+        };
+        if !Self::is_possible() {
+            return None;
+        }
+        create().inspect_err(|e| tracing::warn!("the next mount will not wait for this one to finish: {e:#}")).ok()
+    }
+
+    /// Replaces the list of what this process writes to.
+    pub(crate) fn list(&self, resources: &[Resource]) -> std::io::Result<()> {
+        let text: String = resources.iter().map(Resource::line).collect();
+        self.file.write_all_at(text.as_bytes(), 0)?;
+        self.file.set_len(text.len() as u64)
+    }
+
+    /// Tells those who wait that this process has finished.
+    pub(crate) fn finish(&self) {
+        let _ = fs::remove_file(&self.path);
+        let _ = self.file.unlock();
+    }
+}
+
+impl AsRawFd for Record {
+    fn as_raw_fd(&self) -> RawFd {
+        self.file.as_raw_fd()
+    }
+}
+
+/// Waits for the processes of earlier mounts that are still writing to `resource`.
+///
+/// # Errors
+/// One of them does not finish in time.
+pub(crate) fn wait_for(resource: &Resource) -> Result<()> {
+    wait(|_, listed| listed.contains(&resource.line()))
+}
+
+/// Waits for the process of the file system `device`, unless that is still mounted somewhere.
+///
+/// # Errors
+/// It does not finish in time.
+pub(super) fn wait_for_device(device: u64) -> Result<()> {
+    wait(|name, _| name == device_name(device))
+}
+
+/// `matters` gets a record's device and its text.
+fn wait(matters: impl Fn(&str, &str) -> bool) -> Result<()> {
+    let Some(dir) = directory().filter(|_| Record::is_possible()) else { return Ok(()) };
+    let until = Instant::now() + WAIT_MAX;
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let Some((device, _)) = name.split_once('-') else { continue };
+        if record_name(device).is_ok_and(|mounted| mounted == name) {
+            continue;
+        }
+        let Ok(file) = File::open(&path) else { continue };
+        let is_busy = || matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        if is_busy() && !matters(device, &std::io::read_to_string(&file).unwrap_or_default()) {
+            continue;
+        }
+        while is_busy() {
+            ensure!(
+                Instant::now() < until,
+                "the process of an earlier mount is still writing after {} s: let it finish, or kill it (`fuser {}` names it)",
+                WAIT_MAX.as_secs(),
+                path.display()
+            );
+            std::thread::sleep(POLL);
+        }
+        // A killed process leaves its record behind.
+        let _ = fs::remove_file(path);
+    }
+    Ok(())
+}

@@ -1,0 +1,43 @@
+//! The names of servers and volumes in a mount's source and options.
+
+use anyhow::{Context, Result, ensure};
+use brickraft_management::address::split_hosts;
+use brickraft_management::protocol::with_port;
+
+/// Reads `HOST[:PORT][,HOST[:PORT]...]:VOLUME` into servers and volume. Slashes around the volume's name are ignored.
+pub(super) fn read(text: &str) -> Result<(Vec<String>, String)> {
+    let malformed = || format!("{text}: not HOST:VOLUME");
+    let (hosts, volume) = text.rsplit_once(':').with_context(malformed)?;
+    let volume = volume.trim_matches('/');
+    ensure!(!volume.is_empty() && !volume.contains(']') && !hosts.split(',').any(str::is_empty), malformed());
+    ensure!(!volume.contains('/'), "{text}: mounting a subdirectory is not supported yet");
+    Ok((hosts.split(',').map(with_port).collect(), volume.to_owned()))
+}
+
+/// Reads the value of `backup-volfile-servers`: hosts with colons between them, IPv6 addresses in brackets.
+pub(crate) fn backup_servers(value: &str) -> Vec<String> {
+    split_hosts(value).filter(|host| !host.is_empty()).map(with_port).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sources_are_read() {
+        for same in ["a:rep", "a:/rep", "a:rep/", "a:/rep/", "a:24007:/rep//"] {
+            assert_eq!(read(same).expect(same), (vec!["a:24007".into()], "rep".into()));
+        }
+        assert_eq!(read("a,b:/rep").expect("two").0, ["a:24007", "b:24007"]);
+        assert_eq!(read("127.0.0.1:24008:rep").expect("port").0, ["127.0.0.1:24008"]);
+        assert_eq!(read("[fd00::1],[::1]:24008:/rep/").expect("IPv6").0, ["[fd00::1]:24007", "[::1]:24008"]);
+        for bad in ["rep", ":rep", "a:", "a:/", "a,:rep", "[fd00::1]", "a:rep/sub", "a:/rep/sub/"] {
+            assert!(read(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn backup_servers_may_have_colons_in_brackets() {
+        assert_eq!(backup_servers("a:[fd00::2]:b:"), ["a:24007", "[fd00::2]:24007", "b:24007"]);
+    }
+}

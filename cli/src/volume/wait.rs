@@ -1,0 +1,41 @@
+//! `--wait`: stays with a heal, a scrub or a rebalance until it is over. The work is the servers', and goes on without this command.
+
+use crate::Context_;
+use crate::progress::{Progress, Reading};
+use anyhow::{Result, bail};
+use brickraft_management::protocol::Ask;
+use clap::Args;
+use serde::de::DeserializeOwned;
+use std::time::{Duration, Instant};
+
+/// Between two questions.
+const PAUSE: Duration = Duration::from_millis(500);
+/// For so long there may be no answer: a server starts again, or a group gets another primary.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Wait {
+    /// Wait for completion and show progress; Ctrl-C leaves the operation running
+    #[arg(long)]
+    pub(super) wait: bool,
+}
+
+/// Asks again and again, until `unfinished` finds nothing under way in a report. That report.
+pub(super) fn until_over<T: DeserializeOwned>(
+    c: &Context_,
+    what: &str,
+    (ask, mut report): (&Ask, T),
+    unfinished: impl Fn(&T) -> Option<Reading>,
+) -> Result<T> {
+    let (progress, mut heard) = (Progress::new(what), Instant::now());
+    while let Some(reading) = unfinished(&report) {
+        progress.tell(|| reading);
+        std::thread::sleep(PAUSE);
+        match c.ask(ask) {
+            Ok(next) => (report, heard) = (next, Instant::now()),
+            Err(e) if heard.elapsed() >= SILENCE_MAX => bail!("{what}: cannot determine whether it has completed: {e}"),
+            Err(_) => {}
+        }
+    }
+    Ok(report)
+}
