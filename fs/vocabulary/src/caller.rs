@@ -3,6 +3,7 @@
 
 use crate::fop::Errno;
 use crate::killed;
+use brickraft_driver as driver;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -27,6 +28,17 @@ pub struct User {
     pub gid: u32,
 }
 
+impl User {
+    /// The effective user of this process; root under a driver.
+    #[must_use]
+    pub fn of_process() -> Self {
+        if driver::thread::is_simulated() {
+            return Self::default();
+        }
+        Self { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
+    }
+}
+
 /// What is answered by who would have to wait in a thread that may not: another thread tries again. No error of the kernel's.
 pub const ELSEWHERE: Errno = Errno(i32::MAX);
 
@@ -48,7 +60,7 @@ thread_local! {
 pub fn begin(caller: u32, user: User) {
     CALLER.set(caller);
     USER.set(Some(user));
-    let now = Instant::now();
+    let now = driver::now();
     BEGAN.set(Some(now));
     HOLDS.set(Some(now + LONG));
     ALONE.set(None);
@@ -80,8 +92,7 @@ pub fn acts_for(user: User) {
 
 /// For whom this thread asks: itself, unless it serves the kernel.
 pub fn user() -> User {
-    let own = || User { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() };
-    USER.get().unwrap_or_else(own)
+    USER.get().unwrap_or_else(User::of_process)
 }
 
 /// True when this thread serves the kernel, which could keep what it is told.
@@ -92,7 +103,7 @@ pub fn could_keep() -> bool {
 
 /// What this thread learns now holds as long as `alone`; `None`: somebody else may change it at any moment.
 pub fn learns(alone: Option<Alone>) {
-    let until = alone.map_or_else(Instant::now, |alone| alone.until);
+    let until = alone.map_or_else(driver::now, |alone| alone.until);
     HOLDS.set(HOLDS.get().map(|other| other.min(until)));
     ALONE.set(alone);
 }
@@ -104,7 +115,7 @@ pub fn alone() -> Option<Alone> {
 
 /// How long the kernel may keep what was learnt since [`begin`], and at most `limit`.
 pub fn keeps(limit: Duration) -> Duration {
-    HOLDS.get().map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now())).min(limit)
+    HOLDS.get().map_or(Duration::ZERO, |until| until.saturating_duration_since(driver::now())).min(limit)
 }
 
 /// True when whoever waits for this thread's request was killed: it cannot end before it has an answer, whatever it is.
@@ -118,7 +129,7 @@ pub fn is_killed() -> bool {
 /// handler counts only if the servers have `stalled`, and not if they are merely slow or failing over.
 #[must_use]
 pub fn is_interrupted(stalled: bool) -> bool {
-    let (caller, waited) = (CALLER.get(), BEGAN.get().map_or(Duration::ZERO, |began| began.elapsed()));
+    let (caller, waited) = (CALLER.get(), BEGAN.get().map_or(Duration::ZERO, driver::since));
     let signalled = || killed::is_killed(caller) || (stalled && !MUST_FINISH.get() && killed::wants_to_leave(caller));
     caller != 0 && ((waited >= UMOUNT_PATIENCE && killed::is_umount(caller)) || (waited >= PATIENCE && signalled()))
 }

@@ -13,7 +13,7 @@
 
 use crate::fop::Bucket;
 use crate::gate::Span;
-use std::collections::{HashMap, HashSet};
+use brickraft_driver::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 /// Leases of one session, and of all.

@@ -23,4 +23,9 @@ impl<'a, V> Clients<'a, V> {
     pub(crate) fn opened(&self) -> impl Iterator<Item = &V> {
         self.groups.iter().filter_map(OnceLock::get)
     }
+
+    /// The same, with the number of each group.
+    pub(crate) fn numbered(&self) -> impl Iterator<Item = (usize, &V)> {
+        self.groups.iter().enumerate().filter_map(|(number, group)| Some((number, group.get()?)))
+    }
 }

@@ -6,11 +6,12 @@
 use crate::Client;
 use crate::network::Connection;
 use crate::write_behind::Behind;
+use brickraft_driver as driver;
+use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller;
 use brickraft_vocabulary::fop::Reply;
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::wire::{DIRECT_READS, DirectRead, NoticeHello, ServerMessage};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A server that does not answer, or does not know such reads, is left alone for so long.
@@ -50,7 +51,7 @@ impl Client {
         }
         let takes_them = || self.session.features(route.life()).is_some_and(|features| features & DIRECT_READS != 0);
         let is_wanted = state.source.0 != route.primary || (options.direct && takes_them());
-        (is_wanted && state.failed.is_none_or(|at| at.elapsed() >= PAUSE)).then_some(route.epoch)
+        (is_wanted && state.failed.is_none_or(|at| driver::since(at) >= PAUSE)).then_some(route.epoch)
     }
 
     /// See [`crate::leases::Lends::read_from_brick`].
@@ -69,7 +70,7 @@ impl Client {
         let ((head, len), connection) = answer
             .inspect_err(|e| {
                 tracing::debug!(%e, %address, "no direct read");
-                (state.failed, state.idle) = (Some(Instant::now()), Vec::new());
+                (state.failed, state.idle) = (Some(driver::now()), Vec::new());
             })
             .ok()?;
         if state.idle.len() < self.options.idle_max {

@@ -12,6 +12,13 @@
 //! files are counted, and said again to a new primary.
 //!
 //! A mount that is alone need not wait: what it changes is copied, and goes out many changes at once (`write_behind`).
+//!
+//! # Time, randomness and threads
+//!
+//! They come from [`brickraft_driver`], and the network from [`network::Network`], so the simulator runs this code as it ships.
+//! `clippy.toml` forbids the alternatives.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "unit tests run on real threads"))]
 
 mod about;
 mod clients;
@@ -35,6 +42,8 @@ mod unsynced;
 mod view;
 mod write_behind;
 
+use brickraft_driver::sync::{Mutex, Once};
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{self, Alone};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply};
@@ -57,7 +66,7 @@ use session::Session;
 use sole::{Answer, Sole};
 use spread::Spread;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Once, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use trouble::Told;
 use view::{Route, View};
@@ -124,7 +133,7 @@ struct Client {
     closed: AtomicBool,
     /// For the thread that listens; and that thread.
     me: Weak<Client>,
-    listener: Mutex<Option<std::thread::Thread>>,
+    listener: Mutex<Option<Arc<thread::Parker>>>,
     sole: Sole,
     /// Gives leases back.
     borrower: OnceLock<Weak<dyn Borrower>>,
@@ -180,7 +189,7 @@ impl VolumeClient {
 
 impl GroupClient {
     fn new(view: Arc<View>, options: ClientOptions) -> Self {
-        Self::with_key(view, options, SessionKey::new(rand::random()))
+        Self::with_key(view, options, SessionKey::new(driver::random()))
     }
 
     /// The same for a session that has several clients.
@@ -235,7 +244,7 @@ impl Client {
         timeout: Duration,
         mut attempt: impl FnMut(&Route, u64, bool, Instant) -> Result<Result<T, Errno>, Again>,
     ) -> Result<T, Errno> {
-        let began = Instant::now();
+        let began = driver::now();
         let deadline = began + timeout;
         let mut broken = false;
         if !self.view.is_in_service() {
@@ -246,7 +255,7 @@ impl Client {
             let again = match self.introduce(&route, deadline).and_then(|features| attempt(&route, features, broken, deadline)) {
                 Ok(outcome) => {
                     self.session.attempted(true);
-                    trouble::tell(self.session.id, told, began.elapsed(), outcome.as_ref().err().copied());
+                    self.view.troubles().tell(self.session.id, told, driver::since(began), outcome.as_ref().err().copied());
                     return outcome;
                 }
                 Err(again) => again,
@@ -255,13 +264,13 @@ impl Client {
                 return Err(Errno::EREMCHG);
             }
             broken |= matches!(again, Again::Broken);
-            let waited = began.elapsed();
+            let waited = driver::since(began);
             self.session.attempted(false);
             if caller::is_interrupted(self.session.is_stalled()) {
                 return Err(rustix::io::Errno::INTR.into());
             }
             self.prepare_retry(&again, &route, waited);
-            if Instant::now() >= deadline {
+            if driver::now() >= deadline {
                 if let Some((op, what)) = told {
                     tracing::error!(
                         request = format_args!("{:016x}/{op}", self.session.id),
@@ -288,11 +297,11 @@ impl Client {
         let pause = (waited / 20).clamp(RETRY_WAIT, ASK_AGAIN);
         match again {
             Again::Rerouted => {}
-            Again::Later => std::thread::sleep(pause),
+            Again::Later => thread::sleep(pause),
             Again::Broken => {
                 self.view.refresh(route.version);
                 if self.view.route().version == route.version {
-                    std::thread::sleep(pause);
+                    thread::sleep(pause);
                 }
             }
         }
@@ -318,7 +327,7 @@ impl Client {
         let answered = self.ask_if_alone(&mut *connection, route, deadline)?;
         // Another mount may change at any moment what this one learns, unless there is none.
         caller::learns(answered.map_or_else(|| self.sole.alone(), |answer| answer.alone));
-        let sent = Instant::now();
+        let sent = driver::now();
         let head = message.encode_with(hold, caller::user(), self.view.no_atime());
         let (head, data) = connection.call(&head, payload, &mut self.patience(route, deadline)).map_err(|e| {
             tracing::debug!(%e, brick = route.primary, "connection lost");
@@ -367,7 +376,7 @@ impl Client {
         match connection.call(&head, &[], &mut self.patience(route, deadline)) {
             Ok((head, _)) => Ok(Some(match postcard::from_bytes::<ServerMessage>(&head) {
                 Ok(Ok(Reply::Term(term))) => self.sole.not_alone(asked, Some(term)),
-                Ok(Ok(_)) => self.sole.still_alone(asked, Instant::now()),
+                Ok(Ok(_)) => self.sole.still_alone(asked, driver::now()),
                 _ => self.sole.not_alone(asked, None),
             })),
             Err(e) => {
@@ -391,7 +400,7 @@ impl Client {
                 self.view.refresh(self.view.route().version);
             }
             // The same primary under a new epoch still has the request and will answer it, if it is the same process.
-            self.view.life() == route.life() && self.view.is_in_service() && Instant::now() < deadline
+            self.view.life() == route.life() && self.view.is_in_service() && driver::now() < deadline
         }
     }
 

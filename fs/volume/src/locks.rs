@@ -8,11 +8,12 @@ mod covers;
 use crate::Again;
 use crate::Client;
 use crate::view::Route;
+use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How long who waits for a lock of this mount itself rests before it looks again.
@@ -45,7 +46,7 @@ impl Locks {
     fn begin(&self) -> (u64, u64) {
         let mut state = self.state();
         if state.hold == 0 {
-            state.hold = rand::random::<u64>().clamp(1, u64::MAX - 1);
+            state.hold = driver::random::<u64>().clamp(1, u64::MAX - 1);
         }
         (state.hold, state.said)
     }
@@ -86,7 +87,7 @@ impl Locks {
             _ => {
                 drop(state);
                 if how == LockHow::Wait {
-                    std::thread::sleep(TURN);
+                    thread::sleep(TURN);
                 }
                 Err(Errno::EAGAIN)
             }

@@ -7,6 +7,7 @@ use crate::GroupClient;
 use crate::spread::Spread;
 use crate::view::View;
 use crate::write_behind::WriteBehind;
+use brickraft_driver::thread;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,11 +20,10 @@ const UNSYNCED_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn follow(view: &Arc<View>, groups: &Arc<Spread<WriteBehind<GroupClient>>>) {
     let (view, groups) = (Arc::downgrade(view), Arc::downgrade(groups));
     let tended = groups.clone();
-    if let Err(e) = std::thread::Builder::new().name("unsynced".into()).spawn(move || tend_unsynced(&tended)) {
+    if let Err(e) = thread::spawn("unsynced", move || tend_unsynced(&tended)) {
         tracing::warn!(%e, "cannot start the thread that syncs old changes");
     }
-    let follower = std::thread::Builder::new().name("news".into());
-    if let Err(e) = follower.spawn(move || look(&view, &groups)) {
+    if let Err(e) = thread::spawn("news", move || look(&view, &groups)) {
         tracing::warn!(%e, "cannot start the thread that follows the volume's servers");
     }
 }
@@ -31,7 +31,7 @@ pub(super) fn follow(view: &Arc<View>, groups: &Arc<Spread<WriteBehind<GroupClie
 /// A thread of its own, because a sync can take long.
 fn tend_unsynced(groups: &Weak<Spread<WriteBehind<GroupClient>>>) {
     loop {
-        std::thread::sleep(UNSYNCED_INTERVAL);
+        thread::sleep(UNSYNCED_INTERVAL);
         let Some(groups) = groups.upgrade() else { return };
         groups.clients().for_each(WriteBehind::tend_unsynced);
     }
@@ -39,7 +39,7 @@ fn tend_unsynced(groups: &Weak<Spread<WriteBehind<GroupClient>>>) {
 
 fn look(view: &Weak<View>, groups: &Weak<Spread<WriteBehind<GroupClient>>>) {
     loop {
-        std::thread::sleep(LOOK);
+        thread::sleep(LOOK);
         let Some(view) = view.upgrade() else { return };
         view.look_around();
         let Some(groups) = groups.upgrade() else { return };

@@ -7,10 +7,12 @@
 use crate::Client;
 use crate::network::Notices;
 use crate::view::Route;
+use brickraft_driver::thread::Parker;
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::wire::{NOT_YET, Notice, NoticeHello, SILENCE_MAX};
 use std::io;
-use std::sync::Weak;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// Pause before the next attempt to reach a primary. It grows, but a new one does not wait for long for mounts with locks.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
@@ -26,8 +28,10 @@ impl Client {
             // There is a primary again, at which others may wait for this mount's leases.
             listener.unpark();
         } else {
-            let client = self.me.clone();
-            *listener = Some(std::thread::Builder::new().name("notices".into()).spawn(move || listen(&client))?.thread().clone());
+            let (client, parker) = (self.me.clone(), Arc::<Parker>::default());
+            let own = Arc::clone(&parker);
+            thread::spawn("notices", move || listen(&client, &own))?;
+            *listener = Some(parker);
         }
         Ok(())
     }
@@ -39,7 +43,7 @@ impl Client {
             return None;
         }
         let route = self.view.route();
-        let features = self.introduce(&route, Instant::now() + INTRODUCTION);
+        let features = self.introduce(&route, driver::now() + INTRODUCTION);
         if features.is_err() {
             self.view.refresh_slowly(route.version);
         }
@@ -74,7 +78,7 @@ impl Client {
     }
 }
 
-fn listen(client: &Weak<Client>) {
+fn listen(client: &Weak<Client>, parker: &Parker) {
     let mut pause = TRY_AGAIN;
     let here = || client.upgrade().filter(|client| !client.is_closed());
     while let Some(client) = here() {
@@ -101,7 +105,7 @@ fn listen(client: &Weak<Client>) {
                 continue;
             }
         }
-        std::thread::park_timeout(pause);
+        parker.park_timeout(pause);
         pause = (pause * 2).min(TRY_AGAIN_MAX);
     }
 }

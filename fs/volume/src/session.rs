@@ -1,10 +1,11 @@
 //! What a mount must remember so that each operation happens once and open files stay open.
 
+use brickraft_driver as driver;
+use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::key::SessionKey;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// A primary that hung up so often is one of the last release: it does not know the question.
@@ -62,7 +63,7 @@ impl Session {
 
     pub(super) fn begin(&self, operations: usize) -> Ticket<'_> {
         let mut state = self.state.lock().expect("no panic holds it");
-        state.alive.get_or_insert_with(Instant::now);
+        state.alive.get_or_insert_with(driver::now);
         let op = state.last_op + 1;
         state.last_op += operations as u64;
         state.under_way.insert(op);
@@ -83,19 +84,19 @@ impl Session {
     /// An attempt has ended, with an outcome or without.
     pub(super) fn attempted(&self, served: bool) {
         let mut state = self.state.lock().expect("no panic holds it");
-        state.failed = (!served).then(Instant::now);
-        state.alive = served.then(Instant::now).or(state.alive);
+        state.failed = (!served).then(driver::now);
+        state.alive = served.then(driver::now).or(state.alive);
     }
 
     /// The primary has sent a notice.
     pub(super) fn heard(&self) {
         let mut state = self.state.lock().expect("no panic holds it");
-        state.alive = state.failed.is_none_or(|failed| failed.elapsed() >= STALL).then(Instant::now).or(state.alive);
+        state.alive = state.failed.is_none_or(|failed| driver::since(failed) >= STALL).then(driver::now).or(state.alive);
     }
 
     /// See [`crate::leases::Lends::is_stalled`].
     pub(super) fn is_stalled(&self) -> bool {
-        self.state.lock().expect("no panic holds it").alive.is_some_and(|alive| alive.elapsed() >= STALL)
+        self.state.lock().expect("no panic holds it").alive.is_some_and(|alive| driver::since(alive) >= STALL)
     }
 
     /// Counts opens that have succeeded, and releases, which the kernel does not repeat. `reached`: a server has answered.

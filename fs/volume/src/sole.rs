@@ -1,10 +1,11 @@
 //! Whether this mount is the volume's only one, and until when it may count on its leases. If it is alone, the kernel may keep for a moment
 //! what it was told.
 
+use brickraft_driver as driver;
+use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::wire::{ALONE, LEASE};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// Pause between two questions while the mount is in use.
@@ -35,7 +36,7 @@ struct State {
 }
 
 impl Sole {
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+    fn state(&self) -> driver::sync::MutexGuard<'_, State> {
         self.0.lock().expect("no panic holds it")
     }
 
@@ -51,7 +52,7 @@ impl Sole {
     pub(super) fn question(&self, of: (BrickId, u64)) -> Option<Instant> {
         self.turn_to(of);
         let mut state = self.state();
-        let now = Instant::now();
+        let now = driver::now();
         state.asked.is_none_or(|asked| now >= asked + ASK_AGAIN).then(|| *state.asked.insert(now))
     }
 
@@ -96,17 +97,17 @@ impl Sole {
 
     /// The time in which this mount may count on its leases.
     pub(super) fn leases(&self) -> Option<Alone> {
-        self.state().leases.map(|(leases, _)| leases).filter(|leases| Instant::now() < leases.until)
+        self.state().leases.map(|(leases, _)| leases).filter(|leases| driver::now() < leases.until)
     }
 
     /// Milliseconds since then.
     pub(super) fn silence_ms(&self) -> Option<u32> {
-        self.state().served.and_then(|sent| sent.elapsed().as_millis().try_into().ok())
+        self.state().served.and_then(|sent| driver::since(sent).as_millis().try_into().ok())
     }
 
     /// The time in which this mount is the only one, if it is.
     pub(super) fn alone(&self) -> Option<Alone> {
-        self.state().alone.filter(|alone| Instant::now() < alone.until)
+        self.state().alone.filter(|alone| driver::now() < alone.until)
     }
 }
 

@@ -1,8 +1,10 @@
 //! What the log says of an operation that failed on the servers, or took long. The bricks' logs name the request in the same way.
 
+use brickraft_driver as driver;
+use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::Errno;
 use std::fmt::Debug;
-use std::sync::{Mutex, PoisonError};
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 /// What takes longer is told.
@@ -15,18 +17,26 @@ const WHAT_MAX: usize = 300;
 /// An operation for the log: its number in the session, and what it is.
 pub(super) type Told<'a> = (u64, &'a dyn Debug);
 
-/// When that was last done.
-static LAST: Mutex<Option<Instant>> = Mutex::new(None);
+/// Limits the rate of these lines for one mount: the time of the last one.
+#[derive(Debug, Default)]
+pub(super) struct TroubleLog(Mutex<Option<Instant>>);
 
-/// Tells of an operation that has ended, if there is something to tell.
-pub(super) fn tell(session: u64, told: Option<Told<'_>>, took: Duration, error: Option<Errno>) {
-    let Some((op, what)) = told.filter(|_| took >= SLOW || error.is_some_and(Errno::is_trouble)) else { return };
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    if last.is_some_and(|at| at.elapsed() < TELL_INTERVAL) {
-        return;
+impl TroubleLog {
+    /// Tells of an operation that has ended, if there is something to tell.
+    pub(super) fn tell(&self, session: u64, told: Option<Told<'_>>, took: Duration, error: Option<Errno>) {
+        let Some((op, what)) = told.filter(|_| took >= SLOW || error.is_some_and(Errno::is_trouble)) else { return };
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.is_some_and(|at| driver::since(at) < TELL_INTERVAL) {
+            return;
+        }
+        *last = Some(driver::now());
+        let what: String = format!("{what:?}").chars().take(WHAT_MAX).collect();
+        let how = error.map_or_else(|| "slow".to_owned(), |e| e.to_string());
+        tracing::warn!(
+            request = format_args!("{session:016x}/{op}"),
+            what,
+            ms = took.as_millis() as u64,
+            "an operation had trouble: {how}"
+        );
     }
-    *last = Some(Instant::now());
-    let what: String = format!("{what:?}").chars().take(WHAT_MAX).collect();
-    let how = error.map_or_else(|| "slow".to_owned(), |e| e.to_string());
-    tracing::warn!(request = format_args!("{session:016x}/{op}"), what, ms = took.as_millis() as u64, "an operation had trouble: {how}");
 }

@@ -3,10 +3,13 @@
 use crate::network::{Network, Unanswered};
 use crate::record::{VolumeStatus, VolumeView};
 use crate::spread::Known;
+use crate::trouble::TroubleLog;
 use crate::write_behind::Behind;
+use brickraft_driver::sync::{Mutex, RwLock, mpsc};
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::wire::NoAtime;
-use std::sync::{Arc, Mutex, RwLock, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Why a volume cannot be mounted.
@@ -58,6 +61,7 @@ struct Shared {
     asking: Mutex<Instant>,
     /// What the log was told last of a server's refusal.
     refusal: Mutex<String>,
+    troubles: TroubleLog,
 }
 
 #[derive(Debug)]
@@ -109,8 +113,9 @@ impl View {
                         network,
                         name: name.into(),
                         state: RwLock::new(State { view, routes, service: Service::Open, no_atime: NoAtime::default() }),
-                        asking: Mutex::new(Instant::now()),
+                        asking: Mutex::new(driver::now()),
                         refusal: Mutex::default(),
+                        troubles: TroubleLog::default(),
                     });
                     return Ok(Self { shared, group: 0 });
                 }
@@ -123,6 +128,10 @@ impl View {
     /// The same for another group, which the volume must have.
     pub(super) fn of_group(&self, group: usize) -> Self {
         Self { shared: Arc::clone(&self.shared), group }
+    }
+
+    pub(super) fn troubles(&self) -> &TroubleLog {
+        &self.shared.troubles
     }
 
     pub(super) fn network(&self) -> &dyn Network {
@@ -217,17 +226,17 @@ impl View {
 
     /// Asks the servers, unless `known` or somebody else has asked since this was called.
     fn ask_unless(&self, known: impl Fn() -> bool) {
-        let called = Instant::now();
+        let called = driver::now();
         let mut asked = self.shared.asking.lock().expect("no panic holds it");
         if !known() && *asked < called {
             self.shared.ask();
-            *asked = Instant::now();
+            *asked = driver::now();
         }
     }
 
     /// As [`View::refresh`], but not more often than four times a second.
     pub(super) fn refresh_slowly(&self, version: u64) {
-        let due = self.shared.asking.try_lock().is_ok_and(|asked| asked.elapsed() >= SLOW_REFRESH);
+        let due = self.shared.asking.try_lock().is_ok_and(|asked| driver::since(*asked) >= SLOW_REFRESH);
         if due {
             self.refresh(version);
         }
@@ -248,8 +257,8 @@ impl Shared {
     fn ask(&self) {
         let (mut known, mut unknown, mut refusal) = (false, 0, String::new());
         let answers = self.ask_all();
-        let mut until = Instant::now() + ASK_TIMEOUT;
-        while let Ok((server, answer)) = answers.recv_timeout(until.saturating_duration_since(Instant::now())) {
+        let mut until = driver::now() + ASK_TIMEOUT;
+        while let Ok((server, answer)) = answers.recv_timeout(until.saturating_duration_since(driver::now())) {
             match answer {
                 Ok(new) => {
                     known = true;
@@ -257,7 +266,7 @@ impl Shared {
                     if !stale {
                         break;
                     }
-                    until = until.min(Instant::now() + STRAGGLERS);
+                    until = until.min(driver::now() + STRAGGLERS);
                 }
                 Err(e) => {
                     tracing::debug!(%server, %e, "no view from this server");
@@ -285,11 +294,11 @@ impl Shared {
     fn is_unknown(&self, refusal: &str) {
         let mut state = self.state.write().expect("no panic holds it");
         match state.service {
-            Service::Unknown(since) if since.elapsed() >= UNKNOWN_MAX => self.turns(&mut state, Service::Deleted),
+            Service::Unknown(since) if driver::since(since) >= UNKNOWN_MAX => self.turns(&mut state, Service::Deleted),
             Service::Unknown(_) | Service::Deleted => {}
             Service::Open | Service::Stopped => {
                 self.is_refused(refusal);
-                state.service = Service::Unknown(Instant::now());
+                state.service = Service::Unknown(driver::now());
             }
         }
     }
@@ -313,8 +322,7 @@ impl Shared {
         let (answers, receiver) = mpsc::channel();
         for server in self.current().servers {
             let (answers, network, name) = (answers.clone(), self.network.clone(), self.name.clone());
-            let asker = std::thread::Builder::new().name("view".into());
-            let asking = asker.spawn(move || {
+            let asking = thread::spawn("view", move || {
                 let answer = network.view(&server, &name, ASK_TIMEOUT);
                 let _ = answers.send((server, answer));
             });

@@ -9,13 +9,14 @@
 
 use super::State;
 use crate::Client;
+use brickraft_driver::collections::HashMap;
+use brickraft_driver::sync::MutexGuard;
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
 use brickraft_vocabulary::locks::{Held, Lock};
 use brickraft_vocabulary::volume::{Locked, Through};
 use brickraft_vocabulary::wire::COVERS;
-use std::collections::HashMap;
-use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// A cover that is not used for so long is lifted.
@@ -84,7 +85,7 @@ impl Client {
             match state.covers.files.get(&gfid).copied() {
                 Some(Cover::On(_)) => {
                     let outcome = if unshared { state.decide_covered(gfid, lock, how) } else { None };
-                    state.covers.files.insert(gfid, if outcome.is_some() { Cover::On(Instant::now()) } else { Cover::Due });
+                    state.covers.files.insert(gfid, if outcome.is_some() { Cover::On(driver::now()) } else { Cover::Due });
                     if let Some(outcome) = outcome {
                         return outcome;
                     }
@@ -96,7 +97,7 @@ impl Client {
                 },
                 Some(cover) if cover == Cover::Moving || !is_stuck => {
                     drop(state);
-                    std::thread::sleep(MOMENT);
+                    thread::sleep(MOMENT);
                     if how != LockHow::GiveUp && caller::is_interrupted(self.session.is_stalled()) {
                         return Err(Errno::EINTR);
                     }
@@ -135,10 +136,10 @@ impl Client {
             let me = self.me.clone();
             let lifter = move || {
                 while me.upgrade().is_some_and(|client| client.lift_unused()) {
-                    std::thread::sleep(LOOK);
+                    thread::sleep(LOOK);
                 }
             };
-            if std::thread::Builder::new().name("covers".into()).spawn(lifter).is_err() {
+            if thread::spawn("covers", lifter).is_err() {
                 return Ok(());
             }
             state.covers.has_lifter = true;
@@ -149,7 +150,7 @@ impl Client {
         let taken = self.listen().map_err(Errno::from).and_then(|()| self.tell_lock(gfid, hold, Lock::COVER, LockHow::Try));
         let mut state = self.locks.state();
         match taken {
-            Ok(()) if (state.hold, state.said) == (hold, said) => state.covers.files.insert(gfid, Cover::On(Instant::now())),
+            Ok(()) if (state.hold, state.said) == (hold, said) => state.covers.files.insert(gfid, Cover::On(driver::now())),
             Err(e) if !is_unanswered(e) => state.covers.files.remove(&gfid),
             _ => state.covers.files.insert(gfid, Cover::Due),
         };
@@ -179,7 +180,7 @@ impl Client {
         for gfid in files {
             let state = self.locks.state();
             let is_due = match state.covers.files.get(&gfid) {
-                Some(Cover::On(used)) => used.elapsed() >= UNUSED,
+                Some(Cover::On(used)) => driver::since(*used) >= UNUSED,
                 cover => cover == Some(&Cover::Due),
             };
             if is_due

@@ -4,6 +4,7 @@ use super::{Ledger, Mover, Trouble};
 use crate::network::Network;
 use crate::view::View;
 use crate::{ClientOptions, GroupClient};
+use brickraft_driver as driver;
 use brickraft_vocabulary::key::SessionKey;
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use std::sync::Arc;
 /// What ended it before. Another one can go on from there.
 pub fn rebalance(network: Box<dyn Network>, servers: &[String], volume: &str, ledger: &impl Ledger) -> Result<(), Trouble> {
     let view = View::open(network.into(), servers, volume).map_err(|e| Trouble::Record(e.to_string()))?;
-    let key = SessionKey::new(rand::random());
+    let key = SessionKey::new(driver::random());
     let open = |group| GroupClient::with_key(Arc::new(view.of_group(group)), ClientOptions::default(), key);
     let mut mover = Mover::new(ledger, key.session(), &open);
     let done = mover.run();

@@ -13,6 +13,7 @@ use super::twin::{Copied, Twin};
 use super::{Ledger, Mover, Trouble};
 use crate::record::{BucketTable, VolumeRecord};
 use crate::spread::wide::{own_files, weight};
+use brickraft_driver as driver;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_OVER_POINTER, Reply, XATTR_CREATE, XATTR_SPREAD};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::pointer::{far_name, passing_name};
@@ -29,7 +30,7 @@ const MARK: [u8; 6] = *b"divide";
 
 /// A gfid for the pointer to a copy.
 fn mark(dir: Gfid) -> Gfid {
-    let mut random: [u8; 14] = rand::random();
+    let mut random: [u8; 14] = driver::random();
     random[..MARK.len()].copy_from_slice(&MARK);
     Gfid::in_bucket(dir.bucket(), random)
 }

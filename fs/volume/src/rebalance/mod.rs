@@ -45,6 +45,7 @@ use crate::clients::Clients;
 use crate::placement::{BUCKETS, Loads, TableError};
 use crate::record::{BucketTable, VolumeRecord};
 use crate::spread::wide::HEAVY;
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::{GATE, Gate, SPANS_MAX, Span, next_name};
 use brickraft_vocabulary::pointer::POINTER_ID;
@@ -55,7 +56,7 @@ use picture::FarLinks;
 use span::Held;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Between two attempts at buckets that are in use.
 const AGAIN: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 3000 });
@@ -166,7 +167,7 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
                 break;
             }
             self.let_go(false)?;
-            std::thread::sleep(AGAIN);
+            thread::sleep(AGAIN);
             self.ledger.rest(Duration::ZERO)?;
             volume = self.note(|_, _| {})?;
         }
@@ -218,7 +219,7 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
             return Err(Trouble::Record(format!("group {group} would have more than {SPANS_MAX} ranges of buckets")));
         }
         let (client, parent) = (self.group(group)?, Gfid::FAR);
-        let (name, gfid) = (Bytes::from(next_name(self.session)), Gfid::in_bucket(Gfid::FAR.bucket(), rand::random()));
+        let (name, gfid) = (Bytes::from(next_name(self.session)), Gfid::in_bucket(Gfid::FAR.bucket(), driver::random()));
         let (target, uid, gid) = (Bytes::from(gate.to_string()), POINTER_ID, POINTER_ID);
         match client.call(&Fop::Unlink { parent, name: name.clone() }, &[]) {
             Ok(_) | Err(Errno::ENOENT) => {}
@@ -263,7 +264,7 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
     fn weigh(&self, group: &V, bytes: &mut [u64]) -> Result<(), Trouble> {
         let mut after = None;
         loop {
-            let began = Instant::now();
+            let began = driver::now();
             let Reply::Objects(some) = group.call(&Fop::Objects { first: 0, last: u16::MAX, after }, &[])?.0 else {
                 return Err(Errno::EIO.into());
             };
@@ -274,7 +275,7 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
             for attr in attributes(group, &questions)?.into_iter().flatten() {
                 bytes[usize::from(attr.gfid.bucket().0)] += attr.blocks * 512;
             }
-            self.ledger.rest(began.elapsed())?;
+            self.ledger.rest(driver::since(began))?;
         }
     }
 }

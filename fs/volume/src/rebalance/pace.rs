@@ -1,6 +1,7 @@
 //! The rests of a mover that is busy with many requests.
 
 use super::{Ledger, Trouble};
+use brickraft_driver as driver;
 use brickraft_vocabulary::fop::Errno;
 use std::cell::Cell;
 use std::time::Instant;
@@ -15,7 +16,7 @@ pub(super) struct Pace<'a, L> {
 
 impl<'a, L: Ledger> Pace<'a, L> {
     pub(super) fn new(ledger: &'a L) -> Self {
-        Self { ledger, since: Cell::new(Instant::now()), hurries: Cell::default(), ended: Cell::default() }
+        Self { ledger, since: Cell::new(driver::now()), hurries: Cell::default(), ended: Cell::default() }
     }
 
     /// Does without rests as long as clients wait.
@@ -25,8 +26,8 @@ impl<'a, L: Ledger> Pace<'a, L> {
 
     /// After each request or few. An error ends the work.
     pub(super) fn rest(&self) -> Result<(), Errno> {
-        let rested = if self.hurries.get() { Ok(()) } else { self.ledger.rest(self.since.get().elapsed()) };
-        self.since.set(Instant::now());
+        let rested = if self.hurries.get() { Ok(()) } else { self.ledger.rest(driver::since(self.since.get())) };
+        self.since.set(driver::now());
         rested.map_err(|e| {
             self.ended.set(Some(e));
             Errno::EINTR

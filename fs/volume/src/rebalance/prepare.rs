@@ -3,11 +3,12 @@
 use super::picture::{FarLinks, Picture, Stray};
 use super::{Ledger, Mover, Trouble};
 use crate::record::{BucketTable, VolumeRecord};
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::volume::Volume;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Objects of the buckets that are closed at once, if they are in more than one.
 const OBJECTS: usize = 400;
@@ -17,7 +18,7 @@ const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 12 });
 impl<V: Volume, L: Ledger> Mover<'_, V, L> {
     /// Makes all names of a volume that began with one group such that each bucket can move by itself.
     pub(super) fn prepare(&self, volume: &VolumeRecord) -> Result<(), Trouble> {
-        std::thread::sleep(HEARD);
+        thread::sleep(HEARD);
         for group in volume.group_numbers() {
             let mut next = Some(0);
             while let Some(first) = next {
@@ -31,7 +32,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
 
     /// The same for the directories of some buckets of a group.
     pub(super) fn settle(&self, group: usize, span: Span, table: &BucketTable) -> Result<(), Trouble> {
-        let began = Instant::now();
+        let began = driver::now();
         let look = || Picture::read(self.group(group)?, span, &FarLinks::new()).map_err(Trouble::from);
         if !look()?.strays.is_empty() {
             self.set_gate(group, table, Some(span))?;
@@ -41,13 +42,13 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
             });
             self.reopen(group, table, settled)?;
         }
-        self.ledger.rest(began.elapsed())
+        self.ledger.rest(driver::since(began))
     }
 
     /// Puts a pointer in the place of a name, and the object where it points to.
     fn point(&self, group: usize, Stray { dir, name, object, kind }: &Stray) -> Result<(), Trouble> {
         let group = self.group(group)?;
-        let mut own = Gfid::in_bucket(dir.bucket(), rand::random());
+        let mut own = Gfid::in_bucket(dir.bucket(), driver::random());
         let stand = far_name(*object, if *kind == FileKind::Dir { *dir } else { own });
         let (parent, new_parent) = (Gfid::FAR, *dir);
         // One that was interrupted may have left it there.

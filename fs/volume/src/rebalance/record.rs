@@ -1,8 +1,9 @@
 //! What the volume's record says of a rebalance.
 
 use super::times::Mtimes;
+use brickraft_driver as driver;
 use serde::{Deserialize, Serialize};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 /// How a rebalance stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +79,7 @@ pub struct Rebalance {
 
 /// Now, in seconds since 1970.
 fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    driver::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 impl Rebalance {

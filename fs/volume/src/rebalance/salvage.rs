@@ -2,6 +2,7 @@
 
 use super::{Ledger, Mover, Trouble};
 use crate::record::VolumeRecord;
+use brickraft_driver as driver;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::listing::pages;
 use brickraft_vocabulary::pointer::{far_name, parse_far_name};
@@ -90,7 +91,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
                 Some(_) => continue,
                 None => {}
             }
-            let [dir, gfid] = [(); 2].map(|()| Gfid::in_bucket(parent.bucket(), rand::random()));
+            let [dir, gfid] = [(); 2].map(|()| Gfid::in_bucket(parent.bucket(), driver::random()));
             let make = Fop::MkDir { parent: Gfid::FAR, name: far_name(dir, parent), gfid: dir, mode: 0o700, uid: 0, gid: 0 };
             self.call_at(volume, dir, &make)?.ok_or(Errno::ENOENT)?;
             self.call_at(volume, parent, &Fop::Point { parent, name, gfid, to: dir, kind: FileKind::Dir })?.ok_or(Errno::ENOENT)?;
@@ -107,7 +108,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
         let pointer = match self.call_at(volume, dir, &Fop::Lookup { parent: dir, name: name.clone() })? {
             Some(Reply::Pointer { pointer, to, .. }) if to == object => pointer,
             _ => {
-                let gfid = Gfid::in_bucket(dir.bucket(), rand::random());
+                let gfid = Gfid::in_bucket(dir.bucket(), driver::random());
                 self.call_at(volume, dir, &Fop::Point { parent: dir, name, gfid, to: object, kind })?.ok_or(Errno::ENOENT)?;
                 self.call_at(volume, dir, &Fop::Fsync { gfid: dir, data_only: false })?;
                 gfid

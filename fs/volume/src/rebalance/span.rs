@@ -6,6 +6,7 @@ use super::picture::{FarLinks, Name, Picture, far_links, objects};
 use super::twin::{Copied, Twin};
 use super::{Ledger, Mover, Moving, Trouble};
 use crate::record::BucketTable;
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::volume::Volume;
@@ -43,11 +44,11 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
     /// Closes files that were held open for long enough; `all`: waits until all were.
     pub(super) fn let_go(&mut self, all: bool) -> Result<(), Trouble> {
         while let Some((until, ..)) = self.held.front() {
-            let rest = until.saturating_duration_since(Instant::now());
+            let rest = until.saturating_duration_since(driver::now());
             if !rest.is_zero() && !all {
                 break;
             }
-            std::thread::sleep(rest);
+            thread::sleep(rest);
             if let Some((_, group, files)) = self.held.pop_front() {
                 let close: Vec<Fop> = files.into_iter().map(|gfid| Fop::Release { gfid }).collect();
                 each(self.group(group)?, &close);
@@ -188,7 +189,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
             group.call(&Fop::Open { gfid: *gfid, flags: OFlags::PATH.bits() }, &[])?;
         }
         if !open.is_empty() {
-            self.held.push_back((Instant::now() + HEARD, to, open));
+            self.held.push_back((driver::now() + HEARD, to, open));
         }
         Ok(())
     }

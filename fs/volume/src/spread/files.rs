@@ -2,6 +2,7 @@
 
 use super::look::{At, Entry, Named, Pointer};
 use super::{Spread, TRIES_MAX};
+use brickraft_driver as driver;
 use brickraft_vocabulary::fop::{
     Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, RENAME_KEEP_PARENT, RENAME_NOREPLACE, RENAME_OVER_POINTER, Reply,
 };
@@ -18,7 +19,7 @@ fn is_plain_in(file: Gfid, dir: Gfid) -> bool {
 
 /// A gfid for a pointer in `parent`.
 pub(super) fn new_pointer(parent: Gfid) -> Gfid {
-    Gfid::in_bucket(parent.bucket(), rand::random())
+    Gfid::in_bucket(parent.bucket(), driver::random())
 }
 
 pub(super) fn rename(from: At<'_>, to: At<'_>, flags: u32) -> Fop {

@@ -2,10 +2,11 @@
 
 use super::Spread;
 use crate::record::BucketTable;
+use brickraft_driver::sync::{RwLock, RwLockReadGuard};
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::volume::Volume;
-use std::sync::{RwLock, RwLockReadGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The groups of a volume, as somebody knows them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,11 +66,11 @@ impl<V: Volume> Spread<V> {
 
     /// Has an object's home do something, wherever that is by then.
     pub(super) fn at_home<T>(&self, of: Gfid, mut ask: impl FnMut(usize, &V) -> Result<T, Errno>) -> Result<T, Errno> {
-        let (began, mut pause) = (Instant::now(), PAUSES.0);
+        let (began, mut pause) = (driver::now(), PAUSES.0);
         loop {
             let home = self.home(of);
             match ask(home, self.group(home)?) {
-                Err(Errno::EREMCHG) if began.elapsed() < SEARCH_MAX => self.search(&mut pause, || self.home(of) != home),
+                Err(Errno::EREMCHG) if driver::since(began) < SEARCH_MAX => self.search(&mut pause, || self.home(of) != home),
                 Err(Errno::EREMCHG) => return Err(Errno::ENOTCONN),
                 other => return other,
             }
@@ -82,7 +83,7 @@ impl<V: Volume> Spread<V> {
             self.follow_files();
         }
         if !found() {
-            std::thread::sleep(*pause);
+            thread::sleep(*pause);
             *pause = (*pause * 2).min(PAUSES.1);
         }
     }

@@ -36,6 +36,7 @@ pub(crate) mod wide;
 
 use crate::about::about;
 use crate::clients::Clients;
+use brickraft_driver::thread;
 use brickraft_vocabulary::caller::{self, Alone};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply, StatFs};
 use brickraft_vocabulary::listing::Order;
@@ -49,6 +50,7 @@ use map::{Map, Source};
 use opened::Opened;
 use owed::Owed;
 use room::Rooms;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use wide::Wide;
 
@@ -57,7 +59,7 @@ const TRIES_MAX: usize = 64;
 
 /// See the module's text. `V` is the client of one group.
 pub(super) struct Spread<V> {
-    groups: Clients<'static, V>,
+    groups: Arc<Clients<'static, V>>,
     map: Map,
     opened: Opened,
     owed: Owed,
@@ -76,7 +78,7 @@ impl<V> std::fmt::Debug for Spread<V> {
 impl<V: Volume> Spread<V> {
     pub(super) fn new(source: Source, open: impl Fn(usize) -> V + Send + Sync + 'static) -> Self {
         Self {
-            groups: Clients::new(open),
+            groups: Arc::new(Clients::new(open)),
             map: Map::new(source),
             opened: Opened::default(),
             owed: Owed::default(),
@@ -341,12 +343,11 @@ impl<V: Volume> Volume for Spread<V> {
 
     fn close(&self) {
         // All at once, so that the waits for unreachable groups do not add up.
-        std::thread::scope(|scope| {
-            for group in self.groups.opened() {
-                if std::thread::Builder::new().name("close".into()).spawn_scoped(scope, || group.close()).is_err() {
-                    group.close();
-                }
-            }
-        });
+        let start = |(number, group): (usize, &V)| {
+            let groups = Arc::clone(&self.groups);
+            thread::spawn("close", move || groups.get(number).map(V::close)).inspect_err(|_| group.close()).ok()
+        };
+        let closing: Vec<_> = self.groups.numbered().filter_map(start).collect();
+        closing.into_iter().for_each(|thread| drop(thread.join()));
     }
 }

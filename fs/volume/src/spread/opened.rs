@@ -1,11 +1,11 @@
 //! The files that are open in this mount: a group that gets one must hear of it, or it would go with its last name.
 
 use super::Spread;
+use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 
 /// How often each file is open at each group.
 #[derive(Debug, Default)]

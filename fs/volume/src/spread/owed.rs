@@ -1,10 +1,10 @@
 //! What an fsync of a directory has to sync besides: what this mount has given names in it, at other groups.
 
 use super::Spread;
+use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 
 /// Objects that are remembered; of one more, the names are made durable at once.
 const OWED_MAX: usize = 65_536;

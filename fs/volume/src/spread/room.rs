@@ -1,10 +1,11 @@
 //! How full the groups are, as far as this mount has looked. It looks in the background, where it makes files.
 
 use super::{Spread, unexpected};
+use brickraft_driver as driver;
+use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::volume::Volume;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// So long an answer is good enough.
@@ -35,7 +36,7 @@ impl Rooms {
     /// A group has refused something for want of room, whatever it says.
     pub(super) fn is_out(&self, group: usize) {
         let bytes = self.bytes(group).unwrap_or(1);
-        self.all().insert(group, Room { bytes, free: 0, seen: Instant::now() });
+        self.all().insert(group, Room { bytes, free: 0, seen: driver::now() });
     }
 }
 
@@ -56,7 +57,7 @@ impl<V: Volume> Spread<V> {
     }
 
     fn measure(&self, group: usize) {
-        if self.rooms.all().get(&group).is_some_and(|room| room.seen.elapsed() < FRESH) {
+        if self.rooms.all().get(&group).is_some_and(|room| driver::since(room.seen) < FRESH) {
             return;
         }
         let asked = self.group(group).and_then(|client| client.call(&Fop::StatFs, &[])).and_then(|(reply, _)| match reply {
@@ -64,7 +65,7 @@ impl<V: Volume> Spread<V> {
             other => Err(unexpected(&Fop::StatFs, &other)),
         });
         match asked {
-            Ok((bytes, free)) => drop(self.rooms.all().insert(group, Room { bytes, free, seen: Instant::now() })),
+            Ok((bytes, free)) => drop(self.rooms.all().insert(group, Room { bytes, free, seen: driver::now() })),
             Err(e @ (Errno::ENOTCONN | Errno::EREMCHG)) => tracing::debug!(group, %e, "a group does not say how full it is"),
             Err(e) => tracing::warn!(group, %e, "a group does not say how full it is"),
         }

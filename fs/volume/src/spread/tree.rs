@@ -3,6 +3,7 @@
 use super::files::{CHANGED, changed, new_pointer, point, rename};
 use super::look::{At, Entry, Named, Pointer, if_any};
 use super::{Spread, TRIES_MAX, unexpected};
+use brickraft_driver::thread;
 use brickraft_vocabulary::acl;
 use brickraft_vocabulary::caller;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, RENAME_NOREPLACE, Reply};
@@ -48,7 +49,7 @@ impl<V: Volume> Drop for TreeLock<'_, V> {
 impl<V: Volume> Spread<V> {
     pub(super) fn lock_tree(&self) -> Result<TreeLock<'_, V>, Errno> {
         let owner = self.lockers.fetch_add(1, Ordering::Relaxed);
-        let lock = Lock { owner, flock: true, exclusive: true, start: 0, end: WHOLE_FILE, pid: std::process::id() };
+        let lock = Lock { owner, flock: true, exclusive: true, start: 0, end: WHOLE_FILE, pid: thread::process_id() };
         loop {
             match self.lock(Gfid::FAR, lock, LockHow::Wait) {
                 Ok(Locked::In(hold)) => return Ok(TreeLock { spread: self, lock, hold }),

@@ -12,6 +12,8 @@
 use super::files::{new_pointer, point};
 use super::look::{At, Pointer};
 use super::{Spread, shown};
+use brickraft_driver as driver;
+use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, FileKind, Fop, Gfid, Reply, XATTR_CREATE, XATTR_SPREAD};
 use brickraft_vocabulary::listing::pages;
 use brickraft_vocabulary::lru::Lru;
@@ -20,7 +22,6 @@ use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::volume::{Through, Volume};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// A directory is heavy when its files take up more than this part of what fits into their group.
@@ -59,7 +60,7 @@ impl Default for Wide {
 impl Wide {
     /// Notes whether a directory is wide.
     pub(super) fn learn(&self, dir: Gfid, is_wide: bool) {
-        self.known.lock().expect("no panic holds it").put(dir, (Instant::now(), is_wide));
+        self.known.lock().expect("no panic holds it").put(dir, (driver::now(), is_wide));
     }
 
     /// An operation was carried out, with so many bytes.
@@ -143,7 +144,7 @@ impl<V: Volume> Spread<V> {
 
     fn is_wide(&self, dir: Gfid) -> bool {
         let known = self.wide.known.lock().expect("no panic holds it").get(dir);
-        if let Some((_, is_wide)) = known.filter(|(seen, _)| seen.elapsed() < FRESH) {
+        if let Some((_, is_wide)) = known.filter(|(seen, _)| driver::since(*seen) < FRESH) {
             return is_wide;
         }
         let asked = self.ask(dir, &Fop::GetXattr { gfid: dir, name: Bytes::from_static(XATTR_SPREAD) });

@@ -2,6 +2,7 @@
 
 use super::SYNC_GROUP;
 use crate::about::{Names, names_of};
+use brickraft_driver as driver;
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr};
@@ -159,7 +160,7 @@ impl Claims {
 
     fn insert(&mut self, gfid: Gfid, part: Part, expect: Expect, stamp: Stamp) {
         self.oldest = Some(self.oldest.map_or(stamp.verifier, |oldest| oldest.min(stamp.verifier)));
-        self.since.get_or_insert_with(Instant::now);
+        self.since.get_or_insert_with(driver::now);
         if self.all.len() < CLAIMS_MAX {
             self.all.insert((gfid, part), Claim { expect, stamp });
         } else {
@@ -357,7 +358,7 @@ impl Claims {
         if *fsync == SYNC_GROUP {
             self.all.retain(|_, claim| !covers(claim.stamp.number));
             self.untracked.take_if(|(_, number)| covers(*number));
-            self.since = Some(Instant::now());
+            self.since = Some(driver::now());
         } else if let Fop::Fsync { gfid, data_only } = *fsync {
             self.retain_of(gfid, |part, claim| !covers(claim.stamp.number) || (data_only && *part >= Part::Attributes));
         }

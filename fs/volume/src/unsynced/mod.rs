@@ -15,12 +15,13 @@ mod tests;
 mod verify;
 
 use crate::leases::Lends;
+use brickraft_driver::sync::{Mutex, MutexGuard, RwLock};
 use brickraft_vocabulary::caller;
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use claims::{Claims, Stamp, is_tracked};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Age of the oldest claim at which the mount has the whole group synced. Bricks sync as often for their checkpoints.

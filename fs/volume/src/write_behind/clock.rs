@@ -1,8 +1,9 @@
 //! The servers' clock, as far as a mount can know it: files that it makes have the times that they will have there.
 
+use brickraft_driver as driver;
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 const SECOND: i128 = 1_000_000_000;
 /// Later than this a directory's mtime may be that of somebody else's change.
@@ -21,7 +22,7 @@ pub(super) struct Clock {
 
 /// This host's time, in nanoseconds.
 pub(super) fn here() -> i128 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos().cast_signed())
+    driver::wall().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos().cast_signed())
 }
 
 /// The time that the servers gave to what they have just done.

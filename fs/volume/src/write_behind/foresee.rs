@@ -4,12 +4,12 @@ use super::known::{Name, Sure};
 use super::queue::{Late, Needs};
 use super::scope::Basis;
 use super::{DISTRUST, State};
+use brickraft_driver as driver;
 use brickraft_vocabulary::caller::{self, Alone};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
-use std::time::Instant;
 
 const SET_ID: u32 = 0o6000;
 /// Bytes of a symbolic link that every file system keeps in its inode.
@@ -293,12 +293,12 @@ impl State {
     }
 
     pub(super) fn is_distrusted(&self) -> bool {
-        self.trusted.is_some_and(|from| Instant::now() < from)
+        self.trusted.is_some_and(|from| driver::now() < from)
     }
 
     /// For some time the servers are asked for everything.
     pub(super) fn distrust(&mut self) {
         self.known.forget();
-        self.trusted = Some(Instant::now() + DISTRUST);
+        self.trusted = Some(driver::now() + DISTRUST);
     }
 }

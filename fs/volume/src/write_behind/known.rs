@@ -8,13 +8,14 @@ mod requests;
 
 use super::scope::{Basis, Scope};
 use super::shown::Shown;
+use brickraft_driver as driver;
+use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, FileKind, Fop, Gfid, NAME_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
 use bytes::Bytes;
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// Objects and names that are remembered. Beyond that all is forgotten, and learnt anew.
@@ -180,7 +181,7 @@ impl Known {
     pub(super) fn attr(&self, gfid: Gfid, sure: Sure) -> Option<&Attr> {
         let object = self.object(gfid).filter(|object| object.sure >= sure)?;
         let fresh = if gfid == Gfid::ROOT { FRESH_ROOT } else { FRESH };
-        object.attr.as_ref().filter(|_| object.seen.is_some_and(|seen| seen.elapsed() < fresh))
+        object.attr.as_ref().filter(|_| object.seen.is_some_and(|seen| driver::since(seen) < fresh))
     }
 
     fn entry(&mut self, gfid: Gfid) -> &mut Object {
@@ -259,7 +260,7 @@ impl Known {
         }
         self.shown.confirm(attr);
         let object = self.entry(attr.gfid);
-        (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(Instant::now()));
+        (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(driver::now()));
     }
 
     /// Attributes as applications see them ([`Shown`]).
@@ -286,7 +287,7 @@ impl Known {
 
     /// Whether it is a directory whose attributes the servers have told just now. What has changed since is known, but for its size.
     pub(super) fn is_recent_dir(&self, gfid: Gfid) -> bool {
-        let told = |object: &Object| object.seen.is_some_and(|seen| seen.elapsed() < FRESH_ROOT);
+        let told = |object: &Object| object.seen.is_some_and(|seen| driver::since(seen) < FRESH_ROOT);
         self.object(gfid).is_some_and(|object| told(object) && object.attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir))
     }
 
@@ -407,7 +408,7 @@ impl Known {
     /// An object was made here, in a directory that hands nothing down.
     pub(super) fn is_new(&mut self, attr: &Attr) {
         let object = self.entry(attr.gfid);
-        (object.is_bare, object.is_new, object.seen) = (true, true, Some(Instant::now()));
+        (object.is_bare, object.is_new, object.seen) = (true, true, Some(driver::now()));
         if attr.kind == FileKind::Dir {
             (object.dir.is_whole, object.dir.order, object.dir.plain) = (true, Some(Vec::new()), Some(attr.clone()));
         }

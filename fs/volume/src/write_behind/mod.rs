@@ -33,6 +33,8 @@ mod tests;
 
 use crate::leases::{Borrower, Lends};
 use crate::unsynced::Unsynced;
+use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{self, Alone, User};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
@@ -47,7 +49,7 @@ use known::{Known, far_object};
 use queue::{Late, Needs, Queue};
 use room::Room;
 use scope::{Basis, OFTEN};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// More may come that goes with the same request, unless somebody waits.
@@ -132,7 +134,7 @@ impl<V: Lends> WriteBehind<V> {
 
     /// See [`Unsynced::tend`].
     pub(super) fn tend_unsynced(&self) {
-        self.0.unsynced.tend(&self.0.volume, Instant::now());
+        self.0.unsynced.tend(&self.0.volume, driver::now());
     }
 }
 
@@ -153,7 +155,7 @@ impl<V: Lends> Borrower for Shared<V> {
     fn give_back(&self, buckets: &[Bucket]) -> bool {
         self.state().known.give_back(buckets);
         let needs = Needs::buckets(buckets);
-        self.settled(&needs, Some(Instant::now() + GIVEN_BACK)).is_ok_and(|state| !state.queue.holds_up(&needs))
+        self.settled(&needs, Some(driver::now() + GIVEN_BACK)).is_ok_and(|state| !state.queue.holds_up(&needs))
     }
 
     fn unconfirmed(&self) -> Vec<Bucket> {
@@ -171,7 +173,7 @@ impl<V: Lends> Shared<V> {
     fn lasting(&self) -> Option<Basis> {
         self.basis().filter(|basis| {
             let margin = if matches!(basis, Basis::Alone(_)) { MARGIN } else { LEASE_MARGIN };
-            Instant::now() + margin < basis.time().until && (self.options)().writes
+            driver::now() + margin < basis.time().until && (self.options)().writes
         })
     }
 
@@ -187,7 +189,7 @@ impl<V: Lends> Shared<V> {
 
     fn answer_now(self: &Arc<Self>, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
         let mut state = self.wait_for_room(steps, payload.len());
-        let now = Instant::now();
+        let now = driver::now();
         let basis = self.lasting()?;
         self.count_on(basis, &mut state);
         state.used = Some(now);
@@ -387,7 +389,7 @@ impl<V: Lends> Shared<V> {
         state.waiting += 1;
         self.work.notify_one();
         let mut killed = false;
-        while state.queue.holds_up(needs) && !killed && until.is_none_or(|until| Instant::now() < until) {
+        while state.queue.holds_up(needs) && !killed && until.is_none_or(|until| driver::now() < until) {
             let (next, waited) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
             state = next;
             killed = waited.timed_out() && self.is_interrupted();
@@ -419,7 +421,7 @@ impl<V: Lends> Shared<V> {
 
     fn start(this: &Arc<Self>, state: &mut State) {
         let shared = Arc::downgrade(this);
-        if let Err(e) = std::thread::Builder::new().name("write-behind".into()).spawn(move || send(&shared)) {
+        if let Err(e) = thread::spawn("write-behind", move || send(&shared)) {
             tracing::warn!(%e, "no thread for what is put off: nothing is");
             state.distrust();
             state.has_sender = false;
@@ -439,7 +441,7 @@ impl<V: Lends> Shared<V> {
             }
         }
         if state.queue.is_empty() {
-            if state.used.is_some_and(|used| used.elapsed() < USED) {
+            if state.used.is_some_and(|used| driver::since(used) < USED) {
                 drop(state);
                 self.look_for_room();
             } else {
@@ -482,7 +484,7 @@ impl<V: Lends> Shared<V> {
     /// It also keeps this mount alone.
     fn look_for_room(&self) {
         caller::begin(0, User::default());
-        let (asked, used) = (Instant::now(), self.state().room.used());
+        let (asked, used) = (driver::now(), self.state().room.used());
         let free = match self.volume.call(&Fop::StatFs, &[]) {
             Ok((Reply::StatFs(free), _)) => Some(free),
             _ => None,
@@ -539,7 +541,7 @@ impl<V: Lends> Volume for WriteBehind<V> {
         self.0.settle(&Needs::all())?;
         self.0.borrow_file(gfid);
         let unshared = self.0.believed().is_some_and(|mut state| {
-            state.used = Some(Instant::now());
+            state.used = Some(driver::now());
             state.known.writes(&[gfid])
         });
         if unshared { self.0.volume.lock_unshared(gfid, lock, how) } else { self.0.volume.lock(gfid, lock, how) }

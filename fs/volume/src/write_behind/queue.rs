@@ -1,12 +1,13 @@
 //! What was put off, in order, and what waits for it.
 
 use crate::about::{Names, about, names_of};
+use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use bytes::Bytes;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hash;
 
 /// Operations, and bytes of their data, that are put off at most.

@@ -10,13 +10,14 @@
 use super::known::{Known, Sure};
 use super::{Shared, State};
 use crate::leases::Lends;
+use brickraft_driver as driver;
+use brickraft_driver::collections::HashMap;
+use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
 use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
-use std::collections::HashMap;
-use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// The largest file that is fetched before it is read.
@@ -50,7 +51,7 @@ impl Fetched {
         self.bytes += content.len().max(PAGE_BYTES);
         // A part of the answer would keep all of it in memory.
         self.files.insert(gfid, (asked, Bytes::copy_from_slice(content)));
-        self.came = Some(Instant::now());
+        self.came = Some(driver::now());
     }
 
     fn take(&mut self, gfid: Gfid) -> Option<(u64, Bytes)> {
@@ -59,7 +60,7 @@ impl Fetched {
 
     /// Drops what nobody has wanted.
     pub(super) fn tidy(&mut self) {
-        if self.came.is_some_and(|came| came.elapsed() >= KEPT) {
+        if self.came.is_some_and(|came| driver::since(came) >= KEPT) {
             *self = Self::default();
         }
     }
@@ -138,7 +139,7 @@ impl<V: Lends> Shared<V> {
     /// The question to a brick of that epoch, if it has the file as it is; and since when that is known.
     fn vouched(&self, epoch: u64, (gfid, offset, len): (Gfid, u64, u32)) -> Option<(DirectRead, u64)> {
         let mut state = self.believed()?;
-        state.used = Some(Instant::now());
+        state.used = Some(driver::now());
         let (_, asked) = state.known.object(gfid)?.vouched.filter(|&(then, asked)| then == epoch && state.known.holds(gfid, asked))?;
         let attr = state.known.attr(gfid, Sure::Exactly)?;
         Some((DirectRead { epoch, gfid, offset, len, size: attr.size, mtime: attr.mtime }, asked))

@@ -1,5 +1,6 @@
 //! What a mount knows of the free space on its group's bricks. A change that needs space is deferred only while this is recent and ample.
 
+use brickraft_driver as driver;
 use brickraft_vocabulary::fop::{Fop, StatFs};
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,7 @@ impl Room {
     }
 
     pub(super) fn is_older_than(&self, age: Duration) -> bool {
-        self.measured.is_none_or(|measured| measured.elapsed() >= age)
+        self.measured.is_none_or(|measured| driver::since(measured) >= age)
     }
 
     pub(super) fn is_ample(&self) -> bool {

@@ -3,9 +3,10 @@
 //! Times are those of [`super::known::Known`]: they count events. A lease and its answers come on several connections, in any order. So a
 //! lease that was asked back since it was asked for counts as given back, and an answer from before it, as old.
 
+use brickraft_driver as driver;
+use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Bucket, Gfid};
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// So many looks or changes in a bucket are worth a lease.
@@ -109,11 +110,11 @@ impl Scope {
         let uses = self.uses.entry(gfid.bucket()).or_default();
         let count = if writes { &mut uses.changes } else { &mut uses.looks };
         *count = count.saturating_add(weight);
-        *count >= OFTEN && uses.refused.is_none_or(|at| at.elapsed() >= REFUSED)
+        *count >= OFTEN && uses.refused.is_none_or(|at| driver::since(at) >= REFUSED)
     }
 
     pub(super) fn refused(&mut self, bucket: Bucket) {
-        self.uses.entry(bucket).or_default().refused = Some(Instant::now());
+        self.uses.entry(bucket).or_default().refused = Some(driver::now());
     }
 
     /// A lease was given that was asked for at `asked`. The time from which on the answers that came with it can be believed.

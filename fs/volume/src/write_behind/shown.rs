@@ -3,8 +3,8 @@
 //! A mount can predict all attributes but two, which the brick's file system chooses: the ctime, and the size of a directory. Programs such as
 //! tar take a difference between two stat calls for a change of the file. So the predicted values replace the real ones until the next change.
 
+use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::fop::{Attr, FileKind, Gfid, TimeSpec};
-use std::collections::HashMap;
 
 /// Predictions that are kept. The older half goes when there are more.
 const OBJECTS_MAX: usize = 200_000;

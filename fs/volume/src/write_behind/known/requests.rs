@@ -3,11 +3,11 @@
 use super::{Known, Name, Stands, Sure, far_object};
 use crate::about::{Names, about, names_of};
 use crate::write_behind::queue::count_down;
+use brickraft_driver as driver;
 use brickraft_vocabulary::acl::XATTR_DEFAULT;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use bytes::Bytes;
-use std::time::Instant;
 
 const DAY: i64 = 24 * 60 * 60;
 /// Extended attributes of one object that are known not to be there.
@@ -183,7 +183,7 @@ impl Known {
         let object = self.entry(gfid);
         match (fop, outcome) {
             (Fop::SetAttr { .. }, Ok((Reply::Attr(attr), _))) | (_, Ok((Reply::Written { attr, .. }, _))) if alone => {
-                (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(Instant::now()));
+                (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(driver::now()));
             }
             _ => {}
         }
@@ -377,6 +377,7 @@ mod tests {
     use crate::write_behind::scope::Basis;
     use brickraft_vocabulary::caller::Alone;
     use brickraft_vocabulary::fop::Attr;
+    use std::time::Instant;
 
     const DIR: Gfid = Gfid([1; 16]);
     /// It was moved there, and has kept its bucket.
