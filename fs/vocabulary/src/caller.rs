@@ -1,5 +1,14 @@
-//! What a thread that serves the kernel and the volume below it tell each other beside the operation: who waits for the
-//! answer, and until when the answer holds.
+//! Who waits for an operation, and how long its answer may be cached.
+//!
+//! A [`Caller`] is passed down with each operation of a [`Translator`](crate::translator::Translator). The free functions of this module
+//! do the same through a thread-local, for users and implementations of [`Volume`](crate::volume::Volume).
+
+mod implicit;
+
+pub(crate) use implicit::with_current;
+pub use implicit::{
+    acts_for, alone, begin, could_keep, hurry, is_interrupted, is_killed, keeps, learns, may_wait, uninterruptible, user, waits,
+};
 
 use crate::fop::Errno;
 use crate::killed;
@@ -46,100 +55,125 @@ pub const ELSEWHERE: Errno = Errno(i32::MAX);
 const UMOUNT_PATIENCE: Duration = Duration::from_millis(150);
 const PATIENCE: Duration = Duration::from_millis(600);
 
-thread_local! {
-    static BEGAN: Cell<Option<Instant>> = const { Cell::new(None) };
-    static MUST_FINISH: Cell<bool> = const { Cell::new(false) };
-    static HURRIES: Cell<bool> = const { Cell::new(false) };
-    static USER: Cell<Option<User>> = const { Cell::new(None) };
-    static CALLER: Cell<u32> = const { Cell::new(0) };
-    static HOLDS: Cell<Option<Instant>> = const { Cell::new(None) };
-    static ALONE: Cell<Option<Alone>> = const { Cell::new(None) };
+/// The origin of one request, which may take several operations. It also collects how long their answers stay valid.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The id of the thread that waits in a system call; 0: none, so nothing interrupts the request.
+    thread: u32,
+    /// `None`: the user of this process.
+    user: Option<User>,
+    began: Option<Instant>,
+    may_wait: bool,
+    must_finish: bool,
+    validity: Cell<Validity>,
 }
 
-/// This thread turns to a request of the thread `caller` (0: nobody's), which has the rights of `user`.
-pub fn begin(caller: u32, user: User) {
-    CALLER.set(caller);
-    USER.set(Some(user));
-    let now = driver::now();
-    BEGAN.set(Some(now));
-    HOLDS.set(Some(now + LONG));
-    ALONE.set(None);
+#[derive(Clone, Copy, Debug)]
+struct Validity {
+    /// When the first of the answers so far may become stale; `None`: the caller has no cache.
+    until: Option<Instant>,
+    /// The exclusive lease that covered the last answer.
+    lease: Option<Alone>,
 }
 
-/// From now on this thread waits for nobody, see [`ELSEWHERE`].
-pub fn hurry() {
-    HURRIES.set(true);
-}
+impl Caller {
+    /// A request that begins now, of the thread with this id (0: none). The caller can cache, so the client asks for leases.
+    #[must_use]
+    pub fn new(thread: u32, user: User) -> Self {
+        let now = driver::now();
+        let validity = Cell::new(Validity { until: Some(now + LONG), lease: None });
+        Self { thread, user: Some(user), began: Some(now), validity, ..Self::process() }
+    }
 
-/// Whether a request may wait in this thread, for the servers or for others to give something back.
-#[must_use]
-pub fn may_wait() -> bool {
-    !HURRIES.get()
-}
+    /// This process itself, for background work. It may wait, is never interrupted and caches nothing.
+    #[must_use]
+    pub const fn process() -> Self {
+        let validity = Cell::new(Validity { until: None, lease: None });
+        Self { thread: 0, user: None, began: None, may_wait: true, must_finish: false, validity }
+    }
 
-/// [`ELSEWHERE`], where this thread may not wait.
-///
-/// # Errors
-/// That.
-pub fn waits() -> Result<(), Errno> {
-    if may_wait() { Ok(()) } else { Err(ELSEWHERE) }
-}
+    /// A non-blocking caller gets [`ELSEWHERE`] where another one would wait.
+    #[must_use]
+    pub const fn non_blocking(self, non_blocking: bool) -> Self {
+        Self { may_wait: !non_blocking, ..self }
+    }
 
-/// What this thread does next it does for `user`: who opened a file, say, whoever reads it.
-pub fn acts_for(user: User) {
-    USER.set(Some(user));
-}
+    /// A copy with the rights of `user`, for example the one who opened the file. It collects its own validity.
+    #[must_use]
+    pub fn with_user(&self, user: User) -> Self {
+        Self { user: Some(user), ..self.clone() }
+    }
 
-/// For whom this thread asks: itself, unless it serves the kernel.
-pub fn user() -> User {
-    USER.get().unwrap_or_else(User::of_process)
-}
+    /// A copy for work that no program would repeat after EINTR, such as releasing a lock. Only SIGKILL interrupts it.
+    #[must_use]
+    pub fn uninterruptible(&self) -> Self {
+        Self { must_finish: true, ..self.clone() }
+    }
 
-/// True when this thread serves the kernel, which could keep what it is told.
-#[must_use]
-pub fn could_keep() -> bool {
-    HOLDS.get().is_some()
-}
+    /// The id of the waiting thread; 0: none.
+    #[must_use]
+    pub const fn thread(&self) -> u32 {
+        self.thread
+    }
 
-/// What this thread learns now holds as long as `alone`; `None`: somebody else may change it at any moment.
-pub fn learns(alone: Option<Alone>) {
-    let until = alone.map_or_else(driver::now, |alone| alone.until);
-    HOLDS.set(HOLDS.get().map(|other| other.min(until)));
-    ALONE.set(alone);
-}
+    /// The user whose rights apply.
+    #[must_use]
+    pub fn user(&self) -> User {
+        self.user.unwrap_or_else(User::of_process)
+    }
 
-/// What was told of the last operation.
-pub fn alone() -> Option<Alone> {
-    ALONE.get()
-}
+    /// Whether the request may block, on the servers or on a recall.
+    #[must_use]
+    pub const fn may_wait(&self) -> bool {
+        self.may_wait
+    }
 
-/// How long the kernel may keep what was learnt since [`begin`], and at most `limit`.
-pub fn keeps(limit: Duration) -> Duration {
-    HOLDS.get().map_or(Duration::ZERO, |until| until.saturating_duration_since(driver::now())).min(limit)
-}
+    /// To be called before anything that blocks.
+    ///
+    /// # Errors
+    /// [`ELSEWHERE`] for a non-blocking caller.
+    pub const fn waits(&self) -> Result<(), Errno> {
+        if self.may_wait { Ok(()) } else { Err(ELSEWHERE) }
+    }
 
-/// True when whoever waits for this thread's request was killed: it cannot end before it has an answer, whatever it is.
-#[must_use]
-pub fn is_killed() -> bool {
-    let caller = CALLER.get();
-    caller != 0 && killed::is_killed(caller)
-}
+    /// Whether the caller would cache answers if it were allowed to.
+    #[must_use]
+    pub const fn can_cache(&self) -> bool {
+        self.validity.get().until.is_some()
+    }
 
-/// True when this thread's request should end with EINTR instead of waiting on. Programs do not expect that of a disk, so a signal with a
-/// handler counts only if the servers have `stalled`, and not if they are merely slow or failing over.
-#[must_use]
-pub fn is_interrupted(stalled: bool) -> bool {
-    let (caller, waited) = (CALLER.get(), BEGAN.get().map_or(Duration::ZERO, driver::since));
-    let signalled = || killed::is_killed(caller) || (stalled && !MUST_FINISH.get() && killed::wants_to_leave(caller));
-    caller != 0 && ((waited >= UMOUNT_PATIENCE && killed::is_umount(caller)) || (waited >= PATIENCE && signalled()))
-}
+    /// Records that an answer is valid for as long as `lease`; `None`: another client may change the object at any moment.
+    pub fn answered_under(&self, lease: Option<Alone>) {
+        let until = self.validity.get().until.map(|until| until.min(lease.map_or_else(driver::now, |lease| lease.until)));
+        self.validity.set(Validity { until, lease });
+    }
 
-/// Runs work that no program would repeat after EINTR, such as releasing a lock. Only SIGKILL interrupts it.
-pub fn uninterruptible<T>(work: impl FnOnce() -> T) -> T {
-    let before = MUST_FINISH.replace(true);
-    let result = work();
-    MUST_FINISH.set(before);
-    result
+    /// The exclusive lease that covered the last answer.
+    #[must_use]
+    pub const fn exclusive_lease(&self) -> Option<Alone> {
+        self.validity.get().lease
+    }
+
+    /// How long all answers so far may be cached, and at most `limit`.
+    #[must_use]
+    pub fn cache_timeout(&self, limit: Duration) -> Duration {
+        self.validity.get().until.map_or(Duration::ZERO, |until| until.saturating_duration_since(driver::now())).min(limit)
+    }
+
+    /// True when the waiting thread was killed. It cannot exit before it has an answer.
+    #[must_use]
+    pub fn is_killed(&self) -> bool {
+        self.thread != 0 && killed::is_killed(self.thread)
+    }
+
+    /// True when the request should end with EINTR. Programs do not expect that of a disk, so a signal with a handler counts only if the
+    /// servers have `stalled`, and not if they are merely slow or failing over.
+    #[must_use]
+    pub fn is_interrupted(&self, stalled: bool) -> bool {
+        let (thread, waited) = (self.thread, self.began.map_or(Duration::ZERO, driver::since));
+        let signalled = || killed::is_killed(thread) || (stalled && !self.must_finish && killed::wants_to_leave(thread));
+        thread != 0 && ((waited >= UMOUNT_PATIENCE && killed::is_umount(thread)) || (waited >= PATIENCE && signalled()))
+    }
 }
 
 #[cfg(test)]

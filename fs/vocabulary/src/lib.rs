@@ -1,6 +1,6 @@
 //! What all parts of the file system say to each other.
 //!
-//! - [`fop`], [`steps`] and [`volume`]: an operation, several in one request, the answer, and who carries it out;
+//! - [`fop`], [`steps`], [`translator`] and [`volume`]: an operation, several in one request, the answer, and who carries it out;
 //! - [`group`] and [`wire`]: who holds the copies, and what a mount and a brick write to each other;
 //! - [`pointer`]: names that stand for objects of other groups;
 //! - [`gate`]: which buckets a group keeps from its clients;
@@ -27,5 +27,6 @@ pub mod lru;
 pub mod pointer;
 pub mod roam;
 pub mod steps;
+pub mod translator;
 pub mod volume;
 pub mod wire;

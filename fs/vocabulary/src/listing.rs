@@ -3,8 +3,11 @@
 //! A cookie is a place in the order of one brick's file system, and means nothing to another brick: ext4 hashes names with a seed of its own.
 //! So when the primary changes, or the directory moves to another group, a listing begins anew and leaves out what it has given already.
 
+use crate::caller::Caller;
 use crate::fop::{DirEntry, Errno, Fop, Gfid, Reply};
 use crate::group::BrickId;
+use crate::steps::Outcome;
+use crate::translator::Translator;
 use crate::volume::Volume;
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -14,6 +17,9 @@ pub const PAGE_BYTES: u32 = 128 << 10;
 
 /// Whose cookies a directory has: a brick, and its life.
 pub type Order = (BrickId, u64);
+
+/// Entries, and whether they are the last.
+pub type Page = (Vec<DirEntry>, bool);
 
 /// A place in a listing. It takes 16 bytes for each name that it has given.
 #[derive(Debug, Default)]
@@ -70,13 +76,25 @@ impl Cursor {
     /// # Errors
     /// The volume's. The same page may be asked for again.
     pub fn page<V: Volume + ?Sized>(&mut self, volume: &V, dir: Gfid, plus: bool) -> Result<(Vec<DirEntry>, bool), Errno> {
+        self.next_page(dir, plus, || volume.order_of(dir), |fop| volume.call(fop, &[]))
+    }
+
+    /// The same with an explicit caller.
+    ///
+    /// # Errors
+    /// As [`Self::page`].
+    pub fn page_as<T: Translator + ?Sized>(&mut self, volume: &T, caller: &Caller, dir: Gfid, plus: bool) -> Result<Page, Errno> {
+        self.next_page(dir, plus, || Translator::order_of(volume, dir), |fop| volume.call_as(caller, fop, &[]))
+    }
+
+    fn next_page(&mut self, dir: Gfid, plus: bool, order_of: impl Fn() -> Order, call: impl Fn(&Fop) -> Outcome) -> Result<Page, Errno> {
         loop {
-            let order = volume.order_of(dir);
+            let order = order_of();
             if std::mem::replace(&mut self.order, order) != order {
                 self.begin_anew();
             }
-            let answer = volume.call(&Fop::ReadDir { gfid: dir, cookie: self.next, bytes: PAGE_BYTES, plus }, &[]);
-            if volume.order_of(dir) != order && !matches!(answer, Err(Errno::EINTR | Errno::ENOTCONN)) {
+            let answer = call(&Fop::ReadDir { gfid: dir, cookie: self.next, bytes: PAGE_BYTES, plus });
+            if order_of() != order && !matches!(answer, Err(Errno::EINTR | Errno::ENOTCONN)) {
                 continue;
             }
             let (Reply::Entries { mut entries, end }, _) = answer? else { return Err(Errno::EIO) };
@@ -97,9 +115,23 @@ impl Cursor {
 
 /// Reads a whole directory. An error ends it.
 pub fn pages<V: Volume + ?Sized>(volume: &V, dir: Gfid, plus: bool) -> impl Iterator<Item = Result<Vec<DirEntry>, Errno>> {
+    all_pages(move |cursor| cursor.page(volume, dir, plus))
+}
+
+/// The same with an explicit caller.
+pub fn pages_as<T: Translator + ?Sized>(
+    volume: &T,
+    caller: &Caller,
+    dir: Gfid,
+    plus: bool,
+) -> impl Iterator<Item = Result<Vec<DirEntry>, Errno>> {
+    all_pages(move |cursor| cursor.page_as(volume, caller, dir, plus))
+}
+
+fn all_pages(next: impl Fn(&mut Cursor) -> Result<Page, Errno>) -> impl Iterator<Item = Result<Vec<DirEntry>, Errno>> {
     let mut cursor = Some(Cursor::default());
     std::iter::from_fn(move || {
-        let page = cursor.as_mut()?.page(volume, dir, plus);
+        let page = next(cursor.as_mut()?);
         cursor.take_if(|_| !matches!(page, Ok((_, false))));
         Some(page.map(|(entries, _)| entries))
     })

@@ -6,9 +6,11 @@ use crate::fop::{Errno, Fop, Gfid, LockHow, Reply};
 use crate::listing::Order;
 use crate::locks::Lock;
 use crate::steps::{Outcome, Step, one_by_one};
+use crate::translator::{Adapter, Translator};
 use crate::wire::NoAtime;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// What an operation that changes a file relies on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +34,8 @@ pub enum Locked {
 
 /// Something that carries out file operations: the client's view of a volume, or a stack of translators.
 ///
-/// Calls come from several threads at once and may block. Errors are what the application shall see.
+/// Calls come from several threads at once and may block. Errors are what the application shall see. The caller is that of the thread
+/// ([`crate::caller::begin`]); a [`Translator`] takes it as an argument.
 pub trait Volume: Send + Sync + 'static {
     /// Carries out `fop`. `payload` is the data of a write; the answer's [`Bytes`] are the data of a read.
     ///
@@ -128,4 +131,9 @@ pub trait Volume: Send + Sync + 'static {
 
     /// Tells the servers that the client is leaving. A mount may call it several times at its end.
     fn close(&self) {}
+
+    /// The same volume with the caller as an argument.
+    fn into_translator(self: Arc<Self>) -> Arc<dyn Translator> {
+        Arc::new(Adapter(self))
+    }
 }

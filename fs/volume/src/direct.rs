@@ -8,7 +8,7 @@ use crate::network::Connection;
 use crate::write_behind::Behind;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
-use brickraft_vocabulary::caller;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::Reply;
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::wire::{DIRECT_READS, DirectRead, NoticeHello, ServerMessage};
@@ -55,7 +55,7 @@ impl Client {
     }
 
     /// See [`crate::leases::Lends::read_from_brick`].
-    pub(super) fn read_from_brick(&self, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
+    pub(super) fn read_from_brick(&self, caller: &Caller, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
         let (of, (brick, address), idle) = {
             let mut state = Some(self.direct.state()).filter(|state| state.of.0 == read.epoch)?;
             (state.of, state.source.clone(), state.idle.pop())
@@ -64,7 +64,7 @@ impl Client {
         let connection = idle.map_or_else(|| self.view.network().connect_to_read(&address, &hello, self.options.connect_timeout), Ok);
         let answer = connection.and_then(|mut connection| {
             let head = postcard::to_allocvec(read).expect("plain data");
-            Ok((connection.call_into(&head, into, &mut |waited| waited < self.options.patience && !caller::is_killed())?, connection))
+            Ok((connection.call_into(&head, into, &mut |waited| waited < self.options.patience && !caller.is_killed())?, connection))
         });
         let mut state = Some(self.direct.state()).filter(|state| state.of == of)?;
         let ((head, len), connection) = answer

@@ -2,6 +2,7 @@
 
 use crate::view::Route;
 use crate::{Again, Client};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Reply};
 use brickraft_vocabulary::wire::{Behind, ClientMessage, FEATURES, LOCKS, ServerMessage, VERSION};
 use rustix::fs::OFlags;
@@ -12,7 +13,7 @@ use std::time::Instant;
 impl Client {
     /// Asks a primary what it speaks, and tells it what its predecessor knew of this mount, before anything else is asked of it.
     /// The features that it has; 0: it is one of the last release.
-    pub(super) fn introduce(&self, route: &Route, deadline: Instant) -> Result<u64, Again> {
+    pub(super) fn introduce(&self, caller: &Caller, route: &Route, deadline: Instant) -> Result<u64, Again> {
         if let Some(features) = self.session.features(route.life()) {
             return Ok(features);
         }
@@ -26,16 +27,16 @@ impl Client {
             return Ok(features);
         }
         // Who is refused gets to know it by what it asks next.
-        let Some(features) = self.ask_features(route, deadline)? else { return Ok(FEATURES) };
+        let Some(features) = self.ask_features(caller, route, deadline)? else { return Ok(FEATURES) };
         // Nobody opens them for anything by that: their rights were looked at when they were opened.
         let open: Vec<Fop> = self.session.open_files().into_iter().map(|gfid| Fop::Open { gfid, flags: OFlags::PATH.bits() }).collect();
         let mut rest = &open[..];
-        while let Some((number, e)) = self.tell(route, features, rest, deadline)? {
+        while let Some((number, e)) = self.tell(caller, route, features, rest, deadline)? {
             tracing::warn!(fop = ?rest[number], %e, "an open file is gone at the new primary");
             rest = &rest[number + 1..];
         }
         if features & LOCKS != 0 {
-            self.say_locks(route, features, deadline)?;
+            self.say_locks(caller, route, features, deadline)?;
         }
         self.session.introduced(route.life(), features);
         if let Err(e) = self.listen() {
@@ -45,14 +46,14 @@ impl Client {
     }
 
     /// `None`: this mount is not let in.
-    fn ask_features(&self, route: &Route, deadline: Instant) -> Result<Option<u64>, Again> {
+    fn ask_features(&self, caller: &Caller, route: &Route, deadline: Instant) -> Result<Option<u64>, Again> {
         // Idle connections may be to an earlier life of the server, and hung up for that reason.
         self.idle.lock().expect("no panic holds it").clear();
         // Nothing more is put off under the leases of another one.
         self.sole.turn_to(route.life());
         let mut connection = self.connect(route, self.borrower().map(|borrower| borrower.unconfirmed()))?;
         let head = ClientMessage::Session { version: VERSION, features: FEATURES }.encode(Behind::default());
-        match connection.call(&head, &[], &mut self.patience(route, deadline)) {
+        match connection.call(&head, &[], &mut self.patience(caller, route, deadline)) {
             Ok((head, _)) => {
                 self.keep(route.primary, connection);
                 match postcard::from_bytes::<ServerMessage>(&head) {

@@ -1,10 +1,11 @@
 //! What lies between a client, which hears from the servers that a lease is asked back, and who relies on leases.
 
 use crate::write_behind::Behind;
-use brickraft_vocabulary::caller::Alone;
+use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, LockHow};
 use brickraft_vocabulary::locks::Lock;
-use brickraft_vocabulary::volume::{Locked, Volume};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Locked;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::sync::Weak;
 
@@ -18,16 +19,16 @@ pub(crate) trait Borrower: Send + Sync {
 }
 
 /// A client whose servers give leases ([`brickraft_vocabulary::steps::Step::Lease`]).
-pub(crate) trait Lends: Volume {
+pub(crate) trait Lends: Translator {
     /// The time in which leases hold that were given since it began.
     fn leases(&self) -> Option<Alone>;
 
     /// Who is asked for them.
     fn lends_to(&self, borrower: Weak<dyn Borrower>);
 
-    /// As [`Volume::lock`], on a file that no other mount uses just now.
-    fn lock_unshared(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.lock(gfid, lock, how)
+    /// As [`Translator::lock_as`], on a file that no other mount uses just now.
+    fn lock_unshared(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        self.lock_as(caller, gfid, lock, how)
     }
 
     /// The write verifier: it grows whenever the bricks may have lost changes that they acknowledged but did not sync.
@@ -51,7 +52,7 @@ pub(crate) trait Lends: Volume {
     }
 
     /// Reads from that brick: how many bytes. `None`: the primary must be asked.
-    fn read_from_brick(&self, _read: &DirectRead, _into: &mut [u8]) -> Option<usize> {
+    fn read_from_brick(&self, _caller: &Caller, _read: &DirectRead, _into: &mut [u8]) -> Option<usize> {
         None
     }
 }

@@ -37,21 +37,22 @@ mod session;
 mod several;
 mod sole;
 mod spread;
+mod stack;
 mod trouble;
 mod unsynced;
 mod view;
 mod write_behind;
 
-use brickraft_driver::sync::{Mutex, Once};
+use brickraft_driver::sync::Mutex;
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::caller::{self, Alone};
-use brickraft_vocabulary::errseq::WriteErrors;
+use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::group::{BrickId, ReplicaError};
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
@@ -59,19 +60,17 @@ use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, DirectRead,
 use bytes::Bytes;
 use leases::{Borrower, Lends};
 use locks::Locks;
-use network::{Connection, Network};
-use record::VolumeView;
+use network::Connection;
 use serde::de::DeserializeOwned;
 use session::Session;
 use sole::{Answer, Sole};
-use spread::Spread;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use trouble::Told;
 use view::{Route, View};
-use write_behind::WriteBehind;
 
+pub use stack::VolumeClient;
 pub use view::OpenError;
 
 /// How a client behaves.
@@ -108,15 +107,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Waits between two attempts.
 const RETRY_WAIT: Duration = Duration::from_millis(20);
-
-/// See the module's text.
-#[derive(Debug)]
-pub struct VolumeClient {
-    view: Arc<View>,
-    groups: Arc<Spread<WriteBehind<GroupClient>>>,
-    errors: Arc<WriteErrors>,
-    closed: Once,
-}
 
 /// The client of one replica group.
 #[derive(Debug)]
@@ -159,34 +149,6 @@ enum Again {
     Broken,
 }
 
-impl VolumeClient {
-    /// Learns of `volume` from one of `servers` (`host:port`).
-    ///
-    /// # Errors
-    /// No server answers, or there is no such volume, or it is not started.
-    pub fn open(network: Box<dyn Network>, servers: &[String], volume: &str, options: ClientOptions) -> Result<Self, OpenError> {
-        let view = Arc::new(View::open(network.into(), servers, volume)?);
-        let (known, of) = (Arc::clone(&view), Arc::clone(&view));
-        let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
-        let errors = Arc::<WriteErrors>::default();
-        let shared = Arc::clone(&errors);
-        let client = move |group| {
-            let view = Arc::new(of.of_group(group));
-            let known = Arc::clone(&view);
-            WriteBehind::with_errors(GroupClient::new(view, options), Arc::clone(&shared), move || known.behind(options.write_behind))
-        };
-        let groups = Arc::new(Spread::new(Box::new(source), client));
-        news::follow(&view, &groups);
-        Ok(Self { view, groups, errors, closed: Once::new() })
-    }
-
-    /// What the client knows of the volume.
-    #[must_use]
-    pub fn volume(&self) -> VolumeView {
-        self.view.current()
-    }
-}
-
 impl GroupClient {
     fn new(view: Arc<View>, options: ClientOptions) -> Self {
         Self::with_key(view, options, SessionKey::new(driver::random()))
@@ -220,19 +182,19 @@ impl Client {
         self.borrower.get()?.upgrade()
     }
 
-    fn carry_out(&self, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
-        self.carry_out_as(self.session.begin(1).op(), false, fop, payload, handle)
+    fn carry_out(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+        self.carry_out_numbered(caller, self.session.begin(1).op(), false, fop, payload, handle)
     }
 
     /// The same under a number of the session's; `sent`: it may have been carried out before.
-    fn carry_out_as(&self, op: u64, sent: bool, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+    fn carry_out_numbered(&self, caller: &Caller, op: u64, sent: bool, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
         let closes = matches!(fop, Fop::Release { .. });
         let (told, timeout): (Option<Told<'_>>, _) =
             if closes { (None, CLOSE_TIMEOUT) } else { (Some((op, fop)), self.options.op_timeout) };
-        self.persist(told, timeout, |route, features, broken, deadline| match fop {
-            Fop::Append { gfid } if features == 0 => Ok(self.write_at_end(*gfid, payload, handle)),
+        self.persist(caller, told, timeout, |route, features, broken, deadline| match fop {
+            Fop::Append { gfid } if features == 0 => Ok(self.write_at_end(caller, *gfid, payload, handle)),
             Fop::Lock { .. } | Fop::KeepLocks { .. } if features & LOCKS == 0 => Ok(self.lock_here(fop)),
-            _ => self.attempt(route, Asked { op, retry: sent || broken, handle, fop }, payload, deadline),
+            _ => self.attempt(caller, route, Asked { op, retry: sent || broken, handle, fop }, payload, deadline),
         })
     }
 
@@ -240,6 +202,7 @@ impl Client {
     /// and the deadline. `told` is what the log hears of when it was in vain.
     fn persist<T>(
         &self,
+        caller: &Caller,
         told: Option<Told<'_>>,
         timeout: Duration,
         mut attempt: impl FnMut(&Route, u64, bool, Instant) -> Result<Result<T, Errno>, Again>,
@@ -252,7 +215,7 @@ impl Client {
         }
         while self.view.is_in_service() && !self.is_closed() {
             let route = self.view.route();
-            let again = match self.introduce(&route, deadline).and_then(|features| attempt(&route, features, broken, deadline)) {
+            let again = match self.introduce(caller, &route, deadline).and_then(|features| attempt(&route, features, broken, deadline)) {
                 Ok(outcome) => {
                     self.session.attempted(true);
                     self.view.troubles().tell(self.session.id, told, driver::since(began), outcome.as_ref().err().copied());
@@ -266,7 +229,7 @@ impl Client {
             broken |= matches!(again, Again::Broken);
             let waited = driver::since(began);
             self.session.attempted(false);
-            if caller::is_interrupted(self.session.is_stalled()) {
+            if caller.is_interrupted(self.session.is_stalled()) {
                 return Err(rustix::io::Errno::INTR.into());
             }
             self.prepare_retry(&again, &route, waited);
@@ -285,9 +248,9 @@ impl Client {
     }
 
     /// What an older primary knows in place of an append: another mount may write there meanwhile.
-    fn write_at_end(&self, gfid: Gfid, payload: &[u8], handle: Through) -> Outcome {
-        match self.carry_out(&Fop::GetAttr { gfid }, &[], Through::default())? {
-            (Reply::Attr(attr), _) => self.carry_out(&Fop::Write { gfid, offset: attr.size }, payload, handle),
+    fn write_at_end(&self, caller: &Caller, gfid: Gfid, payload: &[u8], handle: Through) -> Outcome {
+        match self.carry_out(caller, &Fop::GetAttr { gfid }, &[], Through::default())? {
+            (Reply::Attr(attr), _) => self.carry_out(caller, &Fop::Write { gfid, offset: attr.size }, payload, handle),
             _ => Err(Errno::EIO),
         }
     }
@@ -308,15 +271,16 @@ impl Client {
     }
 
     /// Asks the primary for one operation.
-    fn attempt(&self, route: &Route, asked_for: Asked<'_>, payload: &[u8], deadline: Instant) -> Result<Outcome, Again> {
+    fn attempt(&self, caller: &Caller, route: &Route, asked_for: Asked<'_>, payload: &[u8], deadline: Instant) -> Result<Outcome, Again> {
         let Asked { op, retry, handle: Through { fence, hold }, fop } = asked_for;
         let message = ClientMessage::Op { op, acked: self.session.acked(), retry, epoch: route.epoch, fence, fop: fop.clone() };
-        self.exchange(route, &message, hold, payload, deadline)
+        self.exchange(caller, route, &message, hold, payload, deadline)
     }
 
     /// One exchange with the primary.
     fn exchange<T: DeserializeOwned>(
         &self,
+        caller: &Caller,
         route: &Route,
         message: &ClientMessage,
         hold: u64,
@@ -324,12 +288,12 @@ impl Client {
         deadline: Instant,
     ) -> Result<Result<(T, Bytes), Errno>, Again> {
         let mut connection = self.connection(route)?;
-        let answered = self.ask_if_alone(&mut *connection, route, deadline)?;
+        let answered = self.ask_if_alone(caller, &mut *connection, route, deadline)?;
         // Another mount may change at any moment what this one learns, unless there is none.
-        caller::learns(answered.map_or_else(|| self.sole.alone(), |answer| answer.alone));
+        caller.answered_under(answered.map_or_else(|| self.sole.alone(), |answer| answer.alone));
         let sent = driver::now();
-        let head = message.encode_with(hold, caller::user(), self.view.no_atime());
-        let (head, data) = connection.call(&head, payload, &mut self.patience(route, deadline)).map_err(|e| {
+        let head = message.encode_with(hold, caller.user(), self.view.no_atime());
+        let (head, data) = connection.call(&head, payload, &mut self.patience(caller, route, deadline)).map_err(|e| {
             tracing::debug!(%e, brick = route.primary, "connection lost");
             Again::Broken
         })?;
@@ -365,15 +329,21 @@ impl Client {
 
     /// Asks whether this mount is the only one, when it is time. Only if an operation is carried out after that was the answer
     /// the primary's.
-    fn ask_if_alone(&self, connection: &mut dyn Connection, route: &Route, deadline: Instant) -> Result<Option<Answer>, Again> {
+    fn ask_if_alone(
+        &self,
+        caller: &Caller,
+        connection: &mut dyn Connection,
+        route: &Route,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, Again> {
         let features = self.session.features(route.life()).unwrap_or(0);
-        if features == 0 || !caller::could_keep() {
+        if features == 0 || !caller.can_cache() {
             return Ok(None);
         }
         let Some(asked) = self.sole.question(route.life()) else { return Ok(None) };
         let question = if features & LEASES == 0 { ClientMessage::Alone } else { ClientMessage::Here };
         let head = question.encode(Behind::default());
-        match connection.call(&head, &[], &mut self.patience(route, deadline)) {
+        match connection.call(&head, &[], &mut self.patience(caller, route, deadline)) {
             Ok((head, _)) => Ok(Some(match postcard::from_bytes::<ServerMessage>(&head) {
                 Ok(Ok(Reply::Term(term))) => self.sole.not_alone(asked, Some(term)),
                 Ok(Ok(_)) => self.sole.still_alone(asked, driver::now()),
@@ -388,10 +358,10 @@ impl Client {
     }
 
     /// Whether a call to the primary of `route` shall go on waiting.
-    fn patience(&self, route: &Route, deadline: Instant) -> impl FnMut(Duration) -> bool {
+    fn patience(&self, caller: &Caller, route: &Route, deadline: Instant) -> impl FnMut(Duration) -> bool {
         let mut asked = Duration::ZERO;
         move |waited| {
-            if self.is_closed() || caller::is_interrupted(self.session.is_stalled()) {
+            if self.is_closed() || caller.is_interrupted(self.session.is_stalled()) {
                 return false;
             }
             if waited >= self.options.patience && waited - asked >= ASK_AGAIN {
@@ -440,16 +410,16 @@ impl Client {
         }
     }
 
-    fn call_through(&self, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+    fn call_through(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
         if handle.hold != 0 && !self.locks.keeps(handle.hold) {
             return Err(Errno::EIO);
         }
         let closes = matches!(fop, Fop::Release { .. });
-        let outcome = if closes && self.session.is_cut_off() { Err(Errno::ENOTCONN) } else { self.carry_out(fop, payload, handle) };
+        let outcome = if closes && self.session.is_cut_off() { Err(Errno::ENOTCONN) } else { self.carry_out(caller, fop, payload, handle) };
         if outcome.is_ok() || closes {
             self.session.note(fop, outcome != Err(Errno::ENOTCONN));
         }
-        if outcome == Err(Errno::ESTALE) && handle.hold != 0 { Err(self.why_stale(handle.hold)) } else { outcome }
+        if outcome == Err(Errno::ESTALE) && handle.hold != 0 { Err(self.why_stale(caller, handle.hold)) } else { outcome }
     }
 
     fn close(&self) {
@@ -464,88 +434,26 @@ impl Client {
     }
 }
 
-impl Volume for VolumeClient {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Result<(Reply, Bytes), Errno> {
-        self.groups.call(fop, payload)
+impl Translator for GroupClient {
+    fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+        caller.waits()?;
+        self.0.call_through(caller, fop, payload, handle)
     }
 
-    fn call_through(&self, fop: &Fop, payload: &[u8], handle: Through) -> Result<(Reply, Bytes), Errno> {
-        self.groups.call_through(fop, payload, handle)
-    }
-
-    fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        self.groups.several(steps, payload)
-    }
-
-    fn read_direct(&self, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.groups.read_direct(gfid, offset, into)
-    }
-
-    fn has_locks(&self) -> bool {
-        self.groups.has_locks()
-    }
-
-    fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.groups.lock(gfid, lock, how)
-    }
-
-    fn keeps(&self, hold: u64) -> bool {
-        self.groups.keeps(hold)
-    }
-
-    fn flush(&self, gfid: Gfid) -> Result<(), Errno> {
-        self.groups.flush(gfid).and_then(|()| self.errors.take(gfid))
-    }
-
-    fn write_errors(&self) -> Option<&WriteErrors> {
-        Some(&self.errors)
-    }
-
-    fn prepare_close(&self, gfid: Gfid) -> Result<(), Errno> {
-        self.groups.flush(gfid)
-    }
-
-    fn set_no_atime(&self, no_atime: NoAtime) {
-        self.view.set_no_atime(no_atime);
-    }
-
-    fn order_of(&self, dir: Gfid) -> Order {
-        self.groups.order_of(dir)
-    }
-
-    fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {
-        self.groups.undisturbed_in(dir)
-    }
-
-    fn close(&self) {
-        self.closed.call_once(|| self.groups.close());
-    }
-}
-
-impl Volume for GroupClient {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Result<(Reply, Bytes), Errno> {
-        self.0.call_through(fop, payload, Through::default())
-    }
-
-    fn call_through(&self, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
-        caller::waits()?;
-        self.0.call_through(fop, payload, handle)
-    }
-
-    fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        if let Err(e) = caller::waits() {
+    fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        if let Err(e) = caller.waits() {
             return vec![Err(e)];
         }
-        self.0.several(steps, payload)
+        self.0.several(caller, steps, payload)
     }
 
     fn has_locks(&self) -> bool {
         true
     }
 
-    fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        caller::waits()?;
-        self.0.lock(gfid, lock, how, false)
+    fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        caller.waits()?;
+        self.0.lock(caller, gfid, lock, how, false)
     }
 
     fn keeps(&self, hold: u64) -> bool {
@@ -570,9 +478,9 @@ impl Lends for GroupClient {
         self.0.sole.leases()
     }
 
-    fn lock_unshared(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        caller::waits()?;
-        self.0.lock(gfid, lock, how, true)
+    fn lock_unshared(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        caller.waits()?;
+        self.0.lock(caller, gfid, lock, how, true)
     }
 
     fn verifier(&self) -> u64 {
@@ -591,8 +499,8 @@ impl Lends for GroupClient {
         self.0.direct_epoch(options)
     }
 
-    fn read_from_brick(&self, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
-        self.0.read_from_brick(read, into)
+    fn read_from_brick(&self, caller: &Caller, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
+        self.0.read_from_brick(caller, read, into)
     }
 
     fn lends_to(&self, borrower: Weak<dyn Borrower>) {

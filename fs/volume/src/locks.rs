@@ -10,6 +10,7 @@ use crate::Client;
 use crate::view::Route;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use brickraft_vocabulary::volume::{Locked, Through};
@@ -96,15 +97,15 @@ impl Locks {
 }
 
 impl Client {
-    fn lock_at_primary(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+    fn lock_at_primary(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         if how == LockHow::GiveUp {
-            return Ok(self.give_up(gfid, lock));
+            return Ok(self.give_up(caller, gfid, lock));
         }
         // The servers must hear that it lives.
         self.listen()?;
         loop {
             let (hold, said) = self.locks.begin();
-            match self.carry_out(&Fop::Lock { gfid, hold, lock, how }, &[], Through::default()) {
+            match self.carry_out(caller, &Fop::Lock { gfid, hold, lock, how }, &[], Through::default()) {
                 Ok((Reply::Lock(bar), _)) => return Ok(Locked::BarredBy(bar)),
                 Ok(_) => {
                     if self.locks.took(gfid, Held { hold, lock }, said)? {
@@ -117,7 +118,7 @@ impl Client {
         }
     }
 
-    fn give_up(&self, gfid: Gfid, lock: Lock) -> Locked {
+    fn give_up(&self, caller: &Caller, gfid: Gfid, lock: Lock) -> Locked {
         let (hold, rest) = {
             let mut state = self.locks.state();
             let given = Held { hold: state.hold, lock };
@@ -126,7 +127,7 @@ impl Client {
             (state.hold, state.table.has(gfid, &given))
         };
         if hold != 0 {
-            match self.carry_out(&Fop::Lock { gfid, hold, lock, how: LockHow::GiveUp }, &[], Through::default()) {
+            match self.carry_out(caller, &Fop::Lock { gfid, hold, lock, how: LockHow::GiveUp }, &[], Through::default()) {
                 Ok(_) => {}
                 Err(Errno::ESTALE) => self.locks.lose(hold),
                 Err(e) => tracing::warn!(%gfid, %e, "no server could be told that a lock was given up"),
@@ -145,7 +146,7 @@ impl Client {
     }
 
     /// Tells a primary which locks this mount has from another one.
-    pub(super) fn say_locks(&self, route: &Route, features: u64, deadline: Instant) -> Result<(), Again> {
+    pub(super) fn say_locks(&self, caller: &Caller, route: &Route, features: u64, deadline: Instant) -> Result<(), Again> {
         let (hold, locks) = {
             let mut state = self.locks.state();
             state.said += 1;
@@ -157,7 +158,7 @@ impl Client {
         }
         let again = locks.into_iter().map(|(gfid, lock)| Fop::Lock { gfid, hold, lock, how: LockHow::Again });
         let all: Vec<Fop> = again.chain([Fop::KeepLocks { hold }]).collect();
-        if let Some((number, e)) = self.tell(route, features, &all, deadline)? {
+        if let Some((number, e)) = self.tell(caller, route, features, &all, deadline)? {
             tracing::debug!(fop = ?all[number], %e, "a lock was not given again");
             self.locks.lose(hold);
         }
@@ -165,17 +166,17 @@ impl Client {
     }
 
     /// What a refusal means to who counts on a lock: it may have lost that, or be overtaken by a fence.
-    pub(super) fn why_stale(&self, hold: u64) -> Errno {
+    pub(super) fn why_stale(&self, caller: &Caller, hold: u64) -> Errno {
         if self.locks.keeps(hold) {
-            self.check_hold();
+            self.check_hold(caller);
         }
         if self.locks.keeps(hold) { Errno::ESTALE } else { Errno::EIO }
     }
 
     /// Asks whether the servers have heard of this mount all the time, if that matters.
-    pub(super) fn check_hold(&self) {
+    pub(super) fn check_hold(&self, caller: &Caller) {
         let hold = self.locks.state().hold;
-        if hold != 0 && self.carry_out(&Fop::KeepLocks { hold }, &[], Through::default()) == Err(Errno::ESTALE) {
+        if hold != 0 && self.carry_out(caller, &Fop::KeepLocks { hold }, &[], Through::default()) == Err(Errno::ESTALE) {
             self.locks.lose(hold);
         }
     }

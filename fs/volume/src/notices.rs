@@ -9,6 +9,7 @@ use crate::network::Notices;
 use crate::view::Route;
 use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::wire::{NOT_YET, Notice, NoticeHello, SILENCE_MAX};
 use std::io;
 use std::sync::{Arc, Weak};
@@ -42,14 +43,15 @@ impl Client {
         if !self.view.is_in_service() {
             return None;
         }
+        let caller = &Caller::process();
         let route = self.view.route();
-        let features = self.introduce(&route, driver::now() + INTRODUCTION);
+        let features = self.introduce(caller, &route, driver::now() + INTRODUCTION);
         if features.is_err() {
             self.view.refresh_slowly(route.version);
         }
         // One of the last release says nothing by itself.
         features.ok().filter(|&features| features != 0)?;
-        self.check_hold();
+        self.check_hold(caller);
         let hello = NoticeHello { brick: route.primary, session: self.session.id, key: Some(self.session.key) };
         match self.view.network().notices(&route.address, &hello, self.options.connect_timeout) {
             Ok(notices) => Some((route, notices)),

@@ -3,6 +3,7 @@
 
 use crate::view::Route;
 use crate::{Again, Asked, Client};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step, one_by_one};
 use brickraft_vocabulary::volume::Through;
@@ -11,7 +12,7 @@ use std::time::Instant;
 
 impl Client {
     /// See [`brickraft_vocabulary::volume::Volume::several`].
-    pub(super) fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+    pub(super) fn several(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         let hold = steps.iter().map(|step| step.through().hold).find(|&hold| hold != 0).unwrap_or(0);
         if hold != 0 && !self.locks.keeps(hold) {
             return vec![Err(Errno::EIO)];
@@ -23,19 +24,19 @@ impl Client {
             Step::Late { .. } => needs | LATE,
             _ => needs,
         });
-        let answer = self.persist(Some((ticket.op(), &steps)), self.options.op_timeout, |route, features, _, deadline| {
+        let answer = self.persist(caller, Some((ticket.op(), &steps)), self.options.op_timeout, |route, features, _, deadline| {
             if features & needs != needs {
                 return Ok(Ok(None));
             }
             // Some may have been carried out before another one was put off.
             let retry = std::mem::replace(&mut tried, true);
-            Ok(self.ask_several(route, (ticket.op(), retry), steps, payload, deadline)?.map(Some))
+            Ok(self.ask_several(caller, route, (ticket.op(), retry), steps, payload, deadline)?.map(Some))
         });
         let mut outcomes = match answer {
             Ok(Some(outcomes)) => outcomes,
             Ok(None) => one_by_one(steps, payload, |number, fop, data, handle| match number {
-                Some(number) => self.carry_out_as(ticket.op() + number as u64, tried, fop, data, handle),
-                None => self.carry_out(fop, data, handle),
+                Some(number) => self.carry_out_numbered(caller, ticket.op() + number as u64, tried, fop, data, handle),
+                None => self.carry_out(caller, fop, data, handle),
             }),
             Err(e) => vec![Err(e)],
         };
@@ -50,7 +51,7 @@ impl Client {
         if let Some(refusal @ Err(Errno::ESTALE)) = outcomes.last_mut()
             && hold != 0
         {
-            *refusal = Err(self.why_stale(hold));
+            *refusal = Err(self.why_stale(caller, hold));
         }
         outcomes
     }
@@ -58,6 +59,7 @@ impl Client {
     /// One request, the first step of which has this number; it may be a retry.
     fn ask_several(
         &self,
+        caller: &Caller,
         route: &Route,
         (first, retry): (u64, bool),
         steps: &[Step],
@@ -65,7 +67,7 @@ impl Client {
         deadline: Instant,
     ) -> Result<Result<Vec<Outcome>, Errno>, Again> {
         let message = ClientMessage::Several { first, acked: self.session.acked(), retry, epoch: route.epoch, steps: steps.to_vec() };
-        let answer = self.exchange::<Vec<(Result<Reply, Errno>, u32)>>(route, &message, 0, payload, deadline)?;
+        let answer = self.exchange::<Vec<(Result<Reply, Errno>, u32)>>(caller, route, &message, 0, payload, deadline)?;
         Ok(answer.map(|(outcomes, mut data)| {
             let share = |(outcome, bytes): (Result<Reply, Errno>, u32)| {
                 let share = data.split_to(data.len().min(bytes as usize));
@@ -76,16 +78,23 @@ impl Client {
     }
 
     /// Tells a primary these things in order, in as few requests as it allows: the first that it refuses, and why.
-    pub(super) fn tell(&self, route: &Route, features: u64, fops: &[Fop], deadline: Instant) -> Result<Option<(usize, Errno)>, Again> {
+    pub(super) fn tell(
+        &self,
+        caller: &Caller,
+        route: &Route,
+        features: u64,
+        fops: &[Fop],
+        deadline: Instant,
+    ) -> Result<Option<(usize, Errno)>, Again> {
         let at_once = if features & SEVERAL == 0 { 1 } else { STEPS_MAX };
         for (number, fops) in fops.chunks(at_once).enumerate() {
             let ticket = self.session.begin(fops.len());
             let outcomes: Vec<Outcome> = if let [fop] = fops {
                 let asked = Asked { op: ticket.op(), retry: false, handle: Through::default(), fop };
-                vec![self.attempt(route, asked, &[], deadline)?]
+                vec![self.attempt(caller, route, asked, &[], deadline)?]
             } else {
                 let steps: Vec<Step> = fops.iter().cloned().map(Step::plain).collect();
-                self.ask_several(route, (ticket.op(), false), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
+                self.ask_several(caller, route, (ticket.op(), false), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
             };
             if let Some(Err(e)) = outcomes.last() {
                 return Ok(Some((number * at_once + outcomes.len() - 1, *e)));

@@ -12,7 +12,7 @@ use crate::Client;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::sync::MutexGuard;
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::caller;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
 use brickraft_vocabulary::locks::{Held, Lock};
 use brickraft_vocabulary::volume::{Locked, Through};
@@ -76,7 +76,7 @@ impl State {
 
 impl Client {
     /// Takes, tests or gives up a lock. `unshared`: no other mount uses the file just now.
-    pub(crate) fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow, unshared: bool) -> Result<Locked, Errno> {
+    pub(crate) fn lock(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow, unshared: bool) -> Result<Locked, Errno> {
         let has_covers = || self.session.features(self.view.route().life()).is_some_and(|features| features & COVERS != 0);
         let (mut may_cover, mut is_stuck) = (unshared && how == LockHow::Try && has_covers(), false);
         loop {
@@ -90,7 +90,7 @@ impl Client {
                         return outcome;
                     }
                 }
-                Some(Cover::Due) if is_quiet && !is_stuck => match self.lift(state, gfid) {
+                Some(Cover::Due) if is_quiet && !is_stuck => match self.lift(caller, state, gfid) {
                     // What is given up is gone, whether a server hears of it or not.
                     Err(_) if how == LockHow::GiveUp => is_stuck = true,
                     lifted => lifted?,
@@ -98,23 +98,30 @@ impl Client {
                 Some(cover) if cover == Cover::Moving || !is_stuck => {
                     drop(state);
                     thread::sleep(MOMENT);
-                    if how != LockHow::GiveUp && caller::is_interrupted(self.session.is_stalled()) {
+                    if how != LockHow::GiveUp && caller.is_interrupted(self.session.is_stalled()) {
                         return Err(Errno::EINTR);
                     }
                 }
                 None if may_cover && is_quiet && state.table.on(gfid).is_empty() && state.covers.files.len() < COVERS_MAX => {
                     may_cover = false;
-                    self.cover(state, gfid)?;
+                    self.cover(caller, state, gfid)?;
                 }
-                _ => return self.ask_uncovered(state, gfid, lock, how),
+                _ => return self.ask_uncovered(caller, state, gfid, lock, how),
             }
         }
     }
 
-    fn ask_uncovered(&self, mut state: MutexGuard<'_, State>, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+    fn ask_uncovered(
+        &self,
+        caller: &Caller,
+        mut state: MutexGuard<'_, State>,
+        gfid: Gfid,
+        lock: Lock,
+        how: LockHow,
+    ) -> Result<Locked, Errno> {
         state.covers.asked.push(gfid);
         drop(state);
-        let outcome = self.lock_at_primary(gfid, lock, how);
+        let outcome = self.lock_at_primary(caller, gfid, lock, how);
         let asked = &mut self.locks.state().covers.asked;
         if let Some(at) = asked.iter().position(|file| *file == gfid) {
             asked.swap_remove(at);
@@ -122,8 +129,8 @@ impl Client {
         outcome
     }
 
-    fn tell_lock(&self, gfid: Gfid, hold: u64, lock: Lock, how: LockHow) -> Result<(), Errno> {
-        let outcome = self.carry_out(&Fop::Lock { gfid, hold, lock, how }, &[], Through::default()).map(drop);
+    fn tell_lock(&self, caller: &Caller, gfid: Gfid, hold: u64, lock: Lock, how: LockHow) -> Result<(), Errno> {
+        let outcome = self.carry_out(caller, &Fop::Lock { gfid, hold, lock, how }, &[], Through::default()).map(drop);
         if outcome == Err(Errno::ESTALE) {
             self.locks.lose(hold);
         }
@@ -131,7 +138,7 @@ impl Client {
     }
 
     /// Asks for a cover. That it is refused is no error.
-    fn cover(&self, mut state: MutexGuard<'_, State>, gfid: Gfid) -> Result<(), Errno> {
+    fn cover(&self, caller: &Caller, mut state: MutexGuard<'_, State>, gfid: Gfid) -> Result<(), Errno> {
         if !state.covers.has_lifter {
             let me = self.me.clone();
             let lifter = move || {
@@ -147,7 +154,7 @@ impl Client {
         state.covers.files.insert(gfid, Cover::Moving);
         drop(state);
         let (hold, said) = self.locks.begin();
-        let taken = self.listen().map_err(Errno::from).and_then(|()| self.tell_lock(gfid, hold, Lock::COVER, LockHow::Try));
+        let taken = self.listen().map_err(Errno::from).and_then(|()| self.tell_lock(caller, gfid, hold, Lock::COVER, LockHow::Try));
         let mut state = self.locks.state();
         match taken {
             Ok(()) if (state.hold, state.said) == (hold, said) => state.covers.files.insert(gfid, Cover::On(driver::now())),
@@ -158,12 +165,12 @@ impl Client {
     }
 
     /// Lifts a cover. After an error it is still due.
-    fn lift(&self, mut state: MutexGuard<'_, State>, gfid: Gfid) -> Result<(), Errno> {
+    fn lift(&self, caller: &Caller, mut state: MutexGuard<'_, State>, gfid: Gfid) -> Result<(), Errno> {
         state.covers.files.insert(gfid, Cover::Moving);
         let (hold, under) = (state.hold, state.table.on(gfid).to_vec());
         drop(state);
-        let told = under.iter().try_for_each(|held| self.tell_lock(gfid, hold, held.lock, LockHow::Try));
-        let lifted = told.and_then(|()| self.tell_lock(gfid, hold, Lock::COVER, LockHow::GiveUp));
+        let told = under.iter().try_for_each(|held| self.tell_lock(caller, gfid, hold, held.lock, LockHow::Try));
+        let lifted = told.and_then(|()| self.tell_lock(caller, gfid, hold, Lock::COVER, LockHow::GiveUp));
         let mut state = self.locks.state();
         // It goes with its hold, and files do not move to another group while they have one.
         if lifted.is_ok() || hold == 0 || state.hold != hold || lifted == Err(Errno::EREMCHG) {
@@ -176,6 +183,7 @@ impl Client {
 
     /// Lifts the covers that nobody needs; false when there is none left.
     fn lift_unused(&self) -> bool {
+        let caller = &Caller::process();
         let files: Vec<Gfid> = self.locks.state().covers.files.keys().copied().collect();
         for gfid in files {
             let state = self.locks.state();
@@ -186,7 +194,7 @@ impl Client {
             if is_due
                 && !self.is_closed()
                 && !state.covers.asked.contains(&gfid)
-                && let Err(e) = self.lift(state, gfid)
+                && let Err(e) = self.lift(caller, state, gfid)
             {
                 tracing::debug!(%gfid, %e, "a cover is not lifted yet");
             }

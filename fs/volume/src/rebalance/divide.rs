@@ -14,10 +14,11 @@ use super::{Ledger, Mover, Trouble};
 use crate::record::{BucketTable, VolumeRecord};
 use crate::spread::wide::{own_files, weight};
 use brickraft_driver as driver;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_OVER_POINTER, Reply, XATTR_CREATE, XATTR_SPREAD};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::pointer::{far_name, passing_name};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +49,7 @@ struct Pair {
     pointer: Gfid,
 }
 
-impl<V: Volume, L: Ledger> Mover<'_, V, L> {
+impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// The directories whose own files weigh at least `least`, by what the buckets weigh. Afterwards these weigh as if the files were
     /// spread.
     pub(super) fn heavy(&self, volume: &VolumeRecord, bytes: &mut [u64], least: u64) -> Result<Vec<Gfid>, Trouble> {
@@ -59,7 +60,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
             let mut dirs = if bucket == Gfid::ROOT.bucket() { vec![Gfid::ROOT] } else { Vec::new() };
             dirs.extend(super::picture::dirs(group, Span { first: bucket.0, last: bucket.0 })?);
             for dir in dirs {
-                match weight(group, dir) {
+                match weight(group, &Caller::process(), dir) {
                     Ok(weight) if weight >= least => {
                         *bytes -= weight.min(*bytes);
                         spread += weight;
@@ -80,9 +81,15 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
         let table = self.note(|_, rebalance| rebalance.dividing = Some(dir.to_string()))?.buckets;
         let home = self.group(table.group_of(dir.bucket()))?;
         let (name, value) = (Bytes::from_static(XATTR_SPREAD), Bytes::from_static(b"1"));
-        let wanted = match home.call(&Fop::SetXattr { gfid: dir, name: name.clone(), value: value.clone(), flags: XATTR_CREATE }, &[]) {
+        let wanted = match home.call_as(
+            &Caller::process(),
+            &Fop::SetXattr { gfid: dir, name: name.clone(), value: value.clone(), flags: XATTR_CREATE },
+            &[],
+        ) {
             Ok(_) => true,
-            Err(Errno::EEXIST) => matches!(home.call(&Fop::GetXattr { gfid: dir, name }, &[])?.0, Reply::Data(now) if now == value),
+            Err(Errno::EEXIST) => {
+                matches!(home.call_as(&Caller::process(), &Fop::GetXattr { gfid: dir, name }, &[])?.0, Reply::Data(now) if now == value)
+            }
             Err(Errno::ENOENT) => false,
             Err(e) => return Err(e.into()),
         };
@@ -103,7 +110,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
         let from = table.group_of(dir.bucket());
         let mut files: BTreeMap<Gfid, (Bytes, Attr)> = BTreeMap::new();
         let home = self.group(from)?;
-        for page in own_files(home, dir) {
+        for page in own_files(home, &Caller::process(), dir) {
             files.extend(page?.into_iter().map(|(name, attr)| (attr.gfid, (name, attr))));
         }
         let (mut some, mut bytes, mut left) = (Vec::new(), 0, 0);
@@ -174,7 +181,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
         let others = pairs.iter().map(|pair| (pair.old.gfid, pair.new)).collect();
         let files: Vec<&Attr> = pairs.iter().map(|pair| &pair.old).collect();
         let copied = Twin::of_others(old, new, others, &rest).copy(&files).map_err(|e| pace.why(e.into()))?;
-        new.call(&Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
+        new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
         Ok(copied)
     }
 
@@ -215,12 +222,14 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
             let copies = far_links(group)?.into_iter().flat_map(|(file, by)| by.into_iter().map(move |by| (file, by)));
             for (file, pointer) in copies.filter(|(_, pointer)| is_marked(*pointer, dir)) {
                 // It was made, and had not come to its place.
-                match home.call(&Fop::Leave { parent: Gfid::FAR, name: passing_name(pointer), gfid: pointer }, &[]) {
+                match home.call_as(&Caller::process(), &Fop::Leave { parent: Gfid::FAR, name: passing_name(pointer), gfid: pointer }, &[]) {
                     Ok(_) | Err(Errno::ENOENT) => {}
                     Err(e) => return Err(e.into()),
                 }
-                match home.call(&Fop::GetAttr { gfid: pointer }, &[]) {
-                    Err(Errno::ENOENT) => drop(group.call(&Fop::Unlink { parent: Gfid::FAR, name: far_name(file, pointer) }, &[])?),
+                match home.call_as(&Caller::process(), &Fop::GetAttr { gfid: pointer }, &[]) {
+                    Err(Errno::ENOENT) => {
+                        drop(group.call_as(&Caller::process(), &Fop::Unlink { parent: Gfid::FAR, name: far_name(file, pointer) }, &[])?)
+                    }
                     other => drop(other?),
                 }
             }

@@ -1,14 +1,16 @@
 //! Many operations in few requests.
 
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
-use brickraft_vocabulary::volume::{Through, Volume};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
 
 /// Most bytes that one request carries, or reads.
 pub(super) const REQUEST_BYTES_MAX: usize = 512 << 10;
 
 /// Carries out each operation, whatever becomes of the others.
-pub(super) fn each<V: Volume>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
+pub(super) fn each<V: Translator>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
     let steps: Vec<Step> = fops.iter().cloned().map(Step::plain).collect();
     let mut outcomes = Vec::with_capacity(steps.len());
     while outcomes.len() < steps.len() {
@@ -20,7 +22,7 @@ pub(super) fn each<V: Volume>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
             bytes <= REQUEST_BYTES_MAX || bytes == read(step)
         });
         let fit = fit.count();
-        let some = group.several(&rest[..fit], &[]);
+        let some = group.compound_as(&Caller::process(), &rest[..fit], &[]);
         if some.is_empty() {
             outcomes.push(Err(Errno::EIO));
         }
@@ -30,7 +32,7 @@ pub(super) fn each<V: Volume>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
 }
 
 /// The attributes of each object, `None` for those that are not there.
-pub(super) fn attributes<V: Volume>(group: &V, fops: &[Fop]) -> Result<Vec<Option<Attr>>, Errno> {
+pub(super) fn attributes<V: Translator>(group: &V, fops: &[Fop]) -> Result<Vec<Option<Attr>>, Errno> {
     let attr = |outcome: Outcome| match outcome {
         Ok((Reply::Attr(attr), _)) => Ok(Some(attr)),
         Err(Errno::ENOENT) => Ok(None),
@@ -49,7 +51,7 @@ pub(super) struct Changes<'a, V> {
     pub(super) sent: u64,
 }
 
-impl<'a, V: Volume> Changes<'a, V> {
+impl<'a, V: Translator> Changes<'a, V> {
     pub(super) fn new(group: &'a V) -> Self {
         Self { group, steps: Vec::new(), payload: Vec::new(), sent: 0 }
     }
@@ -73,7 +75,7 @@ impl<'a, V: Volume> Changes<'a, V> {
         if steps.is_empty() {
             return Ok(());
         }
-        match self.group.in_order(&steps, &payload) {
+        match self.group.in_order_as(&Caller::process(), &steps, &payload) {
             Ok(_) => {
                 self.sent += steps.len() as u64;
                 Ok(())

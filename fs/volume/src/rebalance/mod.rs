@@ -46,10 +46,11 @@ use crate::placement::{BUCKETS, Loads, TableError};
 use crate::record::{BucketTable, VolumeRecord};
 use crate::spread::wide::HEAVY;
 use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::{GATE, Gate, SPANS_MAX, Span, next_name};
 use brickraft_vocabulary::pointer::POINTER_ID;
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use each::attributes;
 use picture::FarLinks;
@@ -106,7 +107,7 @@ pub struct Mover<'a, V, L> {
     far: BTreeMap<usize, Rc<FarLinks>>,
 }
 
-impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
+impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
     /// A mover whose clients, which `open` gives, all speak for `session`.
     pub fn new(ledger: &'a L, session: u64, open: &'a (dyn Fn(usize) -> V + Sync)) -> Self {
         Self { groups: Clients::new(open), ledger, session, term: 0, held: Held::default(), far: BTreeMap::new() }
@@ -177,7 +178,7 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
 
     /// Tells the servers that it is over.
     fn close(&self) {
-        self.groups.opened().for_each(Volume::close);
+        self.groups.opened().for_each(Translator::close);
     }
 
     /// Takes over from whoever was at it before.
@@ -221,17 +222,17 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
         let (client, parent) = (self.group(group)?, Gfid::FAR);
         let (name, gfid) = (Bytes::from(next_name(self.session)), Gfid::in_bucket(Gfid::FAR.bucket(), driver::random()));
         let (target, uid, gid) = (Bytes::from(gate.to_string()), POINTER_ID, POINTER_ID);
-        match client.call(&Fop::Unlink { parent, name: name.clone() }, &[]) {
+        match client.call_as(&Caller::process(), &Fop::Unlink { parent, name: name.clone() }, &[]) {
             Ok(_) | Err(Errno::ENOENT) => {}
             Err(e) => return Err(e.into()),
         }
-        client.call(&Fop::Symlink { parent, name: name.clone(), gfid, target, uid, gid }, &[])?;
+        client.call_as(&Caller::process(), &Fop::Symlink { parent, name: name.clone(), gfid, target, uid, gid }, &[])?;
         let rename = Fop::Rename { parent, name, new_parent: parent, new_name: Bytes::from_static(GATE), flags: 0 };
-        match client.call(&rename, &[]) {
+        match client.call_as(&Caller::process(), &rename, &[]) {
             Err(Errno::ESTALE) => return Err(Trouble::Over),
             other => other?,
         };
-        client.call(&Fop::Fsync { gfid: Gfid::FAR, data_only: false }, &[])?;
+        client.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: false }, &[])?;
         Ok(())
     }
 
@@ -243,7 +244,7 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
         for number in volume.group_numbers() {
             let group = self.group(number)?;
             self.weigh(group, &mut bytes)?;
-            let room = match group.call(&Fop::StatFs, &[])?.0 {
+            let room = match group.call_as(&Caller::process(), &Fop::StatFs, &[])?.0 {
                 Reply::StatFs(room) => room,
                 _ => return Err(Errno::EIO.into()),
             };
@@ -265,7 +266,7 @@ impl<'a, V: Volume, L: Ledger> Mover<'a, V, L> {
         let mut after = None;
         loop {
             let began = driver::now();
-            let Reply::Objects(some) = group.call(&Fop::Objects { first: 0, last: u16::MAX, after }, &[])?.0 else {
+            let Reply::Objects(some) = group.call_as(&Caller::process(), &Fop::Objects { first: 0, last: u16::MAX, after }, &[])?.0 else {
                 return Err(Errno::EIO.into());
             };
             let Some((last, ..)) = some.last() else { return Ok(()) };

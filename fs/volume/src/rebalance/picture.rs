@@ -1,11 +1,12 @@
 //! What a group has of some neighbouring buckets.
 
 use super::each::{attributes, each};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::Span;
-use brickraft_vocabulary::listing::pages;
+use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::{POINTER_ID, far_name, parse_far_name};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,9 +56,9 @@ pub(super) struct Picture {
 /// The links of files in [`Gfid::FAR`]: of each file the pointers that they are counted for.
 pub(super) type FarLinks = BTreeMap<Gfid, Vec<Gfid>>;
 
-pub(super) fn far_links<V: Volume>(group: &V) -> Result<FarLinks, Errno> {
+pub(super) fn far_links<V: Translator>(group: &V) -> Result<FarLinks, Errno> {
     let mut links = FarLinks::new();
-    for page in pages(group, Gfid::FAR, false) {
+    for page in pages_as(group, &Caller::process(), Gfid::FAR, false) {
         for (file, by) in page?.iter().filter(|e| e.kind != FileKind::Dir).filter_map(|e| parse_far_name(&e.name)) {
             links.entry(file).or_default().push(by);
         }
@@ -66,10 +67,10 @@ pub(super) fn far_links<V: Volume>(group: &V) -> Result<FarLinks, Errno> {
 }
 
 /// The objects of `span`, without the root directory.
-pub(super) fn objects<V: Volume>(group: &V, span: Span, most: usize) -> Result<Vec<(Gfid, FileKind, bool)>, Errno> {
+pub(super) fn objects<V: Translator>(group: &V, span: Span, most: usize) -> Result<Vec<(Gfid, FileKind, bool)>, Errno> {
     let (mut all, mut after) = (Vec::new(), None);
     while all.len() < most {
-        match group.call(&Fop::Objects { first: span.first, last: span.last, after }, &[])?.0 {
+        match group.call_as(&Caller::process(), &Fop::Objects { first: span.first, last: span.last, after }, &[])?.0 {
             Reply::Objects(some) if some.is_empty() => break,
             Reply::Objects(some) => all.extend(some),
             _ => return Err(Errno::EIO),
@@ -80,17 +81,17 @@ pub(super) fn objects<V: Volume>(group: &V, span: Span, most: usize) -> Result<V
 }
 
 /// The directories of `span`, without the root.
-pub(super) fn dirs<V: Volume>(group: &V, span: Span) -> Result<Vec<Gfid>, Errno> {
+pub(super) fn dirs<V: Translator>(group: &V, span: Span) -> Result<Vec<Gfid>, Errno> {
     let all = objects(group, span, usize::MAX)?;
     Ok(all.into_iter().filter(|(_, kind, _)| *kind == FileKind::Dir).map(|(gfid, ..)| gfid).collect())
 }
 
 /// The objects from `first` to `last`, of one bucket, that somebody has open.
-pub(super) fn open<V: Volume>(group: &V, first: Gfid, last: Gfid) -> Result<BTreeSet<Gfid>, Errno> {
+pub(super) fn open<V: Translator>(group: &V, first: Gfid, last: Gfid) -> Result<BTreeSet<Gfid>, Errno> {
     let (bucket, mut open) = (first.bucket().0, BTreeSet::new());
     let mut after = Some(Gfid((u128::from_be_bytes(first.0).saturating_sub(1)).to_be_bytes()));
     while after.is_some_and(|after| after < last) {
-        let Reply::Objects(some) = group.call(&Fop::Objects { first: bucket, last: bucket, after }, &[])?.0 else {
+        let Reply::Objects(some) = group.call_as(&Caller::process(), &Fop::Objects { first: bucket, last: bucket, after }, &[])?.0 else {
             return Err(Errno::EIO);
         };
         after = some.last().map(|(gfid, ..)| *gfid);
@@ -101,7 +102,7 @@ pub(super) fn open<V: Volume>(group: &V, first: Gfid, last: Gfid) -> Result<BTre
 
 impl Picture {
     /// Looks at what is there. Where clients change it meanwhile, it may be torn.
-    pub(super) fn read<V: Volume>(group: &V, span: Span, far: &FarLinks) -> Result<Self, Errno> {
+    pub(super) fn read<V: Translator>(group: &V, span: Span, far: &FarLinks) -> Result<Self, Errno> {
         let mut this = Self::default();
         let mut known = objects(group, span, usize::MAX)?;
         if span.has(Gfid::ROOT.bucket()) {
@@ -126,7 +127,7 @@ impl Picture {
     }
 
     /// Finds out where the directories stand.
-    fn stands<V: Volume>(&mut self, group: &V, dirs: &[Gfid]) -> Result<(), Errno> {
+    fn stands<V: Translator>(&mut self, group: &V, dirs: &[Gfid]) -> Result<(), Errno> {
         let dirs: Vec<Gfid> = dirs.iter().copied().filter(|dir| *dir != Gfid::ROOT).collect();
         let above: Vec<Fop> = dirs.iter().map(|dir| Fop::Lookup { parent: *dir, name: Bytes::from_static(b"..") }).collect();
         for (outcome, dir) in each(group, &above).into_iter().zip(dirs) {
@@ -142,9 +143,9 @@ impl Picture {
         Ok(())
     }
 
-    fn enter<V: Volume>(&mut self, group: &V, dir: Gfid) -> Result<(), Errno> {
+    fn enter<V: Translator>(&mut self, group: &V, dir: Gfid) -> Result<(), Errno> {
         let mut pointers = Vec::new();
-        for page in pages(group, dir, true) {
+        for page in pages_as(group, &Caller::process(), dir, true) {
             let entries = match page {
                 Err(Errno::ENOENT) => {
                     self.is_torn = true;
@@ -177,7 +178,7 @@ impl Picture {
     }
 
     /// Finds the links of files in `FAR`, which nothing but their number tells of.
-    fn link<V: Volume>(&mut self, group: &V, far: &FarLinks) -> Result<(), Errno> {
+    fn link<V: Translator>(&mut self, group: &V, far: &FarLinks) -> Result<(), Errno> {
         let mut links: BTreeMap<Gfid, u32> = BTreeMap::new();
         for name in self.names.values() {
             if let Name::File(gfid) = name {

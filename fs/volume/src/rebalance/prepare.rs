@@ -4,10 +4,11 @@ use super::picture::{FarLinks, Picture, Stray};
 use super::{Ledger, Mover, Trouble};
 use crate::record::{BucketTable, VolumeRecord};
 use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::pointer::far_name;
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use std::time::Duration;
 
 /// Objects of the buckets that are closed at once, if they are in more than one.
@@ -15,7 +16,7 @@ const OBJECTS: usize = 400;
 /// Mounts that know the volume as one of a single group hear of the others within so long.
 const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 12 });
 
-impl<V: Volume, L: Ledger> Mover<'_, V, L> {
+impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Makes all names of a volume that began with one group such that each bucket can move by itself.
     pub(super) fn prepare(&self, volume: &VolumeRecord) -> Result<(), Trouble> {
         thread::sleep(HEARD);
@@ -52,11 +53,17 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
         let stand = far_name(*object, if *kind == FileKind::Dir { *dir } else { own });
         let (parent, new_parent) = (Gfid::FAR, *dir);
         // One that was interrupted may have left it there.
-        if let Ok((Reply::Pointer { pointer, .. }, _)) = group.call(&Fop::Lookup { parent, name: stand.clone() }, &[]) {
+        if let Ok((Reply::Pointer { pointer, .. }, _)) =
+            group.call_as(&Caller::process(), &Fop::Lookup { parent, name: stand.clone() }, &[])
+        {
             own = pointer;
         }
-        group.call(&Fop::Point { parent, name: stand.clone(), gfid: own, to: *object, kind: *kind }, &[])?;
-        group.call(&Fop::Rename { parent, name: stand, new_parent, new_name: name.clone(), flags: RENAME_EXCHANGE }, &[])?;
+        group.call_as(&Caller::process(), &Fop::Point { parent, name: stand.clone(), gfid: own, to: *object, kind: *kind }, &[])?;
+        group.call_as(
+            &Caller::process(),
+            &Fop::Rename { parent, name: stand, new_parent, new_name: name.clone(), flags: RENAME_EXCHANGE },
+            &[],
+        )?;
         Ok(())
     }
 }

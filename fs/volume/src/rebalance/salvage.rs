@@ -3,10 +3,11 @@
 use super::{Ledger, Mover, Trouble};
 use crate::record::VolumeRecord;
 use brickraft_driver as driver;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply};
-use brickraft_vocabulary::listing::pages;
+use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::{far_name, parse_far_name};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,13 +23,13 @@ struct Link {
     by: Gfid,
 }
 
-impl<V: Volume, L: Ledger> Mover<'_, V, L> {
+impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Adopts what was named from the `lost` ranges of buckets. It deletes nothing, and can be repeated.
     pub(super) fn salvage(&self, volume: &VolumeRecord, lost: &[(u16, u16)]) -> Result<(), Trouble> {
         let is_lost = |gfid: Gfid| lost.iter().any(|(first, last)| (*first..=*last).contains(&gfid.bucket().0));
         let mut links = Vec::new();
         for group in volume.group_numbers().filter(|_| !lost.is_empty()) {
-            for page in pages(self.group(group)?, Gfid::FAR, false) {
+            for page in pages_as(self.group(group)?, &Caller::process(), Gfid::FAR, false) {
                 let page = page?;
                 let all = page.iter().filter_map(|e| parse_far_name(&e.name).map(|(object, by)| Link { object, kind: e.kind, by }));
                 // A group may still hold leftovers of buckets that have moved away.
@@ -47,14 +48,14 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
             self.adopt(volume, dir, &link)?;
         }
         for group in volume.group_numbers() {
-            self.group(group)?.call(&Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
+            self.group(group)?.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
         }
         Ok(())
     }
 
     /// Sends `fop` to the group that holds `at`. `None`: `ENOENT`.
     fn call_at(&self, volume: &VolumeRecord, at: Gfid, fop: &Fop) -> Result<Option<Reply>, Trouble> {
-        match self.group(volume.buckets.group_of(at.bucket()))?.call(fop, &[]) {
+        match self.group(volume.buckets.group_of(at.bucket()))?.call_as(&Caller::process(), fop, &[]) {
             Ok((reply, _)) => Ok(Some(reply)),
             Err(Errno::ENOENT) => Ok(None),
             Err(e) => Err(e.into()),
@@ -69,7 +70,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
         // The root directory exists in every group, so only a listing tells.
         if let Entry::Vacant(unknown) = listings.entry(link.by) {
             let listed = unknown.insert(BTreeSet::new());
-            for page in pages(self.group(volume.buckets.group_of(link.by.bucket()))?, link.by, false) {
+            for page in pages_as(self.group(volume.buckets.group_of(link.by.bucket()))?, &Caller::process(), link.by, false) {
                 match page {
                     Err(Errno::ENOENT) => break,
                     page => listed.extend(page?.iter().map(|entry| entry.gfid)),

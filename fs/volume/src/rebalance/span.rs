@@ -7,9 +7,10 @@ use super::twin::{Copied, Twin};
 use super::{Ledger, Mover, Moving, Trouble};
 use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::gate::Span;
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use std::collections::VecDeque;
@@ -40,7 +41,7 @@ enum Piece {
     Waits(&'static str),
 }
 
-impl<V: Volume, L: Ledger> Mover<'_, V, L> {
+impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Closes files that were held open for long enough; `all`: waits until all were.
     pub(super) fn let_go(&mut self, all: bool) -> Result<(), Trouble> {
         while let Some((until, ..)) = self.held.front() {
@@ -151,7 +152,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
             if !follow_changes(&mut twin, old, span, &far, &mut done)? {
                 return Ok(None);
             }
-            new.call(&Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
+            new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
             for _ in 0..ROUNDS_MAX {
                 match self.set_gate(from, table, Some(span)) {
                     Err(Trouble::Refused(Errno::EBUSY)) => return Ok(None),
@@ -163,7 +164,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
                     let rest = twin.follow(&last)?;
                     (done.files, done.bytes) = (done.files + rest.files, done.bytes + rest.bytes);
                     if rest.changes > 0 {
-                        new.call(&Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
+                        new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
                     }
                     return Ok(Some(last));
                 }
@@ -186,7 +187,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
         let open: Vec<Gfid> = picture.objects.iter().filter(|(_, (_, open))| *open).map(|(gfid, _)| *gfid).collect();
         let group = self.group(to)?;
         for gfid in &open {
-            group.call(&Fop::Open { gfid: *gfid, flags: OFlags::PATH.bits() }, &[])?;
+            group.call_as(&Caller::process(), &Fop::Open { gfid: *gfid, flags: OFlags::PATH.bits() }, &[])?;
         }
         if !open.is_empty() {
             self.held.push_back((driver::now() + HEARD, to, open));
@@ -220,7 +221,7 @@ impl<V: Volume, L: Ledger> Mover<'_, V, L> {
 }
 
 /// Copies until little is left to copy; false if that does not come about.
-fn follow_changes<V: Volume>(twin: &mut Twin<'_, V>, old: &V, span: Span, far: &FarLinks, done: &mut Copied) -> Result<bool, Trouble> {
+fn follow_changes<V: Translator>(twin: &mut Twin<'_, V>, old: &V, span: Span, far: &FarLinks, done: &mut Copied) -> Result<bool, Trouble> {
     for _ in 0..ROUNDS_MAX {
         let some = twin.follow(&Picture::read(old, span, far)?)?;
         (done.files, done.bytes) = (done.files + some.files, done.bytes + some.bytes);

@@ -6,13 +6,13 @@ use super::{Ledger, Mover, Trouble};
 use crate::record::BucketTable;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, SetAttr, TimeSpec};
 use brickraft_vocabulary::gate::Span;
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeMap;
 
 /// By the directories' gfids.
 pub(super) type Mtimes = BTreeMap<String, TimeSpec>;
 
-impl<V: Volume, L: Ledger> Mover<'_, V, L> {
+impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Has names changed in directories of a group, whose buckets are closed.
     pub(super) fn keeping_times(&self, group: usize, dirs: &[&Attr], change: impl FnOnce() -> Result<(), Trouble>) -> Result<(), Trouble> {
         let mtimes: Mtimes = dirs.iter().map(|dir| (dir.gfid.to_string(), dir.mtime)).collect();

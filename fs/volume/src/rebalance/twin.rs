@@ -2,9 +2,10 @@
 
 use super::each::{Changes, REQUEST_BYTES_MAX, each};
 use super::picture::{Name, Picture};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE, SetAttr, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -45,7 +46,7 @@ fn answer(outcome: Outcome) -> Result<Option<Reply>, Errno> {
     }
 }
 
-impl<'a, V: Volume> Twin<'a, V> {
+impl<'a, V: Translator> Twin<'a, V> {
     pub(super) fn new(from: &'a V, to: &'a V, rest: &'a dyn Fn() -> Result<(), Errno>) -> Self {
         let (names, stands, links, copied) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { from, to, names, stands, links, copied, others: BTreeMap::new(), rest }
@@ -226,9 +227,9 @@ impl<'a, V: Volume> Twin<'a, V> {
     fn copy_large(&mut self, file: &Attr) -> Result<u64, Errno> {
         let (gfid, there, mut at, mut copied) = (file.gfid, self.there(file.gfid), 0, 0);
         if self.copied.contains_key(&gfid) {
-            self.to.call(&cut(there, 0), &[])?;
+            self.to.call_as(&Caller::process(), &cut(there, 0), &[])?;
         }
-        let seek = |offset, whence| match self.from.call(&Fop::Lseek { gfid, offset, whence }, &[]) {
+        let seek = |offset, whence| match self.from.call_as(&Caller::process(), &Fop::Lseek { gfid, offset, whence }, &[]) {
             Ok((Reply::Offset(at), _)) => Ok(Some(at)),
             Err(Errno::ENXIO | Errno::ENOENT) => Ok(None),
             Ok(_) => Err(Errno::EIO),
@@ -239,18 +240,18 @@ impl<'a, V: Volume> Twin<'a, V> {
             at = start;
             while at < end {
                 let len = (end - at).min(REQUEST_BYTES_MAX as u64) as u32;
-                let (_, data) = self.from.call(&Fop::Read { gfid, offset: at, len }, &[])?;
+                let (_, data) = self.from.call_as(&Caller::process(), &Fop::Read { gfid, offset: at, len }, &[])?;
                 if data.is_empty() {
                     break;
                 }
-                self.to.call(&Fop::Write { gfid: there, offset: at }, &data)?;
+                self.to.call_as(&Caller::process(), &Fop::Write { gfid: there, offset: at }, &data)?;
                 at += data.len() as u64;
                 copied += data.len() as u64;
                 (self.rest)()?;
             }
             at = at.max(end);
         }
-        self.to.call(&cut(there, file.size), &[])?;
+        self.to.call_as(&Caller::process(), &cut(there, file.size), &[])?;
         self.dress(&[file])?;
         self.copied.insert(gfid, file.ctime);
         Ok(copied)

@@ -1,9 +1,10 @@
 //! What stands behind a name, and the mending of names that point to nothing.
 
 use super::{Spread, TRIES_MAX, unexpected};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 
 /// A name in a directory.
@@ -53,10 +54,10 @@ pub(super) enum Entry {
     Elsewhere(Pointer),
 }
 
-impl<V: Volume> Spread<V> {
-    pub(super) fn entry(&self, at: At<'_>) -> Result<Entry, Errno> {
+impl<V: Translator> Spread<V> {
+    pub(super) fn entry(&self, caller: &Caller, at: At<'_>) -> Result<Entry, Errno> {
         let fop = Fop::Lookup { parent: at.parent, name: at.name.clone() };
-        match self.ask(at.parent, &fop)? {
+        match self.ask(caller, at.parent, &fop)? {
             Reply::Attr(attr) => Ok(Entry::Here(attr)),
             Reply::Pointer { pointer, to, kind } => Ok(Entry::Elsewhere(Pointer { own: pointer, to, kind })),
             other => Err(unexpected(&fop, &other)),
@@ -64,22 +65,22 @@ impl<V: Volume> Spread<V> {
     }
 
     /// The object behind a name. A name that points to nothing is taken away first.
-    pub(super) fn look(&self, at: At<'_>) -> Result<Named, Errno> {
-        self.look_and_mend(at, |pointer| self.mend(at, pointer))
+    pub(super) fn look(&self, caller: &Caller, at: At<'_>) -> Result<Named, Errno> {
+        self.look_and_mend(caller, at, |pointer| self.mend(caller, at, pointer))
     }
 
     /// The same for a name that may be free.
-    pub(super) fn look_for(&self, at: At<'_>) -> Result<Option<Named>, Errno> {
-        if_any(self.look(at))
+    pub(super) fn look_for(&self, caller: &Caller, at: At<'_>) -> Result<Option<Named>, Errno> {
+        if_any(self.look(caller, at))
     }
 
-    pub(super) fn look_and_mend(&self, at: At<'_>, mend: impl Fn(Pointer) -> Result<(), Errno>) -> Result<Named, Errno> {
+    pub(super) fn look_and_mend(&self, caller: &Caller, at: At<'_>, mend: impl Fn(Pointer) -> Result<(), Errno>) -> Result<Named, Errno> {
         for _ in 0..TRIES_MAX {
-            let pointer = match self.entry(at)? {
+            let pointer = match self.entry(caller, at)? {
                 Entry::Here(attr) => return Ok(Named { attr, pointer: None }),
                 Entry::Elsewhere(pointer) => pointer,
             };
-            match self.stands(pointer, at.parent) {
+            match self.stands(caller, pointer, at.parent) {
                 Err(Errno::ENOENT) => mend(pointer)?,
                 found => return found.map(|attr| Named { attr, pointer: Some(pointer.own) }),
             }
@@ -88,37 +89,37 @@ impl<V: Volume> Spread<V> {
     }
 
     /// The object that a pointer in `parent` points to; `ENOENT` when its home does not agree.
-    pub(super) fn stands(&self, pointer: Pointer, parent: Gfid) -> Result<Attr, Errno> {
-        self.ask_attr(pointer.to, &Fop::Lookup { parent: Gfid::FAR, name: pointer.stand(parent) })
+    pub(super) fn stands(&self, caller: &Caller, pointer: Pointer, parent: Gfid) -> Result<Attr, Errno> {
+        self.ask_attr(caller, pointer.to, &Fop::Lookup { parent: Gfid::FAR, name: pointer.stand(parent) })
     }
 
-    fn mend(&self, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
-        if pointer.kind == FileKind::Dir { self.mend_dir(at, pointer) } else { self.mend_link(at, pointer) }
+    fn mend(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
+        if pointer.kind == FileKind::Dir { self.mend_dir(caller, at, pointer) } else { self.mend_link(caller, at, pointer) }
     }
 
     /// The file has gone, or its home has lost this link of it with its power, while others are left.
-    pub(super) fn mend_link(&self, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
-        match self.ask(pointer.to, &Fop::Link { gfid: pointer.to, parent: Gfid::FAR, name: pointer.stand(at.parent) }) {
+    pub(super) fn mend_link(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
+        match self.ask(caller, pointer.to, &Fop::Link { gfid: pointer.to, parent: Gfid::FAR, name: pointer.stand(at.parent) }) {
             Ok(_) => {}
-            Err(Errno::ENOENT) => return self.leave_if_there(at, pointer.own),
+            Err(Errno::ENOENT) => return self.leave_if_there(caller, at, pointer.own),
             Err(e) => return Err(e),
         }
         // Whoever has just taken the name away has looked for the link already.
-        match self.entry(at) {
+        match self.entry(caller, at) {
             Ok(Entry::Elsewhere(now)) if now == pointer => {}
-            Ok(_) | Err(Errno::ENOENT) => self.drop_link(pointer.to, pointer.own),
+            Ok(_) | Err(Errno::ENOENT) => self.drop_link(caller, pointer.to, pointer.own),
             Err(e) => return Err(e),
         }
         Ok(())
     }
 
     /// Takes a name away if it still is the one that has the gfid `own`; else `ENOENT`.
-    pub(super) fn leave(&self, at: At<'_>, own: Gfid) -> Result<(), Errno> {
-        self.ask(at.parent, &Fop::Leave { parent: at.parent, name: at.name.clone(), gfid: own }).map(drop)
+    pub(super) fn leave(&self, caller: &Caller, at: At<'_>, own: Gfid) -> Result<(), Errno> {
+        self.ask(caller, at.parent, &Fop::Leave { parent: at.parent, name: at.name.clone(), gfid: own }).map(drop)
     }
 
-    pub(super) fn leave_if_there(&self, at: At<'_>, own: Gfid) -> Result<(), Errno> {
-        if_any(self.leave(at, own)).map(drop)
+    pub(super) fn leave_if_there(&self, caller: &Caller, at: At<'_>, own: Gfid) -> Result<(), Errno> {
+        if_any(self.leave(caller, at, own)).map(drop)
     }
 }
 

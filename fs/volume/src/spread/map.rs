@@ -4,8 +4,9 @@ use super::Spread;
 use crate::record::BucketTable;
 use brickraft_driver::sync::{RwLock, RwLockReadGuard};
 use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use std::time::Duration;
 
 /// The groups of a volume, as somebody knows them.
@@ -56,21 +57,25 @@ impl Map {
     }
 }
 
-impl<V: Volume> Spread<V> {
+impl<V: Translator> Spread<V> {
     /// Takes note of changes that were heard of, and follows the files that are open here. To be called now and then.
     pub(crate) fn follow(&self) {
+        self.follow_as(&Caller::process());
+    }
+
+    pub(super) fn follow_as(&self, caller: &Caller) {
         if self.map.learn(false) {
-            self.follow_files();
+            self.follow_files(caller);
         }
     }
 
     /// Has an object's home do something, wherever that is by then.
-    pub(super) fn at_home<T>(&self, of: Gfid, mut ask: impl FnMut(usize, &V) -> Result<T, Errno>) -> Result<T, Errno> {
+    pub(super) fn at_home<T>(&self, caller: &Caller, of: Gfid, mut ask: impl FnMut(usize, &V) -> Result<T, Errno>) -> Result<T, Errno> {
         let (began, mut pause) = (driver::now(), PAUSES.0);
         loop {
             let home = self.home(of);
             match ask(home, self.group(home)?) {
-                Err(Errno::EREMCHG) if driver::since(began) < SEARCH_MAX => self.search(&mut pause, || self.home(of) != home),
+                Err(Errno::EREMCHG) if driver::since(began) < SEARCH_MAX => self.search(caller, &mut pause, || self.home(of) != home),
                 Err(Errno::EREMCHG) => return Err(Errno::ENOTCONN),
                 other => return other,
             }
@@ -78,9 +83,9 @@ impl<V: Volume> Spread<V> {
     }
 
     /// Asks for a newer table, and rests if `found` says that it was in vain.
-    pub(super) fn search(&self, pause: &mut Duration, found: impl Fn() -> bool) {
+    pub(super) fn search(&self, caller: &Caller, pause: &mut Duration, found: impl Fn() -> bool) {
         if self.map.learn(true) {
-            self.follow_files();
+            self.follow_files(caller);
         }
         if !found() {
             thread::sleep(*pause);

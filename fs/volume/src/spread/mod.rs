@@ -37,12 +37,13 @@ pub(crate) mod wide;
 use crate::about::about;
 use crate::clients::Clients;
 use brickraft_driver::thread;
-use brickraft_vocabulary::caller::{self, Alone};
+use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply, StatFs};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
-use brickraft_vocabulary::volume::{Locked, Through, Volume};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 use look::At;
 pub(crate) use map::Known;
@@ -75,7 +76,7 @@ impl<V> std::fmt::Debug for Spread<V> {
     }
 }
 
-impl<V: Volume> Spread<V> {
+impl<V: Translator> Spread<V> {
     pub(super) fn new(source: Source, open: impl Fn(usize) -> V + Send + Sync + 'static) -> Self {
         Self {
             groups: Arc::new(Clients::new(open)),
@@ -103,12 +104,12 @@ impl<V: Volume> Spread<V> {
     }
 
     /// One step: an operation of the group that has `of`.
-    fn ask(&self, of: Gfid, fop: &Fop) -> Result<Reply, Errno> {
-        self.at_home(of, |_, group| group.call(fop, &[])).map(|(reply, _)| reply)
+    fn ask(&self, caller: &Caller, of: Gfid, fop: &Fop) -> Result<Reply, Errno> {
+        self.at_home(caller, of, |_, group| group.call_as(caller, fop, &[])).map(|(reply, _)| reply)
     }
 
-    fn ask_attr(&self, of: Gfid, fop: &Fop) -> Result<Attr, Errno> {
-        match self.ask(of, fop)? {
+    fn ask_attr(&self, caller: &Caller, of: Gfid, fop: &Fop) -> Result<Attr, Errno> {
+        match self.ask(caller, of, fop)? {
             Reply::Attr(attr) => Ok(attr),
             other => Err(unexpected(fop, &other)),
         }
@@ -132,23 +133,23 @@ impl<V: Volume> Spread<V> {
     }
 
     /// Takes in what is known by now: whether there are other groups.
-    fn hears_of_others(&self) -> bool {
-        self.follow();
+    fn hears_of_others(&self, caller: &Caller) -> bool {
+        self.follow_as(caller);
         !self.is_plain()
     }
 
     /// The same for an operation's refusal: whether it holds. A group that learns of others refuses what it took before.
-    fn is_final(&self, e: Errno) -> bool {
+    fn is_final(&self, caller: &Caller, e: Errno) -> bool {
         if !matches!(e, Errno::EREMOTE | Errno::EREMCHG) {
             return true;
         }
-        self.search(&mut std::time::Duration::from_millis(20), || !self.is_plain());
+        self.search(caller, &mut std::time::Duration::from_millis(20), || !self.is_plain());
         self.is_plain() && e != Errno::EREMCHG
     }
 
     /// Has a group carry out an operation, and notes what is open, and what grows.
-    fn carry_out(&self, (number, group): (usize, &V), fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
-        group.call_through(fop, payload, handle).inspect(|_| self.note(fop, payload.len(), number))
+    fn carry_out(&self, caller: &Caller, (number, group): (usize, &V), fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+        group.call_through_as(caller, fop, payload, handle).inspect(|_| self.note(fop, payload.len(), number))
     }
 
     fn note(&self, fop: &Fop, bytes: usize, group: usize) {
@@ -160,15 +161,15 @@ impl<V: Volume> Spread<V> {
     }
 
     /// Tells the group of a file that was closed where it is open.
-    fn release(&self, gfid: Gfid, fop: &Fop) -> Outcome {
-        self.group(self.opened.close(gfid).unwrap_or_else(|| self.home(gfid)))?.call(fop, &[])
+    fn release(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Outcome {
+        self.group(self.opened.close(gfid).unwrap_or_else(|| self.home(gfid)))?.call_as(caller, fop, &[])
     }
 
-    fn statfs(&self) -> Result<StatFs, Errno> {
+    fn statfs(&self, caller: &Caller) -> Result<StatFs, Errno> {
         let mut sum: Option<StatFs> = None;
         let groups = self.map.known().groups.clone();
         for group in groups {
-            let one = match self.group(group)?.call(&Fop::StatFs, &[])? {
+            let one = match self.group(group)?.call_as(caller, &Fop::StatFs, &[])? {
                 (Reply::StatFs(one), _) => one,
                 (other, _) => return Err(unexpected(&Fop::StatFs, &other)),
             };
@@ -243,56 +244,58 @@ fn subject(fop: &Fop) -> Result<Gfid, Errno> {
     }
 }
 
-impl<V: Volume> Volume for Spread<V> {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Result<(Reply, Bytes), Errno> {
-        self.call_through(fop, payload, Through::default())
-    }
-
-    fn call_through(&self, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+impl<V: Translator> Translator for Spread<V> {
+    fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
         if self.is_plain() && !matches!(fop, Fop::Release { .. }) {
             let only = self.home(Gfid::ROOT);
-            match self.carry_out((only, self.group(only)?), fop, payload, handle) {
-                Err(e) if !self.is_final(e) => {}
+            match self.carry_out(caller, (only, self.group(only)?), fop, payload, handle) {
+                Err(e) if !self.is_final(caller, e) => {}
                 // Others have prepared it for several groups, of which this mount has not heard.
-                Ok((reply, _)) if points_elsewhere(fop, &reply) && self.hears_of_others() => {}
+                Ok((reply, _)) if points_elsewhere(fop, &reply) && self.hears_of_others(caller) => {}
                 outcome => return outcome,
             }
         }
         // What takes several steps is not begun where the second one may have to wait.
         if !is_one_step(fop) {
-            caller::waits()?;
+            caller.waits()?;
         }
         let reply = match fop {
-            Fop::Release { gfid } => return self.release(*gfid, fop),
-            Fop::Lookup { parent, name } if name == ".." => self.ask(*parent, fop),
-            Fop::Objects { first, last, after: Some(after) } if first == last => self.ask(*after, fop),
-            Fop::Lookup { parent, name } => self.look(At { parent: *parent, name }).map(|named| Reply::Attr(named.attr)),
-            Fop::ReadDir { gfid, plus, .. } => self.list(*gfid, fop, *plus),
-            Fop::StatFs => self.statfs().map(Reply::StatFs),
-            Fop::MkDir { parent, name, gfid, .. } => self.make_dir(At { parent: *parent, name }, *gfid, fop).map(Reply::Attr),
-            Fop::RmDir { parent, name } => self.remove_dir(At { parent: *parent, name }).map(|()| Reply::Done),
-            Fop::Unlink { parent, name } => self.unlink(At { parent: *parent, name }).map(|()| Reply::Done),
-            Fop::Link { gfid, parent, name } => self.link(*gfid, At { parent: *parent, name }).map(Reply::Attr),
+            Fop::Release { gfid } => return self.release(caller, *gfid, fop),
+            Fop::Lookup { parent, name } if name == ".." => self.ask(caller, *parent, fop),
+            Fop::Objects { first, last, after: Some(after) } if first == last => self.ask(caller, *after, fop),
+            Fop::Lookup { parent, name } => self.look(caller, At { parent: *parent, name }).map(|named| Reply::Attr(named.attr)),
+            Fop::ReadDir { gfid, plus, .. } => self.list(caller, *gfid, fop, *plus),
+            Fop::StatFs => self.statfs(caller).map(Reply::StatFs),
+            Fop::MkDir { parent, name, gfid, .. } => self.make_dir(caller, At { parent: *parent, name }, *gfid, fop).map(Reply::Attr),
+            Fop::RmDir { parent, name } => self.remove_dir(caller, At { parent: *parent, name }).map(|()| Reply::Done),
+            Fop::Unlink { parent, name } => self.unlink(caller, At { parent: *parent, name }).map(|()| Reply::Done),
+            Fop::Link { gfid, parent, name } => self.link(caller, *gfid, At { parent: *parent, name }).map(Reply::Attr),
             Fop::Rename { parent, name, new_parent, new_name, flags } => {
-                self.rename(At { parent: *parent, name }, At { parent: *new_parent, name: new_name }, *flags).map(|()| Reply::Done)
+                self.rename(caller, At { parent: *parent, name }, At { parent: *new_parent, name: new_name }, *flags).map(|()| Reply::Done)
             }
-            Fop::Create { parent, name, .. } => return self.create(At { parent: *parent, name }, fop, handle),
-            Fop::Fsync { gfid, .. } => self.pay(*gfid).and_then(|()| self.ask(*gfid, fop)),
-            _ => return shown(self.at_home(subject(fop)?, |number, group| self.carry_out((number, group), fop, payload, handle))),
+            Fop::Create { parent, name, .. } => return self.create(caller, At { parent: *parent, name }, fop, handle),
+            Fop::Fsync { gfid, .. } => self.pay(caller, *gfid).and_then(|()| self.ask(caller, *gfid, fop)),
+            _ => {
+                return shown(
+                    self.at_home(caller, subject(fop)?, |number, group| self.carry_out(caller, (number, group), fop, payload, handle)),
+                );
+            }
         };
         shown(reply.map(|reply| (reply, Bytes::new())))
     }
 
-    fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+    fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         let is_plain = self.is_plain();
         let of = if is_plain { Some(Gfid::ROOT) } else { self.subject_of_all(steps) };
-        let one_by_one = |steps, payload| one_by_one(steps, payload, |_, fop, data, handle| self.call_through(fop, data, handle));
+        let one_by_one =
+            |steps, payload| one_by_one(steps, payload, |_, fop, data, handle| self.call_through_as(caller, fop, data, handle));
         // A release knows by itself where it goes.
-        let apart = |step: &Step| matches!(step, Step::Do { fop: Fop::Release { .. }, .. }) || !is_plain && self.goes_elsewhere(step);
+        let apart =
+            |step: &Step| matches!(step, Step::Do { fop: Fop::Release { .. }, .. }) || !is_plain && self.goes_elsewhere(caller, step);
         let Some(of) = of.filter(|_| !steps.iter().any(apart)) else { return one_by_one(steps, payload) };
         let home = self.home(of);
         let Ok(group) = self.group(home) else { return one_by_one(steps, payload) };
-        let mut outcomes = group.several(steps, payload);
+        let mut outcomes = group.compound_as(caller, steps, payload);
         for (step, outcome) in steps.iter().zip(&outcomes) {
             if let (Some(fop), Ok(_)) = (step.fop(), outcome) {
                 self.note(fop, step.bytes(), home);
@@ -301,7 +304,7 @@ impl<V: Volume> Volume for Spread<V> {
         // What the group does not have any more is done where it is, and what it has no room for elsewhere.
         let is_elsewhere = |e: Errno| match &steps[outcomes.len() - 1] {
             _ if matches!(e, Errno::EREMOTE | Errno::EREMCHG) => true,
-            step => !is_plain && step.fop().is_some_and(|fop| self.find_room(fop, e).is_some()),
+            step => !is_plain && step.fop().is_some_and(|fop| self.find_room(caller, fop, e).is_some()),
         };
         if outcomes.last().is_some_and(|last| last.as_ref().is_err_and(|e| is_elsewhere(*e))) {
             outcomes.pop();
@@ -312,16 +315,16 @@ impl<V: Volume> Volume for Spread<V> {
         if is_plain { outcomes } else { outcomes.into_iter().map(shown).collect() }
     }
 
-    fn read_direct(&self, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.group(self.home(gfid)).ok()?.read_direct(gfid, offset, into)
+    fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
+        self.group(self.home(gfid)).ok()?.read_direct_as(caller, gfid, offset, into)
     }
 
     fn has_locks(&self) -> bool {
         true
     }
 
-    fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.at_home(gfid, |_, group| group.lock(gfid, lock, how))
+    fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        self.at_home(caller, gfid, |_, group| group.lock_as(caller, gfid, lock, how))
     }
 
     /// Each group's client has holds of its own, with numbers by chance.
@@ -337,8 +340,8 @@ impl<V: Volume> Volume for Spread<V> {
         self.group(self.home(dir)).ok()?.undisturbed()
     }
 
-    fn flush(&self, gfid: Gfid) -> Result<(), Errno> {
-        self.group(self.home(gfid))?.flush(gfid)
+    fn flush_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        self.group(self.home(gfid))?.flush_as(caller, gfid)
     }
 
     fn close(&self) {

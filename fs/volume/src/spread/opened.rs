@@ -2,8 +2,9 @@
 
 use super::Spread;
 use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 
@@ -45,23 +46,23 @@ impl Opened {
     }
 }
 
-impl<V: Volume> Spread<V> {
+impl<V: Translator> Spread<V> {
     /// Opens at their homes what is open at other groups, and closes it there.
-    pub(super) fn follow_files(&self) {
+    pub(super) fn follow_files(&self, caller: &Caller) {
         let Ok(_following) = self.opened.following.try_lock() else { return };
         let all: Vec<_> = self.opened.files().iter().map(|(key, times)| (*key, *times)).collect();
         for ((gfid, old), times) in all.into_iter().filter(|((gfid, old), _)| self.home(*gfid) != *old) {
             let open = Fop::Open { gfid, flags: OFlags::PATH.bits() };
             for _ in 0..times {
                 let new = self.home(gfid);
-                match self.group(new).and_then(|group| group.call(&open, &[])) {
+                match self.group(new).and_then(|group| group.call_as(caller, &open, &[])) {
                     Ok(_) => self.opened.note(&open, new),
                     Err(e) => tracing::warn!(%gfid, %e, "a file that is open here was not found in the group that has it now"),
                 }
                 // It may have been closed meanwhile: then it is open once too often there.
                 let spare = if self.opened.take(gfid, old) { Some(old) } else { self.opened.take(gfid, new).then_some(new) };
                 if let Some(spare) = spare {
-                    let _ = self.group(spare).and_then(|group| group.call(&Fop::Release { gfid }, &[]));
+                    let _ = self.group(spare).and_then(|group| group.call_as(caller, &Fop::Release { gfid }, &[]));
                 }
             }
         }

@@ -2,8 +2,9 @@
 
 use super::Spread;
 use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Objects that are remembered; of one more, the names are made durable at once.
@@ -44,20 +45,20 @@ impl Owed {
     }
 }
 
-impl<V: Volume> Spread<V> {
+impl<V: Translator> Spread<V> {
     /// Remembers that a name in `dir` has come to point to `object`.
-    pub(super) fn owe(&self, dir: Gfid, object: Gfid) {
+    pub(super) fn owe(&self, caller: &Caller, dir: Gfid, object: Gfid) {
         if !self.owed.note(dir, object)
-            && let Err(e) = self.sync(object)
+            && let Err(e) = self.sync(caller, object)
         {
             tracing::warn!(%object, %e, "a new name is not durable yet");
         }
     }
 
     /// Makes durable what names in `dir` point to.
-    pub(super) fn pay(&self, dir: Gfid) -> Result<(), Errno> {
+    pub(super) fn pay(&self, caller: &Caller, dir: Gfid) -> Result<(), Errno> {
         let objects = self.owed.take(dir);
-        let outcome = objects.iter().try_for_each(|object| self.sync(*object));
+        let outcome = objects.iter().try_for_each(|object| self.sync(caller, *object));
         if outcome.is_err() {
             for object in objects {
                 self.owed.note(dir, object);
@@ -66,11 +67,11 @@ impl<V: Volume> Spread<V> {
         outcome
     }
 
-    fn sync(&self, object: Gfid) -> Result<(), Errno> {
-        match self.ask(object, &Fop::Fsync { gfid: object, data_only: false }) {
+    fn sync(&self, caller: &Caller, object: Gfid) -> Result<(), Errno> {
+        match self.ask(caller, object, &Fop::Fsync { gfid: object, data_only: false }) {
             Ok(_) | Err(Errno::ENOENT) => Ok(()),
             // Neither a file nor a directory: it has nothing but its names.
-            Err(Errno::EINVAL) => self.ask(object, &Fop::Fsync { gfid: Gfid::FAR, data_only: false }).map(drop),
+            Err(Errno::EINVAL) => self.ask(caller, object, &Fop::Fsync { gfid: Gfid::FAR, data_only: false }).map(drop),
             Err(e) => Err(e),
         }
     }

@@ -3,8 +3,9 @@
 use super::{Spread, unexpected};
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -40,7 +41,7 @@ impl Rooms {
     }
 }
 
-impl<V: Volume> Spread<V> {
+impl<V: Translator> Spread<V> {
     /// Whether new files are to lie elsewhere.
     pub(super) fn is_full(&self, group: usize) -> bool {
         let keep = u128::from(self.map.known().keep_free);
@@ -48,19 +49,19 @@ impl<V: Volume> Spread<V> {
     }
 
     /// Looks at these groups, and at all others too if one of these is full.
-    pub(super) fn look_for_room(&self, at: BTreeSet<usize>) {
-        at.iter().for_each(|group| self.measure(*group));
+    pub(super) fn look_for_room(&self, caller: &Caller, at: BTreeSet<usize>) {
+        at.iter().for_each(|group| self.measure(caller, *group));
         if at.iter().any(|group| self.is_full(*group)) {
             let all = self.map.known().groups.clone();
-            all.into_iter().filter(|group| !at.contains(group)).for_each(|group| self.measure(group));
+            all.into_iter().filter(|group| !at.contains(group)).for_each(|group| self.measure(caller, group));
         }
     }
 
-    fn measure(&self, group: usize) {
+    fn measure(&self, caller: &Caller, group: usize) {
         if self.rooms.all().get(&group).is_some_and(|room| driver::since(room.seen) < FRESH) {
             return;
         }
-        let asked = self.group(group).and_then(|client| client.call(&Fop::StatFs, &[])).and_then(|(reply, _)| match reply {
+        let asked = self.group(group).and_then(|client| client.call_as(caller, &Fop::StatFs, &[])).and_then(|(reply, _)| match reply {
             Reply::StatFs(s) => Ok((s.blocks.saturating_mul(s.frsize.into()), s.bavail.saturating_mul(s.frsize.into()))),
             other => Err(unexpected(&Fop::StatFs, &other)),
         });

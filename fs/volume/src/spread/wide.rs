@@ -14,12 +14,14 @@ use super::look::{At, Pointer};
 use super::{Spread, shown};
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, FileKind, Fop, Gfid, Reply, XATTR_CREATE, XATTR_SPREAD};
-use brickraft_vocabulary::listing::pages;
+use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::steps::Step;
-use brickraft_vocabulary::volume::{Through, Volume};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -84,30 +86,32 @@ impl Wide {
 }
 
 /// A directory's own files by name, page by page: those in its bucket.
-pub(crate) fn own_files(home: &impl Volume, dir: Gfid) -> impl Iterator<Item = Result<Vec<(Bytes, Attr)>, Errno>> {
+pub(crate) fn own_files(home: &impl Translator, caller: &Caller, dir: Gfid) -> impl Iterator<Item = Result<Vec<(Bytes, Attr)>, Errno>> {
     let is_own = move |entry: &DirEntry| entry.kind == FileKind::File && entry.gfid.bucket() == dir.bucket();
-    pages(home, dir, true).map(move |page| Ok(page?.into_iter().filter(is_own).filter_map(|e| Some((e.name, e.attr?))).collect()))
+    pages_as(home, caller, dir, true)
+        .map(move |page| Ok(page?.into_iter().filter(is_own).filter_map(|e| Some((e.name, e.attr?))).collect()))
 }
 
 /// What they take up.
-pub(crate) fn weight(home: &impl Volume, dir: Gfid) -> Result<u64, Errno> {
+pub(crate) fn weight(home: &impl Translator, caller: &Caller, dir: Gfid) -> Result<u64, Errno> {
     let mut bytes = 0;
-    for page in own_files(home, dir) {
+    for page in own_files(home, caller, dir) {
         bytes += page?.iter().map(|(_, attr)| attr.blocks * 512).sum::<u64>();
     }
     Ok(bytes)
 }
 
-impl<V: Volume> Spread<V> {
+impl<V: Translator> Spread<V> {
     /// Looks at the groups in which this mount makes files, and weighs the directories that have grown. To be called now and then.
     pub(crate) fn tend(&self) {
+        let caller = &Caller::process();
         if self.is_plain() {
             return;
         }
         let grown: Vec<(Bucket, Grown)> =
             self.wide.grown.lock().expect("no panic holds it").iter().map(|(bucket, grown)| (*bucket, *grown)).collect();
         let home = |bucket| self.map.known().table.group_of(bucket);
-        self.look_for_room(grown.iter().map(|(bucket, _)| home(*bucket)).collect::<BTreeSet<_>>());
+        self.look_for_room(caller, grown.iter().map(|(bucket, _)| home(*bucket)).collect::<BTreeSet<_>>());
         for (bucket, Grown { dir, bytes }) in grown {
             let room = self.rooms.bytes(home(bucket)).unwrap_or(u64::MAX);
             if bytes < room / WEIGH {
@@ -121,17 +125,17 @@ impl<V: Volume> Spread<V> {
             if let Some(grown) = self.wide.grown.lock().expect("no panic holds it").get_mut(&bucket) {
                 grown.bytes = 0;
             }
-            match self.at_home(dir, |_, home| weight(home, dir)) {
-                Ok(weight) if weight >= room / HEAVY => self.widen(dir),
+            match self.at_home(caller, dir, |_, home| weight(home, caller, dir)) {
+                Ok(weight) if weight >= room / HEAVY => self.widen(caller, dir),
                 Ok(_) | Err(Errno::ENOENT) => {}
                 Err(e) => tracing::debug!(%dir, %e, "a directory that has grown cannot be weighed"),
             }
         }
     }
 
-    fn widen(&self, dir: Gfid) {
+    fn widen(&self, caller: &Caller, dir: Gfid) {
         let (name, value) = (Bytes::from_static(XATTR_SPREAD), Bytes::from_static(b"1"));
-        match self.ask(dir, &Fop::SetXattr { gfid: dir, name, value, flags: XATTR_CREATE }) {
+        match self.ask(caller, dir, &Fop::SetXattr { gfid: dir, name, value, flags: XATTR_CREATE }) {
             Ok(_) => {
                 tracing::info!(%dir, "the new files of a large directory are spread over all groups from now on");
                 self.wide.learn(dir, true);
@@ -142,21 +146,21 @@ impl<V: Volume> Spread<V> {
         }
     }
 
-    fn is_wide(&self, dir: Gfid) -> bool {
+    fn is_wide(&self, caller: &Caller, dir: Gfid) -> bool {
         let known = self.wide.known.lock().expect("no panic holds it").get(dir);
         if let Some((_, is_wide)) = known.filter(|(seen, _)| driver::since(*seen) < FRESH) {
             return is_wide;
         }
-        let asked = self.ask(dir, &Fop::GetXattr { gfid: dir, name: Bytes::from_static(XATTR_SPREAD) });
+        let asked = self.ask(caller, dir, &Fop::GetXattr { gfid: dir, name: Bytes::from_static(XATTR_SPREAD) });
         let is_wide = matches!(asked, Ok(Reply::Data(value)) if value == "1");
         self.wide.learn(dir, is_wide);
         is_wide
     }
 
     /// The bucket of a new file, if that is another than its directory's.
-    fn place(&self, dir: Gfid, name: &Bytes) -> Option<Bucket> {
+    fn place(&self, caller: &Caller, dir: Gfid, name: &Bytes) -> Option<Bucket> {
         let is_full = self.is_full(self.home(dir));
-        if !is_full && !self.is_wide(dir) {
+        if !is_full && !self.is_wide(caller, dir) {
             return None;
         }
         let first = Gfid::directory_bucket(dir, name);
@@ -166,55 +170,57 @@ impl<V: Volume> Spread<V> {
     }
 
     /// Whether a step makes a file that is not to lie with its directory.
-    pub(super) fn goes_elsewhere(&self, step: &Step) -> bool {
+    pub(super) fn goes_elsewhere(&self, caller: &Caller, step: &Step) -> bool {
         match step {
             Step::Do { fop: Fop::Create { parent, name, .. }, .. } | Step::Make { fop: Fop::Create { parent, name, .. }, .. } => {
-                self.place(*parent, name).is_some()
+                self.place(caller, *parent, name).is_some()
             }
             _ => false,
         }
     }
 
     /// After a refusal: the bucket of another group that may take what was to be made.
-    pub(super) fn find_room(&self, fop: &Fop, e: Errno) -> Option<Bucket> {
+    pub(super) fn find_room(&self, caller: &Caller, fop: &Fop, e: Errno) -> Option<Bucket> {
         let Fop::Create { parent, name, .. } = fop else { return None };
         if !matches!(e, Errno::ENOSPC | Errno::EDQUOT) || *parent == Gfid::FAR {
             return None;
         }
         let home = self.home(*parent);
         self.rooms.is_out(home);
-        self.look_for_room(BTreeSet::from([home]));
-        self.place(*parent, name)
+        self.look_for_room(caller, BTreeSet::from([home]));
+        self.place(caller, *parent, name)
     }
 
-    pub(super) fn create(&self, at: At<'_>, fop: &Fop, handle: Through) -> Result<(Reply, Bytes), Errno> {
-        let bucket = match self.place(at.parent, at.name) {
+    pub(super) fn create(&self, caller: &Caller, at: At<'_>, fop: &Fop, handle: Through) -> Result<(Reply, Bytes), Errno> {
+        let bucket = match self.place(caller, at.parent, at.name) {
             Some(bucket) => bucket,
-            None => match self.at_home(at.parent, |number, group| self.carry_out((number, group), fop, &[], handle)) {
-                Err(e) => self.find_room(fop, e).ok_or(e)?,
+            None => match self.at_home(caller, at.parent, |number, group| self.carry_out(caller, (number, group), fop, &[], handle)) {
+                Err(e) => self.find_room(caller, fop, e).ok_or(e)?,
                 made => return shown(made),
             },
         };
-        self.create_in(bucket, at, fop).map(|attr| (Reply::Attr(attr), Bytes::new()))
+        self.create_in(caller, bucket, at, fop).map(|attr| (Reply::Attr(attr), Bytes::new()))
     }
 
-    fn create_in(&self, bucket: Bucket, at: At<'_>, fop: &Fop) -> Result<Attr, Errno> {
+    fn create_in(&self, caller: &Caller, bucket: Bucket, at: At<'_>, fop: &Fop) -> Result<Attr, Errno> {
         let &Fop::Create { gfid, mode, uid, gid, open, .. } = fop else { return Err(Errno::EINVAL) };
         let (gfid, own) = (gfid.moved_to(bucket), new_pointer(at.parent));
-        let acls = self.inherited(at.parent, mode)?;
+        let acls = self.inherited(caller, at.parent, mode)?;
         let mode = acls.as_ref().map_or(mode, |acls| acls.mode);
         let make = Fop::Create { parent: Gfid::FAR, name: far_name(gfid, own), gfid, mode, uid, gid, open };
-        let made = self.at_home(gfid, |number, group| self.carry_out((number, group), &make, &[], Through::default()))?;
+        let made = self.at_home(caller, gfid, |number, group| self.carry_out(caller, (number, group), &make, &[], Through::default()))?;
         let pointer = Pointer { own, to: gfid, kind: FileKind::File };
-        let named = acls.map_or(Ok(()), |acls| self.give(gfid, acls.of_file())).and_then(|()| self.ask(at.parent, &point(at, pointer)));
+        let named = acls
+            .map_or(Ok(()), |acls| self.give(caller, gfid, acls.of_file()))
+            .and_then(|()| self.ask(caller, at.parent, &point(at, pointer)));
         if let Err(e) = named {
-            self.drop_link(gfid, own);
+            self.drop_link(caller, gfid, own);
             if open {
-                let _ = self.release(gfid, &Fop::Release { gfid });
+                let _ = self.release(caller, gfid, &Fop::Release { gfid });
             }
             return Err(e);
         }
-        self.owe(at.parent, gfid);
+        self.owe(caller, at.parent, gfid);
         match made.0 {
             Reply::Attr(attr) => Ok(attr),
             other => Err(super::unexpected(&make, &other)),

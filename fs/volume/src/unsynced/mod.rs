@@ -16,7 +16,7 @@ mod verify;
 
 use crate::leases::Lends;
 use brickraft_driver::sync::{Mutex, MutexGuard, RwLock};
-use brickraft_vocabulary::caller;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::steps::{Outcome, Step};
@@ -49,7 +49,14 @@ impl Unsynced {
 
     /// Runs `send`, which has `group` carry out `steps`, and notes the changes and syncs among them. When an fsync returns, the loss of any
     /// earlier change has been recorded in the mount's errors.
-    pub(crate) fn track(&self, group: &impl Lends, steps: &[Step], payload: &[u8], send: impl FnOnce() -> Vec<Outcome>) -> Vec<Outcome> {
+    pub(crate) fn track(
+        &self,
+        caller: &Caller,
+        group: &impl Lends,
+        steps: &[Step],
+        payload: &[u8],
+        send: impl FnOnce() -> Vec<Outcome>,
+    ) -> Vec<Outcome> {
         let changes = steps.iter().filter_map(Step::fop).any(is_tracked);
         if !changes && !steps.iter().any(|step| matches!(step.fop(), Some(Fop::Fsync { .. }))) {
             return send();
@@ -58,7 +65,7 @@ impl Unsynced {
         let (verifier, before) = (group.verifier(), self.claims().last());
         let mut outcomes = send();
         let (now, mut claims, mut rest, mut unverified) = (group.verifier(), self.claims(), payload, Vec::new());
-        let stamp = Stamp { number: claims.next(), verifier, user: caller::user() };
+        let stamp = Stamp { number: claims.next(), verifier, user: caller.user() };
         for (at, (step, outcome)) in steps.iter().zip(&outcomes).enumerate() {
             let data;
             (data, rest) = rest.split_at(step.bytes().min(rest.len()));
@@ -72,7 +79,7 @@ impl Unsynced {
         drop((claims, changing));
         for (at, fsync) in unverified {
             // What is there after the fsync was there during it, and is durable.
-            match self.verify(group) {
+            match self.verify(caller, group) {
                 Ok(()) if outcomes[at].is_ok() => self.claims().synced(fsync, |number| number <= before),
                 Ok(()) => {}
                 Err(e) => outcomes[at] = Err(e),
@@ -85,17 +92,17 @@ impl Unsynced {
     ///
     /// # Errors
     /// The servers did not answer. The rest is left for the next call.
-    pub(crate) fn verify(&self, group: &impl Lends) -> Result<(), Errno> {
+    pub(crate) fn verify(&self, caller: &Caller, group: &impl Lends) -> Result<(), Errno> {
         let verifier = group.verifier();
         if !self.claims().is_stale(verifier) {
             return Ok(());
         }
-        caller::waits()?;
+        caller.waits()?;
         let objects = self.claims().stale_objects(verifier);
         for gfid in objects {
             let _quiet = self.changing.write().unwrap_or_else(PoisonError::into_inner);
             let stale = self.claims().stale(gfid, verifier);
-            let lost = verify::lost(group, gfid, &stale)?;
+            let lost = verify::lost(caller, group, gfid, &stale)?;
             if !lost.is_empty() {
                 tracing::error!(%gfid, "unsynced changes are missing after all bricks of the group restarted; fsync will report EIO");
             }
@@ -113,16 +120,17 @@ impl Unsynced {
 
     /// Background work, about once a second: finds losses early, and bounds the age and the number of claims.
     pub(crate) fn tend(&self, group: &impl Lends, now: Instant) {
+        let caller = &Caller::process();
         let sync = || {
             if self.claims().is_due(now, UNSYNCED_MAX) {
-                let outcomes = self.track(group, &[Step::plain(SYNC_GROUP)], &[], || vec![group.call(&SYNC_GROUP, &[])]);
+                let outcomes = self.track(caller, group, &[Step::plain(SYNC_GROUP)], &[], || vec![group.call_as(caller, &SYNC_GROUP, &[])]);
                 if outcomes == [Err(Errno::EREMCHG)] {
                     // The group was removed after its files had been moved.
                     *self.claims() = Claims::default();
                 }
             }
         };
-        if !group.is_stalled() && self.verify(group).is_ok() {
+        if !group.is_stalled() && self.verify(caller, group).is_ok() {
             sync();
         }
     }

@@ -8,6 +8,8 @@ use crate::spread::tests::tree::{Op, act, dump, random_op, walk};
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, RENAME_EXCHANGE, SetAttr};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
@@ -17,8 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 struct Group(Client, AtomicU64);
 
-impl Volume for Group {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
+impl Translator for Group {
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], _: Through) -> Outcome {
         self.0.call(fop, payload)
     }
 }
@@ -44,7 +46,7 @@ struct Mount {
 impl Volume for Mount {
     fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
         let step = Step::Do { fop: fop.clone(), through: Default::default(), bytes: payload.len() as u32 };
-        self.unsynced.track(&self.group, &[step], payload, || vec![self.group.call(fop, payload)]).remove(0)
+        self.unsynced.track(&Caller::process(), &self.group, &[step], payload, || vec![self.group.call(fop, payload)]).remove(0)
     }
 }
 
@@ -139,7 +141,7 @@ fn lost_names_and_modes_are_reported() {
         }
         let before = dump(&mount);
         mount.restart(cuts.then_some(&mut rng));
-        mount.unsynced.verify(&mount.group).unwrap();
+        mount.unsynced.verify(&Caller::process(), &mount.group).unwrap();
         assert!(if mount.has_errors() { cuts } else { dump(&mount) == before }, "seed {seed}");
         reported += usize::from(mount.has_errors());
     }

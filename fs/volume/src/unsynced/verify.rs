@@ -1,9 +1,9 @@
 //! Compares claims with what the bricks have.
 
 use super::claims::{Claim, Expect, Part};
-use brickraft_vocabulary::caller;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_DATA};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -14,14 +14,11 @@ const MODE_BITS: u32 = 0o1777;
 ///
 /// # Errors
 /// The servers did not answer.
-pub(super) fn lost(group: &impl Volume, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<Vec<Gfid>, Errno> {
+pub(super) fn lost(caller: &Caller, group: &impl Translator, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<Vec<Gfid>, Errno> {
     if claims.is_empty() {
         return Ok(Vec::new());
     }
-    let user = caller::user();
-    let lost = compare(group, gfid, claims);
-    caller::acts_for(user);
-    match lost {
+    match compare(caller, group, gfid, claims) {
         // Removed, or moved to another group. If its creation was lost, the claim about its name shows that.
         Err(Errno::ENOENT | Errno::EREMCHG) => Ok(Vec::new()),
         Err(e @ (Errno::ENOTCONN | Errno::EINTR)) => Err(e),
@@ -30,13 +27,13 @@ pub(super) fn lost(group: &impl Volume, gfid: Gfid, claims: &[(Part, Claim)]) ->
     }
 }
 
-fn compare(group: &impl Volume, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<Vec<Gfid>, Errno> {
-    let (Reply::Attr(attr), _) = group.call(&Fop::GetAttr { gfid }, &[])? else { return Err(Errno::EIO) };
+fn compare(caller: &Caller, group: &impl Translator, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<Vec<Gfid>, Errno> {
+    let (Reply::Attr(attr), _) = group.call_as(caller, &Fop::GetAttr { gfid }, &[])? else { return Err(Errno::EIO) };
     let mut lost = Vec::new();
     for (part, Claim { expect, stamp }) in claims {
-        caller::acts_for(stamp.user);
+        let caller = &caller.with_user(stamp.user);
         if let Part::Name(name) = part {
-            let found = look_up(group, gfid, name)?;
+            let found = look_up(caller, group, gfid, name)?;
             let (holds, expected) = match expect {
                 Expect::Object(object) => (found.is_some_and(|found| found.is_same_object(*object)), Some(*object)),
                 Expect::SomeObject => (found.is_some(), None),
@@ -46,7 +43,7 @@ fn compare(group: &impl Volume, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<
             if !holds {
                 lost.extend([Some(gfid), expected.or(found)].into_iter().flatten());
             }
-        } else if !holds(group, &attr, part, expect)? {
+        } else if !holds(caller, group, &attr, part, expect)? {
             lost.push(gfid);
             break;
         }
@@ -54,8 +51,8 @@ fn compare(group: &impl Volume, gfid: Gfid, claims: &[(Part, Claim)]) -> Result<
     Ok(lost)
 }
 
-fn look_up(group: &impl Volume, parent: Gfid, name: &Bytes) -> Result<Option<Gfid>, Errno> {
-    match group.call(&Fop::Lookup { parent, name: name.clone() }, &[]) {
+fn look_up(caller: &Caller, group: &impl Translator, parent: Gfid, name: &Bytes) -> Result<Option<Gfid>, Errno> {
+    match group.call_as(caller, &Fop::Lookup { parent, name: name.clone() }, &[]) {
         Ok((Reply::Pointer { to, .. }, _)) => Ok(Some(to)),
         Ok((reply, _)) => Ok(reply.object()),
         Err(Errno::ENOENT) => Ok(None),
@@ -63,12 +60,12 @@ fn look_up(group: &impl Volume, parent: Gfid, name: &Bytes) -> Result<Option<Gfi
     }
 }
 
-fn holds(group: &impl Volume, attr: &Attr, part: &Part, expect: &Expect) -> Result<bool, Errno> {
+fn holds(caller: &Caller, group: &impl Translator, attr: &Attr, part: &Part, expect: &Expect) -> Result<bool, Errno> {
     let gfid = attr.gfid;
     Ok(match (part, expect) {
-        (Part::Range(at), Expect::Data(data)) => read(group, gfid, *at, data.len() as u32)? == *data,
-        (Part::Range(at), Expect::Checksum { len, sum }) => xxh3_64(&read(group, gfid, *at, *len)?) == *sum,
-        (Part::Range(at), Expect::Zeros { end }) => is_zero(group, gfid, *at, attr.size.min(*end))?,
+        (Part::Range(at), Expect::Data(data)) => read(caller, group, gfid, *at, data.len() as u32)? == *data,
+        (Part::Range(at), Expect::Checksum { len, sum }) => xxh3_64(&read(caller, group, gfid, *at, *len)?) == *sum,
+        (Part::Range(at), Expect::Zeros { end }) => is_zero(caller, group, gfid, *at, attr.size.min(*end))?,
         (_, Expect::Size(size)) => attr.size == *size,
         (_, Expect::Reserved { size, bytes }) => attr.size >= *size && attr.blocks.saturating_mul(512) >= *bytes,
         (_, Expect::Attributes(set)) => {
@@ -77,7 +74,7 @@ fn holds(group: &impl Volume, attr: &Attr, part: &Part, expect: &Expect) -> Resu
                 && set.gid.is_none_or(|gid| gid == attr.gid)
                 && set.mtime.is_none_or(|mtime| mtime == attr.mtime)
         }
-        (Part::Xattr(name), _) => match (group.call(&Fop::GetXattr { gfid, name: name.clone() }, &[]), expect) {
+        (Part::Xattr(name), _) => match (group.call_as(caller, &Fop::GetXattr { gfid, name: name.clone() }, &[]), expect) {
             (Ok((Reply::Data(value), _)), Expect::Value(sum)) => xxh3_64(&value) == *sum,
             (Ok(_), _) => false,
             (Err(Errno::ENODATA), _) => matches!(expect, Expect::Absent),
@@ -87,20 +84,20 @@ fn holds(group: &impl Volume, attr: &Attr, part: &Part, expect: &Expect) -> Resu
     })
 }
 
-fn read(group: &impl Volume, gfid: Gfid, offset: u64, len: u32) -> Result<Bytes, Errno> {
-    group.call(&Fop::Read { gfid, offset, len }, &[]).map(|(_, data)| data)
+fn read(caller: &Caller, group: &impl Translator, gfid: Gfid, offset: u64, len: u32) -> Result<Bytes, Errno> {
+    group.call_as(caller, &Fop::Read { gfid, offset, len }, &[]).map(|(_, data)| data)
 }
 
 /// Skips holes, which may be as large as the file.
-fn is_zero(group: &impl Volume, gfid: Gfid, mut offset: u64, end: u64) -> Result<bool, Errno> {
+fn is_zero(caller: &Caller, group: &impl Translator, gfid: Gfid, mut offset: u64, end: u64) -> Result<bool, Errno> {
     while offset < end {
-        offset = match group.call(&Fop::Lseek { gfid, offset, whence: SEEK_DATA }, &[]) {
+        offset = match group.call_as(caller, &Fop::Lseek { gfid, offset, whence: SEEK_DATA }, &[]) {
             Ok((Reply::Offset(data), _)) if data < end => data.max(offset),
             Ok(_) | Err(Errno::ENXIO) => break,
             Err(e) => return Err(e),
         };
         let len = (end - offset).min(PAYLOAD_BYTES_MAX as u64);
-        if read(group, gfid, offset, len as u32)?.iter().any(|byte| *byte != 0) {
+        if read(caller, group, gfid, offset, len as u32)?.iter().any(|byte| *byte != 0) {
             return Ok(false);
         }
         offset += len;

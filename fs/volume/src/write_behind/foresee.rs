@@ -5,7 +5,7 @@ use super::queue::{Late, Needs};
 use super::scope::Basis;
 use super::{DISTRUST, State};
 use brickraft_driver as driver;
-use brickraft_vocabulary::caller::{self, Alone};
+use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
@@ -43,8 +43,8 @@ pub(super) fn plain(reply: Reply) -> Outcome {
 
 impl State {
     /// Puts an operation off.
-    pub(super) fn put_off(&mut self, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
-        let user = caller::user();
+    pub(super) fn put_off(&mut self, caller: &Caller, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
+        let user = caller.user();
         self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
             self.queue.push(Late { fop, data: payload.to_vec(), user, time, changed, also: Vec::new() });
@@ -52,12 +52,12 @@ impl State {
     }
 
     /// Answers a request that the servers need not be asked for, or not yet. `None`: they must be.
-    pub(super) fn answer(&mut self, steps: &[Step], payload: &[u8], basis: Basis) -> Option<Vec<Outcome>> {
+    pub(super) fn answer(&mut self, caller: &Caller, steps: &[Step], payload: &[u8], basis: Basis) -> Option<Vec<Outcome>> {
         let alone = basis.kernels();
         if let [Step::Do { fop: Fop::Open { gfid, .. }, .. }, Step::Do { fop: Fop::GetAttr { gfid: same }, .. }] = steps
             && gfid == same
         {
-            return self.open(&steps[0], *gfid, alone);
+            return self.open(caller, &steps[0], *gfid, alone);
         }
         let (fop, through, umask) = single(steps)?;
         if through != Through::default() {
@@ -66,33 +66,33 @@ impl State {
         let late = self.queue.has_room(payload.len());
         let room = late && self.room.is_ample();
         let outcome = match fop {
-            Fop::Lookup { parent, name } => self.look(*parent, name, alone)?,
+            Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
             Fop::GetAttr { gfid } => {
                 let attr = self.certain(*gfid)?;
-                caller::learns(alone);
+                caller.answered_under(alone);
                 plain(Reply::Attr(attr))
             }
             Fop::ReadDir { gfid, cookie, bytes, plus } => {
                 let page = self.known.page(*gfid, (*cookie, *bytes), *plus, |gfid| self.certain(gfid))?;
-                caller::learns(alone);
+                caller.answered_under(alone);
                 plain(page)
             }
             Fop::GetXattr { gfid, name } if self.known.object(*gfid)?.lacks(name) => Err(Errno::ENODATA),
             Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Symlink { parent, name, .. } if room => {
-                self.make((*parent, name), fop, umask, alone)?
+                self.make(caller, (*parent, name), fop, umask, alone)?
             }
-            Fop::Write { gfid, offset } if room => self.write((*gfid, Some(*offset)), fop, payload)?,
-            Fop::Append { gfid } if room => self.write((*gfid, None), fop, payload)?,
+            Fop::Write { gfid, offset } if room => self.write(caller, (*gfid, Some(*offset)), fop, payload)?,
+            Fop::Append { gfid } if room => self.write(caller, (*gfid, None), fop, payload)?,
             Fop::Read { gfid, offset, len } => self.read_fetched(*gfid, *offset, *len)?,
-            Fop::SetAttr { gfid, set } if room => self.set_attr(*gfid, set, fop)?,
-            Fop::Unlink { parent, name } if late => self.remove(*parent, name, false)?,
-            Fop::RmDir { parent, name } if late => self.remove(*parent, name, true)?,
+            Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop)?,
+            Fop::Unlink { parent, name } if late => self.remove(caller, *parent, name, false)?,
+            Fop::RmDir { parent, name } if late => self.remove(caller, *parent, name, true)?,
             Fop::Rename { parent, name, new_parent, new_name, flags } if room => {
-                self.rename((*parent, name), (*new_parent, new_name), fop, *flags)?
+                self.rename(caller, (*parent, name), (*new_parent, new_name), fop, *flags)?
             }
             Fop::Release { gfid } if self.queue.take_back_open(*gfid) => plain(Reply::Done),
             Fop::Release { .. } if late => {
-                self.put_off(fop.clone(), &[], TimeSpec::default(), 0);
+                self.put_off(caller, fop.clone(), &[], TimeSpec::default(), 0);
                 plain(Reply::Done)
             }
             _ => return None,
@@ -109,35 +109,42 @@ impl State {
         self.known.attr(gfid, if is_enough { Sure::Nearly } else { Sure::Exactly }).map(|attr| self.known.shown(attr))
     }
 
-    fn look(&self, parent: Gfid, name: &Bytes, alone: Option<Alone>) -> Option<Outcome> {
+    fn look(&self, caller: &Caller, parent: Gfid, name: &Bytes, alone: Option<Alone>) -> Option<Outcome> {
         if parent == Gfid::FAR
             && let Some(attr) = self.known.far(name).and_then(|gfid| self.certain(gfid))
         {
-            caller::learns(alone);
+            caller.answered_under(alone);
             return Some(plain(Reply::Attr(attr)));
         }
         let Some(known) = self.known.name(parent, name) else {
             return self.known.lacks_name(parent, name).then_some(Err(Errno::ENOENT));
         };
         if let Some(pointer) = known.pointer() {
-            caller::learns(alone);
+            caller.answered_under(alone);
             return Some(plain(pointer));
         }
         let attr = self.certain(known.gfid).filter(|_| known.is_plain())?;
-        caller::learns(alone);
+        caller.answered_under(alone);
         Some(plain(Reply::Attr(attr)))
     }
 
     /// The servers hear of it later, and look for damage then.
-    fn open(&mut self, open: &Step, gfid: Gfid, alone: Option<Alone>) -> Option<Vec<Outcome>> {
+    fn open(&mut self, caller: &Caller, open: &Step, gfid: Gfid, alone: Option<Alone>) -> Option<Vec<Outcome>> {
         let attr = self.known.shown(self.known.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File)?);
         let open = open.fop().filter(|_| self.queue.has_room(0))?;
-        self.put_off(open.clone(), &[], TimeSpec::default(), 0);
-        caller::learns(alone);
+        self.put_off(caller, open.clone(), &[], TimeSpec::default(), 0);
+        caller.answered_under(alone);
         Some(vec![plain(Reply::Done), plain(Reply::Attr(attr))])
     }
 
-    fn make(&mut self, (parent, name): (Gfid, &Bytes), fop: &Fop, umask: Option<u32>, alone: Option<Alone>) -> Option<Outcome> {
+    fn make(
+        &mut self,
+        caller: &Caller,
+        (parent, name): (Gfid, &Bytes),
+        fop: &Fop,
+        umask: Option<u32>,
+        alone: Option<Alone>,
+    ) -> Option<Outcome> {
         let dir = self.known.plain_dir(parent).filter(|_| self.known.lacks_name(parent, name))?.clone();
         let umask = umask.unwrap_or(0);
         let settled = Step::Make { fop: fop.clone(), umask }.settle(vec![Ok(Reply::Attr(dir)), Err(Errno::ENODATA)]).ok()??;
@@ -167,26 +174,26 @@ impl State {
         self.known.add_name(parent, name, Name::of(gfid, kind));
         let changed = self.known.foresee(attr.clone(), Sure::Nearly);
         self.known.is_new(&attr);
-        self.put_off(settled, &[], time, changed);
-        caller::learns(alone);
+        self.put_off(caller, settled, &[], time, changed);
+        caller.answered_under(alone);
         Some(plain(Reply::Attr(attr)))
     }
 
     /// Without an offset: at the end.
-    fn write(&mut self, (gfid, offset): (Gfid, Option<u64>), fop: &Fop, payload: &[u8]) -> Option<Outcome> {
+    fn write(&mut self, caller: &Caller, (gfid, offset): (Gfid, Option<u64>), fop: &Fop, payload: &[u8]) -> Option<Outcome> {
         let attr = self.known.attr(gfid, Sure::Roughly).filter(|attr| attr.kind == FileKind::File && attr.mode & SET_ID == 0)?;
         let len = u32::try_from(payload.len()).ok().filter(|len| *len > 0 && self.known.writes(&[gfid]))?;
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
         let time = self.clock.now()?;
         let attr = Attr { size: attr.size.max(end), mtime: time, ctime: time, ..attr.clone() };
         let changed = self.known.foresee(attr.clone(), Sure::Roughly);
-        self.put_off(fop.clone(), payload, time, changed);
-        caller::learns(None);
+        self.put_off(caller, fop.clone(), payload, time, changed);
+        caller.answered_under(None);
         Some(plain(Reply::Written { len, attr }))
     }
 
     /// Only of files and directories that are new here: others may have access lists.
-    fn set_attr(&mut self, gfid: Gfid, set: &SetAttr, fop: &Fop) -> Option<Outcome> {
+    fn set_attr(&mut self, caller: &Caller, gfid: Gfid, set: &SetAttr, fop: &Fop) -> Option<Outcome> {
         let attr = self
             .known
             .attr(gfid, Sure::Roughly)
@@ -208,13 +215,13 @@ impl State {
             ..attr.clone()
         };
         let changed = self.known.foresee(attr.clone(), sure);
-        self.put_off(fop.clone(), &[], time, changed);
-        caller::learns(None);
+        self.put_off(caller, fop.clone(), &[], time, changed);
+        caller.answered_under(None);
         Some(plain(Reply::Attr(attr)))
     }
 
     /// The name goes only if it still is this object's.
-    fn remove(&mut self, parent: Gfid, name: &Bytes, is_dir: bool) -> Option<Outcome> {
+    fn remove(&mut self, caller: &Caller, parent: Gfid, name: &Bytes, is_dir: bool) -> Option<Outcome> {
         let Name { gfid, kind, .. } = self.known.name(parent, name).filter(Name::is_plain)?;
         if !self.known.writes(&[parent, gfid]) || (kind == FileKind::Dir) != is_dir || (is_dir && !self.known.is_empty_dir(gfid)) {
             return None;
@@ -223,12 +230,19 @@ impl State {
         self.known.take_name(parent, name);
         self.known.foresee_names(parent, time, -i32::from(is_dir));
         self.known.touch(gfid);
-        self.put_off(Fop::Leave { parent, name: name.clone(), gfid }, &[], time, 0);
+        self.put_off(caller, Fop::Leave { parent, name: name.clone(), gfid }, &[], time, 0);
         Some(plain(Reply::Done))
     }
 
     /// Not of what takes a directory's place, and not of a directory that gets another parent.
-    fn rename(&mut self, (from, name): (Gfid, &Bytes), (to, new): (Gfid, &Bytes), fop: &Fop, flags: u32) -> Option<Outcome> {
+    fn rename(
+        &mut self,
+        caller: &Caller,
+        (from, name): (Gfid, &Bytes),
+        (to, new): (Gfid, &Bytes),
+        fop: &Fop,
+        flags: u32,
+    ) -> Option<Outcome> {
         let moved = self.known.name(from, name).filter(Name::is_plain)?;
         let replaced = self.known.name(to, new);
         let is_free = replaced.is_none() && self.known.lacks_name(to, new);
@@ -254,7 +268,7 @@ impl State {
             None => self.known.touch(moved.gfid),
         };
         let also = [Some(moved), replaced].into_iter().flatten().map(|name| name.gfid).collect();
-        self.queue.push(Late { fop: fop.clone(), data: Vec::new(), user: caller::user(), time, changed: 0, also });
+        self.queue.push(Late { fop: fop.clone(), data: Vec::new(), user: caller.user(), time, changed: 0, also });
         Some(plain(Reply::Done))
     }
 

@@ -8,7 +8,7 @@
 //! what is known there holds, and with one to write it changes are put off.
 //!
 //! - **Order.** The servers get what was put off in its order. Whatever else is asked waits for what touches the same objects.
-//! - **Others.** Whoever comes is let in once this mount does not count on being alone any more ([`Volume::undisturbed`]); until shortly
+//! - **Others.** Whoever comes is let in once this mount does not count on being alone any more ([`Translator::undisturbed`]); until shortly
 //!   before that time it puts things off, and they are under way at once. Whoever is in the way of a lease has it given back first
 //!   ([`Borrower::give_back`]). A new primary is told where something is put off, and keeps the others from there until that is done.
 //! - **Refusals.** Only what cannot be refused is put off: the name is free, the disk has room, the same was done in the same directory
@@ -35,13 +35,14 @@ use crate::leases::{Borrower, Lends};
 use crate::unsynced::Unsynced;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::caller::{self, Alone, User};
+use brickraft_vocabulary::caller::{Alone, Caller, User};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::listing::{Order, PAGE_BYTES};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
-use brickraft_vocabulary::volume::{Locked, Through, Volume};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 use clock::Clock;
 use foresee::single;
@@ -87,7 +88,7 @@ pub(crate) struct Behind {
 }
 
 /// See the module's text. `V` is the client of one replica group.
-pub(super) struct WriteBehind<V: Volume>(Arc<Shared<V>>);
+pub(super) struct WriteBehind<V: Translator>(Arc<Shared<V>>);
 
 struct Shared<V> {
     volume: V,
@@ -138,7 +139,7 @@ impl<V: Lends> WriteBehind<V> {
     }
 }
 
-impl<V: Volume> Drop for WriteBehind<V> {
+impl<V: Translator> Drop for WriteBehind<V> {
     fn drop(&mut self) {
         self.0.state().is_closed = true;
         self.0.work.notify_all();
@@ -155,7 +156,7 @@ impl<V: Lends> Borrower for Shared<V> {
     fn give_back(&self, buckets: &[Bucket]) -> bool {
         self.state().known.give_back(buckets);
         let needs = Needs::buckets(buckets);
-        self.settled(&needs, Some(driver::now() + GIVEN_BACK)).is_ok_and(|state| !state.queue.holds_up(&needs))
+        self.settled(&Caller::process(), &needs, Some(driver::now() + GIVEN_BACK)).is_ok_and(|state| !state.queue.holds_up(&needs))
     }
 
     fn unconfirmed(&self) -> Vec<Bucket> {
@@ -183,12 +184,13 @@ impl<V: Lends> Shared<V> {
     }
 
     /// Answers a request without the servers, if that can be done.
-    fn answer(self: &Arc<Self>, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
-        self.answer_now(steps, payload).or_else(|| self.explore(steps).then(|| self.answer_now(steps, payload)).flatten())
+    fn answer(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
+        self.answer_now(caller, steps, payload)
+            .or_else(|| self.explore(caller, steps).then(|| self.answer_now(caller, steps, payload)).flatten())
     }
 
-    fn answer_now(self: &Arc<Self>, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
-        let mut state = self.wait_for_room(steps, payload.len());
+    fn answer_now(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
+        let mut state = self.wait_for_room(caller, steps, payload.len());
         let now = driver::now();
         let basis = self.lasting()?;
         self.count_on(basis, &mut state);
@@ -204,7 +206,7 @@ impl<V: Lends> Shared<V> {
         if was_empty && state.room.is_older_than(room::AGE_MAX) {
             self.work.notify_one();
         }
-        let outcomes = state.answer(steps, payload, basis)?;
+        let outcomes = state.answer(caller, steps, payload, basis)?;
         if state.waiting > 0 && matches!(single(steps), Some((Fop::Release { .. }, ..))) {
             // It may have taken back what they wait for.
             self.done.notify_all();
@@ -215,16 +217,16 @@ impl<V: Lends> Shared<V> {
         Some(outcomes)
     }
 
-    fn is_interrupted(&self) -> bool {
-        caller::is_interrupted(self.volume.is_stalled())
+    fn is_interrupted(&self, caller: &Caller) -> bool {
+        caller.is_interrupted(self.volume.is_stalled())
     }
 
     /// Who changes things faster than the servers can take them waits here.
-    fn wait_for_room(&self, steps: &[Step], bytes: usize) -> MutexGuard<'_, State> {
+    fn wait_for_room(&self, caller: &Caller, steps: &[Step], bytes: usize) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let looks = |fop: &Fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Read { .. } | Fop::ReadDir { .. });
         let changes = steps.last().and_then(Step::fop).is_some_and(|fop| !looks(fop));
-        while changes && caller::may_wait() && !state.queue.has_room(bytes) && self.lasting().is_some() && !self.is_interrupted() {
+        while changes && caller.may_wait() && !state.queue.has_room(bytes) && self.lasting().is_some() && !self.is_interrupted(caller) {
             (state, _) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
         }
         state
@@ -232,24 +234,24 @@ impl<V: Lends> Shared<V> {
 
     /// Asks the servers for what this request and the next ones need: a directory in which files are made one after the other, an extended
     /// attribute of all files of a listing.
-    fn explore(&self, steps: &[Step]) -> bool {
-        if !caller::may_wait() {
+    fn explore(&self, caller: &Caller, steps: &[Step]) -> bool {
+        if !caller.may_wait() {
             return false;
         }
         // Who only removes and renames is not told the servers' time otherwise, and nothing is put off without it.
         if let Some(gfid) = self.believed().and_then(|state| state.clock.question()) {
-            return self.ask(&[Step::plain(Fop::GetAttr { gfid })], &[], None).is_ok();
+            return self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], None).is_ok();
         }
         let parent = match single(steps) {
             Some((Fop::Create { parent, .. } | Fop::MkDir { parent, .. } | Fop::Symlink { parent, .. }, ..)) => parent,
             Some((Fop::Unlink { parent, .. }, ..)) if matches!(self.lasting(), Some(Basis::Leases(_))) => parent,
-            Some((Fop::Read { gfid, offset: 0, .. }, ..)) => return self.fetch_around(*gfid),
+            Some((Fop::Read { gfid, offset: 0, .. }, ..)) => return self.fetch_around(caller, *gfid),
             Some((Fop::Write { gfid, .. } | Fop::Append { gfid }, through, _)) if through == Through::default() => {
-                return self.borrow_file(*gfid);
+                return self.borrow_file(caller, *gfid);
             }
             Some((Fop::GetXattr { gfid, name }, ..)) if self.lasting().is_some() => {
                 let questions = self.state().known.questions_ahead(*gfid, name);
-                let Some(Ok(outcomes)) = (questions.len() > 1).then(|| self.ask(&questions, &[], None)) else { return false };
+                let Some(Ok(outcomes)) = (questions.len() > 1).then(|| self.ask(caller, &questions, &[], None)) else { return false };
                 // Where there are some, each is asked for by itself.
                 if outcomes.iter().any(Result::is_ok) {
                     self.state().known.forget_listing();
@@ -259,7 +261,7 @@ impl<V: Lends> Shared<V> {
             Some((Fop::Lookup { parent, .. }, ..)) if self.lasting().is_some() => {
                 let Some(cookie) = self.state().known.next_page(*parent) else { return false };
                 let question = [Step::plain(Fop::ReadDir { gfid: *parent, cookie, bytes: PAGE_BYTES, plus: true })];
-                return self.ask(&question, &[], None).is_ok();
+                return self.ask(caller, &question, &[], None).is_ok();
             }
             _ => return false,
         };
@@ -268,13 +270,13 @@ impl<V: Lends> Shared<V> {
         if !lease && !self.state().known.is_busy(*parent) {
             return false;
         }
-        self.ask(&Known::questions(*parent, PAGE_BYTES), &[], lease.then_some((*parent, true))).is_ok()
+        self.ask(caller, &Known::questions(*parent, PAGE_BYTES), &[], lease.then_some((*parent, true))).is_ok()
     }
 
     /// Asks for a lease to write a file's bucket, if that is worth it by now.
-    fn borrow_file(&self, gfid: Gfid) -> bool {
+    fn borrow_file(&self, caller: &Caller, gfid: Gfid) -> bool {
         let wants = self.believed().is_some_and(|mut state| state.known.scope().wants(gfid, true, 1));
-        wants && self.ask(&[Step::plain(Fop::GetAttr { gfid })], &[], Some((gfid, true))).is_ok()
+        wants && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], Some((gfid, true))).is_ok()
     }
 
     /// A lease that is worth asking for together with these looks.
@@ -291,15 +293,15 @@ impl<V: Lends> Shared<V> {
     }
 
     /// One request; whether the lease was given.
-    fn request(&self, lease: Option<(Gfid, bool)>, steps: &[Step], payload: &[u8]) -> (bool, Vec<Outcome>) {
+    fn request(&self, caller: &Caller, lease: Option<(Gfid, bool)>, steps: &[Step], payload: &[u8]) -> (bool, Vec<Outcome>) {
         let mut lent = false;
-        let outcomes = self.unsynced.track(&self.volume, steps, payload, || match (lease, steps) {
-            (None, [Step::Do { fop, through, .. }]) => vec![self.volume.call_through(fop, payload, *through)],
-            (None, _) => self.volume.several(steps, payload),
+        let outcomes = self.unsynced.track(caller, &self.volume, steps, payload, || match (lease, steps) {
+            (None, [Step::Do { fop, through, .. }]) => vec![self.volume.call_through_as(caller, fop, payload, *through)],
+            (None, _) => self.volume.compound_as(caller, steps, payload),
             (Some((gfid, writes)), _) => {
                 let lease = Step::Lease { bucket: gfid.bucket(), writes };
                 let all: Vec<Step> = std::iter::once(lease).chain(steps.iter().cloned()).collect();
-                let mut outcomes = self.volume.several(&all, payload);
+                let mut outcomes = self.volume.compound_as(caller, &all, payload);
                 // An error there is that of the whole request.
                 lent = outcomes.first().is_some_and(Result::is_ok) && matches!(outcomes.remove(0), Ok((Reply::Leased, _)));
                 outcomes
@@ -309,23 +311,23 @@ impl<V: Lends> Shared<V> {
     }
 
     /// Asks the servers, once they have done what was put off before.
-    fn ask(&self, steps: &[Step], payload: &[u8], lease: Option<(Gfid, bool)>) -> Result<Vec<Outcome>, Errno> {
-        caller::waits()?;
+    fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], lease: Option<(Gfid, bool)>) -> Result<Vec<Outcome>, Errno> {
+        caller.waits()?;
         // Nothing is put off between the wait and the begin.
-        let mut state = self.settled(&Needs::of(steps), None)?;
+        let mut state = self.settled(caller, &Needs::of(steps), None)?;
         let before = self.basis().inspect(|basis| self.count_on(*basis, &mut state));
         let (mut begun, confirmed) = (state.known.begin(steps), state.queue.confirmed());
         drop(state);
         let asked = clock::here();
-        let (lent, mut outcomes) = self.request(lease, steps, payload);
+        let (lent, mut outcomes) = self.request(caller, lease, steps, payload);
         let mut state = self.state();
         state.clock.hear(steps, &outcomes, asked);
         steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).for_each(|(fop, bytes)| state.room.charge(fop, bytes));
         let shown = Needs::shown(steps, &outcomes);
         if state.queue.changed_since(confirmed, &shown) {
             drop(state);
-            self.settle(&shown)?;
-            let (_, mut outcomes) = self.request(None, steps, payload);
+            self.settle(caller, &shown)?;
+            let (_, mut outcomes) = self.request(caller, None, steps, payload);
             self.state().known.show_all(&mut outcomes);
             return Ok(outcomes);
         }
@@ -358,7 +360,7 @@ impl<V: Lends> Shared<V> {
     }
 
     /// Syncs an object in the same request as what was put off for it. False: the servers must be asked, or asked again.
-    fn sync(&self, gfid: Gfid, fop: &Fop) -> Result<bool, Errno> {
+    fn sync(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Result<bool, Errno> {
         let needs = Needs::object(gfid);
         {
             let Some(mut state) = self.believed() else { return Ok(false) };
@@ -366,33 +368,33 @@ impl<V: Lends> Shared<V> {
             if !state.queue.holds_up(&needs) || !state.queue.has_room(0) || !state.known.writes(&[gfid]) {
                 return Ok(false);
             }
-            state.put_off(fop.clone(), &[], TimeSpec::default(), 0);
+            state.put_off(caller, fop.clone(), &[], TimeSpec::default(), 0);
         }
-        self.settle(&needs)?;
+        self.settle(caller, &needs)?;
         self.failure(gfid)?;
         // Somebody else may have been told of this one's failure.
         Ok(!self.state().is_distrusted())
     }
 
     /// Waits for what was put off, as far as `needs` goes.
-    fn settle(&self, needs: &Needs) -> Result<(), Errno> {
-        self.settled(needs, None).map(drop)
+    fn settle(&self, caller: &Caller, needs: &Needs) -> Result<(), Errno> {
+        self.settled(caller, needs, None).map(drop)
     }
 
     /// The same, until then at most.
-    fn settled(&self, needs: &Needs, until: Option<Instant>) -> Result<MutexGuard<'_, State>, Errno> {
+    fn settled(&self, caller: &Caller, needs: &Needs, until: Option<Instant>) -> Result<MutexGuard<'_, State>, Errno> {
         let mut state = self.state();
         if !state.queue.holds_up(needs) {
             return Ok(state);
         }
-        caller::waits()?;
+        caller.waits()?;
         state.waiting += 1;
         self.work.notify_one();
         let mut killed = false;
         while state.queue.holds_up(needs) && !killed && until.is_none_or(|until| driver::now() < until) {
             let (next, waited) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
             state = next;
-            killed = waited.timed_out() && self.is_interrupted();
+            killed = waited.timed_out() && self.is_interrupted(caller);
         }
         state.waiting -= 1;
         if killed { Err(Errno::EINTR) } else { Ok(state) }
@@ -465,7 +467,7 @@ impl<V: Lends> Shared<V> {
     fn send(&self, batch: &[Late]) {
         let Some(first) = batch.first() else { return };
         // Nobody can be killed while he waits for this.
-        caller::begin(0, first.user);
+        let caller = &Caller::new(0, first.user);
         let steps: Vec<Step> =
             batch.iter().map(|late| Step::Late { fop: late.fop.clone(), bytes: late.data.len() as u32, time: late.time }).collect();
         let joined;
@@ -476,16 +478,16 @@ impl<V: Lends> Shared<V> {
                 &joined
             }
         };
-        let (_, outcomes) = self.request(None, &steps, payload);
+        let (_, outcomes) = self.request(caller, None, &steps, payload);
         self.state().ended(batch, &outcomes);
         self.done.notify_all();
     }
 
     /// It also keeps this mount alone.
     fn look_for_room(&self) {
-        caller::begin(0, User::default());
+        let caller = &Caller::new(0, User::default());
         let (asked, used) = (driver::now(), self.state().room.used());
-        let free = match self.volume.call(&Fop::StatFs, &[]) {
+        let free = match self.volume.call_as(caller, &Fop::StatFs, &[]) {
             Ok((Reply::StatFs(free), _)) => Some(free),
             _ => None,
         };
@@ -498,24 +500,20 @@ fn send<V: Lends>(shared: &Weak<Shared<V>>) {
     while shared.upgrade().is_some_and(|shared| shared.turn()) {}
 }
 
-impl<V: Lends> Volume for WriteBehind<V> {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
-        self.call_through(fop, payload, Through::default())
-    }
-
-    fn call_through(&self, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
+impl<V: Lends> Translator for WriteBehind<V> {
+    fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
         if let Fop::Fsync { gfid, .. } = fop
-            && caller::may_wait()
-            && self.0.sync(*gfid, fop)?
+            && caller.may_wait()
+            && self.0.sync(caller, *gfid, fop)?
         {
             return Ok((Reply::Done, Bytes::new()));
         }
         let steps = [Step::Do { fop: fop.clone(), through, bytes: u32::try_from(payload.len()).map_err(|_| Errno::EINVAL)? }];
         let last = |mut outcomes: Vec<Outcome>| outcomes.pop().unwrap_or(Err(Errno::EIO));
-        let ask = || last(self.0.ask(&steps, payload, self.0.borrows(&steps))?);
-        let outcome = match (self.0.answer(&steps, payload), fop) {
+        let ask = || last(self.0.ask(caller, &steps, payload, self.0.borrows(&steps))?);
+        let outcome = match (self.0.answer(caller, &steps, payload), fop) {
             (Some(outcomes), _) => last(outcomes),
-            (None, Fop::Read { gfid, offset, len }) => self.0.read((*gfid, *offset, *len), ask),
+            (None, Fop::Read { gfid, offset, len }) => self.0.read(caller, (*gfid, *offset, *len), ask),
             (None, _) => ask(),
         };
         // The object may be missing because its creation failed or was lost.
@@ -525,26 +523,28 @@ impl<V: Lends> Volume for WriteBehind<V> {
         outcome
     }
 
-    fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        self.0.answer(steps, payload).unwrap_or_else(|| self.0.ask(steps, payload, self.0.borrows(steps)).unwrap_or_else(|e| vec![Err(e)]))
+    fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        self.0
+            .answer(caller, steps, payload)
+            .unwrap_or_else(|| self.0.ask(caller, steps, payload, self.0.borrows(steps)).unwrap_or_else(|e| vec![Err(e)]))
     }
 
-    fn read_direct(&self, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.0.read_direct(gfid, offset, into)
+    fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
+        self.0.read_direct(caller, gfid, offset, into)
     }
 
     fn has_locks(&self) -> bool {
         self.0.volume.has_locks()
     }
 
-    fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.0.settle(&Needs::all())?;
-        self.0.borrow_file(gfid);
+    fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        self.0.settle(caller, &Needs::all())?;
+        self.0.borrow_file(caller, gfid);
         let unshared = self.0.believed().is_some_and(|mut state| {
             state.used = Some(driver::now());
             state.known.writes(&[gfid])
         });
-        if unshared { self.0.volume.lock_unshared(gfid, lock, how) } else { self.0.volume.lock(gfid, lock, how) }
+        if unshared { self.0.volume.lock_unshared(caller, gfid, lock, how) } else { self.0.volume.lock_as(caller, gfid, lock, how) }
     }
 
     fn keeps(&self, hold: u64) -> bool {
@@ -559,12 +559,12 @@ impl<V: Lends> Volume for WriteBehind<V> {
         self.0.volume.undisturbed()
     }
 
-    fn flush(&self, gfid: Gfid) -> Result<(), Errno> {
+    fn flush_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
         if !(self.0.options)().flushes {
-            self.0.settle(&Needs::object(gfid))?;
+            self.0.settle(caller, &Needs::object(gfid))?;
         }
-        self.0.unsynced.verify(&self.0.volume)?;
-        self.0.volume.flush(gfid)
+        self.0.unsynced.verify(caller, &self.0.volume)?;
+        self.0.volume.flush_as(caller, gfid)
     }
 
     fn close(&self) {

@@ -13,7 +13,7 @@ use crate::leases::Lends;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::sync::MutexGuard;
-use brickraft_vocabulary::caller;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
 use brickraft_vocabulary::wire::DirectRead;
@@ -104,7 +104,7 @@ impl State {
 
 impl<V: Lends> Shared<V> {
     /// Fetches a small file and its neighbours; false if that is not worth it.
-    pub(super) fn fetch_around(&self, gfid: Gfid) -> bool {
+    pub(super) fn fetch_around(&self, caller: &Caller, gfid: Gfid) -> bool {
         let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };
         let Some(files) = state.neighbours(gfid).filter(|files| files.len() > 1) else { return false };
         let asked = state.known.now();
@@ -113,11 +113,11 @@ impl<V: Lends> Shared<V> {
         let reads = files.iter().map(|&(gfid, len)| Fop::Read { gfid, offset: 0, len });
         let late = |fop| Step::Late { fop, bytes: 0, time: TimeSpec::default() };
         let steps: Vec<Step> = opens.chain(reads).map(late).collect();
-        let Ok(outcomes) = self.ask(&steps, &[], None) else { return false };
+        let Ok(outcomes) = self.ask(caller, &steps, &[], None) else { return false };
         let mut state = self.state();
         for (number, &(gfid, size)) in files.iter().enumerate() {
             let Some(Ok((opened, _))) = outcomes.get(number) else { continue };
-            state.put_off(Fop::Release { gfid }, &[], TimeSpec::default(), 0);
+            state.put_off(caller, Fop::Release { gfid }, &[], TimeSpec::default(), 0);
             // One that was found damaged, and mended, may be longer than was thought.
             if let (Reply::Attr(attr), Some(Ok((_, content)))) = (opened, outcomes.get(files.len() + number))
                 && (attr.size, content.len()) == (size.into(), size as usize)
@@ -146,12 +146,12 @@ impl<V: Lends> Shared<V> {
     }
 
     /// See [`brickraft_vocabulary::volume::Volume::read_direct`].
-    pub(super) fn read_direct(&self, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        let part = (gfid, offset, u32::try_from(into.len()).ok().filter(|_| caller::may_wait())?);
+    pub(super) fn read_direct(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
+        let part = (gfid, offset, u32::try_from(into.len()).ok().filter(|_| caller.may_wait())?);
         let epoch = self.volume.direct_epoch((self.options)())?;
         let vouched = self.vouched(epoch, part)?;
         // Asked again afterwards: it must not show a change that is still on its way, or was made to pages that were.
-        let read = self.volume.read_from_brick(&vouched.0, into).filter(|_| self.vouched(epoch, part) == Some(vouched));
+        let read = self.volume.read_from_brick(caller, &vouched.0, into).filter(|_| self.vouched(epoch, part) == Some(vouched));
         if read.is_none() {
             self.state().known.vouch(gfid, None);
         }
@@ -159,13 +159,13 @@ impl<V: Lends> Shared<V> {
     }
 
     /// Reads directly where that is right, and by `primary` otherwise.
-    pub(super) fn read(&self, (gfid, offset, len): (Gfid, u64, u32), primary: impl FnOnce() -> Outcome) -> Outcome {
-        caller::waits()?;
+    pub(super) fn read(&self, caller: &Caller, (gfid, offset, len): (Gfid, u64, u32), primary: impl FnOnce() -> Outcome) -> Outcome {
+        caller.waits()?;
         let direct_epoch = || self.volume.direct_epoch((self.options)());
         let Some(epoch) = direct_epoch() else { return primary() };
         if self.vouched(epoch, (gfid, offset, len)).is_some() {
             let mut data = vec![0; len as usize];
-            if let Some(len) = self.read_direct(gfid, offset, &mut data) {
+            if let Some(len) = self.read_direct(caller, gfid, offset, &mut data) {
                 return Ok((Reply::Payload, Bytes::from(data).slice(..len)));
             }
         }

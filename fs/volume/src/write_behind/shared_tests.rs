@@ -11,6 +11,7 @@ use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::leases::{Leases, Touched};
 use brickraft_vocabulary::listing::pages;
 use brickraft_vocabulary::steps::{fits, one_by_one};
+use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::HashMap;
@@ -70,22 +71,22 @@ pub(super) struct Guest {
     since: Instant,
 }
 
-impl Volume for Guest {
-    fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+impl Translator for Guest {
+    fn lock_as(&self, _: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.client.lock(gfid, lock, how)
     }
 
     fn keeps(&self, hold: u64) -> bool {
-        self.client.keeps(hold)
+        Translator::keeps(&self.client, hold)
     }
 
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], _: Through) -> Outcome {
         self.several(&[Step::Do { fop: fop.clone(), through: Through::default(), bytes: payload.len() as u32 }], payload)
             .pop()
             .expect("an outcome")
     }
 
-    fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+    fn compound_as(&self, _: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         assert!(fits(steps, payload.len()), "a server would refuse these {} steps", steps.len());
         let fops: Vec<&Fop> = steps.iter().filter_map(Step::fop).collect();
         let looks = fops.iter().filter(|fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. })).count();
@@ -240,7 +241,7 @@ fn a_warm_look_costs_nothing_while_nobody_changes_what_it_shows() {
             mount.in_order(&[Step::Make { fop: make, umask: 0o022 }], &[]).unwrap();
         }
     }
-    mounts.iter().for_each(|mount| mount.0.settle(&Needs::all()).unwrap());
+    mounts.iter().for_each(|mount| mount.0.settle(&Caller::process(), &Needs::all()).unwrap());
     let late = primary.late.load(Ordering::Relaxed);
     assert!(late > 150, "{late} of 180 files were put off");
     let look = |mount: &WriteBehind<Guest>, of: u8| {

@@ -6,6 +6,7 @@ use crate::spread::tests::groups::{Client, Life, Servers};
 use crate::spread::tests::tree::{Op, act, dump, random_op, walk};
 use brickraft_vocabulary::fop::{Attr, RENAME_EXCHANGE, StatFs};
 use brickraft_vocabulary::steps::{fits, one_by_one};
+use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -49,13 +50,13 @@ impl Lone {
     }
 }
 
-impl Volume for Lone {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
+impl Translator for Lone {
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], _: Through) -> Outcome {
         self.says.requests.fetch_add(1, Ordering::Relaxed);
         self.carry_out(fop, payload, None)
     }
 
-    fn several(&self, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+    fn compound_as(&self, _: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         assert!(fits(steps, payload.len()), "a server would refuse these {} steps", steps.len());
         self.says.late.fetch_add(steps.iter().filter(|step| step.is_late()).count(), Ordering::Relaxed);
         self.says.requests.fetch_add(1, Ordering::Relaxed);
@@ -65,12 +66,12 @@ impl Volume for Lone {
         })
     }
 
-    fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+    fn lock_as(&self, _: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.client.lock(gfid, lock, how)
     }
 
     fn keeps(&self, hold: u64) -> bool {
-        self.client.keeps(hold)
+        Translator::keeps(&self.client, hold)
     }
 
     fn undisturbed(&self) -> Option<Alone> {
@@ -142,7 +143,7 @@ fn nobody_sees_whether_changes_are_put_off() {
             let lone = says.since.lock().unwrap().is_some();
             if rng.random_bool(0.03) {
                 says.alone(!lone);
-                volume.0.settle(&Needs::all()).unwrap();
+                volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
             }
             let lone = says.since.lock().unwrap().is_some();
             let op = small_op(&mut rng);
@@ -154,7 +155,7 @@ fn nobody_sees_whether_changes_are_put_off() {
                 assert_eq!(dump(&volume), dump(&model), "seed {seed}, after change {n}: {done:#?}");
             }
         }
-        volume.close();
+        Volume::close(&volume);
         assert_eq!(dump(&servers.single()), dump(&model), "seed {seed}, at the servers: {done:#?}");
         late += says.late.load(Ordering::Relaxed);
     }
@@ -182,7 +183,7 @@ fn nor_on_a_volume_of_several_groups() {
                 assert_eq!(dump(&volume), dump(&model), "seed {seed}, after change {n}: {done:#?}");
             }
         }
-        volume.close();
+        Volume::close(&volume);
         assert_eq!(dump(&servers.mount().volume), dump(&model), "seed {seed}, at the servers: {done:#?}");
     }
 }
@@ -229,11 +230,11 @@ fn a_new_directory_is_changed_without_waiting_and_hands_that_down() {
     (0..4).for_each(|n| act_as_kernel(&volume, &Op::Mkdir(format!("/d{n}"))).unwrap());
     let gfid = walk(&volume, "/d3").unwrap().gfid;
     let set = brickraft_vocabulary::fop::SetAttr { mode: Some(0o2770), gid: Some(77), ..Default::default() };
-    assert!(volume.0.answer_now(&[Step::plain(Fop::SetAttr { gfid, set })], &[]).is_some(), "it is put off");
+    assert!(volume.0.answer_now(&Caller::process(), &[Step::plain(Fop::SetAttr { gfid, set })], &[]).is_some(), "it is put off");
     act_as_kernel(&volume, &Op::Create("/d3/f".into())).unwrap();
     let seen = |volume: &dyn Volume| (walk(volume, "/d3/f").unwrap().gid, walk(volume, "/d3").unwrap().mode);
     assert_eq!(seen(&volume), (77, 0o2770));
-    volume.close();
+    Volume::close(&volume);
     assert_eq!(seen(&servers.single()), (77, 0o2770));
 }
 
@@ -350,7 +351,7 @@ fn a_refusal_is_told_once_by_fsync_or_close_and_nothing_is_put_off_after_it() {
     *says.refusal.lock().unwrap() = Some(Errno::ENOSPC);
     assert_eq!((write(a), write(b)), (Ok(()), Ok(())), "they are put off");
     assert_eq!((fsync(a), fsync(a)), (Err(Errno::ENOSPC), Ok(())));
-    volume.0.settle(&Needs::all()).unwrap();
+    volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
     let close = |gfid| volume.flush(gfid).and_then(|()| volume.0.failure(gfid));
     assert_eq!((close(b), close(b), close(c)), (Err(Errno::ENOSPC), Ok(()), Ok(())));
     assert_eq!(write(c), Err(Errno::ENOSPC), "now it waits for the answer");
@@ -385,7 +386,7 @@ fn nothing_is_deferred_on_an_old_or_used_up_measurement_of_free_space() {
         let used = state.room.used();
         state.room.measure(Some(free), Instant::now() - age, used);
         state.room.charge(&Fop::Fallocate { gfid, offset: 0, len: allocated, mode: 0 }, 0);
-        state.answer(&write, b"x", basis).is_some()
+        state.answer(&Caller::process(), &write, b"x", basis).is_some()
     };
     assert!(is_deferred(ample, Duration::ZERO, 1 << 30));
     assert!(!is_deferred(ample, room::AGE_MAX, 0) && !is_deferred(ample, Duration::ZERO, 4 << 30));
@@ -399,10 +400,10 @@ fn a_directory_keeps_the_attributes_that_were_predicted_for_it() {
     let dir = walk(&volume, "/d3").unwrap().gfid;
     let gfid = Gfid::in_bucket(dir.bucket(), [9; 14]);
     let create = Fop::Create { parent: dir, name: "f".into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
-    assert!(volume.0.answer_now(&[Step::plain(create)], &[]).is_some(), "it is deferred");
+    assert!(volume.0.answer_now(&Caller::process(), &[Step::plain(create)], &[]).is_some(), "it is deferred");
     let stat = || walk(&volume, "/d3").map(|attr| (attr.mtime, attr.ctime, attr.size)).unwrap();
     let predicted = stat();
-    volume.0.settle(&Needs::all()).unwrap();
+    volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
     says.alone(false);
     assert_eq!(stat(), predicted);
 }
@@ -424,7 +425,7 @@ fn a_write_that_was_put_off_and_cut_short_is_told() {
     let (gfid, create) = file(0);
     volume.in_order(&[create], &[]).unwrap();
     says.is_full.store(true, Ordering::Relaxed);
-    volume.0.state().put_off(Fop::Write { gfid, offset: 0 }, b"abc", TimeSpec::default(), 0);
+    volume.0.state().put_off(&Caller::process(), Fop::Write { gfid, offset: 0 }, b"abc", TimeSpec::default(), 0);
     assert_eq!(volume.call(&Fop::Fsync { gfid, data_only: false }, &[]), Err(Errno::ENOSPC));
 }
 
@@ -463,9 +464,9 @@ fn a_mount_that_has_made_nothing_puts_off_renames_and_removals() {
     list(&volume, Gfid::ROOT, true);
     let before = says.requests.load(Ordering::Relaxed);
     (0..100).for_each(|n| act(&volume, &Op::Rename(format!("/f{n}"), format!("/g{n}"), 0)).unwrap());
-    volume.0.settle(&Needs::all()).unwrap();
+    volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
     (0..100).for_each(|n| act_as_kernel(&volume, &Op::Unlink(format!("/g{n}"))).unwrap());
-    volume.close();
+    Volume::close(&volume);
     let requests = says.requests.load(Ordering::Relaxed) - before;
     assert!(requests < 80 && list(&others, Gfid::ROOT, false).is_empty(), "{requests} requests for 100 files");
 }

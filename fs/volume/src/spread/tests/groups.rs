@@ -4,10 +4,12 @@ use crate::record::{BucketTable, VolumeRecord, VolumeStatus};
 use crate::spread::{Known, Spread};
 use brickraft_brick::replica::buckets;
 use brickraft_brick::store::{BrickMeta, BrickStore, DataDone, DataOp, OpCtx, SimStore};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
-use brickraft_vocabulary::volume::{Locked, Through, Volume};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -186,7 +188,7 @@ impl Servers {
     }
 
     /// The volume through a client of each group.
-    pub fn spread<V: Volume>(&self, client: impl Fn(usize) -> V + Send + Sync + 'static) -> Spread<V> {
+    pub fn spread<V: Translator>(&self, client: impl Fn(usize) -> V + Send + Sync + 'static) -> Spread<V> {
         let record = Arc::clone(&self.record);
         let source = move |_| {
             let record = record.lock().unwrap();
@@ -290,16 +292,12 @@ impl Client {
     }
 }
 
-impl Volume for Client {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Result<(Reply, Bytes), Errno> {
+impl Translator for Client {
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], _: Through) -> Result<(Reply, Bytes), Errno> {
         self.call_late(fop, payload, None)
     }
 
-    fn call_through(&self, fop: &Fop, payload: &[u8], _: Through) -> Result<(Reply, Bytes), Errno> {
-        self.call(fop, payload)
-    }
-
-    fn lock(&self, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+    fn lock_as(&self, _: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.send()?;
         let held = Held { hold: self.life.hold, lock };
         self.pass(&Fop::Lock { gfid, hold: held.hold, lock, how }, |Group { locks, .. }| {

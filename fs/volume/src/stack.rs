@@ -1,0 +1,111 @@
+//! The top of the translator stack.
+
+use crate::network::Network;
+use crate::record::VolumeView;
+use crate::spread::Spread;
+use crate::view::{OpenError, View};
+use crate::write_behind::WriteBehind;
+use crate::{ClientOptions, GroupClient, news};
+use brickraft_driver::sync::Once;
+use brickraft_vocabulary::caller::{Alone, Caller};
+use brickraft_vocabulary::errseq::WriteErrors;
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::listing::Order;
+use brickraft_vocabulary::locks::Lock;
+use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::{Locked, Through};
+use brickraft_vocabulary::wire::NoAtime;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The client of a volume: distribute over write-behind over the client of each replica group.
+#[derive(Debug)]
+pub struct VolumeClient {
+    view: Arc<View>,
+    groups: Arc<Spread<WriteBehind<GroupClient>>>,
+    errors: Arc<WriteErrors>,
+    closed: Once,
+}
+
+impl VolumeClient {
+    /// Learns of `volume` from one of `servers` (`host:port`).
+    ///
+    /// # Errors
+    /// No server answers, or there is no such volume, or it is not started.
+    pub fn open(network: Box<dyn Network>, servers: &[String], volume: &str, options: ClientOptions) -> Result<Self, OpenError> {
+        let view = Arc::new(View::open(network.into(), servers, volume)?);
+        let (known, of) = (Arc::clone(&view), Arc::clone(&view));
+        let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
+        let errors = Arc::<WriteErrors>::default();
+        let shared = Arc::clone(&errors);
+        let client = move |group| {
+            let view = Arc::new(of.of_group(group));
+            let known = Arc::clone(&view);
+            WriteBehind::with_errors(GroupClient::new(view, options), Arc::clone(&shared), move || known.behind(options.write_behind))
+        };
+        let groups = Arc::new(Spread::new(Box::new(source), client));
+        news::follow(&view, &groups);
+        Ok(Self { view, groups, errors, closed: Once::new() })
+    }
+
+    /// What the client knows of the volume.
+    #[must_use]
+    pub fn volume(&self) -> VolumeView {
+        self.view.current()
+    }
+}
+
+impl Translator for VolumeClient {
+    fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Result<(Reply, Bytes), Errno> {
+        self.groups.call_through_as(caller, fop, payload, handle)
+    }
+
+    fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        self.groups.compound_as(caller, steps, payload)
+    }
+
+    fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
+        self.groups.read_direct_as(caller, gfid, offset, into)
+    }
+
+    fn has_locks(&self) -> bool {
+        self.groups.has_locks()
+    }
+
+    fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        self.groups.lock_as(caller, gfid, lock, how)
+    }
+
+    fn keeps(&self, hold: u64) -> bool {
+        self.groups.keeps(hold)
+    }
+
+    fn flush_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        self.groups.flush_as(caller, gfid).and_then(|()| self.errors.take(gfid))
+    }
+
+    fn write_errors(&self) -> Option<&WriteErrors> {
+        Some(&self.errors)
+    }
+
+    fn prepare_close_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        self.groups.flush_as(caller, gfid)
+    }
+
+    fn set_no_atime(&self, no_atime: NoAtime) {
+        self.view.set_no_atime(no_atime);
+    }
+
+    fn order_of(&self, dir: Gfid) -> Order {
+        self.groups.order_of(dir)
+    }
+
+    fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {
+        self.groups.undisturbed_in(dir)
+    }
+
+    fn close(&self) {
+        self.closed.call_once(|| self.groups.close());
+    }
+}
