@@ -38,7 +38,7 @@ impl Direct {
 }
 
 impl Client {
-    /// See [`crate::leases::Lends::direct_epoch`].
+    /// See [`crate::leases::LeaseClient::direct_epoch`].
     pub(super) fn direct_epoch(&self, options: Behind) -> Option<u64> {
         let mut state = self.direct.state();
         let route = self.view.route();
@@ -54,7 +54,7 @@ impl Client {
         (is_wanted && state.failed.is_none_or(|at| driver::since(at) >= PAUSE)).then_some(route.epoch)
     }
 
-    /// See [`crate::leases::Lends::read_from_brick`].
+    /// See [`crate::leases::LeaseClient::read_from_brick`].
     pub(super) fn read_from_brick(&self, caller: &Caller, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
         let (of, (brick, address), idle) = {
             let mut state = Some(self.direct.state()).filter(|state| state.of.0 == read.epoch)?;

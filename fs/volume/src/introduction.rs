@@ -1,4 +1,4 @@
-//! What a primary must know of this mount before it is asked for anything: what it speaks, and what it has put off, open and locked.
+//! What a primary must know of this mount before it is asked for anything: what it speaks, and what it has deferred, open and locked.
 
 use crate::view::Route;
 use crate::{Again, Client};
@@ -49,9 +49,9 @@ impl Client {
     fn ask_features(&self, caller: &Caller, route: &Route, deadline: Instant) -> Result<Option<u64>, Again> {
         // Idle connections may be to an earlier life of the server, and hung up for that reason.
         self.idle.lock().expect("no panic holds it").clear();
-        // Nothing more is put off under the leases of another one.
-        self.sole.turn_to(route.life());
-        let mut connection = self.connect(route, self.borrower().map(|borrower| borrower.unconfirmed()))?;
+        // Nothing more is deferred under the leases of another one.
+        self.exclusive.turn_to(route.life());
+        let mut connection = self.connect(route, self.lease_holder().map(|lease_holder| lease_holder.unconfirmed()))?;
         let head = ClientMessage::Session { version: VERSION, features: FEATURES }.encode(Behind::default());
         match connection.call(&head, &[], &mut self.patience(caller, route, deadline)) {
             Ok((head, _)) => {

@@ -1,4 +1,4 @@
-//! What lies between a client, which hears from the servers that a lease is asked back, and who relies on leases.
+//! The interface between a group's client, which receives recalls, and write-behind, which relies on the leases.
 
 use crate::write_behind::Behind;
 use brickraft_vocabulary::caller::{Alone, Caller};
@@ -9,22 +9,22 @@ use brickraft_vocabulary::volume::Locked;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::sync::Weak;
 
-/// Who relies on leases.
-pub(crate) trait Borrower: Send + Sync {
-    /// Relies on these no more, and waits a while for what was put off there. False: some of it is left.
-    fn give_back(&self, buckets: &[Bucket]) -> bool;
+/// The layer that caches and defers under leases.
+pub(crate) trait LeaseHolder: Send + Sync {
+    /// Gives up these leases, and waits a while for their deferred changes. False: some changes are still unconfirmed.
+    fn recall(&self, buckets: &[Bucket]) -> bool;
 
-    /// Where it has put off changes that no primary has confirmed.
+    /// The buckets with deferred changes that no primary has confirmed.
     fn unconfirmed(&self) -> Vec<Bucket>;
 }
 
 /// A client whose servers give leases ([`brickraft_vocabulary::steps::Step::Lease`]).
-pub(crate) trait Lends: Translator {
+pub(crate) trait LeaseClient: Translator {
     /// The time in which leases hold that were given since it began.
     fn leases(&self) -> Option<Alone>;
 
-    /// Who is asked for them.
-    fn lends_to(&self, borrower: Weak<dyn Borrower>);
+    /// Registers the receiver of recalls.
+    fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>);
 
     /// As [`Translator::lock_as`], on a file that no other mount uses just now.
     fn lock_unshared(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {

@@ -22,7 +22,10 @@
 
 mod about;
 mod clients;
+mod compound;
 mod direct;
+mod distribute;
+mod exclusive;
 mod introduction;
 mod leases;
 mod locks;
@@ -34,9 +37,6 @@ pub mod placement;
 pub mod rebalance;
 pub mod record;
 mod session;
-mod several;
-mod sole;
-mod spread;
 mod stack;
 mod trouble;
 mod unsynced;
@@ -58,12 +58,12 @@ pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
 use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, ServerMessage};
 use bytes::Bytes;
-use leases::{Borrower, Lends};
+use exclusive::{Answer, ExclusiveLease};
+use leases::{LeaseClient, LeaseHolder};
 use locks::Locks;
 use network::Connection;
 use serde::de::DeserializeOwned;
 use session::Session;
-use sole::{Answer, Sole};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -84,7 +84,7 @@ pub struct ClientOptions {
     pub patience: Duration,
     /// Idle connections that are kept.
     pub idle_max: usize,
-    /// Changes may be put off, where the volume's options allow that too.
+    /// Changes may be deferred, where the volume's options allow that too.
     pub write_behind: bool,
 }
 
@@ -124,9 +124,9 @@ struct Client {
     /// For the thread that listens; and that thread.
     me: Weak<Client>,
     listener: Mutex<Option<Arc<thread::Parker>>>,
-    sole: Sole,
+    exclusive: ExclusiveLease,
     /// Gives leases back.
-    borrower: OnceLock<Weak<dyn Borrower>>,
+    lease_holder: OnceLock<Weak<dyn LeaseHolder>>,
     view: Arc<View>,
     idle: Mutex<Vec<(BrickId, Box<dyn Connection>)>>,
 }
@@ -165,8 +165,8 @@ impl GroupClient {
             closed: AtomicBool::default(),
             me: me.clone(),
             listener: Mutex::default(),
-            sole: Sole::default(),
-            borrower: OnceLock::new(),
+            exclusive: ExclusiveLease::default(),
+            lease_holder: OnceLock::new(),
             view,
             idle: Mutex::default(),
         }))
@@ -178,8 +178,8 @@ impl Client {
         self.closed.load(Ordering::Relaxed)
     }
 
-    fn borrower(&self) -> Option<Arc<dyn Borrower>> {
-        self.borrower.get()?.upgrade()
+    fn lease_holder(&self) -> Option<Arc<dyn LeaseHolder>> {
+        self.lease_holder.get()?.upgrade()
     }
 
     fn carry_out(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
@@ -290,7 +290,7 @@ impl Client {
         let mut connection = self.connection(route)?;
         let answered = self.ask_if_alone(caller, &mut *connection, route, deadline)?;
         // Another mount may change at any moment what this one learns, unless there is none.
-        caller.answered_under(answered.map_or_else(|| self.sole.alone(), |answer| answer.alone));
+        caller.answered_under(answered.map_or_else(|| self.exclusive.alone(), |answer| answer.alone));
         let sent = driver::now();
         let head = message.encode_with(hold, caller.user(), self.view.no_atime());
         let (head, data) = connection.call(&head, payload, &mut self.patience(caller, route, deadline)).map_err(|e| {
@@ -303,7 +303,7 @@ impl Client {
         })?;
         self.keep(route.primary, connection);
         if matches!(answer, Ok(_) | Err(ReplicaError::Errno(_))) {
-            self.sole.served(route.life(), sent, answered);
+            self.exclusive.served(route.life(), sent, answered);
         }
         match answer {
             Ok(reply) => Ok(Ok((reply, data))),
@@ -340,18 +340,18 @@ impl Client {
         if features == 0 || !caller.can_cache() {
             return Ok(None);
         }
-        let Some(asked) = self.sole.question(route.life()) else { return Ok(None) };
+        let Some(asked) = self.exclusive.question(route.life()) else { return Ok(None) };
         let question = if features & LEASES == 0 { ClientMessage::Alone } else { ClientMessage::Here };
         let head = question.encode(Behind::default());
         match connection.call(&head, &[], &mut self.patience(caller, route, deadline)) {
             Ok((head, _)) => Ok(Some(match postcard::from_bytes::<ServerMessage>(&head) {
-                Ok(Ok(Reply::Term(term))) => self.sole.not_alone(asked, Some(term)),
-                Ok(Ok(_)) => self.sole.still_alone(asked, driver::now()),
-                _ => self.sole.not_alone(asked, None),
+                Ok(Ok(Reply::Term(term))) => self.exclusive.not_alone(asked, Some(term)),
+                Ok(Ok(_)) => self.exclusive.still_alone(asked, driver::now()),
+                _ => self.exclusive.not_alone(asked, None),
             })),
             Err(e) => {
                 tracing::debug!(%e, brick = route.primary, "connection lost");
-                self.sole.unanswered();
+                self.exclusive.unanswered();
                 Err(Again::Rerouted)
             }
         }
@@ -391,9 +391,9 @@ impl Client {
         let hello = ClientHello {
             brick: route.primary,
             session,
-            silence_ms: self.sole.silence_ms(),
+            silence_ms: self.exclusive.silence_ms(),
             key: Some(key),
-            was_alone: Some(self.sole.was_alone()),
+            was_alone: Some(self.exclusive.was_alone()),
             reclaims,
         };
         self.view.network().connect(&route.address, &hello, self.options.connect_timeout).map_err(|e| {
@@ -444,7 +444,7 @@ impl Translator for GroupClient {
         if let Err(e) = caller.waits() {
             return vec![Err(e)];
         }
-        self.0.several(caller, steps, payload)
+        self.0.compound(caller, steps, payload)
     }
 
     fn has_locks(&self) -> bool {
@@ -465,7 +465,7 @@ impl Translator for GroupClient {
     }
 
     fn undisturbed(&self) -> Option<Alone> {
-        self.0.sole.alone()
+        self.0.exclusive.alone()
     }
 
     fn close(&self) {
@@ -473,9 +473,9 @@ impl Translator for GroupClient {
     }
 }
 
-impl Lends for GroupClient {
+impl LeaseClient for GroupClient {
     fn leases(&self) -> Option<Alone> {
-        self.0.sole.leases()
+        self.0.exclusive.leases()
     }
 
     fn lock_unshared(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
@@ -503,8 +503,8 @@ impl Lends for GroupClient {
         self.0.read_from_brick(caller, read, into)
     }
 
-    fn lends_to(&self, borrower: Weak<dyn Borrower>) {
-        let first = self.0.borrower.set(borrower);
+    fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>) {
+        let first = self.0.lease_holder.set(lease_holder);
         debug_assert!(first.is_ok(), "one relies on them");
     }
 }

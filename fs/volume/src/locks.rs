@@ -3,7 +3,7 @@
 //! Where the primary is one of the last release, which knows no locks, they hold among the processes of this mount: the same
 //! table decides then.
 
-mod covers;
+mod delegation;
 
 use crate::Again;
 use crate::Client;
@@ -30,7 +30,7 @@ struct State {
     table: LockTable,
     /// How often the locks were said again. What another primary gave meanwhile may be missing there.
     said: u64,
-    covers: covers::Covers,
+    delegations: delegation::Delegations,
 }
 
 impl Locks {
@@ -67,7 +67,7 @@ impl Locks {
             let lost = state.table.of(hold).count();
             state.table.end(hold);
             state.hold = 0;
-            state.covers.doubt();
+            state.delegations.doubt();
             if lost > 0 {
                 tracing::error!(
                     lost,
@@ -150,7 +150,7 @@ impl Client {
         let (hold, locks) = {
             let mut state = self.locks.state();
             state.said += 1;
-            state.covers.doubt();
+            state.delegations.doubt();
             (state.hold, state.table.of(state.hold).collect::<Vec<_>>())
         };
         if hold == 0 {

@@ -4,7 +4,7 @@
 //! It has a thread of its own, since servers that are gone hold it up for longer than the primary waits for answers to its notices.
 
 use crate::GroupClient;
-use crate::spread::Spread;
+use crate::distribute::Distribute;
 use crate::view::View;
 use crate::write_behind::WriteBehind;
 use brickraft_driver::thread;
@@ -17,7 +17,7 @@ const LOOK: Duration = Duration::from_secs(5);
 const UNSYNCED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the volume's servers for as long as there is a view of it.
-pub(super) fn follow(view: &Arc<View>, groups: &Arc<Spread<WriteBehind<GroupClient>>>) {
+pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>) {
     let (view, groups) = (Arc::downgrade(view), Arc::downgrade(groups));
     let tended = groups.clone();
     if let Err(e) = thread::spawn("unsynced", move || tend_unsynced(&tended)) {
@@ -29,7 +29,7 @@ pub(super) fn follow(view: &Arc<View>, groups: &Arc<Spread<WriteBehind<GroupClie
 }
 
 /// A thread of its own, because a sync can take long.
-fn tend_unsynced(groups: &Weak<Spread<WriteBehind<GroupClient>>>) {
+fn tend_unsynced(groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
     loop {
         thread::sleep(UNSYNCED_INTERVAL);
         let Some(groups) = groups.upgrade() else { return };
@@ -37,7 +37,7 @@ fn tend_unsynced(groups: &Weak<Spread<WriteBehind<GroupClient>>>) {
     }
 }
 
-fn look(view: &Weak<View>, groups: &Weak<Spread<WriteBehind<GroupClient>>>) {
+fn look(view: &Weak<View>, groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
     loop {
         thread::sleep(LOOK);
         let Some(view) = view.upgrade() else { return };

@@ -69,7 +69,7 @@ impl Client {
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => drop(self.view.learn(config)),
             Ok(Notice::GiveBack(buckets)) => {
-                if self.borrower().is_some_and(|borrower| !borrower.give_back(&buckets)) {
+                if self.lease_holder().is_some_and(|lease_holder| !lease_holder.recall(&buckets)) {
                     return NOT_YET;
                 }
             }

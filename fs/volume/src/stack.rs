@@ -1,8 +1,8 @@
 //! The top of the translator stack.
 
+use crate::distribute::Distribute;
 use crate::network::Network;
 use crate::record::VolumeView;
-use crate::spread::Spread;
 use crate::view::{OpenError, View};
 use crate::write_behind::WriteBehind;
 use crate::{ClientOptions, GroupClient, news};
@@ -23,7 +23,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct VolumeClient {
     view: Arc<View>,
-    groups: Arc<Spread<WriteBehind<GroupClient>>>,
+    groups: Arc<Distribute<WriteBehind<GroupClient>>>,
     errors: Arc<WriteErrors>,
     closed: Once,
 }
@@ -44,7 +44,7 @@ impl VolumeClient {
             let known = Arc::clone(&view);
             WriteBehind::with_errors(GroupClient::new(view, options), Arc::clone(&shared), move || known.behind(options.write_behind))
         };
-        let groups = Arc::new(Spread::new(Box::new(source), client));
+        let groups = Arc::new(Distribute::new(Box::new(source), client));
         news::follow(&view, &groups);
         Ok(Self { view, groups, errors, closed: Once::new() })
     }

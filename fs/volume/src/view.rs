@@ -1,8 +1,8 @@
 //! What a client knows of its volume, and how it learns more.
 
+use crate::distribute::Known;
 use crate::network::{Network, Unanswered};
 use crate::record::{VolumeStatus, VolumeView};
-use crate::spread::Known;
 use crate::trouble::TroubleLog;
 use crate::write_behind::Behind;
 use brickraft_driver::sync::{Mutex, RwLock, mpsc};
@@ -151,7 +151,7 @@ impl View {
         self.shared.state.read().expect("no panic holds it").routes[self.group].life()
     }
 
-    /// See [`crate::leases::Lends::verifier`].
+    /// See [`crate::leases::LeaseClient::verifier`].
     pub(super) fn verifier(&self) -> u64 {
         self.shared.state.read().expect("no panic holds it").routes[self.group].verifier
     }
@@ -202,7 +202,7 @@ impl View {
         self.known()
     }
 
-    /// What this mount may put off.
+    /// What this mount may defer.
     pub(super) fn behind(&self, may: bool) -> Behind {
         let options = self.shared.state.read().expect("no panic holds it").view.volume.options().behind();
         Behind { writes: options.writes && may, ..options }

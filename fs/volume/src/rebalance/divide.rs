@@ -1,4 +1,4 @@
-//! Spreads the files of a directory that is too heavy for one group over all of them ([`crate::spread::wide`]).
+//! Spreads the files of a directory that is too heavy for one group over all of them ([`crate::distribute::wide`]).
 //!
 //! A file's gfid begins with its bucket. So each of these files is copied under a gfid that differs in that alone, and a pointer to the
 //! copy takes the name in one step, while the directory's bucket is closed. Programs see nothing of it: inode numbers are made of the
@@ -11,8 +11,8 @@ use super::pace::Pace;
 use super::picture::far_links;
 use super::twin::{Copied, Twin};
 use super::{Ledger, Mover, Trouble};
+use crate::distribute::wide::{own_files, weight};
 use crate::record::{BucketTable, VolumeRecord};
-use crate::spread::wide::{own_files, weight};
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_OVER_POINTER, Reply, XATTR_CREATE, XATTR_SPREAD};

@@ -42,9 +42,9 @@ pub use client::rebalance;
 pub use record::{Moving, Rebalance, RebalanceState};
 
 use crate::clients::Clients;
+use crate::distribute::wide::HEAVY;
 use crate::placement::{BUCKETS, Loads, TableError};
 use crate::record::{BucketTable, VolumeRecord};
-use crate::spread::wide::HEAVY;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};

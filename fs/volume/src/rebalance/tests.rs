@@ -1,10 +1,10 @@
 //! Volumes that grow and shrink while mounts use them, and movers that die at every step.
 
 use super::{Ledger, Mover, Rebalance, RebalanceState, Trouble};
+use crate::distribute::tests::groups::{Life, Mount, Servers};
+use crate::distribute::tests::model::check_far;
+use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
 use crate::record::VolumeRecord;
-use crate::spread::tests::groups::{Life, Mount, Servers};
-use crate::spread::tests::model::check_far;
-use crate::spread::tests::tree::{Op, act, dump, random_op, walk};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate};
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};

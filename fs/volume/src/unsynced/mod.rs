@@ -1,6 +1,6 @@
 //! Tracks changes that the bricks have acknowledged but not synced, so that fsync can report their loss.
 //!
-//! Such a change is safe as long as one in-sync brick keeps running. The *write verifier* ([`Lends::verifier`], as in NFS) changes when the
+//! Such a change is safe as long as one in-sync brick keeps running. The *write verifier* ([`LeaseClient::verifier`], as in NFS) changes when the
 //! mount cannot tell that one did: all bricks of the group restarted, or the mount missed the configurations in between. That alone does not
 //! mean loss, since page caches survive a restart of the servers. So the mount keeps what it expects to find ([`claims`]), reads it back
 //! after a change of the verifier ([`verify`]), and records EIO for each object that differs. This needs nothing from the servers.
@@ -14,7 +14,7 @@ mod claims;
 mod tests;
 mod verify;
 
-use crate::leases::Lends;
+use crate::leases::LeaseClient;
 use brickraft_driver::sync::{Mutex, MutexGuard, RwLock};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
@@ -52,7 +52,7 @@ impl Unsynced {
     pub(crate) fn track(
         &self,
         caller: &Caller,
-        group: &impl Lends,
+        group: &impl LeaseClient,
         steps: &[Step],
         payload: &[u8],
         send: impl FnOnce() -> Vec<Outcome>,
@@ -92,7 +92,7 @@ impl Unsynced {
     ///
     /// # Errors
     /// The servers did not answer. The rest is left for the next call.
-    pub(crate) fn verify(&self, caller: &Caller, group: &impl Lends) -> Result<(), Errno> {
+    pub(crate) fn verify(&self, caller: &Caller, group: &impl LeaseClient) -> Result<(), Errno> {
         let verifier = group.verifier();
         if !self.claims().is_stale(verifier) {
             return Ok(());
@@ -119,7 +119,7 @@ impl Unsynced {
     }
 
     /// Background work, about once a second: finds losses early, and bounds the age and the number of claims.
-    pub(crate) fn tend(&self, group: &impl Lends, now: Instant) {
+    pub(crate) fn tend(&self, group: &impl LeaseClient, now: Instant) {
         let caller = &Caller::process();
         let sync = || {
             if self.claims().is_due(now, UNSYNCED_MAX) {

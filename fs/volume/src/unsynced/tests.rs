@@ -2,9 +2,9 @@
 
 use super::claims::DATA_BYTES_MAX;
 use super::*;
-use crate::leases::Borrower;
-use crate::spread::tests::groups::{Client, Servers};
-use crate::spread::tests::tree::{Op, act, dump, random_op, walk};
+use crate::distribute::tests::groups::{Client, Servers};
+use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
+use crate::leases::LeaseHolder;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, RENAME_EXCHANGE, SetAttr};
@@ -25,12 +25,12 @@ impl Translator for Group {
     }
 }
 
-impl Lends for Group {
+impl LeaseClient for Group {
     fn leases(&self) -> Option<Alone> {
         None
     }
 
-    fn lends_to(&self, _: Weak<dyn Borrower>) {}
+    fn set_holder(&self, _: Weak<dyn LeaseHolder>) {}
 
     fn verifier(&self) -> u64 {
         self.1.load(Ordering::Relaxed)

@@ -1,7 +1,7 @@
 //! What can be said of a request without the servers: the answer, and whether they have to hear of it.
 
-use super::known::{Name, Sure};
-use super::queue::{Late, Needs};
+use super::cache::{Name, Sure};
+use super::queue::{Deferred, Needs};
 use super::scope::Basis;
 use super::{DISTRUST, State};
 use brickraft_driver as driver;
@@ -43,11 +43,11 @@ pub(super) fn plain(reply: Reply) -> Outcome {
 
 impl State {
     /// Puts an operation off.
-    pub(super) fn put_off(&mut self, caller: &Caller, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
+    pub(super) fn defer(&mut self, caller: &Caller, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
         let user = caller.user();
         self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
-            self.queue.push(Late { fop, data: payload.to_vec(), user, time, changed, also: Vec::new() });
+            self.queue.push(Deferred { fop, data: payload.to_vec(), user, time, changed, also: Vec::new() });
         }
     }
 
@@ -63,8 +63,8 @@ impl State {
         if through != Through::default() {
             return None;
         }
-        let late = self.queue.has_room(payload.len());
-        let room = late && self.room.is_ample();
+        let can_defer = self.queue.has_room(payload.len());
+        let room = can_defer && self.room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
             Fop::GetAttr { gfid } => {
@@ -73,11 +73,11 @@ impl State {
                 plain(Reply::Attr(attr))
             }
             Fop::ReadDir { gfid, cookie, bytes, plus } => {
-                let page = self.known.page(*gfid, (*cookie, *bytes), *plus, |gfid| self.certain(gfid))?;
+                let page = self.cache.page(*gfid, (*cookie, *bytes), *plus, |gfid| self.certain(gfid))?;
                 caller.answered_under(alone);
                 plain(page)
             }
-            Fop::GetXattr { gfid, name } if self.known.object(*gfid)?.lacks(name) => Err(Errno::ENODATA),
+            Fop::GetXattr { gfid, name } if self.cache.object(*gfid)?.lacks(name) => Err(Errno::ENODATA),
             Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Symlink { parent, name, .. } if room => {
                 self.make(caller, (*parent, name), fop, umask, alone)?
             }
@@ -85,14 +85,14 @@ impl State {
             Fop::Append { gfid } if room => self.write(caller, (*gfid, None), fop, payload)?,
             Fop::Read { gfid, offset, len } => self.read_fetched(*gfid, *offset, *len)?,
             Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop)?,
-            Fop::Unlink { parent, name } if late => self.remove(caller, *parent, name, false)?,
-            Fop::RmDir { parent, name } if late => self.remove(caller, *parent, name, true)?,
+            Fop::Unlink { parent, name } if can_defer => self.remove(caller, *parent, name, false)?,
+            Fop::RmDir { parent, name } if can_defer => self.remove(caller, *parent, name, true)?,
             Fop::Rename { parent, name, new_parent, new_name, flags } if room => {
                 self.rename(caller, (*parent, name), (*new_parent, new_name), fop, *flags)?
             }
             Fop::Release { gfid } if self.queue.take_back_open(*gfid) => plain(Reply::Done),
-            Fop::Release { .. } if late => {
-                self.put_off(caller, fop.clone(), &[], TimeSpec::default(), 0);
+            Fop::Release { .. } if can_defer => {
+                self.defer(caller, fop.clone(), &[], TimeSpec::default(), 0);
                 plain(Reply::Done)
             }
             _ => return None,
@@ -104,20 +104,20 @@ impl State {
     /// An object's attributes, where the servers would tell nothing else. (The kernel asks for a directory's mode each time that something
     /// was made there.)
     fn certain(&self, gfid: Gfid) -> Option<Attr> {
-        let is_file = self.known.attr(gfid, Sure::Nearly)?.kind == FileKind::File;
-        let is_enough = is_file || self.queue.holds_up(&Needs::object(gfid)) || self.known.is_recent_dir(gfid);
-        self.known.attr(gfid, if is_enough { Sure::Nearly } else { Sure::Exactly }).map(|attr| self.known.shown(attr))
+        let is_file = self.cache.attr(gfid, Sure::Nearly)?.kind == FileKind::File;
+        let is_enough = is_file || self.queue.holds_up(&Needs::object(gfid)) || self.cache.is_recent_dir(gfid);
+        self.cache.attr(gfid, if is_enough { Sure::Nearly } else { Sure::Exactly }).map(|attr| self.cache.shown(attr))
     }
 
     fn look(&self, caller: &Caller, parent: Gfid, name: &Bytes, alone: Option<Alone>) -> Option<Outcome> {
         if parent == Gfid::FAR
-            && let Some(attr) = self.known.far(name).and_then(|gfid| self.certain(gfid))
+            && let Some(attr) = self.cache.far(name).and_then(|gfid| self.certain(gfid))
         {
             caller.answered_under(alone);
             return Some(plain(Reply::Attr(attr)));
         }
-        let Some(known) = self.known.name(parent, name) else {
-            return self.known.lacks_name(parent, name).then_some(Err(Errno::ENOENT));
+        let Some(known) = self.cache.name(parent, name) else {
+            return self.cache.lacks_name(parent, name).then_some(Err(Errno::ENOENT));
         };
         if let Some(pointer) = known.pointer() {
             caller.answered_under(alone);
@@ -130,9 +130,9 @@ impl State {
 
     /// The servers hear of it later, and look for damage then.
     fn open(&mut self, caller: &Caller, open: &Step, gfid: Gfid, alone: Option<Alone>) -> Option<Vec<Outcome>> {
-        let attr = self.known.shown(self.known.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File)?);
+        let attr = self.cache.shown(self.cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File)?);
         let open = open.fop().filter(|_| self.queue.has_room(0))?;
-        self.put_off(caller, open.clone(), &[], TimeSpec::default(), 0);
+        self.defer(caller, open.clone(), &[], TimeSpec::default(), 0);
         caller.answered_under(alone);
         Some(vec![plain(Reply::Done), plain(Reply::Attr(attr))])
     }
@@ -145,7 +145,7 @@ impl State {
         umask: Option<u32>,
         alone: Option<Alone>,
     ) -> Option<Outcome> {
-        let dir = self.known.plain_dir(parent).filter(|_| self.known.lacks_name(parent, name))?.clone();
+        let dir = self.cache.plain_dir(parent).filter(|_| self.cache.lacks_name(parent, name))?.clone();
         let umask = umask.unwrap_or(0);
         let settled = Step::Make { fop: fop.clone(), umask }.settle(vec![Ok(Reply::Attr(dir)), Err(Errno::ENODATA)]).ok()??;
         let (gfid, mode, uid, gid, kind, size) = match &settled {
@@ -158,7 +158,7 @@ impl State {
             _ => return None,
         };
         let is_dir = kind == FileKind::Dir;
-        if !self.known.writes(&[parent, gfid])
+        if !self.cache.writes(&[parent, gfid])
             || (!is_dir && gfid.bucket() != parent.bucket())
             || mode & SET_ID != 0
             || uid == u32::MAX
@@ -166,28 +166,28 @@ impl State {
         {
             return None;
         }
-        let (size, blocks, nlink) = if is_dir { self.known.size_of_new_dirs()? } else { (size, 0, 1) };
+        let (size, blocks, nlink) = if is_dir { self.cache.size_of_new_dirs()? } else { (size, 0, 1) };
         let time = self.clock.now()?;
         let (atime, mtime, ctime) = (time, time, time);
         let attr = Attr { gfid, kind, mode, nlink, uid, gid, rdev: 0, size, blocks, atime, mtime, ctime };
-        self.known.foresee_names(parent, time, i32::from(is_dir));
-        self.known.add_name(parent, name, Name::of(gfid, kind));
-        let changed = self.known.foresee(attr.clone(), Sure::Nearly);
-        self.known.is_new(&attr);
-        self.put_off(caller, settled, &[], time, changed);
+        self.cache.foresee_names(parent, time, i32::from(is_dir));
+        self.cache.add_name(parent, name, Name::of(gfid, kind));
+        let changed = self.cache.foresee(attr.clone(), Sure::Nearly);
+        self.cache.is_new(&attr);
+        self.defer(caller, settled, &[], time, changed);
         caller.answered_under(alone);
         Some(plain(Reply::Attr(attr)))
     }
 
     /// Without an offset: at the end.
     fn write(&mut self, caller: &Caller, (gfid, offset): (Gfid, Option<u64>), fop: &Fop, payload: &[u8]) -> Option<Outcome> {
-        let attr = self.known.attr(gfid, Sure::Roughly).filter(|attr| attr.kind == FileKind::File && attr.mode & SET_ID == 0)?;
-        let len = u32::try_from(payload.len()).ok().filter(|len| *len > 0 && self.known.writes(&[gfid]))?;
+        let attr = self.cache.attr(gfid, Sure::Roughly).filter(|attr| attr.kind == FileKind::File && attr.mode & SET_ID == 0)?;
+        let len = u32::try_from(payload.len()).ok().filter(|len| *len > 0 && self.cache.writes(&[gfid]))?;
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
         let time = self.clock.now()?;
         let attr = Attr { size: attr.size.max(end), mtime: time, ctime: time, ..attr.clone() };
-        let changed = self.known.foresee(attr.clone(), Sure::Roughly);
-        self.put_off(caller, fop.clone(), payload, time, changed);
+        let changed = self.cache.foresee(attr.clone(), Sure::Roughly);
+        self.defer(caller, fop.clone(), payload, time, changed);
         caller.answered_under(None);
         Some(plain(Reply::Written { len, attr }))
     }
@@ -195,16 +195,16 @@ impl State {
     /// Only of files and directories that are new here: others may have access lists.
     fn set_attr(&mut self, caller: &Caller, gfid: Gfid, set: &SetAttr, fop: &Fop) -> Option<Outcome> {
         let attr = self
-            .known
+            .cache
             .attr(gfid, Sure::Roughly)
             .filter(|attr| matches!(attr.kind, FileKind::File | FileKind::Dir) && attr.mode & SET_ID == 0)?;
         let strange = |id: Option<u32>| id == Some(u32::MAX);
-        if !self.known.writes(&[gfid]) || !self.known.object(gfid)?.is_plain() || set.size.is_some() || strange(set.uid) || strange(set.gid)
+        if !self.cache.writes(&[gfid]) || !self.cache.object(gfid)?.is_plain() || set.size.is_some() || strange(set.uid) || strange(set.gid)
         {
             return None;
         }
         let SetAttr { mode, uid, gid: group, size: _, atime, mtime } = *set;
-        let (time, sure) = (self.clock.now()?, if self.known.attr(gfid, Sure::Nearly).is_some() { Sure::Nearly } else { Sure::Roughly });
+        let (time, sure) = (self.clock.now()?, if self.cache.attr(gfid, Sure::Nearly).is_some() { Sure::Nearly } else { Sure::Roughly });
         let attr = Attr {
             mode: mode.unwrap_or(attr.mode),
             uid: uid.unwrap_or(attr.uid),
@@ -214,23 +214,23 @@ impl State {
             ctime: time,
             ..attr.clone()
         };
-        let changed = self.known.foresee(attr.clone(), sure);
-        self.put_off(caller, fop.clone(), &[], time, changed);
+        let changed = self.cache.foresee(attr.clone(), sure);
+        self.defer(caller, fop.clone(), &[], time, changed);
         caller.answered_under(None);
         Some(plain(Reply::Attr(attr)))
     }
 
     /// The name goes only if it still is this object's.
     fn remove(&mut self, caller: &Caller, parent: Gfid, name: &Bytes, is_dir: bool) -> Option<Outcome> {
-        let Name { gfid, kind, .. } = self.known.name(parent, name).filter(Name::is_plain)?;
-        if !self.known.writes(&[parent, gfid]) || (kind == FileKind::Dir) != is_dir || (is_dir && !self.known.is_empty_dir(gfid)) {
+        let Name { gfid, kind, .. } = self.cache.name(parent, name).filter(Name::is_plain)?;
+        if !self.cache.writes(&[parent, gfid]) || (kind == FileKind::Dir) != is_dir || (is_dir && !self.cache.is_empty_dir(gfid)) {
             return None;
         }
         let time = self.clock.now()?;
-        self.known.take_name(parent, name);
-        self.known.foresee_names(parent, time, -i32::from(is_dir));
-        self.known.touch(gfid);
-        self.put_off(caller, Fop::Leave { parent, name: name.clone(), gfid }, &[], time, 0);
+        self.cache.take_name(parent, name);
+        self.cache.foresee_names(parent, time, -i32::from(is_dir));
+        self.cache.touch(gfid);
+        self.defer(caller, Fop::Leave { parent, name: name.clone(), gfid }, &[], time, 0);
         Some(plain(Reply::Done))
     }
 
@@ -243,52 +243,52 @@ impl State {
         fop: &Fop,
         flags: u32,
     ) -> Option<Outcome> {
-        let moved = self.known.name(from, name).filter(Name::is_plain)?;
-        let replaced = self.known.name(to, new);
-        let is_free = replaced.is_none() && self.known.lacks_name(to, new);
+        let moved = self.cache.name(from, name).filter(Name::is_plain)?;
+        let replaced = self.cache.name(to, new);
+        let is_free = replaced.is_none() && self.cache.lacks_name(to, new);
         let is_file = |name: &Name| name.is_plain() && name.kind != FileKind::Dir && name.gfid != moved.gfid;
         let may = match moved.kind {
             FileKind::Dir => is_free && from == to,
             _ => is_free || (flags == 0 && replaced.as_ref().is_some_and(is_file)),
         };
         let touched: Vec<Gfid> = [from, to, moved.gfid].into_iter().chain(replaced.map(|name| name.gfid)).collect();
-        if !may || flags & !RENAME_NOREPLACE != 0 || !self.known.writes(&touched) {
+        if !may || flags & !RENAME_NOREPLACE != 0 || !self.cache.writes(&touched) {
             return None;
         }
         let time = self.clock.now()?;
-        self.known.take_name(from, name);
-        self.known.foresee_names(from, time, 0);
-        self.known.foresee_names(to, time, 0);
+        self.cache.take_name(from, name);
+        self.cache.foresee_names(from, time, 0);
+        self.cache.foresee_names(to, time, 0);
         if let Some(replaced) = replaced {
-            self.known.touch(replaced.gfid);
+            self.cache.touch(replaced.gfid);
         }
-        self.known.add_name(to, new, moved);
-        match self.known.attr(moved.gfid, Sure::Nearly).filter(|attr| attr.kind == FileKind::File).cloned() {
-            Some(attr) => self.known.foresee(Attr { ctime: time, ..attr }, Sure::Nearly),
-            None => self.known.touch(moved.gfid),
+        self.cache.add_name(to, new, moved);
+        match self.cache.attr(moved.gfid, Sure::Nearly).filter(|attr| attr.kind == FileKind::File).cloned() {
+            Some(attr) => self.cache.foresee(Attr { ctime: time, ..attr }, Sure::Nearly),
+            None => self.cache.touch(moved.gfid),
         };
         let also = [Some(moved), replaced].into_iter().flatten().map(|name| name.gfid).collect();
-        self.queue.push(Late { fop: fop.clone(), data: Vec::new(), user: caller.user(), time, changed: 0, also });
+        self.queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user: caller.user(), time, changed: 0, also });
         Some(plain(Reply::Done))
     }
 
-    /// What became of operations that were put off.
-    pub(super) fn ended(&mut self, batch: &[Late], outcomes: &[Outcome]) {
+    /// What became of operations that were deferred.
+    pub(super) fn ended(&mut self, batch: &[Deferred], outcomes: &[Outcome]) {
         self.queue.done(batch);
-        for (number, late) in batch.iter().enumerate() {
+        for (number, deferred) in batch.iter().enumerate() {
             // The last outcome is that of the whole request, if there are fewer.
             match outcomes.get(number).or(outcomes.last()) {
                 // Its caller was told that all of it is written.
-                Some(Ok((Reply::Written { len, .. }, _))) if (*len as usize) < late.data.len() => self.refused(late, Errno::ENOSPC),
-                Some(Ok((Reply::Attr(attr) | Reply::Written { attr, .. }, _))) => self.known.learn_attr(attr, late.changed),
-                Some(Err(e)) => self.refused(late, *e),
+                Some(Ok((Reply::Written { len, .. }, _))) if (*len as usize) < deferred.data.len() => self.refused(deferred, Errno::ENOSPC),
+                Some(Ok((Reply::Attr(attr) | Reply::Written { attr, .. }, _))) => self.cache.learn_attr(attr, deferred.changed),
+                Some(Err(e)) => self.refused(deferred, *e),
                 _ => {}
             }
         }
     }
 
-    fn refused(&mut self, late: &Late, e: Errno) {
-        let is_well = match late.fop {
+    fn refused(&mut self, deferred: &Deferred, e: Errno) {
+        let is_well = match deferred.fop {
             // Of a file that is gone nothing is left to be told, and who reads a damaged one hears of it.
             Fop::Release { .. } | Fop::Open { .. } => true,
             // It was removed before, and the answer was lost.
@@ -296,12 +296,12 @@ impl State {
             _ => false,
         };
         if is_well {
-            return tracing::debug!(fop = ?late.fop, %e, "what was put off was refused");
+            return tracing::debug!(fop = ?deferred.fop, %e, "a deferred operation was refused");
         }
-        tracing::error!(fop = ?late.fop, %e, "a change that was put off was not carried out");
+        tracing::error!(fop = ?deferred.fop, %e, "a deferred change failed");
         // A failed fsync has lost nothing. Its caller asks again, because of the distrust.
-        if late.is_change() {
-            late.touches().for_each(|gfid| self.errors.record(gfid, e));
+        if deferred.is_change() {
+            deferred.touches().for_each(|gfid| self.errors.record(gfid, e));
         }
         self.distrust();
     }
@@ -312,7 +312,7 @@ impl State {
 
     /// For some time the servers are asked for everything.
     pub(super) fn distrust(&mut self) {
-        self.known.forget();
+        self.cache.forget();
         self.trusted = Some(driver::now() + DISTRUST);
     }
 }

@@ -1,24 +1,24 @@
-//! Write-behind: a mount that is alone, or has a lease, need not wait for the servers.
+//! Write-behind: a mount that holds a lease need not wait for the servers.
 //!
-//! While nobody else changes anything, the mount knows what the servers would answer, and nobody sees whether they have heard of a
-//! change yet. So what is made, written, renamed and removed here is *put off*: the caller gets his answer at once, and the servers a few
-//! milliseconds later as many changes as fit into one request. What was asked before is not asked again ([`known`]).
+//! Under the exclusive lease ([`Translator::undisturbed`]) the mount knows what the servers would answer, and no other client can see
+//! whether a change has reached them. So creates, writes, renames and removals are *deferred*: the caller gets its answer at once, and the
+//! servers get the changes a few milliseconds later in compound requests. Names and attributes come from the metadata cache ([`cache`]).
 //!
-//! The same goes for single buckets while others use the volume too ([`scope`], [`brickraft_vocabulary::leases`]): with a lease to read one
-//! what is known there holds, and with one to write it changes are put off.
+//! With several mounts the same holds per bucket ([`scope`], [`brickraft_vocabulary::leases`]): a read lease allows caching, and a write
+//! lease allows deferring.
 //!
-//! - **Order.** The servers get what was put off in its order. Whatever else is asked waits for what touches the same objects.
-//! - **Others.** Whoever comes is let in once this mount does not count on being alone any more ([`Translator::undisturbed`]); until shortly
-//!   before that time it puts things off, and they are under way at once. Whoever is in the way of a lease has it given back first
-//!   ([`Borrower::give_back`]). A new primary is told where something is put off, and keeps the others from there until that is done.
-//! - **Refusals.** Only what cannot be refused is put off: the name is free, the disk has room, the same was done in the same directory
-//!   before. If a disk fails nevertheless, fsync and close say so ([`WriteErrors`]), and the log. For some time nothing is put off then.
-//! - **Loss.** With the mount's host goes what was put off in the last moments ([`LINGER`], and the way to the servers), as with a local file
-//!   system that has not been synced. An fsync waits for all that it covers.
+//! - **Order.** The servers get deferred changes in order. Any other request waits for the deferred changes to the same objects.
+//! - **Other mounts.** A new mount is admitted when the exclusive lease has expired, and the holder stops deferring shortly before that. A
+//!   conflicting request waits until the bucket's lease is recalled ([`LeaseHolder::recall`]). A new primary is told which buckets have
+//!   deferred changes, and keeps other mounts out of them until those have arrived.
+//! - **Errors.** A change is deferred only if the servers should not refuse it: the name is free, the disk has room, and the same kind of
+//!   change has succeeded in that directory. If it fails anyway, fsync and close report it ([`WriteErrors`]) and deferring pauses.
+//! - **Loss.** If the mount's host crashes, the changes of the last moments ([`LINGER`] plus the time in transit) are lost, as on a local
+//!   file system without fsync. An fsync waits for all changes that it covers.
 
+mod cache;
 mod clock;
 mod foresee;
-mod known;
 #[cfg(test)]
 mod overtaken_tests;
 mod queue;
@@ -31,7 +31,7 @@ mod shown;
 #[cfg(test)]
 mod tests;
 
-use crate::leases::{Borrower, Lends};
+use crate::leases::{LeaseClient, LeaseHolder};
 use crate::unsynced::Unsynced;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
@@ -44,10 +44,10 @@ use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
+use cache::{MetadataCache, far_object};
 use clock::Clock;
 use foresee::single;
-use known::{Known, far_object};
-use queue::{Late, Needs, Queue};
+use queue::{Deferred, Needs, Queue};
 use room::Room;
 use scope::{Basis, OFTEN};
 use std::sync::{Arc, Weak};
@@ -55,7 +55,7 @@ use std::time::{Duration, Instant};
 
 /// More may come that goes with the same request, unless somebody waits.
 const LINGER: Duration = Duration::from_millis(3);
-/// Nothing is put off so shortly before this mount may not be alone any more.
+/// Nothing is deferred so shortly before this mount may not be alone any more.
 const MARGIN: Duration = Duration::from_millis(300);
 /// The same before it may not count on its leases any more.
 const LEASE_MARGIN: Duration = Duration::from_millis(50);
@@ -63,11 +63,11 @@ const LEASE_MARGIN: Duration = Duration::from_millis(50);
 const RENEW: Duration = Duration::from_millis(150);
 /// It does so for so long after it was used.
 const USED: Duration = Duration::from_secs(5);
-/// After a refusal nothing is put off for so long.
+/// After a refusal nothing is deferred for so long.
 const DISTRUST: Duration = Duration::from_secs(10);
-/// Who asks a lease back is answered after so long, if only that it takes longer.
-const GIVEN_BACK: Duration = Duration::from_secs(1);
-/// How often who waits looks whether he was killed.
+/// A recall is answered within this time, if only with "not yet".
+const RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How often a waiting caller checks whether it was interrupted.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// An unmount drops the deferred changes once the servers have confirmed none of them for so long.
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -75,9 +75,9 @@ const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(10);
 /// What the volume's options allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Behind {
-    /// Changes may be put off.
+    /// Changes may be deferred.
     pub(crate) writes: bool,
-    /// Who closes a file need not wait for what was put off.
+    /// close(2) need not wait for deferred changes.
     pub(crate) flushes: bool,
     /// Small files are fetched before they are read.
     pub(crate) fetches: bool,
@@ -103,13 +103,13 @@ struct Shared<V> {
 
 #[derive(Debug, Default)]
 struct State {
-    known: Known,
+    cache: MetadataCache,
     queue: Queue,
     fetched: reads::Fetched,
     clock: Clock,
-    /// How many wait for something that was put off.
+    /// How many wait for something that was deferred.
     waiting: usize,
-    /// Why what was put off for a file was not done.
+    /// Why what was deferred for a file was not done.
     errors: Arc<WriteErrors>,
     trusted: Option<Instant>,
     room: Room,
@@ -118,7 +118,7 @@ struct State {
     is_closed: bool,
 }
 
-impl<V: Lends> WriteBehind<V> {
+impl<V: LeaseClient> WriteBehind<V> {
     #[cfg(test)]
     pub(super) fn new(volume: V, options: impl Fn() -> Behind + Send + Sync + 'static) -> Self {
         Self::with_errors(volume, Arc::default(), options)
@@ -129,7 +129,7 @@ impl<V: Lends> WriteBehind<V> {
         let (unsynced, state) = (Unsynced::new(Arc::clone(&errors)), Mutex::new(State { errors, ..State::default() }));
         let (work, done) = Default::default();
         let shared = Arc::new(Shared { volume, options: Box::new(options), state, unsynced, work, done });
-        shared.volume.lends_to(Arc::<Shared<V>>::downgrade(&shared));
+        shared.volume.set_holder(Arc::<Shared<V>>::downgrade(&shared));
         Self(shared)
     }
 
@@ -152,11 +152,11 @@ impl<V> Shared<V> {
     }
 }
 
-impl<V: Lends> Borrower for Shared<V> {
-    fn give_back(&self, buckets: &[Bucket]) -> bool {
-        self.state().known.give_back(buckets);
+impl<V: LeaseClient> LeaseHolder for Shared<V> {
+    fn recall(&self, buckets: &[Bucket]) -> bool {
+        self.state().cache.recall(buckets);
         let needs = Needs::buckets(buckets);
-        self.settled(&Caller::process(), &needs, Some(driver::now() + GIVEN_BACK)).is_ok_and(|state| !state.queue.holds_up(&needs))
+        self.settled(&Caller::process(), &needs, Some(driver::now() + RECALL_WAIT_MAX)).is_ok_and(|state| !state.queue.holds_up(&needs))
     }
 
     fn unconfirmed(&self) -> Vec<Bucket> {
@@ -164,7 +164,7 @@ impl<V: Lends> Borrower for Shared<V> {
     }
 }
 
-impl<V: Lends> Shared<V> {
+impl<V: LeaseClient> Shared<V> {
     /// What this mount counts on.
     fn basis(&self) -> Option<Basis> {
         self.volume.undisturbed().map(Basis::Alone).or_else(|| self.volume.leases().map(Basis::Leases))
@@ -180,7 +180,7 @@ impl<V: Lends> Shared<V> {
 
     /// Forgets what was known on another basis, or from another brick.
     fn count_on(&self, basis: Basis, state: &mut State) {
-        state.known.keep(basis, self.volume.order_of(Gfid::ROOT));
+        state.cache.keep(basis, self.volume.order_of(Gfid::ROOT));
     }
 
     /// Answers a request without the servers, if that can be done.
@@ -221,7 +221,7 @@ impl<V: Lends> Shared<V> {
         caller.is_interrupted(self.volume.is_stalled())
     }
 
-    /// Who changes things faster than the servers can take them waits here.
+    /// Back-pressure: blocks a writer while the queue is full.
     fn wait_for_room(&self, caller: &Caller, steps: &[Step], bytes: usize) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let looks = |fop: &Fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Read { .. } | Fop::ReadDir { .. });
@@ -238,7 +238,7 @@ impl<V: Lends> Shared<V> {
         if !caller.may_wait() {
             return false;
         }
-        // Who only removes and renames is not told the servers' time otherwise, and nothing is put off without it.
+        // Who only removes and renames is not told the servers' time otherwise, and nothing is deferred without it.
         if let Some(gfid) = self.believed().and_then(|state| state.clock.question()) {
             return self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], None).is_ok();
         }
@@ -247,40 +247,40 @@ impl<V: Lends> Shared<V> {
             Some((Fop::Unlink { parent, .. }, ..)) if matches!(self.lasting(), Some(Basis::Leases(_))) => parent,
             Some((Fop::Read { gfid, offset: 0, .. }, ..)) => return self.fetch_around(caller, *gfid),
             Some((Fop::Write { gfid, .. } | Fop::Append { gfid }, through, _)) if through == Through::default() => {
-                return self.borrow_file(caller, *gfid);
+                return self.lease_file(caller, *gfid);
             }
             Some((Fop::GetXattr { gfid, name }, ..)) if self.lasting().is_some() => {
-                let questions = self.state().known.questions_ahead(*gfid, name);
+                let questions = self.state().cache.questions_ahead(*gfid, name);
                 let Some(Ok(outcomes)) = (questions.len() > 1).then(|| self.ask(caller, &questions, &[], None)) else { return false };
                 // Where there are some, each is asked for by itself.
                 if outcomes.iter().any(Result::is_ok) {
-                    self.state().known.forget_listing();
+                    self.state().cache.forget_listing();
                 }
                 return true;
             }
             Some((Fop::Lookup { parent, .. }, ..)) if self.lasting().is_some() => {
-                let Some(cookie) = self.state().known.next_page(*parent) else { return false };
+                let Some(cookie) = self.state().cache.next_page(*parent) else { return false };
                 let question = [Step::plain(Fop::ReadDir { gfid: *parent, cookie, bytes: PAGE_BYTES, plus: true })];
                 return self.ask(caller, &question, &[], None).is_ok();
             }
             _ => return false,
         };
         let Some(basis) = self.lasting() else { return false };
-        let lease = matches!(basis, Basis::Leases(_)) && self.state().known.scope().wants(*parent, true, 1);
-        if !lease && !self.state().known.is_busy(*parent) {
+        let lease = matches!(basis, Basis::Leases(_)) && self.state().cache.scope().wants(*parent, true, 1);
+        if !lease && !self.state().cache.is_busy(*parent) {
             return false;
         }
-        self.ask(caller, &Known::questions(*parent, PAGE_BYTES), &[], lease.then_some((*parent, true))).is_ok()
+        self.ask(caller, &MetadataCache::questions(*parent, PAGE_BYTES), &[], lease.then_some((*parent, true))).is_ok()
     }
 
     /// Asks for a lease to write a file's bucket, if that is worth it by now.
-    fn borrow_file(&self, caller: &Caller, gfid: Gfid) -> bool {
-        let wants = self.believed().is_some_and(|mut state| state.known.scope().wants(gfid, true, 1));
+    fn lease_file(&self, caller: &Caller, gfid: Gfid) -> bool {
+        let wants = self.believed().is_some_and(|mut state| state.cache.scope().wants(gfid, true, 1));
         wants && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], Some((gfid, true))).is_ok()
     }
 
     /// A lease that is worth asking for together with these looks.
-    fn borrows(&self, steps: &[Step]) -> Option<(Gfid, bool)> {
+    fn wanted_lease(&self, steps: &[Step]) -> Option<(Gfid, bool)> {
         let (Some(Step::Do { fop, .. }), Some(Basis::Leases(_))) = (steps.first(), self.lasting()) else { return None };
         let (gfid, weight) = match fop {
             Fop::ReadDir { gfid, .. } => (*gfid, OFTEN),
@@ -289,7 +289,7 @@ impl<V: Lends> Shared<V> {
             _ => return None,
         };
         // It is a step itself.
-        (steps.len() < STEPS_MAX && self.state().known.scope().wants(gfid, false, weight)).then_some((gfid, false))
+        (steps.len() < STEPS_MAX && self.state().cache.scope().wants(gfid, false, weight)).then_some((gfid, false))
     }
 
     /// One request; whether the lease was given.
@@ -310,13 +310,13 @@ impl<V: Lends> Shared<V> {
         (lent, outcomes)
     }
 
-    /// Asks the servers, once they have done what was put off before.
+    /// Asks the servers, once they have done what was deferred before.
     fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], lease: Option<(Gfid, bool)>) -> Result<Vec<Outcome>, Errno> {
         caller.waits()?;
-        // Nothing is put off between the wait and the begin.
+        // Nothing is deferred between the wait and the begin.
         let mut state = self.settled(caller, &Needs::of(steps), None)?;
         let before = self.basis().inspect(|basis| self.count_on(*basis, &mut state));
-        let (mut begun, confirmed) = (state.known.begin(steps), state.queue.confirmed());
+        let (mut begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
         drop(state);
         let asked = clock::here();
         let (lent, mut outcomes) = self.request(caller, lease, steps, payload);
@@ -328,7 +328,7 @@ impl<V: Lends> Shared<V> {
             drop(state);
             self.settle(caller, &shown)?;
             let (_, mut outcomes) = self.request(caller, None, steps, payload);
-            self.state().known.show_all(&mut outcomes);
+            self.state().cache.show_all(&mut outcomes);
             return Ok(outcomes);
         }
         match self.basis() {
@@ -336,17 +336,17 @@ impl<V: Lends> Shared<V> {
                 self.count_on(basis, &mut state);
                 let goes_on = before.is_some_and(|before| before.time().since == basis.time().since);
                 match lease {
-                    Some((gfid, writes)) if lent && goes_on => state.known.lent(gfid.bucket(), writes, &mut begun),
-                    Some((gfid, _)) => state.known.scope().refused(gfid.bucket()),
+                    Some((gfid, writes)) if lent && goes_on => state.cache.lent(gfid.bucket(), writes, &mut begun),
+                    Some((gfid, _)) => state.cache.scope().refused(gfid.bucket()),
                     None => {}
                 }
                 let now = (!self.volume.no_atime().files).then(|| state.clock.roughly());
-                state.known.end(steps, &outcomes, begun, now);
+                state.cache.end(steps, &outcomes, begun, now);
             }
             // Whatever somebody else has learnt meanwhile may have been before this change.
-            None => state.known.abandon(&begun),
+            None => state.cache.abandon(&begun),
         }
-        state.known.show_all(&mut outcomes);
+        state.cache.show_all(&mut outcomes);
         // The volume's options may have changed: who may use it, and how.
         if outcomes.iter().any(|outcome| matches!(outcome, Err(Errno::EROFS | Errno::EACCES))) {
             state.distrust();
@@ -354,21 +354,21 @@ impl<V: Lends> Shared<V> {
         Ok(outcomes)
     }
 
-    /// Why something that was put off for a file was not done; once.
+    /// Why something that was deferred for a file was not done; once.
     fn failure(&self, gfid: Gfid) -> Result<(), Errno> {
         self.state().errors.take(gfid)
     }
 
-    /// Syncs an object in the same request as what was put off for it. False: the servers must be asked, or asked again.
+    /// Syncs an object in the same request as what was deferred for it. False: the servers must be asked, or asked again.
     fn sync(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Result<bool, Errno> {
         let needs = Needs::object(gfid);
         {
             let Some(mut state) = self.believed() else { return Ok(false) };
-            // What is put off must not have to wait for another mount's lease: that one may wait for ours.
-            if !state.queue.holds_up(&needs) || !state.queue.has_room(0) || !state.known.writes(&[gfid]) {
+            // What is deferred must not have to wait for another mount's lease: that one may wait for ours.
+            if !state.queue.holds_up(&needs) || !state.queue.has_room(0) || !state.cache.writes(&[gfid]) {
                 return Ok(false);
             }
-            state.put_off(caller, fop.clone(), &[], TimeSpec::default(), 0);
+            state.defer(caller, fop.clone(), &[], TimeSpec::default(), 0);
         }
         self.settle(caller, &needs)?;
         self.failure(gfid)?;
@@ -376,7 +376,7 @@ impl<V: Lends> Shared<V> {
         Ok(!self.state().is_distrusted())
     }
 
-    /// Waits for what was put off, as far as `needs` goes.
+    /// Waits for what was deferred, as far as `needs` goes.
     fn settle(&self, caller: &Caller, needs: &Needs) -> Result<(), Errno> {
         self.settled(caller, needs, None).map(drop)
     }
@@ -424,7 +424,7 @@ impl<V: Lends> Shared<V> {
     fn start(this: &Arc<Self>, state: &mut State) {
         let shared = Arc::downgrade(this);
         if let Err(e) = thread::spawn("write-behind", move || send(&shared)) {
-            tracing::warn!(%e, "no thread for what is put off: nothing is");
+            tracing::warn!(%e, "cannot start the write-behind thread; changes are sent synchronously");
             state.distrust();
             state.has_sender = false;
         }
@@ -464,17 +464,19 @@ impl<V: Lends> Shared<V> {
         true
     }
 
-    fn send(&self, batch: &[Late]) {
+    fn send(&self, batch: &[Deferred]) {
         let Some(first) = batch.first() else { return };
-        // Nobody can be killed while he waits for this.
+        // No process waits for this request, so nothing interrupts it.
         let caller = &Caller::new(0, first.user);
-        let steps: Vec<Step> =
-            batch.iter().map(|late| Step::Late { fop: late.fop.clone(), bytes: late.data.len() as u32, time: late.time }).collect();
+        let steps: Vec<Step> = batch
+            .iter()
+            .map(|deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time })
+            .collect();
         let joined;
         let payload = match batch {
             [one] => &one.data,
             _ => {
-                joined = batch.iter().map(|late| &late.data[..]).collect::<Vec<_>>().concat();
+                joined = batch.iter().map(|deferred| &deferred.data[..]).collect::<Vec<_>>().concat();
                 &joined
             }
         };
@@ -495,12 +497,12 @@ impl<V: Lends> Shared<V> {
     }
 }
 
-/// Sends what is put off until nobody uses the client any more.
-fn send<V: Lends>(shared: &Weak<Shared<V>>) {
+/// Sends what is deferred until nobody uses the client any more.
+fn send<V: LeaseClient>(shared: &Weak<Shared<V>>) {
     while shared.upgrade().is_some_and(|shared| shared.turn()) {}
 }
 
-impl<V: Lends> Translator for WriteBehind<V> {
+impl<V: LeaseClient> Translator for WriteBehind<V> {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
         if let Fop::Fsync { gfid, .. } = fop
             && caller.may_wait()
@@ -510,7 +512,7 @@ impl<V: Lends> Translator for WriteBehind<V> {
         }
         let steps = [Step::Do { fop: fop.clone(), through, bytes: u32::try_from(payload.len()).map_err(|_| Errno::EINVAL)? }];
         let last = |mut outcomes: Vec<Outcome>| outcomes.pop().unwrap_or(Err(Errno::EIO));
-        let ask = || last(self.0.ask(caller, &steps, payload, self.0.borrows(&steps))?);
+        let ask = || last(self.0.ask(caller, &steps, payload, self.0.wanted_lease(&steps))?);
         let outcome = match (self.0.answer(caller, &steps, payload), fop) {
             (Some(outcomes), _) => last(outcomes),
             (None, Fop::Read { gfid, offset, len }) => self.0.read(caller, (*gfid, *offset, *len), ask),
@@ -526,7 +528,7 @@ impl<V: Lends> Translator for WriteBehind<V> {
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         self.0
             .answer(caller, steps, payload)
-            .unwrap_or_else(|| self.0.ask(caller, steps, payload, self.0.borrows(steps)).unwrap_or_else(|e| vec![Err(e)]))
+            .unwrap_or_else(|| self.0.ask(caller, steps, payload, self.0.wanted_lease(steps)).unwrap_or_else(|e| vec![Err(e)]))
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
@@ -539,10 +541,10 @@ impl<V: Lends> Translator for WriteBehind<V> {
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.0.settle(caller, &Needs::all())?;
-        self.0.borrow_file(caller, gfid);
+        self.0.lease_file(caller, gfid);
         let unshared = self.0.believed().is_some_and(|mut state| {
             state.used = Some(driver::now());
-            state.known.writes(&[gfid])
+            state.cache.writes(&[gfid])
         });
         if unshared { self.0.volume.lock_unshared(caller, gfid, lock, how) } else { self.0.volume.lock_as(caller, gfid, lock, how) }
     }

@@ -2,7 +2,7 @@
 
 use super::shared_tests::mounts_with_delays;
 use super::tests::{act_as_kernel, list};
-use crate::spread::tests::tree::{Op, walk};
+use crate::distribute::tests::tree::{Op, walk};
 use brickraft_vocabulary::fop::{Errno, Fop};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;

@@ -1,4 +1,4 @@
-//! What was put off, in order, and what waits for it.
+//! What was deferred, in order, and what waits for it.
 
 use crate::about::{Names, about, names_of};
 use brickraft_driver::collections::HashMap;
@@ -10,7 +10,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hash;
 
-/// Operations, and bytes of their data, that are put off at most.
+/// Operations, and bytes of their data, that are deferred at most.
 const WAITING_MAX: usize = 4 * LATE_MAX;
 const BYTES_MAX: usize = 8 << 20;
 /// Objects whose last change is remembered, more than all that waits can touch.
@@ -20,9 +20,9 @@ const LOOKS_BACK_MAX: usize = 32;
 /// Objects and names that a line of the log lists.
 const DESCRIBED_MAX: usize = 20;
 
-/// An operation that was put off.
+/// An operation that was deferred.
 #[derive(Debug)]
-pub(super) struct Late {
+pub(super) struct Deferred {
     pub(super) fop: Fop,
     pub(super) data: Vec<u8>,
     pub(super) user: User,
@@ -33,7 +33,7 @@ pub(super) struct Late {
     pub(super) also: Vec<Gfid>,
 }
 
-impl Late {
+impl Deferred {
     pub(super) const fn is_change(&self) -> bool {
         !matches!(self.fop, Fop::Open { .. } | Fop::Release { .. } | Fop::Fsync { .. })
     }
@@ -143,7 +143,7 @@ impl Needs {
 /// See the module's text.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    waiting: VecDeque<Late>,
+    waiting: VecDeque<Deferred>,
     bytes: usize,
     /// Operations that are under way.
     sent: usize,
@@ -152,7 +152,7 @@ pub(super) struct Queue {
     touched: HashMap<Gfid, usize>,
     /// How many of them make, take or move a name.
     names: HashMap<(Gfid, Bytes), usize>,
-    /// Counts the changes that were put off, and those that the servers have answered: that is in the same order.
+    /// Counts the changes that were deferred, and those that the servers have answered: that is in the same order.
     changes: u64,
     confirmed: u64,
     /// The last change of each object, if it came after the one that is `forgotten`.
@@ -211,19 +211,19 @@ impl Queue {
         buckets.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    pub(super) fn push(&mut self, late: Late) {
-        if late.is_change() {
+    pub(super) fn push(&mut self, deferred: Deferred) {
+        if deferred.is_change() {
             self.changes += 1;
-            self.changed.extend(late.touches().map(|gfid| (gfid, self.changes)));
+            self.changed.extend(deferred.touches().map(|gfid| (gfid, self.changes)));
         }
-        for gfid in late.touches() {
+        for gfid in deferred.touches() {
             *self.touched.entry(gfid).or_default() += 1;
         }
-        for name in names(&late.fop) {
+        for name in names(&deferred.fop) {
             *self.names.entry(name).or_default() += 1;
         }
-        self.bytes += late.data.len();
-        self.waiting.push_back(late);
+        self.bytes += deferred.data.len();
+        self.waiting.push_back(deferred);
     }
 
     /// Adds a write to the last one, if it goes on where that ends: one that comes in small pieces costs the servers no more than in large ones.
@@ -242,7 +242,7 @@ impl Queue {
             return false;
         }
         if let (Fop::SetAttr { set: new, .. }, Fop::SetAttr { set, .. }) = (fop, &mut last.fop) {
-            // Their order is of no matter: no size is put off, and nothing after set-id bits.
+            // Their order is of no matter: no size is deferred, and nothing after set-id bits.
             (set.mode, set.uid, set.gid) = (new.mode.or(set.mode), new.uid.or(set.uid), new.gid.or(set.gid));
             (set.atime, set.mtime) = (new.atime.or(set.atime), new.mtime.or(set.mtime));
         }
@@ -270,42 +270,42 @@ impl Queue {
     }
 
     /// The next ones that fit into one request. They count until [`Queue::done`].
-    pub(super) fn take(&mut self) -> Vec<Late> {
-        let (user, mut bytes) = (self.waiting.front().map(|late| late.user), 0);
-        let fits = |(number, late): &(usize, &Late)| {
-            bytes += late.data.len();
+    pub(super) fn take(&mut self) -> Vec<Deferred> {
+        let (user, mut bytes) = (self.waiting.front().map(|deferred| deferred.user), 0);
+        let fits = |(number, deferred): &(usize, &Deferred)| {
+            bytes += deferred.data.len();
             // Where all bricks died together, a rename that is said again is only taken for done among the first ones.
-            let is_sure = *number < STEPS_MAX || !matches!(late.fop, Fop::Rename { .. });
-            Some(late.user) == user && bytes <= PAYLOAD_BYTES_MAX && is_sure
+            let is_sure = *number < STEPS_MAX || !matches!(deferred.fop, Fop::Rename { .. });
+            Some(deferred.user) == user && bytes <= PAYLOAD_BYTES_MAX && is_sure
         };
         let count = self.waiting.iter().take(LATE_MAX).enumerate().take_while(fits).count();
-        let batch: Vec<Late> = self.waiting.drain(..count).collect();
+        let batch: Vec<Deferred> = self.waiting.drain(..count).collect();
         self.sent += batch.len();
-        self.sent_bytes = batch.iter().map(|late| late.data.len()).sum();
+        self.sent_bytes = batch.iter().map(|deferred| deferred.data.len()).sum();
         self.bytes -= self.sent_bytes;
         batch
     }
 
-    pub(super) fn done(&mut self, batch: &[Late]) {
+    pub(super) fn done(&mut self, batch: &[Deferred]) {
         (self.sent, self.sent_bytes) = (self.sent - batch.len(), 0);
-        self.confirmed += batch.iter().filter(|late| late.is_change()).count() as u64;
+        self.confirmed += batch.iter().filter(|deferred| deferred.is_change()).count() as u64;
         if self.changed.len() > CHANGED_MAX {
             self.changed.retain(|_, change| *change > self.confirmed);
             self.forgotten = self.confirmed;
         }
-        batch.iter().for_each(|late| self.leave(late));
+        batch.iter().for_each(|deferred| self.leave(deferred));
     }
 
-    fn leave(&mut self, late: &Late) {
-        late.touches().for_each(|gfid| count_down(&mut self.touched, gfid));
-        names(&late.fop).for_each(|name| count_down(&mut self.names, name));
+    fn leave(&mut self, deferred: &Deferred) {
+        deferred.touches().for_each(|gfid| count_down(&mut self.touched, gfid));
+        names(&deferred.fop).for_each(|name| count_down(&mut self.names, name));
     }
 
     /// Files need not be closed any more.
     pub(super) fn drop_closes(&mut self) {
-        let (closes, rest) = self.waiting.drain(..).partition(|late| matches!(late.fop, Fop::Release { .. }));
+        let (closes, rest) = self.waiting.drain(..).partition(|deferred| matches!(deferred.fop, Fop::Release { .. }));
         self.waiting = rest;
-        let closes: VecDeque<Late> = closes;
-        closes.iter().for_each(|late| self.leave(late));
+        let closes: VecDeque<Deferred> = closes;
+        closes.iter().for_each(|deferred| self.leave(deferred));
     }
 }

@@ -1,4 +1,4 @@
-//! Reads that spare the primary. Both kinds hold only while nobody can have changed the file ([`Known::holds`]).
+//! Reads that spare the primary. Both kinds hold only while nobody can have changed the file ([`MetadataCache::holds`]).
 //!
 //! **Small files** (`performance.quick-read`). Who reads several files of a listing will read the others too, so these are fetched many at a
 //! time: opened, which has the bricks compare them, read, and closed. Each is kept until the kernel has asked for it once.
@@ -7,9 +7,9 @@
 //! file's first read goes through the primary's order, and is answered in the present epoch only: every brick that is in sync in that epoch
 //! has the file as it is then. From then on one that still acts in that epoch may answer.
 
-use super::known::{Known, Sure};
+use super::cache::{MetadataCache, Sure};
 use super::{Shared, State};
-use crate::leases::Lends;
+use crate::leases::LeaseClient;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::sync::MutexGuard;
@@ -36,7 +36,7 @@ const LOOKS_MAX: usize = 1024;
 /// Small files that wait to be read.
 #[derive(Debug, Default)]
 pub(super) struct Fetched {
-    /// When each was asked for, by [`Known::now`], and its content.
+    /// When each was asked for, by [`MetadataCache::now`], and its content.
     files: HashMap<Gfid, (u64, Bytes)>,
     bytes: usize,
     /// When the last ones came.
@@ -67,8 +67,8 @@ impl Fetched {
 }
 
 /// The size of a file that is small.
-fn small(known: &Known, gfid: Gfid) -> Option<u32> {
-    let attr = known.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File && (1..=SMALL_BYTES_MAX).contains(&attr.size))?;
+fn small(cache: &MetadataCache, gfid: Gfid) -> Option<u32> {
+    let attr = cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File && (1..=SMALL_BYTES_MAX).contains(&attr.size))?;
     u32::try_from(attr.size).ok()
 }
 
@@ -77,7 +77,7 @@ impl State {
     pub(super) fn read_fetched(&mut self, gfid: Gfid, offset: u64, len: u32) -> Option<Outcome> {
         let (asked, content) = self.fetched.files.get(&gfid)?.clone();
         let within = |at: u64| usize::try_from(at).map_or(content.len(), |at| at.min(content.len()));
-        let (part, holds) = (within(offset)..within(offset.saturating_add(len.into())), self.known.holds(gfid, asked));
+        let (part, holds) = (within(offset)..within(offset.saturating_add(len.into())), self.cache.holds(gfid, asked));
         if !holds || part.end == content.len() {
             self.fetched.take(gfid);
         }
@@ -86,13 +86,13 @@ impl State {
 
     /// The files to fetch together with one that is read now, itself first; and their sizes.
     fn neighbours(&mut self, gfid: Gfid) -> Option<Vec<(Gfid, u32)>> {
-        let (size, listed) = (small(&self.known, gfid)?, self.known.listed());
+        let (size, listed) = (small(&self.cache, gfid)?, self.cache.listed());
         let at = listed.iter().position(|other| *other == gfid)?;
         let misses = self.fetched.misses.filter(|(first, _)| *first == listed[0]).map_or(1, |(_, misses)| misses + 1);
         self.fetched.misses = Some((listed[0], misses));
-        let unread = |other: &&Gfid| self.known.object(**other).is_some_and(|object| !object.was_read);
+        let unread = |other: &&Gfid| self.cache.object(**other).is_some_and(|object| !object.was_read);
         let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter(unread);
-        let all = std::iter::once((gfid, size)).chain(others.filter_map(|other| Some((*other, small(&self.known, *other)?))));
+        let all = std::iter::once((gfid, size)).chain(others.filter_map(|other| Some((*other, small(&self.cache, *other)?))));
         let (room, mut bytes) = (PAYLOAD_BYTES_MAX.min(FETCHED_BYTES_MAX.saturating_sub(self.fetched.bytes)), 0);
         let fits = |(_, size): &(Gfid, u32)| {
             bytes += PAGE_BYTES.max(*size as usize);
@@ -102,12 +102,12 @@ impl State {
     }
 }
 
-impl<V: Lends> Shared<V> {
+impl<V: LeaseClient> Shared<V> {
     /// Fetches a small file and its neighbours; false if that is not worth it.
     pub(super) fn fetch_around(&self, caller: &Caller, gfid: Gfid) -> bool {
         let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };
         let Some(files) = state.neighbours(gfid).filter(|files| files.len() > 1) else { return false };
-        let asked = state.known.now();
+        let asked = state.cache.now();
         drop(state);
         let opens = files.iter().map(|&(gfid, _)| Fop::Open { gfid, flags: 0 });
         let reads = files.iter().map(|&(gfid, len)| Fop::Read { gfid, offset: 0, len });
@@ -117,7 +117,7 @@ impl<V: Lends> Shared<V> {
         let mut state = self.state();
         for (number, &(gfid, size)) in files.iter().enumerate() {
             let Some(Ok((opened, _))) = outcomes.get(number) else { continue };
-            state.put_off(caller, Fop::Release { gfid }, &[], TimeSpec::default(), 0);
+            state.defer(caller, Fop::Release { gfid }, &[], TimeSpec::default(), 0);
             // One that was found damaged, and mended, may be longer than was thought.
             if let (Reply::Attr(attr), Some(Ok((_, content)))) = (opened, outcomes.get(files.len() + number))
                 && (attr.size, content.len()) == (size.into(), size as usize)
@@ -140,8 +140,8 @@ impl<V: Lends> Shared<V> {
     fn vouched(&self, epoch: u64, (gfid, offset, len): (Gfid, u64, u32)) -> Option<(DirectRead, u64)> {
         let mut state = self.believed()?;
         state.used = Some(driver::now());
-        let (_, asked) = state.known.object(gfid)?.vouched.filter(|&(then, asked)| then == epoch && state.known.holds(gfid, asked))?;
-        let attr = state.known.attr(gfid, Sure::Exactly)?;
+        let (_, asked) = state.cache.object(gfid)?.vouched.filter(|&(then, asked)| then == epoch && state.cache.holds(gfid, asked))?;
+        let attr = state.cache.attr(gfid, Sure::Exactly)?;
         Some((DirectRead { epoch, gfid, offset, len, size: attr.size, mtime: attr.mtime }, asked))
     }
 
@@ -153,7 +153,7 @@ impl<V: Lends> Shared<V> {
         // Asked again afterwards: it must not show a change that is still on its way, or was made to pages that were.
         let read = self.volume.read_from_brick(caller, &vouched.0, into).filter(|_| self.vouched(epoch, part) == Some(vouched));
         if read.is_none() {
-            self.state().known.vouch(gfid, None);
+            self.state().cache.vouch(gfid, None);
         }
         read
     }
@@ -169,11 +169,11 @@ impl<V: Lends> Shared<V> {
                 return Ok((Reply::Payload, Bytes::from(data).slice(..len)));
             }
         }
-        let asked = self.state().known.now();
+        let asked = self.state().cache.now();
         let read = primary()?;
         // Of reads that were under way together the first one counts: another time would make direct ones look overtaken.
         if direct_epoch() == Some(epoch) && self.vouched(epoch, (gfid, offset, len)).is_none() {
-            self.state().known.vouch(gfid, Some((epoch, asked)));
+            self.state().cache.vouch(gfid, Some((epoch, asked)));
         }
         Ok(read)
     }

@@ -1,6 +1,6 @@
 //! How far what a mount knows can be believed: everywhere while it is alone, else in the buckets that it has leases on.
 //!
-//! Times are those of [`super::known::Known`]: they count events. A lease and its answers come on several connections, in any order. So a
+//! Times are those of [`super::cache::MetadataCache`]: they count events. A lease and its answers come on several connections, in any order. So a
 //! lease that was asked back since it was asked for counts as given back, and an answer from before it, as old.
 
 use brickraft_driver as driver;
@@ -138,7 +138,7 @@ impl Scope {
         }
     }
 
-    pub(super) fn give_back(&mut self, buckets: &[Bucket], now: u64) {
+    pub(super) fn recall(&mut self, buckets: &[Bucket], now: u64) {
         for bucket in buckets {
             self.held.remove(bucket);
             self.given_back.insert(*bucket, now);

@@ -3,8 +3,8 @@
 use super::foresee::plain;
 use super::tests::{act_as_kernel, list, small_op};
 use super::*;
-use crate::spread::tests::groups::{Client, Life, Servers};
-use crate::spread::tests::tree::{Op, dump};
+use crate::distribute::tests::groups::{Client, Life, Servers};
+use crate::distribute::tests::tree::{Op, dump};
 use brickraft_brick::replica::touched;
 use brickraft_vocabulary::fop::RENAME_EXCHANGE;
 use brickraft_vocabulary::fop::StatFs;
@@ -23,8 +23,8 @@ pub(super) struct Primary {
     delay: Duration,
     client: Client,
     leases: Mutex<Leases>,
-    borrowers: Mutex<HashMap<u64, Weak<dyn Borrower>>>,
-    /// Operations that were put off, and looks that reached it.
+    lease_holders: Mutex<HashMap<u64, Weak<dyn LeaseHolder>>>,
+    /// Operations that were deferred, and looks that reached it.
     late: AtomicUsize,
     looks: AtomicUsize,
 }
@@ -56,9 +56,9 @@ impl Primary {
 
     /// One notice at a time.
     fn ask_back(&self, holder: u64) {
-        let borrowers = self.borrowers.lock().unwrap();
+        let lease_holders = self.lease_holders.lock().unwrap();
         let buckets = self.leases.lock().unwrap().asked_back(holder);
-        while borrowers[&holder].upgrade().is_some_and(|borrower| !borrower.give_back(&buckets)) {}
+        while lease_holders[&holder].upgrade().is_some_and(|lease_holder| !lease_holder.recall(&buckets)) {}
         self.leases.lock().unwrap().answered(holder, &buckets);
     }
 }
@@ -115,21 +115,21 @@ impl Translator for Guest {
     }
 }
 
-impl Lends for Guest {
+impl LeaseClient for Guest {
     fn leases(&self) -> Option<Alone> {
         Some(Alone { since: self.since, until: Instant::now() + Duration::from_secs(60) })
     }
 
-    fn lends_to(&self, borrower: Weak<dyn Borrower>) {
-        self.primary.borrowers.lock().unwrap().insert(self.session, borrower);
+    fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>) {
+        self.primary.lease_holders.lock().unwrap().insert(self.session, lease_holder);
     }
 }
 
 impl Primary {
     fn new(client: Client, delay: Duration) -> Arc<Self> {
-        let (leases, borrowers, late, looks) =
+        let (leases, lease_holders, late, looks) =
             (Mutex::new(Leases::with_pause(Duration::ZERO)), Mutex::default(), Default::default(), Default::default());
-        Arc::new(Self { delay, client, leases, borrowers, late, looks })
+        Arc::new(Self { delay, client, leases, lease_holders, late, looks })
     }
 
     fn mount(self: &Arc<Self>, session: u64, client: Client) -> WriteBehind<Guest> {
@@ -195,7 +195,7 @@ fn what_one_mount_has_changed_all_others_see_at_once() {
         compare(seed, &mounts, 1);
         late += primary.late.load(Ordering::Relaxed);
     }
-    assert!(late > 1000, "{late} changes were put off");
+    assert!(late > 1000, "{late} changes were deferred");
 }
 
 fn mounts_of_groups(count: u64, groups: usize) -> Vec<impl Volume> {
@@ -243,7 +243,7 @@ fn a_warm_look_costs_nothing_while_nobody_changes_what_it_shows() {
     }
     mounts.iter().for_each(|mount| mount.0.settle(&Caller::process(), &Needs::all()).unwrap());
     let late = primary.late.load(Ordering::Relaxed);
-    assert!(late > 150, "{late} of 180 files were put off");
+    assert!(late > 150, "{late} of 180 files were deferred");
     let look = |mount: &WriteBehind<Guest>, of: u8| {
         assert_eq!(list(mount, dir(of), true).len(), 90);
         for n in 10..100 {

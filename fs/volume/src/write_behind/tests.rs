@@ -1,9 +1,9 @@
-//! A mount that puts changes off, beside one that does not.
+//! A mount that defers changes, beside one that does not.
 
 use super::foresee::plain;
 use super::*;
-use crate::spread::tests::groups::{Client, Life, Servers};
-use crate::spread::tests::tree::{Op, act, dump, random_op, walk};
+use crate::distribute::tests::groups::{Client, Life, Servers};
+use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
 use brickraft_vocabulary::fop::{Attr, RENAME_EXCHANGE, StatFs};
 use brickraft_vocabulary::steps::{fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
@@ -20,7 +20,7 @@ struct Lone {
 struct Says {
     since: Mutex<Option<Instant>>,
     requests: AtomicUsize,
-    /// Operations that were put off.
+    /// Operations that were deferred.
     late: AtomicUsize,
     listings: AtomicUsize,
     /// Why writes are refused.
@@ -79,15 +79,15 @@ impl Translator for Lone {
     }
 }
 
-impl Lends for Lone {
+impl LeaseClient for Lone {
     fn leases(&self) -> Option<Alone> {
         None
     }
 
-    fn lends_to(&self, _: Weak<dyn Borrower>) {}
+    fn set_holder(&self, _: Weak<dyn LeaseHolder>) {}
 }
 
-/// A mount that is alone, and may put things off or not.
+/// A mount that is alone, and may defer changes or not.
 fn mount(servers: &Servers, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
     mount_of(servers.single(), may)
 }
@@ -106,7 +106,7 @@ fn mount_of(client: Client, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
     (volume, says)
 }
 
-/// Mostly of the kind that can be put off, in two levels of directories.
+/// Mostly of the kind that can be deferred, in two levels of directories.
 pub(super) fn small_op(rng: &mut SmallRng) -> Op {
     let mut at = format!("/{}", ["a", "b", "c", "d"][rng.random_range(0..4)]);
     if rng.random_bool(0.7) {
@@ -159,7 +159,7 @@ fn nobody_sees_whether_changes_are_put_off() {
         assert_eq!(dump(&servers.single()), dump(&model), "seed {seed}, at the servers: {done:#?}");
         late += says.late.load(Ordering::Relaxed);
     }
-    assert!(late > 500, "{late} changes were put off");
+    assert!(late > 500, "{late} changes were deferred");
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn a_new_directory_is_changed_without_waiting_and_hands_that_down() {
     (0..4).for_each(|n| act_as_kernel(&volume, &Op::Mkdir(format!("/d{n}"))).unwrap());
     let gfid = walk(&volume, "/d3").unwrap().gfid;
     let set = brickraft_vocabulary::fop::SetAttr { mode: Some(0o2770), gid: Some(77), ..Default::default() };
-    assert!(volume.0.answer_now(&Caller::process(), &[Step::plain(Fop::SetAttr { gfid, set })], &[]).is_some(), "it is put off");
+    assert!(volume.0.answer_now(&Caller::process(), &[Step::plain(Fop::SetAttr { gfid, set })], &[]).is_some(), "it is deferred");
     act_as_kernel(&volume, &Op::Create("/d3/f".into())).unwrap();
     let seen = |volume: &dyn Volume| (walk(volume, "/d3/f").unwrap().gid, walk(volume, "/d3").unwrap().mode);
     assert_eq!(seen(&volume), (77, 0o2770));
@@ -349,7 +349,7 @@ fn a_refusal_is_told_once_by_fsync_or_close_and_nothing_is_put_off_after_it() {
     }
     let [a, b, c] = [1, 2, 3].map(|n| file(n).0);
     *says.refusal.lock().unwrap() = Some(Errno::ENOSPC);
-    assert_eq!((write(a), write(b)), (Ok(()), Ok(())), "they are put off");
+    assert_eq!((write(a), write(b)), (Ok(()), Ok(())), "they are deferred");
     assert_eq!((fsync(a), fsync(a)), (Err(Errno::ENOSPC), Ok(())));
     volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
     let close = |gfid| volume.flush(gfid).and_then(|()| volume.0.failure(gfid));
@@ -425,7 +425,7 @@ fn a_write_that_was_put_off_and_cut_short_is_told() {
     let (gfid, create) = file(0);
     volume.in_order(&[create], &[]).unwrap();
     says.is_full.store(true, Ordering::Relaxed);
-    volume.0.state().put_off(&Caller::process(), Fop::Write { gfid, offset: 0 }, b"abc", TimeSpec::default(), 0);
+    volume.0.state().defer(&Caller::process(), Fop::Write { gfid, offset: 0 }, b"abc", TimeSpec::default(), 0);
     assert_eq!(volume.call(&Fop::Fsync { gfid, data_only: false }, &[]), Err(Errno::ENOSPC));
 }
 

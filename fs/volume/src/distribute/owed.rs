@@ -1,6 +1,6 @@
 //! What an fsync of a directory has to sync besides: what this mount has given names in it, at other groups.
 
-use super::Spread;
+use super::Distribute;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
@@ -45,7 +45,7 @@ impl Owed {
     }
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     /// Remembers that a name in `dir` has come to point to `object`.
     pub(super) fn owe(&self, caller: &Caller, dir: Gfid, object: Gfid) {
         if !self.owed.note(dir, object)

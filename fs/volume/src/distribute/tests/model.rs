@@ -2,7 +2,7 @@
 
 use super::groups::{Client, Life, Mount, Servers};
 use super::tree::{Op, act, dump, random_op};
-use crate::spread::Spread;
+use crate::distribute::Distribute;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply};
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::volume::Volume;
@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 /// Every object that stands in `FAR` has its name, and every name its object.
-pub fn check_far(servers: &Servers, volume: &Spread<Client>) {
+pub fn check_far(servers: &Servers, volume: &Distribute<Client>) {
     let list = |group: usize, gfid| match servers
         .client(group, &Life::new())
         .call(&Fop::ReadDir { gfid, cookie: 0, bytes: 1 << 20, plus: true }, &[])

@@ -1,6 +1,6 @@
 //! How full the groups are, as far as this mount has looked. It looks in the background, where it makes files.
 
-use super::{Spread, unexpected};
+use super::{Distribute, unexpected};
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
@@ -41,7 +41,7 @@ impl Rooms {
     }
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     /// Whether new files are to lie elsewhere.
     pub(super) fn is_full(&self, group: usize) -> bool {
         let keep = u128::from(self.map.known().keep_free);

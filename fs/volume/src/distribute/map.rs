@@ -1,6 +1,6 @@
 //! What a mount knows of where things are, and how it learns more.
 
-use super::Spread;
+use super::Distribute;
 use crate::record::BucketTable;
 use brickraft_driver::sync::{RwLock, RwLockReadGuard};
 use brickraft_driver::{self as driver, thread};
@@ -57,7 +57,7 @@ impl Map {
     }
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     /// Takes note of changes that were heard of, and follows the files that are open here. To be called now and then.
     pub(crate) fn follow(&self) {
         self.follow_as(&Caller::process());

@@ -11,7 +11,7 @@
 
 use super::files::{new_pointer, point};
 use super::look::{At, Pointer};
-use super::{Spread, shown};
+use super::{Distribute, shown};
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::Caller;
@@ -101,7 +101,7 @@ pub(crate) fn weight(home: &impl Translator, caller: &Caller, dir: Gfid) -> Resu
     Ok(bytes)
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     /// Looks at the groups in which this mount makes files, and weighs the directories that have grown. To be called now and then.
     pub(crate) fn tend(&self) {
         let caller = &Caller::process();

@@ -1,7 +1,7 @@
 //! Listings with attributes: a directory's group does not know those of what is at home elsewhere.
 
 use super::look::At;
-use super::{Spread, seen, unexpected};
+use super::{Distribute, seen, unexpected};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
@@ -9,7 +9,7 @@ use brickraft_vocabulary::steps::{STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeMap;
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     pub(super) fn list(&self, caller: &Caller, dir: Gfid, fop: &Fop, plus: bool) -> Result<Reply, Errno> {
         let (mut entries, end) = match self.ask(caller, dir, fop)? {
             Reply::Entries { entries, end } => (entries, end),

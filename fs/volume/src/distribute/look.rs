@@ -1,6 +1,6 @@
 //! What stands behind a name, and the mending of names that point to nothing.
 
-use super::{Spread, TRIES_MAX, unexpected};
+use super::{Distribute, TRIES_MAX, unexpected};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
@@ -54,7 +54,7 @@ pub(super) enum Entry {
     Elsewhere(Pointer),
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     pub(super) fn entry(&self, caller: &Caller, at: At<'_>) -> Result<Entry, Errno> {
         let fop = Fop::Lookup { parent: at.parent, name: at.name.clone() };
         match self.ask(caller, at.parent, &fop)? {

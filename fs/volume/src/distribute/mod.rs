@@ -59,7 +59,7 @@ use wide::Wide;
 const TRIES_MAX: usize = 64;
 
 /// See the module's text. `V` is the client of one group.
-pub(super) struct Spread<V> {
+pub(super) struct Distribute<V> {
     groups: Arc<Clients<'static, V>>,
     map: Map,
     opened: Opened,
@@ -70,13 +70,13 @@ pub(super) struct Spread<V> {
     lockers: AtomicU64,
 }
 
-impl<V> std::fmt::Debug for Spread<V> {
+impl<V> std::fmt::Debug for Distribute<V> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Spread").field("known", &*self.map.known()).finish_non_exhaustive()
+        f.debug_struct("Distribute").field("known", &*self.map.known()).finish_non_exhaustive()
     }
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     pub(super) fn new(source: Source, open: impl Fn(usize) -> V + Send + Sync + 'static) -> Self {
         Self {
             groups: Arc::new(Clients::new(open)),
@@ -244,7 +244,7 @@ fn subject(fop: &Fop) -> Result<Gfid, Errno> {
     }
 }
 
-impl<V: Translator> Translator for Spread<V> {
+impl<V: Translator> Translator for Distribute<V> {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
         if self.is_plain() && !matches!(fop, Fop::Release { .. }) {
             let only = self.home(Gfid::ROOT);

@@ -1,6 +1,6 @@
 //! What a request does to what is known when it begins, and what is learnt from its answers.
 
-use super::{Known, Name, Stands, Sure, far_object};
+use super::{MetadataCache, Name, Stands, Sure, far_object};
 use crate::about::{Names, about, names_of};
 use crate::write_behind::queue::count_down;
 use brickraft_driver as driver;
@@ -64,7 +64,7 @@ fn changed(fop: &Fop) -> Option<Gfid> {
     about(fop).filter(|_| !looks)
 }
 
-impl Known {
+impl MetadataCache {
     /// A request begins. Changes are noted when they begin and when they end.
     pub(in crate::write_behind) fn begin(&mut self, steps: &[Step]) -> Begun {
         let mut begun = Begun::default();
@@ -307,7 +307,7 @@ impl Known {
         }
     }
 
-    /// The servers have answered the questions of [`Known::questions`].
+    /// The servers have answered the questions of [`MetadataCache::questions`].
     fn learn_dir(&mut self, dir: Gfid, outcomes: &[Outcome], asked: Asked) {
         if let [Ok((Reply::Attr(attr), _)), Ok(_), Err(Errno::ENODATA | Errno::EOPNOTSUPP)] = outcomes
             && self.still_holds(dir, asked)
@@ -331,11 +331,11 @@ impl Known {
         if !self.still_holds(dir, asked) {
             return;
         }
-        let known = &mut self.entry(dir).dir;
+        let cache = &mut self.entry(dir).dir;
         // Who reads on may have taken a part of the last page only.
-        let known_to = known.order.as_ref().and_then(|order| order.iter().rposition(|(known, _)| *known == cookie));
-        let goes_on = cookie == 0 || known.next == Some(cookie) || known_to.is_some();
-        let mut before = if cookie == 0 { Some(Vec::new()) } else { known.order.take_if(|_| goes_on) };
+        let known_to = cache.order.as_ref().and_then(|order| order.iter().rposition(|(cache, _)| *cache == cookie));
+        let goes_on = cookie == 0 || cache.next == Some(cookie) || known_to.is_some();
+        let mut before = if cookie == 0 { Some(Vec::new()) } else { cache.order.take_if(|_| goes_on) };
         if let (Some(order), Some(last)) = (&mut before, known_to) {
             order.truncate(last + 1);
         }
@@ -390,36 +390,36 @@ mod tests {
     }
 
     /// A request, and what happens before its answer comes.
-    fn ask(known: &mut Known, fop: Fop, reply: Reply, meanwhile: impl FnOnce(&mut Known, &mut Begun)) {
+    fn ask(cache: &mut MetadataCache, fop: Fop, reply: Reply, meanwhile: impl FnOnce(&mut MetadataCache, &mut Begun)) {
         let steps = [Step::plain(fop)];
-        let mut begun = known.begin(&steps);
-        meanwhile(known, &mut begun);
-        known.end(&steps, &[plain(reply)], begun, None);
+        let mut begun = cache.begin(&steps);
+        meanwhile(cache, &mut begun);
+        cache.end(&steps, &[plain(reply)], begun, None);
     }
 
-    fn look_up(known: &mut Known, meanwhile: impl FnOnce(&mut Known, &mut Begun)) {
-        ask(known, Fop::Lookup { parent: DIR, name: NAME.clone() }, Reply::Attr(file(0)), meanwhile);
+    fn look_up(cache: &mut MetadataCache, meanwhile: impl FnOnce(&mut MetadataCache, &mut Begun)) {
+        ask(cache, Fop::Lookup { parent: DIR, name: NAME.clone() }, Reply::Attr(file(0)), meanwhile);
     }
 
     #[test]
     fn a_new_lease_vouches_for_its_own_bucket_alone() {
-        let mut known = Known::default();
-        known.keep(Basis::Leases(Alone { since: Instant::now(), until: Instant::now() }), (1, 1));
-        look_up(&mut known, |known, begun| known.lent(FILE.bucket(), false, begun));
-        look_up(&mut known, |known, begun| {
-            ask(known, Fop::Append { gfid: FILE }, Reply::Written { len: 5, attr: file(5) }, |_, _| {});
-            known.lent(DIR.bucket(), false, begun);
+        let mut cache = MetadataCache::default();
+        cache.keep(Basis::Leases(Alone { since: Instant::now(), until: Instant::now() }), (1, 1));
+        look_up(&mut cache, |cache, begun| cache.lent(FILE.bucket(), false, begun));
+        look_up(&mut cache, |cache, begun| {
+            ask(cache, Fop::Append { gfid: FILE }, Reply::Written { len: 5, attr: file(5) }, |_, _| {});
+            cache.lent(DIR.bucket(), false, begun);
         });
-        assert_eq!(known.attr(FILE, Sure::Exactly), Some(&file(5)));
-        assert!(known.name(DIR, &NAME).is_some());
+        assert_eq!(cache.attr(FILE, Sure::Exactly), Some(&file(5)));
+        assert!(cache.name(DIR, &NAME).is_some());
     }
 
     #[test]
     fn a_name_that_is_seen_while_it_goes_is_not_remembered() {
-        let mut known = Known::default();
-        look_up(&mut known, |_, _| {});
-        assert!(known.name(DIR, &NAME).is_some());
-        ask(&mut known, Fop::Unlink { parent: DIR, name: NAME.clone() }, Reply::Done, |known, _| look_up(known, |_, _| {}));
-        assert!(known.name(DIR, &NAME).is_none() && known.attr(FILE, Sure::Roughly).is_none());
+        let mut cache = MetadataCache::default();
+        look_up(&mut cache, |_, _| {});
+        assert!(cache.name(DIR, &NAME).is_some());
+        ask(&mut cache, Fop::Unlink { parent: DIR, name: NAME.clone() }, Reply::Done, |cache, _| look_up(cache, |_, _| {}));
+        assert!(cache.name(DIR, &NAME).is_none() && cache.attr(FILE, Sure::Roughly).is_none());
     }
 }

@@ -1,5 +1,5 @@
-//! Several operations in one request. A primary of an older release gets them one by one, under the same numbers: it may be the
-//! successor of one that has carried out some of them.
+//! Compound requests: several operations in one request. A primary of an older release gets them one by one under the same numbers,
+//! because its predecessor may have carried out some of them.
 
 use crate::view::Route;
 use crate::{Again, Asked, Client};
@@ -11,8 +11,8 @@ use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, SEVERAL};
 use std::time::Instant;
 
 impl Client {
-    /// See [`brickraft_vocabulary::volume::Volume::several`].
-    pub(super) fn several(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+    /// See [`brickraft_vocabulary::translator::Translator::compound_as`].
+    pub(super) fn compound(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         let hold = steps.iter().map(|step| step.through().hold).find(|&hold| hold != 0).unwrap_or(0);
         if hold != 0 && !self.locks.keeps(hold) {
             return vec![Err(Errno::EIO)];
@@ -28,9 +28,9 @@ impl Client {
             if features & needs != needs {
                 return Ok(Ok(None));
             }
-            // Some may have been carried out before another one was put off.
+            // Some may have been carried out before another one was deferred.
             let retry = std::mem::replace(&mut tried, true);
-            Ok(self.ask_several(caller, route, (ticket.op(), retry), steps, payload, deadline)?.map(Some))
+            Ok(self.ask_compound(caller, route, (ticket.op(), retry), steps, payload, deadline)?.map(Some))
         });
         let mut outcomes = match answer {
             Ok(Some(outcomes)) => outcomes,
@@ -57,7 +57,7 @@ impl Client {
     }
 
     /// One request, the first step of which has this number; it may be a retry.
-    fn ask_several(
+    fn ask_compound(
         &self,
         caller: &Caller,
         route: &Route,
@@ -94,7 +94,7 @@ impl Client {
                 vec![self.attempt(caller, route, asked, &[], deadline)?]
             } else {
                 let steps: Vec<Step> = fops.iter().cloned().map(Step::plain).collect();
-                self.ask_several(caller, route, (ticket.op(), false), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
+                self.ask_compound(caller, route, (ticket.op(), false), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
             };
             if let Some(Err(e)) = outcomes.last() {
                 return Ok(Some((number * at_once + outcomes.len() - 1, *e)));

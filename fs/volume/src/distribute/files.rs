@@ -1,7 +1,7 @@
 //! Names of files in directories of other buckets: link, unlink and rename.
 
 use super::look::{At, Entry, Named, Pointer};
-use super::{Spread, TRIES_MAX};
+use super::{Distribute, TRIES_MAX};
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{
@@ -27,7 +27,7 @@ pub(super) fn rename(from: At<'_>, to: At<'_>, flags: u32) -> Fop {
     Fop::Rename { parent: from.parent, name: from.name.clone(), new_parent: to.parent, new_name: to.name.clone(), flags }
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     pub(super) fn unlink(&self, caller: &Caller, at: At<'_>) -> Result<(), Errno> {
         for _ in 0..TRIES_MAX {
             match self.ask(caller, at.parent, &Fop::Unlink { parent: at.parent, name: at.name.clone() }) {

@@ -1,5 +1,5 @@
-//! Whether this mount is the volume's only one, and until when it may count on its leases. If it is alone, the kernel may keep for a moment
-//! what it was told.
+//! The exclusive lease, which a mount holds while it is the group's only client, and the expiry of its bucket leases otherwise. Under the
+//! exclusive lease the kernel may cache names and attributes.
 
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
@@ -20,7 +20,7 @@ pub(super) struct Answer {
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(super) struct Sole(Mutex<State>);
+pub(super) struct ExclusiveLease(Mutex<State>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
@@ -35,7 +35,7 @@ struct State {
     served: Option<Instant>,
 }
 
-impl Sole {
+impl ExclusiveLease {
     fn state(&self) -> driver::sync::MutexGuard<'_, State> {
         self.0.lock().expect("no panic holds it")
     }
@@ -117,29 +117,29 @@ mod tests {
 
     #[test]
     fn a_primary_is_asked_now_and_then_and_what_it_says_goes_on() {
-        let (sole, old, new) = (Sole::default(), (1, 1), (1, 2));
-        sole.question(old).expect("nobody knows");
-        assert!(sole.question(old).is_none(), "not at every call");
-        sole.unanswered();
-        sole.question(old).expect("it was the network");
-        let asked = sole.question(new).expect("another process");
-        assert!(sole.silence_ms().is_none() && sole.alone().is_none(), "it may not be the primary any more");
+        let (exclusive, old, new) = (ExclusiveLease::default(), (1, 1), (1, 2));
+        exclusive.question(old).expect("nobody knows");
+        assert!(exclusive.question(old).is_none(), "not at every call");
+        exclusive.unanswered();
+        exclusive.question(old).expect("it was the network");
+        let asked = exclusive.question(new).expect("another process");
+        assert!(exclusive.silence_ms().is_none() && exclusive.alone().is_none(), "it may not be the primary any more");
         let first = Alone { since: asked, until: asked + ALONE };
-        sole.served(new, asked, Some(sole.still_alone(asked, asked)));
-        sole.served(new, asked, None);
-        assert!(sole.silence_ms().is_some() && sole.was_alone() && sole.alone() == Some(first));
+        exclusive.served(new, asked, Some(exclusive.still_alone(asked, asked)));
+        exclusive.served(new, asked, None);
+        assert!(exclusive.silence_ms().is_some() && exclusive.was_alone() && exclusive.alone() == Some(first));
         let later = asked + ALONE / 2;
-        let since = |now| sole.still_alone(later, now).alone.map(|alone| alone.since);
+        let since = |now| exclusive.still_alone(later, now).alone.map(|alone| alone.since);
         assert_eq!(since(later), Some(asked), "it goes on");
         assert_eq!(since(asked + ALONE), Some(later), "somebody may have been there meanwhile");
         let term = |asked, term| {
-            sole.served(new, asked, Some(sole.not_alone(asked, Some(term))));
-            sole.leases().map(|leases| leases.since)
+            exclusive.served(new, asked, Some(exclusive.not_alone(asked, Some(term))));
+            exclusive.leases().map(|leases| leases.since)
         };
         assert_eq!([term(asked, 5), term(later, 5), term(later, 6), term(asked, 5)], [Some(asked), Some(asked), Some(later), Some(later)]);
-        assert!(sole.alone().is_none() && !sole.was_alone());
-        sole.question(old).expect("another process");
-        assert!(sole.leases().is_none(), "it has given none");
+        assert!(exclusive.alone().is_none() && !exclusive.was_alone());
+        exclusive.question(old).expect("another process");
+        assert!(exclusive.leases().is_none(), "it has given none");
         assert_eq!(term(later, 6), None, "a late answer of the one before it");
     }
 }

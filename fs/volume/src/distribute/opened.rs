@@ -1,6 +1,6 @@
 //! The files that are open in this mount: a group that gets one must hear of it, or it would go with its last name.
 
-use super::Spread;
+use super::Distribute;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid};
@@ -46,7 +46,7 @@ impl Opened {
     }
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     /// Opens at their homes what is open at other groups, and closes it there.
     pub(super) fn follow_files(&self, caller: &Caller) {
         let Ok(_following) = self.opened.following.try_lock() else { return };

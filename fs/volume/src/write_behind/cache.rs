@@ -1,7 +1,7 @@
 //! What a mount knows of the volume for as long as nobody else changes it: names, attributes, and what is not there.
 //!
 //! An answer may arrive after a change that it does not show. So each change, when it begins and when it ends, notes the time at the
-//! objects that it touches ([`Known::touch`]), and of an answer only what was not touched since its question is believed. While a
+//! objects that it touches ([`MetadataCache::touch`]), and of an answer only what was not touched since its question is believed. While a
 //! change is under way, no answer about its objects is.
 
 mod requests;
@@ -33,7 +33,7 @@ const ENTRY_BYTES: usize = 128;
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct MetadataCache {
     scope: Scope,
     /// Counts changes that begin or end.
     time: u64,
@@ -136,7 +136,7 @@ pub(super) fn far_object(name: &[u8]) -> Option<Gfid> {
     parse_far_name(name).map(|(object, _)| object)
 }
 
-impl Known {
+impl MetadataCache {
     /// From now on this is what counts; what is known from before that may be wrong.
     pub(super) fn keep(&mut self, basis: Basis, order: Order) {
         if self.scope.turns(basis) || self.order != order {
@@ -154,9 +154,9 @@ impl Known {
         gfids.iter().all(|gfid| self.scope.writes(*gfid))
     }
 
-    pub(super) fn give_back(&mut self, buckets: &[Bucket]) {
+    pub(super) fn recall(&mut self, buckets: &[Bucket]) {
         self.time += 1;
-        self.scope.give_back(buckets, self.time);
+        self.scope.recall(buckets, self.time);
     }
 
     /// Since when what is learnt of an object can be believed; `None`: it cannot.
@@ -423,7 +423,7 @@ impl Known {
         self.whole(dir).is_some_and(|dir| dir.names.is_empty())
     }
 
-    /// A name was looked up that is not known: where to go on with a listing, if that is worth it by now.
+    /// A name was looked up that is not cached: where to go on with a listing, if that is worth it by now.
     pub(super) fn next_page(&mut self, dir: Gfid) -> Option<u64> {
         let dir = &mut self.entry(dir).dir;
         dir.misses += 1;

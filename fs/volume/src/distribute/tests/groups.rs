@@ -1,7 +1,7 @@
 //! Groups in memory, each one store, a table of locks and a gate, and mounts that may die after any request.
 
+use crate::distribute::{Distribute, Known};
 use crate::record::{BucketTable, VolumeRecord, VolumeStatus};
-use crate::spread::{Known, Spread};
 use brickraft_brick::replica::buckets;
 use brickraft_brick::store::{BrickMeta, BrickStore, DataDone, DataOp, OpCtx, SimStore};
 use brickraft_vocabulary::caller::Caller;
@@ -188,14 +188,14 @@ impl Servers {
     }
 
     /// The volume through a client of each group.
-    pub fn spread<V: Translator>(&self, client: impl Fn(usize) -> V + Send + Sync + 'static) -> Spread<V> {
+    pub fn spread<V: Translator>(&self, client: impl Fn(usize) -> V + Send + Sync + 'static) -> Distribute<V> {
         let record = Arc::clone(&self.record);
         let source = move |_| {
             let record = record.lock().unwrap();
             let groups = record.group_numbers().collect();
             Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10 }
         };
-        Spread::new(Box::new(source), client)
+        Distribute::new(Box::new(source), client)
     }
 }
 
@@ -227,7 +227,7 @@ impl Life {
 }
 
 pub struct Mount {
-    pub volume: Spread<Client>,
+    pub volume: Distribute<Client>,
     pub life: Arc<Life>,
     servers: Servers,
 }
@@ -257,7 +257,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Carries out what was put off at `late`, if it was.
+    /// Carries out what was deferred at `late`, if it was.
     pub fn call_late(&self, fop: &Fop, payload: &[u8], late: Option<TimeSpec>) -> Result<(Reply, Bytes), Errno> {
         self.send()?;
         self.pass(fop, |group| group.carry_out(self.life.hold, fop, payload, late))

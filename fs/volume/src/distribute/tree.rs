@@ -2,7 +2,7 @@
 
 use super::files::{CHANGED, changed, new_pointer, point, rename};
 use super::look::{At, Entry, Named, Pointer, if_any};
-use super::{Spread, TRIES_MAX, unexpected};
+use super::{Distribute, TRIES_MAX, unexpected};
 use brickraft_driver::thread;
 use brickraft_vocabulary::acl;
 use brickraft_vocabulary::caller::Caller;
@@ -27,7 +27,7 @@ struct Standing {
 
 /// The volume's lock for renames of directories between parents; given up when it is dropped.
 pub(super) struct TreeLock<'a, V: Translator> {
-    spread: &'a Spread<V>,
+    distribute: &'a Distribute<V>,
     caller: &'a Caller,
     lock: Lock,
     hold: u64,
@@ -36,25 +36,25 @@ pub(super) struct TreeLock<'a, V: Translator> {
 impl<V: Translator> TreeLock<'_, V> {
     /// False after the servers have given it away: they had not heard of this mount for too long.
     fn is_held(&self) -> bool {
-        self.spread.keeps(self.hold)
+        self.distribute.keeps(self.hold)
     }
 }
 
 impl<V: Translator> Drop for TreeLock<'_, V> {
     fn drop(&mut self) {
-        if let Err(e) = self.spread.lock_as(self.caller, Gfid::FAR, self.lock, LockHow::GiveUp) {
+        if let Err(e) = self.distribute.lock_as(self.caller, Gfid::FAR, self.lock, LockHow::GiveUp) {
             tracing::warn!(%e, "the lock for renames of directories was not given up");
         }
     }
 }
 
-impl<V: Translator> Spread<V> {
+impl<V: Translator> Distribute<V> {
     pub(super) fn lock_tree<'a>(&'a self, caller: &'a Caller) -> Result<TreeLock<'a, V>, Errno> {
         let owner = self.lockers.fetch_add(1, Ordering::Relaxed);
         let lock = Lock { owner, flock: true, exclusive: true, start: 0, end: WHOLE_FILE, pid: thread::process_id() };
         loop {
             match self.lock_as(caller, Gfid::FAR, lock, LockHow::Wait) {
-                Ok(Locked::In(hold)) => return Ok(TreeLock { spread: self, caller, lock, hold }),
+                Ok(Locked::In(hold)) => return Ok(TreeLock { distribute: self, caller, lock, hold }),
                 Ok(_) => return Err(Errno::EIO),
                 Err(Errno::EAGAIN) if caller.is_killed() => return Err(Errno::EINTR),
                 Err(Errno::EAGAIN) => {}
