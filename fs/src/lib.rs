@@ -5,12 +5,14 @@
 //! |---|---|---|
 //! | `vocabulary` ([`fop`], [`group`], [`wire`]) | what can be said? | anything else |
 //! | `brick` ([`store`], [`replica`], [`heal`]) | what is on this disk, and do the copies agree? | sockets, FUSE |
+//! | [`server`] | who may do what to this brick now? | sockets, the cluster's records |
 //! | [`volume`] | where does it go, and what may I keep? | disks, FUSE; sockets but through one trait |
 //! | [`union`] | which branch shows through? | sockets, FUSE |
 //! | [`fuse`] | what does the kernel want? | where things are |
 
 pub use brickraft_brick::{heal, replica, store};
 pub use brickraft_fuse as fuse;
+pub use brickraft_server as server;
 pub use brickraft_union as union;
 pub use brickraft_vocabulary::{acl, caller, fop, gate, group, key, leases, steps, wire};
 pub use brickraft_volume as volume;

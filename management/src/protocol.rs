@@ -1,14 +1,18 @@
 //! The management protocol: JSON questions and answers over one connection each (FORMAT.md, "management").
 
 use crate::node::keys::Handover;
+use crate::node::platform::Network;
 use crate::records::{NodeRecord, VolumeRecord};
 use crate::speaker::{self, Speaker};
 use brickraft_brick::replica::{AdminRequest, BrickId, Conflict, GroupInfo};
+use brickraft_driver::task::Elapsed;
 use brickraft_engine::types::NodeId;
 use brickraft_net::frame::{Preface, encode};
 use brickraft_net::server::greet_back;
+use brickraft_net::stream::Stream;
 use brickraft_volume::rebalance::Rebalance;
 pub use brickraft_volume::record::VolumeView;
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -360,6 +364,9 @@ pub struct RunningBrick {
     /// Why it runs, but neither serves nor is healed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conflict: Option<Conflict>,
+    /// How long its thread or its disk has not answered.
+    #[serde(default)]
+    pub stalled_ms: u64,
 }
 
 /// One line of `volume status`.
@@ -560,20 +567,35 @@ pub fn ask_as<T: DeserializeOwned>(speaker: &Speaker, address: &str, ask: &Ask, 
 /// # Errors
 /// The server's refusal, or that it cannot be reached.
 pub async fn ask_async<T: DeserializeOwned>(address: &str, ask: &Ask, timeout: Duration) -> Result<T, AskError> {
-    let question = serde_json::to_vec(ask).expect("plain data");
-    let exchange = async {
-        let mut stream = speaker::connect(address, ask).await?;
-        stream.write_all(&Preface::Management.bytes()).await?;
-        stream.write_all(&encode(0, &[], 0)).await?;
-        stream.write_all(&encode(1, &question, 0)).await?;
-        stream.flush().await?;
-        greet_back(stream).await
-    };
-    match tokio::time::timeout(timeout, exchange).await {
-        Ok(Ok(frame)) => decode(address, &frame.head),
+    let answer = brickraft_driver::task::timeout(timeout, async { exchange(speaker::connect(address, ask).await?, ask).await }).await;
+    interpret(address, answer)
+}
+
+/// Asks from a task, over `network`.
+pub(crate) async fn ask_over<T: DeserializeOwned>(
+    network: &dyn Network,
+    address: &str,
+    ask: &Ask,
+    timeout: Duration,
+) -> Result<T, AskError> {
+    interpret(address, brickraft_driver::task::timeout(timeout, network.ask(address, ask)).await)
+}
+
+/// Sends `ask` on a new connection, and reads the answer.
+pub(crate) async fn exchange(mut stream: Stream, ask: &Ask) -> std::io::Result<Bytes> {
+    stream.write_all(&Preface::Management.bytes()).await?;
+    stream.write_all(&encode(0, &[], 0)).await?;
+    stream.write_all(&encode(1, &serde_json::to_vec(ask).expect("plain data"), 0)).await?;
+    stream.flush().await?;
+    Ok(greet_back(stream).await?.head)
+}
+
+fn interpret<T: DeserializeOwned>(address: &str, answer: Result<std::io::Result<Bytes>, Elapsed>) -> Result<T, AskError> {
+    match answer {
+        Ok(Ok(json)) => decode(address, &json),
         // With TLS 1.3, a rejected client certificate shows only at the first read.
         Ok(Err(e)) => Err(unreachable(address)(brickraft_net::identity::explain(e))),
-        Err(_) => Err(unreachable(address)(std::io::ErrorKind::TimedOut.into())),
+        Err(Elapsed) => Err(unreachable(address)(ErrorKind::TimedOut.into())),
     }
 }
 

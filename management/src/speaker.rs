@@ -36,12 +36,17 @@ pub fn speak_for(pool: Pool) {
 /// # Errors
 /// The connection's own; `PermissionDenied` when a certificate is refused.
 pub async fn connect(address: &str, ask: &Ask) -> io::Result<Stream> {
+    connect_as(SERVER.with_borrow(Clone::clone).as_ref(), address, ask).await
+}
+
+/// The same as the server that `pool` belongs to, or as anybody.
+pub(crate) async fn connect_as(pool: Option<&Pool>, address: &str, ask: &Ask) -> io::Result<Stream> {
     let tls = match ask {
         // It goes to servers that are of no cluster of ours yet, too, and tells nothing.
         Ask::Whoami | Ask::Join(_) => None,
         // It carries a secret to one.
         Ask::Entrust(_) => Some(first_contact().map_err(io::Error::other)?),
-        _ => SERVER.with_borrow(|pool| pool.as_ref().and_then(connector)),
+        _ => pool.and_then(connector),
     };
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;

@@ -171,6 +171,15 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { inner, buffer: BytesMut::new(), ask: READ_BYTES_MIN }
     }
 
+    /// The same reader, with what it has buffered, on another form of its connection.
+    pub(crate) fn map<S>(self, convert: impl FnOnce(R) -> S) -> FrameReader<S> {
+        FrameReader { inner: convert(self.inner), buffer: self.buffer, ask: self.ask }
+    }
+
+    pub(crate) fn get_mut(&mut self) -> &mut R {
+        &mut self.inner
+    }
+
     /// The next frame; `None` when the other side closed between two frames.
     ///
     /// # Errors

@@ -51,10 +51,50 @@ pub async fn meet(stream: Stream, tls: Option<&Acceptor>) -> io::Result<Stream> 
 /// # Errors
 /// The connection's own, `TimedOut`, or `InvalidData` when somebody else's protocol is spoken.
 pub async fn greet(stream: Stream) -> io::Result<Accepted> {
-    let (mut read, write) = stream.into_split();
-    let first = first_bytes(&mut read).await?;
-    let (preface, hello, frames) = greeting(first, read).await?;
-    Ok(Accepted { preface, hello, frames, write })
+    Ok(Greeted::read(stream).await?.split())
+}
+
+/// A connection that has said what it is, and can still move to another thread.
+#[derive(Debug)]
+pub struct Greeted {
+    /// What it is for.
+    pub preface: Preface,
+    /// Its first message.
+    pub hello: Frame,
+    frames: FrameReader<Stream>,
+}
+
+impl Greeted {
+    /// Reads preface and hello of a fresh connection.
+    ///
+    /// # Errors
+    /// As [`greet`].
+    pub async fn read(mut stream: Stream) -> io::Result<Self> {
+        let first = first_bytes(&mut stream).await?;
+        let (preface, hello, frames) = greeting(first, stream).await?;
+        Ok(Self { preface, hello, frames })
+    }
+
+    /// For use on the thread that accepted it.
+    #[must_use]
+    pub fn split(self) -> Accepted {
+        let mut write = None;
+        let frames = self.frames.map(|stream| {
+            let halves = stream.into_split();
+            write = Some(halves.1);
+            halves.0
+        });
+        Accepted { preface: self.preface, hello: self.hello, frames, write: write.expect("the closure has run") }
+    }
+
+    /// For use on the calling thread, which has another runtime than the one that accepted it.
+    ///
+    /// # Errors
+    /// The process has no descriptor left.
+    pub fn adopt(mut self) -> io::Result<Accepted> {
+        self.frames.get_mut().register_here()?;
+        Ok(self.split())
+    }
 }
 
 /// Reads the first bytes of a fresh connection, by which one tells who speaks.

@@ -1,6 +1,7 @@
 //! The sockets that we speak through, as one type: TCP or Unix, plain or TLS.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -78,6 +79,16 @@ impl Stream {
 }
 
 impl Stream {
+    /// Registers the socket with this thread's runtime. Otherwise the thread that accepted it would have to relay every wake-up.
+    pub(crate) fn register_here(&mut self) -> io::Result<()> {
+        match self {
+            Self::Tcp(stream) => *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?,
+            Self::Unix(stream) => *stream = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?,
+            Self::Tls(stream) => stream.get_mut().0.register_here()?,
+        }
+        Ok(())
+    }
+
     /// Both directions by themselves. Only those of TLS share a lock.
     #[must_use]
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {

@@ -3,36 +3,34 @@
 mod compactor;
 mod discovery;
 mod member;
+mod port;
 mod process;
 mod removal;
+mod splice;
+mod transport;
 mod web;
 
-use brickraft_management::node::{admin, figures, keys, lookup, mover, port, redact, survey};
+use brickraft_management::node::{admin, figures, keys, lookup, redact, survey};
 pub use brickraft_management::node::{bricks, cluster, config, keeper, restore, tls, url};
 pub(crate) use brickraft_management::node::{data_dir, join};
 
 pub use config::ServerConfig;
 pub use removal::Removed;
 
-use crate::speaker::speak_for;
-use admin::Admin;
+use admin::{Admin, Parts};
 use anyhow::{Context, Result, anyhow};
 use brickraft_engine::member::{Clock, MemberHandle};
-use bricks::Bricks;
-use cluster::Cluster;
+use brickraft_management::node::local::{LocalDisks, Tcp};
 use member::Started;
 use std::fs::File;
 use std::rc::Rc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::{LocalOptions, LocalRuntime};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::spawn_local;
-
-/// How long bricks may take to leave their groups at a stop.
-const LEAVE: Duration = Duration::from_secs(3);
 
 /// Why a server ended by itself.
 #[derive(Debug, PartialEq, Eq)]
@@ -104,14 +102,14 @@ impl Node {
         let (tx, rx) = mpsc::sync_channel(1);
         let (config, member) = (config.clone(), self.started.clone());
         let name = config.name.clone();
-        self.threads.push(spawn(&name, "bricks", move || {
-            if let Err(e) = run_bricks(&config, &address, member, asked, &tx, stop, &ended) {
+        self.threads.push(spawn(&name, "manage", move || {
+            if let Err(e) = run_management(&config, &address, member, asked, &tx, stop, &ended) {
                 let text = format!("{e:#}");
                 let _ = tx.send(Err(e));
                 let _ = ended.send(Ended::Failed(text));
             }
         })?);
-        let started = rx.recv().unwrap_or_else(|_| Err(anyhow!("the bricks' thread ended")));
+        let started = rx.recv().unwrap_or_else(|_| Err(anyhow!("the management thread ended")));
         if started.is_err() {
             self.halt();
         }
@@ -175,7 +173,7 @@ fn local_runtime() -> std::io::Result<LocalRuntime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
 }
 
-fn run_bricks(
+fn run_management(
     config: &ServerConfig,
     address: &str,
     member: Started,
@@ -184,45 +182,37 @@ fn run_bricks(
     mut stop: watch::Receiver<bool>,
     ended: &mpsc::Sender<Ended>,
 ) -> Result<()> {
-    let runtime = local_runtime().context("start the bricks' runtime")?;
-    runtime.block_on(async {
+    let runtime = local_runtime().context("start the management runtime")?;
+    let result = runtime.block_on(async {
         let listener = TcpListener::bind(address)
             .await
             .with_context(|| format!("listen on {address} for bricks and management (--listen-brick-addr)"))?;
-        let cluster = Cluster::follow(member.handle.clone());
-        let keys = member.keys.clone().context("a member with bricks has keys")?;
-        speak_for(keys.pool().clone());
-        spawn_local(keys.clone().keep(member.id, cluster.clone()));
-        let bricks = Bricks::start(member.id, cluster.clone(), keys.pool().clone());
-        let pool = keys.pool().clone();
-        let restart = Rc::new(Notify::new());
-        let admin = Rc::new(Admin {
+        let keys = member.keys.context("a member with bricks has keys")?;
+        let admin = Admin::start(Parts {
             config: config.clone(),
             node: member.id,
             cluster_id: member.cluster_id,
-            cluster: cluster.clone(),
-            bricks: bricks.clone(),
+            member: member.handle,
+            disks: Arc::new(LocalDisks::new(&config.data_dir)),
+            network: Arc::new(Tcp(Some(keys.pool().clone()))),
             keys,
-            load: figures::Recorder::of_bricks(bricks.clone()),
-            restart: restart.clone(),
-            one_at_a_time: tokio::sync::Mutex::new(()),
         });
+        spawn_local(figures::follow(Rc::downgrade(&admin)));
         spawn_local(web::answer(admin.clone(), asked));
-        let serve = port::serve(listener, bricks.clone(), admin);
-        spawn_local(mover::run(cluster.clone(), pool));
-        let keep = keeper::run(config.clone(), member.id, cluster, bricks.clone());
         let _ = started.send(Ok(()));
         tokio::select! {
-            () = serve => {}
-            () = keep => {}
-            () = restart.notified() => {
+            () = port::serve(listener, admin.clone()) => {}
+            () = admin.restart_requested() => {
                 let _ = ended.send(Ended::Restart);
                 return Ok(());
             }
             _ = stop.wait_for(|&stop| stop) => {}
         }
-        // Other bricks and mounts must still get answers while the bricks leave; the tasks of open connections do that.
-        bricks.stop(LEAVE).await;
+        // Open connections are still served while the bricks leave their groups.
+        admin.stop().await;
         Ok(())
-    })
+    });
+    // A probe of a hung disk may never return.
+    runtime.shutdown_background();
+    result
 }

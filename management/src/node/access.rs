@@ -133,7 +133,7 @@ impl Admin {
         match (caller.proof(&view), volume) {
             _ if !is_secure(&view, &self.keys) => true,
             (Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. }, _) => true,
-            (Proof::Credential { .. }, Some(volume)) => self.bricks.guests().may_mount(volume, caller, FEATURES).await.is_ok(),
+            (Proof::Credential { .. }, Some(volume)) => self.clients.may_mount(volume, caller, FEATURES).await.is_ok(),
             (Proof::Credential { .. }, None) | (Proof::None, _) => false,
         }
     }

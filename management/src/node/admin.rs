@@ -1,21 +1,27 @@
 //! Answers management questions: the entry, and what concerns one server or its bricks.
 
 use super::access::{self, Caller};
-use super::bricks::{Bricks, on_root_file_system};
+use super::bricks::{Bricks, Environment};
+use super::clients::Clients;
 use super::cluster::Cluster;
 use super::config::{ServerConfig, port_of, url_address};
+use super::disk_calls::DiskCalls;
 use super::figures::Recorder;
 use super::join::{self, JoinFile};
 use super::keys::Keys;
+use super::platform::{Disks, Network};
 use super::redact::disclose;
 use super::url::Url;
+use super::{keeper, mover};
 use crate::profile::What;
-use crate::protocol::{Ask, RunningBrick, Whoami, ask_async};
+use crate::protocol::{Ask, AskError, Whoami, ask_over};
 use crate::records::ClusterView;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use brickraft_brick::replica::BrickId;
-use brickraft_brick::store::{BrickMeta, BrickStore, DirStore, StoreError, locate};
+use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo};
+use brickraft_brick::store::BrickMeta;
+use brickraft_driver::task;
 use brickraft_engine::kv::types::Keyspace;
+use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -23,6 +29,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::path::{Component, Path};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -31,29 +38,41 @@ pub(super) const PEER_ANSWER: Duration = Duration::from_secs(10);
 /// How long one may take to say that it is there.
 pub(super) const PEER_ALIVE: Duration = Duration::from_millis(1500);
 
-/// How long a brick that was told to stop may take to close; less than [`PEER_ANSWER`].
-const BRICK_CLOSES: Duration = Duration::from_secs(5);
-
-/// What the management port works with.
-pub struct Admin {
-    /// How this server was started.
+/// What management needs of its server.
+pub struct Parts {
+    /// How the server was started.
     pub config: ServerConfig,
-    /// This server.
+    /// Its id.
     pub node: NodeId,
-    /// Its cluster.
+    /// Its cluster's id.
     pub cluster_id: u64,
-    /// The records.
-    pub cluster: Cluster,
-    /// Its bricks.
-    pub bricks: Rc<Bricks>,
+    /// Its member of the coordination store.
+    pub member: MemberHandle,
     /// Its certificate.
     pub keys: Keys,
+    /// The directories of its bricks.
+    pub disks: Arc<dyn Disks>,
+    /// The way to other servers.
+    pub network: Arc<dyn Network>,
+}
+
+/// The management of one server. It lives on an event loop that touches no brick's disk.
+pub struct Admin {
+    pub(super) config: ServerConfig,
+    pub(super) node: NodeId,
+    pub(super) cluster_id: u64,
+    pub(super) cluster: Cluster,
+    pub(super) bricks: Rc<Bricks>,
+    pub(super) clients: Rc<Clients>,
+    pub(super) disks: DiskCalls,
+    pub(super) network: Arc<dyn Network>,
+    pub(super) keys: Keys,
     /// What mounts have asked of the bricks.
-    pub load: Recorder,
+    pub(super) load: Recorder,
     /// Set when the server must start anew as a member of another cluster.
-    pub restart: Rc<Notify>,
+    restart: Rc<Notify>,
     /// Peer and volume changes run one at a time on a server; across servers the store's transactions order them.
-    pub one_at_a_time: tokio::sync::Mutex<()>,
+    pub(super) one_at_a_time: tokio::sync::Mutex<()>,
 }
 
 fn value(v: impl Serialize) -> Result<Value> {
@@ -61,6 +80,61 @@ fn value(v: impl Serialize) -> Result<Value> {
 }
 
 impl Admin {
+    /// Starts following the records on this thread's event loop: the bricks, the server's lease, failover and rebalance.
+    #[must_use]
+    pub fn start(parts: Parts) -> Rc<Self> {
+        let Parts { config, node, cluster_id, member, keys, disks, network } = parts;
+        let (cluster, disks) = (Cluster::follow(member), DiskCalls::new(disks));
+        let env = Environment {
+            node,
+            cluster: cluster.clone(),
+            disks: disks.clone(),
+            network: network.clone(),
+            security: keys.pool().guard.clone(),
+            flow_control: Arc::default(),
+            hasher: Arc::default(),
+        };
+        let clients = Clients::start(cluster.clone(), env.flow_control.clone());
+        let bricks = Bricks::start(env);
+        task::spawn(keys.clone().keep(node, cluster.clone()));
+        task::spawn(mover::run(cluster.clone(), network.clone()));
+        task::spawn(keeper::run(config.clone(), node, cluster.clone(), bricks.clone()));
+        let load = Recorder::of_bricks(bricks.clone());
+        let (restart, one_at_a_time) = (Rc::default(), tokio::sync::Mutex::default());
+        Rc::new(Self { config, node, cluster_id, cluster, bricks, clients, disks, network, keys, load, restart, one_at_a_time })
+    }
+
+    /// Takes the bricks out of their groups and closes them. It does not wait for a disk that hangs.
+    pub async fn stop(&self) {
+        self.bricks.stop().await;
+    }
+
+    /// Returns when the process has to restart, as a member of the cluster that probed it.
+    pub async fn restart_requested(&self) {
+        self.restart.notified().await;
+    }
+
+    /// The records.
+    #[must_use]
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// The server's certificate.
+    #[must_use]
+    pub fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// Answers a request as it comes over the network: both are JSON.
+    pub async fn answer_json(&self, request: &[u8], caller: &Caller, seen_by: SocketAddr) -> Vec<u8> {
+        let result = match serde_json::from_slice(request) {
+            Ok(ask) => self.answer(ask, caller, seen_by).await,
+            Err(e) => Err(format!("invalid request (is it from another version of brickraft?): {e}")),
+        };
+        serde_json::to_vec(&result).expect("plain data")
+    }
+
     /// The answer, or the text of the refusal. `seen_by` is our address as the asker uses it.
     pub async fn answer(&self, ask: Ask, caller: &Caller, seen_by: SocketAddr) -> Result<Value, String> {
         access::check(&ask, caller, &self.cluster.view(), &self.keys).map_err(|e| e.to_string())?;
@@ -136,39 +210,50 @@ impl Admin {
                 }
                 value(self.volume_profile(&name, what).await?)
             }
-            Ask::BrickProfile { volume, what } => value(self.brick_profile(&volume, what)),
+            Ask::BrickProfile { volume, what } => value(self.brick_profile(&volume, what).await),
             Ask::VolumeView { name, features } => {
-                self.bricks.guests().may_mount(&name, caller, features).await?;
+                self.clients.may_mount(&name, caller, features).await?;
                 value(self.volume_view(&name, features)?)
             }
             Ask::Whoami => value(self.whoami().await?),
             Ask::Join(request) => self.join(&request, caller, seen_by).await,
-            Ask::BrickPrepare { volume, brick, path, force } => brick_prepare(&volume, brick, &path, force),
-            Ask::BrickRelease { volume, brick, path } => brick_release(&volume, brick, &path).await,
-            Ask::BrickTake { volume, brick, only, path, force } => self.brick_take(&volume, brick, only, &path, force).await,
+            Ask::BrickPrepare { volume, brick, path, force } => {
+                let meta = brick_meta(&volume, brick, &path)?;
+                let on_root = self.disks.change(Path::new(&path), move |disks, path| disks.create(path, meta, force)).await?;
+                Ok(json!({ "on_root": on_root, "groups": true }))
+            }
+            Ask::BrickRelease { volume, brick, path } => {
+                let meta = brick_meta(&volume, brick, &path)?;
+                self.disks.change(Path::new(&path), move |disks, path| disks.release(path, meta)).await.map(|()| json!({}))
+            }
+            Ask::BrickTake { volume, brick, only, path, force } => {
+                let meta = brick_meta(&volume, brick, &path)?;
+                value(self.disks.change(Path::new(&path), move |disks, path| disks.take(path, meta, only, force)).await?)
+            }
             Ask::BrickExamine { path } => value(self.brick_examine(&path).await?),
             Ask::BrickDiscard { brick, epoch } => value(self.brick_discard(brick, epoch).await?),
-            Ask::BrickLeave { brick } => value(self.bricks.step_down(brick).await),
+            Ask::BrickLeave { brick } => value(self.brick_leave(brick).await.unwrap_or(false)),
             Ask::BrickAdmin { brick, request } => {
-                value(self.bricks.admin(brick, request).await.context("the brick is not running on this server")?)
+                value(self.brick_admin(brick, request).await.context("the brick is not running on this server")?)
             }
-            Ask::BrickClients { volume } => value(self.bricks.clients(&volume)),
+            Ask::BrickClients { volume } => value(self.clients.list(&volume)),
             Ask::BrickDetail { volume } => value(self.brick_detail(&volume).await),
             Ask::RootOwner { volume, uid, gid } => self.root_owner(&volume, uid, gid).await,
-            Ask::BrickStatus => {
-                let port = self.config.listen_brick.as_deref().map_or(0, port_of);
-                let bricks = self.bricks.status().into_iter().map(|(id, state)| RunningBrick {
-                    id,
-                    incarnation: *state.as_ref().unwrap_or(&0),
-                    error: state.err(),
-                    pid: std::process::id(),
-                    port,
-                    entries: self.bricks.entries_left(id),
-                    conflict: self.bricks.with_core(id, |core, _, _| core.conflict()).flatten(),
-                });
-                value(bricks.collect::<Vec<_>>())
-            }
+            Ask::BrickStatus => value(self.bricks.report(self.config.listen_brick.as_deref().map_or(0, port_of)).await),
         }
+    }
+
+    async fn brick_leave(&self, brick: BrickId) -> Option<bool> {
+        self.bricks.get(brick)?.run(async |server| server.step_down().await).await
+    }
+
+    async fn brick_admin(&self, brick: BrickId, request: AdminRequest) -> Option<GroupInfo> {
+        self.bricks.get(brick)?.run(async move |server| server.admin(request).await).await?
+    }
+
+    /// Asks the server at `address`.
+    pub(super) async fn ask<T: DeserializeOwned>(&self, address: &str, ask: &Ask, timeout: Duration) -> Result<T, AskError> {
+        ask_over(&*self.network, address, ask, timeout).await
     }
 
     /// Asks a server, without the network when it is this one.
@@ -179,7 +264,7 @@ impl Admin {
             return Ok(serde_json::from_value(answer)?);
         }
         let address = view.nodes.get(&node).map(|n| n.address.clone()).with_context(|| format!("unknown server {:016x}", node.0))?;
-        Ok(ask_async(&address, &ask, timeout).await?)
+        Ok(self.ask(&address, &ask, timeout).await?)
     }
 
     pub(super) async fn whoami(&self) -> Result<Whoami> {
@@ -209,8 +294,8 @@ impl Admin {
         join::write(&self.config.data_dir, &JoinFile { request: request.clone() })?;
         let restart = self.restart.clone();
         // The answer must get out first.
-        tokio::task::spawn_local(async move {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        task::spawn(async move {
+            task::sleep(Duration::from_millis(100)).await;
             restart.notify_one();
         });
         Ok(json!({}))
@@ -240,63 +325,9 @@ pub(super) fn check_brick_path(path: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn volume_id(volume: &str) -> Result<u128> {
-    u128::from_str_radix(volume, 16).map_err(|_| anyhow!("{volume} is not a volume ID"))
-}
-
-pub(super) fn brick_prepare(volume: &str, brick: BrickId, path: &str, force: bool) -> Result<Value> {
+/// The identity of a new brick at `path`.
+fn brick_meta(volume: &str, brick: BrickId, path: &str) -> Result<BrickMeta> {
     check_brick_path(path)?;
-    let dir = Path::new(path);
-    // Before anything looks at the directory: on a mount of ours this server would wait for itself.
-    locate(dir).map_err(anyhow::Error::new)?;
-    let on_root = on_root_file_system(dir);
-    if on_root && !force {
-        bail!(
-            "The brick {path} is being created in the root partition. It is recommended that you don't use the system's root partition for storage backend. \
-             Or use 'force' at the end of the command if you want to override this behavior."
-        );
-    }
-    if let Some(parent) = dir.parent().filter(|p| !p.is_dir()) {
-        ensure!(force || !parent.exists(), "{} is not a directory", parent.display());
-        std::fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display())).map_err(as_user)?;
-    }
-    let meta = BrickMeta { volume: volume_id(volume)?, brick, ..BrickMeta::default() };
-    DirStore::create(dir, meta).map_err(|e| match e {
-        StoreError::AlreadyBrick { .. } => anyhow!(
-            "{path} is already part of a volume; name another directory. If the cluster has lost that volume's records, \
-             `brickraft volume recover NAME HOST:{path}` brings it back"
-        ),
-        StoreError::NotEmpty { .. } => anyhow!("{path} is not empty; empty it, or choose another directory"),
-        e @ (StoreError::Unsuitable { .. } | StoreError::Io { .. }) => as_user(anyhow!("{e}")),
-        e => anyhow!("{e}"),
-    })?;
-    Ok(json!({ "on_root": on_root, "groups": true }))
-}
-
-/// What the kernel refused may be for want of rights.
-fn as_user(e: anyhow::Error) -> anyhow::Error {
-    let why =
-        "`brickraft server` does not run as root there, which bricks need to set file owners and trusted.* attributes; start it with sudo";
-    if rustix::process::geteuid().is_root() { e } else { e.context(why) }
-}
-
-/// Opens the brick in a directory. One that was just stopped may take a moment to close.
-pub(super) async fn open_stopped(dir: &Path) -> Result<DirStore, StoreError> {
-    let asked = tokio::time::Instant::now();
-    loop {
-        match DirStore::open(dir) {
-            Err(StoreError::Locked { .. }) if asked.elapsed() < BRICK_CLOSES => tokio::time::sleep(Duration::from_millis(50)).await,
-            opened => return opened,
-        }
-    }
-}
-
-/// Takes the identity away from a brick of this volume; the files stay.
-async fn brick_release(volume: &str, brick: BrickId, path: &str) -> Result<Value> {
-    check_brick_path(path)?;
-    let private = Path::new(path).join(".brickraft");
-    let meta = open_stopped(Path::new(path)).await?.meta();
-    ensure!(meta.volume == volume_id(volume)? && meta.brick == brick, "{path} belongs to another volume");
-    std::fs::remove_dir_all(&private).with_context(|| format!("remove {}", private.display()))?;
-    Ok(json!({}))
+    let volume = u128::from_str_radix(volume, 16).map_err(|_| anyhow!("{volume} is not a volume ID"))?;
+    Ok(BrickMeta { volume, brick, ..BrickMeta::default() })
 }

@@ -1,231 +1,232 @@
-//! The connections of mounts.
+//! The mounts that use this server's bricks, and what their volumes' options let them do: `auth.allow`, `auth.reject`, `client.ssl`,
+//! `auth.ssl-allow`, `features.read-only` and the squash options. The brick server enforces the result ([`Rights`]).
+//!
+//! A mount asks for its volume first, and is refused there with the reason. Its connections to bricks are checked too: the options may
+//! have changed since, and not every client asks first.
 
-use super::access::Caller;
-use super::atime;
-use super::bricks::Bricks;
-use super::desk::{Desk, Place};
-use super::guests::Stay;
-use super::leases::Passage;
-use super::port::invalid;
-use super::shares::Line;
-use super::sole::{OF_LATE, Sessions};
-use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
-use brickraft_net::frame::{Frame, encode};
-use brickraft_net::server::{Accepted, PATIENCE, answer, send};
-use brickraft_vocabulary::fop::{Errno, Reply};
-use brickraft_vocabulary::steps::Step;
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, ServerMessage, VERSION};
-use brickraft_volume::Through;
-use bytes::Bytes;
-use serde::Serialize;
+use super::access::{Caller, check_certificate};
+use super::cluster::Cluster;
+use super::names::Names;
+use super::volumes::exists;
+use crate::protocol::ClientStatus;
+use crate::records::{ClusterView, VolumeRecord};
+use anyhow::{Result, bail};
+use brickraft_brick::replica::BrickId;
+use brickraft_driver::{now, task};
+use brickraft_server::{Access, Admission, FlowControl, KeyCheck, Rights, SessionKeys, Squash};
+use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::key::SessionKey;
+use brickraft_vocabulary::wire::USERS;
+use brickraft_volume::options::{ALLOW, REJECT};
+use brickraft_volume::rebalance::RebalanceState;
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
-use tokio::task::spawn_local;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// A session without a connection for so long is over: what it had open is released.
-const SESSION_GRACE: Duration = Duration::from_secs(60);
+/// All connections are checked this often even if no record has changed, because a host name may resolve differently by now.
+const RECHECK: Duration = Duration::from_secs(10);
 
-/// How often the groups' primaries are noted.
-const FOLLOW: Duration = Duration::from_secs(1);
-/// How often a mount that waits for others is looked after.
-const AWAIT: Duration = Duration::from_millis(50);
+/// See the module's text.
+pub(super) struct Clients {
+    cluster: Cluster,
+    flow_control: Arc<FlowControl>,
+    names: Names,
+    /// Closed connections stay until the list is next read.
+    connections: RefCell<Vec<(Rc<Client>, Weak<Rights>)>>,
+    keys: RefCell<SessionKeys>,
+}
 
-/// The sessions of all mounts, which follow the groups' primaries.
-pub(super) fn sessions(bricks: &Rc<Bricks>) -> Rc<RefCell<Sessions>> {
-    let sessions = Rc::new(RefCell::new(Sessions::new(Instant::now())));
-    let (followed, weak) = (bricks.clone(), Rc::downgrade(&sessions));
-    spawn_local(async move {
-        while let Some(sessions) = weak.upgrade() {
-            follow(&followed, &sessions);
-            followed.leases().tidy();
-            drop(sessions);
-            tokio::time::sleep(FOLLOW).await;
+/// Who is behind one connection.
+struct Client {
+    brick: BrickId,
+    session: u64,
+    has_key: bool,
+    caller: Caller,
+    since: SystemTime,
+}
+
+impl Clients {
+    /// Follows the options of all volumes from now on.
+    pub(super) fn start(cluster: Cluster, flow_control: Arc<FlowControl>) -> Rc<Self> {
+        let this =
+            Rc::new(Self { cluster, flow_control, names: Names::default(), connections: RefCell::default(), keys: RefCell::default() });
+        task::spawn(this.clone().follow());
+        this
+    }
+
+    fn connected(&self) -> Vec<(Rc<Client>, Arc<Rights>)> {
+        let mut connections = self.connections.borrow_mut();
+        connections.retain(|(_, rights)| rights.strong_count() > 0);
+        connections.iter().filter_map(|(client, rights)| Some((client.clone(), rights.upgrade()?))).collect()
+    }
+
+    async fn follow(self: Rc<Self>) {
+        let mut changes = self.cluster.changes();
+        while !matches!(task::timeout(RECHECK, changes.changed()).await, Ok(Err(_))) {
+            let view = changes.borrow_and_update().clone();
+            self.keys.borrow_mut().expire(now(), self.connected().iter().map(|(client, _)| client.session));
+            self.update_rights(&view).await;
         }
-    });
-    sessions
-}
+    }
 
-fn follow(bricks: &Bricks, sessions: &RefCell<Sessions>) {
-    let view = bricks.view();
-    for deposed in sessions.borrow_mut().follow(Instant::now(), view.groups.iter()) {
-        bricks.leases().void(deposed);
-    }
-}
-
-/// Counts a connection, and waits until it can be served without breaking what other mounts were told.
-async fn admit(hello: &ClientHello, bricks: &Bricks, sessions: &RefCell<Sessions>) {
-    follow(bricks, sessions);
-    if let Some(buckets) = &hello.reclaims {
-        bricks.leases().reclaim(hello.brick, hello.session, buckets);
-    }
-    let served = hello.silence_ms.map(|ms| (Duration::from_millis(ms.into()), hello.was_alone == Some(true)));
-    let free = sessions.borrow_mut().connected(Instant::now(), hello.brick, hello.session, served);
-    if free > Instant::now() {
-        tokio::time::sleep_until(free.into()).await;
-        follow(bricks, sessions);
-    }
-    let writers = || bricks.with_core(hello.brick, |core, _, _| core.writers(OF_LATE).collect()).unwrap_or_default();
-    while hello.was_alone != Some(true) && sessions.borrow_mut().awaits(Instant::now(), hello.brick, writers) {
-        tokio::time::sleep(AWAIT).await;
-    }
-}
-
-/// Serves one connection until its end.
-pub(super) async fn serve(mut peer: Accepted, caller: &Caller, bricks: &Rc<Bricks>, sessions: &Rc<RefCell<Sessions>>) -> io::Result<()> {
-    let hello = ClientHello::read(&peer.hello.head).map_err(|e| invalid(format!("client's greeting: {e}")))?;
-    tracing::debug!(%caller, brick = format_args!("{:016x}", hello.brick), session = format_args!("{:016x}", hello.session), "a mount's connection");
-    let stay = bricks.guests().enter(hello.brick, (hello.session, hello.key), caller).await?;
-    if stay.is_refused() {
-        return refuse(peer, &stay).await;
-    }
-    admit(&hello, bricks, sessions).await;
-    let (frames, queue) = mpsc::unbounded_channel();
-    let conn = bricks.connected(frames.clone());
-    let line = bricks.shares().connect(hello.session);
-    let (sent, passages) = (line.clone(), Rc::<RefCell<HashMap<u64, Passage>>>::default());
-    let ended = passages.clone();
-    let mut writer = spawn_local(answer(peer.write, queue, PATIENCE, move |id, bytes| {
-        sent.answered(id, bytes);
-        if let Some(passage) = ended.borrow_mut().remove(&id) {
-            passage.ends();
+    async fn update_rights(&self, view: &ClusterView) {
+        let connected = self.connected();
+        let all = || connected.iter().filter_map(|(client, rights)| Some((client, rights, volume_of(view, client.brick)?)));
+        // What needs no name resolution takes effect at once.
+        for (client, rights, volume) in all() {
+            rights.set_squash(squash(volume, client.session));
+            match check_certificate(&volume.name, volume.options(), &client.caller, view) {
+                Err(why) => deny(rights, &why.to_string()),
+                Ok(()) if matches!(rights.access(), Access::Full | Access::ReadOnly) => rights.set_access(access(volume, client.session)),
+                Ok(()) => {}
+            }
         }
-    }));
-    let result = tokio::select! {
-        result = requests((&mut peer.frames, &line), &hello, conn, (bricks, sessions), &stay, (&frames, &passages)) => result,
-        broken = &mut writer => broken.unwrap_or(Ok(())),
-        () = stay.ends() => Ok(()),
-    };
-    bricks.disconnected(conn);
-    writer.abort();
-    if sessions.borrow_mut().disconnected(Instant::now(), hello.brick, hello.session) {
-        let (bricks, sessions) = (bricks.clone(), sessions.clone());
-        spawn_local(async move {
-            tokio::time::sleep(SESSION_GRACE).await;
-            if !sessions.borrow().is_connected(hello.brick, hello.session) {
-                bricks.guests().opened.forget(hello.session);
-                bricks.deliver(hello.brick, ReplicaEvent::SessionGone(hello.session));
-            }
-        });
-    }
-    result
-}
-
-/// Answers whatever a mount asks with "permission denied", which is final: one that is cut off would try again for a minute. It does not
-/// count as a mount.
-async fn refuse(mut peer: Accepted, stay: &Stay) -> io::Result<()> {
-    let no: ServerMessage = Err(ReplicaError::Errno(Errno::EACCES));
-    let head = Bytes::from(postcard::to_allocvec(&no).expect("plain data"));
-    let answers = async {
-        while let Some(frame) = peer.frames.next().await? {
-            send(&mut peer.write, &mut [encode(frame.id, &head, 0)], PATIENCE).await?;
-        }
-        Ok(())
-    };
-    tokio::select! {
-        ended = answers => ended,
-        () = stay.ends() => Ok(()),
-    }
-}
-
-fn answer_to(id: u64, answer: &impl Serialize, payload: Bytes) -> Frame {
-    Frame { id, head: Bytes::from(postcard::to_allocvec(answer).expect("plain data")), payload }
-}
-
-/// Takes requests until the end.
-async fn requests(
-    (incoming, line): (&mut brickraft_net::frame::FrameReader<brickraft_net::stream::ReadHalf>, &Line),
-    hello: &ClientHello,
-    conn: u64,
-    (bricks, sessions): (&Rc<Bricks>, &RefCell<Sessions>),
-    stay: &Stay,
-    (frames, passages): (&mpsc::UnboundedSender<Frame>, &RefCell<HashMap<u64, Passage>>),
-) -> io::Result<()> {
-    let (brick, leases) = ((hello.brick, hello.session), bricks.leases());
-    let answer = |id: u64, answer: ServerMessage| {
-        let _ = frames.send(answer_to(id, &answer, Bytes::new()));
-    };
-    let is_alone = || stay.is_same_for_all() && sessions.borrow_mut().is_alone(Instant::now(), hello.brick, hello.session);
-    let (mut desk, open_desk) = (None, || Desk::new(bricks, hello.brick, hello.session));
-    while let Some(frame) = line.next(incoming).await? {
-        let (message, Behind { hold, user }, no_atime) =
-            ClientMessage::read_with(&frame.head).map_err(|e| invalid(format!("client's message: {e}")))?;
-        match message {
-            ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
-                line.expect(frame.id, &fop);
-                if let Some(refusal) = stay.refusal(&fop) {
-                    answer(frame.id, Err(refusal));
-                    continue;
-                }
-                let passage = leases.clear((bricks, stay), brick, std::iter::once(&fop)).await;
-                atime::prepare(bricks, hello.brick, &fop, no_atime);
-                if stay.anonymous(user) != Ok(None) {
-                    let (place, through) = (Place { op, acked, retry, epoch }, Through { fence, hold });
-                    let (reply, payload) =
-                        match desk.get_or_insert_with(open_desk).operation((stay, user), place, through, fop, frame.payload).await {
-                            Ok((reply, data)) => (Ok(reply), data),
-                            Err(e) => (Err(e), Bytes::new()),
-                        };
-                    let _ = frames.send(answer_to(frame.id, &reply, payload));
-                    passage.ends();
-                    continue;
-                }
-                passages.borrow_mut().insert(frame.id, passage);
-                let request = ClientRequest {
-                    conn,
-                    request: frame.id,
-                    session: hello.session,
-                    op,
-                    acked,
-                    retry,
-                    epoch,
-                    fence,
-                    hold,
-                    time: None,
-                    fop,
-                    payload: frame.payload,
-                };
-                if !bricks.deliver(hello.brick, ReplicaEvent::Client(request)) {
-                    answer(frame.id, Err(ReplicaError::Busy));
-                }
-            }
-            ClientMessage::Several { first, acked, retry, epoch, steps } => {
-                steps.iter().filter_map(Step::fop).for_each(|fop| line.expect(frame.id, fop));
-                let place = Place { op: first, acked, retry, epoch };
-                let passage = leases.clear((bricks, stay), brick, steps.iter().filter_map(Step::fop)).await;
-                steps.iter().filter_map(Step::fop).for_each(|fop| atime::prepare(bricks, hello.brick, fop, no_atime));
-                let (outcomes, data) = desk.get_or_insert_with(open_desk).several((stay, user), place, &steps, frame.payload).await;
-                if outcomes.is_ok() {
-                    passage.ends();
-                }
-                let _ = frames.send(answer_to(frame.id, &outcomes, data));
-            }
-            ClientMessage::Session { version, features } => {
-                tracing::debug!(version, features, "what the mount speaks");
-                answer(frame.id, Ok(Reply::Session { version: VERSION, features: FEATURES }));
-            }
-            ClientMessage::Alone => {
-                answer(frame.id, if is_alone() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) });
-            }
-            ClientMessage::Here => {
-                // An option may have come between: what its users make is not theirs then, and only the servers know whose.
-                if !stay.is_same_for_all() {
-                    leases.recall(hello.brick, hello.session);
-                }
-                let term = leases.renew(hello.brick, hello.session, Sessions::over(Instant::now()));
-                answer(frame.id, Ok(if is_alone() { Reply::Done } else { Reply::Term(term) }));
-            }
-            ClientMessage::Goodbye => {
-                sessions.borrow_mut().farewell(hello.brick, hello.session);
-                leases.leave(hello.brick, hello.session);
-                bricks.guests().opened.forget(hello.session);
-                bricks.deliver(hello.brick, ReplicaEvent::SessionGone(hello.session));
-                return Ok(());
+        let mut verdicts: BTreeMap<(&str, IpAddr, Option<&str>), Result<(), String>> = BTreeMap::new();
+        for (client, rights, volume) in all() {
+            let caller = &client.caller;
+            let verdict = match verdicts.entry((&volume.name, caller.address, caller.shown.as_ref().map(|shown| shown.serial.as_str()))) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(first) => first.insert(self.check_host(view, volume, caller).await.map_err(|e| e.to_string())),
+            };
+            match verdict {
+                Ok(()) => rights.set_access(access(volume, client.session)),
+                Err(why) => deny(rights, why),
             }
         }
     }
-    Ok(())
+
+    /// Registers a connection to `brick`, and decides what it may do.
+    ///
+    /// # Errors
+    /// It does not show the key of its session.
+    pub(super) async fn admit(&self, brick: BrickId, session: u64, key: Option<SessionKey>, caller: &Caller) -> io::Result<Admission> {
+        let check = self.keys.borrow_mut().check(now(), session, key);
+        match check {
+            KeyCheck::Refused => {
+                tracing::warn!(%caller, session = format_args!("{session:016x}"), "connection refused: missing or wrong key for this session");
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+            KeyCheck::FirstWithKey => {
+                let connections = self.connections.borrow();
+                let without_key = connections.iter().filter(|(client, _)| client.session == session && !client.has_key);
+                without_key.filter_map(|(_, rights)| rights.upgrade()).for_each(|rights| rights.disconnect());
+            }
+            KeyCheck::Accepted => {}
+        }
+        let rights = Arc::<Rights>::default();
+        let client = Client { brick, session, has_key: key.is_some(), caller: caller.clone(), since: brickraft_driver::wall() };
+        // Before the first wait, so that a change of the options finds it.
+        self.connections.borrow_mut().push((Rc::new(client), Arc::downgrade(&rights)));
+        let view = self.cluster.view();
+        if let Some(volume) = volume_of(&view, brick) {
+            rights.set_squash(squash(volume, session));
+            let verdict =
+                self.check_host(&view, volume, caller).await.inspect_err(|why| tracing::warn!("refusing a mount's requests: {why}"));
+            rights.admit(verdict.map_or(Access::Denied, |()| access(volume, session)));
+        }
+        let records = self.cluster.changes();
+        Ok(Admission::new(rights, move || volume_of(&records.borrow(), brick).is_some_and(|volume| is_mover(volume, session))))
+    }
+
+    /// Whether `caller` may mount `volume` with a program that has these features.
+    ///
+    /// # Errors
+    /// The reason why not, or that there is no such volume.
+    pub(super) async fn may_mount(&self, volume: &str, caller: &Caller, features: u64) -> Result<()> {
+        let view = self.cluster.view();
+        let record = exists(&view, volume)?;
+        if record.options().squash().is_on() && features & USERS == 0 {
+            bail!(
+                "Volume {volume} has server.root-squash or server.all-squash on, and this mount is too old to send user IDs: upgrade \
+                 brickraft on its host and mount again, or turn the option off (brickraft volume reset {volume} server.root-squash)"
+            );
+        }
+        self.check_host(&view, record, caller).await
+    }
+
+    async fn check_host(&self, view: &ClusterView, volume: &VolumeRecord, caller: &Caller) -> Result<()> {
+        let (name, options, address) = (&volume.name, volume.options(), caller.address);
+        check_certificate(name, options, caller, view)?;
+        let (allow, reject) = (options.allow(), options.reject());
+        let is_called = |name: &str| self.names.lead(name, address);
+        self.names.look_up(&reject.names().collect::<Vec<_>>()).await;
+        if reject.include(address, is_called) {
+            bail!("Volume {name} may not be mounted from {address}: it is listed in {REJECT} (brickraft volume get {name} {REJECT})");
+        }
+        if address.is_loopback() || allow.include(address, |_| false) {
+            return Ok(());
+        }
+        let pool = self.pool(view);
+        self.names.look_up(&allow.names().chain(pool.iter().copied()).collect::<Vec<_>>()).await;
+        if allow.include(address, is_called) || pool.into_iter().any(is_called) {
+            return Ok(());
+        }
+        bail!("Volume {name} may not be mounted from {address}: it is not listed in {ALLOW} (brickraft volume get {name} {ALLOW})")
+    }
+
+    /// The hosts of the pool's servers. The record of a detached server may still exist.
+    fn pool<'a>(&self, view: &'a ClusterView) -> Vec<&'a str> {
+        let membership = self.cluster.member().last_status().membership;
+        let members = view.nodes.values().filter(|node| membership.contains(node.id));
+        members.filter_map(|node| Some(node.address.rsplit_once(':')?.0.trim_matches(['[', ']']))).collect()
+    }
+
+    /// The admitted connections of mounts, each with its volume.
+    fn admitted<'a>(&self, view: &'a ClusterView) -> impl Iterator<Item = (&'a VolumeRecord, Rc<Client>)> + use<'a> {
+        let admitted = self.connected().into_iter().filter(|(_, rights)| rights.access() != Access::Denied);
+        admitted.filter_map(|(client, _)| Some((volume_of(view, client.brick).filter(|volume| !is_mover(volume, client.session))?, client)))
+    }
+
+    /// All mounts that use bricks here: volume, host and session.
+    pub(super) fn mounts(&self) -> BTreeSet<(String, IpAddr, u64)> {
+        self.admitted(&self.cluster.view()).map(|(volume, client)| (volume.name.clone(), client.caller.address, client.session)).collect()
+    }
+
+    /// The mounts that use bricks of `volume` here, each once.
+    pub(super) fn list(&self, volume: &str) -> Vec<ClientStatus> {
+        let view = self.cluster.view();
+        let pool = self.pool(&view);
+        let mut sessions: BTreeMap<u64, ClientStatus> = BTreeMap::new();
+        for (_, client) in self.admitted(&view).filter(|(of, _)| of.name == volume) {
+            let (address, session, account) = (client.caller.address, client.session, self.flow_control.account(client.session));
+            let since = client.since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            let host = pool.iter().find(|name| self.names.lead(name, address)).map(|&name| name.to_owned());
+            let (read, written, held) = (account.read, account.written, account.held);
+            let row = ClientStatus { address, host, session, since, read, written, held, older: !client.has_key };
+            let first = sessions.entry(session).or_insert(row);
+            first.since = first.since.min(since);
+        }
+        sessions.into_values().collect()
+    }
+}
+
+fn deny(rights: &Rights, why: &str) {
+    if rights.access() != Access::Denied {
+        tracing::warn!("disconnecting a mount: {why}");
+    }
+    rights.set_access(Access::Denied);
+}
+
+fn volume_of(view: &ClusterView, brick: BrickId) -> Option<&VolumeRecord> {
+    view.volumes.get(&view.bricks.get(&brick)?.volume)
+}
+
+/// Whether a session is the volume's rebalance, to which the options for mounts do not apply.
+fn is_mover(volume: &VolumeRecord, session: u64) -> bool {
+    volume.rebalance.as_ref().is_some_and(|r| r.mover == session && r.state == RebalanceState::Running)
+}
+
+fn squash(volume: &VolumeRecord, session: u64) -> Squash {
+    let anonymous = |uid| volume.options().squash().of(User { uid, gid: 0 }).filter(|_| !is_mover(volume, session));
+    Squash { root: anonymous(0), others: anonymous(1) }
+}
+
+/// What an admitted session may do.
+fn access(volume: &VolumeRecord, session: u64) -> Access {
+    if volume.options().is_read_only() && !is_mover(volume, session) { Access::ReadOnly } else { Access::Full }
 }

@@ -2,6 +2,8 @@
 
 use crate::records::ClusterView;
 use anyhow::{Result, anyhow, bail};
+use brickraft_brick::replica::ConfigProposal;
+use brickraft_driver::task;
 use brickraft_engine::kv::types::{
     Applied, Command, CommandResponse, Compare, CompareOp, CompareTarget, DeleteRangeRequest, Keyspace, OpResponse, PutRequest,
     RangeRequest, TxnOp, TxnRequest,
@@ -54,11 +56,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts following the store. Must be called inside a [`tokio::task::LocalSet`] or a `LocalRuntime`.
+    /// Starts following the store. Must be called on an event loop.
     #[must_use]
     pub fn follow(member: MemberHandle) -> Self {
         let (tx, view) = watch::channel(Arc::default());
-        tokio::task::spawn_local(follow(member.clone(), tx));
+        task::spawn(follow(member.clone(), tx));
         Self { member, view }
     }
 
@@ -96,6 +98,18 @@ impl Cluster {
     pub async fn commit(&self, expect: &[Expect], changes: Vec<Change>) -> Result<bool> {
         let applied = self.member.propose(transaction(expect, changes)).await.map_err(explain)?;
         succeeded(applied)
+    }
+
+    /// Writes a group's configuration if its epoch is still as expected; `None` when the outcome is unknown.
+    pub(super) async fn commit_config(&self, group: &str, proposal: &ConfigProposal) -> Option<bool> {
+        let (view, new) = (self.view(), &proposal.new);
+        let known = view.groups.get(group)?;
+        if known.epoch != proposal.expect_epoch {
+            return (known.epoch > proposal.expect_epoch).then_some(false);
+        }
+        tracing::info!(group, epoch = new.epoch, primary = format_args!("{:016x}", new.primary), in_sync = ?new.in_sync, "proposing a configuration");
+        let committed = self.commit(&[Expect::At(group.into(), view.revision(group))], vec![Change::put(group.into(), new)]).await;
+        committed.inspect_err(|e| tracing::warn!(group, %e, "the configuration could not be changed")).ok()
     }
 }
 
@@ -163,14 +177,14 @@ pub fn build(kvs: &[brickraft_engine::kv::types::KeyValue]) -> ClusterView {
 async fn follow(member: MemberHandle, view: watch::Sender<Arc<ClusterView>>) {
     while !view.is_closed() {
         let Ok((answer, revision)) = member.range(Keyspace::System, &all_records(), true).await else {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            task::sleep(Duration::from_millis(100)).await;
             continue;
         };
         view.send_replace(Arc::new(build(&answer.kvs)));
         let RangeRequest { key, range_end, .. } = all_records();
         let request = WatchRequest { key, range_end, start_revision: Revision(revision.0 + 1), ..WatchRequest::default() };
         let Ok(mut stream) = member.watch(Keyspace::System, request).await else {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            task::sleep(Duration::from_millis(100)).await;
             continue;
         };
         while let Some(update) = stream.next().await {

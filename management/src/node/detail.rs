@@ -2,11 +2,10 @@
 
 use super::admin::{Admin, PEER_ALIVE, PEER_ANSWER};
 use super::volumes::{exists, not_started};
-use crate::protocol::{Ask, BrickDetail, ClientStatus, DiskDetail};
+use crate::protocol::{Ask, BrickDetail, ClientStatus};
 use crate::records::VolumeStatus;
 use anyhow::{Result, ensure};
 use brickraft_brick::replica::BrickId;
-use brickraft_brick::store::{file_system, locate};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::Path;
@@ -62,31 +61,10 @@ impl Admin {
         let view = self.cluster.view();
         let mut details = Vec::new();
         for brick in view.bricks.values().filter(|b| b.node == self.node && b.volume == volume) {
-            let path = brick.path.clone();
-            // A disk that hangs must hold up no brick of the others.
-            let look = tokio::task::spawn_blocking(move || disk_of(Path::new(&path)));
-            let disk = match tokio::time::timeout(DISK, look).await {
-                Ok(Ok(disk)) => disk,
-                _ => Err(format!("its disk has not responded for {} s", DISK.as_secs())),
-            };
+            let disk = self.disks.query(Path::new(&brick.path), DISK, |disks, path| disks.detail(path)).await;
+            let disk = disk.unwrap_or_else(|| Err(format!("its disk has not responded for {} s", DISK.as_secs())));
             details.push(BrickDetail { id: brick.id, name: brick.to_string(), disk });
         }
         details
     }
-}
-
-/// The file system that a directory lies on.
-pub(super) fn disk_of(path: &Path) -> Result<DiskDetail, String> {
-    let place = locate(path).map_err(|e| e.to_string())?;
-    let (file_system, device) = file_system(&place).map_err(|e| e.to_string())?;
-    let room = rustix::fs::statvfs(&place.path).map_err(|e| format!("{}: {e}", place.path.display()))?;
-    Ok(DiskDetail {
-        file_system,
-        device,
-        mount: place.mount,
-        free_bytes: room.f_bavail * room.f_frsize,
-        total_bytes: room.f_blocks * room.f_frsize,
-        free_inodes: room.f_favail,
-        total_inodes: room.f_files,
-    })
 }

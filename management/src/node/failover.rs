@@ -5,56 +5,60 @@
 
 use super::admin::PEER_ALIVE;
 use super::bricks::Bricks;
-use crate::protocol::{Ask, AskError, RunningBrick, ask_async};
+use crate::protocol::{Ask, AskError, RunningBrick, ask_over};
 use brickraft_brick::replica::{BrickId, ConfigProposal};
-use brickraft_engine::types::NodeId;
-use std::rc::Rc;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
-use tokio::task::JoinSet;
 
-/// Between two checks for bricks that should run here and do not.
-const CHECK: Duration = Duration::from_millis(500);
-
-/// Commits `proposal` if one of the bricks that stay can serve. `node` is this server; `why` goes to the log.
-pub(super) async fn shrink(bricks: Rc<Bricks>, node: NodeId, group: String, proposal: ConfigProposal, why: &'static str) {
-    let mut asked: JoinSet<bool> = JoinSet::new();
-    for &brick in &proposal.new.in_sync {
-        asked.spawn_local(can_serve(bricks.clone(), node, brick));
-    }
-    while let Some(answer) = asked.join_next().await {
-        if answer.unwrap_or(false) {
-            tracing::warn!(group, in_sync = ?proposal.new.in_sync, "{why}");
-            bricks.commit(&group, &proposal).await;
-            return;
-        }
+/// Commits `proposal` if one of the bricks that stay can serve. `why` goes to the log.
+pub(super) async fn shrink(bricks: &Bricks, group: &str, proposal: &ConfigProposal, why: &str) {
+    if any_can_serve(bricks, &proposal.new.in_sync, Duration::MAX).await {
+        tracing::warn!(group, in_sync = ?proposal.new.in_sync, "{why}");
+        bricks.env.cluster.commit_config(group, proposal).await;
     }
 }
 
-async fn can_serve(bricks: Rc<Bricks>, node: NodeId, brick: BrickId) -> bool {
+/// Whether one of `candidates` is running without a conflict, and has stalled for less than `stall_max`.
+pub(super) async fn any_can_serve(bricks: &Bricks, candidates: &[BrickId], stall_max: Duration) -> bool {
+    let answers: FuturesUnordered<_> = candidates.iter().map(|&brick| can_serve(bricks, brick, stall_max)).collect();
+    answers.any(std::future::ready).await
+}
+
+async fn can_serve(bricks: &Bricks, id: BrickId, stall_max: Duration) -> bool {
     let view = bricks.view();
-    if view.bricks.get(&brick).is_some_and(|record| record.node == node) {
-        return bricks.with_core(brick, |core, _, _| core.conflict().is_none()).unwrap_or(false);
-    }
-    let Some(address) = view.brick_address(brick) else { return false };
-    match ask_async::<Vec<RunningBrick>>(address, &Ask::BrickStatus, PEER_ALIVE).await {
-        Ok(running) => running.iter().any(|b| b.id == brick && b.error.is_none() && b.conflict.is_none()),
+    let running = match view.brick_address(id) {
+        _ if bricks.get(id).is_some() => Ok(bricks.report(0).await),
+        Some(address) => ask_over(&*bricks.env.network, address, &Ask::BrickStatus, PEER_ALIVE).await,
+        None => return false,
+    };
+    let serves = |b: &RunningBrick| b.error.is_none() && b.conflict.is_none() && Duration::from_millis(b.stalled_ms) < stall_max;
+    match running {
+        Ok(running) => running.iter().any(|brick| brick.id == id && serves(brick)),
         // Its server is up but does not tell, as while certificates are being replaced. Failover must not depend on those.
         Err(AskError::Refused(_)) => true,
         Err(_) => false,
     }
 }
 
-/// Runs for as long as the server. Nobody else notices a brick that failed on a live server, and its group would wait for it.
-pub(super) async fn withdraw_failed(bricks: Rc<Bricks>, node: NodeId) {
-    loop {
-        tokio::time::sleep(CHECK).await;
-        let view = bricks.view();
-        for record in bricks.failed().iter().filter_map(|brick| view.bricks.get(brick)) {
-            let Some(config) = view.group(&record.volume, record.group) else { continue };
-            let Some(new) = config.without(&[record.id]) else { continue };
-            let (group, proposal) =
-                (crate::records::group_key(&record.volume, record.group), ConfigProposal { expect_epoch: config.epoch, new });
-            tokio::task::spawn_local(shrink(bricks.clone(), node, group, proposal, "a brick cannot run here; it leaves its group"));
-        }
+impl Bricks {
+    /// The answer to [`Ask::BrickStatus`]: the bricks that should run. `port` is the server's.
+    pub(super) async fn report(&self, port: u16) -> Vec<RunningBrick> {
+        self.refresh().await;
+        let report = |brick: &super::bricks::Brick| {
+            let (status, error) = brick.status()?.map_or_else(|why| (None, Some(why)), |status| (Some(status), None));
+            let heals = status.iter().flat_map(|status| &status.info.heals);
+            Some(RunningBrick {
+                id: brick.id,
+                incarnation: status.as_ref().map_or(0, |status| status.incarnation),
+                error,
+                pid: std::process::id(),
+                port,
+                entries: heals.filter(|heal| heal.entries > 0).map(|heal| (heal.brick, heal.entries)).collect(),
+                conflict: status.as_ref().and_then(|status| status.conflict),
+                stalled_ms: u64::try_from(brick.stalled().as_millis()).unwrap_or(u64::MAX),
+            })
+        };
+        self.all().iter().filter_map(|brick| report(brick)).collect()
     }
 }

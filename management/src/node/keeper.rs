@@ -5,14 +5,14 @@ use super::admin::host_of_url;
 use super::bricks::Bricks;
 use super::cluster::{Change, Cluster, Expect};
 use super::config::{ServerConfig, port_of};
-use super::failover::{shrink, withdraw_failed};
+use super::failover::shrink;
 use crate::records::{ClusterView, NodeRecord, node_key};
 use brickraft_brick::replica::controller::{Controller, ControllerConfig, ControllerInput};
+use brickraft_driver::task::{self, timeout};
 use brickraft_engine::member::NodeLeases;
 use brickraft_engine::types::NodeId;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{MissedTickBehavior, interval, timeout};
 
 /// A node serves for so long after it sent a renewal that was answered. With the margin and an election
 /// (one to two time-outs) it bounds how long clients wait when a server vanishes.
@@ -25,15 +25,8 @@ pub const RENEW: Duration = Duration::from_millis(250);
 pub const CONTROL: Duration = Duration::from_millis(100);
 
 /// Runs for as long as the server.
-pub async fn run(config: ServerConfig, node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
-    bricks.keep_homes(&config.data_dir);
-    let withdraw = withdraw_failed(bricks.clone(), node);
-    tokio::join!(
-        register(config, node, cluster.clone()),
-        renew(node, cluster.clone(), bricks.clone()),
-        control(node, cluster, bricks),
-        withdraw
-    );
+pub(super) async fn run(config: ServerConfig, node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
+    tokio::join!(register(config, node, cluster.clone()), renew(node, cluster.clone(), bricks.clone()), control(cluster, bricks));
 }
 
 /// Writes this server's own record, unless the probing server has.
@@ -59,27 +52,24 @@ async fn register(config: ServerConfig, node: NodeId, cluster: Cluster) {
                 return;
             }
         }
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        task::sleep(Duration::from_millis(300)).await;
     }
 }
 
 async fn renew(node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
-    let mut ticks = interval(RENEW);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        let next = task::sleep(RENEW);
         if let Ok(Ok(sent)) = timeout(LEASE, cluster.member().node_alive(node)).await {
-            bricks.lease(sent.after(LEASE));
+            bricks.extend_lease(sent.after(LEASE));
         }
+        next.await;
     }
 }
 
-async fn control(node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
+async fn control(cluster: Cluster, bricks: Rc<Bricks>) {
     let mut controller = controller();
-    let mut ticks = interval(CONTROL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        task::sleep(CONTROL).await;
         if !cluster.member().last_status().is_leader() {
             continue;
         }
@@ -87,8 +77,8 @@ async fn control(node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
         let now = leases.as_ref().map_or_else(|| cluster.member().clock().now(), |l| l.now);
         let input = controller_input(&cluster.view(), leases);
         for (group, proposal) in controller.poll(now, &input) {
-            let why = "a server's lease has run out; its bricks leave their groups";
-            tokio::task::spawn_local(shrink(bricks.clone(), node, group, proposal, why));
+            let (bricks, why) = (bricks.clone(), "a server's lease has run out; its bricks leave their groups");
+            task::spawn(async move { shrink(&bricks, &group, &proposal, why).await });
         }
     }
 }

@@ -9,6 +9,7 @@ use super::data_dir::{make_private, replace_file};
 use super::secure::tidy;
 use crate::records::{AuthorityRecord, ClusterView, IdentityRecord, identity_key};
 use anyhow::{Context, Result};
+use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_net::hex;
 use brickraft_net::identity::{Guard, Identity, Pool, ends, validity};
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
 
 /// Once a cluster is secure, its servers take what others send in plain for so long: they do not learn of it at the same moment.
@@ -104,7 +105,7 @@ fn bytes(key: &Secret) -> Result<[u8; KEY_BYTES]> {
 
 /// Whether the certificate is good for long enough, by this server's clock.
 fn is_fresh(identity: &Identity) -> bool {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = brickraft_driver::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     let until =
         identity.certificate().ok().and_then(|certificate| validity(&certificate)).map_or(0, |(_, until)| until.max(0).unsigned_abs());
     until > (now + LEFT_MIN).as_secs()
@@ -204,7 +205,7 @@ impl Keys {
         changes.mark_changed();
         let mut told = String::new();
         loop {
-            if let Ok(Err(_)) = tokio::time::timeout(LOOK, changes.changed()).await {
+            if let Ok(Err(_)) = task::timeout(LOOK, changes.changed()).await {
                 return;
             }
             let view = changes.borrow_and_update().clone();
@@ -212,7 +213,7 @@ impl Keys {
             match self.follow(record, id) {
                 Ok(true) => {
                     if !self.announce(id, &cluster, &view, record).await {
-                        tokio::time::sleep(AGAIN).await;
+                        task::sleep(AGAIN).await;
                         changes.mark_changed();
                     } else if cluster.member().last_status().is_leader() {
                         tidy(&cluster, &view, record).await;
@@ -233,8 +234,8 @@ impl Keys {
                 tracing::info!("the cluster is secured: servers now require certificates from each other");
                 self.0.guard.send_replace(Guard::Closing);
                 let this = self.clone();
-                tokio::task::spawn_local(async move {
-                    tokio::time::sleep(CLOSING).await;
+                task::spawn(async move {
+                    task::sleep(CLOSING).await;
                     this.0.guard.send_replace(Guard::Closed);
                 });
             }

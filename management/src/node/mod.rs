@@ -27,53 +27,44 @@
 //! - *Host gone or cut off*: its node lease runs out, 0.9 s after the last renewal that was *sent*, plus 0.15 s on the
 //!   leader's clock. The controller at the Raft leader then takes its bricks out. A new leader counts from the start of its
 //!   own term. The primary also takes out a secondary that does not answer for a second.
+//! - *Disk hung or failed*: the brick's own server takes it out (`bricks/watchdog.rs`).
 //! - *Clients* ask all servers at once for the volume's view when an answer takes longer than 0.6 s, and every 0.2 s from
 //!   then on. They send the operation again, with its number, to whoever is primary now.
 //!
 //! Management (`protocol.rs`) is JSON over the frames that all our protocols use: one question, one answer. The
 //! command line, mounts and servers use it.
 
-mod access;
+pub mod access;
 pub mod admin;
-mod atime;
 mod authority;
 pub mod bricks;
 mod clients;
 pub mod cluster;
 pub mod config;
+pub mod connections;
 pub mod data_dir;
-mod desk;
 mod detail;
-mod direct;
+mod disk_calls;
 mod failover;
 pub mod figures;
 mod groups;
-mod guests;
 mod health;
-mod homes;
 pub mod join;
 pub mod keeper;
-mod keyed;
 pub mod keys;
-mod leases;
+pub mod local;
 pub mod lookup;
-pub mod mover;
+mod mover;
 mod names;
-mod notices;
 mod options;
 mod peers;
-pub mod port;
+pub mod platform;
 mod profile;
 mod recover;
 pub mod redact;
 mod replace;
 pub mod restore;
-mod scrub;
 mod secure;
-mod shares;
-mod sole;
-mod splice;
-mod squash;
 mod successor;
 pub mod survey;
 pub mod tls;

@@ -4,19 +4,18 @@
 
 use super::cluster::{Change, Cluster, Expect};
 use super::options::TRIES_MAX;
-use crate::client;
+use super::platform::Network;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
-use crate::speaker::Speaker;
-use brickraft_net::identity::Pool;
+use brickraft_driver::sync::mpsc as answers;
+use brickraft_driver::task;
+use brickraft_driver::thread;
 use brickraft_volume::rebalance::{Ledger, RebalanceState, Trouble, rebalance};
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc as answers};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::task::spawn_local;
 
 /// Between two looks whether there is something to do.
 const LOOK: Duration = Duration::from_secs(1);
@@ -28,11 +27,11 @@ const REST_MAX: Duration = Duration::from_millis(500);
 /// A volume's record, and its revision.
 type Read = Result<(VolumeRecord, u64), String>;
 
-/// What a mover's thread asks of the bricks' thread, which speaks with the store.
+/// What a mover's thread asks of the management thread, which speaks with the store.
 enum Question {
-    Read(answers::SyncSender<Read>),
+    Read(answers::Sender<Read>),
     /// Whether the record still had that revision, and was changed.
-    Write(Box<VolumeRecord>, u64, answers::SyncSender<Result<bool, String>>),
+    Write(Box<VolumeRecord>, u64, answers::Sender<Result<bool, String>>),
 }
 
 struct Book {
@@ -48,12 +47,12 @@ impl Book {
         if self.stop.load(Ordering::Relaxed) {
             return Err(Trouble::Over);
         }
-        std::thread::sleep(pause.min(REST_MAX));
+        thread::sleep(pause.min(REST_MAX));
         Ok(())
     }
 
-    fn ask<T>(&self, question: impl FnOnce(answers::SyncSender<Result<T, String>>) -> Question) -> Result<T, Trouble> {
-        let (tx, rx) = answers::sync_channel(1);
+    fn ask<T>(&self, question: impl FnOnce(answers::Sender<Result<T, String>>) -> Question) -> Result<T, Trouble> {
+        let (tx, rx) = answers::channel();
         let _ = self.questions.send(question(tx));
         // Without an answer it is not known whether the record was changed.
         rx.recv().unwrap_or_else(|_| Err("the server is shutting down".into())).map_err(Trouble::Record)
@@ -98,25 +97,24 @@ async fn answer(cluster: Cluster, name: String, mut questions: mpsc::UnboundedRe
     }
 }
 
-/// A mover's thread.
+/// A mover's thread. It holds the only other reference to `stop`, until it ends.
 struct Work {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<()>,
 }
 
 fn is_wanted(volume: &VolumeRecord) -> bool {
     volume.status == VolumeStatus::Started && volume.rebalance.as_ref().is_some_and(|r| r.state == RebalanceState::Running)
 }
 
-fn begin(cluster: &Cluster, pool: &Pool, view: &ClusterView, name: &str) -> std::io::Result<Work> {
+fn begin(cluster: &Cluster, network: &dyn Network, view: &ClusterView, name: &str) -> std::io::Result<Work> {
     let servers: Vec<String> = view.nodes.values().map(|node| node.address.clone()).collect();
     let (questions, asked) = mpsc::unbounded_channel();
     let stop = Arc::new(AtomicBool::new(false));
     let book = Book { name: name.to_owned(), questions, stop: stop.clone(), rests: Cell::new(1) };
-    let speaker = Speaker::Server(pool.clone());
-    let thread = std::thread::Builder::new().name("mover".into()).spawn(move || {
+    let network = network.for_volumes();
+    thread::spawn("mover", move || {
         tracing::info!(volume = book.name, "rebalance started");
-        let trouble = match rebalance(client::network(speaker), &servers, &book.name, &book) {
+        let trouble = match rebalance(network, &servers, &book.name, &book) {
             Ok(()) => return tracing::info!(volume = book.name, "rebalance completed"),
             Err(Trouble::Over) => return,
             Err(e) => e,
@@ -129,27 +127,31 @@ fn begin(cluster: &Cluster, pool: &Pool, view: &ClusterView, name: &str) -> std:
             }
             Ok(())
         });
-        let began = Instant::now();
-        while told.is_ok() && matches!(trouble, Trouble::Refused(_)) && began.elapsed() < AGAIN && book.pause(REST_MAX).is_ok() {}
+        let began = brickraft_driver::now();
+        while told.is_ok()
+            && matches!(trouble, Trouble::Refused(_))
+            && brickraft_driver::since(began) < AGAIN
+            && book.pause(REST_MAX).is_ok()
+        {}
     })?;
-    spawn_local(answer(cluster.clone(), name.to_owned(), asked));
-    Ok(Work { stop, thread })
+    task::spawn(answer(cluster.clone(), name.to_owned(), asked));
+    Ok(Work { stop })
 }
 
 /// Runs for as long as the server.
-pub async fn run(cluster: Cluster, pool: Pool) {
+pub(super) async fn run(cluster: Cluster, network: Arc<dyn Network>) {
     let mut works: BTreeMap<String, Work> = BTreeMap::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        task::sleep(LOOK).await;
         let (view, leads) = (cluster.view(), cluster.member().last_status().is_leader());
         let wanted = |name: &String| leads && view.volumes.get(name).is_some_and(is_wanted);
         for (name, work) in &works {
             work.stop.store(!wanted(name), Ordering::Relaxed);
         }
-        works.retain(|_, work| !work.thread.is_finished());
+        works.retain(|_, work| Arc::strong_count(&work.stop) > 1);
         for name in view.volumes.keys().filter(|name| wanted(name)) {
             if !works.contains_key(name) {
-                match begin(&cluster, &pool, &view, name) {
+                match begin(&cluster, &*network, &view, name) {
                     Ok(work) => _ = works.insert(name.clone(), work),
                     Err(e) => tracing::warn!(%e, "cannot start the rebalance thread"),
                 }

@@ -1,12 +1,11 @@
 //! Which host names lead to an address: looked up beside the thread's work, and remembered for a while.
 
+use brickraft_driver::task::{self, timeout};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
-use tokio::task::spawn_local;
-use tokio::time::timeout;
 
 /// What was looked up counts for so long.
 const FRESH: Duration = Duration::from_secs(10);
@@ -47,18 +46,18 @@ impl Names {
             .map(|&name| {
                 let asked = name.to_owned();
                 let look = async move { timeout(ANSWER, tokio::net::lookup_host((asked, 0))).await.ok()?.ok().map(Vec::from_iter) };
-                (name, spawn_local(look))
+                (name, task::spawn(look))
             })
             .collect();
         for (name, look) in asked {
             let found = look.await.ok().flatten().map(|all| all.into_iter().map(|a| a.ip().to_canonical()).collect());
             self.note(name, found);
         }
-        self.known.borrow_mut().retain(|_, known| known.at.elapsed() < KEPT);
+        self.known.borrow_mut().retain(|_, known| brickraft_driver::since(known.at) < KEPT);
     }
 
     fn is_fresh(&self, name: &str) -> bool {
-        self.known.borrow().get(name).is_some_and(|known| known.at.elapsed() < FRESH)
+        self.known.borrow().get(name).is_some_and(|known| brickraft_driver::since(known.at) < FRESH)
     }
 
     fn note(&self, name: &str, found: Option<Vec<IpAddr>>) {
@@ -68,7 +67,7 @@ impl Names {
             tracing::warn!(name, "cannot resolve the host name; it matches no client in auth.allow or auth.reject");
         }
         let addresses = found.or(before.map(|known| known.addresses)).unwrap_or_default();
-        known.insert(name.to_owned(), Known { at: Instant::now(), addresses });
+        known.insert(name.to_owned(), Known { at: brickraft_driver::now(), addresses });
     }
 }
 

@@ -7,10 +7,11 @@ use crate::protocol::{Ask, ClientStatus};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::ReplicaError;
+use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Fop, Gfid, SetAttr};
 use brickraft_volume::options::{self, Setting};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How often others may be faster before it is given up.
 pub(super) const TRIES_MAX: usize = 50;
@@ -102,11 +103,11 @@ impl Admin {
         if (uid, gid) == (None, None) {
             return None;
         }
-        let began = Instant::now();
+        let began = brickraft_driver::now();
         loop {
             match self.ask_for_root(&self.cluster.view(), &volume.name, uid, gid).await {
                 Ok(()) => return None,
-                Err(_) if began.elapsed() < OWNED => tokio::time::sleep(Duration::from_millis(100)).await,
+                Err(_) if brickraft_driver::since(began) < OWNED => task::sleep(Duration::from_millis(100)).await,
                 Err(e) => {
                     let again = format!("brickraft volume start {} force", volume.name);
                     return Some(format!("the owner of the volume's root directory could not be set ({e:#}); run `{again}` to retry"));
@@ -127,7 +128,8 @@ impl Admin {
         let view = self.cluster.view();
         let config = view.root_group(volume).context("the volume has no replica group")?;
         let set = SetAttr { uid, gid, ..SetAttr::default() };
-        match self.bricks.call(config.primary, config.epoch, Fop::SetAttr { gfid: Gfid::ROOT, set }).await {
+        let (epoch, fop) = (config.epoch, Fop::SetAttr { gfid: Gfid::ROOT, set });
+        match async { self.bricks.get(config.primary)?.run(async move |server| server.call(epoch, fop).await).await? }.await {
             Some(Ok(_)) => Ok(json!({})),
             Some(Err(ReplicaError::Errno(e))) => Err(anyhow!("{e}")),
             Some(Err(e)) => Err(anyhow!("the primary: {e}")),

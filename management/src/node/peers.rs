@@ -4,15 +4,16 @@ use super::admin::{Admin, PEER_ALIVE, PEER_ANSWER, host_of_url};
 use super::cluster::Change;
 use super::lookup::own_name;
 use crate::address::bracketed;
-use crate::protocol::{Ask, JoinRequest, PeerStatus, Whoami, ask_async, with_port};
+use crate::protocol::{Ask, JoinRequest, PeerStatus, Whoami, ask_over, with_port};
 use crate::records::{BrickRecord, ClusterView, NodeRecord, node_key};
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_driver::task;
 use brickraft_engine::member::MemberError;
 use brickraft_engine::raft::{ConfChange, MemberInfo};
 use brickraft_engine::types::NodeId;
 use serde_json::{Value, json};
 use std::net::{IpAddr, ToSocketAddrs};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a new member may take to catch up before it is left a learner.
 const CATCH_UP: Duration = Duration::from_secs(40);
@@ -29,7 +30,7 @@ impl Admin {
         if let Err(e) = address.to_socket_addrs() {
             bail!("Probe returned with unknown host {host}: {e}");
         }
-        let them: Whoami = match ask_async(&address, &Ask::Whoami, PEER_ANSWER).await {
+        let them: Whoami = match self.ask(&address, &Ask::Whoami, PEER_ANSWER).await {
             Ok(them) => them,
             Err(e) => bail!("Probe returned with Transport endpoint is not connected: {e}"),
         };
@@ -143,7 +144,7 @@ impl Admin {
                 self.remove_member(id).await?;
             }
         }
-        let id = NodeId(rand::random::<u64>().max(1));
+        let id = NodeId(brickraft_driver::random::<u64>().max(1));
         // Without an address: whoever called it before it knows that it belongs here would be taken for a stranger.
         let silent = MemberInfo { peer_urls: Vec::new(), ..info.clone() };
         let membership = member.conf_change(ConfChange::AddLearner(id, silent)).await.map_err(quorum)?;
@@ -158,7 +159,7 @@ impl Admin {
             members,
         };
         let joined = match self.entrust(address, id).await {
-            Ok(()) => ask_async::<Value>(address, &Ask::Join(join), PEER_ANSWER).await.map_err(anyhow::Error::new),
+            Ok(()) => self.ask::<Value>(address, &Ask::Join(join), PEER_ANSWER).await.map_err(anyhow::Error::new),
             Err(e) => Err(e),
         };
         if let Err(e) = joined {
@@ -173,12 +174,12 @@ impl Admin {
 
     /// Waits until a server that was told to join has started anew as a member of this cluster.
     async fn wait_for_member(&self, address: &str, host: &str) -> Result<()> {
-        let asked = Instant::now();
-        while asked.elapsed() < CATCH_UP {
-            if ask_async::<Whoami>(address, &Ask::Whoami, PEER_ALIVE).await.is_ok_and(|them| them.cluster_id == self.cluster_id) {
+        let asked = brickraft_driver::now();
+        while brickraft_driver::since(asked) < CATCH_UP {
+            if self.ask::<Whoami>(address, &Ask::Whoami, PEER_ALIVE).await.is_ok_and(|them| them.cluster_id == self.cluster_id) {
                 return Ok(());
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            task::sleep(Duration::from_millis(50)).await;
         }
         bail!(
             "{host} accepted the request to join, but did not come back after restarting; check its log, start it, and run \
@@ -194,16 +195,16 @@ impl Admin {
 
     /// Waits until the learner has caught up, and lets it vote.
     async fn promote(&self, id: NodeId, host: &str) -> Result<usize> {
-        let started = Instant::now();
+        let started = brickraft_driver::now();
         loop {
             match self.cluster.member().conf_change(ConfChange::Promote(id)).await {
                 Ok(membership) => return Ok(membership.voters.len()),
                 Err(MemberError::NotLearner) => return Ok(self.cluster.member().last_status().membership.voters.len()),
-                Err(e) if started.elapsed() > CATCH_UP => bail!(
+                Err(e) if brickraft_driver::since(started) > CATCH_UP => bail!(
                     "{host} has joined, but did not catch up in {} s, so it does not vote yet ({e}); run `peer probe` again to retry",
                     CATCH_UP.as_secs()
                 ),
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+                Err(_) => task::sleep(Duration::from_millis(100)).await,
             }
         }
     }
@@ -217,7 +218,7 @@ impl Admin {
         ensure!(bricks.is_empty(), "{}", still_needed(&view, host, &bricks));
         let membership = self.cluster.member().members(true).await.map_err(quorum)?;
         if membership.voters.len() == 2 && membership.is_voter(node.id) && !force {
-            let reachable = ask_async::<Whoami>(&node.address, &Ask::Whoami, PEER_ALIVE).await.is_ok();
+            let reachable = self.ask::<Whoami>(&node.address, &Ask::Whoami, PEER_ALIVE).await.is_ok();
             ensure!(reachable, "{host} does not answer; use 'force' to detach it anyway");
         }
         self.forget(node.id).await?;
@@ -264,7 +265,8 @@ impl Admin {
             let local = node.id == self.node;
             let ask = (!local).then(|| {
                 let address = node.address.clone();
-                tokio::task::spawn_local(async move { ask_async::<Whoami>(&address, &Ask::Whoami, PEER_ALIVE).await.is_ok() })
+                let network = self.network.clone();
+                task::spawn(async move { ask_over::<Whoami>(&*network, &address, &Ask::Whoami, PEER_ALIVE).await.is_ok() })
             });
             answers.push((node.clone(), ask));
         }

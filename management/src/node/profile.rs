@@ -44,26 +44,26 @@ impl Admin {
     }
 
     /// What this server's bricks of a volume have counted.
-    pub(super) fn brick_profile(&self, volume: &str, what: What) -> Profile {
+    pub(super) async fn brick_profile(&self, volume: &str, what: What) -> Profile {
         let view = self.cluster.view();
-        let own = view.bricks.values().filter(|brick| brick.node == self.node && brick.volume == volume);
-        let bricks = own.map(|record| {
-            let told = self.bricks.with_meter(record.id, |meter, now| (answer(meter, now, what), top(meter, now, what)));
-            let Some((mut told, top)) = told else {
-                let error = Some("the brick is not running".to_owned());
-                return BrickProfile { name: record.to_string(), error, ..BrickProfile::default() };
-            };
-            told.name = record.to_string();
-            if let What::Top(by, _) = what {
-                let files: Vec<Gfid> = top.iter().map(|(file, _)| *file).collect();
-                let known = self.bricks.with_core(record.id, |core, _, _| (core.paths(&files), core.opens()));
-                let (paths, opens) = known.unwrap_or_default();
-                told.top = paths.into_iter().zip(top).map(|(file, (_, top))| TopFile { file, ..top }).collect();
-                told.open = (by == TopBy::Open).then_some(opens);
-            }
-            told
-        });
-        Profile { bricks: bricks.collect() }
+        let mut bricks = Vec::new();
+        for record in view.bricks.values().filter(|brick| brick.node == self.node && brick.volume == volume) {
+            let not_running = || BrickProfile { error: Some("the brick is not running".to_owned()), ..BrickProfile::default() };
+            bricks.push(BrickProfile { name: record.to_string(), ..self.profile_of(record.id, what).await.unwrap_or_else(not_running) });
+        }
+        Profile { bricks }
+    }
+
+    async fn profile_of(&self, id: BrickId, what: What) -> Option<BrickProfile> {
+        let (brick, now) = (self.bricks.get(id)?, self.cluster.member().clock().now());
+        let (mut profile, top) = brick.with_meter(|meter| (answer(meter, now, what), top(meter, now, what)))?;
+        if let What::Top(by, _) = what {
+            let files: Vec<Gfid> = top.iter().map(|(file, _)| *file).collect();
+            let (paths, opens) = brick.run(async move |server| server.with_core(|core, _, _| (core.paths(&files), core.opens()))).await??;
+            profile.top = paths.into_iter().zip(top).map(|(file, (_, top))| TopFile { file, ..top }).collect();
+            profile.open = (by == TopBy::Open).then_some(opens);
+        }
+        Some(profile)
     }
 }
 

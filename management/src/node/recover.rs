@@ -6,13 +6,16 @@ use super::volumes::{GROUPS_MAX, REPLICA_MAX, check_name, split_brick};
 use crate::protocol::Ask;
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, brick_key, group_key, node_key, volume_key};
 use crate::recovery::{Action, Examined, Found, Recovery, Report, plan};
-use crate::survey::{look, plain};
+use crate::survey::plain;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_brick::replica::{BrickId, Conflict};
+use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
+use brickraft_server::BrickServer;
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
 
 /// How long a disk may take to be examined, and a brick to start. Less than [`PEER_ANSWER`].
 const DISK: Duration = Duration::from_secs(7);
@@ -162,23 +165,26 @@ impl Admin {
     /// A server's part: reads what a directory says about itself, without waiting for a hung disk on this thread.
     pub(super) async fn brick_examine(&self, path: &str) -> Result<Examined> {
         check_brick_path(path)?;
-        let path = PathBuf::from(path);
-        let examined = tokio::task::spawn_blocking(move || look(&path, DISK, Examined::read)).await?;
+        let examined = self.disks.query(Path::new(path), DISK, |disks, path| disks.examine(path)).await;
         let disk = examined.with_context(|| format!("its disk has not answered for {} s", DISK.as_secs()))??;
-        let conflict = self.bricks.with_core(disk.brick, |core, _, _| core.conflict()).flatten();
+        self.bricks.refresh().await;
+        let conflict = self.bricks.get(disk.brick).and_then(|brick| brick.status()?.ok()?.conflict);
         Ok(Examined { outdated: conflict == Some(Conflict::Outdated), ..disk })
     }
 
     /// A server's part: lets a brick that is out of sync in `epoch` give up the changes that only it has.
     pub(super) async fn brick_discard(&self, brick: BrickId, epoch: u64) -> Result<()> {
-        let asked = Instant::now();
+        let asked = brickraft_driver::now();
         loop {
-            match self.bricks.with_core(brick, |core, _, _| (core.group().epoch >= epoch).then(|| core.discard_history())).flatten() {
+            let discard = async move |server: Rc<BrickServer>| {
+                server.with_core(|core, _, _| (core.group().epoch >= epoch).then(|| core.discard_history())).flatten()
+            };
+            match async { self.bricks.get(brick)?.run(discard).await? }.await {
                 Some(true) => return Ok(()),
                 Some(false) => bail!("the brick is in sync, or its disk cannot be written"),
-                None => ensure!(asked.elapsed() < DISK, "the brick is not running"),
+                None => ensure!(brickraft_driver::since(asked) < DISK, "the brick is not running"),
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            task::sleep(Duration::from_millis(50)).await;
         }
     }
 }

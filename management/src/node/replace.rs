@@ -9,18 +9,17 @@
 //! - **A brick that comes has an id of its own**, so that nothing the old one still says is taken for its word. An exception is the
 //!   last good copy whose disk was brought to another server: it goes on as what it is.
 
-use super::admin::{Admin, PEER_ANSWER, brick_prepare, check_brick_path, open_stopped, volume_id};
+use super::admin::{Admin, PEER_ANSWER};
 use super::cluster::{Change, Expect};
 use super::volumes::{REPLICA_MAX, SAME_SERVER, apart, exists, too_old};
 use crate::protocol::{Ask, Taken};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_brick::replica::{BrickId, GroupConfig};
-use brickraft_brick::store::{BrickMeta, BrickStore, StoreError, locate};
+use brickraft_driver::task;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a primary may take to step down, or the others to notice that it is dead.
 const STEP_DOWN: Duration = Duration::from_secs(15);
@@ -103,7 +102,7 @@ impl Admin {
 
     /// Changes the bricks of a volume.
     pub(super) async fn regroup(&self, wanted: &Regroup<'_>) -> Result<()> {
-        let asked = Instant::now();
+        let asked = brickraft_driver::now();
         loop {
             let view = self.cluster.read().await?;
             let volume = exists(&view, wanted.volume)?;
@@ -113,8 +112,8 @@ impl Admin {
                 None if self.commit_regroup(&view, volume, wanted, &steps).await? => return Ok(()),
                 None => format!("volume {} is being changed by somebody else; try again", wanted.volume),
             };
-            ensure!(asked.elapsed() < STEP_DOWN, held_up);
-            tokio::time::sleep(PAUSE).await;
+            ensure!(brickraft_driver::since(asked) < STEP_DOWN, held_up);
+            task::sleep(PAUSE).await;
         }
     }
 
@@ -303,38 +302,4 @@ impl Admin {
         self.regroup(&Regroup { volume: name, gone: &gone, come: &[], last: false }).await?;
         Ok(json!({}))
     }
-
-    /// A server's part of it: makes `path` the brick that it is to be. What a brick of the same volume left there is kept, and
-    /// compared when it is healed. `only`: nothing but this brick, which must be there, is wanted.
-    pub(super) async fn brick_take(&self, volume: &str, brick: BrickId, only: Option<BrickId>, path: &str, force: bool) -> Result<Value> {
-        check_brick_path(path)?;
-        let dir = Path::new(path);
-        let place = locate(dir).map_err(anyhow::Error::new)?;
-        if let Some(mount) = self.bricks.home_elsewhere(brick, &place) {
-            bail!("the brick's disk is missing: mount it, or the one in its place, at {}", mount.display());
-        }
-        let mut store = match open_stopped(dir).await {
-            Ok(store) => store,
-            Err(StoreError::Locked { .. }) => bail!("{path} is in use by a brick that runs"),
-            Err(e) if only.is_some() => bail!("the disk of the brick that was lost is not at {path}: {e}"),
-            Err(StoreError::NotABrick { .. }) => return taken_anew(volume, brick, path, force),
-            Err(StoreError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
-                return taken_anew(volume, brick, path, force);
-            }
-            Err(e) => bail!("{e}"),
-        };
-        let meta = store.meta();
-        ensure!(meta.volume == volume_id(volume)?, "{path} is already part of a volume, another one; name another directory");
-        ensure!(only.is_none_or(|id| id == meta.brick), "{path} has another brick than the one that was lost");
-        let brick = only.unwrap_or(brick);
-        if meta.brick != brick {
-            store.set_meta(BrickMeta { brick, ..meta })?;
-        }
-        Ok(serde_json::to_value(Taken { brick, was_there: true, on_root: super::bricks::on_root_file_system(dir), groups: true })?)
-    }
-}
-
-fn taken_anew(volume: &str, brick: BrickId, path: &str, force: bool) -> Result<Value> {
-    let made = brick_prepare(volume, brick, path, force)?;
-    Ok(serde_json::to_value(Taken { brick, was_there: false, on_root: made["on_root"].as_bool().unwrap_or(false), groups: true })?)
 }

@@ -4,13 +4,14 @@ use super::admin::{Admin, PEER_ANSWER};
 use super::authority::{self, AUTHORITIES_MAX};
 use super::cluster::{Change, Cluster, Expect};
 use super::keys::{self, Handover, Secret};
-use crate::protocol::{Ask, ask_async};
+use crate::protocol::Ask;
 use crate::records::{AUTHORITY_KEY, AuthorityRecord, ClusterView, CredentialRecord, credential_key};
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_net::hex;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// How long servers may take to get their certificates, before one is told which have not.
 const CERTIFIED: Duration = Duration::from_secs(15);
@@ -92,12 +93,12 @@ impl Admin {
 
     /// An authority with a fresh sealing key, which all servers have been given.
     async fn found_authority(&self, view: &ClusterView, before: &AuthorityRecord) -> Result<AuthorityRecord> {
-        let sealing_key = rand::random();
+        let sealing_key = brickraft_driver::random();
         let mut record = AuthorityRecord { generation: before.generation, secure: before.secure, authorities: Vec::new() };
         authority::renew(&mut record, &sealing_key)?;
         for node in self.pool(view).filter(|node| node.id != self.node) {
             let handover = self.handover(&sealing_key, &record, node.id);
-            if let Err(e) = ask_async::<Value>(&node.address, &Ask::Entrust(handover), PEER_ANSWER).await {
+            if let Err(e) = self.ask::<Value>(&node.address, &Ask::Entrust(handover), PEER_ANSWER).await {
                 bail!("{}: {e}. All servers must be up and run this release to get their certificates", node.host);
             }
         }
@@ -111,15 +112,15 @@ impl Admin {
 
     /// The servers that have no certificate of that authority after a while.
     async fn wait_for_certificates(&self, generation: u64) -> Result<Vec<String>> {
-        let started = Instant::now();
+        let started = brickraft_driver::now();
         loop {
             let view = self.cluster.read().await?;
             let has = |id: NodeId| view.identities.get(&id).is_some_and(|i| i.generation >= generation);
             let late: Vec<String> = self.pool(&view).filter(|node| !has(node.id)).map(|node| node.host.clone()).collect();
-            if late.is_empty() || started.elapsed() > CERTIFIED {
+            if late.is_empty() || brickraft_driver::since(started) > CERTIFIED {
                 return Ok(late);
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            task::sleep(Duration::from_millis(50)).await;
         }
     }
 
@@ -128,7 +129,7 @@ impl Admin {
         let view = self.cluster.read().await?;
         let (Some(record), Some(key)) = (view.authority(), self.keys.sealing_key()) else { return Ok(()) };
         let handover = self.handover(&key, record, member_id);
-        match ask_async::<Value>(address, &Ask::Entrust(handover), PEER_ANSWER).await {
+        match self.ask::<Value>(address, &Ask::Entrust(handover), PEER_ANSWER).await {
             Err(e) if record.secure => {
                 bail!("cannot give it a certificate ({e}), which a secured cluster requires; does it run this release?")
             }
@@ -176,7 +177,7 @@ impl Admin {
         ensure!(!view.credentials.contains_key(name), "credential {name} already exists; `brickraft credential revoke {name}` removes it");
         ensure!(view.credentials.len() < CREDENTIALS_MAX, "the limit of {CREDENTIALS_MAX} credentials is reached; revoke some");
         let signed = authority::credential(record, &key, name, public_key)?;
-        let made = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let made = brickraft_driver::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let credential = CredentialRecord { serial: signed.serial, read_only, generation: record.generation, made };
         let put = Change::put(credential_key(name), &credential);
         // The authority must not be dropped meanwhile.

@@ -8,7 +8,7 @@ use super::admin::{Admin, PEER_ALIVE};
 use super::cluster::{Change, Expect};
 use super::peers::quorum;
 use super::volumes::exists;
-use crate::protocol::{Ask, Whoami, ask_async, with_port};
+use crate::protocol::{Ask, Whoami, with_port};
 use crate::records::{BrickRecord, ClusterView, NodeRecord, brick_key, node_key};
 use anyhow::{Context, Result, ensure};
 use brickraft_brick::replica::BrickId;
@@ -26,7 +26,7 @@ impl Admin {
     /// Whether a server answers at its address, as itself.
     pub(super) async fn is_up(&self, view: &ClusterView, node: NodeId) -> bool {
         let Some(record) = view.nodes.get(&node) else { return false };
-        node == self.node || ask_async::<Whoami>(&record.address, &Ask::Whoami, PEER_ALIVE).await.is_ok_and(|them| them.member_id == node)
+        node == self.node || self.ask::<Whoami>(&record.address, &Ask::Whoami, PEER_ALIVE).await.is_ok_and(|them| them.member_id == node)
     }
 
     /// The servers that were where another one, `heir`, answers by now. Their peer URLs are free for it after this.
@@ -86,7 +86,7 @@ impl Admin {
         let running = self.running(&view, others.iter().copied()).await;
         let serves = others.iter().filter_map(|other| running.get(other)).any(|b| b.error.is_none() && config.holds(b.id, b.incarnation));
         let placed = if serves {
-            let anew = BrickRecord { id: rand::random::<u64>().max(1), ..moved.clone() };
+            let anew = BrickRecord { id: brickraft_driver::random::<u64>().max(1), ..moved.clone() };
             let Err(why) = self.put_in_place(brick, anew, brick.on_root).await else { return Ok(None) };
             Err(why)
         } else {
@@ -120,7 +120,13 @@ impl Admin {
         let host = with_port(new).rsplit_once(':').map(|(host, _)| host.to_owned()).context("no host given")?;
         if self.is_up(&view, lost.id).await {
             for brick in view.bricks.values().filter(|b| b.node == lost.id) {
-                let anew = BrickRecord { id: rand::random::<u64>().max(1), node: heir, host: host.clone(), reset: false, ..brick.clone() };
+                let anew = BrickRecord {
+                    id: brickraft_driver::random::<u64>().max(1),
+                    node: heir,
+                    host: host.clone(),
+                    reset: false,
+                    ..brick.clone()
+                };
                 self.put_in_place(brick, anew, brick.on_root).await.with_context(|| format!("{old} keeps {brick}"))?;
             }
             self.forget(lost.id).await?;

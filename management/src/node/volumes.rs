@@ -8,12 +8,13 @@ use crate::protocol::{Ask, BrickName, BrickStatus, ClientStatus, VolumeInfo, Vol
 use crate::records::{BrickRecord, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::{BrickId, GroupConfig};
+use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::wire::GROUPS;
 pub(super) use brickraft_volume::record::GROUPS_MAX;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// GlusterFS's bound.
 const NAME_BYTES_MAX: usize = 255;
@@ -103,7 +104,7 @@ impl Admin {
         ensure!(groups <= GROUPS_MAX, "{groups} replica groups are too many for a volume: at most {GROUPS_MAX}");
         let view = self.cluster.read().await?;
         ensure!(!view.volumes.contains_key(name), "Volume {name} already exists (brickraft volume info {name})");
-        let volume_id = format!("{:032x}", rand::random::<u128>());
+        let volume_id = format!("{:032x}", brickraft_driver::random::<u128>());
         let mut records = self.place(&view, name, bricks)?;
         // As GlusterFS has it: neighbours are copies of each other.
         records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = at / replica);
@@ -152,7 +153,7 @@ impl Admin {
                 bail!("{brick} is already part of a volume ({})", used.volume);
             }
             records.push(BrickRecord {
-                id: rand::random::<u64>().max(1),
+                id: brickraft_driver::random::<u64>().max(1),
                 volume: name.to_owned(),
                 group: 0,
                 node,
@@ -220,7 +221,7 @@ impl Admin {
 
     /// Waits until the bricks of a volume that was just started have every copy in sync; what is said of those that do not get there.
     async fn late_bricks(&self, name: &str) -> Option<String> {
-        let asked = Instant::now();
+        let asked = brickraft_driver::now();
         loop {
             let status = self.volume_status(Some(name)).await.unwrap_or_default();
             let bricks = status.first().map_or(&[][..], |v| v.bricks.as_slice());
@@ -230,14 +231,14 @@ impl Admin {
                 return None;
             }
             // One that failed is tried again, but not soon.
-            if asked.elapsed() >= START || (!late.is_empty() && late.iter().all(|b| b.error.is_some())) {
+            if brickraft_driver::since(asked) >= START || (!late.is_empty() && late.iter().all(|b| b.error.is_some())) {
                 let state = |b: &&BrickStatus| {
                     format!("{} is {}", b.name, b.error.as_deref().unwrap_or(if b.online { &b.state } else { "not up" }))
                 };
                 let states: Vec<String> = late.iter().map(state).collect();
                 return Some(format!("{} (brickraft volume status {name})", states.join("; ")));
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            task::sleep(Duration::from_millis(100)).await;
         }
     }
 

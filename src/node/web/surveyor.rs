@@ -11,12 +11,12 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// How long the bricks' thread may take. It gives other servers less than a second.
+/// How long the management thread may take. It gives other servers less than a second.
 const ANSWER: Duration = Duration::from_secs(5);
 /// The reporter alone asks, and waits for its answer.
 const ASKED_MAX: usize = 1;
 
-/// The member's end of the way to the bricks' thread.
+/// The member's end of the way to the management thread.
 pub(in crate::node) type Asking = mpsc::Sender<oneshot::Sender<Result<Survey>>>;
 /// The other end.
 pub(in crate::node) type Asked = mpsc::Receiver<oneshot::Sender<Result<Survey>>>;
@@ -27,7 +27,7 @@ pub(in crate::node) fn channel() -> (Asking, Asked) {
 
 /// Who makes surveys.
 pub(in crate::node) enum Surveyor {
-    /// The bricks' thread, as for `brickraft status`.
+    /// The management thread, as for `brickraft status`.
     Bricks(Asking),
     /// The member itself: it was started as `etcd`.
     Etcd(MemberHandle, Option<PeerTls>),
@@ -61,7 +61,7 @@ async fn ask(bricks: &Asking) -> Result<Survey> {
     tokio::time::timeout(ANSWER, answer).await.ok().and_then(Result::ok).context("this server's brick service is not responding")?
 }
 
-/// The part of the bricks' thread.
+/// The part of the management thread.
 pub(in crate::node) async fn answer(admin: Rc<Admin>, mut asked: Asked) {
     while let Some(to) = asked.recv().await {
         // Viewers are users of the store at most; they have no credential of the cluster.

@@ -1,4 +1,4 @@
-//! Plain numbers that only rise. They belong to the bricks' thread, so that counting is an addition, and are copied for whoever wants to
+//! Plain numbers that only rise. They belong to one brick's meter, so that counting is an addition, and are copied for whoever wants to
 //! see them.
 
 use super::kind::Kind;

@@ -5,6 +5,7 @@ use super::kind::Kind;
 use crate::node::bricks::Bricks;
 use crate::node::survey::{clock_s, clock_us};
 use crate::survey::{History, Load};
+use brickraft_driver::task;
 use brickraft_net::etcd::Metrics;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,10 +20,9 @@ pub struct Recorder(Rc<RefCell<History>>);
 
 impl Recorder {
     /// What mounts ask of this server's bricks. Only primaries are asked, so that nothing counts twice in a cluster.
-    pub fn of_bricks(bricks: Rc<Bricks>) -> Self {
+    pub(in crate::node) fn of_bricks(bricks: Rc<Bricks>) -> Self {
         Self::start(move || {
-            let counted = |id| Some((id, bricks.with_meter(id, |meter, _| of_mounts(&meter.counts))?));
-            bricks.status().into_iter().filter_map(|(id, _)| counted(id)).collect()
+            bricks.all().iter().filter_map(|brick| Some((brick.id, brick.with_meter(|meter| of_mounts(&meter.counts))?))).collect()
         })
     }
 
@@ -39,10 +39,10 @@ impl Recorder {
     fn start<K: Ord + 'static>(counters: impl Fn() -> BTreeMap<K, Load> + 'static) -> Self {
         let history = Rc::<RefCell<History>>::default();
         let kept = Rc::downgrade(&history);
-        tokio::task::spawn_local(async move {
+        task::spawn(async move {
             let mut before = BTreeMap::new();
             loop {
-                tokio::time::sleep(Duration::from_micros(STEP_US - clock_us() % STEP_US)).await;
+                task::sleep(Duration::from_micros(STEP_US - clock_us() % STEP_US)).await;
                 let Some(history) = kept.upgrade() else { return };
                 let (at, now) = (clock_s(), counters());
                 for (counter, load) in &now {

@@ -1,6 +1,6 @@
 //! What passed between this server and the mounts of each host. Sessions have accounts that end with them; these sums go on.
 
-use crate::node::shares::Account;
+use brickraft_server::Account;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

@@ -6,6 +6,7 @@
 use super::counts::Counts;
 use super::disks::{Disks, Room};
 use super::hosts::{Host, Hosts, Passed};
+use crate::node::admin::Admin;
 use crate::node::bricks::Bricks;
 use crate::records::{BrickRecord, ClusterView, VolumeStatus};
 use brickraft_brick::replica::{BrickId, GroupInfo};
@@ -81,29 +82,27 @@ pub(super) struct Move {
     pub(super) rebalance: Rebalance,
 }
 
-fn look(bricks: &Bricks, disks: &Disks, hosts: &mut Hosts) -> Look {
-    let view = bricks.view();
-    let mounts = bricks.guests().mounts();
-    let passed = hosts.look(&mounts, |session| bricks.shares().account(session));
+fn look(admin: &Admin, disks: &Disks, hosts: &mut Hosts) -> Look {
+    let (bricks, view, mounts) = (&admin.bricks, admin.cluster.view(), admin.clients.mounts());
+    let passed = hosts.look(&mounts, |session| bricks.env.flow_control.account(session));
     let mut look = Look { mounts, passed, ..Look::default() };
     // Every server reports every group, so that an alert can fire for a group whose own servers are all down.
     for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
         look.groups.extend(volume.group_numbers().map(|group| ((volume.name.clone(), group), volume.groups[group].len() as u64)));
     }
-    for (id, status) in bricks.status() {
-        let Some(record) = view.bricks.get(&id) else { continue };
-        let info = status.ok().and_then(|_| bricks.with_core(id, |core, _, _| core.info()));
-        let running = info.as_ref().and_then(|info| {
+    for brick in bricks.all() {
+        let (Some(record), Some(status)) = (view.bricks.get(&brick.id), brick.status()) else { continue };
+        let running = status.as_ref().ok().and_then(|status| {
             Some(Running {
-                is_primary: info.role == "primary",
-                rotten: info.rotten,
-                leases: bricks.leases().lent(id) as u64,
-                room: disks.room(id),
-                counts: bricks.with_meter(id, |meter, _| Box::new(meter.counts.clone()))?,
+                is_primary: status.info.role == "primary",
+                rotten: status.info.rotten,
+                leases: status.leases as u64,
+                room: disks.room(brick.id),
+                counts: brick.with_meter(|meter| Box::new(meter.counts.clone()))?,
             })
         });
         look.own.push(Own { name: Name::of(record), running });
-        if let Some(info) = info.filter(|info| info.role == "primary") {
+        if let Some(info) = status.ok().map(|status| status.info).filter(|info| info.role == "primary") {
             look_as_primary(&mut look, &view, record, &info);
         }
     }
@@ -134,12 +133,14 @@ pub(super) fn looks() -> MutexGuard<'static, BTreeMap<NodeId, Look>> {
 }
 
 /// Looks at a server's bricks for as long as it has any.
-pub(in crate::node) async fn follow(node: NodeId, bricks: Weak<Bricks>) {
+pub async fn follow(admin: Weak<Admin>) {
+    let Some(node) = admin.upgrade().map(|admin| admin.node) else { return };
     let (disks, mut hosts) = (Rc::<Disks>::default(), Hosts::default());
     let mut looked_at_disks: Option<(Instant, usize)> = None;
-    while let Some(here) = bricks.upgrade() {
+    while let Some(here) = admin.upgrade() {
+        here.bricks.refresh().await;
         let found = look(&here, &disks, &mut hosts);
-        let running = paths(&here);
+        let running = paths(&here.bricks);
         // A new brick's disk is looked at at once.
         if looked_at_disks.is_none_or(|(at, count)| at.elapsed() >= LOOK_AT_DISKS || count != running.len()) {
             looked_at_disks = Some((Instant::now(), running.len()));
@@ -155,6 +156,6 @@ pub(in crate::node) async fn follow(node: NodeId, bricks: Weak<Bricks>) {
 /// Where the bricks lie that run.
 fn paths(bricks: &Bricks) -> Vec<(BrickId, PathBuf)> {
     let view = bricks.view();
-    let running = bricks.status().into_iter().filter(|(_, status)| status.is_ok());
-    running.filter_map(|(id, _)| Some((id, PathBuf::from(&view.bricks.get(&id)?.path)))).collect()
+    let running = bricks.all().into_iter().filter(|brick| matches!(brick.status(), Some(Ok(_))));
+    running.filter_map(|brick| Some((brick.id, PathBuf::from(&view.bricks.get(&brick.id)?.path)))).collect()
 }

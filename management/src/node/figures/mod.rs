@@ -12,7 +12,7 @@
 //! | `look.rs` | a copy of all, once a second |
 //! | `page.rs` | `/metrics`, written from such copies |
 //!
-//! Whoever asks for the page does so on another thread than the bricks'. So the bricks count in plain numbers, and publish copies.
+//! Each brick's thread counts in its own meter. The page is written on another thread, from copies.
 
 mod counts;
 mod disks;
@@ -27,6 +27,6 @@ mod page;
 pub(super) use counts::{Asker, Counts, KINDS, Span, Times};
 pub use history::Recorder;
 pub(super) use kind::Kind;
-pub(super) use look::follow;
+pub use look::follow;
 pub(super) use meter::Meter;
 pub use page::page;

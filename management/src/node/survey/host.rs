@@ -3,14 +3,15 @@
 use super::clock_us;
 use crate::node::admin::Admin;
 use crate::node::config::ServerConfig;
-use crate::node::detail::disk_of;
 use crate::node::tls::TlsFiles;
-use crate::protocol::DiskDetail;
 use crate::records::{BrickRecord, VolumeStatus};
-use crate::survey::{Certificate, Disk, Heal, Host, HostBrick, VolumeMounts, look};
+use crate::survey::{Certificate, Disk, Heal, Host, HostBrick, VolumeMounts};
 use anyhow::Result;
 use brickraft_brick::replica::Conflict;
+use brickraft_driver::task;
 use brickraft_net::identity::ends;
+use brickraft_server::Status;
+use futures_util::future::{join_all, join3};
 use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,22 +25,25 @@ impl Admin {
         let view = self.cluster.view();
         let started = |b: &&BrickRecord| view.volumes.get(&b.volume).is_some_and(|v| v.status == VolumeStatus::Started);
         let records: Vec<&BrickRecord> = view.bricks.values().filter(|b| b.node == self.node).filter(started).collect();
-        let data = disk(self.config.data_dir.clone());
-        let disks: Vec<_> = records.iter().map(|b| disk(PathBuf::from(&b.path))).collect();
         let volumes: BTreeSet<&String> = records.iter().map(|b| &b.volume).collect();
-        let mounts = volumes.into_iter().map(|v| VolumeMounts { volume: v.clone(), clients: self.bricks.clients(v) }).collect();
+        let mounts = volumes.into_iter().map(|v| VolumeMounts { volume: v.clone(), clients: self.clients.list(v) }).collect();
+        let ahead = |record: &BrickRecord| self.bricks.get(record.id)?.ahead();
         // A brick is newer than the records only if it is newer than those that a majority has.
-        let confirmed = if self.bricks.any_ahead() { tokio::time::timeout(DISK, self.cluster.read()).await.ok() } else { None };
-        let confirmed = confirmed.and_then(Result::ok);
+        let confirm = async {
+            self.bricks.refresh().await;
+            records.iter().find_map(|record| ahead(record))?;
+            task::timeout(DISK, self.cluster.read()).await.ok()?.ok()
+        };
+        let disks = join_all(records.iter().map(|record| self.disk(PathBuf::from(&record.path))));
+        let (data, disks, confirmed) = join3(self.disk(self.config.data_dir.clone()), disks, confirm).await;
         let mut bricks = Vec::new();
         for (record, disk) in records.iter().zip(disks) {
-            let mut brick = HostBrick { disk: disk.await, ..self.host_brick(record) };
-            if confirmed.as_ref().is_some_and(|view| self.bricks.is_ahead_of(record, view)) {
+            let mut brick = HostBrick { disk, ..self.host_brick(record) };
+            if confirmed.as_ref().zip(ahead(record)).is_some_and(|(view, found)| found.is_ahead_of(record, view)) {
                 brick.conflict = Some(Conflict::AheadOfRecords);
             }
             bricks.push(brick);
         }
-        let data = data.await;
         let status = self.cluster.member().last_status();
         Ok(Host {
             member: Some(self.member_name(self.node)),
@@ -63,25 +67,28 @@ impl Admin {
     }
 
     fn host_brick(&self, record: &BrickRecord) -> HostBrick {
-        let states = self.bricks.status();
-        let state = states.into_iter().find(|(id, _)| *id == record.id).map(|(_, state)| state);
-        let info = self.bricks.with_core(record.id, |core, _, _| (core.info(), core.conflict()));
-        let (incarnation, why) = match state {
-            Some(Ok(incarnation)) => (Some(incarnation), None),
-            Some(Err(why)) => (None, Some(why)),
-            None => (None, Some("it is starting".into())),
-        };
-        let told = HostBrick { id: record.id, incarnation, why, ..HostBrick::default() };
-        match info {
-            None => told,
-            Some((info, conflict)) => HostBrick {
+        let unknown = HostBrick { id: record.id, ..HostBrick::default() };
+        match self.bricks.get(record.id).and_then(|brick| brick.status()) {
+            None => HostBrick { why: Some("it is starting".into()), ..unknown },
+            Some(Err(why)) => HostBrick { why: Some(why), ..unknown },
+            Some(Ok(Status { incarnation, info, conflict, .. })) => HostBrick {
+                incarnation: Some(incarnation),
                 serves: info.role == "primary" && conflict.is_none(),
                 conflict,
                 rotten: info.rotten,
                 heals: info.heals.into_iter().map(Heal::from).collect(),
                 damage: info.damage,
-                ..told
+                ..unknown
             },
+        }
+    }
+
+    /// The file system below a directory.
+    async fn disk(&self, path: PathBuf) -> Disk {
+        match self.disks.query(&path, DISK, |disks, path| disks.detail(path)).await {
+            Some(Ok(room)) => Disk { path, room: Some(room), why: None },
+            Some(Err(why)) => Disk { path, room: None, why: Some(why) },
+            None => Disk { path, room: None, why: Some(format!("its disk has not responded for {} ms", DISK.as_millis())) },
         }
     }
 
@@ -103,18 +110,4 @@ fn shown(to: &str, files: &TlsFiles, made_in: &Path) -> Vec<Certificate> {
         Some(Certificate { shown_to: to.to_owned(), until, made_here, file: Some(file) })
     };
     named.chain(made).filter_map(read).collect()
-}
-
-/// Begins to look at the file system below a directory.
-fn disk(path: PathBuf) -> impl Future<Output = Disk> {
-    let looked_at = path.clone();
-    let looking = tokio::task::spawn_blocking(move || look(&looked_at, DISK, disk_of));
-    async move {
-        let found: Option<Result<DiskDetail, String>> = looking.await.ok().flatten();
-        match found {
-            Some(Ok(room)) => Disk { path, room: Some(room), why: None },
-            Some(Err(why)) => Disk { path, room: None, why: Some(why) },
-            None => Disk { path, room: None, why: Some(format!("its disk has not responded for {} ms", DISK.as_millis())) },
-        }
-    }
 }

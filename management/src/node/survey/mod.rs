@@ -7,23 +7,26 @@ pub use etcd::survey_etcd;
 
 use super::access::is_secure;
 use super::admin::Admin;
-use crate::protocol::{Ask, AskError, ClientStatus, ask_async};
+use super::platform::Network;
+use crate::protocol::{Ask, AskError, ClientStatus, ask_over};
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, VolumeStatus};
 use crate::survey::{Brick, BrickState, ClockDifference, Group, Host, HostBrick, Move, Server, Survey, Volume, describe, plain};
 use anyhow::Result;
 use brickraft_brick::replica::{BrickId, GroupConfig};
+use brickraft_driver::task;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::raft::Membership;
 use brickraft_engine::types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// How long the other servers have, all at the same time, so that an answer goes out within a second whoever is away.
 const OTHERS: Duration = Duration::from_millis(800);
 
 /// Microseconds since 1970.
 pub(super) fn clock_us() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| u64::try_from(d.as_micros()).unwrap_or(u64::MAX))
+    brickraft_driver::wall().duration_since(UNIX_EPOCH).map_or(0, |d| u64::try_from(d.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// Seconds since 1970.
@@ -38,16 +41,16 @@ struct Answer {
 }
 
 /// Asks another server how it is.
-async fn ask(address: String) -> Answer {
-    let began = Instant::now();
-    let answer = timed(ask_async::<Host>(&address, &Ask::HostSurvey, OTHERS)).await;
-    let left = OTHERS.saturating_sub(began.elapsed());
+async fn ask(network: Arc<dyn Network>, address: String) -> Answer {
+    let began = brickraft_driver::now();
+    let answer = timed(ask_over::<Host>(&*network, &address, &Ask::HostSurvey, OTHERS)).await;
+    let left = OTHERS.saturating_sub(brickraft_driver::since(began));
     if answer.told.is_ok() || left < OTHERS / 4 {
         return answer;
     }
     // A wrong clock makes TLS fail. The answer without TLS is not authenticated, so only its clock is used.
-    let anonymous = move || crate::protocol::ask::<Host>(&address, &Ask::HostSurvey, left);
-    let anonymous = async { tokio::task::spawn_blocking(anonymous).await.unwrap_or_else(|e| Err(AskError::Refused(e.to_string()))) };
+    let network = network.anonymous();
+    let anonymous = ask_over::<Host>(&*network, &address, &Ask::HostSurvey, left);
     Answer { clock: timed(anonymous).await.clock, ..answer }
 }
 
@@ -75,7 +78,7 @@ impl Admin {
         let view = self.cluster.view();
         let membership = self.cluster.member().last_status().membership;
         let others: Vec<NodeRecord> = self.pool(&view).filter(|n| n.id != self.node).cloned().collect();
-        let asked: Vec<_> = others.iter().map(|n| (n.id, tokio::task::spawn_local(ask(n.address.clone())))).collect();
+        let asked: Vec<_> = others.iter().map(|n| (n.id, task::spawn(ask(self.network.clone(), n.address.clone())))).collect();
         let ours = Answer { told: Ok(self.host_survey().await?), clock: None };
         let mut answers = BTreeMap::from([(self.node, ours)]);
         for (id, answer) in asked {

@@ -4,7 +4,7 @@
 //! in that directory it would be healed onto the wrong disk, and be hidden once the right one is back. So it starts anew only
 //! where it lay before.
 
-use super::join::member_dir;
+use crate::node::join::member_dir;
 use brickraft_brick::replica::BrickId;
 use brickraft_brick::store::Place;
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,7 @@ impl Homes {
                 return Ok(());
             }
             std::fs::create_dir_all(&self.dir)?;
-            let new = self.dir.join("new");
+            let new = self.file(brick).with_extension("new");
             let mut file = File::create(&new)?;
             file.write_all(&serde_json::to_vec_pretty(&home)?)?;
             file.sync_all()?;

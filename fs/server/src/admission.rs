@@ -1,0 +1,186 @@
+//! What one connection of a mount may do. Cluster management derives it from the volume's options and updates it while the connection
+//! lives; the brick server applies it to each request.
+
+use brickraft_brick::replica::{ReplicaError, is_change};
+use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::fop::{Errno, Fop};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// By then every mount has heard that its volume became read-only.
+const READ_ONLY_GRACE: Duration = Duration::from_secs(10);
+/// The access modes of open(2) that write.
+const WRITING: u32 = 0o3;
+
+/// How much of a volume a connection may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Access {
+    /// The volume's records have not arrived yet; requests are to be retried.
+    #[default]
+    Unknown,
+    /// Nothing.
+    Denied,
+    /// It may not change anything.
+    ReadOnly,
+    /// Everything.
+    Full,
+}
+
+/// Which users are mapped to an anonymous user.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Squash {
+    /// Whom root counts as.
+    pub root: Option<User>,
+    /// Whom all other users count as.
+    pub others: Option<User>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct State {
+    access: Access,
+    squash: Squash,
+    read_only_since: Option<Instant>,
+}
+
+/// The rights of one connection, shared between management and the brick's thread.
+#[derive(Debug, Default)]
+pub struct Rights {
+    state: Mutex<State>,
+    disconnect: Notify,
+}
+
+impl Rights {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The access that holds now.
+    #[must_use]
+    pub fn access(&self) -> Access {
+        self.state().access
+    }
+
+    /// Changes the access. A connection that is shut out or let in again is closed, because only admitted ones count as sessions.
+    pub fn set_access(&self, access: Access) {
+        let mut state = self.state();
+        let before = std::mem::replace(&mut state.access, access);
+        if (before, access) == (Access::Full, Access::ReadOnly) {
+            state.read_only_since = Some(brickraft_driver::now());
+        }
+        if (before == Access::Denied) != (access == Access::Denied) {
+            self.disconnect();
+        }
+    }
+
+    /// Sets the access of a new connection, unless [`Rights::set_access`] was faster.
+    pub fn admit(&self, access: Access) {
+        let mut state = self.state();
+        if state.access == Access::Unknown {
+            state.access = access;
+        }
+    }
+
+    /// Changes which users are squashed.
+    pub fn set_squash(&self, squash: Squash) {
+        self.state().squash = squash;
+    }
+
+    /// Closes the connection.
+    pub fn disconnect(&self) {
+        self.disconnect.notify_one();
+    }
+}
+
+/// A connection's rights, for as long as it is served.
+pub struct Admission {
+    rights: Arc<Rights>,
+    is_mover: Box<dyn Fn() -> bool + Send>,
+}
+
+impl Admission {
+    /// `is_mover` tells whether the session is the volume's rebalance at this moment.
+    pub fn new(rights: Arc<Rights>, is_mover: impl Fn() -> bool + Send + 'static) -> Self {
+        Self { rights, is_mover: Box::new(is_mover) }
+    }
+
+    pub(crate) fn is_denied(&self) -> bool {
+        self.rights.access() == Access::Denied
+    }
+
+    pub(crate) fn is_mover(&self) -> bool {
+        (self.is_mover)()
+    }
+
+    /// Runs `serve` until it ends or the connection is to be closed.
+    pub(crate) async fn until_disconnected(&self, serve: impl Future<Output = std::io::Result<()>>) -> std::io::Result<()> {
+        tokio::select! {
+            biased;
+            () = self.rights.disconnect.notified() => Ok(()),
+            result = serve => result,
+        }
+    }
+
+    /// Whether some users are squashed. A kernel may cache only what is the same for all of its users.
+    pub(crate) fn squashes(&self) -> bool {
+        self.rights.state().squash != Squash::default()
+    }
+
+    /// The anonymous user that `user` counts as, if any.
+    ///
+    /// # Errors
+    /// Users are squashed, and the mount is too old to say who asks.
+    pub(crate) fn anonymous(&self, user: Option<User>) -> Result<Option<User>, ReplicaError> {
+        let squash = self.rights.state().squash;
+        match user {
+            _ if squash == Squash::default() => Ok(None),
+            Some(user) => Ok(if user.uid == 0 { squash.root } else { squash.others }),
+            None => Err(ReplicaError::Errno(Errno::EACCES)),
+        }
+    }
+
+    /// The response to an operation that may not be executed.
+    pub(crate) fn refusal(&self, fop: &Fop) -> Option<ReplicaError> {
+        match self.rights.access() {
+            Access::Full => None,
+            Access::ReadOnly => needs_write_access(fop).then_some(ReplicaError::Errno(Errno::EROFS)),
+            Access::Denied => Some(ReplicaError::Errno(Errno::EACCES)),
+            Access::Unknown => Some(ReplicaError::Busy),
+        }
+    }
+
+    /// The same for a deferred operation. Its mount has reported success, perhaps before it heard that the volume is read-only.
+    pub(crate) fn deferred_refusal(&self, fop: &Fop) -> Option<ReplicaError> {
+        let in_grace = || self.rights.state().read_only_since.is_some_and(|since| brickraft_driver::since(since) < READ_ONLY_GRACE);
+        self.refusal(fop).filter(|refusal| !(*refusal == ReplicaError::Errno(Errno::EROFS) && in_grace()))
+    }
+}
+
+/// Whether a read-only file system refuses the operation.
+fn needs_write_access(fop: &Fop) -> bool {
+    match fop {
+        Fop::Fsync { .. } => false,
+        Fop::Open { flags, .. } => flags & WRITING != 0,
+        fop => is_change(fop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickraft_vocabulary::fop::Gfid;
+
+    #[test]
+    fn deferred_writes_get_a_grace_period_only_when_the_volume_becomes_read_only() {
+        let write = Fop::Write { gfid: Gfid::ROOT, offset: 0 };
+        let refused = Some(ReplicaError::Errno(Errno::EROFS));
+        for (first, deferred) in [(Access::Full, None), (Access::ReadOnly, refused.clone())] {
+            let admission = Admission::new(Arc::default(), || false);
+            admission.rights.admit(first);
+            admission.rights.set_access(Access::ReadOnly);
+            admission.rights.admit(Access::Full);
+            assert_eq!((admission.refusal(&write), admission.refusal(&Fop::StatFs)), (refused.clone(), None));
+            assert_eq!(admission.deferred_refusal(&write), deferred);
+        }
+    }
+}

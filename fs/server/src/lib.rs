@@ -1,0 +1,44 @@
+//! The brick server: who may do what to a brick now.
+//!
+//! A [`BrickServer`] stands between the connections of one brick and its replication core. It lives on one event loop, normally on a
+//! thread of its own. It has no sockets: connections come as [`Connection`]s. Time and tasks come from `brickraft_driver`.
+//!
+//! | module | does |
+//! |---|---|
+//! | `brick` | feeds events to the replication core and routes its outputs |
+//! | `requests`, `notices`, `direct`, `peers` | serve the four kinds of connection |
+//! | `admission`, `session_keys` | enforce what a connection may do; cluster management decides it |
+//! | `sessions` | tracks the mounts, exclusive leases, and the grace period of a new primary |
+//! | `leases` | grants and recalls leases on buckets |
+//! | `flow_control` | bounds the requests and bytes in flight |
+//! | `compound`, `squash` | execute compound requests, and check the permissions of squashed users |
+//! | `node_lease` | tells the brick until when it may serve |
+//! | `replica`, `directory` | hide the type of the disk; adapt a brick in a directory |
+//!
+//! [`Rights`], [`FlowControl`] and [`NodeLease`] are shared with other threads. None of their locks is held during a disk access, so a
+//! hung disk cannot block those threads.
+
+mod admission;
+mod brick;
+mod compound;
+mod direct;
+mod directory;
+mod flow_control;
+mod leases;
+mod node_lease;
+mod notices;
+mod peers;
+mod replica;
+mod requests;
+mod session_keys;
+mod sessions;
+mod squash;
+mod transport;
+
+pub use admission::{Access, Admission, Rights, Squash};
+pub use brick::{BrickServer, Closed, Host, Status};
+pub use flow_control::{Account, FlowControl};
+pub use node_lease::NodeLease;
+pub use replica::{Completions, Core, Files, Replica};
+pub use session_keys::{KeyCheck, SessionKeys};
+pub use transport::{Connection, FileRange, HEADER_BYTES, Incoming, Message, Outgoing};

@@ -1,0 +1,127 @@
+//! A replication core behind a trait object, so that the server is compiled once for real and for simulated disks.
+
+use brickraft_brick::heal::scrub::{Job, Next, Pace};
+use brickraft_brick::replica::{Conflict, Disk, GroupConfig, GroupInfo, ReplicaCore, ReplicaEvent, ReplicaOutput};
+use brickraft_brick::store::SimStore;
+use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, TimeSpec};
+use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::wire::{DirectRead, NoAtime};
+use std::fs::File;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+/// What only a disk with real files can do.
+pub trait Files {
+    /// The descriptor of a file, for a zero-copy read.
+    fn shared_file(&mut self, _gfid: Gfid) -> Option<Arc<File>> {
+        None
+    }
+
+    /// A new descriptor of a file, for the scrubber; `None` if this disk has none.
+    fn file_to_scrub(&mut self, _gfid: Gfid) -> Option<Result<File, Errno>> {
+        None
+    }
+
+    /// Decides whether `fop`, which is executed next, updates the access time.
+    fn prepare_atime(&mut self, _fop: &Fop, _no_atime: NoAtime) {}
+}
+
+impl Files for SimStore {}
+
+/// Tells when a disk has completed operations.
+pub trait Completions {
+    /// Ready once for all that has completed since it was last ready.
+    fn poll_completed(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+}
+
+/// An open brick.
+pub struct Replica {
+    pub(crate) core: Box<dyn Core>,
+    pub(crate) completions: Box<dyn Completions>,
+}
+
+impl Replica {
+    /// `completions` belongs to the disk of `core`.
+    pub fn new<S: Disk + Files + 'static>(core: ReplicaCore<S>, completions: impl Completions + 'static) -> Self {
+        Self { core: Box::new(core), completions: Box::new(completions) }
+    }
+}
+
+/// The methods of [`ReplicaCore`] that a server uses.
+#[allow(missing_docs, reason = "documented on ReplicaCore")]
+pub trait Core {
+    fn handle(&mut self, now: Time, wall: TimeSpec, event: ReplicaEvent);
+    fn poll_output(&mut self) -> Option<ReplicaOutput>;
+    fn next_timeout(&self) -> Time;
+    fn group(&self) -> &GroupConfig;
+    fn incarnation(&self) -> u64;
+    fn peer_incarnation(&self, brick: BrickId) -> Option<u64>;
+    fn info(&self) -> GroupInfo;
+    fn conflict(&self) -> Option<Conflict>;
+    fn discard_history(&mut self) -> bool;
+    fn opens(&self) -> u64;
+    fn writers(&self, within: Duration) -> Vec<u64>;
+    fn look(&mut self, fop: &Fop) -> Option<FopResult>;
+    fn may_read(&mut self, read: &DirectRead) -> bool;
+    fn paths(&mut self, objects: &[Gfid]) -> Vec<String>;
+    fn next_to_read(&mut self, now: Time, wall: TimeSpec, pace: Pace) -> Next;
+    fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool;
+    /// The disk's files.
+    fn files(&mut self) -> &mut dyn Files;
+}
+
+impl<S: Disk + Files> Core for ReplicaCore<S> {
+    fn handle(&mut self, now: Time, wall: TimeSpec, event: ReplicaEvent) {
+        Self::handle(self, now, wall, event);
+    }
+    fn poll_output(&mut self) -> Option<ReplicaOutput> {
+        Self::poll_output(self)
+    }
+    fn next_timeout(&self) -> Time {
+        Self::next_timeout(self)
+    }
+    fn group(&self) -> &GroupConfig {
+        Self::group(self)
+    }
+    fn incarnation(&self) -> u64 {
+        Self::incarnation(self)
+    }
+    fn peer_incarnation(&self, brick: BrickId) -> Option<u64> {
+        Self::peer_incarnation(self, brick)
+    }
+    fn info(&self) -> GroupInfo {
+        Self::info(self)
+    }
+    fn conflict(&self) -> Option<Conflict> {
+        Self::conflict(self)
+    }
+    fn discard_history(&mut self) -> bool {
+        Self::discard_history(self)
+    }
+    fn opens(&self) -> u64 {
+        Self::opens(self)
+    }
+    fn writers(&self, within: Duration) -> Vec<u64> {
+        Self::writers(self, within).collect()
+    }
+    fn look(&mut self, fop: &Fop) -> Option<FopResult> {
+        Self::look(self, fop)
+    }
+    fn may_read(&mut self, read: &DirectRead) -> bool {
+        Self::may_read(self, read)
+    }
+    fn paths(&mut self, objects: &[Gfid]) -> Vec<String> {
+        Self::paths(self, objects)
+    }
+    fn next_to_read(&mut self, now: Time, wall: TimeSpec, pace: Pace) -> Next {
+        Self::next_to_read(self, now, wall, pace)
+    }
+    fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool {
+        Self::was_read(self, now, job, read)
+    }
+    fn files(&mut self) -> &mut dyn Files {
+        self.store()
+    }
+}

@@ -1,0 +1,234 @@
+//! The connections on which mounts send their requests.
+
+use crate::admission::Admission;
+use crate::brick::{BrickServer, Sink};
+use crate::compound::{CompoundExecutor, Position};
+use crate::flow_control::Window;
+use crate::leases::Permit;
+use crate::sessions::{LastServed, RECENT_WRITE};
+use crate::transport::{Connection, Incoming, Message, Outgoing, invalid};
+use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
+use brickraft_driver::{now, task};
+use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::volume::Through;
+use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, NoAtime, ServerMessage, VERSION};
+use bytes::Bytes;
+use serde::Serialize;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// A session without a connection for this long is over, and its open files are released.
+const SESSION_GRACE: Duration = Duration::from_secs(60);
+/// How often a new primary checks whether the recent writers are back.
+const WRITERS_POLL: Duration = Duration::from_millis(50);
+/// Responses that are sent with one write.
+const BATCH_MAX: usize = 64;
+
+/// The permits of requests that are with the core, by request. They are finished when the response has been sent.
+type Permits = RefCell<BTreeMap<u64, Permit>>;
+
+impl BrickServer {
+    /// Serves a mount's connection for requests until its end.
+    ///
+    /// # Errors
+    /// The connection's own, or `InvalidData` if the mount breaks the protocol.
+    pub async fn serve_requests(self: &Rc<Self>, hello: &ClientHello, admission: &Admission, connection: Connection) -> io::Result<()> {
+        if admission.is_denied() {
+            return admission.until_disconnected(deny(connection)).await;
+        }
+        let Connection { mut incoming, outgoing } = connection;
+        let session = hello.session;
+        self.admit(hello).await;
+        let (responses, queue) = mpsc::unbounded_channel();
+        let route = self.route(Sink::Remote(responses.clone()));
+        let (window, permits) = (Rc::new(self.flow_control.connect(session)), Rc::<Permits>::default());
+        let mut writer = task::spawn(write_responses(outgoing, queue, window.clone(), permits.clone()));
+        let mut reader = Reader { server: self, session, admission, conn: route.conn, window, permits, responses, executor: None };
+        let serve = async {
+            tokio::select! {
+                biased;
+                ended = &mut writer => ended.unwrap_or(Ok(())),
+                ended = reader.run(&mut *incoming) => ended,
+            }
+        };
+        let result = admission.until_disconnected(serve).await;
+        writer.abort();
+        if self.sessions.borrow_mut().disconnected(now(), session) {
+            let server = Rc::downgrade(self);
+            task::spawn(async move {
+                task::sleep(SESSION_GRACE).await;
+                if let Some(server) = server.upgrade().filter(|server| !server.sessions.borrow().is_connected(session)) {
+                    server.end_session(session);
+                }
+            });
+        }
+        result
+    }
+
+    /// Counts a connection, and waits until serving it breaks no lease of another mount.
+    async fn admit(&self, hello: &ClientHello) {
+        if let Some(buckets) = &hello.reclaims {
+            self.leases.reclaim(hello.session, buckets);
+        }
+        let was_exclusive = hello.was_alone == Some(true);
+        let served = hello.silence_ms.map(|ms| LastServed { ago: Duration::from_millis(ms.into()), was_exclusive });
+        let start = self.sessions.borrow_mut().connected(now(), hello.session, served);
+        if start > now() {
+            task::sleep_until(start).await;
+        }
+        let writers = || self.core(|core| core.writers(RECENT_WRITE)).unwrap_or_default();
+        while !was_exclusive && self.sessions.borrow_mut().awaits_writers(now(), writers) {
+            task::sleep(WRITERS_POLL).await;
+        }
+    }
+
+    fn end_session(&self, session: u64) {
+        self.open_files.forget(session);
+        self.deliver(ReplicaEvent::SessionGone(session));
+    }
+}
+
+/// Answers every request with "permission denied", which is final. A mount that is disconnected would retry for a minute.
+async fn deny(mut connection: Connection) -> io::Result<()> {
+    let denied: ServerMessage = Err(ReplicaError::Errno(Errno::EACCES));
+    while let Some(request) = connection.incoming.next().await? {
+        connection.outgoing.send(&[Message::encode(request.id, &denied, Bytes::new())]).await?;
+    }
+    Ok(())
+}
+
+async fn write_responses(
+    mut outgoing: Box<dyn Outgoing>,
+    mut queue: mpsc::UnboundedReceiver<Message>,
+    window: Rc<Window>,
+    permits: Rc<Permits>,
+) -> io::Result<()> {
+    let mut batch = Vec::new();
+    while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
+        outgoing.send(&batch).await?;
+        for response in batch.drain(..) {
+            window.responded(response.id, response.wire_bytes());
+            if let Some(permit) = permits.borrow_mut().remove(&response.id) {
+                permit.finish();
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What a request carries beside its operations.
+struct Request {
+    id: u64,
+    user: Option<User>,
+    no_atime: NoAtime,
+    payload: Bytes,
+}
+
+/// Reads and dispatches the requests of one connection.
+struct Reader<'a> {
+    server: &'a Rc<BrickServer>,
+    session: u64,
+    admission: &'a Admission,
+    conn: u64,
+    window: Rc<Window>,
+    permits: Rc<Permits>,
+    responses: mpsc::UnboundedSender<Message>,
+    executor: Option<CompoundExecutor<'a>>,
+}
+
+impl<'a> Reader<'a> {
+    async fn run(&mut self, incoming: &mut dyn Incoming) -> io::Result<()> {
+        while let Some(Message { id, head, payload }) = self.window.next(incoming).await? {
+            let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(&head).map_err(|e| invalid("request", e))?;
+            let request = Request { id, user, no_atime, payload };
+            match message {
+                ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
+                    self.operation(request, Position { op, acked, retry, epoch }, Through { fence, hold }, fop).await;
+                }
+                ClientMessage::Several { first, acked, retry, epoch, steps } => {
+                    self.compound(request, Position { op: first, acked, retry, epoch }, &steps).await;
+                }
+                ClientMessage::Session { version, features } => {
+                    tracing::debug!(version, features, "the mount's protocol");
+                    self.reply(id, Ok(Reply::Session { version: VERSION, features: FEATURES }));
+                }
+                ClientMessage::Alone => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),
+                ClientMessage::Here => self.renew_leases(id),
+                ClientMessage::Goodbye => {
+                    self.server.sessions.borrow_mut().goodbye(self.session);
+                    self.server.leases.end_session(self.session);
+                    self.server.end_session(self.session);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn respond(&self, id: u64, head: &impl Serialize, payload: Bytes) {
+        let _ = self.responses.send(Message::encode(id, head, payload));
+    }
+
+    fn reply(&self, id: u64, reply: ServerMessage) {
+        self.respond(id, &reply, Bytes::new());
+    }
+
+    fn executor(&mut self) -> &mut CompoundExecutor<'a> {
+        self.executor.get_or_insert_with(|| CompoundExecutor::new(self.server, self.session, self.admission))
+    }
+
+    fn grant_exclusive(&self) -> bool {
+        !self.admission.squashes() && self.server.sessions.borrow_mut().grant_exclusive(now(), self.session)
+    }
+
+    fn renew_leases(&self, id: u64) {
+        // Squashing may have been turned on. Only the server knows then who owns new files, so the mount may not defer them.
+        if self.admission.squashes() {
+            self.server.leases.recall_all(self.session);
+        }
+        let term = self.server.leases.renew(self.session);
+        self.reply(id, Ok(if self.grant_exclusive() { Reply::Done } else { Reply::Term(term) }));
+    }
+
+    async fn operation(&mut self, request: Request, position: Position, through: Through, fop: Fop) {
+        let Request { id, user, no_atime, payload } = request;
+        self.window.reserve(id, &fop);
+        if let Some(refusal) = self.admission.refusal(&fop) {
+            return self.reply(id, Err(refusal));
+        }
+        let permit = self.server.permit(self.admission, self.session, std::iter::once(&fop)).await;
+        self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
+        if self.admission.anonymous(user) != Ok(None) {
+            match self.executor().operation(user, position, through, fop, payload).await {
+                Ok((reply, data)) => self.respond(id, &ServerMessage::Ok(reply), data),
+                Err(e) => self.reply(id, Err(e)),
+            }
+            return permit.finish();
+        }
+        self.permits.borrow_mut().insert(id, permit);
+        let request = position.request((self.conn, id), self.session, through, fop, payload);
+        if !self.server.deliver(ReplicaEvent::Client(request)) {
+            self.reply(id, Err(ReplicaError::Busy));
+        }
+    }
+
+    async fn compound(&mut self, request: Request, position: Position, steps: &[Step]) {
+        let Request { id, user, no_atime, payload } = request;
+        let fops = steps.iter().filter_map(Step::fop);
+        fops.clone().for_each(|fop| self.window.reserve(id, fop));
+        let permit = self.server.permit(self.admission, self.session, fops.clone()).await;
+        self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
+        let (outcomes, data) = self.executor().compound(user, position, steps, payload).await;
+        // After an error some steps may still be in flight.
+        if outcomes.is_ok() {
+            permit.finish();
+        }
+        self.respond(id, &outcomes, data);
+    }
+}

@@ -1,0 +1,85 @@
+//! What the brick server needs of a network: ordered streams of messages.
+
+use brickraft_driver::LocalFuture;
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fmt::Display;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+/// What framing adds to each message, for flow control and traffic counters.
+pub const HEADER_BYTES: usize = 20;
+
+/// One request, response or notice.
+#[derive(Clone, Debug)]
+pub struct Message {
+    /// The request's number, which its response repeats.
+    pub id: u64,
+    /// The encoded message.
+    pub head: Bytes,
+    /// File content.
+    pub payload: Bytes,
+}
+
+impl Message {
+    pub(crate) fn encode(id: u64, head: &impl Serialize, payload: Bytes) -> Self {
+        Self { id, head: postcard::to_allocvec(head).expect("plain data").into(), payload }
+    }
+
+    /// `what` names the message in the error.
+    pub(crate) fn decode<T: DeserializeOwned>(&self, what: &str) -> io::Result<T> {
+        postcard::from_bytes(&self.head).map_err(|e| invalid(what, e))
+    }
+
+    pub(crate) fn wire_bytes(&self) -> usize {
+        HEADER_BYTES + self.head.len() + self.payload.len()
+    }
+}
+
+/// The error for a message that breaks the protocol.
+pub(crate) fn invalid(what: &str, why: impl Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid {what}: {why}"))
+}
+
+/// The receiving half of a connection.
+pub trait Incoming {
+    /// The next message; `None` when the peer has closed the connection.
+    fn next(&mut self) -> LocalFuture<'_, io::Result<Option<Message>>>;
+}
+
+/// A part of a file, as the payload of a response.
+#[derive(Clone, Debug)]
+pub struct FileRange {
+    /// The file.
+    pub file: Arc<File>,
+    /// Where the part begins.
+    pub offset: u64,
+    /// Its length in bytes.
+    pub len: usize,
+}
+
+/// The sending half of a connection.
+pub trait Outgoing {
+    /// Sends `messages` in order. Fails with `TimedOut` if the peer stops reading.
+    fn send<'a>(&'a mut self, messages: &'a [Message]) -> LocalFuture<'a, io::Result<()>>;
+
+    /// Whether [`Outgoing::send_file`] is worth trying for a payload of this size.
+    fn is_zero_copy(&self, _bytes: usize) -> bool {
+        false
+    }
+
+    /// Sends `message` with `payload` straight from the page cache. False, with nothing sent, if that is not possible now.
+    fn send_file<'a>(&'a mut self, _message: &'a Message, _payload: FileRange) -> LocalFuture<'a, io::Result<bool>> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
+}
+
+/// A connection whose greeting has been read. Dropping both halves closes it.
+pub struct Connection {
+    /// What the peer sends.
+    pub incoming: Box<dyn Incoming>,
+    /// The way back.
+    pub outgoing: Box<dyn Outgoing>,
+}

@@ -1,0 +1,171 @@
+//! The bricks of this server. Each has a thread and a ring of its own, so a disk that hangs holds up neither the other bricks nor the
+//! server's lease.
+//!
+//! | file | runs on | does |
+//! |---|---|---|
+//! | `mod.rs`, `threads.rs` | the management thread | start and end a thread for each brick that the records place here |
+//! | `handle.rs` | the management thread | reaches one brick, and reads what it has published |
+//! | `watchdog.rs` | the management thread | takes a brick out of its group when it hangs or has failed |
+//! | `worker.rs`, `scrub.rs` | the brick's thread | open the brick, link it to its group, and scrub it |
+
+mod handle;
+mod scrub;
+mod threads;
+mod watchdog;
+mod worker;
+
+pub(super) use handle::Brick;
+pub(super) use worker::Environment;
+
+use crate::records::{BrickRecord, ClusterView};
+use brickraft_brick::replica::BrickId;
+use brickraft_driver::task::{self, Guard};
+use brickraft_engine::types::Time;
+use futures_util::future::join_all;
+use handle::{JOBS_MAX, Shared};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use threads::Threads;
+use tokio::sync::{mpsc, watch};
+
+/// How often a brick that got no thread is tried again.
+const RETRY: Duration = Duration::from_secs(5);
+/// How long a report waits for a brick's current status, before it uses the last one.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a stop waits for the bricks to leave their groups and close.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// All bricks of this server, whether their volumes are started or not.
+pub struct Bricks {
+    pub(super) env: Environment,
+    /// Each with its watchdog.
+    all: RefCell<BTreeMap<BrickId, (Rc<Brick>, Guard)>>,
+    threads: Threads,
+    started: Instant,
+    /// The end of the server's lease.
+    lease: Cell<Time>,
+    is_stopping: Cell<bool>,
+}
+
+impl Bricks {
+    /// Runs the bricks that the records place on this server, from now on.
+    pub(super) fn start(env: Environment) -> Rc<Self> {
+        let this = Rc::new(Self {
+            env,
+            all: RefCell::default(),
+            threads: Threads::default(),
+            started: brickraft_driver::now(),
+            lease: Cell::new(Time(0)),
+            is_stopping: Cell::new(false),
+        });
+        task::spawn(this.clone().follow());
+        this
+    }
+
+    async fn follow(self: Rc<Self>) {
+        let (mut changes, mut before) = (self.env.cluster.changes(), Arc::default());
+        while !self.is_stopping.get() {
+            let view = changes.borrow_and_update().clone();
+            self.reconcile(&view, &before);
+            before = view;
+            if let Ok(Err(_)) = task::timeout(RETRY, changes.changed()).await {
+                return;
+            }
+        }
+    }
+
+    fn reconcile(self: &Rc<Self>, view: &ClusterView, before: &ClusterView) {
+        let is_here = |record: &&BrickRecord| record.node == self.env.node;
+        let mut all = self.all.borrow_mut();
+        for (id, _) in all.extract_if(.., |id, _| view.bricks.get(id).filter(is_here).is_none()) {
+            tracing::info!(brick = format_args!("{id:016x}"), "brick removed");
+            if !view.bricks.contains_key(&id) {
+                let disks = self.env.disks.disks.clone();
+                drop(task::blocking(move || disks.forget(id)));
+            }
+        }
+        for record in view.bricks.values().filter(is_here) {
+            if all.contains_key(&record.id) {
+                continue;
+            }
+            // In a group that existed before, another brick may have granted leases until now.
+            let quiet_since = if before.group(&record.volume, record.group).is_some() { brickraft_driver::now() } else { self.started };
+            match self.start_brick(record, view, quiet_since) {
+                Ok(brick) => drop(all.insert(record.id, (brick.clone(), task::spawn(watchdog::run(Rc::downgrade(self), brick)).guard()))),
+                Err(e) => tracing::error!(path = %record.path, %e, "cannot start a thread for the brick"),
+            }
+        }
+    }
+
+    fn start_brick(&self, record: &BrickRecord, view: &ClusterView, quiet_since: Instant) -> std::io::Result<Rc<Brick>> {
+        let thread = self.threads.assign(Path::new(&record.path))?;
+        let (jobs, queue) = mpsc::channel(JOBS_MAX);
+        let brick = Rc::new(Brick { id: record.id, shared: Arc::<Shared>::default(), jobs, stalled: watch::Sender::default(), thread });
+        self.share_lease(&brick, view);
+        let (env, id, shared) = (self.env.clone(), brick.id, brick.shared.clone());
+        brick.thread.spawn(move || Box::pin(worker::run(env, id, shared, quiet_since, queue)));
+        Ok(brick)
+    }
+
+    /// The server's lease with the store holds until `until`.
+    pub(super) fn extend_lease(&self, until: Time) {
+        self.lease.set(until);
+        let view = self.view();
+        self.all.borrow().values().for_each(|(brick, _)| self.share_lease(brick, &view));
+    }
+
+    fn share_lease(&self, brick: &Brick, view: &ClusterView) {
+        if let Some(config) = view.bricks.get(&brick.id).and_then(|record| view.group(&record.volume, record.group)) {
+            brick.shared.lease.extend(self.lease.get(), config.epoch);
+        }
+    }
+
+    pub(super) fn get(&self, id: BrickId) -> Option<Rc<Brick>> {
+        self.all.borrow().get(&id).map(|(brick, _)| brick.clone())
+    }
+
+    pub(super) fn all(&self) -> Vec<Rc<Brick>> {
+        self.all.borrow().values().map(|(brick, _)| brick.clone()).collect()
+    }
+
+    /// Brings the bricks' status up to date, as far as they answer at once.
+    pub(super) async fn refresh(&self) {
+        let all = self.all();
+        let responsive = all.iter().filter(|brick| brick.stalled() < REFRESH_TIMEOUT);
+        let _ = task::timeout(REFRESH_TIMEOUT, join_all(responsive.map(|brick| brick.refresh()))).await;
+    }
+
+    /// `HOST:/DIR`, for the log.
+    fn name(&self, id: BrickId) -> String {
+        self.view().bricks.get(&id).map_or_else(|| format!("{id:016x}"), ToString::to_string)
+    }
+
+    /// Takes every brick out of its group, so that mounts fail over at once, and closes it. A brick that hangs is left behind.
+    pub(super) async fn stop(&self) {
+        self.is_stopping.set(true);
+        let stop_one = async |brick: Rc<Brick>| {
+            brick.shared.is_stopping.store(true, Ordering::Relaxed);
+            let has_stopped = brick.run(async |server| server.stop().await).await.is_some();
+            let (id, ended) = (brick.id, brick.thread.ended());
+            drop((brick, self.all.borrow_mut().remove(&id)));
+            if has_stopped {
+                ended.await;
+            } else {
+                tracing::warn!(brick = %self.name(id), "stopping without this brick, whose disk does not respond");
+            }
+        };
+        if task::timeout(STOP_TIMEOUT, join_all(self.all().into_iter().map(stop_one))).await.is_err() {
+            tracing::warn!("stopping although a brick has not closed yet");
+        }
+    }
+
+    /// The records as this server knows them.
+    pub(super) fn view(&self) -> Arc<ClusterView> {
+        self.env.cluster.view()
+    }
+}

@@ -1,0 +1,80 @@
+//! Reads a brick's files again in the background, so that bit rot is found while there is another copy. The brick decides what is read
+//! and what a checksum means (`fs/brick/src/heal/scrub/patrol.rs`).
+
+use super::handle::Shared;
+use super::worker::Environment;
+use crate::node::admin::PEER_ANSWER;
+use crate::protocol::{Ask, ask_over};
+use crate::records::ClusterView;
+use brickraft_brick::heal::scrub::{Hasher, Next, Pace, Reading};
+use brickraft_brick::replica::{AdminRequest, BrickId};
+use brickraft_driver::task::sleep;
+use brickraft_server::BrickServer;
+use brickraft_vocabulary::fop::{Errno, Gfid};
+use serde_json::Value;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Finding and opening the next file costs about as much as reading this many bytes.
+const FILE_BYTES: u64 = 64 << 10;
+/// The longest pause, since the volume's options may change.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The shortest pause, so that the brick's thread has time for mounts.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+
+/// The thread that reads files for all bricks of a server. It starts with the first file.
+pub(in crate::node) type SharedHasher = Arc<OnceLock<std::io::Result<Hasher>>>;
+
+/// The schedule of the brick's volume, and its rate in bytes per second; `None` if scrubbing is off.
+fn pace(view: &ClusterView, id: BrickId) -> Option<(Pace, u64)> {
+    let scrub = view.volumes.get(&view.bricks.get(&id)?.volume)?.options().scrub()?;
+    Some((Pace { rest: scrub.rest, every: scrub.every }, scrub.rate))
+}
+
+/// Scrubs a brick for as long as it is open.
+pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, server: Rc<BrickServer>) {
+    loop {
+        let Some((pace, rate)) = pace(&env.cluster.view(), id) else {
+            sleep(PAUSE_MAX).await;
+            continue;
+        };
+        let job = match server.with_core(|core, now, wall| (core.next_to_read(now, wall, pace), now)) {
+            None => return,
+            Some((Next::File(job), _)) => job,
+            Some((Next::At(at), now)) => {
+                sleep(at.since(now).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+                continue;
+            }
+        };
+        let Some(file) = server.with_core(|core, _, _| core.files().file_to_scrub(job.gfid)).flatten() else { return };
+        let read = match (file, env.hasher.get_or_init(Hasher::start)) {
+            (_, Err(e)) => return tracing::error!(%e, "cannot start the scrubber thread; file contents will not be verified"),
+            (Err(e), _) => Err(e),
+            // Only an error of the disk counts against the file.
+            (Ok(file), Ok(hasher)) => {
+                hasher.hash(file, Reading { rate, sync: job.signs() }).await.map_err(|e| e.raw_os_error().map_or(Errno::ENOSYS, Errno))
+            }
+        };
+        if let (Ok((_, bytes)), Some(meter)) = (read, shared.meter().as_mut()) {
+            meter.counts.scrub_bytes += bytes;
+        }
+        if server.with_core(|core, now, _| core.was_read(now, &job, read)) == Some(true) {
+            report_damage(&env, id, job.gfid).await;
+        }
+        sleep(Duration::from_secs_f64(FILE_BYTES as f64 / rate as f64)).await;
+    }
+}
+
+/// Tells the primary. If that fails, the file is read and reported again later.
+async fn report_damage(env: &Environment, id: BrickId, gfid: Gfid) {
+    let view = env.cluster.view();
+    let group = view.bricks.get(&id).and_then(|b| view.group(&b.volume, b.group));
+    let Some((primary, address)) = group.and_then(|config| Some((config.primary, view.brick_address(config.primary)?))) else {
+        return;
+    };
+    let ask = Ask::BrickAdmin { brick: primary, request: AdminRequest::Mend(gfid) };
+    if let Err(e) = ask_over::<Value>(&*env.network, address, &ask, PEER_ANSWER).await {
+        tracing::warn!(%gfid, %e, "cannot report a damaged file to the primary yet");
+    }
+}

@@ -1,0 +1,92 @@
+//! What management needs of its machine. [`super::local`] implements it for a real one, and the simulator for its own.
+
+use crate::protocol::{Ask, DiskDetail, Taken};
+use crate::records::{BrickRecord, ClusterView};
+use crate::recovery::{Examined, Label};
+use anyhow::Result;
+use brickraft_brick::replica::BrickId;
+use brickraft_brick::store::BrickMeta;
+use brickraft_driver::LocalFuture;
+use brickraft_engine::types::{NodeId, Time};
+pub use brickraft_net::link::LinkEvent;
+use brickraft_server::{Message, Replica};
+use brickraft_vocabulary::wire::BrickHello;
+use bytes::Bytes;
+use std::io;
+use std::path::Path;
+
+/// The directories of bricks. Every method may block for as long as a disk hangs, so none is called on the management thread.
+/// Error texts are for the operator.
+pub trait Disks: Send + Sync {
+    /// Makes `path` the empty brick `meta`. `force` allows the root file system; the result tells whether the brick is on it.
+    ///
+    /// # Errors
+    /// The directory is not suitable.
+    fn create(&self, path: &Path, meta: BrickMeta, force: bool) -> Result<bool>;
+
+    /// Makes `path` the brick `meta`, and keeps what a brick of the same volume has left there. With `only`, that brick must be there.
+    ///
+    /// # Errors
+    /// The directory is in use, is not suitable, or holds something else.
+    fn take(&self, path: &Path, meta: BrickMeta, only: Option<BrickId>, force: bool) -> Result<Taken>;
+
+    /// Removes the identity of the brick `meta` from `path`, once the brick has closed. Its files stay.
+    ///
+    /// # Errors
+    /// Another brick is there, or it is still open.
+    fn release(&self, path: &Path, meta: BrickMeta) -> Result<()>;
+
+    /// Reads the brick at `path` without locking or changing it.
+    ///
+    /// # Errors
+    /// There is none, or it cannot be read.
+    fn examine(&self, path: &Path) -> Result<Examined>;
+
+    /// Opens the brick `meta` on the calling thread's event loop. One whose directory was emptied is created again.
+    ///
+    /// # Errors
+    /// Its disk is missing or damaged, or another brick is there.
+    fn open(&self, path: &Path, meta: BrickMeta, now: Time) -> Result<Replica, String>;
+
+    /// Stores the volume's records in a brick.
+    ///
+    /// # Errors
+    /// The disk's.
+    fn write_label(&self, path: &Path, label: &Label) -> Result<()>;
+
+    /// Stores in a brick which part of the volume it holds, for `brick export`.
+    fn write_share(&self, _brick: &BrickRecord, _view: &ClusterView) {}
+
+    /// The brick has been removed from the records.
+    fn forget(&self, _brick: BrickId) {}
+
+    /// Returns when the disk below the brick at `path` has answered, even with an error.
+    fn probe(&self, path: &Path);
+
+    /// The file system below `path`.
+    ///
+    /// # Errors
+    /// The directory is missing.
+    fn detail(&self, path: &Path) -> Result<DiskDetail, String>;
+}
+
+/// A one-way connection to another brick, which reconnects by itself until it is dropped.
+pub trait PeerLink {
+    /// Queues a message. It is lost if the link is down or its queue is full.
+    fn send(&self, message: Message);
+}
+
+/// The way to other servers, by their addresses (`host:port`).
+pub trait Network: Send + Sync {
+    /// Sends a management request, and returns the JSON of `Result<Value, String>` that the server answers.
+    fn ask<'a>(&'a self, address: &'a str, ask: &'a Ask) -> LocalFuture<'a, io::Result<Bytes>>;
+
+    /// Starts a link to a brick of the server `node`, on the calling thread's event loop. `on_event` is called from a task of its own.
+    fn link(&self, address: &str, node: NodeId, hello: BrickHello, on_event: Box<dyn Fn(LinkEvent)>) -> Box<dyn PeerLink>;
+
+    /// The same network without this server's certificate.
+    fn anonymous(&self) -> Box<dyn Network>;
+
+    /// The network for a volume client that acts as this server.
+    fn for_volumes(&self) -> Box<dyn brickraft_volume::network::Network>;
+}

@@ -1,0 +1,71 @@
+//! The brick server's connections on sockets.
+
+use super::splice::Pages;
+use brickraft_driver::{LocalFuture, task};
+use brickraft_fs::server::{Connection, FileRange, Incoming, Message, Outgoing};
+use brickraft_net::frame::{Frame, FrameReader, HEADER_BYTES, encode};
+use brickraft_net::places::Place;
+use brickraft_net::server::{Accepted, PATIENCE, send};
+use brickraft_net::stream::{ReadHalf, WriteHalf};
+use bytes::Bytes;
+use std::io;
+use tokio::sync::Semaphore;
+
+const _: () = assert!(HEADER_BYTES == brickraft_fs::server::HEADER_BYTES);
+
+/// Below this size a copy costs less than a pipe and a change of threads.
+const SPLICE_BYTES_MIN: usize = 256 << 10;
+/// Reads that are spliced at once: each takes a thread and a pipe. Further ones are copied.
+const SPLICES_MAX: usize = 64;
+static SPLICES: Semaphore = Semaphore::const_new(SPLICES_MAX);
+
+/// `place` counts the connection against the limit of open files for as long as it lives.
+pub(super) fn connection(accepted: Accepted, place: Place) -> Connection {
+    let (incoming, outgoing) = (Reader { frames: accepted.frames, _place: place }, Writer { socket: accepted.write, parts: Vec::new() });
+    Connection { incoming: Box::new(incoming), outgoing: Box::new(outgoing) }
+}
+
+struct Reader {
+    frames: FrameReader<ReadHalf>,
+    _place: Place,
+}
+
+impl Incoming for Reader {
+    fn next(&mut self) -> LocalFuture<'_, io::Result<Option<Message>>> {
+        Box::pin(async { Ok(self.frames.next().await?.map(|Frame { id, head, payload }| Message { id, head, payload })) })
+    }
+}
+
+struct Writer {
+    socket: WriteHalf,
+    /// Kept between two sends for its capacity.
+    parts: Vec<Bytes>,
+}
+
+impl Outgoing for Writer {
+    fn send<'a>(&'a mut self, messages: &'a [Message]) -> LocalFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            self.parts.extend(messages.iter().flat_map(|m| [encode(m.id, &m.head, m.payload.len()), m.payload.clone()]));
+            let sent = send(&mut self.socket, &mut self.parts, PATIENCE).await;
+            self.parts.clear();
+            sent
+        })
+    }
+
+    fn is_zero_copy(&self, bytes: usize) -> bool {
+        bytes >= SPLICE_BYTES_MIN && matches!(self.socket, WriteHalf::Tcp(_))
+    }
+
+    fn send_file<'a>(&'a mut self, message: &'a Message, payload: FileRange) -> LocalFuture<'a, io::Result<bool>> {
+        Box::pin(async move {
+            let (WriteHalf::Tcp(_), Ok(_permit)) = (&self.socket, SPLICES.try_acquire()) else { return Ok(false) };
+            let FileRange { file, offset, len } = payload;
+            // io_uring would hand a splice to a thread too.
+            let pages = task::blocking(move || Pages::of(&file, offset, len)).await.unwrap_or_else(|e| Err(io::Error::other(e)));
+            let Ok(pages) = pages.inspect_err(|e| tracing::debug!(%e, "a read cannot be spliced")) else { return Ok(false) };
+            send(&mut self.socket, &mut [encode(message.id, &message.head, len)], PATIENCE).await?;
+            let WriteHalf::Tcp(socket) = &self.socket else { unreachable!("checked above") };
+            pages.send(socket.as_ref(), PATIENCE).await.map(|()| true)
+        })
+    }
+}
