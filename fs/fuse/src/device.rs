@@ -1,18 +1,16 @@
-//! Requests of a volume that come by /dev/fuse. They go to the same dispatcher as those of the rings (`serve`); fuser only does the
-//! handshake, because it lacks requests and flags that volumes need (TMPFILE, flock, the extended SETXATTR).
+//! Requests that come by /dev/fuse. They go to the same dispatcher as those of the rings (`serve`). fuser does the handshake but does not
+//! read requests, because it lacks some requests and flags (TMPFILE, flock, the extended SETXATTR).
 
 use super::convert::errno;
-use super::edge::Edge;
-use super::handler::VolumeFs;
-use super::serve::Call;
-use super::wire::{Head, Numbers, Out, opcode};
+use super::handshake::Handshake;
+use super::serve::{Call, Dispatcher};
+use super::wire::{Head, Numbers, Out};
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
 use fuser::{INodeNo, Session};
 use rustix::io::Errno as Os;
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread::{Builder, JoinHandle};
 
 /// `fuse_in_header` and `fuse_out_header`.
@@ -23,19 +21,19 @@ const BUFFER_BYTES: usize = PAYLOAD_BYTES_MAX + 4096;
 /// `FUSE_NOTIFY_INVAL_INODE`.
 const INVALIDATE_INODE: i32 = 2;
 
-/// Serves the connection of `session` with so many threads. The returned one ends after the unmount, when the volume has been closed.
+/// Serves the connection of `session` with so many threads. The returned one ends after the unmount, when all of them have ended.
 pub(super) fn serve(
-    session: Session<VolumeFs>,
+    session: Session<Handshake>,
     device: Arc<OwnedFd>,
-    edge: Arc<Edge>,
+    dispatcher: Arc<Dispatcher>,
     threads: usize,
 ) -> io::Result<JoinHandle<io::Result<()>>> {
     Builder::new().name("fuse".into()).spawn(move || {
         let ended = std::thread::scope(|scope| {
-            let start = |n| Builder::new().name(format!("fuse-{n}")).spawn_scoped(scope, || work(&device, &edge));
+            let start = |n| Builder::new().name(format!("fuse-{n}")).spawn_scoped(scope, || work(&device, &dispatcher));
             let failed = |e: &io::Error| tracing::warn!(%e, "cannot start a thread to serve the kernel");
             let others: Vec<_> = (1..threads).filter_map(|n| start(n).inspect_err(failed).ok()).collect();
-            let own = work(&device, &edge);
+            let own = work(&device, &dispatcher);
             others
                 .into_iter()
                 .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
@@ -46,17 +44,21 @@ pub(super) fn serve(
     })
 }
 
-fn work(device: &Arc<OwnedFd>, edge: &Edge) -> io::Result<()> {
+/// Waits for the thread that [`serve`] returned.
+pub(super) fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
+    thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that served the mount panicked")))
+}
+
+fn work(device: &Arc<OwnedFd>, dispatcher: &Dispatcher) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match rustix::io::read(device, &mut buffer[..]) {
-            Ok(len) if len >= IN_BYTES => dispatch(device, edge, &mut buffer, len),
+            Ok(len) if len >= IN_BYTES => dispatch(device, dispatcher, &mut buffer, len),
             Ok(len) => return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a FUSE request of {len} bytes"))),
             // ENOENT: the request was withdrawn.
             Err(Os::INTR | Os::AGAIN | Os::NOENT) => {}
             Err(Os::NODEV | Os::CONNABORTED) => {
-                // This also ends the calls of other threads that still wait for a server.
-                edge.volume.close();
+                dispatcher.fs.disconnected();
                 return Ok(());
             }
             Err(e) => return Err(e.into()),
@@ -64,42 +66,21 @@ fn work(device: &Arc<OwnedFd>, edge: &Edge) -> io::Result<()> {
     }
 }
 
-fn dispatch(device: &Arc<OwnedFd>, edge: &Edge, buffer: &mut [u8], len: usize) {
+fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Dispatcher, buffer: &mut [u8], len: usize) {
     let (header, rest) = buffer.split_first_chunk_mut::<IN_BYTES>().expect("the buffer is larger");
-    let (head, unique) = (Head::new(header), Numbers(header).u64(8));
-    let op_bytes = op_bytes(head.opcode, edge.extended_setxattr.load(Ordering::Relaxed)).min(len - IN_BYTES);
+    let op_bytes = dispatcher.op_bytes(Head::new(header).opcode).min(len - IN_BYTES);
     let ((op, payload), len) = (rest.split_at_mut(op_bytes), len - IN_BYTES - op_bytes);
-    let (call, reply) = (Call::new(header, op), || Reply(Some((Arc::clone(device), unique))));
-    match head.opcode {
-        opcode::FORGET => edge.nodes.forget(INodeNo(head.node), Numbers(op).u64(0)),
-        opcode::BATCH_FORGET => {
-            payload[..len].chunks_exact(16).for_each(|one| edge.nodes.forget(INodeNo(Numbers(one).u64(0)), Numbers(one).u64(8)));
-        }
-        opcode::STATFS if edge.farewell.is_own(head.pid) => {
-            let reply = reply();
-            edge.farewell.keep(head.pid, move || reply.send(Err(Errno::EIO)));
-        }
-        _ if edge.needs_a_thread(call) => {
-            let reply = reply();
-            edge.answer_later(call, move |answer| reply.send(answer));
-        }
-        _ => reply().send(edge.answer(call, payload, len).map(|bytes| &payload[..bytes])),
+    let call = Call::new(header, op);
+    if dispatcher.forget(call, &payload[..len]) {
+        return;
     }
-}
-
-/// The size of the structure that stands between a request's header and its names or data.
-const fn op_bytes(opcode: u32, extended_setxattr: bool) -> usize {
-    use opcode::*;
-    match opcode {
-        SETXATTR if extended_setxattr => 16,
-        FORGET | BATCH_FORGET | MKDIR | RENAME | LINK | OPEN | OPENDIR | SETXATTR | GETXATTR | LISTXATTR | ACCESS => 8,
-        GETATTR | MKNOD | RENAME2 | FSYNC | FSYNCDIR | CREATE | TMPFILE => 16,
-        RELEASE | RELEASEDIR | FLUSH | LSEEK => 24,
-        IOCTL | FALLOCATE => 32,
-        READ | WRITE | READDIR | READDIRPLUS => 40,
-        GETLK | SETLK | SETLKW => 48,
-        SETATTR => 88,
-        _ => 0,
+    let reply = Reply(Some((Arc::clone(device), Numbers(header).u64(8))));
+    if dispatcher.is_farewell(call) {
+        dispatcher.farewell.keep(call.asker.pid, move || reply.send(Err(Errno::EIO)));
+    } else if dispatcher.needs_a_thread(call) {
+        dispatcher.answer_later(call, move |answer| reply.send(answer));
+    } else {
+        reply.send(dispatcher.answer(call, payload, len).map(|bytes| &payload[..bytes]));
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! A thin layer: it knows inode numbers, open directories and time-outs of the kernel's caches, and
 //! nothing of bricks. Nothing outside this module knows FUSE.
+//!
+//! Requests come by the device (`device`) or over io_uring (`ring`). One dispatcher (`serve`) decodes them and calls the trait in
+//! `filesystem`, which volumes (`operations`) and unions (`union::operations`) implement.
 
 mod attach;
 mod convert;
@@ -10,10 +13,12 @@ mod dirs;
 mod edge;
 mod export;
 mod farewell;
-mod handler;
+mod filesystem;
 mod handles;
+mod handshake;
 mod locks;
 mod nodes;
+mod operations;
 mod retries;
 mod ring;
 mod seek;
@@ -23,13 +28,13 @@ mod union;
 mod wire;
 
 use attach::What;
-use brickraft_vocabulary::fop::PAYLOAD_BYTES_MAX;
 use brickraft_vocabulary::volume::Volume;
 use edge::Edge;
 use farewell::Farewell;
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use locks::waiters_max;
 use ring::{Plan, Ring, possible_cpus};
+use serve::Dispatcher;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -38,10 +43,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 pub use attach::{MountFlags, Mounted, SetFlag, detach, mounts, set_flags, set_point_flags};
-pub use handler::VolumeFs;
 pub use handles::FENCE_IOCTL;
+pub use handshake::Handshake;
 pub use ring::Transport;
 pub use union::{Caching, Invalidator, UnionMount, UnionMountOptions, identity, processes};
+
+/// The former name of [`Handshake`].
+#[deprecated(note = "use `Handshake`")]
+pub type VolumeFs = Handshake;
 
 /// How a volume is mounted.
 #[derive(Clone, Debug)]
@@ -105,17 +114,18 @@ impl Mount {
         let mut config = Config::default();
         config.acl = SessionACL::All;
         let (farewell, kept_max) = (Farewell::default(), waiters_max(by_ring));
-        let edge = Arc::new(Edge::new(Arc::clone(&volume), options.clone(), farewell.clone(), kept_max));
+        let edge = Arc::new(Edge::new(Arc::clone(&volume), options.clone(), kept_max));
+        let dispatcher = Dispatcher::new(edge.clone(), farewell.clone());
         let what = What { kind: Self::TYPE, source: &options.source, flags: options.flags, labels: &options.labels };
         let detached = |_: &io::Error| drop(attach::detach(dir));
         let (mut session, by_ring) = match attach::attach(dir, what) {
             Ok(device) => {
-                let fs = VolumeFs::new(Arc::clone(&edge), by_ring);
+                let fs = Handshake::new(&dispatcher, by_ring);
                 (Session::from_fd(fs, device, SessionACL::All, config).inspect_err(detached)?, by_ring)
             }
             // fusermount may do it for an ordinary user.
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
-                let fs = VolumeFs::new(Arc::clone(&edge), false);
+                let fs = Handshake::new(&dispatcher, false);
                 config.mount_options = by_fusermount(options);
                 let session = Session::new(fs, dir, &config);
                 (session.map_err(|other| io::Error::new(e.kind(), format!("{e}, and fusermount says: {other}")))?, false)
@@ -127,9 +137,9 @@ impl Mount {
         let unmounter = session.unmount_callable();
         // Beside rings the device has only FORGETs to tell.
         let threads = if by_ring { 1 } else { options.threads };
-        let session = device::serve(session, Arc::clone(&raw), Arc::clone(&edge), threads).inspect_err(detached)?;
-        let plan = Plan { payload_bytes: PAYLOAD_BYTES_MAX, threads: options.threads.max(2 * possible_cpus()), gathers: true, kept_max };
-        let ring = by_ring.then(|| Ring::start(&raw, plan, &edge)).transpose().inspect_err(detached)?;
+        let session = device::serve(session, Arc::clone(&raw), Arc::clone(&dispatcher), threads).inspect_err(detached)?;
+        let plan = Plan { threads: options.threads.max(2 * possible_cpus()), gathers: true, kept_max };
+        let ring = by_ring.then(|| Ring::start(&raw, plan, &dispatcher)).transpose().inspect_err(detached)?;
         let device = attach::device_of(dir)?;
         attach::read_ahead(device);
         if options.farewell {
@@ -154,7 +164,7 @@ impl Mount {
     /// # Errors
     /// What ended the session other than an unmount.
     pub fn wait(self) -> io::Result<()> {
-        let ended = self.session.join().unwrap_or_else(|_| Err(io::Error::other("the thread that served the mount panicked")));
+        let ended = device::join(self.session);
         if let Some(ring) = self.ring {
             ring.join();
         }

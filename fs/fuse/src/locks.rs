@@ -5,6 +5,7 @@
 //! locks on the same file do ([`Locks::after_closes`]). The kernel does not say which fcntl locks belong to open file descriptions: they are
 //! those whose owner no FLUSH has named.
 
+use super::filesystem::FileLock;
 use super::ring::possible_cpus;
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
@@ -47,15 +48,6 @@ pub(super) struct Wanted {
     pub(super) thread: u32,
     /// Whether it asks by flock(2).
     pub(super) flock: bool,
-}
-
-/// What bars a lock: `struct flock`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Barring {
-    pub(super) start: u64,
-    pub(super) end: u64,
-    pub(super) kind: i32,
-    pub(super) pid: u32,
 }
 
 impl Wanted {
@@ -152,12 +144,12 @@ impl Locks {
     }
 
     /// F_GETLK.
-    pub(super) fn test(&self, wanted: &Wanted) -> Result<Option<Barring>, Errno> {
+    pub(super) fn test(&self, wanted: &Wanted) -> Result<Option<FileLock>, Errno> {
         let lock = wanted.lock()?;
         let test = || self.volume.lock(wanted.gfid, Lock { flock: false, ..lock }, LockHow::Test);
         Ok(match self.after_closes(wanted, test, |found| matches!(found, Ok(Locked::BarredBy(Some(_)))))? {
             Locked::BarredBy(Some(l)) => {
-                Some(Barring { start: l.start, end: l.end, kind: if l.exclusive { F_WRLCK } else { F_RDLCK }, pid: l.pid })
+                Some(FileLock { start: l.start, end: l.end, kind: if l.exclusive { F_WRLCK } else { F_RDLCK }, pid: l.pid })
             }
             _ => None,
         })

@@ -1,8 +1,8 @@
 //! FUSE over io_uring: the threads that serve a connection's rings.
 //!
-//! Requests come by the device, read by fuser, or by io_uring (`engine/src/io/uring/fuse.rs`, `fs/fuse/src/ring.rs`; Linux
-//! 6.14), where one system call answers a request and fetches the next, instead of two. fuser has no such transport, and
-//! goes on with INIT and FORGET, which never come by rings. Payloads lie where the kernel copies from and to, so reads go
+//! Requests come by the device (`device.rs`) or by io_uring (`engine/src/io/uring/fuse.rs`; Linux 6.14), where one system
+//! call answers a request and fetches the next, instead of two. INIT and FORGET never come by rings, so the device is still
+//! read. Payloads lie where the kernel copies from and to, so reads go
 //! from the file into the answer. Once both sides said yes in INIT, the kernel waits for the rings; so whether one can be
 //! made is tried before the mount.
 //!
@@ -30,11 +30,13 @@
 //! Volumes are served in the same way. What a mount knows, or may put off, is answered by the one thread; what the servers have to be asked for,
 //! by helpers ([`ELSEWHERE`]). Who waits for a lock keeps an entry, so a queue has many of them.
 
-use super::farewell::{ASKERS, Farewell};
-use super::wire::{Head, opcode};
+use super::convert::errno;
+use super::farewell::ASKERS;
+use super::serve::{Call, Dispatcher};
+use super::wire::Out;
 use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing, never_preempt};
 use brickraft_vocabulary::caller::{self, ELSEWHERE};
-use brickraft_vocabulary::fop::Errno;
+use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -113,41 +115,6 @@ pub(super) fn possible_cpus() -> usize {
     list.trim().split(',').map(count).sum::<Option<usize>>().unwrap_or(1).max(1)
 }
 
-/// What answers requests.
-pub(super) trait Service: Send + Sync + 'static {
-    /// The error number, 0 for none, and the bytes of the answer, which lie at the payload's start. With an error the payload is as it was, as far as
-    /// the request is in it.
-    fn serve(&self, request: FuseRequest<'_>) -> (i32, usize);
-
-    /// Keeps a request whose answer has to wait for something else; it is given back, answered, by `returns`.
-    fn keep(&self, entry: FuseEntry, returns: &Arc<FuseReturns>) -> Option<FuseEntry>;
-
-    /// Answers a request that may take long, now or later.
-    fn finish(&self, entry: FuseEntry, returns: &Arc<FuseReturns>)
-    where
-        Self: Sized,
-    {
-        returns.give(answered(self, entry));
-    }
-
-    /// How long a request may take, by its head and its operation's own part.
-    fn length(&self, header: &[u8; 40], op: &[u8; 128]) -> Length;
-}
-
-/// Keeps a mount's own question, which is answered at its end.
-pub(super) fn keep_until_the_end(farewell: &Farewell, mut entry: FuseEntry, returns: &Arc<FuseReturns>) -> Option<FuseEntry> {
-    let head = Head::new(entry.header());
-    if head.opcode != opcode::STATFS || !farewell.is_own(head.pid) {
-        return Some(entry);
-    }
-    let returns = Arc::clone(returns);
-    farewell.keep(head.pid, move || {
-        entry.answer(|_| Some((Errno::EIO.0, 0)));
-        returns.give(entry);
-    });
-    None
-}
-
 /// How long a request may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Length {
@@ -162,8 +129,6 @@ pub(super) enum Length {
 /// How a connection is served.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
-    /// What a request has room for: as negotiated, and whole pages.
-    pub(super) payload_bytes: usize,
     /// About as many requests are worked on at once.
     pub(super) threads: usize,
     /// A thread for each queue, which takes all of its requests, does the short ones, and lets others go on first when it is woken
@@ -184,7 +149,7 @@ impl Ring {
     ///
     /// # Errors
     /// When threads or rings cannot be made. The mount must go then: the kernel waits for the missing ones.
-    pub(super) fn start<S: Service>(device: &Arc<OwnedFd>, plan: Plan, service: &Arc<S>) -> io::Result<Self> {
+    pub(super) fn start(device: &Arc<OwnedFd>, plan: Plan, dispatcher: &Arc<Dispatcher>) -> io::Result<Self> {
         let queues = possible_cpus();
         let each = plan.threads.div_ceil(queues).max(1);
         // A ring whose only entry is kept serves nobody meanwhile.
@@ -194,8 +159,8 @@ impl Ring {
         let (tell, told) = std::sync::mpsc::channel();
         for n in 0..queues * rings {
             let queue = n % queues;
-            let helpers = plan.gathers.then(|| Helpers::start(each, queue, service, &mut threads)).transpose()?;
-            let (device, service, tell) = (Arc::clone(device), Arc::clone(service), tell.clone());
+            let helpers = plan.gathers.then(|| Helpers::start(each, queue, dispatcher, &mut threads)).transpose()?;
+            let (device, dispatcher, tell) = (Arc::clone(device), Arc::clone(dispatcher), tell.clone());
             let run = move || {
                 brickraft_vocabulary::roam::bind(queue);
                 let mut entries = 1;
@@ -205,13 +170,13 @@ impl Ring {
                     let _ = never_preempt();
                 }
                 let queue = u16::try_from(queue).expect("the kernel counts queues in 16 bits");
-                let ring = match FuseRing::new(&device, queue, entries, plan.payload_bytes) {
+                let ring = match FuseRing::new(&device, queue, entries, PAYLOAD_BYTES_MAX) {
                     Ok(ring) => ring,
                     Err(e) => return drop(tell.send(Err(e))),
                 };
                 let _ = tell.send(Ok(()));
                 drop(tell);
-                if let Err(e) = serve(ring, &*service, helpers.as_ref()) {
+                if let Err(e) = serve(ring, &dispatcher, helpers.as_ref()) {
                     tracing::warn!(%e, "the kernel takes no entry of a FUSE ring; requests come by the device");
                 }
             };
@@ -231,23 +196,75 @@ impl Ring {
     }
 }
 
-fn answered<S: Service>(service: &S, mut entry: FuseEntry) -> FuseEntry {
-    entry.answer(|request| Some(service.serve(request)));
-    entry
+/// Serves a request in place. Returns the error number (0: none) and the length of the reply, or `None` if a thread that may block has to retry.
+fn attempt(dispatcher: &Dispatcher, FuseRequest { header, op, payload, len }: FuseRequest<'_>) -> Option<(i32, usize)> {
+    match dispatcher.answer(Call::new(header, op), payload, len) {
+        Ok(bytes) => Some((0, bytes)),
+        Err(ELSEWHERE) if !caller::may_wait() => None,
+        Err(e) => Some((errno(e).code(), 0)),
+    }
+}
+
+/// Serves a request in a thread that may block. Returns it with its reply, or `None` if it goes back later through `returns`.
+fn finish(dispatcher: &Dispatcher, mut entry: FuseEntry, returns: &Arc<FuseReturns>) -> Option<FuseEntry> {
+    if dispatcher.needs_a_thread(Call::new(entry.header(), entry.op())) {
+        let (header, op) = (*entry.header(), *entry.op());
+        let mut kept = Kept(Some((entry, Arc::clone(returns))));
+        dispatcher.answer_later(Call::new(&header, &op), move |answer| kept.give(answer));
+        return None;
+    }
+    entry.answer(|request| attempt(dispatcher, request));
+    Some(entry)
+}
+
+/// Hands the mount's own STATFS to its farewell, and returns any other request.
+fn unless_farewell(dispatcher: &Dispatcher, mut entry: FuseEntry, returns: &Arc<FuseReturns>) -> Option<FuseEntry> {
+    let call = Call::new(entry.header(), entry.op());
+    if !dispatcher.is_farewell(call) {
+        return Some(entry);
+    }
+    let (pid, returns) = (call.asker.pid, Arc::clone(returns));
+    dispatcher.farewell.keep(pid, move || {
+        entry.answer(|_| Some((Errno::EIO.0, 0)));
+        returns.give(entry);
+    });
+    None
+}
+
+/// A request that is answered later. If it is dropped, the kernel gets an error.
+struct Kept(Option<Job>);
+
+impl Kept {
+    fn give(&mut self, answer: Result<&[u8], Errno>) {
+        if let Some((mut entry, returns)) = self.0.take() {
+            entry.answer(|request| {
+                Some(answer.map_or_else(|e| (errno(e).code(), 0), |body| (0, Out::new(request.payload).bytes(body).len())))
+            });
+            returns.give(entry);
+        }
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        self.give(Err(Errno::EIO));
+    }
 }
 
 /// Answers a ring's requests, by itself or with helpers.
-fn serve<S: Service>(ring: FuseRing, service: &S, helpers: Option<&Helpers>) -> io::Result<()> {
+fn serve(ring: FuseRing, dispatcher: &Dispatcher, helpers: Option<&Helpers>) -> io::Result<()> {
     let returns = ring.returns();
-    let Some(helpers) = helpers else { return ring.serve(|entry, _| service.keep(entry, &returns).map(|entry| answered(service, entry))) };
+    let Some(helpers) = helpers else {
+        return ring.serve(|entry, _| finish(dispatcher, unless_farewell(dispatcher, entry, &returns)?, &returns));
+    };
     // It has all of a processor's requests to do.
     caller::hurry();
     // The last request took so long that others have come meanwhile, and wait for their turn: each of them may take as long.
     let mut waited = false;
     let mut careful_until = None;
     ring.serve(|entry, more| {
-        let mut entry = service.keep(entry, &returns)?;
-        let here = |request: FuseRequest<'_>| Some(service.serve(request)).filter(|(error, _)| *error != ELSEWHERE.0);
+        let mut entry = unless_farewell(dispatcher, entry, &returns)?;
+        let here = |request: FuseRequest<'_>| attempt(dispatcher, request);
         if !entry.is_awaited() {
             if entry.answer(here) {
                 return Some(entry);
@@ -256,7 +273,7 @@ fn serve<S: Service>(ring: FuseRing, service: &S, helpers: Option<&Helpers>) -> 
             return None;
         }
         let started = Instant::now();
-        let length = service.length(entry.header(), entry.op());
+        let length = dispatcher.fs.length(Call::new(entry.header(), entry.op()));
         let short = match length {
             Length::Look => true,
             Length::Change => careful_until.is_none_or(|until| started >= until),
@@ -292,14 +309,16 @@ struct Jobs {
 struct Helpers(Arc<(Mutex<Jobs>, Condvar)>);
 
 impl Helpers {
-    fn start<S: Service>(count: usize, queue: usize, service: &Arc<S>, threads: &mut Vec<JoinHandle<()>>) -> io::Result<Self> {
+    fn start(count: usize, queue: usize, dispatcher: &Arc<Dispatcher>, threads: &mut Vec<JoinHandle<()>>) -> io::Result<Self> {
         let helpers = Self(Arc::default());
         for _ in 0..count {
-            let (shared, service) = (Arc::clone(&helpers.0), Arc::clone(service));
+            let (shared, dispatcher) = (Arc::clone(&helpers.0), Arc::clone(dispatcher));
             let run = move || {
                 brickraft_vocabulary::roam::bind(queue);
                 while let Some((entry, returns)) = Self::next(&shared) {
-                    service.finish(entry, &returns);
+                    if let Some(entry) = finish(&dispatcher, entry, &returns) {
+                        returns.give(entry);
+                    }
                 }
             };
             threads.push(Builder::new().name(format!("fuse-help-{queue}")).spawn(run)?);

@@ -1,6 +1,7 @@
 //! The set-group-id bit, where the kernel leaves its fate to the file system.
 
-use super::edge::{Asker, Edge};
+use super::edge::Edge;
+use super::filesystem::Asker;
 use brickraft_vocabulary::caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, SetAttr};
 use fuser::INodeNo;

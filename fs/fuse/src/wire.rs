@@ -1,10 +1,11 @@
-//! FUSE's messages as bytes, for all requests of volumes and for those of unions that come over io_uring. Layouts: the kernel's
-//! `include/uapi/linux/fuse.h`, protocol 7.31 and later.
+//! FUSE's messages as bytes. Layouts: the kernel's `include/uapi/linux/fuse.h`, protocol 7.31 and later.
 
 #![allow(clippy::host_endian_bytes, reason = "the kernel's own memory")]
 
 use super::convert::time_spec;
+use super::filesystem::{Entry, FileLock, Open, Stat};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs, TimeSpec};
+use fuser::FopenFlags;
 use std::time::{Duration, SystemTime};
 
 /// The operations, by their numbers.
@@ -110,9 +111,6 @@ pub(super) fn cut<const N: usize>(payload: &[u8]) -> Result<[&[u8]; N], Errno> {
     names(payload).map(|(names, _)| names).ok_or(Errno::EINVAL)
 }
 
-/// What a `fuse_fsync_in` has in its flags if only the data matters.
-pub(super) const FSYNC_FDATASYNC: u32 = 1;
-
 /// `fuse_setattr_in`, and whether set-id bits must go.
 pub(super) fn set_attr(op: Numbers<'_>) -> (SetAttr, bool) {
     let valid = op.u32(0);
@@ -200,48 +198,78 @@ impl<'a> Out<'a> {
     }
 
     /// `fuse_attr_out`.
-    pub(super) fn attr_out(&mut self, ttl: Duration, ino: u64, a: &Attr) -> &mut Self {
-        self.u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0).attr(ino, a)
+    pub(super) fn attr_out(&mut self, stat: &Stat) -> &mut Self {
+        self.u64(stat.ttl.as_secs()).u32(stat.ttl.subsec_nanos()).u32(0).attr(stat.number, &stat.attr)
     }
 
     /// `fuse_entry_out`.
-    pub(super) fn entry(&mut self, e: &EntryOut<'_>) -> &mut Self {
-        self.u64(e.node).u64(e.generation).u64(e.names.as_secs()).u64(e.attributes.as_secs());
-        self.u32(e.names.subsec_nanos()).u32(e.attributes.subsec_nanos());
-        match e.attr {
-            Some((ino, attr)) => self.attr(ino, attr),
-            None => self.bytes(&[0; 88]),
-        }
+    pub(super) fn entry(&mut self, e: &Entry) -> &mut Self {
+        self.u64(e.ino.0).u64(e.generation).u64(e.name_ttl.as_secs()).u64(e.stat.ttl.as_secs());
+        self.u32(e.name_ttl.subsec_nanos()).u32(e.stat.ttl.subsec_nanos()).attr(e.stat.number, &e.stat.attr)
     }
 
-    /// `fuse_dirent`, if it fits.
-    pub(super) fn dirent(&mut self, ino: u64, cookie: u64, kind: FileKind, name: &[u8]) -> bool {
-        let padded = name.len().next_multiple_of(8);
-        if self.room() < 24 + padded {
-            return false;
-        }
-        let len = u32::try_from(name.len()).expect("a name");
-        self.u64(ino).u64(cookie).u32(len).u32(kind_bits(kind) >> 12).bytes(name).bytes(&[0; 8][..padded - name.len()]);
-        true
+    /// `fuse_entry_out` with node 0, which is no object.
+    pub(super) fn no_entry(&mut self, name_ttl: Duration) -> &mut Self {
+        self.u64(0).u64(0).u64(name_ttl.as_secs()).u64(0).u32(name_ttl.subsec_nanos()).u32(0).bytes(&[0; 88])
     }
 
-    /// `fuse_direntplus`, if it fits.
-    pub(super) fn direntplus(&mut self, e: &EntryOut<'_>, ino: u64, cookie: u64, kind: FileKind, name: &[u8]) -> bool {
-        if self.room() < 128 + 24 + name.len().next_multiple_of(8) {
-            return false;
-        }
-        self.entry(e).dirent(ino, cookie, kind, name)
+    /// `fuse_open_out`.
+    pub(super) fn open(&mut self, open: Open) -> &mut Self {
+        let flags = if open.backing.is_some() { open.flags | FopenFlags::FOPEN_PASSTHROUGH } else { open.flags };
+        self.u64(open.handle.0).u32(flags.bits()).u32(open.backing.unwrap_or(0).cast_unsigned())
+    }
+
+    /// `fuse_write_out`.
+    pub(super) fn written(&mut self, bytes: u32) -> &mut Self {
+        self.u32(bytes).u32(0)
+    }
+
+    /// `fuse_lk_out`.
+    pub(super) fn lock(&mut self, lock: FileLock) -> &mut Self {
+        self.u64(lock.start).u64(lock.end).u32(lock.kind.cast_unsigned()).u32(lock.pid)
     }
 }
 
-/// An entry of a directory as the kernel may remember it; node 0 is no object.
-#[derive(Debug, Default)]
-pub(super) struct EntryOut<'a> {
-    pub(super) node: u64,
-    pub(super) generation: u64,
-    pub(super) names: Duration,
-    pub(super) attributes: Duration,
-    pub(super) attr: Option<(u64, &'a Attr)>,
+/// The reply to a READDIR or a READDIRPLUS.
+#[derive(Debug)]
+pub(super) struct Listing<'a> {
+    out: Out<'a>,
+    plus: bool,
+}
+
+impl<'a> Listing<'a> {
+    pub(super) const fn new(to: &'a mut [u8], plus: bool) -> Self {
+        Self { out: Out::new(to), plus }
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.out.len
+    }
+
+    /// Whether the kernel wants an [`Entry`] with each name.
+    pub(super) const fn is_plus(&self) -> bool {
+        self.plus
+    }
+
+    pub(super) const fn clear(&mut self) {
+        self.out.len = 0;
+    }
+
+    /// Adds a `fuse_dirent` or a `fuse_direntplus`, and returns whether it fitted. Without an `entry` the kernel caches nothing about the name.
+    pub(super) fn add(&mut self, number: u64, cookie: u64, kind: FileKind, name: &[u8], entry: Option<&Entry>) -> bool {
+        let padded = name.len().next_multiple_of(8);
+        if self.out.room() < usize::from(self.plus) * 128 + 24 + padded {
+            return false;
+        }
+        let out = match entry {
+            _ if !self.plus => &mut self.out,
+            Some(entry) => self.out.entry(entry),
+            None => self.out.no_entry(Duration::ZERO),
+        };
+        let len = u32::try_from(name.len()).expect("a name");
+        out.u64(number).u64(cookie).u32(len).u32(kind_bits(kind) >> 12).bytes(name).bytes(&[0; 8][..padded - name.len()]);
+        true
+    }
 }
 
 const fn kind_bits(kind: FileKind) -> u32 {
@@ -286,13 +314,17 @@ mod tests {
             ctime: time,
         };
         assert_eq!(Out::new(&mut room).attr(1, &attr).len(), 88);
-        assert_eq!(Out::new(&mut room).attr_out(Duration::ZERO, 1, &attr).len(), 104);
-        assert_eq!(Out::new(&mut room).entry(&EntryOut::default()).len(), 128);
-        let mut out = Out::new(&mut room[..200]);
-        assert!(out.direntplus(&EntryOut::default(), 5, 6, FileKind::File, b"123456789"));
-        assert_eq!(out.len(), 128 + 24 + 16);
-        assert!(!out.dirent(5, 6, FileKind::File, b"123456789"));
-        assert_eq!(out.len(), 128 + 24 + 16, "nothing of what does not fit");
+        let stat = Stat { number: 1, attr, ttl: Duration::ZERO };
+        assert_eq!(Out::new(&mut room).attr_out(&stat).len(), 104);
+        let entry = Entry { ino: fuser::INodeNo(1), generation: 0, name_ttl: Duration::ZERO, stat };
+        assert_eq!(Out::new(&mut room).entry(&entry).len(), 128);
+        assert_eq!(Out::new(&mut room).no_entry(Duration::ZERO).len(), 128);
+        for (plus, entry, bytes) in [(true, Some(&entry), 128 + 24 + 16), (true, None, 128 + 24 + 16), (false, None, 24 + 16)] {
+            let mut listing = Listing::new(&mut room[..2 * bytes - 1], plus);
+            assert!(listing.add(5, 6, FileKind::File, b"123456789", entry));
+            assert!(!listing.add(5, 6, FileKind::File, b"123456789", entry));
+            assert_eq!(listing.len(), bytes, "nothing of what does not fit");
+        }
     }
 
     #[test]

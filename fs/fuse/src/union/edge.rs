@@ -1,17 +1,17 @@
-//! What both ways of a request share: the device, by fuser (`handler`), and the rings (`serve`).
+//! The state of a mounted union, and what its operations (`operations`) share.
 
 use super::UnionMountOptions;
 use super::cache::{Kernel, drop_attributes};
 use super::lifetime::Lifetimes;
-use super::opens::{Candidate, Looked, Opened, Opens, PASSED_BYTES_MIN};
+use super::opens::{Candidate, Looked, Opens, PASSED_BYTES_MIN};
 use super::relief::Relief;
 use super::running::runs;
-use crate::farewell::Farewell;
+use crate::filesystem::Open;
 use brickraft_engine::io::uring::fuse::FuseBacking;
-use brickraft_union::{Caller, Entry, Front, ROOT_INO, Res, Standing, Udba, Union, asker, without_set_id};
+use brickraft_union::{Front, ROOT_INO, Res, Standing, Udba, Union, asker, without_set_id};
 use brickraft_vocabulary::caller::{ELSEWHERE, may_wait};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr};
-use fuser::{BackingId, FileHandle, FopenFlags, WriteFlags};
+use fuser::{FileHandle, FopenFlags};
 use rustix::fs::{AtFlags, OFlags, StatxAttributes, StatxFlags};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -19,13 +19,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 /// Attributes of a union as a whole, on its root: read them with getfattr(1).
 const XATTR: &str = "user.brickraft.";
-
-/// What the kernel knows a file below by, dropped when it should forget it.
-#[derive(Debug)]
-pub(super) enum Backing {
-    Device(BackingId),
-    Ring(FuseBacking),
-}
 
 /// OPEN.
 pub(super) struct OpenCall {
@@ -62,9 +55,7 @@ pub(super) struct Edge {
     pub(super) ring: bool,
     /// The number of the mounted file system, once it is.
     pub(super) mounted: OnceLock<u64>,
-    /// Keeps umount(2) waiting until all is done.
-    pub(super) farewell: Farewell,
-    /// The connection, for requests by rings.
+    /// The connection, for notifications and backing files.
     pub(super) device: Arc<OwnedFd>,
 }
 
@@ -106,19 +97,8 @@ impl Edge {
         self.opens().map_or(ino, |o| o.node(ino))
     }
 
-    /// FORGET.
-    pub(super) fn forget(&self, node: u64, count: u64) {
-        let ino = self.ino(node);
-        if self.union.forget(ino, count) {
-            self.opens.losses.forget(ino);
-            if let Some(opens) = self.opens() {
-                opens.forget(ino);
-            }
-        }
-    }
-
-    /// OPEN, where files are opened; `register` makes a file known to the kernel.
-    pub(super) fn open(&self, call: &OpenCall, register: impl FnOnce(&OwnedFd) -> io::Result<Backing>) -> Res<Opened<Backing>> {
+    /// OPEN, where files are opened.
+    pub(super) fn open_file(&self, call: &OpenCall) -> Res<Open> {
         let opens = self.opens().ok_or(Errno::ENOSYS)?;
         let (node, write) = (call.node, call.write());
         let small = if write || call.truncate() { None } else { opens.open_small(node) };
@@ -128,7 +108,7 @@ impl Edge {
                 let ino = self.ino(node);
                 self.prepare(ino, call)?;
                 let (looked, known) = (self.look(ino, opens.is_passed(node), write)?, opens.is_written_past(ino));
-                let answer = opens.open(node, write, &looked, register);
+                let answer = opens.open(node, write, &looked, |file| FuseBacking::new(Arc::clone(&self.device), file));
                 if !known && opens.is_written_past(ino) {
                     // From here on they are short-lived.
                     drop_attributes(&self.device, node);
@@ -137,6 +117,12 @@ impl Edge {
             }
         };
         answer.opened().ok_or(Errno::ESTALE)
+    }
+
+    /// Opens a file that was just created.
+    pub(super) fn open_made(&self, ino: u64) -> Res<Open> {
+        let Some(opens) = self.opens() else { return Ok(Open::new(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE)) };
+        opens.open(self.node(ino), true, &Looked::Unfit, |_| Err(io::ErrorKind::Unsupported.into())).opened().ok_or(Errno::ESTALE)
     }
 
     /// What has to be done before a file can be opened: what is opened for writing is copied up first, so that this is where errors show.
@@ -195,54 +181,6 @@ impl Edge {
         }
         let device = rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor);
         Ok(Looked::Fit(Candidate { file, id: (device, found.stx_ino), writable }))
-    }
-
-    /// WRITE, with the kernel's flags: how many bytes were written, fewer than all where the disk is full.
-    pub(super) fn write(&self, ino: u64, offset: u64, data: &[u8], flags: WriteFlags) -> Res<u32> {
-        let kill_priv = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let written = self.relief.patiently(|| {
-            // Who wrote these pages has gone on long ago, and is told of an error only.
-            if flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
-                return self.union.write(ino, offset, data, kill_priv).map(|()| data.len());
-            }
-            self.union.write_some(ino, offset, data, kill_priv)
-        })?;
-        Ok(u32::try_from(written).expect("a request's payload"))
-    }
-
-    /// CREATE; without it the kernel sends MKNOD, and nothing when the file is closed, but where files are opened.
-    pub(super) fn create(&self, parent: u64, name: &[u8], mode: u32, flags: u32, caller: &Caller) -> Res<(Entry, FileHandle, FopenFlags)> {
-        if self.options.create_by_mknod && self.opens().is_none() {
-            return Err(Errno::ENOSYS);
-        }
-        let made = self.relief.patiently(|| self.union.mknod(parent, name, FileKind::File, mode & 0o7777, 0, caller));
-        let entry = match made {
-            // Somebody else was faster: without O_EXCL that is an open of what it made. The kernel looks the name up again, and asks whether this
-            // caller may open that; it takes what CREATE answers for the caller's own.
-            Err(Errno::EEXIST) if flags & OFlags::EXCL.bits() == 0 => return Err(Errno::ESTALE),
-            made => made?,
-        };
-        self.open_made(entry)
-    }
-
-    /// TMPFILE.
-    pub(super) fn tmpfile(&self, parent: u64, mode: u32, caller: &Caller) -> Res<(Entry, FileHandle, FopenFlags)> {
-        self.open_made(self.relief.patiently(|| self.union.tmpfile(parent, mode & 0o7777, caller))?)
-    }
-
-    /// Opens what was just made, as its answer does.
-    fn open_made(&self, entry: Entry) -> Res<(Entry, FileHandle, FopenFlags)> {
-        let Some(opens) = self.opens() else { return Ok((entry, FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE)) };
-        let opened = opens.open(self.node(entry.ino), true, &Looked::Unfit, |_| Err(io::ErrorKind::Unsupported.into()));
-        let opened = opened.opened().ok_or(Errno::ESTALE)?;
-        Ok((entry, opened.handle, opened.flags))
-    }
-
-    /// RELEASE: comes only for files that CREATE or OPEN opened.
-    pub(super) fn release(&self, node: u64, handle: FileHandle) {
-        if let Some(opens) = self.opens() {
-            opens.release(node, handle);
-        }
     }
 
     /// What the mount's root tells about the union; `None` for a name that is not ours.

@@ -6,9 +6,8 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `fuse/ring.rs`, `fuse/wire.rs` | requests by io_uring: threads, and the messages' bytes |
-//! | `handler.rs`, `serve.rs` | requests by fuser; by rings |
-//! | `edge.rs` | what both ways share |
+//! | `fuse/device.rs`, `fuse/ring.rs`, `fuse/serve.rs` | the two transports and the dispatcher, shared with volumes |
+//! | `operations.rs`, `edge.rs` | the union's operations, and their state |
 //! | `opens.rs`, `running.rs` | open files, with `passthrough` |
 //! | `cache.rs`, `lifetime.rs`, `notify.rs` | what the kernel remembers, for how long, and how it is made to forget |
 //! | `relief.rs` | when descriptors run out |
@@ -40,18 +39,19 @@
 
 mod cache;
 mod edge;
-mod handler;
 mod lifetime;
 mod losses;
 mod notify;
 mod opens;
+mod operations;
 mod relief;
 mod running;
-mod serve;
 
 use super::attach::{self, MountFlags, What};
 use super::farewell::Farewell;
+use super::handshake::Handshake;
 use super::ring::{Plan, Ring, Transport};
+use super::serve::Dispatcher;
 use brickraft_engine::io::uring::bare;
 use brickraft_union::{BranchChange, Udba, Union, UnionError, Watcher};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -59,6 +59,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 pub use cache::{Caching, Invalidator};
@@ -111,7 +112,7 @@ impl Default for UnionMountOptions {
 /// A live mount of a union.
 #[derive(Debug)]
 pub struct UnionMount {
-    session: fuser::BackgroundSession,
+    session: JoinHandle<io::Result<()>>,
     ring: Option<Ring>,
     invalidator: Arc<Invalidator>,
     union: Arc<Union>,
@@ -148,13 +149,10 @@ impl UnionMount {
         let raw = Arc::new(device.try_clone()?);
         let mut config = fuser::Config::default();
         config.acl = fuser::SessionACL::All;
-        // Beside rings the device has only FORGETs to tell.
-        config.n_threads = Some(if by_ring { 1 } else { options.threads.max(1) });
-        config.clone_fd = true;
         let threads = options.threads.max(1);
         // Files are opened, and nothing waits for a network.
         let gathers = options.passthrough && union.is_local();
-        let plan = Plan { payload_bytes: handler::PAYLOAD_MAX as usize, threads, gathers, kept_max: 0 };
+        let plan = Plan { threads, gathers, kept_max: 0 };
         let farewell = Farewell::default();
         let edge = Arc::new(edge::Edge {
             union: union.clone(),
@@ -166,22 +164,25 @@ impl UnionMount {
             passes: OnceLock::new(),
             ring: by_ring,
             mounted: OnceLock::new(),
-            farewell: farewell.clone(),
             device: Arc::clone(&raw),
         });
         let detached = |_: &io::Error| {
             let _ = attach::detach(dir);
         };
-        let fs = handler::UnionFs(Arc::clone(&edge));
-        let session = fuser::Session::from_fd(fs, device, fuser::SessionACL::All, config).and_then(fuser::Session::spawn);
+        let dispatcher = Dispatcher::new(edge.clone(), farewell.clone());
+        let session = fuser::Session::from_fd(Handshake::new(&dispatcher, by_ring), device, fuser::SessionACL::All, config);
         let session = session.inspect_err(detached)?;
-        let ring = by_ring.then(|| Ring::start(&raw, plan, &edge)).transpose();
+        let notifier = session.notifier();
+        // Beside rings the device has only FORGETs to tell.
+        let session = super::device::serve(session, Arc::clone(&raw), Arc::clone(&dispatcher), if by_ring { 1 } else { threads });
+        let session = session.inspect_err(detached)?;
+        let ring = by_ring.then(|| Ring::start(&raw, plan, &dispatcher)).transpose();
         let ring = ring.inspect_err(detached)?;
         let place = attach::Place::new(dir, farewell.clone()).inspect_err(detached)?;
         attach::read_ahead(place.device());
         let device = *edge.mounted.get_or_init(|| place.device());
         let connection = Arc::clone(&raw);
-        let invalidator = Arc::new(Invalidator::new(session.notifier(), raw, edge.kernel.clone(), edge.opens.clone(), (place, asked)));
+        let invalidator = Arc::new(Invalidator::new(notifier, raw, edge.kernel.clone(), edge.opens.clone(), (place, asked)));
         edge.relief.start(invalidator.clone())?;
         union.start_scout()?;
         union.start_closer()?;
@@ -233,7 +234,7 @@ impl UnionMount {
     /// # Errors
     /// What ended the session other than an unmount.
     pub fn wait(self) -> io::Result<()> {
-        let ended = self.session.join();
+        let ended = super::device::join(self.session);
         while self.farewell.has_come() {
             // All is done, and the process ends.
             std::thread::park();

@@ -24,8 +24,9 @@
 //! It is an option, since each open and close then costs a request, and large reads are all that it makes faster. OPEN and
 //! RELEASE together take 18 us by the device, and 6.2 us by rings in a loop of open and close (perf/README.md).
 
-use super::edge::Backing;
 use super::losses::Losses;
+use crate::filesystem::Open;
+use brickraft_engine::io::uring::fuse::FuseBacking;
 use fuser::{FileHandle, FopenFlags};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -145,7 +146,7 @@ impl<B> Inner<B> {
 
 /// The open handles of all files that have any. `B` is what the kernel knows a file by.
 #[derive(Debug)]
-pub(super) struct Opens<B = Backing> {
+pub(super) struct Opens<B = FuseBacking> {
     inner: Mutex<Inner<B>>,
     any_moved: AtomicBool,
     any_written: AtomicBool,
@@ -332,24 +333,15 @@ impl<B> Opens<B> {
     }
 }
 
-/// A handle as the kernel is told of it.
-#[derive(Debug)]
-pub(super) struct Opened<B> {
-    pub(super) handle: FileHandle,
-    pub(super) flags: FopenFlags,
-    /// The file that it is passed through to.
-    pub(super) backing: Option<Arc<B>>,
-}
-
-impl<B> Answer<B> {
-    /// `None` where the name has to be looked up again.
-    pub(super) fn opened(self) -> Option<Opened<B>> {
+impl Answer<FuseBacking> {
+    /// `None` where the name has to be looked up again. The backing file stays registered until the handle is released.
+    pub(super) fn opened(self) -> Option<Open> {
         Some(match self {
-            Self::Cached { keep: true } => Opened { handle: CACHED, flags: FopenFlags::FOPEN_KEEP_CACHE, backing: None },
-            Self::Cached { keep: false } => Opened { handle: CACHED, flags: FopenFlags::empty(), backing: None },
+            Self::Cached { keep: true } => Open::new(CACHED, FopenFlags::FOPEN_KEEP_CACHE),
+            Self::Cached { keep: false } => Open::new(CACHED, FopenFlags::empty()),
             Self::Passed { backing, write } => {
                 let handle = if write { PASSED_WRITER } else { PASSED };
-                Opened { handle, flags: FopenFlags::empty(), backing: Some(backing) }
+                Open { handle, flags: FopenFlags::empty(), backing: Some(backing.id()) }
             }
             Self::Moved => return None,
         })

@@ -1,0 +1,280 @@
+//! A union's side of the dispatcher. OPENDIR and FLUSH get ENOSYS, and so does OPEN without `passthrough`; the parent module says why.
+
+use super::edge::{Edge, News, OpenCall};
+use crate::filesystem::{Asker, Change, Data, Entry, File, FileSystem, Lookup, Name, Open, Res, Stat, Write};
+use crate::ring::Length;
+use crate::serve::Call;
+use crate::wire::{Listing, opcode};
+use brickraft_union::{Caller, Standing, asked_by};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, StatFs};
+use fuser::{INodeNo, InitFlags, KernelConfig, WriteFlags};
+use rustix::fs::OFlags;
+use std::sync::Arc;
+
+/// A write up to this size rarely waits for room in the page cache.
+const QUICK_WRITE_BYTES_MAX: usize = 64 << 10;
+
+const fn caller(asker: Asker, umask: u32) -> Caller {
+    Caller { uid: asker.user.uid, gid: asker.user.gid, pid: asker.pid, umask }
+}
+
+/// In all of these, `seen` is [`Lifetimes::seen`](super::lifetime::Lifetimes::seen) from before the union was asked.
+impl Edge {
+    fn stat(&self, ino: u64, attr: Attr, seen: u64) -> Stat {
+        Stat { number: ino, ttl: self.life.attr(ino, &attr, seen), attr }
+    }
+
+    fn entry(&self, parent: INodeNo, found: brickraft_union::Entry, seen: u64) -> Entry {
+        let (ino, name_ttl) = (INodeNo(self.node(found.ino)), self.life.name(parent, seen));
+        Entry { ino, generation: found.generation, name_ttl, stat: self.stat(found.ino, found.attr, seen) }
+    }
+
+    /// Opens a file that was just created in `parent`.
+    fn created(&self, parent: INodeNo, made: brickraft_union::Entry, seen: u64) -> Res<(Entry, Open)> {
+        let open = self.open_made(made.ino)?;
+        Ok((self.entry(parent, made, seen), open))
+    }
+}
+
+impl FileSystem for Edge {
+    fn init(self: Arc<Self>, config: &mut KernelConfig) -> InitFlags {
+        let mut wanted = InitFlags::empty();
+        wanted.set(InitFlags::FUSE_AUTO_INVAL_DATA, self.options.caching.watch_times);
+        // With this the kernel asks for attributes with the first part of a listing only, and looks up all other names one by one.
+        wanted.set(InitFlags::FUSE_READDIRPLUS_AUTO, !self.union.is_local());
+        wanted.set(InitFlags::FUSE_WRITEBACK_CACHE, self.options.writeback);
+        if self.options.passthrough {
+            // A depth of one: another stacking file system may lie on top of the union.
+            let passes = config.capabilities().contains(InitFlags::FUSE_PASSTHROUGH) && config.set_max_stack_depth(1).is_ok();
+            if passes {
+                // OPEN sees O_TRUNC, so a file that is truncated need not be copied up.
+                wanted |= InitFlags::FUSE_PASSTHROUGH | InitFlags::FUSE_ATOMIC_O_TRUNC;
+            } else {
+                tracing::warn!("this kernel passes no files through (FUSE_PASSTHROUGH, Linux 6.9): all are read through the union");
+            }
+            let _ = self.passes.set(passes);
+        }
+        self.kernel.found(config.capabilities());
+        self.life.on(&self.kernel, &self.opens);
+        self.union.tell(News(Arc::downgrade(&self)));
+        wanted
+    }
+
+    fn destroy(&self) {
+        self.union.close();
+    }
+
+    fn length(&self, call: Call<'_>) -> Length {
+        if call.opcode == opcode::OPEN {
+            // Most opens need no I/O. `open` returns ELSEWHERE for the others.
+            return Length::Look;
+        }
+        let names =
+            matches!(call.opcode, opcode::SYMLINK | opcode::MKNOD | opcode::MKDIR | opcode::CREATE | opcode::TMPFILE | opcode::UNLINK);
+        let Standing::Settled { writable } = self.union.standing(self.ino(call.ino.0), names) else { return Length::Long };
+        let in_place = |short: bool| if short && writable { Length::Change } else { Length::Long };
+        match call.opcode {
+            opcode::WRITE => in_place(call.bytes() <= QUICK_WRITE_BYTES_MAX),
+            opcode::SETATTR => in_place(call.change().set.size.is_none()),
+            opcode::SETXATTR | opcode::REMOVEXATTR => in_place(true),
+            opcode::UNLINK if self.union.has_lazy_copies() => Length::Long,
+            _ if names => Length::Change,
+            // These read a whole directory, may copy a file, or sync.
+            opcode::READDIR
+            | opcode::READDIRPLUS
+            | opcode::RMDIR
+            | opcode::LINK
+            | opcode::RENAME
+            | opcode::RENAME2
+            | opcode::FALLOCATE
+            | opcode::COPY_FILE_RANGE
+            | opcode::FSYNC
+            | opcode::FSYNCDIR
+            | opcode::DESTROY => Length::Long,
+            // Reads, and requests that are not served.
+            _ => Length::Look,
+        }
+    }
+
+    /// A copy-up stops when the thread that waits for it is killed.
+    fn on_behalf_of(&self, asker: Asker, serve: &mut dyn FnMut() -> Res<usize>) -> Res<usize> {
+        asked_by(asker.pid, serve)
+    }
+
+    fn lookup(&self, _: Asker, (parent, name): Name<'_>) -> Res<Lookup> {
+        let (seen, parent) = (self.life.seen(), INodeNo(self.ino(parent.0)));
+        match self.relief.patiently(|| self.union.lookup(parent.0, name)) {
+            Err(Errno::ENOENT) => Ok(Lookup::Absent(self.life.name(parent, seen))),
+            found => Ok(Lookup::Found(self.entry(parent, found?, seen))),
+        }
+    }
+
+    fn forget(&self, node: INodeNo, count: u64) {
+        let ino = self.ino(node.0);
+        if self.union.forget(ino, count) {
+            self.opens.losses.forget(ino);
+            if let Some(opens) = self.opens() {
+                opens.forget(ino);
+            }
+        }
+    }
+
+    fn make_node(&self, asker: Asker, (parent, name): Name<'_>, kind: FileKind, (mode, umask): (u32, u32), rdev: u64) -> Res<Entry> {
+        let (seen, mode, caller) = (self.life.seen(), mode & 0o7777, caller(asker, umask));
+        let made = self.relief.patiently(|| match kind {
+            FileKind::Dir => self.union.mkdir(parent.0, name, mode, &caller),
+            _ => self.union.mknod(parent.0, name, kind, mode, rdev, &caller),
+        })?;
+        Ok(self.entry(parent, made, seen))
+    }
+
+    fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
+        let seen = self.life.seen();
+        Ok(self.entry(parent, self.union.symlink(parent.0, name, target, &caller(asker, 0))?, seen))
+    }
+
+    fn link(&self, _: Asker, node: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
+        let seen = self.life.seen();
+        Ok(self.entry(parent, self.union.link(self.ino(node.0), parent.0, name)?, seen))
+    }
+
+    fn unlink(&self, _: Asker, (parent, name): Name<'_>) -> Res<()> {
+        self.relief.patiently(|| self.union.unlink(parent.0, name))
+    }
+
+    fn rmdir(&self, _: Asker, (parent, name): Name<'_>) -> Res<()> {
+        self.relief.patiently(|| self.union.rmdir(parent.0, name))
+    }
+
+    fn rename(&self, _: Asker, (parent, name): Name<'_>, (new_parent, new_name): Name<'_>, flags: u32) -> Res<()> {
+        self.relief.patiently(|| self.union.rename(parent.0, name, new_parent.0, new_name, flags))
+    }
+
+    /// After ENOSYS the kernel sends MKNOD instead, and nothing when the file is closed.
+    fn create(&self, asker: Asker, (parent, name): Name<'_>, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
+        if self.options.create_by_mknod && self.opens().is_none() {
+            return Err(Errno::ENOSYS);
+        }
+        let (seen, caller) = (self.life.seen(), caller(asker, umask));
+        match self.relief.patiently(|| self.union.mknod(parent.0, name, FileKind::File, mode & 0o7777, 0, &caller)) {
+            // Somebody else created it first. Without O_EXCL this is an open of that file, and the kernel checks no permissions on a file that
+            // CREATE returns. ESTALE makes it look the name up again and check them.
+            Err(Errno::EEXIST) if !flags.contains(OFlags::EXCL) => Err(Errno::ESTALE),
+            made => self.created(parent, made?, seen),
+        }
+    }
+
+    /// Only over io_uring, as docs/promises/unions.md says.
+    fn tmpfile(&self, asker: Asker, parent: INodeNo, (mode, umask): (u32, u32), _: OFlags) -> Res<(Entry, Open)> {
+        if !self.ring {
+            return Err(Errno::ENOSYS);
+        }
+        let (seen, caller) = (self.life.seen(), caller(asker, umask));
+        self.created(parent, self.relief.patiently(|| self.union.tmpfile(parent.0, mode & 0o7777, &caller))?, seen)
+    }
+
+    fn read_dir(&self, _: Asker, (dir, _): File, offset: u64, listing: &mut Listing<'_>) -> Res<()> {
+        let seen = self.life.seen();
+        self.relief.patiently(|| {
+            listing.clear();
+            self.union.readdir(dir.0, offset, listing.is_plus(), &mut |e| {
+                let entry = e.entry.map(|found| self.entry(dir, found, seen));
+                !listing.add(e.ino, e.cookie, e.kind, e.name, entry.as_ref())
+            })
+        })
+    }
+
+    fn fsync_dir(&self, asker: Asker, dir: File, data_only: bool) -> Res<()> {
+        self.fsync(asker, dir, data_only)
+    }
+
+    fn getattr(&self, _: Asker, node: INodeNo, _: bool) -> Res<Stat> {
+        let (seen, ino) = (self.life.seen(), self.ino(node.0));
+        Ok(self.stat(ino, self.union.getattr(ino)?, seen))
+    }
+
+    fn setattr(&self, asker: Asker, node: INodeNo, Change { set, kill_priv, .. }: Change) -> Res<Stat> {
+        // By the device a union takes root, and nobody else, to have CAP_FSETID.
+        let kill_priv = if self.ring { kill_priv } else { set.mode.is_none() && set.size.is_some() && !asker.is_root() };
+        let (seen, ino) = (self.life.seen(), self.ino(node.0));
+        Ok(self.stat(ino, self.set_attr(ino, &set, kill_priv)?, seen))
+    }
+
+    fn readlink(&self, _: Asker, node: INodeNo) -> Res<Data> {
+        self.union.readlink(node.0).map(Data::Owned)
+    }
+
+    fn set_xattr(&self, _: Asker, node: INodeNo, (name, value): (&[u8], &[u8]), flags: u32, _: bool) -> Res<()> {
+        if self.own_xattr(node.0, name).is_some() {
+            return Err(Errno::EPERM);
+        }
+        self.union.setxattr(self.ino(node.0), name, value, flags)
+    }
+
+    fn get_xattr(&self, _: Asker, node: INodeNo, name: &[u8]) -> Res<Data> {
+        self.own_xattr(node.0, name).unwrap_or_else(|| self.union.getxattr(self.ino(node.0), name)).map(Data::Owned)
+    }
+
+    fn list_xattr(&self, asker: Asker, node: INodeNo) -> Res<Data> {
+        self.union.listxattr(self.ino(node.0), asker.user.uid).map(Data::Owned)
+    }
+
+    fn remove_xattr(&self, _: Asker, node: INodeNo, name: &[u8]) -> Res<()> {
+        if self.own_xattr(node.0, name).is_some() {
+            return Err(Errno::EPERM);
+        }
+        self.union.removexattr(self.ino(node.0), name)
+    }
+
+    fn statfs(&self, _: Asker) -> Res<StatFs> {
+        self.union.statfs()
+    }
+
+    fn open(&self, asker: Asker, node: INodeNo, flags: OFlags, kill_priv: bool) -> Res<Open> {
+        // As in `setattr`.
+        let kill_priv = if self.ring { kill_priv } else { !asker.is_root() };
+        self.open_file(&OpenCall { node: node.0, flags: flags.bits(), kill_priv })
+    }
+
+    fn read(&self, _: Asker, (node, _): File, offset: u64, into: &mut [u8]) -> Res<usize> {
+        self.relief.patiently(|| self.union.read(self.ino(node.0), offset, into))
+    }
+
+    /// Writes less than all where the disk is full.
+    fn write(&self, _: Asker, node: INodeNo, Write { offset, how, .. }: Write, data: &[u8]) -> Res<u32> {
+        let (ino, kill_priv) = (self.ino(node.0), how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID));
+        let written = self.relief.patiently(|| {
+            // The writer of cached pages cannot be told of a short write, only of an error.
+            if how.contains(WriteFlags::FUSE_WRITE_CACHE) {
+                return self.union.write(ino, offset, data, kill_priv).map(|()| data.len());
+            }
+            self.union.write_some(ino, offset, data, kill_priv)
+        })?;
+        Ok(u32::try_from(written).expect("a request's payload"))
+    }
+
+    /// Comes only for files that CREATE, TMPFILE or OPEN opened.
+    fn release(&self, _: Asker, (node, handle): File) -> Res<()> {
+        if let Some(opens) = self.opens() {
+            opens.release(node.0, handle);
+        }
+        Ok(())
+    }
+
+    fn fsync(&self, _: Asker, (node, _): File, data_only: bool) -> Res<()> {
+        self.union.fsync(self.ino(node.0), data_only)
+    }
+
+    fn fallocate(&self, asker: Asker, (node, _): File, (offset, len): (u64, u64), mode: u32) -> Res<()> {
+        self.union.fallocate_by(self.ino(node.0), offset, len, mode, !asker.is_root())
+    }
+
+    fn copy_range(&self, asker: Asker, (from, from_offset): (INodeNo, u64), (to, to_offset): (INodeNo, u64), len: u64) -> Res<u64> {
+        self.union.copy_range_by((self.ino(from.0), from_offset), (self.ino(to.0), to_offset), len, !asker.is_root())
+    }
+
+    fn lseek(&self, _: Asker, (node, _): File, offset: u64, whence: u32) -> Res<u64> {
+        i64::try_from(offset).map_err(|_| Errno::ENXIO)?;
+        self.union.lseek(self.ino(node.0), offset, whence)
+    }
+}
