@@ -1,5 +1,9 @@
 //! The members' connections to each other: a link to each peer, and the connections that peers open to us.
 
+mod announcement;
+#[cfg(test)]
+mod tests;
+
 use crate::frame::{HEADER_BYTES, Preface, encode};
 use crate::identity::{Guard, Pool, Shown};
 use crate::link::{Link, LinkEvent};
@@ -8,6 +12,7 @@ use crate::server::{first_bytes, greet_back, greeting, meet};
 use crate::stream::Stream;
 use crate::tls::{Acceptor, Connector};
 use crate::traffic::{PeerTraffic, Traffic};
+use announcement::Announcement;
 use brickraft_engine::member::driver::Transport;
 use brickraft_engine::member::{MemberStatus, PeerMessage};
 use brickraft_engine::raft::Membership;
@@ -25,7 +30,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 /// Messages that wait between the sockets and the member at most, in either direction.
 const MESSAGES_MAX: usize = 4096;
@@ -220,9 +225,9 @@ async fn answer_members(me: &Me, mut write: impl AsyncWrite + Unpin) -> io::Resu
 }
 
 /// Makes the transport of member `who` and the tasks that serve it. Must be called inside a
-/// [`tokio::task::LocalSet`] or a `LocalRuntime`. `addresses` changes with the membership; peers that are not in it are not let in. Ports and
-/// addresses with https are of no use without what `tls` was told. Once the cluster is secure, members believe only who shows the
-/// certificate of the member that he says he is.
+/// [`tokio::task::LocalSet`] or a `LocalRuntime`. `addresses` changes with the membership; peers that are not in it are not let in, unless one that is
+/// has announced a later membership with them. Ports and addresses with https are of no use without what `tls` was told. Once the
+/// cluster is secure, members believe only who shows the certificate of the member that he says he is.
 ///
 /// `status` is what strangers are told who ask for the members; what goes and comes is counted in `traffic`.
 pub fn start(
@@ -236,7 +241,18 @@ pub fn start(
     let (outgoing, to_send) = mpsc::channel(MESSAGES_MAX);
     let (received, incoming) = mpsc::channel(MESSAGES_MAX);
     let (lost, unreachable) = mpsc::channel(MESSAGES_MAX);
-    let me = Rc::new(Me { who, addresses, tls, status, traffic, others: RefCell::default(), refused: RefCell::default() });
+    let me = Rc::new(Me {
+        who,
+        addresses,
+        status,
+        announced: RefCell::default(),
+        unannounced: RefCell::default(),
+        wake_sender: Notify::new(),
+        tls,
+        traffic,
+        others: RefCell::default(),
+        refused: RefCell::default(),
+    });
     tokio::task::spawn_local(send(me.clone(), to_send, lost));
     for port in ports {
         tokio::task::spawn_local(accept(me.clone(), port, received.clone()));
@@ -248,6 +264,12 @@ struct Me {
     who: Who,
     addresses: watch::Receiver<Addresses>,
     status: watch::Receiver<MemberStatus>,
+    /// The latest addresses that a peer has announced, while this member is behind.
+    announced: RefCell<Announcement>,
+    /// Peers that have yet to get this member's announcement.
+    unannounced: RefCell<BTreeSet<NodeId>>,
+    /// One of the two has changed.
+    wake_sender: Notify,
     tls: Tls,
     traffic: Arc<Traffic>,
     /// Members of the other kind or of another cluster, which the log has been told of.
@@ -257,6 +279,25 @@ struct Me {
 }
 
 impl Me {
+    fn applied(&self) -> Index {
+        self.status.borrow().applied
+    }
+
+    fn admits(&self, peer: NodeId) -> bool {
+        self.addresses.borrow().contains_key(&peer) || self.announced.borrow().admits(peer, self.applied())
+    }
+
+    /// Sends this member's addresses to the peers that lack them. A member that is joining or was removed has nothing to announce.
+    fn announce(&self, links: &Links) {
+        let peers = self.unannounced.take();
+        if self.status.borrow().membership.contains(self.who.id) {
+            let announcement = Announcement::new(self.applied(), &self.addresses.borrow());
+            for (_, link, _) in peers.iter().filter_map(|peer| links.get(peer)) {
+                link.send(announcement.to_frame());
+            }
+        }
+    }
+
     /// Shakes hands with who has just connected.
     async fn shake(&self, tls: &PeerTls, stream: TcpStream) -> io::Result<Stream> {
         let from = stream.peer_addr()?.ip();
@@ -269,14 +310,23 @@ impl Me {
     }
 }
 
+type Links = BTreeMap<NodeId, (PeerAddress, Link, Arc<PeerTraffic>)>;
+
 async fn send(me: Rc<Me>, mut messages: mpsc::Receiver<(NodeId, PeerMessage)>, lost: mpsc::Sender<NodeId>) {
-    let mut links: BTreeMap<NodeId, (PeerAddress, Link, Arc<PeerTraffic>)> = BTreeMap::new();
+    let mut links = Links::new();
     let mut addresses = me.addresses.clone();
     addresses.mark_changed();
     let mut guard = me.tls.pool.as_ref().map(|pool| pool.guard.clone());
     loop {
         tokio::select! {
-            changed = addresses.changed() => if changed.is_err() { return },
+            changed = addresses.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                me.announced.borrow_mut().expire(me.applied());
+                me.unannounced.borrow_mut().extend(links.keys());
+            }
+            () = me.wake_sender.notified() => {}
             () = Tls::changed(&mut guard) => {
                 if me.tls.guard() == Guard::Closing {
                     // Those that there are speak in plain.
@@ -301,38 +351,47 @@ async fn send(me: Rc<Me>, mut messages: mpsc::Receiver<(NodeId, PeerMessage)>, l
                 continue;
             }
         }
-        let wanted = addresses.borrow_and_update().clone();
-        links.retain(|id, (address, ..)| wanted.get(id) == Some(address));
-        me.traffic.retain(|id| wanted.contains_key(&id));
-        for (peer, address) in wanted {
-            if peer == me.who.id || links.contains_key(&peer) {
-                continue;
-            }
-            let hello = MemberHello { cluster_id: me.who.cluster_id, from: me.who.id, to: peer, kind: me.who.kind };
-            let hello = Bytes::from(postcard::to_allocvec(&hello).expect("plain data"));
-            let (traffic, lost) = (me.traffic.of(peer), lost.clone());
-            traffic.connected.store(false, Ordering::Relaxed);
-            let counted = traffic.clone();
-            let connector = match address.tls {
-                true => me.tls.told.as_ref().map(|tls| tls.connector.clone()),
-                false => me.tls.pool.as_ref().and_then(|pool| pool.towards(peer.0)),
-            };
-            if address.tls && connector.is_none() {
-                tracing::error!(
-                    peer = format_args!("{:016x}", peer.0),
-                    "the peer's URL is https, and there is no certificate to speak TLS with (--peer-cert-file)"
-                );
-                continue;
-            }
-            let link = Link::start_with(address.address.clone(), connector, Preface::Member, hello, traffic.clone(), move |event| {
-                let was_up = counted.connected.swap(event == LinkEvent::Up, Ordering::Relaxed);
-                counted.disconnections.fetch_add(u64::from(was_up && event != LinkEvent::Up), Ordering::Relaxed);
-                if event != LinkEvent::Up {
-                    let _ = lost.try_send(peer);
-                }
-            });
-            links.insert(peer, (address, link, traffic));
+        update_links(&me, &mut links, &lost);
+        me.announce(&links);
+    }
+}
+
+/// Keeps one link to each peer, at its latest known address.
+fn update_links(me: &Rc<Me>, links: &mut Links, lost: &mpsc::Sender<NodeId>) {
+    let wanted = me.announced.borrow().over(me.addresses.borrow().clone());
+    links.retain(|id, (address, ..)| wanted.get(id) == Some(address));
+    me.traffic.retain(|id| wanted.contains_key(&id));
+    for (peer, address) in wanted {
+        if peer == me.who.id || links.contains_key(&peer) {
+            continue;
         }
+        let hello = MemberHello { cluster_id: me.who.cluster_id, from: me.who.id, to: peer, kind: me.who.kind };
+        let hello = Bytes::from(postcard::to_allocvec(&hello).expect("plain data"));
+        let (traffic, lost) = (me.traffic.of(peer), lost.clone());
+        traffic.connected.store(false, Ordering::Relaxed);
+        let (counted, owner) = (traffic.clone(), me.clone());
+        let connector = match address.tls {
+            true => me.tls.told.as_ref().map(|tls| tls.connector.clone()),
+            false => me.tls.pool.as_ref().and_then(|pool| pool.towards(peer.0)),
+        };
+        if address.tls && connector.is_none() {
+            tracing::error!(
+                peer = format_args!("{:016x}", peer.0),
+                "the peer's URL is https, and there is no certificate to speak TLS with (--peer-cert-file)"
+            );
+            continue;
+        }
+        let link = Link::start_with(address.address.clone(), connector, Preface::Member, hello, traffic.clone(), move |event| {
+            let was_up = counted.connected.swap(event == LinkEvent::Up, Ordering::Relaxed);
+            counted.disconnections.fetch_add(u64::from(was_up && event != LinkEvent::Up), Ordering::Relaxed);
+            if event == LinkEvent::Up {
+                owner.unannounced.borrow_mut().insert(peer);
+                owner.wake_sender.notify_one();
+            } else {
+                let _ = lost.try_send(peer);
+            }
+        });
+        links.insert(peer, (address, link, traffic));
     }
 }
 
@@ -403,7 +462,7 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
     }
     let mut traffic = None;
     while let Some(frame) = frames.next().await? {
-        if !me.addresses.borrow().contains_key(&hello.from) {
+        if !me.admits(hello.from) {
             return refuse(format!("{:016x} is not a member", hello.from.0));
         }
         if !is_proved && me.tls.guard() == Guard::Closed {
@@ -417,6 +476,12 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
         }
         let traffic = traffic.get_or_insert_with(|| me.traffic.of(hello.from));
         traffic.received(HEADER_BYTES + frame.head.len() + frame.payload.len());
+        if let Some(announcement) = Announcement::from_frame(&frame) {
+            if me.announced.borrow_mut().update(announcement, me.applied()) {
+                me.wake_sender.notify_one();
+            }
+            continue;
+        }
         match PeerMessage::decode(&frame.head) {
             Ok(message) => {
                 if received.send((hello.from, message)).await.is_err() {

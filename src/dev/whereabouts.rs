@@ -85,6 +85,14 @@ fn tell(members: &[ServerConfig], now: &Whereabouts, stop: &Stop) -> Result<()> 
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
         }
+        // A member that stopped before it has applied the changes would open its bricks in the old place at its next start.
+        for Running { index, node } in &running {
+            while let Err(e) = node.member().read_index().await {
+                ensure!(!stop.wanted(), "stopped before it was ready");
+                ensure!(started.elapsed() < UP, "{} did not catch up: {e}", MEMBERS[*index]);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
         Ok(())
     });
     running.into_iter().for_each(|member| member.node.stop());

@@ -1,6 +1,6 @@
 //! Members come and go: etcd's recipe, its refusals, and the replacement of a dead one.
 
-use crate::servers::{PATIENCE, Servers, client, cluster, peer};
+use crate::servers::{PATIENCE, Servers, client, cluster, host, peer};
 use crate::support::{Daemon, output, run, text, wait_for};
 
 fn urls(i: usize) -> String {
@@ -66,6 +66,27 @@ fn etcds_recipe_adds_a_member_and_a_removed_one_says_so() {
     wait_end(&mut s, 2, GONE);
     s.ctl(0, &["put", "key/22", "x"]);
     s.wait_keys(1, "key/", 23);
+}
+
+#[test]
+fn a_member_catches_up_although_the_others_moved_while_it_was_down() {
+    let mut s = Servers::cluster(3);
+    s.wait_keys(2, "key/", 0);
+    s.stop(2);
+    for i in 0..2 {
+        let url = format!("http://{}:3380", host(i));
+        let id = s.id(i, &format!("m{i}"));
+        s.ctl_in_time(i, &["member", "update", &id, &format!("--peer-urls={url}")]);
+        s.stop(i);
+        let mut moved = s.brickraft(&["server", "--name", &format!("m{i}"), "--listen-peer-urls", &url, "--data-dir"]);
+        moved.arg(s.data(i)).args(["--listen-client-urls", &client(i), "--advertise-client-urls", &client(i)]);
+        moved.args(["--listen-brick-addr", &format!("{}:24007", host(i))]);
+        s.daemons.insert(i, Daemon::spawn(moved, &s.dir.path().join(format!("log{i}"))));
+        s.ctl_in_time(i, &["put", &format!("key/{i}"), "x"]);
+    }
+    s.start(2, &["--initial-cluster", &cluster(&[0, 1, 2])]);
+    s.ctl_in_time(2, &["put", "key/2", "x"]);
+    s.wait_keys(2, "key/", 3);
 }
 
 #[test]
