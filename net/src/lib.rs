@@ -11,6 +11,7 @@ pub mod link;
 mod peer_pages;
 pub mod peers;
 pub mod places;
+pub mod prometheus;
 pub mod seal;
 pub mod server;
 pub mod stream;

@@ -1,78 +1,69 @@
-//! A small map that forgets what was used longest ago. Bounds the descriptors that a brick keeps open.
+//! A bounded cache that evicts the least recently used entry: the `lru` crate's, with a logical time of each entry's last use.
+//!
+//! Entries are always visited in the order of their use, never in hash order, so that simulations replay exactly.
 
-use std::collections::{BTreeMap, HashMap};
+use lru::LruCache;
 use std::hash::Hash;
+use std::num::NonZeroUsize;
 
 /// At most `entries_max` entries.
 pub struct Lru<K, V> {
-    entries_max: usize,
-    stamp: u64,
-    map: HashMap<K, (V, u64)>,
-    order: BTreeMap<u64, K>,
+    /// Counts uses.
+    clock: u64,
+    /// Each value with the time of its last use.
+    entries: LruCache<K, (V, u64)>,
 }
 
 impl<K: Hash + Eq + Copy, V: Clone> Lru<K, V> {
-    /// An empty one, with room for one entry at least.
+    /// An empty cache, with room for one entry at least. It allocates as it fills.
     pub fn new(entries_max: usize) -> Self {
-        Self { entries_max: entries_max.max(1), stamp: 0, map: HashMap::new(), order: BTreeMap::new() }
+        Self { clock: 0, entries: LruCache::sparse(NonZeroUsize::new(entries_max).unwrap_or(NonZeroUsize::MIN)) }
     }
 
     /// The entry, which counts as used.
     pub fn get(&mut self, key: K) -> Option<V> {
-        let (value, stamp) = self.map.get_mut(&key)?;
-        self.stamp += 1;
-        self.order.remove(stamp);
-        *stamp = self.stamp;
-        self.order.insert(self.stamp, key);
+        let (value, used) = self.entries.get_mut(&key)?;
+        self.clock += 1;
+        *used = self.clock;
         Some(value.clone())
     }
 
-    /// Takes an entry in; the one that was used longest ago may have to go.
+    /// Inserts or replaces an entry. A full cache evicts the least recently used one.
     pub fn put(&mut self, key: K, value: V) {
-        self.remove(key);
-        if self.map.len() >= self.entries_max
-            && let Some((_, oldest)) = self.order.pop_first()
-        {
-            self.map.remove(&oldest);
-        }
-        self.stamp += 1;
-        self.map.insert(key, (value, self.stamp));
-        self.order.insert(self.stamp, key);
+        self.clock += 1;
+        self.entries.put(key, (value, self.clock));
     }
 
-    /// Forgets an entry.
+    /// Removes an entry.
     pub fn remove(&mut self, key: K) {
-        if let Some((_, stamp)) = self.map.remove(&key) {
-            self.order.remove(&stamp);
-        }
+        self.entries.pop(&key);
     }
 
-    /// What there is, without counting this as a use.
+    /// The entry, without counting this as a use.
     pub fn peek(&self, key: K) -> Option<&V> {
-        self.map.get(&key).map(|(value, _)| value)
+        self.entries.peek(&key).map(|(value, _)| value)
     }
 
-    /// Takes out what `wanted` does not want; it is told of each entry's value and of the last time that it was used, as [`Lru::now`] says it.
+    /// Removes and returns the values that `wanted` rejects, least recently used first. `wanted` gets each value and the time of its
+    /// last use, comparable to [`Lru::now`].
     pub fn take_unless(&mut self, wanted: impl Fn(&V, u64) -> bool) -> Vec<V> {
-        let Self { map, order, .. } = self;
-        let taken = map.extract_if(|_, (value, stamp)| !wanted(value, *stamp));
-        taken.map(|(_, (value, stamp))| (order.remove(&stamp), value).1).collect()
+        let keys: Vec<K> = self.entries.iter().rev().filter(|(_, (value, used))| !wanted(value, *used)).map(|(key, _)| *key).collect();
+        keys.iter().filter_map(|key| self.entries.pop(key)).map(|(value, _)| value).collect()
     }
 
-    /// All entries, in no order.
+    /// All values, least recently used first.
     pub fn values(&self) -> impl Iterator<Item = &V> {
-        self.map.values().map(|(value, _)| value)
+        self.entries.iter().rev().map(|(_, (value, _))| value)
     }
 
-    /// A time: of all uses until now, and of none after it, it is not below.
+    /// The logical time: every later use has a greater one.
     pub fn now(&self) -> u64 {
-        self.stamp
+        self.clock
     }
 
-    /// Forgets all.
+    /// Removes all entries.
     pub fn clear(&mut self) {
-        self.map.clear();
-        self.order.clear();
+        self.entries.clear();
     }
 }
 
@@ -99,9 +90,8 @@ mod tests {
         let before = lru.now();
         lru.get(3);
         assert_eq!(lru.peek(4), Some(&4));
-        let mut taken = lru.take_unless(|value, used| *value == 1 || used > before);
-        taken.sort_unstable();
-        assert_eq!(taken, [2, 4]);
+        assert_eq!(lru.values().copied().collect::<Vec<_>>(), [1, 2, 4, 3]);
+        assert_eq!(lru.take_unless(|value, used| *value == 1 || used > before), [2, 4]);
         assert_eq!((1..=4).map(|key| lru.get(key)).collect::<Vec<_>>(), [Some(1), None, Some(3), None]);
         lru.put(5, 5);
         lru.put(6, 6);

@@ -3,12 +3,13 @@
 //! Counting is a relaxed addition; everything else is done when somebody asks for the page.
 
 use super::{Api, pb};
+use crate::prometheus::{Labels, Page, labels};
 use crate::traffic::{PeerTraffic, Traffic};
-use brickraft_engine::histogram::{Histogram, HistogramView};
+use brickraft_engine::histogram::Histogram;
 use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::member::stats::SharedStats;
+use brickraft_engine::types::NodeId;
 use std::collections::{BTreeMap, HashMap};
-use std::fmt::{Display, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -246,64 +247,9 @@ impl Drop for OpenStream {
     }
 }
 
-/// Writes Prometheus' text format.
-struct Page(String);
-
-impl Page {
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    }
-
-    fn one(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
-        self.head(name, kind, help);
-        let _ = writeln!(self.0, "{name} {value}");
-    }
-
-    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.one(name, "gauge", help, value);
-    }
-
-    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.one(name, "counter", help, value);
-    }
-
-    fn labelled(&mut self, name: &str, help: &str, label: &str, value: impl Display) {
-        self.head(name, "gauge", help);
-        let _ = writeln!(self.0, "{name}{{{label}=\"{value}\"}} 1");
-    }
-
-    fn histogram(&mut self, name: &str, help: &str, view: &HistogramView) {
-        self.head(name, "histogram", help);
-        self.buckets(name, "", view);
-    }
-
-    /// A histogram's lines; `label` is empty or `name="value"`.
-    fn buckets(&mut self, name: &str, label: &str, view: &HistogramView) {
-        let (comma, braced) = if label.is_empty() { ("", String::new()) } else { (",", format!("{{{label}}}")) };
-        for (bound, count) in &view.buckets {
-            let _ = writeln!(self.0, "{name}_bucket{{{label}{comma}le=\"{bound}\"}} {count}");
-        }
-        let HistogramView { count, sum_s, .. } = view;
-        let _ = writeln!(
-            self.0,
-            "{name}_bucket{{{label}{comma}le=\"+Inf\"}} {count}\n{name}_sum{braced} {sum_s}\n{name}_count{braced} {count}"
-        );
-    }
-
-    /// One line for each, under one head; nothing where there are none.
-    fn each(&mut self, name: &str, kind: &str, help: &str, lines: impl IntoIterator<Item = (String, u64)>) {
-        for (i, (labels, value)) in lines.into_iter().enumerate() {
-            if i == 0 {
-                self.head(name, kind, help);
-            }
-            let _ = writeln!(self.0, "{name}{{{labels}}} {value}");
-        }
-    }
-}
-
 /// The page.
 pub(super) fn page(api: &Api) -> String {
-    let mut page = Page(String::with_capacity(32 * 1024));
+    let mut page = Page::default();
     let metrics = &api.settings().metrics;
     server(&mut page, api, metrics);
     store(&mut page, api);
@@ -311,14 +257,14 @@ pub(super) fn page(api: &Api) -> String {
     page.histogram(
         "etcd_disk_wal_fsync_duration_seconds",
         "From handing a batch to the log until it is durable.",
-        &metrics.member.log_write.view(),
+        metrics.member.log_write.view(),
     );
     page.histogram(
         "etcd_disk_backend_commit_duration_seconds",
         "Until the disk has some MiB of a checkpoint of the store; it holds no request up.",
-        &api.handle().store().syncs(),
+        api.handle().store().syncs(),
     );
-    page.histogram("brickraft_checkpoint_duration_seconds", "Whole checkpoints of the store.", &metrics.member.checkpoint.view());
+    page.histogram("brickraft_checkpoint_duration_seconds", "Whole checkpoints of the store.", metrics.member.checkpoint.view());
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     // A gauge in etcd as well.
     page.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log.", load(&metrics.member.log_bytes));
@@ -326,21 +272,16 @@ pub(super) fn page(api: &Api) -> String {
     page.counter("etcd_network_client_grpc_received_bytes_total", "Bytes received from clients.", load(&metrics.received_bytes));
     page.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to clients.", load(&metrics.sent_bytes));
     calls(&mut page, metrics);
-    page.0.push_str(&(metrics.process)());
-    page.0
+    page.into_text() + &(metrics.process)()
 }
 
 fn server(page: &mut Page, api: &Api, metrics: &Metrics) {
     let status = api.0.status.borrow().clone();
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
-    page.gauge("etcd_server_has_leader", "Whether a leader is known. 1 is known, 0 is not.", u8::from(status.leader.is_some()));
-    page.gauge("etcd_server_is_leader", "Whether this member leads. 1 if it does, 0 otherwise.", u8::from(status.is_leader()));
-    page.gauge("etcd_server_is_learner", "Whether this member is a learner. 1 if it is, 0 otherwise.", u8::from(status.is_learner));
-    page.gauge(
-        "brickraft_store_disk_stalled",
-        "1 while the data directory's disk hangs or refuses writes, else 0.",
-        u8::from(status.disk_stalled),
-    );
+    page.gauge("etcd_server_has_leader", "Whether a leader is known. 1 is known, 0 is not.", status.leader.is_some());
+    page.gauge("etcd_server_is_leader", "Whether this member leads. 1 if it does, 0 otherwise.", status.is_leader());
+    page.gauge("etcd_server_is_learner", "Whether this member is a learner. 1 if it is, 0 otherwise.", status.is_learner);
+    page.gauge("brickraft_store_disk_stalled", "1 while the data directory's disk hangs or refuses writes, else 0.", status.disk_stalled);
     page.counter("brickraft_store_disk_stalls_total", "Times that the data directory's disk stalled.", load(&metrics.member.disk_stalls));
     page.counter("etcd_server_leader_changes_seen_total", "Changes of leader that this member saw.", load(&metrics.member.leader_changes));
     // The status is shown when something else changes in it.
@@ -368,23 +309,30 @@ fn server(page: &mut Page, api: &Api, metrics: &Metrics) {
     page.counter("etcd_server_health_failures", "Looks at /health that did not.", load(&metrics.health_failures));
     checks(page, metrics);
     // 0 would be a quota that is always exceeded, for those who compare.
-    let quota = Some(api.settings().quota_bytes).filter(|quota| *quota > 0).map_or("+Inf".into(), |quota| quota.to_string());
+    let quota = Some(api.settings().quota_bytes).filter(|quota| *quota > 0).map_or(f64::INFINITY, |quota| quota as f64);
     page.gauge("etcd_server_quota_backend_bytes", "What the store may use; +Inf without a limit.", quota);
-    page.labelled("etcd_server_id", "This member's id, in hexadecimal.", "server_id", format_args!("{:x}", status.id.0));
-    page.labelled("etcd_server_version", "The version of etcd that the API is equal to.", "server_version", &api.settings().version);
-    page.labelled("etcd_cluster_version", "The same, without the patch level.", "cluster_version", api.settings().minor_version());
+    let mut info = |name, help, label, value: &str| page.gauges(name, help, [(labels(&[(label, value)]), 1)]);
+    info("etcd_server_id", "This member's id, in hexadecimal.", "server_id", &hex(status.id));
+    info("etcd_server_version", "The version of etcd that the API is equal to.", "server_version", &api.settings().version);
+    info("etcd_cluster_version", "The same, without the patch level.", "cluster_version", api.settings().minor_version());
+}
+
+fn hex(id: NodeId) -> String {
+    format!("{:x}", id.0)
 }
 
 fn checks(page: &mut Page, metrics: &Metrics) {
     let checks = metrics.checks.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let labels = |(page, name): &(&str, &str)| format!("name=\"{name}\",type=\"{page}\"");
-    let last = checks.iter().map(|(check, counts)| (labels(check), u64::from(counts.well)));
-    page.each("etcd_server_healthcheck", "gauge", "The last outcome of each check of /livez and /readyz. 1 is well, 0 is not.", last);
+    if checks.is_empty() {
+        return;
+    }
+    let last = checks.iter().map(|((page, name), counts)| (labels(&[("name", name), ("type", page)]), counts.well));
+    page.gauges("etcd_server_healthcheck", "The last outcome of each check of /livez and /readyz. 1 is well, 0 is not.", last);
     let all = checks.iter().flat_map(|((page, name), counts)| {
-        let labels = |status| format!("name=\"{name}\",status=\"{status}\",type=\"{page}\"");
-        [(labels("success"), counts.successes), (labels("error"), counts.errors)]
+        let with = |status| labels(&[("name", name), ("status", status), ("type", page)]);
+        [(with("success"), counts.successes), (with("error"), counts.errors)]
     });
-    page.each("etcd_server_healthchecks_total", "counter", "Checks of /livez and /readyz.", all);
+    page.counters("etcd_server_healthchecks_total", "Checks of /livez and /readyz.", all);
 }
 
 fn store(page: &mut Page, api: &Api) {
@@ -412,7 +360,7 @@ fn store(page: &mut Page, api: &Api) {
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     page.counter("etcd_debugging_lease_renewed_total", "Leases renewed while this member leads.", load(&member.leases_renewed));
     page.counter("etcd_debugging_server_lease_expired_total", "Leases that ran out while this member leads.", load(&member.leases_expired));
-    page.histogram("etcd_debugging_lease_ttl_total", "What leases were granted for, in seconds.", &member.lease_ttls.0.view());
+    page.histogram("etcd_debugging_lease_ttl_total", "What leases were granted for, in seconds.", member.lease_ttls.0.view());
     page.gauge("etcd_debugging_mvcc_current_revision", "The current revision.", store.revision(Keyspace::User).0);
     page.gauge("etcd_debugging_mvcc_keys_total", "Keys.", store.user_keys());
     page.gauge("etcd_debugging_mvcc_compact_revision", "The revision of the last compaction.", store.compact_revision(Keyspace::User).0);
@@ -431,68 +379,49 @@ fn watches(page: &mut Page, metrics: &Metrics) {
 fn peers(page: &mut Page, api: &Api, metrics: &Metrics) {
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     let peers = metrics.traffic.peers();
-    let of = |label: &str, count: fn(&PeerTraffic) -> &AtomicU64| -> Vec<(String, u64)> {
-        peers.iter().map(|(id, peer)| (format!("{label}=\"{:x}\"", id.0), load(count(peer)))).collect()
+    if peers.is_empty() {
+        return;
+    }
+    let of = |label, count: fn(&PeerTraffic) -> &AtomicU64| -> Vec<(Labels, u64)> {
+        peers.iter().map(|(id, peer)| (vec![(label, hex(*id))], load(count(peer)))).collect()
     };
-    page.each("etcd_network_peer_sent_bytes_total", "counter", "Bytes sent to peers.", of("To", |peer| &peer.sent_bytes));
-    let failures = of("To", |peer| &peer.send_failures);
-    page.each("etcd_network_peer_sent_failures_total", "counter", "Messages to peers that were lost.", failures);
-    page.each("etcd_network_peer_received_bytes_total", "counter", "Bytes received from peers.", of("From", |peer| &peer.received_bytes));
-    let local = api.0.member_id;
-    let known = peers.iter().map(|(id, _)| (format!("Local=\"{local:x}\",Remote=\"{:x}\"", id.0), 1));
-    page.each("etcd_network_known_peers", "gauge", "The other members.", known);
-    let lost = peers.iter().map(|(id, peer)| (format!("Local=\"{local:x}\",Remote=\"{:x}\"", id.0), load(&peer.disconnections)));
-    page.each("etcd_network_disconnected_peers_total", "counter", "Connections to peers that were lost.", lost);
-    let active = peers
-        .iter()
-        .map(|(id, peer)| (format!("Local=\"{local:x}\",Remote=\"{:x}\"", id.0), u64::from(peer.connected.load(Ordering::Relaxed))));
-    page.each("etcd_network_active_peers", "gauge", "Whether the connection to a peer stands.", active);
-    let name = "etcd_network_peer_round_trip_time_seconds";
+    page.counters("etcd_network_peer_sent_bytes_total", "Bytes sent to peers.", of("To", |peer| &peer.sent_bytes));
+    page.counters("etcd_network_peer_sent_failures_total", "Messages to peers that were lost.", of("To", |peer| &peer.send_failures));
+    page.counters("etcd_network_peer_received_bytes_total", "Bytes received from peers.", of("From", |peer| &peer.received_bytes));
+    let pair = |id: &NodeId| vec![("Local", format!("{:x}", api.0.member_id)), ("Remote", hex(*id))];
+    page.gauges("etcd_network_known_peers", "The other members.", peers.iter().map(|(id, _)| (pair(id), 1)));
+    let lost = peers.iter().map(|(id, peer)| (pair(id), load(&peer.disconnections)));
+    page.counters("etcd_network_disconnected_peers_total", "Connections to peers that were lost.", lost);
+    let active = peers.iter().map(|(id, peer)| (pair(id), peer.connected.load(Ordering::Relaxed)));
+    page.gauges("etcd_network_active_peers", "Whether the connection to a peer stands.", active);
     let mut round_trips = metrics.member.round_trips.views();
     round_trips.retain(|(id, _)| peers.iter().any(|(peer, _)| peer == id));
     if !round_trips.is_empty() {
-        page.head(name, "histogram", "From a heartbeat to its answer, measured while this member leads.");
-    }
-    for (id, view) in &round_trips {
-        page.buckets(name, &format!("To=\"{:x}\"", id.0), view);
+        page.histograms(
+            "etcd_network_peer_round_trip_time_seconds",
+            "From a heartbeat to its answer, measured while this member leads.",
+            round_trips.into_iter().map(|(id, view)| (vec![("To", hex(id))], view)),
+        );
     }
 }
 
 fn calls(page: &mut Page, metrics: &Metrics) {
+    let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     let mut methods: Vec<&Arc<Method>> = metrics.methods.values().collect();
-    methods.sort_by(|a, b| (&a.service, &a.name).cmp(&(&b.service, &b.name)));
-    let labels = |m: &Method| format!("grpc_method=\"{}\",grpc_service=\"{}\",grpc_type=\"{}\"", m.name, m.service, m.kind);
-    page.head("grpc_server_started_total", "counter", "Calls begun on the server.");
-    for m in &methods {
-        let _ = writeln!(page.0, "grpc_server_started_total{{{}}} {}", labels(m), m.started.load(Ordering::Relaxed));
-    }
-    let name = "grpc_server_handling_seconds";
-    page.head(name, "histogram", "From a call's beginning to its end. What was never called is left out.");
-    for m in &methods {
-        let view = m.handling.view();
-        if view.count > 0 {
-            page.buckets(name, &labels(m), &view);
-        }
-    }
-    let failures = [StreamApi::Watch, StreamApi::LeaseKeepAlive].map(|api| {
-        let name = match api {
-            StreamApi::Watch => "watch",
-            StreamApi::LeaseKeepAlive => "lease-keepalive",
-        };
-        (format!("API=\"{name}\",Type=\"receive\""), metrics.stream_failures[api as usize].load(Ordering::Relaxed))
+    methods.sort_by_key(|m| (m.service, m.name));
+    let of = |m: &Method| labels(&[("grpc_method", m.name), ("grpc_service", m.service), ("grpc_type", m.kind)]);
+    page.counters("grpc_server_started_total", "Calls begun on the server.", methods.iter().map(|m| (of(m), load(&m.started))));
+    let times = methods.iter().map(|m| (of(m), m.handling.view())).filter(|(_, view)| view.count > 0);
+    page.histograms("grpc_server_handling_seconds", "From a call's beginning to its end. What was never called is left out.", times);
+    let failures = [(StreamApi::Watch, "watch"), (StreamApi::LeaseKeepAlive, "lease-keepalive")]
+        .map(|(api, name)| (labels(&[("API", name), ("Type", "receive")]), load(&metrics.stream_failures[api as usize])));
+    page.counters("etcd_network_server_stream_failures_total", "Streams that clients broke off.", failures);
+    page.counters("grpc_server_msg_received_total", "Messages received from clients.", methods.iter().map(|m| (of(m), m.messages().0)));
+    page.counters("grpc_server_msg_sent_total", "Messages sent to clients.", methods.iter().map(|m| (of(m), m.messages().1)));
+    let handled = methods.iter().flat_map(|m| {
+        // What never happened is shown for OK alone: all codes of all methods are a long page.
+        let shown = CODES.into_iter().zip(m.handled.iter().map(load)).filter(|(code, count)| *count > 0 || *code == "OK");
+        shown.map(move |(code, count)| ([labels(&[("grpc_code", code)]), of(m)].concat(), count))
     });
-    page.each("etcd_network_server_stream_failures_total", "counter", "Streams that clients broke off.", failures);
-    let messages = |count: fn((u64, u64)) -> u64| methods.iter().map(move |m| (labels(m), count(m.messages())));
-    page.each("grpc_server_msg_received_total", "counter", "Messages received from clients.", messages(|(received, _)| received));
-    page.each("grpc_server_msg_sent_total", "counter", "Messages sent to clients.", messages(|(_, sent)| sent));
-    page.head("grpc_server_handled_total", "counter", "Calls completed on the server, whatever came of them.");
-    for m in &methods {
-        for (code, count) in CODES.iter().zip(&m.handled) {
-            let count = count.load(Ordering::Relaxed);
-            // What never happened is shown for OK alone: all codes of all methods are a long page.
-            if count > 0 || *code == "OK" {
-                let _ = writeln!(page.0, "grpc_server_handled_total{{grpc_code=\"{code}\",{}}} {count}", labels(m));
-            }
-        }
-    }
+    page.counters("grpc_server_handled_total", "Calls completed on the server, whatever came of them.", handled);
 }

@@ -41,7 +41,7 @@ pub(super) async fn serve(api: Api, request: Request<Body>) -> Response<Body> {
     }
     let query = Query(request.uri().query().unwrap_or_default());
     let page = match request.uri().path() {
-        "/metrics" => Page { status: StatusCode::OK, kind: "text/plain; version=0.0.4; charset=utf-8", text: metrics::page(&api) },
+        "/metrics" => Page { status: StatusCode::OK, kind: crate::prometheus::CONTENT_TYPE, text: metrics::page(&api) },
         "/version" => Page { status: StatusCode::OK, kind: JSON, text: super::versions(&api.settings().version) },
         "/health" => health(&api, &query).await,
         path => match checks(path) {
