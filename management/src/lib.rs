@@ -15,7 +15,6 @@ pub mod client;
 pub mod export;
 pub mod node;
 pub mod profile;
-pub mod prometheus;
 pub mod protocol;
 pub mod records;
 pub mod recovery;

@@ -1,6 +1,6 @@
 //! This process: its limit of open files, and its figures, as Prometheus' client libraries give them.
 
-use std::fmt::Write as _;
+use brickraft_net::prometheus::Page;
 use std::path::Path;
 
 /// Clock ticks in a second and bytes in a page, as Linux shows them to programs.
@@ -18,12 +18,7 @@ pub(super) fn raise_descriptors() {
 /// The figures in Prometheus' text format; those that cannot be read are left out.
 #[must_use]
 pub fn metrics() -> String {
-    let mut page = String::new();
-    let mut add = |name: &str, kind: &str, help: &str, value: Option<f64>| {
-        if let Some(value) = value {
-            let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
-        }
-    };
+    let mut page = Page::default();
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The second field is the name in brackets, which may hold anything.
     let fields: Vec<f64> =
@@ -31,22 +26,28 @@ pub fn metrics() -> String {
     // Numbered from the third field, the state.
     let field = |number: usize| fields.get(number - 3).copied();
     let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS_PER_S);
-    add("process_cpu_seconds_total", "counter", "Total user and system CPU time spent in seconds.", cpu);
+    if let Some(cpu) = cpu {
+        page.counter("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.", cpu);
+    }
+    let mut add = |name: &str, help: &str, value: Option<f64>| {
+        if let Some(value) = value {
+            page.gauge(name, help, value);
+        }
+    };
     let resident = field(24).map(|pages| pages * rustix::param::page_size() as f64);
-    add("process_resident_memory_bytes", "gauge", "Resident memory size in bytes.", resident);
-    add("process_virtual_memory_bytes", "gauge", "Virtual memory size in bytes.", field(23));
+    add("process_resident_memory_bytes", "Resident memory size in bytes.", resident);
+    add("process_virtual_memory_bytes", "Virtual memory size in bytes.", field(23));
     let most = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
-    add("process_virtual_memory_max_bytes", "gauge", "Maximum amount of virtual memory available in bytes.", Some(most as f64));
+    add("process_virtual_memory_max_bytes", "Maximum amount of virtual memory available in bytes.", Some(most as f64));
     let start = boot_time().zip(field(22)).map(|(boot, ticks)| boot + ticks / TICKS_PER_S);
-    add("process_start_time_seconds", "gauge", "Start time of the process since unix epoch in seconds.", start);
+    add("process_start_time_seconds", "Start time of the process since unix epoch in seconds.", start);
     let open = std::fs::read_dir(Path::new("/proc/self/fd")).ok().map(|dir| dir.count() as f64);
-    add("process_open_fds", "gauge", "Number of open file descriptors.", open);
-    add("os_fd_used", "gauge", "The number of used file descriptors.", open);
+    add("process_open_fds", "Number of open file descriptors.", open);
+    add("os_fd_used", "The number of used file descriptors.", open);
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    add("process_max_fds", "gauge", "Maximum number of open file descriptors.", limit.map(|n| n as f64));
-    add("os_fd_limit", "gauge", "The file descriptor limit.", limit.map(|n| n as f64));
-    page.push_str(&super::figures::page());
-    page
+    add("process_max_fds", "Maximum number of open file descriptors.", limit.map(|n| n as f64));
+    add("os_fd_limit", "The file descriptor limit.", limit.map(|n| n as f64));
+    page.into_text() + &super::figures::page()
 }
 
 fn boot_time() -> Option<f64> {

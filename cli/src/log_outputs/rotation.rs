@@ -1,4 +1,8 @@
 //! etcd's `--enable-log-rotation`: a log file that is put aside once it is large, and the old ones removed.
+//!
+//! No crate offers etcd's (lumberjack's) behaviour: rotation by size to `NAME-TIME.EXT`, pruned by both count and age.
+//! `tracing-appender` rotates by time only, `log4rs` and `logroller` number their files, and `flexi_logger` prunes by count or by age
+//! and joins with `_`. `file-rotate` appends its suffix after the extension; a custom scheme for it would be most of this file.
 
 use anyhow::{Result, anyhow, bail, ensure};
 use serde::Deserialize;

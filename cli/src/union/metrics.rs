@@ -5,8 +5,8 @@ use crate::print::Printer;
 use anyhow::{Result, ensure};
 use brickraft_fs::fuse::mounts;
 use brickraft_fs::union::Union;
-use brickraft_management::prometheus::{Page, labels};
 use brickraft_management::survey::look;
+use brickraft_net::prometheus::{Page, labels};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,15 +41,15 @@ impl Figures {
     }
 }
 
-/// The end of each name, its kind, what it is, and its value.
-const METRICS: [(&str, &str, &str, fn(&Figures) -> f64); 7] = [
-    ("branches", "gauge", "Number of branches in the union.", |f| f.branches as f64),
-    ("size_bytes", "gauge", "Size of the union in bytes, as shown by df.", |f| f.size_bytes as f64),
-    ("free_bytes", "gauge", "Bytes available in the union, as shown by df.", |f| f.free_bytes as f64),
-    ("copy_ups_total", "counter", "Files copied up.", |f| f.copy_ups as f64),
-    ("copy_up_bytes_total", "counter", "Bytes copied up, excluding lazy copy-ups.", |f| f.copy_up_bytes as f64),
-    ("copy_up_seconds_total", "counter", "Time spent in copy-ups, in seconds.", |f| f.copy_up_seconds),
-    ("copy_up_failures_total", "counter", "Failed copy-ups.", |f| f.copy_up_failures as f64),
+/// The end of each name, its help text, and its value. The names of counters end in `_total`.
+const METRICS: [(&str, &str, fn(&Figures) -> f64); 7] = [
+    ("branches", "Number of branches in the union.", |f| f.branches as f64),
+    ("size_bytes", "Size of the union in bytes, as shown by df.", |f| f.size_bytes as f64),
+    ("free_bytes", "Bytes available in the union, as shown by df.", |f| f.free_bytes as f64),
+    ("copy_ups_total", "Files copied up.", |f| f.copy_ups as f64),
+    ("copy_up_bytes_total", "Bytes copied up, excluding lazy copy-ups.", |f| f.copy_up_bytes as f64),
+    ("copy_up_seconds_total", "Time spent in copy-ups, in seconds.", |f| f.copy_up_seconds),
+    ("copy_up_failures_total", "Failed copy-ups.", |f| f.copy_up_failures as f64),
 ];
 
 pub(super) fn run(print: Printer) -> Result<()> {
@@ -61,16 +61,18 @@ pub(super) fn run(print: Printer) -> Result<()> {
         .collect();
     print.show(&all, |all| {
         let (mut page, each) = (Page::default(), || all.iter().map(|(point, told)| (labels(&[("mountpoint", point)]), told)));
-        let up = each().map(|(labels, told)| (labels, u8::from(told.is_some())));
-        page.metric(("brickraft_union_up", "gauge"), "Whether the mounted union responds (1) or not (0).", up);
-        for (name, kind, help, value) in METRICS {
-            page.metric(
-                (&format!("brickraft_union_{name}"), kind),
-                help,
-                each().filter_map(|(labels, told)| Some((labels, value(told.as_ref()?)))),
-            );
+        let up = each().map(|(labels, told)| (labels, told.is_some()));
+        page.gauges("brickraft_union_up", "Whether the mounted union responds (1) or not (0).", up);
+        for (name, help, value) in METRICS {
+            let name = format!("brickraft_union_{name}");
+            let series = each().filter_map(|(labels, told)| Some((labels, value(told.as_ref()?))));
+            if name.ends_with("_total") {
+                page.counters(&name, help, series);
+            } else {
+                page.gauges(&name, help, series);
+            }
         }
-        page.0
+        page.into_text()
     });
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! `/metrics`: the bricks' part of it, in Prometheus' text format. docs/metrics.md is the table of it, and a test compares them.
 
-use super::counts::{Asker, Counts, KINDS};
+use super::counts::{Asker, KINDS, Times};
 use super::hosts::Passed;
 use super::kind::Kind;
 use super::look::{Look, Member, Move, Name, Own, Running, looks};
-use crate::prometheus::{Page, labels};
+use brickraft_engine::histogram::HistogramView;
+use brickraft_net::prometheus::{Labels, Page, labels};
 use brickraft_vocabulary::fop::Errno;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
 /// Names of errors, as errno(3) has them.
 const ERRORS: [(Errno, &str); 32] = [
@@ -49,8 +49,12 @@ fn error_name(errno: i32) -> String {
     ERRORS.iter().find(|(e, _)| e.0 == errno).map_or_else(|| errno.to_string(), |(_, name)| (*name).to_owned())
 }
 
-fn brick(name: &Name) -> String {
+fn brick(name: &Name) -> Labels {
     labels(&[("volume", &name.volume), ("brick", &name.brick)])
+}
+
+fn with(brick: &Labels, more: &[(&'static str, &str)]) -> Labels {
+    [brick.clone(), labels(more)].concat()
 }
 
 /// In Prometheus' text format; empty for a server without bricks' thread, as etcd's is.
@@ -66,34 +70,30 @@ pub fn page() -> String {
     operations(&mut page, &all);
     heals(&mut page, &all);
     volumes(&mut page, &all);
-    page.0
+    page.into_text()
 }
 
-fn each<'a, V>(all: &[&'a Look], value: impl Fn(&'a Running) -> Option<V>) -> impl Iterator<Item = (String, V)> {
+fn each<'a, V>(all: &[&'a Look], value: impl Fn(&'a Running) -> Option<V>) -> impl Iterator<Item = (Labels, V)> {
     all.iter().flat_map(|look| &look.own).filter_map(move |own| Some((brick(&own.name), value(own.running.as_ref()?)?)))
 }
 
 fn states(page: &mut Page, all: &[&Look]) {
     let own = || all.iter().flat_map(|look| &look.own);
-    let up = |own: &Own| (brick(&own.name), u8::from(own.running.is_some()));
-    page.metric(("brickraft_brick_up", "gauge"), "Whether the brick is running (1) or not (0).", own().map(up));
-    let primary = |own: &Own| (brick(&own.name), u8::from(own.running.as_ref().is_some_and(|r| r.is_primary)));
+    let up = |own: &Own| (brick(&own.name), own.running.is_some());
+    page.gauges("brickraft_brick_up", "Whether the brick is running (1) or not (0).", own().map(up));
+    let primary = |own: &Own| (brick(&own.name), own.running.as_ref().is_some_and(|r| r.is_primary));
     let help = "Whether the brick is the primary of its replica group (1) or not (0).";
-    page.metric(("brickraft_brick_primary", "gauge"), help, own().map(primary));
-    let in_sync = |member: &Member| (brick(&member.name), u8::from(member.in_sync));
+    page.gauges("brickraft_brick_primary", help, own().map(primary));
+    let in_sync = |member: &Member| (brick(&member.name), member.in_sync);
     let help = "Whether the brick has every acknowledged change (1) or not (0). Reported by the primary's server.";
-    page.metric(("brickraft_brick_in_sync", "gauge"), help, all.iter().flat_map(|look| &look.members).map(in_sync));
+    page.gauges("brickraft_brick_in_sync", help, all.iter().flat_map(|look| &look.members).map(in_sync));
     let group = |((volume, group), count): (&(String, usize), &u64)| (labels(&[("volume", volume), ("group", &group.to_string())]), *count);
     // Several servers may run in this process.
     let sizes: BTreeMap<_, _> = all.iter().flat_map(|look| &look.groups).map(group).collect();
-    page.metric(
-        ("brickraft_group_bricks", "gauge"),
-        "Number of bricks in a replica group of a started volume. Reported by every server.",
-        sizes,
-    );
+    page.gauges("brickraft_group_bricks", "Number of bricks in a replica group of a started volume. Reported by every server.", sizes);
     let in_sync = all.iter().flat_map(|look| &look.in_sync).map(group);
-    page.metric(
-        ("brickraft_group_in_sync_bricks", "gauge"),
+    page.gauges(
+        "brickraft_group_in_sync_bricks",
         "Number of in-sync bricks in a replica group. Reported by the primary's server.",
         in_sync,
     );
@@ -101,7 +101,7 @@ fn states(page: &mut Page, all: &[&Look]) {
 
 fn rooms(page: &mut Page, all: &[&Look]) {
     let mut room = |name, help, value: fn(super::disks::Room) -> u64| {
-        page.metric((name, "gauge"), help, each(all, |running| running.room.map(value)));
+        page.gauges(name, help, each(all, |running| running.room.map(value)));
     };
     room("brickraft_brick_size_bytes", "Size of the brick's file system in bytes.", |room| room.bytes);
     room("brickraft_brick_free_bytes", "Bytes available on the brick's file system.", |room| room.free_bytes);
@@ -113,98 +113,75 @@ fn rooms(page: &mut Page, all: &[&Look]) {
 const FROM: [(Asker, &str); 2] = [(Asker::Mount, "mount"), (Asker::Primary, "primary")];
 
 fn operations(page: &mut Page, all: &[&Look]) {
-    const TIMES: &str = "brickraft_brick_operation_duration_seconds";
-    page.head(TIMES, "histogram", "Latency of brick operations requested by mounts or by the group's primary.");
+    let mut latencies = Vec::new();
     for (brick, counts) in each(all, |running| Some(&running.counts)) {
         for (from, asker) in FROM {
-            (0..KINDS).for_each(|kind| times(&mut page.0, TIMES, &format!("{brick},from=\"{asker}\""), counts, (from, kind)));
+            for kind in (0..KINDS).filter(|kind| counts.times(from, *kind).calls() > 0) {
+                let labels = with(&brick, &[("from", asker), ("operation", &Kind::NAMES[kind].to_lowercase())]);
+                latencies.push((labels, in_seconds(counts.times(from, kind))));
+            }
         }
     }
+    let help = "Latency of brick operations requested by mounts or by the group's primary.";
+    page.histograms("brickraft_brick_operation_duration_seconds", help, latencies);
     let read = each(all, |running| Some(running.counts.read_bytes));
-    page.metric(("brickraft_brick_read_bytes_total", "counter"), "File data read from the brick by mounts, in bytes.", read);
+    page.counters("brickraft_brick_read_bytes_total", "File data read from the brick by mounts, in bytes.", read);
     let written = each(all, |running| Some(running.counts.written_bytes))
-        .flat_map(|(brick, written)| FROM.map(|(from, asker)| (format!("{brick},from=\"{asker}\""), written[from as usize])));
-    page.metric(
-        ("brickraft_brick_written_bytes_total", "counter"),
+        .flat_map(|(brick, written)| FROM.map(|(from, asker)| (with(&brick, &[("from", asker)]), written[from as usize])));
+    page.counters(
+        "brickraft_brick_written_bytes_total",
         "File data written to the brick by mounts or by the group's primary, in bytes.",
         written,
     );
     let errors = each(all, |running| Some(&running.counts)).flat_map(|(brick, counts)| {
-        counts.errors().map(move |(errno, count)| (format!("{brick},error=\"{}\"", error_name(errno)), count)).collect::<Vec<_>>()
+        counts.errors().map(move |(errno, count)| (with(&brick, &[("error", &error_name(errno))]), count)).collect::<Vec<_>>()
     });
-    page.metric(("brickraft_brick_errors_total", "counter"), "Failed brick operations by error. ENOENT and ENODATA are normal.", errors);
+    page.counters("brickraft_brick_errors_total", "Failed brick operations by error. ENOENT and ENODATA are normal.", errors);
 }
 
-fn times(page: &mut String, name: &str, labels: &str, counts: &Counts, (from, kind): (Asker, usize)) {
-    let times = counts.times(from, kind);
-    let calls = times.calls();
-    if calls == 0 {
-        return;
-    }
-    let labels = format!("{labels},operation=\"{}\"", Kind::NAMES[kind].to_lowercase());
-    for (bound, count) in times.up_to() {
-        let _ = writeln!(page, "{name}_bucket{{{labels},le=\"{}\"}} {count}", bound as f64 / 1e6);
-    }
-    let sum = times.sum_us as f64 / 1e6;
-    let _ = writeln!(page, "{name}_bucket{{{labels},le=\"+Inf\"}} {calls}\n{name}_sum{{{labels}}} {sum}\n{name}_count{{{labels}}} {calls}");
+fn in_seconds(times: &Times) -> HistogramView {
+    let buckets = times.up_to().map(|(bound_us, count)| (bound_us as f64 / 1e6, count)).collect();
+    HistogramView { buckets, count: times.calls(), sum_s: times.sum_us as f64 / 1e6 }
 }
 
 fn heals(page: &mut Page, all: &[&Look]) {
     let members = all.iter().flat_map(|look| &look.members).map(|member| (brick(&member.name), member.entries));
-    page.metric(
-        ("brickraft_heal_entries", "gauge"),
-        "Entries waiting to be healed on the brick. Reported by the primary's server.",
-        members,
-    );
+    page.gauges("brickraft_heal_entries", "Entries waiting to be healed on the brick. Reported by the primary's server.", members);
     let spliced = each(all, |running| Some(running.counts.spliced_bytes));
-    page.metric(("brickraft_brick_spliced_bytes_total", "counter"), "File data sent by zero-copy reads, in bytes.", spliced);
+    page.counters("brickraft_brick_spliced_bytes_total", "File data sent by zero-copy reads, in bytes.", spliced);
     let healed = each(all, |running| Some(running.counts.heal_bytes));
-    page.metric(("brickraft_brick_heal_bytes_total", "counter"), "Data received from the group's primary for self-heal, in bytes.", healed);
+    page.counters("brickraft_brick_heal_bytes_total", "Data received from the group's primary for self-heal, in bytes.", healed);
     let scrubbed = each(all, |running| Some(running.counts.scrub_bytes));
-    page.metric(("brickraft_brick_scrub_bytes_total", "counter"), "File data read to compute or verify checksums, in bytes.", scrubbed);
+    page.counters("brickraft_brick_scrub_bytes_total", "File data read to compute or verify checksums, in bytes.", scrubbed);
     let rotten = each(all, |running| Some(running.rotten));
-    page.metric(
-        ("brickraft_damaged_files", "gauge"),
-        "Files on the brick that failed checksum verification and are not repaired yet.",
-        rotten,
-    );
+    page.gauges("brickraft_damaged_files", "Files on the brick that failed checksum verification and are not repaired yet.", rotten);
 }
 
 fn volumes(page: &mut Page, all: &[&Look]) {
     // A mount may use several servers of this process.
     let mounts: BTreeSet<_> = all.iter().flat_map(|look| &look.mounts).collect();
-    let mut hosts: BTreeMap<String, u64> = BTreeMap::new();
+    let mut hosts: BTreeMap<Labels, u64> = BTreeMap::new();
     for (volume, host, _) in mounts {
         *hosts.entry(labels(&[("volume", volume), ("host", &host.to_string())])).or_default() += 1;
     }
-    page.metric(("brickraft_mounts", "gauge"), "Mounts connected to this server's bricks, by volume and client address.", hosts);
+    page.gauges("brickraft_mounts", "Mounts connected to this server's bricks, by volume and client address.", hosts);
     let mut passed = |name, help, value: fn(&Passed) -> u64| {
-        let mut sums: BTreeMap<String, u64> = BTreeMap::new();
+        let mut sums: BTreeMap<Labels, u64> = BTreeMap::new();
         for ((volume, host), passed) in all.iter().flat_map(|look| &look.passed) {
             *sums.entry(labels(&[("volume", volume), ("host", &host.to_string())])).or_default() += value(passed);
         }
-        page.metric((name, "counter"), help, sums);
+        page.counters(name, help, sums);
     };
     passed("brickraft_mount_received_bytes_total", "Bytes received from the mounts of a client host.", |passed| passed.received);
     passed("brickraft_mount_sent_bytes_total", "Bytes sent to the mounts of a client host.", |passed| passed.sent);
     let leases = each(all, |running| Some(running.leases));
-    page.metric(("brickraft_brick_leases", "gauge"), "Directory leases that the brick has granted to mounts.", leases);
+    page.gauges("brickraft_brick_leases", "Directory leases that the brick has granted to mounts.", leases);
     let mut moves = |name, help, value: fn(&Move) -> u64| {
         let each = all.iter().flat_map(|look| &look.moves).map(|m| (labels(&[("volume", &m.volume)]), value(m)));
-        page.metric((name, "gauge"), help, each);
+        page.gauges(name, help, each);
     };
     moves("brickraft_rebalance_running", "Whether a rebalance is running (1) or not (0).", |m| m.is_running.into());
     moves("brickraft_rebalance_moved_files", "Files moved by the current or last rebalance.", |m| m.rebalance.files);
     moves("brickraft_rebalance_moved_bytes", "Bytes moved by the current or last rebalance.", |m| m.rebalance.bytes);
     moves("brickraft_rebalance_left_buckets", "Buckets left to move, out of 65,536.", |m| m.rebalance.left);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn values_of_labels_are_escaped_as_prometheus_reads_them() {
-        assert_eq!(labels(&[("a", "h:/b \"1\"\\ü\n'"), ("c", "d")]), "a=\"h:/b \\\"1\\\"\\\\ü\\n'\",c=\"d\"");
-    }
 }
