@@ -111,6 +111,11 @@ impl Host {
         self.server.as_mut().expect("the server runs")
     }
 
+    /// Gives up the server's process, so that another one can be started beside it.
+    pub fn take_server(&mut self) -> Daemon {
+        self.server.take().expect("the server runs")
+    }
+
     /// kill -9.
     pub fn kill(&mut self) {
         self.server().kill();

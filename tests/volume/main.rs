@@ -11,6 +11,7 @@ mod faults;
 mod figures;
 mod grow;
 mod heal;
+mod hung_disk;
 mod lab;
 mod locks;
 mod midway;

@@ -33,6 +33,8 @@ mod requests;
 mod session_keys;
 mod sessions;
 mod squash;
+#[cfg(test)]
+mod tests;
 mod transport;
 
 pub use admission::{Access, Admission, Rights, Squash};

@@ -1,7 +1,7 @@
 //! Answers management questions: the entry, and what concerns one server or its bricks.
 
 use super::access::{self, Caller};
-use super::bricks::{Bricks, Environment};
+use super::bricks::Bricks;
 use super::clients::Clients;
 use super::cluster::Cluster;
 use super::config::{ServerConfig, port_of, url_address};
@@ -85,17 +85,8 @@ impl Admin {
     pub fn start(parts: Parts) -> Rc<Self> {
         let Parts { config, node, cluster_id, member, keys, disks, network } = parts;
         let (cluster, disks) = (Cluster::follow(member), DiskCalls::new(disks));
-        let env = Environment {
-            node,
-            cluster: cluster.clone(),
-            disks: disks.clone(),
-            network: network.clone(),
-            security: keys.pool().guard.clone(),
-            flow_control: Arc::default(),
-            hasher: Arc::default(),
-        };
-        let clients = Clients::start(cluster.clone(), env.flow_control.clone());
-        let bricks = Bricks::start(env);
+        let bricks = Bricks::start(node, cluster.clone(), &keys, disks.clone(), network.clone());
+        let clients = Clients::start(cluster.clone(), bricks.flow_control().clone());
         task::spawn(keys.clone().keep(node, cluster.clone()));
         task::spawn(mover::run(cluster.clone(), network.clone()));
         task::spawn(keeper::run(config.clone(), node, cluster.clone(), bricks.clone()));

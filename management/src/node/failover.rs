@@ -15,7 +15,7 @@ use std::time::Duration;
 pub(super) async fn shrink(bricks: &Bricks, group: &str, proposal: &ConfigProposal, why: &str) {
     if any_can_serve(bricks, &proposal.new.in_sync, Duration::MAX).await {
         tracing::warn!(group, in_sync = ?proposal.new.in_sync, "{why}");
-        bricks.env.cluster.commit_config(group, proposal).await;
+        bricks.cluster.commit_config(group, proposal).await;
     }
 }
 
@@ -29,7 +29,7 @@ async fn can_serve(bricks: &Bricks, id: BrickId, stall_max: Duration) -> bool {
     let view = bricks.view();
     let running = match view.brick_address(id) {
         _ if bricks.get(id).is_some() => Ok(bricks.report(0).await),
-        Some(address) => ask_over(&*bricks.env.network, address, &Ask::BrickStatus, PEER_ALIVE).await,
+        Some(address) => ask_over(bricks.network(), address, &Ask::BrickStatus, PEER_ALIVE).await,
         None => return false,
     };
     let serves = |b: &RunningBrick| b.error.is_none() && b.conflict.is_none() && Duration::from_millis(b.stalled_ms) < stall_max;

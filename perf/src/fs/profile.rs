@@ -66,7 +66,7 @@ pub(super) fn add(page: &Path, work: &str) -> Result<()> {
 fn part(sample: &str) -> Option<usize> {
     let frames: Vec<&str> = sample.trim().lines().skip(1).collect();
     if !frames.first()?.contains("[kernel") {
-        let is_ours = ["fuse", "write-behind", "bricks", "member"].iter().any(|name| sample.trim().starts_with(name));
+        let is_ours = ["fuse", "write-behind", "brick", "manage", "member"].iter().any(|name| sample.trim().starts_with(name));
         return Some(KERNEL.len() + if is_ours { 1 } else { 2 });
     }
     let of = |function: &str| KERNEL.iter().position(|(_, names)| names.iter().any(|name| function.starts_with(name)));

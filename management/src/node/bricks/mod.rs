@@ -15,12 +15,16 @@ mod watchdog;
 mod worker;
 
 pub(super) use handle::Brick;
-pub(super) use worker::Environment;
 
+use super::cluster::Cluster;
+use super::disk_calls::DiskCalls;
+use super::keys::Keys;
+use super::platform::Network;
 use crate::records::{BrickRecord, ClusterView};
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::task::{self, Guard};
-use brickraft_engine::types::Time;
+use brickraft_engine::types::{NodeId, Time};
+use brickraft_server::FlowControl;
 use futures_util::future::join_all;
 use handle::{JOBS_MAX, Shared};
 use std::cell::{Cell, RefCell};
@@ -32,6 +36,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use threads::Threads;
 use tokio::sync::{mpsc, watch};
+use worker::{Environment, Proposal};
 
 /// How often a brick that got no thread is tried again.
 const RETRY: Duration = Duration::from_secs(5);
@@ -40,9 +45,13 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a stop waits for the bricks to leave their groups and close.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Proposals of the bricks that wait for the management thread.
+const PROPOSALS_MAX: usize = 1024;
+
 /// All bricks of this server, whether their volumes are started or not.
 pub struct Bricks {
-    pub(super) env: Environment,
+    pub(super) cluster: Cluster,
+    env: Environment,
     /// Each with its watchdog.
     all: RefCell<BTreeMap<BrickId, (Rc<Brick>, Guard)>>,
     threads: Threads,
@@ -54,8 +63,22 @@ pub struct Bricks {
 
 impl Bricks {
     /// Runs the bricks that the records place on this server, from now on.
-    pub(super) fn start(env: Environment) -> Rc<Self> {
+    pub(super) fn start(node: NodeId, cluster: Cluster, keys: &Keys, disks: DiskCalls, network: Arc<dyn Network>) -> Rc<Self> {
+        let (proposals, proposed) = mpsc::channel(PROPOSALS_MAX);
+        task::spawn(commit_proposals(cluster.clone(), proposed));
+        let env = Environment {
+            node,
+            clock: cluster.member().clock(),
+            records: cluster.changes(),
+            proposals,
+            disks,
+            network,
+            security: keys.pool().guard.clone(),
+            flow_control: Arc::default(),
+            hasher: Arc::default(),
+        };
         let this = Rc::new(Self {
+            cluster,
             env,
             all: RefCell::default(),
             threads: Threads::default(),
@@ -68,7 +91,7 @@ impl Bricks {
     }
 
     async fn follow(self: Rc<Self>) {
-        let (mut changes, mut before) = (self.env.cluster.changes(), Arc::default());
+        let (mut changes, mut before) = (self.cluster.changes(), Arc::default());
         while !self.is_stopping.get() {
             let view = changes.borrow_and_update().clone();
             self.reconcile(&view, &before);
@@ -166,6 +189,21 @@ impl Bricks {
 
     /// The records as this server knows them.
     pub(super) fn view(&self) -> Arc<ClusterView> {
-        self.env.cluster.view()
+        self.cluster.view()
+    }
+
+    pub(super) fn network(&self) -> &dyn Network {
+        &*self.env.network
+    }
+
+    pub(super) fn flow_control(&self) -> &Arc<FlowControl> {
+        &self.env.flow_control
+    }
+}
+
+async fn commit_proposals(cluster: Cluster, mut proposed: mpsc::Receiver<Proposal>) {
+    while let Some(Proposal { group, config, outcome }) = proposed.recv().await {
+        let cluster = cluster.clone();
+        task::spawn(async move { outcome.send(cluster.commit_config(&group, &config).await) });
     }
 }

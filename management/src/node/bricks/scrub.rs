@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 
 /// The thread that reads files for all bricks of a server. It starts with the first file.
-pub(in crate::node) type SharedHasher = Arc<OnceLock<std::io::Result<Hasher>>>;
+pub(super) type SharedHasher = Arc<OnceLock<std::io::Result<Hasher>>>;
 
 /// The schedule of the brick's volume, and its rate in bytes per second; `None` if scrubbing is off.
 fn pace(view: &ClusterView, id: BrickId) -> Option<(Pace, u64)> {
@@ -35,7 +35,7 @@ fn pace(view: &ClusterView, id: BrickId) -> Option<(Pace, u64)> {
 /// Scrubs a brick for as long as it is open.
 pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, server: Rc<BrickServer>) {
     loop {
-        let Some((pace, rate)) = pace(&env.cluster.view(), id) else {
+        let Some((pace, rate)) = pace(&env.view(), id) else {
             sleep(PAUSE_MAX).await;
             continue;
         };
@@ -68,7 +68,7 @@ pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, serv
 
 /// Tells the primary. If that fails, the file is read and reported again later.
 async fn report_damage(env: &Environment, id: BrickId, gfid: Gfid) {
-    let view = env.cluster.view();
+    let view = env.view();
     let group = view.bricks.get(&id).and_then(|b| view.group(&b.volume, b.group));
     let Some((primary, address)) = group.and_then(|config| Some((config.primary, view.brick_address(config.primary)?))) else {
         return;

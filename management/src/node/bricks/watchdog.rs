@@ -73,12 +73,12 @@ async fn withdraw(bricks: &Bricks, brick: &Brick) {
             // From here on a hung primary answers no request that it reads later, so another one may serve at once.
             lease.revoke(config.epoch);
             tracing::warn!(group, in_sync = ?new.in_sync, "a brick's disk hangs; it leaves its group");
-            bricks.env.cluster.commit_config(&group, &proposal(new)).await;
+            bricks.cluster.commit_config(&group, &proposal(new)).await;
             return;
         }
     }
     // An earlier proposal had no result, and is no longer wanted. It could still be committed, unless the epoch moves on.
     if lease.is_revoked(config.epoch) {
-        bricks.env.cluster.commit_config(&group, &proposal(GroupConfig { epoch: config.epoch + 1, ..config.clone() })).await;
+        bricks.cluster.commit_config(&group, &proposal(GroupConfig { epoch: config.epoch + 1, ..config.clone() })).await;
     }
 }

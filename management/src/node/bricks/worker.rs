@@ -1,9 +1,8 @@
 //! The part of management that runs on a brick's thread. It follows the records: it opens and closes the brick, keeps its label and its
-//! links current, and commits the configurations that the brick proposes.
+//! links current, and passes on the configurations that the brick proposes.
 
 use super::handle::{Job, Shared, State};
 use super::scrub::{self, SharedHasher};
-use crate::node::cluster::Cluster;
 use crate::node::disk_calls::DiskCalls;
 use crate::node::figures::Meter;
 use crate::node::platform::{LinkEvent, Network, PeerLink};
@@ -25,32 +24,47 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 /// How often a brick that could not be opened is tried again.
 const REOPEN: Duration = Duration::from_secs(5);
 
-/// What the bricks of a server have in common.
+/// A configuration that a brick wants committed.
+pub(super) struct Proposal {
+    pub(super) group: String,
+    pub(super) config: ConfigProposal,
+    /// Whether it was committed; `None` if that is unknown.
+    pub(super) outcome: oneshot::Sender<Option<bool>>,
+}
+
+/// What the bricks of a server have in common. It has no handle of the member: a thread that hangs would keep the store's files locked
+/// after the server has stopped.
 #[derive(Clone)]
-pub(in crate::node) struct Environment {
-    pub(in crate::node) node: NodeId,
-    pub(in crate::node) cluster: Cluster,
-    pub(in crate::node) disks: DiskCalls,
-    pub(in crate::node) network: Arc<dyn Network>,
+pub(super) struct Environment {
+    pub(super) node: NodeId,
+    pub(super) clock: Clock,
+    pub(super) records: watch::Receiver<Arc<ClusterView>>,
+    pub(super) proposals: mpsc::Sender<Proposal>,
+    pub(super) disks: DiskCalls,
+    pub(super) network: Arc<dyn Network>,
     /// Whether servers use TLS among each other.
-    pub(in crate::node) security: watch::Receiver<identity::Guard>,
-    pub(in crate::node) flow_control: Arc<FlowControl>,
-    pub(in crate::node) hasher: SharedHasher,
+    pub(super) security: watch::Receiver<identity::Guard>,
+    pub(super) flow_control: Arc<FlowControl>,
+    pub(super) hasher: SharedHasher,
+}
+
+impl Environment {
+    pub(super) fn view(&self) -> Arc<ClusterView> {
+        self.records.borrow().clone()
+    }
 }
 
 /// Runs one brick until `jobs` is closed.
 pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, quiet_since: Instant, mut jobs: mpsc::Receiver<Job>) {
-    let clock = env.cluster.member().clock();
-    let server = BrickServer::new(id, clock, shared.lease.clone(), env.flow_control.clone(), quiet_since);
+    let server = BrickServer::new(id, env.clock, shared.lease.clone(), env.flow_control.clone(), quiet_since);
     let worker = Rc::new(Worker {
         env,
         id,
-        clock,
         shared,
         server: server.clone(),
         open: RefCell::default(),
@@ -58,7 +72,7 @@ pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, quie
         wake: Notify::new(),
     });
     // Connections that are waiting must find the brick's role.
-    worker.apply(&worker.env.cluster.view());
+    worker.apply(&worker.env.view());
     let _follow = task::spawn(worker.follow()).guard();
     let running = Rc::<RefCell<BTreeMap<u64, Guard>>>::default();
     for number in 0.. {
@@ -76,7 +90,6 @@ pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, quie
 struct Worker {
     env: Environment,
     id: BrickId,
-    clock: Clock,
     shared: Arc<Shared>,
     server: Rc<BrickServer>,
     /// Owned by the server, for as long as the brick is open.
@@ -88,11 +101,11 @@ struct Worker {
 
 impl Worker {
     async fn follow(self: Rc<Self>) {
-        let (mut changes, mut security) = (self.env.cluster.changes(), self.env.security.clone());
+        let (mut changes, mut security) = (self.env.records.clone(), self.env.security.clone());
         while !self.shared.is_stopping.load(Ordering::Relaxed) {
             changes.mark_unchanged();
             self.open_or_close().await;
-            self.apply(&self.env.cluster.view());
+            self.apply(&self.env.view());
             tokio::select! {
                 biased;
                 changed = changes.changed() => if changed.is_err() { return },
@@ -103,7 +116,7 @@ impl Worker {
         }
         // A brick that is leaving its group must still hear the configuration without it.
         loop {
-            self.apply(&self.env.cluster.view());
+            self.apply(&self.env.view());
             if changes.changed().await.is_err() {
                 return;
             }
@@ -117,14 +130,14 @@ impl Worker {
     }
 
     async fn open_or_close(self: &Rc<Self>) {
-        let view = self.env.cluster.view();
+        let view = self.env.view();
         let Some(record) = self.wanted(&view) else { return self.close(&view) };
-        if self.server.is_open() || self.failed_at.get().is_some_and(|at| self.clock.now().since(at) < REOPEN) {
+        if self.server.is_open() || self.failed_at.get().is_some_and(|at| self.env.clock.now().since(at) < REOPEN) {
             return;
         }
         let _lock = self.env.disks.lock(Path::new(&record.path)).await;
         // A command may have released the directory meanwhile.
-        let view = self.env.cluster.view();
+        let view = self.env.view();
         if let Some(record) = self.wanted(&view).filter(|now| now.path == record.path && !self.shared.is_stopping.load(Ordering::Relaxed)) {
             self.open(record, &view);
         }
@@ -155,23 +168,23 @@ impl Worker {
         }
         let volume = view.volumes.get(&record.volume).and_then(|v| u128::from_str_radix(&v.id, 16).ok());
         let meta = volume.map(|volume| BrickMeta { volume, brick: self.id, ..BrickMeta::default() });
-        let replica = match meta.ok_or_else(|| "its volume has no id".to_owned()).and_then(|meta| disks.open(path, meta, self.clock.now()))
-        {
-            Ok(replica) => replica,
-            Err(why) => {
-                // It is retried every few seconds, and logged once.
-                if self.fail(why.clone()) {
-                    tracing::error!(path = %record.path, %why, "brick cannot be started");
+        let replica =
+            match meta.ok_or_else(|| "its volume has no id".to_owned()).and_then(|meta| disks.open(path, meta, self.env.clock.now())) {
+                Ok(replica) => replica,
+                Err(why) => {
+                    // It is retried every few seconds, and logged once.
+                    if self.fail(why.clone()) {
+                        tracing::error!(path = %record.path, %why, "brick cannot be started");
+                    }
+                    return;
                 }
-                return;
-            }
-        };
+            };
         tracing::info!(path = %record.path, brick = format_args!("{:016x}", self.id), "brick started");
-        *self.shared.meter() = Some(Meter::new(self.id, self.clock.now()));
+        *self.shared.meter() = Some(Meter::new(self.id, self.env.clock.now()));
         let open = Rc::new(OpenBrick {
             worker: Rc::downgrade(self),
             shared: self.shared.clone(),
-            clock: self.clock,
+            clock: self.env.clock,
             group: group_key(&record.volume, record.group),
             label: RefCell::default(),
             links: RefCell::default(),
@@ -184,7 +197,7 @@ impl Worker {
 
     /// Publishes a failure; true if it is news.
     fn fail(&self, why: String) -> bool {
-        self.failed_at.set(Some(self.clock.now()));
+        self.failed_at.set(Some(self.env.clock.now()));
         let before = std::mem::replace(&mut *self.shared.state(), State::Failed(why.clone()));
         !matches!(before, State::Failed(known) if known == why)
     }
@@ -278,10 +291,13 @@ impl Host for OpenBrick {
         let Some(worker) = self.worker.upgrade() else { return };
         let (group, proposer) = (self.group.clone(), worker.open.borrow().clone());
         task::spawn(async move {
-            let committed = worker.env.cluster.commit_config(&group, &proposal).await;
+            let (expect_epoch, (outcome, committed)) = (proposal.expect_epoch, oneshot::channel());
+            // A proposal that finds the queue full has an unknown outcome, and the brick makes it again.
+            let _ = worker.env.proposals.try_send(Proposal { group, config: proposal, outcome });
+            let committed = committed.await.ok().flatten();
             // The brick may have been closed and opened again.
             if proposer.strong_count() > 0 {
-                worker.server.deliver(ReplicaEvent::ProposalDone { expect_epoch: proposal.expect_epoch, committed });
+                worker.server.deliver(ReplicaEvent::ProposalDone { expect_epoch, committed });
             }
         });
     }

@@ -84,7 +84,7 @@ pub(super) struct Move {
 
 fn look(admin: &Admin, disks: &Disks, hosts: &mut Hosts) -> Look {
     let (bricks, view, mounts) = (&admin.bricks, admin.cluster.view(), admin.clients.mounts());
-    let passed = hosts.look(&mounts, |session| bricks.env.flow_control.account(session));
+    let passed = hosts.look(&mounts, |session| bricks.flow_control().account(session));
     let mut look = Look { mounts, passed, ..Look::default() };
     // Every server reports every group, so that an alert can fire for a group whose own servers are all down.
     for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
