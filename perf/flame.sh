@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # Profiles our servers under one work: perf/flame.sh WORK [SECONDS]. Needs linux-perf, and inferno in target/tools (see perf/README.md).
-# Names of functions need symbols: CARGO_PROFILE_RELEASE_STRIP=false cargo build --release
+# Names of functions need symbols: CARGO_PROFILE_DIST_STRIP=false CARGO_PROFILE_DIST_DEBUG=line-tables-only cargo build --profile dist --workspace
 # Writes perf/results/flame-WORK-{leader,follower}.svg; target/flame keeps the samples, and each server's system calls.
 set -eu
 cd "$(dirname "$0")/.."
 work=$1 seconds=${2:-5}
-program=${BRICKRAFT:-target/release/brickraft}
+program=${BRICKRAFT:-target/dist/brickraft}
 inferno=${INFERNO:-target/tools/bin}
 out=target/flame
 mkdir -p "$out"
-"${PERF:-target/release/brickraft-perf}" kv --alone --discard --rounds 1 --seconds "$((seconds + 8))" --only "$work" --brickraft "$program" &
+"${PERF:-target/dist/brickraft-perf}" kv --alone --discard --rounds 1 --seconds "$((seconds + 8))" --only "$work" --brickraft "$program" &
 load=$!
 servers() { pgrep -P "$load" || true; }
 used() { awk '{ print $14 + $15 }' "/proc/$1/stat"; }

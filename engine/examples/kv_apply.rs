@@ -1,4 +1,4 @@
-//! Measures the store by itself: `cargo run --release -p brickraft-engine --example kv_apply [PUTS] [DIR]`.
+//! Measures the store by itself: `cargo run --profile dist -p brickraft-engine --example kv_apply [PUTS] [DIR]`.
 //!
 //! Over 100,000 and 1,000,000 keys with 256-byte values: fills the store, then puts random keys (a tenth of them
 //! new) in batches of 1, 10, 100 and 1000, with checkpoints as a member takes them (on another thread, after 64 MiB

@@ -1,5 +1,5 @@
 //! Entries per second through three cores in memory, in one thread: consensus alone, with no disk and no
-//! network. Run with `--release`; arguments: entries, batch, payload bytes.
+//! network. Run with `--profile dist`; arguments: entries, batch, payload bytes.
 //!
 //! Every message is delivered and every write is durable at once, so that this is what the cores cost.
 

@@ -20,7 +20,13 @@ pub(crate) struct Circumstances {
 impl Circumstances {
     /// As they are now; the load average before the run is the caller's to have asked for, that after it is [`Self::ended`]'s.
     pub(crate) fn now(load_average_before: String) -> Result<Self> {
-        let profile = if cfg!(debug_assertions) { "" } else { "--release " };
+        // Cargo puts a program into a directory that is named after the profile.
+        let program = std::env::current_exe().unwrap_or_default();
+        let profile = match program.parent().and_then(|dir| dir.file_name()?.to_str()) {
+            Some("debug") => "",
+            Some("release") => "--release ",
+            _ => "--profile dist ",
+        };
         let args: Vec<String> = std::env::args().skip(1).collect();
         Ok(Self {
             command: format!("cargo run {profile}-p brickraft-perf -- {}", args.join(" ")),

@@ -102,25 +102,11 @@ fn each_direct_dependency_is_explained() {
     }
 }
 
-/// `cargo install --git URL` looks at every manifest whose folder is not hidden, and refuses to choose among several programs.
+/// `cargo install --git URL brickraft` looks for that name in every manifest of the repository; `cargo install --path .` takes the root's.
 #[test]
-fn a_repository_has_one_program_to_install() {
-    fn walk(dir: &Path, out: &mut Vec<PathBuf>) {
-        for entry in fs::read_dir(dir).expect("read a directory").map(|e| e.expect("entry").path()) {
-            let name = entry.file_name().expect("a name").to_string_lossy().into_owned();
-            if entry.is_dir() && !name.starts_with('.') && name != "target" {
-                walk(&entry, out);
-            } else if name == "Cargo.toml" {
-                out.push(dir.into());
-            }
-        }
-    }
-    let mut crates = Vec::new();
-    walk(root(), &mut crates);
-    let has_program = |dir: &PathBuf| {
-        let manifest = fs::read_to_string(dir.join("Cargo.toml")).expect("read");
-        dir.join("src/main.rs").exists() || dir.join("src/bin").exists() || manifest.contains("[[bin]]")
-    };
-    crates.retain(has_program);
-    assert_eq!(crates, [root()]);
+fn the_root_is_the_only_package_named_brickraft() {
+    let is_ours = |path: &PathBuf| fs::read_to_string(path).expect("read").contains("[package]\nname = \"brickraft\"\n");
+    let found: Vec<PathBuf> = files(root(), "toml").into_iter().filter(|path| path.ends_with("Cargo.toml") && is_ours(path)).collect();
+    assert_eq!(found, [root().join("Cargo.toml")]);
+    assert!(root().join("src/main.rs").exists() && !root().join("src/bin").exists(), "the package must have one program");
 }

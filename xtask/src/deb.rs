@@ -13,7 +13,7 @@ use std::process::Command;
 
 /// Where the metadata expects what the program itself writes: man pages, completions, the configuration file.
 const GENERATED: &str = "target/package";
-/// Where it expects the program.
+/// How it names the program, whatever the profile.
 const BINARY: &str = "target/release/brickraft";
 /// cargo-deb's revision where none is given.
 const REVISION: &str = "1";

@@ -1,16 +1,22 @@
 //! The project's own chores.
 //!
-//! `cargo xtask test [FILTER...]` looks at the source with rustfmt and clippy, installs what the tests need from Debian
-//! (as root), then runs every test of the workspace. `cargo xtask setup` does only the first half. `cargo xtask suites [etcd-client|etcd3]` runs other people's
-//! test suites alone. `cargo xtask deb` makes the Debian package.
+//! - `cargo xtask test [FILTER...]` installs what the tests need (as root) and runs every test of the workspace, or those that a filter
+//!   names. Without a filter it runs rustfmt and clippy too. It prints the time of each phase.
+//! - `cargo xtask setup` only installs.
+//! - `cargo xtask suites [etcd-client|etcd3]` runs other people's test suites alone.
+//! - `cargo xtask deb` makes the Debian package.
 
 mod deb;
+mod programs;
 mod suites;
 
 use anyhow::{Context, Result, bail, ensure};
+use programs::Program;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::OnceLock;
+use std::thread::{self, ScopedJoinHandle};
 use std::time::Instant;
 
 /// What the tests drive, by a program that each package brings.
@@ -48,11 +54,11 @@ const PACKAGES: &[(&str, &str)] = &[
 const CONTAINER_PACKAGES: &[&str] =
     &["busybox-static", "libc6", "zlib1g", "libexpat1", "libpython3.11-minimal", "python3.11-minimal", "python3-minimal"];
 
-/// The file system exercisers that the mounts are tested with.
-const TOOLS: &[(&str, &str)] = &[("fsx", "0.3.2"), ("pjdfstest", "0.2.2")];
+/// The file system exercisers that the mounts are tested with: name, version, optimization level. Only fsx does more work when it is faster.
+const TOOLS: &[(&str, &str, &str)] = &[("fsx", "0.3.2", "1"), ("pjdfstest", "0.2.2", "0")];
 
-/// No documentation has code to run, and looking for it takes a minute.
-const TARGETS: [&str; 3] = ["--lib", "--bins", "--tests"];
+/// The manifests that rustfmt and clippy check.
+const WORKSPACES: [&str; 2] = ["Cargo.toml", "benches/Cargo.toml"];
 
 /// Names the directory of the released programs, which are too large for the repository.
 const RELEASED: &str = "BRICKRAFT_RELEASED";
@@ -89,8 +95,13 @@ fn found(program: &str) -> bool {
     std::env::split_paths(&path).chain(extra).any(|dir| dir.join(program).is_file())
 }
 
-/// Installs missing Debian packages; without root, says how.
 fn setup() -> Result<()> {
+    prepare_host()?;
+    fetch()
+}
+
+/// Installs missing Debian packages and makes /dev/fuse; without root, says how.
+fn prepare_host() -> Result<()> {
     let mut missing: Vec<&str> = PACKAGES.iter().filter(|(program, _)| !found(program)).map(|(_, package)| *package).collect();
     // protoc's own definitions are a package apart.
     if !Path::new("/usr/include/google/protobuf/descriptor.proto").exists() {
@@ -105,7 +116,7 @@ fn setup() -> Result<()> {
     if !venv.is_ok_and(|s| s.success()) {
         missing.push("python3-venv");
     }
-    let root = rustix::process::geteuid().is_root();
+    let root = std::fs::metadata("/proc/self").context("read /proc/self")?.uid() == 0;
     if !missing.is_empty() {
         let line = format!("apt-get update && apt-get install -y --no-install-recommends {}", missing.join(" "));
         ensure!(root, "these tests need Debian packages; run: sudo sh -c '{line}'");
@@ -122,10 +133,6 @@ fn setup() -> Result<()> {
         root,
         "the tests mount file systems and make network namespaces, so they need root; run: sudo -E env PATH=\"$PATH\" cargo xtask test"
     );
-    install_tools()?;
-    container_packages()?;
-    debian()?;
-    suites::setup()?;
     if !Path::new("/dev/fuse").exists() {
         let made = Command::new("mknod").args(["/dev/fuse", "c", "10", "229"]).status().context("make /dev/fuse")?;
         ensure!(made.success(), "/dev/fuse is missing and cannot be made");
@@ -133,15 +140,22 @@ fn setup() -> Result<()> {
     Ok(())
 }
 
+/// Puts the images, tools and suites that the tests use into the target directory.
+fn fetch() -> Result<()> {
+    container_packages()?;
+    debian()?;
+    install_tools()?;
+    suites::setup()
+}
+
 /// Installs tools from their crates, into the project's own target directory.
 fn install_tools() -> Result<()> {
-    for (name, version) in TOOLS {
+    for (name, version, level) in TOOLS {
         if Path::new("target/tools/bin").join(name).exists() {
             continue;
         }
         let args = ["install", "--quiet", "--locked", "--version", version, "--root", "target/tools", name];
-        // They wait for the file system, so half of the optimising is for nothing.
-        let quickly = [("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1"), ("CARGO_PROFILE_RELEASE_LTO", "off")];
+        let quickly = [("CARGO_PROFILE_RELEASE_OPT_LEVEL", *level), ("CARGO_PROFILE_RELEASE_LTO", "off")];
         let installed = cargo().args(args).envs(quickly).status().with_context(|| format!("install {name}"))?;
         ensure!(installed.success(), "`cargo install {name}` failed ({installed})");
     }
@@ -207,19 +221,19 @@ fn run_suites(names: &[String]) -> Result<()> {
         Some("etcd3") => "python",
         Some(other) => bail!("{other:?} is no suite; there are etcd-client and etcd3"),
     };
-    run(cargo().args(["test", "--package", "brickraft", "--test", "suites", "--", "--nocapture", filter]))
+    run(cargo().args(["test", "--test", "suites", "--", "--nocapture", filter]))
 }
 
 /// Builds the program, and a package of it.
 fn make_deb() -> Result<()> {
-    run(cargo().args(["build", "--release", "--bin", "brickraft"]))?;
-    let package = deb::build(Path::new("target/release/brickraft"), Path::new("target/package"), Path::new("target/debian"), "-Zxz")?;
+    run(cargo().args(["build", "--profile", "dist", "--bin", "brickraft"]))?;
+    let package = deb::build(Path::new("target/dist/brickraft"), Path::new("target/package"), Path::new("target/debian"), "-Zxz")?;
     println!("{}", package.display());
     Ok(())
 }
 
-/// Warnings are errors, in all targets of both workspaces.
-fn lint() -> Result<()> {
+/// Checks the formatting, and installs rustfmt and clippy if they are missing.
+fn check_format() -> Result<()> {
     for component in ["rustfmt", "clippy"] {
         let tool = if component == "rustfmt" { "fmt" } else { component };
         let there = cargo().args([tool, "--version"]).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -227,41 +241,80 @@ fn lint() -> Result<()> {
             run(Command::new("rustup").args(["component", "add", component])).with_context(|| format!("cargo {tool} is missing"))?;
         }
     }
-    for manifest in ["Cargo.toml", "benches/Cargo.toml"] {
-        let manifest = ["--manifest-path", manifest];
-        run(cargo().arg("fmt").args(manifest).args(["--all", "--check"])).context("`cargo fmt` fixes this")?;
-        let clippy = ["--quiet", "--workspace", "--all-targets", "--target-dir", "target", "--", "-D", "warnings"];
-        run(cargo().arg("clippy").args(manifest).args(clippy))?;
+    for manifest in WORKSPACES {
+        run(cargo().args(["fmt", "--manifest-path", manifest, "--all", "--check"])).context("`cargo fmt` fixes this")?;
     }
     Ok(())
 }
 
-/// Cargo's own runner, so that nothing but the toolchain is needed; its closing lines end the output. With filters only
-/// the tests that they name.
+/// Warnings are errors, in all targets. It runs at the lowest priority, on the CPU time that the tests leave idle.
+fn clippy() -> Result<()> {
+    for manifest in WORKSPACES {
+        let cargo = cargo();
+        let mut nice = Command::new("nice");
+        nice.args(["-n", "19"]).arg(cargo.get_program()).envs(cargo.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        nice.args(["clippy", "--manifest-path", manifest, "--quiet", "--workspace", "--all-targets", "--target-dir", "target"]);
+        run(nice.args(["--", "-D", "warnings"]))?;
+    }
+    Ok(())
+}
+
+/// Runs all tests and the lints, or only the tests that `filters` name. Downloads overlap the build, and clippy overlaps the tests.
 fn test(filters: &[String]) -> Result<()> {
     let released = released()?;
     if filters.is_empty() {
-        timed("rustfmt and clippy", lint)?;
+        timed("rustfmt", check_format)?;
     }
-    timed("what the tests need", setup)?;
-    timed("the build", || run(cargo().args(["test", "--quiet", "--no-run"]).args(TARGETS)))?;
-    let mut tests = cargo();
-    tests.args(["test", "--no-fail-fast"]).args(TARGETS).arg("--").args(filters);
-    if std::env::var_os("RUST_TEST_THREADS").is_none() {
-        // Most whole-system tests wait for something most of the time.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        tests.env("RUST_TEST_THREADS", (2 * cores).to_string());
-    }
-    match &released {
-        Some(dir) => tests.env(RELEASED, dir),
-        None => tests.args(["--skip", UPGRADE_TESTS]),
-    };
-    let status = tests.status().context("run cargo test")?;
+    timed("Debian packages", prepare_host)?;
+    let (built, fetched) = thread::scope(|scope| {
+        let fetching = scope.spawn(|| timed("tools, suites and images", fetch));
+        (timed("the build", programs::build), join(fetching))
+    });
+    let programs = built?;
+    fetched?;
     if released.is_none() {
-        eprintln!("xtask: the rolling-upgrade test was left out: set {RELEASED} to the directory of the released programs to run it");
+        eprintln!("xtask: the rolling-upgrade test is left out: set {RELEASED} to the directory of the released programs to run it");
     }
-    ensure!(status.success(), "tests failed");
+    let configure = |program: &mut Command| {
+        program.args(filters);
+        if std::env::var_os("RUST_TEST_THREADS").is_none() {
+            // Most whole-system tests wait for something most of the time.
+            let cores = thread::available_parallelism().map_or(1, usize::from);
+            program.env("RUST_TEST_THREADS", (2 * cores).to_string());
+        }
+        match &released {
+            Some(dir) => program.env(RELEASED, dir),
+            None => program.args(["--skip", UPGRADE_TESTS]),
+        };
+    };
+    run_all(&programs, &configure, filters.is_empty())
+}
+
+/// Runs every program, also after a failure. Unless something failed, the output ends with a program's result line.
+fn run_all(programs: &[Program], configure: &(dyn Fn(&mut Command) + Sync), lint: bool) -> Result<()> {
+    let (concurrent, serial): (Vec<_>, Vec<_>) = programs.iter().partition(|program| program.is_concurrent());
+    let results = thread::scope(|scope| {
+        let linting = lint.then(|| scope.spawn(|| timed("clippy", clippy)));
+        let (mut results, captured) = timed("the tests", || {
+            let results: Vec<_> = serial.iter().map(|program| program.run(configure)).collect();
+            let running: Vec<_> = concurrent.iter().map(|program| scope.spawn(|| program.run_captured(configure))).collect();
+            (results, running.into_iter().map(join).collect::<Vec<_>>())
+        });
+        results.extend(linting.map(join));
+        for (output, result) in captured {
+            print!("{output}");
+            results.push(result);
+        }
+        results
+    });
+    let failures: Vec<String> = results.iter().filter_map(|result| result.as_ref().err()).map(|e| format!("{e:#}")).collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\nxtask: "));
     Ok(())
+}
+
+/// A thread's result; its panic is ours.
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// The directory of the released programs, if the variable names one.
@@ -272,7 +325,7 @@ fn released() -> Result<Option<PathBuf>> {
 }
 
 /// Tells how long a part took.
-fn timed(part: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+fn timed<T>(part: &str, work: impl FnOnce() -> T) -> T {
     let began = Instant::now();
     let result = work();
     eprintln!("xtask: {part}: {} s", began.elapsed().as_secs());

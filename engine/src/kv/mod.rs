@@ -122,7 +122,7 @@
 //!
 //! # Measured
 //!
-//! `cargo run --release -p brickraft-engine --example kv_apply`, on a noisy machine. CPU time of the whole process for each
+//! `cargo run --profile dist -p brickraft-engine --example kv_apply`, on a noisy machine. CPU time of the whole process for each
 //! put of 256 bytes, in batches of 1 to 1,000, checkpoints with all that they do in the kernel included:
 //!
 //! | | |

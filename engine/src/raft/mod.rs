@@ -114,7 +114,7 @@
 //! file, are observed after every input over 1,000 seeds, each ending with a recovery check. Directed tests are for what
 //! random runs rarely reach (figure 8 is one).
 //!
-//! `cargo run --release -p brickraft-engine --example raft_throughput` gives entries/s of three cores in memory.
+//! `cargo run --profile dist -p brickraft-engine --example raft_throughput` gives entries/s of three cores in memory.
 
 mod core;
 mod election;

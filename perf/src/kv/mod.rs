@@ -82,7 +82,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate lies in the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate lies in the repository")
 }
 
 /// Compares both systems as `options` say.
@@ -210,11 +210,11 @@ async fn once(work: &Work, system: System, programs: &Programs, seconds: f64) ->
     }
 }
 
-/// The release binary, as the repository is now.
+/// Builds the binary of the working tree with the `dist` profile.
 pub(crate) fn build(target: &Path) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let status = Command::new(cargo)
-        .args(["build", "--release", "--package", "brickraft", "--target-dir"])
+        .args(["build", "--profile", "dist", "--package", "brickraft", "--target-dir"])
         .arg(target)
         .current_dir(root())
         .status()
@@ -222,7 +222,7 @@ pub(crate) fn build(target: &Path) -> Result<PathBuf> {
     if !status.success() {
         bail!("building brickraft failed ({status})");
     }
-    Ok(target.join("release/brickraft"))
+    Ok(target.join("dist/brickraft"))
 }
 
 fn setting(options: &Options, peer: String) -> Result<Setting> {
