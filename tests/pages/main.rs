@@ -59,6 +59,7 @@ fn unsafe_code_stands_where_the_architecture_says() {
         assert!(
             !source.contains(word)
                 || place.starts_with("engine/src/io/uring")
+                || place == "fs/brick/src/store/dir/prefetch/sleeps.rs"
                 || ["fs/brick/src/store/extents/ioctl.rs", "fs/union/src/watch/handle.rs", "perf/src/path/ring.rs"].contains(&&*place),
             "{place} has unsafe code"
         );

@@ -155,6 +155,27 @@ pub enum HealCall {
     Reserve { gfid: Gfid, offset: u64, len: u64 },
 }
 
+impl HealCall {
+    /// Whether it only reads.
+    pub(crate) const fn is_query(&self) -> bool {
+        matches!(
+            self,
+            Self::Objects { .. }
+                | Self::Stat { .. }
+                | Self::Entries { .. }
+                | Self::Lookup { .. }
+                | Self::Xattrs { .. }
+                | Self::Sums { .. }
+                | Self::Read { .. }
+                | Self::Limbo
+                | Self::Lost { .. }
+                | Self::Filled { .. }
+                | Self::Allocated { .. }
+                | Self::Signature { .. }
+        )
+    }
+}
+
 /// The answer to a [`HealCall`]; calls without `->` answer `Done`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "HealCall says it")]

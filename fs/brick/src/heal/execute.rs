@@ -20,18 +20,7 @@ pub const BATCH_CALLS_MAX: usize = 64;
 pub fn execute<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
     match call {
         HealCall::Batch(calls) => batch(store, calls),
-        HealCall::Objects { .. }
-        | HealCall::Stat { .. }
-        | HealCall::Entries { .. }
-        | HealCall::Lookup { .. }
-        | HealCall::Xattrs { .. }
-        | HealCall::Sums { .. }
-        | HealCall::Read { .. }
-        | HealCall::Limbo
-        | HealCall::Lost { .. }
-        | HealCall::Filled { .. }
-        | HealCall::Allocated { .. }
-        | HealCall::Signature { .. } => query(store, call),
+        _ if call.is_query() => query(store, call),
         HealCall::PlaceDir { gfid, parent, name } => {
             let before = store.heal_place_dir(*gfid, *parent, name)?;
             store.heal_set_signature(*parent, None)?;

@@ -123,7 +123,7 @@ pub struct Progress {
 pub enum Step {
     /// More local work waits: step again soon (it stopped so that the thread can serve others).
     More,
-    /// Waits for answers of the other brick.
+    /// Waits for answers of the other brick, or for deferred calls.
     Waiting,
     /// Done, or failed: see [`Healer::finished`].
     Finished,
@@ -189,7 +189,7 @@ impl Work for Healer {
         &mut self.task
     }
 
-    fn step(&mut self, now: Time, local: &mut dyn FnMut(&HealCall) -> HealResult) -> Step {
+    fn step_or_defer(&mut self, now: Time, local: &mut dyn FnMut(u64, &HealCall) -> Option<HealResult>) -> Step {
         self.started.get_or_insert(now);
         self.task.step(local)
     }

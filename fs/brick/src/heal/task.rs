@@ -27,8 +27,19 @@ pub trait Work {
     fn task(&mut self) -> &mut Task;
 
     /// Goes on as far as a slice of work goes. `local` executes a call on the local brick's store: `|c| execute(store, c)`.
-    fn step(&mut self, _now: Time, local: &mut dyn FnMut(&HealCall) -> HealResult) -> Step {
+    fn step(&mut self, now: Time, local: &mut dyn FnMut(&HealCall) -> HealResult) -> Step {
+        self.step_or_defer(now, &mut |_, call| Some(local(call)))
+    }
+
+    /// As [`Work::step`], but `local` also gets the call's id, and may return `None` to defer the call until [`Work::retry_call`].
+    /// The other calls go on meanwhile.
+    fn step_or_defer(&mut self, _now: Time, local: &mut dyn FnMut(u64, &HealCall) -> Option<HealResult>) -> Step {
         self.task().step(local)
+    }
+
+    /// A later step is to pass a deferred call to `local` again.
+    fn retry_call(&mut self, id: u64, call: HealCall) {
+        self.task().wire.push_local(id, call);
     }
 
     /// The next call that is to go to the other brick, with an id that its answer must come back under.
@@ -54,13 +65,14 @@ impl Task {
         Self { wire, work: Some(Box::pin(work)), outcome: None }
     }
 
-    pub(super) fn step(&mut self, local: &mut dyn FnMut(&HealCall) -> HealResult) -> Step {
+    pub(super) fn step(&mut self, local: &mut dyn FnMut(u64, &HealCall) -> Option<HealResult>) -> Step {
         self.run();
         let mut done = 0;
         while done < STEP_CALLS_MAX {
             let Some((id, call)) = self.wire.pop(Side::Local) else { break };
+            let Some(result) = local(id, &call) else { continue };
             done += weight(&call);
-            self.wire.put_return(id, local(&call));
+            self.wire.put_return(id, result);
             self.run();
         }
         match (&self.outcome, self.wire.has_local()) {

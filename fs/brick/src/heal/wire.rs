@@ -104,6 +104,11 @@ impl Wire {
         }
     }
 
+    /// Puts a local call back that was popped and not answered.
+    pub fn push_local(&self, id: u64, call: HealCall) {
+        self.queues().local.push_back((id, call));
+    }
+
     pub fn has_local(&self) -> bool {
         !self.queues().local.is_empty()
     }

@@ -45,6 +45,11 @@ impl<S: Disk> ReplicaCore<S> {
                 return;
             }
         }
+        if let Fop::Release { gfid } = r.fop {
+            self.order.done(ticket);
+            self.p.by_op.remove(&(r.session, r.op));
+            return self.release(&r, gfid);
+        }
         let behind = self.objects_behind(&r.fop);
         for attr in &behind {
             if self.order.blocked(ticket, attr.gfid) {

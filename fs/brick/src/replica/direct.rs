@@ -1,9 +1,10 @@
 //! Direct reads, at any brick that is in sync. The client knows that the file has not changed since the primary answered in that epoch, so
 //! they need no place in the order.
 
+use super::prefetch::Waiter;
 use super::types::ReplicaError;
 use super::{DataTask, Disk, ReplicaCore, Role};
-use crate::store::{DataDone, DataOp};
+use crate::store::{Access, DataDone, DataOp};
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
@@ -18,6 +19,12 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     pub(super) fn on_direct_read(&mut self, conn: u64, request: u64, read: &DirectRead) {
+        if self.start_prefetch(Access::Fop(&read.fop()), || Waiter::DirectRead { conn, request, read: *read }).is_none() {
+            self.start_direct_read(conn, request, read);
+        }
+    }
+
+    pub(super) fn start_direct_read(&mut self, conn: u64, request: u64, read: &DirectRead) {
         if self.may_read(read) {
             let DirectRead { gfid, offset, len, .. } = *read;
             return self.submit(DataTask::DirectRead(conn, request), DataOp::Read { gfid, offset, len });

@@ -1,11 +1,13 @@
 //! A primary's work with one other brick, a heal or a comparison: its calls go there until their answers are here.
 
+use super::prefetch::Waiter;
 use super::types::{BrickId, HealTag, PeerMsg};
 use super::{Disk, ReplicaCore};
-use crate::heal::{HealResult, Step, Work};
+use crate::heal::{HealCall, HealResult, Step, Work};
+use crate::store::Access;
 use brickraft_engine::types::Time;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Where the calls of one heal go.
@@ -23,6 +25,10 @@ pub(super) struct Talk<W> {
     pub route: HealRoute,
     /// Calls under way: what was sent, and when last. The work bounds their number.
     calls: BTreeMap<u64, (Bytes, Time)>,
+    /// Calls to this brick that wait for a prefetch, with their ids, by its token.
+    deferred: BTreeMap<u64, (u64, HealCall)>,
+    /// Ids of the calls whose prefetch has ended.
+    prefetched: BTreeSet<u64>,
 }
 
 impl<W: Work> Talk<W> {
@@ -33,8 +39,24 @@ impl<W: Work> Talk<W> {
 
     /// Goes on for a slice, and sends what it asks the other brick.
     pub fn step<S: Disk>(&mut self, core: &mut ReplicaCore<S>) -> Step {
-        let store = &mut core.store;
-        let step = self.work.step(core.now, &mut |call| crate::heal::execute(store, call));
+        for (token, (id, call)) in std::mem::take(&mut self.deferred) {
+            if core.prefetches.is_running(token) {
+                self.deferred.insert(token, (id, call));
+            } else {
+                self.prefetched.insert(id);
+                self.work.retry_call(id, call);
+            }
+        }
+        let step = self.work.step_or_defer(core.now, &mut |id, call| {
+            if !self.prefetched.remove(&id)
+                && call.is_query()
+                && let Some(token) = core.start_prefetch(Access::Heal(call), || Waiter::LocalHeal)
+            {
+                self.deferred.insert(token, (id, call.clone()));
+                return None;
+            }
+            Some(crate::heal::execute(&mut core.store, call))
+        });
         while let Some((id, call)) = self.work.poll_call() {
             let payload = Bytes::from(postcard::to_allocvec(&call).unwrap_or_default());
             self.calls.insert(id, (payload.clone(), core.now));
@@ -73,7 +95,8 @@ impl<S: Disk> ReplicaCore<S> {
     /// Begins a piece of work, under a number of its own.
     pub(super) fn talk<W: Work>(&mut self, to: BrickId, attempt: u64, work: W) -> Talk<W> {
         self.p.heals += 1;
-        Talk { work, route: HealRoute { to, attempt, heal: self.p.heals }, calls: BTreeMap::new() }
+        let route = HealRoute { to, attempt, heal: self.p.heals };
+        Talk { work, route, calls: BTreeMap::new(), deferred: BTreeMap::new(), prefetched: BTreeSet::new() }
     }
 
     pub(super) fn send_again(&mut self, overdue: Option<Overdue>) {

@@ -1,8 +1,10 @@
 //! The far end of a heal: executes each call once, and answers a repeated one from memory.
 
+use super::prefetch::Waiter;
 use super::types::{BrickId, HealTag, PeerMsg};
 use super::{Disk, ReplicaCore, Role};
 use crate::heal::{HealCall, HealResult, HealReturn, SPREAD_MAX};
+use crate::store::Access;
 use brickraft_vocabulary::fop::Errno;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +50,12 @@ impl HealServer {
 
 impl<S: Disk> ReplicaCore<S> {
     pub(super) fn on_heal(&mut self, from: BrickId, tag: HealTag, payload: &Bytes) {
+        if !self.prefetches.has_heal_call(tag) {
+            self.serve_heal(from, tag, payload, false);
+        }
+    }
+
+    pub(super) fn serve_heal(&mut self, from: BrickId, tag: HealTag, payload: &Bytes, is_prefetched: bool) {
         let attempt = match self.role {
             Role::Outsider => self.o.attempt,
             Role::Secondary => 0,
@@ -74,6 +82,10 @@ impl<S: Disk> ReplicaCore<S> {
         let _ = self.store.heal_swept(false);
         let result: HealResult = match postcard::from_bytes::<HealCall>(payload) {
             Ok(call) => {
+                let waiter = || Waiter::PeerHeal(tag, payload.clone());
+                if !is_prefetched && call.is_query() && self.start_prefetch(Access::Heal(&call), waiter).is_some() {
+                    return;
+                }
                 self.forget_undone(&call);
                 crate::heal::execute(&mut self.store, &call)
             }

@@ -68,6 +68,8 @@
 //! - **Queries** are answered from its disk at once, but the answer is held until everything in flight that it shows is
 //!   complete, so nothing that could be undone is ever seen. One brick's negative answer, listing or open is checked with a
 //!   second (`confirm.rs`).
+//! - **Cold objects** are read in the background before the work that needs them runs (`prefetch.rs`), so the brick's thread does
+//!   not wait for the disk.
 //! - **A brick that does not answer** is removed by a proposal first; only the committed epoch ends the waiting. The
 //!   controller (`controller.rs`) runs beside the Raft leader, and removes the bricks of nodes whose lease is over.
 //! - **A new primary** makes the others equal in all that was in flight (`takeover.rs`), then serves.
@@ -122,6 +124,7 @@ mod missed;
 mod order;
 mod outsider;
 mod patrol;
+mod prefetch;
 mod primary;
 mod query;
 mod scrub;
@@ -262,6 +265,7 @@ pub struct ReplicaCore<S> {
     order: Order,
     tasks: BTreeMap<Ticket, Task>,
     data: BTreeMap<u64, DataTask>,
+    prefetches: prefetch::Prefetches,
     tokens: u64,
     sessions: sessions::Sessions,
     peers: BTreeMap<BrickId, PeerState>,
@@ -271,6 +275,8 @@ pub struct ReplicaCore<S> {
     o: outsider::Outsider,
     heals: heal_server::HealServer,
     patrol: Patrol,
+    /// The token of the prefetch for the patrol's next listing.
+    patrol_prefetch: Option<u64>,
     limits: limits::MemberLimits,
     leaving: bool,
     wiped: bool,
@@ -324,6 +330,7 @@ impl<S: Disk> ReplicaCore<S> {
             order: Order::default(),
             tasks: BTreeMap::new(),
             data: BTreeMap::new(),
+            prefetches: prefetch::Prefetches::default(),
             tokens: 0,
             sessions: sessions::Sessions::default(),
             peers: BTreeMap::new(),
@@ -333,6 +340,7 @@ impl<S: Disk> ReplicaCore<S> {
             o: outsider::Outsider::new(attempt),
             heals: heal_server::HealServer::default(),
             patrol: Patrol::new(seed),
+            patrol_prefetch: None,
             limits,
             leaving: false,
             wiped: false,
@@ -451,6 +459,9 @@ impl<S: Disk> ReplicaCore<S> {
                 moved = true;
                 self.start(ticket);
             }
+            if moved {
+                self.answer_queries();
+            }
             moved |= self.advance_primary();
             moved |= self.save_history_if_due();
             if !moved || self.dead {
@@ -487,6 +498,8 @@ impl<S: Disk> ReplicaCore<S> {
             for (token, outcome) in done.drain(..) {
                 if let Some(task) = self.data.remove(&token) {
                     self.on_data(task, outcome);
+                } else {
+                    self.prefetch_done(token);
                 }
             }
         }

@@ -6,6 +6,10 @@
 //! start (the object behind a name) is asked with [`Order::blocked`]; then it is parked, and it tries again
 //! when that object's queue moves. Waiting is always for something that was admitted earlier or that
 //! runs already, and what runs ends by itself, so there is no deadlock.
+//!
+//! An operation whose objects are being prefetched is *held*: it keeps its place and does not start. A change that is held, or
+//! waits for a held operation, is a *barrier*: no later change starts before it. Changes without a common object can still depend
+//! on each other (two renames of directories in one subtree), so a prefetch must not reorder them. Queries pass a barrier.
 
 use crate::touches::{Touch, touches};
 use brickraft_vocabulary::fop::{Fop, Gfid};
@@ -34,6 +38,10 @@ pub(super) struct Order {
     running: BTreeSet<Ticket>,
     parked: BTreeMap<Gfid, BTreeSet<Ticket>>,
     candidates: BTreeSet<Ticket>,
+    held: BTreeSet<Ticket>,
+    barriers: BTreeSet<Ticket>,
+    /// Changes that wait only for an earlier barrier.
+    behind_barrier: BTreeSet<Ticket>,
 }
 
 impl Order {
@@ -51,18 +59,62 @@ impl Order {
         for (&key, &mode) in &own {
             self.queues.entry(key).or_default().push_back((ticket, mode));
         }
+        if own.values().any(|mode| *mode == Mode::Exclusive) && own.keys().any(|key| self.has_held(*key)) {
+            self.barriers.insert(ticket);
+        }
         self.keys.insert(ticket, own.into_keys().collect());
         self.candidates.insert(ticket);
         ticket
     }
 
+    /// Keeps the operation that was admitted last from starting until [`Order::release`].
+    pub fn hold(&mut self, ticket: Ticket) {
+        self.held.insert(ticket);
+        if self.is_change(ticket) {
+            self.barriers.insert(ticket);
+        }
+    }
+
+    pub fn release(&mut self, ticket: Ticket) {
+        if self.held.remove(&ticket) {
+            self.candidates.insert(ticket);
+        }
+    }
+
+    /// Whether a prefetch delays any change.
+    pub fn has_barrier(&self) -> bool {
+        !self.barriers.is_empty()
+    }
+
+    fn has_held(&self, key: Gfid) -> bool {
+        !self.held.is_empty() && self.queues.get(&key).into_iter().flatten().any(|(t, _)| self.held.contains(t))
+    }
+
+    fn is_change(&self, ticket: Ticket) -> bool {
+        self.keys.get(&ticket).into_iter().flatten().any(|key| self.mode(*key, ticket) == Mode::Exclusive)
+    }
+
+    fn lift_barrier(&mut self, ticket: Ticket) {
+        if self.barriers.remove(&ticket) {
+            let next = self.barriers.first().map_or(Ticket::MAX, |next| next + 1);
+            let still_behind = self.behind_barrier.split_off(&next);
+            self.candidates.extend(std::mem::replace(&mut self.behind_barrier, still_behind));
+        }
+    }
+
     /// The next operation that may start; it counts as running from now on.
     pub fn next_ready(&mut self) -> Option<Ticket> {
         while let Some(ticket) = self.candidates.pop_first() {
-            if !self.running.contains(&ticket) && self.is_free(ticket) {
-                self.running.insert(ticket);
-                return Some(ticket);
+            if self.running.contains(&ticket) || self.held.contains(&ticket) || !self.is_free(ticket) {
+                continue;
             }
+            if self.barriers.first().is_some_and(|first| *first < ticket) && self.is_change(ticket) {
+                self.behind_barrier.insert(ticket);
+                continue;
+            }
+            self.lift_barrier(ticket);
+            self.running.insert(ticket);
+            return Some(ticket);
         }
         None
     }
@@ -91,6 +143,9 @@ impl Order {
         if blocked {
             self.running.remove(&ticket);
             self.parked.entry(key).or_default().insert(ticket);
+            if self.has_held(key) {
+                self.barriers.insert(ticket);
+            }
         }
         blocked
     }
@@ -99,6 +154,9 @@ impl Order {
     pub fn done(&mut self, ticket: Ticket) {
         self.running.remove(&ticket);
         self.candidates.remove(&ticket);
+        self.held.remove(&ticket);
+        self.behind_barrier.remove(&ticket);
+        self.lift_barrier(ticket);
         for key in self.keys.remove(&ticket).unwrap_or_default() {
             if let Some(queue) = self.queues.get_mut(&key) {
                 queue.retain(|&(t, _)| t != ticket);
@@ -151,6 +209,41 @@ mod tests {
         assert_eq!(o.next_ready(), Some(b));
         o.done(b);
         assert_eq!(o.len(), 0);
+    }
+
+    /// Runs each operation to its end, as changes of names do.
+    fn run(o: &mut Order) -> Vec<Ticket> {
+        std::iter::from_fn(|| o.next_ready().inspect(|ticket| o.done(*ticket))).collect()
+    }
+
+    #[test]
+    fn a_prefetch_does_not_reorder_changes_and_queries_pass() {
+        const C: Gfid = Gfid([3; 16]);
+        for mode in [Shared, Exclusive] {
+            let mut o = Order::default();
+            let cold = o.admit(&[(A, mode)]);
+            o.hold(cold);
+            let same = o.admit(&[(A, Exclusive)]);
+            let other = o.admit(&[(B, Exclusive)]);
+            let query = o.admit(&[(C, Shared)]);
+            assert_eq!(run(&mut o), [query]);
+            o.release(cold);
+            assert_eq!(run(&mut o), [cold, same, other]);
+            assert!(!o.has_barrier() && o.len() == 0);
+        }
+    }
+
+    #[test]
+    fn a_held_query_delays_only_what_conflicts_with_it() {
+        let mut o = Order::default();
+        let cold = o.admit(&[(A, Shared)]);
+        o.hold(cold);
+        let (query, change) = (o.admit(&[(A, Shared)]), o.admit(&[(B, Exclusive)]));
+        assert_eq!(run(&mut o), [query, change]);
+        let rename = o.admit(&[(B, Exclusive)]);
+        assert!(o.next_ready() == Some(rename) && o.blocked(rename, A) && o.has_barrier());
+        o.done(cold);
+        assert_eq!(run(&mut o), [rename]);
     }
 
     #[test]

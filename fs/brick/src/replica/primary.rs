@@ -217,14 +217,19 @@ impl<S: Disk> ReplicaCore<S> {
         if full || (self.p.bytes >= FLIGHT_BYTES_MAX && !r.payload.is_empty()) {
             return self.busy(&r);
         }
-        if let Fop::Release { gfid } = r.fop {
-            return self.release(&r, gfid);
-        }
         if is_lock(&r.fop) {
             return self.lock_request(r);
         }
-        let ticket = self.order.admit(&keys(&r.fop));
-        let task = if is_change(&r.fop) {
+        let ticket = match r.fop {
+            // It must not overtake the delayed change that opens the file, or one that relies on its being open.
+            Fop::Release { gfid } if self.order.has_barrier() => self.order.admit(&[(gfid, Exclusive)]),
+            Fop::Release { gfid } => return self.release(&r, gfid),
+            _ => self.order.admit(&keys(&r.fop)),
+        };
+        if !confirmed {
+            self.hold_if_cold(ticket, &r.fop);
+        }
+        let task = if is_change(&r.fop) || matches!(r.fop, Fop::Release { .. }) {
             if r.session != 0 {
                 self.p.by_op.insert((r.session, r.op), None);
             }
@@ -235,7 +240,7 @@ impl<S: Disk> ReplicaCore<S> {
         self.tasks.insert(ticket, task);
     }
 
-    fn release(&mut self, r: &ClientRequest, gfid: Gfid) {
+    pub(super) fn release(&mut self, r: &ClientRequest, gfid: Gfid) {
         if self.sessions.release(r.session, gfid) {
             self.drop_orphan(gfid);
         }

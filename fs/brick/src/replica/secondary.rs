@@ -2,10 +2,11 @@
 
 use super::flight::written;
 use super::order::{Mode::Exclusive, Ticket};
+use super::prefetch::Waiter;
 use super::types::{BrickId, PeerMsg, RepOp};
 use super::{DataTask, Disk, ReplicaCore, Role, Task};
 use crate::heal::HealCall;
-use crate::store::{BucketSet, DataDone, DataOp, OpCtx};
+use crate::store::{Access, BucketSet, DataDone, DataOp, OpCtx};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -28,6 +29,17 @@ pub(super) struct Received {
     pub payload: Bytes,
 }
 
+/// A query of the primary.
+pub(super) struct PeerQuery {
+    from: BrickId,
+    id: u64,
+    /// It waits for the ops up to this one.
+    after: u64,
+    /// And for the prefetch with this token.
+    prefetch: Option<u64>,
+    fop: Fop,
+}
+
 /// What only a secondary has, and what a new primary asks of it.
 #[derive(Default)]
 pub(super) struct Secondary {
@@ -43,7 +55,7 @@ pub(super) struct Secondary {
     /// Session and op number of the incomplete ops whose success is in the reply table.
     pub remembered: BTreeMap<u64, (u64, u64)>,
     /// Queries that wait for an op.
-    pub queries: Vec<(BrickId, u64, u64, Fop)>,
+    pub queries: Vec<PeerQuery>,
     /// A checkpoint under way: its mark, and what is touched meanwhile.
     pub keep: Option<(u64, BucketSet)>,
     /// The primary that takes over waits for our list.
@@ -69,6 +81,9 @@ impl<S: Disk> ReplicaCore<S> {
             next += 1;
             let keys: Vec<_> = received.touches.iter().map(|&g| (g, Exclusive)).collect();
             let ticket = self.order.admit(&keys);
+            if let RepOp::Fop { fop, .. } = &received.rep {
+                self.hold_if_cold(ticket, fop);
+            }
             self.record_change(received.seq, &received.rep, received.time);
             if !is_sync(&received.rep) {
                 if let Some((_, keep)) = &mut self.s.keep {
@@ -188,23 +203,25 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     pub(super) fn on_query(&mut self, from: BrickId, id: u64, after: u64, fop: Fop) {
-        if self.s.queries.len() < QUERIES_MAX && !self.s.queries.iter().any(|q| q.1 == id) {
-            self.s.queries.push((from, id, after, fop));
+        if self.s.queries.len() < QUERIES_MAX && !self.s.queries.iter().any(|q| q.id == id) {
+            let prefetch = self.start_prefetch(Access::Fop(&fop), || Waiter::PeerQuery);
+            self.s.queries.push(PeerQuery { from, id, after, prefetch, fop });
         }
         self.answer_queries();
     }
 
     /// Answers the queries whose op has been applied.
-    fn answer_queries(&mut self) {
+    pub(super) fn answer_queries(&mut self) {
         if self.s.queries.is_empty() {
             return;
         }
         let Some(next) = self.s.next else { return };
         let waiting = self.tasks.values().filter_map(|t| if let Task::Replicated(r) = t { Some(r.seq) } else { None });
         let first_open = waiting.chain(self.s.running.keys().copied()).min().unwrap_or(next);
-        let (ready, wait): (Vec<_>, Vec<_>) = std::mem::take(&mut self.s.queries).into_iter().partition(|q| q.2 < first_open);
+        let is_ready = |q: &PeerQuery| q.after < first_open && !q.prefetch.is_some_and(|token| self.prefetches.is_running(token));
+        let (ready, wait): (Vec<_>, Vec<_>) = std::mem::take(&mut self.s.queries).into_iter().partition(is_ready);
         self.s.queries = wait;
-        for (from, id, _, fop) in ready {
+        for PeerQuery { from, id, fop, .. } in ready {
             let result = self.store.query(&fop);
             if matches!(result, Err(Errno::ENOENT)) && !self.check_intact() {
                 return;

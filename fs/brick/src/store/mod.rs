@@ -2,8 +2,8 @@
 //! [`SimStore`] (the same in memory, for the simulator), with one [`conformance`] suite for both.
 //!
 //! A store executes; it does not decide. Who may do what in which order is [`crate::replica`]'s; a store
-//! has no clock (times come in with the change) and no random source. `DirStore` waits for `syncfs` in a thread, since
-//! io_uring does not have it; everything else happens on the caller's.
+//! has no clock (times come in with the change) and no random source. `DirStore` reads, writes and syncs on a ring. A few
+//! worker threads run `syncfs` and prefetch cold metadata ([`BrickStore::prefetch`]); everything else happens on the caller's thread.
 //!
 //! The byte formats stand in FORMAT.md, chapter "brick".
 //!
@@ -29,7 +29,7 @@
 //!
 //! **fsync covers names.** An fsync of an object that was named since its last one also syncs its bucket's index directory,
 //! the directory that holds the name and, as far as they are new themselves, those above. On ext4 and XFS these join one
-//! journal commit. `SyncAll` is `syncfs` in a thread of its own (io_uring lacks it), which reports through a pipe that the
+//! journal commit. `SyncAll` is `syncfs` on a worker (io_uring lacks it). Workers report through an eventfd that the
 //! ring reads: one descriptor for all readiness.
 //!
 //! **What the brick does because the kernel cannot** (objects are born outside of their directory): group and set-gid of
@@ -58,7 +58,7 @@ pub use limits::{Limits, xattr_cost};
 pub use place::{Place, file_system, has_data_disk, locate};
 pub use sim::SimStore;
 
-use crate::heal::HealStore;
+use crate::heal::{HealCall, HealStore};
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, Fop, FopResult, Gfid, TimeSpec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -137,6 +137,16 @@ pub enum DataOp {
     SyncAll,
 }
 
+/// Work that is about to run on a store: see [`BrickStore::prefetch`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Access<'a> {
+    /// A file operation of any kind.
+    Fop(&'a Fop),
+    /// A call of a heal that changes nothing.
+    Heal(&'a HealCall),
+}
+
 /// How a [`DataOp`] ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDone {
@@ -144,7 +154,7 @@ pub enum DataDone {
     Read(Result<Bytes, Errno>),
     /// The attributes after the write. Where the disk ran full it may be cut short: the file then ends where the write did.
     Write(Result<Attr, Errno>),
-    /// Fsync, SyncAll.
+    /// Fsync, SyncAll; also the end of a history write and of a prefetch.
     Synced(Result<(), Errno>),
 }
 
@@ -257,6 +267,13 @@ pub trait BrickStore: HealStore {
 
     // ---- file operations ----
 
+    /// Starts to read what `access` needs in the background, if running it now would make the calling thread wait for the disk.
+    /// True: [`BrickStore::reap`] will return `token` with [`DataDone::Synced`]. False: nothing was started.
+    ///
+    /// It is a hint. It changes nothing, and any operation may run with or without it.
+    fn prefetch(&mut self, _token: u64, _access: Access<'_>) -> bool {
+        false
+    }
     /// Executes a query (all but `Read`; `Open` and `Release` are answered too, with no effect on the
     /// store: see [`BrickStore::keep_orphan`]).
     ///

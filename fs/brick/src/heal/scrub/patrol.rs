@@ -5,7 +5,7 @@
 //! changed lately is signed before the round comes by: its buckets are noted at each checkpoint.
 
 use super::signature;
-use crate::heal::{HealStore, OBJECTS_MAX, Reader, Signature};
+use crate::heal::{HealCall, HealStore, OBJECTS_MAX, Reader, Signature};
 use crate::store::BucketSet;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid, TimeSpec};
@@ -56,6 +56,9 @@ pub enum Next {
     At(Time),
 }
 
+/// Says whether a listing has to wait, because it is being prefetched.
+type Defer<'a, S> = &'a mut dyn FnMut(&mut S, &HealCall) -> bool;
+
 /// A way through buckets.
 #[derive(Default)]
 struct Walk {
@@ -68,8 +71,8 @@ struct Walk {
 }
 
 impl Walk {
-    /// The next object; `None`: none in the bucket that was looked at, or the end.
-    fn next<S: HealStore + ?Sized>(&mut self, store: &mut S, first: Bucket) -> Option<Gfid> {
+    /// The next object; `None`: none in the bucket that was looked at, its listing is deferred, or the end.
+    fn next<S: HealStore + ?Sized>(&mut self, store: &mut S, first: Bucket, defer: Defer<'_, S>) -> Option<Gfid> {
         if self.page.is_empty() {
             let (bucket, after) = self.at.take().or_else(|| {
                 let bucket = self.left.next_from(first).or_else(|| self.left.next_from(Bucket(0)))?;
@@ -77,6 +80,10 @@ impl Walk {
                 self.sift(store, bucket.0.to_be_bytes()[0]);
                 Some((bucket, None))
             })?;
+            if defer(store, &HealCall::Objects { bucket, after, max: OBJECTS_MAX as u32 }) {
+                self.at = Some((bucket, after));
+                return None;
+            }
             // What cannot be listed now is left to the next round.
             let page = store.heal_objects(bucket, after, OBJECTS_MAX).unwrap_or_default();
             self.at = (page.len() == OBJECTS_MAX).then(|| (bucket, page.last().copied()));
@@ -144,14 +151,25 @@ impl Patrol {
 
     /// The next file to be read. `wall`: the time of day, by which files have theirs.
     pub fn next<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace) -> Next {
-        let next = self.choose(store, now, wall, pace);
+        self.next_or_defer(store, (now, wall), pace, &mut |_, _| false)
+    }
+
+    /// As [`Patrol::next`], but asks `defer` before it lists objects.
+    pub(crate) fn next_or_defer<S: HealStore + ?Sized>(
+        &mut self,
+        store: &mut S,
+        (now, wall): (Time, TimeSpec),
+        pace: Pace,
+        defer: Defer<'_, S>,
+    ) -> Next {
+        let next = self.choose(store, now, wall, pace, defer);
         if let Next::File(job) = &next {
             store.heal_watch(job.gfid, Reader::Patrol);
         }
         next
     }
 
-    fn choose<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace) -> Next {
+    fn choose<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace, defer: Defer<'_, S>) -> Next {
         let again = self.rotten.iter().find(|(_, (at, _))| *at <= now).map(|(g, _)| *g);
         if let Some(gfid) = again {
             match look(store, gfid, wall, pace.rest) {
@@ -174,7 +192,7 @@ impl Patrol {
                 return Next::At(if self.changed.is_empty() { self.due } else { self.due.min(self.signing_due) });
             }
             let walk = if signs { &mut self.signing } else { &mut self.round };
-            let Some(gfid) = walk.next(store, self.first) else { continue };
+            let Some(gfid) = walk.next(store, self.first, defer) else { continue };
             match look(store, gfid, wall, pace.rest) {
                 Look::Signed(job) if !signs => return Next::File(job),
                 Look::Unsigned(job) => return Next::File(job),

@@ -19,6 +19,10 @@ fn patrol(w: &mut World, brick: BrickId) -> usize {
         let job = match core.next_to_read(now, wall, pace) {
             Next::File(job) => job,
             Next::At(at) if at <= now => continue,
+            Next::At(_) if core.store().prefetches() > 0 => {
+                w.give(brick, ReplicaEvent::StoreReady);
+                continue;
+            }
             Next::At(_) => return read,
         };
         let (mut sum, mut length) = (ContentSum::default(), 0);

@@ -2,6 +2,7 @@
 
 mod check;
 mod client;
+mod cold;
 mod heals;
 mod limits;
 mod locks;

@@ -445,7 +445,9 @@ fn an_open_file_outlives_its_name_on_all_bricks_and_over_a_new_primary() {
 
 /// While a brick's disk is stalled, it ends nothing that it began.
 fn stall(w: &mut World, brick: BrickId, stalled: bool) {
-    w.nodes.get_mut(&brick).unwrap().core.as_mut().unwrap().store().set_stalled(stalled);
+    // A write that waits for a prefetch has not begun.
+    disk(w, brick).set_cold(0);
+    disk(w, brick).set_stalled(stalled);
 }
 
 /// A write that began while its brick was in sync, and ends after the brick has left: nothing may be healed before that.

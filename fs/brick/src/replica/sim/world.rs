@@ -148,6 +148,7 @@ impl World {
         node.paused = Time(0);
         let mut disk = node.disk.take().unwrap();
         disk.set_jitter(Some(seed));
+        disk.set_cold([0, 5, 30, 100][(seed % 4) as usize]);
         node.core = Some(ReplicaCore::with_timing(brick, disk, now, seed, timing()).unwrap());
         node.ticking = Time(0);
         self.post(ms(2), Event::Config { to: brick, config });

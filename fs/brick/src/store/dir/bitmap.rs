@@ -16,6 +16,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 const DIRTY_FILE: &str = "dirty";
 const DIRTY_MAGIC: [u8; 8] = *b"BRKDIRTY";
@@ -36,12 +37,16 @@ const SECTORS: usize = BUCKET_COUNT.div_ceil(SECTOR_BITS);
 /// "all dirty": the safe side.
 pub(super) struct Bitmap {
     file: File,
+    /// For syncs on the ring. Opened separately, because the kernel reports a failed write once to each open file.
+    ring_file: Arc<File>,
     path: PathBuf,
     set: BucketSet,
     /// Those of `set` that are only noted.
     noted: BTreeSet<Bucket>,
     /// Files that were made since their bucket was noted: whenever their data is there, so is the note.
     young: BTreeSet<Gfid>,
+    /// Bits that are written, and whose sync is under way on the ring.
+    marking: BTreeSet<Bucket>,
 }
 
 fn header() -> [u8; SECTOR_BYTES] {
@@ -97,8 +102,11 @@ impl Bitmap {
             move |source: io::Error| StoreError::Io { path, doing, source }
         };
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = fs::openat(private, DIRTY_FILE, flags, Mode::from_raw_mode(0o600)).map(File::from);
-        let file = file.map_err(io::Error::from).map_err(fail("open the bitmap"))?;
+        let open = || {
+            let file = fs::openat(private, DIRTY_FILE, flags, Mode::from_raw_mode(0o600)).map(File::from);
+            file.map_err(io::Error::from).map_err(fail("open the bitmap"))
+        };
+        let (file, ring_file) = (open()?, Arc::new(open()?));
         let bytes = read_up_to(&file, SECTOR_BYTES * (1 + SECTORS)).map_err(fail("read the bitmap"))?;
         let mut set = BucketSet::new();
         let mut whole = bytes.get(..SECTOR_BYTES) == Some(&header()[..]);
@@ -112,7 +120,7 @@ impl Bitmap {
         }
         let noted = read_noted(&file);
         set.extend(noted.iter().copied());
-        let mut map = Self { file, path, set, noted, young: BTreeSet::new() };
+        let mut map = Self { file, ring_file, path, set, noted, young: BTreeSet::new(), marking: BTreeSet::new() };
         if !whole {
             tracing::warn!(path = %map.path.display(), dirty = map.set.len(), "the dirty bitmap is missing or damaged: what is in doubt counts as dirty");
             let set = map.set.clone();
@@ -152,41 +160,71 @@ impl Bitmap {
         }
     }
 
+    fn is_durable(&self, bucket: Bucket) -> bool {
+        self.set.contains(bucket) && !self.noted.contains(&bucket)
+    }
+
+    /// Whether a file's data may be written without a sync of the bitmap.
+    pub(super) fn covers_data(&self, file: Gfid) -> bool {
+        self.young.contains(&file) || self.is_durable(file.bucket())
+    }
+
+    /// Whether some bits are only noted.
+    pub(super) fn has_notes(&self) -> bool {
+        !self.noted.is_empty()
+    }
+
     /// Sets the bit before a file's data is written.
     pub(super) fn mark_for_data(&mut self, file: Gfid) -> io::Result<()> {
-        if self.young.contains(&file) { Ok(()) } else { self.mark(&[file.bucket()]) }
+        if self.covers_data(file) { Ok(()) } else { self.mark(&[file.bucket()]) }
     }
 
     /// Sets the bits; durable on return. One sync for all of them, none when they are set already.
     pub(super) fn mark(&mut self, buckets: &[Bucket]) -> io::Result<()> {
-        if buckets.iter().all(|b| self.set.contains(*b) && !self.noted.contains(b)) {
+        if buckets.iter().all(|b| self.is_durable(*b)) {
             return Ok(());
         }
-        let mut set = self.set.clone();
-        set.extend(buckets.iter().copied());
-        let sectors: BTreeSet<usize> = buckets.iter().chain(&self.noted).map(|b| sector_of(*b)).collect();
-        for sector in sectors {
-            self.file.write_all_at(&encode_sector(&set, sector), (SECTOR_BYTES * (1 + sector)) as u64)?;
-        }
-        self.synced(set)
+        self.begin_mark(buckets)?;
+        self.file.sync_data()?;
+        self.end_mark();
+        Ok(())
     }
 
-    /// Makes durable what is only noted.
-    pub(super) fn settle(&mut self) -> io::Result<()> {
-        let noted: Vec<Bucket> = self.noted.iter().copied().collect();
-        self.mark(&noted)
+    /// Writes these bits and those that are only noted. The caller syncs the file that is returned, then calls [`Self::end_mark`];
+    /// it has one such sync under way at most.
+    pub(super) fn begin_mark(&mut self, buckets: &[Bucket]) -> io::Result<Arc<File>> {
+        self.marking.extend(buckets.iter().chain(&self.noted));
+        let mut set = self.set.clone();
+        set.extend(self.marking.iter().copied());
+        for sector in self.marking.iter().map(|b| sector_of(*b)).collect::<BTreeSet<_>>() {
+            self.file.write_all_at(&encode_sector(&set, sector), (SECTOR_BYTES * (1 + sector)) as u64)?;
+        }
+        Ok(Arc::clone(&self.ring_file))
+    }
+
+    /// What [`Self::begin_mark`] wrote is durable.
+    pub(super) fn end_mark(&mut self) {
+        let marked = std::mem::take(&mut self.marking);
+        self.set.extend(marked.iter().copied());
+        if self.noted.is_subset(&marked) {
+            self.drop_notes();
+        } else {
+            self.noted.retain(|b| !marked.contains(b));
+        }
     }
 
     /// Makes `set` the content; durable on return.
     pub(super) fn replace(&mut self, set: &BucketSet) -> io::Result<()> {
+        self.marking.clear();
         self.file.write_all_at(&encode_bitmap(set), 0)?;
-        self.synced(set.clone())
+        self.file.sync_data()?;
+        self.set = set.clone();
+        self.drop_notes();
+        Ok(())
     }
 
-    /// `set` was written: syncs it, and needs no notes then.
-    fn synced(&mut self, set: BucketSet) -> io::Result<()> {
-        self.file.sync_data()?;
-        self.set = set;
+    /// All bits are durable.
+    fn drop_notes(&mut self) {
         self.young.clear();
         if !std::mem::take(&mut self.noted).is_empty()
             && let Err(e) = At::Fd(&self.file).remove_xattr(XATTR_NOTED.as_bytes())
@@ -194,7 +232,6 @@ impl Bitmap {
             // What it names counts as dirty for longer than it needs to.
             tracing::warn!(path = %self.path.display(), error = %e, "the notes of the dirty bitmap cannot be removed");
         }
-        Ok(())
     }
 }
 
@@ -263,8 +300,20 @@ mod tests {
         assert!(read_noted(&map.file).is_empty());
 
         map.note(&[Bucket(2)]).unwrap();
-        map.settle().unwrap();
-        assert!(durable(2));
+        map.begin_mark(&[Bucket(6)]).unwrap();
+        assert!(map.has_notes() && !map.set().contains(Bucket(6)), "nothing counts before the sync has ended");
+        map.note(&[Bucket(7)]).unwrap();
+        map.end_mark();
+        assert!(durable(2) && durable(6) && map.set().contains(Bucket(6)));
+        assert!(map.noted == [Bucket(7)].into() && read_noted(&map.file).contains(&Bucket(7)), "a later note stays");
+        map.begin_mark(&[Bucket(8)]).unwrap();
+        map.mark(&[Bucket(9)]).unwrap();
+        map.end_mark();
+        assert!(durable(8) && durable(9), "a write of the same sector keeps the bit");
+        map.begin_mark(&[Bucket(4)]).unwrap();
+        map.replace(&BucketSet::new()).unwrap();
+        map.end_mark();
+        assert!(map.set().is_empty(), "a checkpoint has overwritten the bit");
         map.note(&[Bucket(3)]).unwrap();
         map.replace(&[Bucket(5)].into_iter().collect()).unwrap();
         assert_eq!(Bitmap::open(&private, dir.path()).unwrap().set(), &[Bucket(5)].into_iter().collect());

@@ -120,6 +120,7 @@ impl DirStore {
         let bitmap = Bitmap::open(&private, &private_path)?;
         let history = super::history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
         let data = DataPath::new().map_err(io_error(&path, "make the ring for data"))?;
+        let prefetcher = super::prefetch::Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
         let handles = Handles::new(root, private, far);
         let mut store = Self {
             path: path.clone(),
@@ -133,6 +134,7 @@ impl DirStore {
             has_swept: true,
             unswept: BTreeSet::new(),
             data,
+            prefetcher,
             listings: Vec::new(),
             precedent: None,
             limits: None,

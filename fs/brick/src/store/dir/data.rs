@@ -1,19 +1,19 @@
-//! Reads, writes and syncs, on the ring.
+//! Reads, writes and syncs, on the ring; and the results of the workers, which the ring announces too.
 
 use super::DirStore;
 use super::handles::bucket_path;
 use super::sys::{self, At, Res};
+use super::workers::Workers;
 use crate::store::{DataDone, DataOp};
 use brickraft_engine::io::ring::{FileDone, FileOp, FileRing};
 use brickraft_vocabulary::fop::{Attr, Errno, Gfid, PAYLOAD_BYTES_MAX, TimeSpec};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 const RING_ENTRIES: u32 = 256;
 /// Writes of so many bytes do not go through the ring.
@@ -42,11 +42,23 @@ enum Job {
         token: u64,
         counter: u64,
     },
-    /// One byte in a pipe, from the thread that waits for the file system.
-    SyncAll {
-        token: u64,
-        thread: JoinHandle<Res<()>>,
-    },
+    /// A sync of the dirty bitmap, and what waits for it.
+    Mark(Vec<Unmarked>),
+    /// The read of the workers' signal. One is under way whenever they have a job.
+    Signal,
+}
+
+/// What a worker has done.
+pub(super) enum Finished {
+    Prefetch { token: u64, slept: bool },
+    SyncAll { token: u64, result: Res<()> },
+}
+
+/// An operation that may start only when the dirty bitmap is durable.
+enum Unmarked {
+    Write(WriteOp, TimeSpec),
+    /// The files of a [`SyncGroup`], each with `data_only`.
+    Fsync(u64, Vec<(Arc<File>, bool)>),
 }
 
 /// A write that has not started.
@@ -67,6 +79,12 @@ struct SyncGroup {
 
 /// The ring and what is under way on it.
 pub(super) struct DataPath {
+    /// Dropped before the ring: that ends the read of their signal, which the ring waits for.
+    workers: Workers<Finished>,
+    /// False once it has turned out that there is no io_uring to wait for the workers with.
+    can_prefetch: bool,
+    /// `Some` while the bitmap is being synced: what came too late for that sync. The caller's operations under way bound it.
+    unmarked: Option<Vec<Unmarked>>,
     ring: FileRing,
     jobs: BTreeMap<u64, Job>,
     groups: BTreeMap<u64, SyncGroup>,
@@ -87,6 +105,9 @@ pub(super) struct DataPath {
 impl DataPath {
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
+            workers: Workers::new()?,
+            can_prefetch: true,
+            unmarked: None,
             ring: FileRing::new(RING_ENTRIES)?,
             jobs: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -139,6 +160,29 @@ impl DataPath {
         self.next += 1;
         self.jobs.insert(self.next, job);
         self.ring.submit(self.next, op);
+    }
+
+    /// False: the job was not taken.
+    pub(super) fn start_prefetch(&mut self, job: impl FnOnce() -> Finished + Send + 'static) -> bool {
+        self.can_prefetch && self.start_on_worker(false, job).is_ok()
+    }
+
+    fn start_on_worker(&mut self, urgent: bool, job: impl FnOnce() -> Finished + Send + 'static) -> io::Result<()> {
+        self.workers.submit(urgent, job)?;
+        if self.workers.outstanding() == 1 {
+            self.read_signal();
+        }
+        Ok(())
+    }
+
+    fn read_signal(&mut self) {
+        self.start(Job::Signal, FileOp::Read { file: self.workers.signal(), offset: 0, len: 8 });
+    }
+
+    fn start_syncs(&mut self, group: u64, files: Vec<(Arc<File>, bool)>) {
+        for (file, data_only) in files {
+            self.start(Job::Sync { group }, FileOp::Fsync { file, data_only });
+        }
     }
 
     /// The directories whose syncs make the object's names durable: those that hold them and, as long as they are
@@ -207,12 +251,78 @@ impl DirStore {
             self.data.done.push((token, DataDone::Write(Ok(attr))));
             return Ok(());
         }
-        self.mark_for_data(gfid)?;
-        let must_sync = self.begin_unsign(gfid, &file)?;
-        let writing = self.data.writing.entry(gfid).or_default();
+        self.start_when_marked(vec![Unmarked::Write(WriteOp { token, gfid, file, offset, data }, time)]);
+        Ok(())
+    }
+
+    /// Starts the operations that the bitmap covers. The others share one sync of it.
+    fn start_when_marked(&mut self, mut ops: Vec<Unmarked>) {
+        if self.latched {
+            return ops.into_iter().for_each(|op| self.refuse(op, Errno::EIO));
+        }
+        let is_covered = |op: &mut Unmarked| match op {
+            Unmarked::Write(write, _) => self.bitmap.covers_data(write.gfid),
+            // Not every file system keeps the order of what is synced and what is not.
+            Unmarked::Fsync(..) => !self.bitmap.has_notes(),
+        };
+        for op in ops.extract_if(.., is_covered).collect::<Vec<_>>() {
+            self.start_marked(op);
+        }
+        if let Some(waiting) = &mut self.data.unmarked {
+            waiting.append(&mut ops);
+        } else if !ops.is_empty() {
+            let bucket = |op: &Unmarked| if let Unmarked::Write(write, _) = op { Some(write.gfid.bucket()) } else { None };
+            let buckets: Vec<_> = ops.iter().filter_map(bucket).collect();
+            match self.in_bitmap(|bitmap| bitmap.begin_mark(&buckets)) {
+                Ok(file) => {
+                    self.data.unmarked = Some(Vec::new());
+                    self.data.start(Job::Mark(ops), FileOp::Fsync { file, data_only: true });
+                }
+                Err(e) => ops.into_iter().for_each(|op| self.refuse(op, e)),
+            }
+        }
+    }
+
+    fn mark_ended(&mut self, ops: Vec<Unmarked>, result: io::Result<()>) {
+        let is_marked = self.in_bitmap(|bitmap| result.map(|()| bitmap.end_mark())).is_ok();
+        let mut again = Vec::new();
+        for op in ops {
+            match op {
+                // Notes that were made meanwhile are of later changes.
+                Unmarked::Fsync(..) if is_marked => self.start_marked(op),
+                // A checkpoint may have cleared a write's bit meanwhile.
+                _ => again.push(op),
+            }
+        }
+        again.extend(self.data.unmarked.take().unwrap_or_default());
+        self.start_when_marked(again);
+    }
+
+    fn start_marked(&mut self, op: Unmarked) {
+        match op {
+            Unmarked::Write(write, time) => {
+                let token = write.token;
+                if let Err(e) = self.unsign_and_write(write, time) {
+                    self.data.done.push((token, DataDone::Write(Err(e))));
+                }
+            }
+            Unmarked::Fsync(group, files) => self.data.start_syncs(group, files),
+        }
+    }
+
+    fn refuse(&mut self, op: Unmarked, e: Errno) {
+        match op {
+            Unmarked::Write(write, _) => self.data.done.push((write.token, DataDone::Write(Err(e)))),
+            Unmarked::Fsync(group, files) => files.iter().for_each(|_| self.data.sync_ended(group, Err(e))),
+        }
+    }
+
+    fn unsign_and_write(&mut self, write: WriteOp, time: TimeSpec) -> Res<()> {
+        let must_sync = self.begin_unsign(write.gfid, &write.file)?;
+        let writing = self.data.writing.entry(write.gfid).or_default();
         *writing = (writing.0 + 1, writing.1.max(time));
-        let write = WriteOp { token, gfid, file: Arc::clone(&file), offset, data };
         if must_sync {
+            let file = Arc::clone(&write.file);
             self.data.start(Job::Unsign(write), FileOp::Fsync { file, data_only: false });
         } else {
             self.write(write);
@@ -250,8 +360,6 @@ impl DirStore {
             super::handles::Obj::Dir(dir) => (true, dir),
             super::handles::Obj::Leaf(_) => (false, self.file(gfid)?),
         };
-        // Not every file system keeps the order of what is synced and what is not.
-        self.in_bitmap(super::bitmap::Bitmap::settle)?;
         let above = self.data.take_named(gfid);
         let mut files = vec![(file, data_only && above.is_empty() && !is_dir)];
         if is_dir || !above.is_empty() {
@@ -272,30 +380,42 @@ impl DirStore {
         self.data.next += 1;
         let group = self.data.next;
         self.data.groups.insert(group, SyncGroup { token, left: files.len(), result: Ok(()) });
-        for (file, data_only) in files {
-            self.data.start(Job::Sync { group }, FileOp::Fsync { file, data_only });
-        }
+        self.start_when_marked(vec![Unmarked::Fsync(group, files)]);
         Ok(())
     }
 
-    /// `syncfs` may take seconds and io_uring does not have it, so a thread waits for it. It says so through a pipe
-    /// that the ring reads, which keeps one descriptor for all readiness.
+    /// `syncfs` may take seconds and io_uring does not have it, so a worker waits for it.
     fn start_sync_all(&mut self, token: u64) -> Res<()> {
         if self.data.latched {
             return Err(Errno::EIO);
         }
-        let (reader, writer) = io::pipe()?;
         let root = Arc::clone(&self.handles.root);
-        let thread = std::thread::Builder::new().name("brick-syncfs".into()).spawn(move || {
-            let result = sys::sync_fs(&root);
-            let _ = io::Write::write_all(&mut &writer, &[1]);
-            result
-        })?;
+        self.data.start_on_worker(true, move || Finished::SyncAll { token, result: sys::sync_fs(&root) })?;
         self.data.named.clear();
         self.data.named_all = false;
-        let file = Arc::new(File::from(OwnedFd::from(reader)));
-        self.data.start(Job::SyncAll { token, thread }, FileOp::Read { file, offset: 0, len: 1 });
         Ok(())
+    }
+
+    fn workers_signalled(&mut self, read: &FileDone) {
+        // The fallback for a missing io_uring cannot read an eventfd, so the wait happens here.
+        if matches!(read, FileDone::Read(Err(e)) if e.kind() == io::ErrorKind::NotSeekable) {
+            self.data.can_prefetch = false;
+            let _ = (&*self.data.workers.signal()).read(&mut [0; 8]);
+        }
+        for finished in self.data.workers.take() {
+            let (token, result) = match finished {
+                Finished::Prefetch { token, slept } => {
+                    self.prefetcher.finished(slept);
+                    (token, Ok(()))
+                }
+                Finished::SyncAll { token, result } => (token, result),
+            };
+            self.data.latched |= result.is_err();
+            self.data.done.push((token, DataDone::Synced(result)));
+        }
+        if self.data.workers.outstanding() > 0 {
+            self.data.read_signal();
+        }
     }
 
     pub(super) fn reap_data(&mut self, out: &mut Vec<(u64, DataDone)>) {
@@ -337,17 +457,14 @@ impl DirStore {
                 }
                 self.data.done.push((token, DataDone::Synced(result.map_err(Errno::from))));
             }
-            // Where the ring is not a real one the pipe cannot be read by it: the thread is waited for here.
-            (Job::SyncAll { token, thread }, FileDone::Read(_)) => {
-                let result = thread.join().unwrap_or(Err(Errno::EIO));
-                self.data.latched |= result.is_err();
-                self.data.done.push((token, DataDone::Synced(result)));
-            }
+            (Job::Mark(ops), FileDone::Fsync(result)) => self.mark_ended(ops, result),
+            (Job::Signal, read) => self.workers_signalled(&read),
             // The ring answered with another operation's kind: it is broken, and so is the answer.
             (Job::Read { token }, _) => self.data.done.push((token, DataDone::Read(Err(Errno::EIO)))),
             (Job::Write { token, .. }, _) => self.data.done.push((token, DataDone::Write(Err(Errno::EIO)))),
             (Job::Sync { group }, _) => self.data.sync_ended(group, Err(Errno::EIO)),
-            (Job::SyncAll { token, .. } | Job::History { token, .. }, _) => self.data.done.push((token, DataDone::Synced(Err(Errno::EIO)))),
+            (Job::History { token, .. }, _) => self.data.done.push((token, DataDone::Synced(Err(Errno::EIO)))),
+            (Job::Mark(ops), _) => self.mark_ended(ops, Err(io::ErrorKind::InvalidData.into())),
         }
     }
 

@@ -261,7 +261,7 @@ impl Handles {
     }
 
     /// One that is always open, or an open directory that still has a name.
-    fn cached_dir(&mut self, gfid: Gfid) -> Option<Arc<File>> {
+    pub(super) fn cached_dir(&mut self, gfid: Gfid) -> Option<Arc<File>> {
         match gfid {
             Gfid::ROOT => Some(Arc::clone(&self.root)),
             Gfid::FAR => Some(Arc::clone(&self.far)),

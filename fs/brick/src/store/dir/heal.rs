@@ -51,6 +51,26 @@ impl DirStore {
         Ok(Some(NameEntry { name: Bytes::copy_from_slice(name), gfid, is_dir }))
     }
 
+    fn list_for_heal(&mut self, dir: Gfid, cookie: u64, max: usize) -> Res<(Vec<NameEntry>, u64)> {
+        let fd = self.handles.dir(dir).map_err(|e| self.parent_error(dir, e))?;
+        let (mut entries, mut at) = (Vec::new(), cookie);
+        loop {
+            let batch = sys::list(&fd, at, LIST_BYTES)?;
+            if batch.is_empty() {
+                return Ok((entries, 0));
+            }
+            for raw in batch {
+                if entries.len() >= max.max(1) {
+                    return Ok((entries, at));
+                }
+                at = raw.cookie;
+                if !raw.name.is_empty() && !check::is_private(dir, &raw.name) {
+                    entries.extend(self.heal_entry(dir, &fd, &raw.name)?);
+                }
+            }
+        }
+    }
+
     fn is_known(&mut self, gfid: Gfid, parent: Gfid, name: &[u8], stat: &Stat) -> Res<bool> {
         if sys::is_dir(stat) {
             return match self.handles.place(gfid) {
@@ -157,7 +177,7 @@ impl HealStore for DirStore {
     }
 
     fn heal_objects(&mut self, bucket: Bucket, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
-        self.objects(bucket, after, max)
+        self.noting_sleep(|store| store.objects(bucket, after, max))
     }
 
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
@@ -186,23 +206,7 @@ impl HealStore for DirStore {
     }
 
     fn heal_entries(&mut self, dir: Gfid, cookie: u64, max: usize) -> Res<(Vec<NameEntry>, u64)> {
-        let fd = self.handles.dir(dir).map_err(|e| self.parent_error(dir, e))?;
-        let (mut entries, mut at) = (Vec::new(), cookie);
-        loop {
-            let batch = sys::list(&fd, at, LIST_BYTES)?;
-            if batch.is_empty() {
-                return Ok((entries, 0));
-            }
-            for raw in batch {
-                if entries.len() >= max.max(1) {
-                    return Ok((entries, at));
-                }
-                at = raw.cookie;
-                if !raw.name.is_empty() && !check::is_private(dir, &raw.name) {
-                    entries.extend(self.heal_entry(dir, &fd, &raw.name)?);
-                }
-            }
-        }
+        self.noting_sleep(|store| store.list_for_heal(dir, cookie, max))
     }
 
     fn heal_lookup(&mut self, parent: Gfid, name: &[u8]) -> Res<Option<NameEntry>> {

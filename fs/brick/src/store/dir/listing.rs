@@ -24,7 +24,7 @@ pub(super) struct Listing {
 
 impl Listing {
     /// `far`: whether [`Gfid::FAR`] has names in it. Only then it is listed: where there is one group nobody needs to know it.
-    fn read(private: &File, bucket: Bucket, after: Option<Gfid>, far: bool) -> Res<Self> {
+    pub(super) fn read(private: &File, bucket: Bucket, after: Option<Gfid>, far: bool) -> Res<Self> {
         let mut this = Self { bucket, after, gfids: Vec::new(), whole: true };
         let tops = [Some(Gfid::ROOT), far.then_some(Gfid::FAR)];
         this.gfids.extend(tops.into_iter().flatten().filter(|g| g.bucket() == bucket && after.is_none_or(|a| a < *g)));
@@ -48,6 +48,10 @@ impl Listing {
         }
         this.cut();
         Ok(this)
+    }
+
+    pub(super) fn gfids(&self) -> &[Gfid] {
+        &self.gfids
     }
 
     /// Keeps the first ones, in order. (A directory that moves may be listed twice.)
@@ -95,6 +99,13 @@ impl DirStore {
             }
             after = listing.gfids.last().copied();
         }
+    }
+
+    /// Up to `max` objects after `after`, as far as a listing in memory has them.
+    pub(super) fn listed_after(&self, bucket: Bucket, after: Gfid, max: usize) -> &[Gfid] {
+        let gfids = self.listings.iter().find(|l| l.bucket == bucket).map_or(&[][..], Listing::gfids);
+        let rest = &gfids[gfids.partition_point(|g| *g <= after)..];
+        &rest[..rest.len().min(max)]
     }
 
     /// The listing that goes on after `after`; one from the bucket's beginning is always made anew.

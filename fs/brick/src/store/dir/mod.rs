@@ -2,7 +2,7 @@
 //!
 //! - `create` makes and opens bricks, `own` is their identity, `bitmap` what is dirty, `sweep` repairs after a cut, `plain` looks at one that may be in use;
 //! - `probe` measures the file system's limits, `signature` removes signatures before changes;
-//! - `handles` finds objects by gfid, `sys` has the system calls;
+//! - `handles` finds objects by gfid, `sys` has the system calls, `prefetch` reads cold objects ahead on `workers`;
 //! - `query`, `create_object`, `pointer`, `remove`, `change` and `data` are the file operations, `heal` is heal's.
 
 mod bitmap;
@@ -17,6 +17,7 @@ mod listing;
 mod own;
 mod plain;
 mod pointer;
+mod prefetch;
 mod probe;
 mod query;
 mod remove;
@@ -25,11 +26,12 @@ mod sweep;
 mod sys;
 #[cfg(test)]
 mod tests;
+mod workers;
 
 pub use plain::{PlainBrick, gfid_of, pointer_of};
 
 use crate::store::watch::Watched;
-use crate::store::{BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, PRIVATE_DIR, StoreError};
+use crate::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, PRIVATE_DIR, StoreError};
 use crate::touches::{Touch, touches};
 use bitmap::Bitmap;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, Fop, FopResult, Gfid, Reply};
@@ -62,6 +64,7 @@ pub struct DirStore {
     /// What went back from there into the index.
     unswept: BTreeSet<Gfid>,
     data: data::DataPath,
+    prefetcher: prefetch::Prefetcher,
     /// Buckets that are being listed.
     listings: Vec<listing::Listing>,
     /// Forgotten when a directory's mode or ACL may have changed: by a client, by a heal, and behind our back.
@@ -93,7 +96,7 @@ impl DirStore {
         self.in_bitmap(|bitmap| bitmap.note(buckets))
     }
 
-    fn in_bitmap(&mut self, change: impl FnOnce(&mut Bitmap) -> std::io::Result<()>) -> Result<(), Errno> {
+    fn in_bitmap<T>(&mut self, change: impl FnOnce(&mut Bitmap) -> std::io::Result<T>) -> Result<T, Errno> {
         if self.latched {
             return Err(Errno::EIO);
         }
@@ -203,8 +206,12 @@ impl BrickStore for DirStore {
         self.history.went_back(&self.handles.private)
     }
 
+    fn prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
+        self.start_prefetch(token, access)
+    }
+
     fn query(&mut self, fop: &Fop) -> FopResult {
-        self.run_query(fop)
+        if self.prefetcher.is_unsure(fop) { self.noting_sleep(|store| store.run_query(fop)) } else { self.run_query(fop) }
     }
 
     fn bare_entries(&mut self, dir: Gfid, entries: &[DirEntry]) -> Bytes {

@@ -19,6 +19,11 @@ const ENTRY_PLUS_BYTES: usize = 152;
 /// The longest listing of one reply, in bytes.
 const LISTING_BYTES_MAX: usize = 1 << 20;
 
+/// Most entries that a listing of `bytes` looks at.
+pub(super) fn entries_within(bytes: usize, plus: bool) -> usize {
+    bytes.min(LISTING_BYTES_MAX) / if plus { ENTRY_PLUS_BYTES } else { ENTRY_BYTES } + 1
+}
+
 impl DirStore {
     pub(super) fn run_query(&mut self, fop: &Fop) -> FopResult {
         match fop {

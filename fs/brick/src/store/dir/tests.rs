@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tempfile::TempDir;
 
+mod cold;
 mod power;
 
 /// Opens a brick. A process that another test starts has all descriptors for a moment, and the lock of one that was just closed with them.

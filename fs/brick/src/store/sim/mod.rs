@@ -13,7 +13,7 @@ mod tree;
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
 use crate::store::watch::Watched;
-use crate::store::{BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, StoreError, bits, check};
+use crate::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, StoreError, bits, check};
 use crate::touches::{Touch, touches};
 use brickraft_vocabulary::fop::{
     Attr, Bucket, DirEntry, Errno, FALLOC_PUNCH_HOLE, FileKind, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, StatFs, TimeSpec,
@@ -48,6 +48,9 @@ pub struct SimStore {
     history: (Bytes, Bytes),
     /// Tokens of the syncs of the history that are under way.
     history_syncs: Vec<u64>,
+    /// Tokens of the prefetches that are under way.
+    prefetches: Vec<u64>,
+    cold_percent: u32,
     tree: Tree,
     journal: Journal,
     pending: Vec<Pending>,
@@ -78,6 +81,8 @@ impl SimStore {
             dirty: BucketSet::new(),
             history: Default::default(),
             history_syncs: Vec::new(),
+            prefetches: Vec::new(),
+            cold_percent: 0,
             tree,
             journal,
             pending: Vec::new(),
@@ -100,6 +105,18 @@ impl SimStore {
     /// them in the order of their submission.
     pub fn set_jitter(&mut self, seed: Option<u64>) {
         self.jitter = seed.map(SmallRng::seed_from_u64);
+    }
+
+    /// This share of operations is cold and gets a [`BrickStore::prefetch`]. The seed of [`SimStore::set_jitter`] chooses them;
+    /// without one, any share above 0 means all.
+    pub fn set_cold(&mut self, percent: u32) {
+        self.cold_percent = percent.min(100);
+    }
+
+    /// Prefetches that are under way.
+    #[must_use]
+    pub const fn prefetches(&self) -> usize {
+        self.prefetches.len()
     }
 
     /// While it is stalled, no operation under way ends.
@@ -328,6 +345,12 @@ impl BrickStore for SimStore {
         bits(entries, |entry| self.tree.get(entry.gfid).is_ok_and(|node| node.xattrs.keys().all(|name| check::is_private_xattr(name))))
     }
 
+    fn prefetch(&mut self, token: u64, _: Access<'_>) -> bool {
+        let is_cold = self.cold_percent > 0 && self.jitter.as_mut().is_none_or(|rng| rng.random_ratio(self.cold_percent, 100));
+        self.prefetches.extend(is_cold.then_some(token));
+        is_cold
+    }
+
     fn query(&mut self, fop: &Fop) -> FopResult {
         if !self.intact {
             return Err(Errno::ENOENT);
@@ -443,6 +466,9 @@ impl BrickStore for SimStore {
             self.history.1 = self.history.0.clone();
             self.done.extend(self.history_syncs.drain(..).map(|token| (token, DataDone::Synced(Ok(())))));
         }
+        // A prefetch outlasts several data operations, as a seek does.
+        let ends = |_: &mut u64| !self.stalled && self.jitter.as_mut().is_none_or(|rng| rng.random_bool(0.15));
+        self.done.extend(self.prefetches.extract_if(.., ends).map(|token| (token, DataDone::Synced(Ok(())))));
         match self.jitter.take() {
             jitter if self.stalled => self.jitter = jitter,
             None => std::mem::take(&mut self.pending).into_iter().for_each(|p| self.finish(p)),
@@ -460,7 +486,7 @@ impl BrickStore for SimStore {
     }
 
     fn pending(&self) -> usize {
-        self.pending.len() + self.history_syncs.len() + self.done.len()
+        self.pending.len() + self.history_syncs.len() + self.prefetches.len() + self.done.len()
     }
 
     fn keep_orphan(&mut self, gfid: Gfid, keep: bool) -> Res<()> {

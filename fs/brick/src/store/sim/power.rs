@@ -166,6 +166,7 @@ impl SimStore {
         self.pending.clear();
         self.done.clear();
         self.history_syncs.clear();
+        self.prefetches.clear();
         self.history.1 = self.history.0.clone();
         self.writing.clear();
         self.latched = false;

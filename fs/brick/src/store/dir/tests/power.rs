@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A file system in an image; unmounted when it is dropped.
-struct Disk(TempDir);
+pub(super) struct Disk(TempDir);
 
 fn run(program: &str, args: &[&str]) {
     let output = Command::new(program).args(args).output().expect(program);
@@ -14,7 +14,7 @@ fn run(program: &str, args: &[&str]) {
 }
 
 impl Disk {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
         std::fs::create_dir(disk.at("disk")).unwrap();
         std::fs::File::create(disk.at("image")).unwrap().set_len(48 << 20).unwrap();
@@ -23,11 +23,11 @@ impl Disk {
         disk
     }
 
-    fn at(&self, name: &str) -> String {
+    pub(super) fn at(&self, name: &str) -> String {
         self.0.path().join(name).to_str().unwrap().to_owned()
     }
 
-    fn mount(&self) {
+    pub(super) fn mount(&self) {
         run("mount", &["-o", "loop", &self.at("image"), &self.at("disk")]);
     }
 
@@ -36,7 +36,7 @@ impl Disk {
         run("mount", &["-o", "remount,abort", &self.at("disk")]);
     }
 
-    fn unmount(&self) {
+    pub(super) fn unmount(&self) {
         run("umount", &[&self.at("disk")]);
     }
 }

@@ -1,0 +1,109 @@
+//! Reads what an operation needs into the kernel's caches. Runs on a worker, while the brick changes.
+//!
+//! It changes nothing and returns nothing, so a race with a change can only make a prefetch useless.
+
+use super::Need;
+use crate::store::dir::handles::{DirPlace, decode_places, leaf_path, place_path};
+use crate::store::dir::listing::Listing;
+use crate::store::dir::pointer::pointer_at;
+use crate::store::dir::sys::{self, At, Res};
+use crate::store::{PRIVATE_DIR, check};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use rustix::fs::{OFlags, fcntl_setfl};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+/// A directory that lies deeper is not prefetched.
+const DEPTH_MAX: usize = 4096;
+/// How much of a directory one system call lists.
+const LIST_BYTES: usize = 1 << 15;
+
+/// The workers' own descriptors of a brick. They do not carry its lock.
+pub(super) struct Loader {
+    root: File,
+    private: File,
+}
+
+impl Loader {
+    pub(super) fn new(root: &File) -> Res<Self> {
+        Ok(Self { root: sys::open_dir(root, b".")?, private: sys::open_dir(root, PRIVATE_DIR)? })
+    }
+
+    /// `for_heal`: a heal checks each name against the index.
+    pub(super) fn load(&self, need: &Need, for_heal: bool) -> Res<()> {
+        match need {
+            Need::Object(gfid) => self.object(*gfid),
+            Need::Name(parent, name) => self.entry(&self.dir(*parent)?, name, for_heal),
+            Need::Listing { dir, cookie, entries } => self.listing(*dir, *cookie, *entries, for_heal),
+            Need::Bucket(bucket, max) => {
+                let listing = Listing::read(&self.private, *bucket, None, false)?;
+                listing.gfids().iter().take(*max).for_each(|gfid| self.object(*gfid).unwrap_or_default());
+                Ok(())
+            }
+            Need::Data { offset, len, open: Some(file), .. } => data(file, *offset, *len),
+            Need::Data { gfid, offset, len, open: None } => {
+                let path = leaf_path(*gfid);
+                // Opening a device or a FIFO would act on it.
+                if sys::kind(&sys::stat_at(&self.private, &path)?) != FileKind::File {
+                    return Err(Errno::EINVAL);
+                }
+                data(&sys::open_file(&self.private, &path)?, *offset, *len)
+            }
+        }
+    }
+
+    fn object(&self, gfid: Gfid) -> Res<()> {
+        // Extended attributes may lie in a block of their own.
+        match At::Path(&self.private, &leaf_path(gfid)).gfid() {
+            Err(Errno::ENOENT) => self.dir(gfid).map(drop),
+            other => other.map(drop),
+        }
+    }
+
+    /// Opens a directory from the top down.
+    fn dir(&self, gfid: Gfid) -> Res<File> {
+        let (mut at, mut names) = (gfid, Vec::new());
+        while !at.is_top() {
+            let place = decode_places(&sys::readlink(&self.private, &place_path(at))?).and_then(|places| places.into_iter().next());
+            let Some(DirPlace::At(parent, name)) = place.filter(|_| names.len() < DEPTH_MAX) else { return Err(Errno::ENOENT) };
+            names.push(name);
+            at = parent;
+        }
+        let mut dir = if at == Gfid::ROOT { sys::open_dir(&self.root, b".")? } else { sys::open_dir(&self.private, b"far")? };
+        for name in names.iter().rev() {
+            dir = sys::open_dir(&dir, name)?;
+            At::Fd(&dir).gfid()?;
+        }
+        Ok(dir)
+    }
+
+    fn entry(&self, dir: &File, name: &[u8], for_heal: bool) -> Res<()> {
+        pointer_at(dir, name, &sys::stat_at(dir, name)?)?;
+        match At::Path(dir, name).gfid()? {
+            Some(gfid) if for_heal => self.object(gfid),
+            _ => Ok(()),
+        }
+    }
+
+    fn listing(&self, gfid: Gfid, mut cookie: u64, mut left: usize, for_heal: bool) -> Res<()> {
+        let dir = self.dir(gfid)?;
+        // The listing itself decides about the access time.
+        fcntl_setfl(&dir, OFlags::NOATIME).map_err(std::io::Error::from)?;
+        while left > 0 {
+            let batch = sys::list(&dir, cookie, LIST_BYTES)?;
+            let Some(last) = batch.last() else { break };
+            cookie = last.cookie;
+            for raw in batch.iter().filter(|raw| !raw.name.is_empty() && !check::is_private(gfid, &raw.name)).take(left) {
+                self.entry(&dir, &raw.name, for_heal).unwrap_or_default();
+                left -= 1;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A heal skips holes, so this reads from the first data after `offset`.
+fn data(file: &File, offset: u64, len: usize) -> Res<()> {
+    file.read_at(&mut vec![0; len], sys::seek(file, offset, false)?)?;
+    Ok(())
+}

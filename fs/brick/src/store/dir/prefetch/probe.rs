@@ -1,0 +1,112 @@
+//! Asks the kernel what it has cached, without waiting for the disk.
+
+use super::Need;
+use crate::store::dir::DirStore;
+use crate::store::dir::handles::{DirPlace, leaf_path, place_path};
+use crate::store::dir::sys;
+use brickraft_vocabulary::fop::Gfid;
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use std::fs::File;
+use std::io::IoSliceMut;
+
+/// A directory that lies deeper below the nearest open one is not probed.
+const DEPTH_MAX: usize = 64;
+
+/// Whether a [`Need`] can be met from memory; the best answer first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cached {
+    Yes,
+    Unsure,
+    No,
+}
+
+/// What the kernel's dentry cache knows of a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dentry {
+    Present,
+    Absent,
+    Uncached,
+    /// The kernel cannot be asked: `RESOLVE_CACHED` needs Linux 5.12.
+    Unknown,
+}
+
+fn dentry(dir: &File, path: &[u8]) -> Dentry {
+    // With O_DIRECTORY, anything but a directory fails after the lookup, which saves a close.
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    match openat2(dir, path, flags, Mode::empty(), ResolveFlags::CACHED | ResolveFlags::NO_SYMLINKS) {
+        Ok(_) | Err(Errno::NOTDIR) => Dentry::Present,
+        Err(Errno::NOENT) => Dentry::Absent,
+        Err(Errno::AGAIN) => Dentry::Uncached,
+        Err(_) => Dentry::Unknown,
+    }
+}
+
+impl From<Dentry> for Cached {
+    fn from(dentry: Dentry) -> Self {
+        match dentry {
+            Dentry::Present | Dentry::Absent => Self::Yes,
+            Dentry::Uncached => Self::No,
+            Dentry::Unknown => Self::Unsure,
+        }
+    }
+}
+
+impl DirStore {
+    pub(super) fn probe(&mut self, need: &Need) -> Cached {
+        match *need {
+            Need::Object(gfid) => self.probe_object(gfid),
+            Need::Name(parent, ref name) => match self.probe_dir(parent) {
+                // A name that never existed has no dentry either.
+                Cached::Yes => self.handles.dir(parent).map_or(Cached::Yes, |dir| Cached::from(dentry(&dir, name)).min(Cached::Unsure)),
+                other => other,
+            },
+            Need::Listing { dir, .. } => self.probe_dir(dir).max(Cached::Unsure),
+            Need::Bucket(..) => Cached::Unsure,
+            Need::Data { gfid, offset, len, .. } => match self.probe_object(gfid) {
+                Cached::Yes => self.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
+                _ => Cached::No,
+            },
+        }
+    }
+
+    fn probe_object(&mut self, gfid: Gfid) -> Cached {
+        // An open descriptor keeps the inode in memory.
+        if self.handles.open_file(gfid).is_some() || self.handles.cached_dir(gfid).is_some() {
+            return Cached::Yes;
+        }
+        match dentry(&self.handles.private, &leaf_path(gfid)) {
+            Dentry::Present => Cached::Yes,
+            // The bucket's directory was read, and a removed file is the likeliest reason.
+            Dentry::Absent if dentry(&self.handles.private, &place_path(gfid)) == Dentry::Uncached => Cached::Unsure,
+            _ => self.probe_dir(gfid),
+        }
+    }
+
+    /// Follows the index up to an open directory, then asks for the path down from there.
+    fn probe_dir(&mut self, gfid: Gfid) -> Cached {
+        let (mut at, mut path) = (gfid, Vec::new());
+        for _ in 0..DEPTH_MAX {
+            if let Some(dir) = self.handles.cached_dir(at) {
+                return if path.is_empty() { Cached::Yes } else { dentry(&dir, &path).into() };
+            }
+            match dentry(&self.handles.private, &place_path(at)) {
+                Dentry::Present => {}
+                other => return other.into(),
+            }
+            let places = self.handles.places(at);
+            let Ok([DirPlace::At(parent, name)]) = places.as_deref() else { break };
+            path = if path.is_empty() { name.clone() } else { [name, &b"/"[..], &path].concat() };
+            at = *parent;
+        }
+        Cached::Unsure
+    }
+}
+
+/// Samples the first and the last byte of a range.
+fn probe_data(file: &File, offset: u64, len: usize) -> Cached {
+    let size = sys::stat_fd(file).map_or(0, |stat| stat.st_size.cast_unsigned());
+    let end = size.min(offset.saturating_add(len as u64));
+    let would_block = |at| preadv2(file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT) == Err(Errno::AGAIN);
+    if offset < end && (would_block(offset) || would_block(end - 1)) { Cached::No } else { Cached::Yes }
+}
