@@ -9,11 +9,12 @@ use super::locks::{Locks, Wanted};
 use super::nodes::{Nodes, generation, inode_number};
 use super::retries::Retries;
 use super::set_id::SET_GID;
-use brickraft_vocabulary::caller::{self, ELSEWHERE};
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, XATTR_FENCE};
 use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::volume::{Through, Volume};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::NoAtime;
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo};
@@ -27,7 +28,7 @@ const SET_UID: u32 = 0o4000;
 
 /// A volume at its mount.
 pub(super) struct Edge {
-    pub(super) volume: Arc<dyn Volume>,
+    pub(super) volume: Arc<dyn Translator>,
     options: MountOptions,
     pub(super) nodes: Nodes,
     pub(super) dirs: Dirs,
@@ -48,7 +49,7 @@ impl std::fmt::Debug for Edge {
 }
 
 impl Edge {
-    pub(super) fn new(volume: Arc<dyn Volume>, options: MountOptions, waiters_max: usize) -> Self {
+    pub(super) fn new(volume: Arc<dyn Translator>, options: MountOptions, waiters_max: usize) -> Self {
         let locks = Arc::new(Locks::new(Arc::clone(&volume), waiters_max));
         let (nodes, dirs, handles, maps_direct, device) = Default::default();
         let files = options.flags.no_atime || options.flags.read_only;
@@ -57,41 +58,31 @@ impl Edge {
         Self { volume, options, nodes, dirs, handles, retries, locks, maps_direct, device, has_selinux: has_selinux() }
     }
 
-    /// The object that a request is about; the first thing that a request asks for.
-    pub(super) fn object(&self, asker: Asker, ino: INodeNo) -> Result<Gfid, Errno> {
-        caller::begin(asker.pid, asker.user);
-        self.nodes.gfid(ino)
-    }
-
     /// Has something done to an object that the kernel names by its number.
-    pub(super) fn on_object<T>(&self, asker: Asker, ino: INodeNo, act: impl FnOnce(Gfid) -> Result<T, Errno>) -> Result<T, Errno> {
-        self.object(asker, ino).and_then(act).map_err(|e| self.refusal(asker, ino, e))
+    pub(super) fn on_object<T>(&self, caller: &Caller, ino: INodeNo, act: impl FnOnce(Gfid) -> Result<T, Errno>) -> Result<T, Errno> {
+        self.nodes.gfid(ino).and_then(act).map_err(|e| self.refusal(caller, ino, e))
     }
 
     /// What the kernel is to hear of an error with an object that it names by its number.
-    pub(super) fn refusal(&self, asker: Asker, ino: INodeNo, e: Errno) -> Errno {
+    pub(super) fn refusal(&self, caller: &Caller, ino: INodeNo, e: Errno) -> Errno {
         let e = if e == Errno::ENOENT { self.nodes.gone(ino) } else { e };
         if e == Errno::ESTALE {
-            self.retries.expect(asker.pid);
+            self.retries.expect(caller.thread());
         }
         e
     }
 
-    /// As [`Self::object`], for what goes through an open file, with the rights of who opened it. The kernel writes pages back later, and closes
-    /// files, in nobody's name.
-    pub(super) fn opened(&self, asker: Asker, ino: INodeNo, fh: FileHandle) -> Result<Gfid, Errno> {
-        let gfid = self.object(asker, ino);
-        if let Some(opener) = self.handles.opener(fh.0) {
-            caller::acts_for(opener);
-        }
-        gfid
+    /// The caller of an operation on an open file. It has the rights of the user who opened the file, because the kernel writes pages back
+    /// and closes files in nobody's name.
+    pub(super) fn opener(&self, asker: Asker, fh: FileHandle) -> Caller {
+        Asker { user: self.handles.opener(fh.0).unwrap_or(asker.user), ..asker }.caller()
     }
 
     /// How long the kernel may use the attributes that it is told now. Those of a program that runs with its owner's rights
     /// it asks for each time: a write takes the right away, at the servers.
-    fn attr_ttl(&self, attr: &Attr) -> Duration {
+    fn attr_ttl(&self, caller: &Caller, attr: &Attr) -> Duration {
         let set_id = attr.kind == FileKind::File && attr.mode & (SET_UID | SET_GID) != 0;
-        if set_id { Duration::ZERO } else { caller::keeps(self.options.attribute_timeout) }
+        if set_id { Duration::ZERO } else { caller.cache_timeout(self.options.attribute_timeout) }
     }
 
     pub(super) fn stat(&self, attr: Attr, ttl: Duration) -> Stat {
@@ -99,21 +90,21 @@ impl Edge {
     }
 
     /// The attributes, and for how long the kernel may keep them.
-    pub(super) fn told(&self, attr: Attr) -> Stat {
+    pub(super) fn told(&self, caller: &Caller, attr: Attr) -> Stat {
         self.nodes.seen(&attr);
-        let ttl = self.attr_ttl(&attr);
+        let ttl = self.attr_ttl(caller, &attr);
         self.stat(attr, ttl)
     }
 
-    pub(super) fn entry(&self, attr: Attr) -> Entry {
-        let (ino, name_ttl) = (self.nodes.looked_up(&attr), caller::keeps(self.options.entry_timeout));
-        let ttl = self.attr_ttl(&attr);
+    pub(super) fn entry(&self, caller: &Caller, attr: Attr) -> Entry {
+        let (ino, name_ttl) = (self.nodes.looked_up(&attr), caller.cache_timeout(self.options.entry_timeout));
+        let ttl = self.attr_ttl(caller, &attr);
         Entry { ino, generation: generation(attr.gfid), name_ttl, stat: self.stat(attr, ttl) }
     }
 
     /// The same for an object that has this name.
-    pub(super) fn entry_at(&self, parent: Gfid, name: &[u8], attr: Attr) -> Entry {
-        let entry = self.entry(attr);
+    pub(super) fn entry_at(&self, caller: &Caller, parent: Gfid, name: &[u8], attr: Attr) -> Entry {
+        let entry = self.entry(caller, attr);
         if entry.stat.attr.kind == FileKind::Dir {
             self.nodes.found_at(entry.ino, (parent, Bytes::copy_from_slice(name)));
         }
@@ -135,33 +126,33 @@ impl Edge {
         handle.map_or_else(Through::default, |fh| Through { fence: self.handles.token(fh.0), hold: self.locks.hold_of(fh.0) })
     }
 
-    pub(super) fn call(&self, fop: &Fop) -> Result<Reply, Errno> {
-        self.volume.call(fop, &[]).map(|(reply, _)| reply)
+    pub(super) fn call(&self, caller: &Caller, fop: &Fop) -> Result<Reply, Errno> {
+        self.volume.call_as(caller, fop, &[]).map(|(reply, _)| reply)
     }
 
-    pub(super) fn done(&self, fop: &Fop) -> Result<(), Errno> {
-        self.call(fop).map(drop)
+    pub(super) fn done(&self, caller: &Caller, fop: &Fop) -> Result<(), Errno> {
+        self.call(caller, fop).map(drop)
     }
 
-    pub(super) fn call_attr(&self, fop: &Fop) -> Result<Attr, Errno> {
-        match self.call(fop)? {
+    pub(super) fn call_attr(&self, caller: &Caller, fop: &Fop) -> Result<Attr, Errno> {
+        match self.call(caller, fop)? {
             Reply::Attr(attr) => Ok(attr),
             other => Err(unexpected(fop, &other)),
         }
     }
 
-    pub(super) fn call_data(&self, fop: &Fop) -> Result<Bytes, Errno> {
-        match self.call(fop)? {
+    pub(super) fn call_data(&self, caller: &Caller, fop: &Fop) -> Result<Bytes, Errno> {
+        match self.call(caller, fop)? {
             Reply::Data(data) => Ok(data),
             other => Err(unexpected(fop, &other)),
         }
     }
 
     /// Carries out `fop` through a handle. `sheds`: it takes set-id bits away first, and whether set-group-id without group execute stays.
-    pub(super) fn change(&self, fop: &Fop, data: &[u8], through: Through, sheds: Option<(Gfid, bool)>) -> Outcome {
-        let Some((gfid, by_root)) = sheds else { return self.volume.call_through(fop, data, through) };
+    pub(super) fn change(&self, caller: &Caller, fop: &Fop, data: &[u8], through: Through, sheds: Option<(Gfid, bool)>) -> Outcome {
+        let Some((gfid, by_root)) = sheds else { return self.volume.call_through_as(caller, fop, data, through) };
         let bytes = u32::try_from(data.len()).map_err(|_| Errno::EINVAL)?;
-        self.volume.in_order(&[Step::DropSetId { gfid, by_root }, Step::Do { fop: fop.clone(), through, bytes }], data)
+        self.volume.in_order_as(caller, &[Step::DropSetId { gfid, by_root }, Step::Do { fop: fop.clone(), through, bytes }], data)
     }
 }
 
@@ -174,9 +165,9 @@ impl Edge {
     }
 
     /// Makes what `fop` says, with what it inherits from its directory.
-    pub(super) fn make(&self, fop: Fop, umask: u32) -> Result<Attr, Errno> {
+    pub(super) fn make(&self, caller: &Caller, fop: Fop, umask: u32) -> Result<Attr, Errno> {
         let making = [Step::Make { fop, umask }];
-        match self.volume.in_order(&making, &[])? {
+        match self.volume.in_order_as(caller, &making, &[])? {
             (Reply::Attr(attr), _) => Ok(attr),
             (other, _) => Err(unexpected(&making, &other)),
         }
@@ -185,6 +176,7 @@ impl Edge {
     /// Feeds entries after `offset` to `add` until it says that the kernel's buffer is full.
     pub(super) fn list(
         &self,
+        caller: &Caller,
         ((dir, fh), gfid): (File, Gfid),
         offset: u64,
         plus: bool,
@@ -192,7 +184,7 @@ impl Edge {
     ) -> Result<(), Errno> {
         let stream = self.dirs.get(fh.0).ok_or(Errno::EBADF)?;
         let mut stream = stream.lock().expect("no panic holds it");
-        let parent = match matches!(offset, 0 | DOT).then(|| self.parent(dir, gfid)) {
+        let parent = match matches!(offset, 0 | DOT).then(|| self.parent(caller, dir, gfid)) {
             Some(Ok(parent)) => parent,
             Some(Err(e @ (ELSEWHERE | Errno::EINTR | Errno::ENOTCONN))) => return Err(e),
             // It is not needed, or the directory was removed.
@@ -228,7 +220,7 @@ impl Edge {
             if stream.end {
                 return Ok(());
             }
-            let (entries, end) = match stream.cursor.page(&*self.volume, gfid, plus) {
+            let (entries, end) = match stream.cursor.page_as(&*self.volume, caller, gfid, plus) {
                 // The kernel asks for the rest.
                 Err(ELSEWHERE) if added => return Ok(()),
                 page => page?,
@@ -250,6 +242,12 @@ impl Edge {
         Open::new(FileHandle(self.handles.open(handle)), if past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() })
     }
 
+    pub(super) fn sync_file(&self, caller: &Caller, (ino, fh): File, data_only: bool) -> Result<(), Errno> {
+        let gfid = self.nodes.gfid(ino)?;
+        let synced = self.done(caller, &Fop::Fsync { gfid, data_only });
+        self.handles.update(fh.0, |handle| self.after_fsync(gfid, synced, &mut handle.errors)).unwrap_or(synced)
+    }
+
     /// A descriptor gets an error also if another one has got it first.
     pub(super) fn after_fsync(&self, gfid: Gfid, synced: Result<(), Errno>, cursor: &mut Cursor) -> Result<(), Errno> {
         self.volume.write_errors().map_or(Ok(()), |errors| errors.at_fsync(gfid, cursor)).and(synced)
@@ -257,16 +255,16 @@ impl Edge {
 
     pub(super) fn wanted(&self, asker: Asker, request: LockRequest) -> Result<Wanted, Errno> {
         let LockRequest { file: (ino, fh), owner, lock: FileLock { start, end, kind, pid }, flock } = request;
-        Ok(Wanted { gfid: self.object(asker, ino)?, handle: fh.0, owner, start, end, kind, pid, thread: asker.pid, flock })
+        Ok(Wanted { gfid: self.nodes.gfid(ino)?, handle: fh.0, owner, start, end, kind, pid, thread: asker.pid, flock })
     }
 
     /// Puts a token on a handle, once the file's fence is as high.
-    pub(super) fn fence(&self, asker: Asker, (ino, fh): File, token: &[u8]) -> Result<(), Errno> {
+    pub(super) fn fence(&self, caller: &Caller, (ino, fh): File, token: &[u8]) -> Result<(), Errno> {
         #[allow(clippy::host_endian_bytes, reason = "the caller's own memory")]
         let token = token.try_into().map(u64::from_ne_bytes).map_err(|_| Errno::EINVAL)?;
-        let gfid = self.object(asker, ino)?;
+        let gfid = self.nodes.gfid(ino)?;
         let (name, value) = (Bytes::from_static(XATTR_FENCE), Bytes::from(token.to_string()));
-        self.done(&Fop::SetXattr { gfid, name, value, flags: 0 })?;
+        self.done(caller, &Fop::SetXattr { gfid, name, value, flags: 0 })?;
         self.handles.update(fh.0, |handle| handle.token = token);
         Ok(())
     }

@@ -2,22 +2,22 @@
 //! `.` in it, and `..` to connect a directory to the root.
 
 use super::edge::Edge;
-use brickraft_vocabulary::caller::ELSEWHERE;
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, Reply};
 use bytes::Bytes;
 use fuser::INodeNo;
 
 impl Edge {
     /// The object with this node id, which may come from an earlier mount.
-    pub(super) fn find(&self, ino: INodeNo) -> Result<Attr, Errno> {
-        let gfid = self.nodes.gfid(ino).or_else(|_| self.search(ino))?;
-        self.call_attr(&Fop::GetAttr { gfid })
+    pub(super) fn find(&self, caller: &Caller, ino: INodeNo) -> Result<Attr, Errno> {
+        let gfid = self.nodes.gfid(ino).or_else(|_| self.search(caller, ino))?;
+        self.call_attr(caller, &Fop::GetAttr { gfid })
     }
 
     /// A node id is the first half of a gfid, so the object is the next one in its bucket's index.
-    fn search(&self, ino: INodeNo) -> Result<Gfid, Errno> {
+    fn search(&self, caller: &Caller, ino: INodeNo) -> Result<Gfid, Errno> {
         let after = Gfid((u128::from(ino.0) << 64).to_be_bytes());
-        match self.call(&Fop::Objects { first: after.bucket().0, last: after.bucket().0, after: Some(after) }) {
+        match self.call(caller, &Fop::Objects { first: after.bucket().0, last: after.bucket().0, after: Some(after) }) {
             Ok(Reply::Objects(next)) => {
                 next.first().map(|(gfid, ..)| *gfid).filter(|gfid| gfid.0[..8] == after.0[..8]).ok_or(Errno::ESTALE)
             }
@@ -27,11 +27,11 @@ impl Edge {
     }
 
     /// The directory that holds a directory; for the root, the root.
-    pub(super) fn parent(&self, ino: INodeNo, dir: Gfid) -> Result<Gfid, Errno> {
+    pub(super) fn parent(&self, caller: &Caller, ino: INodeNo, dir: Gfid) -> Result<Gfid, Errno> {
         if let Some(parent) = (dir == Gfid::ROOT).then_some(dir).or_else(|| self.nodes.parent(ino)) {
             return Ok(parent);
         }
-        match self.call(&Fop::Lookup { parent: dir, name: Bytes::from_static(b"..") })? {
+        match self.call(caller, &Fop::Lookup { parent: dir, name: Bytes::from_static(b"..") })? {
             Reply::Pointer { to, .. } => Ok(to),
             _ => Err(Errno::EIO),
         }

@@ -5,7 +5,7 @@
 use super::ring::Length;
 use super::serve::Call;
 use super::wire::Listing;
-use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::caller::{self, Caller, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs};
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, WriteFlags};
@@ -34,6 +34,11 @@ pub(super) struct Asker {
 impl Asker {
     pub(super) const fn is_root(&self) -> bool {
         self.user.uid == 0
+    }
+
+    /// The caller of a request that this thread begins to serve now. It is non-blocking on a ring's thread.
+    pub(super) fn caller(self) -> Caller {
+        Caller::new(self.pid, self.user).non_blocking(!caller::may_wait())
     }
 }
 

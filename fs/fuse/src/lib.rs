@@ -114,7 +114,7 @@ impl Mount {
         let mut config = Config::default();
         config.acl = SessionACL::All;
         let (farewell, kept_max) = (Farewell::default(), waiters_max(by_ring));
-        let edge = Arc::new(Edge::new(Arc::clone(&volume), options.clone(), kept_max));
+        let edge = Arc::new(Edge::new(Arc::clone(&volume).into_translator(), options.clone(), kept_max));
         let dispatcher = Dispatcher::new(edge.clone(), farewell.clone());
         let what = What { kind: Self::TYPE, source: &options.source, flags: options.flags, labels: &options.labels };
         let detached = |_: &io::Error| drop(attach::detach(dir));

@@ -7,10 +7,12 @@
 
 use super::filesystem::FileLock;
 use super::ring::possible_cpus;
+use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
+use brickraft_vocabulary::killed;
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
-use brickraft_vocabulary::volume::{Locked, Volume};
-use brickraft_vocabulary::{caller, killed};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Locked;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -83,7 +85,7 @@ enum OwnerState {
 
 /// The locks of a mount's open files.
 pub(super) struct Locks {
-    volume: Arc<dyn Volume>,
+    volume: Arc<dyn Translator>,
     handles: Mutex<HashMap<u64, Vec<Owner>>>,
     waiting: AtomicUsize,
     waiters_max: usize,
@@ -92,7 +94,7 @@ pub(super) struct Locks {
 }
 
 impl Locks {
-    pub(super) fn new(volume: Arc<dyn Volume>, waiters_max: usize) -> Self {
+    pub(super) fn new(volume: Arc<dyn Translator>, waiters_max: usize) -> Self {
         Self { volume, handles: Mutex::default(), waiting: AtomicUsize::new(0), waiters_max, released: Condvar::new() }
     }
 
@@ -117,10 +119,10 @@ impl Locks {
         holders.filter_map(wait).min()
     }
 
-    fn await_closes(&self, wanted: &Wanted, owner: Option<u64>, asked: Instant) -> Result<(), Errno> {
+    fn await_closes(&self, caller: &Caller, wanted: &Wanted, owner: Option<u64>, asked: Instant) -> Result<(), Errno> {
         let mut handles = self.handles();
         while let Some(wait) = Self::next_close(&handles, wanted, owner, asked) {
-            if caller::is_killed() {
+            if caller.is_killed() {
                 return Err(Errno::EINTR);
             }
             handles = self.released.wait_timeout(handles, wait).expect("no panic holds it").0;
@@ -131,23 +133,24 @@ impl Locks {
     /// Runs `attempt` as if the locks of handles that were just closed were gone. It is repeated if one of them may have barred it.
     fn after_closes<T>(
         &self,
+        caller: &Caller,
         wanted: &Wanted,
         attempt: impl Fn() -> Result<T, Errno>,
         is_barred: impl Fn(&Result<T, Errno>) -> bool,
     ) -> Result<T, Errno> {
         let asked = Instant::now();
         // The owner of an open file's locks is its address, which the kernel may have reused already.
-        self.await_closes(wanted, Some(wanted.owner), asked)?;
+        self.await_closes(caller, wanted, Some(wanted.owner), asked)?;
         let is_closing = Self::next_close(&self.handles(), wanted, None, asked).is_some();
         let outcome = attempt();
-        if is_closing && is_barred(&outcome) { self.await_closes(wanted, None, asked).and_then(|()| attempt()) } else { outcome }
+        if is_closing && is_barred(&outcome) { self.await_closes(caller, wanted, None, asked).and_then(|()| attempt()) } else { outcome }
     }
 
     /// F_GETLK.
-    pub(super) fn test(&self, wanted: &Wanted) -> Result<Option<FileLock>, Errno> {
+    pub(super) fn test(&self, caller: &Caller, wanted: &Wanted) -> Result<Option<FileLock>, Errno> {
         let lock = wanted.lock()?;
-        let test = || self.volume.lock(wanted.gfid, Lock { flock: false, ..lock }, LockHow::Test);
-        Ok(match self.after_closes(wanted, test, |found| matches!(found, Ok(Locked::BarredBy(Some(_)))))? {
+        let test = || self.volume.lock_as(caller, wanted.gfid, Lock { flock: false, ..lock }, LockHow::Test);
+        Ok(match self.after_closes(caller, wanted, test, |found| matches!(found, Ok(Locked::BarredBy(Some(_)))))? {
             Locked::BarredBy(Some(l)) => {
                 Some(FileLock { start: l.start, end: l.end, kind: if l.exclusive { F_WRLCK } else { F_RDLCK }, pid: l.pid })
             }
@@ -156,15 +159,26 @@ impl Locks {
     }
 
     /// F_SETLK, F_SETLKW (`waits`) and flock(2). `answer` may be called by another thread, later.
-    pub(super) fn set(self: &Arc<Self>, wanted: Wanted, waits: bool, answer: impl FnOnce(Result<(), Errno>) + Send + 'static) {
+    pub(super) fn set(
+        self: &Arc<Self>,
+        caller: &Caller,
+        wanted: Wanted,
+        waits: bool,
+        answer: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) {
         let lock = match wanted.lock() {
             Ok(lock) => lock,
             Err(e) => return answer(Err(e)),
         };
         if wanted.kind == F_UNLCK {
-            return answer(self.give_up(wanted.gfid, lock));
+            return answer(self.give_up(caller, wanted.gfid, lock));
         }
-        let outcome = self.after_closes(&wanted, || self.take(&wanted, lock, LockHow::Try), |taken| !waits && *taken == Err(Errno::EAGAIN));
+        let outcome = self.after_closes(
+            caller,
+            &wanted,
+            || self.take(caller, &wanted, lock, LockHow::Try),
+            |taken| !waits && *taken == Err(Errno::EAGAIN),
+        );
         if outcome != Err(Errno::EAGAIN) || !waits {
             return answer(outcome);
         }
@@ -185,9 +199,9 @@ impl Locks {
 
     fn wait(&self, wanted: &Wanted, lock: Lock) -> Result<(), Errno> {
         // Whoever has the file open may lock it.
-        caller::begin(wanted.thread, caller::User::default());
+        let caller = &Caller::new(wanted.thread, User::default());
         loop {
-            match self.take(wanted, lock, LockHow::Wait) {
+            match self.take(caller, wanted, lock, LockHow::Wait) {
                 Err(Errno::EAGAIN) if killed::is_interrupted(wanted.thread) => return Err(Errno::EINTR),
                 Err(Errno::EAGAIN) => {}
                 outcome => return outcome,
@@ -195,10 +209,10 @@ impl Locks {
         }
     }
 
-    fn take(&self, wanted: &Wanted, lock: Lock, how: LockHow) -> Result<(), Errno> {
+    fn take(&self, caller: &Caller, wanted: &Wanted, lock: Lock, how: LockHow) -> Result<(), Errno> {
         // Noted first: if it is killed while it asks, its end must still give up what it got.
         self.note(wanted, lock, None)?;
-        match self.volume.lock(wanted.gfid, lock, how)? {
+        match self.volume.lock_as(caller, wanted.gfid, lock, how)? {
             Locked::In(hold) => self.note(wanted, lock, Some(hold)),
             _ => Err(Errno::EIO),
         }
@@ -220,8 +234,8 @@ impl Locks {
     }
 
     /// Gives up a range. An owner without a lock counts on none, unless it has lost one: that stays known until the file is closed.
-    fn give_up(&self, gfid: Gfid, lock: Lock) -> Result<(), Errno> {
-        if caller::uninterruptible(|| self.volume.lock(gfid, lock, LockHow::GiveUp))? == Locked::None {
+    fn give_up(&self, caller: &Caller, gfid: Gfid, lock: Lock) -> Result<(), Errno> {
+        if self.volume.lock_as(&caller.uninterruptible(), gfid, lock, LockHow::GiveUp)? == Locked::None {
             let mut handles = self.handles();
             let of = |o: &&mut Owner| (o.gfid, o.owner, o.flock) == (gfid, lock.owner, lock.flock);
             for o in handles.values_mut().flatten().filter(of).filter(|o| self.volume.keeps(o.hold)) {
@@ -234,14 +248,14 @@ impl Locks {
     /// A process has closed a file: its fcntl locks there are gone, whichever handle it got them through.
     ///
     /// # Errors
-    /// [`caller::ELSEWHERE`].
-    pub(super) fn flush(&self, gfid: Gfid, handle: u64, owner: u64) -> Result<(), Errno> {
+    /// `ELSEWHERE` for a non-blocking caller.
+    pub(super) fn flush(&self, caller: &Caller, gfid: Gfid, handle: u64, owner: u64) -> Result<(), Errno> {
         let (mut handles, mut asked) = (self.handles(), false);
         for (of, o) in handles.iter_mut().flat_map(|(of, owners)| owners.iter_mut().map(move |o| (*of, o))) {
             match o.state {
                 OwnerState::Ended | OwnerState::Ending => {}
                 _ if (o.gfid, o.owner, o.flock) == (gfid, owner, false) => {
-                    caller::waits()?;
+                    caller.waits()?;
                     (o.state, asked) = (OwnerState::Ended, true);
                 }
                 _ if of == handle => o.state = OwnerState::MayEnd(Instant::now()),
@@ -250,7 +264,7 @@ impl Locks {
         }
         drop(handles);
         if asked {
-            self.end(gfid, owner, false);
+            self.end(caller, gfid, owner, false);
         }
         Ok(())
     }
@@ -258,26 +272,26 @@ impl Locks {
     /// An open file was closed for the last time.
     ///
     /// # Errors
-    /// [`caller::ELSEWHERE`].
-    pub(super) fn release(&self, handle: u64) -> Result<(), Errno> {
+    /// `ELSEWHERE` for a non-blocking caller.
+    pub(super) fn release(&self, caller: &Caller, handle: u64) -> Result<(), Errno> {
         let mut handles = self.handles();
         let Some(owners) = handles.get_mut(&handle) else { return Ok(()) };
-        caller::waits()?;
+        caller.waits()?;
         owners.retain(|o| o.state != OwnerState::Ended);
         owners.iter_mut().for_each(|o| o.state = OwnerState::Ending);
         let owners = owners.clone();
         drop(handles);
         for o in owners {
-            self.end(o.gfid, o.owner, o.flock);
+            self.end(caller, o.gfid, o.owner, o.flock);
         }
         self.handles().remove(&handle);
         self.released.notify_all();
         Ok(())
     }
 
-    fn end(&self, gfid: Gfid, owner: u64, flock: bool) {
+    fn end(&self, caller: &Caller, gfid: Gfid, owner: u64, flock: bool) {
         let whole = Lock { owner, flock, exclusive: false, start: 0, end: WHOLE_FILE, pid: 0 };
-        if let Err(e) = self.give_up(gfid, whole) {
+        if let Err(e) = self.give_up(caller, gfid, whole) {
             tracing::warn!(%gfid, %e, "the locks of a closed file were not given up");
         }
     }
@@ -287,6 +301,7 @@ impl Locks {
 mod tests {
     use super::*;
     use brickraft_vocabulary::fop::{Fop, Reply};
+    use brickraft_vocabulary::volume::Volume;
     use bytes::Bytes;
     use std::sync::atomic::AtomicU64;
 
@@ -310,20 +325,20 @@ mod tests {
     #[test]
     fn who_lost_a_lock_gets_no_other_through_the_same_open_file() {
         let volume = Arc::new(Generous(AtomicU64::new(5)));
-        let locks = Locks::new(volume.clone(), WAITERS_MAX);
-        let gfid = Gfid([3; 16]);
+        let locks = Locks::new(volume.clone().into_translator(), WAITERS_MAX);
+        let (gfid, caller) = (Gfid([3; 16]), &Caller::process());
         let wanted = |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false };
         let lock = wanted(1).lock().expect("a lock");
-        assert_eq!((locks.take(&wanted(1), lock, LockHow::Try), locks.hold_of(1), locks.hold_of(2)), (Ok(()), 5, 0));
-        locks.give_up(gfid, lock).expect("given up");
+        assert_eq!((locks.take(caller, &wanted(1), lock, LockHow::Try), locks.hold_of(1), locks.hold_of(2)), (Ok(()), 5, 0));
+        locks.give_up(caller, gfid, lock).expect("given up");
         assert_eq!(locks.hold_of(1), 0, "it counts on nothing");
-        locks.take(&wanted(1), lock, LockHow::Try).expect("taken");
+        locks.take(caller, &wanted(1), lock, LockHow::Try).expect("taken");
         volume.0.store(6, Ordering::Relaxed);
-        locks.give_up(gfid, lock).expect("given up");
+        locks.give_up(caller, gfid, lock).expect("given up");
         assert_eq!(locks.hold_of(1), 5, "what it still has to write counts on the lock that it had");
-        assert_eq!(locks.take(&wanted(1), lock, LockHow::Try), Err(Errno::EIO));
-        locks.take(&wanted(2), lock, LockHow::Try).expect("opened anew");
-        locks.release(1).expect("it may wait");
+        assert_eq!(locks.take(caller, &wanted(1), lock, LockHow::Try), Err(Errno::EIO));
+        locks.take(caller, &wanted(2), lock, LockHow::Try).expect("opened anew");
+        locks.release(caller, 1).expect("it may wait");
         assert_eq!((locks.hold_of(1), locks.hold_of(2)), (0, 0));
     }
 
@@ -344,13 +359,13 @@ mod tests {
 
     #[test]
     fn a_late_release_leaves_the_locks_that_a_process_took_after_its_close() {
-        let (volume, gfid) = (Arc::new(Released::default()), Gfid([3; 16]));
-        let locks = Arc::new(Locks::new(volume.clone(), WAITERS_MAX));
+        let (volume, gfid, caller) = (Arc::new(Released::default()), Gfid([3; 16]), &Caller::process());
+        let locks = Arc::new(Locks::new(volume.clone().into_translator(), WAITERS_MAX));
         let wanted = |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false };
-        locks.set(wanted(1), false, |outcome| outcome.expect("locked"));
-        locks.flush(gfid, 1, 9).expect("closed");
-        locks.set(wanted(2), false, |outcome| outcome.expect("locked"));
-        locks.release(1).expect("released");
+        locks.set(caller, wanted(1), false, |outcome| outcome.expect("locked"));
+        locks.flush(caller, gfid, 1, 9).expect("closed");
+        locks.set(caller, wanted(2), false, |outcome| outcome.expect("locked"));
+        locks.release(caller, 1).expect("released");
         assert_eq!(*volume.0.lock().expect("no panic"), [9]);
     }
 }

@@ -5,7 +5,7 @@
 //! An inode number is the last 64 bits, which never change.
 
 use super::set_id::SET_GID;
-use brickraft_vocabulary::caller::{self, Alone};
+use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, TimeSpec};
 use brickraft_vocabulary::listing::Order;
 use bytes::Bytes;
@@ -125,9 +125,9 @@ impl Nodes {
     }
 
     /// `attr`, which was asked for when there had been `changes`, with the mtime that the kernel knows: where only this mount
-    /// has written since, and not long ago.
-    pub(super) fn as_before(&self, ino: INodeNo, changes: u64, attr: &Attr) -> Option<Attr> {
-        let alone = caller::alone()?;
+    /// has written since, and not long ago. `lease` is the exclusive lease that covered the answer.
+    pub(super) fn as_before(&self, lease: Option<Alone>, ino: INodeNo, changes: u64, attr: &Attr) -> Option<Attr> {
+        let alone = lease?;
         let mut live = self.live.lock().expect("no panic holds it");
         let content = &mut live.get_mut(&ino.0)?.content;
         content.written_at.filter(|at| at.elapsed() < WRITTEN)?;
@@ -162,11 +162,11 @@ impl Nodes {
     }
 
     /// The kernel was told an mtime that was asked for when there had been `changes`.
-    pub(super) fn told(&self, ino: INodeNo, changes: u64, mtime: TimeSpec) {
+    pub(super) fn told(&self, lease: Option<Alone>, ino: INodeNo, changes: u64, mtime: TimeSpec) {
         if let Some(node) = self.live.lock().expect("no panic holds it").get_mut(&ino.0)
             && node.content.changes == changes
         {
-            node.content.told = caller::alone().map(|alone| (mtime, alone.since));
+            node.content.told = lease.map(|alone| (mtime, alone.since));
         }
     }
 
@@ -177,12 +177,12 @@ impl Nodes {
     }
 
     /// It has ended; `begun` is what [`Nodes::writes`] gave.
-    pub(super) fn wrote(&self, ino: INodeNo, begun: u64, attr: Attr) {
+    pub(super) fn wrote(&self, lease: Option<Alone>, ino: INodeNo, begun: u64, attr: Attr) {
         let mut live = self.live.lock().expect("no panic holds it");
         let Some(node) = live.get_mut(&ino.0) else { return };
         let undisturbed = node.content.changes == begun;
         node.content.change();
-        node.content.written = caller::alone().filter(|_| undisturbed).map(|alone| Box::new((attr, alone)));
+        node.content.written = lease.filter(|_| undisturbed).map(|alone| Box::new((attr, alone)));
         node.content.written_at = Some(Instant::now());
     }
 
@@ -390,24 +390,23 @@ mod tests {
         let file = |nsec| Attr { kind: FileKind::File, mtime: TimeSpec { sec: 1, nsec }, ..attr(Gfid([9; 16])) };
         let now = Instant::now();
         let alone = |since| Some(Alone { since, until: now + Duration::from_secs(600) });
-        caller::begin(0, caller::User::default());
-        caller::learns(alone(now));
+        let lease = std::cell::Cell::new(alone(now));
         let ino = nodes.looked_up(&file(1));
-        let as_before = |nsec| nodes.as_before(ino, nodes.changes_of(ino), &file(nsec));
+        let as_before = |nsec| nodes.as_before(lease.get(), ino, nodes.changes_of(ino), &file(nsec));
         assert_eq!(as_before(1), None, "the kernel's pages may be older");
-        nodes.told(ino, nodes.changes_of(ino), file(1).mtime);
+        nodes.told(lease.get(), ino, nodes.changes_of(ino), file(1).mtime);
         let begun = nodes.writes(ino);
         assert_eq!(nodes.unchanged(ino), None);
-        nodes.wrote(ino, begun, file(2));
+        nodes.wrote(lease.get(), ino, begun, file(2));
         assert_eq!(nodes.unchanged(ino), Some(file(1)));
         let (first, second) = (nodes.writes(ino), nodes.writes(ino));
-        nodes.wrote(ino, second, file(3));
-        nodes.wrote(ino, first, file(4));
+        nodes.wrote(lease.get(), ino, second, file(3));
+        nodes.wrote(lease.get(), ino, first, file(4));
         assert_eq!(nodes.unchanged(ino), None, "it is not known which of them came last");
         assert_eq!((as_before(4), nodes.unchanged(ino)), (Some(file(1)), Some(file(1))));
-        caller::learns(alone(now + Duration::from_secs(1)));
+        lease.set(alone(now + Duration::from_secs(1)));
         assert_eq!(as_before(5), None, "somebody else was there");
-        caller::learns(alone(now));
+        lease.set(alone(now));
         nodes.changes(ino);
         assert_eq!(as_before(5), None, "it was changed past the pages");
     }

@@ -1,4 +1,4 @@
-//! A volume's side of the dispatcher: requests of the kernel become operations of a [`Volume`](brickraft_vocabulary::volume::Volume).
+//! A volume's side of the dispatcher: requests of the kernel become operations of its top translator.
 
 use super::edge::{Edge, unexpected};
 use super::filesystem::{Asker, Change, Data, Entry, File, FileLock, FileSystem, Later, LockRequest, Lookup, Name, Open, Res, Stat, Write};
@@ -9,7 +9,7 @@ use super::seek;
 use super::serve::Call;
 use super::wire::{Listing, opcode};
 use brickraft_vocabulary::acl::XATTR_ACCESS;
-use brickraft_vocabulary::caller::{self, ELSEWHERE, User};
+use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, RENAME_EXCHANGE, Reply, StatFs};
 use brickraft_vocabulary::steps::Step;
 use bytes::Bytes;
@@ -73,14 +73,17 @@ impl FileSystem for Edge {
     }
 
     fn lookup(&self, asker: Asker, (parent, name): Name<'_>) -> Res<Lookup> {
-        let (ino, parent) = (parent, self.object(asker, parent));
+        let caller = &asker.caller();
+        let (ino, parent) = (parent, self.nodes.gfid(parent));
         let found = match name {
-            b"." => self.find(ino).map(|attr| self.entry(attr)),
-            b".." => self.call_attr(&Fop::GetAttr { gfid: self.parent(ino, parent?)? }).map(|attr| self.entry(attr)),
+            b"." => self.find(caller, ino).map(|attr| self.entry(caller, attr)),
+            b".." => {
+                self.call_attr(caller, &Fop::GetAttr { gfid: self.parent(caller, ino, parent?)? }).map(|attr| self.entry(caller, attr))
+            }
             _ => {
                 let parent = parent?;
                 let fop = Fop::Lookup { parent, name: Bytes::copy_from_slice(name) };
-                self.retries.look_up(asker.pid, || self.call_attr(&fop)).map(|attr| self.entry_at(parent, name, attr))
+                self.retries.look_up(caller, || self.call_attr(caller, &fop)).map(|attr| self.entry_at(caller, parent, name, attr))
             }
         };
         found.map(Lookup::Found)
@@ -91,40 +94,47 @@ impl FileSystem for Edge {
     }
 
     fn make_node(&self, asker: Asker, (parent, name): Name<'_>, kind: FileKind, (mode, umask): (u32, u32), rdev: u64) -> Res<Entry> {
-        let (parent, given, name) = (self.object(asker, parent)?, name, Bytes::copy_from_slice(name));
+        let caller = &asker.caller();
+        let (parent, given, name) = (self.nodes.gfid(parent)?, name, Bytes::copy_from_slice(name));
         let (gfid, mode, User { uid, gid }) = (Self::new_gfid(parent, &name, kind), mode & 0o7777, asker.user);
         let fop = match kind {
             FileKind::Dir => Fop::MkDir { parent, name, gfid, mode, uid, gid },
             _ => Fop::MkNod { parent, name, gfid, kind, mode, rdev, uid, gid },
         };
-        self.make(fop, umask).map(|attr| self.entry_at(parent, given, attr))
+        self.make(caller, fop, umask).map(|attr| self.entry_at(caller, parent, given, attr))
     }
 
     fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
-        let (parent, name) = (self.object(asker, parent)?, Bytes::copy_from_slice(name));
+        let caller = &asker.caller();
+        let (parent, name) = (self.nodes.gfid(parent)?, Bytes::copy_from_slice(name));
         let (gfid, User { uid, gid }) = (Self::new_gfid(parent, &name, FileKind::Symlink), asker.user);
-        self.make(Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0).map(|attr| self.entry(attr))
+        self.make(caller, Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0)
+            .map(|attr| self.entry(caller, attr))
     }
 
     fn link(&self, asker: Asker, ino: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
-        let (gfid, parent) = (self.object(asker, ino)?, self.nodes.gfid(parent)?);
-        self.call_attr(&Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) }).map(|attr| self.entry(attr))
+        let caller = &asker.caller();
+        let (gfid, parent) = (self.nodes.gfid(ino)?, self.nodes.gfid(parent)?);
+        self.call_attr(caller, &Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) }).map(|attr| self.entry(caller, attr))
     }
 
     fn unlink(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
-        let parent = self.object(asker, parent)?;
-        self.done(&Fop::Unlink { parent, name: Bytes::copy_from_slice(name) })
+        let caller = &asker.caller();
+        let parent = self.nodes.gfid(parent)?;
+        self.done(caller, &Fop::Unlink { parent, name: Bytes::copy_from_slice(name) })
     }
 
     fn rmdir(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
-        let parent = self.object(asker, parent)?;
-        self.done(&Fop::RmDir { parent, name: Bytes::copy_from_slice(name) })
+        let caller = &asker.caller();
+        let parent = self.nodes.gfid(parent)?;
+        self.done(caller, &Fop::RmDir { parent, name: Bytes::copy_from_slice(name) })
     }
 
     fn rename(&self, asker: Asker, from: Name<'_>, to: Name<'_>, flags: u32) -> Res<()> {
-        let (parent, new_parent) = (self.object(asker, from.0)?, self.nodes.gfid(to.0)?);
+        let caller = &asker.caller();
+        let (parent, new_parent) = (self.nodes.gfid(from.0)?, self.nodes.gfid(to.0)?);
         let (name, new_name) = (Bytes::copy_from_slice(from.1), Bytes::copy_from_slice(to.1));
-        self.done(&Fop::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), flags })?;
+        self.done(caller, &Fop::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), flags })?;
         self.nodes.renamed((parent, name), (new_parent, new_name), flags & RENAME_EXCHANGE != 0);
         Ok(())
     }
@@ -132,19 +142,20 @@ impl FileSystem for Edge {
     /// Makes a file and opens it. `ESTALE` where somebody else has just made one of that name and `flags` allow that: only the
     /// kernel can say whether the caller may open it. It looks the name up anew on this answer, checks, opens and truncates.
     fn create(&self, asker: Asker, (parent, name): Name<'_>, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
-        let parent = self.object(asker, parent)?;
+        let caller = &asker.caller();
+        let parent = self.nodes.gfid(parent)?;
         let (name, mode, User { uid, gid }) = (Bytes::copy_from_slice(name), mode & 0o7777, asker.user);
         for _ in 0..CREATE_TRIES {
             let gfid = Self::new_gfid(parent, &name, FileKind::File);
             let errors = self.errors(gfid);
-            let made = self.make(Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask);
+            let made = self.make(caller, Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask);
             if made != Err(Errno::EEXIST) || flags.contains(OFlags::EXCL) {
-                let entry = self.entry(made?);
+                let entry = self.entry(caller, made?);
                 let open = self.open_file(asker, entry.ino, flags | OFlags::CREATE, errors);
                 return Ok((entry, open));
             }
             // It may be gone again, and the kernel asks only twice.
-            match self.call(&Fop::Lookup { parent, name: name.clone() }) {
+            match self.call(caller, &Fop::Lookup { parent, name: name.clone() }) {
                 Err(Errno::ENOENT) => {}
                 Ok(_) => break,
                 Err(e) => return Err(e),
@@ -156,16 +167,17 @@ impl FileSystem for Edge {
 
     /// O_TMPFILE. Bricks make files only with a name, so it has a hidden one for a moment; they keep it while it is open, and can link it.
     fn tmpfile(&self, asker: Asker, parent: INodeNo, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
-        caller::waits()?;
-        let (parent, mode, User { uid, gid }) = (self.object(asker, parent)?, mode & 0o7777, asker.user);
+        let caller = &asker.caller();
+        caller.waits()?;
+        let (parent, mode, User { uid, gid }) = (self.nodes.gfid(parent)?, mode & 0o7777, asker.user);
         let gfid = Self::new_gfid(parent, &[], FileKind::File);
         let (name, errors) = (Bytes::from(format!(".tmpfile.{gfid}")), self.errors(gfid));
-        let attr = self.make(Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask)?;
-        if let Err(e) = caller::uninterruptible(|| self.done(&Fop::Unlink { parent, name })) {
-            let _ = self.done(&Fop::Release { gfid: attr.gfid });
+        let attr = self.make(caller, Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask)?;
+        if let Err(e) = self.done(&caller.uninterruptible(), &Fop::Unlink { parent, name }) {
+            let _ = self.done(caller, &Fop::Release { gfid: attr.gfid });
             return Err(e);
         }
-        let entry = self.entry(Attr { nlink: 0, ..attr });
+        let entry = self.entry(caller, Attr { nlink: 0, ..attr });
         let open = self.open_file(asker, entry.ino, flags, errors);
         Ok((entry, open))
     }
@@ -183,12 +195,13 @@ impl FileSystem for Edge {
     }
 
     fn read_dir(&self, asker: Asker, dir: File, offset: u64, listing: &mut Listing<'_>) -> Res<()> {
-        let (parent, plus) = (self.object(asker, dir.0)?, listing.is_plus());
-        self.list((dir, parent), offset, plus, |e, next| {
+        let caller = &asker.caller();
+        let (parent, plus) = (self.nodes.gfid(dir.0)?, listing.is_plus());
+        self.list(caller, (dir, parent), offset, plus, |e, next| {
             let entry = match &e.attr {
                 // The kernel resolves `.` and `..` by itself.
                 _ if !plus || matches!(&e.name[..], b"." | b"..") => None,
-                Some(attr) => Some(self.entry_at(parent, &e.name, attr.clone())),
+                Some(attr) => Some(self.entry_at(caller, parent, &e.name, attr.clone())),
                 // It was removed after the listing was made.
                 None => return false,
             };
@@ -201,8 +214,9 @@ impl FileSystem for Edge {
     }
 
     fn fsync_dir(&self, asker: Asker, (ino, fh): File, data_only: bool) -> Res<()> {
-        let gfid = self.object(asker, ino)?;
-        let synced = self.done(&Fop::Fsync { gfid, data_only });
+        let caller = &asker.caller();
+        let gfid = self.nodes.gfid(ino)?;
+        let synced = self.done(caller, &Fop::Fsync { gfid, data_only });
         self.dirs.get(fh.0).map_or(synced, |dir| self.after_fsync(gfid, synced, &mut dir.lock().expect("no panic holds it").errors))
     }
 
@@ -214,13 +228,14 @@ impl FileSystem for Edge {
         if let Some(attr) = reads.then(|| self.nodes.unchanged(ino)).flatten() {
             return Ok(self.stat(attr, Duration::ZERO));
         }
+        let caller = &asker.caller();
         let changes = self.nodes.changes_of(ino);
-        let attr = self.on_object(asker, ino, |gfid| self.call_attr(&Fop::GetAttr { gfid }))?;
-        if let Some(before) = reads.then(|| self.nodes.as_before(ino, changes, &attr)).flatten() {
+        let attr = self.on_object(caller, ino, |gfid| self.call_attr(caller, &Fop::GetAttr { gfid }))?;
+        if let Some(before) = reads.then(|| self.nodes.as_before(caller.exclusive_lease(), ino, changes, &attr)).flatten() {
             return Ok(self.stat(before, Duration::ZERO));
         }
-        let told = self.told(attr);
-        self.nodes.told(ino, changes, told.attr.mtime);
+        let told = self.told(caller, attr);
+        self.nodes.told(caller.exclusive_lease(), ino, changes, told.attr.mtime);
         Ok(told)
     }
 
@@ -228,76 +243,80 @@ impl FileSystem for Edge {
         // With FUSE_HANDLE_KILLPRIV_V2 the kernel says it of a new size alone.
         let sheds = set.size.is_some().then_some(kill_priv).filter(|_| set.uid.is_none() && set.gid.is_none());
         // Only a file's size is a matter of how it was opened.
-        let object = match handle.filter(|_| set.size.is_some()) {
-            Some(fh) => self.opened(asker, ino, fh),
-            None => self.object(asker, ino),
-        };
-        let result = object.and_then(|gfid| {
+        let caller = &handle.filter(|_| set.size.is_some()).map_or_else(|| asker.caller(), |fh| self.opener(asker, fh));
+        let result = self.nodes.gfid(ino).and_then(|gfid| {
             self.nodes.changes(ino);
             // Who is not root has no CAP_FSETID.
             let by_root = asker.is_root();
             let by_user = || set.mode.is_none() && (set.uid.is_some() || set.gid.is_some() || (set.size.is_some() && !by_root));
             let sheds = sheds.unwrap_or_else(by_user);
             let fop = Fop::SetAttr { gfid, set };
-            match self.change(&fop, &[], self.through(handle), sheds.then(|| (gfid, self.keeps_set_gid(asker, ino))))? {
+            match self.change(caller, &fop, &[], self.through(handle), sheds.then(|| (gfid, self.keeps_set_gid(asker, ino))))? {
                 (Reply::Attr(attr), _) => Ok(attr),
                 (other, _) => Err(unexpected(&fop, &other)),
             }
         });
         self.nodes.changes(ino);
-        result.map(|attr| self.told(attr)).map_err(|e| self.refusal(asker, ino, e))
+        result.map(|attr| self.told(caller, attr)).map_err(|e| self.refusal(caller, ino, e))
     }
 
     fn readlink(&self, asker: Asker, ino: INodeNo) -> Res<Data> {
-        self.on_object(asker, ino, |gfid| self.call_data(&Fop::ReadLink { gfid })).map(Data::Shared)
+        let caller = &asker.caller();
+        self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::ReadLink { gfid })).map(Data::Shared)
     }
 
     /// The kernel itself checks permissions (`default_permissions`); only the object's existence is left to see.
     fn access(&self, asker: Asker, ino: INodeNo) -> Res<()> {
-        self.on_object(asker, ino, |gfid| self.done(&Fop::GetAttr { gfid }))
+        let caller = &asker.caller();
+        self.on_object(caller, ino, |gfid| self.done(caller, &Fop::GetAttr { gfid }))
     }
 
     fn set_xattr(&self, asker: Asker, ino: INodeNo, (name, value): (&[u8], &[u8]), flags: u32, kills: bool) -> Res<()> {
-        self.on_object(asker, ino, |gfid| {
+        let caller = &asker.caller();
+        self.on_object(caller, ino, |gfid| {
             if kills && name == XATTR_ACCESS {
-                self.clear_set_gid(gfid)?;
+                self.clear_set_gid(caller, gfid)?;
             }
             let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
-            let result = self.done(&Fop::SetXattr { gfid, name, value, flags });
+            let result = self.done(caller, &Fop::SetXattr { gfid, name, value, flags });
             self.nodes.changes(ino);
             result
         })
     }
 
     fn get_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<Data> {
-        let value = self.on_object(asker, ino, |gfid| self.call_data(&Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
+        let caller = &asker.caller();
+        let value = self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
         // `ls -l` asks each file for its label, unless it hears that the file system has none.
         let has_none = name == XATTR_SELINUX && !self.has_selinux;
         value.map(Data::Shared).map_err(|e| if has_none && e == Errno::ENODATA { Errno::EOPNOTSUPP } else { e })
     }
 
     fn list_xattr(&self, asker: Asker, ino: INodeNo) -> Res<Data> {
-        self.on_object(asker, ino, |gfid| self.call_data(&Fop::ListXattr { gfid })).map(Data::Shared)
+        let caller = &asker.caller();
+        self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::ListXattr { gfid })).map(Data::Shared)
     }
 
     fn remove_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<()> {
-        let result = self.on_object(asker, ino, |gfid| self.done(&Fop::RemoveXattr { gfid, name: Bytes::copy_from_slice(name) }));
+        let caller = &asker.caller();
+        let result = self.on_object(caller, ino, |gfid| self.done(caller, &Fop::RemoveXattr { gfid, name: Bytes::copy_from_slice(name) }));
         self.nodes.changes(ino);
         result
     }
 
     fn statfs(&self, asker: Asker) -> Res<StatFs> {
-        caller::begin(asker.pid, asker.user);
-        match self.call(&Fop::StatFs)? {
+        let caller = &asker.caller();
+        match self.call(caller, &Fop::StatFs)? {
             Reply::StatFs(room) => Ok(room),
             other => Err(unexpected(&Fop::StatFs, &other)),
         }
     }
 
     fn open(&self, asker: Asker, ino: INodeNo, flags: OFlags, _: bool) -> Res<Open> {
-        let (attr, errors) = self.on_object(asker, ino, |gfid| {
+        let caller = &asker.caller();
+        let (attr, errors) = self.on_object(caller, ino, |gfid| {
             let steps = [Step::plain(Fop::Open { gfid, flags: flags.bits() }), Step::plain(Fop::GetAttr { gfid })];
-            let mut outcomes = self.volume.several(&steps, &[]).into_iter();
+            let mut outcomes = self.volume.compound_as(caller, &steps, &[]).into_iter();
             outcomes.next().unwrap_or(Err(Errno::EIO))?;
             Ok((outcomes.next(), self.errors(gfid)))
         })?;
@@ -309,33 +328,35 @@ impl FileSystem for Edge {
     }
 
     fn read(&self, asker: Asker, (ino, fh): File, offset: u64, into: &mut [u8]) -> Res<usize> {
-        let gfid = self.opened(asker, ino, fh)?;
-        if let Some(len) = self.volume.read_direct(gfid, offset, into) {
+        let caller = &self.opener(asker, fh);
+        let gfid = self.nodes.gfid(ino)?;
+        if let Some(len) = self.volume.read_direct_as(caller, gfid, offset, into) {
             return Ok(len);
         }
         let len = u32::try_from(into.len()).expect("a request's payload");
-        let (_, data) = self.volume.call(&Fop::Read { gfid, offset, len }, &[])?;
+        let (_, data) = self.volume.call_as(caller, &Fop::Read { gfid, offset, len }, &[])?;
         into.get_mut(..data.len()).ok_or(Errno::EIO)?.copy_from_slice(&data);
         Ok(data.len())
     }
 
     fn write(&self, asker: Asker, ino: INodeNo, write: Write, data: &[u8]) -> Res<u32> {
+        let caller = &self.opener(asker, write.handle);
         let past_cache = write.flags.intersects(PAST_CACHE);
         // The kernel follows an O_SYNC write with an fsync, except on a handle that bypasses its cache.
         let syncs = write.flags.bits() & O_DSYNC != 0 && self.handles.get(write.handle.0).is_some_and(|handle| handle.is_direct);
         if syncs {
-            caller::waits()?;
+            caller.waits()?;
         }
-        let result = self.opened(asker, ino, write.handle).and_then(|gfid| {
+        let result = self.nodes.gfid(ino).and_then(|gfid| {
             // Only the primary knows where the end is. What comes from mapped pages has its place.
             let appends = write.flags.contains(OFlags::APPEND) && !write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
             let fop = if appends { Fop::Append { gfid } } else { Fop::Write { gfid, offset: write.offset } };
             let begun = self.nodes.writes(ino);
             let sheds = write.how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID).then(|| (gfid, self.keeps_set_gid(asker, ino)));
-            match self.change(&fop, data, self.through(Some(write.handle)), sheds)? {
+            match self.change(caller, &fop, data, self.through(Some(write.handle)), sheds)? {
                 (Reply::Written { len, attr }, _) => {
                     if !past_cache {
-                        self.nodes.wrote(ino, begun, attr);
+                        self.nodes.wrote(caller.exclusive_lease(), ino, begun, attr);
                     }
                     Ok(len)
                 }
@@ -347,59 +368,62 @@ impl FileSystem for Edge {
         }
         if syncs && result.is_ok() {
             // After EINTR the caller would write the same again.
-            caller::uninterruptible(|| self.fsync(asker, (ino, write.handle), write.flags.bits() & O_SYNC_TOO == 0))?;
+            self.sync_file(&asker.caller().uninterruptible(), (ino, write.handle), write.flags.bits() & O_SYNC_TOO == 0)?;
         }
         result
     }
 
     /// Gives up locks, and tells a writer of changes that are known to have failed. Without locks the kernel asks no more (`ENOSYS`).
     fn flush(&self, asker: Asker, (ino, fh): File, owner: u64) -> Res<()> {
+        let caller = &asker.caller();
         if !self.volume.has_locks() {
             return Err(Errno::ENOSYS);
         }
-        let gfid = self.object(asker, ino)?;
-        self.locks.flush(gfid, fh.0, owner)?;
+        let gfid = self.nodes.gfid(ino)?;
+        self.locks.flush(caller, gfid, fh.0, owner)?;
         let Some(handle) = self.handles.get(fh.0).filter(|handle| handle.writes) else { return Ok(()) };
         let known = || self.volume.write_errors().map_or(Ok(()), |errors| errors.at_close(gfid, handle.errors));
-        match self.volume.prepare_close(gfid).and_then(|()| known()) {
+        match self.volume.prepare_close_as(caller, gfid).and_then(|()| known()) {
             Err(Errno::ESTALE) => Ok(()),
             flushed => flushed,
         }
     }
 
     fn release(&self, asker: Asker, (ino, fh): File) -> Res<()> {
-        let object = self.opened(asker, ino, fh);
-        self.locks.release(fh.0)?;
-        let released = object.and_then(|gfid| self.done(&Fop::Release { gfid }));
+        let caller = &self.opener(asker, fh);
+        let object = self.nodes.gfid(ino);
+        self.locks.release(caller, fh.0)?;
+        let released = object.and_then(|gfid| self.done(caller, &Fop::Release { gfid }));
         if released != Err(ELSEWHERE) {
             self.handles.close(fh.0);
         }
         released
     }
 
-    fn fsync(&self, asker: Asker, (ino, fh): File, data_only: bool) -> Res<()> {
-        let gfid = self.object(asker, ino)?;
-        let synced = self.done(&Fop::Fsync { gfid, data_only });
-        self.handles.update(fh.0, |handle| self.after_fsync(gfid, synced, &mut handle.errors)).unwrap_or(synced)
+    fn fsync(&self, asker: Asker, file: File, data_only: bool) -> Res<()> {
+        self.sync_file(&asker.caller(), file, data_only)
     }
 
     fn fallocate(&self, asker: Asker, (ino, fh): File, span: (u64, u64), mode: u32) -> Res<()> {
+        let caller = &self.opener(asker, fh);
         self.nodes.changes(ino);
-        let result = self.opened(asker, ino, fh).and_then(|gfid| {
+        let result = self.nodes.gfid(ino).and_then(|gfid| {
             let fop = Fop::Fallocate { gfid, offset: span.0, len: span.1, mode };
             // The kernel leaves this to us, and does not say who may do without (CAP_FSETID).
-            self.change(&fop, &[], self.through(Some(fh)), (!asker.is_root()).then(|| (gfid, self.keeps_set_gid(asker, ino))))
+            self.change(caller, &fop, &[], self.through(Some(fh)), (!asker.is_root()).then(|| (gfid, self.keeps_set_gid(asker, ino))))
         });
         self.nodes.changes(ino);
         result.map(drop)
     }
 
     fn ioctl(&self, asker: Asker, file: File, command: u32, input: &[u8]) -> Res<()> {
-        if command == FENCE_IOCTL { self.fence(asker, file, input) } else { Err(ENOTTY) }
+        let caller = &asker.caller();
+        if command == FENCE_IOCTL { self.fence(caller, file, input) } else { Err(ENOTTY) }
     }
 
     fn lseek(&self, asker: Asker, (ino, fh): File, offset: u64, whence: u32) -> Res<u64> {
-        seek::on_bricks(&*self.volume, self.opened(asker, ino, fh)?, offset, whence)
+        let caller = &self.opener(asker, fh);
+        seek::on_bricks(&*self.volume, caller, self.nodes.gfid(ino)?, offset, whence)
     }
 
     /// The file may have dirty mapped pages, which have to be written back first.
@@ -409,11 +433,10 @@ impl FileSystem for Edge {
 
     /// The kernel sends one at a time for a file, which bounds the threads.
     fn lseek_later(&self, asker: Asker, (ino, fh): File, offset: u64, whence: u32, reply: Later<u64>) {
-        let (gfid, user) = (self.opened(asker, ino, fh), caller::user());
+        let (gfid, caller) = (self.nodes.gfid(ino), self.opener(asker, fh).non_blocking(false));
         let (volume, device) = (Arc::clone(&self.volume), self.device.get().cloned().ok_or(Errno::EIO));
         let seek = move || {
-            caller::begin(asker.pid, user);
-            reply(device.and_then(|device| seek::with_dirty_pages((&*volume, &device), (ino, gfid?), offset, whence)));
+            reply(device.and_then(|device| seek::with_dirty_pages((&*volume, &device), &caller, (ino, gfid?), offset, whence)));
         };
         if let Err(e) = std::thread::Builder::new().name("lseek".into()).spawn(seek) {
             tracing::warn!(%e, "cannot start a thread for lseek");
@@ -421,18 +444,21 @@ impl FileSystem for Edge {
     }
 
     fn test_lock(&self, asker: Asker, request: LockRequest) -> Res<FileLock> {
-        Ok(self.locks.test(&self.wanted(asker, request)?)?.unwrap_or(FileLock { kind: F_UNLCK, pid: 0, ..request.lock }))
+        let caller = &asker.caller();
+        Ok(self.locks.test(caller, &self.wanted(asker, request)?)?.unwrap_or(FileLock { kind: F_UNLCK, pid: 0, ..request.lock }))
     }
 
     fn set_lock(&self, asker: Asker, request: LockRequest) -> Res<()> {
+        let caller = &asker.caller();
         let (tell, told) = std::sync::mpsc::channel();
-        self.locks.set(self.wanted(asker, request)?, false, move |outcome| tell.send(outcome).unwrap_or_default());
+        self.locks.set(caller, self.wanted(asker, request)?, false, move |outcome| tell.send(outcome).unwrap_or_default());
         told.recv().unwrap_or(Err(Errno::EIO))
     }
 
     fn wait_for_lock(&self, asker: Asker, request: LockRequest, reply: Later<()>) {
+        let caller = &asker.caller();
         match self.wanted(asker, request) {
-            Ok(wanted) => self.locks.set(wanted, true, reply),
+            Ok(wanted) => self.locks.set(caller, wanted, true, reply),
             Err(e) => reply(Err(e)),
         }
     }

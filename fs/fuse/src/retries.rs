@@ -1,9 +1,9 @@
 //! The kernel's second try. Another mount may replace a file between its look-up and its use. On `ESTALE` the kernel begins the call anew,
 //! but only once; so what it finds then is held open at the servers for a moment, and stays even if it is replaced again.
 
-use brickraft_vocabulary::caller::{self, User};
+use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::translator::Translator;
 use rustix::fs::OFlags;
 use std::collections::HashMap;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -21,7 +21,7 @@ const HELD_MAX: usize = 4096;
 
 /// See the module's text.
 pub(super) struct Retries {
-    volume: Arc<dyn Volume>,
+    volume: Arc<dyn Translator>,
     /// Until when each thread may be in its second try, and how many files it may find yet.
     threads: Mutex<HashMap<u32, (Instant, u32)>>,
     /// Who closes files when their time has come.
@@ -29,7 +29,7 @@ pub(super) struct Retries {
 }
 
 impl Retries {
-    pub(super) fn new(volume: Arc<dyn Volume>) -> Self {
+    pub(super) fn new(volume: Arc<dyn Translator>) -> Self {
         Self { volume, threads: Mutex::default(), closer: OnceLock::new() }
     }
 
@@ -46,18 +46,19 @@ impl Retries {
         }
     }
 
-    /// Looks a name up for `thread`.
-    pub(super) fn look_up(&self, thread: u32, look: impl Fn() -> Result<Attr, Errno>) -> Result<Attr, Errno> {
+    /// Looks a name up for `caller`.
+    pub(super) fn look_up(&self, caller: &Caller, look: impl Fn() -> Result<Attr, Errno>) -> Result<Attr, Errno> {
+        let thread = caller.thread();
         if !self.threads().get(&thread).is_some_and(|(until, finds)| *finds > 0 && Instant::now() < *until) {
             return look();
         }
-        caller::waits()?;
+        caller.waits()?;
         for _ in 0..LOOKS_MAX {
             let found = look()?;
             if found.kind == FileKind::Dir {
                 return Ok(found);
             }
-            if self.hold(found.gfid) != Err(Errno::ENOENT) {
+            if self.hold(caller, found.gfid) != Err(Errno::ENOENT) {
                 self.threads().entry(thread).and_modify(|try_| *try_ = (Instant::now() + LASTS, try_.1.saturating_sub(1)));
                 return Ok(found);
             }
@@ -65,11 +66,11 @@ impl Retries {
         look()
     }
 
-    fn hold(&self, gfid: Gfid) -> Result<(), Errno> {
+    fn hold(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
         // That gives no right to anything.
-        self.volume.call(&Fop::Open { gfid, flags: OFlags::PATH.bits() }, &[])?;
-        if self.closer.get_or_init(|| self.start_closer()).try_send((Instant::now() + LASTS, gfid, caller::user())).is_err() {
-            self.volume.call(&Fop::Release { gfid }, &[])?;
+        self.volume.call_as(caller, &Fop::Open { gfid, flags: OFlags::PATH.bits() }, &[])?;
+        if self.closer.get_or_init(|| self.start_closer()).try_send((Instant::now() + LASTS, gfid, caller.user())).is_err() {
+            self.volume.call_as(caller, &Fop::Release { gfid }, &[])?;
         }
         Ok(())
     }
@@ -80,9 +81,9 @@ impl Retries {
             for (until, gfid, user) in held {
                 std::thread::sleep(until.saturating_duration_since(Instant::now()));
                 let Some(volume) = volume.upgrade() else { return };
-                caller::begin(0, user);
+                let caller = &Caller::new(0, user);
                 // Servers that do not hear of it close it with the session.
-                let _ = volume.call(&Fop::Release { gfid }, &[]);
+                let _ = volume.call_as(caller, &Fop::Release { gfid }, &[]);
             }
         };
         if let Err(e) = std::thread::Builder::new().name("retries".into()).spawn(close) {

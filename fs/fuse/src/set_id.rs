@@ -2,7 +2,7 @@
 
 use super::edge::Edge;
 use super::filesystem::Asker;
-use brickraft_vocabulary::caller;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, SetAttr};
 use fuser::INodeNo;
 
@@ -25,12 +25,12 @@ impl Edge {
     }
 
     /// Clears the bit, as the kernel demands when somebody outside the group sets an ACL.
-    pub(super) fn clear_set_gid(&self, gfid: Gfid) -> Result<(), Errno> {
-        caller::waits()?;
-        let mode = self.call_attr(&Fop::GetAttr { gfid })?.mode;
+    pub(super) fn clear_set_gid(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        caller.waits()?;
+        let mode = self.call_attr(caller, &Fop::GetAttr { gfid })?.mode;
         if mode & SET_GID == 0 {
             return Ok(());
         }
-        self.done(&Fop::SetAttr { gfid, set: SetAttr { mode: Some(mode & !SET_GID), ..SetAttr::default() } })
+        self.done(caller, &Fop::SetAttr { gfid, set: SetAttr { mode: Some(mode & !SET_GID), ..SetAttr::default() } })
     }
 }
