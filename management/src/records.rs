@@ -66,7 +66,7 @@ impl fmt::Display for BrickRecord {
     }
 }
 
-/// The cluster's own authority, by which its servers and credentials prove who they are (`src/node/authority.rs`).
+/// The cluster's own authority, by which its servers and credentials prove who they are (`node/authority.rs`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityRecord {
     /// Counts the authorities that there have been.

@@ -1,4 +1,4 @@
-//! Mounts that take more than they should, beside one that works: what `src/node/shares.rs` promises.
+//! Mounts that take more than they should, beside one that works: what `fs/server/src/flow_control.rs` promises.
 
 use crate::lab::{Host, Lab};
 use crate::support::wait_for;
