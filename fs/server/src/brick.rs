@@ -105,6 +105,8 @@ struct Open {
     lease: Time,
     admin: BTreeMap<u64, oneshot::Sender<GroupInfo>>,
     leaving: Vec<oneshot::Sender<()>>,
+    /// The requests that wait for a prefetch, by its ticket.
+    prefetches: BTreeMap<u64, oneshot::Sender<()>>,
     /// Notified when the core's next timeout changes.
     reschedule: Rc<Notify>,
     _tasks: [Guard; 2],
@@ -167,7 +169,16 @@ impl BrickServer {
         let reschedule = Rc::<Notify>::default();
         let timer = task::spawn(run_timer(Rc::downgrade(self), reschedule.clone())).guard();
         let disk = task::spawn(run_completions(Rc::downgrade(self), completions)).guard();
-        let open = Open { core, host, lease: Time(0), admin: BTreeMap::new(), leaving: Vec::new(), reschedule, _tasks: [timer, disk] };
+        let open = Open {
+            core,
+            host,
+            lease: Time(0),
+            admin: BTreeMap::new(),
+            leaving: Vec::new(),
+            prefetches: BTreeMap::new(),
+            reschedule,
+            _tasks: [timer, disk],
+        };
         drop(self.open.replace(Some(open)));
     }
 
@@ -210,6 +221,9 @@ impl BrickServer {
             open.host.observe_output(&output);
             closed = self.carry_out(open, output).or(closed);
         }
+        while let Some(ticket) = open.core.poll_prefetched() {
+            open.prefetches.remove(&ticket).map(|waiter| waiter.send(()));
+        }
         if open.core.next_timeout() != due {
             open.reschedule.notify_one();
         }
@@ -247,6 +261,16 @@ impl BrickServer {
     /// The same without reading the clocks.
     pub(crate) fn core<T>(&self, work: impl FnOnce(&mut dyn Core) -> T) -> Option<T> {
         self.open.borrow_mut().as_mut().map(|open| work(&mut *open.core))
+    }
+
+    /// Starts loading what `query` needs; `None` if it is cached.
+    pub(crate) fn start_prefetch(&self, query: &Fop) -> Option<oneshot::Receiver<()>> {
+        let mut slot = self.open.borrow_mut();
+        let open = slot.as_mut()?;
+        let ticket = open.core.prefetch(query)?;
+        let (waiter, loaded) = oneshot::channel();
+        open.prefetches.insert(ticket, waiter);
+        Some(loaded)
     }
 
     pub(crate) fn host(&self) -> Option<Rc<dyn Host>> {

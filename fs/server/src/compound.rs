@@ -104,6 +104,7 @@ impl<'a> CompoundExecutor<'a> {
 
     /// Answers a query from the primary's disk. If that fails it goes through the core, which checks with a second brick.
     pub(crate) async fn query(&mut self, epoch: u64, fop: Fop) -> Result<Result<Reply, Errno>, ReplicaError> {
+        self.server.prefetch(&fop).await;
         if let Some(known @ (Ok(_) | Err(Errno::ENODATA | Errno::EOPNOTSUPP))) = self.server.core(|core| core.look(&fop)).flatten() {
             return Ok(known);
         }

@@ -6,7 +6,7 @@ use crate::brick::{BrickServer, Sink};
 use crate::transport::{Connection, FileRange, Message, Outgoing};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
-use brickraft_vocabulary::fop::{PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::wire::{DirectRead, NoAtime, ServerMessage};
 use bytes::Bytes;
 use std::io;
@@ -33,6 +33,7 @@ impl BrickServer {
                     return Err(io::ErrorKind::PermissionDenied.into());
                 }
                 window.reserve(request.id, &read.fop());
+                self.prefetch(&Fop::GetAttr { gfid: read.gfid }).await;
                 // A file's first read went through the primary, which has updated the access time if the mount wants that.
                 self.core(|core| core.files().prepare_atime(&read.fop(), NoAtime { files: true, dirs: true }));
                 if let Some(sent) = self.read_zero_copy(session, request.id, &read, &mut *connection.outgoing).await? {

@@ -165,7 +165,7 @@ impl LeaseManager {
     }
 
     /// Whether other sessions hold leases that an operation could conflict with.
-    fn may_conflict(&self, session: u64, changes: bool) -> bool {
+    pub(crate) fn may_conflict(&self, session: u64, changes: bool) -> bool {
         self.leases.borrow().concern(session, changes)
     }
 

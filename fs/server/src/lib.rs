@@ -12,6 +12,7 @@
 //! | `leases` | grants and recalls leases on buckets |
 //! | `flow_control` | bounds the requests and bytes in flight |
 //! | `compound`, `squash` | execute compound requests, and check the permissions of squashed users |
+//! | `prefetch` | loads cold objects before the server reads them, so that its thread does not block |
 //! | `node_lease` | tells the brick until when it may serve |
 //! | `replica`, `directory` | hide the type of the disk; adapt a brick in a directory |
 //!
@@ -28,6 +29,7 @@ mod leases;
 mod node_lease;
 mod notices;
 mod peers;
+mod prefetch;
 mod replica;
 mod requests;
 mod session_keys;

@@ -64,6 +64,8 @@ pub trait Core {
     fn opens(&self) -> u64;
     fn writers(&self, within: Duration) -> Vec<u64>;
     fn look(&mut self, fop: &Fop) -> Option<FopResult>;
+    fn prefetch(&mut self, fop: &Fop) -> Option<u64>;
+    fn poll_prefetched(&mut self) -> Option<u64>;
     fn may_read(&mut self, read: &DirectRead) -> bool;
     fn paths(&mut self, objects: &[Gfid]) -> Vec<String>;
     fn next_to_read(&mut self, now: Time, wall: TimeSpec, pace: Pace) -> Next;
@@ -108,6 +110,12 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn look(&mut self, fop: &Fop) -> Option<FopResult> {
         Self::look(self, fop)
+    }
+    fn prefetch(&mut self, fop: &Fop) -> Option<u64> {
+        Self::prefetch(self, fop)
+    }
+    fn poll_prefetched(&mut self) -> Option<u64> {
+        Self::poll_prefetched(self)
     }
     fn may_read(&mut self, read: &DirectRead) -> bool {
         Self::may_read(self, read)

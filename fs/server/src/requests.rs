@@ -202,6 +202,7 @@ impl<'a> Reader<'a> {
         if let Some(refusal) = self.admission.refusal(&fop) {
             return self.reply(id, Err(refusal));
         }
+        self.server.prefetch_for(self.session, std::iter::once(&fop)).await;
         let permit = self.server.permit(self.admission, self.session, std::iter::once(&fop)).await;
         self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
         if self.admission.anonymous(user) != Ok(None) {
@@ -222,6 +223,7 @@ impl<'a> Reader<'a> {
         let Request { id, user, no_atime, payload } = request;
         let fops = steps.iter().filter_map(Step::fop);
         fops.clone().for_each(|fop| self.window.reserve(id, fop));
+        self.server.prefetch_for(self.session, fops.clone()).await;
         let permit = self.server.permit(self.admission, self.session, fops.clone()).await;
         self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
         let (outcomes, data) = self.executor().compound(user, position, steps, payload).await;
