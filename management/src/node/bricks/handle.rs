@@ -79,6 +79,10 @@ impl Brick {
         *self.stalled.borrow()
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        matches!(*self.shared.state(), State::Open(_))
+    }
+
     pub(in crate::node) fn is_hung(&self) -> bool {
         self.stalled() >= HUNG
     }
@@ -118,8 +122,16 @@ impl Brick {
         result.await.ok()
     }
 
-    /// Runs `work` on its thread; `None` if the brick hangs.
+    /// Runs `work` on its thread; `None` if the brick hangs or is not open. The watchdog does not time the opening of a brick.
     pub(in crate::node) async fn run<T: Send + 'static>(&self, work: impl AsyncFnOnce(Rc<BrickServer>) -> T + Send + 'static) -> Option<T> {
+        if self.is_open() { self.run_unless_hung(work).await } else { None }
+    }
+
+    /// Runs `work` on its thread, also while the brick is closed; `None` if it hangs.
+    pub(super) async fn run_unless_hung<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(Rc<BrickServer>) -> T + Send + 'static,
+    ) -> Option<T> {
         let mut stalled = self.stalled.subscribe();
         tokio::select! {
             biased;

@@ -173,7 +173,7 @@ impl Bricks {
         self.is_stopping.set(true);
         let stop_one = async |brick: Rc<Brick>| {
             brick.shared.is_stopping.store(true, Ordering::Relaxed);
-            let has_stopped = brick.run(async |server| server.stop().await).await.is_some();
+            let has_stopped = brick.run_unless_hung(async |server| server.stop().await).await.is_some();
             let (id, ended) = (brick.id, brick.thread.ended());
             drop((brick, self.all.borrow_mut().remove(&id)));
             if has_stopped {

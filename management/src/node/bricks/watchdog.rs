@@ -24,11 +24,10 @@ const SUCCESSOR_STALL_MAX: Duration = Duration::from_secs(1);
 
 /// Watches `brick` until the task is aborted.
 pub(super) async fn run(bricks: Weak<Bricks>, brick: Rc<Brick>) {
-    let is_open = || matches!(*brick.shared.state(), State::Open(_));
     loop {
         task::sleep(INTERVAL).await;
         let Some(bricks) = bricks.upgrade() else { return };
-        let path = bricks.view().bricks.get(&brick.id).filter(|_| is_open()).map(|record| PathBuf::from(&record.path));
+        let path = bricks.view().bricks.get(&brick.id).filter(|_| brick.is_open()).map(|record| PathBuf::from(&record.path));
         let disks = bricks.env.disks.disks.clone();
         let probe = path.map(|path| task::blocking(move || disks.probe(&path)));
         let mut check = pin!(async {
@@ -39,7 +38,7 @@ pub(super) async fn run(bricks: Weak<Bricks>, brick: Rc<Brick>) {
         });
         while task::timeout(TICK, &mut check).await.is_err() {
             // Opening a brick may take long without any fault, and the group's restart protocol waits for it.
-            if !is_open() {
+            if !brick.is_open() {
                 continue;
             }
             brick.stalled.send_modify(|stalled| *stalled += TICK);
