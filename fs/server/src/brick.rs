@@ -245,7 +245,7 @@ impl BrickServer {
             },
             ReplicaOutput::ToPeer { to, msg, payload } => open.host.send_to_peer(to, Message::encode(0, &msg, payload)),
             ReplicaOutput::Propose(proposal) => open.host.propose(proposal),
-            ReplicaOutput::Admin { id, info } => drop(open.admin.remove(&id).map(|to| to.send(info))),
+            ReplicaOutput::Admin { id, info } => _ = open.admin.remove(&id)?.send(info),
             ReplicaOutput::Left { .. } => open.leaving.drain(..).for_each(|to| _ = to.send(())),
             ReplicaOutput::Recreate => return Some(Closed::Emptied),
             ReplicaOutput::Fatal(why) => return Some(Closed::Failed(why)),

@@ -105,7 +105,9 @@ impl Bricks {
     fn reconcile(self: &Rc<Self>, view: &ClusterView, before: &ClusterView) {
         let is_here = |record: &&BrickRecord| record.node == self.env.node;
         let mut all = self.all.borrow_mut();
-        for (id, _) in all.extract_if(.., |id, _| view.bricks.get(id).filter(is_here).is_none()) {
+        let gone: Vec<BrickId> = all.keys().copied().filter(|id| view.bricks.get(id).filter(is_here).is_none()).collect();
+        for id in gone {
+            all.remove(&id);
             tracing::info!(brick = format_args!("{id:016x}"), "brick removed");
             if !view.bricks.contains_key(&id) {
                 let disks = self.env.disks.disks.clone();
