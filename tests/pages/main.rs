@@ -27,7 +27,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 fn sources() -> Vec<PathBuf> {
-    ["driver", "engine", "net", "fs", "management", "cli", "src", "tests", "xtask"]
+    ["driver", "engine", "net", "fs", "management", "sim", "cli", "src", "tests", "xtask"]
         .iter()
         .flat_map(|dir| files(&root().join(dir), "rs"))
         .collect()
@@ -60,7 +60,13 @@ fn unsafe_code_stands_where_the_architecture_says() {
             !source.contains(word)
                 || place.starts_with("engine/src/io/uring")
                 || place == "fs/brick/src/store/dir/prefetch/sleeps.rs"
-                || ["fs/brick/src/store/extents/ioctl.rs", "fs/union/src/watch/handle.rs", "perf/src/path/ring.rs"].contains(&&*place),
+                || [
+                    "fs/brick/src/store/extents/ioctl.rs",
+                    "fs/union/src/watch/handle.rs",
+                    "perf/src/path/ring.rs",
+                    "sim/src/os/scheduler.rs"
+                ]
+                .contains(&&*place),
             "{place} has unsafe code"
         );
     }

@@ -14,6 +14,7 @@
 use crate::fop::Bucket;
 use crate::gate::Span;
 use brickraft_driver::collections::{HashMap, HashSet};
+use brickraft_driver::mutation::Mutation;
 use std::time::{Duration, Instant};
 
 /// Leases of one session, and of all.
@@ -274,7 +275,7 @@ impl Leases {
     /// Asks everything back that is in the way of a session's operation; when that is over at the latest. `None`: nothing is.
     pub fn clear(&mut self, now: Instant, session: u64, touched: &[Touched]) -> Option<Instant> {
         let (mut over, mut silent) = (None, Vec::new());
-        for &Touched { bucket, changes } in touched {
+        for &Touched { bucket, changes } in touched.iter().filter(|_| !Mutation::DropRecall.is_on()) {
             let Some(leases) = self.buckets.get_mut(&bucket) else { continue };
             for lease in leases.iter_mut().filter(|lease| lease.session != session && (changes || lease.writes)) {
                 let Some(holder) = self.sessions.get_mut(&lease.session) else { continue };

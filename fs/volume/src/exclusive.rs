@@ -2,6 +2,7 @@
 //! exclusive lease the kernel may cache names and attributes.
 
 use brickraft_driver as driver;
+use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::group::BrickId;
@@ -97,7 +98,7 @@ impl ExclusiveLease {
 
     /// The time in which this mount may count on its leases.
     pub(super) fn leases(&self) -> Option<Alone> {
-        self.state().leases.map(|(leases, _)| leases).filter(|leases| driver::now() < leases.until)
+        self.state().leases.map(|(leases, _)| leases).filter(|leases| driver::now() < leases.until || Mutation::CacheAfterLease.is_on())
     }
 
     /// Milliseconds since then.

@@ -6,6 +6,7 @@ use super::sessions::Known;
 use super::types::{ClientRequest, RepOp, ReplicaError};
 use super::{Disk, ReplicaCore, Task};
 use crate::store::{DataOp, OpCtx};
+use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
 use bytes::Bytes;
 
@@ -28,6 +29,7 @@ fn launch_of(r: &ClientRequest, time: TimeSpec, gfid: Gfid) -> Launch {
 
 /// What an fsync asks a disk for.
 pub(super) fn sync_op(gfid: Gfid, data_only: bool) -> DataOp {
+    let gfid = if Mutation::SkipFsync.is_on() { Gfid::ROOT } else { gfid };
     if gfid == Gfid::FAR && data_only { DataOp::SyncAll } else { DataOp::Fsync { gfid, data_only } }
 }
 

@@ -21,6 +21,7 @@
 use super::types::{BrickId, ConfigProposal, GroupConfig, Identity, PeerMsg, ReplicaOutput};
 use super::{DataTask, Disk, ReplicaCore, Role};
 use crate::store::DataOp;
+use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use bytes::Bytes;
 
@@ -64,7 +65,7 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// A committed configuration. The epoch is durable before anything is done in it.
     pub(super) fn on_config(&mut self, config: GroupConfig) {
-        if config.epoch <= self.group.epoch {
+        if config.epoch <= self.group.epoch || (Mutation::IgnoreEpoch.is_on() && self.p.serving && config.primary != self.brick) {
             return;
         }
         if config.epoch < self.meta.epoch {

@@ -4,6 +4,7 @@ use super::types::{BrickId, PeerMsg, RepOp, ReplicaError};
 use super::{DataTask, Disk, ReplicaCore, Ticket};
 use crate::store::{DataDone, OpCtx};
 use crate::touches::touches;
+use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, SetAttr, TimeSpec};
 use bytes::Bytes;
@@ -376,7 +377,7 @@ impl<S: Disk> ReplicaCore<S> {
                 }
             }
         }
-        if self.p.flights.get(&seq).is_some_and(|f| f.waiting.is_empty()) {
+        if self.p.flights.get(&seq).is_some_and(|f| f.waiting.is_empty() || Mutation::AckBeforeSecondary.is_on()) {
             self.complete(seq);
         }
     }

@@ -12,6 +12,7 @@ use super::types::{BrickId, GroupConfig, HealTag, Identity, PeerMsg, RepOp};
 use super::{Disk, ReplicaCore, Task};
 use crate::heal::{ChangeSet, Direction, HealItem, HealPlan, HealResult, Healer, Loss, Step};
 use crate::store::BucketSet;
+use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
@@ -60,6 +61,7 @@ impl Join {
     /// Remembers what a change touched.
     pub fn changed(&mut self, f: &Flight) {
         match &f.rep {
+            _ if Mutation::HealSkipsNewChanges.is_on() => {}
             RepOp::Fop { fop, .. } => self.changes.note(fop, f.payload.len() as u64, &f.touches),
             RepOp::DropOrphan(_) | RepOp::SessionGone(_) => f.touches.iter().for_each(|g| self.changes.note_object(*g)),
         }
@@ -128,7 +130,9 @@ impl<S: Disk> ReplicaCore<S> {
         let recorded = self.group.incarnations.get(&from).copied().unwrap_or(0);
         let partial = !self.p.heal_full && identity.synced_epoch == self.meta.synced_epoch && identity.held == recorded;
         let mut plan = if partial {
-            dirty.union_with(self.store.dirty());
+            if !Mutation::HealSkipsMissedChanges.is_on() {
+                dirty.union_with(self.store.dirty());
+            }
             HealPlan::buckets(dirty.iter())
         } else {
             HealPlan::full()

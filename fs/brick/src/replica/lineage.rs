@@ -11,6 +11,7 @@ use super::history::{History, Position};
 use super::types::{BrickId, PeerMsg, RepOp};
 use super::{DataTask, Disk, ReplicaCore, Role};
 use crate::store::DataDone;
+use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, TimeSpec};
 use bytes::Bytes;
@@ -159,7 +160,7 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// Takes the history of a `Hello`. True: the sender waits for ours.
     pub(super) fn on_history(&mut self, from: BrickId, epoch: u64, payload: &[u8]) -> bool {
-        let history = History::decode(payload);
+        let history = History::decode(payload).filter(|_| !Mutation::HealFromOlderCopy.is_on());
         let from_primary = history.as_ref().filter(|_| self.role == Role::Secondary && from == self.group.primary);
         let mut wanted = false;
         if let Some(primary) = from_primary {

@@ -14,6 +14,7 @@ use super::types::{BrickId, ClientRequest, PeerMsg, RepOp, ReplicaError};
 use super::unhealed::Unhealed;
 use super::{Disk, ReplicaCore, Role, Task, query::Query};
 use crate::touches::is_change;
+use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::gate::Gate;
@@ -152,7 +153,7 @@ impl<S: Disk> ReplicaCore<S> {
             let config = config();
             return self.refuse(&r, ReplicaError::WrongEpoch { config });
         }
-        if self.now >= self.lease {
+        if self.now >= self.lease && !Mutation::ServeAfterLease.is_on() {
             return self.refuse(&r, ReplicaError::NoLease);
         }
         // It would answer with old data, and each change would make the copies diverge.
@@ -259,7 +260,7 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     fn drop_orphan(&mut self, gfid: Gfid) {
-        if self.role == Role::Primary {
+        if self.role == Role::Primary && !Mutation::KeepOrphans.is_on() {
             self.p.internal.push_back(RepOp::DropOrphan(gfid));
         }
     }

@@ -1,6 +1,7 @@
 //! What a brick remembers of its clients' sessions: outcomes, so that a retry is recognised, and open files.
 
 use super::types::{ReplyTable, SessionReplies};
+use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{FopResult, Gfid};
 use brickraft_vocabulary::steps::STEPS_MAX;
@@ -138,7 +139,7 @@ impl Sessions {
     }
 
     pub fn remember(&mut self, session: u64, op: u64, reply: FopResult) {
-        if session == 0 {
+        if session == 0 || Mutation::ForgetReplies.is_on() {
             return;
         }
         let s = self.session(session);

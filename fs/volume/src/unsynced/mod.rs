@@ -15,6 +15,7 @@ mod tests;
 mod verify;
 
 use crate::leases::LeaseClient;
+use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Mutex, MutexGuard, RwLock};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
@@ -106,7 +107,7 @@ impl Unsynced {
             if !lost.is_empty() {
                 tracing::error!(%gfid, "unsynced changes are missing after all bricks of the group restarted; fsync will report EIO");
             }
-            lost.iter().for_each(|gfid| self.errors.record(*gfid, Errno::EIO));
+            lost.iter().filter(|_| !Mutation::HideLostWrites.is_on()).for_each(|gfid| self.errors.record(*gfid, Errno::EIO));
             self.claims().verified(gfid, verifier, lost.is_empty());
         }
         let mut claims = self.claims();

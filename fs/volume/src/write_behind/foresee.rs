@@ -5,6 +5,7 @@ use super::queue::{Deferred, Needs};
 use super::scope::Basis;
 use super::{DISTRUST, State};
 use brickraft_driver as driver;
+use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
@@ -301,7 +302,7 @@ impl State {
         tracing::error!(fop = ?deferred.fop, %e, "a deferred change failed");
         // A failed fsync has lost nothing. Its caller asks again, because of the distrust.
         if deferred.is_change() {
-            deferred.touches().for_each(|gfid| self.errors.record(gfid, e));
+            deferred.touches().filter(|_| !Mutation::HideDeferredErrors.is_on()).for_each(|gfid| self.errors.record(gfid, e));
         }
         self.distrust();
     }

@@ -33,6 +33,7 @@ mod tests;
 
 use crate::leases::{LeaseClient, LeaseHolder};
 use crate::unsynced::Unsynced;
+use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Alone, Caller, User};
@@ -154,8 +155,8 @@ impl<V> Shared<V> {
 
 impl<V: LeaseClient> LeaseHolder for Shared<V> {
     fn recall(&self, buckets: &[Bucket]) -> bool {
-        self.state().cache.recall(buckets);
-        let needs = Needs::buckets(buckets);
+        self.state().cache.recall(if Mutation::KeepCacheAfterRecall.is_on() { &[] } else { buckets });
+        let needs = Needs::buckets(if Mutation::AnswerRecallEarly.is_on() { &[] } else { buckets });
         self.settled(&Caller::process(), &needs, Some(driver::now() + RECALL_WAIT_MAX)).is_ok_and(|state| !state.queue.holds_up(&needs))
     }
 

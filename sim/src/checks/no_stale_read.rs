@@ -1,0 +1,15 @@
+//! A read never returns an older version than an earlier read through any mount has, nor one that nobody wrote.
+
+use super::require;
+use crate::promises::Promise::Retention;
+use crate::workload::register::{Bounds, Observation};
+
+/// The lowest version that this property allows.
+pub fn floor(bounds: &Bounds) -> u64 {
+    if bounds.seen.since.kept(&[Retention]) { bounds.seen.version } else { 0 }
+}
+
+pub fn check(Observation { name, version, before, attempted, .. }: &Observation<'_>) {
+    require!(*version >= floor(before), "{name} was read at version {version}, after version {} had been read", before.seen.version);
+    require!(version <= attempted, "{name} was read at version {version}, which nobody wrote");
+}

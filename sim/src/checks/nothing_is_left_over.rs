@@ -1,0 +1,31 @@
+//! After quiet time the bricks hold nothing that no path leads to: no file that was unlinked while open, nothing that a heal put aside,
+//! no half of an operation on several groups, no second copy of what a rebalance moved.
+
+use super::copies_are_equal::Object;
+use super::require;
+use brickraft_brick::heal::HealStore;
+use brickraft_brick::store::{BrickStore, SimStore};
+use brickraft_vocabulary::fop::{FileKind, Gfid};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Whether the brick keeps files without a name, as it does for a while after a mount has died or the primary has changed.
+pub fn keeps_orphans(store: &mut SimStore) -> bool {
+    !store.orphans().expect("list orphans").is_empty()
+}
+
+pub fn check_brick(name: &str, store: &mut SimStore) {
+    let (orphans, limbo) = (store.orphans().expect("list orphans"), store.heal_limbo().expect("list limbo"));
+    require!(orphans.is_empty(), "{name} keeps files that nobody has open: {orphans:?}");
+    require!(limbo.is_empty(), "a heal left directories in the limbo of {name}: {limbo:?}");
+}
+
+/// `groups` are the objects of one brick of each group; `reachable` is what a mount finds.
+pub fn check_volume(groups: &[&BTreeMap<Gfid, Object>], reachable: &BTreeSet<Gfid>) {
+    let mut seen = BTreeSet::new();
+    // The workload makes no symbolic links: those are pointers and gates.
+    let stored = groups.iter().copied().flatten().filter(|(gfid, object)| !gfid.is_top() && object.attr.kind != FileKind::Symlink);
+    for (gfid, object) in stored {
+        require!(reachable.contains(gfid), "no path leads to {object:?}");
+        require!(seen.insert(gfid), "two groups have {object:?}");
+    }
+}

@@ -1,0 +1,16 @@
+//! What an fsync has covered is there, whatever happens afterwards.
+//!
+//! An fsync that succeeds covers every change that was acknowledged through its descriptor since the last one that failed. So this also
+//! checks that the writer of a lost change gets an error.
+
+use super::require;
+use crate::workload::register::Observation;
+
+pub fn check(Observation { name, version, before, .. }: &Observation<'_>) {
+    require!(*version >= before.synced, "{name} is at version {version}, but version {} was synced", before.synced);
+}
+
+/// For what is not a register: `found` says whether something that was synced is there.
+pub fn check_found(name: &str, found: bool) {
+    require!(found, "{name} was synced, but is not there");
+}

@@ -1,0 +1,120 @@
+//! The process of a mount: the real volume client, with applications as its threads.
+
+use crate::checks::every_task_ends;
+use crate::os::trace::event;
+use crate::os::{self, Host, Process, block_on, chance, ms, random};
+use crate::promises::Since;
+use crate::server::network::Network;
+use crate::server::{SERVERS, address};
+use crate::workload::syscalls::Mount;
+use crate::workload::{Application, Workload};
+use crate::world::VOLUME;
+use brickraft_driver::thread::sleep;
+use brickraft_vocabulary::translator::Translator;
+use brickraft_volume::{ClientOptions, VolumeClient};
+use std::cell::RefCell;
+use std::rc::Rc;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// Mounts the volume in the running process; tries until that works or the process is dead.
+fn open(write_behind: bool) -> Option<Mount> {
+    let mut servers: Vec<String> = (0..SERVERS).map(address).collect();
+    while os::current_process().is_alive() {
+        servers.rotate_left(random(0..SERVERS));
+        let options = ClientOptions { write_behind, ..ClientOptions::default() };
+        match VolumeClient::open(Box::new(Network), &servers, VOLUME, options) {
+            Ok(client) => return Some(Mount { client, since: Since::now() }),
+            Err(_) => sleep(ms(200)),
+        }
+    }
+    None
+}
+
+/// Mounts the volume on `host`, runs `work`, and unmounts it.
+pub async fn visit<T: 'static>(host: Host, work: impl FnOnce(&Mount) -> T + 'static) -> T {
+    let (process, (done, result)) = (os::spawn_process(host, "visitor"), oneshot::channel());
+    os::spawn_thread(process, "main", move || {
+        let Some(mount) = open(true) else { return };
+        let result = work(&mount);
+        mount.client.close();
+        let _ = done.send(result);
+    });
+    let result = result.await.expect("nothing kills a visitor");
+    every_task_ends::check_exit(process, "a mount").await;
+    result
+}
+
+struct Running {
+    process: Process,
+    /// Dropped to make the applications end.
+    stop: watch::Sender<()>,
+    unmounted: oneshot::Receiver<()>,
+}
+
+/// A place where the volume is mounted for most of a run.
+pub struct MountPoint {
+    pub index: usize,
+    pub host: Host,
+    workload: Rc<Workload>,
+    running: RefCell<Option<Running>>,
+}
+
+impl MountPoint {
+    pub fn new(index: usize, host: Host, workload: Rc<Workload>) -> Self {
+        Self { index, host, workload, running: RefCell::default() }
+    }
+
+    pub fn process(&self) -> Option<Process> {
+        self.running.borrow().as_ref().map(|running| running.process)
+    }
+
+    /// Mounts the volume and starts the applications, unless they run.
+    pub fn start(&self) {
+        if self.process().is_some() {
+            return;
+        }
+        let (index, workload, threads, write_behind) = (self.index, self.workload.clone(), random(1..=2), chance(0.9));
+        event!("mount {index} starts with {threads} threads, write-behind {write_behind}");
+        let process = os::spawn_process(self.host, &format!("mount{index}"));
+        let ((stop, mut stopped), (done, unmounted)) = (watch::channel(()), oneshot::channel());
+        self.running.replace(Some(Running { process, stop, unmounted }));
+        os::spawn_thread(process, "main", move || {
+            let Some(mount) = open(write_behind).map(Rc::new) else { return };
+            let (working, mut ended) = mpsc::channel::<()>(1);
+            for thread in 0..threads + usize::from(chance(0.5)) {
+                let (mount, workload, working, stopped) = (mount.clone(), workload.clone(), working.clone(), stopped.clone());
+                os::spawn_thread(process, &format!("application{thread}"), move || {
+                    let go_on = || process.is_alive() && stopped.has_changed().is_ok();
+                    if thread == threads {
+                        workload.watch(&mount, go_on);
+                    } else {
+                        Application::new(&workload, &mount, index, thread).run(go_on);
+                    }
+                    drop(working);
+                });
+            }
+            drop(working);
+            let _ = block_on(stopped.changed());
+            // In a killed process, closing the client makes the applications' calls return.
+            if process.is_alive() {
+                block_on(ended.recv());
+            }
+            mount.client.close();
+            let _ = done.send(());
+        });
+    }
+
+    /// Lets the applications finish, and unmounts.
+    pub async fn stop(&self) {
+        let Some(Running { process, stop, unmounted }) = self.running.take() else { return };
+        drop(stop);
+        every_task_ends::check_returns("an unmount", unmounted).await;
+        event!("mount {} is unmounted", self.index);
+        every_task_ends::check_exit(process, "a mount").await;
+    }
+
+    /// As SIGKILL.
+    pub fn kill(&self) {
+        self.running.take().into_iter().for_each(|running| os::kill(running.process));
+    }
+}

@@ -1,0 +1,156 @@
+//! The course of one run: create a volume, work on it through episodes of faults, let it be quiet, check, and stop.
+
+use crate::checks::the_system_recovers::eventually;
+use crate::checks::{acknowledged_or_error, copies_are_equal, every_task_ends, members_are_equal, nothing_is_left_over};
+use crate::faults::{Fault, draw, episode};
+use crate::mount::{MountPoint, visit};
+use crate::operator::{self, Layout};
+use crate::os::trace::event;
+use crate::os::{self, elapsed, ms, net, pick, random, random_ms};
+use crate::promises::Since;
+use crate::server::{Server, server_of};
+use crate::workload::Workload;
+use crate::world::World;
+use brickraft_driver::task::sleep;
+use brickraft_vocabulary::fop::Gfid;
+use futures_util::future::join_all;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// After this time, servers have forgotten the mounts that died, and the files that those had open.
+const QUIET_MAX: Duration = Duration::from_secs(150);
+
+/// What a run may contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scenario {
+    /// One replica group, with every fault.
+    OneGroup,
+    /// Several groups, with every fault, but without mkdir, renames between directories, and rebalances.
+    SeveralGroups,
+    /// Several groups, with those too. It is known to fail.
+    SeveralGroupsWithMoves,
+}
+
+/// Those that are listed twice are drawn twice as often.
+const FAULTS: &[Fault] = {
+    use Fault::*;
+    &[
+        Crash,
+        Crash,
+        CrashAll,
+        PowerCut,
+        PowerCut,
+        PowerCutAll,
+        PowerCutAll,
+        Pause,
+        PauseMount,
+        KillMount,
+        Isolate,
+        Split,
+        Split,
+        CutLinks,
+        CutLinks,
+        Reset,
+        SlowLinks,
+        SlowDisk,
+        HungDisk,
+        FullDisk,
+        FailingDisk,
+        StalledLog,
+        OldBrick,
+        OldBrickAllDown,
+        OldDataDir,
+        Remount,
+        RestartInTurn,
+        ReplaceBrick,
+        ChangeReplicaCount,
+    ]
+};
+
+impl Scenario {
+    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves];
+
+    fn groups(self) -> usize {
+        match self {
+            Self::OneGroup => 1,
+            Self::SeveralGroups => random(2..=3),
+            Self::SeveralGroupsWithMoves => random(1..=3),
+        }
+    }
+
+    fn faults(self) -> Vec<Fault> {
+        match self {
+            Self::OneGroup | Self::SeveralGroups => FAULTS.to_vec(),
+            Self::SeveralGroupsWithMoves => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
+        }
+    }
+}
+
+/// The main function of the operator's process. It does nothing if `wanted` names faults and the seed draws none of them.
+pub async fn play(scenario: Scenario, wanted: &[Fault]) {
+    let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();
+    if !wanted.is_empty() && !episodes.iter().flatten().any(|fault| wanted.contains(fault)) {
+        return;
+    }
+    let world = World::new(Workload::random(scenario != Scenario::SeveralGroups));
+    event!("mounts on {:?}: {}", world.mounts.iter().map(|mount| mount.host).collect::<Vec<_>>(), world.workload);
+    world.servers.iter().for_each(Server::start);
+    world.operator.create(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;
+    operator::wait_until_healthy().await;
+    let (host, since) = (os::add_host(), Since::now());
+    if let Err(errno) = visit(host, Workload::prepare).await {
+        acknowledged_or_error::check_error("the preparation", errno, since);
+    }
+
+    world.mounts.iter().for_each(MountPoint::start);
+    for faults in &episodes {
+        sleep(random_ms(300, 2_000)).await;
+        episode(&world, faults).await;
+    }
+    sleep(random_ms(0, 1_000)).await;
+    world.unmount_all().await;
+
+    event!("quiet time");
+    world.keys.stop();
+    net::expire_half_open();
+    let (workload, since) = (world.workload.clone(), Since::now());
+    match visit(host, move |mount| workload.verify(mount)).await {
+        Ok(reachable) => check_bricks(&world, &operator::layout().await, &reachable).await,
+        Err(errno) => acknowledged_or_error::check_error("the last reading", errno, since),
+    }
+    check_store(&world).await;
+    let own: Vec<_> = world.servers.iter().map(|server| server.host).chain([os::current_process().host()]).collect();
+    for server in &world.servers {
+        every_task_ends::check_idle(server.index, server.process().map_or(0, |process| net::connections(process, &own)));
+    }
+    let processes: Vec<_> = world.servers.iter().filter_map(|server| server.process()).collect();
+    join_all(world.servers.iter().map(|server| server.terminate())).await;
+    join_all(processes.into_iter().map(|process| every_task_ends::check_exit(process, "a server"))).await;
+}
+
+async fn check_bricks(world: &World, layout: &Layout, reachable: &BTreeSet<Gfid>) {
+    let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
+    let deadline = elapsed() + QUIET_MAX;
+    while elapsed() < deadline && layout.iter().flatten().any(|brick| nothing_is_left_over::keeps_orphans(&mut disk(brick).state().store)) {
+        sleep(ms(500)).await;
+    }
+    let inspect = |brick: &String| {
+        nothing_is_left_over::check_brick(brick, &mut disk(brick).state().store);
+        (brick.clone(), copies_are_equal::objects(&mut disk(brick).state().store))
+    };
+    let groups: Vec<Vec<_>> = layout.iter().map(|group| group.iter().map(inspect).collect()).collect();
+    groups.iter().for_each(|group| copies_are_equal::check(group));
+    nothing_is_left_over::check_volume(&groups.iter().map(|group| &group[0].1).collect::<Vec<_>>(), reachable);
+}
+
+async fn check_store(world: &World) {
+    let members: Vec<_> = world.servers.iter().map(|server| server.member().expect("it runs")).collect();
+    eventually("the members to apply everything", async || {
+        let applied: Vec<_> = join_all(members.iter().map(|member| member.read_index())).await;
+        let settled = applied.iter().all(|index| index.is_ok() && *index == applied[0]);
+        if settled { Ok(()) } else { Err(format!("{applied:?}")) }
+    })
+    .await;
+    members_are_equal::check(&members);
+    world.keys.history.borrow().check(members[0].store());
+}

@@ -1,0 +1,27 @@
+//! The whole system in one thread: real members, management, brick servers and volume clients on simulated hosts, clocks, disks and a
+//! simulated network. A seed decides everything, so it replays a run exactly. tests/README.md has the commands.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`os`] | threads, time and the network, behind [`brickraft_driver::Driver`] |
+//! | [`server`], [`mount`] | the processes: the product's code, with what `src/` would wire around it |
+//! | [`workload`] | applications, and a model of what they did |
+//! | [`faults`], [`operator`] | what happens to the system, and the administrator's commands |
+//! | [`promises`] | which promises hold under the faults of the moment |
+//! | [`checks`] | the properties |
+//! | [`scenario`] | the course of one run |
+//!
+//! Not simulated: the kernel's caches and FUSE, TLS, gRPC, `DirStore`, and changes of the store's membership.
+
+mod checks;
+mod faults;
+mod mount;
+mod operator;
+mod os;
+mod promises;
+mod runner;
+mod scenario;
+mod server;
+mod tests;
+mod workload;
+mod world;

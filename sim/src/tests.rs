@@ -1,0 +1,100 @@
+//! The tests, and the environment variables that steer them (tests/README.md).
+
+use crate::runner::{Outcome, Run, in_parallel};
+use crate::scenario::Scenario;
+use brickraft_driver::mutation::Mutation;
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
+
+/// What runs unless the environment says otherwise.
+const SEEDS: [(Scenario, u64); 2] = [(Scenario::OneGroup, 1_000), (Scenario::SeveralGroups, 50)];
+
+/// Mutations that the workload has not been seen to reveal. They run only if `SIM_MUTATION` names them.
+#[cfg(debug_assertions)]
+const NOT_CAUGHT_YET: &[Mutation] =
+    &[Mutation::ServeAfterLease, Mutation::HealSkipsMissedChanges, Mutation::AnswerRecallEarly, Mutation::CacheAfterLease];
+
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
+}
+
+fn choice<T: Copy + Debug>(variable: &str, all: &[T]) -> Option<T> {
+    let name = std::env::var(variable).ok()?;
+    Some(*all.iter().find(|item| format!("{item:?}") == name).unwrap_or_else(|| panic!("{variable} must be one of {all:?}")))
+}
+
+/// The runs that the environment asks for.
+fn requested() -> Box<dyn Iterator<Item = Run> + Send> {
+    let (scenario, mutation) = (choice("SIM_SCENARIO", Scenario::ALL), choice("SIM_MUTATION", Mutation::ALL));
+    assert!(mutation.is_none() || cfg!(debug_assertions), "only builds with debug assertions have mutations");
+    let (first, count, seconds) = (number("SIM_SEED"), number("SIM_SEEDS"), number("SIM_SECONDS"));
+    if (scenario, first, count, seconds) == (None, None, None, None) {
+        return Box::new(
+            SEEDS.into_iter().flat_map(move |(scenario, count)| (1..=count).map(move |seed| Run { scenario, seed, mutation })),
+        );
+    }
+    let count = count.or(seconds.map(|_| u64::MAX)).or(first.map(|_| 1)).unwrap_or(SEEDS[0].1);
+    let (scenario, first) = (scenario.unwrap_or(Scenario::OneGroup), first.unwrap_or(1));
+    let end = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let seeds = (first..first.saturating_add(count)).take_while(move |_| end.is_none_or(|end| Instant::now() < end));
+    Box::new(seeds.map(move |seed| Run { scenario, seed, mutation }))
+}
+
+#[test]
+fn all_checks_hold() {
+    let began = Instant::now();
+    let outcomes = in_parallel(requested(), |run| {
+        let mut outcome = run.execute();
+        match outcome.violation {
+            Some(_) => eprintln!("{outcome}"),
+            None => outcome.events = Vec::new(),
+        }
+        outcome
+    });
+    let (steps, simulated) = outcomes.iter().fold((0, Duration::ZERO), |(steps, time), run| (steps + run.steps, time + run.simulated));
+    let failed: Vec<&Outcome> = outcomes.iter().filter(|outcome| outcome.violation.is_some()).collect();
+    eprintln!("{} runs, {} failed, {steps} steps, {simulated:.0?} simulated in {:.0?}", outcomes.len(), failed.len(), began.elapsed());
+    if let Some(first) = failed.first() {
+        panic!("{} runs failed; the first:\n{}\n{first}", failed.len(), first.events.join("\n"));
+    }
+}
+
+/// The hash covers every step of the scheduler, every message and every result that an application saw.
+#[test]
+fn a_seed_replays_a_run_exactly() {
+    let seeds = 1..=number("SIM_REPLAYS").unwrap_or(10);
+    let runs = seeds.flat_map(|seed| Scenario::ALL.iter().map(move |&scenario| Run { scenario, seed, mutation: None }));
+    let hashes = in_parallel(runs, |run| {
+        let [first, second] = [run.execute(), run.execute()];
+        assert_eq!(first.events, second.events, "{first}");
+        assert_eq!((first.hash, first.steps, &first.violation), (second.hash, second.steps, &second.violation), "{first}");
+        first.hash
+    });
+    assert_eq!(hashes.iter().collect::<BTreeSet<_>>().len(), hashes.len(), "different seeds make different runs");
+}
+
+/// It tries the seeds that [`all_checks_hold`] shows to be clean without a mutation. With `SIM_CATCHES=n` it goes on until each mutation
+/// was caught n times, and prints the median number of seeds that one catch took.
+#[cfg(debug_assertions)]
+#[test]
+fn each_mutation_is_caught() {
+    let catches = number("SIM_CATCHES").unwrap_or(1);
+    let mut mutations = Mutation::ALL.to_vec();
+    let chosen = choice("SIM_MUTATION", Mutation::ALL);
+    mutations.retain(|mutation| chosen.map_or(!NOT_CAUGHT_YET.contains(mutation), |chosen| chosen == *mutation));
+    let missed = in_parallel(mutations.into_iter(), |mutation| {
+        let runs = (1..=number("SIM_SEEDS").unwrap_or(SEEDS[0].1 * catches)).map(|seed| Run {
+            scenario: Scenario::OneGroup,
+            seed,
+            mutation: Some(mutation),
+        });
+        let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check)));
+        let (seeds, checks): (Vec<u64>, BTreeSet<&str>) = caught.take(catches as usize).unzip();
+        let mut needed: Vec<u64> = seeds.iter().zip([&0].into_iter().chain(&seeds)).map(|(seed, before)| seed - before).collect();
+        needed.sort_unstable();
+        eprintln!("{mutation:?}: median {:?} seeds, caught by {checks:?} at {seeds:?}", needed.get(needed.len() / 2));
+        seeds.is_empty().then_some(mutation)
+    });
+    assert_eq!(missed.into_iter().flatten().collect::<Vec<_>>(), [], "these mutations were not caught");
+}

@@ -1,0 +1,189 @@
+//! System calls on a mount, as the operations that the FUSE dispatcher makes of them. There is no kernel cache above.
+
+use crate::os::trace::note;
+use crate::promises::Since;
+use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::errseq::Cursor;
+use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_volume::VolumeClient;
+use bytes::Bytes;
+
+/// The largest file that the workload reads.
+const READ_BYTES_MAX: usize = 256 << 10;
+
+pub type Result<T> = std::result::Result<T, Errno>;
+
+/// A mounted volume.
+pub struct Mount {
+    pub client: VolumeClient,
+    pub since: Since,
+}
+
+/// An open file or directory.
+pub struct Descriptor {
+    pub attr: Attr,
+    errors: Cursor,
+}
+
+/// Root, in a new system call.
+fn caller() -> Caller {
+    Caller::new(0, User::default())
+}
+
+fn name(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+fn attr(outcome: Outcome) -> Result<Attr> {
+    match outcome?.0 {
+        Reply::Attr(attr) => Ok(attr),
+        other => panic!("attributes were expected, not {other:?}"),
+    }
+}
+
+impl Mount {
+    fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
+        let outcome = self.client.call_as(&caller(), fop, payload);
+        if tracing::enabled!(target: "sim", tracing::Level::TRACE) {
+            tracing::trace!(target: "sim", "{fop:?} -> {:?}", outcome.as_ref().map(|(reply, _)| reply));
+        }
+        outcome
+    }
+
+    fn cursor(&self, gfid: Gfid) -> Cursor {
+        self.client.write_errors().expect("a client keeps them").open(gfid)
+    }
+
+    pub fn lookup(&self, parent: Gfid, entry: &str) -> Result<Attr> {
+        attr(self.call(&Fop::Lookup { parent, name: name(entry) }, &[]))
+    }
+
+    /// What `..` in a directory leads to.
+    pub fn parent(&self, dir: Gfid) -> Result<Gfid> {
+        match self.call(&Fop::Lookup { parent: dir, name: name("..") }, &[])?.0 {
+            Reply::Pointer { to, .. } => Ok(to),
+            other => panic!("a pointer was expected, not {other:?}"),
+        }
+    }
+
+    /// The object at `path`, whose names are separated by `/`.
+    pub fn resolve(&self, path: &str) -> Result<Gfid> {
+        path.split('/').filter(|entry| !entry.is_empty()).try_fold(Gfid::ROOT, |dir, entry| Ok(self.lookup(dir, entry)?.gfid))
+    }
+
+    fn make(&self, fop: Fop) -> Result<Attr> {
+        attr(self.client.in_order_as(&caller(), &[Step::Make { fop, umask: 0 }], &[]))
+    }
+
+    pub fn mkdir(&self, parent: Gfid, entry: &str) -> Result<Gfid> {
+        let gfid = Gfid::in_bucket(Gfid::directory_bucket(parent, entry.as_bytes()), brickraft_driver::random());
+        Ok(self.make(Fop::MkDir { parent, name: name(entry), gfid, mode: 0o755, uid: 0, gid: 0 })?.gfid)
+    }
+
+    /// With `O_EXCL` and mode 0.
+    pub fn create(&self, parent: Gfid, entry: &str) -> Result<Descriptor> {
+        let gfid = Gfid::in_bucket(parent.bucket(), brickraft_driver::random());
+        let errors = self.cursor(gfid);
+        let made = self.make(Fop::Create { parent, name: name(entry), gfid, mode: 0, uid: 0, gid: 0, open: true });
+        note!("create {entry} -> {:?}", made.as_ref().map(|attr| attr.gfid));
+        Ok(Descriptor { attr: made?, errors })
+    }
+
+    pub fn open(&self, gfid: Gfid, flags: u32) -> Result<Descriptor> {
+        let steps = [Step::plain(Fop::Open { gfid, flags }), Step::plain(Fop::GetAttr { gfid })];
+        let mut outcomes = self.client.compound_as(&caller(), &steps, &[]).into_iter();
+        outcomes.next().unwrap_or(Err(Errno::EIO))?;
+        let attr = attr(outcomes.next().unwrap_or(Err(Errno::EIO))).inspect_err(|_| drop(self.call(&Fop::Release { gfid }, &[])))?;
+        Ok(Descriptor { attr, errors: self.cursor(gfid) })
+    }
+
+    pub fn open_dir(&self, path: &str) -> Result<Descriptor> {
+        let gfid = self.resolve(path)?;
+        Ok(Descriptor { attr: attr(self.call(&Fop::GetAttr { gfid }, &[]))?, errors: self.cursor(gfid) })
+    }
+
+    /// Errors are left to fsync.
+    pub fn close(&self, file: Descriptor) {
+        let _ = self.client.prepare_close_as(&caller(), file.attr.gfid);
+        let _ = self.call(&Fop::Release { gfid: file.attr.gfid }, &[]);
+    }
+
+    /// All of a file, in one read.
+    pub fn read(&self, file: &Descriptor) -> Result<Bytes> {
+        let gfid = file.attr.gfid;
+        let mut buffer = vec![0; usize::try_from(file.attr.size).unwrap_or(0).next_multiple_of(4096).clamp(4096, READ_BYTES_MAX)];
+        match self.client.read_direct_as(&caller(), gfid, 0, &mut buffer) {
+            Some(len) => Ok(Bytes::from(buffer).slice(..len)),
+            None => Ok(self.call(&Fop::Read { gfid, offset: 0, len: buffer.len() as u32 }, &[])?.1),
+        }
+    }
+
+    /// At `offset`, or else at the end. A short write counts as `ENOSPC`.
+    pub fn write(&self, file: &Descriptor, offset: Option<u64>, data: &[u8]) -> Result<()> {
+        let gfid = file.attr.gfid;
+        match self.call(&offset.map_or(Fop::Append { gfid }, |offset| Fop::Write { gfid, offset }), data)?.0 {
+            Reply::Written { len, .. } if len as usize == data.len() => Ok(()),
+            _ => Err(Errno::ENOSPC),
+        }
+    }
+
+    pub fn chmod(&self, file: &Descriptor, mode: u32) -> Result<()> {
+        self.call(&Fop::SetAttr { gfid: file.attr.gfid, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }, &[]).map(drop)
+    }
+
+    pub fn fsync(&self, file: &mut Descriptor) -> Result<()> {
+        let gfid = file.attr.gfid;
+        let synced = self.call(&Fop::Fsync { gfid, data_only: false }, &[]).map(drop);
+        let result = self.client.write_errors().expect("a client keeps them").at_fsync(gfid, &mut file.errors).and(synced);
+        note!("fsync {gfid} -> {result:?}");
+        result
+    }
+
+    pub fn unlink(&self, parent: Gfid, entry: &str) -> Result<()> {
+        let result = self.call(&Fop::Unlink { parent, name: name(entry) }, &[]).map(drop);
+        note!("unlink {entry} -> {result:?}");
+        result
+    }
+
+    pub fn rename(&self, (parent, entry): (Gfid, &str), (new_parent, new_entry): (Gfid, &str), flags: u32) -> Result<()> {
+        let result = self.call(&Fop::Rename { parent, name: name(entry), new_parent, new_name: name(new_entry), flags }, &[]).map(drop);
+        note!("rename {entry} to {new_parent}/{new_entry} -> {result:?}");
+        result
+    }
+
+    /// The entries of a directory, sorted by name. It begins again when another brick answers, whose cookies differ.
+    pub fn list(&self, gfid: Gfid) -> Result<Vec<DirEntry>> {
+        let (mut all, mut order): (Vec<DirEntry>, _) = (Vec::new(), self.client.order_of(gfid));
+        loop {
+            let cookie = all.last().map_or(0, |entry| entry.cookie);
+            let (reply, _) = self.call(&Fop::ReadDir { gfid, cookie, bytes: 32 << 10, plus: true }, &[])?;
+            let Reply::Entries { entries, end } = reply else { panic!("a listing was expected, not {reply:?}") };
+            if std::mem::replace(&mut order, self.client.order_of(gfid)) != order && cookie != 0 {
+                all.clear();
+                continue;
+            }
+            all.extend(entries);
+            if end {
+                all.sort_by(|a, b| a.name.cmp(&b.name));
+                return Ok(all);
+            }
+        }
+    }
+
+    /// The path and the entry of everything below `path`, at most `max`.
+    pub fn walk(&self, path: &str, max: usize) -> Result<Vec<(String, DirEntry)>> {
+        let (mut found, mut dirs) = (Vec::new(), vec![(path.to_owned(), self.resolve(path)?)]);
+        while let Some((path, dir)) = dirs.pop().filter(|_| found.len() < max) {
+            for entry in self.list(dir)? {
+                let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
+                if entry.kind == FileKind::Dir {
+                    dirs.push((path.clone(), entry.gfid));
+                }
+                found.push((path, entry));
+            }
+        }
+        Ok(found)
+    }
+}
