@@ -332,5 +332,10 @@ async fn pause(process: Option<os::Process>) {
 
 async fn cut(links: Vec<(Host, Host)>) {
     event!("cut: {links:?}");
-    for_a_while(|on| links.iter().for_each(|&(from, to)| if on { net::cut(from, to) } else { net::mend(from, to) })).await;
+    for_a_while(|on| set_cut(&links, on)).await;
+}
+
+/// Cuts these one-way links, or mends them.
+pub fn set_cut(links: &[(Host, Host)], is_cut: bool) {
+    links.iter().for_each(|&(from, to)| if is_cut { net::cut(from, to) } else { net::mend(from, to) });
 }

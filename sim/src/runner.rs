@@ -99,7 +99,6 @@ const fn revealing_faults(mutation: Mutation) -> &'static [Fault] {
     match mutation {
         Mutation::CommitWithoutMajority => &[Isolate, Split],
         Mutation::AckBeforeSecondary => &[Crash, PowerCut, Isolate, Split],
-        Mutation::ServeAfterLease => &[Split],
         Mutation::HealFromOlderCopy => &[OldBrickAllDown],
         Mutation::ForgetReplies => &[Crash, PowerCut, Reset],
         Mutation::CacheAfterLease => &[Split, CutLinks, PauseMount],

@@ -29,6 +29,8 @@ pub enum Scenario {
     SeveralGroups,
     /// Several groups, with those too. It is known to fail.
     SeveralGroupsWithMoves,
+    /// One group and one partition: see [`crate::split_brain`].
+    SplitBrain,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -68,11 +70,11 @@ const FAULTS: &[Fault] = {
 };
 
 impl Scenario {
-    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves];
+    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves, Self::SplitBrain];
 
     fn groups(self) -> usize {
         match self {
-            Self::OneGroup => 1,
+            Self::OneGroup | Self::SplitBrain => 1,
             Self::SeveralGroups => random(2..=3),
             Self::SeveralGroupsWithMoves => random(1..=3),
         }
@@ -81,6 +83,7 @@ impl Scenario {
     fn faults(self) -> Vec<Fault> {
         match self {
             Self::OneGroup | Self::SeveralGroups => FAULTS.to_vec(),
+            Self::SplitBrain => vec![Fault::Split],
             Self::SeveralGroupsWithMoves => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
         }
     }
@@ -88,6 +91,9 @@ impl Scenario {
 
 /// The main function of the operator's process. It does nothing if `wanted` names faults and the seed draws none of them.
 pub async fn play(scenario: Scenario, wanted: &[Fault]) {
+    if scenario == Scenario::SplitBrain {
+        return crate::split_brain::play().await;
+    }
     let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();
     if !wanted.is_empty() && !episodes.iter().flatten().any(|fault| wanted.contains(fault)) {
         return;

@@ -8,12 +8,11 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 2] = [(Scenario::OneGroup, 1_000), (Scenario::SeveralGroups, 50)];
+const SEEDS: [(Scenario, u64); 3] = [(Scenario::OneGroup, 1_000), (Scenario::SeveralGroups, 50), (Scenario::SplitBrain, 30)];
 
 /// Mutations that the workload has not been seen to reveal. They run only if `SIM_MUTATION` names them.
 #[cfg(debug_assertions)]
-const NOT_CAUGHT_YET: &[Mutation] =
-    &[Mutation::ServeAfterLease, Mutation::HealSkipsMissedChanges, Mutation::AnswerRecallEarly, Mutation::CacheAfterLease];
+const NOT_CAUGHT_YET: &[Mutation] = &[Mutation::HealSkipsMissedChanges, Mutation::AnswerRecallEarly, Mutation::CacheAfterLease];
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
@@ -84,11 +83,8 @@ fn each_mutation_is_caught() {
     let chosen = choice("SIM_MUTATION", Mutation::ALL);
     mutations.retain(|mutation| chosen.map_or(!NOT_CAUGHT_YET.contains(mutation), |chosen| chosen == *mutation));
     let missed = in_parallel(mutations.into_iter(), |mutation| {
-        let runs = (1..=number("SIM_SEEDS").unwrap_or(SEEDS[0].1 * catches)).map(|seed| Run {
-            scenario: Scenario::OneGroup,
-            seed,
-            mutation: Some(mutation),
-        });
+        let (scenario, seeds) = SEEDS[if mutation == Mutation::ServeAfterLease { 2 } else { 0 }];
+        let runs = (1..=number("SIM_SEEDS").unwrap_or(seeds * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
         let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check)));
         let (seeds, checks): (Vec<u64>, BTreeSet<&str>) = caught.take(catches as usize).unzip();
         let mut needed: Vec<u64> = seeds.iter().zip([&0].into_iter().chain(&seeds)).map(|(seed, before)| seed - before).collect();

@@ -3,7 +3,7 @@
 //! Each run draws its own mix of actions, and leaves some out altogether. That reaches states which an even mix would not: long-lived
 //! leases, deep write-behind queues, much unsynced data.
 
-mod files;
+pub mod files;
 pub mod keys;
 pub mod races;
 pub mod register;
