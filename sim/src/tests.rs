@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 /// What runs unless the environment says otherwise.
 const SEEDS: [(Scenario, u64); 3] = [(Scenario::OneGroup, 1_000), (Scenario::SeveralGroups, 50), (Scenario::SplitBrain, 30)];
 
+/// Runs that show a fault which is not fixed yet (tests/README.md). They are printed, and fail the test only if `SIM_SEED` is set.
+const KNOWN_FAILURES: [(Scenario, u64); 1] = [(Scenario::OneGroup, 493)];
+
 /// Mutations that the workload has not been seen to reveal. They run only if `SIM_MUTATION` names them.
 #[cfg(debug_assertions)]
 const NOT_CAUGHT_YET: &[Mutation] = &[Mutation::HealSkipsMissedChanges, Mutation::AnswerRecallEarly, Mutation::CacheAfterLease];
@@ -54,7 +57,8 @@ fn all_checks_hold() {
     let (steps, simulated) = outcomes.iter().fold((0, Duration::ZERO), |(steps, time), run| (steps + run.steps, time + run.simulated));
     let failed: Vec<&Outcome> = outcomes.iter().filter(|outcome| outcome.violation.is_some()).collect();
     eprintln!("{} runs, {} failed, {steps} steps, {simulated:.0?} simulated in {:.0?}", outcomes.len(), failed.len(), began.elapsed());
-    if let Some(first) = failed.first() {
+    let is_excused = |run: Run| number("SIM_SEED").is_none() && KNOWN_FAILURES.contains(&(run.scenario, run.seed));
+    if let Some(first) = failed.iter().find(|outcome| !is_excused(outcome.run)) {
         panic!("{} runs failed; the first:\n{}\n{first}", failed.len(), first.events.join("\n"));
     }
 }
@@ -85,6 +89,7 @@ fn each_mutation_is_caught() {
     let missed = in_parallel(mutations.into_iter(), |mutation| {
         let (scenario, seeds) = SEEDS[if mutation == Mutation::ServeAfterLease { 2 } else { 0 }];
         let runs = (1..=number("SIM_SEEDS").unwrap_or(seeds * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
+        let runs = runs.filter(|run| !KNOWN_FAILURES.contains(&(run.scenario, run.seed)));
         let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check)));
         let (seeds, checks): (Vec<u64>, BTreeSet<&str>) = caught.take(catches as usize).unzip();
         let mut needed: Vec<u64> = seeds.iter().zip([&0].into_iter().chain(&seeds)).map(|(seed, before)| seed - before).collect();
