@@ -237,6 +237,16 @@ enum DataTask {
     History,
 }
 
+impl DataTask {
+    /// The place in the order that it gives back when it ends.
+    const fn ticket(self) -> Option<Ticket> {
+        match self {
+            Self::Query(ticket) | Self::Flight(_, ticket) | Self::Replicated(_, ticket) => Some(ticket),
+            Self::DirectRead(..) | Self::Checkpoint(_) | Self::JoinSync(_) | Self::LeaveSync | Self::EarlySync | Self::History => None,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerState {
     heard: Time,

@@ -175,6 +175,12 @@ impl Order {
         }
     }
 
+    /// Gives up all operations but those that `keep` names.
+    pub fn retain(&mut self, keep: impl Fn(Ticket) -> bool) {
+        let given_up: Vec<Ticket> = self.keys.keys().copied().filter(|ticket| !keep(*ticket)).collect();
+        given_up.into_iter().for_each(|ticket| self.done(ticket));
+    }
+
     /// Operations that wait or run.
     pub fn len(&self) -> usize {
         self.keys.len()

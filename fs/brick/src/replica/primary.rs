@@ -372,20 +372,21 @@ impl<S: Disk> ReplicaCore<S> {
         let mut waiting: Vec<(u64, u64)> = Vec::new();
         let begun: Vec<_> =
             p.flights.values().map(|f| &f.clients).chain(p.undoing.values().map(|u| &u.clients)).flatten().copied().collect();
-        p.flights.values().filter_map(|f| f.others_first).for_each(|ticket| self.order.done(ticket));
         waiting.extend(p.held.values().map(|h| (h.conn, h.request)));
         waiting.extend(p.asks.values().filter_map(|a| a.client()));
         waiting.extend(p.room.iter().map(|r| (r.conn, r.request)));
         waiting.extend(p.locks.clients());
         waiting.extend(p.repairs.iter().map(RepairJob::client));
         waiting.extend(p.repair.iter().map(|r| r.job.client()));
-        for (ticket, task) in std::mem::take(&mut self.tasks) {
+        for task in std::mem::take(&mut self.tasks).into_values() {
             match task {
                 Task::Change(r, _) | Task::Query(Query { request: r, .. }) => waiting.push((r.conn, r.request)),
                 Task::Internal(_) | Task::Replicated(_) | Task::Repair => {}
             }
-            self.order.done(ticket);
         }
+        // Only what the disk is working on keeps its place in the order. Any other ticket would block its objects for ever.
+        let on_disk: BTreeSet<_> = self.data.values().filter_map(|task| task.ticket()).collect();
+        self.order.retain(|ticket| on_disk.contains(&ticket));
         for (conn, request) in waiting {
             self.reply(conn, request, Err(ReplicaError::WrongEpoch { config: config.clone() }), Bytes::new());
         }

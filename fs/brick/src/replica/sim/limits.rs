@@ -134,6 +134,28 @@ fn an_fallocate_that_fails_on_any_brick_is_answered_when_the_copies_are_equal() 
     }
 }
 
+/// The old primary keeps running, so whatever the repair held there must have been given back.
+#[test]
+fn a_primary_that_is_replaced_during_a_repair_applies_changes_again() {
+    each_seed(30, |seed| {
+        let mut w = world(2, 1);
+        w.rng = SmallRng::seed_from_u64(seed);
+        let (primary, secondary) = (w.config.primary, w.config.primary % 2 + 1);
+        disk(&mut w, secondary).cut_next_write(5);
+        begin(&mut w, 0, fallocate());
+        let delay = Duration::from_micros(w.rng.random_range(0..6000));
+        w.run_for(ms(1) + delay);
+        w.store_cut.insert(primary);
+        w.cut(primary, secondary);
+        w.run_until("a new primary", Duration::from_secs(30), |w| w.config.primary == secondary);
+        w.settle();
+        let epoch = w.config.epoch;
+        act(&mut w, 0, fallocate()).unwrap();
+        assert_eq!(w.config.epoch, epoch, "no brick left the in-sync set");
+        w.assert_equal();
+    });
+}
+
 /// One brick of three has no room, another has taken the space, and the primary dies before, during or after the repair.
 #[test]
 fn a_failed_fallocate_leaves_equal_copies_whenever_the_primary_dies() {
