@@ -49,6 +49,8 @@ mutations! {
     AnswerRecallEarly,
     /// A mount uses its cache after its leases have ended.
     CacheAfterLease,
+    /// A mount believes a reply although a deferred change of the same object has overtaken it.
+    TrustOvertakenReply,
     /// A mount does not report the changes that a power cut of all bricks has lost.
     HideLostWrites,
     /// A mount does not report the failure of a deferred change.

@@ -8,6 +8,7 @@ use crate::promises::{restore_all, suspend};
 use crate::server::member::Speed;
 use crate::server::{Server, server_of};
 use crate::world::World;
+use brickraft_brick::replica::ReplicaTiming;
 use brickraft_driver::task::{sleep, timeout};
 use futures_util::future::join_all;
 use std::rc::Rc;
@@ -54,6 +55,8 @@ pub enum Fault {
     OldDataDir,
     /// A mount is unmounted and mounted again.
     Remount,
+    /// Nothing is mounted until the bricks have cleared their dirty bitmaps, so that the next heal compares only a few buckets.
+    Checkpoint,
     RestartInTurn,
     ReplaceBrick,
     ChangeReplicaCount,
@@ -64,7 +67,7 @@ pub enum Fault {
 impl Fault {
     /// Whether others may overlap it. A restored copy is safe only while the rest of the system is whole.
     const fn may_overlap(self) -> bool {
-        !matches!(self, Self::OldBrick | Self::OldBrickAllDown | Self::OldDataDir | Self::Remount)
+        !matches!(self, Self::OldBrick | Self::OldBrickAllDown | Self::OldDataDir | Self::Remount | Self::Checkpoint)
     }
 
     const fn is_command(self) -> bool {
@@ -156,6 +159,11 @@ impl Injection<'_> {
             Fault::Pause => pause(server.process()).await,
             Fault::PauseMount => pause(pick(&world.mounts).process()).await,
             Fault::KillMount | Fault::Remount => self.end_mount(fault == Fault::Remount).await,
+            Fault::Checkpoint => {
+                world.unmount_all().await;
+                sleep(ReplicaTiming::default().checkpoint).await;
+                world.mounts.iter().for_each(|mount| mount.start());
+            }
             Fault::Isolate => self.partition(&[server.host]).await,
             Fault::Split => self.partition(&[server.host, pick(&world.mounts).host]).await,
             Fault::CutLinks => self.cut_links().await,

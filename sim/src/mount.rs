@@ -31,10 +31,10 @@ fn open(write_behind: bool) -> Option<Mount> {
 }
 
 /// Mounts the volume on `host`, runs `work`, and unmounts it.
-pub async fn visit<T: 'static>(host: Host, work: impl FnOnce(&Mount) -> T + 'static) -> T {
+pub async fn visit<T: 'static>(host: Host, work: impl FnOnce(&Rc<Mount>) -> T + 'static) -> T {
     let (process, (done, result)) = (os::spawn_process(host, "visitor"), oneshot::channel());
     os::spawn_thread(process, "main", move || {
-        let Some(mount) = open(true) else { return };
+        let Some(mount) = open(true).map(Rc::new) else { return };
         let result = work(&mount);
         mount.client.close();
         let _ = done.send(result);

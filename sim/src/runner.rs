@@ -95,13 +95,13 @@ impl Run {
 
 /// The faults that are likely to reveal a mutation; none: any run may. Skipping the seeds without them only saves time.
 const fn revealing_faults(mutation: Mutation) -> &'static [Fault] {
-    use Fault::{Crash, CutLinks, FullDisk, Isolate, OldBrickAllDown, PauseMount, PowerCut, PowerCutAll, Reset, Split};
+    use Fault::{Checkpoint, Crash, FullDisk, Isolate, OldBrickAllDown, PowerCut, PowerCutAll, Reset, Split};
     match mutation {
         Mutation::CommitWithoutMajority => &[Isolate, Split],
         Mutation::AckBeforeSecondary => &[Crash, PowerCut, Isolate, Split],
         Mutation::HealFromOlderCopy => &[OldBrickAllDown],
         Mutation::ForgetReplies => &[Crash, PowerCut, Reset],
-        Mutation::CacheAfterLease => &[Split, CutLinks, PauseMount],
+        Mutation::HealSkipsMissedChanges => &[Checkpoint],
         Mutation::SkipFsync | Mutation::HideLostWrites => &[PowerCutAll],
         Mutation::HideDeferredErrors => &[FullDisk],
         _ => &[],

@@ -31,6 +31,8 @@ pub enum Scenario {
     SeveralGroupsWithMoves,
     /// One group and one partition: see [`crate::split_brain`].
     SplitBrain,
+    /// One group, two mounts and no fault: see [`crate::shared_names`].
+    SharedNames,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -63,6 +65,7 @@ const FAULTS: &[Fault] = {
         OldBrickAllDown,
         OldDataDir,
         Remount,
+        Checkpoint,
         RestartInTurn,
         ReplaceBrick,
         ChangeReplicaCount,
@@ -70,11 +73,11 @@ const FAULTS: &[Fault] = {
 };
 
 impl Scenario {
-    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves, Self::SplitBrain];
+    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves, Self::SplitBrain, Self::SharedNames];
 
     fn groups(self) -> usize {
         match self {
-            Self::OneGroup | Self::SplitBrain => 1,
+            Self::OneGroup | Self::SplitBrain | Self::SharedNames => 1,
             Self::SeveralGroups => random(2..=3),
             Self::SeveralGroupsWithMoves => random(1..=3),
         }
@@ -83,7 +86,7 @@ impl Scenario {
     fn faults(self) -> Vec<Fault> {
         match self {
             Self::OneGroup | Self::SeveralGroups => FAULTS.to_vec(),
-            Self::SplitBrain => vec![Fault::Split],
+            Self::SplitBrain | Self::SharedNames => Vec::new(),
             Self::SeveralGroupsWithMoves => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
         }
     }
@@ -91,8 +94,10 @@ impl Scenario {
 
 /// The main function of the operator's process. It does nothing if `wanted` names faults and the seed draws none of them.
 pub async fn play(scenario: Scenario, wanted: &[Fault]) {
-    if scenario == Scenario::SplitBrain {
-        return crate::split_brain::play().await;
+    match scenario {
+        Scenario::SplitBrain => return crate::split_brain::play().await,
+        Scenario::SharedNames => return crate::shared_names::play().await,
+        Scenario::OneGroup | Scenario::SeveralGroups | Scenario::SeveralGroupsWithMoves => {}
     }
     let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();
     if !wanted.is_empty() && !episodes.iter().flatten().any(|fault| wanted.contains(fault)) {
@@ -104,7 +109,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     world.operator.create(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;
     operator::wait_until_healthy().await;
     let (host, since) = (os::add_host(), Since::now());
-    if let Err(errno) = visit(host, Workload::prepare).await {
+    if let Err(errno) = visit(host, |mount| Workload::prepare(mount)).await {
         acknowledged_or_error::check_error("the preparation", errno, since);
     }
 

@@ -22,6 +22,7 @@ mod promises;
 mod runner;
 mod scenario;
 mod server;
+mod shared_names;
 mod split_brain;
 mod tests;
 mod workload;

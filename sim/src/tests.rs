@@ -8,14 +8,8 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 3] = [(Scenario::OneGroup, 1_000), (Scenario::SeveralGroups, 50), (Scenario::SplitBrain, 30)];
-
-/// Runs that show a fault which is not fixed yet (tests/README.md). They are printed, and fail the test only if `SIM_SEED` is set.
-const KNOWN_FAILURES: [(Scenario, u64); 1] = [(Scenario::OneGroup, 493)];
-
-/// Mutations that the workload has not been seen to reveal. They run only if `SIM_MUTATION` names them.
-#[cfg(debug_assertions)]
-const NOT_CAUGHT_YET: &[Mutation] = &[Mutation::HealSkipsMissedChanges, Mutation::AnswerRecallEarly, Mutation::CacheAfterLease];
+const SEEDS: [(Scenario, u64); 4] =
+    [(Scenario::OneGroup, 1_000), (Scenario::SeveralGroups, 50), (Scenario::SplitBrain, 30), (Scenario::SharedNames, 30)];
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
@@ -57,8 +51,7 @@ fn all_checks_hold() {
     let (steps, simulated) = outcomes.iter().fold((0, Duration::ZERO), |(steps, time), run| (steps + run.steps, time + run.simulated));
     let failed: Vec<&Outcome> = outcomes.iter().filter(|outcome| outcome.violation.is_some()).collect();
     eprintln!("{} runs, {} failed, {steps} steps, {simulated:.0?} simulated in {:.0?}", outcomes.len(), failed.len(), began.elapsed());
-    let is_excused = |run: Run| number("SIM_SEED").is_none() && KNOWN_FAILURES.contains(&(run.scenario, run.seed));
-    if let Some(first) = failed.iter().find(|outcome| !is_excused(outcome.run)) {
+    if let Some(first) = failed.first() {
         panic!("{} runs failed; the first:\n{}\n{first}", failed.len(), first.events.join("\n"));
     }
 }
@@ -77,6 +70,15 @@ fn a_seed_replays_a_run_exactly() {
     assert_eq!(hashes.iter().collect::<BTreeSet<_>>().len(), hashes.len(), "different seeds make different runs");
 }
 
+#[cfg(debug_assertions)]
+const fn revealing_scenario(mutation: Mutation) -> Scenario {
+    match mutation {
+        Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
+        Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
+        _ => Scenario::OneGroup,
+    }
+}
+
 /// It tries the seeds that [`all_checks_hold`] shows to be clean without a mutation. With `SIM_CATCHES=n` it goes on until each mutation
 /// was caught n times, and prints the median number of seeds that one catch took.
 #[cfg(debug_assertions)]
@@ -85,11 +87,11 @@ fn each_mutation_is_caught() {
     let catches = number("SIM_CATCHES").unwrap_or(1);
     let mut mutations = Mutation::ALL.to_vec();
     let chosen = choice("SIM_MUTATION", Mutation::ALL);
-    mutations.retain(|mutation| chosen.map_or(!NOT_CAUGHT_YET.contains(mutation), |chosen| chosen == *mutation));
+    mutations.retain(|mutation| chosen.is_none_or(|chosen| chosen == *mutation));
     let missed = in_parallel(mutations.into_iter(), |mutation| {
-        let (scenario, seeds) = SEEDS[if mutation == Mutation::ServeAfterLease { 2 } else { 0 }];
+        let scenario = choice("SIM_SCENARIO", Scenario::ALL).unwrap_or(revealing_scenario(mutation));
+        let seeds = SEEDS.iter().find(|(other, _)| *other == scenario).map_or(SEEDS[0].1, |(_, seeds)| *seeds);
         let runs = (1..=number("SIM_SEEDS").unwrap_or(seeds * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
-        let runs = runs.filter(|run| !KNOWN_FAILURES.contains(&(run.scenario, run.seed)));
         let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check)));
         let (seeds, checks): (Vec<u64>, BTreeSet<&str>) = caught.take(catches as usize).unzip();
         let mut needed: Vec<u64> = seeds.iter().zip([&0].into_iter().chain(&seeds)).map(|(seed, before)| seed - before).collect();

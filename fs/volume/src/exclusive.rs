@@ -98,7 +98,11 @@ impl ExclusiveLease {
 
     /// The time in which this mount may count on its leases.
     pub(super) fn leases(&self) -> Option<Alone> {
-        self.state().leases.map(|(leases, _)| leases).filter(|leases| driver::now() < leases.until || Mutation::CacheAfterLease.is_on())
+        let leases = self.state().leases?.0;
+        if Mutation::CacheAfterLease.is_on() {
+            return Some(Alone { until: driver::now() + LEASE, ..leases });
+        }
+        (driver::now() < leases.until).then_some(leases)
     }
 
     /// Milliseconds since then.

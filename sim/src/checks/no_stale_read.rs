@@ -13,3 +13,8 @@ pub fn check(Observation { name, version, before, attempted, .. }: &Observation<
     require!(*version >= floor(before), "{name} was read at version {version}, after version {} had been read", before.seen.version);
     require!(version <= attempted, "{name} was read at version {version}, which nobody wrote");
 }
+
+/// For a file that nobody else changes. `None`: the name does not exist.
+pub fn check_size(name: &str, found: Option<u64>, expected: Option<u64>) {
+    require!(found == expected, "{name} has the size {found:?}, not {expected:?}");
+}

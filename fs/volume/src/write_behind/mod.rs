@@ -19,8 +19,6 @@
 mod cache;
 mod clock;
 mod foresee;
-#[cfg(test)]
-mod overtaken_tests;
 mod queue;
 mod reads;
 mod room;
@@ -325,7 +323,7 @@ impl<V: LeaseClient> Shared<V> {
         state.clock.hear(steps, &outcomes, asked);
         steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).for_each(|(fop, bytes)| state.room.charge(fop, bytes));
         let shown = Needs::shown(steps, &outcomes);
-        if state.queue.changed_since(confirmed, &shown) {
+        if state.queue.changed_since(confirmed, &shown) && !Mutation::TrustOvertakenReply.is_on() {
             drop(state);
             self.settle(caller, &shown)?;
             let (_, mut outcomes) = self.request(caller, None, steps, payload);

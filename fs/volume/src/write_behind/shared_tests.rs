@@ -18,9 +18,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A group's primary, which gives leases.
-pub(super) struct Primary {
-    /// Requests and answers each take up to so long.
-    delay: Duration,
+struct Primary {
     client: Client,
     leases: Mutex<Leases>,
     lease_holders: Mutex<HashMap<u64, Weak<dyn LeaseHolder>>>,
@@ -30,11 +28,6 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    /// Mostly it is quick.
-    fn travel(&self) {
-        std::thread::sleep(self.delay.mul_f64(rand::random::<f64>().powi(8)));
-    }
-
     /// Has everything given back that is in the way.
     fn clear(&self, session: u64, fops: &[&Fop]) -> Vec<Touched> {
         let look = |question: &Fop| Some(self.client.call(question, &[]).map(|(reply, _)| reply));
@@ -50,7 +43,6 @@ impl Primary {
             let holders = leases.news();
             drop(leases);
             holders.into_iter().for_each(|holder| self.ask_back(holder));
-            self.travel();
         }
     }
 
@@ -64,7 +56,7 @@ impl Primary {
 }
 
 /// A mount's client.
-pub(super) struct Guest {
+struct Guest {
     session: u64,
     primary: Arc<Primary>,
     client: Client,
@@ -92,7 +84,6 @@ impl Translator for Guest {
         let looks = fops.iter().filter(|fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. })).count();
         self.primary.looks.fetch_add(looks, Ordering::Relaxed);
         self.primary.late.fetch_add(steps.iter().filter(|step| step.is_late()).count(), Ordering::Relaxed);
-        self.primary.travel();
         let touched = self.primary.clear(self.session, &fops);
         let leases = steps.iter().map(|step| match step {
             Step::Lease { bucket, writes } => self.primary.leases.lock().unwrap().ask(Instant::now(), self.session, *bucket, *writes),
@@ -110,7 +101,6 @@ impl Translator for Guest {
         for change in touched.iter().filter(|touched| touched.changes) {
             self.primary.leases.lock().unwrap().changed(self.session, change.bucket);
         }
-        self.primary.travel();
         outcomes
     }
 }
@@ -126,10 +116,10 @@ impl LeaseClient for Guest {
 }
 
 impl Primary {
-    fn new(client: Client, delay: Duration) -> Arc<Self> {
+    fn new(client: Client) -> Arc<Self> {
         let (leases, lease_holders, late, looks) =
             (Mutex::new(Leases::with_pause(Duration::ZERO)), Mutex::default(), Default::default(), Default::default());
-        Arc::new(Self { delay, client, leases, lease_holders, late, looks })
+        Arc::new(Self { client, leases, lease_holders, late, looks })
     }
 
     fn mount(self: &Arc<Self>, session: u64, client: Client) -> WriteBehind<Guest> {
@@ -151,12 +141,8 @@ impl Primary {
 }
 
 fn mounts(count: u64) -> (Arc<Primary>, Vec<WriteBehind<Guest>>) {
-    mounts_with_delays(count, Duration::ZERO)
-}
-
-pub(super) fn mounts_with_delays(count: u64, delay: Duration) -> (Arc<Primary>, Vec<WriteBehind<Guest>>) {
     let servers = Servers::new(1);
-    let primary = Primary::new(servers.single(), delay);
+    let primary = Primary::new(servers.single());
     let mounts = (1..=count).map(|session| primary.mount(session, servers.single())).collect();
     (primary, mounts)
 }
@@ -200,7 +186,7 @@ fn what_one_mount_has_changed_all_others_see_at_once() {
 
 fn mounts_of_groups(count: u64, groups: usize) -> Vec<impl Volume> {
     let servers = Servers::new(groups);
-    let primaries: Vec<_> = (0..groups).map(|group| Primary::new(servers.client(group, &Life::new()), Duration::ZERO)).collect();
+    let primaries: Vec<_> = (0..groups).map(|group| Primary::new(servers.client(group, &Life::new()))).collect();
     let mount = |session| {
         let (groups, primaries, life) = (servers.clone(), primaries.clone(), Life::new());
         servers.spread(move |group| primaries[group].mount(session, groups.client(group, &life)))
