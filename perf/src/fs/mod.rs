@@ -53,6 +53,9 @@ pub(crate) struct Options {
     /// This brickraft program instead of one built now
     #[arg(long)]
     brickraft: Option<PathBuf>,
+    /// Another build of brickraft as the only peer
+    #[arg(long, conflicts_with_all = ["systems", "rebalance", "profile"])]
+    against: Option<PathBuf>,
     /// Where all data lies, instead of on an ext4 of its own in an image
     #[arg(long)]
     data: Option<PathBuf>,
@@ -93,6 +96,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let grows = |s: &&System| !options.rebalance || matches!(s, System::Brickraft | System::Gluster);
     let systems: Vec<System> = System::ALL.iter().filter(|s| options.systems.contains(s)).filter(grows).copied().collect();
     let systems = if options.profile { vec![System::Brickraft] } else { systems };
+    let systems = if options.against.is_some() { vec![System::Brickraft, System::Before] } else { systems };
     ensure!(!systems.is_empty(), "--rebalance: only brickraft and gluster have one that is started");
     let target = root().join("target");
     let brickraft = match &options.brickraft {
@@ -139,9 +143,12 @@ fn archive(given: Option<&Path>, dir: &Path) -> Result<PathBuf> {
 
 fn compare(options: &Options, systems: &[System], works: &[&'static Work], mut job: Job, mut setting: Setting) -> Result<()> {
     let mut table = Table::new(systems, works);
+    let ours = job.brickraft.clone();
+    let before = options.against.as_ref().map(|path| path.canonicalize().with_context(|| format!("{}", path.display()))).transpose()?;
     for round in 0..options.rounds {
         for system in turns(systems, round) {
             job.system = system;
+            job.brickraft.clone_from(before.as_ref().filter(|_| system == System::Before).unwrap_or(&ours));
             let ended = turn::works(&job, works, |work, outcome| match outcome {
                 Ok(figures) => {
                     eprintln!("round {round} {:9} {:16} {}", system.name(), work.name, figures.text());
@@ -161,7 +168,8 @@ fn compare(options: &Options, systems: &[System], works: &[&'static Work], mut j
     setting.circumstances.ended();
     println!("\n{}", table.text());
     if !options.discard {
-        table.keep(&root().join("perf/results"), options.name.as_deref().unwrap_or("fs"), &setting)?;
+        let name = options.name.as_deref().unwrap_or(if before.is_some() { "fs-against" } else { "fs" });
+        table.keep(&root().join("perf/results"), name, &setting)?;
     }
     ensure!(table.failures() == 0, "{} works failed", table.failures());
     Ok(())

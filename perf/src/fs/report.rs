@@ -104,7 +104,7 @@ impl Cell {
 /// Ours as multiples of the peers'.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 struct Ratios {
-    /// The better one of GlusterFS and MooseFS, for each figure by itself.
+    /// The better one of GlusterFS and MooseFS, for each figure by itself; or the other build.
     rate_to_better: Option<f64>,
     rate_to_gluster: Option<f64>,
     cpu_to_better: Option<f64>,
@@ -124,7 +124,7 @@ impl Row {
         let systems: BTreeMap<_, _> = rounds.into_iter().map(|(system, rounds)| (system, Cell::new(rounds))).collect();
         let rate = |system| Some(systems.get(&system)?.rate?.median);
         let cpu = |system| Some(systems.get(&system)?.cpu_us?.median);
-        let peers = [System::Gluster, System::Moose];
+        let peers = [System::Gluster, System::Moose, System::Before];
         let ratio = |ours: Option<f64>, theirs: Option<f64>| Some(ours? / theirs.filter(|t| *t > 0.0)?);
         let ratios = Ratios {
             rate_to_better: ratio(rate(System::Brickraft), peers.into_iter().filter_map(rate).reduce(f64::max)),
@@ -221,7 +221,7 @@ impl Table {
         out
     }
 
-    /// Writes `NAME.md`, `NAME.json` and `NAME.svg`.
+    /// Writes `NAME.md`, `NAME.json` and, if GlusterFS has run, `NAME.svg`.
     pub(super) fn keep(&self, dir: &Path, name: &str, setting: &Setting) -> Result<()> {
         let rows = self.rows();
         let failed: Vec<_> = self.failed.iter().map(|(system, why)| format!("{}: {why}", system.name())).collect();
@@ -232,6 +232,9 @@ impl Table {
         });
         keep(dir, &format!("{name}.md"), &(setting.text() + &self.text()))?;
         keep(dir, &format!("{name}.json"), &(serde_json::to_string_pretty(&json)? + "\n"))?;
+        if !self.systems.contains(&System::Gluster) {
+            return Ok(());
+        }
         keep(dir, &format!("{name}.svg"), &plot::dots("Operations a second, as a multiple of GlusterFS's", &dots.collect::<Vec<_>>()))
     }
 }

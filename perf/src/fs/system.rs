@@ -21,6 +21,9 @@ pub(crate) enum System {
     Moose,
     /// A directory: one copy, no server
     Ext4,
+    /// The build of brickraft that `--against` names
+    #[value(skip)]
+    Before,
 }
 
 /// Programs, and the packages of Debian that have them.
@@ -44,6 +47,7 @@ impl System {
             Self::Gluster => "GlusterFS",
             Self::Moose => "MooseFS",
             Self::Ext4 => "ext4",
+            Self::Before => "before",
         }
     }
 
@@ -60,7 +64,7 @@ impl System {
                 ("/usr/sbin/mfschunkserver", "moosefs-chunkserver"),
                 ("/usr/bin/mfsmount", "moosefs-client"),
             ],
-            Self::Brickraft | Self::Ext4 => &[],
+            Self::Brickraft | Self::Ext4 | Self::Before => &[],
         }
     }
 
@@ -75,6 +79,7 @@ impl System {
                 format!("{} {}", self.name(), said(Command::new("dpkg-query").args(["-W", "-f=${Version}", package])))
             }
             (Self::Brickraft, None) => said(Command::new(brickraft).arg("--version")),
+            (Self::Before, None) => "the build of `--against`".into(),
             (_, None) => "ext4 of the kernel".into(),
         }
     }

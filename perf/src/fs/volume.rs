@@ -64,7 +64,7 @@ impl Site {
         fs::create_dir(&mnt).with_context(|| format!("create {}", mnt.display()))?;
         let bricks = (0..groups).map(|group| pair(&dir, group)).collect::<Result<Vec<_>>>()?.concat();
         let volume: Box<dyn Volume> = match job.system {
-            System::Brickraft => Box::new(Brickraft::start((&job.brickraft, &job.size), &dir, &bricks)?),
+            System::Brickraft | System::Before => Box::new(Brickraft::start((&job.brickraft, &job.size), &dir, &bricks)?),
             System::Gluster => Box::new(Gluster::start(&dir, &bricks)?),
             System::Moose => Box::new(Moose::start(&dir, &bricks)?),
             System::Ext4 => Box::new(Ext4(bricks[0].clone())),
