@@ -94,7 +94,7 @@ impl Drop for RecallChannel {
         // The session may have opened a new channel already.
         if channels.get(&self.session).is_some_and(|wake| Rc::ptr_eq(wake, &self.wake)) {
             channels.remove(&self.session);
-            self.manager.leases.borrow_mut().listens(self.session, false);
+            self.manager.leases.borrow_mut().disconnected(now(), self.session);
             self.manager.released.notify_waiters();
         }
     }

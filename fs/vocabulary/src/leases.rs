@@ -31,6 +31,8 @@ const ANSWERS: Duration = Duration::from_millis(100);
 const DELIVERS: Duration = Duration::from_secs(10);
 /// Who has reclaimed leases listens by then.
 const RECLAIMS: Duration = Duration::from_secs(4);
+/// A holder of write leases has this long to open a new recall connection. Mounts wait half a second before they try.
+const RECONNECTS: Duration = Duration::from_secs(1);
 /// Who was not heard of for so long has no leases any more.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 
@@ -80,7 +82,7 @@ struct Holder {
     listens: bool,
     /// It relies on its leases for so long.
     until: Option<Instant>,
-    /// What it has reclaimed is its own until then at least.
+    /// It cannot be asked yet, or again, and keeps its leases until then at least.
     reclaims: Option<Instant>,
     buckets: HashSet<Bucket>,
     /// How many of them it may write.
@@ -128,6 +130,15 @@ impl Leases {
         if !listens {
             self.forget_if_over(session);
         }
+    }
+
+    /// A session's recall connection has ended. That does not prove that the mount is dead: it may have deferred changes, and reconnect.
+    pub fn disconnected(&mut self, now: Instant, session: u64) {
+        let holder = self.holder(session);
+        if holder.writes > 0 {
+            holder.reclaims = holder.reclaims.max(Some(now + RECONNECTS));
+        }
+        self.listens(session, false);
     }
 
     /// How many leases there are.
@@ -499,6 +510,18 @@ mod tests {
         l.listens(2, false);
         assert_eq!([A, B].map(|bucket| l.clear(now + DELIVERS / 2, 3, &[look(bucket)])), [Some(now + DELIVERS), None]);
         assert_eq!(l.clear(now + DELIVERS, 3, &[look(A)]), None);
+    }
+
+    #[test]
+    fn a_write_lease_outlasts_a_broken_connection_for_long_enough_to_reconnect() {
+        let (mut l, now) = three();
+        assert!(l.ask(now, 1, A, true) && l.ask(now, 2, B, true));
+        // Their changes are held up, so neither has renewed.
+        let broken = now + Duration::from_secs(2);
+        [1, 2].into_iter().for_each(|session| l.disconnected(broken, session));
+        assert_eq!([A, B].map(|bucket| l.clear(broken, 3, &[look(bucket)])), [Some(broken + RECONNECTS); 2]);
+        l.listens(1, true);
+        assert_eq!([A, B].map(|bucket| l.clear(broken + RECONNECTS, 3, &[look(bucket)])), [Some(broken + DELIVERS), None]);
     }
 
     #[test]
