@@ -206,6 +206,13 @@ fn cargo() -> Command {
     cargo
 }
 
+/// Cargo at the lowest priority, for work beside the tests.
+fn background_cargo() -> Command {
+    let (cargo, mut nice) = (cargo(), Command::new("nice"));
+    nice.args(["-n", "19"]).arg(cargo.get_program()).envs(cargo.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    nice
+}
+
 /// Runs a command to its end; its failure is ours.
 fn run(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("{command:?}"))?;
@@ -247,19 +254,16 @@ fn check_format() -> Result<()> {
     Ok(())
 }
 
-/// Warnings are errors, in all targets. It runs at the lowest priority, on the CPU time that the tests leave idle.
+/// Warnings are errors, in all targets.
 fn clippy() -> Result<()> {
     for manifest in WORKSPACES {
-        let cargo = cargo();
-        let mut nice = Command::new("nice");
-        nice.args(["-n", "19"]).arg(cargo.get_program()).envs(cargo.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        nice.args(["clippy", "--manifest-path", manifest, "--quiet", "--workspace", "--all-targets", "--target-dir", "target"]);
-        run(nice.args(["--", "-D", "warnings"]))?;
+        let args = ["clippy", "--manifest-path", manifest, "--quiet", "--workspace", "--all-targets", "--target-dir", "target"];
+        run(background_cargo().args(args).args(["--", "-D", "warnings"]))?;
     }
     Ok(())
 }
 
-/// Runs all tests and the lints, or only the tests that `filters` name. Downloads overlap the build, and clippy overlaps the tests.
+/// Runs all tests and the lints, or only the tests that `filters` name. Downloads overlap the build.
 fn test(filters: &[String]) -> Result<()> {
     let released = released()?;
     if filters.is_empty() {
@@ -268,7 +272,7 @@ fn test(filters: &[String]) -> Result<()> {
     timed("Debian packages", prepare_host)?;
     let (built, fetched) = thread::scope(|scope| {
         let fetching = scope.spawn(|| timed("tools, suites and images", fetch));
-        (timed("the build", programs::build), join(fetching))
+        (timed("the build of the whole-system tests", programs::build_system_tests), join(fetching))
     });
     let programs = built?;
     fetched?;
@@ -290,23 +294,26 @@ fn test(filters: &[String]) -> Result<()> {
     run_all(&programs, &configure, filters.is_empty())
 }
 
-/// Runs every program, also after a failure. Unless something failed, the output ends with a program's result line.
-fn run_all(programs: &[Program], configure: &(dyn Fn(&mut Command) + Sync), lint: bool) -> Result<()> {
-    let (concurrent, serial): (Vec<_>, Vec<_>) = programs.iter().partition(|program| program.is_concurrent());
-    let results = thread::scope(|scope| {
-        let linting = lint.then(|| scope.spawn(|| timed("clippy", clippy)));
-        let (mut results, captured) = timed("the tests", || {
-            let results: Vec<_> = serial.iter().map(|program| program.run(configure)).collect();
-            let running: Vec<_> = concurrent.iter().map(|program| scope.spawn(|| program.run_captured(configure))).collect();
-            (results, running.into_iter().map(join).collect::<Vec<_>>())
-        });
-        results.extend(linting.map(join));
-        for (output, result) in captured {
+/// Runs every program, also after a failure. The other tests are built, and clippy runs, on the CPU time that the whole-system tests
+/// leave idle. Unless something failed, the output ends with a program's result line.
+fn run_all(system_tests: &[Program], configure: &(dyn Fn(&mut Command) + Sync), lint: bool) -> Result<()> {
+    let (concurrent, serial): (Vec<_>, Vec<_>) = system_tests.iter().partition(|program| program.is_concurrent());
+    let (mut results, (other_tests, linted)) = thread::scope(|scope| {
+        let background =
+            scope.spawn(|| (timed("the build of the other tests", programs::build_other_tests), lint.then(|| timed("clippy", clippy))));
+        let mut results: Vec<_> = serial.iter().map(|program| program.run(configure)).collect();
+        let running: Vec<_> = concurrent.iter().map(|program| scope.spawn(|| program.run_captured(configure))).collect();
+        for (output, result) in running.into_iter().map(join) {
             print!("{output}");
             results.push(result);
         }
-        results
+        (results, join(background))
     });
+    results.extend(linted);
+    match other_tests {
+        Ok(programs) => results.extend(programs.iter().map(|program| program.run(configure))),
+        Err(e) => results.push(Err(e)),
+    }
     let failures: Vec<String> = results.iter().filter_map(|result| result.as_ref().err()).map(|e| format!("{e:#}")).collect();
     ensure!(failures.is_empty(), "{}", failures.join("\nxtask: "));
     Ok(())

@@ -1,6 +1,6 @@
 //! Builds the test programs with cargo and runs them, each in its package's directory as `cargo test` does.
 
-use crate::cargo;
+use crate::{background_cargo, cargo};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::fs::File;
@@ -10,6 +10,9 @@ use std::time::Instant;
 
 /// No documentation has code to run, and looking for it takes a minute.
 const TARGETS: [&str; 3] = ["--lib", "--bins", "--tests"];
+
+/// The programs that drive the real binary. They leave much CPU time idle.
+const SYSTEM: [&str; 7] = ["etcd_api", "first_hour", "fuse", "promises", "suites", "union", "volume"];
 
 /// Programs with a few long tests that mostly wait, in network namespaces of their own. They run at the same time.
 const CONCURRENT: [&str; 2] = ["promises", "suites"];
@@ -23,10 +26,21 @@ pub(crate) struct Program {
     dir: PathBuf,
 }
 
-/// Builds all test programs.
-pub(crate) fn build() -> Result<Vec<Program>> {
+/// Builds the binary and the whole-system tests.
+pub(crate) fn build_system_tests() -> Result<Vec<Program>> {
+    build(cargo(), &SYSTEM.map(|name| ["--test", name]).concat())
+}
+
+/// Builds all other test programs, at the lowest priority.
+pub(crate) fn build_other_tests() -> Result<Vec<Program>> {
+    let mut programs = build(background_cargo(), &TARGETS)?;
+    programs.retain(|program| !SYSTEM.contains(&program.name.as_str()));
+    Ok(programs)
+}
+
+fn build(mut cargo: Command, targets: &[&str]) -> Result<Vec<Program>> {
     let args = ["test", "--quiet", "--no-run", "--message-format=json-render-diagnostics"];
-    let built = cargo().args(args).args(TARGETS).stderr(Stdio::inherit()).output().context("run cargo test --no-run")?;
+    let built = cargo.args(args).args(targets).stderr(Stdio::inherit()).output().context("run cargo test --no-run")?;
     ensure!(built.status.success(), "the tests do not compile");
     let messages = String::from_utf8_lossy(&built.stdout);
     let mut programs: Vec<Program> = messages.lines().filter_map(|line| Program::of(&serde_json::from_str(line).ok()?)).collect();
