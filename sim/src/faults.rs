@@ -55,7 +55,7 @@ pub enum Fault {
     OldDataDir,
     /// A mount is unmounted and mounted again.
     Remount,
-    /// Nothing is mounted until the bricks have cleared their dirty bitmaps, so that the next heal compares only a few buckets.
+    /// Nothing is mounted until the bricks have cleared their dirty bitmaps. Then a server crashes, and its heal compares only a few buckets.
     Checkpoint,
     RestartInTurn,
     ReplaceBrick,
@@ -159,11 +159,7 @@ impl Injection<'_> {
             Fault::Pause => pause(server.process()).await,
             Fault::PauseMount => pause(pick(&world.mounts).process()).await,
             Fault::KillMount | Fault::Remount => self.end_mount(fault == Fault::Remount).await,
-            Fault::Checkpoint => {
-                world.unmount_all().await;
-                sleep(ReplicaTiming::default().checkpoint).await;
-                world.mounts.iter().for_each(|mount| mount.start());
-            }
+            Fault::Checkpoint => self.crash_after_checkpoint().await,
             Fault::Isolate => self.partition(&[server.host]).await,
             Fault::Split => self.partition(&[server.host, pick(&world.mounts).host]).await,
             Fault::CutLinks => self.cut_links().await,
@@ -305,6 +301,14 @@ impl Injection<'_> {
         sleep(os::ms(3_000)).await;
         operator::recover().await;
         world.mounts.iter().for_each(|mount| mount.start());
+    }
+
+    async fn crash_after_checkpoint(&self) {
+        self.world.unmount_all().await;
+        sleep(ReplicaTiming::default().checkpoint).await;
+        self.world.mounts.iter().for_each(|mount| mount.start());
+        Fault::Crash.suspend_promises(self.redundant);
+        self.crash(std::slice::from_ref(self.server)).await;
     }
 
     async fn restore_data_dir(&self) {

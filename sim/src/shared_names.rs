@@ -2,6 +2,7 @@
 //! other. A thread has a name to itself for one step, so it knows exactly what a lookup must show, while the others' listings fetch that
 //! name too. Nothing fails.
 
+use crate::checks::acknowledged_or_error::check_error;
 use crate::checks::no_stale_read::check_size;
 use crate::mount::visit;
 use crate::operator;
@@ -85,8 +86,8 @@ impl Model {
         for thread in 0..THREADS {
             let (model, mount, working) = (self.clone(), mount.clone(), working.clone());
             os::spawn_thread(os::current_process(), &format!("application{thread}"), move || {
-                while elapsed() < until {
-                    model.step(&mount).expect("nothing has failed");
+                while elapsed() < until && os::current_process().is_alive() {
+                    model.step(&mount).unwrap_or_else(|errno| check_error("a step", errno, mount.since));
                     sleep(random_ms(0, pause_ms));
                 }
                 drop((mount, working));
