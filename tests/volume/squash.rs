@@ -3,6 +3,7 @@
 use crate::mounts::acl;
 use crate::support::dev::Dev;
 use crate::support::{command, output, run, text, wait_for};
+use brickraft_fs::wire::ALONE;
 use rustix::fs::{XattrFlags, setxattr};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -121,6 +122,8 @@ fn root_may_do_what_the_anonymous_user_may_do_on_a_local_disk() {
     };
     dev.brickraft(&["volume", "set", "dev", "server.root-squash", "on"]);
     wait_for("root is squashed", Duration::from_secs(5), || (owner_of("probe", 0) == ANONYMOUS).then_some(()));
+    // Names that the kernel has cached stay valid until the mount's exclusive lease ends.
+    std::thread::sleep(2 * ALONE);
     assert_eq!(owner_of("probe", USER), USER);
     for (name, through, there) in [("root", 0, ANONYMOUS), ("user", USER, USER)] {
         let (ours, theirs) = (call_all(&mnt.join(name), through), call_all(&local.join(name), there));
