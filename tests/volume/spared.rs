@@ -69,6 +69,48 @@ fn a_copy_on_the_same_host_is_read_while_it_is_right() {
 }
 
 #[test]
+fn concurrent_readers_use_both_copies_and_see_no_old_data() {
+    const READ: &str = "brickraft_brick_read_bytes_total";
+    let mut lab = Lab::with_volume();
+    let secondary = 1 - lab.primary();
+    let mnt = lab.hosts[2].mount("h3,h1,h2", "rep", "mnt");
+    let create = |n| File::options().read(true).write(true).create_new(true).open(mnt.join(format!("file{n}"))).expect("create");
+    let files: Vec<File> = (0..6).map(create).collect();
+    // Neither size nor time tells one content from another.
+    let fill = |byte| {
+        for file in &files {
+            file.write_all_at(&vec![byte; BYTES], 0).and_then(|()| file.set_modified(std::time::UNIX_EPOCH)).expect("write");
+            file.sync_all().expect("sync");
+        }
+    };
+    let read_at_once = |byte| std::thread::scope(|scope| files.iter().for_each(|file| drop(scope.spawn(move || assert_holds(file, byte)))));
+    let use_secondary = |lab: &Lab, byte| {
+        let before = counted(&lab.hosts[secondary], READ, &[]);
+        wait_for("reads from the secondary", HEAL, || {
+            // After a change each file's copy is chosen anew.
+            fill(byte);
+            read_at_once(byte);
+            (counted(&lab.hosts[secondary], READ, &[]) > before).then_some(())
+        });
+    };
+    fill(1);
+    files.iter().for_each(|file| assert_holds(file, 1));
+    assert_eq!(counted(&lab.hosts[secondary], READ, &[]), 0.0, "a single reader stays with the primary");
+    use_secondary(&lab, 1);
+
+    // The secondary misses a change, and wakes up without knowing that.
+    lab.hosts[secondary].server().signal("STOP");
+    read_at_once(1);
+    fill(2);
+    lab.hosts[secondary].server().signal("CONT");
+    (0..3).for_each(|_| read_at_once(2));
+    lab.whole();
+    use_secondary(&lab, 3);
+    lab.hosts[secondary].kill();
+    read_at_once(3);
+}
+
+#[test]
 fn large_reads_are_spliced_and_never_old() {
     const SPLICED: &str = "brickraft_brick_spliced_bytes_total";
     let mut lab = Lab::with_volume();

@@ -1,7 +1,7 @@
 //! Direct reads: past the primary's order, on connections of their own, and from the socket straight to where the data is wanted. They go
-//! to a copy on this host (`cluster.choose-local`), or else to the primary (`performance.direct-read`).
+//! to a copy on this host (`cluster.choose-local`), or else to any copy that is in sync (`performance.direct-read`).
 //!
-//! When that is right is decided in `write_behind/reads.rs`. Whatever goes wrong here, the primary is asked in the usual way instead.
+//! When that is right is decided in `write_behind/direct_reads.rs`. Whatever goes wrong here, the primary is asked in the usual way instead.
 
 use crate::Client;
 use crate::network::Connection;
@@ -17,16 +17,32 @@ use std::time::{Duration, Instant};
 /// A server that does not answer, or does not know such reads, is left alone for so long.
 const PAUSE: Duration = Duration::from_secs(10);
 
+/// The bricks of a group that may be read directly.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadSources {
+    /// They are in sync in this epoch.
+    pub(crate) epoch: u64,
+    pub(crate) primary: BrickId,
+    /// Never empty. The primary comes first, if it is among them.
+    pub(crate) bricks: Vec<BrickId>,
+}
+
 /// See the module's text.
 #[derive(Debug, Default)]
 pub(super) struct Direct(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// What the rest is of: the group's epoch, and `cluster.choose-local`.
-    of: (u64, bool),
-    /// The brick, and its address.
-    source: (BrickId, String),
+    epoch: u64,
+    /// The bricks that are in sync in that epoch, the primary first.
+    replicas: Vec<Replica>,
+}
+
+#[derive(Debug)]
+struct Replica {
+    brick: BrickId,
+    address: String,
+    is_local: bool,
     idle: Vec<Box<dyn Connection>>,
     failed: Option<Instant>,
 }
@@ -35,47 +51,63 @@ impl Direct {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("no panic holds it")
     }
+
+    /// Runs `action` on a replica, unless the epoch has passed.
+    fn with_replica<T>(&self, epoch: u64, brick: BrickId, action: impl FnOnce(&mut Replica) -> T) -> Option<T> {
+        let mut state = Some(self.state()).filter(|state| state.epoch == epoch)?;
+        state.replicas.iter_mut().find(|replica| replica.brick == brick).map(action)
+    }
 }
 
 impl Client {
-    /// See [`crate::leases::LeaseClient::direct_epoch`].
-    pub(super) fn direct_epoch(&self, options: Behind) -> Option<u64> {
+    /// See [`crate::leases::LeaseClient::read_sources`].
+    pub(super) fn read_sources(&self, options: Behind) -> Option<ReadSources> {
         let mut state = self.direct.state();
         let route = self.view.route();
-        let of = (route.epoch, options.nearby);
-        if state.of != of {
-            let is_here = |address: &str| self.view.network().is_here(address);
-            let copies = if options.nearby && !is_here(&route.address) { self.view.in_sync() } else { Vec::new() };
-            let source = copies.into_iter().find(|(_, address)| is_here(address)).unwrap_or((route.primary, route.address.clone()));
-            *state = State { of, source, ..State::default() };
+        if state.epoch != route.epoch {
+            let secondaries = self.view.in_sync().into_iter().filter(|(brick, _)| *brick != route.primary);
+            let replicas = std::iter::once((route.primary, route.address.clone())).chain(secondaries).map(|(brick, address)| Replica {
+                brick,
+                is_local: self.view.network().is_here(&address),
+                address,
+                idle: Vec::new(),
+                failed: None,
+            });
+            *state = State { epoch: route.epoch, replicas: replicas.collect() };
         }
-        let takes_them = || self.session.features(route.life()).is_some_and(|features| features & DIRECT_READS != 0);
-        let is_wanted = state.source.0 != route.primary || (options.direct && takes_them());
-        (is_wanted && state.failed.is_none_or(|at| driver::since(at) >= PAUSE)).then_some(route.epoch)
+        let local = state.replicas.iter().find(|replica| options.nearby && replica.is_local).map(|replica| replica.brick);
+        let is_direct = options.direct && self.session.features(route.life()).is_some_and(|features| features & DIRECT_READS != 0);
+        let is_wanted = |replica: &&Replica| match local {
+            Some(local) => replica.brick == local && (is_direct || local != route.primary),
+            None => is_direct,
+        };
+        let usable = state.replicas.iter().filter(is_wanted).filter(|replica| replica.failed.is_none_or(|at| driver::since(at) >= PAUSE));
+        let bricks: Vec<_> = usable.map(|replica| replica.brick).collect();
+        (!bricks.is_empty()).then_some(ReadSources { epoch: route.epoch, primary: route.primary, bricks })
     }
 
     /// See [`crate::leases::LeaseClient::read_from_brick`].
-    pub(super) fn read_from_brick(&self, caller: &Caller, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
-        let (of, (brick, address), idle) = {
-            let mut state = Some(self.direct.state()).filter(|state| state.of.0 == read.epoch)?;
-            (state.of, state.source.clone(), state.idle.pop())
-        };
+    pub(super) fn read_from_brick(&self, caller: &Caller, brick: BrickId, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
+        let (address, idle) = self.direct.with_replica(read.epoch, brick, |replica| (replica.address.clone(), replica.idle.pop()))?;
         let hello = NoticeHello { brick, session: self.session.id, key: Some(self.session.key) };
         let connection = idle.map_or_else(|| self.view.network().connect_to_read(&address, &hello, self.options.connect_timeout), Ok);
         let answer = connection.and_then(|mut connection| {
             let head = postcard::to_allocvec(read).expect("plain data");
             Ok((connection.call_into(&head, into, &mut |waited| waited < self.options.patience && !caller.is_killed())?, connection))
         });
-        let mut state = Some(self.direct.state()).filter(|state| state.of == of)?;
-        let ((head, len), connection) = answer
-            .inspect_err(|e| {
+        let (head, len) = self.direct.with_replica(read.epoch, brick, |replica| match answer {
+            Ok((response, connection)) => {
+                if replica.idle.len() < self.options.idle_max {
+                    replica.idle.push(connection);
+                }
+                Some(response)
+            }
+            Err(e) => {
                 tracing::debug!(%e, %address, "no direct read");
-                (state.failed, state.idle) = (Some(driver::now()), Vec::new());
-            })
-            .ok()?;
-        if state.idle.len() < self.options.idle_max {
-            state.idle.push(connection);
-        }
+                (replica.failed, replica.idle) = (Some(driver::now()), Vec::new());
+                None
+            }
+        })??;
         (len == read.bytes() && matches!(postcard::from_bytes::<ServerMessage>(&head), Ok(Ok(Reply::Payload)))).then_some(len)
     }
 }

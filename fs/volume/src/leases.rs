@@ -1,8 +1,10 @@
 //! The interface between a group's client, which receives recalls, and write-behind, which relies on the leases.
 
+use crate::direct::ReadSources;
 use crate::write_behind::Behind;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, LockHow};
+use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
@@ -46,13 +48,13 @@ pub(crate) trait LeaseClient: Translator {
         NoAtime::default()
     }
 
-    /// The group's epoch, if there is a brick in it that may be read directly.
-    fn direct_epoch(&self, _options: Behind) -> Option<u64> {
+    /// The bricks that may be read directly now, if there are any.
+    fn read_sources(&self, _options: Behind) -> Option<ReadSources> {
         None
     }
 
-    /// Reads from that brick: how many bytes. `None`: the primary must be asked.
-    fn read_from_brick(&self, _caller: &Caller, _read: &DirectRead, _into: &mut [u8]) -> Option<usize> {
+    /// Reads from one of them: how many bytes. `None`: the primary must be asked.
+    fn read_from_brick(&self, _caller: &Caller, _brick: BrickId, _read: &DirectRead, _into: &mut [u8]) -> Option<usize> {
         None
     }
 }

@@ -495,12 +495,12 @@ impl LeaseClient for GroupClient {
         self.0.view.no_atime()
     }
 
-    fn direct_epoch(&self, options: write_behind::Behind) -> Option<u64> {
-        self.0.direct_epoch(options)
+    fn read_sources(&self, options: write_behind::Behind) -> Option<direct::ReadSources> {
+        self.0.read_sources(options)
     }
 
-    fn read_from_brick(&self, caller: &Caller, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
-        self.0.read_from_brick(caller, read, into)
+    fn read_from_brick(&self, caller: &Caller, brick: BrickId, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
+        self.0.read_from_brick(caller, brick, read, into)
     }
 
     fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>) {

@@ -184,7 +184,7 @@ pub const OPTIONS: &[Row] = &[
         key: DIRECT_READ,
         kind: Kind::Switch,
         default: "on",
-        text: "Reads of files that are not being modified bypass the primary's queue, and large reads use zero-copy.",
+        text: "Reads of files that are not being modified go to the least busy in-sync brick, and large reads use zero-copy.",
     },
     Row {
         key: CHOOSE_LOCAL,

@@ -119,7 +119,7 @@ pub const FOREIGN: &[Foreign] = &[
     is("cluster.data-self-heal-algorithm", "diff", "self-heal always copies only the differences"),
     at_most("cluster.heal-timeout", 5, HEALED_AT_ONCE),
     // Where files and reads go.
-    not("cluster.read-hash-mode", "reads are always served by an in-sync brick; see cluster.choose-local"),
+    not("cluster.read-hash-mode", "a file is read from the least busy in-sync brick; see performance.direct-read and cluster.choose-local"),
     not("cluster.*", "it is not supported yet, or tunes a GlusterFS component that brickraft does not have"),
     is("features.shard", "off", "files are stored whole on each brick"),
     not("features.shard-block-size", "files are stored whole on each brick"),

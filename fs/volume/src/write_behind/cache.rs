@@ -6,6 +6,7 @@
 
 mod requests;
 
+use super::direct_reads::Vouched;
 use super::scope::{Basis, Scope};
 use super::shown::Shown;
 use brickraft_driver as driver;
@@ -89,8 +90,8 @@ pub(super) struct Object {
     dir: Dir,
     /// The servers were asked for its content.
     pub(super) was_read: bool,
-    /// The primary answered a read in this epoch, which was asked for then.
-    pub(super) vouched: Option<(u64, u64)>,
+    /// The primary has answered a read, so the next ones may be direct.
+    pub(super) vouched: Option<Vouched>,
 }
 
 /// What is known of a directory's names.
@@ -249,7 +250,7 @@ impl MetadataCache {
     }
 
     /// See [`Object::vouched`].
-    pub(super) fn vouch(&mut self, gfid: Gfid, vouched: Option<(u64, u64)>) {
+    pub(super) fn vouch(&mut self, gfid: Gfid, vouched: Option<Vouched>) {
         self.entry(gfid).vouched = vouched;
     }
 

@@ -18,9 +18,10 @@
 
 mod cache;
 mod clock;
+mod direct_reads;
 mod foresee;
 mod queue;
-mod reads;
+mod quick_read;
 mod room;
 mod scope;
 #[cfg(test)]
@@ -31,12 +32,14 @@ mod tests;
 
 use crate::leases::{LeaseClient, LeaseHolder};
 use crate::unsynced::Unsynced;
+use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Alone, Caller, User};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
+use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::listing::{Order, PAGE_BYTES};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
@@ -82,7 +85,7 @@ pub(crate) struct Behind {
     pub(crate) fetches: bool,
     /// A copy on this host is read from.
     pub(crate) nearby: bool,
-    /// The primary is read directly.
+    /// Bricks on other hosts are read directly, and so is the primary.
     pub(crate) direct: bool,
 }
 
@@ -104,7 +107,8 @@ struct Shared<V> {
 struct State {
     cache: MetadataCache,
     queue: Queue,
-    fetched: reads::Fetched,
+    fetched: quick_read::Fetched,
+    reads_in_flight: HashMap<(BrickId, Gfid), usize>,
     clock: Clock,
     /// How many wait for something that was deferred.
     waiting: usize,
@@ -175,6 +179,13 @@ impl<V: LeaseClient> Shared<V> {
             let margin = if matches!(basis, Basis::Alone(_)) { MARGIN } else { LEASE_MARGIN };
             driver::now() + margin < basis.time().until && (self.options)().writes
         })
+    }
+
+    /// What is known, if it can be believed now.
+    fn believed(&self) -> Option<MutexGuard<'_, State>> {
+        let mut state = self.state();
+        self.count_on(self.lasting()?, &mut state);
+        (!state.is_distrusted()).then_some(state)
     }
 
     /// Forgets what was known on another basis, or from another brick.
@@ -496,6 +507,10 @@ impl<V: LeaseClient> Shared<V> {
     }
 }
 
+fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
+    outcomes.pop().unwrap_or(Err(Errno::EIO))
+}
+
 /// Sends what is deferred until nobody uses the client any more.
 fn send<V: LeaseClient>(shared: &Weak<Shared<V>>) {
     while shared.upgrade().is_some_and(|shared| shared.turn()) {}
@@ -510,12 +525,10 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
             return Ok((Reply::Done, Bytes::new()));
         }
         let steps = [Step::Do { fop: fop.clone(), through, bytes: u32::try_from(payload.len()).map_err(|_| Errno::EINVAL)? }];
-        let last = |mut outcomes: Vec<Outcome>| outcomes.pop().unwrap_or(Err(Errno::EIO));
-        let ask = || last(self.0.ask(caller, &steps, payload, self.0.wanted_lease(&steps))?);
         let outcome = match (self.0.answer(caller, &steps, payload), fop) {
-            (Some(outcomes), _) => last(outcomes),
-            (None, Fop::Read { gfid, offset, len }) => self.0.read(caller, (*gfid, *offset, *len), ask),
-            (None, _) => ask(),
+            (Some(outcomes), _) => last_outcome(outcomes),
+            (None, Fop::Read { gfid, offset, len }) if through == Through::default() => self.0.read(caller, (*gfid, *offset, *len)),
+            (None, _) => self.0.ask(caller, &steps, payload, self.0.wanted_lease(&steps)).and_then(last_outcome),
         };
         // The object may be missing because its creation failed or was lost.
         if let (Fop::Fsync { gfid, .. }, Ok(_) | Err(Errno::ENOENT)) = (fop, &outcome) {

@@ -1,22 +1,17 @@
-//! Reads that spare the primary. Both kinds hold only while nobody can have changed the file ([`MetadataCache::holds`]).
+//! Fetches small files before they are read (`performance.quick-read`). That holds only while nobody can have changed the file
+//! ([`MetadataCache::holds`]).
 //!
-//! **Small files** (`performance.quick-read`). Who reads several files of a listing will read the others too, so these are fetched many at a
-//! time: opened, which has the bricks compare them, read, and closed. Each is kept until the kernel has asked for it once.
-//!
-//! **Direct reads** (`direct.rs`). A brick may have been put out of the in-sync set without knowing it, so its own word is not enough. A
-//! file's first read goes through the primary's order, and is answered in the present epoch only: every brick that is in sync in that epoch
-//! has the file as it is then. From then on one that still acts in that epoch may answer.
+//! Who reads several files of a listing will read the others too, so these are fetched many at a time: opened, which has the bricks compare
+//! them, read, and closed. Each is kept until the kernel has asked for it once.
 
 use super::cache::{MetadataCache, Sure};
 use super::{Shared, State};
 use crate::leases::LeaseClient;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
-use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
-use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 
@@ -127,54 +122,5 @@ impl<V: LeaseClient> Shared<V> {
         }
         self.work.notify_one();
         true
-    }
-
-    /// What is known, if it can be believed now.
-    pub(super) fn believed(&self) -> Option<MutexGuard<'_, State>> {
-        let mut state = self.state();
-        self.count_on(self.lasting()?, &mut state);
-        (!state.is_distrusted()).then_some(state)
-    }
-
-    /// The question to a brick of that epoch, if it has the file as it is; and since when that is known.
-    fn vouched(&self, epoch: u64, (gfid, offset, len): (Gfid, u64, u32)) -> Option<(DirectRead, u64)> {
-        let mut state = self.believed()?;
-        state.used = Some(driver::now());
-        let (_, asked) = state.cache.object(gfid)?.vouched.filter(|&(then, asked)| then == epoch && state.cache.holds(gfid, asked))?;
-        let attr = state.cache.attr(gfid, Sure::Exactly)?;
-        Some((DirectRead { epoch, gfid, offset, len, size: attr.size, mtime: attr.mtime }, asked))
-    }
-
-    /// See [`brickraft_vocabulary::volume::Volume::read_direct`].
-    pub(super) fn read_direct(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        let part = (gfid, offset, u32::try_from(into.len()).ok().filter(|_| caller.may_wait())?);
-        let epoch = self.volume.direct_epoch((self.options)())?;
-        let vouched = self.vouched(epoch, part)?;
-        // Asked again afterwards: it must not show a change that is still on its way, or was made to pages that were.
-        let read = self.volume.read_from_brick(caller, &vouched.0, into).filter(|_| self.vouched(epoch, part) == Some(vouched));
-        if read.is_none() {
-            self.state().cache.vouch(gfid, None);
-        }
-        read
-    }
-
-    /// Reads directly where that is right, and by `primary` otherwise.
-    pub(super) fn read(&self, caller: &Caller, (gfid, offset, len): (Gfid, u64, u32), primary: impl FnOnce() -> Outcome) -> Outcome {
-        caller.waits()?;
-        let direct_epoch = || self.volume.direct_epoch((self.options)());
-        let Some(epoch) = direct_epoch() else { return primary() };
-        if self.vouched(epoch, (gfid, offset, len)).is_some() {
-            let mut data = vec![0; len as usize];
-            if let Some(len) = self.read_direct(caller, gfid, offset, &mut data) {
-                return Ok((Reply::Payload, Bytes::from(data).slice(..len)));
-            }
-        }
-        let asked = self.state().cache.now();
-        let read = primary()?;
-        // Of reads that were under way together the first one counts: another time would make direct ones look overtaken.
-        if direct_epoch() == Some(epoch) && self.vouched(epoch, (gfid, offset, len)).is_none() {
-            self.state().cache.vouch(gfid, Some((epoch, asked)));
-        }
-        Ok(read)
     }
 }

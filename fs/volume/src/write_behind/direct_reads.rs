@@ -1,0 +1,123 @@
+//! Decides which reads go directly to a brick (`crate::direct`), and to which. They are safe only while nobody can have changed the file
+//! ([`MetadataCache::holds`](super::cache::MetadataCache::holds)).
+//!
+//! A brick may have been removed from the in-sync set without knowing it, so its own word is not enough. A file's first read goes through
+//! the primary's order, and is answered in the present epoch only: every brick that is in sync in that epoch has the file as it is then.
+//! From then on, one that still acts in that epoch may answer.
+//!
+//! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. The file stays with it, so that
+//! only one disk reads ahead. If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
+//! the access time, but reads no data from its disk.
+
+use super::cache::Sure;
+use super::queue::count_down;
+use super::{Shared, State};
+use crate::direct::ReadSources;
+use crate::leases::LeaseClient;
+use brickraft_driver as driver;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
+use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::wire::DirectRead;
+use bytes::Bytes;
+
+/// A file, an offset and a length.
+type Range = (Gfid, u64, u32);
+
+/// The primary has answered a read of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Vouched {
+    epoch: u64,
+    /// When the read was sent, in the cache's time.
+    asked: u64,
+    /// Where the next reads go.
+    brick: BrickId,
+}
+
+impl State {
+    /// This mount's reads in flight at a brick. Those of `file` do not count: read-ahead alone is no reason to leave the primary.
+    fn other_reads_at(&self, brick: BrickId, file: Gfid) -> usize {
+        self.reads_in_flight.iter().filter(|((at, gfid), _)| *at == brick && *gfid != file).map(|(_, count)| count).sum()
+    }
+}
+
+impl<V: LeaseClient> Shared<V> {
+    /// See [`brickraft_vocabulary::volume::Volume::read_direct`].
+    pub(super) fn read_direct(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
+        let range = (gfid, offset, u32::try_from(into.len()).ok().filter(|_| caller.may_wait())?);
+        let sources = self.volume.read_sources((self.options)())?;
+        let (request, vouched) = self.direct_request(&sources, range)?;
+        let read = self.in_flight((vouched.brick, gfid), || self.volume.read_from_brick(caller, vouched.brick, &request, into));
+        // Checked again afterwards: it must not show a change that is still on its way, or was made to pages that were.
+        let read = read.filter(|_| self.direct_request(&sources, range) == Some((request, vouched)));
+        if read.is_none() {
+            self.state().cache.vouch(gfid, None);
+        }
+        read
+    }
+
+    /// Reads directly where that is safe, and through the primary's order otherwise.
+    pub(super) fn read(&self, caller: &Caller, range @ (gfid, offset, len): Range) -> Outcome {
+        caller.waits()?;
+        let Some(sources) = self.volume.read_sources((self.options)()) else { return self.read_ordered(caller, range) };
+        let brick = {
+            let state = self.state();
+            sources.bricks.iter().copied().min_by_key(|brick| state.other_reads_at(*brick, gfid)).unwrap_or(sources.primary)
+        };
+        let is_vouched = || self.direct_request(&sources, range).is_some();
+        if brick != sources.primary
+            && !is_vouched()
+            && let Some(size) = self.size_if_primary_is_busy(&sources, gfid)
+        {
+            self.in_flight((brick, gfid), || self.first_read(caller, &sources, brick, (gfid, size, 1)))?;
+        }
+        if is_vouched() {
+            let mut data = vec![0; len as usize];
+            if let Some(len) = self.read_direct(caller, gfid, offset, &mut data) {
+                return Ok((Reply::Payload, Bytes::from(data).slice(..len)));
+            }
+        }
+        self.in_flight((sources.primary, gfid), || self.first_read(caller, &sources, brick, range))
+    }
+
+    /// The request for a direct read, if the primary has vouched for the file as it is now.
+    fn direct_request(&self, sources: &ReadSources, (gfid, offset, len): Range) -> Option<(DirectRead, Vouched)> {
+        let mut state = self.believed()?;
+        state.used = Some(driver::now());
+        let vouched = state.cache.object(gfid)?.vouched?;
+        let holds = vouched.epoch == sources.epoch && sources.bricks.contains(&vouched.brick) && state.cache.holds(gfid, vouched.asked);
+        let attr = state.cache.attr(gfid, Sure::Exactly).filter(|_| holds)?;
+        Some((DirectRead { epoch: vouched.epoch, gfid, offset, len, size: attr.size, mtime: attr.mtime }, vouched))
+    }
+
+    /// The file's size, if it is cached and an extra round trip may be faster than waiting for the primary's disk.
+    fn size_if_primary_is_busy(&self, sources: &ReadSources, gfid: Gfid) -> Option<u64> {
+        let state = self.believed().filter(|state| state.other_reads_at(sources.primary, gfid) > 0)?;
+        state.cache.attr(gfid, Sure::Exactly).map(|attr| attr.size)
+    }
+
+    /// Reads through the primary's order, and lets the next reads go to `brick`.
+    fn first_read(&self, caller: &Caller, sources: &ReadSources, brick: BrickId, range: Range) -> Outcome {
+        let asked = self.state().cache.now();
+        let read = self.read_ordered(caller, range)?;
+        let is_same_epoch = self.volume.read_sources((self.options)()).is_some_and(|now| now.epoch == sources.epoch);
+        // Of reads that were in flight together the first one counts: another time would make direct ones look overtaken.
+        if is_same_epoch && self.direct_request(sources, range).is_none() {
+            self.state().cache.vouch(range.0, Some(Vouched { epoch: sources.epoch, asked, brick }));
+        }
+        Ok(read)
+    }
+
+    fn read_ordered(&self, caller: &Caller, (gfid, offset, len): Range) -> Outcome {
+        super::last_outcome(self.ask(caller, &[Step::plain(Fop::Read { gfid, offset, len })], &[], None)?)
+    }
+
+    /// Counts a read towards the load of a brick while it runs.
+    fn in_flight<T>(&self, key: (BrickId, Gfid), read: impl FnOnce() -> T) -> T {
+        *self.state().reads_in_flight.entry(key).or_default() += 1;
+        let result = read();
+        count_down(&mut self.state().reads_in_flight, key);
+        result
+    }
+}
