@@ -2,6 +2,7 @@
 
 use super::DirStore;
 use super::handles::bucket_path;
+use super::prefetch::Prefetched;
 use super::sys::{self, At, Res};
 use super::workers::Workers;
 use crate::store::{DataDone, DataOp};
@@ -50,7 +51,7 @@ enum Job {
 
 /// What a worker has done.
 pub(super) enum Finished {
-    Prefetch { token: u64, slept: bool },
+    Prefetch { token: u64, outcome: Prefetched },
     SyncAll { token: u64, result: Res<()> },
 }
 
@@ -404,8 +405,8 @@ impl DirStore {
         }
         for finished in self.data.workers.take() {
             let (token, result) = match finished {
-                Finished::Prefetch { token, slept } => {
-                    self.prefetcher.finished(slept);
+                Finished::Prefetch { token, outcome } => {
+                    self.prefetcher.finished(outcome);
                     (token, Ok(()))
                 }
                 Finished::SyncAll { token, result } => (token, result),

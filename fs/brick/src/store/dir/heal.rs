@@ -177,7 +177,7 @@ impl HealStore for DirStore {
     }
 
     fn heal_objects(&mut self, bucket: Bucket, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
-        self.noting_sleep(|store| store.objects(bucket, after, max))
+        self.measure_listing(|store| store.objects(bucket, after, max))
     }
 
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
@@ -206,7 +206,7 @@ impl HealStore for DirStore {
     }
 
     fn heal_entries(&mut self, dir: Gfid, cookie: u64, max: usize) -> Res<(Vec<NameEntry>, u64)> {
-        self.noting_sleep(|store| store.list_for_heal(dir, cookie, max))
+        self.measure_listing(|store| store.list_for_heal(dir, cookie, max))
     }
 
     fn heal_lookup(&mut self, parent: Gfid, name: &[u8]) -> Res<Option<NameEntry>> {

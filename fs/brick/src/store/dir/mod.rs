@@ -211,7 +211,7 @@ impl BrickStore for DirStore {
     }
 
     fn query(&mut self, fop: &Fop) -> FopResult {
-        if self.prefetcher.is_unsure(fop) { self.noting_sleep(|store| store.run_query(fop)) } else { self.run_query(fop) }
+        if matches!(fop, Fop::ReadDir { .. }) { self.measure_listing(|store| store.run_query(fop)) } else { self.run_query(fop) }
     }
 
     fn bare_entries(&mut self, dir: Gfid, entries: &[DirEntry]) -> Bytes {

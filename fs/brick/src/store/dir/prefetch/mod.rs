@@ -3,10 +3,10 @@
 //! An operation's [`Need`]s are first checked against the kernel's caches, without I/O (`probe`). If one is cold, a worker
 //! reads it (`load`), and the operation runs afterwards.
 //!
-//! The kernel cannot tell whether a listing would block, or the lookup of a name that has no cached entry. Most of those do not
-//! block, and a worker would only add latency. So they are prefetched only while the disk is known to be cold: after the brick
-//! was opened, and after a prefetch or one such operation had to sleep.
+//! A worker pays only if the disk is slow or other work waits. On a warm brick, and for a single client of a fast disk, it only adds
+//! latency. So waits are measured, and short ones are left to the brick's thread as long as its `budget` lasts.
 
+mod budget;
 mod load;
 mod probe;
 mod sleeps;
@@ -17,16 +17,16 @@ use super::sys;
 use crate::heal::{ENTRIES_MAX, HealCall, OBJECTS_MAX, SUM_BYTES_MAX};
 use crate::store::Access;
 use crate::store::above::ABOVE;
+use crate::touches::is_change;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
+use budget::{WaitBudget, Work};
 use bytes::Bytes;
 use load::Loader;
 use probe::Cached;
-use sleeps::sleeps;
+use sleeps::disk_wait;
 use std::fs::File;
 use std::sync::Arc;
-
-/// The caches count as warm after this many prefetches in a row that did not sleep.
-const WARM_STREAK: u32 = 64;
+use std::time::Duration;
 
 /// Something that an operation reads.
 #[derive(Clone, Debug)]
@@ -46,48 +46,55 @@ enum Need {
 /// What a store keeps for prefetching.
 pub(super) struct Prefetcher {
     loader: Arc<Loader>,
-    /// Prefetches in a row that did not sleep.
-    streak: u32,
-    /// The next lookup may block, but runs without a prefetch.
-    lookup_is_unsure: bool,
+    budget: WaitBudget,
+    /// Prefetches in flight.
+    running: usize,
+    /// One prefetch is in flight, and nothing else has used the brick since it began.
+    is_idle: bool,
+}
+
+/// How a prefetch went.
+pub(super) struct Prefetched {
+    work: Work,
+    waited: Duration,
 }
 
 impl Prefetcher {
     pub(super) fn new(root: &File) -> sys::Res<Self> {
-        Ok(Self { loader: Arc::new(Loader::new(root)?), streak: 0, lookup_is_unsure: false })
+        Ok(Self { loader: Arc::new(Loader::new(root)?), budget: WaitBudget::default(), running: 0, is_idle: false })
     }
 
-    pub(super) const fn finished(&mut self, slept: bool) {
-        self.streak = if slept { 0 } else { self.streak.saturating_add(1) };
-    }
-
-    /// Whether a query may block although it was not prefetched.
-    pub(super) fn is_unsure(&mut self, fop: &Fop) -> bool {
-        match fop {
-            Fop::Lookup { .. } => std::mem::take(&mut self.lookup_is_unsure),
-            _ => matches!(fop, Fop::ReadDir { .. }),
+    pub(super) fn finished(&mut self, Prefetched { work, waited }: Prefetched) {
+        self.running -= 1;
+        self.budget.charge(work, waited);
+        if std::mem::take(&mut self.is_idle) {
+            self.budget.was_idle(work);
         }
     }
 }
 
 impl DirStore {
     pub(super) fn start_prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
-        let mut needs = match access {
-            Access::Fop(fop) => needs_of_fop(fop),
-            Access::Heal(call) => self.needs_of_heal(call),
+        self.prefetcher.is_idle = false;
+        let (mut needs, for_heal) = match access {
+            Access::Fop(fop) => (needs_of_fop(fop), false),
+            Access::Heal(call) => (self.needs_of_heal(call), true),
         };
-        let mut worst = Cached::Yes;
+        let mut cached = Cached::Yes;
         for need in &needs {
-            worst = worst.max(self.probe(need));
-            if worst == Cached::No {
+            cached = cached.max(self.probe(need));
+            if cached == Cached::No {
                 break;
             }
         }
-        if worst == Cached::Yes {
+        if cached == Cached::Yes {
             return false;
         }
-        if worst == Cached::Unsure && self.prefetcher.streak >= WARM_STREAK {
-            self.prefetcher.lookup_is_unsure = true;
+        let work = Work { is_cold: cached == Cached::No, is_change: matches!(access, Access::Fop(fop) if is_change(fop)) };
+        // A heal call reads many objects, and no user waits for it.
+        if self.prefetcher.budget.allows(work) && !(for_heal && work.is_cold) {
+            let ((), waited) = disk_wait(|| needs.iter().for_each(|need| self.load_here(need)));
+            self.prefetcher.budget.charge(work, waited);
             return false;
         }
         for need in &mut needs {
@@ -95,23 +102,33 @@ impl DirStore {
                 *open = self.handles.open_file(*gfid);
             }
         }
-        let (loader, for_heal) = (Arc::clone(&self.prefetcher.loader), matches!(access, Access::Heal(_)));
-        self.data.start_prefetch(move || {
-            let before = sleeps();
+        let loader = Arc::clone(&self.prefetcher.loader);
+        let is_started = self.data.start_prefetch(move || {
             // The operation itself reports what is wrong.
-            needs.iter().for_each(|need| loader.load(need, for_heal).unwrap_or_default());
-            Finished::Prefetch { token, slept: sleeps() != before }
-        })
+            let ((), waited) = disk_wait(|| needs.iter().for_each(|need| loader.load(need, for_heal).unwrap_or_default()));
+            Finished::Prefetch { token, outcome: Prefetched { work, waited } }
+        });
+        self.prefetcher.running += usize::from(is_started);
+        self.prefetcher.is_idle = is_started && self.prefetcher.running == 1;
+        is_started
     }
 
-    /// Runs something that may block, and turns prefetching on if it did.
-    pub(super) fn noting_sleep<T>(&mut self, run: impl FnOnce(&mut Self) -> T) -> T {
-        let before = sleeps();
-        let result = run(self);
-        if sleeps() != before {
-            self.prefetcher.streak = 0;
+    /// Does the first steps of an operation on this thread, so that their wait can be measured whatever follows.
+    fn load_here(&mut self, need: &Need) {
+        match need {
+            Need::Object(gfid) | Need::Listing { dir: gfid, .. } => drop(self.find(*gfid)),
+            Need::Name(parent, name) => drop(self.handles.dir(*parent).and_then(|dir| sys::stat_opt(&dir, name))),
+            Need::Bucket(..) | Need::Data { .. } => {}
         }
-        result
+    }
+
+    /// Runs a listing, and charges its wait. One that was prefetched has none.
+    pub(super) fn measure_listing<T>(&mut self, list: impl FnOnce(&mut Self) -> T) -> T {
+        let (listing, waited) = disk_wait(|| list(self));
+        if !waited.is_zero() {
+            self.prefetcher.budget.charge(Work { is_cold: false, is_change: false }, waited);
+        }
+        listing
     }
 
     fn needs_of_heal(&self, call: &HealCall) -> Vec<Need> {

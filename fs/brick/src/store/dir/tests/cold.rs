@@ -4,6 +4,7 @@ use super::power::Disk;
 use super::*;
 use crate::heal::{HealCall, execute};
 use crate::store::dir::data::Finished;
+use crate::store::dir::prefetch::Prefetcher;
 use std::sync::mpsc;
 
 const FILES: u8 = 40;
@@ -56,9 +57,21 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
     // Opening a brick reads its dirty buckets.
     store.reset_dirty(&BucketSet::new()).unwrap();
     drop(store);
-    disk.unmount();
-    disk.mount();
-    let mut store = open(&path);
+    // The kernel may reclaim a cached block at any moment. A gap in the prefetch would show in every attempt.
+    let mut missed = Vec::new();
+    for _ in 0..3 {
+        disk.unmount();
+        disk.mount();
+        missed = reads_despite_prefetch(open(&path));
+        if missed.is_empty() {
+            break;
+        }
+    }
+    assert_eq!(missed, [""; 0]);
+}
+
+/// The operations on a cold brick for which this thread read from the disk after their prefetch.
+fn reads_despite_prefetch(mut store: DirStore) -> Vec<String> {
     let before = read_bytes();
     store.query(&Fop::GetAttr { gfid: file(8, FILES) }).unwrap();
     assert!(read_bytes() > before, "without a prefetch the thread reads");
@@ -74,7 +87,10 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
         HealCall::Sums { gfid: file(6, 1), offset: 0, end: u64::MAX },
         HealCall::Stat { gfids: vec![dir(7), file(7, 20)] },
     ];
+    let mut missed = Vec::new();
     for access in fops.iter().map(Access::Fop).chain(calls.iter().map(Access::Heal)) {
+        // Forgets how fast the disk is.
+        store.prefetcher = Prefetcher::new(&store.handles.root).unwrap();
         let before = read_bytes();
         assert!(store.prefetch(1, access), "{access:?}");
         wait(&mut store, 1);
@@ -82,9 +98,10 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
             Access::Fop(fop) => drop(store.query(fop).unwrap()),
             Access::Heal(call) => drop(execute(&mut store, call).unwrap()),
         }
-        assert_eq!(read_bytes(), before, "{access:?}");
+        missed.extend((read_bytes() > before).then(|| format!("{access:?}")));
     }
     assert_eq!(store.pending(), 0);
+    missed
 }
 
 #[test]
@@ -102,7 +119,7 @@ fn a_warm_brick_stops_prefetching() {
         prefetches += 1;
         assert!(prefetches < 10_000);
     }
-    store.noting_sleep(|_| std::thread::sleep(std::time::Duration::from_millis(50)));
+    store.measure_listing(|_| std::thread::sleep(std::time::Duration::from_millis(50)));
     assert!(store.prefetch(1, Access::Fop(&list)), "an operation had to sleep");
 }
 
@@ -111,7 +128,10 @@ fn a_hung_worker_holds_up_neither_other_prefetches_nor_closing_the_brick() {
     let mut b = new();
     let (_end, hang) = mpsc::channel::<()>();
     let (started, start) = mpsc::channel();
-    assert!(b.store().data.start_prefetch(move || Finished::Prefetch { token: 1, slept: started.send(()).is_ok() && hang.recv().is_ok() }));
+    assert!(b.store().data.start_prefetch(move || {
+        let _ = (started.send(()), hang.recv());
+        Finished::SyncAll { token: 1, result: Ok(()) }
+    }));
     start.recv().unwrap();
     assert!(b.store().prefetch(2, Access::Fop(&Fop::GetAttr { gfid: file(1, 1) })));
     wait(b.store(), 2);
