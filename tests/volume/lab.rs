@@ -37,6 +37,8 @@ impl Host {
         let etc = Path::new("/etc/netns").join(&netns.name);
         fs::create_dir_all(&etc).expect("make /etc/netns");
         fs::write(etc.join("hosts"), hosts).expect("write the host's names");
+        // Nothing listens there unless a test does, so unknown names fail at once.
+        fs::write(etc.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:20 attempts:1\n").expect("write the resolver's settings");
         for sub in ["disk", "mnt", "mnt2", "data"] {
             fs::create_dir_all(dir.join(sub)).expect("make the host's directories");
         }
@@ -70,13 +72,18 @@ impl Host {
 
     /// A connection from this host to `address`.
     pub fn connect(&self, address: &str) -> TcpStream {
+        self.in_network(|| TcpStream::connect(address).expect("connect"))
+    }
+
+    /// Runs `work` in this host's network namespace.
+    pub fn in_network<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let netns = fs::File::open(format!("/proc/{}/ns/net", self.holder.id())).expect("the host's network");
-        let connect = move || {
+        let enter = move || {
             // Of this thread alone, which ends here.
             move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network)).expect("enter the host's network");
-            TcpStream::connect(address).expect("connect")
+            work()
         };
-        std::thread::scope(|scope| scope.spawn(connect).join().expect("the connection"))
+        std::thread::scope(|scope| scope.spawn(enter).join().expect("work in the host's network"))
     }
 
     /// The host's file at `path` as the test can open it.

@@ -152,3 +152,27 @@ fn mounts(lab: &Lab) {
     assert_eq!(std::fs::read(again.join("file")).expect("read"), b"content");
     h1.unmount("mnt");
 }
+
+/// The thread that executes commands also renews the server's lease.
+#[test]
+fn a_silent_name_server_holds_up_only_the_command_that_asks_it() {
+    let lab = Lab::with_volume();
+    let host = &lab.hosts[0];
+    let name_server = host.in_network(|| std::net::UdpSocket::bind("127.0.0.1:53")).expect("bind the name server");
+    name_server.set_read_timeout(Some(HEAL)).expect("set a time-out");
+    std::thread::scope(|scope| {
+        let create = scope.spawn(|| host.output(&["volume", "create", "other", "misspelt:/brick"]));
+        let mut query = [0; 512];
+        let mut received = name_server.recv_from(&mut query).expect("the server asks for the name");
+        host.ok(&["volume", "info", "rep"]);
+        assert!(!create.is_finished(), "the other command had to wait for the name server");
+        name_server.set_read_timeout(Some(std::time::Duration::from_millis(100))).expect("set a time-out");
+        while !create.is_finished() {
+            // The query, marked as a response that says "no such name".
+            query[2..4].copy_from_slice(&[0x81, 0x83]);
+            name_server.send_to(&query[..received.0], received.1).expect("answer");
+            received = name_server.recv_from(&mut query).unwrap_or(received);
+        }
+        assert!(text(&create.join().expect("the command").stderr).contains("its name cannot be resolved"));
+    });
+}

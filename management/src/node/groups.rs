@@ -59,7 +59,7 @@ impl Admin {
         let free = (0..).filter(|g| volume.groups.get(*g).is_none_or(Vec::is_empty));
         let numbers: Vec<usize> = free.take(groups).collect();
         ensure!(numbers.iter().all(|g| *g < GROUPS_MAX), "a volume has at most {GROUPS_MAX} replica groups");
-        let mut records = self.place(&view, name, bricks)?;
+        let mut records = self.place(&view, name, bricks).await?;
         records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = numbers[at / replica]);
         ensure!(force || apart(&records, GROUPS_MAX), SAME_SERVER);
         let records = self.prepare(&view, &volume.id, records, force, true).await?;
@@ -136,7 +136,7 @@ impl Admin {
     /// Begins to move data away from bricks that are to be removed.
     pub(super) async fn remove_start(&self, name: &str, bricks: &[String]) -> Result<Value> {
         let view = self.cluster.read().await?;
-        let gone = self.find_bricks(&view, exists(&view, name)?, bricks)?;
+        let gone = self.find_bricks(&view, exists(&view, name)?, bricks).await?;
         self.examine_volume(&view, exists(&view, name)?).await?;
         self.change_volume(name, |volume| {
             ensure!(volume.status == VolumeStatus::Started, not_started(name));
@@ -153,7 +153,7 @@ impl Admin {
     pub(super) async fn remove_commit(&self, name: &str, bricks: &[String]) -> Result<Value> {
         let view = self.cluster.read().await?;
         let volume = exists(&view, name)?;
-        let gone = self.find_bricks(&view, volume, bricks)?;
+        let gone = self.find_bricks(&view, volume, bricks).await?;
         let groups = whole_groups(&view, volume, &gone)?;
         check_idle(volume)?;
         let holds = volume.buckets.ranges.iter().any(|range| groups.contains(&range.group));

@@ -9,22 +9,29 @@ use crate::address::{self, bracketed, host_of, is_local, is_loopback};
 use crate::protocol::{Whoami, with_port};
 use crate::records::{ClusterView, NodeRecord};
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use tokio::net::{TcpStream, lookup_host};
 
-fn resolve(host: &str) -> BTreeSet<IpAddr> {
+/// A name server may take many seconds to answer, and this thread renews the server's lease.
+async fn resolve(host: &str) -> BTreeSet<IpAddr> {
+    let host = host.to_owned();
+    task::blocking(move || resolve_blocking(&host)).await.unwrap_or_default()
+}
+
+fn resolve_blocking(host: &str) -> BTreeSet<IpAddr> {
     with_port(host).to_socket_addrs().map(|all| all.map(|a| a.ip().to_canonical()).collect()).unwrap_or_default()
 }
 
 impl Admin {
     /// The server that `host` names. If several run on that host, the first one.
-    pub(super) fn find_node(&self, view: &ClusterView, host: &str) -> Result<NodeId> {
-        if let Some(node) = self.servers_on(view, host).first() {
+    pub(super) async fn find_node(&self, view: &ClusterView, host: &str) -> Result<NodeId> {
+        if let Some(node) = self.servers_on(view, host).await.first() {
             return Ok(*node);
         }
-        ensure!(!resolve(host).is_empty(), "Host {host} is not known: its name cannot be resolved");
+        ensure!(!resolve(host).await.is_empty(), "Host {host} is not known: its name cannot be resolved");
         if let Some(own) = view.nodes.get(&self.node).filter(|own| is_loopback(host) && !is_loopback(&own.host)) {
             bail!("Host {host} is a loopback address, which means another machine on each server; this server is {}", own.host);
         }
@@ -32,18 +39,22 @@ impl Admin {
     }
 
     /// The servers on `host`: by their recorded name, else by address, else this server if `host` is its machine.
-    pub(super) fn servers_on(&self, view: &ClusterView, host: &str) -> Vec<NodeId> {
-        let matching = |is_on: &dyn Fn(&NodeRecord) -> bool| self.pool(view).filter(|n| is_on(n)).map(|n| n.id).collect::<Vec<_>>();
-        let named = matching(&|n| bracketed(&n.host).eq_ignore_ascii_case(&bracketed(host)));
-        if !named.is_empty() {
-            return named;
+    pub(super) async fn servers_on(&self, view: &ClusterView, host: &str) -> Vec<NodeId> {
+        let is_named = |n: &&NodeRecord| bracketed(&n.host).eq_ignore_ascii_case(&bracketed(host));
+        let mut found: Vec<NodeId> = self.pool(view).filter(is_named).map(|n| n.id).collect();
+        if !found.is_empty() {
+            return found;
         }
-        let wanted = resolve(host);
-        let found = matching(&|n| [&n.host, host_of(&n.address)].iter().any(|known| !resolve(known).is_disjoint(&wanted)));
-        if found.is_empty() && self.is_own_host(view, host, &wanted) { vec![self.node] } else { found }
+        let wanted = resolve(host).await;
+        for n in self.pool(view) {
+            if !resolve(&n.host).await.is_disjoint(&wanted) || !resolve(host_of(&n.address)).await.is_disjoint(&wanted) {
+                found.push(n.id);
+            }
+        }
+        if found.is_empty() && self.is_own_host(view, host, &wanted).await { vec![self.node] } else { found }
     }
 
-    fn is_own_host(&self, view: &ClusterView, host: &str, addresses: &BTreeSet<IpAddr>) -> bool {
+    async fn is_own_host(&self, view: &ClusterView, host: &str, addresses: &BTreeSet<IpAddr>) -> bool {
         let is_hostname = address::hostname().is_some_and(|own| own.eq_ignore_ascii_case(host));
         if !is_hostname && !addresses.iter().copied().any(is_local) {
             return false;
@@ -53,8 +64,12 @@ impl Admin {
             return true;
         }
         // Where several servers share this machine, its name does not say which one is meant.
-        let shares_machine = |n: &NodeRecord| n.id != self.node && resolve(host_of(&n.address)).into_iter().any(is_local);
-        !is_loopback(host) && !self.pool(view).any(shares_machine)
+        for other in self.pool(view).filter(|n| n.id != self.node) {
+            if resolve(host_of(&other.address)).await.into_iter().any(is_local) {
+                return false;
+            }
+        }
+        !is_loopback(host)
     }
 
     /// This server's address as the server at `address` sees it, of a family that this server listens on.
@@ -75,8 +90,8 @@ impl Admin {
     }
 
     /// Refuses to join a server on another machine while either side is known by a loopback address.
-    pub(super) fn check_reachable(&self, address: &str, them: &Whoami) -> Result<()> {
-        if resolve(address).into_iter().any(is_local) {
+    pub(super) async fn check_reachable(&self, address: &str, them: &Whoami) -> Result<()> {
+        if resolve(address).await.into_iter().any(is_local) {
             return Ok(());
         }
         let (view, membership) = (self.cluster.view(), self.cluster.member().last_status().membership);
@@ -120,7 +135,7 @@ pub fn warn_if_unreachable(listened: &str) {
     if is_wildcard(listened) || is_loopback(host) {
         return;
     }
-    let found = resolve(host);
+    let found = resolve_blocking(host);
     if let Some(ip) = found.first().filter(|_| found.iter().all(IpAddr::is_loopback)) {
         tracing::warn!("{host} resolves to {ip} (see /etc/hosts), so other machines cannot reach {listened}; listen on 0.0.0.0 or [::]");
     }

@@ -27,7 +27,8 @@ impl Admin {
         );
         let address = with_port(host);
         let host = address.rsplit_once(':').map_or(host, |(h, _)| h).to_owned();
-        if let Err(e) = address.to_socket_addrs() {
+        let name = address.clone();
+        if let Err(e) = task::blocking(move || name.to_socket_addrs()).await? {
             bail!("Probe returned with unknown host {host}: {e}");
         }
         let them: Whoami = match self.ask(&address, &Ask::Whoami, PEER_ANSWER).await {
@@ -55,7 +56,7 @@ impl Admin {
         }
         ensure!(them.members <= 1, "{host} is already part of another cluster (of {} servers)", them.members);
         ensure!(them.empty, "{host} has volumes or keys of its own, which it would lose; empty its data directory first");
-        self.check_reachable(&address, &them)?;
+        self.check_reachable(&address, &them).await?;
         let here = self.own_address_towards(&address).await?;
         let lost = self.lost_at(&host, &address, them.member_id).await?;
         self.tell_own_address(here).await?;
@@ -212,7 +213,7 @@ impl Admin {
     /// Takes a server out of the cluster. It must not hold bricks.
     pub(super) async fn peer_detach(&self, host: &str, force: bool) -> Result<Value> {
         let view = self.cluster.read().await?;
-        let node = self.peer(&view, host)?;
+        let node = self.peer(&view, host).await?;
         ensure!(node.id != self.node, "{host} is localhost; detach it from another server");
         let bricks: Vec<&BrickRecord> = view.bricks.values().filter(|b| b.node == node.id).collect();
         ensure!(bricks.is_empty(), "{}", still_needed(&view, host, &bricks));
@@ -240,17 +241,19 @@ impl Admin {
 
     /// The server that `host` names, as `peer status` shows it. One that is no member of the store any more counts while
     /// bricks are said to be on it.
-    pub(super) fn peer<'a>(&self, view: &'a ClusterView, host: &str) -> Result<&'a NodeRecord> {
+    pub(super) async fn peer<'a>(&self, view: &'a ClusterView, host: &str) -> Result<&'a NodeRecord> {
         let address = with_port(host);
         let is_it = |n: &&NodeRecord| n.host == host || n.address == address || format!("{:016x}", n.id.0) == host;
         let has_bricks = |n: &&NodeRecord| view.bricks.values().any(|b| b.node == n.id);
-        let found = self.pool(view).find(is_it).or_else(|| view.nodes.values().filter(has_bricks).find(is_it));
-        let on_host = || match self.servers_on(view, host)[..] {
+        if let Some(found) = self.pool(view).find(is_it).or_else(|| view.nodes.values().filter(has_bricks).find(is_it)) {
+            return Ok(found);
+        }
+        let on_host = match self.servers_on(view, host).await[..] {
             // With a port, only that very address is meant.
             [only] if address != host => view.nodes.get(&only),
             _ => None,
         };
-        found.or_else(on_host).with_context(|| {
+        on_host.with_context(|| {
             let others: Vec<&str> = self.pool(view).filter(|n| n.id != self.node).map(|n| n.host.as_str()).collect();
             format!("{host} is not part of cluster; its peers are: {}", if others.is_empty() { "none".into() } else { others.join(", ") })
         })

@@ -78,11 +78,12 @@ impl Admin {
         let mut queue = VecDeque::new();
         for (brick, chosen) in sources.iter().map(|brick| (brick, true)).chain(bricks.iter().map(|brick| (brick, false))) {
             let (host, path) = split_brick(brick)?;
-            let (node, name) = (Some(self.find_node(view, host)?), format!("{host}:{path}"));
+            let (node, name) = (Some(self.find_node(view, host).await?), format!("{host}:{path}"));
             queue.push_back(Found { name, node, host: host.to_owned(), path, expected: None, chosen, disk: Err(String::new()) });
         }
-        let stored = view.bricks.values().filter(|brick| brick.volume == name);
-        queue.extend(stored.map(|brick| self.expected_at(view, brick, view.nodes.get(&brick.node))));
+        for brick in view.bricks.values().filter(|brick| brick.volume == name) {
+            queue.push_back(self.expected_at(view, brick, view.nodes.get(&brick.node)).await);
+        }
         let (mut found, mut reachable) = (Vec::<Found>::new(), Reachable::new());
         let same_place = |a: &Found, b: &Found| a.path == b.path && a.node == b.node && (a.node.is_some() || a.host == b.host);
         while let Some(mut next) = queue.pop_front() {
@@ -101,9 +102,9 @@ impl Admin {
                 let is_new =
                     |brick: &&BrickRecord| !found.iter().chain(&queue).any(|f| f.expected == Some(brick.id) && f.path == brick.path);
                 let server = |brick: &BrickRecord| label.servers.iter().find(|server| server.id == brick.node);
-                let more: Vec<Found> =
-                    label.bricks.iter().filter(is_new).map(|brick| self.expected_at(view, brick, server(brick))).collect();
-                queue.extend(more);
+                for brick in label.bricks.iter().filter(is_new).collect::<Vec<_>>() {
+                    queue.push_back(self.expected_at(view, brick, server(brick)).await);
+                }
             }
             found.push(next);
         }
@@ -111,10 +112,13 @@ impl Admin {
     }
 
     /// Where a recorded brick should be: on its server, or on the one that has that server's address or name now.
-    fn expected_at(&self, view: &ClusterView, brick: &BrickRecord, server: Option<&NodeRecord>) -> Found {
+    async fn expected_at(&self, view: &ClusterView, brick: &BrickRecord, server: Option<&NodeRecord>) -> Found {
         let same = self.pool(view).find(|node| node.id == brick.node);
         let same = same.or_else(|| self.pool(view).find(|node| server.is_some_and(|server| server.address == node.address)));
-        let node = same.map(|node| node.id).or_else(|| self.find_node(view, &brick.host).ok());
+        let node = match same {
+            Some(node) => Some(node.id),
+            None => self.find_node(view, &brick.host).await.ok(),
+        };
         let (host, path) = (brick.host.clone(), brick.path.clone());
         Found { name: brick.to_string(), node, host, path, expected: Some(brick.id), chosen: false, disk: Err(String::new()) }
     }

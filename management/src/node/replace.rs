@@ -80,14 +80,17 @@ fn last_copy(view: &ClusterView, volume: &str, gone: &[BrickId]) -> String {
 
 impl Admin {
     /// The volume's brick that `HOST:/DIR` names. Its server may be gone, and its name with it.
-    fn find_brick(&self, view: &ClusterView, volume: &VolumeRecord, name: &str) -> Result<BrickRecord> {
+    async fn find_brick(&self, view: &ClusterView, volume: &VolumeRecord, name: &str) -> Result<BrickRecord> {
         let (host, path) =
             name.split_once(":/").with_context(|| format!("Wrong brick type: {name}, use <HOSTNAME>:<export-dir-abs-path>"))?;
         let path = format!("/{}", path.trim_end_matches('/'));
         let bricks: Vec<&BrickRecord> = volume.groups.iter().flatten().filter_map(|b| view.bricks.get(b)).collect();
         let at_path = || bricks.iter().filter(|b| b.path == path);
         let named = at_path().find(|b| b.host == host || view.nodes.get(&b.node).is_some_and(|n| n.host == host));
-        let found = named.or_else(|| self.find_node(view, host).ok().and_then(|node| at_path().find(|b| b.node == node)));
+        let found = match named {
+            None => self.find_node(view, host).await.ok().and_then(|node| at_path().find(|b| b.node == node)),
+            named => named,
+        };
         found.map(|b| (*b).clone()).with_context(|| {
             let all: Vec<String> = bricks.iter().map(ToString::to_string).collect();
             format!("Incorrect source brick {name} for volume {}; its bricks are {}", volume.name, all.join(", "))
@@ -95,9 +98,13 @@ impl Admin {
     }
 
     /// The same for several.
-    pub(super) fn find_bricks(&self, view: &ClusterView, volume: &VolumeRecord, names: &[String]) -> Result<BTreeSet<BrickId>> {
+    pub(super) async fn find_bricks(&self, view: &ClusterView, volume: &VolumeRecord, names: &[String]) -> Result<BTreeSet<BrickId>> {
         ensure!(!names.is_empty(), "no bricks named");
-        names.iter().map(|name| self.find_brick(view, volume, name).map(|brick| brick.id)).collect()
+        let mut ids = BTreeSet::new();
+        for name in names {
+            ids.insert(self.find_brick(view, volume, name).await?.id);
+        }
+        Ok(ids)
     }
 
     /// Changes the bricks of a volume.
@@ -206,8 +213,8 @@ impl Admin {
 
     pub(super) async fn replace_brick(&self, name: &str, old: &str, new: &str) -> Result<Value> {
         let view = self.cluster.read().await?;
-        let old = self.find_brick(&view, exists(&view, name)?, old)?;
-        let mut new = self.place(&view, name, &[new.to_owned()])?;
+        let old = self.find_brick(&view, exists(&view, name)?, old).await?;
+        let mut new = self.place(&view, name, &[new.to_owned()]).await?;
         let new = new.pop().context("no new brick is named")?;
         self.put_in_place(&old, new, true).await?;
         Ok(json!({}))
@@ -217,7 +224,7 @@ impl Admin {
     pub(super) async fn reset_brick(&self, name: &str, brick: &str, start: bool) -> Result<Value> {
         let view = self.cluster.read().await?;
         let volume = exists(&view, name)?;
-        let brick = self.find_brick(&view, volume, brick)?;
+        let brick = self.find_brick(&view, volume, brick).await?;
         let change = |reset| [BrickRecord { reset, ..brick.clone() }];
         if !brick.reset {
             self.regroup(&Regroup { volume: name, gone: &[brick.id], come: &change(true), last: false }).await?;
@@ -251,7 +258,7 @@ impl Admin {
             have * groups,
             bricks.len()
         );
-        let mut come = self.place(&view, name, bricks)?;
+        let mut come = self.place(&view, name, bricks).await?;
         come.iter_mut().enumerate().for_each(|(at, brick)| brick.group = numbers[at / each]);
         let all: Vec<&BrickRecord> = view.bricks.values().filter(|b| b.volume == name).chain(&come).collect();
         ensure!(force || apart(all, volume.groups.len()), SAME_SERVER);
@@ -280,7 +287,7 @@ impl Admin {
         let view = self.cluster.read().await?;
         let volume = exists(&view, name)?;
         let have = volume.replica;
-        let gone = self.find_bricks(&view, volume, bricks)?;
+        let gone = self.find_bricks(&view, volume, bricks).await?;
         let is_whole = |group: &Vec<BrickId>| !group.is_empty() && group.iter().all(|brick| gone.contains(brick));
         if volume.group_numbers().count() > 1 && replica.is_none_or(|n| n == have) && volume.groups.iter().any(is_whole) {
             return self.drop_groups(&view, volume, &gone).await;

@@ -107,7 +107,7 @@ impl Admin {
 
     pub(super) async fn peer_replace(&self, old: &str, new: &str) -> Result<Value> {
         let view = self.cluster.read().await?;
-        let lost = self.peer(&view, old)?.clone();
+        let lost = self.peer(&view, old).await?.clone();
         ensure!(lost.id != self.node, "{old} is localhost; ask another server (--server HOST)");
         let probed = self.peer_probe(new).await?;
         let view = self.cluster.read().await?;
@@ -115,7 +115,10 @@ impl Admin {
             // It was at the same address.
             return Ok(probed);
         }
-        let heir = self.peer(&view, new).map(|n| n.id).or_else(|_| self.find_node(&view, new))?;
+        let heir = match self.peer(&view, new).await {
+            Ok(peer) => peer.id,
+            Err(_) => self.find_node(&view, new).await?,
+        };
         ensure!(heir != lost.id, "{old} and {new} are the same server");
         let host = with_port(new).rsplit_once(':').map(|(host, _)| host.to_owned()).context("no host given")?;
         if self.is_up(&view, lost.id).await {

@@ -105,7 +105,7 @@ impl Admin {
         let view = self.cluster.read().await?;
         ensure!(!view.volumes.contains_key(name), "Volume {name} already exists (brickraft volume info {name})");
         let volume_id = format!("{:032x}", brickraft_driver::random::<u128>());
-        let mut records = self.place(&view, name, bricks)?;
+        let mut records = self.place(&view, name, bricks).await?;
         // As GlusterFS has it: neighbours are copies of each other.
         records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = at / replica);
         ensure!(force || apart(&records, groups), SAME_SERVER);
@@ -143,11 +143,11 @@ impl Admin {
     }
 
     /// Reads `HOST:/DIR` and finds the servers.
-    pub(super) fn place(&self, view: &ClusterView, name: &str, bricks: &[String]) -> Result<Vec<BrickRecord>> {
+    pub(super) async fn place(&self, view: &ClusterView, name: &str, bricks: &[String]) -> Result<Vec<BrickRecord>> {
         let mut records: Vec<BrickRecord> = Vec::new();
         for brick in bricks {
             let (host, path) = split_brick(brick)?;
-            let node = self.find_node(view, host)?;
+            let node = self.find_node(view, host).await?;
             ensure!(!records.iter().any(|b| b.node == node && b.path == path), "Found duplicate exports {brick}");
             if let Some(used) = view.bricks.values().find(|b| b.node == node && b.path == path) {
                 bail!("{brick} is already part of a volume ({})", used.volume);
