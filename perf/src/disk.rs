@@ -50,6 +50,16 @@ impl Disk {
     }
 }
 
+/// Empties the kernel's caches. One pass leaves the metadata that ext4's journal still refers to, more or less of it depending on the
+/// time of the last commit. That pass also shrinks the journal's list, so a second one gets the rest.
+pub(crate) fn drop_caches() -> Result<()> {
+    for _ in 0..2 {
+        rustix::fs::sync();
+        fs::write("/proc/sys/vm/drop_caches", "3").context("drop the kernel's caches")?;
+    }
+    Ok(())
+}
+
 impl Drop for Disk {
     fn drop(&mut self) {
         // The process of the last union may still be on its way out.

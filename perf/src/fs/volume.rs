@@ -80,8 +80,7 @@ impl Site {
         run(Command::new("umount").arg(&self.mnt))?;
         // Its process may still be on its way out.
         std::thread::sleep(Duration::from_millis(200));
-        rustix::fs::sync();
-        fs::write("/proc/sys/vm/drop_caches", "3").context("drop the kernel's caches")?;
+        crate::disk::drop_caches()?;
         self.volume.mount(&self.mnt).context("mount anew")
     }
 
