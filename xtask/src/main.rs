@@ -15,7 +15,7 @@ use programs::Program;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::OnceLock;
+use std::sync::{OnceLock, mpsc};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Instant;
 
@@ -194,14 +194,14 @@ fn debian() -> Result<()> {
     std::fs::remove_dir_all(dir).with_context(|| format!("remove {}", dir.display()))
 }
 
-/// Cargo, without the records that help later builds where there was no build yet: they make the first one longer.
+/// Cargo. Where there was no incremental build yet, it is set up for the least CPU time instead of for quick rebuilds.
 fn cargo() -> Command {
     static IS_FIRST: OnceLock<bool> = OnceLock::new();
     let built = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().starts_with("brickraft");
     let is_first = IS_FIRST.get_or_init(|| !std::fs::read_dir("target/debug/incremental").into_iter().flatten().flatten().any(built));
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     if *is_first {
-        cargo.env("CARGO_INCREMENTAL", "0");
+        cargo.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1");
     }
     cargo
 }
@@ -294,26 +294,31 @@ fn test(filters: &[String]) -> Result<()> {
     run_all(&programs, &configure, filters.is_empty())
 }
 
-/// Runs every program, also after a failure. The other tests are built, and clippy runs, on the CPU time that the whole-system tests
+/// Runs every program, also after a failure. The other tests are built, and clippy runs, on the CPU time that the running tests
 /// leave idle. Unless something failed, the output ends with a program's result line.
 fn run_all(system_tests: &[Program], configure: &(dyn Fn(&mut Command) + Sync), lint: bool) -> Result<()> {
     let (concurrent, serial): (Vec<_>, Vec<_>) = system_tests.iter().partition(|program| program.is_concurrent());
-    let (mut results, (other_tests, linted)) = thread::scope(|scope| {
-        let background =
-            scope.spawn(|| (timed("the build of the other tests", programs::build_other_tests), lint.then(|| timed("clippy", clippy))));
+    let results = thread::scope(|scope| {
+        let (built, other_tests) = mpsc::channel();
+        let linted = scope.spawn(move || {
+            let _ = built.send(timed("the build of the other tests", programs::build_other_tests));
+            lint.then(|| timed("clippy", clippy))
+        });
         let mut results: Vec<_> = serial.iter().map(|program| program.run(configure)).collect();
         let running: Vec<_> = concurrent.iter().map(|program| scope.spawn(|| program.run_captured(configure))).collect();
         for (output, result) in running.into_iter().map(join) {
             print!("{output}");
             results.push(result);
         }
-        (results, join(background))
+        let other_tests = other_tests.recv().context("the build of the other tests").flatten();
+        let other_tests = other_tests.map_err(|e| results.push(Err(e))).unwrap_or_default();
+        // The last one is the simulator, which leaves no CPU time to clippy.
+        let (rest, last) = other_tests.split_at(other_tests.len().saturating_sub(1));
+        results.extend(rest.iter().map(|program| program.run(configure)));
+        results.extend(join(linted));
+        results.extend(last.iter().map(|program| program.run(configure)));
+        results
     });
-    results.extend(linted);
-    match other_tests {
-        Ok(programs) => results.extend(programs.iter().map(|program| program.run(configure))),
-        Err(e) => results.push(Err(e)),
-    }
     let failures: Vec<String> = results.iter().filter_map(|result| result.as_ref().err()).map(|e| format!("{e:#}")).collect();
     ensure!(failures.is_empty(), "{}", failures.join("\nxtask: "));
     Ok(())
