@@ -86,6 +86,8 @@ impl Loader {
     }
 
     fn listing(&self, gfid: Gfid, mut cookie: u64, mut left: usize, for_heal: bool) -> Res<()> {
+        // The brick first looks for a file with this gfid, and that name may lie in another block of the index.
+        sys::stat_opt(&self.private, &leaf_path(gfid))?;
         let dir = self.dir(gfid)?;
         // The listing itself decides about the access time.
         fcntl_setfl(&dir, OFlags::NOATIME).map_err(std::io::Error::from)?;
