@@ -51,6 +51,8 @@ mutations! {
     CacheAfterLease,
     /// A mount believes a reply although a deferred change of the same object has overtaken it.
     TrustOvertakenReply,
+    /// A mount keeps reading directly from the bricks of an epoch that has passed.
+    ReadInOldEpoch,
     /// A mount does not report the changes that a power cut of all bricks has lost.
     HideLostWrites,
     /// A mount does not report the failure of a deferred change.

@@ -44,6 +44,20 @@ pub async fn visit<T: 'static>(host: Host, work: impl FnOnce(&Rc<Mount>) -> T + 
     result
 }
 
+/// Runs `work` in `count` threads of this process, and waits for them. It gets the thread's number.
+pub fn in_threads(mount: &Rc<Mount>, count: usize, work: impl Fn(&Mount, usize) + 'static) {
+    let (work, (working, mut ended)) = (Rc::new(work), mpsc::channel::<()>(1));
+    for thread in 0..count {
+        let (work, mount, working) = (work.clone(), mount.clone(), working.clone());
+        os::spawn_thread(os::current_process(), &format!("application{thread}"), move || {
+            work(&mount, thread);
+            drop((mount, working));
+        });
+    }
+    drop(working);
+    block_on(ended.recv());
+}
+
 struct Running {
     process: Process,
     /// Dropped to make the applications end.

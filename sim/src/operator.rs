@@ -58,9 +58,14 @@ pub async fn layout() -> Layout {
 
 /// The primary of one of the groups.
 pub async fn some_primary() -> Option<String> {
+    some_brick("primary").await
+}
+
+/// One of the bricks for which `volume status` shows this state.
+pub async fn some_brick(state: &str) -> Option<String> {
     let status: Vec<VolumeStatusReport> = query(&Ask::VolumeStatus { name: Some(name()) }).await.ok()?;
-    let primaries: Vec<&String> = status[0].bricks.iter().filter(|brick| brick.state == "primary").map(|brick| &brick.name).collect();
-    (!primaries.is_empty()).then(|| (*pick(&primaries)).clone())
+    let names: Vec<&String> = status[0].bricks.iter().filter(|brick| brick.state == state).map(|brick| &brick.name).collect();
+    (!names.is_empty()).then(|| (*pick(&names)).clone())
 }
 
 /// The groups' epochs, if `server` reaches a majority and sees every brick in sync.

@@ -33,6 +33,8 @@ pub enum Scenario {
     SplitBrain,
     /// One group, two mounts and no fault: see [`crate::shared_names`].
     SharedNames,
+    /// One group, concurrent readers and one partition: see [`crate::stale_copy`].
+    StaleCopy,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -73,11 +75,12 @@ const FAULTS: &[Fault] = {
 };
 
 impl Scenario {
-    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves, Self::SplitBrain, Self::SharedNames];
+    pub const ALL: &[Self] =
+        &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves, Self::SplitBrain, Self::SharedNames, Self::StaleCopy];
 
     fn groups(self) -> usize {
         match self {
-            Self::OneGroup | Self::SplitBrain | Self::SharedNames => 1,
+            Self::OneGroup | Self::SplitBrain | Self::SharedNames | Self::StaleCopy => 1,
             Self::SeveralGroups => random(2..=3),
             Self::SeveralGroupsWithMoves => random(1..=3),
         }
@@ -86,7 +89,7 @@ impl Scenario {
     fn faults(self) -> Vec<Fault> {
         match self {
             Self::OneGroup | Self::SeveralGroups => FAULTS.to_vec(),
-            Self::SplitBrain | Self::SharedNames => Vec::new(),
+            Self::SplitBrain | Self::SharedNames | Self::StaleCopy => Vec::new(),
             Self::SeveralGroupsWithMoves => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
         }
     }
@@ -97,6 +100,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     match scenario {
         Scenario::SplitBrain => return crate::split_brain::play().await,
         Scenario::SharedNames => return crate::shared_names::play().await,
+        Scenario::StaleCopy => return crate::stale_copy::play().await,
         Scenario::OneGroup | Scenario::SeveralGroups | Scenario::SeveralGroupsWithMoves => {}
     }
     let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();

@@ -4,9 +4,9 @@
 
 use crate::checks::acknowledged_or_error::check_error;
 use crate::checks::no_stale_read::check_size;
-use crate::mount::visit;
+use crate::mount::{in_threads, visit};
 use crate::operator;
-use crate::os::{self, block_on, elapsed, net, pick, random, random_ms};
+use crate::os::{self, elapsed, net, pick, random, random_ms};
 use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
@@ -17,7 +17,6 @@ use futures_util::future::join;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 const DIRS: usize = 3;
 const NAMES: usize = 9;
@@ -82,19 +81,13 @@ impl Model {
 
     /// Runs threads that pause for up to `pause_ms` between steps.
     fn work(self: &Rc<Self>, mount: &Rc<Mount>, pause_ms: u64, until: Duration) {
-        let (working, mut ended) = mpsc::channel::<()>(1);
-        for thread in 0..THREADS {
-            let (model, mount, working) = (self.clone(), mount.clone(), working.clone());
-            os::spawn_thread(os::current_process(), &format!("application{thread}"), move || {
-                while elapsed() < until && os::current_process().is_alive() {
-                    model.step(&mount).unwrap_or_else(|errno| check_error("a step", errno, mount.since));
-                    sleep(random_ms(0, pause_ms));
-                }
-                drop((mount, working));
-            });
-        }
-        drop(working);
-        block_on(ended.recv());
+        let model = self.clone();
+        in_threads(mount, THREADS, move |mount, _| {
+            while elapsed() < until && os::current_process().is_alive() {
+                model.step(mount).unwrap_or_else(|errno| check_error("a step", errno, mount.since));
+                sleep(random_ms(0, pause_ms));
+            }
+        });
     }
 }
 

@@ -24,6 +24,7 @@ mod scenario;
 mod server;
 mod shared_names;
 mod split_brain;
+mod stale_copy;
 mod tests;
 mod workload;
 mod world;

@@ -8,8 +8,13 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 4] =
-    [(Scenario::OneGroup, 1_000), (Scenario::SeveralGroups, 50), (Scenario::SplitBrain, 30), (Scenario::SharedNames, 30)];
+const SEEDS: [(Scenario, u64); 5] = [
+    (Scenario::OneGroup, 1_000),
+    (Scenario::SeveralGroups, 50),
+    (Scenario::SplitBrain, 30),
+    (Scenario::SharedNames, 30),
+    (Scenario::StaleCopy, 20),
+];
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
@@ -75,6 +80,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
     match mutation {
         Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
+        Mutation::ReadInOldEpoch => Scenario::StaleCopy,
         _ => Scenario::OneGroup,
     }
 }

@@ -7,6 +7,7 @@ use crate::Client;
 use crate::network::Connection;
 use crate::write_behind::Behind;
 use brickraft_driver as driver;
+use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::Reply;
@@ -64,7 +65,7 @@ impl Client {
     pub(super) fn read_sources(&self, options: Behind) -> Option<ReadSources> {
         let mut state = self.direct.state();
         let route = self.view.route();
-        if state.epoch != route.epoch {
+        if state.epoch != route.epoch && (state.replicas.is_empty() || !Mutation::ReadInOldEpoch.is_on()) {
             let secondaries = self.view.in_sync().into_iter().filter(|(brick, _)| *brick != route.primary);
             let replicas = std::iter::once((route.primary, route.address.clone())).chain(secondaries).map(|(brick, address)| Replica {
                 brick,
@@ -83,7 +84,7 @@ impl Client {
         };
         let usable = state.replicas.iter().filter(is_wanted).filter(|replica| replica.failed.is_none_or(|at| driver::since(at) >= PAUSE));
         let bricks: Vec<_> = usable.map(|replica| replica.brick).collect();
-        (!bricks.is_empty()).then_some(ReadSources { epoch: route.epoch, primary: route.primary, bricks })
+        (!bricks.is_empty()).then_some(ReadSources { epoch: state.epoch, primary: route.primary, bricks })
     }
 
     /// See [`crate::leases::LeaseClient::read_from_brick`].

@@ -18,3 +18,8 @@ pub fn check(Observation { name, version, before, attempted, .. }: &Observation<
 pub fn check_size(name: &str, found: Option<u64>, expected: Option<u64>) {
     require!(found == expected, "{name} has the size {found:?}, not {expected:?}");
 }
+
+/// `synced`: the last version that was synced before the read began.
+pub fn check_version(name: &str, found: u64, synced: u64) {
+    require!(found >= synced, "{name} was read at version {found}, after version {synced} had been synced");
+}

@@ -4,7 +4,7 @@ use crate::os::trace::note;
 use crate::promises::Since;
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::errseq::Cursor;
-use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_volume::VolumeClient;
@@ -131,6 +131,10 @@ impl Mount {
 
     pub fn chmod(&self, file: &Descriptor, mode: u32) -> Result<()> {
         self.call(&Fop::SetAttr { gfid: file.attr.gfid, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }, &[]).map(drop)
+    }
+
+    pub fn set_mtime(&self, file: &Descriptor, mtime: TimeSpec) -> Result<()> {
+        self.call(&Fop::SetAttr { gfid: file.attr.gfid, set: SetAttr { mtime: Some(mtime), ..SetAttr::default() } }, &[]).map(drop)
     }
 
     pub fn fsync(&self, file: &mut Descriptor) -> Result<()> {
