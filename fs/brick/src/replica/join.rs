@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// A freeze that lasts longer is lifted, and another round begins.
 pub(super) const FREEZE_MAX: Duration = Duration::from_secs(10);
+/// After a freeze in which the brick's sync did not end, the next one waits for that sync, or this long if no answer arrives.
+const FREEZE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How far a join is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,6 +52,8 @@ pub(super) struct Join {
     changes: ChangeSet,
     pub began: Time,
     frozen_at: Time,
+    /// When a freeze was lifted because the brick still syncs.
+    sync_overdue: Option<Time>,
     heard: Time,
     ready_sent: Time,
     /// Of the rounds that are over.
@@ -163,6 +167,7 @@ impl<S: Disk> ReplicaCore<S> {
             changes: ChangeSet::default(),
             began: self.now,
             frozen_at: self.now,
+            sync_overdue: None,
             heard: self.now,
             ready_sent: Time(0),
             done: (0, 0),
@@ -195,6 +200,7 @@ impl<S: Disk> ReplicaCore<S> {
             return self.step_join(j);
         }
         match j.stage {
+            Stage::CatchUp if j.sync_overdue.is_some_and(|since| self.now.since(since) < FREEZE_BACKOFF) => Some(false),
             Stage::Bulk | Stage::CatchUp => {
                 let store = &mut self.store;
                 if j.changes.is_small(&mut |gfid| store.heal_stat(gfid).map_or(0, |(attr, _)| attr.size)) {
@@ -286,8 +292,9 @@ impl<S: Disk> ReplicaCore<S> {
 
     pub(super) fn on_join_ready_done(&mut self, from: BrickId, attempt: u64, seq: u64) {
         let current = self.p.seq;
-        let Some(j) = &mut self.p.join else { return };
-        if j.brick == from && j.attempt == attempt && j.stage == Stage::Syncing && seq == current {
+        let Some(j) = self.p.join.as_mut().filter(|j| j.brick == from && j.attempt == attempt) else { return };
+        j.sync_overdue = None;
+        if j.stage == Stage::Syncing && seq == current {
             j.stage = Stage::Proposing;
             self.proposal = None;
         }
@@ -311,6 +318,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.send_join_ready(&mut j);
         }
         if j.is_frozen() && j.stage < Stage::Proposing && now.since(j.frozen_at) > FREEZE_MAX {
+            j.sync_overdue = (j.stage == Stage::Syncing).then_some(now);
             j.stage = Stage::CatchUp;
         }
         let lost = now.since(j.heard) > self.timing.peer_timeout * 4 && !(j.stage == Stage::Syncing && now.since(j.heard) < FREEZE_MAX);

@@ -140,7 +140,8 @@ impl<S: Disk> ReplicaCore<S> {
 
     pub(super) fn join_synced(&mut self, seq: u64, done: DataDone) {
         if !matches!(done, DataDone::Synced(Ok(()))) {
-            return self.note_damage(format!("cannot sync the brick: {done:?}"));
+            // The failure latches until the brick is opened again. Meanwhile the primary would freeze its group for this brick in vain.
+            return self.fatal(format!("cannot sync the brick: {done:?}"));
         }
         let (epoch, attempt) = (self.group.epoch, self.o.attempt);
         let Some(r) = &mut self.o.ready else { return };

@@ -4,6 +4,7 @@ mod check;
 mod client;
 mod cold;
 mod heals;
+mod joining;
 mod limits;
 mod locks;
 mod recipes;
