@@ -57,21 +57,9 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
     // Opening a brick reads its dirty buckets.
     store.reset_dirty(&BucketSet::new()).unwrap();
     drop(store);
-    // The kernel may reclaim a cached block at any moment. A gap in the prefetch would show in every attempt.
-    let mut missed = Vec::new();
-    for _ in 0..3 {
-        disk.unmount();
-        disk.mount();
-        missed = reads_despite_prefetch(open(&path));
-        if missed.is_empty() {
-            break;
-        }
-    }
-    assert_eq!(missed, [""; 0]);
-}
-
-/// The operations on a cold brick for which this thread read from the disk after their prefetch.
-fn reads_despite_prefetch(mut store: DirStore) -> Vec<String> {
+    disk.unmount();
+    disk.mount();
+    let mut store = open(&path);
     let before = read_bytes();
     store.query(&Fop::GetAttr { gfid: file(8, FILES) }).unwrap();
     assert!(read_bytes() > before, "without a prefetch the thread reads");
@@ -87,7 +75,6 @@ fn reads_despite_prefetch(mut store: DirStore) -> Vec<String> {
         HealCall::Sums { gfid: file(6, 1), offset: 0, end: u64::MAX },
         HealCall::Stat { gfids: vec![dir(7), file(7, 20)] },
     ];
-    let mut missed = Vec::new();
     for access in fops.iter().map(Access::Fop).chain(calls.iter().map(Access::Heal)) {
         // Forgets how fast the disk is.
         store.prefetcher = Prefetcher::new(&store.handles.root).unwrap();
@@ -98,10 +85,9 @@ fn reads_despite_prefetch(mut store: DirStore) -> Vec<String> {
             Access::Fop(fop) => drop(store.query(fop).unwrap()),
             Access::Heal(call) => drop(execute(&mut store, call).unwrap()),
         }
-        missed.extend((read_bytes() > before).then(|| format!("{access:?}")));
+        assert_eq!(read_bytes(), before, "{access:?}");
     }
     assert_eq!(store.pending(), 0);
-    missed
 }
 
 #[test]
