@@ -57,6 +57,14 @@ mutations! {
     HideLostWrites,
     /// A mount does not report the failure of a deferred change.
     HideDeferredErrors,
+    /// A rename removes the old name before the new one is durable.
+    RemoveBeforeDurable,
+    /// A rename does not lock its source, so two that race can both commit.
+    TwoCommitPoints,
+    /// A server drops an abandoned intent instead of resolving it.
+    DropIntent,
+    /// A rebalance ignores the byte ranges that are written while it copies.
+    LoseRange,
 }
 
 #[cfg(debug_assertions)]

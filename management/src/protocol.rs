@@ -84,6 +84,11 @@ pub enum Ask {
     VolumeScrub {
         name: String,
     },
+    /// Start a check of the namespace. Answered by [`brickraft_volume::check::Check`]; the volume's record tells its end.
+    VolumeCheck {
+        name: String,
+        repair: bool,
+    },
     /// Servers believe certificates only, and strangers change nothing; `rotate`: by a new authority.
     ClusterSecure {
         rotate: bool,

@@ -1,6 +1,7 @@
 //! `volume`.
 
 mod bricks;
+mod check;
 mod detail;
 mod health;
 mod options;
@@ -203,6 +204,17 @@ pub(crate) enum Volume {
         #[arg(hide = true)]
         words: Vec<String>,
     },
+    /// Check that every name has its object and every object a name, while the volume is in use
+    #[command(
+        after_help = "It waits for the result; Ctrl-C leaves the check running. The exit status is 1 if faults remain that --repair mends."
+    )]
+    Check {
+        /// The volume's name
+        name: String,
+        /// Move objects without a name to lost+found, and remove names and links that lead nowhere; no content is deleted
+        #[arg(long)]
+        repair: bool,
+    },
     /// Verify file checksums on all bricks and heal mismatches
     Scrub {
         /// The volume's name
@@ -254,6 +266,7 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
         Volume::RemoveBrick { name, words, wait } => bricks::remove(c, name, words, wait.wait),
         Volume::Rebalance { name, words, wait } => rebalance::run(c, name, words, wait.wait),
         Volume::Heal { name, words, wait } => health::heal(c, name, words, wait.wait),
+        Volume::Check { name, repair } => check::run(c, name, *repair),
         Volume::Scrub { name, wait } => health::scrub(c, name, wait.wait),
         Volume::Recover { name, words, dry_run } => recover::run(c, name, words, *dry_run),
         Volume::Profile { name, words } => profile::run(c, name, words),

@@ -33,7 +33,8 @@ pub(crate) fn touches(fop: &Fop) -> impl Iterator<Item = (Gfid, Touch)> + use<> 
     let one = |gfid: &Gfid, touch| [Some((*gfid, touch)), None];
     let named = match fop {
         // Locks are known to the primary alone.
-        Fop::StatFs | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } | Fop::Objects { .. } => [None, None],
+        Fop::StatFs | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => [None, None],
+        Fop::Objects { .. } | Fop::Changes { .. } => [None, None],
         Fop::Lookup { parent: gfid, .. }
         | Fop::GetAttr { gfid }
         | Fop::ReadLink { gfid }
@@ -42,6 +43,7 @@ pub(crate) fn touches(fop: &Fop) -> impl Iterator<Item = (Gfid, Touch)> + use<> 
         | Fop::GetXattr { gfid, .. }
         | Fop::ListXattr { gfid }
         | Fop::Lseek { gfid, .. }
+        | Fop::Allocated { gfid, .. }
         | Fop::Open { gfid, .. } => one(gfid, Touch::Look),
         Fop::Create { parent, gfid, .. }
         | Fop::MkNod { parent, gfid, .. }
@@ -132,6 +134,8 @@ mod tests {
             Fop::Point { parent, name: name("new"), gfid: NEW, to: Gfid([7; 16]), kind: FileKind::Dir },
             Fop::Leave { parent, name: name("file"), gfid },
             Fop::Objects { first: 0, last: u16::MAX, after: None },
+            Fop::Changes { first: 0, last: u16::MAX, since: 0 },
+            Fop::Allocated { gfid, offset: 0, end: u64::MAX },
         ]
     }
 

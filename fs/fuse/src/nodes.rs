@@ -36,7 +36,8 @@ struct Index {
 #[derive(Debug)]
 struct Node {
     gfid: Gfid,
-    is_dir: bool,
+    /// Of a directory: its attributes as last seen.
+    dir: Option<Box<Attr>>,
     lookups: u64,
     content: Content,
     /// Of a directory: where the kernel has it.
@@ -104,6 +105,22 @@ impl Nodes {
         for (number, place) in [(target, exchanged.then_some(from)), (source, Some(to))] {
             number.into_iter().for_each(|number| index.place(&mut live, number, place.clone()));
         }
+    }
+
+    /// An rmdir through this mount has succeeded.
+    pub(super) fn removed(&self, place: &Place) {
+        let mut live = self.live.lock().expect("no panic holds it");
+        let mut index = self.index();
+        if let Some(number) = index.dirs.get(place).copied() {
+            index.place(&mut live, number, None);
+        }
+    }
+
+    /// What fstat(2) says of a directory that is gone, and that the kernel no longer has under a name: only descriptors lead there.
+    pub(super) fn removed_dir(&self, ino: INodeNo) -> Option<Attr> {
+        let live = self.live.lock().expect("no panic holds it");
+        let attr = live.get(&ino.0).filter(|node| node.place.is_none())?.dir.as_deref()?;
+        Some(Attr { nlink: 0, ..attr.clone() })
     }
 
     /// The directory in which the kernel has a directory.
@@ -209,7 +226,7 @@ impl Nodes {
     /// What the kernel is to hear when an object is not there any more. A file may have been replaced, or have gone to another bucket,
     /// since its name was looked up: on `ESTALE` the kernel looks it up anew.
     pub(super) fn gone(&self, ino: INodeNo) -> Errno {
-        let is_dir = ino == INodeNo::ROOT || self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|n| n.is_dir);
+        let is_dir = ino == INodeNo::ROOT || self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|n| n.dir.is_some());
         if is_dir { Errno::ENOENT } else { Errno::ESTALE }
     }
 
@@ -257,14 +274,15 @@ impl Content {
 
 impl Node {
     fn new(attr: &Attr) -> Self {
-        let (gfid, is_dir) = (attr.gfid, attr.kind == FileKind::Dir);
-        Self { gfid, is_dir, lookups: 0, content: Content::default(), place: None, set_gid_group: None, listed: None }
+        Self { gfid: attr.gfid, dir: None, lookups: 0, content: Content::default(), place: None, set_gid_group: None, listed: None }
     }
 
     fn note(&mut self, attr: &Attr) {
         self.gfid = attr.gfid;
         self.set_gid_group = (attr.mode & SET_GID != 0).then_some(attr.gid);
-        if attr.kind != FileKind::Dir {
+        if attr.kind == FileKind::Dir {
+            self.dir = Some(Box::new(attr.clone()));
+        } else {
             self.content.told = None;
             if self.content.paged.is_none_or(|(mtime, _)| mtime != attr.mtime) {
                 self.content.paged = Some((attr.mtime, attr.ctime));

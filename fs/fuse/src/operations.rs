@@ -127,7 +127,8 @@ impl FileSystem for Edge {
     fn rmdir(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
         let parent = self.nodes.gfid(parent)?;
-        self.done(caller, &Fop::RmDir { parent, name: Bytes::copy_from_slice(name) })
+        let name = Bytes::copy_from_slice(name);
+        self.done(caller, &Fop::RmDir { parent, name: name.clone() }).map(|()| self.nodes.removed(&(parent, name)))
     }
 
     fn rename(&self, asker: Asker, from: Name<'_>, to: Name<'_>, flags: u32) -> Res<()> {
@@ -202,8 +203,8 @@ impl FileSystem for Edge {
                 // The kernel resolves `.` and `..` by itself.
                 _ if !plus || matches!(&e.name[..], b"." | b"..") => None,
                 Some(attr) => Some(self.entry_at(caller, parent, &e.name, attr.clone())),
-                // It was removed after the listing was made.
-                None => return false,
+                // Its group is down. The kernel looks it up when it needs to.
+                None => None,
             };
             let full = !listing.add(self.number(e.gfid), next, e.kind, &e.name, entry.as_ref());
             if full && let Some(entry) = entry {
@@ -230,7 +231,10 @@ impl FileSystem for Edge {
         }
         let caller = &asker.caller();
         let changes = self.nodes.changes_of(ino);
-        let attr = self.on_object(caller, ino, |gfid| self.call_attr(caller, &Fop::GetAttr { gfid }))?;
+        let attr = match self.on_object(caller, ino, |gfid| self.call_attr(caller, &Fop::GetAttr { gfid })) {
+            Err(Errno::ENOENT) => return self.nodes.removed_dir(ino).map(|attr| self.stat(attr, Duration::ZERO)).ok_or(Errno::ENOENT),
+            attr => attr?,
+        };
         if let Some(before) = reads.then(|| self.nodes.as_before(caller.exclusive_lease(), ino, changes, &attr)).flatten() {
             return Ok(self.stat(before, Duration::ZERO));
         }

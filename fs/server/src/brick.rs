@@ -13,7 +13,7 @@ use brickraft_brick::replica::{
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::member::Clock;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Fop, TimeSpec};
+use brickraft_vocabulary::fop::{Fop, Gfid, TimeSpec};
 use brickraft_vocabulary::wire::{DirectRead, ServerMessage};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
@@ -70,6 +70,8 @@ pub struct Status {
     pub conflict: Option<Conflict>,
     /// The leases that mounts hold.
     pub leases: usize,
+    /// The intents that their mounts have not resolved in time.
+    pub abandoned: Vec<Gfid>,
 }
 
 /// The core's response to a request that the server made itself.
@@ -293,7 +295,13 @@ impl BrickServer {
     #[must_use]
     pub fn status(&self) -> Option<Status> {
         let leases = self.leases.count();
-        self.core(|core| Status { incarnation: core.incarnation(), info: core.info(), conflict: core.conflict(), leases })
+        self.core(|core| Status {
+            incarnation: core.incarnation(),
+            info: core.info(),
+            conflict: core.conflict(),
+            leases,
+            abandoned: core.abandoned_intents(),
+        })
     }
 
     /// Executes an operation that no mount asked for; `None` if the brick is closed or does not answer.

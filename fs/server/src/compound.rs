@@ -146,7 +146,8 @@ impl<'a> CompoundExecutor<'a> {
 
     async fn step(&mut self, user: Option<User>, position: Position, step: &Step, payload: Bytes) -> Answer {
         if let Step::Lease { bucket, writes } = step {
-            let is_granted = !self.admission.squashes() && self.server.leases.grant(self.session, *bucket, *writes);
+            let is_granted = self.server.may_lease(self.admission, self.session, Some(*bucket))
+                && self.server.leases.grant(self.session, *bucket, *writes);
             return Ok((if is_granted { Reply::Leased } else { Reply::Done }, Bytes::new()));
         }
         // For a squashed user the permission check of the change itself drops these bits.

@@ -188,6 +188,11 @@ impl LeaseManager {
 }
 
 impl BrickServer {
+    /// False while another session has locked names there: a mount that cached them would miss how that ends.
+    pub(crate) fn may_lease(&self, admission: &Admission, session: u64, bucket: Option<Bucket>) -> bool {
+        !admission.squashes() && self.core(|core| core.may_lease(session, bucket)) != Some(false)
+    }
+
     /// Waits until no other session holds a lease that conflicts with `fops`.
     pub(crate) async fn permit<'a>(&self, admission: &Admission, session: u64, fops: impl Iterator<Item = &'a Fop> + Clone) -> Permit {
         let mut permit = Permit { manager: self.leases.clone(), change: Change { session, buckets: BTreeSet::new() } };
@@ -213,7 +218,7 @@ impl BrickServer {
             }
         }
         if self.leases.may_conflict(session, fops.clone().any(changes)) && admission.is_mover() {
-            // A rebalance reads everything again behind its migration barrier, where nobody has a lease.
+            // A rebalance learns of deferred changes from the change log, once its migration barrier has recalled the leases.
             touched.retain(|touched| touched.changes);
         }
         if let Some(barrier) = fops.find_map(new_barrier).filter(|_| admission.is_mover()) {

@@ -4,7 +4,7 @@ use brickraft_brick::heal::scrub::{Job, Next, Pace};
 use brickraft_brick::replica::{Conflict, Disk, GroupConfig, GroupInfo, ReplicaCore, ReplicaEvent, ReplicaOutput};
 use brickraft_brick::store::SimStore;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, TimeSpec};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::fs::File;
@@ -64,6 +64,8 @@ pub trait Core {
     fn opens(&self) -> u64;
     fn writers(&self, within: Duration) -> Vec<u64>;
     fn look(&mut self, fop: &Fop) -> Option<FopResult>;
+    fn may_lease(&mut self, session: u64, bucket: Option<Bucket>) -> bool;
+    fn abandoned_intents(&mut self) -> Vec<Gfid>;
     fn prefetch(&mut self, fop: &Fop) -> Option<u64>;
     fn poll_prefetched(&mut self) -> Option<u64>;
     fn may_read(&mut self, read: &DirectRead) -> bool;
@@ -110,6 +112,12 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn look(&mut self, fop: &Fop) -> Option<FopResult> {
         Self::look(self, fop)
+    }
+    fn may_lease(&mut self, session: u64, bucket: Option<Bucket>) -> bool {
+        Self::may_lease(self, session, bucket)
+    }
+    fn abandoned_intents(&mut self) -> Vec<Gfid> {
+        Self::abandoned_intents(self)
     }
     fn prefetch(&mut self, fop: &Fop) -> Option<u64> {
         Self::prefetch(self, fop)

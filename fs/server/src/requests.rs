@@ -184,7 +184,7 @@ impl<'a> Reader<'a> {
     }
 
     fn grant_exclusive(&self) -> bool {
-        !self.admission.squashes() && self.server.sessions.borrow_mut().grant_exclusive(now(), self.session)
+        self.server.may_lease(self.admission, self.session, None) && self.server.sessions.borrow_mut().grant_exclusive(now(), self.session)
     }
 
     fn renew_leases(&self, id: u64) {

@@ -13,6 +13,7 @@ use brickraft_brick::replica::ReplicaError;
 use brickraft_vocabulary::acl::{READ, SEARCH, WRITE, XATTR_ACCESS, permits};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec, XATTR_FENCE};
+use brickraft_vocabulary::intent::{Intent, Part};
 use brickraft_vocabulary::steps::without_set_id;
 use bytes::Bytes;
 use std::cell::RefCell;
@@ -102,7 +103,8 @@ impl Check<'_, '_> {
             // Attributes are not secret, and locks need an open file.
             Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs => Ok(()),
             // Only a rebalance may list objects.
-            Fop::Objects { .. } => no(Errno::EPERM),
+            Fop::Objects { .. } | Fop::Changes { .. } | Fop::Allocated { .. } => no(Errno::EPERM),
+            Fop::Symlink { parent: Gfid::INTENTS, .. } => self.intent(fop).await,
             Fop::Release { .. } | Fop::Fsync { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => Ok(()),
             Fop::Lookup { parent, .. } => self.may(*parent, SEARCH).await.map(drop),
             Fop::ReadDir { gfid, .. } => self.may(*gfid, READ).await.map(drop),
@@ -163,7 +165,7 @@ impl Check<'_, '_> {
     async fn may(&mut self, gfid: Gfid, want: u32) -> Checked<Attr> {
         let attr = self.attr(Fop::GetAttr { gfid }).await?;
         // Objects in there have their names in other groups, where the directory is checked.
-        if gfid == Gfid::FAR || self.has(&attr, want).await? { Ok(attr) } else { no(Errno::EACCES) }
+        if gfid.is_per_group() || self.has(&attr, want).await? { Ok(attr) } else { no(Errno::EACCES) }
     }
 
     /// The same for a file that was opened earlier. Its owner is always permitted, since owners can change the mode.
@@ -201,6 +203,23 @@ impl Check<'_, '_> {
             *mode &= !SET_GID;
         }
         Ok(())
+    }
+
+    /// A server may finish the operation with its own rights, so the user's are checked when the intent is recorded.
+    async fn intent(&mut self, fop: &Fop) -> Checked {
+        let Some(intent) = Intent::recorded_by(fop) else { return no(Errno::EINVAL) };
+        match intent.part {
+            Part::Permit(parent) => self.may(parent, WRITE | SEARCH).await.map(drop),
+            Part::Create(_) => Ok(()),
+            Part::Remove(link) => self.remove(link.parent, &link.name).await.map(drop),
+            Part::Rename { slot, .. } | Part::Lock(slot) => match self.remove(slot.parent, &slot.name).await? {
+                // Its `..` changes.
+                Some(dir) if dir.kind == FileKind::Dir && slot.holder.is_some_and(|holder| holder.next.is_some()) => {
+                    self.may(dir.gfid, WRITE).await.map(drop)
+                }
+                _ => Ok(()),
+            },
+        }
     }
 
     /// Checks that a name may be removed, and returns its object. In a sticky directory only the directory's or the object's owner may.

@@ -54,6 +54,8 @@ pub const ELSEWHERE: Errno = Errno(i32::MAX);
 /// How long a request has waited before umount(8)'s is given up, and before any other is.
 const UMOUNT_PATIENCE: Duration = Duration::from_millis(150);
 const PATIENCE: Duration = Duration::from_millis(600);
+/// See [`Caller::limit`].
+const STALLED_LIMIT: Duration = Duration::from_millis(200);
 
 /// The origin of one request, which may take several operations. It also collects how long their answers stay valid.
 #[derive(Clone, Debug)]
@@ -65,6 +67,8 @@ pub struct Caller {
     began: Option<Instant>,
     may_wait: bool,
     must_finish: bool,
+    /// See [`Caller::within`].
+    limit: Cell<Option<Duration>>,
     validity: Cell<Validity>,
 }
 
@@ -89,7 +93,7 @@ impl Caller {
     #[must_use]
     pub const fn process() -> Self {
         let validity = Cell::new(Validity { until: None, lease: None });
-        Self { thread: 0, user: None, began: None, may_wait: true, must_finish: false, validity }
+        Self { thread: 0, user: None, began: None, may_wait: true, must_finish: false, limit: Cell::new(None), validity }
     }
 
     /// A non-blocking caller gets [`ELSEWHERE`] where another one would wait.
@@ -108,6 +112,20 @@ impl Caller {
     #[must_use]
     pub fn uninterruptible(&self) -> Self {
         Self { must_finish: true, ..self.clone() }
+    }
+
+    /// Runs `work`, of whose requests each fails with `ENOTCONN` after `limit`. For requests that the caller can do without.
+    pub fn within<T>(&self, limit: Duration, work: impl FnOnce() -> T) -> T {
+        let outer = self.limit.replace(Some(limit));
+        let result = work();
+        self.limit.set(outer);
+        result
+    }
+
+    /// The limit of [`Caller::within`]. Servers that have `stalled` get only a short chance.
+    #[must_use]
+    pub fn limit(&self, stalled: impl FnOnce() -> bool) -> Option<Duration> {
+        self.limit.get().map(|limit| if stalled() { limit.min(STALLED_LIMIT) } else { limit })
     }
 
     /// The id of the waiting thread; 0: none.

@@ -26,6 +26,15 @@ impl Gfid {
     /// other directory, and never seen through a mount. Each group has its own, whatever bucket its gfid says.
     pub const FAR: Self = Self([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]);
 
+    /// The directory of each replica group, in [`Gfid::FAR`], that holds its [`crate::intent`]s. It is created when first needed.
+    pub const INTENTS: Self = Self([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3]);
+
+    /// Whether each group has its own directory with this gfid, which is in no bucket.
+    #[must_use]
+    pub fn is_per_group(self) -> bool {
+        self == Self::FAR || self == Self::INTENTS
+    }
+
     /// Whether it is a directory that is in no other: the root, or [`Gfid::FAR`].
     #[must_use]
     pub fn is_top(self) -> bool {
@@ -468,6 +477,40 @@ pub enum Fop {
         last: u16,
         after: Option<Gfid>,
     },
+    /// The changes in the buckets `first..=last` from position `since` on: [`Reply::Changes`]. 0 starts a new log. Only for the mover,
+    /// and for servers with [`CHANGES`](crate::wire::CHANGES).
+    Changes {
+        first: u16,
+        last: u16,
+        since: u64,
+    },
+    /// The ranges of a file between `offset` and `end` that have disk space: [`Reply::Allocated`]. For the same servers.
+    Allocated {
+        gfid: Gfid,
+        offset: u64,
+        end: u64,
+    },
+}
+
+impl Fop {
+    /// The names that it looks up, creates, removes or moves, each with its directory.
+    pub fn names(&self) -> impl Iterator<Item = (Gfid, &Bytes)> {
+        let names = match self {
+            Self::Lookup { parent, name }
+            | Self::Create { parent, name, .. }
+            | Self::MkNod { parent, name, .. }
+            | Self::MkDir { parent, name, .. }
+            | Self::Symlink { parent, name, .. }
+            | Self::Link { parent, name, .. }
+            | Self::Unlink { parent, name }
+            | Self::RmDir { parent, name }
+            | Self::Point { parent, name, .. }
+            | Self::Leave { parent, name, .. } => [Some((*parent, name)), None],
+            Self::Rename { parent, name, new_parent, new_name, .. } => [Some((*parent, name)), Some((*new_parent, new_name))],
+            _ => [None, None],
+        };
+        names.into_iter().flatten()
+    }
 }
 
 /// What is to be done about a lock.
@@ -530,6 +573,12 @@ pub enum Reply {
     Leased,
     /// The term of a session's leases: while it is the same, they are all good.
     Term(u64),
+    Changes(Box<crate::changes::Changes>),
+    /// Ranges as (start, end), and where to continue if there may be more.
+    Allocated {
+        ranges: Vec<(u64, u64)>,
+        next: Option<u64>,
+    },
 }
 
 impl Reply {

@@ -3,7 +3,8 @@
 //! - [`fop`], [`steps`], [`translator`] and [`volume`]: an operation, several in one request, the answer, and who carries it out;
 //! - [`group`] and [`wire`]: who holds the copies, and what a mount and a brick write to each other;
 //! - [`pointer`]: names that stand for objects of other groups;
-//! - [`gate`]: which buckets a group keeps from its clients;
+//! - [`intent`]: what a group records of an operation that spans several buckets;
+//! - [`gate`] and [`changes`]: which buckets a group keeps from its clients, and what changes in them while they are copied;
 //! - [`leases`]: which buckets a mount may rely on while others are there;
 //! - [`caller`], [`killed`] and [`roam`]: what a thread that serves the kernel knows beside the operation;
 //! - [`listing`]: a directory page by page, whichever brick answers;
@@ -14,10 +15,12 @@
 
 pub mod acl;
 pub mod caller;
+pub mod changes;
 pub mod errseq;
 pub mod fop;
 pub mod gate;
 pub mod group;
+pub mod intent;
 pub mod key;
 pub mod killed;
 pub mod leases;

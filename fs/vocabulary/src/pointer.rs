@@ -4,7 +4,8 @@
 //! [`POINTER_ID`], with a gfid of its own in the bucket of its directory. Its text says which object it stands for. At its home
 //! that object has a name in the directory [`Gfid::FAR`], which no path leads to: [`far_name`].
 
-use crate::fop::{FileKind, Gfid};
+use crate::fop::{Bucket, FileKind, Gfid};
+use crate::intent::parse_intent_name;
 use bytes::Bytes;
 
 /// Owner and group of a pointer. No user has this number.
@@ -66,7 +67,7 @@ pub fn parse_far_name(name: &[u8]) -> Option<(Gfid, Gfid)> {
 }
 
 /// The name in [`Gfid::FAR`] under which a pointer is made that is to replace something: `new.<gfid of the pointer>`. A rename
-/// then takes it to its place at once. One that is left there means nothing.
+/// then takes it to its place at once. What it has replaced has this name until the rename is finished.
 #[must_use]
 pub fn passing_name(pointer: Gfid) -> Bytes {
     format!("{PASSING}{pointer}").into()
@@ -76,6 +77,17 @@ pub fn passing_name(pointer: Gfid) -> Bytes {
 #[must_use]
 pub fn parse_passing_name(name: &[u8]) -> Option<Gfid> {
     Gfid::parse(std::str::from_utf8(name).ok()?.strip_prefix(PASSING)?)
+}
+
+/// The bucket with which a name moves to another group; `None` for those that stay, such as the gate.
+#[must_use]
+pub fn bucket_of_name(parent: Gfid, name: &[u8]) -> Option<Bucket> {
+    let owner = match parent {
+        Gfid::FAR => parse_far_name(name).map(|(object, _)| object).or_else(|| parse_passing_name(name)),
+        Gfid::INTENTS => parse_intent_name(name).map(|(intent, _)| intent),
+        _ => Some(parent),
+    };
+    owner.map(Gfid::bucket)
 }
 
 #[cfg(test)]

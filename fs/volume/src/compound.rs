@@ -117,6 +117,7 @@ mod tests {
     use bytes::Bytes;
     use std::collections::BTreeMap;
     use std::io;
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::{Arc, Mutex};
     use std::time::Duration;
 
@@ -125,6 +126,8 @@ mod tests {
     struct Server {
         features: u64,
         requests: Arc<Mutex<Vec<Vec<u64>>>>,
+        /// How many more requests it answers by closing the connection.
+        hang_ups: Arc<AtomicUsize>,
     }
 
     fn answer(fop: &Fop) -> Result<Reply, Errno> {
@@ -144,6 +147,9 @@ mod tests {
         }
 
         fn call(&mut self, head: &[u8], _: &[u8], _: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
+            if self.hang_ups.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
             let (message, _) = ClientMessage::read(head).expect("a message");
             let (head, numbers) = match message {
                 ClientMessage::Op { op, fop, .. } => {
@@ -177,6 +183,8 @@ mod tests {
                 options: BTreeMap::new(),
                 apart: false,
                 rebalance: None,
+                check: None,
+                workers: BTreeMap::new(),
             };
             Ok(VolumeView { volume, groups: Vec::new(), bricks: BTreeMap::new(), servers: vec!["a".into()] })
         }
@@ -191,11 +199,21 @@ mod tests {
     }
 
     fn asked(features: u64, steps: &[Step]) -> (Vec<Vec<u64>>, Outcome) {
-        let server = Server { features, requests: Arc::default() };
+        let server = Server { features, requests: Arc::default(), hang_ups: Arc::default() };
         let client = VolumeClient::open(Box::new(server.clone()), &["a".into()], "v", ClientOptions::default()).expect("open");
         let outcome = client.in_order(steps, &[]);
         let requests = server.requests.lock().unwrap().clone();
         (requests, outcome)
+    }
+
+    /// A server of 0.1.0 hangs up on the question for its features, but so does one whose brick hangs.
+    #[test]
+    fn a_server_that_hangs_up_on_everything_is_not_taken_for_an_old_one() {
+        let server = Server { features: FEATURES, requests: Arc::default(), hang_ups: Arc::new(AtomicUsize::new(4)) };
+        let client = VolumeClient::open(Box::new(server.clone()), &["a".into()], "v", ClientOptions::default()).expect("open");
+        let steps = [Step::DropSetId { gfid: Gfid([3; 16]), by_root: false }, Step::plain(Fop::Write { gfid: Gfid([3; 16]), offset: 0 })];
+        client.in_order(&steps, &[]).expect("written");
+        assert_eq!(server.requests.lock().unwrap().last().map(Vec::len), Some(2), "both steps are in one request");
     }
 
     /// What the kernel asks for when a user makes a file, and when he writes.

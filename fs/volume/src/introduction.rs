@@ -52,6 +52,16 @@ impl Client {
         // Nothing more is deferred under the leases of another one.
         self.exclusive.turn_to(route.life());
         let mut connection = self.connect(route, self.lease_holder().map(|lease_holder| lease_holder.unconfirmed()))?;
+        // A server whose brick hangs also closes connections. Only one that answers an operation and then hangs up is an old one.
+        if self.session.has_hung_up(route.life()) {
+            let ticket = self.session.begin(1);
+            // No group has this epoch, so it is refused.
+            let probe = ClientMessage::Op { op: ticket.op(), acked: 0, retry: false, epoch: 0, fence: 0, fop: Fop::StatFs };
+            if connection.call(&probe.encode(Behind::default()), &[], &mut self.patience(caller, route, deadline)).is_err() {
+                self.view.refresh_slowly(route.version);
+                return Err(Again::Later);
+            }
+        }
         let head = ClientMessage::Session { version: VERSION, features: FEATURES }.encode(Behind::default());
         match connection.call(&head, &[], &mut self.patience(caller, route, deadline)) {
             Ok((head, _)) => {

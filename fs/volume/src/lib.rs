@@ -21,6 +21,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "unit tests run on real threads"))]
 
 mod about;
+pub mod check;
 mod clients;
 mod compound;
 mod direct;
@@ -29,6 +30,7 @@ mod exclusive;
 mod introduction;
 mod leases;
 mod locks;
+pub mod maintenance;
 pub mod network;
 mod news;
 mod notices;
@@ -56,7 +58,7 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, ServerMessage};
+use brickraft_vocabulary::wire::{Behind, CHANGES, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, ServerMessage};
 use bytes::Bytes;
 use exclusive::{Answer, ExclusiveLease};
 use leases::{LeaseClient, LeaseHolder};
@@ -194,6 +196,7 @@ impl Client {
         self.persist(caller, told, timeout, |route, features, broken, deadline| match fop {
             Fop::Append { gfid } if features == 0 => Ok(self.write_at_end(caller, *gfid, payload, handle)),
             Fop::Lock { .. } | Fop::KeepLocks { .. } if features & LOCKS == 0 => Ok(self.lock_here(fop)),
+            Fop::Changes { .. } | Fop::Allocated { .. } if features & CHANGES == 0 => Ok(Err(Errno::ENOSYS)),
             _ => self.attempt(caller, route, Asked { op, retry: sent || broken, handle, fop }, payload, deadline),
         })
     }
@@ -208,7 +211,8 @@ impl Client {
         mut attempt: impl FnMut(&Route, u64, bool, Instant) -> Result<Result<T, Errno>, Again>,
     ) -> Result<T, Errno> {
         let began = driver::now();
-        let deadline = began + timeout;
+        let limit = caller.limit(|| self.session.is_stalled());
+        let deadline = began + limit.map_or(timeout, |limit| limit.min(timeout));
         let mut broken = false;
         if !self.view.is_in_service() {
             self.view.refresh_slowly(self.view.route().version);
@@ -234,7 +238,7 @@ impl Client {
             }
             self.prepare_retry(&again, &route, waited);
             if driver::now() >= deadline {
-                if let Some((op, what)) = told {
+                if let Some((op, what)) = told.filter(|_| limit.is_none()) {
                     tracing::error!(
                         request = format_args!("{:016x}/{op}", self.session.id),
                         ?what,

@@ -4,10 +4,10 @@
 //! It has a thread of its own, since servers that are gone hold it up for longer than the primary waits for answers to its notices.
 
 use crate::GroupClient;
-use crate::distribute::Distribute;
+use crate::distribute::{BACKGROUND, Distribute};
 use crate::view::View;
 use crate::write_behind::WriteBehind;
-use brickraft_driver::thread;
+use brickraft_driver::thread::{self, Parker};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,15 +16,32 @@ const LOOK: Duration = Duration::from_secs(5);
 /// Between two looks at the unsynced changes.
 const UNSYNCED_INTERVAL: Duration = Duration::from_secs(1);
 
+/// New intents wait so long for others, with which they share their syncs.
+const SETTLE_DELAY: Duration = Duration::from_millis(100);
+
 /// Follows the volume's servers for as long as there is a view of it.
 pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>) {
-    let (view, groups) = (Arc::downgrade(view), Arc::downgrade(groups));
+    let (view, parker, groups) = (Arc::downgrade(view), groups.pending_parker(), Arc::downgrade(groups));
+    let settled = groups.clone();
+    if let Err(e) = thread::spawn("intents", move || settle(&settled, &parker)) {
+        tracing::warn!(%e, "cannot start the thread that finishes operations on several groups; the servers will do that");
+    }
     let tended = groups.clone();
     if let Err(e) = thread::spawn("unsynced", move || tend_unsynced(&tended)) {
         tracing::warn!(%e, "cannot start the thread that syncs old changes");
     }
     if let Err(e) = thread::spawn("news", move || look(&view, &groups)) {
         tracing::warn!(%e, "cannot start the thread that follows the volume's servers");
+    }
+}
+
+fn settle(groups: &Weak<Distribute<WriteBehind<GroupClient>>>, parker: &Parker) {
+    let mut is_idle = true;
+    loop {
+        parker.park_timeout(if is_idle { LOOK } else { SETTLE_DELAY });
+        thread::sleep(SETTLE_DELAY);
+        let Some(groups) = groups.upgrade() else { return };
+        is_idle = groups.settle_all(BACKGROUND);
     }
 }
 
@@ -78,6 +95,8 @@ mod tests {
                 options: BTreeMap::new(),
                 apart: false,
                 rebalance: None,
+                check: None,
+                workers: BTreeMap::new(),
             };
             Ok(VolumeView { volume, groups: Vec::new(), bricks: BTreeMap::new(), servers })
         }

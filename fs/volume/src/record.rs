@@ -1,5 +1,6 @@
 //! What is written down of a volume: its record in the coordination store, and what a mount is told of it. Both are JSON.
 
+use crate::check::Check;
 use crate::placement::BUCKETS;
 pub use crate::rebalance::Rebalance;
 use brickraft_vocabulary::fop::Bucket;
@@ -39,12 +40,18 @@ pub struct VolumeRecord {
     pub buckets: BucketTable,
     /// The options that were set, by name.
     pub options: BTreeMap<String, String>,
-    /// All directories are named by pointers, so that each can move to another group by itself. Volumes of one group begin without.
+    /// All names of objects in other buckets are pointers, so that each bucket can move to another group by itself. Volumes of one group begin without.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub apart: bool,
     /// The last time that data was moved between groups, or is now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<Rebalance>,
+    /// The last `volume check`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<Check>,
+    /// The sessions of the servers' own clients ([`crate::maintenance`]), by their jobs. The options for mounts do not apply to them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub workers: BTreeMap<String, u64>,
 }
 
 /// Replica groups of one volume at most: each mount and each change of the record knows all of them.

@@ -132,6 +132,10 @@ impl Session {
         self.state.lock().expect("no panic holds it").knows = Some((primary, features));
     }
 
+    pub(super) fn has_hung_up(&self, primary: (BrickId, u64)) -> bool {
+        matches!(self.state.lock().expect("no panic holds it").hung_up, (known, 1..) if known == primary)
+    }
+
     /// `primary` has hung up on the question for its features; true when that is its answer.
     pub(super) fn hung_up(&self, primary: (BrickId, u64)) -> bool {
         let mut state = self.state.lock().expect("no panic holds it");

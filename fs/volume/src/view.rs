@@ -211,7 +211,7 @@ impl View {
     /// Whether the group was taken away.
     pub(super) fn has_gone(&self) -> bool {
         let state = self.shared.state.read().expect("no panic holds it");
-        state.view.volume.groups.get(self.group).is_some_and(Vec::is_empty)
+        state.view.volume.groups.get(self.group).is_none_or(Vec::is_empty)
     }
 
     /// False when nothing can be done with the volume before an operator does something.
@@ -377,7 +377,10 @@ impl Shared {
         servers.extend(new.servers.iter().filter(|s| !servers.contains(s)).cloned().collect::<Vec<_>>());
         let mut view = VolumeView { servers, ..new };
         // A brick may have told more of its own group than this server knows.
-        for (group, known) in view.groups.iter_mut().zip(&state.view.groups).filter(|(group, known)| group.epoch < known.epoch) {
+        // One with other bricks has taken the number of a group that was removed, and counts its epochs from 1.
+        let is_same = |a: &GroupConfig, b: &GroupConfig| told == known || a.members.iter().any(|brick| b.members.contains(brick));
+        for (group, known) in view.groups.iter_mut().zip(&state.view.groups).filter(|(new, old)| new.epoch < old.epoch && is_same(new, old))
+        {
             group.clone_from(known);
         }
         let mut moved = false;
@@ -388,7 +391,7 @@ impl Shared {
         for (group, route) in routes.iter_mut().enumerate() {
             let restarted = old.groups.get(group).zip(view.groups.get(group)).is_some_and(|(old, new)| all_restarted(old, new));
             let next = Route { verifier: route.verifier + u64::from(restarted), ..route_of(&view, group, route.version + 1) };
-            if next.epoch != route.epoch || next.address != route.address {
+            if next.epoch != route.epoch || next.address != route.address || next.life() != route.life() {
                 (*route, moved) = (next, true);
             }
         }

@@ -89,6 +89,7 @@ impl Admin {
         let clients = Clients::start(cluster.clone(), bricks.flow_control().clone());
         task::spawn(keys.clone().keep(node, cluster.clone()));
         task::spawn(mover::run(cluster.clone(), network.clone()));
+        task::spawn(super::maintenance::run(node, cluster.clone(), Rc::downgrade(&bricks), network.clone()));
         task::spawn(keeper::run(config.clone(), node, cluster.clone(), bricks.clone()));
         let load = Recorder::of_bricks(bricks.clone());
         let (restart, one_at_a_time) = (Rc::default(), tokio::sync::Mutex::default());
@@ -183,6 +184,7 @@ impl Admin {
                 value(disclose(self.volume_heal_info(&name).await?, self.may_see_names(caller, Some(&name)).await))
             }
             Ask::VolumeScrub { name } => value(self.volume_scrub(&name).await?),
+            Ask::VolumeCheck { name, repair } => value(self.volume_check(&name, repair).await?),
             Ask::ClusterSecure { rotate } => self.cluster_secure(rotate).await,
             Ask::CredentialCreate { name, read_only, public_key } => self.credential_create(&name, read_only, &public_key).await,
             Ask::CredentialList => self.credential_list().await,

@@ -179,7 +179,8 @@ impl Clients {
     /// The admitted connections of mounts, each with its volume.
     fn admitted<'a>(&self, view: &'a ClusterView) -> impl Iterator<Item = (&'a VolumeRecord, Rc<Client>)> + use<'a> {
         let admitted = self.connected().into_iter().filter(|(_, rights)| rights.access() != Access::Denied);
-        admitted.filter_map(|(client, _)| Some((volume_of(view, client.brick).filter(|volume| !is_mover(volume, client.session))?, client)))
+        admitted
+            .filter_map(|(client, _)| Some((volume_of(view, client.brick).filter(|volume| !is_internal(volume, client.session))?, client)))
     }
 
     /// All mounts that use bricks here: volume, host and session.
@@ -216,17 +217,21 @@ fn volume_of(view: &ClusterView, brick: BrickId) -> Option<&VolumeRecord> {
     view.volumes.get(&view.bricks.get(&brick)?.volume)
 }
 
-/// Whether a session is the volume's rebalance, to which the options for mounts do not apply.
+/// Whether a session is a server's own, to which the options for mounts do not apply.
+fn is_internal(volume: &VolumeRecord, session: u64) -> bool {
+    is_mover(volume, session) || volume.workers.values().any(|worker| *worker == session)
+}
+
 fn is_mover(volume: &VolumeRecord, session: u64) -> bool {
     volume.rebalance.as_ref().is_some_and(|r| r.mover == session && r.state == RebalanceState::Running)
 }
 
 fn squash(volume: &VolumeRecord, session: u64) -> Squash {
-    let anonymous = |uid| volume.options().squash().of(User { uid, gid: 0 }).filter(|_| !is_mover(volume, session));
+    let anonymous = |uid| volume.options().squash().of(User { uid, gid: 0 }).filter(|_| !is_internal(volume, session));
     Squash { root: anonymous(0), others: anonymous(1) }
 }
 
 /// What an admitted session may do.
 fn access(volume: &VolumeRecord, session: u64) -> Access {
-    if volume.options().is_read_only() && !is_mover(volume, session) { Access::ReadOnly } else { Access::Full }
+    if volume.options().is_read_only() && !is_internal(volume, session) { Access::ReadOnly } else { Access::Full }
 }

@@ -210,6 +210,8 @@ impl Admin {
         let name = &next.name.clone();
         let gone: Vec<BrickId> = groups.iter().flat_map(|group| next.groups[*group].clone()).collect();
         groups.iter().for_each(|group| next.groups[*group].clear());
+        // Mounts take a view with fewer groups only if its table is newer.
+        next.buckets.version += 1;
         if let Some(rebalance) = &mut next.rebalance {
             // Their numbers are free for new groups, which are not leaving.
             rebalance.emptied.retain(|group| !groups.contains(group));

@@ -7,6 +7,7 @@ use crate::protocol::{Ask, BrickStatus, HealReport, RunningBrick, VolumeStatusRe
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context, Result, ensure};
 use brickraft_brick::replica::{AdminRequest, BrickId, GroupConfig, GroupInfo};
+use brickraft_volume::check::{Check, Findings};
 use std::collections::BTreeMap;
 
 impl Admin {
@@ -92,7 +93,24 @@ impl Admin {
     }
 
     pub(super) async fn volume_scrub(&self, name: &str) -> Result<HealReport> {
-        self.ask_primaries(name, AdminRequest::Scrub).await
+        let report = self.ask_primaries(name, AdminRequest::Scrub).await?;
+        // With one group all names are plain, and the scrub itself compares them.
+        if !exists(&self.cluster.view(), name)?.is_plain() {
+            self.volume_check(name, false).await?;
+        }
+        Ok(report)
+    }
+
+    /// Starts a check, unless one runs that does as much.
+    pub(super) async fn volume_check(&self, name: &str, repair: bool) -> Result<Check> {
+        self.change_volume(name, |volume| {
+            ensure!(volume.status == VolumeStatus::Started, not_started(name));
+            let last = volume.check.take().unwrap_or(Check { findings: Some(Findings::default()), ..Check::default() });
+            let is_enough = last.findings.is_none() && (last.repair || !repair);
+            let check = if is_enough { last } else { Check { number: last.number + 1, repair, ..Check::default() } };
+            Ok(volume.check.insert(check).clone())
+        })
+        .await
     }
 }
 

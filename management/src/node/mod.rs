@@ -54,6 +54,7 @@ pub mod keeper;
 pub mod keys;
 pub mod local;
 pub mod lookup;
+mod maintenance;
 mod mover;
 mod names;
 mod options;

@@ -34,7 +34,8 @@ enum Question {
     Write(Box<VolumeRecord>, u64, answers::Sender<Result<bool, String>>),
 }
 
-struct Book {
+/// A volume's record, for a thread that may block.
+pub(super) struct Book {
     name: String,
     questions: mpsc::UnboundedSender<Question>,
     stop: Arc<AtomicBool>,
@@ -43,6 +44,13 @@ struct Book {
 }
 
 impl Book {
+    /// To be called on the management thread.
+    pub(super) fn open(cluster: &Cluster, name: &str, stop: Arc<AtomicBool>) -> Self {
+        let (questions, asked) = mpsc::unbounded_channel();
+        task::spawn(answer(cluster.clone(), name.to_owned(), asked));
+        Self { name: name.to_owned(), questions, stop, rests: Cell::new(1) }
+    }
+
     fn pause(&self, pause: Duration) -> Result<(), Trouble> {
         if self.stop.load(Ordering::Relaxed) {
             return Err(Trouble::Over);
@@ -108,9 +116,8 @@ fn is_wanted(volume: &VolumeRecord) -> bool {
 
 fn begin(cluster: &Cluster, network: &dyn Network, view: &ClusterView, name: &str) -> std::io::Result<Work> {
     let servers: Vec<String> = view.nodes.values().map(|node| node.address.clone()).collect();
-    let (questions, asked) = mpsc::unbounded_channel();
     let stop = Arc::new(AtomicBool::new(false));
-    let book = Book { name: name.to_owned(), questions, stop: stop.clone(), rests: Cell::new(1) };
+    let book = Book::open(cluster, name, stop.clone());
     let network = network.for_volumes();
     thread::spawn("mover", move || {
         tracing::info!(volume = book.name, "rebalance started");
@@ -134,7 +141,6 @@ fn begin(cluster: &Cluster, network: &dyn Network, view: &ClusterView, name: &st
             && book.pause(REST_MAX).is_ok()
         {}
     })?;
-    task::spawn(answer(cluster.clone(), name.to_owned(), asked));
     Ok(Work { stop })
 }
 

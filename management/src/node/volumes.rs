@@ -121,6 +121,8 @@ impl Admin {
             buckets: BucketTable::equal(groups),
             options: BTreeMap::new(),
             apart: groups > 1,
+            check: None,
+            workers: BTreeMap::new(),
             rebalance: None,
         };
         let mut changes = vec![Change::put(volume_key(name), &volume)];

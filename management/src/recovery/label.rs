@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 pub struct Label {
     /// When it was written, in seconds since 1970. Only breaks ties between labels with the same placement table.
     pub written: u64,
-    /// The volume, without the progress of a rebalance.
+    /// The volume, without its checks and the progress of a rebalance.
     pub volume: VolumeRecord,
     /// All its bricks.
     pub bricks: Vec<BrickRecord>,
@@ -29,6 +29,7 @@ impl Label {
     pub(crate) fn of(volume: &str, view: &ClusterView) -> Option<Self> {
         let mut volume = view.volumes.get(volume)?.clone();
         volume.rebalance = volume.rebalance.as_ref().map(without_progress);
+        (volume.check, volume.workers) = Default::default();
         let ids = || volume.groups.iter().flatten().copied();
         let bricks = ids().filter_map(|id| view.bricks.get(&id)).cloned().collect();
         let servers = view.servers_of(ids()).iter().filter_map(|node| view.nodes.get(node)).cloned().collect();

@@ -153,6 +153,8 @@ impl<'a> Evidence<'a> {
             buckets: BucketTable::single(),
             options: BTreeMap::new(),
             apart: false,
+            check: None,
+            workers: BTreeMap::new(),
             rebalance: None,
         })
     }

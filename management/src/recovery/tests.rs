@@ -23,6 +23,8 @@ fn store(groups: &[&[BrickId]]) -> ClusterView {
         buckets: BucketTable::equal(groups.len()),
         options: BTreeMap::new(),
         apart: groups.len() > 1,
+        check: None,
+        workers: BTreeMap::new(),
         rebalance: None,
     };
     put(&mut view, &volume_key("v"), &volume);

@@ -78,6 +78,8 @@ pub enum Kind {
     Conflict,
     /// A rebalance or the removal of bricks is not progressing.
     MoveStalled,
+    /// `volume check` has found objects without names, names without objects, wrong link counts or leftovers of moves.
+    Inconsistent,
 }
 
 /// A line to type.

@@ -216,6 +216,9 @@ pub struct Volume {
     /// Its last rebalance or `remove-brick`; `None`: there was none, or the server is of a release that does not tell.
     #[serde(default)]
     pub rebalance: Option<Move>,
+    /// Its last `volume check`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<brickraft_volume::check::Check>,
 }
 
 /// How far data has moved between a volume's groups.

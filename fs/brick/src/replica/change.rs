@@ -122,6 +122,7 @@ impl<S: Disk> ReplicaCore<S> {
         match self.store.apply(&r.fop, &OpCtx { time }) {
             Ok(reply) => {
                 self.note_gate(&r.fop);
+                self.note_intent(r);
                 if let (Fop::Create { open: true, .. }, Reply::Attr(attr)) = (&r.fop, &reply) {
                     self.sessions.open(r.session, attr.gfid);
                 }

@@ -119,7 +119,7 @@ impl<S: Disk> ReplicaCore<S> {
             }
             return;
         }
-        let keep = self.s.recent.values().flatten().map(|g| g.bucket()).collect();
+        let keep = self.s.recent.values().flat_map(|recent| &recent.touches).map(|g| g.bucket()).collect();
         self.s.keep = Some((mark, keep));
         self.submit(DataTask::Checkpoint(mark), DataOp::SyncAll);
     }

@@ -110,6 +110,7 @@ fn probe_of(fop: &Fop) -> Option<Fop> {
         | Fop::GetXattr { gfid, .. }
         | Fop::ListXattr { gfid }
         | Fop::Lseek { gfid, .. }
+        | Fop::Allocated { gfid, .. }
         | Fop::Open { gfid, .. }
         | Fop::Link { gfid, .. }
         | Fop::SetAttr { gfid, .. }
@@ -119,7 +120,8 @@ fn probe_of(fop: &Fop) -> Option<Fop> {
         | Fop::SetXattr { gfid, .. }
         | Fop::RemoveXattr { gfid, .. }
         | Fop::Fsync { gfid, .. } => Fop::GetAttr { gfid: *gfid },
-        Fop::StatFs | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } | Fop::Objects { .. } => return None,
+        Fop::StatFs | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => return None,
+        Fop::Objects { .. } | Fop::Changes { .. } => return None,
     })
 }
 

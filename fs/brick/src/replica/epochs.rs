@@ -253,7 +253,7 @@ impl<S: Disk> ReplicaCore<S> {
             PeerMsg::QueryReply { id, result, .. } => self.on_query_reply(from, id, result),
             PeerMsg::HealReturn(tag) => self.on_heal_return(from, tag, payload),
             PeerMsg::JoinReadyDone { attempt, seq, .. } => self.on_join_ready_done(from, attempt, seq),
-            PeerMsg::Recent { objects, .. } => self.on_recent(from, objects),
+            PeerMsg::Recent { objects, .. } => self.on_recent(from, &objects, payload),
             PeerMsg::TookOverDone { .. } => self.on_took_over_done(from),
             PeerMsg::CheckpointSynced { mark, .. } => self.on_checkpoint_synced(from, mark),
             _ => {}

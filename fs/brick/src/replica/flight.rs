@@ -2,6 +2,7 @@
 
 use super::types::{BrickId, PeerMsg, RepOp, ReplicaError};
 use super::{DataTask, Disk, ReplicaCore, Ticket};
+use crate::heal::ChangeSet;
 use crate::store::{DataDone, OpCtx};
 use crate::touches::touches;
 use brickraft_driver::mutation::Mutation;
@@ -65,6 +66,14 @@ impl Flight {
 
     fn is_cut_short(&self) -> bool {
         matches!(self.local, Some(Ok(Reply::Written { len, .. })) if (len as usize) < self.payload.len())
+    }
+
+    /// Adds what it changes to the plan of a heal.
+    pub fn note_in(&self, changes: &mut ChangeSet) {
+        match &self.rep {
+            RepOp::Fop { fop, .. } => changes.note(fop, self.payload.len() as u64, &self.touches),
+            RepOp::DropOrphan(_) | RepOp::SessionGone(_) => self.touches.iter().for_each(|g| changes.note_object(*g)),
+        }
     }
 
     /// A sync changes nothing: nobody has to wait for it, and it needs no heal.
@@ -165,6 +174,7 @@ impl<S: Disk> ReplicaCore<S> {
             c.keep.extend(f.touches.iter().map(|g| g.bucket()));
         }
         self.note_missed(f);
+        self.log_change(f);
         // What this disk has still to do is noted when it has.
         if let Some(j) = self.p.join.as_mut().filter(|_| f.local.is_some()) {
             j.changed(f);

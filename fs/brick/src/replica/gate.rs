@@ -8,59 +8,47 @@ use super::{Disk, ReplicaCore};
 use crate::touches::touches;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
-use brickraft_vocabulary::pointer::{parse_far_name, parse_passing_name};
+use brickraft_vocabulary::pointer::bucket_of_name;
 use bytes::Bytes;
 
 /// The names in `FAR` that an operation works on.
 fn far_names(fop: &Fop) -> impl Iterator<Item = &Bytes> {
-    let names = match fop {
-        Fop::Lookup { parent, name }
-        | Fop::Create { parent, name, .. }
-        | Fop::MkNod { parent, name, .. }
-        | Fop::MkDir { parent, name, .. }
-        | Fop::Symlink { parent, name, .. }
-        | Fop::Link { parent, name, .. }
-        | Fop::Unlink { parent, name }
-        | Fop::RmDir { parent, name }
-        | Fop::Point { parent, name, .. }
-        | Fop::Leave { parent, name, .. } => [Some((parent, name)), None],
-        Fop::Rename { parent, name, new_parent, new_name, .. } => [Some((parent, name)), Some((new_parent, new_name))],
-        _ => [None, None],
-    };
-    names.into_iter().flatten().filter(|(parent, _)| **parent == Gfid::FAR).map(|(_, name)| name)
+    fop.names().filter(|(parent, _)| *parent == Gfid::FAR).map(|(_, name)| name)
 }
 
-/// The buckets that an operation works in. Each group has a [`Gfid::FAR`] of its own, in which the names tell the buckets; but its
-/// locks are the volume's, and go with its bucket.
+/// The buckets that an operation works in. Each group has a [`Gfid::FAR`] and a [`Gfid::INTENTS`] of its own, in which the names tell the
+/// buckets; but the locks of `FAR` are the volume's, and go with its bucket.
 #[must_use]
 pub fn buckets(fop: &Fop) -> Vec<Bucket> {
     if far_names(fop).any(|name| name.starts_with(GATE)) {
         return Vec::new();
     }
-    let named = touches(fop).map(|(gfid, _)| gfid).filter(|gfid| *gfid != Gfid::FAR);
+    let named = touches(fop).map(|(gfid, _)| gfid).filter(|gfid| !gfid.is_per_group());
     let locked = if let Fop::Lock { gfid, .. } = fop { Some(*gfid) } else { None };
-    let stands = far_names(fop).filter_map(|name| parse_far_name(name).map(|(object, _)| object).or_else(|| parse_passing_name(name)));
-    named.chain(locked).chain(stands).map(Gfid::bucket).collect()
+    let by_name = fop.names().filter(|(parent, _)| parent.is_per_group()).filter_map(|(parent, name)| bucket_of_name(parent, name));
+    named.chain(locked).map(Gfid::bucket).chain(by_name).collect()
 }
 
 impl<S: Disk> ReplicaCore<S> {
-    /// Refuses a client's operation in buckets that are closed to it (`Busy`) or are another group's (`EREMCHG`). `behind`: the objects
-    /// behind the names that it takes away.
+    /// Refuses a client's operation in buckets that are closed to it (`Busy`) or are another group's (`EREMCHG`), and one that an intent
+    /// rules out. `behind`: the objects behind the names that it takes away.
     pub(super) fn check_passage(&mut self, r: &ClientRequest, behind: &[Attr]) -> Result<(), ReplicaError> {
         let gate = self.gate();
         // Gates themselves are in no bucket that counts.
         if (gate.closed.is_empty() && gate.gone.is_empty()) || far_names(&r.fop).any(|name| name.starts_with(GATE)) {
-            return Ok(());
+            return self.check_intents(r);
         }
         let all = buckets(&r.fop).into_iter().chain(behind.iter().map(|attr| attr.gfid.bucket()));
-        match all.map(|bucket| gate.passage(r.session, bucket)).max() {
-            None | Some(Passage::Open) => Ok(()),
+        match all.map(|bucket| gate.passage(0, bucket)).max() {
+            None | Some(Passage::Open) => self.check_intents(r),
+            // The mover copies and removes intents together with the names that they lock.
+            Some(_) if r.session == gate.mover && r.session != 0 => Ok(()),
             Some(Passage::Closed) => Err(ReplicaError::Busy),
             Some(Passage::Gone) => Err(ReplicaError::Errno(Errno::EREMCHG)),
         }
     }
 
-    fn gate(&mut self) -> &Gate {
+    pub(super) fn gate(&mut self) -> &Gate {
         if self.p.gate.is_none() {
             self.p.gate = Some(self.read_gate(Bytes::from_static(GATE)).unwrap_or_default());
         }

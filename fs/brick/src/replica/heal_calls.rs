@@ -10,6 +10,14 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// Whether a call changes anything that a mount could see.
+fn changes_content(call: &HealCall) -> bool {
+    match call {
+        HealCall::Batch(calls) => calls.iter().any(changes_content),
+        _ => !call.is_query() && !matches!(call, HealCall::Sign { .. }),
+    }
+}
+
 /// Where the calls of one heal go.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HealRoute {
@@ -54,6 +62,9 @@ impl<W: Work> Talk<W> {
             {
                 self.deferred.insert(token, (id, call.clone()));
                 return None;
+            }
+            if changes_content(call) {
+                core.p.forget_tracking();
             }
             Some(crate::heal::execute(&mut core.store, call))
         });

@@ -8,9 +8,9 @@
 
 use super::flight::Flight;
 use super::heal_calls::Talk;
-use super::types::{BrickId, GroupConfig, HealTag, Identity, PeerMsg, RepOp};
+use super::types::{BrickId, GroupConfig, HealTag, Identity, PeerMsg};
 use super::{Disk, ReplicaCore, Task};
-use crate::heal::{ChangeSet, Direction, HealItem, HealPlan, HealResult, Healer, Loss, Step};
+use crate::heal::{ChangeSet, Direction, HealPlan, HealResult, Healer, Loss, Step};
 use crate::store::BucketSet;
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
@@ -64,10 +64,8 @@ pub(super) struct Join {
 impl Join {
     /// Remembers what a change touched.
     pub fn changed(&mut self, f: &Flight) {
-        match &f.rep {
-            _ if Mutation::HealSkipsNewChanges.is_on() => {}
-            RepOp::Fop { fop, .. } => self.changes.note(fop, f.payload.len() as u64, &f.touches),
-            RepOp::DropOrphan(_) | RepOp::SessionGone(_) => f.touches.iter().for_each(|g| self.changes.note_object(*g)),
+        if !Mutation::HealSkipsNewChanges.is_on() {
+            f.note_in(&mut self.changes);
         }
     }
 
@@ -133,17 +131,19 @@ impl<S: Disk> ReplicaCore<S> {
         let Some(mut dirty) = BucketSet::from_bytes(payload) else { return };
         let recorded = self.group.incarnations.get(&from).copied().unwrap_or(0);
         let partial = !self.p.heal_full && identity.synced_epoch == self.meta.synced_epoch && identity.held == recorded;
-        let mut plan = if partial {
-            if !Mutation::HealSkipsMissedChanges.is_on() {
-                dirty.union_with(self.store.dirty());
-            }
+        let mut plan = if !partial {
+            HealPlan::full()
+        } else if Mutation::HealSkipsMissedChanges.is_on() {
             HealPlan::buckets(dirty.iter())
         } else {
-            HealPlan::full()
+            self.p.missed.get(&from).and_then(|missed| missed.plan(&dirty)).unwrap_or_else(|| {
+                dirty.union_with(self.store.dirty());
+                HealPlan::buckets(dirty.iter())
+            })
         };
         plan.nameless = self.store.orphans().unwrap_or_default();
         // Each brick's root directory was made by itself, at a time of its own, and no change has told of it.
-        plan.items.insert(Gfid::ROOT, HealItem::default());
+        plan.items.entry(Gfid::ROOT).or_default();
         // What this brick lost behind its back is not to be lost at the other one too. A third one in sync is asked first, since it
         // has the newer version; what is lost after that, it lacks too.
         let compared = self.p.compared.take_if(|b| *b == from).is_some();

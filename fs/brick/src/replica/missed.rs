@@ -1,9 +1,11 @@
-//! What a brick that is out of sync has missed: the answer to "how much is left". (Its heal goes by buckets, and needs none of it.)
+//! What a brick that is out of sync has missed: the objects and byte ranges for its heal, and the answer to "how much is left".
 
 use super::flight::Flight;
 use super::types::{BrickId, GroupConfig, HealInfo, RepOp};
 use super::unhealed::{Names, Place};
 use super::{Disk, ReplicaCore};
+use crate::heal::{ChangeSet, HealPlan};
+use crate::store::BucketSet;
 use brickraft_vocabulary::fop::{Fop, Gfid};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
@@ -26,10 +28,27 @@ pub(super) struct Missed {
     bytes: u64,
     /// It was out of sync before this brick became primary: there is more.
     partly: bool,
+    /// The buckets that were dirty here when it left, and what has changed since. `None`: not known.
+    changes: Option<(BucketSet, ChangeSet)>,
 }
 
 impl Missed {
+    pub fn forget_changes(&mut self) {
+        self.changes = None;
+    }
+
+    /// A heal of all that this brick has changed since the last checkpoint, and of the `dirty` buckets of the other one.
+    pub fn plan(&self, dirty: &BucketSet) -> Option<HealPlan> {
+        let (before, since) = self.changes.as_ref()?;
+        let mut all = since.clone();
+        before.iter().chain(dirty.iter()).for_each(|bucket| all.note_bucket(bucket));
+        Some(all.take())
+    }
+
     fn note(&mut self, f: &Flight) {
+        if let Some((_, changes)) = &mut self.changes {
+            f.note_in(changes);
+        }
         self.bytes += f.payload.len() as u64;
         let fop = if let RepOp::Fop { fop, .. } = &f.rep { Some(fop) } else { None };
         for &gfid in &f.touches {
@@ -107,7 +126,11 @@ impl<S: Disk> ReplicaCore<S> {
                 continue;
             }
             let left_now = before.in_sync.contains(&brick) && before.epoch + 1 == self.group.epoch;
-            let mut missed = Missed { partly: !left_now, ..Missed::default() };
+            // A write that an earlier primary sent may not have marked its bucket yet.
+            let mut dirty = self.store.dirty().clone();
+            dirty.extend(self.s.recent.values().flat_map(|recent| &recent.touches).map(|gfid| gfid.bucket()));
+            let changes = (left_now && self.p.take_over.is_none()).then(|| (dirty, ChangeSet::default()));
+            let mut missed = Missed { partly: !left_now, changes, ..Missed::default() };
             self.p.flights.values().filter(|f| !f.is_sync()).for_each(|f| missed.note(f));
             self.p.missed.insert(brick, missed);
         }

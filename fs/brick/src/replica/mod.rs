@@ -25,7 +25,7 @@
 //!   ran full in the midst of a write answers with what all have of it.
 //! - *Primary lost*. The controller waits out the node lease (or has proof that the process died), then
 //!   moves the primary to another in-sync brick. That one stops what it does, collects from the others the
-//!   objects of all ops that are not known to be complete everywhere (the `recent` list, trimmed by the
+//!   objects and byte ranges of all ops that are not known to be complete everywhere (the `recent` list, trimmed by the
 //!   watermark that travels with each op), makes these objects equal to its own by heal, hands over its reply
 //!   table, and then serves. An op that only some bricks had was never acknowledged nor shown, so either
 //!   outcome is right, and now all have the same one.
@@ -37,7 +37,8 @@
 //!   in-sync bricks restarted, they compare notes and the most recent one takes it; see [`epochs`].
 //!   Where another in-sync brick lives, the restarted one takes itself out, for its old process is dead.
 //! - *Return*. Out of sync, a brick asks the primary to be healed; see [`join`]. What differs lies in the
-//!   buckets that either has marked dirty since the checkpoint that both remember, or else anywhere.
+//!   buckets that either has marked dirty since the checkpoint that both remember, or else anywhere. A primary that has served since
+//!   the brick left narrows its own part down to objects and byte ranges ([`missed`]).
 //! - *Restored copies*. The records may be wrong after a brick or the store was restored from a backup. So each brick keeps its own
 //!   [`History`], and asks only a primary for a heal whose history covers it; see [`lineage`].
 //! - *Checkpoint*. While all members are in sync, all sync their disks, note a mark, and clear their
@@ -82,7 +83,8 @@
 //! - **Fencing** (`fence.rs`): a file's fence is an ordinary extended attribute, so replication and heal know nothing of
 //!   it. Requests carry the token of their handle, and the primary compares when their turn in the object's queue has come.
 //! - **The gate** (`gate.rs`) keeps clients out of buckets that move to another group, or have gone there. It is a link's text
-//!   in `FAR`, so replication and heal know nothing of it.
+//!   in `FAR`, so replication and heal know nothing of it. The same holds for **intents** (`intents.rs`), which lock names for
+//!   operations on several groups. `migration.rs` logs the changes in buckets that are being copied.
 //!
 //! Invariants:
 //!
@@ -116,10 +118,12 @@ mod gate;
 mod heal_calls;
 mod heal_server;
 mod history;
+mod intents;
 mod join;
 mod limits;
 mod lineage;
 mod locks;
+mod migration;
 mod missed;
 mod order;
 mod outsider;
@@ -127,6 +131,7 @@ mod patrol;
 mod prefetch;
 mod primary;
 mod query;
+mod recent;
 mod scrub;
 mod secondary;
 mod sessions;
@@ -413,7 +418,10 @@ impl<S: Disk> ReplicaCore<S> {
             ReplicaEvent::Client(request) => self.on_client(request),
             ReplicaEvent::DirectRead { conn, request, read, .. } => self.on_direct_read(conn, request, &read),
             // Thousands say this each second, and nothing waits for it.
-            ReplicaEvent::SessionAlive(session) => return self.locks_of_session_live(session),
+            ReplicaEvent::SessionAlive(session) => {
+                self.intents_of_session_live(session);
+                return self.locks_of_session_live(session);
+            }
             ReplicaEvent::SessionGone(session) => self.on_session_gone(session),
             ReplicaEvent::Peer { from, msg: PeerMsg::NeedConfig { epoch: limits::CARRIER_EPOCH }, payload } => {
                 self.on_limits(from, &payload)

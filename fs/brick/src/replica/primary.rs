@@ -7,6 +7,7 @@ use super::join::Join;
 use super::locks::{Locks, is_lock};
 use super::missed::Missed;
 use super::order::{Mode::Exclusive, keys};
+use super::recent::Recent;
 use super::scrub::Scrub;
 use super::sessions::Known;
 use super::takeover::TakeOver;
@@ -16,8 +17,10 @@ use super::{Disk, ReplicaCore, Role, Task, query::Query};
 use crate::touches::is_change;
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
+use brickraft_vocabulary::changes::ChangeLog;
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::gate::Gate;
+use brickraft_vocabulary::intent::IntentTable;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -90,6 +93,9 @@ pub(super) struct Primary {
     pub locks: Locks,
     /// `None`: it must be read first.
     pub gate: Option<Gate>,
+    /// `None`: they must be read first.
+    pub intents: Option<IntentTable>,
+    pub change_log: Option<ChangeLog>,
     /// When it began to serve.
     pub since: Time,
     /// The mtimes that this primary last set, to tell an altered directory from a right one. Bounded.
@@ -116,6 +122,12 @@ impl Primary {
             && self.repair.is_none()
             && self.checkpoint.is_none()
             && self.scrub.is_none()
+    }
+
+    /// A heal has changed this brick, past the operations. What was derived from those cannot be trusted.
+    pub fn forget_tracking(&mut self) {
+        (self.gate, self.intents, self.change_log) = (None, None, None);
+        self.missed.values_mut().for_each(Missed::forget_changes);
     }
 
     pub fn next_id(&mut self) -> u64 {
@@ -254,6 +266,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.drop_orphan(gfid);
         }
         self.locks_of_session_gone(session);
+        self.end_change_log(session);
         if self.role == Role::Primary {
             self.p.internal.push_back(RepOp::SessionGone(session));
         }
@@ -395,9 +408,9 @@ impl<S: Disk> ReplicaCore<S> {
         }
         // What was in flight may be on some bricks only: the new primary will ask.
         for (seq, f) in p.flights {
-            self.s.recent.insert(seq, f.touches);
+            self.s.recent.insert(seq, Recent::of(f.touches, &f.rep, &f.payload));
         }
-        self.s.recent.extend(p.undoing.into_iter().map(|(seq, u)| (seq, u.touches)));
+        self.s.recent.extend(p.undoing.into_iter().map(|(seq, u)| (seq, Recent::whole(u.touches))));
         self.sessions.forget_opens();
     }
 }

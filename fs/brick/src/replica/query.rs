@@ -6,6 +6,7 @@ use super::{DataTask, Disk, ReplicaCore, Role, Task};
 use crate::store::{DataDone, DataOp};
 use crate::touches::is_change;
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::gate::Span;
 use bytes::Bytes;
 
 /// A client's query that waits for its turn.
@@ -39,7 +40,10 @@ impl<S: Disk> ReplicaCore<S> {
         {
             return self.order.done(ticket);
         }
-        let mut result = self.store.query(&query.request.fop);
+        let mut result = match query.request.fop {
+            Fop::Changes { first, last, since } => self.read_changes(query.request.session, Span { first, last }, since),
+            ref fop => self.store.query(fop),
+        };
         if let Ok(Reply::Objects(objects)) = &mut result {
             objects.iter_mut().for_each(|(gfid, _, open)| *open = self.sessions.is_open(*gfid));
         }

@@ -3,6 +3,7 @@
 use super::flight::written;
 use super::order::{Mode::Exclusive, Ticket};
 use super::prefetch::Waiter;
+use super::recent::{Ranges, Recent};
 use super::types::{BrickId, PeerMsg, RepOp};
 use super::{DataTask, Disk, ReplicaCore, Role, Task};
 use crate::heal::HealCall;
@@ -51,7 +52,7 @@ pub(super) struct Secondary {
     /// Data ops that run: what is to be remembered when they end.
     pub running: BTreeMap<u64, Received>,
     /// Ops of this and of earlier primaries that are not known to be on all bricks, and what they touch.
-    pub recent: BTreeMap<u64, Vec<Gfid>>,
+    pub recent: BTreeMap<u64, Recent>,
     /// Session and op number of the incomplete ops whose success is in the reply table.
     pub remembered: BTreeMap<u64, (u64, u64)>,
     /// Queries that wait for an op.
@@ -89,7 +90,7 @@ impl<S: Disk> ReplicaCore<S> {
                 if let Some((_, keep)) = &mut self.s.keep {
                     keep.extend(received.touches.iter().map(|g| g.bucket()));
                 }
-                self.s.recent.insert(received.seq, received.touches.clone());
+                self.s.recent.insert(received.seq, Recent::of(received.touches.clone(), &received.rep, &received.payload));
             }
             self.tasks.insert(ticket, Task::Replicated(received));
         }
@@ -193,7 +194,7 @@ impl<S: Disk> ReplicaCore<S> {
             | HealCall::Truncate { gfid, .. }
             | HealCall::SetXattr { gfid, .. }
             | HealCall::Reserve { gfid, .. } => {
-                let undone = self.s.recent.iter().filter(|(_, touches)| touches.contains(gfid));
+                let undone = self.s.recent.iter().filter(|(_, recent)| recent.touches.contains(gfid));
                 for (session, op) in undone.filter_map(|(seq, _)| self.s.remembered.remove(seq)) {
                     self.sessions.forget(session, op);
                 }
@@ -233,7 +234,7 @@ impl<S: Disk> ReplicaCore<S> {
     /// A new primary (or none of ours any more): forgets what has not begun. It stays in `recent`.
     pub(super) fn stop_following(&mut self) {
         for (seq, r) in std::mem::take(&mut self.s.buffer) {
-            self.s.recent.insert(seq, r.touches);
+            self.s.recent.insert(seq, Recent::of(r.touches, &r.rep, &r.payload));
         }
         let waiting: Vec<_> = self.tasks.iter().filter(|(_, t)| matches!(t, Task::Replicated(_))).map(|(&k, _)| k).collect();
         for ticket in waiting {
@@ -259,10 +260,8 @@ impl<S: Disk> ReplicaCore<S> {
             return;
         }
         self.s.asked = false;
-        let mut objects: Vec<_> = self.s.recent.values().flatten().copied().collect();
-        objects.sort_unstable();
-        objects.dedup();
-        self.send(self.group.primary, PeerMsg::Recent { epoch: self.group.epoch, objects });
+        let ranges = Ranges::of(self.s.recent.values());
+        self.send_with(self.group.primary, PeerMsg::Recent { epoch: self.group.epoch, objects: ranges.objects() }, ranges.encode());
     }
 }
 

@@ -98,6 +98,10 @@ impl Sessions {
         self.sessions.iter().filter(|(_, s)| s.acked < HOLD_LIVES).filter_map(|(&id, s)| Some((id, s.changed?)))
     }
 
+    pub fn open_files(&self) -> impl Iterator<Item = Gfid> {
+        self.open.keys().copied()
+    }
+
     /// This brick starts without the table that clients rely on.
     pub fn begin_lost(&mut self) {
         *self = Self { lost: true, ..Self::default() };

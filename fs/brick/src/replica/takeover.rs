@@ -1,9 +1,10 @@
 //! A new primary: makes the other in-sync bricks equal to itself in all that was in flight, then serves.
 
 use super::heal_calls::Talk;
+use super::recent::Ranges;
 use super::types::{BrickId, HealTag, PeerMsg, ReplyTable};
 use super::{Disk, ReplicaCore};
-use crate::heal::{Direction, HealPlan, HealResult, Healer, Step};
+use crate::heal::{Direction, HealResult, Healer, Step};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
@@ -14,7 +15,7 @@ pub(super) struct TakeOver {
     /// Bricks whose list is still missing.
     asked: BTreeSet<BrickId>,
     /// What may differ between any two bricks.
-    objects: BTreeSet<Gfid>,
+    objects: Ranges,
     /// Bricks to be made equal, one after the other.
     heal: Vec<BrickId>,
     talk: Option<Talk<Healer>>,
@@ -40,7 +41,7 @@ impl TakeOver {
 impl<S: Disk> ReplicaCore<S> {
     pub(super) fn begin_take_over(&mut self) {
         let others: BTreeSet<_> = self.others().into_iter().collect();
-        let objects = std::mem::take(&mut self.s.recent).into_values().flatten().collect();
+        let objects = Ranges::of(std::mem::take(&mut self.s.recent).values());
         self.p.take_over = Some(TakeOver {
             asked: others.clone(),
             objects,
@@ -66,10 +67,10 @@ impl<S: Disk> ReplicaCore<S> {
         t.began = self.now;
     }
 
-    pub(super) fn on_recent(&mut self, from: BrickId, objects: Vec<Gfid>) {
+    pub(super) fn on_recent(&mut self, from: BrickId, objects: &[Gfid], ranges: &[u8]) {
         let Some(t) = &mut self.p.take_over else { return };
         if t.asked.remove(&from) {
-            t.objects.extend(objects);
+            t.objects.merge(objects, ranges);
             t.began = self.now;
         }
     }
@@ -88,7 +89,7 @@ impl<S: Disk> ReplicaCore<S> {
         let (moved, finished) = self.move_take_over(&mut t);
         if finished {
             (self.p.serving, self.p.since) = (true, self.now);
-            tracing::info!(brick = self.brick, epoch = self.group.epoch, objects = t.objects.len(), "serves as primary");
+            tracing::info!(brick = self.brick, epoch = self.group.epoch, objects = t.objects.objects().len(), "serves as primary");
         } else {
             self.p.take_over = Some(t);
         }
@@ -124,10 +125,11 @@ impl<S: Disk> ReplicaCore<S> {
             return (true, false);
         }
         if let Some(brick) = t.heal.pop() {
-            if t.objects.is_empty() {
+            let plan = t.objects.plan();
+            if plan.is_empty() {
                 self.tell(t, brick);
             } else {
-                let healer = Healer::new(Direction::Push, HealPlan::objects(t.objects.iter().copied()));
+                let healer = Healer::new(Direction::Push, plan);
                 t.talk = Some(self.talk(brick, 0, healer));
                 t.began = self.now;
             }

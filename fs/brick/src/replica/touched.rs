@@ -2,6 +2,7 @@
 
 use super::{buckets, is_change};
 use brickraft_vocabulary::fop::{Bucket, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::intent::Intent;
 use brickraft_vocabulary::leases::Touched;
 use bytes::Bytes;
 use rustix::fs::OFlags;
@@ -28,6 +29,7 @@ fn behind(fop: &Fop, look: impl Fn(&Fop) -> Option<FopResult>) -> Vec<Bucket> {
         Fop::Lookup { parent, name } | Fop::Unlink { parent, name } | Fop::RmDir { parent, name } => [Some((parent, name)), None],
         Fop::Rename { parent, name, new_parent, new_name, .. } => [Some((parent, name)), Some((new_parent, new_name))],
         Fop::Leave { gfid, .. } => return vec![gfid.bucket()],
+        Fop::Symlink { .. } => return Intent::recorded_by(fop).iter().flat_map(Intent::locked_buckets).collect(),
         Fop::ReadDir { gfid, cookie, bytes, plus: true } => {
             let names = Fop::ReadDir { gfid: *gfid, cookie: *cookie, bytes: *bytes, plus: false };
             let Some(Ok(Reply::Entries { entries, .. })) = look(&names) else { return Vec::new() };

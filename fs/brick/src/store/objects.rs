@@ -21,7 +21,7 @@ pub(super) fn objects(store: &mut impl HealStore, (first, last): (u16, u16), aft
                 let is_end = objects.len() < ANSWER_MAX;
                 for gfid in objects {
                     match store.heal_stat(gfid) {
-                        Ok((attr, _)) if !gfid.is_top() => found.push((gfid, attr.kind, false)),
+                        Ok((attr, _)) if !gfid.is_top() && gfid != Gfid::INTENTS => found.push((gfid, attr.kind, false)),
                         // A directory that was taken away behind the brick's back.
                         Ok(_) | Err(Errno::ENOENT) => {}
                         Err(e) => return Err(e),
@@ -37,6 +37,11 @@ pub(super) fn objects(store: &mut impl HealStore, (first, last): (u16, u16), aft
         }
     }
     Ok(Reply::Objects(found))
+}
+
+/// Answers [`brickraft_vocabulary::fop::Fop::Allocated`].
+pub(super) fn allocated(store: &mut impl HealStore, gfid: Gfid, offset: u64, end: u64) -> FopResult {
+    store.heal_allocated(gfid, offset, end).map(|(ranges, next)| Reply::Allocated { ranges, next })
 }
 
 #[cfg(test)]

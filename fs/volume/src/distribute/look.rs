@@ -1,6 +1,7 @@
-//! What stands behind a name, and the mending of names that point to nothing.
+//! What stands behind a name.
 
-use super::{Distribute, TRIES_MAX, unexpected};
+use super::requests::if_any;
+use super::{CHANGED, Distribute, unexpected};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
@@ -14,6 +15,17 @@ pub(super) struct At<'a> {
     pub(super) name: &'a Bytes,
 }
 
+impl At<'_> {
+    pub(super) fn rename(self, to: At<'_>, flags: u32) -> Fop {
+        Fop::Rename { parent: self.parent, name: self.name.clone(), new_parent: to.parent, new_name: to.name.clone(), flags }
+    }
+
+    /// Removes the name if it still is that of `gfid`.
+    pub(super) fn leave(self, gfid: Gfid) -> Fop {
+        Fop::Leave { parent: self.parent, name: self.name.clone(), gfid }
+    }
+}
+
 /// What a name stands for.
 #[derive(Clone, Debug)]
 pub(super) struct Named {
@@ -23,11 +35,6 @@ pub(super) struct Named {
 }
 
 impl Named {
-    /// What the directory's group knows the name by.
-    pub(super) fn own(&self) -> Gfid {
-        self.pointer.unwrap_or(self.attr.gfid)
-    }
-
     pub(super) fn is_dir(&self) -> bool {
         self.attr.kind == FileKind::Dir
     }
@@ -42,6 +49,23 @@ pub(super) struct Pointer {
 }
 
 impl Pointer {
+    /// What names an object in `dir`: a pointer with the gfid `own`. A file of the same bucket stands for itself, as mounts' caches expect.
+    pub(super) fn in_dir(dir: Gfid, own: Gfid, to: Gfid, kind: FileKind) -> Self {
+        Self { own: if kind != FileKind::Dir && to.bucket() == dir.bucket() { to } else { own }, to, kind }
+    }
+
+    /// The second half of the object's name in `FAR` for this pointer in `dir`, if it needs one.
+    pub(super) fn link_by(&self, dir: Gfid) -> Option<Gfid> {
+        (self.own != self.to).then_some(if self.kind == FileKind::Dir { dir } else { self.own })
+    }
+
+    pub(super) fn create(&self, at: At<'_>) -> Fop {
+        if self.own == self.to {
+            return Fop::Link { gfid: self.to, parent: at.parent, name: at.name.clone() };
+        }
+        Fop::Point { parent: at.parent, name: at.name.clone(), gfid: self.own, to: self.to, kind: self.kind }
+    }
+
     /// The name under which the object stands in [`Gfid::FAR`] at its home, for a pointer in `parent`.
     pub(super) fn stand(&self, parent: Gfid) -> Bytes {
         far_name(self.to, if self.kind == FileKind::Dir { parent } else { self.own })
@@ -66,7 +90,16 @@ impl<V: Translator> Distribute<V> {
 
     /// The object behind a name. A name that points to nothing is taken away first.
     pub(super) fn look(&self, caller: &Caller, at: At<'_>) -> Result<Named, Errno> {
-        self.look_and_mend(caller, at, |pointer| self.mend(caller, at, pointer))
+        self.retry(caller, || {
+            let pointer = match self.entry(caller, at)? {
+                Entry::Here(attr) => return Ok(Named { attr, pointer: None }),
+                Entry::Elsewhere(pointer) => pointer,
+            };
+            match self.stands(caller, pointer, at.parent) {
+                Err(Errno::ENOENT) => self.mend(caller, at, pointer).and(Err(CHANGED)),
+                found => found.map(|attr| Named { attr, pointer: Some(pointer.own) }),
+            }
+        })
     }
 
     /// The same for a name that may be free.
@@ -74,58 +107,8 @@ impl<V: Translator> Distribute<V> {
         if_any(self.look(caller, at))
     }
 
-    pub(super) fn look_and_mend(&self, caller: &Caller, at: At<'_>, mend: impl Fn(Pointer) -> Result<(), Errno>) -> Result<Named, Errno> {
-        for _ in 0..TRIES_MAX {
-            let pointer = match self.entry(caller, at)? {
-                Entry::Here(attr) => return Ok(Named { attr, pointer: None }),
-                Entry::Elsewhere(pointer) => pointer,
-            };
-            match self.stands(caller, pointer, at.parent) {
-                Err(Errno::ENOENT) => mend(pointer)?,
-                found => return found.map(|attr| Named { attr, pointer: Some(pointer.own) }),
-            }
-        }
-        Err(Errno::ESTALE)
-    }
-
     /// The object that a pointer in `parent` points to; `ENOENT` when its home does not agree.
     pub(super) fn stands(&self, caller: &Caller, pointer: Pointer, parent: Gfid) -> Result<Attr, Errno> {
         self.ask_attr(caller, pointer.to, &Fop::Lookup { parent: Gfid::FAR, name: pointer.stand(parent) })
-    }
-
-    fn mend(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
-        if pointer.kind == FileKind::Dir { self.mend_dir(caller, at, pointer) } else { self.mend_link(caller, at, pointer) }
-    }
-
-    /// The file has gone, or its home has lost this link of it with its power, while others are left.
-    pub(super) fn mend_link(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
-        match self.ask(caller, pointer.to, &Fop::Link { gfid: pointer.to, parent: Gfid::FAR, name: pointer.stand(at.parent) }) {
-            Ok(_) => {}
-            Err(Errno::ENOENT) => return self.leave_if_there(caller, at, pointer.own),
-            Err(e) => return Err(e),
-        }
-        // Whoever has just taken the name away has looked for the link already.
-        match self.entry(caller, at) {
-            Ok(Entry::Elsewhere(now)) if now == pointer => {}
-            Ok(_) | Err(Errno::ENOENT) => self.drop_link(caller, pointer.to, pointer.own),
-            Err(e) => return Err(e),
-        }
-        Ok(())
-    }
-
-    /// Takes a name away if it still is the one that has the gfid `own`; else `ENOENT`.
-    pub(super) fn leave(&self, caller: &Caller, at: At<'_>, own: Gfid) -> Result<(), Errno> {
-        self.ask(caller, at.parent, &Fop::Leave { parent: at.parent, name: at.name.clone(), gfid: own }).map(drop)
-    }
-
-    pub(super) fn leave_if_there(&self, caller: &Caller, at: At<'_>, own: Gfid) -> Result<(), Errno> {
-        if_any(self.leave(caller, at, own)).map(drop)
-    }
-}
-
-pub(super) fn if_any<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
-    match result {
-        Err(Errno::ENOENT) => Ok(None),
-        other => other.map(Some),
     }
 }

@@ -2,43 +2,50 @@
 //! different ones.
 //!
 //! A gfid's bucket says which group is the object's *home*, and buckets move between groups. A directory's names lie in its home,
-//! and its new files in its bucket, so that most operations ask one group, however many there are. Whatever is in another bucket
-//! may be in another group one day, so its name is a *pointer*, and so is that of every directory. At its home such an object stands
+//! and so do its new files and most of its new subdirectories ([`subtrees`]), so that most operations ask one group, however many there
+//! are. Whatever is in another bucket may be in another group one day, so its name is a *pointer*. At its home such an object stands
 //! in [`Gfid::FAR`]: a directory under its own gfid and that of its parent, a file under its own gfid and that of the pointer, once
-//! for each. (A volume that began with one group has plain names until its first rebalance; both kinds are understood.)
+//! for each. (A volume that began with one group has plain names across buckets until its first rebalance.)
 //!
 //! Where a bucket has moved, its old home says so (`EREMCHG`), and the mount looks for a newer table ([`map`]). As long as the volume
 //! has never had more than one group, its client is asked for everything as it is.
 //!
-//! # Operations on two groups
+//! # Operations on several buckets
 //!
-//! Each is a row of steps, and each step is one operation of one group. A mount that dies between two steps leaves no harm:
+//! Groups lose power independently, and a mount may die at any step. So each of these operations ([`create`], [`remove`], [`rename`])
+//! follows three rules:
 //!
-//! - An object stands in `FAR` before a name points to it. What has no name yet is seen by nobody.
-//! - The name goes first, then the object. But a directory is removed first, since only its home knows whether it is empty.
-//! - **The home says where a directory stands.** So a rename of one has a single step that counts: the one in which the home
-//!   notes the other parent. A name that does not agree with the home is of a rename that did not end.
-//! - Whoever meets such a name, or one that points to nothing, takes it away.
-//!
-//! Renames of directories between parents hold a lock for the volume, so that no directory comes to lie within itself.
+//! - It has one commit point, a conditional step in one group.
+//! - It records an intent ([`brickraft_vocabulary::intent`]) before it changes anything. From that, anybody can finish it or undo it
+//!   ([`resolve`]). The mount does so in the background ([`pending`]), and a server if the mount falls silent.
+//! - A step that destroys a name or a link waits until the step that makes it safe is durable. This relies on the bricks' file systems
+//!   keeping changes of names in order, as their journals do.
 
-mod files;
+mod check;
+mod create;
 mod listing;
 mod look;
 mod map;
+mod mend;
 mod opened;
-mod owed;
+mod pending;
+mod remove;
+mod rename;
+mod requests;
+mod resolve;
 mod room;
+mod subtrees;
 #[cfg(test)]
 pub(crate) mod tests;
-mod tree;
+mod transaction;
 pub(crate) mod wide;
 
 use crate::about::about;
 use crate::clients::Clients;
-use brickraft_driver::thread;
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Alone, Caller};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply, StatFs};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::intent::{Part, UNCACHED};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
@@ -49,21 +56,31 @@ use look::At;
 pub(crate) use map::Known;
 use map::{Map, Source};
 use opened::Opened;
-use owed::Owed;
+pub(crate) use pending::BACKGROUND;
+use pending::Pending;
+use requests::OPTIONAL;
+pub(crate) use requests::intents_directory;
 use room::Rooms;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+use subtrees::Subtrees;
 use wide::Wide;
 
-/// How often an operation begins anew because somebody else has changed a name that it had looked at.
-const TRIES_MAX: usize = 64;
+/// Within this layer: a name has changed since it was looked at, so begin anew.
+const CHANGED: Errno = Errno::EREMOTE;
+/// For so long an operation begins anew because others change or lock its names.
+const CONTENTION_MAX: Duration = Duration::from_secs(60);
+/// The longest pause between two such attempts.
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 /// See the module's text. `V` is the client of one group.
 pub(super) struct Distribute<V> {
     groups: Arc<Clients<'static, V>>,
     map: Map,
     opened: Opened,
-    owed: Owed,
+    pending: Pending,
+    subtrees: Subtrees,
     rooms: Rooms,
     wide: Wide,
     /// Counts the locks that were asked for.
@@ -82,7 +99,8 @@ impl<V: Translator> Distribute<V> {
             groups: Arc::new(Clients::new(open)),
             map: Map::new(source),
             opened: Opened::default(),
-            owed: Owed::default(),
+            pending: Pending::default(),
+            subtrees: Subtrees::default(),
             rooms: Rooms::default(),
             wide: Wide::default(),
             lockers: AtomicU64::default(),
@@ -103,15 +121,30 @@ impl<V: Translator> Distribute<V> {
         self.groups.opened()
     }
 
-    /// One step: an operation of the group that has `of`.
-    fn ask(&self, caller: &Caller, of: Gfid, fop: &Fop) -> Result<Reply, Errno> {
-        self.at_home(caller, of, |_, group| group.call_as(caller, fop, &[])).map(|(reply, _)| reply)
-    }
-
-    fn ask_attr(&self, caller: &Caller, of: Gfid, fop: &Fop) -> Result<Attr, Errno> {
-        match self.ask(caller, of, fop)? {
-            Reply::Attr(attr) => Ok(attr),
-            other => Err(unexpected(fop, &other)),
+    /// Repeats `attempt` while it fails with [`CHANGED`], or with `EBUSY` because of another operation's intent.
+    fn retry<T>(&self, caller: &Caller, mut attempt: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
+        let (mut first_failure, mut pause) = (None, Duration::from_micros(500));
+        loop {
+            let e = match attempt() {
+                Err(e @ (CHANGED | Errno::EBUSY)) => e,
+                other => return other,
+            };
+            let is_first = first_failure.is_none();
+            if driver::since(*first_failure.get_or_insert_with(driver::now)) >= caller.limit(|| false).unwrap_or(CONTENTION_MAX) {
+                return Err(Errno::EBUSY);
+            }
+            if caller.is_killed() {
+                return Err(Errno::EINTR);
+            }
+            if e == Errno::EBUSY && caller.limit(|| false).is_none() {
+                // The intent may be this mount's own.
+                let _ = caller.within(OPTIONAL, || self.settle(caller, |intent| matches!(intent.part, Part::Create(_))));
+            }
+            if !is_first {
+                caller.waits()?;
+                thread::sleep(pause.mul_f64(driver::random()));
+                pause = (pause * 2).min(BACKOFF_MAX);
+            }
         }
     }
 
@@ -121,6 +154,7 @@ impl<V: Translator> Distribute<V> {
             (Step::DropSetId { gfid, .. }, _) => Some(*gfid),
             // Where it is to lie elsewhere, it is not asked for in a row.
             (_, Some(Fop::Create { parent, .. })) => Some(*parent),
+            (_, Some(Fop::MkDir { parent, gfid, .. })) if gfid.bucket() == parent.bucket() => Some(*parent),
             (_, fop) => fop.and_then(|fop| subject(fop).ok()),
         };
         let first = of(steps.first()?)?;
@@ -143,12 +177,13 @@ impl<V: Translator> Distribute<V> {
         if !matches!(e, Errno::EREMOTE | Errno::EREMCHG) {
             return true;
         }
-        self.search(caller, &mut std::time::Duration::from_millis(20), || !self.is_plain());
+        self.search(caller, &mut Duration::from_millis(20), || !self.is_plain());
         self.is_plain() && e != Errno::EREMCHG
     }
 
     /// Has a group carry out an operation, and notes what is open, and what grows.
     fn carry_out(&self, caller: &Caller, (number, group): (usize, &V), fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+        let handle = if self.pending.may_lock(fop) { Through { fence: UNCACHED, ..handle } } else { handle };
         group.call_through_as(caller, fop, payload, handle).inspect(|_| self.note(fop, payload.len(), number))
     }
 
@@ -157,6 +192,7 @@ impl<V: Translator> Distribute<V> {
         // One group alone has nobody to share with.
         if !self.is_plain() {
             self.wide.note(fop, bytes);
+            self.subtrees.note(fop, bytes);
         }
     }
 
@@ -164,54 +200,11 @@ impl<V: Translator> Distribute<V> {
     fn release(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Outcome {
         self.group(self.opened.close(gfid).unwrap_or_else(|| self.home(gfid)))?.call_as(caller, fop, &[])
     }
-
-    fn statfs(&self, caller: &Caller) -> Result<StatFs, Errno> {
-        let mut sum: Option<StatFs> = None;
-        let groups = self.map.known().groups.clone();
-        for group in groups {
-            let one = match self.group(group)?.call_as(caller, &Fop::StatFs, &[])? {
-                (Reply::StatFs(one), _) => one,
-                (other, _) => return Err(unexpected(&Fop::StatFs, &other)),
-            };
-            sum = Some(sum.map_or(one, |sum| add(sum, one)));
-        }
-        sum.ok_or(Errno::EIO)
-    }
-}
-
-/// Both together, in the units of the first.
-fn add(sum: StatFs, one: StatFs) -> StatFs {
-    let scaled =
-        |blocks: u64| u64::try_from(u128::from(blocks) * u128::from(one.frsize) / u128::from(sum.frsize.max(1))).unwrap_or(u64::MAX);
-    StatFs {
-        blocks: sum.blocks.saturating_add(scaled(one.blocks)),
-        bfree: sum.bfree.saturating_add(scaled(one.bfree)),
-        bavail: sum.bavail.saturating_add(scaled(one.bavail)),
-        files: sum.files.saturating_add(one.files),
-        ffree: sum.ffree.saturating_add(one.ffree),
-        namelen: sum.namelen.min(one.namelen),
-        ..sum
-    }
 }
 
 fn unexpected(fop: &Fop, reply: &Reply) -> Errno {
     tracing::error!(?fop, ?reply, "a server answered with the wrong kind of reply");
     Errno::EIO
-}
-
-/// Whether an operation can be begun anew at any point: it only looks, or asks one group once.
-const fn is_one_step(fop: &Fop) -> bool {
-    !matches!(
-        fop,
-        Fop::MkDir { .. }
-            | Fop::RmDir { .. }
-            | Fop::Unlink { .. }
-            | Fop::Link { .. }
-            | Fop::Rename { .. }
-            | Fop::Create { .. }
-            | Fop::StatFs
-            | Fop::Fsync { .. }
-    )
 }
 
 /// Whether there is a pointer in an answer.
@@ -255,26 +248,24 @@ impl<V: Translator> Translator for Distribute<V> {
                 outcome => return outcome,
             }
         }
-        // What takes several steps is not begun where the second one may have to wait.
-        if !is_one_step(fop) {
-            caller.waits()?;
-        }
         let reply = match fop {
             Fop::Release { gfid } => return self.release(caller, *gfid, fop),
             Fop::Lookup { parent, name } if name == ".." => self.ask(caller, *parent, fop),
             Fop::Objects { first, last, after: Some(after) } if first == last => self.ask(caller, *after, fop),
             Fop::Lookup { parent, name } => self.look(caller, At { parent: *parent, name }).map(|named| Reply::Attr(named.attr)),
-            Fop::ReadDir { gfid, plus, .. } => self.list(caller, *gfid, fop, *plus),
+            Fop::ReadDir { gfid, cookie, bytes, plus } => self.list(caller, *gfid, (*cookie, *bytes), *plus),
             Fop::StatFs => self.statfs(caller).map(Reply::StatFs),
-            Fop::MkDir { parent, name, gfid, .. } => self.make_dir(caller, At { parent: *parent, name }, *gfid, fop).map(Reply::Attr),
-            Fop::RmDir { parent, name } => self.remove_dir(caller, At { parent: *parent, name }).map(|()| Reply::Done),
-            Fop::Unlink { parent, name } => self.unlink(caller, At { parent: *parent, name }).map(|()| Reply::Done),
+            Fop::RmDir { parent, name } | Fop::Unlink { parent, name } => {
+                self.remove(caller, At { parent: *parent, name }, fop).map(|()| Reply::Done)
+            }
             Fop::Link { gfid, parent, name } => self.link(caller, *gfid, At { parent: *parent, name }).map(Reply::Attr),
             Fop::Rename { parent, name, new_parent, new_name, flags } => {
                 self.rename(caller, At { parent: *parent, name }, At { parent: *new_parent, name: new_name }, *flags).map(|()| Reply::Done)
             }
-            Fop::Create { parent, name, .. } => return self.create(caller, At { parent: *parent, name }, fop, handle),
-            Fop::Fsync { gfid, .. } => self.pay(caller, *gfid).and_then(|()| self.ask(caller, *gfid, fop)),
+            Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } => {
+                return self.create(caller, At { parent: *parent, name }, fop, handle);
+            }
+            Fop::Fsync { gfid, .. } => self.settle_for_fsync(caller, *gfid).and_then(|()| self.ask(caller, *gfid, fop)),
             _ => {
                 return shown(
                     self.at_home(caller, subject(fop)?, |number, group| self.carry_out(caller, (number, group), fop, payload, handle)),
@@ -286,12 +277,25 @@ impl<V: Translator> Translator for Distribute<V> {
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         let is_plain = self.is_plain();
+        let staying;
+        let steps = match steps {
+            [Step::Make { fop: fop @ Fop::MkDir { parent, .. }, umask }] if !is_plain && self.place(caller, fop) == Ok(None) => {
+                staying = [Step::Make { fop: create::in_bucket(fop.clone(), parent.bucket()), umask: *umask }];
+                &staying
+            }
+            steps => steps,
+        };
         let of = if is_plain { Some(Gfid::ROOT) } else { self.subject_of_all(steps) };
         let one_by_one =
             |steps, payload| one_by_one(steps, payload, |_, fop, data, handle| self.call_through_as(caller, fop, data, handle));
         // A release knows by itself where it goes.
-        let apart =
-            |step: &Step| matches!(step, Step::Do { fop: Fop::Release { .. }, .. }) || !is_plain && self.goes_elsewhere(caller, step);
+        let apart = |step: &Step| match step.fop() {
+            Some(Fop::Release { .. }) => true,
+            Some(fop) if !is_plain => {
+                self.pending.may_lock(fop) || (matches!(fop, Fop::Create { .. }) && self.place(caller, fop) != Ok(None))
+            }
+            _ => false,
+        };
         let Some(of) = of.filter(|_| !steps.iter().any(apart)) else { return one_by_one(steps, payload) };
         let home = self.home(of);
         let Ok(group) = self.group(home) else { return one_by_one(steps, payload) };
@@ -345,6 +349,7 @@ impl<V: Translator> Translator for Distribute<V> {
     }
 
     fn close(&self) {
+        self.settle_all(OPTIONAL);
         // All at once, so that the waits for unreachable groups do not add up.
         let start = |(number, group): (usize, &V)| {
             let groups = Arc::clone(&self.groups);

@@ -28,6 +28,11 @@ impl Opened {
         }
     }
 
+    /// Whether the file is open.
+    pub(super) fn has(&self, gfid: Gfid) -> bool {
+        self.files().range((gfid, 0)..=(gfid, usize::MAX)).next().is_some()
+    }
+
     /// It is closed once: the group to tell of it.
     pub(super) fn close(&self, gfid: Gfid) -> Option<usize> {
         let group = self.files().range((gfid, 0)..=(gfid, usize::MAX)).next()?.0.1;

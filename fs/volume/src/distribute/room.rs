@@ -1,22 +1,26 @@
-//! How full the groups are, as far as this mount has looked. It looks in the background, where it makes files.
+//! How full the groups are, as far as this mount has looked, and which of them do not answer.
 
+use super::requests::OPTIONAL;
 use super::{Distribute, unexpected};
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, StatFs};
 use brickraft_vocabulary::translator::Translator;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// So long an answer is good enough.
-const FRESH: Duration = Duration::from_secs(30);
+/// So long an answer is good enough to place a new object by.
+const FRESH: Duration = Duration::from_secs(12);
 
-/// What a group said of itself.
+/// What is known of a group.
 #[derive(Clone, Copy, Debug)]
 struct Room {
-    bytes: u64,
-    free: u64,
+    /// Its last answer.
+    figures: Option<StatFs>,
+    /// It has refused something for lack of space since.
+    is_out: bool,
+    is_down: bool,
     seen: Instant,
 }
 
@@ -29,46 +33,105 @@ impl Rooms {
         self.0.lock().expect("no panic holds it")
     }
 
+    fn figures(&self, group: usize) -> Option<StatFs> {
+        self.all().get(&group)?.figures
+    }
+
     /// All that fits into a group, if this mount has looked.
     pub(super) fn bytes(&self, group: usize) -> Option<u64> {
-        self.all().get(&group).map(|room| room.bytes)
+        self.figures(group).map(|figures| figures.blocks.saturating_mul(figures.frsize.into()))
     }
 
     /// A group has refused something for want of room, whatever it says.
     pub(super) fn is_out(&self, group: usize) {
-        let bytes = self.bytes(group).unwrap_or(1);
-        self.all().insert(group, Room { bytes, free: 0, seen: driver::now() });
+        let room = Room { figures: self.figures(group), is_out: true, is_down: false, seen: driver::now() };
+        self.all().insert(group, room);
+    }
+
+    /// A group has not answered.
+    pub(super) fn is_down(&self, group: usize) {
+        let room = Room { figures: self.figures(group), is_out: false, is_down: true, seen: driver::now() };
+        self.all().insert(group, room);
     }
 }
 
 impl<V: Translator> Distribute<V> {
-    /// Whether new files are to lie elsewhere.
-    pub(super) fn is_full(&self, group: usize) -> bool {
-        let keep = u128::from(self.map.known().keep_free);
-        self.rooms.all().get(&group).is_some_and(|room| u128::from(room.free) * 100 < u128::from(room.bytes) * keep || room.free == 0)
+    /// What is known of a group, which is asked if that is old.
+    fn room(&self, caller: &Caller, group: usize) -> Result<Room, Errno> {
+        let fresh = || self.rooms.all().get(&group).copied().filter(|room| driver::since(room.seen) < FRESH);
+        if let Some(room) = fresh() {
+            return Ok(room);
+        }
+        caller.waits()?;
+        self.measure(caller, group).map(drop).or_else(|e| if e == Errno::EINTR { Err(e) } else { Ok(()) })?;
+        fresh().ok_or(Errno::EIO)
     }
 
-    /// Looks at these groups, and at all others too if one of these is full.
-    pub(super) fn look_for_room(&self, caller: &Caller, at: BTreeSet<usize>) {
-        at.iter().for_each(|group| self.measure(caller, *group));
-        if at.iter().any(|group| self.is_full(*group)) {
-            let all = self.map.known().groups.clone();
-            all.into_iter().filter(|group| !at.contains(group)).for_each(|group| self.measure(caller, group));
-        }
+    /// Whether new files and directories are to go elsewhere.
+    pub(super) fn is_full(&self, caller: &Caller, group: usize) -> Result<bool, Errno> {
+        let (room, keep) = (self.room(caller, group)?, u128::from(self.map.known().keep_free));
+        Ok(room.is_out || room.figures.is_some_and(|s| u128::from(s.bavail) * 100 < u128::from(s.blocks) * keep || s.bavail == 0))
     }
 
-    fn measure(&self, caller: &Caller, group: usize) {
-        if self.rooms.all().get(&group).is_some_and(|room| driver::since(room.seen) < FRESH) {
-            return;
-        }
-        let asked = self.group(group).and_then(|client| client.call_as(caller, &Fop::StatFs, &[])).and_then(|(reply, _)| match reply {
-            Reply::StatFs(s) => Ok((s.blocks.saturating_mul(s.frsize.into()), s.bavail.saturating_mul(s.frsize.into()))),
-            other => Err(unexpected(&Fop::StatFs, &other)),
+    /// Whether a group can take what is not to lie with its directory.
+    pub(super) fn has_room(&self, caller: &Caller, group: usize) -> Result<bool, Errno> {
+        Ok(!self.room(caller, group)?.is_down && !self.is_full(caller, group)?)
+    }
+
+    /// Asks a group, without waiting for long.
+    pub(super) fn measure(&self, caller: &Caller, group: usize) -> Result<StatFs, Errno> {
+        let asked = caller.within(OPTIONAL, || match self.group(group)?.call_as(caller, &Fop::StatFs, &[])? {
+            (Reply::StatFs(figures), _) => Ok(figures),
+            (other, _) => Err(unexpected(&Fop::StatFs, &other)),
         });
         match asked {
-            Ok((bytes, free)) => drop(self.rooms.all().insert(group, Room { bytes, free, seen: driver::now() })),
-            Err(e @ (Errno::ENOTCONN | Errno::EREMCHG)) => tracing::debug!(group, %e, "a group does not say how full it is"),
-            Err(e) => tracing::warn!(group, %e, "a group does not say how full it is"),
+            Ok(figures) => {
+                self.rooms.all().insert(group, Room { figures: Some(figures), is_out: false, is_down: false, seen: driver::now() });
+            }
+            Err(Errno::EINTR) => {}
+            Err(e) => {
+                tracing::debug!(group, %e, "a group does not say how full it is");
+                self.rooms.is_down(group);
+            }
         }
+        asked
+    }
+
+    /// The sum over all groups. One that is down counts as this mount last saw it, or else not at all.
+    pub(super) fn statfs(&self, caller: &Caller) -> Result<StatFs, Errno> {
+        caller.waits()?;
+        let sum = || {
+            let (mut all, mut is_answered, groups) = (Vec::new(), false, self.map.known().groups.clone());
+            for group in groups {
+                match self.measure(caller, group) {
+                    Ok(figures) => {
+                        is_answered = true;
+                        all.push(figures);
+                    }
+                    Err(Errno::ENOTCONN) => all.extend(self.rooms.figures(group)),
+                    // It was removed.
+                    Err(Errno::EREMCHG) => {}
+                    Err(e) => return Err(e),
+                }
+            }
+            all.into_iter().reduce(add).filter(|_| is_answered).ok_or(Errno::ENOTCONN)
+        };
+        // If no group answers, wait for one as any other call does.
+        sum().or_else(|e| if e == Errno::ENOTCONN { self.ask(caller, Gfid::ROOT, &Fop::StatFs).and_then(|_| sum()) } else { Err(e) })
+    }
+}
+
+/// Both together, in the units of the first.
+fn add(sum: StatFs, one: StatFs) -> StatFs {
+    let scaled =
+        |blocks: u64| u64::try_from(u128::from(blocks) * u128::from(one.frsize) / u128::from(sum.frsize.max(1))).unwrap_or(u64::MAX);
+    StatFs {
+        blocks: sum.blocks.saturating_add(scaled(one.blocks)),
+        bfree: sum.bfree.saturating_add(scaled(one.bfree)),
+        bavail: sum.bavail.saturating_add(scaled(one.bavail)),
+        files: sum.files.saturating_add(one.files),
+        ffree: sum.ffree.saturating_add(one.ffree),
+        namelen: sum.namelen.min(one.namelen),
+        ..sum
     }
 }

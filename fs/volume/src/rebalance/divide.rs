@@ -2,22 +2,25 @@
 //!
 //! A file's gfid begins with its bucket. So each of these files is copied under a gfid that differs in that alone, and a pointer to the
 //! copy takes the name in one step, while the directory's bucket is closed. Programs see nothing of it: inode numbers are made of the
-//! gfid's end. Files that somebody has open, that were changed meanwhile, or that have several names stay for now.
+//! gfid's end. Files that somebody has open, that the change log names, or that have several names stay for now; so do all
+//! while a new primary does not know yet which are open.
 //!
 //! A copy that nobody came to name is known by the gfid of its pointer ([`mark`]): the next mover takes it away.
 
-use super::each::Changes;
+use super::content::{Content, Copied, Dirty};
+use super::each::Batch;
+use super::listing::{dirs_among, has_intents, names_in, objects};
 use super::pace::Pace;
-use super::picture::far_links;
-use super::twin::{Copied, Twin};
+use super::tail::Tail;
 use super::{Ledger, Mover, Trouble};
 use crate::distribute::wide::{own_files, weight};
 use crate::record::{BucketTable, VolumeRecord};
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::changes::Change;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_OVER_POINTER, Reply, XATTR_CREATE, XATTR_SPREAD};
 use brickraft_vocabulary::gate::Span;
-use brickraft_vocabulary::pointer::{far_name, passing_name};
+use brickraft_vocabulary::pointer::{far_name, parse_far_name, passing_name};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,24 +53,26 @@ struct Pair {
 }
 
 impl<V: Translator, L: Ledger> Mover<'_, V, L> {
-    /// The directories whose own files weigh at least `least`, by what the buckets weigh. Afterwards these weigh as if the files were
-    /// spread.
+    /// The directories whose files are to be spread so that each bucket weighs less than `least`, heaviest first. Afterwards the buckets
+    /// weigh as if that was done.
     pub(super) fn heavy(&self, volume: &VolumeRecord, bytes: &mut [u64], least: u64) -> Result<Vec<Gfid>, Trouble> {
         let (mut heavy, mut spread) = (Vec::new(), 0);
         for (number, bytes) in bytes.iter_mut().enumerate().filter(|(_, bytes)| **bytes >= least) {
             let bucket = Bucket(u16::try_from(number).unwrap_or(u16::MAX));
             let group = self.group(volume.buckets.group_of(bucket))?;
-            let mut dirs = if bucket == Gfid::ROOT.bucket() { vec![Gfid::ROOT] } else { Vec::new() };
-            dirs.extend(super::picture::dirs(group, Span { first: bucket.0, last: bucket.0 })?);
-            for dir in dirs {
+            let (span, mut dirs) = (Span { first: bucket.0, last: bucket.0 }, Vec::new());
+            for dir in dirs_among(&objects(group, span, usize::MAX)?, span) {
                 match weight(group, &Caller::process(), dir) {
-                    Ok(weight) if weight >= least => {
-                        *bytes -= weight.min(*bytes);
-                        spread += weight;
-                        heavy.push(dir);
-                    }
-                    Ok(_) | Err(Errno::ENOENT) => {}
-                    Err(e) => return Err(e.into()),
+                    Err(Errno::ENOENT) => {}
+                    weight => dirs.push((weight?, dir)),
+                }
+            }
+            dirs.sort_unstable_by(|a, b| b.cmp(a));
+            for (weight, dir) in dirs {
+                if *bytes >= least && weight > 0 {
+                    *bytes -= weight.min(*bytes);
+                    spread += weight;
+                    heavy.push(dir);
                 }
             }
         }
@@ -114,7 +119,6 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             files.extend(page?.into_iter().map(|(name, attr)| (attr.gfid, (name, attr))));
         }
         let (mut some, mut bytes, mut left) = (Vec::new(), 0, 0);
-        // In the order of their gfids, so that one question tells which are open.
         for (name, old) in files.into_values() {
             let bucket = Gfid::directory_bucket(dir, &name);
             if bucket == dir.bucket() {
@@ -137,7 +141,11 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
 
     /// Has copies take the place of some files; how many files stay.
     fn divide_some(&self, dir: Gfid, from: usize, table: &BucketTable, some: &[Pair]) -> Result<u64, Trouble> {
-        let (Some(first), Some(last)) = (some.first(), some.last()) else { return Ok(0) };
+        if some.is_empty() {
+            return Ok(0);
+        }
+        let span = Span { first: dir.bucket().0, last: dir.bucket().0 };
+        let tail = Tail::start(self.group(from)?, span)?;
         let mut by_group: BTreeMap<usize, Vec<&Pair>> = BTreeMap::new();
         for pair in some {
             by_group.entry(table.group_of(pair.new.bucket())).or_default().push(pair);
@@ -147,16 +155,15 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             let copied = self.copy_some(from, *to, pairs)?;
             (done.files, done.bytes) = (done.files + copied.files, done.bytes + copied.bytes);
         }
-        let span = Span { first: dir.bucket().0, last: dir.bucket().0 };
         let named = match self.set_gate(from, table, Some(span)) {
-            Ok(()) => self.name_some(dir, from, some, (first.old.gfid, last.old.gfid)),
+            Ok(()) => self.name_some(dir, from, some, tail),
             // Something in the directory is locked, or open without a name.
             Err(Trouble::Refused(Errno::EBUSY)) => Ok(BTreeSet::new()),
             Err(e) => Err(e),
         };
         let named = self.reopen(from, table, named)?;
         for (to, pairs) in by_group {
-            let mut changes = Changes::new(self.group(to)?);
+            let mut changes = Batch::new(self.group(to)?);
             for pair in pairs.into_iter().filter(|pair| !named.contains(&pair.new)) {
                 changes.push(Fop::Unlink { parent: Gfid::FAR, name: far_name(pair.new, pair.pointer) })?;
             }
@@ -171,24 +178,34 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Makes copies at a group, which are durable then.
     fn copy_some(&self, from: usize, to: usize, pairs: &[&Pair]) -> Result<Copied, Trouble> {
         let (old, new, pace) = (self.group(from)?, self.group(to)?, Pace::new(self.ledger));
-        let mut changes = Changes::new(new);
+        let (mut changes, life) = (Batch::new(new), new.order_of(Gfid::ROOT));
         for Pair { old: attr, new, pointer, .. } in pairs {
             let (parent, name, mode) = (Gfid::FAR, far_name(*new, *pointer), 0o600);
             changes.push(Fop::Create { parent, name, gfid: *new, mode, uid: attr.uid, gid: attr.gid, open: false })?;
         }
         changes.send()?;
-        let rest = || pace.rest();
-        let others = pairs.iter().map(|pair| (pair.old.gfid, pair.new)).collect();
-        let files: Vec<&Attr> = pairs.iter().map(|pair| &pair.old).collect();
-        let copied = Twin::of_others(old, new, others, &rest).copy(&files).map_err(|e| pace.why(e.into()))?;
+        let mut content = Content::new(old, new, pairs.iter().map(|pair| (pair.old.gfid, pair.new)).collect(), false);
+        content.begin(pairs.iter().map(|pair| (pair.old.gfid, Dirty::new_object())).collect());
+        while content.step()? {
+            pace.rest().map_err(|e| pace.why(e.into()))?;
+        }
         new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
-        Ok(copied)
+        // Another primary may lack what was not synced.
+        if new.order_of(Gfid::ROOT) == life { Ok(content.copied) } else { Err(Errno::ESTALE.into()) }
     }
 
     /// Gives the names to those copies whose files nobody uses or has changed; which. The bucket is closed.
-    fn name_some(&self, dir: Gfid, from: usize, some: &[Pair], (first, last): (Gfid, Gfid)) -> Result<BTreeSet<Gfid>, Trouble> {
+    fn name_some(&self, dir: Gfid, from: usize, some: &[Pair], mut tail: Tail<'_, V>) -> Result<BTreeSet<Gfid>, Trouble> {
         let home = self.group(from)?;
-        let open = super::picture::open(home, first, last)?;
+        let mut in_use = BTreeSet::new();
+        let last = match tail.read(|change| in_use.extend(if let Change::Object(gfid, _) = change { Some(gfid) } else { None })) {
+            Err(Errno::ESTALE) => return Ok(BTreeSet::new()),
+            last => last?,
+        };
+        in_use.extend(last.open);
+        if last.more_open || has_intents(home, Span { first: dir.bucket().0, last: dir.bucket().0 })? {
+            return Ok(BTreeSet::new());
+        }
         let names: Vec<Fop> = some.iter().map(|pair| Fop::Lookup { parent: dir, name: pair.name.clone() }).collect();
         let mut questions = vec![Fop::GetAttr { gfid: dir }];
         questions.extend(names);
@@ -196,14 +213,14 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let Some(Ok((Reply::Attr(of_dir), _))) = now.next() else { return Ok(BTreeSet::new()) };
         let is_same = |(pair, now): &(&Pair, _)| {
             let Ok((Reply::Attr(attr), _)) = now else { return false };
-            (attr.gfid, attr.ctime, attr.nlink) == (pair.old.gfid, pair.old.ctime, 1) && !open.contains(&attr.gfid)
+            (attr.gfid, attr.nlink) == (pair.old.gfid, 1) && !in_use.contains(&attr.gfid)
         };
         let free: Vec<&Pair> = some.iter().zip(now).filter(is_same).map(|(pair, _)| pair).collect();
         if free.is_empty() {
             return Ok(BTreeSet::new());
         }
         self.keeping_times(from, &[&of_dir], || {
-            let mut changes = Changes::new(home);
+            let mut changes = Batch::new(home);
             for Pair { name, new, pointer, .. } in &free {
                 let (parent, passing, gfid) = (Gfid::FAR, passing_name(*pointer), *pointer);
                 changes.push(Fop::Point { parent, name: passing.clone(), gfid, to: *new, kind: FileKind::File })?;
@@ -219,7 +236,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let home = self.group(volume.buckets.group_of(dir.bucket()))?;
         for number in volume.group_numbers() {
             let group = self.group(number)?;
-            let copies = far_links(group)?.into_iter().flat_map(|(file, by)| by.into_iter().map(move |by| (file, by)));
+            let copies = names_in(group, Gfid::FAR)?.into_values().flatten().filter_map(|name| parse_far_name(&name));
             for (file, pointer) in copies.filter(|(_, pointer)| is_marked(*pointer, dir)) {
                 // It was made, and had not come to its place.
                 match home.call_as(&Caller::process(), &Fop::Leave { parent: Gfid::FAR, name: passing_name(pointer), gfid: pointer }, &[]) {

@@ -1,13 +1,12 @@
 //! Many operations in few requests.
 
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, Reply};
-use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
+use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
-use brickraft_vocabulary::volume::Through;
 
 /// Most bytes that one request carries, or reads.
-pub(super) const REQUEST_BYTES_MAX: usize = 512 << 10;
+pub(super) const REQUEST_BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
 
 /// Carries out each operation, whatever becomes of the others.
 pub(super) fn each<V: Translator>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
@@ -15,7 +14,11 @@ pub(super) fn each<V: Translator>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
     let mut outcomes = Vec::with_capacity(steps.len());
     while outcomes.len() < steps.len() {
         let rest = &steps[outcomes.len()..];
-        let read = |step: &Step| if let Step::Do { fop: Fop::Read { len, .. }, .. } = step { *len as usize } else { 0 };
+        let read = |step: &Step| match step.fop() {
+            Some(Fop::Read { len, .. } | Fop::ReadDir { bytes: len, .. }) => *len as usize,
+            Some(Fop::GetXattr { .. }) => 64 << 10,
+            _ => 0,
+        };
         let mut bytes = 0;
         let fit = rest.iter().take(STEPS_MAX).take_while(|step| {
             bytes += read(step);
@@ -23,10 +26,11 @@ pub(super) fn each<V: Translator>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
         });
         let fit = fit.count();
         let some = group.compound_as(&Caller::process(), &rest[..fit], &[]);
-        if some.is_empty() {
-            outcomes.push(Err(Errno::EIO));
-        }
+        let is_down = some.last().is_none_or(|last| *last == Err(Errno::ENOTCONN));
         outcomes.extend(some);
+        if is_down {
+            outcomes.resize(steps.len(), Err(Errno::ENOTCONN));
+        }
     }
     outcomes
 }
@@ -42,18 +46,18 @@ pub(super) fn attributes<V: Translator>(group: &V, fops: &[Fop]) -> Result<Vec<O
     each(group, fops).into_iter().map(attr).collect()
 }
 
-/// Changes that build on each other. The first refusal ends them.
-pub(super) struct Changes<'a, V> {
+/// Changes that the group has in flight together. Those of one object or directory keep their order.
+pub(super) struct Batch<'a, V> {
     group: &'a V,
     steps: Vec<Step>,
     payload: Vec<u8>,
-    /// Those that were sent.
-    pub(super) sent: u64,
+    /// Of the payload, and of long texts and values in the steps.
+    bytes: usize,
 }
 
-impl<'a, V: Translator> Changes<'a, V> {
+impl<'a, V: Translator> Batch<'a, V> {
     pub(super) fn new(group: &'a V) -> Self {
-        Self { group, steps: Vec::new(), payload: Vec::new(), sent: 0 }
+        Self { group, steps: Vec::new(), payload: Vec::new(), bytes: 0 }
     }
 
     pub(super) fn push(&mut self, fop: Fop) -> Result<(), Errno> {
@@ -61,29 +65,31 @@ impl<'a, V: Translator> Changes<'a, V> {
     }
 
     pub(super) fn push_with(&mut self, fop: Fop, data: &[u8]) -> Result<(), Errno> {
-        if self.steps.len() >= STEPS_MAX || self.payload.len() + data.len() > REQUEST_BYTES_MAX {
+        let size =
+            data.len() + if let Fop::SetXattr { value: text, .. } | Fop::Symlink { target: text, .. } = &fop { text.len() } else { 0 };
+        if self.steps.len() >= LATE_MAX || (self.bytes > 0 && self.bytes + size > REQUEST_BYTES_MAX) {
             self.send()?;
         }
         let bytes = u32::try_from(data.len()).map_err(|_| Errno::EINVAL)?;
-        self.steps.push(Step::Do { fop, through: Through::default(), bytes });
+        self.steps.push(Step::Late { fop, bytes, time: TimeSpec::default() });
         self.payload.extend_from_slice(data);
+        self.bytes += size;
         Ok(())
     }
 
+    /// Fails with the first refusal. Later changes were still tried.
     pub(super) fn send(&mut self) -> Result<(), Errno> {
         let (steps, payload) = (std::mem::take(&mut self.steps), std::mem::take(&mut self.payload));
-        if steps.is_empty() {
-            return Ok(());
+        self.bytes = 0;
+        let mut outcomes =
+            if steps.is_empty() { Vec::new() } else { self.group.compound_as(&Caller::process(), &steps, &payload) }.into_iter();
+        for step in &steps {
+            let result = match outcomes.next().unwrap_or(Err(Errno::EIO)) {
+                Ok((Reply::Written { len, .. }, _)) if (len as usize) < step.bytes() => Err(Errno::ENOSPC),
+                outcome => outcome.map(drop),
+            };
+            result.inspect_err(|e| tracing::debug!(?step, %e, "a change was refused while a bucket moves"))?;
         }
-        match self.group.in_order_as(&Caller::process(), &steps, &payload) {
-            Ok(_) => {
-                self.sent += steps.len() as u64;
-                Ok(())
-            }
-            Err(e) => {
-                tracing::debug!(?steps, %e, "a change was refused while a bucket moves");
-                Err(e)
-            }
-        }
+        Ok(())
     }
 }

@@ -6,7 +6,8 @@
 //! # How buckets move
 //!
 //! 1. The record notes which are on their way. What an earlier attempt has left at their new group goes.
-//! 2. All of theirs is copied, and what was changed meanwhile once more, until that is little.
+//! 2. The old group's primary starts a log of their changes. All of theirs is copied, and then the names and byte ranges of the log, until
+//!    that is little ([`copier`]).
 //! 3. The old group's gate closes: clients wait. The rest is copied, and is durable at the new group.
 //! 4. The record's table names the new group: from here on it is theirs. Both gates follow, the new group's first.
 //! 5. The old group's copy goes.
@@ -21,22 +22,24 @@
 //! Buckets in which somebody has locked a file, or has one open that was removed, are tried again until that is over. One with more
 //! than a million objects stays.
 //!
-//! A volume that began with one group has directories under their plain names. Before the first move they get pointers, as all
-//! directories of larger volumes have: each bucket's gate is closed for the moment that this takes.
+//! A volume that began with one group has plain names for objects of other buckets. Before the first move they become pointers: each
+//! bucket's gate is closed for the moment that this takes.
 
 mod client;
+mod content;
+mod copier;
 mod divide;
 mod each;
+mod listing;
 mod pace;
-mod picture;
 mod prepare;
 mod record;
 mod salvage;
 mod span;
+mod tail;
 #[cfg(test)]
 mod tests;
 mod times;
-mod twin;
 
 pub use client::rebalance;
 pub use record::{Moving, Rebalance, RebalanceState};
@@ -53,7 +56,7 @@ use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use each::attributes;
-use picture::FarLinks;
+use listing::FarNames;
 use span::Held;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -103,8 +106,8 @@ pub struct Mover<'a, V, L> {
     term: u64,
     /// Files that are open somewhere, until their mounts have heard of the new group.
     held: Held,
-    /// Links of files in the groups' `FAR`, as last seen. To look costs a listing of all directories.
-    far: BTreeMap<usize, Rc<FarLinks>>,
+    /// The names in the groups' `FAR`, as last seen.
+    far: BTreeMap<usize, Rc<FarNames>>,
 }
 
 impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {

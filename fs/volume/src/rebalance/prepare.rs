@@ -1,10 +1,12 @@
 //! Gives pointers to names that have none, though their objects may move without them.
 
-use super::picture::{FarLinks, Picture, Stray};
+use super::each::{Batch, attributes};
+use super::listing::{FarNames, Key, Listing, has_intents};
 use super::{Ledger, Mover, Trouble};
 use crate::record::{BucketTable, VolumeRecord};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::changes::Entry;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::pointer::far_name;
@@ -12,7 +14,9 @@ use brickraft_vocabulary::translator::Translator;
 use std::time::Duration;
 
 /// Objects of the buckets that are closed at once, if they are in more than one.
-const OBJECTS: usize = 400;
+const OBJECTS: usize = 2000;
+/// Between two attempts, while operations on several buckets are under way.
+const AGAIN: Duration = Duration::from_millis(200);
 /// Mounts that know the volume as one of a single group hear of the others within so long.
 const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 12 });
 
@@ -34,36 +38,46 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// The same for the directories of some buckets of a group.
     pub(super) fn settle(&self, group: usize, span: Span, table: &BucketTable) -> Result<(), Trouble> {
         let began = driver::now();
-        let look = || Picture::read(self.group(group)?, span, &FarLinks::new()).map_err(Trouble::from);
-        if !look()?.strays.is_empty() {
+        let client = self.group(group)?;
+        let look = || Listing::read(client, span, &FarNames::new()).map(|listing| listing.strays());
+        let mut is_done = look()?.is_empty();
+        while !is_done {
             self.set_gate(group, table, Some(span))?;
-            let settled = look().and_then(|Picture { strays, objects, .. }| {
-                let dirs: Vec<_> = strays.iter().filter_map(|stray| objects.get(&stray.dir)).map(|(attr, _)| attr).collect();
-                self.keeping_times(group, &dirs, || strays.iter().try_for_each(|stray| self.point(group, stray)))
-            });
-            self.reopen(group, table, settled)?;
+            let settle = || {
+                // An intent says what a name is, and must stay right.
+                if has_intents(client, span)? {
+                    return Ok(false);
+                }
+                let strays = look()?;
+                let mut parents: Vec<Fop> = strays.iter().map(|((gfid, _), _)| Fop::GetAttr { gfid: *gfid }).collect();
+                parents.dedup();
+                let parents = attributes(client, &parents)?;
+                self.keeping_times(group, &parents.iter().flatten().collect::<Vec<_>>(), || point_all(client, &strays)).map(|()| true)
+            };
+            is_done = self.reopen(group, table, settle())?;
+            if !is_done {
+                thread::sleep(AGAIN);
+                self.ledger.rest(Duration::ZERO)?;
+            }
         }
         self.ledger.rest(driver::since(began))
     }
+}
 
-    /// Puts a pointer in the place of a name, and the object where it points to.
-    fn point(&self, group: usize, Stray { dir, name, object, kind }: &Stray) -> Result<(), Trouble> {
-        let group = self.group(group)?;
+/// Puts a pointer in the place of each name, and the object where it points to.
+fn point_all<V: Translator>(group: &V, strays: &[(Key, Entry)]) -> Result<(), Trouble> {
+    let mut batch = Batch::new(group);
+    for ((dir, name), Entry { gfid: object, kind, .. }) in strays {
         let mut own = Gfid::in_bucket(dir.bucket(), driver::random());
-        let stand = far_name(*object, if *kind == FileKind::Dir { *dir } else { own });
-        let (parent, new_parent) = (Gfid::FAR, *dir);
+        let (parent, stand) = (Gfid::FAR, far_name(*object, if *kind == FileKind::Dir { *dir } else { own }));
         // One that was interrupted may have left it there.
         if let Ok((Reply::Pointer { pointer, .. }, _)) =
             group.call_as(&Caller::process(), &Fop::Lookup { parent, name: stand.clone() }, &[])
         {
             own = pointer;
         }
-        group.call_as(&Caller::process(), &Fop::Point { parent, name: stand.clone(), gfid: own, to: *object, kind: *kind }, &[])?;
-        group.call_as(
-            &Caller::process(),
-            &Fop::Rename { parent, name: stand, new_parent, new_name: name.clone(), flags: RENAME_EXCHANGE },
-            &[],
-        )?;
-        Ok(())
+        batch.push(Fop::Point { parent, name: stand.clone(), gfid: own, to: *object, kind: *kind })?;
+        batch.push(Fop::Rename { parent, name: stand, new_parent: *dir, new_name: name.clone(), flags: RENAME_EXCHANGE })?;
     }
+    Ok(batch.send()?)
 }

@@ -1,32 +1,41 @@
 //! Moves neighbouring buckets from one group to another.
 
-use super::each::each;
+use super::content::Copied;
+use super::copier::Copier;
+use super::each::{Batch, each};
+use super::listing::{Key, Listing, names_in, objects, with_other_names};
 use super::pace::Pace;
-use super::picture::{FarLinks, Name, Picture, far_links, objects};
-use super::twin::{Copied, Twin};
 use super::{Ledger, Mover, Moving, Trouble};
 use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::changes::Entry;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use rustix::fs::OFlags;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// Objects that move at once, if they are in more than one bucket.
-const OBJECTS: usize = 600;
-/// Copies of what was changed meanwhile, at most; then it is tried again later.
-const ROUNDS_MAX: usize = 12;
-/// So much may be left when the gate closes.
-const REST: Copied = Copied { files: 50, bytes: 4 << 20, changes: 200 };
+const OBJECTS: usize = if cfg!(test) { 600 } else { 8192 };
+/// Rounds that copy what was changed meanwhile, at most, before the gate is closed.
+const ROUNDS_MAX: usize = 6;
+/// With a backlog of no more objects and bytes than this, the gate is closed.
+const BACKLOG: (usize, u64) = (200, 4 << 20);
+/// The gate stays closed for about so long at a time. If that is not enough, it opens for half as long as before, down to a twentieth
+/// of it, so the copy overtakes any writer.
+const CLOSED_MAX: Duration = Duration::from_secs(2);
+/// Between two reads of the change log during a round.
+const CATCH_UP: Duration = Duration::from_millis(500);
 /// Most objects of one bucket: some hundred bytes of memory for each.
 const OBJECTS_MAX: usize = 1 << 20;
 const TOO_MANY: &str = "a directory has more than a million files; divide it";
 const IN_USE: &str = "files that are locked, or open without a name, keep their directories where they are";
+const RESTARTED: &str = "a group failed over, or changes came faster than they could be followed; these buckets are copied again";
+const UNNAMED: &str = "an object has a name that cannot be found; `brickraft volume check` may tell more";
 /// A mount hears of a new table within so long.
 const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
 
@@ -35,10 +44,17 @@ const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
 pub(super) type Held = VecDeque<(Instant, usize, Vec<Gfid>)>;
 
 /// What one piece came to.
-enum Piece {
-    Moved(Copied),
+enum Piece<T = Copied> {
+    Moved(T),
     /// It stays where it is for now.
     Waits(&'static str),
+}
+
+/// A complete and durable copy. The source's gate is closed.
+struct Replica {
+    names: BTreeMap<Key, Entry>,
+    open: Vec<Gfid>,
+    copied: Copied,
 }
 
 impl<V: Translator, L: Ledger> Mover<'_, V, L> {
@@ -100,97 +116,114 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             return Ok(Piece::Waits(TOO_MANY));
         }
         self.clear(to, span)?;
-        let moved = self.copy(moving, &table).and_then(|copied| {
-            if let Some((picture, _)) = &copied {
-                self.hold(to, picture)?;
-                return Ok((self.note(|volume, _| volume.buckets = volume.buckets.with_all(first..=last, to))?.buckets, copied));
-            }
-            Ok((table.clone(), copied))
+        let moved = self.copy(moving, &table).and_then(|piece| {
+            let Piece::Moved(replica) = &piece else { return Ok((table.clone(), piece)) };
+            self.hold(to, &replica.open)?;
+            Ok((self.note(|volume, _| volume.buckets = volume.buckets.with_all(first..=last, to))?.buckets, piece))
         });
-        match moved {
-            Ok((next, Some((picture, done)))) => {
+        let failure = match moved {
+            Ok((next, Piece::Moved(replica))) => {
                 self.set_gate(to, &next, None)?;
                 self.set_gate(from, &next, None)?;
-                self.remove(from, &picture)?;
-                Ok(Piece::Moved(done))
+                self.remove(from, &replica.names)?;
+                return Ok(Piece::Moved(replica.copied));
             }
-            Ok((_, None)) => {
-                self.clear(to, span)?;
-                Ok(Piece::Waits(IN_USE))
-            }
+            Ok((_, Piece::Waits(why))) => Ok(why),
             // Whether the table was changed is known only once the store answers again. The next mover looks.
-            Err(e @ Trouble::Record(_)) => Err(e),
-            Err(e) => {
-                self.set_gate(from, &table, None)?;
-                self.clear(to, span)?;
-                match e {
-                    // Somebody has changed more than one look can follow.
-                    Trouble::Refused(e @ (Errno::ENOENT | Errno::EEXIST | Errno::ENOTEMPTY)) => {
-                        tracing::info!(%e, ?moving, "buckets that change just now are moved later");
-                        Ok(Piece::Waits(IN_USE))
-                    }
-                    e => Err(e),
-                }
+            Err(e @ Trouble::Record(_)) => return Err(e),
+            Err(e) => Err(e),
+        };
+        self.set_gate(from, &table, None)?;
+        self.clear(to, span)?;
+        Ok(Piece::Waits(match failure {
+            Err(Trouble::Refused(Errno::EBUSY)) => IN_USE,
+            Err(Trouble::Refused(Errno::EXDEV)) => self.settle(from, span, &table).map(|()| RESTARTED)?,
+            Err(Trouble::Refused(e @ (Errno::ESTALE | Errno::ENOENT | Errno::EEXIST | Errno::ENOTEMPTY))) => {
+                tracing::info!(%e, ?moving, "the copy of some buckets starts again later");
+                RESTARTED
             }
-        }
+            Err(Trouble::Refused(Errno::ENOSYS)) => {
+                return Err(Trouble::Record(format!("the servers of group {from} must be upgraded first")));
+            }
+            other => other?,
+        }))
     }
 
-    /// Copies buckets to their new group, and closes the old one's gate for the last of it. `None`: they are in use.
-    fn copy(&mut self, moving: Moving, table: &BucketTable) -> Result<Option<(Picture, Copied)>, Trouble> {
+    /// Copies buckets to their new group, and closes the old one's gate for the last of it.
+    fn copy(&mut self, moving: Moving, table: &BucketTable) -> Result<Piece<Replica>, Trouble> {
         let Moving { first, last, from, to } = moving;
         let span = Span { first, last };
-        let (old, new) = (self.group(from)?, self.group(to)?);
-        let mut far = match self.far.get(&from) {
-            Some(far) => far.clone(),
-            None => Rc::new(far_links(old)?),
+        let (old, new) = (self.groups.get(from)?, self.groups.get(to)?);
+        let mut copier = Copier::start(old, new, span)?;
+        let known = self.far.get(&from).map(|far| Listing::read(old, span, far)).transpose()?;
+        let listing = match known {
+            Some(listing) if listing.unaccounted().is_empty() => listing,
+            _ => {
+                let far = Rc::new(names_in(old, Gfid::FAR)?);
+                self.far.insert(from, Rc::clone(&far));
+                Listing::read(old, span, &far)?
+            }
         };
+        let suspects = listing.unaccounted();
+        copier.learn(listing);
         let pace = Pace::new(self.ledger);
-        let rest = || pace.rest();
-        let mut twin = Twin::new(old, new, &rest);
-        let mut done = Copied::default();
-        let mut go = || -> Result<Option<Picture>, Trouble> {
-            if !follow_changes(&mut twin, old, span, &far, &mut done)? {
-                return Ok(None);
-            }
-            new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
-            for _ in 0..ROUNDS_MAX {
-                match self.set_gate(from, table, Some(span)) {
-                    Err(Trouble::Refused(Errno::EBUSY)) => return Ok(None),
-                    closed => closed?,
-                }
-                pace.hurry(true);
-                let last = Picture::read(old, span, &far)?;
-                if !last.is_torn && last.strays.is_empty() {
-                    let rest = twin.follow(&last)?;
-                    (done.files, done.bytes) = (done.files + rest.files, done.bytes + rest.bytes);
-                    if rest.changes > 0 {
-                        new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
-                    }
-                    return Ok(Some(last));
-                }
-                // Names came that were not known of.
-                self.set_gate(from, table, None)?;
-                pace.hurry(false);
-                self.settle(from, span, table)?;
-                far = Rc::new(far_links(old)?);
-            }
-            Ok(None)
+        self.converge(&mut copier, moving, table, &pace).map_err(|e| pace.why(e))?;
+        if let Some(gfid) = with_other_names(old, &suspects, |gfid| copier.links(gfid))?.first() {
+            tracing::warn!(%gfid, group = from, "an object cannot move, because not all of its names were found");
+            return Ok(Piece::Waits(UNNAMED));
+        }
+        Ok(Piece::Moved(Replica { copied: copier.copied(), open: copier.open, names: copier.names }))
+    }
+
+    /// Copies in rounds until the target is equal and durable behind a closed gate.
+    fn converge(&self, copier: &mut Copier<'_, V>, moving: Moving, table: &BucketTable, pace: &Pace<'_, L>) -> Result<(), Trouble> {
+        let (span, target) = (Span { first: moving.first, last: moving.last }, self.group(moving.to)?);
+        let sync = |copier: &mut Copier<'_, V>| match std::mem::take(&mut copier.is_unsynced) {
+            true => target.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]).map(drop),
+            false => Ok(()),
         };
-        let picture = go().map_err(|e| pace.why(e))?;
-        drop(twin);
-        self.far.insert(from, far);
-        Ok(picture.map(|picture| (picture, done)))
+        for round in 0..ROUNDS_MAX {
+            copier.catch_up()?;
+            let (objects, bytes) = copier.backlog();
+            if round > 0 && objects <= BACKLOG.0 && bytes <= BACKLOG.1 {
+                break;
+            }
+            copier.begin_round();
+            run_round(copier, pace, None)?;
+            // So little is left to sync while clients wait.
+            sync(copier)?;
+        }
+        let mut open = CLOSED_MAX;
+        loop {
+            pace.hurry(true);
+            self.set_gate(moving.from, table, Some(span))?;
+            let until = driver::now() + CLOSED_MAX;
+            copier.catch_up()?;
+            while copier.begin_round() && run_round(copier, pace, Some(until))? {}
+            if !copier.begin_round() {
+                sync(copier)?;
+                return if copier.is_intact() { Ok(()) } else { Err(Errno::ESTALE.into()) };
+            }
+            self.set_gate(moving.from, table, None)?;
+            self.ledger.rest(Duration::ZERO)?;
+            open = (open / 2).max(CLOSED_MAX / 20);
+            run_round(copier, pace, Some(driver::now() + open))?;
+        }
     }
 
     /// Opens at their new group what somebody has open.
-    fn hold(&mut self, to: usize, picture: &Picture) -> Result<(), Trouble> {
-        let open: Vec<Gfid> = picture.objects.iter().filter(|(_, (_, open))| *open).map(|(gfid, _)| *gfid).collect();
-        let group = self.group(to)?;
-        for gfid in &open {
-            group.call_as(&Caller::process(), &Fop::Open { gfid: *gfid, flags: OFlags::PATH.bits() }, &[])?;
+    fn hold(&mut self, to: usize, open: &[Gfid]) -> Result<(), Trouble> {
+        let opens: Vec<Fop> = open.iter().map(|gfid| Fop::Open { gfid: *gfid, flags: OFlags::PATH.bits() }).collect();
+        let mut held = Vec::new();
+        for (gfid, outcome) in open.iter().zip(each(self.group(to)?, &opens)) {
+            match outcome {
+                // The source has lost it.
+                Err(Errno::ENOENT) => {}
+                opened => held.push(opened.map(|_| *gfid)?),
+            }
         }
-        if !open.is_empty() {
-            self.held.push_back((driver::now() + HEARD, to, open));
+        if !held.is_empty() {
+            self.held.push_back((driver::now() + HEARD, to, held));
         }
         Ok(())
     }
@@ -198,36 +231,44 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Takes away what a group has of buckets that are not its own.
     pub(super) fn clear(&self, group: usize, span: Span) -> Result<(), Trouble> {
         let client = self.group(group)?;
-        if objects(client, span, 1)?.is_empty() && !span.has(Gfid::ROOT.bucket()) {
+        if objects(client, span, 1)?.is_empty() {
             return Ok(());
         }
-        self.remove(group, &Picture::read(client, span, &far_links(client)?)?)
+        self.remove(group, &Listing::read(client, span, &names_in(client, Gfid::FAR)?)?.names)
     }
 
-    fn remove(&self, group: usize, picture: &Picture) -> Result<(), Trouble> {
-        let leave = |((parent, name), what): (&(Gfid, Bytes), &Name)| Fop::Leave { parent: *parent, name: name.clone(), gfid: what.own() };
-        // Directories last: they must be empty.
-        let (dirs, others): (Vec<_>, Vec<_>) = picture.names.iter().partition(|(_, what)| matches!(what, Name::Dir(_)));
-        for fops in [others, dirs].map(|names| names.into_iter().map(leave).collect::<Vec<Fop>>()) {
-            for outcome in each(self.group(group)?, &fops) {
-                match outcome {
-                    Ok(_) | Err(Errno::ENOENT) => {}
-                    Err(e) => return Err(e.into()),
-                }
-            }
+    /// Removes names, those in a directory before the directory's own.
+    fn remove(&self, group: usize, names: &BTreeMap<Key, Entry>) -> Result<(), Trouble> {
+        let within = |dir: Gfid| names.range((dir, Bytes::new())..).take_while(move |((parent, _), _)| *parent == dir);
+        let dirs: BTreeSet<Gfid> = names.values().filter(|entry| entry.is_dir()).map(|entry| entry.gfid).collect();
+        let mut top_down: Vec<_> = names.iter().filter(|((parent, _), _)| !dirs.contains(parent)).collect();
+        let mut next = 0;
+        while let Some((_, entry)) = top_down.get(next).copied() {
+            top_down.extend(within(entry.gfid).filter(|_| entry.is_dir()));
+            next += 1;
         }
-        Ok(())
+        let mut batch = Batch::new(self.group(group)?);
+        for ((parent, name), entry) in top_down.into_iter().rev() {
+            batch.push(Fop::Leave { parent: *parent, name: name.clone(), gfid: entry.gfid })?;
+        }
+        batch.send()?;
+        // The record is about to forget that these were here.
+        Ok(self.group(group)?.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]).map(drop)?)
     }
 }
 
-/// Copies until little is left to copy; false if that does not come about.
-fn follow_changes<V: Translator>(twin: &mut Twin<'_, V>, old: &V, span: Span, far: &FarLinks, done: &mut Copied) -> Result<bool, Trouble> {
-    for _ in 0..ROUNDS_MAX {
-        let some = twin.follow(&Picture::read(old, span, far)?)?;
-        (done.files, done.bytes) = (done.files + some.files, done.bytes + some.bytes);
-        if some.files <= REST.files && some.bytes <= REST.bytes && some.changes <= REST.changes {
-            return Ok(true);
+/// Goes on with the round in hand. False: `until` has come first.
+fn run_round<V: Translator, L: Ledger>(copier: &mut Copier<'_, V>, pace: &Pace<'_, L>, until: Option<Instant>) -> Result<bool, Errno> {
+    let mut caught_up = driver::now();
+    while copier.step()? {
+        pace.rest()?;
+        if driver::since(caught_up) >= CATCH_UP {
+            copier.catch_up()?;
+            caught_up = driver::now();
+        }
+        if until.is_some_and(|until| driver::now() >= until) {
+            return Ok(false);
         }
     }
-    Ok(false)
+    Ok(true)
 }

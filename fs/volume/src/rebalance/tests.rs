@@ -217,9 +217,7 @@ fn mounts_see_nothing_of_it_while_they_work() {
                     std::thread::sleep(Duration::from_micros(50));
                     let op = random_op(&mut rng);
                     let ours = act(&mounts[n % 2].volume, &op);
-                    if matches!(op, Op::Rename(_, _, flags) if flags > 1) && ours == Err(Errno::EINVAL) {
-                        continue;
-                    }
+                    mounts[n % 2].volume.settle_all(Duration::ZERO);
                     assert_eq!(ours, act(&model.single(), &op), "seed {seed}, change {n}: {op:?}");
                 }
             });

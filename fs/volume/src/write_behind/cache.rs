@@ -301,7 +301,7 @@ impl MetadataCache {
     /// Whether it is certain that there is no such name. (Of some only the servers know what they stand for.)
     pub(super) fn lacks_name(&self, dir: Gfid, name: &Bytes) -> bool {
         let is_ordinary = !name.starts_with(b".") || !matches!(&name[..], b"." | b".." | b".brickraft");
-        let is_ordinary = is_ordinary && !name.is_empty() && name.len() <= NAME_BYTES_MAX && dir != Gfid::FAR;
+        let is_ordinary = is_ordinary && !name.is_empty() && name.len() <= NAME_BYTES_MAX && !dir.is_per_group();
         is_ordinary && self.whole(dir).is_some_and(|dir| !dir.names.contains_key(name))
     }
 

@@ -7,7 +7,7 @@ use super::{DISTRUST, State};
 use brickraft_driver as driver;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Alone, Caller};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
@@ -89,7 +89,7 @@ impl State {
             Fop::Unlink { parent, name } if can_defer => self.remove(caller, *parent, name, false)?,
             Fop::RmDir { parent, name } if can_defer => self.remove(caller, *parent, name, true)?,
             Fop::Rename { parent, name, new_parent, new_name, flags } if room => {
-                self.rename(caller, (*parent, name), (*new_parent, new_name), fop, *flags)?
+                self.rename(caller, (*parent, name), (*new_parent, new_name), fop, flags & !RENAME_KEEP_PARENT)?
             }
             Fop::Release { gfid } if self.queue.take_back_open(*gfid) => plain(Reply::Done),
             Fop::Release { .. } if can_defer => {

@@ -400,14 +400,18 @@ impl<V: LeaseClient> Shared<V> {
         caller.waits()?;
         state.waiting += 1;
         self.work.notify_one();
-        let mut killed = false;
-        while state.queue.holds_up(needs) && !killed && until.is_none_or(|until| driver::now() < until) {
+        let (mut killed, limit) = (false, caller.limit(|| self.volume.is_stalled()).map(|limit| driver::now() + limit));
+        while state.queue.holds_up(needs) && !killed && until.or(limit).is_none_or(|until| driver::now() < until) {
             let (next, waited) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
             state = next;
             killed = waited.timed_out() && self.is_interrupted(caller);
         }
         state.waiting -= 1;
-        if killed { Err(Errno::EINTR) } else { Ok(state) }
+        match () {
+            () if killed => Err(Errno::EINTR),
+            () if until.is_none() && state.queue.holds_up(needs) => Err(Errno::ENOTCONN),
+            () => Ok(state),
+        }
     }
 
     /// Waits for the deferred changes for as long as the servers make progress, and logs those that are left.

@@ -85,14 +85,14 @@ impl Scope {
         match self.held.get(&gfid.bucket()) {
             _ if self.is_alone() => Some(0),
             // That is another one in each group, and in no bucket.
-            _ if gfid == Gfid::FAR => None,
+            _ if gfid.is_per_group() => None,
             held => held.map(|held| held.since),
         }
     }
 
     /// Whether nobody else looks at an object.
     pub(super) fn writes(&self, gfid: Gfid) -> bool {
-        self.is_alone() || gfid != Gfid::FAR && self.held.get(&gfid.bucket()).is_some_and(|held| held.writes)
+        self.is_alone() || !gfid.is_per_group() && self.held.get(&gfid.bucket()).is_some_and(|held| held.writes)
     }
 
     /// Something is changed from here.
@@ -104,7 +104,7 @@ impl Scope {
 
     /// Whether a lease on an object's bucket is worth asking for, now that there is another look or change, which counts so much.
     pub(super) fn wants(&mut self, gfid: Gfid, writes: bool, weight: u32) -> bool {
-        if gfid == Gfid::FAR || if writes { self.writes(gfid) } else { self.since(gfid).is_some() } {
+        if gfid.is_per_group() || if writes { self.writes(gfid) } else { self.since(gfid).is_some() } {
             return false;
         }
         let uses = self.uses.entry(gfid.bucket()).or_default();

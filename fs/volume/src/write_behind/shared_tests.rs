@@ -6,7 +6,6 @@ use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, dump};
 use brickraft_brick::replica::touched;
-use brickraft_vocabulary::fop::RENAME_EXCHANGE;
 use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::leases::{Leases, Touched};
 use brickraft_vocabulary::listing::pages;
@@ -30,7 +29,7 @@ struct Primary {
 impl Primary {
     /// Has everything given back that is in the way.
     fn clear(&self, session: u64, fops: &[&Fop]) -> Vec<Touched> {
-        let look = |question: &Fop| Some(self.client.call(question, &[]).map(|(reply, _)| reply));
+        let look = |question: &Fop| Some(self.client.query_disk(question));
         let mut all = Vec::new();
         loop {
             let mut leases = self.leases.lock().unwrap();
@@ -72,10 +71,8 @@ impl Translator for Guest {
         Translator::keeps(&self.client, hold)
     }
 
-    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], _: Through) -> Outcome {
-        self.several(&[Step::Do { fop: fop.clone(), through: Through::default(), bytes: payload.len() as u32 }], payload)
-            .pop()
-            .expect("an outcome")
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
+        self.several(&[Step::Do { fop: fop.clone(), through, bytes: payload.len() as u32 }], payload).pop().expect("an outcome")
     }
 
     fn compound_as(&self, _: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
@@ -90,11 +87,11 @@ impl Translator for Guest {
             _ => false,
         });
         let lent: Vec<bool> = leases.collect();
-        let mut outcomes = one_by_one(steps, payload, |number, fop, data, _| {
+        let mut outcomes = one_by_one(steps, payload, |number, fop, data, through| {
             let late = number.and_then(|number| if let Step::Late { time, .. } = steps[number] { Some(time) } else { None });
             match fop {
                 Fop::StatFs => plain(Reply::StatFs(StatFs { bavail: 1 << 30, frsize: 4096, ..StatFs::default() })),
-                _ => self.client.call_late(fop, data, late),
+                _ => self.client.call_late(fop, data, late, through.fence),
             }
         });
         outcomes.iter_mut().zip(lent).filter(|(_, lent)| *lent).for_each(|(outcome, _)| *outcome = plain(Reply::Leased));
@@ -148,7 +145,8 @@ fn mounts(count: u64) -> (Arc<Primary>, Vec<WriteBehind<Guest>>) {
 }
 
 /// Random changes through one mount after the other, beside a volume that has none.
-fn compare(seed: u64, mounts: &[impl Volume], groups: usize) {
+/// `settle` does what a mount's background thread would.
+fn compare<V: Volume>(seed: u64, mounts: &[V], settle: impl Fn(&V) -> bool) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let (model, mut done, mut at) = (Servers::new(1).single(), Vec::new(), 0);
     for n in 0..150 {
@@ -157,11 +155,8 @@ fn compare(seed: u64, mounts: &[impl Volume], groups: usize) {
             at = rng.random_range(0..mounts.len());
         }
         let op = small_op(&mut rng);
-        if groups > 1 && matches!(op, Op::Rename(_, _, RENAME_EXCHANGE)) {
-            // Not supported yet between directories.
-            continue;
-        }
         let ours = act_as_kernel(&mounts[at], &op);
+        assert!(settle(&mounts[at]));
         done.push(format!("mount {at}: {op:?} {ours:?}"));
         assert_eq!(ours, act_as_kernel(&model, &op), "seed {seed}, change {n}: {done:#?}");
         if rng.random_bool(0.1) {
@@ -178,13 +173,13 @@ fn what_one_mount_has_changed_all_others_see_at_once() {
     let mut late = 0;
     for seed in 0..300 {
         let (primary, mounts) = mounts(3);
-        compare(seed, &mounts, 1);
+        compare(seed, &mounts, |_| true);
         late += primary.late.load(Ordering::Relaxed);
     }
     assert!(late > 1000, "{late} changes were deferred");
 }
 
-fn mounts_of_groups(count: u64, groups: usize) -> Vec<impl Volume> {
+fn mounts_of_groups(count: u64, groups: usize) -> Vec<crate::distribute::Distribute<WriteBehind<Guest>>> {
     let servers = Servers::new(groups);
     let primaries: Vec<_> = (0..groups).map(|group| Primary::new(servers.client(group, &Life::new()))).collect();
     let mount = |session| {
@@ -196,7 +191,7 @@ fn mounts_of_groups(count: u64, groups: usize) -> Vec<impl Volume> {
 
 #[test]
 fn so_they_do_on_a_volume_of_several_groups() {
-    (0..200).for_each(|seed| compare(seed, &mounts_of_groups(3, 3), 3));
+    (0..200).for_each(|seed| compare(seed, &mounts_of_groups(3, 3), |mount| mount.settle_all(Duration::ZERO)));
 }
 
 /// Their attributes are asked for in full requests, and from the second time on a lease would be worth it.

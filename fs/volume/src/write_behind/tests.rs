@@ -4,7 +4,7 @@ use super::foresee::plain;
 use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
-use brickraft_vocabulary::fop::{Attr, RENAME_EXCHANGE, StatFs};
+use brickraft_vocabulary::fop::{Attr, StatFs};
 use brickraft_vocabulary::steps::{fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
@@ -35,7 +35,7 @@ impl Says {
 }
 
 impl Lone {
-    fn carry_out(&self, fop: &Fop, payload: &[u8], late: Option<TimeSpec>) -> Outcome {
+    fn carry_out(&self, fop: &Fop, payload: &[u8], late: Option<TimeSpec>, fence: u64) -> Outcome {
         let refusal = *self.says.refusal.lock().unwrap();
         self.says.listings.fetch_add(usize::from(matches!(fop, Fop::ReadDir { .. })), Ordering::Relaxed);
         match fop {
@@ -43,26 +43,26 @@ impl Lone {
                 let bavail = if self.says.is_full.load(Ordering::Relaxed) { 1 } else { 1 << 30 };
                 plain(Reply::StatFs(StatFs { bavail, frsize: 4096, ..StatFs::default() }))
             }
-            Fop::Write { .. } if self.says.is_full.load(Ordering::Relaxed) => self.client.call_late(fop, &payload[..1], late),
+            Fop::Write { .. } if self.says.is_full.load(Ordering::Relaxed) => self.client.call_late(fop, &payload[..1], late, fence),
             Fop::Write { .. } if refusal.is_some() => Err(refusal.unwrap_or(Errno::EIO)),
-            _ => self.client.call_late(fop, payload, late),
+            _ => self.client.call_late(fop, payload, late, fence),
         }
     }
 }
 
 impl Translator for Lone {
-    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], _: Through) -> Outcome {
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
         self.says.requests.fetch_add(1, Ordering::Relaxed);
-        self.carry_out(fop, payload, None)
+        self.carry_out(fop, payload, None, through.fence)
     }
 
     fn compound_as(&self, _: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         assert!(fits(steps, payload.len()), "a server would refuse these {} steps", steps.len());
         self.says.late.fetch_add(steps.iter().filter(|step| step.is_late()).count(), Ordering::Relaxed);
         self.says.requests.fetch_add(1, Ordering::Relaxed);
-        one_by_one(steps, payload, |number, fop, data, _| {
+        one_by_one(steps, payload, |number, fop, data, through| {
             let late = number.and_then(|number| if let Step::Late { time, .. } = steps[number] { Some(time) } else { None });
-            self.carry_out(fop, data, late)
+            self.carry_out(fop, data, late, through.fence)
         })
     }
 
@@ -172,10 +172,6 @@ fn nor_on_a_volume_of_several_groups() {
         let mut done = Vec::new();
         for n in 0..150 {
             let op = if rng.random_bool(0.5) { random_op(&mut rng) } else { small_op(&mut rng) };
-            if matches!(op, Op::Rename(_, _, RENAME_EXCHANGE)) {
-                // Not supported yet between directories.
-                continue;
-            }
             let ours = act_as_kernel(&volume, &op);
             done.push(format!("{op:?} {ours:?}"));
             assert_eq!(ours, act_as_kernel(&model, &op), "seed {seed}, change {n}: {done:#?}");

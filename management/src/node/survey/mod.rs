@@ -156,6 +156,7 @@ fn volume(view: &ClusterView, record: &VolumeRecord, servers: &[Server]) -> Volu
         started,
         groups: record.group_numbers().map(group).collect(),
         mounts: mounts.into_values().collect(),
+        check: record.check.clone(),
         rebalance: record.rebalance.as_ref().map(|rebalance| {
             let leaving = rebalance.emptied.iter().filter_map(|g| record.groups.get(*g)).flatten();
             Move::of(rebalance, leaving.filter_map(|id| view.bricks.get(id)).map(BrickRecord::to_string).collect())

@@ -7,7 +7,9 @@ use brickraft_volume::rebalance::RebalanceState;
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     let started = survey.volumes.iter().filter(|v| v.started);
-    started.flat_map(|v| single(v).into_iter().chain(v.groups.iter().flat_map(|g| group(v, g))).chain(stalled_move(v))).collect()
+    started
+        .flat_map(|v| single(v).into_iter().chain(v.groups.iter().flat_map(|g| group(v, g))).chain(stalled_move(v)).chain(inconsistent(v)))
+        .collect()
 }
 
 fn about(volume: &Volume, severity: Severity, kind: Kind, what: String, remedies: Vec<Remedy>) -> Finding {
@@ -28,6 +30,16 @@ fn stalled_move(volume: &Volume) -> Option<Finding> {
     let why = volume.rebalance.as_ref().filter(|m| m.state == RebalanceState::Running)?.why.as_ref()?;
     let look = Remedy::anywhere(format!("brickraft volume rebalance {} status", volume.name));
     Some(about(volume, Severity::Degraded, Kind::MoveStalled, format!("{}: the rebalance is blocked: {why}", volume.name), vec![look]))
+}
+
+fn inconsistent(volume: &Volume) -> Option<Finding> {
+    let (name, found) = (&volume.name, volume.check.as_ref()?.findings.as_ref()?);
+    let (severity, remedies) = match (found.unrepaired(), found.leftovers) {
+        (0, 0) => return None,
+        (0, _) => (Severity::Note, Vec::new()),
+        _ => (Severity::Degraded, vec![Remedy::anywhere(format!("brickraft volume check {name} --repair"))]),
+    };
+    Some(about(volume, severity, Kind::Inconsistent, format!("{name}: the last check found {found}"), remedies))
 }
 
 /// The files that a group has, for a sentence.

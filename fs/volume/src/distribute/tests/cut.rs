@@ -1,35 +1,15 @@
-//! A mount dies after each of an operation's requests. Whoever comes next must find a tree, with nothing lost in it.
+//! A mount dies after each of an operation's requests, and groups lose power. When the servers have resolved the intents, the tree is
+//! the one before the operation or the one after it, and nothing has leaked.
 
-use super::groups::Servers;
+use super::groups::{Life, Servers};
+use super::model::check_far;
 use super::tree::{Dump, Op, act, dump, random_op};
-use brickraft_vocabulary::fop::FileKind;
+use crate::check::Findings;
+use brickraft_vocabulary::fop::{FileKind, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
-use rand::SeedableRng;
 use rand::rngs::SmallRng;
-
-/// How far an operation may have come: each row is a way to make what is found then.
-fn ways(op: &Op) -> Vec<Vec<Op>> {
-    let mut ways = vec![vec![], vec![op.clone()]];
-    if let Op::Rename(from, to, _) = op {
-        // A file has its old name still. An empty directory was removed to make place.
-        let link = Op::Link(from.clone(), to.clone());
-        ways.extend([vec![link.clone()], vec![Op::Unlink(to.clone()), link], vec![Op::Rmdir(to.clone())]]);
-    }
-    ways
-}
-
-/// Links are not counted: a file that has lost a name may keep the link for it.
-fn dump_names(volume: &dyn Volume) -> Dump {
-    let mut all = dump(volume);
-    all.values_mut().for_each(|seen| seen.links = 0);
-    all
-}
-
-/// The tree after `steps`, if they can be done.
-fn after(model: &Servers, steps: &[Op]) -> Option<Dump> {
-    let volume = model.copy().single();
-    steps.iter().all(|step| act(&volume, step).is_ok()).then(|| dump_names(&volume))
-}
+use rand::{Rng, SeedableRng};
+use std::time::Duration;
 
 fn remove_all(volume: &dyn Volume, context: &str) {
     for (path, seen) in dump(volume).into_iter().rev() {
@@ -39,47 +19,55 @@ fn remove_all(volume: &dyn Volume, context: &str) {
     assert!(dump(volume).is_empty(), "{context}");
 }
 
-/// How often a tree was found that is neither the one before an operation nor the one after it.
+fn sync_all(servers: &Servers) {
+    for group in 0..servers.groups.len() {
+        servers.client(group, &Life::new()).call(&Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]).expect("synced");
+    }
+}
+
+/// How often an operation that was cut off was finished by the servers.
 fn run(seed: u64, groups: usize) -> usize {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let (servers, model) = (Servers::new(groups), Servers::new(1));
-    let mut done: Vec<Op> = Vec::new();
-    let mut between = 0;
+    let (servers, model) = (Servers::new(groups), Servers::new(1).single());
+    let (mut done, mut finished): (Vec<Op>, _) = (Vec::new(), 0);
     for _ in 0..40 {
-        let op = random_op(&mut rng);
-        let whole = servers.copy();
-        let mount = whole.mount();
-        if act(&mount.volume, &op).is_err() {
+        let (op, before) = (random_op(&mut rng), dump(&model));
+        // Content and attributes are not ordered by the journal.
+        if matches!(op, Op::Write(..) | Op::Chmod(..)) || act(&model, &op).is_err() {
             continue;
         }
-        let possible: Vec<Dump> = ways(&op).iter().filter_map(|steps| after(&model, steps)).collect();
-        for requests in 0..mount.asked().len() as u64 {
-            let context = format!("seed {seed}, {groups} groups, {op:?} with {requests} requests, after {done:?}");
+        let possible: [Dump; 2] = [before, dump(&model)];
+        let mount = servers.copy().mount();
+        act(&mount.volume, &op).expect("as on one group");
+        mount.volume.settle_all(Duration::ZERO);
+        for (requests, power_cut) in (0..=mount.asked().len() as u64).flat_map(|n| [(n, false), (n, true)]) {
+            let context = format!("seed {seed}, {groups} groups, {op:?} with {requests} requests, power cut {power_cut}, after {done:?}");
             let cut = servers.copy();
             let dying = cut.mount();
             dying.dies_after(requests);
-            let _ = act(&dying.volume, &op);
+            let result = act(&dying.volume, &op);
             drop(dying);
+            for group in (0..groups).filter(|_| power_cut) {
+                rng.random_bool(0.6).then(|| cut.power_cut(group, &mut rng));
+            }
+            cut.resolve_intents();
             let next = cut.mount();
-            let found = dump_names(&next.volume);
-            assert!(possible.contains(&found), "{context}: {found:#?}");
-            between += usize::from(!possible[..2].contains(&found));
-            assert_eq!(dump_names(&next.volume), found, "it was looked at: {context}");
-            // Whoever did not hear the outcome tries again.
-            let _ = act(&next.volume, &op);
-            let found = dump_names(&next.volume);
-            assert!(possible.contains(&found), "{context}, and again: {found:#?}");
+            let found = dump(&next.volume);
+            assert_eq!(next.volume.check(false, &|| true), Ok(Findings::default()), "{context}");
+            assert!(possible[usize::from(result.is_ok() && !power_cut)..].contains(&found), "{context}: {found:#?}");
+            finished += usize::from(result.is_err() && found != possible[0]);
+            check_far(&cut, &next.volume);
             remove_all(&next.volume, &context);
         }
         act(&servers.mount().volume, &op).expect("it went well before");
-        act(&model.single(), &op).expect("the model can do it too");
+        sync_all(&servers);
         done.push(op);
     }
-    between
+    finished
 }
 
 #[test]
-fn an_operation_that_is_cut_off_leaves_a_tree() {
-    let between: usize = (0..60).map(|seed| run(seed, [2, 5][seed as usize % 2])).sum();
-    assert!(between > 0, "no file was found with both names");
+fn an_operation_that_is_cut_off_is_atomic() {
+    let finished: usize = (0..40).map(|seed| run(seed, [2, 5][seed as usize % 2])).sum();
+    assert!(finished > 0, "no operation was cut off after its commit point");
 }

@@ -5,8 +5,10 @@ use crate::record::{BucketTable, VolumeRecord, VolumeStatus};
 use brickraft_brick::replica::buckets;
 use brickraft_brick::store::{BrickMeta, BrickStore, DataDone, DataOp, OpCtx, SimStore};
 use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::changes::ChangeLog;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
-use brickraft_vocabulary::gate::{GATE, Gate, Passage};
+use brickraft_vocabulary::gate::{GATE, Gate, Passage, Span};
+use brickraft_vocabulary::intent::{IntentTable, Refusal};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
@@ -22,11 +24,18 @@ pub struct Group {
     /// By mount and file.
     open: BTreeMap<(u64, Gfid), u32>,
     time: i64,
+    intents: IntentTable,
+    change_log: Option<ChangeLog>,
 }
 
 impl Group {
     fn new() -> Self {
-        Self { store: SimStore::new(BrickMeta::default()), locks: LockTable::default(), open: BTreeMap::new(), time: 0 }
+        Self::on(SimStore::new(BrickMeta::default()), 0)
+    }
+
+    fn on(mut store: SimStore, time: i64) -> Self {
+        let intents = IntentTable::load(Duration::ZERO, |fop| store.query(fop)).expect("intents");
+        Self { store, locks: LockTable::default(), open: BTreeMap::new(), time, intents, change_log: None }
     }
 
     fn gate(&mut self, name: &[u8]) -> Gate {
@@ -53,9 +62,33 @@ impl Group {
         if nameless || self.locks.files().any(closes) { Err(Errno::EBUSY) } else { Ok(()) }
     }
 
-    fn passage(&mut self, mount: u64, fop: &Fop) -> Passage {
+    fn admit(&mut self, mount: u64, fop: &Fop, fence: u64) -> Result<(), Refusal> {
         let gate = self.gate(GATE);
-        buckets(fop).into_iter().map(|bucket| gate.passage(mount, bucket)).max().unwrap_or(Passage::Open)
+        match buckets(fop).into_iter().map(|bucket| gate.passage(0, bucket)).max() {
+            None | Some(Passage::Open) => self.intents.check(fop, mount, fence, |fop| self.store.query(fop)),
+            Some(_) if mount == gate.mover => Ok(()),
+            Some(Passage::Closed) => Err(Refusal::Wait),
+            Some(Passage::Gone) => Err(Refusal::Fail(Errno::EREMCHG)),
+        }
+    }
+
+    fn read_changes(&mut self, span: Span, since: u64) -> Result<Reply, Errno> {
+        if since == 0 {
+            self.change_log = Some(ChangeLog::new(span, rand::random()));
+        }
+        let mut page = self.change_log.as_mut().ok_or(Errno::ESTALE)?.read(since)?;
+        page.open = self.open.keys().map(|(_, gfid)| *gfid).filter(|gfid| span.has(gfid.bucket())).collect();
+        page.open.sort_unstable();
+        page.open.dedup();
+        Ok(Reply::Changes(Box::new(page)))
+    }
+
+    fn note_change(&mut self, mount: u64, fop: &Fop, bytes: usize) {
+        let session = (self.gate(GATE).mover != mount).then_some(mount);
+        self.intents.note(fop, session, Duration::ZERO);
+        if let Some(log) = &mut self.change_log {
+            log.note(fop, bytes, |fop| self.store.query(fop)).expect("room in the log");
+        }
     }
 
     fn note_open(&mut self, mount: u64, fop: &Fop) {
@@ -97,6 +130,7 @@ impl Group {
             }
             Fop::Fsync { gfid: Gfid::FAR, data_only: true } => DataOp::SyncAll,
             Fop::Fsync { gfid, data_only } => DataOp::Fsync { gfid: *gfid, data_only: *data_only },
+            &Fop::Changes { first, last, since } => return Ok((self.read_changes(Span { first, last }, since)?, Bytes::new())),
             Fop::Release { .. } => {
                 self.note_open(mount, fop);
                 return Ok((Reply::Done, Bytes::new()));
@@ -145,6 +179,8 @@ impl Servers {
             buckets: BucketTable::equal(groups),
             options: BTreeMap::new(),
             apart: groups > 1,
+            check: None,
+            workers: BTreeMap::new(),
             rebalance: None,
         };
         // One more, for a volume that grows.
@@ -158,15 +194,31 @@ impl Servers {
 
     /// A group's disk loses what was not synced.
     pub fn power_cut(&self, group: usize, rng: &mut rand::rngs::SmallRng) {
-        self.groups[group].lock().unwrap().store.power_cut(rng);
+        let group = &mut *self.groups[group].lock().unwrap();
+        group.store.power_cut(rng);
+        group.intents = IntentTable::load(Duration::ZERO, |fop| group.store.query(fop)).expect("intents");
+        group.change_log = None;
+    }
+
+    /// Does what servers do with the intents of mounts that have died.
+    pub fn resolve_intents(&self) {
+        let volume = &self.mount().volume;
+        for _ in 0..5 {
+            let of = |group: &Arc<Mutex<Group>>| group.lock().unwrap().intents.abandoned(Duration::MAX).collect::<Vec<_>>();
+            let abandoned: Vec<Gfid> = self.groups.iter().flat_map(of).collect();
+            if abandoned.is_empty() {
+                return;
+            }
+            volume.resolve_abandoned(&Caller::process(), &abandoned);
+        }
+        panic!("some intents cannot be resolved");
     }
 
     /// Servers of their own with the same on their disks, and nothing locked or open.
     pub fn copy(&self) -> Self {
         let copy = |group: &Arc<Mutex<Group>>| {
             let group = group.lock().unwrap();
-            let (locks, open) = (LockTable::default(), BTreeMap::new());
-            Arc::new(Mutex::new(Group { store: group.store.clone(), locks, open, time: group.time }))
+            Arc::new(Mutex::new(Group::on(group.store.clone(), group.time)))
         };
         Self { groups: self.groups.iter().map(copy).collect(), record: Arc::new(Mutex::new(self.record.lock().unwrap().clone())) }
     }
@@ -243,8 +295,11 @@ impl Mount {
 }
 
 impl Drop for Mount {
-    /// The servers notice that it is silent.
+    /// It finishes its operations if it still can, and the servers release its locks.
     fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.volume.settle_all(Duration::ZERO);
+        }
         self.servers.groups.iter().for_each(|group| group.lock().unwrap().locks.end(self.life.hold));
     }
 }
@@ -258,9 +313,20 @@ pub struct Client {
 
 impl Client {
     /// Carries out what was deferred at `late`, if it was.
-    pub fn call_late(&self, fop: &Fop, payload: &[u8], late: Option<TimeSpec>) -> Result<(Reply, Bytes), Errno> {
+    pub fn call_late(&self, fop: &Fop, payload: &[u8], late: Option<TimeSpec>, fence: u64) -> Result<(Reply, Bytes), Errno> {
         self.send()?;
-        self.pass(fop, |group| group.carry_out(self.life.hold, fop, payload, late))
+        self.pass(fop, fence, |group| {
+            let answer = group.carry_out(self.life.hold, fop, payload, late)?;
+            if brickraft_brick::replica::is_change(fop) {
+                group.note_change(self.life.hold, fop, payload.len());
+            }
+            Ok(answer)
+        })
+    }
+
+    /// What a primary asks its own disk, past gates and intents.
+    pub fn query_disk(&self, fop: &Fop) -> Result<Reply, Errno> {
+        self.group.lock().unwrap().store.query(fop)
     }
 
     fn send(&self) -> Result<(), Errno> {
@@ -269,17 +335,18 @@ impl Client {
         sent.map(drop).map_err(|_| Errno::ENOTCONN)
     }
 
-    /// Waits while the gate is closed.
-    fn pass<T>(&self, fop: &Fop, act: impl FnOnce(&mut Group) -> Result<T, Errno>) -> Result<T, Errno> {
+    /// Waits while the gate is closed, or an intent is in the way.
+    fn pass<T>(&self, fop: &Fop, fence: u64, act: impl FnOnce(&mut Group) -> Result<T, Errno>) -> Result<T, Errno> {
         static WAITING: AtomicU64 = AtomicU64::new(0);
+        let began = std::time::Instant::now();
         let done = loop {
             WAITING.fetch_add(1, Ordering::Relaxed);
             let mut group = self.group.lock().unwrap();
             WAITING.fetch_sub(1, Ordering::Relaxed);
-            match group.passage(self.life.hold, fop) {
-                Passage::Open => break act(&mut group),
-                Passage::Gone => break Err(Errno::EREMCHG),
-                Passage::Closed => {}
+            match group.admit(self.life.hold, fop, fence) {
+                Ok(()) => break act(&mut group),
+                Err(Refusal::Fail(e)) => break Err(e),
+                Err(Refusal::Wait) => assert!(began.elapsed() < Duration::from_secs(60), "{fop:?} waits for ever"),
             }
             drop(group);
             std::thread::sleep(Duration::from_millis(1));
@@ -293,17 +360,20 @@ impl Client {
 }
 
 impl Translator for Client {
-    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], _: Through) -> Result<(Reply, Bytes), Errno> {
-        self.call_late(fop, payload, None)
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Result<(Reply, Bytes), Errno> {
+        self.call_late(fop, payload, None, through.fence)
     }
 
     fn lock_as(&self, _: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.send()?;
         let held = Held { hold: self.life.hold, lock };
-        self.pass(&Fop::Lock { gfid, hold: held.hold, lock, how }, |Group { locks, .. }| {
+        self.pass(&Fop::Lock { gfid, hold: held.hold, lock, how }, 0, |Group { locks, .. }| {
             if how == LockHow::GiveUp {
                 locks.give_up(gfid, &held);
                 return Ok(Locked::None);
+            }
+            if how == LockHow::Test {
+                return Ok(Locked::BarredBy(locks.bars(gfid, &held).next().map(|other| other.lock)));
             }
             if locks.bars(gfid, &held).next().is_some() {
                 return Err(Errno::EAGAIN);

@@ -1,5 +1,6 @@
 //! The layer over groups in memory: beside a volume of one group as the model, cut off at every step, and its requests counted.
 
+mod check;
 mod cut;
 pub(crate) mod groups;
 pub(crate) mod model;

@@ -1,13 +1,14 @@
 //! Volumes of several groups beside one of a single group: the same random changes, the same errnos, the same trees.
 
 use super::groups::{Client, Life, Mount, Servers};
-use super::tree::{Op, act, dump, random_op};
+use super::tree::{act, dump, random_op};
 use crate::distribute::Distribute;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply};
+use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use std::time::Duration;
 
 /// Every object that stands in `FAR` has its name, and every name its object.
 pub fn check_far(servers: &Servers, volume: &Distribute<Client>) {
@@ -43,14 +44,14 @@ fn run(seed: u64, groups: usize) {
         let op = random_op(&mut rng);
         let Mount { volume, .. } = &mounts[rng.random_range(0..2)];
         let ours = act(volume, &op);
-        if matches!(op, Op::Rename(_, _, RENAME_EXCHANGE)) && ours == Err(Errno::EINVAL) && groups > 1 {
-            continue;
-        }
+        // What its background thread would do before another mount has to wait for long.
+        volume.settle_all(Duration::ZERO);
         let theirs = act(&model, &op);
         done.push(format!("{op:?} {ours:?}"));
         assert_eq!(ours, theirs, "seed {seed}, {groups} groups, change {n}: {op:?}\n{done:#?}");
         assert_eq!(dump(&mounts[n % 2].volume), dump(&model), "seed {seed}, {groups} groups, after change {n}: {done:#?}");
     }
+    assert!(mounts.iter().all(|mount| mount.volume.settle_all(Duration::ZERO)));
     check_far(&servers, &mounts[0].volume);
 }
 

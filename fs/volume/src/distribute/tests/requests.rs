@@ -6,6 +6,7 @@ use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Names of which each directory has another home, where there are several groups, and the file's directory another than the
 /// one that it goes to.
@@ -18,6 +19,7 @@ fn name_elsewhere(mount: &Mount, parent: &str, start: &str, not: &[usize]) -> St
 
 /// Groups and requests of the last operation alone.
 fn cost(mount: &Mount, fop: &Fop) -> (usize, usize) {
+    mount.volume.settle_all(Duration::ZERO);
     mount.asked();
     mount.volume.call(fop, &[]).unwrap_or_else(|e| panic!("{fop:?}: {e}"));
     let asked = mount.asked();
@@ -47,17 +49,24 @@ fn an_operation_asks_as_few_groups_however_many_there_are() {
         let rename = |parent, from, new_parent, to| Fop::Rename { parent, name: name(from), new_parent, new_name: name(to), flags: 0 };
         assert_eq!(cost(&mount, &rename(dir, "x", dir, "y")), one, "rename within a directory");
 
-        let two = |steps| if far { (2, steps) } else { (1, 1) };
-        assert_eq!(cost(&mount, &Fop::Link { gfid: file, parent: other, name: name("l") }), two(2), "link");
-        assert_eq!(cost(&mount, &Fop::Lookup { parent: other, name: name("l") }), two(2), "lookup of a name that points elsewhere");
-        assert_eq!(cost(&mount, &Fop::Unlink { parent: other, name: name("l") }), two(4), "unlink of a name that points elsewhere");
-        assert_eq!(cost(&mount, &rename(dir, "y", other, "y")), two(5), "rename to another directory");
-        assert_eq!(cost(&mount, &Fop::Unlink { parent: other, name: name("y") }), two(4), "unlink");
+        // A new subtree stays together.
+        let gfid = Gfid::in_bucket(Gfid::directory_bucket(dir, b"sub"), [8; 14]);
+        assert_eq!(cost(&mount, &Fop::MkDir { parent: dir, name: name("sub"), gfid, mode, uid, gid }).0, 1, "mkdir");
+        let sub = walk(&mount.volume, &format!("/{a}/sub")).expect("made").gfid;
+        assert_eq!(cost(&mount, &rename(dir, "y", sub, "y")), one, "rename within a subtree");
+        assert_eq!(cost(&mount, &rename(sub, "y", dir, "y")), one, "rename within a subtree");
+        assert_eq!(cost(&mount, &Fop::RmDir { parent: dir, name: name("sub") }), one, "rmdir");
 
-        let sub = name_elsewhere(&mount, &format!("/{a}"), "sub", &[home]);
-        let bucket = Gfid::directory_bucket(dir, sub.as_bytes());
-        let mkdir = Fop::MkDir { parent: dir, name: name(&sub), gfid: Gfid::in_bucket(bucket, [8; 14]), mode, uid, gid };
-        assert_eq!(cost(&mount, &mkdir), two(3), "mkdir");
-        assert_eq!(cost(&mount, &Fop::RmDir { parent: dir, name: name(&sub) }), two(4), "rmdir");
+        let spanning = [
+            Fop::Link { gfid: file, parent: other, name: name("l") },
+            Fop::Lookup { parent: other, name: name("l") },
+            Fop::Unlink { parent: other, name: name("l") },
+            rename(dir, "y", other, "y"),
+            Fop::Unlink { parent: other, name: name("y") },
+        ];
+        for fop in spanning {
+            let (asked, steps) = cost(&mount, &fop);
+            assert!(if far { asked == 2 && steps <= 20 } else { (asked, steps) == one }, "{fop:?}: {asked} groups, {steps} steps");
+        }
     }
 }

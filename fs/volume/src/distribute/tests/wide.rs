@@ -6,6 +6,7 @@ use super::tree::{Op, act, dump, walk};
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply, XATTR_SPREAD};
 use brickraft_vocabulary::volume::Volume;
 use bytes::Bytes;
+use std::time::Duration;
 
 /// Files of 16 KiB in a directory, which is heavy with a few of them.
 fn fill(mount: &Mount, model: &Servers, names: std::ops::Range<usize>) {
@@ -16,6 +17,7 @@ fn fill(mount: &Mount, model: &Servers, names: std::ops::Range<usize>) {
             act(volume, &Op::Write(path.clone(), data.clone())).expect("written");
         }
     }
+    mount.volume.settle_all(Duration::ZERO);
 }
 
 fn with_dir() -> (Servers, Servers, Mount) {
@@ -64,6 +66,7 @@ fn a_directory_that_outgrows_its_group_gives_new_files_to_all() {
     for op in changes {
         assert_eq!(act(&other.volume, &op), act(&model.single(), &op), "{op:?}");
     }
+    drop(other);
     assert_eq!(dump(&mount.volume), dump(&model.single()));
     check_far(&servers, &mount.volume);
 }

@@ -73,7 +73,7 @@ impl MetadataCache {
                 begun.named.push(*gfid);
             }
             let Some(fop) = step.fop() else { continue };
-            begun.named.extend(changed(fop));
+            begun.named.extend(changed(fop).or(if let Fop::Leave { gfid, .. } = fop { Some(*gfid) } else { None }));
             match names_of(fop) {
                 Some(Names::Makes(dir, name, gfid)) => {
                     begun.named.extend([dir, gfid]);
@@ -105,7 +105,7 @@ impl MetadataCache {
         begun.named.push(dir);
         let behind = self.take_name(dir, name);
         let passing = self.passing.remove(&(dir, name.clone()));
-        let far = if dir == Gfid::FAR { far_object(name).or(Some(dir)) } else { None };
+        let far = if dir.is_per_group() { far_object(name).or(Some(dir)) } else { None };
         if let Some(object) = far.and_then(|gfid| self.objects.get_mut(&gfid)) {
             object.far = None;
         }

@@ -1,0 +1,30 @@
+//! `volume check`.
+
+use super::wait::until_over;
+use crate::Context_;
+use crate::progress::Reading;
+use anyhow::{Context, Result, anyhow, ensure};
+use brickraft_fs::volume::check::Check;
+use brickraft_management::protocol::{Ask, VolumeInfo};
+
+/// Starts a check, waits for its findings and prints them.
+pub(super) fn run(c: &Context_, name: &str, repair: bool) -> Result<()> {
+    let failed = |e| anyhow!("volume check: {name}: failed: {e}");
+    let started: Check = c.ask(&Ask::VolumeCheck { name: name.to_owned(), repair }).map_err(failed)?;
+    let ask = Ask::VolumeInfo { name: Some(name.to_owned()) };
+    let last = |volumes: &Vec<VolumeInfo>| volumes.first().and_then(|info| info.volume.check.clone());
+    let unfinished = |volumes: &Vec<VolumeInfo>| {
+        // A server may answer from a record that is older than this check.
+        let check = last(volumes).filter(|check| check.number >= started.number).unwrap_or_default();
+        let note = check.why.map_or_else(String::new, |why| format!("trying again: {why}"));
+        check.findings.is_none().then(|| Reading { note, ..Reading::default() })
+    };
+    let volumes = until_over(c, "check", (&ask, c.ask(&ask).map_err(failed)?), unfinished)?;
+    let findings = last(&volumes).and_then(|check| check.findings).context("volume check: the findings are missing")?;
+    c.print.show(&findings, |findings| {
+        let examples = findings.examples.iter().map(|example| format!("\n  {example}"));
+        format!("volume check: {name}: {findings}{}", examples.collect::<String>())
+    });
+    ensure!(findings.unrepaired() == 0, "volume check: {name}: faults remain; to repair them: brickraft volume check {name} --repair");
+    Ok(())
+}

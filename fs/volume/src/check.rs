@@ -1,0 +1,69 @@
+//! What the volume's record says of `volume check`.
+
+use serde::{Deserialize, Serialize};
+
+/// Findings that are described one by one.
+const EXAMPLES_MAX: usize = 20;
+
+/// The last check of a volume, or the one that runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// Counts the checks of the volume.
+    pub number: u64,
+    /// It repairs what it finds.
+    pub repair: bool,
+    /// `None` while it runs.
+    pub findings: Option<Findings>,
+    /// Why the last attempt failed. It is tried again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
+}
+
+/// What a check has found.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Findings {
+    /// Objects without a name.
+    pub orphans: u64,
+    /// Names whose object is gone, or does not know them.
+    pub dangling: u64,
+    /// Links that no name uses, so that a file's link count is too high.
+    pub links: u64,
+    /// Copies that a move has left in a group that does not own them. They are never repaired.
+    pub leftovers: u64,
+    /// How many of all these were repaired.
+    pub repaired: u64,
+    /// Some of them. They name gfids, never paths.
+    pub examples: Vec<String>,
+}
+
+impl Findings {
+    pub(crate) fn example(&mut self, text: String) {
+        self.examples.extend((self.examples.len() < EXAMPLES_MAX).then_some(text));
+    }
+
+    /// The faults that `--repair` would mend and that are still there.
+    #[must_use]
+    pub const fn unrepaired(&self) -> u64 {
+        (self.orphans + self.dangling + self.links).saturating_sub(self.repaired)
+    }
+}
+
+/// `2 objects without a name, 1 wrong link count; 3 repaired`, or `no faults`.
+impl std::fmt::Display for Findings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kinds = [
+            (self.orphans, "object", " without a name"),
+            (self.dangling, "name", " without an object"),
+            (self.links, "wrong link count", ""),
+            (self.leftovers, "leftover", " of a move"),
+        ];
+        let found =
+            kinds.iter().filter(|(n, ..)| *n > 0).map(|(n, noun, rest)| format!("{n} {noun}{}{rest}", if *n == 1 { "" } else { "s" }));
+        match (found.collect::<Vec<_>>().join(", "), self.repaired) {
+            (text, _) if text.is_empty() => f.write_str("no faults"),
+            (text, 0) => f.write_str(&text),
+            (text, repaired) => write!(f, "{text}; {repaired} repaired"),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! New names for objects of other buckets: mkdir, create and link.
+//!
+//! 1. The directory's group records a *permit* for the pointer.
+//! 2. The object's home records an intent, and creates the object or its new link in `FAR`.
+//! 3. The directory's group creates the pointer under the permit. That is the commit point.
+//! 4. In the background both groups sync, and the intent is removed. Until then it delays fsyncs that depend on the pointer.
+//!
+//! Whoever gives up on the operation removes the permit first, so the pointer cannot appear later.
+
+use super::look::{At, Pointer};
+use super::pending::Stage;
+use super::requests::{OPTIONAL, erase, is_unanswered};
+use super::{CHANGED, Distribute, shown, unexpected};
+use brickraft_driver as driver;
+use brickraft_vocabulary::acl;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, Reply};
+use brickraft_vocabulary::intent::{Intent, Link, Part, Transaction, UNCACHED, token};
+use brickraft_vocabulary::steps::Outcome;
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
+use bytes::Bytes;
+
+/// Within this module: the object's home is down, and the name was not created.
+const HOME_DOWN: Errno = Errno(i32::MAX - 1);
+
+/// The same creation with another gfid.
+pub(super) fn in_bucket(mut fop: Fop, bucket: Bucket) -> Fop {
+    if let Fop::Create { gfid, .. } | Fop::MkDir { gfid, .. } = &mut fop {
+        *gfid = gfid.moved_to(bucket);
+    }
+    fop
+}
+
+impl<V: Translator> Distribute<V> {
+    /// `Create` and `MkDir`.
+    pub(super) fn create(&self, caller: &Caller, at: At<'_>, fop: &Fop, handle: Through) -> Outcome {
+        let elsewhere = |bucket| self.create_in(caller, at, in_bucket(fop.clone(), bucket)).map(|attr| (Reply::Attr(attr), Bytes::new()));
+        if let Some(bucket) = self.place(caller, fop)? {
+            match elsewhere(bucket) {
+                Err(HOME_DOWN) => self.rooms.is_down(self.map.known().table.group_of(bucket)),
+                Err(Errno::ENOSPC | Errno::EDQUOT) => self.rooms.is_out(self.map.known().table.group_of(bucket)),
+                made => return shown(made),
+            }
+        }
+        let here = if matches!(fop, Fop::MkDir { .. }) { in_bucket(fop.clone(), at.parent.bucket()) } else { fop.clone() };
+        match self.at_home(caller, at.parent, |number, group| self.carry_out(caller, (number, group), &here, &[], handle)) {
+            Err(e) => elsewhere(self.find_room(caller, fop, e).ok_or(e)?).map_err(|other| if other == HOME_DOWN { e } else { other }),
+            made => shown(made),
+        }
+    }
+
+    fn create_in(&self, caller: &Caller, at: At<'_>, mut fop: Fop) -> Result<Attr, Errno> {
+        caller.waits()?;
+        let kind = if matches!(fop, Fop::MkDir { .. }) { FileKind::Dir } else { FileKind::File };
+        let (Fop::Create { gfid, mode, .. } | Fop::MkDir { gfid, mode, .. }) = &mut fop else { return Err(Errno::EINVAL) };
+        let (gfid, mut acls) = (*gfid, Vec::new());
+        if let Some(default) = self.default_acl(caller, at.parent)?
+            && let Some((access, masked)) = acl::inherit(&default, *mode)
+        {
+            *mode = masked;
+            let lists = [(acl::XATTR_DEFAULT, (kind == FileKind::Dir).then_some(default)), (acl::XATTR_ACCESS, access.map(Bytes::from))];
+            acls.extend(
+                lists.into_iter().filter_map(|(name, value)| Some(Fop::SetXattr { gfid, name: name.into(), value: value?, flags: 0 })),
+            );
+        }
+        let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
+        let (attr, _) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &acls))?;
+        if kind == FileKind::Dir {
+            self.wide.learn(gfid, false);
+            self.subtrees.begin(gfid.bucket());
+        }
+        Ok(attr)
+    }
+
+    fn default_acl(&self, caller: &Caller, dir: Gfid) -> Result<Option<Bytes>, Errno> {
+        let fop = Fop::GetXattr { gfid: dir, name: Bytes::from_static(acl::XATTR_DEFAULT) };
+        match self.ask(caller, dir, &fop) {
+            Ok(Reply::Data(default)) => Ok(Some(default)),
+            Ok(other) => Err(unexpected(&fop, &other)),
+            Err(Errno::ENODATA | Errno::EOPNOTSUPP) => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    pub(super) fn link(&self, caller: &Caller, gfid: Gfid, at: At<'_>) -> Result<Attr, Errno> {
+        let fop = Fop::Link { gfid, parent: at.parent, name: at.name.clone() };
+        if gfid.bucket() == at.parent.bucket() {
+            return self.ask_attr(caller, gfid, &fop);
+        }
+        caller.waits()?;
+        let kind = self.ask_attr(caller, gfid, &Fop::GetAttr { gfid })?.kind;
+        if kind == FileKind::Dir {
+            return Err(Errno::EPERM);
+        }
+        let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
+        let (attr, intent) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &[]))?;
+        // The caller may remove the other name next.
+        self.settle(caller, |pending| pending.gfid == intent).map(|()| attr)
+    }
+
+    /// One attempt. `make` creates the object or links it; its name is replaced by the one in `FAR`. The attributes, and the intent.
+    fn name_object(&self, caller: &Caller, link: &Link, mut make: Fop, acls: &[Fop]) -> Result<(Attr, Gfid), Errno> {
+        let id = Transaction(driver::random());
+        let pointer = Pointer { own: id.gfid(link.parent.bucket(), 0x80), to: link.object, kind: link.kind };
+        let permit = Intent { gfid: id.gfid(link.parent.bucket(), 0), pointer: pointer.own, part: Part::Permit(link.parent) };
+        let intent = Intent { gfid: id.gfid(link.object.bucket(), 1), pointer: pointer.own, part: Part::Create(link.clone()) };
+        if let Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Link { parent, name, .. } = &mut make {
+            (*parent, *name) = (Gfid::FAR, link.far_name(pointer.own));
+        }
+        let (opens, is_new) = (matches!(make, Fop::Create { open: true, .. }), !matches!(make, Fop::Link { .. }));
+        self.record(caller, &permit, []).inspect_err(|e| self.abandon(caller, &permit, *e))?;
+        let steps = std::iter::once((make, token(intent.gfid))).chain(acls.iter().map(|fop| (fop.clone(), UNCACHED)));
+        // A new object can go to another group instead.
+        let made =
+            if is_new { caller.within(OPTIONAL, || self.record(caller, &intent, steps)) } else { self.record(caller, &intent, steps) };
+        let named = match made.as_deref() {
+            Ok([Reply::Attr(attr), ..]) => self.commit_name(caller, link, pointer, [&permit, &intent]).map(|()| attr.clone()),
+            _ => {
+                let e = made.err().unwrap_or(Errno::EIO);
+                self.abandon(caller, &permit, Errno::EIO);
+                self.abandon(caller, &intent, e);
+                Err(if is_new && e == Errno::ENOTCONN { HOME_DOWN } else { e })
+            }
+        };
+        if named.is_err() && opens && self.opened.has(link.object) {
+            let _ = self.release(caller, link.object, &Fop::Release { gfid: link.object });
+        }
+        // The servers took this mount for dead.
+        named.map(|attr| (attr, intent.gfid)).map_err(|e| if e == Errno::ESTALE { CHANGED } else { e })
+    }
+
+    fn commit_name(&self, caller: &Caller, link: &Link, pointer: Pointer, [permit, intent]: [&Intent; 2]) -> Result<(), Errno> {
+        let point = pointer.create(At { parent: link.parent, name: &link.name });
+        let Err(e) = self.send_all(caller, link.parent, &[(point, token(permit.gfid)), erase(permit.gfid, false)]) else {
+            self.hand_over(caller, intent, Stage::Applied);
+            return Ok(());
+        };
+        self.abandon(caller, intent, e);
+        // A request that was repeated after a restart of the bricks fails although it took effect.
+        if !is_unanswered(e) && self.exists(caller, pointer.own)? { Ok(()) } else { Err(e) }
+    }
+}

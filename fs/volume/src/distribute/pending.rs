@@ -1,0 +1,186 @@
+//! The intents of this mount that are not resolved yet. A background thread resolves them in batches; an fsync does not wait for that.
+
+use super::Distribute;
+use super::requests::{OPTIONAL, is_unanswered};
+use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_driver::thread::Parker;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid};
+use brickraft_vocabulary::intent::{Intent, Part};
+use brickraft_vocabulary::pointer::bucket_of_name;
+use brickraft_vocabulary::translator::Translator;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// Intents that are remembered. At half as many, callers help to resolve them; further ones are left to the servers.
+const PENDING_MAX: usize = 4096;
+/// How long background work waits for a group.
+pub(crate) const BACKGROUND: Duration = Duration::from_secs(10);
+
+/// How far an intent is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// A thread of this mount is in the middle of the operation.
+    Active,
+    /// All steps were acknowledged, but are not durable yet.
+    Applied,
+    /// Of a rename: whether it has committed.
+    Decided(bool),
+    /// Only the groups can tell what happened.
+    InDoubt,
+}
+
+#[derive(Debug)]
+struct Item {
+    intent: Intent,
+    stage: Stage,
+    /// The order of creation.
+    number: u64,
+}
+
+impl Item {
+    fn locked_buckets(&self) -> impl Iterator<Item = Bucket> {
+        self.intent.locked_buckets().filter(|_| self.intent.slot().is_some() && self.stage != Stage::Applied)
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    items: BTreeMap<Gfid, Item>,
+    /// Buckets and the intents that lock names in them.
+    locked: BTreeSet<(Bucket, Gfid)>,
+    last: u64,
+}
+
+/// See the module's text.
+#[derive(Default)]
+pub(super) struct Pending {
+    state: Mutex<State>,
+    count: AtomicUsize,
+    /// Wakes the background thread.
+    parker: Arc<Parker>,
+}
+
+impl Pending {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic holds it")
+    }
+
+    fn len(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// To be called before an intent that locks a name is recorded.
+    pub(super) fn begin(&self, intent: &Intent) {
+        self.put(intent, Stage::Active);
+    }
+
+    fn put(&self, intent: &Intent, stage: Stage) {
+        let mut state = self.state();
+        state.remove(intent.gfid);
+        state.last += 1;
+        let item = Item { intent: intent.clone(), stage, number: state.last };
+        state.locked.extend(item.locked_buckets().map(|bucket| (bucket, intent.gfid)));
+        state.items.insert(intent.gfid, item);
+        self.count.store(state.items.len(), Ordering::Relaxed);
+    }
+
+    pub(super) fn end(&self, intent: Gfid) {
+        let mut state = self.state();
+        state.remove(intent);
+        self.count.store(state.items.len(), Ordering::Relaxed);
+    }
+
+    /// Whether `fop` must bypass the cache, which does not know this mount's locks.
+    pub(super) fn may_lock(&self, fop: &Fop) -> bool {
+        let is_locked = |bucket| self.state().locked.range((bucket, Gfid([0; 16]))..=(bucket, Gfid([0xff; 16]))).next().is_some();
+        self.len() > 0 && fop.names().filter_map(|(parent, name)| bucket_of_name(parent, name)).any(is_locked)
+    }
+
+    /// The `wanted` intents, and the creations of the directories above them, in the order of their creation.
+    fn select(&self, wanted: impl Fn(&Intent) -> bool) -> Vec<(Intent, Stage)> {
+        let state = self.state();
+        let idle = || state.items.values().filter(|item| item.stage != Stage::Active);
+        if !idle().any(|item| wanted(&item.intent)) {
+            return Vec::new();
+        }
+        let mut items: Vec<&Item> = idle().collect();
+        items.sort_unstable_by_key(|item| std::cmp::Reverse(item.number));
+        let mut parents = BTreeSet::new();
+        items.retain(|item| match &item.intent.part {
+            Part::Create(link) if wanted(&item.intent) || (link.kind == FileKind::Dir && parents.contains(&link.object.bucket())) => {
+                parents.insert(link.parent.bucket());
+                true
+            }
+            _ => wanted(&item.intent),
+        });
+        items.into_iter().rev().map(|item| (item.intent.clone(), item.stage)).collect()
+    }
+}
+
+impl State {
+    fn remove(&mut self, intent: Gfid) {
+        for bucket in self.items.remove(&intent).iter().flat_map(Item::locked_buckets) {
+            self.locked.remove(&(bucket, intent));
+        }
+    }
+}
+
+impl<V: Translator> Distribute<V> {
+    /// Leaves the rest of an operation to the background.
+    pub(super) fn hand_over(&self, caller: &Caller, intent: &Intent, stage: Stage) {
+        if self.pending.len() >= PENDING_MAX / 2 && caller.may_wait() {
+            self.settle_all(OPTIONAL);
+        }
+        if self.pending.len() >= PENDING_MAX && intent.slot().is_none() {
+            return;
+        }
+        self.pending.put(intent, stage);
+        self.pending.parker.unpark();
+    }
+
+    /// A step has failed with `e`: resolves the intent at once if the groups answer, and else in the background.
+    pub(super) fn abandon(&self, caller: &Caller, intent: &Intent, e: Errno) {
+        if is_unanswered(e) || caller.within(OPTIONAL, || self.resolve(caller, intent, Stage::InDoubt)).is_err() {
+            self.hand_over(caller, intent, Stage::InDoubt);
+        } else {
+            self.pending.end(intent.gfid);
+        }
+    }
+
+    /// Resolves the `wanted` intents now.
+    pub(super) fn settle(&self, caller: &Caller, wanted: impl Fn(&Intent) -> bool) -> Result<(), Errno> {
+        let intents = if self.pending.len() == 0 { Vec::new() } else { self.pending.select(wanted) };
+        if intents.is_empty() {
+            return Ok(());
+        }
+        caller.waits()?;
+        let results = self.resolve_all(caller, &intents);
+        intents.iter().zip(&results).filter(|(_, result)| result.is_ok()).for_each(|((intent, _), _)| self.pending.end(intent.gfid));
+        results.into_iter().collect()
+    }
+
+    /// Makes durable what an fsync of `gfid` covers in other groups: the pointers on its path, and what its own names point to.
+    pub(super) fn settle_for_fsync(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        self.settle(caller, |intent| match &intent.part {
+            Part::Create(link) => {
+                link.parent == gfid || link.object == gfid || (link.kind == FileKind::Dir && link.object.bucket() == gfid.bucket())
+            }
+            _ => false,
+        })
+    }
+
+    /// Resolves all that it can, waiting at most `limit` for a group. True if none is left.
+    pub(crate) fn settle_all(&self, limit: Duration) -> bool {
+        let caller = &Caller::process();
+        let settled = caller.within(limit, || self.settle(caller, |_| true));
+        settled.inspect_err(|e| tracing::debug!(%e, "an operation on several groups is not finished yet")).is_ok()
+    }
+
+    /// Is unparked when there is something to settle.
+    pub(crate) fn pending_parker(&self) -> Arc<Parker> {
+        Arc::clone(&self.pending.parker)
+    }
+}

@@ -1,0 +1,81 @@
+//! Unlink and rmdir of names that are pointers.
+//!
+//! The pointer's group records an intent first. A file's commit point is the removal of the pointer; a directory's is its removal at its
+//! home, because only that group knows whether it is empty. The intent goes when both halves are durable.
+
+use super::look::{At, Entry, Pointer};
+use super::pending::Stage;
+use super::requests::{OPTIONAL, erase, if_any, is_unanswered, sync};
+use super::{CHANGED, Distribute};
+use brickraft_driver as driver;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
+use brickraft_vocabulary::intent::{Intent, Link, Part, Transaction, UNCACHED};
+use brickraft_vocabulary::translator::Translator;
+
+impl<V: Translator> Distribute<V> {
+    /// `Unlink` and `RmDir`.
+    pub(super) fn remove(&self, caller: &Caller, at: At<'_>, fop: &Fop) -> Result<(), Errno> {
+        self.retry(caller, || {
+            match self.ask(caller, at.parent, fop) {
+                Err(Errno::EREMOTE) => caller.waits()?,
+                other => return other.map(drop),
+            }
+            let Entry::Elsewhere(pointer) = self.entry(caller, at)? else { return Err(CHANGED) };
+            let link = Link { parent: at.parent, name: at.name.clone(), object: pointer.to, kind: pointer.kind };
+            let gfid = Transaction(driver::random()).gfid(at.parent.bucket(), 0);
+            let intent = Intent { gfid, pointer: pointer.own, part: Part::Remove(link) };
+            match (matches!(fop, Fop::RmDir { .. }), pointer.kind == FileKind::Dir) {
+                (true, true) => self.remove_dir(caller, at, pointer, &intent),
+                (false, false) => self.remove_file(caller, at, pointer, &intent),
+                (true, false) => Err(Errno::ENOTDIR),
+                (false, true) => Err(Errno::EISDIR),
+            }
+        })
+    }
+
+    /// Removing is what frees a full disk, so it goes ahead without an intent there.
+    fn record_removal(&self, caller: &Caller, intent: &Intent) -> Result<(), Errno> {
+        match self.record(caller, intent, []) {
+            Ok(_) | Err(Errno::ENOSPC | Errno::EDQUOT | Errno::EBUSY) => Ok(()),
+            Err(e) => {
+                self.abandon(caller, intent, e);
+                Err(e)
+            }
+        }
+    }
+
+    fn remove_file(&self, caller: &Caller, at: At<'_>, pointer: Pointer, intent: &Intent) -> Result<(), Errno> {
+        // The name that remains may be new, and must not be lost with its group's power.
+        let file = pointer.to;
+        let home_is_up = caller.within(OPTIONAL, || match self.ask_attr(caller, file, &Fop::GetAttr { gfid: file }) {
+            Ok(attr) if attr.nlink > 1 => self.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED)).map(drop),
+            other => other.map(drop),
+        }) != Err(Errno::ENOTCONN);
+        self.record_removal(caller, intent)?;
+        if let Err(e) = self.send(caller, at.parent, (at.leave(pointer.own), UNCACHED)) {
+            self.abandon(caller, intent, e);
+            return Err(if e == Errno::ENOENT { CHANGED } else { e });
+        }
+        let unlink = (Fop::Unlink { parent: Gfid::FAR, name: pointer.stand(at.parent) }, UNCACHED);
+        let is_unlinked = home_is_up && if_any(caller.within(OPTIONAL, || self.send(caller, file, unlink))).is_ok();
+        self.hand_over(caller, intent, if is_unlinked { Stage::Applied } else { Stage::InDoubt });
+        Ok(())
+    }
+
+    fn remove_dir(&self, caller: &Caller, at: At<'_>, pointer: Pointer, intent: &Intent) -> Result<(), Errno> {
+        self.record_removal(caller, intent)?;
+        let remove = (Fop::RmDir { parent: Gfid::FAR, name: pointer.stand(at.parent) }, UNCACHED);
+        if let Err(e) = self.send_all(caller, pointer.to, &[remove, sync(Gfid::FAR)]) {
+            // With `ENOENT` this also removes the name, if it points to nothing.
+            self.abandon(caller, intent, e);
+            return Err(if e == Errno::ENOENT { CHANGED } else { e });
+        }
+        match self.send_all(caller, at.parent, &[(at.leave(pointer.own), UNCACHED), erase(intent.gfid, false)]) {
+            Err(e) if is_unanswered(e) => self.hand_over(caller, intent, Stage::InDoubt),
+            Err(e) => self.abandon(caller, intent, e),
+            Ok(_) => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,136 @@
+//! Requests to the group that has an object: one operation, several in order, or many that are independent.
+
+use super::{Distribute, unexpected};
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::intent::{DIRECTORY, Intent, UNCACHED, intent_name};
+use brickraft_vocabulary::steps::{STEPS_MAX, Step};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a system call waits for a group that it can do without.
+pub(super) const OPTIONAL: Duration = Duration::from_secs(2);
+
+/// An operation and the token of the intent that it is done under, or [`UNCACHED`].
+pub(super) type Fenced = (Fop, u64);
+
+pub(super) fn if_any<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    match result {
+        Err(Errno::ENOENT) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Whether the servers may have carried out a request that failed like this, or still may.
+pub(super) const fn is_unanswered(e: Errno) -> bool {
+    matches!(e, Errno::ENOTCONN | Errno::EINTR)
+}
+
+/// Makes the last change in `FAR` or `INTENTS` durable, and with it all earlier changes of names in that group.
+pub(super) const fn sync(dir: Gfid) -> Fenced {
+    (Fop::Fsync { gfid: dir, data_only: false }, UNCACHED)
+}
+
+pub(super) fn erase(intent: Gfid, done: bool) -> Fenced {
+    (Fop::Unlink { parent: Gfid::INTENTS, name: intent_name(intent, done) }, UNCACHED)
+}
+
+fn step((fop, fence): &Fenced) -> Step {
+    Step::Do { fop: fop.clone(), through: Through { fence: *fence, hold: 0 }, bytes: 0 }
+}
+
+impl<V: Translator> Distribute<V> {
+    /// An operation of the group that has `of`. The mount may answer it from its cache, or defer it.
+    pub(super) fn ask(&self, caller: &Caller, of: Gfid, fop: &Fop) -> FopResult {
+        self.at_home(caller, of, |number, group| self.carry_out(caller, (number, group), fop, &[], Through::default()))
+            .map(|(reply, _)| reply)
+    }
+
+    pub(super) fn ask_attr(&self, caller: &Caller, of: Gfid, fop: &Fop) -> Result<Attr, Errno> {
+        match self.ask(caller, of, fop)? {
+            Reply::Attr(attr) => Ok(attr),
+            other => Err(unexpected(fop, &other)),
+        }
+    }
+
+    /// An operation that the group itself answers.
+    pub(super) fn send(&self, caller: &Caller, of: Gfid, fenced: Fenced) -> FopResult {
+        self.send_all(caller, of, &[fenced])?.pop().ok_or(Errno::EIO)
+    }
+
+    /// Several in one request, up to the first that fails.
+    pub(super) fn send_all(&self, caller: &Caller, of: Gfid, all: &[Fenced]) -> Result<Vec<Reply>, Errno> {
+        let mut replies = Vec::new();
+        self.send_rest(caller, of, all, &mut replies).map(|()| replies)
+    }
+
+    /// Sends those that have no reply yet.
+    fn send_rest(&self, caller: &Caller, of: Gfid, all: &[Fenced], replies: &mut Vec<Reply>) -> Result<(), Errno> {
+        self.at_home(caller, of, |number, group| {
+            let rest = &all[replies.len()..];
+            for ((fop, _), outcome) in rest.iter().zip(group.compound_as(caller, &rest.iter().map(step).collect::<Vec<_>>(), &[])) {
+                replies.push(outcome?.0);
+                self.note(fop, 0, number);
+            }
+            if replies.len() == all.len() { Ok(()) } else { Err(Errno::EIO) }
+        })
+    }
+
+    /// Records an intent, and sends `then` in the same request. The replies to those.
+    pub(super) fn record(&self, caller: &Caller, intent: &Intent, then: impl IntoIterator<Item = Fenced>) -> Result<Vec<Reply>, Errno> {
+        let all: Vec<Fenced> = std::iter::once((intent.record(), UNCACHED)).chain(then).collect();
+        let mut replies = Vec::new();
+        match self.send_rest(caller, intent.gfid, &all, &mut replies) {
+            Err(Errno::ENOENT) if replies.is_empty() => {
+                self.send(caller, intent.gfid, (intents_directory(), UNCACHED))?;
+                self.send_rest(caller, intent.gfid, &all, &mut replies)?;
+            }
+            sent => sent?,
+        }
+        Ok(replies.split_off(1))
+    }
+
+    /// Sends each operation to the group that has its gfid, many in a request, whatever becomes of the others.
+    pub(super) fn send_each(&self, caller: &Caller, all: Vec<(Gfid, Fenced)>) -> Vec<FopResult> {
+        let mut results = vec![Err(Errno::EIO); all.len()];
+        let mut by_group: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        all.iter().enumerate().for_each(|(index, (of, _))| by_group.entry(self.home(*of)).or_default().push(index));
+        for (group, indexes) in by_group {
+            let mut rest = &indexes[..];
+            while !rest.is_empty() {
+                let steps: Vec<Step> = rest.iter().take(STEPS_MAX).map(|index| step(&all[*index].1)).collect();
+                let mut outcomes = self.group(group).map_or_else(|e| vec![Err(e)], |group| group.compound_as(caller, &steps, &[]));
+                if let Some(&Err(e)) = outcomes.last().filter(|last| last.as_ref().is_err_and(|e| is_unanswered(*e))) {
+                    outcomes.resize(rest.len(), Err(e));
+                }
+                let answered;
+                (answered, rest) = rest.split_at(outcomes.len().clamp(1, rest.len()));
+                for (&index, outcome) in answered.iter().zip(outcomes) {
+                    results[index] = match outcome {
+                        Err(Errno::EREMCHG) => self.send(caller, all[index].0, all[index].1.clone()),
+                        outcome => outcome.map(|(reply, _)| reply),
+                    };
+                }
+            }
+        }
+        results
+    }
+
+    /// Whether an object or a pointer is on the bricks.
+    pub(super) fn exists(&self, caller: &Caller, gfid: Gfid) -> Result<bool, Errno> {
+        if_any(self.send(caller, gfid, (Fop::GetAttr { gfid }, UNCACHED))).map(|found| found.is_some())
+    }
+
+    /// The object or pointer with this name in the group that has `of`.
+    pub(super) fn holder(&self, caller: &Caller, of: Gfid, (parent, name): (Gfid, Bytes), token: u64) -> Result<Option<Gfid>, Errno> {
+        if_any(self.send(caller, of, (Fop::Lookup { parent, name }, token))).map(|found| found?.object())
+    }
+}
+
+/// Creates a group's [`Gfid::INTENTS`], unless it is there.
+pub(crate) fn intents_directory() -> Fop {
+    Fop::MkDir { parent: Gfid::FAR, name: Bytes::from_static(DIRECTORY), gfid: Gfid::INTENTS, mode: 0o700, uid: 0, gid: 0 }
+}

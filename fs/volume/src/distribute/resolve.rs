@@ -1,0 +1,202 @@
+//! Brings intents to their end. A mount does that with its own, and a server with those that were abandoned; both may at once.
+
+use super::look::{At, Pointer};
+use super::pending::Stage;
+use super::requests::{Fenced, OPTIONAL, erase, if_any, sync};
+use super::{CHANGED, Distribute};
+use brickraft_driver::mutation::Mutation;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::intent::{Intent, Link, Part, UNCACHED, intent_name, primary_of, token};
+use brickraft_vocabulary::translator::Translator;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What must be durable before an applied intent can go: a query to another group, and whether it finds something.
+struct Evidence {
+    of: Gfid,
+    query: Fop,
+    found: bool,
+    /// The directory whose sync covers it.
+    dir: Gfid,
+}
+
+fn evidence(intent: &Intent) -> Vec<Evidence> {
+    let is_there = |gfid, found| Evidence { of: gfid, query: Fop::GetAttr { gfid }, found, dir: Gfid::INTENTS };
+    let linked = |link: &Link, found| Evidence {
+        of: link.object,
+        query: Fop::Lookup { parent: Gfid::FAR, name: link.far_name(intent.pointer) },
+        found,
+        dir: Gfid::FAR,
+    };
+    match &intent.part {
+        Part::Create(link) => vec![is_there(intent.pointer, true), linked(link, true)],
+        Part::Remove(link) => vec![linked(link, false)],
+        Part::Rename { others, .. } => others.iter().map(|other| is_there(*other, false)).collect(),
+        Part::Permit(_) | Part::Lock(_) => Vec::new(),
+    }
+}
+
+impl<V: Translator> Distribute<V> {
+    /// Resolves intents that their mounts have abandoned. How many are left for another attempt.
+    pub(crate) fn resolve_abandoned(&self, caller: &Caller, abandoned: &[Gfid]) -> usize {
+        let (mut intents, mut left) = (Vec::new(), 0);
+        for &gfid in abandoned {
+            match self.read_intent(caller, gfid) {
+                Ok(Some((_, stage))) if Mutation::DropIntent.is_on() => drop(self.send(caller, gfid, erase(gfid, stage == Stage::Applied))),
+                Ok(found) => intents.extend(found),
+                Err(_) => left += 1,
+            }
+        }
+        // Most creations only wait for a sync, which they can share.
+        let creations: Vec<&Intent> = intents.iter().map(|(intent, _)| intent).filter(|i| matches!(i.part, Part::Create(_))).collect();
+        let named = creations.iter().zip(self.evidence_holds(caller, &creations)).filter(|(_, holds)| *holds == Ok(true));
+        let named: BTreeSet<Gfid> = named.map(|(intent, _)| intent.gfid).collect();
+        for (intent, stage) in intents.iter_mut().filter(|(intent, _)| named.contains(&intent.gfid)) {
+            // The sync of the pointer relies on this change after it.
+            if if_any(self.send(caller, intent.pointer, erase(primary_of(intent.pointer), false))).is_ok() {
+                *stage = Stage::Applied;
+            }
+        }
+        left + self.resolve_all(caller, &intents).iter().filter(|result| result.is_err()).count()
+    }
+
+    pub(super) fn read_intent(&self, caller: &Caller, gfid: Gfid) -> Result<Option<(Intent, Stage)>, Errno> {
+        let Some(Reply::Data(text)) = if_any(self.send(caller, gfid, (Fop::ReadLink { gfid }, UNCACHED)))? else { return Ok(None) };
+        let intent = Intent::parse(&text).filter(|intent| intent.gfid == gfid).ok_or(Errno::EIO)?;
+        let may_be_done = matches!(intent.part, Part::Rename { .. }) && gfid == primary_of(intent.pointer);
+        let is_done = may_be_done && self.holder(caller, gfid, (Gfid::INTENTS, intent_name(gfid, true)), UNCACHED)?.is_some();
+        Ok(Some((intent, if is_done { Stage::Applied } else { Stage::InDoubt })))
+    }
+
+    /// The result for each intent, which come in the order of their creation. Those that are applied share their syncs.
+    pub(super) fn resolve_all(&self, caller: &Caller, intents: &[(Intent, Stage)]) -> Vec<Result<(), Errno>> {
+        let applied: Vec<&Intent> = intents.iter().filter(|(_, stage)| *stage == Stage::Applied).map(|(intent, _)| intent).collect();
+        let mut durable = self.make_durable(caller, &applied).into_iter();
+        let (mut results, mut erased, mut unnamed_trees) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (intent, stage) in intents {
+            let is_rename = matches!(intent.part, Part::Rename { .. });
+            let above = if let Part::Create(link) = &intent.part { unnamed_trees.get(&link.parent.bucket()).copied() } else { None };
+            let result = match (*stage == Stage::Applied).then(|| durable.next()).flatten() {
+                Some(Ok(true)) => above.map_or(Ok(()), Err).inspect(|()| erased.push((results.len(), intent.gfid, is_rename))),
+                // The other intents of a rename are resolved by themselves, and need this one until then.
+                Some(Ok(false)) if is_rename => Err(Errno::EAGAIN),
+                Some(Err(e)) => Err(e),
+                Some(Ok(false)) | None => self.resolve(caller, intent, *stage),
+            };
+            if let (Part::Create(Link { kind: FileKind::Dir, object, .. }), Err(e)) = (&intent.part, result) {
+                unnamed_trees.insert(object.bucket(), e);
+            }
+            results.push(result);
+        }
+        let answers = self.send_each(caller, erased.iter().map(|(_, gfid, done)| (*gfid, erase(*gfid, *done))).collect());
+        erased.into_iter().zip(answers).for_each(|((index, ..), answer)| results[index] = if_any(answer).map(drop));
+        results
+    }
+
+    /// Syncs the groups of the intents' evidence, and tells of each whether it holds afterwards.
+    fn make_durable(&self, caller: &Caller, intents: &[&Intent]) -> Vec<Result<bool, Errno>> {
+        // A done intent does not imply that the others were applied before the sync.
+        let renames: Vec<&Intent> = intents.iter().copied().filter(|intent| matches!(intent.part, Part::Rename { .. })).collect();
+        let before: BTreeMap<Gfid, _> = renames.iter().map(|intent| intent.gfid).zip(self.evidence_holds(caller, &renames)).collect();
+        let mut syncs: BTreeMap<(usize, Gfid), Result<(), Errno>> = BTreeMap::new();
+        let mut sync_all = |intent: &&Intent| {
+            if let Some(early @ (Ok(false) | Err(_))) = before.get(&intent.gfid) {
+                return *early;
+            }
+            let mut synced = |e: &Evidence| {
+                *syncs.entry((self.home(e.of), e.dir)).or_insert_with(|| if_any(self.send(caller, e.of, sync(e.dir))).map(drop))
+            };
+            evidence(intent).iter().try_for_each(&mut synced).map(|()| true)
+        };
+        let synced: Vec<Result<bool, Errno>> = intents.iter().map(&mut sync_all).collect();
+        let ready: Vec<&Intent> =
+            intents.iter().zip(&synced).filter(|(_, synced)| **synced == Ok(true)).map(|(intent, _)| *intent).collect();
+        let mut after = self.evidence_holds(caller, &ready).into_iter();
+        synced.into_iter().map(|synced| if synced == Ok(true) { after.next().unwrap_or(Err(Errno::EIO)) } else { synced }).collect()
+    }
+
+    fn evidence_holds(&self, caller: &Caller, intents: &[&Intent]) -> Vec<Result<bool, Errno>> {
+        let all: Vec<Vec<Evidence>> = intents.iter().map(|intent| evidence(intent)).collect();
+        let queries = all.iter().flatten().map(|e| (e.of, (e.query.clone(), UNCACHED))).collect();
+        let mut answers = self.send_each(caller, queries).into_iter();
+        let holds = |(e, answer): (&Evidence, FopResult)| if_any(answer).map(|reply| reply.is_some() == e.found);
+        let each = |evidence: &Vec<Evidence>| {
+            let checked: Vec<_> = evidence.iter().zip(&mut answers).map(holds).collect();
+            checked.into_iter().try_fold(true, |all, one| Ok(all & one?))
+        };
+        all.iter().map(each).collect()
+    }
+
+    /// Resolves one intent without relying on what its mount has done.
+    pub(super) fn resolve(&self, caller: &Caller, intent: &Intent, stage: Stage) -> Result<(), Errno> {
+        let (mut orphan, mut named) = (None, None);
+        match &intent.part {
+            Part::Permit(_) | Part::Lock(_) => {}
+            Part::Create(link) if !self.is_named(caller, intent.pointer)? => orphan = self.undo_creation(caller, intent, link)?,
+            Part::Create(link) => named = Some(link),
+            Part::Remove(link) => self.finish_removal(caller, intent, link)?,
+            Part::Rename { .. } => {
+                let committed = if let Stage::Decided(committed) = stage { committed } else { self.decide(caller, intent.pointer)? };
+                self.apply(caller, intent, committed)?;
+                if !committed || intent.gfid != primary_of(intent.pointer) {
+                    return Ok(());
+                }
+                // `EAGAIN` while other intents are left.
+                return self.resolve_all(caller, &[(intent.clone(), Stage::Applied)]).remove(0);
+            }
+        }
+        if_any(self.send(caller, intent.gfid, erase(intent.gfid, false)))?;
+        if let Some(link) = named {
+            // The lookup removes the name if a power cut has taken the object. Any later lookup would do the same.
+            let _ = caller.within(OPTIONAL, || self.look_for(caller, At { parent: link.parent, name: &link.name }));
+        }
+        orphan.map_or(Ok(()), |link| self.adopt(caller, link.object, link.kind, &link.far_name(intent.pointer)).map(drop))
+    }
+
+    /// Whether the pointer of a creation exists. If not, it never will. The answer is durable.
+    fn is_named(&self, caller: &Caller, pointer: Gfid) -> Result<bool, Errno> {
+        self.retry(caller, || {
+            if_any(self.send(caller, pointer, erase(primary_of(pointer), false)))?;
+            let before = self.exists(caller, pointer)?;
+            if_any(self.send(caller, pointer, sync(Gfid::INTENTS)))?;
+            // A power cut before the sync may have brought the permit back.
+            if self.exists(caller, primary_of(pointer))? || self.exists(caller, pointer)? != before { Err(CHANGED) } else { Ok(before) }
+        })
+    }
+
+    /// No fsync of the object has succeeded under this name, since the intent delays them. A directory that has been filled gets its name
+    /// back all the same; it is returned if that is not possible.
+    fn undo_creation<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link) -> Result<Option<&'a Link>, Errno> {
+        let (parent, name, own) = (Gfid::FAR, link.far_name(intent.pointer), token(intent.gfid));
+        let remove = if link.kind == FileKind::Dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } };
+        match self.send(caller, link.object, (remove, own)) {
+            Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => return Ok(None),
+            Err(Errno::ENOTEMPTY) => {}
+            Err(e) => return Err(e),
+        }
+        let point = Pointer { own: intent.pointer, to: link.object, kind: link.kind }.create(At { parent: link.parent, name: &link.name });
+        let steps: [Fenced; 2] = [(point, UNCACHED), (Fop::Fsync { gfid: link.parent, data_only: false }, own)];
+        match self.send_all(caller, link.parent, &steps) {
+            Ok(_) => Ok(None),
+            Err(Errno::EEXIST | Errno::ENOENT) => Ok(Some(link)),
+            Err(e) => Err(e),
+        }
+    }
+
+    fn finish_removal(&self, caller: &Caller, intent: &Intent, link: &Link) -> Result<(), Errno> {
+        if self.exists(caller, intent.pointer)? {
+            // The lookup removes a name whose object is gone.
+            return self.look_for(caller, At { parent: link.parent, name: &link.name }).map(drop);
+        }
+        let stand = (Gfid::FAR, link.far_name(intent.pointer));
+        // A directory goes before its pointer.
+        if link.kind != FileKind::Dir {
+            self.retry(caller, || {
+                if_any(self.send(caller, link.object, (Fop::Unlink { parent: stand.0, name: stand.1.clone() }, UNCACHED)))?;
+                self.send(caller, link.object, sync(Gfid::FAR))?;
+                self.holder(caller, link.object, stand.clone(), UNCACHED)?.map_or(Ok(()), |_| Err(CHANGED))
+            })?;
+        }
+        Ok(())
+    }
+}

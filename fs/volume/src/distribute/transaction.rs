@@ -1,0 +1,197 @@
+//! A rename over several buckets, as a two-phase commit whose decision is the new name itself.
+//!
+//! 1. **Prepare.** Each name that will change gets an intent, which locks it. The new name comes first: its intent is the *primary*, and
+//!    the pointer for it is staged in `FAR`. The other intents are synced.
+//! 2. **Commit.** One rename puts the staged pointer in its place, and is synced. Removing the staged pointer instead aborts.
+//! 3. **Apply.** Each group removes or renames what had its locked name, and drops its intent. The primary intent is marked done.
+//! 4. In the background the other groups sync, and the primary intent is removed.
+//!
+//! An intent has all that its group needs for step 3, so [`super::resolve`] can go on from any point. Percolator (Peng and Dabek, OSDI
+//! 2010) uses a primary lock in the same way.
+
+use super::look::{At, Pointer};
+use super::pending::Stage;
+use super::requests::{Fenced, OPTIONAL, erase, if_any, is_unanswered, sync};
+use super::{CHANGED, Distribute};
+use brickraft_driver::mutation::Mutation;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, RENAME_EXCHANGE, RENAME_NOREPLACE, Reply};
+use brickraft_vocabulary::intent::{Intent, Part, Slot, Transaction, intent_name, primary_of, token};
+use brickraft_vocabulary::pointer::{bucket_of_name, far_name, passing_name};
+use brickraft_vocabulary::translator::Translator;
+
+/// What a transaction changes.
+pub(super) struct Plan {
+    pub(super) id: Transaction,
+    /// The new name first.
+    pub(super) slots: Vec<Slot>,
+    /// The pointers that the slots name; the new name's first.
+    pub(super) staged: Vec<Pointer>,
+}
+
+impl Plan {
+    fn intents(&self) -> Vec<Intent> {
+        let gfid =
+            |(index, slot): (u8, &Slot)| self.id.gfid(bucket_of_name(slot.parent, &slot.name).unwrap_or(slot.parent.bucket()), index);
+        let gfids: Vec<Gfid> = (0..).zip(&self.slots).map(gfid).collect();
+        let intent = |(&gfid, slot): (&Gfid, &Slot)| {
+            let others = if gfid == gfids[0] { gfids[1..].to_vec() } else { Vec::new() };
+            Intent { gfid, pointer: self.id.gfid(gfids[0].bucket(), 0x80), part: Part::Rename { slot: slot.clone(), others } }
+        };
+        gfids.iter().zip(&self.slots).map(intent).collect()
+    }
+}
+
+/// Puts a slot's staged pointer in its place. What was there gets the pointer's name in `FAR`.
+fn install(slot: &Slot, staged: Gfid) -> Fop {
+    let flags = if slot.holder.is_some() { RENAME_EXCHANGE } else { RENAME_NOREPLACE };
+    At { parent: Gfid::FAR, name: &passing_name(staged) }.rename(At { parent: slot.parent, name: &slot.name }, flags)
+}
+
+/// What an intent's group does once the transaction has ended so. Each step fails with `ENOENT` if it was done before.
+fn steps(intent: &Intent, slot: &Slot, committed: bool) -> Vec<Fenced> {
+    let (is_primary, mut steps) = (intent.gfid == primary_of(intent.pointer), Vec::new());
+    let passing = slot.staged.map(passing_name);
+    let at = passing.as_ref().map_or(At { parent: slot.parent, name: &slot.name }, |name| At { parent: Gfid::FAR, name });
+    if !committed {
+        return slot.staged.map(|staged| (at.leave(staged), token(intent.gfid))).into_iter().chain([erase(intent.gfid, false)]).collect();
+    }
+    steps.extend(slot.staged.filter(|_| !is_primary).map(|staged| install(slot, staged)));
+    steps.extend(slot.holder.and_then(|holder| match holder.next.map(|by| far_name(holder.gfid, by)) {
+        Some(next) if (Gfid::FAR, &next) == (at.parent, at.name) => None,
+        Some(next) => Some(at.rename(At { parent: Gfid::FAR, name: &next }, RENAME_NOREPLACE)),
+        None => Some(at.leave(holder.gfid)),
+    }));
+    let [open, done] = [false, true].map(|done| intent_name(intent.gfid, done));
+    let [open, done] = [&open, &done].map(|name| At { parent: Gfid::INTENTS, name });
+    steps.push(if is_primary { open.rename(done, 0) } else { erase(intent.gfid, false).0 });
+    steps.into_iter().map(|fop| (fop, token(intent.gfid))).collect()
+}
+
+impl<V: Translator> Distribute<V> {
+    /// `check` runs with a token of the transaction while all names are locked, and may still refuse it.
+    pub(super) fn transact(&self, caller: &Caller, plan: Plan, check: impl Fn(u64) -> Result<(), Errno>) -> Result<(), Errno> {
+        let intents = plan.intents();
+        let (primary, mut recorded, mut is_empty) = (&intents[0], 0, true);
+        let prepared = intents.iter().try_for_each(|intent| {
+            self.pending.begin(intent);
+            recorded += 1;
+            self.prepare(caller, intent, &plan.staged).map(|empty| is_empty &= empty)
+        });
+        let refusal = prepared.and_then(|()| check(token(primary.gfid))).err().or((!is_empty).then_some(Errno::ENOTEMPTY));
+        if let Some(e) = refusal {
+            self.finish(caller, &intents[..recorded], false);
+            return Err(if e == Errno::ESTALE { CHANGED } else { e });
+        }
+        let spans_buckets = intents.iter().any(|intent| intent.gfid.bucket() != primary.gfid.bucket());
+        let durable = (spans_buckets && !Mutation::RemoveBeforeDurable.is_on()).then(|| sync(Gfid::FAR));
+        let commit: Vec<Fenced> = [(install(&plan.slots[0], plan.staged[0].own), token(primary.gfid))].into_iter().chain(durable).collect();
+        let failure = self.send_all(caller, primary.gfid, &commit).err();
+        let outcome = match failure {
+            None => Ok(true),
+            Some(e) if is_unanswered(e) => Err(e),
+            Some(_) => self.decide(caller, primary.pointer),
+        };
+        let committed = outcome.inspect_err(|_| intents.iter().for_each(|intent| self.hand_over(caller, intent, Stage::InDoubt)))?;
+        self.finish(caller, &intents, committed);
+        match failure.filter(|_| !committed) {
+            None => Ok(()),
+            // The next attempt finds out whether that is the caller's answer. Servers abort by removing the staged pointer.
+            Some(Errno::ESTALE | Errno::EEXIST) => Err(CHANGED),
+            Some(Errno::ENOENT) if self.exists(caller, plan.slots[0].parent)? => Err(CHANGED),
+            Some(e) => Err(e),
+        }
+    }
+
+    /// Locks a name, and checks that it still is what the plan says. False: it is a directory that is to go, and is not empty.
+    fn prepare(&self, caller: &Caller, intent: &Intent, staged: &[Pointer]) -> Result<bool, Errno> {
+        let (slot, token) = (intent.slot().ok_or(Errno::EINVAL)?, token(intent.gfid));
+        let holder = slot.holder.filter(|_| !Mutation::TwoCommitPoints.is_on());
+        let replaced = holder.filter(|holder| holder.is_dir && holder.next.is_none());
+        let pointer = staged.iter().find(|pointer| Some(pointer.own) == slot.staged);
+        let steps = [
+            holder.map(|_| Fop::Lookup { parent: slot.parent, name: slot.name.clone() }),
+            replaced.map(|dir| Fop::ReadDir { gfid: dir.gfid, cookie: 0, bytes: 1, plus: false }),
+            pointer.map(|pointer| pointer.create(At { parent: Gfid::FAR, name: &passing_name(pointer.own) })),
+            // Within one bucket the journal keeps the order.
+            (intent.gfid.bucket() != intent.pointer.bucket()).then(|| sync(Gfid::INTENTS).0),
+        ];
+        let replies = match self.record(caller, intent, steps.into_iter().flatten().map(|fop| (fop, token))) {
+            Err(Errno::ENOENT) => return Err(CHANGED),
+            replies => replies?,
+        };
+        if holder.is_some_and(|holder| replies.first().and_then(Reply::object) != Some(holder.gfid)) {
+            return Err(CHANGED);
+        }
+        Ok(!replies.iter().any(|reply| matches!(reply, Reply::Entries { entries, .. } if !entries.is_empty())))
+    }
+
+    /// Applies an outcome that is certain. What a group does not answer in time is left to the background.
+    fn finish(&self, caller: &Caller, intents: &[Intent], committed: bool) {
+        for intent in intents.iter().rev() {
+            let all = intent.slot().map(|slot| steps(intent, slot, committed)).unwrap_or_default();
+            let applied = caller.within(OPTIONAL, || match self.send_all(caller, intent.gfid, &all) {
+                Err(e) if !is_unanswered(e) => self.apply(caller, intent, committed),
+                sent => sent.map(drop),
+            });
+            match applied {
+                Ok(()) if committed && intent.gfid == primary_of(intent.pointer) => self.hand_over(caller, intent, Stage::Applied),
+                Ok(()) => self.pending.end(intent.gfid),
+                Err(_) => self.hand_over(caller, intent, Stage::Decided(committed)),
+            }
+        }
+    }
+
+    /// The same for one intent, of which any part may have been done before, or is done by somebody else meanwhile.
+    pub(super) fn apply(&self, caller: &Caller, intent: &Intent, committed: bool) -> Result<(), Errno> {
+        let slot = intent.slot().ok_or(Errno::EINVAL)?;
+        for (fop, token) in steps(intent, slot, committed) {
+            // A server of an earlier release may have let somebody else take the name.
+            if let Fop::Rename { parent, name, flags: RENAME_NOREPLACE, .. } = &fop
+                && self.holder(caller, intent.gfid, (*parent, name.clone()), token)? != slot.holder.map(|holder| holder.gfid)
+            {
+                continue;
+            }
+            match if_any(self.send(caller, intent.gfid, (fop, token))) {
+                Err(Errno::ESTALE) => break,
+                other => drop(other?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the transaction with this [`Intent::pointer`] has committed. It is aborted if it has not. The answer is durable.
+    pub(super) fn decide(&self, caller: &Caller, pointer: Gfid) -> Result<bool, Errno> {
+        let (primary, token) = (primary_of(pointer), token(primary_of(pointer)));
+        let Some((intent, _)) = self.read_intent(caller, primary)? else {
+            if_any(self.send(caller, primary, sync(Gfid::INTENTS)))?;
+            return if self.exists(caller, primary)? { self.decide(caller, pointer) } else { Ok(false) };
+        };
+        let Some(Slot { parent, name, staged: Some(staged), .. }) = intent.slot() else { return Err(Errno::EIO) };
+        let has = |name, gfid| self.holder(caller, primary, name, token).map(|found| found == Some(gfid));
+        let outcome = || {
+            // The name counts only if the intent still locks it afterwards.
+            let has_arrived = match has((*parent, name.clone()), *staged) {
+                Err(Errno::EBUSY) => false,
+                other => other?,
+            };
+            if has((Gfid::INTENTS, intent_name(primary, false)), primary)? {
+                return Ok(has_arrived.then_some(true));
+            }
+            has((Gfid::INTENTS, intent_name(primary, true)), primary).map(Some)
+        };
+        self.retry(caller, || {
+            let Some(before) = outcome()? else {
+                for (fop, token) in steps(&intent, intent.slot().ok_or(Errno::EIO)?, false) {
+                    match self.send(caller, primary, (fop, token)) {
+                        Ok(_) | Err(Errno::ENOENT | Errno::EEXIST | Errno::ESTALE) => {}
+                        Err(e) => return Err(e),
+                    }
+                }
+                return Err(CHANGED);
+            };
+            if_any(self.send_all(caller, pointer, &[sync(Gfid::FAR), sync(Gfid::INTENTS)]))?;
+            if outcome()? == Some(before) { Ok(before) } else { Err(CHANGED) }
+        })
+    }
+}

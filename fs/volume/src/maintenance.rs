@@ -1,0 +1,66 @@
+//! A server's own client of a volume. It finishes the operations that mounts have abandoned, and runs `volume check`.
+
+use crate::check::Findings;
+use crate::distribute::{BACKGROUND, Distribute};
+use crate::network::Network;
+use crate::view::{OpenError, View};
+use crate::{ClientOptions, GroupClient};
+use brickraft_driver as driver;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::key::SessionKey;
+use brickraft_vocabulary::translator::Translator;
+use std::sync::Arc;
+
+/// See the module's text. It caches and defers nothing. Its session ends when it is dropped.
+#[derive(Debug)]
+pub struct Maintenance {
+    view: Arc<View>,
+    groups: Distribute<GroupClient>,
+    session: u64,
+}
+
+impl Maintenance {
+    /// Learns of `volume` from one of `servers`. No brick is contacted yet.
+    ///
+    /// # Errors
+    /// No server answers, or the volume is not started.
+    pub fn open(network: Box<dyn Network>, servers: &[String], volume: &str) -> Result<Self, OpenError> {
+        let (view, key) = (Arc::new(View::open(network.into(), servers, volume)?), SessionKey::new(driver::random()));
+        let (known, of) = (Arc::clone(&view), Arc::clone(&view));
+        let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
+        let client = move |group| GroupClient::with_key(Arc::new(of.of_group(group)), ClientOptions::default(), key);
+        Ok(Self { view, groups: Distribute::new(Box::new(source), client), session: key.session() })
+    }
+
+    /// Its session at all groups, which the volume's record must name to exempt it from the options for mounts.
+    #[must_use]
+    pub const fn session(&self) -> u64 {
+        self.session
+    }
+
+    /// Resolves these intents. How many could not be yet, mostly because a group is down.
+    #[must_use]
+    pub fn resolve(&self, abandoned: &[Gfid]) -> usize {
+        self.view.look_around();
+        self.groups.follow();
+        let caller = &Caller::process();
+        let left = caller.within(BACKGROUND, || self.groups.resolve_abandoned(caller, abandoned));
+        self.groups.settle_all(BACKGROUND);
+        left
+    }
+
+    /// Checks the volume for as long as `go_on` says so.
+    ///
+    /// # Errors
+    /// A group did not answer, or refused a repair.
+    pub fn check(&self, repair: bool, go_on: &dyn Fn() -> bool) -> Result<Findings, Errno> {
+        self.groups.check(repair, go_on)
+    }
+}
+
+impl Drop for Maintenance {
+    fn drop(&mut self) {
+        self.groups.close();
+    }
+}
