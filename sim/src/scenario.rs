@@ -11,6 +11,7 @@ use crate::promises::Since;
 use crate::server::{Server, server_of};
 use crate::workload::Workload;
 use crate::world::World;
+use brickraft_brick::store::SimStore;
 use brickraft_driver::task::sleep;
 use brickraft_vocabulary::fop::Gfid;
 use futures_util::future::join_all;
@@ -25,10 +26,8 @@ const QUIET_MAX: Duration = Duration::from_secs(150);
 pub enum Scenario {
     /// One replica group, with every fault.
     OneGroup,
-    /// Several groups, with every fault, but without mkdir, renames between directories, and rebalances.
+    /// Up to eight groups, with every fault, and rebalances that add and remove groups.
     SeveralGroups,
-    /// Several groups, with those too. It is known to fail.
-    SeveralGroupsWithMoves,
     /// One group and one partition: see [`crate::split_brain`].
     SplitBrain,
     /// One group, two mounts and no fault: see [`crate::shared_names`].
@@ -75,22 +74,20 @@ const FAULTS: &[Fault] = {
 };
 
 impl Scenario {
-    pub const ALL: &[Self] =
-        &[Self::OneGroup, Self::SeveralGroups, Self::SeveralGroupsWithMoves, Self::SplitBrain, Self::SharedNames, Self::StaleCopy];
+    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SplitBrain, Self::SharedNames, Self::StaleCopy];
 
     fn groups(self) -> usize {
         match self {
             Self::OneGroup | Self::SplitBrain | Self::SharedNames | Self::StaleCopy => 1,
-            Self::SeveralGroups => random(2..=3),
-            Self::SeveralGroupsWithMoves => random(1..=3),
+            Self::SeveralGroups => *pick(&[1, 2, 2, 2, 3, 3, 8]),
         }
     }
 
     fn faults(self) -> Vec<Fault> {
         match self {
-            Self::OneGroup | Self::SeveralGroups => FAULTS.to_vec(),
+            Self::OneGroup => FAULTS.to_vec(),
             Self::SplitBrain | Self::SharedNames | Self::StaleCopy => Vec::new(),
-            Self::SeveralGroupsWithMoves => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
+            Self::SeveralGroups => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
         }
     }
 }
@@ -101,19 +98,19 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::SplitBrain => return crate::split_brain::play().await,
         Scenario::SharedNames => return crate::shared_names::play().await,
         Scenario::StaleCopy => return crate::stale_copy::play().await,
-        Scenario::OneGroup | Scenario::SeveralGroups | Scenario::SeveralGroupsWithMoves => {}
+        Scenario::OneGroup | Scenario::SeveralGroups => {}
     }
     let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();
     if !wanted.is_empty() && !episodes.iter().flatten().any(|fault| wanted.contains(fault)) {
         return;
     }
-    let world = World::new(Workload::random(scenario != Scenario::SeveralGroups));
+    let world = World::new(Workload::random(scenario == Scenario::SeveralGroups));
     event!("mounts on {:?}: {}", world.mounts.iter().map(|mount| mount.host).collect::<Vec<_>>(), world.workload);
     world.servers.iter().for_each(Server::start);
     world.operator.create(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;
     operator::wait_until_healthy().await;
-    let (host, since) = (os::add_host(), Since::now());
-    if let Err(errno) = visit(host, |mount| Workload::prepare(mount)).await {
+    let (host, workload, since) = (os::add_host(), world.workload.clone(), Since::now());
+    if let Err(errno) = visit(host, move |mount| workload.prepare(mount)).await {
         acknowledged_or_error::check_error("the preparation", errno, since);
     }
 
@@ -128,6 +125,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     event!("quiet time");
     world.keys.stop();
     net::expire_half_open();
+    wait_for_bricks(&world, &operator::layout().await, nothing_is_left_over::keeps_intents).await;
     let (workload, since) = (world.workload.clone(), Since::now());
     match visit(host, move |mount| workload.verify(mount)).await {
         Ok(reachable) => check_bricks(&world, &operator::layout().await, &reachable).await,
@@ -143,12 +141,18 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     join_all(processes.into_iter().map(|process| every_task_ends::check_exit(process, "a server"))).await;
 }
 
-async fn check_bricks(world: &World, layout: &Layout, reachable: &BTreeSet<Gfid>) {
+/// Waits until no brick `keeps` something, for at most [`QUIET_MAX`].
+async fn wait_for_bricks(world: &World, layout: &Layout, keeps: fn(&mut SimStore) -> bool) {
     let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
     let deadline = elapsed() + QUIET_MAX;
-    while elapsed() < deadline && layout.iter().flatten().any(|brick| nothing_is_left_over::keeps_orphans(&mut disk(brick).state().store)) {
+    while elapsed() < deadline && layout.iter().flatten().any(|brick| keeps(&mut disk(brick).state().store)) {
         sleep(ms(500)).await;
     }
+}
+
+async fn check_bricks(world: &World, layout: &Layout, reachable: &BTreeSet<Gfid>) {
+    let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
+    wait_for_bricks(world, layout, nothing_is_left_over::keeps_orphans).await;
     let inspect = |brick: &String| {
         nothing_is_left_over::check_brick(brick, &mut disk(brick).state().store);
         (brick.clone(), copies_are_equal::objects(&mut disk(brick).state().store))

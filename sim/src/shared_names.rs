@@ -93,7 +93,7 @@ impl Model {
 
 /// The main function of the operator's process.
 pub async fn play() {
-    let world = World::new(Workload::random(true));
+    let world = World::new(Workload::random(false));
     world.servers.iter().for_each(Server::start);
     world.operator.create(1, 2).await;
     operator::wait_until_healthy().await;

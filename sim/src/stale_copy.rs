@@ -81,7 +81,7 @@ impl Shared {
 
 /// The main function of the operator's process.
 pub async fn play() {
-    let world = World::new(Workload::random(true));
+    let world = World::new(Workload::random(false));
     world.servers.iter().for_each(Server::start);
     world.operator.create(1, *pick(&[2, 3])).await;
     operator::wait_until_healthy().await;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// What runs unless the environment says otherwise.
 const SEEDS: [(Scenario, u64); 5] = [
     (Scenario::OneGroup, 1_000),
-    (Scenario::SeveralGroups, 50),
+    (Scenario::SeveralGroups, 300),
     (Scenario::SplitBrain, 30),
     (Scenario::SharedNames, 30),
     (Scenario::StaleCopy, 20),
@@ -81,6 +81,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
+        Mutation::RemoveBeforeDurable | Mutation::TwoCommitPoints | Mutation::DropIntent | Mutation::LoseRange => Scenario::SeveralGroups,
         _ => Scenario::OneGroup,
     }
 }

@@ -25,13 +25,18 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start() -> Self {
+        Self::start_on(["xfs"; 3])
+    }
+
+    /// With these types of file system on the disks.
+    pub fn start_on(types: [&str; 3]) -> Self {
         let dir = tempfile::Builder::new().prefix("brickraft-cluster-").tempdir().expect("temporary directory");
         let mut cluster = Self { servers: Default::default(), disks: Vec::new(), netns: Netns::new(), dir };
-        for n in 0..3 {
+        for (n, kind) in types.into_iter().enumerate() {
             let disk = cluster.disk(n);
             fs::create_dir(&disk).expect("mkdir");
             File::create(disk.with_extension("img")).and_then(|image| image.set_len(1 << 30)).expect("make the image");
-            run(command(["mkfs.xfs", "-q"]).arg(disk.with_extension("img")));
+            run(command([&format!("mkfs.{kind}"), "-q"]).arg(disk.with_extension("img")));
             cluster.mount_disk(n);
             cluster.disks.push(Unmount(disk));
         }
@@ -86,7 +91,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn brickraft(&self, words: &[&str]) {
+    pub fn brickraft(&self, words: &[&str]) {
         run(enter(&self.netns, [BRICKRAFT, "--mode", "script"]).args(words).env("BRICKRAFT_SERVER", "127.0.0.1"));
     }
 

@@ -5,6 +5,7 @@ mod cluster;
 mod durability;
 mod fencing;
 mod fsx;
+mod groups;
 mod outage;
 mod posix;
 mod semantics;

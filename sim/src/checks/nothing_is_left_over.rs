@@ -13,7 +13,13 @@ pub fn keeps_orphans(store: &mut SimStore) -> bool {
     !store.orphans().expect("list orphans").is_empty()
 }
 
+/// Whether an operation on several groups is not finished yet.
+pub fn keeps_intents(store: &mut SimStore) -> bool {
+    store.heal_entries(Gfid::INTENTS, 0, 1).is_ok_and(|(entries, _)| !entries.is_empty())
+}
+
 pub fn check_brick(name: &str, store: &mut SimStore) {
+    require!(!keeps_intents(store), "{name} keeps intents: {:?}", store.heal_entries(Gfid::INTENTS, 0, usize::MAX));
     let (orphans, limbo) = (store.orphans().expect("list orphans"), store.heal_limbo().expect("list limbo"));
     require!(orphans.is_empty(), "{name} keeps files that nobody has open: {orphans:?}");
     require!(limbo.is_empty(), "a heal left directories in the limbo of {name}: {limbo:?}");
@@ -23,7 +29,11 @@ pub fn check_brick(name: &str, store: &mut SimStore) {
 pub fn check_volume(groups: &[&BTreeMap<Gfid, Object>], reachable: &BTreeSet<Gfid>) {
     let mut seen = BTreeSet::new();
     // The workload makes no symbolic links: those are pointers and gates.
-    let stored = groups.iter().copied().flatten().filter(|(gfid, object)| !gfid.is_top() && object.attr.kind != FileKind::Symlink);
+    let stored = groups
+        .iter()
+        .copied()
+        .flatten()
+        .filter(|(gfid, object)| !gfid.is_top() && !gfid.is_per_group() && object.attr.kind != FileKind::Symlink);
     for (gfid, object) in stored {
         require!(reachable.contains(gfid), "no path leads to {object:?}");
         require!(seen.insert(gfid), "two groups have {object:?}");

@@ -14,3 +14,8 @@ pub fn check(Observation { name, version, before, .. }: &Observation<'_>) {
 pub fn check_found(name: &str, found: bool) {
     require!(found, "{name} was synced, but is not there");
 }
+
+/// A synced file was only ever given other names among `paths`.
+pub fn check_named(paths: &[String], is_intact: bool) {
+    require!(is_intact, "a synced file is not intact at any of {paths:?}");
+}

@@ -8,6 +8,7 @@ pub mod keys;
 pub mod races;
 pub mod register;
 mod replace;
+mod spanning;
 pub mod syscalls;
 
 use crate::checks::acknowledged_or_error::check_error;
@@ -19,6 +20,7 @@ use brickraft_vocabulary::fop::Gfid;
 use files::{File, Writer, sync_dir};
 use races::{Appender, LOG, MOVED_DIRS, MOVED_FILES, MOVES, RACE, Races};
 use replace::Replaced;
+use spanning::Spanning;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -48,6 +50,10 @@ enum Action {
     CreateExclusively,
     Move,
     MakeDir,
+    Exchange,
+    MakeTree,
+    Relink,
+    ReplaceDir,
 }
 
 /// Each action with its weight, and the probability that a run has it at all.
@@ -67,13 +73,22 @@ const MIX: [(Action, usize, f64); 13] = [
     (Action::MakeDir, 1, 0.4),
 ];
 
+/// The same for what only runs with several groups.
+const SPANNING_MIX: [(Action, usize, f64); 5] = [
+    (Action::Move, 3, 0.5),
+    (Action::Exchange, 1, 0.4),
+    (Action::MakeTree, 1, 0.5),
+    (Action::Relink, 1, 0.4),
+    (Action::ReplaceDir, 1, 0.4),
+];
+
 /// What all applications of a run share.
 pub struct Workload {
     /// Each action as often as it weighs.
     actions: Vec<Action>,
     /// The probability that a new file goes to a directory in which other mounts write too.
     sharing: f64,
-    moves: bool,
+    spanning: Option<Spanning>,
     numbers: Cell<u64>,
     files: RefCell<Vec<Rc<File>>>,
     recent: RefCell<Vec<Rc<File>>>,
@@ -94,17 +109,15 @@ fn home(host: usize) -> String {
 }
 
 impl Workload {
-    /// `moves`: whether there may be operations on two directories, which can span replica groups: mkdir, and renames.
-    pub fn random(moves: bool) -> Self {
-        let drawn = MIX
-            .iter()
-            .filter(|(action, _, probability)| chance(*probability) && (moves || !matches!(action, Action::Move | Action::MakeDir)));
+    /// `spans`: whether the volume may have several groups.
+    pub fn random(spans: bool) -> Self {
+        let drawn = MIX.iter().chain(SPANNING_MIX.iter().filter(|_| spans)).filter(|(_, _, probability)| chance(*probability));
         let actions = drawn.flat_map(|&(action, weight, _)| vec![action; weight * random(1..=2)]).chain([Action::Write]).collect();
         let (files, recent, replaced) = Default::default();
         Self {
             actions,
             sharing: *pick(&[0.0, 0.0, 0.3, 1.0]),
-            moves,
+            spanning: spans.then(Spanning::default),
             numbers: Cell::new(0),
             files,
             recent,
@@ -118,16 +131,21 @@ impl Workload {
     }
 
     /// Makes and syncs the directories and files that the applications expect.
-    pub fn prepare(mount: &Mount) -> Result<()> {
+    pub fn prepare(&self, mount: &Mount) -> Result<()> {
+        let spanning = spanning::DIRS.into_iter().filter(|_| self.spanning.is_some());
         let homes = (0..MOUNTS_MAX).map(home);
         let moved_dirs = MOVED_DIRS.iter().map(|name| format!("{MOVES}/{name}"));
-        let dirs: Vec<String> = SHARED.into_iter().chain([RACE, MOVES]).map(String::from).chain(homes).chain(moved_dirs).collect();
+        let dirs: Vec<String> =
+            SHARED.into_iter().chain([RACE, MOVES]).chain(spanning).map(String::from).chain(homes).chain(moved_dirs).collect();
         let place = |path: &str| {
             let (dir, name) = path.rsplit_once('/').expect("an absolute path");
             mount.resolve(dir).map(|dir: Gfid| (dir, name.to_owned()))
         };
         for path in &dirs {
             place(path).and_then(|(dir, name)| mount.mkdir(dir, &name))?;
+        }
+        if self.spanning.is_some() {
+            mount.spread(mount.resolve(spanning::DIRS[2])?)?;
         }
         for path in MOVED_FILES.iter().map(|name| format!("{MOVES}/{name}")).chain([LOG.to_owned()]) {
             let mut file = place(&path).and_then(|(dir, name)| mount.create(dir, &name))?;
@@ -153,6 +171,7 @@ impl Workload {
         let reachable = namespace_is_a_tree::check(mount)?;
         files.iter().try_for_each(|file| file.verify(mount, true))?;
         replaced.iter().try_for_each(|name| name.verify(mount))?;
+        self.spanning.iter().try_for_each(|spanning| spanning.verify(mount))?;
         self.races.verify_log(mount).map(|()| reachable)
     }
 }
@@ -219,14 +238,28 @@ impl<'a> Application<'a> {
                     self.replaced = Some(Replaced::new(workload.next_number(), self.some_dir()));
                     workload.replaced.borrow_mut().extend(self.replaced.clone());
                 }
-                self.replaced.iter().for_each(|name| name.replace(mount, workload.moves.then(|| self.some_dir())));
+                self.replaced.iter().for_each(|name| name.replace(mount, self.some_dir()));
             }
             Action::ReadReplaced => drop(any(&workload.replaced).map(|name| name.verify(mount))),
             Action::Append => self.append(),
             Action::CreateExclusively => workload.races.create_exclusively(mount),
             Action::Move if self.moves => races::move_something(mount),
-            Action::Move => {}
+            Action::Exchange if self.moves => races::exchange_something(mount),
+            Action::Move | Action::Exchange => {}
+            Action::MakeTree | Action::Relink | Action::ReplaceDir => self.span_groups(action),
             Action::MakeDir => self.make_home(),
+        }
+    }
+
+    fn span_groups(&self, action: Action) {
+        let (Some(spanning), number, since) = (&self.workload.spanning, self.workload.next_number(), Since::now()) else { return };
+        let result = match action {
+            Action::MakeTree => spanning.make_tree(self.mount, number),
+            Action::Relink => spanning.relink(self.mount, number),
+            _ => Spanning::replace_dir(self.mount, number),
+        };
+        if let Err(errno) = result {
+            check_error(&format!("{action:?} {number}"), errno, since);
         }
     }
 

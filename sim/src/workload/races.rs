@@ -8,7 +8,7 @@ use crate::os::trace::note;
 use crate::os::{current_process, pick};
 use crate::promises::Promise::Retention;
 use crate::promises::Since;
-use brickraft_vocabulary::fop::{Errno, FileKind, RENAME_NOREPLACE};
+use brickraft_vocabulary::fop::{Errno, FileKind, RENAME_EXCHANGE, RENAME_NOREPLACE};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
@@ -129,7 +129,24 @@ pub fn move_something(mount: &Mount) {
         if from == to { Ok(()) } else { mount.rename((from, name), (to, name), RENAME_NOREPLACE) }
     });
     match moved {
-        Ok(()) | Err(Errno::ENOENT | Errno::EINVAL | Errno::EEXIST) => {}
+        Ok(()) | Err(Errno::ENOENT | Errno::EINVAL | Errno::EEXIST | Errno::ENOTDIR) => {}
         Err(errno) => check_error("a rename", errno, since),
+    }
+}
+
+/// Exchanges two things below [`MOVES`], under the same conditions as [`move_something`].
+pub fn exchange_something(mount: &Mount) {
+    let since = Since::now();
+    let exchanged = mount.walk(MOVES, 4 * MOVED_DIRS.len()).and_then(|found| {
+        let Some([a, b]) = (!found.is_empty()).then(|| [&pick(&found).0, &pick(&found).0]) else { return Ok(()) };
+        let [from, to] = [a, b].map(|path| path.rsplit_once('/').expect("it has a parent"));
+        if b.split('/').any(|above| above == from.1) || a.split('/').any(|above| above == to.1) {
+            return Ok(());
+        }
+        mount.rename((mount.resolve(from.0)?, from.1), (mount.resolve(to.0)?, to.1), RENAME_EXCHANGE)
+    });
+    match exchanged {
+        Ok(()) | Err(Errno::ENOENT | Errno::EINVAL | Errno::ENOTDIR) => {}
+        Err(errno) => check_error("an exchange", errno, since),
     }
 }

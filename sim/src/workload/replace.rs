@@ -26,10 +26,10 @@ impl Replaced {
         Rc::new(Self { number, dir: dir.to_owned(), content: Register::new(format!("{dir}/{name}")), name })
     }
 
-    /// Writes the next version as a file in `scratch` or else beside the name, and renames it.
-    pub fn replace(&self, mount: &Mount, scratch: Option<&str>) {
+    /// Writes the next version as a file in `scratch`, and renames it.
+    pub fn replace(&self, mount: &Mount, scratch: &str) {
         let since = Since::now();
-        if let Err(errno) = self.try_replace(mount, scratch.unwrap_or(&self.dir)) {
+        if let Err(errno) = self.try_replace(mount, scratch) {
             check_error(&format!("the replacement of {}", self.name), errno, since);
         }
     }

@@ -4,7 +4,7 @@ use crate::os::trace::note;
 use crate::promises::Since;
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::errseq::Cursor;
-use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec, XATTR_SPREAD};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_volume::VolumeClient;
@@ -149,6 +149,23 @@ impl Mount {
         let result = self.call(&Fop::Unlink { parent, name: name(entry) }, &[]).map(drop);
         note!("unlink {entry} -> {result:?}");
         result
+    }
+
+    pub fn rmdir(&self, parent: Gfid, entry: &str) -> Result<()> {
+        let result = self.call(&Fop::RmDir { parent, name: name(entry) }, &[]).map(drop);
+        note!("rmdir {entry} -> {result:?}");
+        result
+    }
+
+    pub fn link(&self, gfid: Gfid, parent: Gfid, entry: &str) -> Result<()> {
+        let result = self.call(&Fop::Link { gfid, parent, name: name(entry) }, &[]).map(drop);
+        note!("link {parent}/{entry} -> {result:?}");
+        result
+    }
+
+    /// Has the new files of a directory spread over all groups.
+    pub fn spread(&self, gfid: Gfid) -> Result<()> {
+        self.call(&Fop::SetXattr { gfid, name: Bytes::from_static(XATTR_SPREAD), value: name("1"), flags: 0 }, &[]).map(drop)
     }
 
     pub fn rename(&self, (parent, entry): (Gfid, &str), (new_parent, new_entry): (Gfid, &str), flags: u32) -> Result<()> {
