@@ -19,6 +19,8 @@ const OFFSET: f64 = 2.36;
 const FOLDER_MAX: f64 = 1e6;
 /// Folders from here on are drawn one by one, since they may be split.
 const FOLDER_LARGE: f64 = 10_000.0;
+/// What a file weighs in a subtree besides its data.
+const OBJECT_BYTES: f64 = 32_768.0;
 /// Films: bytes of one, and how far one differs.
 const FILM_BYTES: (f64, f64) = ((4_u64 << 30) as f64, (1_u64 << 30) as f64);
 
@@ -120,8 +122,8 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// About `bytes` of them.
-    pub(super) fn new(kind: Kind, bytes: f64, seed: u64) -> Self {
+    /// About `bytes` of them. Small folders lie together in subtrees of `subtree_bytes`, which is the worst case: all were filled at once.
+    pub(super) fn new(kind: Kind, bytes: f64, subtree_bytes: f64, seed: u64) -> Self {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let mut files = Self { small: Vec::new(), folders: Vec::new(), sizes: small_files(), seed };
         let films = if kind == Kind::Films { bytes * 0.3 } else { 0.0 };
@@ -146,7 +148,9 @@ impl Files {
         // Folders of 0, 1 to 2, 3 to 6 ... files: how many of them a bucket has, and how many files one has.
         let ends: Vec<f64> = (0..).map(|n| f64::from((1 << n) - 1)).take_while(|n| *n < FOLDER_LARGE).chain([FOLDER_LARGE]).collect();
         let classes = ends.windows(2).map(|w| (at_least(w[0]) - at_least(w[1]), files_in(w[0], w[1])));
-        let classes: Vec<_> = classes.map(|(share, files)| (share * folders / BUCKETS as f64, files / share)).collect();
+        let subtree = subtree_bytes / (files.sizes.0 + OBJECT_BYTES);
+        let together = |(share, files): (f64, f64)| (files * folders / BUCKETS as f64, subtree.max(files / share));
+        let classes: Vec<_> = classes.map(together).map(|(in_bucket, each)| (in_bucket / each, each)).collect();
         for _ in 0..BUCKETS {
             let many = classes.iter().map(|(folders, files)| poisson(rng, *folders) * files).sum();
             let bytes = files.bytes(many, rng);

@@ -28,6 +28,9 @@ pub(crate) struct Options {
     /// What a group holds, in TiB; it is 70% full with that
     #[arg(long, default_value_t = 4.0)]
     tib: f64,
+    /// Size at which directories leave their parent's bucket, in MiB; 0: each has its own
+    #[arg(long, default_value_t = 256)]
+    subtree_mib: u32,
     /// Another one draws other files
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -124,6 +127,10 @@ impl Simulation<'_> {
         self.options.tib * (1_u64 << 40) as f64
     }
 
+    fn subtree_bytes(&self) -> f64 {
+        f64::from(self.options.subtree_mib) * f64::from(1 << 20)
+    }
+
     fn limits(&self, entries: f64, share: f64) -> Limits {
         Limits { entries, bytes: self.bytes() / FULL * share }
     }
@@ -133,7 +140,7 @@ impl Simulation<'_> {
     }
 
     fn size(&self, groups: usize) -> Result<(Size, BucketTable, Contents)> {
-        let files = Files::new(Kind::Ordinary, self.bytes() * groups as f64, self.options.seed);
+        let files = Files::new(Kind::Ordinary, self.bytes() * groups as f64, self.subtree_bytes(), self.options.seed);
         let contents = files.contents(self.limits(ENTRIES, SHARE));
         let made = BucketTable::for_weights(&vec![1; groups])?;
         let table = made.rebalanced(&vec![1; groups], &self.loads(&contents, groups))?;
@@ -172,7 +179,7 @@ impl Simulation<'_> {
         let table = BucketTable::for_weights(&weights)?;
         let mut all = Vec::new();
         for (kind, name) in [(Kind::Ordinary, "ordinary"), (Kind::Films, "films"), (Kind::OneFolder, "one folder")] {
-            let files = Files::new(kind, self.bytes() * self.groups as f64, self.options.seed);
+            let files = Files::new(kind, self.bytes() * self.groups as f64, self.subtree_bytes(), self.options.seed);
             for (entries, share) in shares.into_iter().chain(entries).chain([(ENTRIES, SHARE), (1e6, 0.1)]) {
                 let contents = files.contents(self.limits(entries, share));
                 let next = table.rebalanced(&weights, &self.loads(&contents, self.groups))?;
@@ -303,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_small_simulation_shows_what_splitting_is_for() {
-        let options = Options { bricks: 120, replica: 3, tib: 4.0, seed: 1, discard: true };
+        let options = Options { bricks: 120, replica: 3, tib: 4.0, subtree_mib: 256, seed: 1, discard: true };
         let results = Simulation { options: &options, groups: 40 }.run().expect("a simulation");
         for change in &results.changes {
             assert!(change.moved < change.least * 1.5 + 0.01, "{change:?}");
