@@ -65,6 +65,8 @@ pub struct Changes {
     pub open: Vec<Gfid>,
     /// The primary is new, and mounts may have files open that it has not heard of.
     pub more_open: bool,
+    /// Mounts have used the group in the last seconds.
+    pub has_users: bool,
 }
 
 /// See the module's text.

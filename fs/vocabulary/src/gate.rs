@@ -7,6 +7,9 @@ use crate::fop::Bucket;
 use std::fmt;
 use std::str::FromStr;
 
+/// The time of a mover's deferred changes, which no mount uses. Only the mover that the gate names may make them, so one that was
+/// replaced cannot write into buckets that have opened since.
+pub const MOVER_TIME: crate::fop::TimeSpec = crate::fop::TimeSpec { sec: -1, nsec: 0 };
 /// Its name in `FAR`. One that is to take its place has a longer one: [`next_name`].
 pub const GATE: &[u8] = b"gate";
 /// Most spans of a gate: a link's text holds no more than 4,095 bytes.

@@ -38,6 +38,11 @@ pub(crate) trait LeaseClient: Translator {
         0
     }
 
+    /// Whether the table that the mount knows gives this object to the group.
+    fn is_home_of(&self, _: Gfid) -> bool {
+        true
+    }
+
     /// Whether the group has been unreachable or has refused service for longer than a failover takes.
     fn is_stalled(&self) -> bool {
         false

@@ -491,6 +491,10 @@ impl LeaseClient for GroupClient {
         self.0.view.verifier()
     }
 
+    fn is_home_of(&self, gfid: Gfid) -> bool {
+        self.0.view.is_home_of(gfid)
+    }
+
     fn is_stalled(&self) -> bool {
         self.0.session.is_stalled()
     }

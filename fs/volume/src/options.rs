@@ -158,7 +158,7 @@ pub const OPTIONS: &[Row] = &[
         key: THROTTLE,
         kind: Kind::Words(THROTTLES),
         default: "normal",
-        text: "Share of one thread's time that a rebalance may use: a fifth, a third, or all of it.",
+        text: "Share of the time that a rebalance may copy while mounts use the groups involved: a fifth, a third, or all of it.",
     },
     Row {
         key: WRITE_BEHIND,

@@ -208,6 +208,11 @@ impl View {
         Behind { writes: options.writes && may, ..options }
     }
 
+    /// See [`crate::leases::LeaseClient::is_home_of`].
+    pub(super) fn is_home_of(&self, gfid: brickraft_vocabulary::fop::Gfid) -> bool {
+        self.shared.state.read().expect("no panic holds it").view.volume.buckets.group_of(gfid.bucket()) == self.group
+    }
+
     /// Whether the group was taken away.
     pub(super) fn has_gone(&self) -> bool {
         let state = self.shared.state.read().expect("no panic holds it");

@@ -88,7 +88,7 @@ impl Admin {
         let bricks = Bricks::start(node, cluster.clone(), &keys, disks.clone(), network.clone());
         let clients = Clients::start(cluster.clone(), bricks.flow_control().clone());
         task::spawn(keys.clone().keep(node, cluster.clone()));
-        task::spawn(mover::run(cluster.clone(), network.clone()));
+        task::spawn(mover::run(node, cluster.clone(), network.clone()));
         task::spawn(super::maintenance::run(node, cluster.clone(), Rc::downgrade(&bricks), network.clone()));
         task::spawn(keeper::run(config.clone(), node, cluster.clone(), bricks.clone()));
         let load = Recorder::of_bricks(bricks.clone());

@@ -18,7 +18,6 @@ use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::wire::USERS;
 use brickraft_volume::options::{ALLOW, REJECT};
-use brickraft_volume::rebalance::RebalanceState;
 use std::cell::RefCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -223,7 +222,7 @@ fn is_internal(volume: &VolumeRecord, session: u64) -> bool {
 }
 
 fn is_mover(volume: &VolumeRecord, session: u64) -> bool {
-    volume.rebalance.as_ref().is_some_and(|r| r.mover == session && r.state == RebalanceState::Running)
+    volume.rebalance.as_ref().is_some_and(|r| r.is_run_by(session))
 }
 
 fn squash(volume: &VolumeRecord, session: u64) -> Squash {

@@ -195,7 +195,9 @@ impl Admin {
         if !lost.is_empty() || is_running(volume) {
             let rebalance = next.rebalance.get_or_insert_with(|| Rebalance::begin(None, Vec::new()));
             // What has arrived from a lost group is all that is left of it.
+            rebalance.revoke_lanes();
             rebalance.moving.take_if(|moving| groups.contains(&moving.from));
+            rebalance.interrupted.retain(|moving| !groups.contains(&moving.from));
             rebalance.salvage(lost.iter().copied());
         }
         self.commit_removal(view, next, &groups).await?;

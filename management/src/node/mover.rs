@@ -1,4 +1,5 @@
-//! Moves the volumes' data between their groups: a thread for each volume with a rebalance under way, on the server that leads.
+//! Moves the volumes' data between their groups: a thread for each volume with a rebalance under way on the server that
+//! leads, which plans, and one for each lane on the server of its source's primary, which copies.
 //!
 //! A new leader goes on where the earlier one was: the volume's record tells what was on its way.
 
@@ -9,9 +10,10 @@ use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
 use brickraft_driver::sync::mpsc as answers;
 use brickraft_driver::task;
 use brickraft_driver::thread;
-use brickraft_volume::rebalance::{Ledger, RebalanceState, Trouble, rebalance};
+use brickraft_engine::types::NodeId;
+use brickraft_volume::rebalance::{Ledger, RebalanceState, Trouble, rebalance, run_lane};
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,6 +21,8 @@ use tokio::sync::mpsc;
 
 /// Between two looks whether there is something to do.
 const LOOK: Duration = Duration::from_secs(1);
+/// The same while a rebalance runs.
+const LOOK_OFTEN: Duration = Duration::from_millis(100);
 /// After a group's refusal, of a full disk for one, before it is tried again.
 const AGAIN: Duration = Duration::from_secs(30);
 /// A mover rests for a multiple of what it worked (`cluster.rebal-throttle`), but never for longer than this at once.
@@ -84,6 +88,10 @@ impl Ledger for Book {
     fn rest(&self, worked: Duration) -> Result<(), Trouble> {
         self.pause(worked * self.rests.get())
     }
+
+    fn has_lanes(&self) -> bool {
+        true
+    }
 }
 
 async fn answer(cluster: Cluster, name: String, mut questions: mpsc::UnboundedReceiver<Question>) {
@@ -110,20 +118,45 @@ struct Work {
     stop: Arc<AtomicBool>,
 }
 
+impl Drop for Work {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
 fn is_wanted(volume: &VolumeRecord) -> bool {
     volume.status == VolumeStatus::Started && volume.rebalance.as_ref().is_some_and(|r| r.state == RebalanceState::Running)
 }
 
-fn begin(cluster: &Cluster, network: &dyn Network, view: &ClusterView, name: &str) -> std::io::Result<Work> {
+/// A volume, and the source and target of one of its lanes; `None`: the volume's own mover.
+type Job = (String, Option<(usize, usize)>);
+
+fn jobs(node: NodeId, view: &ClusterView, leads: bool) -> Vec<Job> {
+    let mut jobs = Vec::new();
+    for volume in view.volumes.values().filter(|volume| is_wanted(volume)) {
+        let is_here =
+            |group| view.group(&volume.name, group).and_then(|config| view.bricks.get(&config.primary)).is_some_and(|b| b.node == node);
+        let lanes = volume.rebalance.iter().flat_map(|r| &r.lanes).filter(|lane| lane.result.is_none() && is_here(lane.from));
+        jobs.extend(lanes.map(|lane| Some((lane.from, lane.to))).chain(leads.then_some(None)).map(|lane| (volume.name.clone(), lane)));
+    }
+    jobs
+}
+
+fn begin(cluster: &Cluster, network: &dyn Network, view: &ClusterView, &(ref name, lane): &Job) -> std::io::Result<Work> {
     let servers: Vec<String> = view.nodes.values().map(|node| node.address.clone()).collect();
     let stop = Arc::new(AtomicBool::new(false));
     let book = Book::open(cluster, name, stop.clone());
     let network = network.for_volumes();
     thread::spawn("mover", move || {
-        tracing::info!(volume = book.name, "rebalance started");
-        let trouble = match rebalance(network, &servers, &book.name, &book) {
-            Ok(()) => return tracing::info!(volume = book.name, "rebalance completed"),
-            Err(Trouble::Over) => return,
+        let result = match lane {
+            Some((from, _)) => run_lane(network, &servers, &book.name, &book, from),
+            None => {
+                tracing::info!(volume = book.name, "rebalance started");
+                rebalance(network, &servers, &book.name, &book).inspect(|()| tracing::info!(volume = book.name, "rebalance completed"))
+            }
+        };
+        let trouble = match result {
+            Ok(()) | Err(Trouble::Over) => return,
             Err(e) => e,
         };
         let why = trouble.to_string();
@@ -134,31 +167,25 @@ fn begin(cluster: &Cluster, network: &dyn Network, view: &ClusterView, name: &st
             }
             Ok(())
         });
-        let began = brickraft_driver::now();
-        while told.is_ok()
-            && matches!(trouble, Trouble::Refused(_))
-            && brickraft_driver::since(began) < AGAIN
-            && book.pause(REST_MAX).is_ok()
-        {}
+        let (began, pause) = (brickraft_driver::now(), if told.is_ok() && matches!(trouble, Trouble::Refused(_)) { AGAIN } else { LOOK });
+        while brickraft_driver::since(began) < pause && book.pause(REST_MAX).is_ok() {}
     })?;
     Ok(Work { stop })
 }
 
 /// Runs for as long as the server.
-pub(super) async fn run(cluster: Cluster, network: Arc<dyn Network>) {
-    let mut works: BTreeMap<String, Work> = BTreeMap::new();
+pub(super) async fn run(node: NodeId, cluster: Cluster, network: Arc<dyn Network>) {
+    let mut works: BTreeMap<Job, Work> = BTreeMap::new();
     loop {
-        task::sleep(LOOK).await;
-        let (view, leads) = (cluster.view(), cluster.member().last_status().is_leader());
-        let wanted = |name: &String| leads && view.volumes.get(name).is_some_and(is_wanted);
-        for (name, work) in &works {
-            work.stop.store(!wanted(name), Ordering::Relaxed);
-        }
-        works.retain(|_, work| Arc::strong_count(&work.stop) > 1);
-        for name in view.volumes.keys().filter(|name| wanted(name)) {
-            if !works.contains_key(name) {
-                match begin(&cluster, &*network, &view, name) {
-                    Ok(work) => _ = works.insert(name.clone(), work),
+        task::sleep(if cluster.view().volumes.values().any(is_wanted) { LOOK_OFTEN } else { LOOK }).await;
+        let view = cluster.view();
+        let wanted = jobs(node, &view, cluster.member().last_status().is_leader());
+        // A lane's thread outlives the lane while it holds files open, and the next lane does not wait for that.
+        works.retain(|job, work| Arc::strong_count(&work.stop) > 1 && wanted.contains(job));
+        for job in wanted {
+            if let Entry::Vacant(entry) = works.entry(job) {
+                match begin(&cluster, &*network, &view, entry.key()) {
+                    Ok(work) => _ = entry.insert(work),
                     Err(e) => tracing::warn!(%e, "cannot start the rebalance thread"),
                 }
             }

@@ -8,6 +8,7 @@ use super::{Disk, ReplicaCore, Task};
 use crate::store::{DataOp, OpCtx};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
+use brickraft_vocabulary::gate::MOVER_TIME;
 use bytes::Bytes;
 
 /// Of one object; its outcome here is not known yet.
@@ -108,7 +109,8 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     fn change_names(&mut self, r: &ClientRequest, behind: &[Attr], confirmed: bool) {
-        let keep = self.files_to_keep(&r.fop, behind);
+        // A file that has moved is open at its new group. Kept here, it could not move back.
+        let keep = if r.time == Some(MOVER_TIME) { Vec::new() } else { self.files_to_keep(&r.fop, behind) };
         for &gfid in &keep {
             if let Err(e) = self.store.keep_orphan(gfid, true) {
                 return self.refused(r, e, confirmed);

@@ -13,6 +13,7 @@ impl<S: Disk> ReplicaCore<S> {
     /// Whether this brick has the file as the reader knows it.
     pub fn may_read(&mut self, read: &DirectRead) -> bool {
         let DirectRead { epoch, gfid, size, mtime, .. } = *read;
+        self.note_use();
         let is_sound = !self.wiped && !self.dead && self.p.failed.is_none() && self.p.repair.is_none();
         let in_sync = self.role != Role::Outsider && self.group.epoch == epoch;
         is_sound && in_sync && matches!(self.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if (a.size, a.mtime) == (size, mtime))

@@ -7,7 +7,7 @@ use super::types::{ClientRequest, ReplicaError};
 use super::{Disk, ReplicaCore};
 use crate::touches::touches;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, Fop, Gfid, Reply};
-use brickraft_vocabulary::gate::{GATE, Gate, Passage};
+use brickraft_vocabulary::gate::{GATE, Gate, MOVER_TIME, Passage};
 use brickraft_vocabulary::pointer::bucket_of_name;
 use bytes::Bytes;
 
@@ -33,6 +33,12 @@ impl<S: Disk> ReplicaCore<S> {
     /// Refuses a client's operation in buckets that are closed to it (`Busy`) or are another group's (`EREMCHG`), and one that an intent
     /// rules out. `behind`: the objects behind the names that it takes away.
     pub(super) fn check_passage(&mut self, r: &ClientRequest, behind: &[Attr]) -> Result<(), ReplicaError> {
+        if self.gate().mover != r.session {
+            if r.time == Some(MOVER_TIME) {
+                return Err(ReplicaError::Errno(Errno::ESTALE));
+            }
+            self.note_use();
+        }
         let gate = self.gate();
         // Gates themselves are in no bucket that counts.
         if (gate.closed.is_empty() && gate.gone.is_empty()) || far_names(&r.fop).any(|name| name.starts_with(GATE)) {

@@ -9,6 +9,10 @@ use brickraft_vocabulary::changes::ChangeLog;
 use brickraft_vocabulary::fop::{Errno, FopResult, Reply};
 use brickraft_vocabulary::gate::Span;
 use rand::Rng;
+use std::time::Duration;
+
+/// A rebalance yields for so long after a mount's request.
+const IN_USE: Duration = Duration::from_secs(1);
 
 impl<S: Disk> ReplicaCore<S> {
     /// Answers [`brickraft_vocabulary::fop::Fop::Changes`].
@@ -22,9 +26,15 @@ impl<S: Disk> ReplicaCore<S> {
         let mut page = self.p.change_log.as_mut().ok_or(Errno::ESTALE)?.read(since)?;
         if !page.more {
             page.open = self.sessions.open_files().filter(|gfid| span.has(gfid.bucket())).collect();
+            page.has_users = self.now < self.p.in_use_until;
             page.more_open = self.now < self.p.grace_until;
         }
         Ok(Reply::Changes(Box::new(page)))
+    }
+
+    /// A mount has sent a request.
+    pub(super) fn note_use(&mut self) {
+        self.p.in_use_until = self.now.after(IN_USE);
     }
 
     pub(super) fn log_change(&mut self, f: &Flight) {

@@ -96,6 +96,8 @@ pub(super) struct Primary {
     /// `None`: they must be read first.
     pub intents: Option<IntentTable>,
     pub change_log: Option<ChangeLog>,
+    /// Until then the group counts as being used by mounts.
+    pub in_use_until: Time,
     /// When it began to serve.
     pub since: Time,
     /// The mtimes that this primary last set, to tell an altered directory from a right one. Bounded.

@@ -207,6 +207,10 @@ fn unexpected(fop: &Fop, reply: &Reply) -> Errno {
     Errno::EIO
 }
 
+fn is_parent_lookup(fop: &Fop) -> bool {
+    matches!(fop, Fop::Lookup { name, .. } if name == "..")
+}
+
 /// Whether there is a pointer in an answer.
 fn points_elsewhere(fop: &Fop, reply: &Reply) -> bool {
     match (fop, reply) {
@@ -245,12 +249,13 @@ impl<V: Translator> Translator for Distribute<V> {
                 Err(e) if !self.is_final(caller, e) => {}
                 // Others have prepared it for several groups, of which this mount has not heard.
                 Ok((reply, _)) if points_elsewhere(fop, &reply) && self.hears_of_others(caller) => {}
+                Ok((Reply::Pointer { .. }, _)) if !is_parent_lookup(fop) && !self.is_final(caller, Errno::EREMOTE) => {}
                 outcome => return outcome,
             }
         }
         let reply = match fop {
             Fop::Release { gfid } => return self.release(caller, *gfid, fop),
-            Fop::Lookup { parent, name } if name == ".." => self.ask(caller, *parent, fop),
+            Fop::Lookup { parent, .. } if is_parent_lookup(fop) => self.ask(caller, *parent, fop),
             Fop::Objects { first, last, after: Some(after) } if first == last => self.ask(caller, *after, fop),
             Fop::Lookup { parent, name } => self.look(caller, At { parent: *parent, name }).map(|named| Reply::Attr(named.attr)),
             Fop::ReadDir { gfid, cookie, bytes, plus } => self.list(caller, *gfid, (*cookie, *bytes), *plus),

@@ -13,11 +13,29 @@ use std::sync::Arc;
 /// # Errors
 /// What ended it before. Another one can go on from there.
 pub fn rebalance(network: Box<dyn Network>, servers: &[String], volume: &str, ledger: &impl Ledger) -> Result<(), Trouble> {
+    with_mover(network, servers, volume, ledger, |mover| mover.run())
+}
+
+/// Runs the lane that leaves the group `from`: see [`Mover::run_lane`].
+///
+/// # Errors
+/// As there.
+pub fn run_lane(network: Box<dyn Network>, servers: &[String], volume: &str, ledger: &impl Ledger, from: usize) -> Result<(), Trouble> {
+    with_mover(network, servers, volume, ledger, |mover| mover.run_lane(from))
+}
+
+fn with_mover<L: Ledger>(
+    network: Box<dyn Network>,
+    servers: &[String],
+    volume: &str,
+    ledger: &L,
+    work: impl FnOnce(&mut Mover<'_, GroupClient, L>) -> Result<(), Trouble>,
+) -> Result<(), Trouble> {
     let view = View::open(network.into(), servers, volume).map_err(|e| Trouble::Record(e.to_string()))?;
     let key = SessionKey::new(driver::random());
     let open = |group| GroupClient::with_key(Arc::new(view.of_group(group)), ClientOptions::default(), key);
     let mut mover = Mover::new(ledger, key.session(), &open);
-    let done = mover.run();
+    let done = work(&mut mover);
     mover.close();
     done
 }

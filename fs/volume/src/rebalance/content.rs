@@ -1,6 +1,7 @@
 //! Copies content, disk space, attributes and extended attributes of objects that the target has already.
 
-use super::each::{Batch, REQUEST_BYTES_MAX, attributes, each};
+use super::each::{Batch, attributes, each};
+use super::window::Window;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{
     Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE, SetAttr,
@@ -9,11 +10,14 @@ use brickraft_vocabulary::steps::{LATE_MAX, Outcome};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// Files up to this size are copied whole, several at once, unless they have holes or reservations.
 const SMALL_BYTES: u64 = 64 << 10;
 /// What a file system may allocate beyond a small file's size: the rest of its last block, and one for extended attributes.
 const SLACK_BYTES: u64 = 8 << 10;
+/// Data of a large file in one request.
+const PIECE_BYTES: u64 = 1 << 20;
 /// Ranges of one file. Beyond, neighbours are joined.
 const RANGES_MAX: usize = 4096;
 
@@ -76,6 +80,9 @@ pub(super) struct Content<'a, V> {
     others: BTreeMap<Gfid, Gfid>,
     round: BTreeMap<Gfid, Dirty>,
     large: VecDeque<Large>,
+    /// Large files whose attributes are set once their writes have arrived, and whether each is new.
+    written: Vec<(Attr, bool)>,
+    pub(super) window: Window<V>,
     /// Some directory of the target may have a default ACL, which new objects inherit.
     may_inherit: bool,
     pub(super) copied: Copied,
@@ -102,8 +109,19 @@ fn resize(gfid: Gfid, size: u64) -> Fop {
 }
 
 impl<'a, V: Translator> Content<'a, V> {
-    pub(super) fn new(from: &'a V, to: &'a V, others: BTreeMap<Gfid, Gfid>, may_inherit: bool) -> Self {
-        Self { from, to, others, round: BTreeMap::new(), large: VecDeque::new(), may_inherit, copied: Copied::default() }
+    pub(super) fn new(from: &'a V, to: &'a Arc<V>, others: BTreeMap<Gfid, Gfid>, may_inherit: bool) -> Self {
+        let window = Window::new(Arc::clone(to));
+        Self {
+            from,
+            to,
+            others,
+            window,
+            written: Vec::new(),
+            round: BTreeMap::new(),
+            large: VecDeque::new(),
+            may_inherit,
+            copied: Copied::default(),
+        }
     }
 
     fn there(&self, gfid: Gfid) -> Gfid {
@@ -111,7 +129,7 @@ impl<'a, V: Translator> Content<'a, V> {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.round.is_empty() && self.large.is_empty()
+        self.round.is_empty() && self.large.is_empty() && self.written.is_empty() && self.window.is_empty()
     }
 
     pub(super) fn begin(&mut self, round: BTreeMap<Gfid, Dirty>) {
@@ -122,15 +140,26 @@ impl<'a, V: Translator> Content<'a, V> {
     pub(super) fn forget(&mut self, gfid: Gfid) {
         self.round.remove(&gfid);
         self.large.retain(|large| large.attr.gfid != gfid);
+        self.written.retain(|(attr, _)| attr.gfid != gfid);
     }
 
     /// Copies some small objects, or a piece of a large file. False: nothing was left.
     pub(super) fn step(&mut self) -> Result<bool, Errno> {
+        self.try_step().inspect_err(|_| _ = self.window.drain())
+    }
+
+    fn try_step(&mut self) -> Result<bool, Errno> {
         if let Some(mut large) = self.large.pop_front() {
             if self.copy_piece(&mut large)? {
                 self.large.push_front(large);
             }
             return Ok(true);
+        }
+        if !self.written.is_empty() {
+            return self.finish_written().map(|()| true);
+        }
+        if self.round.is_empty() {
+            return self.window.drain().map(|()| false);
         }
         let some: Vec<(Gfid, Dirty)> = std::iter::from_fn(|| self.round.pop_first()).take(LATE_MAX).collect();
         let questions: Vec<Fop> = some.iter().map(|(gfid, _)| Fop::GetAttr { gfid: *gfid }).collect();
@@ -149,7 +178,17 @@ impl<'a, V: Translator> Content<'a, V> {
             }
         }
         self.copy_small(&small)?;
-        Ok(!questions.is_empty())
+        Ok(true)
+    }
+
+    fn finish_written(&mut self) -> Result<(), Errno> {
+        self.window.drain()?;
+        let (written, mut batch) = (std::mem::take(&mut self.written), Batch::new(self.to));
+        for (attr, _) in &written {
+            // Setting the size has released what was reserved beyond it.
+            self.reserve(attr.gfid, (attr.size, u64::MAX), &mut batch)?;
+        }
+        self.copy_attributes(&written.iter().map(|(attr, is_new)| (attr, *is_new)).collect::<Vec<_>>(), batch)
     }
 
     fn copy_small(&mut self, objects: &[(Attr, Dirty)]) -> Result<(), Errno> {
@@ -177,9 +216,8 @@ impl<'a, V: Translator> Content<'a, V> {
             batch.push(resize(there, size))?;
         }
         let Some((start, end)) = large.dirty.ranges.pop_first().filter(|(start, _)| *start < size) else {
-            // Setting the size has released what was reserved beyond it.
-            self.reserve(gfid, (size, u64::MAX), &mut batch)?;
-            return self.copy_attributes(&[(&large.attr, large.dirty.is_new)], batch).map(|()| false);
+            self.written.push((large.attr.clone(), large.dirty.is_new));
+            return self.window.start(batch).map(|()| false);
         };
         let (end, mut at) = (end.min(size), start);
         if large.data_end <= start {
@@ -192,7 +230,7 @@ impl<'a, V: Translator> Content<'a, V> {
             }
             self.reserve(gfid, (start, at), &mut batch)?;
         }
-        let len = large.data_end.min(end).saturating_sub(at).min(REQUEST_BYTES_MAX as u64);
+        let len = large.data_end.min(end).saturating_sub(at).min(PIECE_BYTES);
         if len > 0 {
             let data = match self.from.call_as(&Caller::process(), &Fop::Read { gfid, offset: at, len: len as u32 }, &[]) {
                 Err(Errno::ENOENT) => return Ok(false),
@@ -202,7 +240,7 @@ impl<'a, V: Translator> Content<'a, V> {
             batch.push_with(Fop::Write { gfid: there, offset: at }, &data)?;
         }
         large.dirty.ranges.extend((at + len < end).then_some((at + len, end)));
-        batch.send().map(|()| true)
+        self.window.start(batch).map(|()| true)
     }
 
     fn seek(&self, gfid: Gfid, offset: u64, whence: u32) -> Result<Option<u64>, Errno> {
@@ -251,7 +289,7 @@ impl<'a, V: Translator> Content<'a, V> {
                 batch.push(Fop::SetXattr { gfid: self.there(attr.gfid), name, value, flags: 0 })?;
             }
         }
-        batch.send()
+        self.window.start(batch)
     }
 }
 

@@ -17,12 +17,17 @@ use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The target had nothing of the buckets before.
 pub(super) struct Copier<'a, V> {
     from: &'a V,
     to: &'a V,
     tail: Tail<'a, V>,
+    /// Of no buckets: it only tells whether the target has users.
+    target_tail: Tail<'a, V>,
+    /// Whether mounts have used either group lately.
+    pub(super) has_users: bool,
     /// The target's primary as a process. Another one may lack what was copied and not synced.
     life: Order,
     /// The names that the target has.
@@ -55,12 +60,27 @@ fn leave((parent, name): Key, gfid: Gfid) -> Fop {
 
 impl<'a, V: Translator> Copier<'a, V> {
     /// Starts the source's log. [`Copier::learn`] must follow.
-    pub(super) fn start(from: &'a V, to: &'a V, span: Span) -> Result<Self, Errno> {
+    pub(super) fn start(from: &'a V, to: &'a Arc<V>, span: Span) -> Result<Self, Errno> {
         let has_root = span.has(Gfid::ROOT.bucket());
         let (tail, content) = (Tail::start(from, span)?, Content::new(from, to, BTreeMap::new(), has_root));
         let dirty = has_root.then(|| (Gfid::ROOT, Dirty::default())).into_iter().collect();
         let (names, links, due) = (BTreeMap::new(), has_root.then_some((Gfid::ROOT, 1)).into_iter().collect(), BTreeMap::new());
-        Ok(Self { from, to, tail, life: to.order_of(Gfid::ROOT), names, links, due, dirty, content, open: Vec::new(), is_unsynced: false })
+        let target_tail = Tail::start(&**to, Span { first: 1, last: 0 })?;
+        Ok(Self {
+            from,
+            to,
+            tail,
+            target_tail,
+            has_users: true,
+            life: to.order_of(Gfid::ROOT),
+            names,
+            links,
+            due,
+            dirty,
+            content,
+            open: Vec::new(),
+            is_unsynced: false,
+        })
     }
 
     /// Takes the listing, which was made after the start.
@@ -94,13 +114,16 @@ impl<'a, V: Translator> Copier<'a, V> {
             }
             Change::Object(gfid, range) => dirty.entry(gfid).or_default().add(range.filter(|_| !Mutation::LoseRange.is_on())),
         })?;
-        self.open = last.open;
+        (self.open, self.has_users) = (last.open, last.has_users || self.target_tail.read(drop)?.has_users);
         let mut due = std::mem::take(&mut self.due);
         due.retain(|key, entry| self.names.get(key) != entry.as_ref());
         if due.iter().any(|(key, entry)| entry.is_some_and(|entry| is_stray(key, entry))) {
             return Err(Errno::EXDEV);
         }
-        self.is_unsynced |= !due.is_empty();
+        if !due.is_empty() {
+            self.is_unsynced = true;
+            self.drain()?;
+        }
         let mut batch = Batch::new(self.to);
         let mut parked = self.detach(&due, &mut batch)?;
         self.attach(due.into_iter().filter_map(|(key, entry)| Some((key, entry?))).collect(), &mut parked, &mut batch)?;
@@ -202,6 +225,11 @@ impl<'a, V: Translator> Copier<'a, V> {
             self.content.begin(std::mem::take(&mut self.dirty));
         }
         !self.content.is_idle()
+    }
+
+    /// Waits for the requests in flight.
+    pub(super) fn drain(&mut self) -> Result<(), Errno> {
+        self.content.window.drain()
     }
 
     /// Copies a small part of the round. False: it is over.

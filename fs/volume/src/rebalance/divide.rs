@@ -177,8 +177,8 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
 
     /// Makes copies at a group, which are durable then.
     fn copy_some(&self, from: usize, to: usize, pairs: &[&Pair]) -> Result<Copied, Trouble> {
-        let (old, new, pace) = (self.group(from)?, self.group(to)?, Pace::new(self.ledger));
-        let (mut changes, life) = (Batch::new(new), new.order_of(Gfid::ROOT));
+        let (old, new, pace) = (self.group(from)?, self.groups.get(to)?, Pace::new(self.ledger));
+        let (mut changes, life) = (Batch::new(&**new), new.order_of(Gfid::ROOT));
         for Pair { old: attr, new, pointer, .. } in pairs {
             let (parent, name, mode) = (Gfid::FAR, far_name(*new, *pointer), 0o600);
             changes.push(Fop::Create { parent, name, gfid: *new, mode, uid: attr.uid, gid: attr.gid, open: false })?;
@@ -187,7 +187,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let mut content = Content::new(old, new, pairs.iter().map(|pair| (pair.old.gfid, pair.new)).collect(), false);
         content.begin(pairs.iter().map(|pair| (pair.old.gfid, Dirty::new_object())).collect());
         while content.step()? {
-            pace.rest().map_err(|e| pace.why(e.into()))?;
+            pace.rest(true).map_err(|e| pace.why(e.into()))?;
         }
         new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
         // Another primary may lack what was not synced.

@@ -1,7 +1,8 @@
 //! Many operations in few requests.
 
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::gate::MOVER_TIME;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
 
@@ -71,18 +72,39 @@ impl<'a, V: Translator> Batch<'a, V> {
             self.send()?;
         }
         let bytes = u32::try_from(data.len()).map_err(|_| Errno::EINVAL)?;
-        self.steps.push(Step::Late { fop, bytes, time: TimeSpec::default() });
+        self.steps.push(Step::Late { fop, bytes, time: MOVER_TIME });
         self.payload.extend_from_slice(data);
         self.bytes += size;
         Ok(())
     }
 
-    /// Fails with the first refusal. Later changes were still tried.
+    /// See [`Request::send`].
     pub(super) fn send(&mut self) -> Result<(), Errno> {
-        let (steps, payload) = (std::mem::take(&mut self.steps), std::mem::take(&mut self.payload));
+        self.take().send(self.group)
+    }
+
+    /// What has not been sent yet.
+    pub(super) fn take(&mut self) -> Request {
         self.bytes = 0;
-        let mut outcomes =
-            if steps.is_empty() { Vec::new() } else { self.group.compound_as(&Caller::process(), &steps, &payload) }.into_iter();
+        Request { steps: std::mem::take(&mut self.steps), payload: std::mem::take(&mut self.payload) }
+    }
+}
+
+/// A part of a [`Batch`] that fits into one request.
+pub(super) struct Request {
+    steps: Vec<Step>,
+    payload: Vec<u8>,
+}
+
+impl Request {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// Fails with the first refusal. Later changes were still tried.
+    pub(super) fn send(self, group: &impl Translator) -> Result<(), Errno> {
+        let Self { steps, payload } = self;
+        let mut outcomes = if steps.is_empty() { Vec::new() } else { group.compound_as(&Caller::process(), &steps, &payload) }.into_iter();
         for step in &steps {
             let result = match outcomes.next().unwrap_or(Err(Errno::EIO)) {
                 Ok((Reply::Written { len, .. }, _)) if (len as usize) < step.bytes() => Err(Errno::ENOSPC),

@@ -1,7 +1,8 @@
 //! Moves buckets between a volume's groups while it is used: after groups came, before they go, or to fill them evenly.
 //!
 //! A *mover* works for the volume, one at a time. It is a client like a mount, but its session is named in the volume's record
-//! ([`Rebalance`]), and the groups' gates let it pass ([`brickraft_vocabulary::gate`]).
+//! ([`Rebalance`]), and the groups' gates let it pass ([`brickraft_vocabulary::gate`]). It hands the copying to movers on the servers
+//! that have the data ([`lanes`]).
 //!
 //! # How buckets move
 //!
@@ -30,6 +31,7 @@ mod content;
 mod copier;
 mod divide;
 mod each;
+mod lanes;
 mod listing;
 mod pace;
 mod prepare;
@@ -40,9 +42,10 @@ mod tail;
 #[cfg(test)]
 mod tests;
 mod times;
+mod window;
 
-pub use client::rebalance;
-pub use record::{Moving, Rebalance, RebalanceState};
+pub use client::{rebalance, run_lane};
+pub use record::{Lane, LaneResult, Moving, Rebalance, RebalanceState};
 
 use crate::clients::Clients;
 use crate::distribute::wide::HEAVY;
@@ -60,6 +63,7 @@ use listing::FarNames;
 use span::Held;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Between two attempts at buckets that are in use.
@@ -95,11 +99,16 @@ pub trait Ledger {
     /// # Errors
     /// [`Trouble::Over`].
     fn rest(&self, worked: Duration) -> Result<(), Trouble>;
+
+    /// Whether servers run the lanes in the record ([`Mover::run_lane`]). Otherwise the mover copies everything itself.
+    fn has_lanes(&self) -> bool {
+        false
+    }
 }
 
 /// See the module's text. `V` is the client of one group.
 pub struct Mover<'a, V, L> {
-    groups: Clients<'a, V>,
+    groups: Clients<'a, Arc<V>>,
     ledger: &'a L,
     /// Its session at all groups.
     session: u64,
@@ -113,19 +122,18 @@ pub struct Mover<'a, V, L> {
 impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
     /// A mover whose clients, which `open` gives, all speak for `session`.
     pub fn new(ledger: &'a L, session: u64, open: &'a (dyn Fn(usize) -> V + Sync)) -> Self {
-        Self { groups: Clients::new(open), ledger, session, term: 0, held: Held::default(), far: BTreeMap::new() }
+        Self { groups: Clients::new(|group| Arc::new(open(group))), ledger, session, term: 0, held: Held::default(), far: BTreeMap::new() }
     }
 
     fn group(&self, number: usize) -> Result<&V, Trouble> {
         Ok(self.groups.get(number)?)
     }
 
-    /// Changes the record, if this still is the volume's mover.
+    /// Changes the record, if this still is the mover of the volume or of a lane.
     fn note(&self, mut change: impl FnMut(&mut VolumeRecord, &mut Rebalance)) -> Result<VolumeRecord, Trouble> {
-        let term = self.term;
         self.ledger.change(&mut |volume| {
             let mut rebalance = volume.rebalance.take().ok_or(Trouble::Over)?;
-            if (rebalance.term, rebalance.state) != (term, RebalanceState::Running) {
+            if !rebalance.is_run_by(self.session) {
                 return Err(Trouble::Over);
             }
             change(volume, &mut rebalance);
@@ -157,12 +165,16 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
             let spans = moves(&volume.buckets, &target);
             let left: u64 = spans.iter().map(|m| u64::from(m.last - m.first) + 1).sum();
             self.note(|_, rebalance| rebalance.plan(left))?;
-            let mut waits = 0;
             // What is heavy goes when it has become light.
-            for moving in spans.into_iter().flat_map(|moving| moving.without(&heavy)) {
-                waits += self.move_all(moving)?;
-            }
+            let spans: Vec<Moving> = spans.into_iter().flat_map(|moving| moving.without(&heavy)).collect();
+            let waits = if self.ledger.has_lanes() {
+                self.delegate(spans)?
+            } else {
+                spans.into_iter().map(|moving| self.move_all(moving)).sum::<Result<u64, Trouble>>()?
+            };
             if !heavy.is_empty() {
+                // Takes the gates back from the lanes.
+                self.begin()?;
                 std::mem::take(&mut heavy).into_iter().try_for_each(|dir| self.divide(dir))?;
                 volume = self.note(|_, _| {})?;
                 continue;
@@ -181,15 +193,19 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
 
     /// Tells the servers that it is over.
     fn close(&self) {
-        self.groups.opened().for_each(Translator::close);
+        self.groups.opened().for_each(|group| group.close());
     }
 
     /// Takes over from whoever was at it before.
     fn begin(&mut self) -> Result<VolumeRecord, Trouble> {
-        let session = self.session;
+        let (session, is_first) = (self.session, self.term == 0);
         let volume = self.ledger.change(&mut |volume| {
             let rebalance = volume.rebalance.as_mut().filter(|r| r.state == RebalanceState::Running).ok_or(Trouble::Over)?;
+            if !is_first && rebalance.mover != session {
+                return Err(Trouble::Over);
+            }
             (rebalance.term, rebalance.mover) = (rebalance.term + 1, session);
+            rebalance.revoke_lanes();
             Ok(())
         })?;
         let rebalance = volume.rebalance.clone().ok_or(Trouble::Over)?;
@@ -198,19 +214,21 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
         for group in volume.group_numbers() {
             self.set_gate(group, &volume.buckets, None)?;
         }
-        if let Some(Moving { first, last, from, to }) = rebalance.moving {
-            // One of both has a copy that is nobody's.
-            let spare = if volume.buckets.group_of(Bucket(first)) == to { from } else { to };
-            if !volume.groups.get(spare).is_none_or(Vec::is_empty) {
-                self.clear(spare, Span { first, last })?;
-            }
-            self.note(|_, rebalance| rebalance.moving = None)?;
+        for moving in rebalance.moving.iter().chain(&rebalance.interrupted) {
+            self.clear_spare(&volume, *moving)?;
         }
+        self.note(|_, rebalance| (rebalance.moving, rebalance.interrupted) = (None, Vec::new()))?;
         if let Some(dir) = rebalance.dividing.as_deref().and_then(Gfid::parse) {
             self.clear_copies(&volume, dir)?;
             self.note(|_, rebalance| rebalance.dividing = None)?;
         }
         Ok(volume)
+    }
+
+    /// Of an interrupted move, one of both groups has a copy that is nobody's.
+    fn clear_spare(&self, volume: &VolumeRecord, Moving { first, last, from, to }: Moving) -> Result<(), Trouble> {
+        let spare = if volume.buckets.group_of(Bucket(first)) == to { from } else { to };
+        if volume.groups.get(spare).is_none_or(Vec::is_empty) { Ok(()) } else { self.clear(spare, Span { first, last }) }
     }
 
     /// Makes a group's gate say what the table says, and closes `closed` besides.

@@ -4,7 +4,7 @@ use super::{Ledger, Trouble};
 use brickraft_driver as driver;
 use brickraft_vocabulary::fop::Errno;
 use std::cell::Cell;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// See the module's text.
 pub(super) struct Pace<'a, L> {
@@ -24,9 +24,10 @@ impl<'a, L: Ledger> Pace<'a, L> {
         self.hurries.set(clients_wait);
     }
 
-    /// After each request or few. An error ends the work.
-    pub(super) fn rest(&self) -> Result<(), Errno> {
-        let rested = if self.hurries.get() { Ok(()) } else { self.ledger.rest(driver::since(self.since.get())) };
+    /// After each request or few. There is no pause unless the groups have users. An error ends the work.
+    pub(super) fn rest(&self, has_users: bool) -> Result<(), Errno> {
+        let worked = if has_users { driver::since(self.since.get()) } else { Duration::ZERO };
+        let rested = if self.hurries.get() { Ok(()) } else { self.ledger.rest(worked) };
         self.since.set(driver::now());
         rested.map_err(|e| {
             self.ended.set(Some(e));

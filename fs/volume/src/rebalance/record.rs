@@ -27,6 +27,32 @@ pub struct Moving {
     pub to: usize,
 }
 
+/// The buckets that one server moves from one group to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lane {
+    /// The source group. The server of its primary runs the lane.
+    pub from: usize,
+    /// The target group.
+    pub to: usize,
+    /// The buckets, as (first, last).
+    pub spans: Vec<(u16, u16)>,
+    /// The session that has claimed it last; 0: none yet.
+    pub mover: u64,
+    /// The part that is being copied.
+    pub moving: Option<Moving>,
+    /// Set when all was tried.
+    pub result: Option<LaneResult>,
+}
+
+/// How a lane has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LaneResult {
+    /// Buckets that could not move yet.
+    pub waits: u64,
+    /// Files were open, and their mounts need time to follow them.
+    pub holds_files: bool,
+}
+
 /// A rebalance of a volume. Times are in seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rebalance {
@@ -35,13 +61,19 @@ pub struct Rebalance {
     /// The groups that it empties, since they are to be removed.
     #[serde(default)]
     pub emptied: Vec<usize>,
-    /// Counts the movers of the volume so far.
+    /// Counts the movers of the volume so far, and those of its lanes.
     pub term: u64,
-    /// The last one's session.
+    /// The session of the volume's mover.
     pub mover: u64,
     /// What is on its way.
     #[serde(default)]
     pub moving: Option<Moving>,
+    /// The moves that servers run now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lanes: Vec<Lane>,
+    /// What revoked lanes were copying. One of the two groups has a copy that is to be removed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub interrupted: Vec<Moving>,
     /// Files that were moved.
     #[serde(default)]
     pub files: u64,
@@ -86,14 +118,16 @@ impl Rebalance {
     /// One that begins now, after an earlier one of the volume.
     #[must_use]
     pub fn begin(before: Option<&Self>, emptied: Vec<usize>) -> Self {
-        let (term, mover, moving, dividing) = before.map_or((0, 0, None, None), |b| (b.term, b.mover, b.moving, b.dividing.clone()));
+        let (term, moving, dividing) = before.map_or((0, None, None), |b| (b.term, b.moving, b.dividing.clone()));
         let (files, bytes, buckets, left) = (0, 0, 0, 0);
-        Self {
+        let mut next = Self {
             state: RebalanceState::Running,
             emptied,
             term,
-            mover,
+            mover: 0,
             moving,
+            lanes: before.map(|b| b.lanes.clone()).unwrap_or_default(),
+            interrupted: before.map(|b| b.interrupted.clone()).unwrap_or_default(),
             dividing,
             skipped: 0,
             mtimes: Mtimes::new(),
@@ -105,7 +139,10 @@ impl Rebalance {
             ended: None,
             why: None,
             salvage: None,
-        }
+        };
+        // They were planned for another target.
+        next.revoke_lanes();
+        next
     }
 
     /// Turns it into a run that salvages the `lost` ranges of buckets, and any that were still to be salvaged. Its mover is replaced.
@@ -113,6 +150,22 @@ impl Rebalance {
         let mut ranges = self.salvage.take().unwrap_or_default();
         ranges.extend(lost);
         *self = Self { term: self.term + 1, salvage: Some(ranges), ..Self::begin(Some(self), Vec::new()) };
+    }
+
+    /// Takes the lanes away from their servers, which can change the record no more.
+    pub fn revoke_lanes(&mut self) {
+        self.interrupted.extend(self.lanes.drain(..).filter_map(|lane| lane.moving));
+    }
+
+    /// Whether this session is the volume's mover, or that of a lane.
+    #[must_use]
+    pub fn is_run_by(&self, session: u64) -> bool {
+        self.state == RebalanceState::Running && (self.mover == session || self.lanes.iter().any(|lane| lane.mover == session))
+    }
+
+    /// Records what this session is copying.
+    pub(super) fn set_moving(&mut self, session: u64, moving: Option<Moving>) {
+        *self.lanes.iter_mut().find(|lane| lane.mover == session).map_or(&mut self.moving, |lane| &mut lane.moving) = moving;
     }
 
     /// It ends now.

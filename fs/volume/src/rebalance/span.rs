@@ -37,7 +37,7 @@ const IN_USE: &str = "files that are locked, or open without a name, keep their 
 const RESTARTED: &str = "a group failed over, or changes came faster than they could be followed; these buckets are copied again";
 const UNNAMED: &str = "an object has a name that cannot be found; `brickraft volume check` may tell more";
 /// A mount hears of a new table within so long.
-const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
+pub(super) const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
 
 /// Files that were open when they moved, by the group that has them now. There they are kept open until their mounts have said so
 /// themselves.
@@ -66,7 +66,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 break;
             }
             thread::sleep(rest);
-            if let Some((_, group, files)) = self.held.pop_front() {
+            if let Some((_, group, files)) = self.held.pop_front().filter(|(.., files)| !files.is_empty()) {
                 let close: Vec<Fop> = files.into_iter().map(|gfid| Fop::Release { gfid }).collect();
                 each(self.group(group)?, &close);
             }
@@ -87,11 +87,15 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                     self.note(|_, rebalance| {
                         (rebalance.files, rebalance.bytes) = (rebalance.files + done.files, rebalance.bytes + done.bytes);
                         (rebalance.buckets, rebalance.left) = (rebalance.buckets + count, rebalance.left.saturating_sub(count));
-                        (rebalance.moving, rebalance.why) = (None, None);
+                        rebalance.set_moving(self.session, None);
+                        rebalance.why = None;
                     })?;
                 }
                 Piece::Waits(why) => {
-                    self.note(|_, rebalance| (rebalance.moving, rebalance.why) = (None, Some(why.into())))?;
+                    self.note(|_, rebalance| {
+                        rebalance.set_moving(self.session, None);
+                        rebalance.why = Some(why.into());
+                    })?;
                     waits += count;
                 }
             }
@@ -111,7 +115,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     fn move_piece(&mut self, moving: Moving) -> Result<Piece, Trouble> {
         let Moving { first, last, from, to } = moving;
         let span = Span { first, last };
-        let table = self.note(|_, rebalance| rebalance.moving = Some(moving))?.buckets;
+        let table = self.note(|_, rebalance| rebalance.set_moving(self.session, Some(moving)))?.buckets;
         if objects(self.group(from)?, span, OBJECTS_MAX)?.len() >= OBJECTS_MAX {
             return Ok(Piece::Waits(TOO_MANY));
         }
@@ -153,7 +157,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     fn copy(&mut self, moving: Moving, table: &BucketTable) -> Result<Piece<Replica>, Trouble> {
         let Moving { first, last, from, to } = moving;
         let span = Span { first, last };
-        let (old, new) = (self.groups.get(from)?, self.groups.get(to)?);
+        let (old, new): (&V, _) = (self.groups.get(from)?, self.groups.get(to)?);
         let mut copier = Copier::start(old, new, span)?;
         let known = self.far.get(&from).map(|far| Listing::read(old, span, far)).transpose()?;
         let listing = match known {
@@ -167,7 +171,9 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let suspects = listing.unaccounted();
         copier.learn(listing);
         let pace = Pace::new(self.ledger);
-        self.converge(&mut copier, moving, table, &pace).map_err(|e| pace.why(e))?;
+        let converged = self.converge(&mut copier, moving, table, &pace).map_err(|e| pace.why(e));
+        let drained = copier.drain();
+        converged.and(drained.map_err(Trouble::from))?;
         if let Some(gfid) = with_other_names(old, &suspects, |gfid| copier.links(gfid))?.first() {
             tracing::warn!(%gfid, group = from, "an object cannot move, because not all of its names were found");
             return Ok(Piece::Waits(UNNAMED));
@@ -261,7 +267,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
 fn run_round<V: Translator, L: Ledger>(copier: &mut Copier<'_, V>, pace: &Pace<'_, L>, until: Option<Instant>) -> Result<bool, Errno> {
     let mut caught_up = driver::now();
     while copier.step()? {
-        pace.rest()?;
+        pace.rest(copier.has_users)?;
         if driver::since(caught_up) >= CATCH_UP {
             copier.catch_up()?;
             caught_up = driver::now();

@@ -42,6 +42,23 @@ impl Ledger for Book<'_> {
     }
 }
 
+/// The same record, of which servers run the lanes.
+struct WithLanes<'a>(Book<'a>);
+
+impl Ledger for WithLanes<'_> {
+    fn change(&self, change: &mut dyn FnMut(&mut VolumeRecord) -> Result<(), Trouble>) -> Result<VolumeRecord, Trouble> {
+        self.0.change(change)
+    }
+
+    fn rest(&self, worked: Duration) -> Result<(), Trouble> {
+        self.0.rest(worked)
+    }
+
+    fn has_lanes(&self) -> bool {
+        true
+    }
+}
+
 /// Empties these groups, and fills the others evenly.
 fn begin(servers: &Servers, emptied: Vec<usize>) {
     let mut record = servers.record.lock().unwrap();
@@ -247,6 +264,37 @@ fn a_mover_may_die_at_any_request_and_the_next_one_ends_it() {
             }
         }
         assert!(cuts > 30, "{cuts}");
+    }
+}
+
+#[test]
+fn lanes_run_in_parallel_and_are_taken_over_when_their_servers_die() {
+    for seed in 0..10 {
+        let (servers, model) = filled(seed, 4, 200);
+        begin(&servers, vec![0, 1]);
+        let lanes = || servers.record.lock().unwrap().rebalance.as_ref().map(|r| r.lanes.clone()).unwrap_or_default();
+        let (mut most, mut requests) = (0, seed);
+        std::thread::scope(|scope| {
+            let planner = scope.spawn(|| {
+                let (life, ledger) = (Life::new(), WithLanes(Book(&servers.record, Cell::new(u64::MAX))));
+                Mover::new(&ledger, life.hold, &|number| servers.client(number, &life)).run()
+            });
+            while !planner.is_finished() {
+                most = most.max(lanes().len());
+                for lane in lanes().into_iter().filter(|lane| lane.result.is_none()) {
+                    let (life, ledger) = (Life::new(), Book(&servers.record, Cell::new(u64::MAX)));
+                    requests += 7;
+                    life.dies_after(requests);
+                    let _ = Mover::new(&ledger, life.hold, &|number| servers.client(number, &life)).run_lane(lane.from);
+                }
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            assert_eq!(planner.join().expect("no panic"), Ok(()), "seed {seed}");
+        });
+        assert_eq!((most, held(&servers, 0), held(&servers, 1)), (2, 0, 0), "seed {seed}");
+        let mount = servers.mount();
+        assert_eq!(dump(&mount.volume), dump(&model.single()), "seed {seed}");
+        assert_eq!(mount.volume.check(false, &|| true), Ok(crate::check::Findings::default()), "seed {seed}");
     }
 }
 

@@ -103,7 +103,8 @@ impl Unsynced {
         for gfid in objects {
             let _quiet = self.changing.write().unwrap_or_else(PoisonError::into_inner);
             let stale = self.claims().stale(gfid, verifier);
-            let lost = verify::lost(caller, group, gfid, &stale)?;
+            // A move has synced the object, and a new group may have taken this one's number since.
+            let lost = if group.is_home_of(gfid) || gfid.is_per_group() { verify::lost(caller, group, gfid, &stale)? } else { Vec::new() };
             if !lost.is_empty() {
                 tracing::error!(%gfid, "unsynced changes are missing after all bricks of the group restarted; fsync will report EIO");
             }
