@@ -67,7 +67,6 @@ impl<V: Translator> Distribute<V> {
         let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
         let (attr, _) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &acls))?;
         if kind == FileKind::Dir {
-            self.wide.learn(gfid, false);
             self.subtrees.begin(gfid.bucket());
         }
         Ok(attr)

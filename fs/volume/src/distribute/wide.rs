@@ -73,6 +73,8 @@ impl Wide {
                     dirs.pop_first();
                 }
             }
+            // Asking would make the directory's first file wait for all deferred changes.
+            Fop::MkDir { gfid, .. } => self.learn(*gfid, false),
             Fop::Write { gfid, .. } | Fop::Append { gfid } => {
                 if let Some(grown) = self.grown.lock().expect("no panic holds it").get_mut(&gfid.bucket()) {
                     grown.bytes += bytes as u64;
