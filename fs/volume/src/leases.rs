@@ -38,6 +38,11 @@ pub(crate) trait LeaseClient: Translator {
         0
     }
 
+    /// The version of the bucket table that the mount knows.
+    fn table_version(&self) -> u64 {
+        0
+    }
+
     /// Whether the table that the mount knows gives this object to the group.
     fn is_home_of(&self, _: Gfid) -> bool {
         true

@@ -491,6 +491,10 @@ impl LeaseClient for GroupClient {
         self.0.view.verifier()
     }
 
+    fn table_version(&self) -> u64 {
+        self.0.view.table_version()
+    }
+
     fn is_home_of(&self, gfid: Gfid) -> bool {
         self.0.view.is_home_of(gfid)
     }

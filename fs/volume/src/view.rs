@@ -208,6 +208,10 @@ impl View {
         Behind { writes: options.writes && may, ..options }
     }
 
+    pub(super) fn table_version(&self) -> u64 {
+        self.shared.state.read().expect("no panic holds it").view.volume.buckets.version
+    }
+
     /// See [`crate::leases::LeaseClient::is_home_of`].
     pub(super) fn is_home_of(&self, gfid: brickraft_vocabulary::fop::Gfid) -> bool {
         self.shared.state.read().expect("no panic holds it").view.volume.buckets.group_of(gfid.bucket()) == self.group

@@ -367,6 +367,12 @@ impl Claims {
         }
     }
 
+    /// Ends the claims about all other objects.
+    pub(super) fn retain_objects(&mut self, keeps: impl Fn(Gfid) -> bool) {
+        self.all.retain(|(gfid, _), _| keeps(*gfid));
+        self.find_oldest();
+    }
+
     /// Whether it is time to sync the whole group.
     pub(super) fn is_due(&self, now: Instant, age_max: Duration) -> bool {
         self.all.len() >= CLAIMS_MAX / 2 || self.since.is_some_and(|since| now.saturating_duration_since(since) >= age_max)

@@ -22,6 +22,7 @@ use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use claims::{Claims, Stamp, is_tracked};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -37,11 +38,13 @@ pub(crate) struct Unsynced {
     /// Shared by changes in flight, exclusive while an object is read back.
     changing: RwLock<()>,
     errors: Arc<WriteErrors>,
+    /// The version of the bucket table at the last look for objects that have moved.
+    table_version: AtomicU64,
 }
 
 impl Unsynced {
     pub(crate) fn new(errors: Arc<WriteErrors>) -> Self {
-        Self { claims: Mutex::default(), changing: RwLock::default(), errors }
+        Self { claims: Mutex::default(), changing: RwLock::default(), errors, table_version: AtomicU64::default() }
     }
 
     fn claims(&self) -> MutexGuard<'_, Claims> {
@@ -122,7 +125,11 @@ impl Unsynced {
 
     /// Background work, about once a second: finds losses early, and bounds the age and the number of claims.
     pub(crate) fn tend(&self, group: &impl LeaseClient, now: Instant) {
-        let caller = &Caller::process();
+        let (caller, version) = (&Caller::process(), group.table_version());
+        if self.table_version.swap(version, Ordering::Relaxed) != version {
+            // A move syncs its objects. If one comes back later, it has changed in ways that these claims know nothing of.
+            self.claims().retain_objects(|gfid| gfid.is_per_group() || group.is_home_of(gfid));
+        }
         let sync = || {
             if self.claims().is_due(now, UNSYNCED_MAX) {
                 let outcomes = self.track(caller, group, &[Step::plain(SYNC_GROUP)], &[], || vec![group.call_as(caller, &SYNC_GROUP, &[])]);
