@@ -77,11 +77,13 @@ fn state(servers: &Servers) -> Option<RebalanceState> {
     servers.record.lock().unwrap().rebalance.as_ref().map(|r| r.state)
 }
 
-/// What a group has beside its root directory and its gate.
+/// What a group has beside its root directory and its gates. A mover that dies while it replaces the gate leaves the next one behind.
 fn held(servers: &Servers, group: usize) -> usize {
     let client = servers.client(group, &Life::new());
+    let far = brickraft_vocabulary::listing::pages(&client, Gfid::FAR, false).flat_map(|page| page.expect("a listing"));
+    let gates = far.filter(|entry| entry.name.starts_with(GATE)).count();
     match client.call(&Fop::Objects { first: 0, last: u16::MAX, after: None }, &[]) {
-        Ok((Reply::Objects(objects), _)) => objects.len() - 1,
+        Ok((Reply::Objects(objects), _)) => objects.len() - gates,
         other => panic!("{other:?}"),
     }
 }
