@@ -398,7 +398,9 @@ impl Shared {
         }
         let State { routes, view: old, .. } = &mut *state;
         for (group, route) in routes.iter_mut().enumerate() {
-            let restarted = old.groups.get(group).zip(view.groups.get(group)).is_some_and(|(old, new)| all_restarted(old, new));
+            // A group that was removed has not restarted; its files were synced when they moved.
+            let configs = old.groups.get(group).zip(view.groups.get(group));
+            let restarted = configs.is_some_and(|(old, new)| is_same(old, new) && all_restarted(old, new));
             let next = Route { verifier: route.verifier + u64::from(restarted), ..route_of(&view, group, route.version + 1) };
             if next.epoch != route.epoch || next.address != route.address || next.life() != route.life() {
                 (*route, moved) = (next, true);

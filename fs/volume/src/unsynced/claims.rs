@@ -367,9 +367,9 @@ impl Claims {
         }
     }
 
-    /// Ends the claims about all other objects.
-    pub(super) fn retain_objects(&mut self, keeps: impl Fn(Gfid) -> bool) {
-        self.all.retain(|(gfid, _), _| keeps(*gfid));
+    /// Ends the claims about all other objects, unless they date from before `verifier`.
+    pub(super) fn retain_objects(&mut self, verifier: u64, keeps: impl Fn(Gfid) -> bool) {
+        self.all.retain(|(gfid, _), claim| claim.stamp.verifier < verifier || keeps(*gfid));
         self.find_oldest();
     }
 

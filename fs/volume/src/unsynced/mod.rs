@@ -106,8 +106,7 @@ impl Unsynced {
         for gfid in objects {
             let _quiet = self.changing.write().unwrap_or_else(PoisonError::into_inner);
             let stale = self.claims().stale(gfid, verifier);
-            // A move has synced the object, and a new group may have taken this one's number since.
-            let lost = if group.is_home_of(gfid) || gfid.is_per_group() { verify::lost(caller, group, gfid, &stale)? } else { Vec::new() };
+            let lost = verify::lost(caller, group, gfid, &stale)?;
             if !lost.is_empty() {
                 tracing::error!(%gfid, "unsynced changes are missing after all bricks of the group restarted; fsync will report EIO");
             }
@@ -128,7 +127,7 @@ impl Unsynced {
         let (caller, version) = (&Caller::process(), group.table_version());
         if self.table_version.swap(version, Ordering::Relaxed) != version {
             // A move syncs its objects. If one comes back later, it has changed in ways that these claims know nothing of.
-            self.claims().retain_objects(|gfid| gfid.is_per_group() || group.is_home_of(gfid));
+            self.claims().retain_objects(group.verifier(), |gfid| gfid.is_per_group() || group.is_home_of(gfid));
         }
         let sync = || {
             if self.claims().is_due(now, UNSYNCED_MAX) {

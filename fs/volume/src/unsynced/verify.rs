@@ -4,11 +4,14 @@ use super::claims::{Claim, Expect, Part};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_DATA};
 use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Writes and changes of owner clear the set-id bits, so they are not compared.
 const MODE_BITS: u32 = 0o1777;
+/// The token of no intent. A lookup with it fails with `EBUSY` instead of waiting for a locked name.
+const NO_WAIT: u64 = 1;
 
 /// The objects that have lost a change, going by the claims about `gfid`: that object, and those whose names in it are wrong.
 ///
@@ -19,9 +22,10 @@ pub(super) fn lost(caller: &Caller, group: &impl Translator, gfid: Gfid, claims:
         return Ok(Vec::new());
     }
     match compare(caller, group, gfid, claims) {
-        // Removed, or moved to another group. If its creation was lost, the claim about its name shows that.
-        Err(Errno::ENOENT | Errno::EREMCHG) => Ok(Vec::new()),
+        // Removed. If its creation was lost, the claim about its name shows that.
+        Err(Errno::ENOENT) => Ok(Vec::new()),
         Err(e @ (Errno::ENOTCONN | Errno::EINTR)) => Err(e),
+        // Also if it has moved to another group: what was copied may have lacked the change.
         Err(_) => Ok(vec![gfid]),
         lost => lost,
     }
@@ -33,7 +37,11 @@ fn compare(caller: &Caller, group: &impl Translator, gfid: Gfid, claims: &[(Part
     for (part, Claim { expect, stamp }) in claims {
         let caller = &caller.with_user(stamp.user);
         if let Part::Name(name) = part {
-            let found = look_up(caller, group, gfid, name)?;
+            let found = match look_up(caller, group, gfid, name) {
+                // A rename has locked the name, and checks it by itself. It may be this mount's own, which waits for this check.
+                Err(Errno::EBUSY) => continue,
+                found => found?,
+            };
             let (holds, expected) = match expect {
                 Expect::Object(object) => (found.is_some_and(|found| found.is_same_object(*object)), Some(*object)),
                 Expect::SomeObject => (found.is_some(), None),
@@ -52,7 +60,7 @@ fn compare(caller: &Caller, group: &impl Translator, gfid: Gfid, claims: &[(Part
 }
 
 fn look_up(caller: &Caller, group: &impl Translator, parent: Gfid, name: &Bytes) -> Result<Option<Gfid>, Errno> {
-    match group.call_as(caller, &Fop::Lookup { parent, name: name.clone() }, &[]) {
+    match group.call_through_as(caller, &Fop::Lookup { parent, name: name.clone() }, &[], Through { fence: NO_WAIT, hold: 0 }) {
         Ok((Reply::Pointer { to, .. }, _)) => Ok(Some(to)),
         Ok((reply, _)) => Ok(reply.object()),
         Err(Errno::ENOENT) => Ok(None),
