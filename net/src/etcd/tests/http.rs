@@ -94,14 +94,17 @@ fn without_a_leader_checks_fail() {
 
 /// A figure of the page of metrics, by name and labels.
 fn figure(page: &str, name: &str) -> f64 {
-    let line = page.lines().find(|l| l.strip_prefix(name).is_some_and(|rest| rest.starts_with(' ')));
-    let line = line.unwrap_or_else(|| panic!("{name} is not on the page\n{page}"));
-    line.rsplit_once(' ').expect("a value").1.parse().expect("a number")
+    find_figure(page, name).unwrap_or_else(|| panic!("{name} is not on the page\n{page}"))
 }
 
-/// Asks until the figure has this value.
+fn find_figure(page: &str, name: &str) -> Option<f64> {
+    let line = page.lines().find(|l| l.strip_prefix(name).is_some_and(|rest| rest.starts_with(' ')))?;
+    Some(line.rsplit_once(' ').expect("a value").1.parse().expect("a number"))
+}
+
+/// Asks until the figure has this value. A series with labels may appear only with its first count.
 pub(super) async fn wait_figure(s: &Server, name: &str, expected: f64) {
-    while figure(&http(s, "GET", "/metrics", "").await.1, name) != expected {
+    while find_figure(&http(s, "GET", "/metrics", "").await.1, name) != Some(expected) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -141,10 +141,10 @@ fn calls_that_are_given_up_are_counted() {
         let mut send = connect(&s).await;
         let request = ::http::Request::post("http://x/etcdserverpb.KV/Range").header("content-type", "application/grpc");
         let (response, mut body) = send.send_request(request.body(()).expect("a request"), false).expect("send");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        let range = "grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
+        super::http::wait_figure(&s, &format!("grpc_server_started_total{{{range}}}"), 1.0).await;
         body.send_reset(h2::Reason::CANCEL);
         drop(response);
-        let range = "grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
         super::http::wait_figure(&s, &format!("grpc_server_handled_total{{grpc_code=\"Canceled\",{range}}}"), 1.0).await;
     });
 }
