@@ -65,6 +65,8 @@ mutations! {
     DropIntent,
     /// A rebalance ignores the byte ranges that are written while it copies.
     LoseRange,
+    /// A mount does not take its locks again in the group that a file has moved to.
+    DropMovedLocks,
 }
 
 #[cfg(debug_assertions)]

@@ -3,7 +3,7 @@
 use crate::operator::{self, Layout};
 use crate::os::trace::event;
 use crate::os::{self, Host, chance, net, pick, random, random_ms};
-use crate::promises::Promise::{Delivery, NoErrors, Retention};
+use crate::promises::Promise::{Continuity, Delivery, NoErrors, Retention};
 use crate::promises::{restore_all, suspend};
 use crate::server::member::Speed;
 use crate::server::{Server, server_of};
@@ -90,6 +90,9 @@ impl Fault {
         }
         if matches!(self, FullDisk | FailingDisk) {
             suspend(NoErrors);
+        }
+        if self != Self::ChangeGroupCount {
+            suspend(Continuity);
         }
     }
 }

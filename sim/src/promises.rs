@@ -15,11 +15,13 @@ pub enum Promise {
     Retention,
     /// No call fails but for reasons that a local file system would have. The disks must work and have room.
     NoErrors,
+    /// Locks and open files without a name are kept. Nothing may fail; groups may come and go.
+    Continuity,
 }
 
 thread_local! {
     /// For each promise a counter that is even while it is in force.
-    static PERIODS: Cell<[u32; 3]> = const { Cell::new([0; 3]) };
+    static PERIODS: Cell<[u32; 4]> = const { Cell::new([0; 4]) };
 }
 
 /// Takes a promise out of force.
@@ -36,7 +38,7 @@ pub fn restore_all() {
 
 /// A moment of the run. An earlier one compares as less, or as equal if no promise changed in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Since([u32; 3]);
+pub struct Since([u32; 4]);
 
 impl Since {
     pub fn now() -> Self {

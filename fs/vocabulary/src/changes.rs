@@ -4,10 +4,11 @@
 
 use crate::fop::{Errno, FileKind, Fop, FopResult, Gfid, Reply};
 use crate::gate::Span;
+use crate::locks::LockTable;
 use crate::pointer::bucket_of_name;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// Operations that the reader may be behind.
 const OPERATIONS_MAX: usize = 1 << 18;
@@ -52,6 +53,39 @@ pub enum Change {
     Object(Gfid, Option<(u64, u64)>),
 }
 
+/// What mounts use in some buckets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InUse {
+    /// Open files.
+    pub open: Vec<Gfid>,
+    /// Files that have no name any more, and exist only because they are open.
+    pub unlinked: Vec<Entry>,
+    /// Files, each with every hold that has locks on it.
+    pub locked: Vec<(Gfid, u64)>,
+}
+
+impl InUse {
+    /// What is in `span`. `look` answers from the primary's disk.
+    ///
+    /// # Errors
+    /// Those of `look`.
+    pub fn of(
+        span: Span,
+        (open, unlinked): (impl Iterator<Item = Gfid>, Vec<Gfid>),
+        locks: &LockTable,
+        mut look: impl FnMut(&Fop) -> FopResult,
+    ) -> Result<Self, Errno> {
+        let is_inside = |gfid: &Gfid| span.has(gfid.bucket());
+        let entry = |gfid| Entry::of(&look(&Fop::GetAttr { gfid })?).ok_or(Errno::EIO);
+        let locked: BTreeSet<(Gfid, u64)> = locks.among(|gfid| is_inside(&gfid)).map(|(gfid, held)| (gfid, held.hold)).collect();
+        Ok(Self {
+            open: open.filter(is_inside).collect(),
+            unlinked: unlinked.into_iter().filter(is_inside).map(entry).collect::<Result<_, _>>()?,
+            locked: locked.into_iter().collect(),
+        })
+    }
+}
+
 /// A page of the log. It ends between two operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
@@ -61,8 +95,8 @@ pub struct Changes {
     pub changes: Vec<Change>,
     /// Whether the log has more by now.
     pub more: bool,
-    /// On the last page: the files of these buckets that mounts have open.
-    pub open: Vec<Gfid>,
+    /// Only on the last page.
+    pub in_use: InUse,
     /// The primary is new, and mounts may have files open that it has not heard of.
     pub more_open: bool,
     /// Mounts have used the group in the last seconds.
@@ -90,6 +124,9 @@ impl ChangeLog {
     /// # Errors
     /// The log is incomplete from now on, and must be dropped.
     pub fn note(&mut self, fop: &Fop, bytes: usize, mut look: impl FnMut(&Fop) -> FopResult) -> Result<(), Errno> {
+        if self.names_from_outside(fop) {
+            return Err(Errno::EXDEV);
+        }
         let mut changes = Vec::new();
         for (parent, name) in fop.names().filter(|(parent, name)| bucket_of_name(*parent, name).is_some_and(|b| self.span.has(b))) {
             let entry = match look(&Fop::Lookup { parent, name: name.clone() }) {
@@ -109,6 +146,17 @@ impl ChangeLog {
         changes.extend(object.filter(|(gfid, _)| self.span.has(gfid.bucket())).map(|(gfid, range)| Change::Object(gfid, range)));
         self.operations.extend((!changes.is_empty()).then_some(changes));
         if self.operations.len() > OPERATIONS_MAX { Err(Errno::ENOSPC) } else { Ok(()) }
+    }
+
+    /// Whether an object of these buckets may get a plain name in another bucket, where the reader would not find it. A mount does that
+    /// until it hears that the volume has several groups.
+    fn names_from_outside(&self, fop: &Fop) -> bool {
+        let (inside, dir) = match *fop {
+            Fop::MkDir { gfid, parent, .. } | Fop::Create { gfid, parent, .. } | Fop::Link { gfid, parent, .. } => (gfid, parent),
+            Fop::Rename { parent, new_parent, .. } if !parent.is_per_group() => (parent, new_parent),
+            _ => return false,
+        };
+        self.span.has(inside.bucket()) && !dir.is_per_group() && !self.span.has(dir.bucket())
     }
 
     /// The page that begins at `since`; 0: the start. What lies before it is dropped.
@@ -143,5 +191,15 @@ mod tests {
         assert_eq!(log.read(start), Ok(page.clone()));
         assert_eq!(log.read(page.next).map(|page| page.changes), Ok(Vec::new()));
         assert_eq!((log.read(start), log.read(page.next + 1)), (Err(Errno::ESTALE), Err(Errno::ESTALE)));
+    }
+
+    #[test]
+    fn a_plain_name_outside_of_the_buckets_ends_the_log() {
+        let (inside, outside, name) = (Gfid([1; 16]), Gfid([9; 16]), Bytes::from_static(b"a"));
+        let note = |fop| ChangeLog::new(Span { first: 0x0101, last: 0x0101 }, 400).note(&fop, 0, |_| Err(Errno::ENOENT));
+        let link = |parent| Fop::Link { gfid: inside, parent, name: name.clone() };
+        assert_eq!([outside, inside, Gfid::FAR].map(link).map(note), [Err(Errno::EXDEV), Ok(()), Ok(())]);
+        let rename = Fop::Rename { parent: inside, name: name.clone(), new_parent: outside, new_name: name.clone(), flags: 0 };
+        assert_eq!(note(rename), Err(Errno::EXDEV));
     }
 }

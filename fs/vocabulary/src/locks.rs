@@ -37,6 +37,19 @@ impl Lock {
     /// A mount's *cover*: it bars every lock of other mounts, and none of its own, about which it decides by itself meanwhile.
     pub const COVER: Self = Self { owner: u64::MAX, flock: false, exclusive: true, start: 0, end: WHOLE_FILE, pid: u32::MAX };
 
+    /// Keeps a file that has moved to another group for the mount that had locks on it in `hold`. It bars nothing, but the primary lets
+    /// only holders of a reservation lock a file that has one.
+    #[must_use]
+    pub const fn reservation(hold: u64) -> Self {
+        Self { owner: hold, pid: u32::MAX - 1, ..Self::COVER }
+    }
+
+    /// Whether it is a [`Lock::reservation`].
+    #[must_use]
+    pub fn is_reservation(&self) -> bool {
+        *self == Self::reservation(self.owner)
+    }
+
     const fn overlaps(&self, other: &Self) -> bool {
         self.start <= other.end && other.start <= self.end
     }
@@ -70,6 +83,9 @@ impl Held {
     #[must_use]
     pub fn bars(&self, other: &Self) -> bool {
         let (a, b) = (&self.lock, &other.lock);
+        if a.is_reservation() || b.is_reservation() {
+            return false;
+        }
         if *a == Lock::COVER || *b == Lock::COVER {
             return self.hold != other.hold;
         }
@@ -100,6 +116,26 @@ impl LockTable {
     /// The files with locks.
     pub fn files(&self) -> impl Iterator<Item = Gfid> {
         self.files.keys().copied()
+    }
+
+    /// All locks on the `wanted` files.
+    pub fn among(&self, wanted: impl Fn(Gfid) -> bool) -> impl Iterator<Item = (Gfid, Held)> {
+        self.files.iter().filter(move |(gfid, _)| wanted(**gfid)).flat_map(|(&gfid, held)| held.iter().map(move |held| (gfid, *held)))
+    }
+
+    /// The reservations on a file.
+    pub fn reservations(&self, gfid: Gfid) -> impl Iterator<Item = &Held> {
+        self.on(gfid).iter().filter(|held| held.lock.is_reservation())
+    }
+
+    /// Passes an existing reservation to the hold that claims it.
+    ///
+    /// # Errors
+    /// `ENOLCK`: it has expired, or was never made.
+    pub fn claim(&mut self, gfid: Gfid, claim: Held) -> Result<(), Errno> {
+        let reserved = *self.reservations(gfid).find(|held| held.lock == claim.lock).ok_or(Errno::ENOLCK)?;
+        self.give_up(gfid, &reserved);
+        self.take(gfid, claim)
     }
 
     /// Notes a lock that nothing bars. It takes the place of what its owner had in that range.

@@ -1,6 +1,7 @@
 //! Compound requests: several operations in one request. A primary of an older release gets them one by one under the same numbers,
 //! because its predecessor may have carried out some of them.
 
+use crate::locks::hold_of;
 use crate::view::Route;
 use crate::{Again, Asked, Client};
 use brickraft_vocabulary::caller::Caller;
@@ -86,6 +87,7 @@ impl Client {
         fops: &[Fop],
         deadline: Instant,
     ) -> Result<Option<(usize, Errno)>, Again> {
+        let step = |fop: &Fop| Step::Do { fop: fop.clone(), through: Through { fence: 0, hold: hold_of(fop).unwrap_or(0) }, bytes: 0 };
         let at_once = if features & SEVERAL == 0 { 1 } else { STEPS_MAX };
         for (number, fops) in fops.chunks(at_once).enumerate() {
             let ticket = self.session.begin(fops.len());
@@ -93,7 +95,7 @@ impl Client {
                 let asked = Asked { op: ticket.op(), retry: false, handle: Through::default(), fop };
                 vec![self.attempt(caller, route, asked, &[], deadline)?]
             } else {
-                let steps: Vec<Step> = fops.iter().cloned().map(Step::plain).collect();
+                let steps: Vec<Step> = fops.iter().map(step).collect();
                 self.ask_compound(caller, route, (ticket.op(), false), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
             };
             if let Some(Err(e)) = outcomes.last() {

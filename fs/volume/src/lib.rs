@@ -277,6 +277,7 @@ impl Client {
     /// Asks the primary for one operation.
     fn attempt(&self, caller: &Caller, route: &Route, asked_for: Asked<'_>, payload: &[u8], deadline: Instant) -> Result<Outcome, Again> {
         let Asked { op, retry, handle: Through { fence, hold }, fop } = asked_for;
+        let hold = locks::hold_of(fop).unwrap_or(hold);
         let message = ClientMessage::Op { op, acked: self.session.acked(), retry, epoch: route.epoch, fence, fop: fop.clone() };
         self.exchange(caller, route, &message, hold, payload, deadline)
     }

@@ -4,6 +4,7 @@ pub mod acknowledged_or_error;
 pub mod appends_happen_once;
 pub mod copies_are_equal;
 pub mod every_task_ends;
+pub mod files_in_use_follow;
 pub mod keys_are_linearizable;
 pub mod members_are_equal;
 pub mod namespace_is_a_tree;

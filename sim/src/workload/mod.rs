@@ -4,6 +4,7 @@
 //! leases, deep write-behind queues, much unsynced data.
 
 pub mod files;
+mod kept_open;
 pub mod keys;
 pub mod races;
 pub mod register;
@@ -18,6 +19,7 @@ use crate::promises::Since;
 use brickraft_driver::thread::sleep;
 use brickraft_vocabulary::fop::Gfid;
 use files::{File, Writer, sync_dir};
+use kept_open::{Grants, HeldLock, LOCKED, Scratch};
 use races::{Appender, LOG, MOVED_DIRS, MOVED_FILES, MOVES, RACE, Races};
 use replace::Replaced;
 use spanning::Spanning;
@@ -54,6 +56,8 @@ enum Action {
     MakeTree,
     Relink,
     ReplaceDir,
+    Lock,
+    UseUnlinked,
 }
 
 /// Each action with its weight, and the probability that a run has it at all.
@@ -74,12 +78,14 @@ const MIX: [(Action, usize, f64); 13] = [
 ];
 
 /// The same for what only runs with several groups.
-const SPANNING_MIX: [(Action, usize, f64); 5] = [
+const SPANNING_MIX: [(Action, usize, f64); 7] = [
     (Action::Move, 3, 0.5),
     (Action::Exchange, 1, 0.4),
     (Action::MakeTree, 1, 0.5),
     (Action::Relink, 1, 0.4),
     (Action::ReplaceDir, 1, 0.4),
+    (Action::Lock, 2, 0.5),
+    (Action::UseUnlinked, 1, 0.4),
 ];
 
 /// What all applications of a run share.
@@ -94,6 +100,7 @@ pub struct Workload {
     recent: RefCell<Vec<Rc<File>>>,
     replaced: RefCell<Vec<Rc<Replaced>>>,
     races: Races,
+    grants: Grants,
 }
 
 impl std::fmt::Display for Workload {
@@ -123,6 +130,7 @@ impl Workload {
             recent,
             replaced,
             races: Races::default(),
+            grants: Grants::default(),
         }
     }
 
@@ -147,7 +155,8 @@ impl Workload {
         if self.spanning.is_some() {
             mount.spread(mount.resolve(spanning::DIRS[2])?)?;
         }
-        for path in MOVED_FILES.iter().map(|name| format!("{MOVES}/{name}")).chain([LOG.to_owned()]) {
+        let locked = LOCKED.into_iter().filter(|_| self.spanning.is_some());
+        for path in MOVED_FILES.iter().map(|name| format!("{MOVES}/{name}")).chain([LOG].into_iter().chain(locked).map(String::from)) {
             let mut file = place(&path).and_then(|(dir, name)| mount.create(dir, &name))?;
             mount.fsync(&mut file)?;
             mount.close(file);
@@ -186,12 +195,24 @@ pub struct Application<'a> {
     writers: Vec<Writer>,
     replaced: Option<Rc<Replaced>>,
     appender: Option<Appender>,
+    lock: Option<HeldLock>,
+    scratch: Option<Scratch>,
 }
 
 impl<'a> Application<'a> {
     /// Thread number `thread` on the host with this index.
     pub fn new(workload: &'a Workload, mount: &'a Mount, host: usize, thread: usize) -> Self {
-        Self { workload, mount, home: home(host), moves: thread == 0, writers: Vec::new(), replaced: None, appender: None }
+        Self {
+            workload,
+            mount,
+            home: home(host),
+            moves: thread == 0,
+            writers: Vec::new(),
+            replaced: None,
+            appender: None,
+            lock: None,
+            scratch: None,
+        }
     }
 
     /// Works in bursts while `go_on` says so, and then closes its files.
@@ -216,6 +237,8 @@ impl<'a> Application<'a> {
             appender.fsync(mount, &self.workload.races);
             appender.close(mount);
         }
+        self.lock.into_iter().for_each(|lock| lock.release(mount));
+        self.scratch.into_iter().for_each(|scratch| scratch.close(mount));
     }
 
     fn some_dir(&self) -> &str {
@@ -248,6 +271,19 @@ impl<'a> Application<'a> {
             Action::Move | Action::Exchange => {}
             Action::MakeTree | Action::Relink | Action::ReplaceDir => self.span_groups(action),
             Action::MakeDir => self.make_home(),
+            Action::Lock => {
+                self.lock = match self.lock.take() {
+                    Some(lock) => lock.work(mount, &workload.grants),
+                    None => HeldLock::take(mount, workload.next_number(), &workload.grants),
+                }
+            }
+            Action::UseUnlinked => match &mut self.scratch {
+                Some(scratch) if chance(0.95) => scratch.work(mount),
+                _ => {
+                    self.scratch.take().into_iter().for_each(|scratch| scratch.close(mount));
+                    self.scratch = Scratch::create(mount, pick::<&str>(&spanning::DIRS), workload.next_number());
+                }
+            },
         }
     }
 

@@ -4,9 +4,11 @@ use crate::os::trace::note;
 use crate::promises::Since;
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::errseq::Cursor;
-use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec, XATTR_SPREAD};
+use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, LockHow, Reply, SetAttr, TimeSpec, XATTR_SPREAD};
+use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::{Locked, Through};
 use brickraft_volume::VolumeClient;
 use bytes::Bytes;
 
@@ -34,6 +36,10 @@ fn caller() -> Caller {
 
 fn name(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
+}
+
+const fn whole_file(owner: u64) -> Lock {
+    Lock { owner, flock: true, exclusive: true, start: 0, end: WHOLE_FILE, pid: 1 }
 }
 
 fn attr(outcome: Outcome) -> Result<Attr> {
@@ -127,6 +133,25 @@ impl Mount {
             Reply::Written { len, .. } if len as usize == data.len() => Ok(()),
             _ => Err(Errno::ENOSPC),
         }
+    }
+
+    /// An exclusive flock(2) that does not wait. The hold that writes name.
+    pub fn lock(&self, file: &Descriptor, owner: u64) -> Result<u64> {
+        let result = self.client.lock_as(&caller(), file.attr.gfid, whole_file(owner), LockHow::Try);
+        note!("lock {} for {owner} -> {result:?}", file.attr.gfid);
+        if let Locked::In(hold) = result? { Ok(hold) } else { Err(Errno::EIO) }
+    }
+
+    pub fn unlock(&self, file: &Descriptor, owner: u64) {
+        let result = self.client.lock_as(&caller(), file.attr.gfid, whole_file(owner), LockHow::GiveUp);
+        note!("unlock {} for {owner} -> {result:?}", file.attr.gfid);
+    }
+
+    pub fn write_locked(&self, file: &Descriptor, hold: u64) -> Result<()> {
+        let (gfid, through) = (file.attr.gfid, Through { fence: 0, hold });
+        let result = self.client.call_through_as(&caller(), &Fop::Write { gfid, offset: 0 }, b"locked", through).map(drop);
+        note!("write {gfid} under a lock -> {result:?}");
+        result
     }
 
     pub fn chmod(&self, file: &Descriptor, mode: u32) -> Result<()> {

@@ -60,14 +60,14 @@ impl<S: Disk> ReplicaCore<S> {
                 return;
             }
         }
-        if let Err(refusal) = self.check_passage(&r, &behind) {
+        if let Err(refusal) = self.check_passage(&r, &behind).and_then(|()| self.check_gate(&r.fop)) {
             self.order.done(ticket);
             return match refusal {
                 ReplicaError::Errno(e) => self.refused(&r, e, confirmed),
                 _ => self.busy(&r),
             };
         }
-        if let Err(e) = self.check_fence(&r).and_then(|()| self.check_gate(&r.fop)).and_then(|()| self.fit_to_limits(&mut r.fop)) {
+        if let Err(e) = self.check_fence(&r).and_then(|()| self.fit_to_limits(&mut r.fop)) {
             self.order.done(ticket);
             return self.refused(&r, e, confirmed);
         }
@@ -246,7 +246,7 @@ impl<S: Disk> ReplicaCore<S> {
         let touches = match op {
             RepOp::DropOrphan(gfid) => {
                 let named = matches!(self.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if a.nlink > 0);
-                if self.sessions.is_open(gfid) || named {
+                if (self.sessions.is_open(gfid) && !self.has_left(gfid)) || named {
                     return;
                 }
                 if let Err(e) = self.store.keep_orphan(gfid, false) {

@@ -67,32 +67,54 @@ impl<S: Disk> ReplicaCore<S> {
         std::str::from_utf8(&text).ok()?.parse().ok()
     }
 
-    /// Refuses a gate of an earlier mover (`ESTALE`), and one that closes buckets in which somebody has locked a file, or has one open
-    /// that has no name (`EBUSY`).
-    pub(super) fn check_gate(&mut self, fop: &Fop) -> Result<(), Errno> {
-        let Fop::Rename { parent: Gfid::FAR, name, new_parent: Gfid::FAR, new_name, .. } = fop else { return Ok(()) };
-        if new_name != GATE {
-            return Ok(());
-        }
-        let next = self.read_gate(name.clone()).ok_or(Errno::EINVAL)?;
-        let now = self.gate();
+    /// The gate that `fop` puts in place, if it does.
+    fn next_gate(&mut self, fop: &Fop) -> Option<Result<Gate, Errno>> {
+        let Fop::Rename { parent: Gfid::FAR, name, new_parent: Gfid::FAR, new_name, .. } = fop else { return None };
+        (new_name == GATE).then(|| self.read_gate(name.clone()).ok_or(Errno::EINVAL))
+    }
+
+    /// Refuses a gate of an earlier mover (`ESTALE`), and one that closes buckets with files in use that cannot follow a move (`EBUSY`).
+    /// A gate that closes or gains buckets waits until a new primary knows all locks.
+    pub(super) fn check_gate(&mut self, fop: &Fop) -> Result<(), ReplicaError> {
+        let Some(next) = self.next_gate(fop).transpose().map_err(ReplicaError::Errno)? else { return Ok(()) };
+        let now = self.gate().clone();
         if (next.term, next.mover) != (now.term, now.mover) && next.term <= now.term {
-            return Err(Errno::ESTALE);
+            return Err(ReplicaError::Errno(Errno::ESTALE));
         }
-        let known: Vec<_> = now.closed.iter().chain(&now.gone).copied().collect();
-        let closes = |gfid: Gfid| {
-            let bucket = gfid.bucket();
-            next.closed.iter().any(|span| span.has(bucket)) && !known.iter().any(|span| span.has(bucket))
+        let gains = now.gone.iter().any(|old| !next.gone.iter().any(|new| new.first <= old.first && old.last <= new.last));
+        if (gains || !next.closed.is_empty()) && self.expects_locks(!next.closed.is_empty()) {
+            return Err(ReplicaError::Busy);
+        }
+        let closes = |gfid: Gfid| next.passage(0, gfid.bucket()) == Passage::Closed && now.passage(0, gfid.bucket()) == Passage::Open;
+        // A mover of 0.2.0 reads no log, and takes neither locks nor unlinked files along.
+        let is_busy = if self.p.change_log.is_some() && next.mover == now.mover {
+            self.p.locks.cannot_move(closes)
+        } else {
+            self.p.locks.concern(closes) || self.store.orphans().map_err(ReplicaError::Errno)?.into_iter().any(closes)
         };
-        let nameless = self.store.orphans()?.into_iter().any(closes);
-        if nameless || self.p.locks.concern(closes) { Err(Errno::EBUSY) } else { Ok(()) }
+        if is_busy { Err(ReplicaError::Errno(Errno::EBUSY)) } else { Ok(()) }
     }
 
     /// A change was made: the gate may be another one now.
     pub(super) fn note_gate(&mut self, fop: &Fop) {
         if far_names(fop).any(|name| name == GATE) {
-            self.p.gate = None;
+            let (old, new) = (self.p.gate.take().unwrap_or_default(), self.gate().clone());
+            if old.mover != new.mover {
+                self.p.change_log = None;
+            }
+            self.locks_follow_gate(&old, &new);
+            // Another group has these now, or their move here has failed.
+            for gfid in self.store.orphans().unwrap_or_default() {
+                if self.has_left(gfid) {
+                    self.drop_orphan(gfid);
+                }
+            }
         }
+    }
+
+    /// Whether the object's bucket is another group's.
+    pub(super) fn has_left(&mut self, gfid: Gfid) -> bool {
+        self.gate().passage(0, gfid.bucket()) == Passage::Gone
     }
 }
 

@@ -9,12 +9,14 @@
 //! - When all bricks were started anew the rows are lost too. Anybody may come back then, so all of the time is waited for.
 //! - A hold that is silent for [`SILENT`] ends when somebody wants what it has locked, not before.
 //! - What a mount writes by right of a lock names its hold, and is refused once that has ended ([`super::fence`]).
+//! - Locks follow a file to another group through a [`Lock::reservation`] there.
 
 use super::flight::Launch;
 use super::types::{ClientRequest, RepOp, ReplicaError};
 use super::{Disk, ReplicaCore, Role};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, LockHow, Reply};
+use brickraft_vocabulary::gate::{Gate, Passage};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +57,8 @@ struct Hold {
     /// The operation that tells the others of its beginning, or of its end.
     told: u64,
     state: State,
+    /// Its mount claims reservations, and shows that by naming the hold in its lock requests as it does in writes.
+    follows_moves: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,6 +85,15 @@ impl Locks {
     pub(super) fn concern(&self, is_one: impl Fn(Gfid) -> bool) -> bool {
         let asked = |w: &Waiting| matches!(w.request.fop, Fop::Lock { gfid, .. } if is_one(gfid));
         self.table.files().any(&is_one) || self.waiting.iter().any(asked)
+    }
+
+    pub(super) const fn table(&self) -> &LockTable {
+        &self.table
+    }
+
+    /// Whether one of these files is locked by a mount of 0.2.0, or has not finished its last move.
+    pub(super) fn cannot_move(&self, is_one: impl Fn(Gfid) -> bool) -> bool {
+        self.table.among(is_one).any(|(_, held)| held.lock.is_reservation() || self.holds.get(&held.hold).is_some_and(|h| !h.follows_moves))
     }
 
     fn is_settled(&self) -> bool {
@@ -134,7 +147,9 @@ impl<S: Disk> ReplicaCore<S> {
         if hold == 0 || hold == BEFORE_LOSS {
             return self.reply(request.conn, request.request, Err(ReplicaError::Errno(Errno::EINVAL)), Bytes::new());
         }
-        if let Err(refusal) = self.check_passage(&request, &[]) {
+        // These give nobody a new lock, so they are safe while the file moves and afterwards.
+        let passes_gate = matches!(request.fop, Fop::Lock { how: LockHow::Again | LockHow::GiveUp, .. });
+        if !passes_gate && let Err(refusal) = self.check_passage(&request, &[]) {
             return self.refuse(&request, refusal);
         }
         if self.p.locks.waiting.len() >= WAITERS_MAX {
@@ -157,6 +172,39 @@ impl<S: Disk> ReplicaCore<S> {
         for Waiting { request, .. } in stops {
             self.answer_lock(&request, Err(Errno::EAGAIN));
         }
+    }
+
+    /// The gate has changed.
+    pub(super) fn locks_follow_gate(&mut self, old: &Gate, new: &Gate) {
+        let is_gone = |gate: &Gate, gfid: Gfid| gate.passage(0, gfid.bucket()) == Passage::Gone;
+        let l = &mut self.p.locks;
+        for (gfid, held) in l.table.among(|gfid| is_gone(old, gfid)).collect::<Vec<_>>() {
+            match (held.lock.is_reservation(), is_gone(new, gfid), l.holds.get_mut(&held.hold)) {
+                // The move that it was made for has failed.
+                (true, true, _) => l.table.give_up(gfid, &held),
+                // The file is back, and this mount has missed that it was away. Others may have locked it meanwhile.
+                (false, false, Some(h)) if h.state == State::Lives => h.state = State::Leaves,
+                _ => {}
+            }
+        }
+        let is_barred = |w: &Waiting| match w.request.fop {
+            Fop::Lock { gfid, how: LockHow::Try | LockHow::Wait | LockHow::Test, .. } => new.passage(0, gfid.bucket()) != Passage::Open,
+            _ => false,
+        };
+        let barred: Vec<Waiting> = l.waiting.extract_if(.., |w| is_barred(w)).collect();
+        barred.iter().for_each(|w| self.refuse(&w.request, ReplicaError::Busy));
+    }
+
+    /// Whether mounts may still bring locks that an earlier primary gave. `or_unknown`: also those of holds that no brick remembers.
+    pub(super) fn expects_locks(&self, or_unknown: bool) -> bool {
+        let expected = self.p.locks.expected.clone().unwrap_or_else(|| self.earlier_holds());
+        self.now < self.p.since.after(GRACE) && expected.into_iter().any(|hold| or_unknown || hold != BEFORE_LOSS)
+    }
+
+    fn earlier_holds(&self) -> BTreeSet<u64> {
+        // Before its first change of configuration a group had no other primary.
+        let is_lost = self.sessions.is_lost() && self.group.epoch > 1 && !self.sessions.has_ended(BEFORE_LOSS);
+        self.sessions.holds().chain(is_lost.then_some(BEFORE_LOSS)).collect()
     }
 
     pub(super) fn locks_of_session_live(&mut self, session: u64) {
@@ -209,20 +257,13 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// Which holds there were before this brick became primary, and when those that have not come back are given up.
     fn expect_holds(&mut self, l: &mut Locks) {
-        let expected = l.expected.get_or_insert_with(|| {
-            let mut expected: BTreeSet<_> = self.sessions.holds().collect();
-            // Before its first change of configuration a group had no other primary.
-            if self.sessions.is_lost() && self.group.epoch > 1 && !self.sessions.has_ended(BEFORE_LOSS) {
-                expected.insert(BEFORE_LOSS);
-            }
-            expected
-        });
+        let expected = l.expected.get_or_insert_with(|| self.earlier_holds());
         if self.now < self.p.since.after(GRACE) {
             return;
         }
         for hold in std::mem::take(expected) {
             let told = self.tell_of_hold(hold, true);
-            l.holds.insert(hold, Hold { session: 0, heard: self.now, told, state: State::Ends });
+            l.holds.insert(hold, Hold { session: 0, heard: self.now, told, state: State::Ends, follows_moves: false });
         }
     }
 
@@ -243,7 +284,7 @@ impl<S: Disk> ReplicaCore<S> {
                 return Some(Err(Errno::ENOLCK));
             }
             let told = if known { 0 } else { self.tell_of_hold(hold, false) };
-            l.holds.insert(hold, Hold { session: r.session, heard: self.now, told, state: State::Lives });
+            l.holds.insert(hold, Hold { session: r.session, heard: self.now, told, state: State::Lives, follows_moves: r.hold == hold });
             l.heard.insert(r.session, self.now);
             return self.decide(l, r);
         };
@@ -255,6 +296,14 @@ impl<S: Disk> ReplicaCore<S> {
             expected.remove(&hold);
         }
         match r.fop {
+            Fop::Lock { gfid, hold, lock, how: LockHow::Try } if lock.is_reservation() => {
+                let (wanted, is_mover) = (Held { hold, lock }, r.session == self.gate().mover && r.session != 0);
+                // After a failover the mover has to say it again first.
+                if !is_mover && !l.is_settled() {
+                    return None;
+                }
+                Some(if is_mover { l.table.take(gfid, wanted) } else { l.table.claim(gfid, wanted) }.map(|()| Reply::Done))
+            }
             Fop::Lock { gfid, hold, lock, how } => self.decide_lock(l, gfid, Held { hold, lock }, how),
             _ => Some(Ok(Reply::Done)),
         }
@@ -277,7 +326,10 @@ impl<S: Disk> ReplicaCore<S> {
         }
         let heard = |h: &Hold| l.heard.get(&h.session).map_or(h.heard, |&session| session.max(h.heard));
         let silent = |held: &&Held| l.holds.get(&held.hold).is_none_or(|h| self.now.since(heard(h)) >= SILENT);
-        let gone: BTreeSet<u64> = l.table.bars(gfid, &wanted).filter(silent).map(|held| held.hold).collect();
+        let has_reservation = l.table.reservations(gfid).any(|held| held.hold == wanted.hold);
+        let reserved: Vec<&Held> = l.table.reservations(gfid).filter(|_| !has_reservation).collect();
+        let gone: BTreeSet<u64> =
+            l.table.bars(gfid, &wanted).chain(reserved.iter().copied()).filter(silent).map(|held| held.hold).collect();
         if how != LockHow::Again && !gone.is_empty() {
             for h in l.holds.iter_mut().filter(|(id, _)| gone.contains(id)).map(|(_, h)| h) {
                 h.state = State::Leaves;
@@ -285,8 +337,8 @@ impl<S: Disk> ReplicaCore<S> {
             return None;
         }
         let bar = l.table.bars(gfid, &wanted).next().copied();
-        // Only its mount knows what is locked under a cover, and tells in a moment.
-        if how != LockHow::Again && bar.is_some_and(|bar| bar.lock == Lock::COVER) {
+        // Only its mount knows what is locked under a cover or a reservation, and tells in a moment.
+        if how != LockHow::Again && (!reserved.is_empty() || bar.is_some_and(|bar| bar.lock == Lock::COVER)) {
             return None;
         }
         Some(match (how, bar) {

@@ -5,7 +5,7 @@
 use super::flight::Flight;
 use super::types::RepOp;
 use super::{Disk, ReplicaCore};
-use brickraft_vocabulary::changes::ChangeLog;
+use brickraft_vocabulary::changes::{ChangeLog, InUse};
 use brickraft_vocabulary::fop::{Errno, FopResult, Reply};
 use brickraft_vocabulary::gate::Span;
 use rand::Rng;
@@ -25,7 +25,8 @@ impl<S: Disk> ReplicaCore<S> {
         }
         let mut page = self.p.change_log.as_mut().ok_or(Errno::ESTALE)?.read(since)?;
         if !page.more {
-            page.open = self.sessions.open_files().filter(|gfid| span.has(gfid.bucket())).collect();
+            let files = (self.sessions.open_files(), self.store.orphans()?);
+            page.in_use = InUse::of(span, files, self.p.locks.table(), |query| self.store.query(query))?;
             page.has_users = self.now < self.p.in_use_until;
             page.more_open = self.now < self.p.grace_until;
         }

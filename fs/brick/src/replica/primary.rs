@@ -274,7 +274,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
     }
 
-    fn drop_orphan(&mut self, gfid: Gfid) {
+    pub(super) fn drop_orphan(&mut self, gfid: Gfid) {
         if self.role == Role::Primary && !Mutation::KeepOrphans.is_on() {
             self.p.internal.push_back(RepOp::DropOrphan(gfid));
         }

@@ -9,7 +9,7 @@
 
 use super::look::{At, Pointer};
 use super::pending::Stage;
-use super::requests::{OPTIONAL, erase, is_unanswered};
+use super::requests::{OPTIONAL, erase, is_unanswered, sync};
 use super::{CHANGED, Distribute, shown, unexpected};
 use brickraft_driver as driver;
 use brickraft_vocabulary::acl;
@@ -110,6 +110,8 @@ impl<V: Translator> Distribute<V> {
         let (opens, is_new) = (matches!(make, Fop::Create { open: true, .. }), !matches!(make, Fop::Link { .. }));
         self.record(caller, &permit, []).inspect_err(|e| self.abandon(caller, &permit, *e))?;
         let steps = std::iter::once((make, token(intent.gfid))).chain(acls.iter().map(|fop| (fop.clone(), UNCACHED)));
+        // A pointer that survives a power cut must have its link, unless the whole file is gone.
+        let steps = steps.chain((!is_new).then(|| sync(Gfid::FAR)));
         // A new object can go to another group instead.
         let made =
             if is_new { caller.within(OPTIONAL, || self.record(caller, &intent, steps)) } else { self.record(caller, &intent, steps) };

@@ -58,9 +58,11 @@ impl Map {
 }
 
 impl<V: Translator> Distribute<V> {
-    /// Takes note of changes that were heard of, and follows the files that are open here. To be called now and then.
+    /// Takes note of changes that were heard of, and follows the files that are open or locked here. To be called now and then.
     pub(crate) fn follow(&self) {
-        self.follow_as(&Caller::process());
+        self.map.learn(false);
+        self.follow_files(&Caller::process());
+        self.follow_locks(&Caller::process());
     }
 
     pub(super) fn follow_as(&self, caller: &Caller) {
@@ -77,6 +79,21 @@ impl<V: Translator> Distribute<V> {
             match ask(home, self.group(home)?) {
                 Err(Errno::EREMCHG) if driver::since(began) < SEARCH_MAX => self.search(caller, &mut pause, || self.home(of) != home),
                 Err(Errno::EREMCHG) => return Err(Errno::ENOTCONN),
+                other => return other,
+            }
+        }
+    }
+
+    /// Has a group do something in a bucket that it has just got. The table changes a moment before its gate does.
+    pub(super) fn on_arrival<T>(&self, of: Gfid, group: usize, ask: impl Fn(&V) -> Result<T, Errno>) -> Result<T, Errno> {
+        let (began, mut pause) = (driver::now(), PAUSES.0);
+        loop {
+            match ask(self.group(group)?) {
+                Err(Errno::EREMCHG) if self.home(of) == group && driver::since(began) < SEARCH_MAX => {
+                    thread::sleep(pause);
+                    pause = (pause * 2).min(PAUSES.1);
+                    self.map.learn(true);
+                }
                 other => return other,
             }
         }

@@ -24,6 +24,7 @@
 mod check;
 mod create;
 mod listing;
+mod locks;
 mod look;
 mod map;
 mod mend;
@@ -52,6 +53,7 @@ use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
+use locks::LockedFiles;
 use look::At;
 pub(crate) use map::Known;
 use map::{Map, Source};
@@ -79,6 +81,7 @@ pub(super) struct Distribute<V> {
     groups: Arc<Clients<'static, V>>,
     map: Map,
     opened: Opened,
+    locked: LockedFiles,
     pending: Pending,
     subtrees: Subtrees,
     rooms: Rooms,
@@ -99,6 +102,7 @@ impl<V: Translator> Distribute<V> {
             groups: Arc::new(Clients::new(open)),
             map: Map::new(source),
             opened: Opened::default(),
+            locked: LockedFiles::default(),
             pending: Pending::default(),
             subtrees: Subtrees::default(),
             rooms: Rooms::default(),
@@ -183,6 +187,7 @@ impl<V: Translator> Distribute<V> {
 
     /// Has a group carry out an operation, and notes what is open, and what grows.
     fn carry_out(&self, caller: &Caller, (number, group): (usize, &V), fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+        let handle = self.through_at(caller, handle, number)?;
         let handle = if self.pending.may_lock(fop) { Through { fence: UNCACHED, ..handle } } else { handle };
         group.call_through_as(caller, fop, payload, handle).inspect(|_| self.note(fop, payload.len(), number))
     }
@@ -304,7 +309,8 @@ impl<V: Translator> Translator for Distribute<V> {
         let Some(of) = of.filter(|_| !steps.iter().any(apart)) else { return one_by_one(steps, payload) };
         let home = self.home(of);
         let Ok(group) = self.group(home) else { return one_by_one(steps, payload) };
-        let mut outcomes = group.compound_as(caller, steps, payload);
+        let Ok(sent) = self.steps_at(caller, steps, home) else { return one_by_one(steps, payload) };
+        let mut outcomes = group.compound_as(caller, &sent, payload);
         for (step, outcome) in steps.iter().zip(&outcomes) {
             if let (Some(fop), Ok(_)) = (step.fop(), outcome) {
                 self.note(fop, step.bytes(), home);
@@ -333,12 +339,11 @@ impl<V: Translator> Translator for Distribute<V> {
     }
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.at_home(caller, gfid, |_, group| group.lock_as(caller, gfid, lock, how))
+        self.lock_at_home(caller, gfid, lock, how)
     }
 
-    /// Each group's client has holds of its own, with numbers by chance.
     fn keeps(&self, hold: u64) -> bool {
-        self.groups.opened().any(|group| group.keeps(hold))
+        self.keeps_locks(hold)
     }
 
     fn order_of(&self, dir: Gfid) -> Order {

@@ -1,9 +1,10 @@
 //! The files that are open in this mount: a group that gets one must hear of it, or it would go with its last name.
 
 use super::Distribute;
+use super::requests::is_unanswered;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::translator::Translator;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
@@ -62,6 +63,8 @@ impl<V: Translator> Distribute<V> {
                 let new = self.home(gfid);
                 match self.group(new).and_then(|group| group.call_as(caller, &open, &[])) {
                     Ok(_) => self.opened.note(&open, new),
+                    // The table changes a moment before the new group's gate does. The next look tries again.
+                    Err(e) if e == Errno::EREMCHG || is_unanswered(e) || !caller.may_wait() => return,
                     Err(e) => tracing::warn!(%gfid, %e, "a file that is open here was not found in the group that has it now"),
                 }
                 // It may have been closed meanwhile: then it is open once too often there.

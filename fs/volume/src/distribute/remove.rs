@@ -5,7 +5,7 @@
 
 use super::look::{At, Entry, Pointer};
 use super::pending::Stage;
-use super::requests::{OPTIONAL, erase, if_any, is_unanswered, sync};
+use super::requests::{Fenced, OPTIONAL, erase, if_any, is_unanswered, sync};
 use super::{CHANGED, Distribute};
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
@@ -46,14 +46,17 @@ impl<V: Translator> Distribute<V> {
     }
 
     fn remove_file(&self, caller: &Caller, at: At<'_>, pointer: Pointer, intent: &Intent) -> Result<(), Errno> {
-        // The name that remains may be new, and must not be lost with its group's power.
-        let file = pointer.to;
-        let home_is_up = caller.within(OPTIONAL, || match self.ask_attr(caller, file, &Fop::GetAttr { gfid: file }) {
-            Ok(attr) if attr.nlink > 1 => self.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED)).map(drop),
-            other => other.map(drop),
+        let (file, mut has_others) = (pointer.to, false);
+        let home_is_up = caller.within(OPTIONAL, || {
+            has_others = self.ask_attr(caller, file, &Fop::GetAttr { gfid: file })?.nlink > 1;
+            // The name that remains may be new, and must not be lost with its group's power.
+            has_others.then(|| self.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED))).transpose()
         }) != Err(Errno::ENOTCONN);
         self.record_removal(caller, intent)?;
-        if let Err(e) = self.send(caller, at.parent, (at.leave(pointer.own), UNCACHED)) {
+        // A pointer that a power cut brings back must have its link, unless the whole file is gone: listings ask only for the file.
+        let durable = has_others.then_some((Fop::Fsync { gfid: at.parent, data_only: false }, UNCACHED));
+        let commit: Vec<Fenced> = [(at.leave(pointer.own), UNCACHED)].into_iter().chain(durable).collect();
+        if let Err(e) = self.send_all(caller, at.parent, &commit) {
             self.abandon(caller, intent, e);
             return Err(if e == Errno::ENOENT { CHANGED } else { e });
         }

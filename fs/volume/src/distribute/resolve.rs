@@ -191,6 +191,7 @@ impl<V: Translator> Distribute<V> {
         let stand = (Gfid::FAR, link.far_name(intent.pointer));
         // A directory goes before its pointer.
         if link.kind != FileKind::Dir {
+            if_any(self.send(caller, intent.pointer, sync(Gfid::INTENTS)))?;
             self.retry(caller, || {
                 if_any(self.send(caller, link.object, (Fop::Unlink { parent: stand.0, name: stand.1.clone() }, UNCACHED)))?;
                 self.send(caller, link.object, sync(Gfid::FAR))?;

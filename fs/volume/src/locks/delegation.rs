@@ -80,6 +80,7 @@ impl State {
 impl Client {
     /// Takes, tests or gives up a lock. `unshared`: no other mount uses the file just now.
     pub(crate) fn lock(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow, unshared: bool) -> Result<Locked, Errno> {
+        let unshared = unshared && !lock.is_reservation();
         let has_delegations = || self.session.features(self.view.route().life()).is_some_and(|features| features & COVERS != 0);
         let (mut may_request, mut is_stuck) = (unshared && how == LockHow::Try && has_delegations(), false);
         loop {
@@ -173,9 +174,11 @@ impl Client {
         let (hold, under) = (state.hold, state.table.on(gfid).to_vec());
         drop(state);
         let told = under.iter().try_for_each(|held| self.tell_lock(caller, gfid, hold, held.lock, LockHow::Try));
+        // The locks under it follow a file that has moved.
+        let told = told.or_else(|e| if e == Errno::EREMCHG { Ok(()) } else { Err(e) });
         let returned = told.and_then(|()| self.tell_lock(caller, gfid, hold, Lock::COVER, LockHow::GiveUp));
         let mut state = self.locks.state();
-        // It goes with its hold, and files do not move to another group while they have one.
+        // It goes with its hold, and with its group.
         if returned.is_ok() || hold == 0 || state.hold != hold || returned == Err(Errno::EREMCHG) {
             state.delegations.files.remove(&gfid);
             return Ok(());

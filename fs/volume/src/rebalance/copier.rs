@@ -9,7 +9,7 @@ use super::listing::{Key, Listing, is_stray};
 use super::tail::Tail;
 use crate::distribute::intents_directory;
 use brickraft_driver::mutation::Mutation;
-use brickraft_vocabulary::changes::{Change, Entry};
+use brickraft_vocabulary::changes::{Change, Entry, InUse};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::listing::Order;
@@ -39,8 +39,8 @@ pub(super) struct Copier<'a, V> {
     /// The objects for the next round.
     dirty: BTreeMap<Gfid, Dirty>,
     content: Content<'a, V>,
-    /// The files that were open when the log was last read.
-    pub(super) open: Vec<Gfid>,
+    /// What was in use when the log was last read.
+    pub(super) in_use: InUse,
     /// Whether the target was changed since this was last reset.
     pub(super) is_unsynced: bool,
 }
@@ -48,6 +48,11 @@ pub(super) struct Copier<'a, V> {
 /// The name in `FAR` that an object has while it is between two others.
 fn parking(gfid: Gfid) -> Key {
     (Gfid::FAR, far_name(gfid, Gfid::FAR))
+}
+
+/// The name in `FAR` that an open file without names has at the target, until the mover has opened it there.
+pub(super) fn stand_in(gfid: Gfid) -> Key {
+    (Gfid::FAR, far_name(gfid, Gfid::INTENTS))
 }
 
 fn rename((parent, name): Key, (new_parent, new_name): Key) -> Fop {
@@ -78,7 +83,7 @@ impl<'a, V: Translator> Copier<'a, V> {
             due,
             dirty,
             content,
-            open: Vec::new(),
+            in_use: InUse::default(),
             is_unsynced: false,
         })
     }
@@ -114,7 +119,9 @@ impl<'a, V: Translator> Copier<'a, V> {
             }
             Change::Object(gfid, range) => dirty.entry(gfid).or_default().add(range.filter(|_| !Mutation::LoseRange.is_on())),
         })?;
-        (self.open, self.has_users) = (last.open, last.has_users || self.target_tail.read(drop)?.has_users);
+        self.due.extend(self.in_use.unlinked.iter().map(|entry| (stand_in(entry.gfid), None)));
+        self.due.extend(last.in_use.unlinked.iter().map(|entry| (stand_in(entry.gfid), Some(*entry))));
+        (self.in_use, self.has_users) = (last.in_use, last.has_users || self.target_tail.read(drop)?.has_users);
         let mut due = std::mem::take(&mut self.due);
         due.retain(|key, entry| self.names.get(key) != entry.as_ref());
         if due.iter().any(|(key, entry)| entry.is_some_and(|entry| is_stray(key, entry))) {

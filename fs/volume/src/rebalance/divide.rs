@@ -157,7 +157,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         }
         let named = match self.set_gate(from, table, Some(span)) {
             Ok(()) => self.name_some(dir, from, some, tail),
-            // Something in the directory is locked, or open without a name.
+            // A mount of 0.2.0 has locked something in the directory.
             Err(Trouble::Refused(Errno::EBUSY)) => Ok(BTreeSet::new()),
             Err(e) => Err(e),
         };
@@ -202,7 +202,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             Err(Errno::ESTALE) => return Ok(BTreeSet::new()),
             last => last?,
         };
-        in_use.extend(last.open);
+        in_use.extend(last.in_use.open);
         if last.more_open || has_intents(home, Span { first: dir.bucket().0, last: dir.bucket().0 })? {
             return Ok(BTreeSet::new());
         }

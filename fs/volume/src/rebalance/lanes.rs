@@ -3,8 +3,8 @@
 //! The volume's mover only plans lanes. The server of each source's primary claims its lane with a new term and runs it, so data goes
 //! straight from the source to the target. When that primary changes, the next one claims the lane.
 
+use super::handover::HEARD;
 use super::record::{Lane, LaneResult};
-use super::span::HEARD;
 use super::{Ledger, Mover, Moving, RebalanceState, Trouble};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::translator::Translator;
@@ -19,7 +19,7 @@ const UNCLAIMED: Duration = Duration::from_secs(10);
 fn plan(moves: Vec<Moving>) -> Vec<Lane> {
     let mut spans: BTreeMap<(usize, usize), Vec<(u16, u16)>> = BTreeMap::new();
     moves.into_iter().for_each(|m| spans.entry((m.from, m.to)).or_default().push((m.first, m.last)));
-    spans.into_iter().map(|((from, to), spans)| Lane { from, to, spans, mover: 0, moving: None, result: None }).collect()
+    spans.into_iter().map(|((from, to), spans)| Lane { from, to, spans, delay_ms: 0, mover: 0, moving: None, result: None }).collect()
 }
 
 impl<V: Translator, L: Ledger> Mover<'_, V, L> {
@@ -29,12 +29,14 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         loop {
             let (mut ended, mut rest) = (Vec::new(), Vec::new());
             let is_overdue = driver::since(changed) >= UNCLAIMED;
+            let delay_ms = self.first_commit.saturating_duration_since(driver::now()).as_millis() as u64;
             let volume = self.note(|_, rebalance| {
                 ended = rebalance.lanes.extract_if(.., |lane| lane.result.is_some()).filter_map(|lane| lane.result).collect();
                 rest.clear();
                 for lane in &planned {
                     let is_free = |group| rebalance.lanes.iter().all(|other| other.from != group && other.to != group);
-                    if is_free(lane.from) && is_free(lane.to) { &mut rebalance.lanes } else { &mut rest }.push(lane.clone());
+                    if is_free(lane.from) && is_free(lane.to) { &mut rebalance.lanes } else { &mut rest }
+                        .push(Lane { delay_ms, ..lane.clone() });
                 }
                 if let Some(lane) = rebalance.lanes.iter().find(|lane| lane.mover == 0 && is_overdue && ended.is_empty()) {
                     rebalance.why = Some(format!("the primary of group {} is down, or its server must be upgraded", lane.from));
@@ -44,7 +46,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             for result in ended {
                 (waits, changed) = (waits + result.waits, driver::now());
                 if result.holds_files {
-                    self.held.push_back((driver::now() + HEARD, 0, Vec::new()));
+                    self.lanes_let_go = driver::now() + HEARD;
                 }
             }
             if volume.rebalance.is_none_or(|rebalance| rebalance.lanes.is_empty()) {
@@ -69,7 +71,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         })?;
         let rebalance = volume.rebalance.as_ref().ok_or(Trouble::Over)?;
         let lane = rebalance.lanes.iter().find(|lane| lane.mover == session).ok_or(Trouble::Over)?;
-        self.term = rebalance.term;
+        (self.term, self.first_commit) = (rebalance.term, driver::now() + Duration::from_millis(lane.delay_ms));
         [lane.to, from].into_iter().try_for_each(|group| self.set_gate(group, &volume.buckets, None))?;
         lane.moving.map_or(Ok(()), |moving| self.clear_spare(&volume, moving))?;
         let mut waits = 0;
@@ -79,7 +81,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 waits += self.move_all(Moving { first: first.max(range.first), last: last.min(range.last), from, to: lane.to })?;
             }
         }
-        let result = LaneResult { waits, holds_files: !self.held.is_empty() };
+        let result = LaneResult { waits, holds_files: !self.handovers.is_empty() };
         self.note(|_, rebalance| {
             rebalance
                 .lanes
@@ -87,6 +89,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 .filter(|lane| lane.mover == session)
                 .for_each(|lane| (lane.moving, lane.result) = (None, Some(result)));
         })?;
-        self.let_go(true)
+        self.let_go(true);
+        Ok(())
     }
 }

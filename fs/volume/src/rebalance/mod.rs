@@ -10,8 +10,9 @@
 //! 2. The old group's primary starts a log of their changes. All of theirs is copied, and then the names and byte ranges of the log, until
 //!    that is little ([`copier`]).
 //! 3. The old group's gate closes: clients wait. The rest is copied, and is durable at the new group.
-//! 4. The record's table names the new group: from here on it is theirs. Both gates follow, the new group's first.
-//! 5. The old group's copy goes.
+//! 4. Files that are open or locked are so at the new group too, until their mounts have followed ([`handover`]).
+//! 5. The record's table names the new group: from here on it is theirs. Both gates follow, the new group's first.
+//! 6. The old group's copy goes.
 //!
 //! So a bucket is in one group at any time, and only what is in it waits, for the moment of step 3. A mover that dies is followed by
 //! another, with a higher term, which the gates hold the earlier one to: that can change nothing any more, however late it wakes.
@@ -20,8 +21,7 @@
 //!
 //! # What does not move yet
 //!
-//! Buckets in which somebody has locked a file, or has one open that was removed, are tried again until that is over. One with more
-//! than a million objects stays.
+//! Buckets in which a mount of 0.2.0 has locked a file are tried again until that is over. One with more than a million objects stays.
 //!
 //! A volume that began with one group has plain names for objects of other buckets. Before the first move they become pointers: each
 //! bucket's gate is closed for the moment that this takes.
@@ -31,6 +31,7 @@ mod content;
 mod copier;
 mod divide;
 mod each;
+mod handover;
 mod lanes;
 mod listing;
 mod pace;
@@ -59,12 +60,12 @@ use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use each::attributes;
+use handover::Handover;
 use listing::FarNames;
-use span::Held;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Between two attempts at buckets that are in use.
 const AGAIN: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 3000 });
@@ -100,7 +101,8 @@ pub trait Ledger {
     /// [`Trouble::Over`].
     fn rest(&self, worked: Duration) -> Result<(), Trouble>;
 
-    /// Whether servers run the lanes in the record ([`Mover::run_lane`]). Otherwise the mover copies everything itself.
+    /// Whether servers run the lanes in the record ([`Mover::run_lane`]). Otherwise the mover copies everything itself, as
+    /// programs written against 0.2.0 expect.
     fn has_lanes(&self) -> bool {
         false
     }
@@ -113,8 +115,14 @@ pub struct Mover<'a, V, L> {
     /// Its session at all groups.
     session: u64,
     term: u64,
-    /// Files that are open somewhere, until their mounts have heard of the new group.
-    held: Held,
+    /// The oldest first.
+    handovers: Vec<Handover>,
+    /// Those of the lanes end by then.
+    lanes_let_go: Instant,
+    /// No bucket changes its group before: see [`prepare::FIRST_COMMIT`].
+    first_commit: Instant,
+    /// It has looked for plain names across buckets a second time.
+    has_prepared: bool,
     /// The names in the groups' `FAR`, as last seen.
     far: BTreeMap<usize, Rc<FarNames>>,
 }
@@ -122,7 +130,17 @@ pub struct Mover<'a, V, L> {
 impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
     /// A mover whose clients, which `open` gives, all speak for `session`.
     pub fn new(ledger: &'a L, session: u64, open: &'a (dyn Fn(usize) -> V + Sync)) -> Self {
-        Self { groups: Clients::new(|group| Arc::new(open(group))), ledger, session, term: 0, held: Held::default(), far: BTreeMap::new() }
+        Self {
+            groups: Clients::new(|group| Arc::new(open(group))),
+            ledger,
+            session,
+            term: 0,
+            handovers: Vec::new(),
+            lanes_let_go: driver::now(),
+            first_commit: driver::now(),
+            has_prepared: false,
+            far: BTreeMap::new(),
+        }
     }
 
     fn group(&self, number: usize) -> Result<&V, Trouble> {
@@ -157,7 +175,8 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
             return self.note(end).map(drop);
         }
         if !volume.apart {
-            self.prepare(&volume)?;
+            self.first_commit = driver::now() + prepare::FIRST_COMMIT;
+            volume.group_numbers().try_for_each(|group| self.prepare(group, &volume.buckets))?;
             volume = self.note(|volume, _| volume.apart = true)?;
         }
         let (target, mut heavy) = self.target(&volume)?;
@@ -182,17 +201,19 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
             if waits == 0 {
                 break;
             }
-            self.let_go(false)?;
+            self.let_go(false);
             thread::sleep(AGAIN);
             self.ledger.rest(Duration::ZERO)?;
             volume = self.note(|_, _| {})?;
         }
-        self.let_go(true)?;
+        self.let_go(true);
+        thread::sleep(self.lanes_let_go.saturating_duration_since(driver::now()));
         self.note(|_, rebalance| rebalance.end(RebalanceState::Completed)).map(drop)
     }
 
-    /// Tells the servers that it is over.
-    fn close(&self) {
+    /// Tells the servers that it is over, once the mounts have had their time to follow what has moved.
+    fn close(&mut self) {
+        self.let_go(true);
         self.groups.opened().for_each(|group| group.close());
     }
 

@@ -2,8 +2,9 @@
 
 use super::each::{Batch, attributes};
 use super::listing::{FarNames, Key, Listing, has_intents};
+use super::tail::Tail;
 use super::{Ledger, Mover, Trouble};
-use crate::record::{BucketTable, VolumeRecord};
+use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::changes::Entry;
@@ -17,20 +18,18 @@ use std::time::Duration;
 const OBJECTS: usize = 2000;
 /// Between two attempts, while operations on several buckets are under way.
 const AGAIN: Duration = Duration::from_millis(200);
-/// Mounts that know the volume as one of a single group hear of the others within so long.
-const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 12 });
+/// Mounts that know the volume as one of a single group hear of the others within so long. Until then they may defer the creation of a
+/// directory in any bucket, so none may leave.
+pub(super) const FIRST_COMMIT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 12 });
 
 impl<V: Translator, L: Ledger> Mover<'_, V, L> {
-    /// Makes all names of a volume that began with one group such that each bucket can move by itself.
-    pub(super) fn prepare(&self, volume: &VolumeRecord) -> Result<(), Trouble> {
-        thread::sleep(HEARD);
-        for group in volume.group_numbers() {
-            let mut next = Some(0);
-            while let Some(first) = next {
-                let last = self.piece(group, Span { first, last: u16::MAX }, OBJECTS)?;
-                self.settle(group, Span { first, last }, &volume.buckets)?;
-                next = last.checked_add(1);
-            }
+    /// Makes all names in a group such that each bucket can move by itself.
+    pub(super) fn prepare(&self, group: usize, table: &BucketTable) -> Result<(), Trouble> {
+        let mut next = Some(0);
+        while let Some(first) = next {
+            let last = self.piece(group, Span { first, last: u16::MAX }, OBJECTS)?;
+            self.settle(group, Span { first, last }, table)?;
+            next = last.checked_add(1);
         }
         Ok(())
     }
@@ -42,6 +41,8 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let look = || Listing::read(client, span, &FarNames::new()).map(|listing| listing.strays());
         let mut is_done = look()?.is_empty();
         while !is_done {
+            // Locks do not keep the gate open for a mover that reads the log.
+            Tail::start(client, Span { first: 1, last: 0 })?;
             self.set_gate(group, table, Some(span))?;
             let settle = || {
                 // An intent says what a name is, and must stay right.

@@ -36,6 +36,9 @@ pub struct Lane {
     pub to: usize,
     /// The buckets, as (first, last).
     pub spans: Vec<(u16, u16)>,
+    /// For so long after it was claimed it copies, but changes no bucket's group.
+    #[serde(default)]
+    pub delay_ms: u64,
     /// The session that has claimed it last; 0: none yet.
     pub mover: u64,
     /// The part that is being copied.
@@ -49,7 +52,7 @@ pub struct Lane {
 pub struct LaneResult {
     /// Buckets that could not move yet.
     pub waits: u64,
-    /// Files were open, and their mounts need time to follow them.
+    /// Files were open or locked, and their mounts need time to follow them.
     pub holds_files: bool,
 }
 

@@ -1,21 +1,20 @@
 //! Moves neighbouring buckets from one group to another.
 
 use super::content::Copied;
-use super::copier::Copier;
-use super::each::{Batch, each};
+use super::copier::{Copier, stand_in};
+use super::each::Batch;
 use super::listing::{Key, Listing, names_in, objects, with_other_names};
 use super::pace::Pace;
 use super::{Ledger, Mover, Moving, Trouble};
 use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::changes::Entry;
+use brickraft_vocabulary::changes::{Entry, InUse};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
-use rustix::fs::OFlags;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -33,15 +32,9 @@ const CATCH_UP: Duration = Duration::from_millis(500);
 /// Most objects of one bucket: some hundred bytes of memory for each.
 const OBJECTS_MAX: usize = 1 << 20;
 const TOO_MANY: &str = "a directory has more than a million files; divide it";
-const IN_USE: &str = "files that are locked, or open without a name, keep their directories where they are";
+const IN_USE: &str = "files that a mount of an earlier release has locked keep their directories where they are";
 const RESTARTED: &str = "a group failed over, or changes came faster than they could be followed; these buckets are copied again";
 const UNNAMED: &str = "an object has a name that cannot be found; `brickraft volume check` may tell more";
-/// A mount hears of a new table within so long.
-pub(super) const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
-
-/// Files that were open when they moved, by the group that has them now. There they are kept open until their mounts have said so
-/// themselves.
-pub(super) type Held = VecDeque<(Instant, usize, Vec<Gfid>)>;
 
 /// What one piece came to.
 enum Piece<T = Copied> {
@@ -53,27 +46,11 @@ enum Piece<T = Copied> {
 /// A complete and durable copy. The source's gate is closed.
 struct Replica {
     names: BTreeMap<Key, Entry>,
-    open: Vec<Gfid>,
+    in_use: InUse,
     copied: Copied,
 }
 
 impl<V: Translator, L: Ledger> Mover<'_, V, L> {
-    /// Closes files that were held open for long enough; `all`: waits until all were.
-    pub(super) fn let_go(&mut self, all: bool) -> Result<(), Trouble> {
-        while let Some((until, ..)) = self.held.front() {
-            let rest = until.saturating_duration_since(driver::now());
-            if !rest.is_zero() && !all {
-                break;
-            }
-            thread::sleep(rest);
-            if let Some((_, group, files)) = self.held.pop_front().filter(|(.., files)| !files.is_empty()) {
-                let close: Vec<Fop> = files.into_iter().map(|gfid| Fop::Release { gfid }).collect();
-                each(self.group(group)?, &close);
-            }
-        }
-        Ok(())
-    }
-
     /// Moves buckets piece by piece; how many wait.
     pub(super) fn move_all(&mut self, all: Moving) -> Result<u64, Trouble> {
         let (mut first, mut waits) = (u32::from(all.first), 0);
@@ -99,7 +76,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                     waits += count;
                 }
             }
-            self.let_go(false)?;
+            self.let_go(false);
             first = u32::from(last) + 1;
         }
         Ok(waits)
@@ -120,15 +97,17 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             return Ok(Piece::Waits(TOO_MANY));
         }
         self.clear(to, span)?;
-        let moved = self.copy(moving, &table).and_then(|piece| {
-            let Piece::Moved(replica) = &piece else { return Ok((table.clone(), piece)) };
-            self.hold(to, &replica.open)?;
+        let moved = self.copy(moving, &table).and_then(|mut piece| {
+            let Piece::Moved(replica) = &mut piece else { return Ok((table.clone(), piece)) };
+            self.hold(moving, &replica.in_use)?;
+            replica.in_use.unlinked.iter().for_each(|entry| _ = replica.names.remove(&stand_in(entry.gfid)));
             Ok((self.note(|volume, _| volume.buckets = volume.buckets.with_all(first..=last, to))?.buckets, piece))
         });
         let failure = match moved {
             Ok((next, Piece::Moved(replica))) => {
                 self.set_gate(to, &next, None)?;
                 self.set_gate(from, &next, None)?;
+                self.renew_handover(moving);
                 self.remove(from, &replica.names)?;
                 return Ok(Piece::Moved(replica.copied));
             }
@@ -140,6 +119,8 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         self.set_gate(from, &table, None)?;
         self.clear(to, span)?;
         Ok(Piece::Waits(match failure {
+            // A mount that had not heard of the other groups may have made a plain name.
+            Ok(UNNAMED) if !std::mem::replace(&mut self.has_prepared, true) => self.prepare(from, &table).map(|()| UNNAMED)?,
             Err(Trouble::Refused(Errno::EBUSY)) => IN_USE,
             Err(Trouble::Refused(Errno::EXDEV)) => self.settle(from, span, &table).map(|()| RESTARTED)?,
             Err(Trouble::Refused(e @ (Errno::ESTALE | Errno::ENOENT | Errno::EEXIST | Errno::ENOTEMPTY))) => {
@@ -178,7 +159,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             tracing::warn!(%gfid, group = from, "an object cannot move, because not all of its names were found");
             return Ok(Piece::Waits(UNNAMED));
         }
-        Ok(Piece::Moved(Replica { copied: copier.copied(), open: copier.open, names: copier.names }))
+        Ok(Piece::Moved(Replica { copied: copier.copied(), in_use: copier.in_use, names: copier.names }))
     }
 
     /// Copies in rounds until the target is equal and durable behind a closed gate.
@@ -198,6 +179,11 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             run_round(copier, pace, None)?;
             // So little is left to sync while clients wait.
             sync(copier)?;
+            while driver::now() < self.first_commit {
+                thread::sleep(CATCH_UP.min(self.first_commit.saturating_duration_since(driver::now())));
+                self.ledger.rest(Duration::ZERO)?;
+                copier.catch_up()?;
+            }
         }
         let mut open = CLOSED_MAX;
         loop {
@@ -215,23 +201,6 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             open = (open / 2).max(CLOSED_MAX / 20);
             run_round(copier, pace, Some(driver::now() + open))?;
         }
-    }
-
-    /// Opens at their new group what somebody has open.
-    fn hold(&mut self, to: usize, open: &[Gfid]) -> Result<(), Trouble> {
-        let opens: Vec<Fop> = open.iter().map(|gfid| Fop::Open { gfid: *gfid, flags: OFlags::PATH.bits() }).collect();
-        let mut held = Vec::new();
-        for (gfid, outcome) in open.iter().zip(each(self.group(to)?, &opens)) {
-            match outcome {
-                // The source has lost it.
-                Err(Errno::ENOENT) => {}
-                opened => held.push(opened.map(|_| *gfid)?),
-            }
-        }
-        if !held.is_empty() {
-            self.held.push_back((driver::now() + HEARD, to, held));
-        }
-        Ok(())
     }
 
     /// Takes away what a group has of buckets that are not its own.

@@ -8,7 +8,7 @@ use crate::record::VolumeRecord;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate};
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
-use brickraft_vocabulary::volume::Volume;
+use brickraft_vocabulary::volume::{Locked, Through, Volume};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use std::cell::Cell;
@@ -379,35 +379,85 @@ fn an_overtaken_mover_changes_nothing_any_more() {
     assert_eq!(dump(&servers.mount().volume), expected);
 }
 
-#[test]
-fn what_is_locked_or_open_without_a_name_stays_until_it_is_free() {
-    let servers = Servers::new(1);
-    let mount = servers.mount();
-    for path in ["/a", "/b"] {
-        act(&mount.volume, &Op::Create(path.into())).expect("made");
-    }
-    let [a, b] = ["/a", "/b"].map(|path| walk(&mount.volume, path).expect("there").gfid);
-    mount.volume.call(&Fop::Open { gfid: b, flags: 0 }, &[]).expect("open");
-    act(&mount.volume, &Op::Unlink("/b".into())).expect("removed");
-    let lock = Lock { owner: 1, flock: true, exclusive: true, start: 0, end: WHOLE_FILE, pid: 1 };
-    mount.volume.lock(a, lock, LockHow::Try).expect("locked");
-    servers.grow();
-    begin(&servers, vec![0]);
-    std::thread::scope(|scope| {
-        let mover = scope.spawn(|| go_on(&servers, u64::MAX));
-        let waits = || servers.record.lock().unwrap().rebalance.as_ref().is_some_and(|r| r.why.is_some());
-        while !waits() {
-            std::thread::sleep(Duration::from_millis(1));
+/// The record. The mount looks at it after each change, as if it were always in time.
+struct Followed<'a>(Book<'a>, &'a Mount);
+
+impl Ledger for Followed<'_> {
+    fn change(&self, change: &mut dyn FnMut(&mut VolumeRecord) -> Result<(), Trouble>) -> Result<VolumeRecord, Trouble> {
+        let before = self.0.0.lock().unwrap().rebalance.as_ref().map(|r| r.buckets);
+        let record = self.0.change(change)?;
+        if record.rebalance.as_ref().map(|r| r.buckets) != before {
+            self.1.volume.follow();
         }
-        assert!(mount.volume.call(&Fop::GetAttr { gfid: b }, &[]).is_ok(), "it can be used");
+        Ok(record)
+    }
+
+    fn rest(&self, worked: Duration) -> Result<(), Trouble> {
+        self.0.rest(worked)
+    }
+}
+
+#[test]
+fn locks_and_unlinked_files_follow_a_move_unless_their_mount_misses_it() {
+    for follows in [true, false] {
+        let servers = Servers::new(1);
+        let (mount, other) = (servers.mount(), servers.mount());
+        for path in ["/a", "/b"] {
+            act(&mount.volume, &Op::Create(path.into())).expect("made");
+        }
+        let [a, b] = ["/a", "/b"].map(|path| walk(&mount.volume, path).expect("there").gfid);
+        mount.volume.call(&Fop::Open { gfid: b, flags: 0 }, &[]).expect("open");
+        act(&mount.volume, &Op::Unlink("/b".into())).expect("removed");
+        mount.volume.call(&Fop::Write { gfid: b, offset: 0 }, b"scratch").expect("written");
+        let lock = Lock { owner: 1, flock: true, exclusive: true, start: 0, end: WHOLE_FILE, pid: 1 };
+        let Ok(Locked::In(hold)) = mount.volume.lock(a, lock, LockHow::Try) else { panic!("not locked") };
+        servers.grow();
+        begin(&servers, vec![0]);
+        let (life, ledger) = (Life::new(), Followed(Book(&servers.record, Cell::new(u64::MAX)), if follows { &mount } else { &other }));
+        Mover::new(&ledger, life.hold, &|number| servers.client(number, &life)).run().expect("moved");
+
+        let written = mount.volume.call_through(&Fop::Write { gfid: a, offset: 0 }, b"x", Through { fence: 0, hold }).map(drop);
+        let read = mount.volume.call(&Fop::Read { gfid: b, offset: 0, len: 99 }, &[]).map(|(_, data)| data);
+        let taken = other.volume.lock(a, lock, LockHow::Try).map(drop);
+        let expected =
+            if follows { (Ok(()), Ok("scratch".into()), Err(Errno::EAGAIN)) } else { (Err(Errno::EIO), Err(Errno::ENOENT), Ok(())) };
+        assert_eq!(((written, read, taken), mount.volume.keeps(hold)), (expected, follows));
         mount.volume.lock(a, lock, LockHow::GiveUp).expect("given up");
-        std::thread::sleep(Duration::from_millis(50));
-        assert_eq!(state(&servers), Some(RebalanceState::Running));
+        other.volume.lock(a, lock, LockHow::Try).expect("free");
         mount.volume.call(&Fop::Release { gfid: b }, &[]).expect("closed");
-        mover.join().expect("no panic").expect("moved");
-    });
-    assert_eq!(held(&servers, 0), 0);
-    assert!(walk(&mount.volume, "/a").is_ok());
+        assert_eq!((held(&servers, 0), held(&servers, 1)), (0, 1));
+    }
+}
+
+#[test]
+fn a_directory_that_a_mount_makes_before_it_hears_of_other_groups_is_not_left_behind() {
+    for rests in 1..30 {
+        let servers = Servers::new(1);
+        servers.grow();
+        begin(&servers, vec![0]);
+        let (life, made) = (Life::new(), Cell::new(0));
+        let ledger = AtRest(Book(&servers.record, Cell::new(u64::MAX)), Cell::new(rests), &|| {
+            made.set((0..20).filter(|n| act(&servers.single(), &Op::Mkdir(format!("/{n}"))).is_ok()).count());
+        });
+        Mover::new(&ledger, life.hold, &|number| servers.client(number, &life)).run().expect("moved");
+        assert_eq!((dump(&servers.mount().volume).len(), held(&servers, 0)), (made.get(), 0), "after {rests} rests");
+    }
+}
+
+/// The record, and something that happens after so many rests.
+struct AtRest<'a>(Book<'a>, Cell<u64>, &'a dyn Fn());
+
+impl Ledger for AtRest<'_> {
+    fn change(&self, change: &mut dyn FnMut(&mut VolumeRecord) -> Result<(), Trouble>) -> Result<VolumeRecord, Trouble> {
+        self.0.change(change)
+    }
+
+    fn rest(&self, _: Duration) -> Result<(), Trouble> {
+        if self.1.replace(self.1.get().wrapping_sub(1)) == 1 {
+            self.2();
+        }
+        Ok(())
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use crate::record::{BucketTable, VolumeRecord, VolumeStatus};
 use brickraft_brick::replica::buckets;
 use brickraft_brick::store::{BrickMeta, BrickStore, DataDone, DataOp, OpCtx, SimStore};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::changes::ChangeLog;
+use brickraft_vocabulary::changes::{ChangeLog, InUse};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage, Span};
 use brickraft_vocabulary::intent::{IntentTable, Refusal};
@@ -57,9 +57,7 @@ impl Group {
         if next.mover != now.mover && next.term <= now.term {
             return Err(Errno::ESTALE);
         }
-        let closes = |gfid: Gfid| next.closed.iter().any(|span| span.has(gfid.bucket()));
-        let nameless = self.store.orphans()?.into_iter().any(closes);
-        if nameless || self.locks.files().any(closes) { Err(Errno::EBUSY) } else { Ok(()) }
+        Ok(())
     }
 
     fn admit(&mut self, mount: u64, fop: &Fop, fence: u64) -> Result<(), Refusal> {
@@ -77,17 +75,24 @@ impl Group {
             self.change_log = Some(ChangeLog::new(span, rand::random()));
         }
         let mut page = self.change_log.as_mut().ok_or(Errno::ESTALE)?.read(since)?;
-        page.open = self.open.keys().map(|(_, gfid)| *gfid).filter(|gfid| span.has(gfid.bucket())).collect();
-        page.open.sort_unstable();
-        page.open.dedup();
+        let files = (self.open.keys().map(|(_, gfid)| *gfid), self.store.orphans()?);
+        page.in_use = InUse::of(span, files, &self.locks, |fop| self.store.query(fop))?;
         Ok(Reply::Changes(Box::new(page)))
     }
 
     fn note_change(&mut self, mount: u64, fop: &Fop, bytes: usize) {
+        if matches!(fop, Fop::Rename { new_name, .. } if new_name == GATE) {
+            let gate = self.gate(GATE);
+            for gfid in self.store.orphans().expect("a list").into_iter().filter(|gfid| gate.passage(0, gfid.bucket()) == Passage::Gone) {
+                self.store.keep_orphan(gfid, false).expect("dropped");
+            }
+        }
         let session = (self.gate(GATE).mover != mount).then_some(mount);
         self.intents.note(fop, session, Duration::ZERO);
-        if let Some(log) = &mut self.change_log {
-            log.note(fop, bytes, |fop| self.store.query(fop)).expect("room in the log");
+        if let Some(log) = &mut self.change_log
+            && log.note(fop, bytes, |fop| self.store.query(fop)).is_err()
+        {
+            self.change_log = None;
         }
     }
 
@@ -367,7 +372,11 @@ impl Translator for Client {
     fn lock_as(&self, _: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.send()?;
         let held = Held { hold: self.life.hold, lock };
-        self.pass(&Fop::Lock { gfid, hold: held.hold, lock, how }, 0, |Group { locks, .. }| {
+        self.pass(&Fop::Lock { gfid, hold: held.hold, lock, how }, 0, |group| {
+            let (is_mover, locks) = (group.gate(GATE).mover == held.hold, &mut group.locks);
+            if lock.is_reservation() && how == LockHow::Try && !is_mover {
+                return locks.claim(gfid, held).map(|()| Locked::In(held.hold));
+            }
             if how == LockHow::GiveUp {
                 locks.give_up(gfid, &held);
                 return Ok(Locked::None);
