@@ -1,9 +1,13 @@
 //! Replica groups lose power one at a time, in the middle of renames and of a rebalance. The mounts keep running.
+//! Locks and unlinked files follow a rebalance.
 
 use crate::cluster::{Cluster, PATIENCE};
 use crate::support::wait_for;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -81,5 +85,39 @@ fn each_object_keeps_one_name_when_groups_lose_power() {
         assert!(found == [content(job)], "job {job} has {} names, or other content", found.len());
     }
     cluster.brickraft(&["volume", "check", "jobs"]);
+    mounts.iter_mut().for_each(|mount| mount.unmount());
+}
+
+#[test]
+fn locks_and_unlinked_files_outlive_their_group() {
+    let mut cluster = Cluster::start();
+    cluster.create("busy", 1, &[0, 1]);
+    let mut mounts = ["a", "b"].map(|on| cluster.mount("busy", on, "rw"));
+    let open = |mount: usize, path: String| {
+        File::options().read(true).write(true).create(true).truncate(false).open(mounts[mount].dir.join(path)).expect("open")
+    };
+    let use_dir = |dir: usize| {
+        fs::create_dir(mounts[0].dir.join(format!("p{dir}"))).expect("mkdir");
+        let (locked, scratch) = (open(0, format!("p{dir}/locked")), open(0, format!("p{dir}/scratch")));
+        flock(&locked, FlockOperation::LockExclusive).expect("lock");
+        fs::remove_file(mounts[0].dir.join(format!("p{dir}/scratch"))).expect("unlink");
+        scratch.write_all_at(&content(dir), 0).expect("write");
+        (locked, scratch)
+    };
+    let files: Vec<(File, File)> = (0..PARENTS).map(use_dir).collect();
+    let brick = format!("127.0.0.2:{}", cluster.disk(1).join("busy").display());
+    cluster.brickraft(&["volume", "remove-brick", "busy", &brick, "start"]);
+    cluster.brickraft(&["volume", "rebalance", "busy", "status", "--wait"]);
+    cluster.brickraft(&["volume", "remove-brick", "busy", &brick, "commit"]);
+    cluster.kill(&[1]);
+    for (dir, (locked, scratch)) in files.into_iter().enumerate() {
+        let (other, mut read) = (open(1, format!("p{dir}/locked")), vec![0; content(dir).len()]);
+        assert_eq!(flock(&other, FlockOperation::NonBlockingLockExclusive), Err(Errno::AGAIN), "p{dir}");
+        locked.write_all_at(b"still locked", 0).and_then(|()| locked.sync_all()).expect("a write under the lock");
+        flock(&locked, FlockOperation::Unlock).expect("unlock");
+        flock(&other, FlockOperation::NonBlockingLockExclusive).expect("it is free");
+        scratch.read_exact_at(&mut read, 0).expect("read");
+        assert!(read == content(dir), "the unlinked file of p{dir} has changed");
+    }
     mounts.iter_mut().for_each(|mount| mount.unmount());
 }

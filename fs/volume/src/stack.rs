@@ -44,7 +44,7 @@ impl VolumeClient {
             let known = Arc::clone(&view);
             WriteBehind::with_errors(GroupClient::new(view, options), Arc::clone(&shared), move || known.behind(options.write_behind))
         };
-        let groups = Arc::new(Distribute::new(Box::new(source), client));
+        let groups = Arc::new(Distribute::new(Box::new(source), client).with_errors(Arc::clone(&errors)));
         news::follow(&view, &groups);
         Ok(Self { view, groups, errors, closed: Once::new() })
     }

@@ -19,3 +19,8 @@ pub fn check_found(name: &str, found: bool) {
 pub fn check_named(paths: &[String], is_intact: bool) {
     require!(is_intact, "a synced file is not intact at any of {paths:?}");
 }
+
+/// The directory that `path` was removed from has been synced since.
+pub fn check_removed(path: &str, is_there: bool) {
+    require!(!is_there, "{path} is back, although its removal was synced");
+}

@@ -54,6 +54,7 @@ enum Action {
     MakeDir,
     Exchange,
     MakeTree,
+    RemoveTree,
     Relink,
     ReplaceDir,
     Lock,
@@ -78,10 +79,11 @@ const MIX: [(Action, usize, f64); 13] = [
 ];
 
 /// The same for what only runs with several groups.
-const SPANNING_MIX: [(Action, usize, f64); 7] = [
+const SPANNING_MIX: [(Action, usize, f64); 8] = [
     (Action::Move, 3, 0.5),
     (Action::Exchange, 1, 0.4),
     (Action::MakeTree, 1, 0.5),
+    (Action::RemoveTree, 1, 0.4),
     (Action::Relink, 1, 0.4),
     (Action::ReplaceDir, 1, 0.4),
     (Action::Lock, 2, 0.5),
@@ -269,7 +271,7 @@ impl<'a> Application<'a> {
             Action::Move if self.moves => races::move_something(mount),
             Action::Exchange if self.moves => races::exchange_something(mount),
             Action::Move | Action::Exchange => {}
-            Action::MakeTree | Action::Relink | Action::ReplaceDir => self.span_groups(action),
+            Action::MakeTree | Action::RemoveTree | Action::Relink | Action::ReplaceDir => self.span_groups(action),
             Action::MakeDir => self.make_home(),
             Action::Lock => {
                 self.lock = match self.lock.take() {
@@ -291,6 +293,7 @@ impl<'a> Application<'a> {
         let (Some(spanning), number, since) = (&self.workload.spanning, self.workload.next_number(), Since::now()) else { return };
         let result = match action {
             Action::MakeTree => spanning.make_tree(self.mount, number),
+            Action::RemoveTree => spanning.remove_tree(self.mount, number),
             Action::Relink => spanning.relink(self.mount, number),
             _ => Spanning::replace_dir(self.mount, number),
         };

@@ -2,7 +2,7 @@
 
 use super::files::{encode_block, sync_dir};
 use super::syscalls::{Mount, Result};
-use crate::checks::synced_data_survives::check_named;
+use crate::checks::synced_data_survives::{check_named, check_removed};
 use crate::os::{chance, pick};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use std::cell::RefCell;
@@ -19,7 +19,11 @@ struct Kept {
 
 /// The model of these operations.
 #[derive(Default)]
-pub struct Spanning(RefCell<Vec<Kept>>);
+pub struct Spanning {
+    kept: RefCell<Vec<Kept>>,
+    /// Paths whose removal was synced.
+    removed: RefCell<Vec<String>>,
+}
 
 fn write_synced(mount: &Mount, dir: Gfid, name: &str, number: u64) -> Result<Gfid> {
     let mut file = mount.create(dir, name)?;
@@ -34,7 +38,22 @@ impl Spanning {
         let (top, name) = (*pick(&DIRS), format!("t{number}"));
         let inner = mount.mkdir(mount.mkdir(mount.resolve(top)?, &name)?, "inner")?;
         write_synced(mount, inner, "file", number)?;
-        self.0.borrow_mut().push(Kept { number, paths: vec![format!("{top}/{name}/inner/file")] });
+        self.kept.borrow_mut().push(Kept { number, paths: vec![format!("{top}/{name}/inner/file")] });
+        Ok(())
+    }
+
+    /// Removes a new tree as `rm -r` does. If the parent is synced afterwards, it must not come back.
+    pub fn remove_tree(&self, mount: &Mount, number: u64) -> Result<()> {
+        let (top, name) = (*pick(&DIRS), format!("r{number}"));
+        let mut parent = mount.open_dir(top)?;
+        let dir = mount.mkdir(parent.attr.gfid, &name)?;
+        write_synced(mount, dir, "file", number)?;
+        mount.list(dir)?;
+        mount.unlink(dir, "file")?;
+        mount.rmdir(parent.attr.gfid, &name)?;
+        if chance(0.5) && sync_dir(mount, &mut parent) {
+            self.removed.borrow_mut().push(format!("{top}/{name}"));
+        }
         Ok(())
     }
 
@@ -42,7 +61,7 @@ impl Spanning {
     pub fn relink(&self, mount: &Mount, number: u64) -> Result<()> {
         let (name, mut from) = (format!("l{number}"), mount.resolve(pick::<&str>(&DIRS))?);
         let gfid = write_synced(mount, from, &name, number)?;
-        self.0.borrow_mut().push(Kept { number, paths: DIRS.iter().map(|dir| format!("{dir}/{name}")).collect() });
+        self.kept.borrow_mut().push(Kept { number, paths: DIRS.iter().map(|dir| format!("{dir}/{name}")).collect() });
         while chance(0.7) {
             let to = mount.resolve(pick::<&str>(&DIRS))?;
             if to != from {
@@ -66,7 +85,7 @@ impl Spanning {
 
     /// Reads the synced files, while nothing else runs.
     pub fn verify(&self, mount: &Mount) -> Result<()> {
-        for Kept { number, paths } in self.0.borrow().clone() {
+        for Kept { number, paths } in self.kept.borrow().clone() {
             let mut is_intact = false;
             for path in &paths {
                 let file = match mount.resolve(path) {
@@ -79,6 +98,7 @@ impl Spanning {
             }
             check_named(&paths, is_intact);
         }
+        self.removed.borrow().clone().iter().for_each(|path| check_removed(path, mount.resolve(path).is_ok()));
         Ok(())
     }
 }

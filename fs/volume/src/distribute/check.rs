@@ -187,7 +187,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Whether a pointer leads to the name `link` in `FAR`.
-    fn has_pointer(&self, caller: &Caller, link: &Bytes, kind: FileKind) -> Result<bool, Errno> {
+    pub(super) fn has_pointer(&self, caller: &Caller, link: &Bytes, kind: FileKind) -> Result<bool, Errno> {
         let Some((object, by)) = parse_far_name(link) else { return Ok(false) };
         // A pointer keeps its gfid when it is renamed within its bucket, whereas a listing could miss it.
         let pointers = match kind {

@@ -45,6 +45,7 @@ use crate::about::about;
 use crate::clients::Clients;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Alone, Caller};
+use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::intent::{Part, UNCACHED};
 use brickraft_vocabulary::listing::Order;
@@ -85,6 +86,8 @@ pub(super) struct Distribute<V> {
     pending: Pending,
     subtrees: Subtrees,
     rooms: Rooms,
+    /// Those of the whole mount.
+    errors: Arc<WriteErrors>,
     wide: Wide,
     /// Counts the locks that were asked for.
     lockers: AtomicU64,
@@ -106,9 +109,14 @@ impl<V: Translator> Distribute<V> {
             pending: Pending::default(),
             subtrees: Subtrees::default(),
             rooms: Rooms::default(),
+            errors: Arc::default(),
             wide: Wide::default(),
             lockers: AtomicU64::default(),
         }
+    }
+
+    pub(super) fn with_errors(self, errors: Arc<WriteErrors>) -> Self {
+        Self { errors, ..self }
     }
 
     /// The group that has an object, and the names in it if it is a directory.

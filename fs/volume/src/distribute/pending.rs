@@ -162,12 +162,14 @@ impl<V: Translator> Distribute<V> {
         results.into_iter().collect()
     }
 
-    /// Makes durable what an fsync of `gfid` covers in other groups: the pointers on its path, and what its own names point to.
+    /// Makes durable what an fsync of `gfid` covers in other groups: the pointers on its path, what its own names point to, and the
+    /// removal of its subdirectories.
     pub(super) fn settle_for_fsync(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
         self.settle(caller, |intent| match &intent.part {
             Part::Create(link) => {
                 link.parent == gfid || link.object == gfid || (link.kind == FileKind::Dir && link.object.bucket() == gfid.bucket())
             }
+            Part::Remove(link) => link.parent == gfid && link.kind == FileKind::Dir,
             _ => false,
         })
     }

@@ -1,16 +1,17 @@
 //! Unlink and rmdir of names that are pointers.
 //!
 //! The pointer's group records an intent first. A file's commit point is the removal of the pointer; a directory's is its removal at its
-//! home, because only that group knows whether it is empty. The intent goes when both halves are durable.
+//! home, because only that group knows whether it is empty. The intent goes when both halves are durable. So rmdir waits for no disk:
+//! if the home loses its half, the intent has the directory removed again, or gives it its name back if it is not empty any more.
 
 use super::look::{At, Entry, Pointer};
 use super::pending::Stage;
-use super::requests::{Fenced, OPTIONAL, erase, if_any, is_unanswered, sync};
+use super::requests::{Fenced, OPTIONAL, if_any, sync};
 use super::{CHANGED, Distribute};
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
-use brickraft_vocabulary::intent::{Intent, Link, Part, Transaction, UNCACHED};
+use brickraft_vocabulary::intent::{Intent, Link, Part, Transaction, UNCACHED, token};
 use brickraft_vocabulary::translator::Translator;
 
 impl<V: Translator> Distribute<V> {
@@ -34,10 +35,11 @@ impl<V: Translator> Distribute<V> {
         })
     }
 
-    /// Removing is what frees a full disk, so it goes ahead without an intent there.
-    fn record_removal(&self, caller: &Caller, intent: &Intent) -> Result<(), Errno> {
+    /// Removing is what frees a full disk, so it goes ahead without an intent there. Whether it was recorded.
+    fn record_removal(&self, caller: &Caller, intent: &Intent) -> Result<bool, Errno> {
         match self.record(caller, intent, []) {
-            Ok(_) | Err(Errno::ENOSPC | Errno::EDQUOT | Errno::EBUSY) => Ok(()),
+            Ok(_) => Ok(true),
+            Err(Errno::ENOSPC | Errno::EDQUOT | Errno::EBUSY) => Ok(false),
             Err(e) => {
                 self.abandon(caller, intent, e);
                 Err(e)
@@ -52,9 +54,9 @@ impl<V: Translator> Distribute<V> {
             // The name that remains may be new, and must not be lost with its group's power.
             has_others.then(|| self.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED))).transpose()
         }) != Err(Errno::ENOTCONN);
-        self.record_removal(caller, intent)?;
-        // A pointer that a power cut brings back must have its link, unless the whole file is gone: listings ask only for the file.
-        let durable = has_others.then_some((Fop::Fsync { gfid: at.parent, data_only: false }, UNCACHED));
+        // A pointer that a power cut brings back without its link needs the intent, unless the whole file is gone: listings ask only
+        // for the file.
+        let durable = (self.record_removal(caller, intent)? && has_others).then(|| sync(Gfid::INTENTS));
         let commit: Vec<Fenced> = [(at.leave(pointer.own), UNCACHED)].into_iter().chain(durable).collect();
         if let Err(e) = self.send_all(caller, at.parent, &commit) {
             self.abandon(caller, intent, e);
@@ -67,17 +69,22 @@ impl<V: Translator> Distribute<V> {
     }
 
     fn remove_dir(&self, caller: &Caller, at: At<'_>, pointer: Pointer, intent: &Intent) -> Result<(), Errno> {
-        self.record_removal(caller, intent)?;
-        let remove = (Fop::RmDir { parent: Gfid::FAR, name: pointer.stand(at.parent) }, UNCACHED);
-        if let Err(e) = self.send_all(caller, pointer.to, &[remove, sync(Gfid::FAR)]) {
+        let is_recorded = self.record_removal(caller, intent)?;
+        let remove = Fop::RmDir { parent: Gfid::FAR, name: pointer.stand(at.parent) };
+        let removed = if is_recorded {
+            self.ask(caller, pointer.to, &remove).map(drop)
+        } else {
+            self.send_all(caller, pointer.to, &[(remove, UNCACHED), sync(Gfid::FAR)]).map(drop)
+        };
+        if let Err(e) = removed {
             // With `ENOENT` this also removes the name, if it points to nothing.
             self.abandon(caller, intent, e);
             return Err(if e == Errno::ENOENT { CHANGED } else { e });
         }
-        match self.send_all(caller, at.parent, &[(at.leave(pointer.own), UNCACHED), erase(intent.gfid, false)]) {
-            Err(e) if is_unanswered(e) => self.hand_over(caller, intent, Stage::InDoubt),
+        // With the token, a pointer goes only while the intent is there.
+        match self.send(caller, at.parent, (at.leave(pointer.own), if is_recorded { token(intent.gfid) } else { UNCACHED })) {
+            Ok(_) => self.hand_over(caller, intent, Stage::Applied),
             Err(e) => self.abandon(caller, intent, e),
-            Ok(_) => {}
         }
         Ok(())
     }

@@ -134,7 +134,8 @@ impl<V: Translator> Distribute<V> {
             Part::Permit(_) | Part::Lock(_) => {}
             Part::Create(link) if !self.is_named(caller, intent.pointer)? => orphan = self.undo_creation(caller, intent, link)?,
             Part::Create(link) => named = Some(link),
-            Part::Remove(link) => self.finish_removal(caller, intent, link)?,
+            Part::Remove(link) if link.kind == FileKind::Dir => orphan = self.finish_rmdir(caller, intent, link, stage)?,
+            Part::Remove(link) => self.finish_unlink(caller, intent, link)?,
             Part::Rename { .. } => {
                 let committed = if let Stage::Decided(committed) = stage { committed } else { self.decide(caller, intent.pointer)? };
                 self.apply(caller, intent, committed)?;
@@ -170,12 +171,16 @@ impl<V: Translator> Distribute<V> {
         let (parent, name, own) = (Gfid::FAR, link.far_name(intent.pointer), token(intent.gfid));
         let remove = if link.kind == FileKind::Dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } };
         match self.send(caller, link.object, (remove, own)) {
-            Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => return Ok(None),
-            Err(Errno::ENOTEMPTY) => {}
-            Err(e) => return Err(e),
+            Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(None),
+            Err(Errno::ENOTEMPTY) => self.restore_name(caller, intent, link),
+            Err(e) => Err(e),
         }
+    }
+
+    /// Creates the intent's pointer. The link is returned if its name is taken, or its directory is gone.
+    fn restore_name<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link) -> Result<Option<&'a Link>, Errno> {
         let point = Pointer { own: intent.pointer, to: link.object, kind: link.kind }.create(At { parent: link.parent, name: &link.name });
-        let steps: [Fenced; 2] = [(point, UNCACHED), (Fop::Fsync { gfid: link.parent, data_only: false }, own)];
+        let steps: [Fenced; 2] = [(point, UNCACHED), (Fop::Fsync { gfid: link.parent, data_only: false }, token(intent.gfid))];
         match self.send_all(caller, link.parent, &steps) {
             Ok(_) => Ok(None),
             Err(Errno::EEXIST | Errno::ENOENT) => Ok(Some(link)),
@@ -183,21 +188,51 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
-    fn finish_removal(&self, caller: &Caller, intent: &Intent, link: &Link) -> Result<(), Errno> {
-        if self.exists(caller, intent.pointer)? {
-            // The lookup removes a name whose object is gone.
-            return self.look_for(caller, At { parent: link.parent, name: &link.name }).map(drop);
+    /// Whether a removal has not taken its pointer yet. The lookup does so if the object is gone.
+    fn keeps_pointer(&self, caller: &Caller, intent: &Intent, link: &Link) -> Result<bool, Errno> {
+        let exists = self.exists(caller, intent.pointer)?;
+        exists.then(|| self.look_for(caller, At { parent: link.parent, name: &link.name })).transpose().map(|_| exists)
+    }
+
+    fn finish_unlink(&self, caller: &Caller, intent: &Intent, link: &Link) -> Result<(), Errno> {
+        if self.keeps_pointer(caller, intent, link)? {
+            return Ok(());
         }
         let stand = (Gfid::FAR, link.far_name(intent.pointer));
-        // A directory goes before its pointer.
-        if link.kind != FileKind::Dir {
-            if_any(self.send(caller, intent.pointer, sync(Gfid::INTENTS)))?;
-            self.retry(caller, || {
-                if_any(self.send(caller, link.object, (Fop::Unlink { parent: stand.0, name: stand.1.clone() }, UNCACHED)))?;
+        if_any(self.send(caller, intent.pointer, sync(Gfid::INTENTS)))?;
+        self.retry(caller, || {
+            if_any(self.send(caller, link.object, (Fop::Unlink { parent: stand.0, name: stand.1.clone() }, UNCACHED)))?;
+            self.send(caller, link.object, sync(Gfid::FAR))?;
+            self.holder(caller, link.object, stand.clone(), UNCACHED)?.map_or(Ok(()), |_| Err(CHANGED))
+        })
+    }
+
+    /// The directory is returned if it has to go to `lost+found`.
+    fn finish_rmdir<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link, stage: Stage) -> Result<Option<&'a Link>, Errno> {
+        let name = link.far_name(intent.pointer);
+        let is_there = || self.holder(caller, link.object, (Gfid::FAR, name.clone()), UNCACHED).map(|found| found.is_some());
+        let orphan = self.retry(caller, || {
+            if self.keeps_pointer(caller, intent, link)? {
+                return Ok(None);
+            }
+            if !is_there()? {
                 self.send(caller, link.object, sync(Gfid::FAR))?;
-                self.holder(caller, link.object, stand.clone(), UNCACHED)?.map_or(Ok(()), |_| Err(CHANGED))
-            })?;
+                return if is_there()? { Err(CHANGED) } else { Ok(None) };
+            }
+            // The rmdir may have failed, and a rename may have given the directory another pointer since.
+            if self.has_pointer(caller, &name, FileKind::Dir)? {
+                return Ok(None);
+            }
+            match self.send(caller, link.object, (Fop::RmDir { parent: Gfid::FAR, name: name.clone() }, UNCACHED)) {
+                Ok(_) | Err(Errno::ENOENT) => Err(CHANGED),
+                Err(Errno::ENOTEMPTY) => self.restore_name(caller, intent, link),
+                Err(e) => Err(e),
+            }
+        })?;
+        if stage == Stage::Applied && orphan.is_none() && is_there()? {
+            tracing::error!(dir = %link.object, "a power cut has undone an rmdir; the next fsync of its parent will report EIO");
+            self.errors.record(link.parent, Errno::EIO);
         }
-        Ok(())
+        Ok(orphan)
     }
 }

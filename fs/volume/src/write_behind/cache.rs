@@ -379,6 +379,11 @@ impl MetadataCache {
         far_object(name).filter(|gfid| self.object(*gfid).is_some_and(|object| object.far.as_ref() == Some(name)))
     }
 
+    /// The object loses its name in [`Gfid::FAR`].
+    pub(super) fn forget_far(&mut self, gfid: Gfid) {
+        self.entry(gfid).far = None;
+    }
+
     /// Who looks at an extended attribute of one object that was listed will look at it in the next ones too.
     pub(super) fn questions_ahead(&self, gfid: Gfid, name: &Bytes) -> Vec<Step> {
         // Without a lease the answers could not be remembered, and would be asked for again and again.

@@ -223,7 +223,10 @@ impl State {
 
     /// The name goes only if it still is this object's.
     fn remove(&mut self, caller: &Caller, parent: Gfid, name: &Bytes, is_dir: bool) -> Option<Outcome> {
-        let Name { gfid, kind, .. } = self.cache.name(parent, name).filter(Name::is_plain)?;
+        let (gfid, kind) = match parent {
+            Gfid::FAR => (self.cache.far(name).filter(|_| is_dir)?, FileKind::Dir),
+            _ => self.cache.name(parent, name).filter(Name::is_plain).map(|found| (found.gfid, found.kind))?,
+        };
         if !self.cache.writes(&[parent, gfid]) || (kind == FileKind::Dir) != is_dir || (is_dir && !self.cache.is_empty_dir(gfid)) {
             return None;
         }
@@ -231,6 +234,9 @@ impl State {
         self.cache.take_name(parent, name);
         self.cache.foresee_names(parent, time, -i32::from(is_dir));
         self.cache.touch(gfid);
+        if parent == Gfid::FAR {
+            self.cache.forget_far(gfid);
+        }
         self.defer(caller, Fop::Leave { parent, name: name.clone(), gfid }, &[], time, 0);
         Some(plain(Reply::Done))
     }

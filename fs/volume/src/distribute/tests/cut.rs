@@ -3,7 +3,7 @@
 
 use super::groups::{Life, Servers};
 use super::model::check_far;
-use super::tree::{Dump, Op, act, dump, random_op};
+use super::tree::{Dump, Op, act, dump, random_op, walk};
 use crate::check::Findings;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
@@ -64,6 +64,33 @@ fn run(seed: u64, groups: usize) -> usize {
         done.push(op);
     }
     finished
+}
+
+#[test]
+fn a_directory_whose_removal_a_power_cut_undoes_has_its_name_back() {
+    let mut undone = 0;
+    for seed in 0..60 {
+        let (servers, dir) = (Servers::new(4), format!("/{seed}"));
+        let file = format!("{dir}/file");
+        [Op::Mkdir(dir.clone()), Op::Create(file.clone())].iter().for_each(|op| act(&servers.mount().volume, op).expect("made"));
+        sync_all(&servers);
+        let (mount, before) = (servers.mount(), dump(&servers.mount().volume));
+        let home = mount.volume.home(walk(&mount.volume, &dir).expect("there").gfid);
+        [Op::Unlink(file), Op::Rmdir(dir)].iter().for_each(|op| act(&mount.volume, op).expect("removed"));
+        mount.dies_after(if seed % 2 == 0 { 0 } else { u64::MAX });
+        servers.power_cut(home, &mut SmallRng::seed_from_u64(seed));
+        let is_told = mount.volume.settle_all(Duration::ZERO) && mount.volume.errors.take(Gfid::ROOT).is_err();
+        servers.resolve_intents();
+        let next = servers.mount();
+        let found = dump(&next.volume);
+        assert_eq!(next.volume.check(false, &|| true), Ok(Findings::default()), "seed {seed}");
+        if home != next.volume.home(Gfid::ROOT) {
+            assert!(found.is_empty() || found == before, "seed {seed}: {found:#?}");
+            assert_eq!(is_told, seed % 2 == 1 && !found.is_empty(), "seed {seed}");
+            undone += usize::from(is_told);
+        }
+    }
+    assert!(undone > 0, "no power cut has undone an rmdir");
 }
 
 #[test]
