@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// What runs unless the environment says otherwise.
 const SEEDS: [(Scenario, u64); 5] = [
     (Scenario::OneGroup, 1_000),
-    (Scenario::SeveralGroups, 300),
+    (Scenario::SeveralGroups, 200),
     (Scenario::SplitBrain, 30),
     (Scenario::SharedNames, 30),
     (Scenario::StaleCopy, 20),

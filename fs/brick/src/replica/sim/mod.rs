@@ -7,6 +7,7 @@ mod heals;
 mod joining;
 mod limits;
 mod locks;
+mod moves;
 mod recipes;
 mod regrouped;
 mod restored;
