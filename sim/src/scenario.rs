@@ -28,6 +28,8 @@ pub enum Scenario {
     OneGroup,
     /// Up to eight groups, with every fault, and rebalances that add and remove groups.
     SeveralGroups,
+    /// Three groups, mounts that only rename, and power cuts.
+    Renames,
     /// One group and one partition: see [`crate::split_brain`].
     SplitBrain,
     /// One group, two mounts and no fault: see [`crate::shared_names`].
@@ -74,11 +76,12 @@ const FAULTS: &[Fault] = {
 };
 
 impl Scenario {
-    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::SplitBrain, Self::SharedNames, Self::StaleCopy];
+    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::Renames, Self::SplitBrain, Self::SharedNames, Self::StaleCopy];
 
     fn groups(self) -> usize {
         match self {
             Self::OneGroup | Self::SplitBrain | Self::SharedNames | Self::StaleCopy => 1,
+            Self::Renames => 3,
             Self::SeveralGroups => *pick(&[1, 2, 2, 2, 3, 3, 8]),
         }
     }
@@ -87,6 +90,7 @@ impl Scenario {
         match self {
             Self::OneGroup => FAULTS.to_vec(),
             Self::SplitBrain | Self::SharedNames | Self::StaleCopy => Vec::new(),
+            Self::Renames => vec![Fault::PowerCutAll],
             Self::SeveralGroups => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
         }
     }
@@ -98,13 +102,14 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::SplitBrain => return crate::split_brain::play().await,
         Scenario::SharedNames => return crate::shared_names::play().await,
         Scenario::StaleCopy => return crate::stale_copy::play().await,
-        Scenario::OneGroup | Scenario::SeveralGroups => {}
+        Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames => {}
     }
     let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();
     if !wanted.is_empty() && !episodes.iter().flatten().any(|fault| wanted.contains(fault)) {
         return;
     }
-    let world = World::new(Workload::random(scenario == Scenario::SeveralGroups));
+    let world =
+        World::new(if scenario == Scenario::Renames { Workload::renames() } else { Workload::random(scenario == Scenario::SeveralGroups) });
     event!("mounts on {:?}: {}", world.mounts.iter().map(|mount| mount.host).collect::<Vec<_>>(), world.workload);
     world.servers.iter().for_each(Server::start);
     world.operator.create(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;

@@ -8,9 +8,10 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 5] = [
+const SEEDS: [(Scenario, u64); 6] = [
     (Scenario::OneGroup, 1_000),
-    (Scenario::SeveralGroups, 200),
+    (Scenario::SeveralGroups, 160),
+    (Scenario::Renames, 40),
     (Scenario::SplitBrain, 30),
     (Scenario::SharedNames, 30),
     (Scenario::StaleCopy, 20),
@@ -81,11 +82,8 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
-        Mutation::RemoveBeforeDurable
-        | Mutation::TwoCommitPoints
-        | Mutation::DropIntent
-        | Mutation::LoseRange
-        | Mutation::DropMovedLocks => Scenario::SeveralGroups,
+        Mutation::RemoveBeforeDurable | Mutation::TwoCommitPoints => Scenario::Renames,
+        Mutation::DropIntent | Mutation::LoseRange | Mutation::DropMovedLocks => Scenario::SeveralGroups,
         _ => Scenario::OneGroup,
     }
 }

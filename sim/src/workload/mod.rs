@@ -14,7 +14,7 @@ pub mod syscalls;
 
 use crate::checks::acknowledged_or_error::check_error;
 use crate::checks::namespace_is_a_tree;
-use crate::os::{chance, pick, random, random_ms};
+use crate::os::{chance, elapsed, ms, pick, random, random_ms};
 use crate::promises::Since;
 use brickraft_driver::thread::sleep;
 use brickraft_vocabulary::fop::Gfid;
@@ -36,6 +36,7 @@ const SHARED: [&str; 2] = ["/shared0", "/shared1"];
 const WRITERS_MAX: usize = 3;
 /// Most reads go to so many of the files that were changed last.
 const RECENT_MAX: usize = 4;
+const TICK_MS: u64 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
@@ -97,6 +98,10 @@ pub struct Workload {
     /// The probability that a new file goes to a directory in which other mounts write too.
     sharing: f64,
     spanning: Option<Spanning>,
+    /// The directories that are moved about each have a bucket of their own, instead of being one subtree.
+    scatters: bool,
+    /// All actions begin at multiples of [`TICK_MS`], so those of different mounts collide.
+    is_in_step: bool,
     numbers: Cell<u64>,
     files: RefCell<Vec<Rc<File>>>,
     recent: RefCell<Vec<Rc<File>>>,
@@ -127,6 +132,8 @@ impl Workload {
             actions,
             sharing: *pick(&[0.0, 0.0, 0.3, 1.0]),
             spanning: spans.then(Spanning::default),
+            scatters: spans && chance(0.6),
+            is_in_step: false,
             numbers: Cell::new(0),
             files,
             recent,
@@ -134,6 +141,11 @@ impl Workload {
             races: Races::default(),
             grants: Grants::default(),
         }
+    }
+
+    /// Only moves things between directories.
+    pub fn renames() -> Self {
+        Self { actions: vec![Action::Move], scatters: true, is_in_step: true, ..Self::random(false) }
     }
 
     fn next_number(&self) -> u64 {
@@ -152,7 +164,12 @@ impl Workload {
             mount.resolve(dir).map(|dir: Gfid| (dir, name.to_owned()))
         };
         for path in &dirs {
-            place(path).and_then(|(dir, name)| mount.mkdir(dir, &name))?;
+            let (dir, name) = place(path)?;
+            if self.scatters && dir != Gfid::ROOT {
+                mount.mkdir(Gfid::ROOT, &name).and_then(|_| mount.rename((Gfid::ROOT, &name), (dir, &name), 0))?;
+            } else {
+                mount.mkdir(dir, &name)?;
+            }
         }
         if self.spanning.is_some() {
             mount.spread(mount.resolve(spanning::DIRS[2])?)?;
@@ -222,6 +239,9 @@ impl<'a> Application<'a> {
         while go_on() {
             let (mut action, gap_ms) = (*pick(&self.workload.actions), *pick(&[0, 2, 60]));
             for _ in (0..random(1..8)).take_while(|_| go_on()) {
+                if self.workload.is_in_step {
+                    sleep(ms(TICK_MS - elapsed().as_millis() as u64 % TICK_MS));
+                }
                 self.act(action);
                 sleep(random_ms(0, gap_ms));
                 if chance(0.3) {
