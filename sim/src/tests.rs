@@ -82,8 +82,8 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
-        Mutation::RemoveBeforeDurable | Mutation::TwoCommitPoints => Scenario::Renames,
-        Mutation::DropIntent | Mutation::LoseRange | Mutation::DropMovedLocks => Scenario::SeveralGroups,
+        Mutation::RemoveBeforeDurable | Mutation::TwoCommitPoints | Mutation::DropIntent => Scenario::Renames,
+        Mutation::LoseRange | Mutation::DropMovedLocks => Scenario::SeveralGroups,
         _ => Scenario::OneGroup,
     }
 }
