@@ -83,12 +83,14 @@ impl<V: Translator> Distribute<V> {
     pub(super) fn record(&self, caller: &Caller, intent: &Intent, then: impl IntoIterator<Item = Fenced>) -> Result<Vec<Reply>, Errno> {
         let all: Vec<Fenced> = std::iter::once((intent.record(), UNCACHED)).chain(then).collect();
         let mut replies = Vec::new();
-        match self.send_rest(caller, intent.gfid, &all, &mut replies) {
-            Err(Errno::ENOENT) if replies.is_empty() => {
-                self.send(caller, intent.gfid, (intents_directory(), UNCACHED))?;
-                self.send_rest(caller, intent.gfid, &all, &mut replies)?;
+        // A group may have no directory for intents yet, and the bucket may move on to another such group meanwhile.
+        let mut prepared = None;
+        while let Err(e) = self.send_rest(caller, intent.gfid, &all, &mut replies) {
+            let home = self.home(intent.gfid);
+            if e != Errno::ENOENT || !replies.is_empty() || prepared.replace(home) == Some(home) {
+                return Err(e);
             }
-            sent => sent?,
+            self.send(caller, intent.gfid, (intents_directory(), UNCACHED))?;
         }
         Ok(replies.split_off(1))
     }

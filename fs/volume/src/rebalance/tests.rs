@@ -1,13 +1,16 @@
 //! Volumes that grow and shrink while mounts use them, and movers that die at every step.
 
 use super::{Ledger, Mover, Rebalance, RebalanceState, Trouble};
-use crate::distribute::tests::groups::{Life, Mount, Servers};
+use crate::distribute::intents_directory;
+use crate::distribute::tests::groups::{Client, Life, Mount, Servers};
 use crate::distribute::tests::model::check_far;
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
 use crate::record::VolumeRecord;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate};
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
+use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::volume::{Locked, Through, Volume};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -442,6 +445,29 @@ fn a_directory_that_a_mount_makes_before_it_hears_of_other_groups_is_not_left_be
         Mover::new(&ledger, life.hold, &|number| servers.client(number, &life)).run().expect("moved");
         assert_eq!((dump(&servers.mount().volume).len(), held(&servers, 0)), (made.get(), 0), "after {rests} rests");
     }
+}
+
+/// A group's client that runs a whole rebalance right after it has created the directory for intents.
+struct MovesOn(Client, Servers);
+
+impl brickraft_vocabulary::translator::Translator for MovesOn {
+    fn call_through_as(&self, _: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
+        let outcome = self.0.call_late(fop, payload, None, through.fence);
+        if *fop == intents_directory() && state(&self.1) == Some(RebalanceState::Running) {
+            go_on(&self.1, u64::MAX).expect("moved");
+        }
+        outcome
+    }
+}
+
+#[test]
+fn an_intent_is_recorded_although_its_bucket_moves_between_groups_that_never_had_one() {
+    let servers = Servers::new(2);
+    begin(&servers, vec![0]);
+    let (life, of) = (Life::new(), servers.clone());
+    let volume = servers.spread(move |number| MovesOn(of.client(number, &life), of.clone()));
+    assert_eq!(act(&volume, &Op::Mkdir("/a".into())), Ok(()));
+    assert_eq!(state(&servers), Some(RebalanceState::Completed));
 }
 
 /// The record, and something that happens after so many rests.
