@@ -43,7 +43,7 @@ pub(crate) fn touches(fop: &Fop) -> impl Iterator<Item = (Gfid, Touch)> + use<> 
         | Fop::GetXattr { gfid, .. }
         | Fop::ListXattr { gfid }
         | Fop::Lseek { gfid, .. }
-        | Fop::Allocated { gfid, .. }
+        | Fop::Inspect { gfid, .. }
         | Fop::Open { gfid, .. } => one(gfid, Touch::Look),
         Fop::Create { parent, gfid, .. }
         | Fop::MkNod { parent, gfid, .. }
@@ -135,7 +135,7 @@ mod tests {
             Fop::Leave { parent, name: name("file"), gfid },
             Fop::Objects { first: 0, last: u16::MAX, after: None },
             Fop::Changes { first: 0, last: u16::MAX, since: 0 },
-            Fop::Allocated { gfid, offset: 0, end: u64::MAX },
+            Fop::Inspect { gfid, query: brickraft_vocabulary::inspection::Inspection::Stat },
         ]
     }
 

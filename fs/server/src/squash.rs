@@ -103,7 +103,7 @@ impl Check<'_, '_> {
             // Attributes are not secret, and locks need an open file.
             Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs => Ok(()),
             // Only a rebalance may list objects.
-            Fop::Objects { .. } | Fop::Changes { .. } | Fop::Allocated { .. } => no(Errno::EPERM),
+            Fop::Objects { .. } | Fop::Changes { .. } | Fop::Inspect { .. } => no(Errno::EPERM),
             Fop::Symlink { parent: Gfid::INTENTS, .. } => self.intent(fop).await,
             Fop::Release { .. } | Fop::Fsync { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => Ok(()),
             Fop::Lookup { parent, .. } => self.may(*parent, SEARCH).await.map(drop),

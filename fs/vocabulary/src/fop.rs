@@ -484,11 +484,10 @@ pub enum Fop {
         last: u16,
         since: u64,
     },
-    /// The ranges of a file between `offset` and `end` that have disk space: [`Reply::Allocated`]. For the same servers.
-    Allocated {
+    /// A query of the copy engine: [`Reply::Data`] with the encoded answer of the same heal call. For the same servers.
+    Inspect {
         gfid: Gfid,
-        offset: u64,
-        end: u64,
+        query: crate::inspection::Inspection,
     },
 }
 
@@ -510,6 +509,26 @@ impl Fop {
             _ => [None, None],
         };
         names.into_iter().flatten()
+    }
+
+    /// The lock session of a request about locks.
+    #[must_use]
+    pub const fn hold(&self) -> Option<u64> {
+        match self {
+            Self::Lock { hold, .. } | Self::KeepLocks { hold } => Some(*hold),
+            _ => None,
+        }
+    }
+
+    /// How much of a compound request's allowance of [`PAYLOAD_BYTES_MAX`] its answer uses.
+    #[must_use]
+    pub const fn answer_bytes(&self) -> usize {
+        match self {
+            Self::Read { len: bytes, .. } | Self::ReadDir { bytes, .. } => *bytes as usize,
+            // Up to 3 MiB each, in a frame's head of 16.
+            Self::Inspect { query: crate::inspection::Inspection::Xattrs, .. } => PAYLOAD_BYTES_MAX / 4,
+            _ => 0,
+        }
     }
 }
 
@@ -574,11 +593,6 @@ pub enum Reply {
     /// The term of a session's leases: while it is the same, they are all good.
     Term(u64),
     Changes(Box<crate::changes::Changes>),
-    /// Ranges as (start, end), and where to continue if there may be more.
-    Allocated {
-        ranges: Vec<(u64, u64)>,
-        next: Option<u64>,
-    },
 }
 
 impl Reply {

@@ -30,6 +30,9 @@ pub struct Span {
 }
 
 impl Span {
+    /// No bucket at all.
+    pub const EMPTY: Self = Self { first: 1, last: 0 };
+
     /// Whether a bucket is one of them.
     #[must_use]
     pub const fn has(self, bucket: Bucket) -> bool {

@@ -20,6 +20,7 @@ pub mod errseq;
 pub mod fop;
 pub mod gate;
 pub mod group;
+pub mod inspection;
 pub mod intent;
 pub mod key;
 pub mod killed;

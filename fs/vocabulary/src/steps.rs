@@ -208,13 +208,9 @@ pub fn one_by_one(steps: &[Step], payload: &[u8], mut ask: impl FnMut(Option<usi
 /// Whether a server takes these steps: they are few enough, their data is all there, and what they read fits into one answer.
 #[must_use]
 pub fn fits(steps: &[Step], payload: usize) -> bool {
-    let read = |step: &Step| match step.fop() {
-        Some(Fop::Read { len: bytes, .. } | Fop::ReadDir { bytes, .. }) => *bytes as usize,
-        _ => 0,
-    };
     steps.len() <= if steps.iter().all(Step::is_late) { LATE_MAX } else { STEPS_MAX }
         && steps.iter().map(Step::bytes).sum::<usize>() == payload
-        && steps.iter().map(read).sum::<usize>() <= PAYLOAD_BYTES_MAX
+        && steps.iter().filter_map(Step::fop).map(Fop::answer_bytes).sum::<usize>() <= PAYLOAD_BYTES_MAX
 }
 
 #[cfg(test)]

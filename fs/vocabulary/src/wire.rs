@@ -128,7 +128,7 @@ pub const COVERS: u64 = 64;
 pub const LATE_READS: u64 = 128;
 /// A feature: a primary takes a [`DirectRead`] too.
 pub const DIRECT_READS: u64 = 256;
-/// A feature: the server enforces intents, and answers [`Fop::Changes`] and [`Fop::Allocated`].
+/// A feature: the server enforces intents, and answers [`Fop::Changes`] and [`Fop::Inspect`].
 pub const CHANGES: u64 = 512;
 /// All features of this version.
 pub const FEATURES: u64 = LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES;

@@ -1,7 +1,6 @@
 //! Compound requests: several operations in one request. A primary of an older release gets them one by one under the same numbers,
 //! because its predecessor may have carried out some of them.
 
-use crate::locks::hold_of;
 use crate::view::Route;
 use crate::{Again, Asked, Client};
 use brickraft_vocabulary::caller::Caller;
@@ -87,7 +86,7 @@ impl Client {
         fops: &[Fop],
         deadline: Instant,
     ) -> Result<Option<(usize, Errno)>, Again> {
-        let step = |fop: &Fop| Step::Do { fop: fop.clone(), through: Through { fence: 0, hold: hold_of(fop).unwrap_or(0) }, bytes: 0 };
+        let step = |fop: &Fop| Step::Do { fop: fop.clone(), through: Through { fence: 0, hold: fop.hold().unwrap_or(0) }, bytes: 0 };
         let at_once = if features & SEVERAL == 0 { 1 } else { STEPS_MAX };
         for (number, fops) in fops.chunks(at_once).enumerate() {
             let ticket = self.session.begin(fops.len());

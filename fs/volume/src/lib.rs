@@ -196,7 +196,7 @@ impl Client {
         self.persist(caller, told, timeout, |route, features, broken, deadline| match fop {
             Fop::Append { gfid } if features == 0 => Ok(self.write_at_end(caller, *gfid, payload, handle)),
             Fop::Lock { .. } | Fop::KeepLocks { .. } if features & LOCKS == 0 => Ok(self.lock_here(fop)),
-            Fop::Changes { .. } | Fop::Allocated { .. } if features & CHANGES == 0 => Ok(Err(Errno::ENOSYS)),
+            Fop::Changes { .. } | Fop::Inspect { .. } if features & CHANGES == 0 => Ok(Err(Errno::ENOSYS)),
             _ => self.attempt(caller, route, Asked { op, retry: sent || broken, handle, fop }, payload, deadline),
         })
     }
@@ -277,7 +277,7 @@ impl Client {
     /// Asks the primary for one operation.
     fn attempt(&self, caller: &Caller, route: &Route, asked_for: Asked<'_>, payload: &[u8], deadline: Instant) -> Result<Outcome, Again> {
         let Asked { op, retry, handle: Through { fence, hold }, fop } = asked_for;
-        let hold = locks::hold_of(fop).unwrap_or(hold);
+        let hold = fop.hold().unwrap_or(hold);
         let message = ClientMessage::Op { op, acked: self.session.acked(), retry, epoch: route.epoch, fence, fop: fop.clone() };
         self.exchange(caller, route, &message, hold, payload, deadline)
     }

@@ -96,14 +96,6 @@ impl Locks {
     }
 }
 
-/// The hold of a lock request. It is sent as a write's would be, which tells the primary that this mount's locks follow moves.
-pub(super) const fn hold_of(fop: &Fop) -> Option<u64> {
-    match fop {
-        Fop::Lock { hold, .. } | Fop::KeepLocks { hold } => Some(*hold),
-        _ => None,
-    }
-}
-
 impl Client {
     fn lock_at_primary(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         if how == LockHow::GiveUp {

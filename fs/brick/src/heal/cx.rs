@@ -4,6 +4,7 @@ use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER}
 use super::healer::{Direction, HealPlan, Progress};
 use super::loss::Loss;
 use super::wire::{self, Side, Wire};
+use brickraft_copy::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,6 +37,7 @@ pub(super) struct State {
 #[derive(Clone)]
 pub(super) struct Cx {
     pub wire: Wire,
+    pub copier: Copier,
     pub source: Side,
     pub target: Side,
     pub plan: Arc<HealPlan>,
@@ -56,7 +58,18 @@ impl Cx {
             Direction::Push => (Side::Local, Side::Remote),
             Direction::Pull => (Side::Remote, Side::Local),
         };
-        Self { wire, source, target, plan: Arc::new(plan), loss: Loss::Ignore, state: Arc::default(), counts, refused: Arc::default() }
+        let copier = Copier::new(wire.clone(), source, Purpose::Heal);
+        Self {
+            wire,
+            copier,
+            source,
+            target,
+            plan: Arc::new(plan),
+            loss: Loss::Ignore,
+            state: Arc::default(),
+            counts,
+            refused: Arc::default(),
+        }
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -152,7 +165,7 @@ impl Cx {
     }
 
     pub fn healed(&self) {
-        self.counts().objects_healed += 1;
+        self.copier.counts().add_object();
     }
 
     /// An object that changed while it was looked at is not a failure of the heal: the change set brings it up again.

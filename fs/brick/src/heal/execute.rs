@@ -1,17 +1,15 @@
 //! The far end of a heal: one call, executed on a brick's store.
 
 use super::calls::{
-    CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, OBJECTS_MAX, ObjectInfo, Place, SUM_BYTES_MAX,
-    XATTRS_BYTES_MAX,
+    BATCH_CALLS_MAX, CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, OBJECTS_MAX, ObjectInfo, Place,
+    SUM_BYTES_MAX, XATTRS_BYTES_MAX,
 };
 use super::scrub::{chunk_sum, signature};
 use super::store::{HealStore, Reader};
-use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, FopResult, Gfid, Reply};
+use brickraft_vocabulary::inspection::Inspection;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
-
-/// Most calls in one batch.
-pub const BATCH_CALLS_MAX: usize = 64;
 
 /// Executes one call of a heal on this brick.
 ///
@@ -32,6 +30,18 @@ pub fn execute<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealRes
         }
         _ => change(store, call).map(|()| HealReturn::Done),
     }
+}
+
+/// Answers [`Fop::Inspect`](brickraft_vocabulary::fop::Fop::Inspect).
+pub(crate) fn inspect<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, inspection: Inspection) -> FopResult {
+    let answer = match inspection {
+        Inspection::Stat => HealReturn::Stats(vec![Some(stat(store, gfid)?.ok_or(Errno::ENOENT)?)]),
+        Inspection::Xattrs => query(store, &HealCall::Xattrs { gfid })?,
+        // Unlike the heal call, it leaves a scrub's watch on the file alone.
+        Inspection::Sums { offset, end } => sums(store, gfid, offset, end)?,
+        Inspection::Allocated { offset, end } => query(store, &HealCall::Allocated { gfid, offset, end })?,
+    };
+    postcard::to_allocvec(&answer).map(|encoded| Reply::Data(encoded.into())).map_err(|_| Errno::EIO)
 }
 
 /// A directory has left the place `before`, so the signature of the directory above it is void.
@@ -92,7 +102,12 @@ fn query<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
             let (ranges, next) = store.heal_allocated(*gfid, *offset, *end)?;
             HealReturn::Allocated { ranges, next }
         }
-        HealCall::Sums { gfid, offset, end } => sums(store, *gfid, *offset, *end)?,
+        HealCall::Sums { gfid, offset, end } => {
+            if *offset == 0 {
+                store.heal_watch(*gfid, Reader::Comparison);
+            }
+            sums(store, *gfid, *offset, *end)?
+        }
         HealCall::Read { gfid, offset, len } if *len as usize <= CALL_BYTES_MAX => {
             HealReturn::Data { extents: extents(store, *gfid, *offset, offset.saturating_add(u64::from(*len)))? }
         }
@@ -207,9 +222,6 @@ fn extents<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, start: u64, end: u6
 fn sums<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, offset: u64, end: u64) -> HealResult {
     if !offset.is_multiple_of(CHUNK_BYTES) {
         return Err(Errno::EINVAL);
-    }
-    if offset == 0 {
-        store.heal_watch(gfid, Reader::Comparison);
     }
     let (mut at, mut read, mut chunks) = (offset, 0, Vec::new());
     while at < end {

@@ -5,6 +5,7 @@ use super::cx::Cx;
 use super::loss::Loss;
 use super::task::{Task, Work};
 use super::wire::Wire;
+use brickraft_copy::Counts;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
 use std::collections::BTreeMap;
@@ -133,6 +134,7 @@ pub enum Step {
 pub struct Healer {
     task: Task,
     counts: Arc<Mutex<Progress>>,
+    copied: Arc<Counts>,
     refused: Arc<Mutex<BTreeMap<Gfid, Errno>>>,
     started: Option<Time>,
 }
@@ -150,9 +152,9 @@ impl Healer {
         let (wire, counts) = (Wire::default(), Arc::new(Mutex::new(Progress::default())));
         let mut cx = Cx::new(wire.clone(), direction, plan, counts.clone());
         cx.loss = loss;
-        let refused = Arc::clone(cx.refused());
+        let (copied, refused) = (Arc::clone(cx.copier.counts()), Arc::clone(cx.refused()));
         let work = super::work::run(cx);
-        Self { task: Task::new(wire, work), counts, refused, started: None }
+        Self { task: Task::new(wire, work), counts, copied, refused, started: None }
     }
 
     /// Objects that a brick's disk did not take, or did not give, each with its reason: they differ still, and all others were
@@ -173,6 +175,7 @@ impl Healer {
     #[must_use]
     pub fn progress(&self, now: Time) -> Progress {
         let mut p = *self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        (p.objects_healed, p.bytes_sent) = (self.copied.objects(), self.copied.bytes());
         let passed = now.since(self.started.unwrap_or(now));
         let micros = u64::try_from(passed.as_micros()).unwrap_or(u64::MAX).max(1);
         p.rate = u64::try_from(u128::from(p.bytes_sent) * 1_000_000 / u128::from(micros)).unwrap_or(u64::MAX);

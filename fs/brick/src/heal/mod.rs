@@ -6,7 +6,7 @@
 //!
 //! # How it goes
 //!
-//! It is written as straight-line `async fn`s that are polled by hand (`wire.rs`, `task.rs`): every `await` is a `HealCall`
+//! It is written as straight-line `async fn`s that are polled by hand ([`brickraft_copy::wire`], `task.rs`): every `await` is a `HealCall`
 //! to one of the two bricks. So `Healer` stays sans-io and deterministic (fixed polling order, no waker, at most 32 calls
 //! under way) while reading like a script. Push and pull are the same code with the sides exchanged. `execute.rs` is the
 //! far end, on the primitives of `HealStore`.
@@ -24,8 +24,8 @@
 //!
 //! Files that only the target has go once the directories of their bucket are equal; directories last.
 //!
-//! **Data** is compared by the sums of 128 KiB chunks, and only chunks that differ travel; a chunk of zeros counts as a
-//! hole. Disk space is compared after that (`allocation.rs`).
+//! **Objects** are copied by [`brickraft_copy::Copier`]. Data is compared by the sums of 128 KiB chunks, and only chunks that
+//! differ travel; a chunk of zeros counts as a hole. Disk space is compared after that.
 //!
 //! **The source may have lost things itself**, by somebody's hand in its directory (`loss.rs`): its index knows an object
 //! that has no name. A heal that takes a brick back in asks (`HealCall::Lost`) before it takes a name away. Where the
@@ -51,30 +51,29 @@
 //! Weaker than it could be: equal files are read on both sides, since there is no tree of sums over buckets that would make
 //! their comparison cheap.
 
-mod allocation;
-mod calls;
 mod changes;
 mod cx;
 mod execute;
 mod filled;
 mod healer;
 mod loss;
-mod object;
 pub mod scrub;
 mod store;
 mod task;
 #[cfg(test)]
 mod tests;
 mod tree;
-mod wire;
 mod work;
 
+use brickraft_copy::{calls, wire};
+
 pub use calls::{
-    CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, NameEntry, OBJECTS_MAX, ObjectInfo, Place,
-    STRANGER, SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
+    BATCH_CALLS_MAX, CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, NameEntry, OBJECTS_MAX,
+    ObjectInfo, Place, STRANGER, SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
 pub use changes::{ChangeLimits, ChangeSet};
-pub use execute::{BATCH_CALLS_MAX, execute, xattr_sum};
+pub(crate) use execute::inspect;
+pub use execute::{execute, xattr_sum};
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub use loss::Loss;
 pub use store::{HealStore, Reader};

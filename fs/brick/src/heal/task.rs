@@ -7,7 +7,7 @@ use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Errno;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 
 /// Most local calls in one step. The thread that makes them serves others too.
 const STEP_CALLS_MAX: usize = 16;
@@ -84,14 +84,8 @@ impl Task {
 
     /// Polls until nothing moves any more.
     fn run(&mut self) {
-        while let Some(work) = &mut self.work {
-            self.wire.take_progress();
-            if let Poll::Ready(outcome) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-                self.outcome = Some(outcome);
-                self.work = None;
-            } else if !self.wire.take_progress() {
-                return;
-            }
+        if let Some(Poll::Ready(outcome)) = self.work.as_mut().map(|work| self.wire.run(work.as_mut())) {
+            (self.outcome, self.work) = (Some(outcome), None);
         }
     }
 

@@ -4,9 +4,8 @@
 //! come up in, a move never goes into what it moves; what is in the way goes to limbo and is looked at again at the end.
 //! Moves happen one at a time.
 
-use super::calls::{ENTRIES_MAX, HealCall, HealReturn, NameEntry, Place, STRANGER};
+use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::Cx;
-use super::execute::BATCH_CALLS_MAX;
 use super::loss::{bring_back, bring_back_dir, is_lost, remember};
 use super::wire::{self, Side, Window};
 use brickraft_vocabulary::fop::{Errno, Gfid};

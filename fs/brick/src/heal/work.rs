@@ -6,9 +6,9 @@ use super::cx::Cx;
 use super::filled::filled;
 use super::healer::HealItem;
 use super::loss::restore;
-use super::object::{attr_differs, finish_object, heal_file};
 use super::tree::{ensure_dir, heal_entries, remove};
 use super::wire::{self, Side, Window};
+use brickraft_copy::attr_differs;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -258,7 +258,7 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
     let healed = if source.attr.kind == FileKind::Dir {
         heal_dir(cx, &source, target.as_ref(), &item).await
     } else {
-        heal_file(cx, &source, target.as_ref(), &item.data).await
+        cx.copier.copy(&source, target.as_ref(), &item.data).await
     };
     cx.set_aside(gfid, healed)
 }
@@ -277,7 +277,7 @@ async fn heal_dir(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ite
     if item.merge && target.is_some() {
         return Ok(());
     }
-    finish_object(cx, source, target, false).await
+    cx.copier.copy_attributes(source, target, false).await
 }
 
 /// Of items given more than once, everything that any of them names.

@@ -110,7 +110,7 @@ fn probe_of(fop: &Fop) -> Option<Fop> {
         | Fop::GetXattr { gfid, .. }
         | Fop::ListXattr { gfid }
         | Fop::Lseek { gfid, .. }
-        | Fop::Allocated { gfid, .. }
+        | Fop::Inspect { gfid, .. }
         | Fop::Open { gfid, .. }
         | Fop::Link { gfid, .. }
         | Fop::SetAttr { gfid, .. }

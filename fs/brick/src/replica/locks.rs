@@ -128,17 +128,10 @@ pub(super) const fn is_lock(fop: &Fop) -> bool {
     matches!(fop, Fop::Lock { .. } | Fop::KeepLocks { .. })
 }
 
-const fn hold_of(fop: &Fop) -> u64 {
-    match fop {
-        Fop::Lock { hold, .. } | Fop::KeepLocks { hold } => *hold,
-        _ => 0,
-    }
-}
-
 impl<S: Disk> ReplicaCore<S> {
     /// Puts a request about locks among those that wait; most of them do so for no time at all.
     pub(super) fn lock_request(&mut self, request: ClientRequest) {
-        let hold = hold_of(&request.fop);
+        let hold = request.fop.hold().unwrap_or(0);
         if let Some(h) = self.p.locks.holds.get_mut(&hold) {
             h.heard = self.now;
         }
@@ -269,7 +262,7 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// The answer, or `None` for now.
     fn decide(&mut self, l: &mut Locks, r: &ClientRequest) -> Option<FopResult> {
-        let hold = hold_of(&r.fop);
+        let hold = r.fop.hold().unwrap_or(0);
         let again = matches!(r.fop, Fop::Lock { how: LockHow::Again, .. });
         if self.sessions.has_ended(hold) {
             return Some(Err(Errno::ESTALE));

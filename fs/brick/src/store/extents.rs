@@ -4,6 +4,8 @@
 
 mod ioctl;
 
+pub use brickraft_copy::ranges::{BLOCK_BYTES, Ranges, normalize, round_down, round_up, subtract};
+
 use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE};
 use rustix::fs::{self, FallocateFlags, SeekFrom};
 use rustix::io::Errno;
@@ -11,14 +13,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
-/// Ranges are rounded outward to multiples of this, so that file systems with different block sizes can be compared.
-pub const BLOCK_BYTES: u64 = 4096;
 /// Most ranges of data in one page.
 const DATA_RANGES_MAX: usize = 1024;
 const XFS_MAGIC: u32 = 0x5846_5342;
-
-/// Byte ranges as (start, end), sorted and apart.
-pub type Ranges = Vec<(u64, u64)>;
 
 /// One page of the ranges within `start..end` that have space: data, or a reservation, also beyond the end of the file. The second
 /// value is where the next page starts; `None`: this is the last. Whatever is not listed reads as zeros.
@@ -134,50 +131,4 @@ fn roll_back(file: &File, before: &std::fs::Metadata, span: (u64, u64), had: &[(
     };
     let released = release();
     file.set_modified(before.modified()?).and(released)
-}
-
-/// The parts of `ranges` that are not in `others`. Both are sorted and apart.
-#[must_use]
-pub fn subtract(ranges: &[(u64, u64)], others: &[(u64, u64)]) -> Ranges {
-    let mut left = Vec::new();
-    for &(mut at, end) in ranges {
-        let first = others.partition_point(|other| other.1 <= at);
-        for &(from, to) in others[first..].iter().take_while(|other| other.0 < end) {
-            if from > at {
-                left.push((at, from));
-            }
-            at = at.max(to);
-        }
-        if at < end {
-            left.push((at, end));
-        }
-    }
-    left
-}
-
-/// Cuts ranges to `start..end`, sorts them, and joins those that touch.
-#[must_use]
-pub fn normalize(ranges: Ranges, start: u64, end: u64) -> Ranges {
-    let mut ranges: Ranges = ranges.into_iter().map(|(from, to)| (from.max(start), to.min(end))).filter(|(from, to)| from < to).collect();
-    ranges.sort_unstable();
-    ranges.dedup_by(|next, last| {
-        let touches = next.0 <= last.1;
-        if touches {
-            last.1 = last.1.max(next.1);
-        }
-        touches
-    });
-    ranges
-}
-
-/// The start of the block that holds `offset`.
-#[must_use]
-pub const fn round_down(offset: u64) -> u64 {
-    offset / BLOCK_BYTES * BLOCK_BYTES
-}
-
-/// The first block boundary at or after `offset`.
-#[must_use]
-pub fn round_up(offset: u64) -> u64 {
-    offset.checked_next_multiple_of(BLOCK_BYTES).unwrap_or(u64::MAX)
 }

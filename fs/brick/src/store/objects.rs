@@ -39,11 +39,6 @@ pub(super) fn objects(store: &mut impl HealStore, (first, last): (u16, u16), aft
     Ok(Reply::Objects(found))
 }
 
-/// Answers [`brickraft_vocabulary::fop::Fop::Allocated`].
-pub(super) fn allocated(store: &mut impl HealStore, gfid: Gfid, offset: u64, end: u64) -> FopResult {
-    store.heal_allocated(gfid, offset, end).map(|(ranges, next)| Reply::Allocated { ranges, next })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -122,7 +122,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Refuses a new parent that lies in `dir` or is it.
-    fn check_outside(&self, caller: &Caller, dir: Gfid, parent: Gfid, token: u64) -> Result<(), Errno> {
+    pub(super) fn check_outside(&self, caller: &Caller, dir: Gfid, parent: Gfid, token: u64) -> Result<(), Errno> {
         let mut at = parent;
         for _ in 0..DEPTH_MAX {
             if at == dir {

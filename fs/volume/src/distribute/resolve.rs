@@ -177,8 +177,12 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
-    /// Creates the intent's pointer. The link is returned if its name is taken, or its directory is gone.
+    /// Creates the intent's pointer. The link is returned if its name is taken, or its parent is gone or lies below it by now.
     fn restore_name<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link) -> Result<Option<&'a Link>, Errno> {
+        match self.check_outside(caller, link.object, link.parent, UNCACHED) {
+            Err(Errno::EINVAL | Errno::EMLINK) => return Ok(Some(link)),
+            outside => if_any(outside)?,
+        };
         let point = Pointer { own: intent.pointer, to: link.object, kind: link.kind }.create(At { parent: link.parent, name: &link.name });
         let steps: [Fenced; 2] = [(point, UNCACHED), (Fop::Fsync { gfid: link.parent, data_only: false }, token(intent.gfid))];
         match self.send_all(caller, link.parent, &steps) {

@@ -7,7 +7,7 @@
 //!
 //! A copy that nobody came to name is known by the gfid of its pointer ([`mark`]): the next mover takes it away.
 
-use super::content::{Content, Copied, Dirty};
+use super::content::{Content, Copied, Target};
 use super::each::Batch;
 use super::listing::{dirs_among, has_intents, names_in, objects};
 use super::pace::Pace;
@@ -15,6 +15,7 @@ use super::tail::Tail;
 use super::{Ledger, Mover, Trouble};
 use crate::distribute::wide::{own_files, weight};
 use crate::record::{BucketTable, VolumeRecord};
+use brickraft_copy::ranges::RangeSet;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::changes::Change;
@@ -184,14 +185,24 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             changes.push(Fop::Create { parent, name, gfid: *new, mode, uid: attr.uid, gid: attr.gid, open: false })?;
         }
         changes.send()?;
-        let mut content = Content::new(old, new, pairs.iter().map(|pair| (pair.old.gfid, pair.new)).collect(), false);
-        content.begin(pairs.iter().map(|pair| (pair.old.gfid, Dirty::new_object())).collect());
-        while content.step()? {
-            pace.rest(true).map_err(|e| pace.why(e.into()))?;
-        }
+        let mut content = Content::new(old, new, pairs.iter().map(|pair| (pair.old.gfid, pair.new)).collect());
+        content.begin(pairs.iter().map(|pair| (pair.old.gfid, RangeSet::whole())).collect(), Target::Blank);
+        let mut copy = || {
+            while content.step()? {
+                pace.rest(true)?;
+            }
+            Ok(())
+        };
+        let copied: Result<(), Errno> = copy();
+        content.transport.drain();
+        copied.map_err(|e| pace.why(e.into()))?;
         new.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[])?;
         // Another primary may lack what was not synced.
-        if new.order_of(Gfid::ROOT) == life { Ok(content.copied) } else { Err(Errno::ESTALE.into()) }
+        if new.order_of(Gfid::ROOT) == life {
+            Ok(Copied { files: pairs.len() as u64, bytes: content.bytes_sent() })
+        } else {
+            Err(Errno::ESTALE.into())
+        }
     }
 
     /// Gives the names to those copies whose files nobody uses or has changed; which. The bucket is closed.

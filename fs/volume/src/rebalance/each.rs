@@ -5,6 +5,7 @@ use brickraft_vocabulary::fop::{Attr, Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::gate::MOVER_TIME;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
+use bytes::Bytes;
 
 /// Most bytes that one request carries, or reads.
 pub(super) const REQUEST_BYTES_MAX: usize = PAYLOAD_BYTES_MAX;
@@ -15,11 +16,7 @@ pub(super) fn each<V: Translator>(group: &V, fops: &[Fop]) -> Vec<Outcome> {
     let mut outcomes = Vec::with_capacity(steps.len());
     while outcomes.len() < steps.len() {
         let rest = &steps[outcomes.len()..];
-        let read = |step: &Step| match step.fop() {
-            Some(Fop::Read { len, .. } | Fop::ReadDir { bytes: len, .. }) => *len as usize,
-            Some(Fop::GetXattr { .. }) => 64 << 10,
-            _ => 0,
-        };
+        let read = |step: &Step| step.fop().map_or(0, Fop::answer_bytes);
         let mut bytes = 0;
         let fit = rest.iter().take(STEPS_MAX).take_while(|step| {
             bytes += read(step);
@@ -47,53 +44,41 @@ pub(super) fn attributes<V: Translator>(group: &V, fops: &[Fop]) -> Result<Vec<O
     each(group, fops).into_iter().map(attr).collect()
 }
 
-/// Changes that the group has in flight together. Those of one object or directory keep their order.
+/// Changes without data, in as many requests as they need. The first refusal is returned; later changes of its request were still tried.
 pub(super) struct Batch<'a, V> {
     group: &'a V,
+    request: Request,
+}
+
+impl<'a, V: Translator> Batch<'a, V> {
+    pub(super) fn new(group: &'a V) -> Self {
+        Self { group, request: Request::default() }
+    }
+
+    pub(super) fn push(&mut self, fop: Fop) -> Result<(), Errno> {
+        let change = [(fop, Bytes::new())];
+        if !self.request.has_room_for(&change) {
+            self.send()?;
+        }
+        change.into_iter().try_for_each(|(fop, data)| self.request.push(fop, &data))
+    }
+
+    pub(super) fn send(&mut self) -> Result<(), Errno> {
+        std::mem::take(&mut self.request).send(self.group).into_iter().collect()
+    }
+}
+
+/// Changes that the group has in flight together. Those of one object or directory keep their order.
+#[derive(Default)]
+pub(super) struct Request {
     steps: Vec<Step>,
     payload: Vec<u8>,
     /// Of the payload, and of long texts and values in the steps.
     bytes: usize,
 }
 
-impl<'a, V: Translator> Batch<'a, V> {
-    pub(super) fn new(group: &'a V) -> Self {
-        Self { group, steps: Vec::new(), payload: Vec::new(), bytes: 0 }
-    }
-
-    pub(super) fn push(&mut self, fop: Fop) -> Result<(), Errno> {
-        self.push_with(fop, &[])
-    }
-
-    pub(super) fn push_with(&mut self, fop: Fop, data: &[u8]) -> Result<(), Errno> {
-        let size =
-            data.len() + if let Fop::SetXattr { value: text, .. } | Fop::Symlink { target: text, .. } = &fop { text.len() } else { 0 };
-        if self.steps.len() >= LATE_MAX || (self.bytes > 0 && self.bytes + size > REQUEST_BYTES_MAX) {
-            self.send()?;
-        }
-        let bytes = u32::try_from(data.len()).map_err(|_| Errno::EINVAL)?;
-        self.steps.push(Step::Late { fop, bytes, time: MOVER_TIME });
-        self.payload.extend_from_slice(data);
-        self.bytes += size;
-        Ok(())
-    }
-
-    /// See [`Request::send`].
-    pub(super) fn send(&mut self) -> Result<(), Errno> {
-        self.take().send(self.group)
-    }
-
-    /// What has not been sent yet.
-    pub(super) fn take(&mut self) -> Request {
-        self.bytes = 0;
-        Request { steps: std::mem::take(&mut self.steps), payload: std::mem::take(&mut self.payload) }
-    }
-}
-
-/// A part of a [`Batch`] that fits into one request.
-pub(super) struct Request {
-    steps: Vec<Step>,
-    payload: Vec<u8>,
+fn size(fop: &Fop, data: &[u8]) -> usize {
+    data.len() + if let Fop::SetXattr { value: text, .. } | Fop::Symlink { target: text, .. } = fop { text.len() } else { 0 }
 }
 
 impl Request {
@@ -101,17 +86,29 @@ impl Request {
         self.steps.is_empty()
     }
 
-    /// Fails with the first refusal. Later changes were still tried.
-    pub(super) fn send(self, group: &impl Translator) -> Result<(), Errno> {
-        let Self { steps, payload } = self;
+    pub(super) fn has_room_for(&self, changes: &[(Fop, Bytes)]) -> bool {
+        let bytes: usize = changes.iter().map(|(fop, data)| size(fop, data)).sum();
+        self.steps.len() + changes.len() <= LATE_MAX && self.bytes + bytes <= REQUEST_BYTES_MAX
+    }
+
+    pub(super) fn push(&mut self, fop: Fop, data: &[u8]) -> Result<(), Errno> {
+        self.bytes += size(&fop, data);
+        self.steps.push(Step::Late { fop, bytes: u32::try_from(data.len()).map_err(|_| Errno::EINVAL)?, time: MOVER_TIME });
+        self.payload.extend_from_slice(data);
+        Ok(())
+    }
+
+    /// The result of each change.
+    pub(super) fn send(self, group: &impl Translator) -> Vec<Result<(), Errno>> {
+        let Self { steps, payload, .. } = self;
         let mut outcomes = if steps.is_empty() { Vec::new() } else { group.compound_as(&Caller::process(), &steps, &payload) }.into_iter();
-        for step in &steps {
+        let result = |step: &Step| {
             let result = match outcomes.next().unwrap_or(Err(Errno::EIO)) {
                 Ok((Reply::Written { len, .. }, _)) if (len as usize) < step.bytes() => Err(Errno::ENOSPC),
                 outcome => outcome.map(drop),
             };
-            result.inspect_err(|e| tracing::debug!(?step, %e, "a change was refused while a bucket moves"))?;
-        }
-        Ok(())
+            result.inspect_err(|e| tracing::debug!(?step, %e, "a change was refused while a bucket moves"))
+        };
+        steps.iter().map(result).collect()
     }
 }

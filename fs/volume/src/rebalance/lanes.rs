@@ -88,8 +88,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 .iter_mut()
                 .filter(|lane| lane.mover == session)
                 .for_each(|lane| (lane.moving, lane.result) = (None, Some(result)));
-        })?;
-        self.let_go(true);
-        Ok(())
+        })
+        .map(drop)
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! 1. The record notes which are on their way. What an earlier attempt has left at their new group goes.
 //! 2. The old group's primary starts a log of their changes. All of theirs is copied, and then the names and byte ranges of the log, until
-//!    that is little ([`copier`]).
+//!    that is little ([`mirror`]).
 //! 3. The old group's gate closes: clients wait. The rest is copied, and is durable at the new group.
 //! 4. Files that are open or locked are so at the new group too, until their mounts have followed ([`handover`]).
 //! 5. The record's table names the new group: from here on it is theirs. Both gates follow, the new group's first.
@@ -28,12 +28,12 @@
 
 mod client;
 mod content;
-mod copier;
 mod divide;
 mod each;
 mod handover;
 mod lanes;
 mod listing;
+mod mirror;
 mod pace;
 mod prepare;
 mod record;
@@ -43,7 +43,7 @@ mod tail;
 #[cfg(test)]
 mod tests;
 mod times;
-mod window;
+mod transport;
 
 pub use client::{rebalance, run_lane};
 pub use record::{Lane, LaneResult, Moving, Rebalance, RebalanceState};

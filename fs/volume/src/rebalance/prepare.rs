@@ -42,7 +42,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let mut is_done = look()?.is_empty();
         while !is_done {
             // Locks do not keep the gate open for a mover that reads the log.
-            Tail::start(client, Span { first: 1, last: 0 })?;
+            Tail::start(client, Span::EMPTY)?;
             self.set_gate(group, table, Some(span))?;
             let settle = || {
                 // An intent says what a name is, and must stay right.

@@ -1,9 +1,9 @@
 //! Moves neighbouring buckets from one group to another.
 
 use super::content::Copied;
-use super::copier::{Copier, stand_in};
 use super::each::Batch;
 use super::listing::{Key, Listing, names_in, objects, with_other_names};
+use super::mirror::{Mirror, stand_in};
 use super::pace::Pace;
 use super::{Ledger, Mover, Moving, Trouble};
 use crate::record::BucketTable;
@@ -139,7 +139,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let Moving { first, last, from, to } = moving;
         let span = Span { first, last };
         let (old, new): (&V, _) = (self.groups.get(from)?, self.groups.get(to)?);
-        let mut copier = Copier::start(old, new, span)?;
+        let mut mirror = Mirror::start(old, new, span)?;
         let known = self.far.get(&from).map(|far| Listing::read(old, span, far)).transpose()?;
         let listing = match known {
             Some(listing) if listing.unaccounted().is_empty() => listing,
@@ -150,39 +150,39 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             }
         };
         let suspects = listing.unaccounted();
-        copier.learn(listing);
+        mirror.learn(listing);
         let pace = Pace::new(self.ledger);
-        let converged = self.converge(&mut copier, moving, table, &pace).map_err(|e| pace.why(e));
-        let drained = copier.drain();
-        converged.and(drained.map_err(Trouble::from))?;
-        if let Some(gfid) = with_other_names(old, &suspects, |gfid| copier.links(gfid))?.first() {
+        let converged = self.converge(&mut mirror, moving, table, &pace).map_err(|e| pace.why(e));
+        mirror.drain();
+        converged?;
+        if let Some(gfid) = with_other_names(old, &suspects, |gfid| mirror.links(gfid))?.first() {
             tracing::warn!(%gfid, group = from, "an object cannot move, because not all of its names were found");
             return Ok(Piece::Waits(UNNAMED));
         }
-        Ok(Piece::Moved(Replica { copied: copier.copied(), in_use: copier.in_use, names: copier.names }))
+        Ok(Piece::Moved(Replica { copied: mirror.copied(), in_use: mirror.in_use, names: mirror.names }))
     }
 
     /// Copies in rounds until the target is equal and durable behind a closed gate.
-    fn converge(&self, copier: &mut Copier<'_, V>, moving: Moving, table: &BucketTable, pace: &Pace<'_, L>) -> Result<(), Trouble> {
+    fn converge(&self, mirror: &mut Mirror<'_, V>, moving: Moving, table: &BucketTable, pace: &Pace<'_, L>) -> Result<(), Trouble> {
         let (span, target) = (Span { first: moving.first, last: moving.last }, self.group(moving.to)?);
-        let sync = |copier: &mut Copier<'_, V>| match std::mem::take(&mut copier.is_unsynced) {
+        let sync = |mirror: &mut Mirror<'_, V>| match std::mem::take(&mut mirror.is_unsynced) {
             true => target.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]).map(drop),
             false => Ok(()),
         };
         for round in 0..ROUNDS_MAX {
-            copier.catch_up()?;
-            let (objects, bytes) = copier.backlog();
+            mirror.catch_up()?;
+            let (objects, bytes) = mirror.backlog();
             if round > 0 && objects <= BACKLOG.0 && bytes <= BACKLOG.1 {
                 break;
             }
-            copier.begin_round();
-            run_round(copier, pace, None)?;
+            mirror.begin_round();
+            run_round(mirror, pace, None)?;
             // So little is left to sync while clients wait.
-            sync(copier)?;
+            sync(mirror)?;
             while driver::now() < self.first_commit {
                 thread::sleep(CATCH_UP.min(self.first_commit.saturating_duration_since(driver::now())));
                 self.ledger.rest(Duration::ZERO)?;
-                copier.catch_up()?;
+                mirror.catch_up()?;
             }
         }
         let mut open = CLOSED_MAX;
@@ -190,16 +190,16 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             pace.hurry(true);
             self.set_gate(moving.from, table, Some(span))?;
             let until = driver::now() + CLOSED_MAX;
-            copier.catch_up()?;
-            while copier.begin_round() && run_round(copier, pace, Some(until))? {}
-            if !copier.begin_round() {
-                sync(copier)?;
-                return if copier.is_intact() { Ok(()) } else { Err(Errno::ESTALE.into()) };
+            mirror.catch_up()?;
+            while mirror.begin_round() && run_round(mirror, pace, Some(until))? {}
+            if !mirror.begin_round() {
+                sync(mirror)?;
+                return if mirror.is_intact() { Ok(()) } else { Err(Errno::ESTALE.into()) };
             }
             self.set_gate(moving.from, table, None)?;
             self.ledger.rest(Duration::ZERO)?;
             open = (open / 2).max(CLOSED_MAX / 20);
-            run_round(copier, pace, Some(driver::now() + open))?;
+            run_round(mirror, pace, Some(driver::now() + open))?;
         }
     }
 
@@ -233,12 +233,12 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
 }
 
 /// Goes on with the round in hand. False: `until` has come first.
-fn run_round<V: Translator, L: Ledger>(copier: &mut Copier<'_, V>, pace: &Pace<'_, L>, until: Option<Instant>) -> Result<bool, Errno> {
+fn run_round<V: Translator, L: Ledger>(mirror: &mut Mirror<'_, V>, pace: &Pace<'_, L>, until: Option<Instant>) -> Result<bool, Errno> {
     let mut caught_up = driver::now();
-    while copier.step()? {
-        pace.rest(copier.has_users)?;
+    while mirror.step()? {
+        pace.rest(mirror.has_users)?;
         if driver::since(caught_up) >= CATCH_UP {
-            copier.catch_up()?;
+            mirror.catch_up()?;
             caught_up = driver::now();
         }
         if until.is_some_and(|until| driver::now() >= until) {

@@ -86,7 +86,7 @@ impl Kind {
             Fop::KeepLocks { .. } => (Self::KeepLocks, Gfid::ROOT),
             Fop::Point { parent, .. } => (Self::Point, *parent),
             Fop::Leave { parent, .. } => (Self::Leave, *parent),
-            Fop::Objects { .. } | Fop::Changes { .. } | Fop::Allocated { .. } => (Self::Objects, Gfid::ROOT),
+            Fop::Objects { .. } | Fop::Changes { .. } | Fop::Inspect { .. } => (Self::Objects, Gfid::ROOT),
         }
     }
 }

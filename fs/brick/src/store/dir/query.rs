@@ -5,7 +5,7 @@ use super::handles::Obj;
 use super::pointer::pointer_at;
 use super::sys::{self, At, Res};
 use crate::store::above::{ABOVE, above};
-use crate::store::objects::{allocated, objects};
+use crate::store::objects::objects;
 use crate::store::{bits, check};
 use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, Fop, FopResult, Gfid, Reply, SEEK_DATA, SEEK_HOLE, StatFs};
 use brickraft_vocabulary::pointer::Pointer;
@@ -29,7 +29,7 @@ impl DirStore {
         match fop {
             Fop::Lookup { parent, name } if name == ABOVE => above(self, *parent),
             Fop::Objects { first, last, after } => objects(self, (*first, *last), *after),
-            Fop::Allocated { gfid, offset, end } => allocated(self, *gfid, *offset, *end),
+            Fop::Inspect { gfid, query } => crate::heal::inspect(self, *gfid, *query),
             Fop::Lookup { parent, name } => {
                 check::name_of_query(*parent, name)?;
                 let dir = self.handles.dir(*parent).map_err(|e| self.parent_error(*parent, e))?;

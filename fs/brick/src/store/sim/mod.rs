@@ -11,7 +11,7 @@ mod power;
 mod tree;
 
 use crate::store::above::{ABOVE, above};
-use crate::store::objects::{allocated, objects};
+use crate::store::objects::objects;
 use crate::store::watch::Watched;
 use crate::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, StoreError, bits, check};
 use crate::touches::{Touch, touches};
@@ -358,7 +358,7 @@ impl BrickStore for SimStore {
         match fop {
             Fop::Lookup { parent, name } if name == ABOVE => above(self, *parent),
             Fop::Objects { first, last, after } => objects(self, (*first, *last), *after),
-            Fop::Allocated { gfid, offset, end } => allocated(self, *gfid, *offset, *end),
+            Fop::Inspect { gfid, query } => crate::heal::inspect(self, *gfid, *query),
             Fop::Lookup { parent, name } => {
                 check::name_of_query(*parent, name)?;
                 let (gfid, node) = self.tree.entry(*parent, name)?.ok_or(Errno::ENOENT)?;

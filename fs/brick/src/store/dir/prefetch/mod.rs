@@ -19,6 +19,7 @@ use crate::store::Access;
 use crate::store::above::ABOVE;
 use crate::touches::is_change;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
+use brickraft_vocabulary::inspection::Inspection;
 use budget::{WaitBudget, Work};
 use bytes::Bytes;
 use load::Loader;
@@ -77,7 +78,7 @@ impl DirStore {
     pub(super) fn start_prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
         self.prefetcher.is_idle = false;
         let (mut needs, for_heal) = match access {
-            Access::Fop(fop) => (needs_of_fop(fop), false),
+            Access::Fop(fop) => (needs_of_fop(fop), matches!(fop, Fop::Inspect { query: Inspection::Sums { .. }, .. })),
             Access::Heal(call) => (self.needs_of_heal(call), true),
         };
         let mut cached = Cached::Yes;
@@ -132,7 +133,6 @@ impl DirStore {
     }
 
     fn needs_of_heal(&self, call: &HealCall) -> Vec<Need> {
-        let data = |gfid, offset, len: u64| vec![Need::Data { gfid, offset, len: len.min(SUM_BYTES_MAX) as usize, open: None }];
         let objects = |gfids: &[Gfid]| gfids.iter().take(OBJECTS_MAX).copied().map(Need::Object).collect();
         match *call {
             HealCall::Objects { bucket, after: None, max } => vec![Need::Bucket(bucket, (max as usize).min(OBJECTS_MAX))],
@@ -146,6 +146,10 @@ impl DirStore {
             _ => Vec::new(),
         }
     }
+}
+
+fn data(gfid: Gfid, offset: u64, len: u64) -> Vec<Need> {
+    vec![Need::Data { gfid, offset, len: len.min(SUM_BYTES_MAX) as usize, open: None }]
 }
 
 /// A name that the store refuses, or that is not a real one, must not reach the kernel.
@@ -163,6 +167,7 @@ fn needs_of_fop(fop: &Fop) -> Vec<Need> {
         Fop::ReadDir { gfid, cookie, bytes, plus } => {
             vec![Need::Listing { dir: *gfid, cookie: *cookie, entries: super::query::entries_within(*bytes as usize, *plus) }]
         }
+        &Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } => data(gfid, offset, end.saturating_sub(offset)),
         // A new name has no cached entry, so probing for it tells nothing. File data is read on the ring.
         _ => {
             let existing = crate::touches::touches(fop).filter(|(_, touch)| *touch != crate::touches::Touch::Make);

@@ -1,27 +1,27 @@
-//! How a heal, written as straight-line code, stays without sockets, clock and thread: its `async fn`s are polled by
-//! hand, and every `await` is a call to one of the two bricks or waits for another part of the same heal.
+//! Lets straight-line `async` code work without sockets, clock or threads. It is polled by hand, and each `await` waits for a call to
+//! one of two sides or for another part of the same work.
 //!
-//! [`Wire`] holds the calls that wait to go out and the answers that came. There is no waker: after every answer
-//! the whole heal is polled, in a fixed order, which is what makes it deterministic. At most [`WINDOW_MAX`] parts run
-//! at a time, so polling all of them costs little.
+//! A [`Wire`] holds the calls that wait to be sent and the answers that have arrived. There is no waker: after each answer all parts
+//! are polled in a fixed order, which makes the work deterministic. The number of parts is bounded, so that costs little.
 
-use super::calls::{HealCall, HealResult, HealReturn};
-use brickraft_vocabulary::fop::Errno;
+use crate::calls::{HealCall, HealResult, HealReturn, NameEntry, ObjectInfo, Place, Signature};
+use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
+use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
-/// Most calls under way to both bricks.
+/// Most calls of a heal in flight to both bricks.
 pub const WINDOW_MAX: usize = 32;
 /// How far the numbers of calls under way are apart at most: a brick that answers repeated calls from memory needs no more of it.
 pub const SPREAD_MAX: u64 = 128;
 
-/// One of the two bricks of a heal.
+/// One of the two ends of a [`Wire`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
-    /// Where the heal runs.
+    /// Where the work runs.
     Local,
     /// At the other end of the messages.
     Remote,
@@ -39,22 +39,53 @@ struct Queues {
     progress: bool,
 }
 
-/// The two bricks as the heal's code sees them. Cloning gives another handle to the same.
-#[derive(Clone, Default)]
-pub(super) struct Wire(Arc<Mutex<Queues>>);
+/// The calls to both sides, and their answers. A clone shares them.
+#[derive(Clone)]
+pub struct Wire {
+    queues: Arc<Mutex<Queues>>,
+    window: usize,
+}
+
+impl Default for Wire {
+    fn default() -> Self {
+        Self::with_window(WINDOW_MAX)
+    }
+}
 
 impl Wire {
+    /// A wire with up to `window` calls in flight. [`SPREAD_MAX`] grows in proportion.
+    #[must_use]
+    pub fn with_window(window: usize) -> Self {
+        Self { queues: Arc::default(), window }
+    }
+
+    /// Polls `work` until it has ended, or waits for answers.
+    pub fn run<T>(&self, mut work: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Poll<T> {
+        loop {
+            self.queues().progress = false;
+            let polled = work.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            if polled.is_ready() || !self.queues().progress {
+                return polled;
+            }
+        }
+    }
+
+    /// Forgets all calls and answers, after the work that made them was dropped.
+    pub fn clear(&self) {
+        *self.queues() = Queues::default();
+    }
+
     // One thread uses it; the lock is only there so that the heal may move between threads.
     fn queues(&self) -> MutexGuard<'_, Queues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Asks a brick and waits for its answer.
     pub async fn call(&self, side: Side, call: HealCall) -> HealResult {
         std::future::poll_fn(|_| {
             let q = self.queues();
-            let close = q.open.first().is_none_or(|oldest| q.next_id - oldest < SPREAD_MAX);
-            if q.open.len() < WINDOW_MAX && close { Poll::Ready(()) } else { Poll::Pending }
+            let close = q.open.first().is_none_or(|oldest| q.next_id - oldest < SPREAD_MAX * self.window as u64 / WINDOW_MAX as u64);
+            if q.open.len() < self.window && close { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
         let id = {
@@ -96,6 +127,7 @@ impl Wire {
         result
     }
 
+    /// The next call for a side, with the id of its answer.
     pub fn pop(&self, side: Side) -> Option<(u64, HealCall)> {
         let mut q = self.queues();
         match side {
@@ -109,10 +141,12 @@ impl Wire {
         self.queues().local.push_back((id, call));
     }
 
+    /// Whether a local call waits to be popped.
     pub fn has_local(&self) -> bool {
         !self.queues().local.is_empty()
     }
 
+    /// Delivers the answer to a call.
     pub fn put_return(&self, id: u64, result: HealResult) {
         let mut q = self.queues();
         // From now on it holds up nobody, also if the part that asked is not polled, or is gone.
@@ -120,24 +154,38 @@ impl Wire {
         q.returned.insert(id, result);
         q.progress = true;
     }
-
-    /// Whether anything happened since it was last asked.
-    pub fn take_progress(&self) -> bool {
-        std::mem::take(&mut self.queues().progress)
-    }
 }
 
-pub(super) type Part<'a> = Pin<Box<dyn Future<Output = Result<(), Errno>> + Send + 'a>>;
+/// A part of the work.
+pub type Part<'a> = Pin<Box<dyn Future<Output = Result<(), Errno>> + Send + 'a>>;
 
-/// Parts of a heal that run side by side, at most `max` of them.
-pub(super) struct Window<'a> {
+/// Parts that run concurrently, at most `max` of them.
+pub struct Window<'a> {
     parts: Vec<Part<'a>>,
     max: usize,
 }
 
 impl<'a> Window<'a> {
+    /// An empty window.
+    #[must_use]
     pub const fn new(max: usize) -> Self {
         Self { parts: Vec::new(), max }
+    }
+
+    /// Runs all `parts`, up to `max` at a time, until one fails. They start in groups, so their calls can share requests.
+    pub async fn run_all<F>(max: usize, mut parts: impl Iterator<Item = F>) -> Result<(), Errno>
+    where
+        F: Future<Output = Result<(), Errno>> + Send + 'a,
+    {
+        let mut window = Self::new(max);
+        loop {
+            let room = max - window.parts.len();
+            window.parts.extend(parts.by_ref().take(room).map(|part| Box::pin(part) as Part<'a>));
+            if window.parts.len() < max {
+                return window.drain().await;
+            }
+            window.until(max - 1).await?;
+        }
     }
 
     /// Adds a part once there is room.
@@ -168,14 +216,15 @@ impl<'a> Window<'a> {
     }
 }
 
-/// An answer of the wrong kind: the other brick does not speak our language.
-pub(super) const PROTOCOL: Errno = Errno::EIO;
+/// The error for an answer of the wrong kind.
+pub const PROTOCOL: Errno = Errno::EIO;
 
-type Objects = (Vec<(brickraft_vocabulary::fop::Gfid, Option<super::ObjectInfo>)>, Option<brickraft_vocabulary::fop::Gfid>);
+type Objects = (Vec<(Gfid, Option<ObjectInfo>)>, Option<Gfid>);
 
 macro_rules! expect {
     ($name:ident, $pattern:pat => $value:expr, $type:ty) => {
-        pub(super) fn $name(r: HealReturn) -> Result<$type, Errno> {
+        /// Unpacks an answer of this kind. Any other is [`PROTOCOL`].
+        pub fn $name(r: HealReturn) -> Result<$type, Errno> {
             match r {
                 $pattern => Ok($value),
                 _ => Err(PROTOCOL),
@@ -186,14 +235,14 @@ macro_rules! expect {
 
 expect!(done, HealReturn::Done => (), ());
 expect!(objects, HealReturn::Objects { objects, after } => (objects, after), Objects);
-expect!(stats, HealReturn::Stats(s) => s, Vec<Option<super::ObjectInfo>>);
-expect!(entries, HealReturn::Entries { entries, next } => (entries, next), (Vec<super::NameEntry>, u64));
-expect!(entry, HealReturn::Entry(e) => e, Option<super::NameEntry>);
-expect!(moved, HealReturn::Moved(p) => p, Option<super::Place>);
-expect!(xattrs, HealReturn::Xattrs(x) => x, Vec<(bytes::Bytes, bytes::Bytes)>);
+expect!(stats, HealReturn::Stats(s) => s, Vec<Option<ObjectInfo>>);
+expect!(entries, HealReturn::Entries { entries, next } => (entries, next), (Vec<NameEntry>, u64));
+expect!(entry, HealReturn::Entry(e) => e, Option<NameEntry>);
+expect!(moved, HealReturn::Moved(p) => p, Option<Place>);
+expect!(xattrs, HealReturn::Xattrs(x) => x, Vec<(Bytes, Bytes)>);
 expect!(sums, HealReturn::Sums { chunks, next } => (chunks, next), (Vec<(u64, u128)>, Option<u64>));
-expect!(data, HealReturn::Data { extents } => extents, Vec<(u64, bytes::Bytes)>);
-expect!(gfids, HealReturn::Gfids(g) => g, Vec<brickraft_vocabulary::fop::Gfid>);
-expect!(buckets, HealReturn::Buckets(b) => b, Vec<brickraft_vocabulary::fop::Bucket>);
+expect!(data, HealReturn::Data { extents } => extents, Vec<(u64, Bytes)>);
+expect!(gfids, HealReturn::Gfids(g) => g, Vec<Gfid>);
+expect!(buckets, HealReturn::Buckets(b) => b, Vec<Bucket>);
 expect!(allocated, HealReturn::Allocated { ranges, next } => (ranges, next), (Vec<(u64, u64)>, Option<u64>));
-expect!(signature, HealReturn::Signature(s) => s, Option<super::Signature>);
+expect!(signature, HealReturn::Signature(s) => s, Option<Signature>);

@@ -1,13 +1,14 @@
-//! Makes one group have of some buckets what another has, while clients change them.
+//! Follows the change log of some buckets, and applies it to another group while clients go on.
 //!
 //! A listing plus the changes that were logged since before it began is a snapshot of the names. The target is taken from one such
-//! snapshot to the next, so it always holds a tree. Content follows, and is copied again where the log says that it was written.
+//! snapshot to the next, so it always holds a tree. The copy engine fills the objects, and again the ranges that the log names.
 
-use super::content::{Content, Copied, Dirty};
+use super::content::{Content, Copied, Round, SMALL_BYTES, Target};
 use super::each::{Batch, attributes, each};
 use super::listing::{Key, Listing, is_stray};
 use super::tail::Tail;
 use crate::distribute::intents_directory;
+use brickraft_copy::ranges::RangeSet;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::changes::{Change, Entry, InUse};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
@@ -20,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The target had nothing of the buckets before.
-pub(super) struct Copier<'a, V> {
+pub(super) struct Mirror<'a, V> {
     from: &'a V,
     to: &'a V,
     tail: Tail<'a, V>,
@@ -37,7 +38,11 @@ pub(super) struct Copier<'a, V> {
     /// Names that may differ at the source, with what they stand for there.
     due: BTreeMap<Key, Option<Entry>>,
     /// The objects for the next round.
-    dirty: BTreeMap<Gfid, Dirty>,
+    dirty: Round,
+    /// Objects are blank in the first round. Later, and below the root, they may inherit a default ACL.
+    target: Target,
+    /// Objects that were created, other than directories and pointers.
+    files: u64,
     content: Content<'a, V>,
     /// What was in use when the log was last read.
     pub(super) in_use: InUse,
@@ -63,14 +68,14 @@ fn leave((parent, name): Key, gfid: Gfid) -> Fop {
     Fop::Leave { parent, name, gfid }
 }
 
-impl<'a, V: Translator> Copier<'a, V> {
-    /// Starts the source's log. [`Copier::learn`] must follow.
+impl<'a, V: Translator> Mirror<'a, V> {
+    /// Starts the source's log. [`Mirror::learn`] must follow.
     pub(super) fn start(from: &'a V, to: &'a Arc<V>, span: Span) -> Result<Self, Errno> {
         let has_root = span.has(Gfid::ROOT.bucket());
-        let (tail, content) = (Tail::start(from, span)?, Content::new(from, to, BTreeMap::new(), has_root));
-        let dirty = has_root.then(|| (Gfid::ROOT, Dirty::default())).into_iter().collect();
+        let (tail, content) = (Tail::start(from, span)?, Content::new(from, to, BTreeMap::new()));
+        let dirty = has_root.then(|| (Gfid::ROOT, RangeSet::default())).into_iter().collect();
         let (names, links, due) = (BTreeMap::new(), has_root.then_some((Gfid::ROOT, 1)).into_iter().collect(), BTreeMap::new());
-        let target_tail = Tail::start(&**to, Span { first: 1, last: 0 })?;
+        let target_tail = Tail::start(&**to, Span::EMPTY)?;
         Ok(Self {
             from,
             to,
@@ -82,6 +87,8 @@ impl<'a, V: Translator> Copier<'a, V> {
             links,
             due,
             dirty,
+            target: if has_root { Target::Unknown } else { Target::Blank },
+            files: 0,
             content,
             in_use: InUse::default(),
             is_unsynced: false,
@@ -97,8 +104,8 @@ impl<'a, V: Translator> Copier<'a, V> {
         self.links.get(&gfid).copied().unwrap_or(0)
     }
 
-    pub(super) const fn copied(&self) -> Copied {
-        self.content.copied
+    pub(super) fn copied(&self) -> Copied {
+        Copied { files: self.files, bytes: self.content.bytes_sent() }
     }
 
     /// Whether all that the target has acknowledged is still there.
@@ -117,7 +124,10 @@ impl<'a, V: Translator> Copier<'a, V> {
                 dirty.entry(parent).or_default();
                 due.insert((parent, name), entry);
             }
-            Change::Object(gfid, range) => dirty.entry(gfid).or_default().add(range.filter(|_| !Mutation::LoseRange.is_on())),
+            Change::Object(gfid, range) => {
+                let ranges = dirty.entry(gfid).or_default();
+                range.into_iter().filter(|_| !Mutation::LoseRange.is_on()).for_each(|range| ranges.add(range));
+            }
         })?;
         self.due.extend(self.in_use.unlinked.iter().map(|entry| (stand_in(entry.gfid), None)));
         self.due.extend(last.in_use.unlinked.iter().map(|entry| (stand_in(entry.gfid), Some(*entry))));
@@ -129,7 +139,7 @@ impl<'a, V: Translator> Copier<'a, V> {
         }
         if !due.is_empty() {
             self.is_unsynced = true;
-            self.drain()?;
+            self.drain();
         }
         let mut batch = Batch::new(self.to);
         let mut parked = self.detach(&due, &mut batch)?;
@@ -188,7 +198,8 @@ impl<'a, V: Translator> Copier<'a, V> {
                 *self.links.entry(gfid).or_default() += 1;
                 self.names.insert(key, entry);
                 if is_new && to.is_none() {
-                    self.dirty.insert(gfid, Dirty::new_object());
+                    self.dirty.insert(gfid, RangeSet::whole());
+                    self.files += u64::from(kind != FileKind::Dir);
                     ready.extend(entry.is_dir().then_some(gfid));
                 }
             }
@@ -218,25 +229,25 @@ impl<'a, V: Translator> Copier<'a, V> {
 
     fn forget(&mut self, gfid: Gfid) {
         self.links.remove(&gfid);
-        self.content.forget(gfid);
+        self.content.transport.forget(gfid);
     }
 
     /// The objects that wait for the next round, and the bytes that are known to have changed in them.
     pub(super) fn backlog(&self) -> (usize, u64) {
-        (self.dirty.len(), self.dirty.values().map(Dirty::bytes).fold(0, u64::saturating_add))
+        (self.dirty.len(), self.dirty.values().map(|ranges| ranges.bytes(SMALL_BYTES)).fold(0, u64::saturating_add))
     }
 
     /// Begins a round with the objects that have changed, unless the last one is unfinished. False: there is nothing to do.
     pub(super) fn begin_round(&mut self) -> bool {
         if self.content.is_idle() {
-            self.content.begin(std::mem::take(&mut self.dirty));
+            self.content.begin(std::mem::take(&mut self.dirty), std::mem::replace(&mut self.target, Target::Unknown));
         }
         !self.content.is_idle()
     }
 
     /// Waits for the requests in flight.
-    pub(super) fn drain(&mut self) -> Result<(), Errno> {
-        self.content.window.drain()
+    pub(super) fn drain(&mut self) {
+        self.content.transport.drain();
     }
 
     /// Copies a small part of the round. False: it is over.

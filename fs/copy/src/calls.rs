@@ -1,4 +1,4 @@
-//! The words of a heal: what the healing side asks of a brick, and what the brick answers.
+//! The calls of the copy engine and of a heal to a brick, and their answers.
 //!
 //! Both are encoded with postcard (FORMAT.md, "heal messages"): new variants go to the end. Every call is small
 //! work on one or a few objects, so that the brick's thread is never held for long, and every change is idempotent:
@@ -18,6 +18,8 @@ pub const OBJECTS_MAX: usize = 1024;
 pub const ENTRIES_MAX: usize = 2048;
 /// Most bytes that one [`HealCall::Sums`] reads.
 pub const SUM_BYTES_MAX: u64 = 1 << 20;
+/// Most calls in one batch.
+pub const BATCH_CALLS_MAX: usize = 64;
 /// Most bytes of one object's extended attributes: they travel in one message.
 pub const XATTRS_BYTES_MAX: u64 = 3 << 20;
 
@@ -141,7 +143,7 @@ pub enum HealCall {
     Sign { gfid: Gfid, signature: Signature },
     /// Several, in order, until one fails. -> `Batch`
     Batch(Vec<HealCall>),
-    /// Those of the objects that the brick lost behind its back ([`HealStore::heal_lost`](super::HealStore::heal_lost)). At most
+    /// Those of the objects that the brick lost behind its back (`HealStore::heal_lost`). At most
     /// [`OBJECTS_MAX`]. -> `Gfids`
     Lost { gfids: Vec<Gfid>, named: bool },
     /// Gives an object its name back, a directory with attributes and extended attributes; the times of `parent` stay. As one
@@ -156,8 +158,29 @@ pub enum HealCall {
 }
 
 impl HealCall {
+    /// The one object that a call of the [`Copier`](crate::Copier) is about.
+    #[must_use]
+    pub fn object(&self) -> Option<Gfid> {
+        match self {
+            Self::Xattrs { gfid }
+            | Self::Sums { gfid, .. }
+            | Self::Read { gfid, .. }
+            | Self::Make { gfid, .. }
+            | Self::SetAttr { gfid, .. }
+            | Self::SetXattr { gfid, .. }
+            | Self::Write { gfid, .. }
+            | Self::Truncate { gfid, .. }
+            | Self::Allocated { gfid, .. }
+            | Self::Reserve { gfid, .. } => Some(*gfid),
+            Self::Stat { gfids } if gfids.len() == 1 => Some(gfids[0]),
+            Self::Batch(calls) => calls.first()?.object(),
+            _ => None,
+        }
+    }
+
     /// Whether it only reads.
-    pub(crate) const fn is_query(&self) -> bool {
+    #[must_use]
+    pub const fn is_query(&self) -> bool {
         matches!(
             self,
             Self::Objects { .. }

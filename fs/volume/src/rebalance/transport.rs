@@ -1,0 +1,211 @@
+//! Carries the copy engine's calls to two groups as file operations, many in one request.
+//!
+//! The source is on this server, and is asked synchronously. The target has several requests in flight, so that it receives one while
+//! it replicates another.
+
+use super::each::{REQUEST_BYTES_MAX, Request, each};
+use brickraft_copy::calls::{ExactAttr, HealCall, HealResult, HealReturn};
+use brickraft_copy::wire::{PROTOCOL, Side, Wire};
+use brickraft_driver::thread::{self, JoinHandle};
+use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX};
+use brickraft_vocabulary::translator::Translator;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+/// Requests in flight, each on a thread and a connection of its own.
+const IN_FLIGHT_MAX: usize = 6;
+
+/// A call for the target, by its id on the wire.
+enum Pending {
+    Query(u64, Fop),
+    /// `true`: the call is a batch.
+    Change(u64, bool, Vec<(Fop, Bytes)>),
+}
+
+/// See the module's text. `ENOENT` means that the source has no such object any more. If the target lacks one, that is `ESTALE`.
+pub(super) struct Transport<'a, V> {
+    wire: Wire,
+    from: &'a V,
+    to: Arc<V>,
+    renamed: BTreeMap<Gfid, Gfid>,
+    /// Objects that were removed from the target during this round.
+    removed: BTreeSet<Gfid>,
+    /// Their mode cannot be set.
+    symlinks: BTreeSet<Gfid>,
+    /// Calls for the target that wait for room in the window.
+    queue: VecDeque<(u64, HealCall)>,
+    in_flight: VecDeque<(Vec<u64>, JoinHandle<Vec<HealResult>>)>,
+}
+
+impl<'a, V: Translator> Transport<'a, V> {
+    pub(super) fn new(wire: Wire, from: &'a V, to: &Arc<V>, renamed: BTreeMap<Gfid, Gfid>) -> Self {
+        let (removed, symlinks) = (BTreeSet::new(), BTreeSet::new());
+        Self { wire, from, to: Arc::clone(to), renamed, removed, symlinks, queue: VecDeque::new(), in_flight: VecDeque::new() }
+    }
+
+    pub(super) fn begin_round(&mut self) {
+        self.removed.clear();
+        self.symlinks.clear();
+    }
+
+    /// Waits for the requests in flight, and cancels the calls that a failed round has left.
+    pub(super) fn finish_round(&mut self) {
+        self.drain();
+        self.queue.clear();
+        self.wire.clear();
+    }
+
+    /// The object is being removed from the target. Nothing more is sent for it in this round.
+    pub(super) fn forget(&mut self, gfid: Gfid) {
+        self.removed.insert(gfid);
+    }
+
+    /// Waits for the requests in flight. The engine gets their results.
+    pub(super) fn drain(&mut self) {
+        while self.wait_for_oldest() {}
+    }
+
+    /// Fills the window, and then asks the source or waits for one request.
+    pub(super) fn step(&mut self) -> Result<(), Errno> {
+        self.queue.extend(std::iter::from_fn(|| self.wire.pop(Side::Remote)));
+        let has_returned = self.fail_removed();
+        while self.in_flight.len() < IN_FLIGHT_MAX && !self.queue.is_empty() {
+            self.start_request()?;
+        }
+        // With nothing to do the engine would wait for ever.
+        if has_returned || self.ask_source()? || self.wait_for_oldest() { Ok(()) } else { Err(PROTOCOL) }
+    }
+
+    fn fail_removed(&mut self) -> bool {
+        let before = self.queue.len();
+        self.queue.retain(|(id, call)| {
+            let is_removed = call.object().is_some_and(|gfid| self.removed.contains(&gfid));
+            is_removed.then(|| self.wire.put_return(*id, Err(Errno::ENOENT))).is_none()
+        });
+        self.queue.len() < before
+    }
+
+    fn ask_source(&mut self) -> Result<bool, Errno> {
+        let (mut ids, mut fops, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < REQUEST_BYTES_MAX
+            && let Some((id, call)) = self.wire.pop(Side::Local)
+        {
+            bytes += if let HealCall::Read { len, .. } = call { len as usize } else { 0 };
+            fops.push(query(&call, call.object().ok_or(PROTOCOL)?).ok_or(PROTOCOL)?);
+            ids.push(id);
+        }
+        for (id, result) in ids.iter().zip(ask(self.from, &fops)) {
+            if let Ok(HealReturn::Stats(found)) = &result {
+                self.symlinks.extend(found.iter().flatten().filter(|o| o.attr.kind == FileKind::Symlink).map(|o| o.attr.gfid));
+            }
+            self.wire.put_return(*id, result);
+        }
+        Ok(!ids.is_empty())
+    }
+
+    /// Sends the first calls of the queue: queries or changes, as many as fit. No call is split, so its changes keep their order.
+    fn start_request(&mut self) -> Result<(), Errno> {
+        let (mut ids, mut queries, mut request, mut calls) = (Vec::new(), Vec::new(), Request::default(), Vec::new());
+        while let Some((id, call)) = self.queue.front() {
+            match self.translate(*id, call)? {
+                Pending::Query(id, fop) if request.is_empty() && queries.len() < STEPS_MAX => {
+                    queries.push(fop);
+                    ids.push(id);
+                }
+                Pending::Change(id, is_batch, changes) if queries.is_empty() && (ids.is_empty() || request.has_room_for(&changes)) => {
+                    calls.push((is_batch, changes.len()));
+                    changes.into_iter().try_for_each(|(fop, data)| request.push(fop, &data))?;
+                    ids.push(id);
+                }
+                _ => break,
+            }
+            self.queue.pop_front();
+        }
+        let to = Arc::clone(&self.to);
+        let send = move || if queries.is_empty() { change(&*to, request, &calls) } else { ask(&*to, &queries) };
+        self.in_flight.push_back((ids, thread::spawn("copy", send)?));
+        Ok(())
+    }
+
+    fn wait_for_oldest(&mut self) -> bool {
+        let Some((ids, request)) = self.in_flight.pop_front() else { return false };
+        let mut results = request.join().unwrap_or_default().into_iter();
+        for id in ids {
+            let result = results.next().unwrap_or(Err(Errno::EIO));
+            self.wire.put_return(id, result.map_err(|e| if e == Errno::ENOENT { Errno::ESTALE } else { e }));
+        }
+        true
+    }
+
+    fn translate(&self, id: u64, call: &HealCall) -> Result<Pending, Errno> {
+        let object = call.object().ok_or(PROTOCOL)?;
+        let gfid = self.renamed.get(&object).copied().unwrap_or(object);
+        if let Some(fop) = query(call, gfid) {
+            return Ok(Pending::Query(id, fop));
+        }
+        let (parts, mut all) = (if let HealCall::Batch(parts) = call { &parts[..] } else { std::slice::from_ref(call) }, Vec::new());
+        for part in parts {
+            all.extend(changes(part, gfid, self.symlinks.contains(&object))?);
+        }
+        if all.len() > LATE_MAX { Err(PROTOCOL) } else { Ok(Pending::Change(id, matches!(call, HealCall::Batch(_)), all)) }
+    }
+}
+
+fn query(call: &HealCall, gfid: Gfid) -> Option<Fop> {
+    let query = match *call {
+        HealCall::Read { offset, len, .. } => return Some(Fop::Read { gfid, offset, len }),
+        HealCall::Stat { .. } => Inspection::Stat,
+        HealCall::Xattrs { .. } => Inspection::Xattrs,
+        HealCall::Sums { offset, end, .. } => Inspection::Sums { offset, end },
+        HealCall::Allocated { offset, end, .. } => Inspection::Allocated { offset, end },
+        _ => return None,
+    };
+    Some(Fop::Inspect { gfid, query })
+}
+
+/// The operations that do what `call` does, each with its data.
+fn changes(call: &HealCall, gfid: Gfid, is_symlink: bool) -> Result<Vec<(Fop, Bytes)>, Errno> {
+    let fop = match call.clone() {
+        HealCall::Write { hole, extents, .. } => {
+            let punch = hole.map(|(offset, len)| Fop::Fallocate { gfid, offset, len, mode: FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE });
+            let writes = extents.into_iter().map(|(offset, data)| (Fop::Write { gfid, offset }, data));
+            return Ok(punch.map(|fop| (fop, Bytes::new())).into_iter().chain(writes).collect());
+        }
+        HealCall::Truncate { size, .. } => Fop::SetAttr { gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } },
+        HealCall::Reserve { offset, len, .. } => Fop::Fallocate { gfid, offset, len, mode: FALLOC_KEEP_SIZE },
+        HealCall::SetAttr { attr: ExactAttr { mode, uid, gid, atime, mtime }, .. } => {
+            let (mode, uid, gid) = ((!is_symlink).then_some(mode), Some(uid), Some(gid));
+            Fop::SetAttr { gfid, set: SetAttr { mode, uid, gid, size: None, atime: Some(atime), mtime: Some(mtime) } }
+        }
+        HealCall::SetXattr { name, value: Some(value), .. } => Fop::SetXattr { gfid, name, value, flags: 0 },
+        HealCall::SetXattr { name, value: None, .. } => Fop::RemoveXattr { gfid, name },
+        _ => return Err(PROTOCOL),
+    };
+    Ok(vec![(fop, Bytes::new())])
+}
+
+fn ask<V: Translator>(group: &V, queries: &[Fop]) -> Vec<HealResult> {
+    let answer = |(fop, outcome): (&Fop, Outcome)| match (fop, outcome?) {
+        // Holes arrive as zeros. The engine punches them when it compares disk space.
+        (&Fop::Read { offset, .. }, (_, data)) => {
+            Ok(HealReturn::Data { extents: Vec::from_iter((!data.is_empty()).then_some((offset, data))) })
+        }
+        (_, (Reply::Data(encoded), _)) => postcard::from_bytes(&encoded).map_err(|_| PROTOCOL),
+        _ => Err(PROTOCOL),
+    };
+    queries.iter().zip(each(group, queries)).map(answer).collect()
+}
+
+/// `calls`: of each call in the request, whether it is a batch, and how many operations it has.
+fn change<V: Translator>(group: &V, request: Request, calls: &[(bool, usize)]) -> Vec<HealResult> {
+    let mut results = request.send(group).into_iter();
+    let answer = |&(is_batch, count): &(bool, usize)| {
+        let own: Vec<Result<(), Errno>> = results.by_ref().take(count).collect();
+        own.into_iter().collect::<Result<(), Errno>>()?;
+        Ok(if is_batch { HealReturn::Batch { returns: Vec::new(), failed: None } } else { HealReturn::Done })
+    };
+    calls.iter().map(answer).collect()
+}
