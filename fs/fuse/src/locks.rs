@@ -122,6 +122,7 @@ impl Locks {
     fn await_closes(&self, caller: &Caller, wanted: &Wanted, owner: Option<u64>, asked: Instant) -> Result<(), Errno> {
         let mut handles = self.handles();
         while let Some(wait) = Self::next_close(&handles, wanted, owner, asked) {
+            caller.waits()?;
             if caller.is_killed() {
                 return Err(Errno::EINTR);
             }

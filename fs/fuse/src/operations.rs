@@ -58,8 +58,6 @@ impl FileSystem for Edge {
     fn length(&self, call: Call<'_>) -> Length {
         match call.opcode {
             opcode::GETLK
-            | opcode::SETLK
-            | opcode::SETLKW
             | opcode::FSYNC
             | opcode::FSYNCDIR
             | opcode::FALLOCATE

@@ -5,7 +5,7 @@ use super::convert::node_kind;
 use super::farewell::Farewell;
 use super::filesystem::{Asker, Change, File, FileLock, FileSystem, LockRequest, Lookup, Res, Write};
 use super::wire::{Head, Listing, Numbers, Out, cut, handle_of, names, opcode, set_attr};
-use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Errno, FileKind};
 use fuser::{FileHandle, INodeNo, WriteFlags};
 use rustix::fs::OFlags;
@@ -195,6 +195,8 @@ impl Dispatcher {
             }
             opcode::GETLK => _ = out.lock(fs.test_lock(asker, call.lock())?),
             opcode::SETLK => fs.set_lock(asker, call.lock())?,
+            // Only a thread that must not block tries it here. Waiting is left to `answer_later`.
+            opcode::SETLKW => fs.set_lock(asker, call.lock()).map_err(|e| if e == Errno::EAGAIN { ELSEWHERE } else { e })?,
             opcode::STATFS => _ = out.stat_fs(&fs.statfs(asker)?),
             opcode::DESTROY => fs.destroy(),
             _ => return Err(Errno::ENOSYS),

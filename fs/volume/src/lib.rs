@@ -484,7 +484,6 @@ impl LeaseClient for GroupClient {
     }
 
     fn lock_unshared(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        caller.waits()?;
         self.0.lock(caller, gfid, lock, how, true)
     }
 

@@ -78,15 +78,20 @@ impl State {
 }
 
 impl Client {
-    /// Takes, tests or gives up a lock. `unshared`: no other mount uses the file just now.
+    /// Takes, tests or gives up a lock. `unshared`: no other mount uses the file just now. A non-blocking caller is served only
+    /// under a delegation.
     pub(crate) fn lock(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow, unshared: bool) -> Result<Locked, Errno> {
         let unshared = unshared && !lock.is_reservation();
         let has_delegations = || self.session.features(self.view.route().life()).is_some_and(|features| features & COVERS != 0);
-        let (mut may_request, mut is_stuck) = (unshared && how == LockHow::Try && has_delegations(), false);
+        let (mut may_request, mut is_stuck) = (unshared && how == LockHow::Try && caller.waits().is_ok() && has_delegations(), false);
         loop {
             let mut state = self.locks.state();
             let is_quiet = !state.delegations.asked.contains(&gfid);
-            match state.delegations.files.get(&gfid).copied() {
+            let delegation = state.delegations.files.get(&gfid).copied();
+            if !matches!(delegation, Some(Delegation::On(_))) {
+                caller.waits()?;
+            }
+            match delegation {
                 Some(Delegation::On(_)) => {
                     let outcome = if unshared { state.decide_locally(gfid, lock, how) } else { None };
                     state.delegations.files.insert(gfid, if outcome.is_some() { Delegation::On(driver::now()) } else { Delegation::Due });

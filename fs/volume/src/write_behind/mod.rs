@@ -557,7 +557,10 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.0.settle(caller, &Needs::all())?;
-        self.0.lease_file(caller, gfid);
+        // A non-blocking caller can use a delegation, but not ask for the lease that it needs.
+        if caller.waits().is_ok() {
+            self.0.lease_file(caller, gfid);
+        }
         let unshared = self.0.believed().is_some_and(|mut state| {
             state.used = Some(driver::now());
             state.cache.writes(&[gfid])
