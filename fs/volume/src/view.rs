@@ -67,6 +67,8 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     view: VolumeView,
+    /// Parsed from its options, since each read and write asks for it.
+    behind: Behind,
     /// Of each group; one at least.
     routes: Vec<Route>,
     service: Service,
@@ -112,7 +114,13 @@ impl View {
                     let shared = Arc::new(Shared {
                         network,
                         name: name.into(),
-                        state: RwLock::new(State { view, routes, service: Service::Open, no_atime: NoAtime::default() }),
+                        state: RwLock::new(State {
+                            behind: view.volume.options().behind(),
+                            view,
+                            routes,
+                            service: Service::Open,
+                            no_atime: NoAtime::default(),
+                        }),
                         asking: Mutex::new(driver::now()),
                         refusal: Mutex::default(),
                         troubles: TroubleLog::default(),
@@ -204,7 +212,7 @@ impl View {
 
     /// What this mount may defer.
     pub(super) fn behind(&self, may: bool) -> Behind {
-        let options = self.shared.state.read().expect("no panic holds it").view.volume.options().behind();
+        let options = self.shared.state.read().expect("no panic holds it").behind;
         Behind { writes: options.writes && may, ..options }
     }
 
@@ -406,7 +414,7 @@ impl Shared {
                 (*route, moved) = (next, true);
             }
         }
-        state.view = view;
+        (state.behind, state.view) = (view.volume.options().behind(), view);
         stale && !moved
     }
 }

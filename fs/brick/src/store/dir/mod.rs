@@ -27,6 +27,7 @@ mod sys;
 #[cfg(test)]
 mod tests;
 mod workers;
+mod xattr_at;
 
 pub use plain::{PlainBrick, gfid_of, pointer_of};
 

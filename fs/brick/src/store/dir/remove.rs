@@ -118,7 +118,9 @@ impl DirStore {
         let replaced = target.filter(|_| flags != RENAME_EXCHANGE);
         self.move_entry((&dir, name), (&to_dir, new), flags, &moves, replaced.as_ref())?;
         self.touched(&dir, ctx.time);
-        self.touched(&to_dir, ctx.time);
+        if to != parent {
+            self.touched(&to_dir, ctx.time);
+        }
         self.data.named(source.0, to);
         Ok(way.reply())
     }

@@ -4,11 +4,11 @@
 //! the components before it are our own directories. Every call that changes something passes
 //! [`point`], where the tests cut a change in two.
 
+use super::xattr_at;
 use crate::store::XATTR_GFID;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use std::fs::File;
-use std::os::fd::AsRawFd;
 
 pub(super) type Res<T> = Result<T, Errno>;
 
@@ -203,20 +203,12 @@ impl At<'_> {
         .map_err(errno)
     }
 
-    /// For `l*xattr`, which have no form that is relative to a descriptor: the component before the last
-    /// leads through our own descriptor, the last is not followed.
-    fn proc_path(dir: &File, path: &[u8]) -> Vec<u8> {
-        let mut full = format!("/proc/self/fd/{}/", dir.as_raw_fd()).into_bytes();
-        full.extend_from_slice(path);
-        full
-    }
-
     pub(super) fn get_xattr(self, name: &[u8]) -> Res<Vec<u8>> {
         let mut buf = vec![0; 256];
         loop {
             let got = match self {
                 At::Fd(f) => fs::fgetxattr(f, name, &mut buf[..]),
-                At::Path(dir, path) => fs::lgetxattr(Self::proc_path(dir, path), name, &mut buf[..]),
+                At::Path(dir, path) => xattr_at::get(dir, path, name, &mut buf),
             };
             match got {
                 Ok(n) => {
@@ -240,7 +232,7 @@ impl At<'_> {
     fn xattr_names(self, buf: &mut [u8]) -> rustix::io::Result<usize> {
         match self {
             At::Fd(f) => fs::flistxattr(f, buf),
-            At::Path(dir, path) => fs::llistxattr(Self::proc_path(dir, path), buf),
+            At::Path(dir, path) => xattr_at::list(dir, path, buf),
         }
     }
 
@@ -255,7 +247,7 @@ impl At<'_> {
         let flags = XattrFlags::from_bits(flags).ok_or(Errno::EINVAL)?;
         match self {
             At::Fd(f) => fs::fsetxattr(f, name, value, flags),
-            At::Path(dir, path) => fs::lsetxattr(Self::proc_path(dir, path), name, value, flags),
+            At::Path(dir, path) => fs::lsetxattr(xattr_at::proc_path(dir, path), name, value, flags),
         }
         .map_err(errno)
     }
@@ -264,7 +256,7 @@ impl At<'_> {
         point();
         match self {
             At::Fd(f) => fs::fremovexattr(f, name),
-            At::Path(dir, path) => fs::lremovexattr(Self::proc_path(dir, path), name),
+            At::Path(dir, path) => fs::lremovexattr(xattr_at::proc_path(dir, path), name),
         }
         .map_err(errno)
     }
@@ -274,7 +266,7 @@ impl At<'_> {
         let mut buf = [0; 16];
         let got = match self {
             At::Fd(f) => fs::fgetxattr(f, XATTR_GFID, &mut buf),
-            At::Path(dir, path) => fs::lgetxattr(Self::proc_path(dir, path), XATTR_GFID, &mut buf),
+            At::Path(dir, path) => xattr_at::get(dir, path, XATTR_GFID.as_bytes(), &mut buf),
         };
         match got {
             Ok(16) => Ok(Some(Gfid(buf))),
