@@ -4,6 +4,7 @@
 //! | part | answers | must not know |
 //! |---|---|---|
 //! | `vocabulary` ([`fop`], [`group`], [`wire`]) | what can be said? | anything else |
+//! | `copy` | how does an object get from one place to another? | disks, sockets, threads |
 //! | `brick` ([`store`], [`replica`], [`heal`]) | what is on this disk, and do the copies agree? | sockets, FUSE |
 //! | [`server`] | who may do what to this brick now? | sockets, the cluster's records |
 //! | [`volume`] | where does it go, and what may I keep? | disks, FUSE; sockets but through one trait |

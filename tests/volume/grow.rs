@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const FSX_SECONDS: u64 = 12;
 
 /// Waits until no data moves any more.
-fn settled(lab: &Lab) {
+pub fn settled(lab: &Lab) {
     let waits = ["timeout", &HEAL.as_secs().to_string(), BRICKRAFT, "volume", "rebalance", "rep", "status", "--wait"];
     run(&mut lab.hosts[2].command(waits));
     let status = lab.hosts[2].json(&["volume", "rebalance", "rep", "status"]);

@@ -16,6 +16,7 @@ mod lab;
 mod locks;
 mod midway;
 mod mounts;
+mod moved;
 mod options;
 mod recovery;
 mod refusals;

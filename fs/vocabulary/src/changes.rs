@@ -60,7 +60,7 @@ pub struct InUse {
     pub open: Vec<Gfid>,
     /// Files that have no name any more, and exist only because they are open.
     pub unlinked: Vec<Entry>,
-    /// Files, each with every hold that has locks on it.
+    /// Files, each with every lock session that has locks on it.
     pub locked: Vec<(Gfid, u64)>,
 }
 
@@ -97,7 +97,7 @@ pub struct Changes {
     pub more: bool,
     /// Only on the last page.
     pub in_use: InUse,
-    /// The primary is new, and mounts may have files open that it has not heard of.
+    /// The primary is new, and mounts may have files open that it does not know of.
     pub more_open: bool,
     /// Mounts have used the group in the last seconds.
     pub has_users: bool,
@@ -149,7 +149,7 @@ impl ChangeLog {
     }
 
     /// Whether an object of these buckets may get a plain name in another bucket, where the reader would not find it. A mount does that
-    /// until it hears that the volume has several groups.
+    /// until it learns that the volume has several groups.
     fn names_from_outside(&self, fop: &Fop) -> bool {
         let (inside, dir) = match *fop {
             Fop::MkDir { gfid, parent, .. } | Fop::Create { gfid, parent, .. } | Fop::Link { gfid, parent, .. } => (gfid, parent),

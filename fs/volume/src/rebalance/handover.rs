@@ -1,4 +1,4 @@
-//! Keeps moved files open and locked at their new group, until the mounts have heard of the move and have done so themselves.
+//! Keeps moved files open and locked at their new group, until the mounts have learned of the move and have done so themselves.
 
 use super::each::each;
 use super::mirror::stand_in;
@@ -12,7 +12,7 @@ use brickraft_vocabulary::translator::Translator;
 use rustix::fs::OFlags;
 use std::time::{Duration, Instant};
 
-/// A mount hears of a new table within so long.
+/// A mount learns of a new table within this time.
 pub(super) const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
 
 /// What the mover holds for the mounts after one move.
@@ -20,7 +20,7 @@ pub(super) struct Handover {
     until: Instant,
     moving: Moving,
     open: Vec<Gfid>,
-    /// Files, and the holds that they are reserved for.
+    /// Files, and the lock sessions that they are reserved for.
     locked: Vec<(Gfid, u64)>,
 }
 

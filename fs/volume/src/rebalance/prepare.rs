@@ -18,7 +18,7 @@ use std::time::Duration;
 const OBJECTS: usize = 2000;
 /// Between two attempts, while operations on several buckets are under way.
 const AGAIN: Duration = Duration::from_millis(200);
-/// Mounts that know the volume as one of a single group hear of the others within so long. Until then they may defer the creation of a
+/// Mounts that know the volume as one of a single group learn of the others within this time. Until then they may defer the creation of a
 /// directory in any bucket, so none may leave.
 pub(super) const FIRST_COMMIT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 12 });
 

@@ -119,7 +119,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         self.set_gate(from, &table, None)?;
         self.clear(to, span)?;
         Ok(Piece::Waits(match failure {
-            // A mount that had not heard of the other groups may have made a plain name.
+            // A mount that did not know of the other groups may have made a plain name.
             Ok(UNNAMED) if !std::mem::replace(&mut self.has_prepared, true) => self.prepare(from, &table).map(|()| UNNAMED)?,
             Err(Trouble::Refused(Errno::EBUSY)) => IN_USE,
             Err(Trouble::Refused(Errno::EXDEV)) => self.settle(from, span, &table).map(|()| RESTARTED)?,
