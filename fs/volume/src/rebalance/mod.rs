@@ -303,6 +303,11 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
         Ok((volume.buckets.rebalanced(&weights, &Loads::new(&bytes, free))?, heavy))
     }
 
+    /// Throttles a scan of `group` that `began` then, if the group has users.
+    fn rest_after_scan(&self, group: &V, began: Instant) -> Result<(), Trouble> {
+        self.ledger.rest(if tail::has_users(group) { driver::since(began) } else { Duration::ZERO })
+    }
+
     /// Adds what a group holds to the bytes of each bucket.
     fn weigh(&self, group: &V, bytes: &mut [u64]) -> Result<(), Trouble> {
         let mut after = None;
@@ -318,7 +323,7 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
             for attr in attributes(group, &questions)?.into_iter().flatten() {
                 bytes[usize::from(attr.gfid.bucket().0)] += attr.blocks * 512;
             }
-            self.ledger.rest(driver::since(began))?;
+            self.rest_after_scan(group, began)?;
         }
     }
 }

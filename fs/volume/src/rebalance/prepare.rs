@@ -61,7 +61,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 self.ledger.rest(Duration::ZERO)?;
             }
         }
-        self.ledger.rest(driver::since(began))
+        self.rest_after_scan(client, began)
     }
 }
 

@@ -13,6 +13,11 @@ pub(super) struct Tail<'a, V> {
     next: u64,
 }
 
+/// Whether mounts have used the group lately; also if it cannot tell. This ends the group's log.
+pub(super) fn has_users<V: Translator>(group: &V) -> bool {
+    Tail { group, span: Span::EMPTY, next: 0 }.read(drop).map_or(true, |page| page.has_users)
+}
+
 impl<'a, V: Translator> Tail<'a, V> {
     /// Has the group log the changes in `span` from now on.
     pub(super) fn start(group: &'a V, span: Span) -> Result<Self, Errno> {
