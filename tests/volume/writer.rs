@@ -131,15 +131,23 @@ impl Written {
     /// All that was acknowledged is there, below the mount (or brick) `root`, as it was written.
     #[track_caller]
     pub fn assert_kept(&self, root: &Path) {
+        self.assert_kept_after_crashes(root, 0);
+    }
+
+    /// The same after all in-sync bricks have died together, `crashes` times. Each time the append in flight may have been repeated.
+    #[track_caller]
+    pub fn assert_kept_after_crashes(&self, root: &Path, crashes: usize) {
         let dir = root.join(&self.dir);
         let log = fs::read_to_string(dir.join("log")).expect("the log");
         let logged: Vec<&str> = log.lines().collect();
+        let mut repeated = 0;
         for s in self.steps.iter().filter(|s| s.result.is_ok()) {
             let path = dir.join(name(s.number));
             let got = fs::read(&path).unwrap_or_else(|e| panic!("{} was acknowledged: {e}", path.display()));
             assert!(got == content(s.number), "{} has {} bytes that are not what was acknowledged", path.display(), got.len());
             let times = logged.iter().filter(|l| **l == s.number.to_string()).count();
-            assert_eq!(times, 1, "line {} of the log is there {times} times", s.number);
+            repeated += times.saturating_sub(1);
+            assert!(times > 0 && repeated <= crashes, "line {} of the log is there {times} times", s.number);
         }
     }
 }
