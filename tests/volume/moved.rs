@@ -67,7 +67,7 @@ fn describe(dir: &Path) -> Vec<String> {
 
 #[test]
 fn holes_reservations_and_attributes_arrive_unchanged() {
-    let mut lab = Lab::with_volume();
+    let lab = Lab::with_volume();
     let dir = lab.hosts[0].mount("h1", "rep", "mnt").join("dir");
     fs::create_dir(&dir).and_then(|()| create(&dir)).expect("create the files");
     lab.hosts[0].unmount("mnt");
