@@ -78,6 +78,12 @@ pub fn subtract(ranges: &[(u64, u64)], others: &[(u64, u64)]) -> Ranges {
 #[must_use]
 pub fn normalize(ranges: Ranges, start: u64, end: u64) -> Ranges {
     let mut ranges: Ranges = ranges.into_iter().map(|(from, to)| (from.max(start), to.min(end))).filter(|(from, to)| from < to).collect();
+    merge(&mut ranges);
+    ranges
+}
+
+/// Sorts ranges, and joins those that touch.
+pub fn merge(ranges: &mut Ranges) {
     ranges.sort_unstable();
     ranges.dedup_by(|next, last| {
         let touches = next.0 <= last.1;
@@ -86,7 +92,6 @@ pub fn normalize(ranges: Ranges, start: u64, end: u64) -> Ranges {
         }
         touches
     });
-    ranges
 }
 
 /// The start of the block that holds `offset`.

@@ -150,12 +150,10 @@ impl Window {
 
     /// Reserves room for the data that the response to request `id` will carry for `fop`.
     pub(crate) fn reserve(&self, id: u64, fop: &Fop) {
-        let more = match fop {
-            Fop::Read { len, .. } => *len as usize,
-            Fop::ReadDir { bytes, .. } => *bytes as usize,
-            _ => return,
-        };
-        let more = more.min(PAYLOAD_BYTES_MAX);
+        let more = fop.answer_bytes().min(PAYLOAD_BYTES_MAX);
+        if more == 0 {
+            return;
+        }
         if let Some(bytes) = self.in_flight.borrow_mut().get_mut(&id) {
             *bytes += more;
             self.acquire(0, more);

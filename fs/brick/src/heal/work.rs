@@ -292,14 +292,7 @@ pub(super) fn merge_items(into: &mut BTreeMap<Gfid, HealItem>, gfid: Gfid, item:
 
 /// Sorts ranges and joins those that touch; then those with the smallest gaps between them, until there are at most `max`.
 pub(super) fn join_ranges(ranges: &mut Vec<(u64, u64)>, max: usize) {
-    ranges.sort_unstable();
-    ranges.dedup_by(|next, last| {
-        let touch = next.0 <= last.1;
-        if touch {
-            last.1 = last.1.max(next.1);
-        }
-        touch
-    });
+    brickraft_copy::ranges::merge(ranges);
     while ranges.len() > max.max(1) {
         let gaps = ranges.windows(2).enumerate().min_by_key(|(_, pair)| pair[1].0 - pair[0].1);
         let Some((at, _)) = gaps else { return };

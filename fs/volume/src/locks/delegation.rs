@@ -83,7 +83,7 @@ impl Client {
     pub(crate) fn lock(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow, unshared: bool) -> Result<Locked, Errno> {
         let unshared = unshared && !lock.is_reservation();
         let has_delegations = || self.session.features(self.view.route().life()).is_some_and(|features| features & COVERS != 0);
-        let (mut may_request, mut is_stuck) = (unshared && how == LockHow::Try && caller.waits().is_ok() && has_delegations(), false);
+        let (mut may_request, mut is_stuck) = (unshared && how == LockHow::Try && caller.may_wait() && has_delegations(), false);
         loop {
             let mut state = self.locks.state();
             let is_quiet = !state.delegations.asked.contains(&gfid);

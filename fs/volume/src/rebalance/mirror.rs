@@ -39,7 +39,7 @@ pub(super) struct Mirror<'a, V> {
     due: BTreeMap<Key, Option<Entry>>,
     /// The objects for the next round.
     dirty: Round,
-    /// Objects are blank in the first round. Later, and below the root, they may inherit a default ACL.
+    /// Blank for the first round only, and not if the root directory moves: otherwise new objects may inherit a default ACL.
     target: Target,
     /// Objects that were created, other than directories and pointers.
     files: u64,

@@ -13,7 +13,7 @@ pub(super) struct Tail<'a, V> {
     next: u64,
 }
 
-/// Whether mounts have used the group lately; also if it cannot tell. This ends the group's log.
+/// Whether mounts have used the group lately; true if the query fails. It replaces the group's change log with an empty one.
 pub(super) fn has_users<V: Translator>(group: &V) -> bool {
     Tail { group, span: Span::EMPTY, next: 0 }.read(drop).map_or(true, |page| page.has_users)
 }

@@ -1,6 +1,6 @@
 //! Carries the copy engine's calls to two groups as file operations, many in one request.
 //!
-//! The source is on this server, and is asked synchronously. The target has several requests in flight, so that it receives one while
+//! The source is usually on this server, and is asked synchronously. The target has several requests in flight, so that it receives one while
 //! it replicates another.
 
 use super::each::{REQUEST_BYTES_MAX, Request, each};
@@ -18,11 +18,10 @@ use std::sync::Arc;
 /// Requests in flight, each on a thread and a connection of its own.
 const IN_FLIGHT_MAX: usize = 6;
 
-/// A call for the target, by its id on the wire.
-enum Pending {
-    Query(u64, Fop),
-    /// `true`: the call is a batch.
-    Change(u64, bool, Vec<(Fop, Bytes)>),
+/// A call for the target, as file operations.
+enum Operations {
+    Query(Fop),
+    Changes(Vec<(Fop, Bytes)>),
 }
 
 /// See the module's text. `ENOENT` means that the source has no such object any more. If the target lacks one, that is `ESTALE`.
@@ -75,7 +74,7 @@ impl<'a, V: Translator> Transport<'a, V> {
         while self.in_flight.len() < IN_FLIGHT_MAX && !self.queue.is_empty() {
             self.start_request()?;
         }
-        // With nothing to do the engine would wait for ever.
+        // If there is no call and no request in flight, the engine is stuck.
         if has_returned || self.ask_source()? || self.wait_for_oldest() { Ok(()) } else { Err(PROTOCOL) }
     }
 
@@ -110,18 +109,15 @@ impl<'a, V: Translator> Transport<'a, V> {
     fn start_request(&mut self) -> Result<(), Errno> {
         let (mut ids, mut queries, mut request, mut calls) = (Vec::new(), Vec::new(), Request::default(), Vec::new());
         while let Some((id, call)) = self.queue.front() {
-            match self.translate(*id, call)? {
-                Pending::Query(id, fop) if request.is_empty() && queries.len() < STEPS_MAX => {
-                    queries.push(fop);
-                    ids.push(id);
-                }
-                Pending::Change(id, is_batch, changes) if queries.is_empty() && (ids.is_empty() || request.has_room_for(&changes)) => {
-                    calls.push((is_batch, changes.len()));
+            match self.translate(call)? {
+                Operations::Query(fop) if request.is_empty() && queries.len() < STEPS_MAX => queries.push(fop),
+                Operations::Changes(changes) if queries.is_empty() && (ids.is_empty() || request.has_room_for(&changes)) => {
+                    calls.push((matches!(call, HealCall::Batch(_)), changes.len()));
                     changes.into_iter().try_for_each(|(fop, data)| request.push(fop, &data))?;
-                    ids.push(id);
                 }
                 _ => break,
             }
+            ids.push(*id);
             self.queue.pop_front();
         }
         let to = Arc::clone(&self.to);
@@ -140,17 +136,17 @@ impl<'a, V: Translator> Transport<'a, V> {
         true
     }
 
-    fn translate(&self, id: u64, call: &HealCall) -> Result<Pending, Errno> {
+    fn translate(&self, call: &HealCall) -> Result<Operations, Errno> {
         let object = call.object().ok_or(PROTOCOL)?;
         let gfid = self.renamed.get(&object).copied().unwrap_or(object);
         if let Some(fop) = query(call, gfid) {
-            return Ok(Pending::Query(id, fop));
+            return Ok(Operations::Query(fop));
         }
         let (parts, mut all) = (if let HealCall::Batch(parts) = call { &parts[..] } else { std::slice::from_ref(call) }, Vec::new());
         for part in parts {
             all.extend(changes(part, gfid, self.symlinks.contains(&object))?);
         }
-        if all.len() > LATE_MAX { Err(PROTOCOL) } else { Ok(Pending::Change(id, matches!(call, HealCall::Batch(_)), all)) }
+        if all.len() > LATE_MAX { Err(PROTOCOL) } else { Ok(Operations::Changes(all)) }
     }
 }
 

@@ -558,7 +558,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.0.settle(caller, &Needs::all())?;
         // A non-blocking caller can use a delegation, but not ask for the lease that it needs.
-        if caller.waits().is_ok() {
+        if caller.may_wait() {
             self.0.lease_file(caller, gfid);
         }
         let unshared = self.0.believed().is_some_and(|mut state| {
