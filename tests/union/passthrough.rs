@@ -245,7 +245,8 @@ fn others_are_answered(dir: &str, waiting_at_least: usize) {
     fs::write(stack.lower().join("other"), "another").expect("write below");
     // Enough for all of them, however many processors there may be.
     stack.mount_with(",passthrough,udba=none,io_uring,threads=64");
-    fs::metadata(stack.mnt().join("other")).expect("its name is known");
+    // A lookup would wait for the lock of the root, so the kernel must keep the name even when memory is short.
+    let pinned = rustix::fs::open(stack.mnt().join("other"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).expect("look it up");
     let mnt = stack.mnt().display().to_string();
     let server = stack.says("pid");
     run(command(["fsfreeze", "-f"]).arg(stack.upper()));
@@ -265,5 +266,6 @@ fn others_are_answered(dir: &str, waiting_at_least: usize) {
     for n in 0..WRITERS {
         assert_eq!(fs::read_to_string(stack.upper().join(dir).join(format!("small{n}"))).expect("read above"), "belowand more\n");
     }
+    drop(pinned);
     stack.unmount();
 }
