@@ -97,6 +97,11 @@ impl RaftCore {
         if next > self.term && !granted {
             self.hurry_election();
         }
+        // Two pre-candidates that granted each other's request would split the votes, and wait for another time-out. So one withdraws.
+        let outranks = (last_term, last, from) > (self.log.last_term(), self.log.last(), self.config.id);
+        if granted && outranks && matches!(self.state, State::PreCandidate(_)) {
+            self.become_follower(None);
+        }
     }
 
     /// A candidate with less of the log than this node has cannot win where this node is needed, so this one does not wait for

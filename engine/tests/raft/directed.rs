@@ -356,6 +356,21 @@ fn those_who_have_more_of_the_log_do_not_stand_together() {
     assert!(late[30] <= 125 && late[54] <= 160, "{late:?}");
 }
 
+/// With a long delay the two followers often ask for pre-votes at the same time.
+#[test]
+fn crossing_pre_votes_do_not_split_the_vote() {
+    for seed in 0..60 {
+        let mut net = Net::new(3, seed);
+        let leader = net.elect();
+        net.delay = 8_000..8_001; // in order
+        net.run(300);
+        let term = net.core(leader.0).term();
+        net.crash(leader);
+        net.run_until(1_000, |net| net.leader().is_some_and(|new| new != leader));
+        assert_eq!(net.core(net.leader().unwrap().0).term(), term.next(), "{seed}: the first election succeeds");
+    }
+}
+
 /// It has not missed the leader: it has not heard it yet.
 #[test]
 fn whoever_was_just_started_does_not_stand_when_it_is_asked() {
