@@ -67,6 +67,8 @@ mutations! {
     LoseRange,
     /// A mount does not take its locks again in the group that a file has moved to.
     DropMovedLocks,
+    /// A pipelined request whose answer was lost is sent again under new numbers.
+    RenumberPipelinedRetry,
 }
 
 #[cfg(debug_assertions)]

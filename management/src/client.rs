@@ -132,6 +132,14 @@ impl network::Connection for Stream {
     fn call(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
         self.0.call(head, payload, go_on)
     }
+
+    fn send(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        self.0.send_request(head, payload, go_on)
+    }
+
+    fn receive(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
+        self.0.receive_answer(go_on)
+    }
 }
 
 impl network::Notices for Stream {

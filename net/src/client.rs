@@ -1,4 +1,4 @@
-//! The asking side, for threads that may block: one request at a time on a connection.
+//! The asking side, for threads that may block: answers are read in the order of the requests.
 //!
 //! A FUSE worker sends straight from the kernel's request buffer and reads straight into the answer's, so
 //! that no other thread and no copy lies between. Over TLS there is the one copy that encryption makes.
@@ -71,7 +71,7 @@ fn shake(mut tls: ClientConnection, mut stream: TcpStream, timeout: Duration) ->
     Ok(Socket::Tls(Box::new(tls), stream))
 }
 
-/// Hears why a read has brought nothing, and ends the call by an error.
+/// Hears why a read or write has moved nothing, and ends the call by an error.
 type Wait<'a> = &'a mut dyn FnMut(io::Error) -> io::Result<()>;
 
 /// Waits for as long as `go_on` says, which is told the time since now.
@@ -89,7 +89,9 @@ fn patiently(mut go_on: impl FnMut(Duration) -> bool) -> impl FnMut(io::Error) -
 #[derive(Debug)]
 pub struct Connection {
     stream: BufReader<Socket>,
-    next_id: u64,
+    /// The numbers of the last request, and of the last one that was answered.
+    sent: u64,
+    answered: u64,
     /// What the server said last by itself.
     heard: u64,
 }
@@ -124,7 +126,7 @@ impl Connection {
     /// The socket's own.
     pub fn over_unix(stream: UnixStream, preface: Preface, hello: &[u8], timeout: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(WAIT_SLICE))?;
-        stream.set_write_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout.min(WAIT_SLICE)))?;
         Self::begin(Socket::Unix(stream), preface, hello)
     }
 
@@ -132,7 +134,7 @@ impl Connection {
         let stream = TcpStream::connect_timeout(&addr, timeout)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(WAIT_SLICE))?;
-        stream.set_write_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(WAIT_SLICE))?;
         match tls {
             None => Ok(Socket::Tcp(stream)),
             Some(tls) => shake(tls.begin(address)?, stream, timeout),
@@ -144,7 +146,7 @@ impl Connection {
         first.extend_from_slice(&encode(0, hello, 0));
         socket.write_all(&first)?;
         socket.flush()?;
-        Ok(Self { stream: BufReader::with_capacity(READ_BYTES, socket), next_id: 0, heard: 0 })
+        Ok(Self { stream: BufReader::with_capacity(READ_BYTES, socket), sent: 0, answered: 0, heard: 0 })
     }
 
     /// Sends a request and waits for its answer. `go_on` is asked five times a second; when it says no,
@@ -154,8 +156,24 @@ impl Connection {
     /// The connection's own, `TimedOut`, `InvalidData` for nonsense.
     pub fn call(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
         let mut wait = patiently(go_on);
-        let (head, len) = self.ask(head, payload, &mut wait)?;
-        Ok((head, self.receive(len, &mut wait)?))
+        self.write_request(head, payload, &mut wait)?;
+        self.read_answer(&mut wait)
+    }
+
+    /// The first half of [`Self::call`]. More requests may be sent before this one's answer is received.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn send_request(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        self.write_request(head, payload, &mut patiently(go_on))
+    }
+
+    /// The second half of [`Self::call`], for the oldest request without an answer.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn receive_answer(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
+        self.read_answer(&mut patiently(go_on))
     }
 
     /// The same for a request without a payload. The answer's goes to the start of `into`, and its length is told.
@@ -164,17 +182,27 @@ impl Connection {
     /// As [`Self::call`]; `InvalidData` when it does not fit.
     pub fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)> {
         let mut wait = patiently(go_on);
-        let (head, len) = self.ask(head, &[], &mut wait)?;
+        self.write_request(head, &[], &mut wait)?;
+        let (head, len) = self.read_answer_head(&mut wait)?;
         let too_long = || io::Error::new(io::ErrorKind::InvalidData, format!("an answer of {len} bytes is more than was asked for"));
         self.read_exact(into.get_mut(..len).ok_or_else(too_long)?, &mut wait)?;
         Ok((head, len))
     }
 
+    fn write_request(&mut self, head: &[u8], payload: &[u8], wait: Wait<'_>) -> io::Result<()> {
+        self.sent += 1;
+        self.send(&encode(self.sent, head, payload.len()), payload, wait)
+    }
+
+    fn read_answer(&mut self, wait: Wait<'_>) -> io::Result<(Bytes, Bytes)> {
+        let (head, len) = self.read_answer_head(wait)?;
+        Ok((head, self.receive(len, wait)?))
+    }
+
     /// The answer's head, and the length of the payload that is to be read next.
-    fn ask(&mut self, head: &[u8], payload: &[u8], wait: Wait<'_>) -> io::Result<(Bytes, usize)> {
-        self.next_id += 1;
-        let id = self.next_id;
-        self.send(&encode(id, head, payload.len()), payload)?;
+    fn read_answer_head(&mut self, wait: Wait<'_>) -> io::Result<(Bytes, usize)> {
+        self.answered += 1;
+        let id = self.answered;
         let (header, head) = self.receive_head(wait)?;
         if header.id != id {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("answer to request {}, expected {id}", header.id)));
@@ -199,24 +227,23 @@ impl Connection {
     /// # Errors
     /// The connection's own.
     pub fn heard(&mut self, head: &[u8]) -> io::Result<()> {
-        self.send(&encode(self.heard, head, 0), &[])
+        self.send(&encode(self.heard, head, 0), &[], &mut patiently(|_| false))
     }
 
-    fn send(&mut self, mut head: &[u8], mut payload: &[u8]) -> io::Result<()> {
-        let stream = self.stream.get_mut();
-        while !head.is_empty() {
-            let n = match stream.write_vectored(&[IoSlice::new(head), IoSlice::new(payload)]) {
+    fn send(&mut self, head: &[u8], payload: &[u8], wait: Wait<'_>) -> io::Result<()> {
+        let (stream, mut parts) = (self.stream.get_mut(), [IoSlice::new(head), IoSlice::new(payload)]);
+        let mut rest = &mut parts[..];
+        while !rest.is_empty() {
+            match stream.write_vectored(rest) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(n) => n,
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) => return Err(e),
-            };
-            let of_head = n.min(head.len());
-            head = &head[of_head..];
-            payload = &payload[n - of_head..];
+                Ok(n) => IoSlice::advance_slices(&mut rest, n),
+                Err(e) => wait(e)?,
+            }
         }
-        stream.write_all(payload)?;
-        stream.flush()
+        while let Err(e) = stream.flush() {
+            wait(e)?;
+        }
+        Ok(())
     }
 
     fn receive_head(&mut self, wait: Wait<'_>) -> io::Result<(Header, Bytes)> {

@@ -36,6 +36,10 @@ pub enum Scenario {
     SharedNames,
     /// One group, concurrent readers and one partition: see [`crate::stale_copy`].
     StaleCopy,
+    /// One group, one writer and one server that fails: see [`crate::failover`].
+    Failover,
+    /// One mount that writes much, and one fault: see [`crate::streaming`].
+    Streaming,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -76,11 +80,20 @@ const FAULTS: &[Fault] = {
 };
 
 impl Scenario {
-    pub const ALL: &[Self] = &[Self::OneGroup, Self::SeveralGroups, Self::Renames, Self::SplitBrain, Self::SharedNames, Self::StaleCopy];
+    pub const ALL: &[Self] = &[
+        Self::OneGroup,
+        Self::SeveralGroups,
+        Self::Renames,
+        Self::SplitBrain,
+        Self::SharedNames,
+        Self::StaleCopy,
+        Self::Failover,
+        Self::Streaming,
+    ];
 
     fn groups(self) -> usize {
         match self {
-            Self::OneGroup | Self::SplitBrain | Self::SharedNames | Self::StaleCopy => 1,
+            Self::OneGroup | Self::SplitBrain | Self::SharedNames | Self::StaleCopy | Self::Failover | Self::Streaming => 1,
             Self::Renames => 3,
             Self::SeveralGroups => *pick(&[1, 2, 2, 2, 3, 3, 8]),
         }
@@ -89,7 +102,7 @@ impl Scenario {
     fn faults(self) -> Vec<Fault> {
         match self {
             Self::OneGroup => FAULTS.to_vec(),
-            Self::SplitBrain | Self::SharedNames | Self::StaleCopy => Vec::new(),
+            Self::SplitBrain | Self::SharedNames | Self::StaleCopy | Self::Failover | Self::Streaming => Vec::new(),
             Self::Renames => vec![Fault::PowerCutAll],
             Self::SeveralGroups => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
         }
@@ -102,6 +115,8 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::SplitBrain => return crate::split_brain::play().await,
         Scenario::SharedNames => return crate::shared_names::play().await,
         Scenario::StaleCopy => return crate::stale_copy::play().await,
+        Scenario::Failover => return crate::failover::play().await,
+        Scenario::Streaming => return crate::streaming::play().await,
         Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames => {}
     }
     let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();

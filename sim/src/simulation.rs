@@ -14,6 +14,7 @@
 //! Not simulated: the kernel's caches and FUSE, TLS, gRPC, `DirStore`, and changes of the store's membership.
 
 mod checks;
+mod failover;
 mod faults;
 mod mount;
 mod operator;
@@ -25,6 +26,7 @@ mod server;
 mod shared_names;
 mod split_brain;
 mod stale_copy;
+mod streaming;
 mod tests;
 mod workload;
 mod world;

@@ -8,13 +8,15 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 6] = [
+const SEEDS: [(Scenario, u64); 8] = [
     (Scenario::OneGroup, 1_000),
     (Scenario::SeveralGroups, 160),
     (Scenario::Renames, 40),
     (Scenario::SplitBrain, 30),
     (Scenario::SharedNames, 30),
     (Scenario::StaleCopy, 20),
+    (Scenario::Failover, 60),
+    (Scenario::Streaming, 30),
 ];
 
 fn number(variable: &str) -> Option<u64> {
@@ -84,6 +86,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
         Mutation::RemoveBeforeDurable | Mutation::TwoCommitPoints | Mutation::DropIntent => Scenario::Renames,
         Mutation::LoseRange | Mutation::DropMovedLocks => Scenario::SeveralGroups,
+        Mutation::RenumberPipelinedRetry => Scenario::Streaming,
         _ => Scenario::OneGroup,
     }
 }

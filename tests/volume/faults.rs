@@ -6,10 +6,9 @@ use crate::writer::{Writer, content};
 use std::fs;
 use std::time::{Duration, Instant};
 
-/// No writer waits for longer when a server goes.
-const STALL_MAX: Duration = Duration::from_secs(3);
-/// The same where an election comes on top of the lease, whose votes wait for disks that other tests keep busy.
-const STALL_MAX_BUSY: Duration = Duration::from_secs(4);
+/// A failover does not wait for a connection or an operation to time out. Other tests load this machine's processors and disk, so the
+/// promised times are checked in simulated time instead (`sim/src/failover.rs`).
+const STALL_MAX: Duration = Duration::from_secs(10);
 
 fn killed_in_the_middle_of_writes(of: impl FnOnce(&Lab) -> usize) {
     let mut lab = Lab::with_volume();
@@ -49,7 +48,7 @@ fn write_in_vain(lab: &Lab, host: usize, dir: &std::path::Path) -> bool {
     String::from_utf8_lossy(&answer.stdout).contains("acknowledged")
 }
 
-fn cut_off(of: impl FnOnce(&Lab) -> usize, cut: impl FnOnce(&Lab, usize), stall_max: Duration) {
+fn cut_off(of: impl FnOnce(&Lab) -> usize, cut: impl FnOnce(&Lab, usize)) {
     let lab = Lab::with_volume();
     let victim = of(&lab);
     let mnt = lab.hosts[2].mount("h1,h2", "rep", "mnt");
@@ -71,17 +70,17 @@ fn cut_off(of: impl FnOnce(&Lab) -> usize, cut: impl FnOnce(&Lab, usize), stall_
     lab.bricks_become_equal();
     written.assert_kept(&lab.brick_dir(victim));
     eprintln!("{} steps, longest {:?}", written.steps.len(), written.stall());
-    assert!(written.stall() < stall_max, "a write stalled for {:?}", written.stall());
+    assert!(written.stall() < STALL_MAX, "a write stalled for {:?}", written.stall());
 }
 
 #[test]
 fn primary_cut_off() {
-    cut_off(Lab::primary, Lab::pull_cable, STALL_MAX_BUSY);
+    cut_off(Lab::primary, Lab::pull_cable);
 }
 
 #[test]
 fn secondary_cut_off() {
-    cut_off(|lab| 1 - lab.primary(), Lab::interface_down, STALL_MAX);
+    cut_off(|lab| 1 - lab.primary(), Lab::interface_down);
 }
 
 /// A mount that is alone does not wait for the servers. What it was told outlives the one that is killed meanwhile, and shows to whoever

@@ -118,6 +118,16 @@ impl FileRing {
         }
     }
 
+    /// Starts writing a range's dirty pages to the disk, and ends as [`FileDone::Write`] of no bytes. It is only a hint. False: it was
+    /// not taken, because it would block.
+    pub fn start_writeback(&mut self, token: u64, file: Arc<File>, offset: u64, len: u32) -> bool {
+        let Inner::Uring(driver) = &mut self.inner else { return false };
+        if let Err(e) = driver.submit(token, Work::Writeback { file, offset, len }) {
+            tracing::error!(error = %e, "io_uring_enter");
+        }
+        true
+    }
+
     /// Appends what has ended to `out`. Never blocks.
     pub fn reap(&mut self, out: &mut Vec<(u64, FileDone)>) {
         match &mut self.inner {
@@ -178,7 +188,7 @@ impl AsFd for FileRing {
 fn file_done(result: io::Result<usize>, work: Work) -> FileDone {
     match work {
         Work::Read { buf, .. } => FileDone::Read(result.map(|_| Bytes::from(buf))),
-        Work::Write { .. } => FileDone::Write(result),
+        Work::Write { .. } | Work::Writeback { .. } => FileDone::Write(result),
         Work::Fsync { .. } => FileDone::Fsync(result.map(|_| ())),
     }
 }

@@ -3,12 +3,13 @@
 use crate::flow_control::FlowControl;
 use crate::leases::LeaseManager;
 use crate::node_lease::NodeLease;
+use crate::pipeline::Collector;
 use crate::replica::{Completions, Core, Replica};
 use crate::sessions::Sessions;
 use crate::squash::OpenFiles;
 use crate::transport::Message;
 use brickraft_brick::replica::{
-    AdminRequest, BrickId, ClientRequest, ConfigProposal, Conflict, GroupConfig, GroupInfo, ReplicaEvent, ReplicaOutput,
+    AdminRequest, BrickId, ClientRequest, ConfigProposal, Conflict, GroupConfig, GroupInfo, ReplicaError, ReplicaEvent, ReplicaOutput,
 };
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::member::Clock;
@@ -81,10 +82,11 @@ pub(crate) struct Response {
     pub payload: Bytes,
 }
 
-/// Where the responses of one connection go. Flow control bounds both queues.
+/// Where the responses of one connection go. Flow control bounds the queues.
 pub(crate) enum Sink {
     Remote(mpsc::UnboundedSender<Message>),
     Local(mpsc::UnboundedSender<Response>),
+    Pipeline(Rc<Collector>),
 }
 
 /// A connection as the core knows it; responses are discarded once it is dropped.
@@ -187,6 +189,11 @@ impl BrickServer {
     /// Closes the brick. Mounts stay connected, and are told to retry.
     pub fn close(&self) {
         drop(self.open.take());
+        for sink in self.sinks.borrow().values() {
+            if let Sink::Pipeline(collector) = sink {
+                collector.fail(ReplicaError::Busy);
+            }
+        }
     }
 
     /// Whether the brick is open.
@@ -243,6 +250,7 @@ impl BrickServer {
             ReplicaOutput::Reply { conn, request, result, payload } => match self.sinks.borrow().get(&conn) {
                 Some(Sink::Remote(to)) => drop(to.send(Message::encode(request, &result, payload))),
                 Some(Sink::Local(to)) => drop(to.send(Response { request, result, payload })),
+                Some(Sink::Pipeline(collector)) => collector.record(Response { request, result, payload }),
                 None => {}
             },
             ReplicaOutput::ToPeer { to, msg, payload } => open.host.send_to_peer(to, Message::encode(0, &msg, payload)),

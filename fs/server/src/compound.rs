@@ -1,28 +1,25 @@
 //! Executes compound requests, and the operations of squashed users, whose permissions the server must check ([`crate::squash`]).
 //!
 //! Each operation goes to the core as an ordinary request under the mount's own number. So replication and retries know nothing of
-//! compounds, and one that is repeated after a failover executes each of its operations once.
+//! compounds, and one that is repeated after a failover executes each of its operations once. Here they are executed one after the
+//! other; [`crate::pipeline`] has deferred ones in flight together.
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::task;
 use brickraft_vocabulary::caller::User;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::{Outcome, Step, fits};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::SeveralAnswer;
 use bytes::{Bytes, BytesMut};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// A brick that was closed answers nothing. After this long the mount is told to retry, which is harmless.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// After this many operations of a batch the task yields, so that they are sent and the other bricks work in parallel.
-const BURST_MAX: usize = 16;
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of an operation. [`ReplicaError::Errno`] is final; other errors mean that it is to be retried.
 type Answer = Result<(Reply, Bytes), ReplicaError>;
@@ -38,7 +35,7 @@ pub(crate) struct Position {
 
 impl Position {
     /// The position of a compound's step.
-    fn step(self, index: usize) -> Self {
+    pub(crate) fn step(self, index: usize) -> Self {
         Self { op: self.op.saturating_add(index as u64), ..self }
     }
 
@@ -65,34 +62,20 @@ impl<'a> CompoundExecutor<'a> {
         Self { route: server.route(Sink::Local(sink)), server, session, admission, responses, last_request: 0 }
     }
 
-    /// Hands an operation of `session` to the core, and returns the number of its response. Session 0 is the server itself.
-    fn submit(
-        &mut self,
-        session: u64,
-        position: Position,
-        (through, time): (Through, Option<TimeSpec>),
-        fop: Fop,
-        payload: Bytes,
-    ) -> Result<u64, ReplicaError> {
-        self.last_request += 1;
-        let request = ClientRequest { time, ..position.request((self.route.conn, self.last_request), session, through, fop, payload) };
-        if self.server.deliver(ReplicaEvent::Client(request)) { Ok(self.last_request) } else { Err(ReplicaError::Busy) }
-    }
-
-    async fn receive(&mut self) -> Result<(u64, Answer), ReplicaError> {
-        let Ok(Some(Response { request, result, payload })) = task::timeout(RESPONSE_TIMEOUT, self.responses.recv()).await else {
-            return Err(ReplicaError::Busy);
-        };
-        Ok((request, result.map(|reply| (reply, payload))))
-    }
-
+    /// Has the core execute an operation of `session`. Session 0 is the server itself.
     async fn execute(&mut self, session: u64, position: Position, through: Through, fop: Fop, payload: Bytes) -> Answer {
-        let submitted = self.submit(session, position, (through, None), fop, payload)?;
+        self.last_request += 1;
+        let request = position.request((self.route.conn, self.last_request), session, through, fop, payload);
+        if !self.server.deliver(ReplicaEvent::Client(request)) {
+            return Err(ReplicaError::Busy);
+        }
         loop {
-            let (request, answer) = self.receive().await?;
+            let Ok(Some(Response { request, result, payload })) = task::timeout(RESPONSE_TIMEOUT, self.responses.recv()).await else {
+                return Err(ReplicaError::Busy);
+            };
             // Other responses belong to requests that were given up.
-            if request == submitted {
-                return answer;
+            if request == self.last_request {
+                return result.map(|reply| (reply, payload));
             }
         }
     }
@@ -164,55 +147,6 @@ impl<'a> CompoundExecutor<'a> {
         }
     }
 
-    /// Executes deferred operations, all in flight at once.
-    async fn pipeline(&mut self, position: Position, steps: &[Step], mut payload: Bytes) -> Result<Vec<Outcome>, ReplicaError> {
-        let (mut in_flight, mut outcomes) = (BTreeMap::new(), vec![Err(Errno::EINVAL); steps.len()]);
-        let mut opening = Vec::new();
-        for (index, step) in steps.iter().enumerate() {
-            let (data, Step::Late { fop, time, .. }) = (payload.split_to(step.bytes()), step) else { continue };
-            if index > 0 && index % BURST_MAX == 0 {
-                task::yield_now().await;
-                // The core may accept now what it refused before; later operations must not overtake a refused one.
-                self.collect(&mut in_flight, &mut outcomes, false).await?;
-            }
-            // A file counts as open only after a second brick has confirmed it. An operation that overtook the open could leave the
-            // file open for ever, remove it under its reader, or read what is about to be repaired.
-            match fop {
-                Fop::Open { gfid, .. } => opening.push(*gfid),
-                Fop::Release { gfid } if !opening.contains(gfid) => {}
-                _ if opening.is_empty() => {}
-                _ => {
-                    self.collect(&mut in_flight, &mut outcomes, true).await?;
-                    opening.clear();
-                }
-            }
-            match self.admission.deferred_refusal(fop) {
-                Some(ReplicaError::Errno(e)) => outcomes[index] = Err(e),
-                Some(refusal) => return Err(refusal),
-                None => {
-                    let request = self.submit(self.session, position.step(index), (Through::default(), Some(*time)), fop.clone(), data)?;
-                    in_flight.insert(request, index);
-                }
-            }
-        }
-        self.collect(&mut in_flight, &mut outcomes, true).await?;
-        Ok(outcomes)
-    }
-
-    /// Stores the responses that have arrived, or waits for `all` of them.
-    async fn collect(&mut self, in_flight: &mut BTreeMap<u64, usize>, outcomes: &mut [Outcome], all: bool) -> Result<(), ReplicaError> {
-        while !in_flight.is_empty() && (all || !self.responses.is_empty()) {
-            let (request, answer) = self.receive().await?;
-            let Some(index) = in_flight.remove(&request) else { continue };
-            outcomes[index] = match answer {
-                Ok(done) => Ok(done),
-                Err(ReplicaError::Errno(e)) => Err(e),
-                Err(e) => return Err(e),
-            };
-        }
-        Ok(())
-    }
-
     /// Executes `steps` in order, up to the first failure of a step that is not deferred.
     pub(crate) async fn compound(
         &mut self,
@@ -225,13 +159,7 @@ impl<'a> CompoundExecutor<'a> {
             return (Err(ReplicaError::Errno(Errno::EINVAL)), Bytes::new());
         }
         let (mut outcomes, mut data) = (Vec::with_capacity(steps.len()), BytesMut::new());
-        let deferred = if self.admission.anonymous(user) == Ok(None) { steps.iter().take_while(|step| step.is_late()).count() } else { 0 };
-        let deferred_payload = payload.split_to(steps[..deferred].iter().map(Step::bytes).sum());
-        match self.pipeline(position, &steps[..deferred], deferred_payload).await {
-            Ok(ended) => outcomes.extend(ended.into_iter().map(|outcome| split_payload(outcome, &mut data))),
-            Err(e) => return (Err(e), Bytes::new()),
-        }
-        for (index, step) in steps.iter().enumerate().skip(deferred) {
+        for (index, step) in steps.iter().enumerate() {
             match self.step(user, position.step(index), step, payload.split_to(step.bytes())).await {
                 Ok(done) => outcomes.push(split_payload(Ok(done), &mut data)),
                 Err(ReplicaError::Errno(e)) => {
@@ -248,7 +176,7 @@ impl<'a> CompoundExecutor<'a> {
 }
 
 /// An outcome as a response carries it: the data that was read is appended to `payload`, and its length stays with the outcome.
-fn split_payload(outcome: Outcome, payload: &mut BytesMut) -> (Result<Reply, Errno>, u32) {
+pub(crate) fn split_payload(outcome: Outcome, payload: &mut BytesMut) -> (Result<Reply, Errno>, u32) {
     match outcome {
         Ok((reply, read)) => {
             payload.extend_from_slice(&read);

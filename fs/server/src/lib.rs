@@ -29,6 +29,7 @@ mod leases;
 mod node_lease;
 mod notices;
 mod peers;
+mod pipeline;
 mod prefetch;
 mod replica;
 mod requests;

@@ -5,13 +5,14 @@ use crate::brick::{BrickServer, Sink};
 use crate::compound::{CompoundExecutor, Position};
 use crate::flow_control::Window;
 use crate::leases::Permit;
+use crate::pipeline::Pipeline;
 use crate::sessions::{LastServed, RECENT_WRITE};
 use crate::transport::{Connection, Incoming, Message, Outgoing, invalid};
 use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
-use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::steps::{Step, fits};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, NoAtime, ServerMessage, VERSION};
 use bytes::Bytes;
@@ -49,7 +50,8 @@ impl BrickServer {
         let route = self.route(Sink::Remote(responses.clone()));
         let (window, permits) = (Rc::new(self.flow_control.connect(session)), Rc::<Permits>::default());
         let mut writer = task::spawn(write_responses(outgoing, queue, window.clone(), permits.clone()));
-        let mut reader = Reader { server: self, session, admission, conn: route.conn, window, permits, responses, executor: None };
+        let mut reader =
+            Reader { server: self, session, admission, conn: route.conn, window, permits, responses, executor: None, pipeline: None };
         let serve = async {
             tokio::select! {
                 biased;
@@ -140,6 +142,7 @@ struct Reader<'a> {
     permits: Rc<Permits>,
     responses: mpsc::UnboundedSender<Message>,
     executor: Option<CompoundExecutor<'a>>,
+    pipeline: Option<Pipeline<'a>>,
 }
 
 impl<'a> Reader<'a> {
@@ -152,7 +155,11 @@ impl<'a> Reader<'a> {
                     self.operation(request, Position { op, acked, retry, epoch }, Through { fence, hold }, fop).await;
                 }
                 ClientMessage::Several { first, acked, retry, epoch, steps } => {
+                    self.pipeline().restart().await;
                     self.compound(request, Position { op: first, acked, retry, epoch }, &steps).await;
+                }
+                ClientMessage::Following { first, acked, epoch, steps } => {
+                    self.compound(request, Position { op: first, acked, retry: false, epoch }, &steps).await;
                 }
                 ClientMessage::Session { version, features } => {
                     tracing::debug!(version, features, "the mount's protocol");
@@ -168,6 +175,10 @@ impl<'a> Reader<'a> {
                 }
             }
         }
+        // Permits that are dropped unfinished keep other mounts from getting leases.
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.drain().await;
+        }
         Ok(())
     }
 
@@ -181,6 +192,10 @@ impl<'a> Reader<'a> {
 
     fn executor(&mut self) -> &mut CompoundExecutor<'a> {
         self.executor.get_or_insert_with(|| CompoundExecutor::new(self.server, self.session, self.admission))
+    }
+
+    fn pipeline(&mut self) -> &mut Pipeline<'a> {
+        self.pipeline.get_or_insert_with(|| Pipeline::new(self.server, self.session, self.admission, self.responses.clone()))
     }
 
     fn grant_exclusive(&self) -> bool {
@@ -226,10 +241,19 @@ impl<'a> Reader<'a> {
         self.server.prefetch_for(self.session, fops.clone()).await;
         let permit = self.server.permit(self.admission, self.session, fops.clone()).await;
         self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
-        let (outcomes, data) = self.executor().compound(user, position, steps, payload).await;
-        // After an error some steps may still be in flight.
-        if outcomes.is_ok() {
-            permit.finish();
+        let is_deferred = !steps.is_empty() && steps.iter().all(Step::is_late) && fits(steps, payload.len());
+        if is_deferred && self.admission.anonymous(user) == Ok(None) {
+            return self.pipeline().submit(id, position, steps, payload, permit).await;
+        }
+        self.pipeline().drain().await;
+        let (outcomes, data) = match self.pipeline().failure() {
+            Some(error) => (Err(error), Bytes::new()),
+            None => self.executor().compound(user, position, steps, payload).await,
+        };
+        match &outcomes {
+            Ok(_) => permit.finish(),
+            // A step may still be in flight, so the permit is not finished.
+            Err(error) => self.pipeline().fail(error.clone()),
         }
         self.respond(id, &outcomes, data);
     }

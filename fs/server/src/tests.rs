@@ -7,8 +7,9 @@ use brickraft_brick::replica::{ConfigProposal, GroupConfig, ReplicaCore, Replica
 use brickraft_brick::store::{BrickMeta, SimStore};
 use brickraft_driver::{LocalFuture, now, task};
 use brickraft_engine::member::Clock;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, ServerMessage};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, ServerMessage, SeveralAnswer};
 use bytes::Bytes;
 use std::io;
 use std::rc::{Rc, Weak};
@@ -102,6 +103,25 @@ impl Fixture {
         let _ = self.requests.send(Message { id: self.last_op, head: request.encode(Behind::default()).into(), payload: Bytes::new() });
         Some(self.responses.recv().await?.decode("response").expect("a response"))
     }
+
+    /// Sends a deferred mkdir as operation `first`, without waiting for the answer.
+    fn send_mkdir(&self, first: u64, follows: bool) {
+        let (name, gfid) = (Bytes::from(first.to_string()), Gfid([first as u8 + 10; 16]));
+        let fop = Fop::MkDir { parent: Gfid::ROOT, name, gfid, mode: 0o755, uid: 0, gid: 0 };
+        let (acked, epoch, steps) = (0, self.config().epoch, vec![Step::Late { fop, bytes: 0, time: TimeSpec::default() }]);
+        let request = match follows {
+            true => ClientMessage::Following { first, acked, epoch, steps },
+            false => ClientMessage::Several { first, acked, retry: false, epoch, steps },
+        };
+        let _ = self.requests.send(Message { id: first, head: request.encode(Behind::default()).into(), payload: Bytes::new() });
+    }
+
+    /// The next answer's request, and whether that was executed.
+    async fn receive(&mut self) -> (u64, Result<bool, ReplicaError>) {
+        let response = self.responses.recv().await.expect("the connection is open");
+        let answer: SeveralAnswer = response.decode("response").expect("a response");
+        (response.id, answer.map(|outcomes| outcomes.iter().all(|(outcome, _)| outcome.is_ok())))
+    }
 }
 
 fn run(test: impl AsyncFnOnce(Fixture)) {
@@ -140,5 +160,21 @@ fn a_closed_brick_keeps_its_connections_and_asks_for_a_retry() {
     run(async |mut f| {
         f.server.close();
         assert_eq!(f.ask(GET_ROOT).await, Some(Err(ReplicaError::Busy)));
+    });
+}
+
+#[test]
+fn a_pipelined_request_does_not_overtake_one_that_must_be_retried() {
+    run(async |mut f| {
+        let config = f.config();
+        f.lease.revoke(config.epoch);
+        f.send_mkdir(1, false);
+        assert_eq!(f.receive().await, (1, Err(ReplicaError::NoLease)));
+        f.server.set_config(&GroupConfig { epoch: config.epoch + 1, ..config });
+        f.send_mkdir(2, true);
+        assert_eq!(f.receive().await, (2, Err(ReplicaError::NoLease)), "although the brick serves again");
+        f.send_mkdir(1, false);
+        f.send_mkdir(2, true);
+        assert_eq!([f.receive().await, f.receive().await], [(1, Ok(true)), (2, Ok(true))]);
     });
 }

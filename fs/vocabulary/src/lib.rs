@@ -28,6 +28,7 @@ pub mod leases;
 pub mod listing;
 pub mod locks;
 pub mod lru;
+pub mod pipeline;
 pub mod pointer;
 pub mod roam;
 pub mod steps;

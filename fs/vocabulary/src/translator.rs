@@ -5,9 +5,11 @@ use crate::errseq::WriteErrors;
 use crate::fop::{Errno, Fop, Gfid, LockHow};
 use crate::listing::Order;
 use crate::locks::Lock;
+use crate::pipeline::{Pipeline, Serial};
 use crate::steps::{Outcome, Step, one_by_one};
 use crate::volume::{Locked, Through, Volume};
 use crate::wire::NoAtime;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// Carries out file operations for a [`Caller`] that is given as an argument. Calls come from several threads at once and may block.
@@ -32,6 +34,11 @@ pub trait Translator: Send + Sync + 'static {
     /// See [`Volume::several`].
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         one_by_one(steps, payload, |_, fop, data, handle| self.call_through_as(caller, fop, data, handle))
+    }
+
+    /// An empty pipeline for deferred operations of `caller`, who may wait.
+    fn pipeline(&self, caller: Caller) -> Box<dyn Pipeline + '_> {
+        Box::new(Serial { translator: self, caller, requests: VecDeque::new() })
     }
 
     /// See [`Volume::in_order`].

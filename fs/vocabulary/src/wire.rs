@@ -106,6 +106,18 @@ pub enum ClientMessage {
     /// The same question as `Alone`, of a mount that relies on its leases for another [`LEASE`]. If it is not the only one, it is told the
     /// [`Reply::Term`] of its leases. Only for servers with [`LEASES`].
     Here,
+    /// A `Several` of [`Step::Late`] only, which is sent before the previous one on its connection is answered. If that must be retried,
+    /// this is not executed and gets the same answer. Only for servers with [`PIPELINING`].
+    Following {
+        /// As for `Several`.
+        first: u64,
+        /// As for `Op`.
+        acked: u64,
+        /// As for `Op`.
+        epoch: u64,
+        /// As for `Several`.
+        steps: Vec<Step>,
+    },
 }
 
 /// The protocol of mounts and bricks. One that knows another version speaks the lower of both.
@@ -130,8 +142,10 @@ pub const LATE_READS: u64 = 128;
 pub const DIRECT_READS: u64 = 256;
 /// A feature: the server enforces intents, and answers [`Fop::Changes`] and [`Fop::Inspect`].
 pub const CHANGES: u64 = 512;
+/// A feature: the server takes [`ClientMessage::Following`].
+pub const PIPELINING: u64 = 1024;
 /// All features of this version.
-pub const FEATURES: u64 = LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES;
+pub const FEATURES: u64 = LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES | PIPELINING;
 
 impl ClientMessage {
     /// The message, and what stands behind it.

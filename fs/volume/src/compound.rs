@@ -8,7 +8,17 @@ use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step, one_by_one};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, SEVERAL};
+use bytes::Bytes;
 use std::time::Instant;
+
+/// Gives each outcome of an answer its share of the payload.
+pub(super) fn outcomes(answer: Vec<(Result<Reply, Errno>, u32)>, mut data: Bytes) -> Vec<Outcome> {
+    let share = |(outcome, bytes): (Result<Reply, Errno>, u32)| {
+        let share = data.split_to(data.len().min(bytes as usize));
+        outcome.map(|reply| (reply, share))
+    };
+    answer.into_iter().map(share).collect()
+}
 
 impl Client {
     /// See [`brickraft_vocabulary::translator::Translator::compound_as`].
@@ -17,30 +27,51 @@ impl Client {
         if hold != 0 && !self.locks.keeps(hold) {
             return vec![Err(Errno::EIO)];
         }
-        let ticket = self.session.begin(steps.len());
-        let mut tried = false;
+        let mut outcomes = self.compound_numbered(caller, (self.session.begin(steps.len()).op(), false), steps, payload);
+        if let Some(refusal @ Err(Errno::ESTALE)) = outcomes.last_mut()
+            && hold != 0
+        {
+            *refusal = Err(self.why_stale(caller, hold));
+        }
+        outcomes
+    }
+
+    /// The same under the session's numbers from `first` on; `tried`: it may have been executed before.
+    pub(super) fn compound_numbered(
+        &self,
+        caller: &Caller,
+        (first, mut tried): (u64, bool),
+        steps: &[Step],
+        payload: &[u8],
+    ) -> Vec<Outcome> {
         let needs = steps.iter().fold(SEVERAL, |needs, step| match step {
             Step::Late { fop: Fop::Read { .. }, .. } => needs | LATE | LATE_READS,
             Step::Late { .. } => needs | LATE,
             _ => needs,
         });
-        let answer = self.persist(caller, Some((ticket.op(), &steps)), self.options.op_timeout, |route, features, _, deadline| {
+        let answer = self.persist(caller, Some((first, &steps)), self.options.op_timeout, |route, features, _, deadline| {
             if features & needs != needs {
                 return Ok(Ok(None));
             }
             // Some may have been carried out before another one was deferred.
             let retry = std::mem::replace(&mut tried, true);
-            Ok(self.ask_compound(caller, route, (ticket.op(), retry), steps, payload, deadline)?.map(Some))
+            Ok(self.ask_compound(caller, route, (first, retry), steps, payload, deadline)?.map(Some))
         });
-        let mut outcomes = match answer {
+        let outcomes = match answer {
             Ok(Some(outcomes)) => outcomes,
             Ok(None) => one_by_one(steps, payload, |number, fop, data, handle| match number {
-                Some(number) => self.carry_out_numbered(caller, ticket.op() + number as u64, tried, fop, data, handle),
+                Some(number) => self.carry_out_numbered(caller, first + number as u64, tried, fop, data, handle),
                 None => self.carry_out(caller, fop, data, handle),
             }),
             Err(e) => vec![Err(e)],
         };
-        for (step, outcome) in steps.iter().zip(&outcomes) {
+        self.note_opens(steps, &outcomes);
+        outcomes
+    }
+
+    /// Counts the files that `steps` have opened and closed.
+    pub(super) fn note_opens(&self, steps: &[Step], outcomes: &[Outcome]) {
+        for (step, outcome) in steps.iter().zip(outcomes) {
             // What was closed is closed, whatever the servers say.
             if let Some(fop) = step.fop()
                 && (outcome.is_ok() || matches!(fop, Fop::Release { .. }))
@@ -48,12 +79,6 @@ impl Client {
                 self.session.note(fop, true);
             }
         }
-        if let Some(refusal @ Err(Errno::ESTALE)) = outcomes.last_mut()
-            && hold != 0
-        {
-            *refusal = Err(self.why_stale(caller, hold));
-        }
-        outcomes
     }
 
     /// One request, the first step of which has this number; it may be a retry.
@@ -68,13 +93,7 @@ impl Client {
     ) -> Result<Result<Vec<Outcome>, Errno>, Again> {
         let message = ClientMessage::Several { first, acked: self.session.acked(), retry, epoch: route.epoch, steps: steps.to_vec() };
         let answer = self.exchange::<Vec<(Result<Reply, Errno>, u32)>>(caller, route, &message, 0, payload, deadline)?;
-        Ok(answer.map(|(outcomes, mut data)| {
-            let share = |(outcome, bytes): (Result<Reply, Errno>, u32)| {
-                let share = data.split_to(data.len().min(bytes as usize));
-                outcome.map(|reply| (reply, share))
-            };
-            outcomes.into_iter().map(share).collect()
-        }))
+        Ok(answer.map(|(answer, data)| outcomes(answer, data)))
     }
 
     /// Tells a primary these things in order, in as few requests as it allows: the first that it refuses, and why.
@@ -115,7 +134,6 @@ mod tests {
     use brickraft_vocabulary::group::ReplicaError;
     use brickraft_vocabulary::volume::Volume;
     use brickraft_vocabulary::wire::{ClientHello, FEATURES, LOCKS, NoticeHello, ServerMessage, SeveralAnswer, VERSION};
-    use bytes::Bytes;
     use std::collections::BTreeMap;
     use std::io;
     use std::sync::atomic::{AtomicUsize, Ordering};

@@ -11,7 +11,8 @@
 //! space, and fail-over is a loop that one can read. Sessions number their operations; retries carry the same number. Open
 //! files are counted, and said again to a new primary.
 //!
-//! A mount that is alone need not wait: what it changes is copied, and goes out many changes at once (`write_behind`).
+//! A mount that is alone need not wait: what it changes is copied, and goes out many changes at once (`write_behind`),
+//! with several requests in flight (`pipeline`).
 //!
 //! # Time, randomness and threads
 //!
@@ -35,6 +36,7 @@ pub mod network;
 mod news;
 mod notices;
 pub mod options;
+mod pipeline;
 pub mod placement;
 pub mod rebalance;
 pub mod record;
@@ -53,6 +55,7 @@ use brickraft_vocabulary::group::{BrickId, ReplicaError};
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
+use brickraft_vocabulary::pipeline::Pipeline;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
@@ -450,6 +453,10 @@ impl Translator for GroupClient {
             return vec![Err(e)];
         }
         self.0.compound(caller, steps, payload)
+    }
+
+    fn pipeline(&self, caller: Caller) -> Box<dyn Pipeline + '_> {
+        Box::new(pipeline::Window::new(&self.0, caller))
     }
 
     fn has_locks(&self) -> bool {

@@ -67,7 +67,7 @@ pub trait Notices: Debug + Send {
     fn answer(&mut self, head: &[u8]) -> io::Result<()>;
 }
 
-/// A connection to a brick: one request at a time.
+/// A connection to a brick.
 pub trait Connection: Debug + Send {
     /// Sends a request and waits for its answer, for as long as `go_on` says so; it is told how long that took by now. After any error
     /// the connection is of no more use.
@@ -76,7 +76,23 @@ pub trait Connection: Debug + Send {
     /// The connection's own; `TimedOut` when `go_on` said no.
     fn call(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)>;
 
-    /// The same for a request without a payload. The answer's goes to the start of `into`, and its length is told.
+    /// The first half of `call`. More requests may be sent before this one's answer is received.
+    ///
+    /// # Errors
+    /// As `call`. With `Unsupported` the client uses that instead.
+    fn send(&mut self, _head: &[u8], _payload: &[u8], _go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// The second half of `call`, for the oldest request without an answer.
+    ///
+    /// # Errors
+    /// As `call`.
+    fn receive(&mut self, _go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// As `call`, for a request without a payload. The answer's goes to the start of `into`, and its length is told.
     ///
     /// # Errors
     /// As `call`; `InvalidData` when it does not fit.

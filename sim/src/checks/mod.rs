@@ -4,6 +4,7 @@ pub mod acknowledged_or_error;
 pub mod appends_happen_once;
 pub mod copies_are_equal;
 pub mod every_task_ends;
+pub mod failover_is_quick;
 pub mod files_in_use_follow;
 pub mod keys_are_linearizable;
 pub mod members_are_equal;
@@ -13,6 +14,7 @@ pub mod nothing_is_left_over;
 pub mod operations_are_atomic;
 pub mod synced_data_survives;
 pub mod the_system_recovers;
+pub mod writes_keep_their_order;
 
 use std::cell::RefCell;
 

@@ -142,14 +142,16 @@ struct Stream {
     socket: Socket,
     /// Of the last request, or of the last notice.
     id: u64,
+    /// Of the last request that was answered.
+    answered: u64,
 }
 
 impl Stream {
     fn open(address: &str, greeting: Packet, limit: Duration) -> io::Result<Box<Self>> {
-        Ok(Box::new(Self { socket: block_on(connect(address, greeting, limit))?, id: 0 }))
+        Ok(Box::new(Self { socket: block_on(connect(address, greeting, limit))?, id: 0, answered: 0 }))
     }
 
-    fn receive(&self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<Packet> {
+    fn next_packet(&self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<Packet> {
         let began = now();
         loop {
             match block_on(timeout(WAIT_SLICE, self.socket.recv())) {
@@ -163,10 +165,19 @@ impl Stream {
 
 impl client::Connection for Stream {
     fn call(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
+        self.send(head, payload, go_on)?;
+        self.receive(go_on)
+    }
+
+    fn send(&mut self, head: &[u8], payload: &[u8], _: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
         self.id += 1;
-        self.socket.send(Packet { id: self.id, head: Bytes::copy_from_slice(head), payload: Bytes::copy_from_slice(payload) })?;
-        let answer = self.receive(go_on)?;
-        assert_eq!(answer.id, self.id, "an answer to another request");
+        self.socket.send(Packet { id: self.id, head: Bytes::copy_from_slice(head), payload: Bytes::copy_from_slice(payload) })
+    }
+
+    fn receive(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {
+        let answer = self.next_packet(go_on)?;
+        self.answered += 1;
+        assert_eq!(answer.id, self.answered, "an answer to another request");
         Ok((answer.head, answer.payload))
     }
 
@@ -179,7 +190,7 @@ impl client::Connection for Stream {
 
 impl client::Notices for Stream {
     fn next(&mut self, patience: Duration) -> io::Result<Bytes> {
-        let notice = self.receive(&mut |waited| waited < patience)?;
+        let notice = self.next_packet(&mut |waited| waited < patience)?;
         self.id = notice.id;
         Ok(notice.head)
     }

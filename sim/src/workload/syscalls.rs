@@ -126,6 +126,11 @@ impl Mount {
         }
     }
 
+    /// Past the mount's caches, as with `O_DIRECT`.
+    pub fn read_at(&self, file: &Descriptor, offset: u64, len: u32) -> Result<Bytes> {
+        Ok(self.call(&Fop::Read { gfid: file.attr.gfid, offset, len }, &[])?.1)
+    }
+
     /// At `offset`, or else at the end. A short write counts as `ENOSPC`.
     pub fn write(&self, file: &Descriptor, offset: Option<u64>, data: &[u8]) -> Result<()> {
         let gfid = file.attr.gfid;

@@ -83,6 +83,15 @@ pub enum Work {
         /// fdatasync.
         data_only: bool,
     },
+    /// Starts writing a range's dirty pages to the disk. It makes nothing durable, and leaves errors for the next fsync.
+    Writeback {
+        /// Which file.
+        file: Arc<File>,
+        /// In bytes.
+        offset: u64,
+        /// How many bytes.
+        len: u32,
+    },
 }
 
 /// The end of one operation: its token, the bytes moved, and the work with its buffer.
@@ -270,6 +279,10 @@ impl Slot {
                 let flags = if *data_only { types::FsyncFlags::DATASYNC } else { types::FsyncFlags::empty() };
                 opcode::Fsync::new(types::Fd(file.as_raw_fd())).flags(flags).build()
             }
+            Work::Writeback { file, offset, len } => {
+                const SYNC_FILE_RANGE_WRITE: u32 = 2;
+                opcode::SyncFileRange::new(types::Fd(file.as_raw_fd()), *len).offset(*offset).flags(SYNC_FILE_RANGE_WRITE).build()
+            }
         }
     }
 
@@ -303,7 +316,7 @@ impl Slot {
                     return None;
                 }
             }
-            Work::Fsync { .. } => {}
+            Work::Fsync { .. } | Work::Writeback { .. } => {}
         }
         Some(Ok(self.moved))
     }

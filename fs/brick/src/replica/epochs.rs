@@ -177,6 +177,7 @@ impl<S: Disk> ReplicaCore<S> {
         let peer = self.peers.entry(brick).or_default();
         peer.down = true;
         peer.dead = dead;
+        self.forget_features(brick);
         if dead && self.group.in_sync.contains(&brick) && self.role == Role::Primary {
             self.p.suspects.insert(brick, true);
         }
@@ -242,7 +243,9 @@ impl<S: Disk> ReplicaCore<S> {
         }
         if self.role == Role::Primary {
             self.on_secondary_says(from, msg, &payload);
-        } else if from == self.group.primary {
+        } else if from == self.group.primary
+            || (self.group.in_sync.contains(&from) && matches!(msg, PeerMsg::Op { .. } | PeerMsg::Forward { .. }))
+        {
             self.on_primary_says(from, msg, payload);
         }
     }
@@ -270,7 +273,11 @@ impl<S: Disk> ReplicaCore<S> {
         if self.role != Role::Secondary {
             return;
         }
+        if let PeerMsg::Op { seq, .. } = msg {
+            self.forward(seq, &msg, &payload);
+        }
         match msg {
+            PeerMsg::Forward { seq, to, .. } => self.s.forward = Some((seq, to)),
             PeerMsg::Op { epoch, seq, complete, heal_floor, session, op, acked, time, touches, rep } => {
                 self.heals.over((epoch, heal_floor));
                 self.on_op(super::secondary::Received { seq, session, op, acked, time, touches, rep, payload }, complete);
@@ -463,6 +470,7 @@ impl<S: Disk> ReplicaCore<S> {
 const fn epoch_of(msg: &PeerMsg) -> Option<u64> {
     match msg {
         PeerMsg::Op { epoch, .. }
+        | PeerMsg::Forward { epoch, .. }
         | PeerMsg::Ack { epoch, .. }
         | PeerMsg::Complete { epoch, .. }
         | PeerMsg::Pong { epoch }

@@ -49,6 +49,8 @@ pub(super) struct Flight {
     pub began: Time,
     /// When it was last sent, and how often.
     pub sent: (Time, u32),
+    /// Bricks that were to get it from another secondary.
+    pub chained: Vec<BrickId>,
 }
 
 impl Flight {
@@ -130,7 +132,7 @@ impl<S: Disk> ReplicaCore<S> {
         self.p.seq += 1;
         let seq = self.p.seq;
         let waiting: BTreeSet<_> = self.others().into_iter().collect();
-        let flight = Flight {
+        let mut flight = Flight {
             session: l.session,
             op: l.op,
             acked: l.acked,
@@ -148,6 +150,7 @@ impl<S: Disk> ReplicaCore<S> {
             held: Vec::new(),
             began: self.now,
             sent: (self.now, 0),
+            chained: Vec::new(),
         };
         self.record_change(seq, &flight.rep, flight.time);
         if !flight.is_sync() {
@@ -160,10 +163,8 @@ impl<S: Disk> ReplicaCore<S> {
             self.p.by_op.insert((l.session, l.op), Some(seq));
         }
         self.p.bytes += flight.payload.len();
+        flight.chained = self.send_to_secondaries(seq, &self.op_message(seq, &flight), &flight.payload);
         self.p.flights.insert(seq, flight);
-        for brick in self.others() {
-            self.send_flight(brick, seq);
-        }
         self.settle(seq);
         seq
     }
@@ -193,13 +194,11 @@ impl<S: Disk> ReplicaCore<S> {
         }
     }
 
-    fn send_flight(&mut self, to: BrickId, seq: u64) {
-        let (epoch, complete) = (self.group.epoch, self.p.complete());
-        let Some(f) = self.p.flights.get(&seq) else { return };
-        let msg = PeerMsg::Op {
-            epoch,
+    fn op_message(&self, seq: u64, f: &Flight) -> PeerMsg {
+        PeerMsg::Op {
+            epoch: self.group.epoch,
             seq,
-            complete,
+            complete: self.p.complete().min(seq - 1),
             heal_floor: self.p.heal_floor(),
             session: f.session,
             op: f.op,
@@ -207,24 +206,32 @@ impl<S: Disk> ReplicaCore<S> {
             time: f.time,
             touches: f.touches.clone(),
             rep: f.rep.clone(),
-        };
-        let payload = f.payload.clone();
-        self.send_with(to, msg, payload);
+        }
     }
 
-    /// Sends again what is overdue, oldest first.
+    fn send_flight(&mut self, to: BrickId, seq: u64) {
+        let Some(f) = self.p.flights.get(&seq) else { return };
+        self.send_with(to, self.op_message(seq, f), f.payload.clone());
+    }
+
+    /// Sends again what is overdue, oldest first. An op is not overdue while a brick keeps acknowledging earlier ones: it is queued
+    /// behind them, and a second copy would only load the link.
     pub(super) fn resend_flights(&mut self) {
-        let (now, pause) = (self.now, self.timing.retransmit);
-        let due = |f: &&mut Flight| !f.waiting.is_empty() && now.since(f.sent.0) >= pause * (1 << f.sent.1.min(4));
-        let mut again = Vec::new();
-        for (&seq, _) in self.p.flights.iter_mut().filter(|(_, f)| due(f)).take(RESEND_MAX) {
-            again.push(seq);
-        }
-        for seq in again {
-            if let Some(f) = self.p.flights.get_mut(&seq) {
-                f.sent = (now, f.sent.1 + 1);
+        let overdue = |(&seq, f): (&u64, &Flight)| {
+            let waits_since = |brick| self.peers.get(brick).map(|peer| peer.acknowledged).filter(|(last, _)| *last < seq).map(|(_, at)| at);
+            let pause = self.timing.retransmit * (1 << f.sent.1.min(4));
+            let is_late = |brick| self.now.since(waits_since(brick).map_or(f.sent.0, |at| at.max(f.sent.0))) >= pause;
+            let late: Vec<BrickId> = f.waiting.iter().filter(|brick| is_late(*brick)).copied().collect();
+            (!late.is_empty()).then_some((seq, late))
+        };
+        for (seq, late) in self.p.flights.iter().filter_map(overdue).take(RESEND_MAX).collect::<Vec<_>>() {
+            let Some(f) = self.p.flights.get_mut(&seq) else { continue };
+            f.sent = (self.now, f.sent.1 + 1);
+            // If the head of the chain is late too, the chain is not to blame.
+            if f.waiting.iter().all(|brick| f.chained.contains(brick)) {
+                self.pause_chain();
             }
-            self.send_waiting(seq, None);
+            late.into_iter().for_each(|brick| self.send_flight(brick, seq));
         }
     }
 
@@ -252,6 +259,7 @@ impl<S: Disk> ReplicaCore<S> {
                 f.waiting.remove(&from);
                 f.refused.remove(&from);
                 f.applied.insert(from);
+                self.peers.entry(from).or_default().acknowledged = (seq, self.now);
             }
             Err(e) => {
                 f.refused.insert(from, e);

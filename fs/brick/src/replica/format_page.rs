@@ -29,6 +29,7 @@ fn the_page_has_the_numbers_of_the_messages() {
         ("TookOverDone", PeerMsg::TookOverDone { epoch: 1 }),
         ("Checkpoint", PeerMsg::Checkpoint { epoch: 1, mark: 1 }),
         ("CheckpointCommit", PeerMsg::CheckpointCommit { epoch: 1, mark: 1 }),
+        ("Forward", PeerMsg::Forward { epoch: 1, seq: 1, to: Vec::new() }),
     ];
     for (name, msg) in all {
         let row = format!("| {} | `{name}` |", number(&msg));

@@ -5,6 +5,7 @@
 //!
 //! Free space is no such limit. Operations that may need much of it go to the other bricks first ([`super::flight`]).
 
+use super::chain::FORWARDING;
 use super::types::{BrickId, PeerMsg};
 use super::{Disk, ReplicaCore};
 use crate::heal::XATTRS_BYTES_MAX;
@@ -21,6 +22,7 @@ pub(super) const CARRIER_EPOCH: u64 = u64::MAX;
 /// Linux cannot list more than 64 KiB of attribute names, and a heal must list them. The rest is for our own attributes.
 const XATTR_NAMES_BYTES_MAX: u64 = 65_536 - 256;
 
+/// The features of the brick follow it.
 #[derive(Serialize, Deserialize)]
 struct Announcement {
     wants_answer: bool,
@@ -52,8 +54,14 @@ impl<S: Disk> ReplicaCore<S> {
 
     pub(super) fn announce_limits(&mut self, to: BrickId, wants_answer: bool) {
         let announcement = Announcement { wants_answer, limits: self.limits.known.get(&self.brick).copied() };
-        let payload = postcard::to_allocvec(&announcement).unwrap_or_default();
+        let payload = postcard::to_allocvec(&(announcement, FORWARDING)).unwrap_or_default();
         self.send_with(to, PeerMsg::NeedConfig { epoch: CARRIER_EPOCH }, payload.into());
+    }
+
+    /// The next process of that brick may be of another release.
+    pub(super) fn forget_features(&mut self, brick: BrickId) {
+        self.peers.entry(brick).or_default().features = 0;
+        self.limits.informed.remove(&brick);
     }
 
     /// Repeats the announcement to the members that have not answered.
@@ -71,10 +79,11 @@ impl<S: Disk> ReplicaCore<S> {
 
     pub(super) fn on_limits(&mut self, from: BrickId, payload: &Bytes) {
         // A later release may append fields.
-        let Ok((Announcement { wants_answer, limits }, _)) = postcard::take_from_bytes(payload) else { return };
+        let Ok((Announcement { wants_answer, limits }, rest)) = postcard::take_from_bytes(payload) else { return };
         if from == self.brick || !self.group.members.contains(&from) {
             return;
         }
+        self.peers.entry(from).or_default().features = postcard::take_from_bytes(rest).map_or(0, |(features, _)| features);
         if wants_answer {
             self.announce_limits(from, false);
         } else {

@@ -107,6 +107,7 @@
 pub mod controller;
 
 mod admin;
+mod chain;
 mod change;
 mod checkpoint;
 mod confirm;
@@ -258,6 +259,10 @@ struct PeerState {
     hello: Option<(Identity, Time)>,
     down: bool,
     dead: bool,
+    /// What it has announced on the present connection.
+    features: u64,
+    /// The op that it last acknowledged, and when.
+    acknowledged: (u64, Time),
 }
 
 /// One brick of one replica group.

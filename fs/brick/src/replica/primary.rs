@@ -104,6 +104,8 @@ pub(super) struct Primary {
     pub set_times: BTreeMap<Gfid, TimeSpec>,
     pub pinged: Time,
     pub told: u64,
+    /// Until then each secondary gets all ops from this brick.
+    pub chain_paused_until: Time,
 }
 
 impl Primary {

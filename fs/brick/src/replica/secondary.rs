@@ -61,6 +61,8 @@ pub(super) struct Secondary {
     pub keep: Option<(u64, BucketSet)>,
     /// The primary that takes over waits for our list.
     pub asked: bool,
+    /// An op that is about to come, and the bricks to which it is to be passed on.
+    pub forward: Option<(u64, Vec<BrickId>)>,
 }
 
 impl<S: Disk> ReplicaCore<S> {

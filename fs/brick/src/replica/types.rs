@@ -473,4 +473,13 @@ pub enum PeerMsg {
         /// The mark.
         mark: u64,
     },
+    /// P, or S in a chain: pass the `Op` that follows on to the first of these bricks. Only for bricks that have announced the feature.
+    Forward {
+        /// The primary's epoch.
+        epoch: u64,
+        /// The op's number.
+        seq: u64,
+        /// The rest of the chain.
+        to: Vec<BrickId>,
+    },
 }

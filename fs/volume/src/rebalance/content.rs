@@ -9,7 +9,7 @@ use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
 use std::task::Poll;
 
 /// Files up to this size are copied many at a time.
@@ -47,7 +47,7 @@ pub(super) struct Content<'a, V> {
 
 impl<'a, V: Translator> Content<'a, V> {
     /// `renamed`: the files that have another gfid at the target.
-    pub(super) fn new(from: &'a V, to: &Arc<V>, renamed: BTreeMap<Gfid, Gfid>) -> Self {
+    pub(super) fn new(from: &'a V, to: &'a V, renamed: BTreeMap<Gfid, Gfid>) -> Self {
         let wire = Wire::with_window(2 * SMALL_MAX);
         let (transport, copier) = (Transport::new(wire.clone(), from, to, renamed), Copier::new(wire.clone(), Side::Local, Purpose::Move));
         Self { transport, wire, copier, round: None }

@@ -179,7 +179,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Makes copies at a group, which are durable then.
     fn copy_some(&self, from: usize, to: usize, pairs: &[&Pair]) -> Result<Copied, Trouble> {
         let (old, new, pace) = (self.group(from)?, self.groups.get(to)?, Pace::new(self.ledger));
-        let (mut changes, life) = (Batch::new(&**new), new.order_of(Gfid::ROOT));
+        let (mut changes, life) = (Batch::new(new), new.order_of(Gfid::ROOT));
         for Pair { old: attr, new, pointer, .. } in pairs {
             let (parent, name, mode) = (Gfid::FAR, far_name(*new, *pointer), 0o600);
             changes.push(Fop::Create { parent, name, gfid: *new, mode, uid: attr.uid, gid: attr.gid, open: false })?;

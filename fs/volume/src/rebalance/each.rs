@@ -3,6 +3,7 @@
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::gate::MOVER_TIME;
+use brickraft_vocabulary::pipeline;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
@@ -64,21 +65,25 @@ impl<'a, V: Translator> Batch<'a, V> {
     }
 
     pub(super) fn send(&mut self) -> Result<(), Errno> {
-        std::mem::take(&mut self.request).send(self.group).into_iter().collect()
+        let pipeline::Request { steps, payload } = std::mem::take(&mut self.request).finish();
+        let outcomes = if steps.is_empty() { Vec::new() } else { self.group.compound_as(&Caller::process(), &steps, &payload) };
+        results(&steps, outcomes).into_iter().try_for_each(|result| result.map(drop))
     }
 }
 
-/// Changes that the group has in flight together. Those of one object or directory keep their order.
+/// Operations that the group has in flight together. Those of one object or directory keep their order.
 #[derive(Default)]
 pub(super) struct Request {
     steps: Vec<Step>,
     payload: Vec<u8>,
-    /// Of the payload, and of long texts and values in the steps.
+    /// Of the payload, of long texts and values in the steps, and of the answers.
     bytes: usize,
 }
 
 fn size(fop: &Fop, data: &[u8]) -> usize {
-    data.len() + if let Fop::SetXattr { value: text, .. } | Fop::Symlink { target: text, .. } = fop { text.len() } else { 0 }
+    data.len()
+        + fop.answer_bytes()
+        + if let Fop::SetXattr { value: text, .. } | Fop::Symlink { target: text, .. } = fop { text.len() } else { 0 }
 }
 
 impl Request {
@@ -98,17 +103,20 @@ impl Request {
         Ok(())
     }
 
-    /// The result of each change.
-    pub(super) fn send(self, group: &impl Translator) -> Vec<Result<(), Errno>> {
-        let Self { steps, payload, .. } = self;
-        let mut outcomes = if steps.is_empty() { Vec::new() } else { group.compound_as(&Caller::process(), &steps, &payload) }.into_iter();
-        let result = |step: &Step| {
-            let result = match outcomes.next().unwrap_or(Err(Errno::EIO)) {
-                Ok((Reply::Written { len, .. }, _)) if (len as usize) < step.bytes() => Err(Errno::ENOSPC),
-                outcome => outcome.map(drop),
-            };
-            result.inspect_err(|e| tracing::debug!(?step, %e, "a change was refused while a bucket moves"))
-        };
-        steps.iter().map(result).collect()
+    pub(super) fn finish(self) -> pipeline::Request {
+        pipeline::Request { steps: self.steps, payload: self.payload.into() }
     }
+}
+
+/// One outcome for each of the steps of a [`Request`]. A short write is an error.
+pub(super) fn results(steps: &[Step], outcomes: Vec<Outcome>) -> Vec<Outcome> {
+    let mut outcomes = outcomes.into_iter();
+    let result = |step: &Step| {
+        let result = match outcomes.next().unwrap_or(Err(Errno::EIO)) {
+            Ok((Reply::Written { len, .. }, _)) if (len as usize) < step.bytes() => Err(Errno::ENOSPC),
+            outcome => outcome,
+        };
+        result.inspect_err(|e| tracing::debug!(?step, %e, "an operation was refused while a bucket moves"))
+    };
+    steps.iter().map(result).collect()
 }

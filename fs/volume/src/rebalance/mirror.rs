@@ -18,7 +18,6 @@ use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// The target had nothing of the buckets before.
 pub(super) struct Mirror<'a, V> {
@@ -70,12 +69,12 @@ fn leave((parent, name): Key, gfid: Gfid) -> Fop {
 
 impl<'a, V: Translator> Mirror<'a, V> {
     /// Starts the source's log. [`Mirror::learn`] must follow.
-    pub(super) fn start(from: &'a V, to: &'a Arc<V>, span: Span) -> Result<Self, Errno> {
+    pub(super) fn start(from: &'a V, to: &'a V, span: Span) -> Result<Self, Errno> {
         let has_root = span.has(Gfid::ROOT.bucket());
         let (tail, content) = (Tail::start(from, span)?, Content::new(from, to, BTreeMap::new()));
         let dirty = has_root.then(|| (Gfid::ROOT, RangeSet::default())).into_iter().collect();
         let (names, links, due) = (BTreeMap::new(), has_root.then_some((Gfid::ROOT, 1)).into_iter().collect(), BTreeMap::new());
-        let target_tail = Tail::start(&**to, Span::EMPTY)?;
+        let target_tail = Tail::start(to, Span::EMPTY)?;
         Ok(Self {
             from,
             to,

@@ -64,7 +64,6 @@ use handover::Handover;
 use listing::FarNames;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Between two attempts at buckets that are in use.
@@ -110,7 +109,7 @@ pub trait Ledger {
 
 /// See the module's text. `V` is the client of one group.
 pub struct Mover<'a, V, L> {
-    groups: Clients<'a, Arc<V>>,
+    groups: Clients<'a, V>,
     ledger: &'a L,
     /// Its session at all groups.
     session: u64,
@@ -131,7 +130,7 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
     /// A mover whose clients, which `open` gives, all speak for `session`.
     pub fn new(ledger: &'a L, session: u64, open: &'a (dyn Fn(usize) -> V + Sync)) -> Self {
         Self {
-            groups: Clients::new(|group| Arc::new(open(group))),
+            groups: Clients::new(open),
             ledger,
             session,
             term: 0,

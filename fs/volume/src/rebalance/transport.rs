@@ -1,34 +1,39 @@
 //! Carries the copy engine's calls to two groups as file operations, many in one request.
 //!
-//! The source is usually on this server, and is asked synchronously. The target has several requests in flight, so that it receives one while
+//! The source is usually on this server, and is asked synchronously. The requests for the target are pipelined, so that it receives one while
 //! it replicates another.
 
-use super::each::{REQUEST_BYTES_MAX, Request, each};
+use super::each::{REQUEST_BYTES_MAX, Request, each, results};
 use brickraft_copy::calls::{ExactAttr, HealCall, HealResult, HealReturn};
 use brickraft_copy::wire::{PROTOCOL, Side, Wire};
-use brickraft_driver::thread::{self, JoinHandle};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply, SetAttr};
 use brickraft_vocabulary::inspection::Inspection;
-use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX};
+use brickraft_vocabulary::pipeline::Pipeline;
+use brickraft_vocabulary::steps::{LATE_MAX, Outcome};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
-/// Requests in flight, each on a thread and a connection of its own.
-const IN_FLIGHT_MAX: usize = 6;
+/// A call that is in flight.
+struct Sent {
+    id: u64,
+    kind: Kind,
+    operations: usize,
+}
 
-/// A call for the target, as file operations.
-enum Operations {
+/// What a call returns.
+enum Kind {
     Query(Fop),
-    Changes(Vec<(Fop, Bytes)>),
+    Change,
+    Batch,
 }
 
 /// See the module's text. `ENOENT` means that the source has no such object any more. If the target lacks one, that is `ESTALE`.
 pub(super) struct Transport<'a, V> {
     wire: Wire,
     from: &'a V,
-    to: Arc<V>,
+    to: Box<dyn Pipeline + 'a>,
     renamed: BTreeMap<Gfid, Gfid>,
     /// Objects that were removed from the target during this round.
     removed: BTreeSet<Gfid>,
@@ -36,13 +41,23 @@ pub(super) struct Transport<'a, V> {
     symlinks: BTreeSet<Gfid>,
     /// Calls for the target that wait for room in the window.
     queue: VecDeque<(u64, HealCall)>,
-    in_flight: VecDeque<(Vec<u64>, JoinHandle<Vec<HealResult>>)>,
+    /// The calls of each request in the pipeline.
+    in_flight: VecDeque<Vec<Sent>>,
 }
 
 impl<'a, V: Translator> Transport<'a, V> {
-    pub(super) fn new(wire: Wire, from: &'a V, to: &Arc<V>, renamed: BTreeMap<Gfid, Gfid>) -> Self {
+    pub(super) fn new(wire: Wire, from: &'a V, to: &'a V, renamed: BTreeMap<Gfid, Gfid>) -> Self {
         let (removed, symlinks) = (BTreeSet::new(), BTreeSet::new());
-        Self { wire, from, to: Arc::clone(to), renamed, removed, symlinks, queue: VecDeque::new(), in_flight: VecDeque::new() }
+        Self {
+            wire,
+            from,
+            to: to.pipeline(Caller::process()),
+            renamed,
+            removed,
+            symlinks,
+            queue: VecDeque::new(),
+            in_flight: VecDeque::new(),
+        }
     }
 
     pub(super) fn begin_round(&mut self) {
@@ -71,7 +86,7 @@ impl<'a, V: Translator> Transport<'a, V> {
     pub(super) fn step(&mut self) -> Result<(), Errno> {
         self.queue.extend(std::iter::from_fn(|| self.wire.pop(Side::Remote)));
         let has_returned = self.fail_removed();
-        while self.in_flight.len() < IN_FLIGHT_MAX && !self.queue.is_empty() {
+        while self.to.has_room() && !self.queue.is_empty() {
             self.start_request()?;
         }
         // If there is no call and no request in flight, the engine is stuck.
@@ -96,7 +111,8 @@ impl<'a, V: Translator> Transport<'a, V> {
             fops.push(query(&call, call.object().ok_or(PROTOCOL)?).ok_or(PROTOCOL)?);
             ids.push(id);
         }
-        for (id, result) in ids.iter().zip(ask(self.from, &fops)) {
+        for ((id, fop), outcome) in ids.iter().zip(&fops).zip(each(self.from, &fops)) {
+            let result = outcome.and_then(|answer| query_result(fop, answer));
             if let Ok(HealReturn::Stats(found)) = &result {
                 self.symlinks.extend(found.iter().flatten().filter(|o| o.attr.kind == FileKind::Symlink).map(|o| o.attr.gfid));
             }
@@ -105,48 +121,52 @@ impl<'a, V: Translator> Transport<'a, V> {
         Ok(!ids.is_empty())
     }
 
-    /// Sends the first calls of the queue: queries or changes, as many as fit. No call is split, so its changes keep their order.
+    /// Sends as many calls of the queue as fit one request. No call is split.
     fn start_request(&mut self) -> Result<(), Errno> {
-        let (mut ids, mut queries, mut request, mut calls) = (Vec::new(), Vec::new(), Request::default(), Vec::new());
+        let (mut request, mut calls) = (Request::default(), Vec::new());
         while let Some((id, call)) = self.queue.front() {
-            match self.translate(call)? {
-                Operations::Query(fop) if request.is_empty() && queries.len() < STEPS_MAX => queries.push(fop),
-                Operations::Changes(changes) if queries.is_empty() && (ids.is_empty() || request.has_room_for(&changes)) => {
-                    calls.push((matches!(call, HealCall::Batch(_)), changes.len()));
-                    changes.into_iter().try_for_each(|(fop, data)| request.push(fop, &data))?;
-                }
-                _ => break,
+            let (kind, operations) = self.translate(call)?;
+            if !request.is_empty() && !request.has_room_for(&operations) {
+                break;
             }
-            ids.push(*id);
+            calls.push(Sent { id: *id, kind, operations: operations.len() });
+            operations.into_iter().try_for_each(|(fop, data)| request.push(fop, &data))?;
             self.queue.pop_front();
         }
-        let to = Arc::clone(&self.to);
-        let send = move || if queries.is_empty() { change(&*to, request, &calls) } else { ask(&*to, &queries) };
-        self.in_flight.push_back((ids, thread::spawn("copy", send)?));
+        self.to.send(request.finish());
+        self.in_flight.push_back(calls);
         Ok(())
     }
 
     fn wait_for_oldest(&mut self) -> bool {
-        let Some((ids, request)) = self.in_flight.pop_front() else { return false };
-        let mut results = request.join().unwrap_or_default().into_iter();
-        for id in ids {
-            let result = results.next().unwrap_or(Err(Errno::EIO));
+        let Some((calls, (request, outcomes))) = self.in_flight.pop_front().zip(self.to.receive()) else { return false };
+        let mut outcomes = results(&request.steps, outcomes).into_iter();
+        for Sent { id, kind, operations } in calls {
+            let own: Vec<Outcome> = outcomes.by_ref().take(operations).collect();
+            let result = own.into_iter().collect::<Result<Vec<_>, Errno>>().and_then(|mut answers| match kind {
+                Kind::Query(fop) => query_result(&fop, answers.pop().ok_or(PROTOCOL)?),
+                Kind::Change => Ok(HealReturn::Done),
+                Kind::Batch => Ok(HealReturn::Batch { returns: Vec::new(), failed: None }),
+            });
             self.wire.put_return(id, result.map_err(|e| if e == Errno::ENOENT { Errno::ESTALE } else { e }));
         }
         true
     }
 
-    fn translate(&self, call: &HealCall) -> Result<Operations, Errno> {
+    /// A call for the target as file operations, each with its data.
+    fn translate(&self, call: &HealCall) -> Result<(Kind, Vec<(Fop, Bytes)>), Errno> {
         let object = call.object().ok_or(PROTOCOL)?;
         let gfid = self.renamed.get(&object).copied().unwrap_or(object);
         if let Some(fop) = query(call, gfid) {
-            return Ok(Operations::Query(fop));
+            return Ok((Kind::Query(fop.clone()), vec![(fop, Bytes::new())]));
         }
-        let (parts, mut all) = (if let HealCall::Batch(parts) = call { &parts[..] } else { std::slice::from_ref(call) }, Vec::new());
+        let (kind, parts) =
+            if let HealCall::Batch(parts) = call { (Kind::Batch, &parts[..]) } else { (Kind::Change, std::slice::from_ref(call)) };
+        let mut all = Vec::new();
         for part in parts {
             all.extend(changes(part, gfid, self.symlinks.contains(&object))?);
         }
-        if all.len() > LATE_MAX { Err(PROTOCOL) } else { Ok(Operations::Changes(all)) }
+        if all.len() > LATE_MAX { Err(PROTOCOL) } else { Ok((kind, all)) }
     }
 }
 
@@ -183,25 +203,13 @@ fn changes(call: &HealCall, gfid: Gfid, is_symlink: bool) -> Result<Vec<(Fop, By
     Ok(vec![(fop, Bytes::new())])
 }
 
-fn ask<V: Translator>(group: &V, queries: &[Fop]) -> Vec<HealResult> {
-    let answer = |(fop, outcome): (&Fop, Outcome)| match (fop, outcome?) {
+fn query_result(fop: &Fop, answer: (Reply, Bytes)) -> HealResult {
+    match (fop, answer) {
         // Holes arrive as zeros. The engine punches them when it compares disk space.
         (&Fop::Read { offset, .. }, (_, data)) => {
             Ok(HealReturn::Data { extents: Vec::from_iter((!data.is_empty()).then_some((offset, data))) })
         }
         (_, (Reply::Data(encoded), _)) => postcard::from_bytes(&encoded).map_err(|_| PROTOCOL),
         _ => Err(PROTOCOL),
-    };
-    queries.iter().zip(each(group, queries)).map(answer).collect()
-}
-
-/// `calls`: of each call in the request, whether it is a batch, and how many operations it has.
-fn change<V: Translator>(group: &V, request: Request, calls: &[(bool, usize)]) -> Vec<HealResult> {
-    let mut results = request.send(group).into_iter();
-    let answer = |&(is_batch, count): &(bool, usize)| {
-        let own: Vec<Result<(), Errno>> = results.by_ref().take(count).collect();
-        own.into_iter().collect::<Result<(), Errno>>()?;
-        Ok(if is_batch { HealReturn::Batch { returns: Vec::new(), failed: None } } else { HealReturn::Done })
-    };
-    calls.iter().map(answer).collect()
+    }
 }

@@ -16,8 +16,8 @@ mod verify;
 
 use crate::leases::LeaseClient;
 use brickraft_driver::mutation::Mutation;
-use brickraft_driver::sync::{Mutex, MutexGuard, RwLock};
-use brickraft_vocabulary::caller::Caller;
+use brickraft_driver::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::steps::{Outcome, Step};
@@ -42,6 +42,36 @@ pub(crate) struct Unsynced {
     table_version: AtomicU64,
 }
 
+/// Tracks the changes of a pipeline, which has no fsync among them. Nothing can be read back while it exists.
+pub(crate) struct StreamTracker<'a> {
+    unsynced: &'a Unsynced,
+    _changing: RwLockReadGuard<'a, ()>,
+}
+
+impl StreamTracker<'_> {
+    /// Notes the changes of a request that was sent for `user` under `verifier`.
+    pub(crate) fn note(&self, (user, verifier): (User, u64), steps: &[Step], payload: &[u8], outcomes: &[Outcome]) {
+        let mut claims = self.unsynced.claims();
+        let stamp = Stamp { number: claims.next(), verifier, user };
+        for ((step, data), outcome) in with_data(steps, payload).zip(outcomes) {
+            if let (Some(fop), Ok((reply, _))) = (step.fop(), outcome) {
+                claims.note(fop, data, reply, stamp);
+            }
+        }
+    }
+
+    /// Whether something has to be read back.
+    pub(crate) fn must_end(&self, group: &impl LeaseClient) -> bool {
+        let verifier = group.verifier();
+        self.unsynced.claims().is_stale(verifier)
+    }
+}
+
+/// Each step with its part of the payload.
+fn with_data<'a>(steps: &'a [Step], mut payload: &'a [u8]) -> impl Iterator<Item = (&'a Step, &'a [u8])> {
+    steps.iter().map(move |step| (step, payload.split_off(..step.bytes().min(payload.len())).unwrap_or_default()))
+}
+
 impl Unsynced {
     pub(crate) fn new(errors: Arc<WriteErrors>) -> Self {
         Self { claims: Mutex::default(), changing: RwLock::default(), errors, table_version: AtomicU64::default() }
@@ -49,6 +79,10 @@ impl Unsynced {
 
     fn claims(&self) -> MutexGuard<'_, Claims> {
         self.claims.lock().expect("no panic holds it")
+    }
+
+    pub(crate) fn track_stream(&self) -> StreamTracker<'_> {
+        StreamTracker { unsynced: self, _changing: self.changing.read().unwrap_or_else(PoisonError::into_inner) }
     }
 
     /// Runs `send`, which has `group` carry out `steps`, and notes the changes and syncs among them. When an fsync returns, the loss of any
@@ -68,11 +102,9 @@ impl Unsynced {
         let changing = changes.then(|| self.changing.read().unwrap_or_else(PoisonError::into_inner));
         let (verifier, before) = (group.verifier(), self.claims().last());
         let mut outcomes = send();
-        let (now, mut claims, mut rest, mut unverified) = (group.verifier(), self.claims(), payload, Vec::new());
+        let (now, mut claims, mut unverified) = (group.verifier(), self.claims(), Vec::new());
         let stamp = Stamp { number: claims.next(), verifier, user: caller.user() };
-        for (at, (step, outcome)) in steps.iter().zip(&outcomes).enumerate() {
-            let data;
-            (data, rest) = rest.split_at(step.bytes().min(rest.len()));
+        for (at, ((step, data), outcome)) in with_data(steps, payload).zip(&outcomes).enumerate() {
             match (step.fop(), outcome) {
                 (Some(fop @ Fop::Fsync { .. }), Ok(_) | Err(Errno::ENOENT)) if claims.is_stale(now) => unverified.push((at, fop)),
                 (Some(fop @ Fop::Fsync { .. }), Ok(_)) => claims.synced(fop, |number| number <= before || number == stamp.number),

@@ -14,7 +14,6 @@ use super::queue::count_down;
 use super::{Shared, State};
 use crate::direct::ReadSources;
 use crate::leases::LeaseClient;
-use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
 use brickraft_vocabulary::group::BrickId;
@@ -84,7 +83,7 @@ impl<V: LeaseClient> Shared<V> {
     /// The request for a direct read, if the primary has vouched for the file as it is now.
     fn direct_request(&self, sources: &ReadSources, (gfid, offset, len): Range) -> Option<(DirectRead, Vouched)> {
         let mut state = self.believed()?;
-        state.used = Some(driver::now());
+        self.note_use(&mut state);
         let vouched = state.cache.object(gfid)?.vouched?;
         let holds = vouched.epoch == sources.epoch && sources.bricks.contains(&vouched.brick) && state.cache.holds(gfid, vouched.asked);
         let attr = state.cache.attr(gfid, Sure::Exactly).filter(|_| holds)?;

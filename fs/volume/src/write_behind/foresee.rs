@@ -8,6 +8,7 @@ use brickraft_driver as driver;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
@@ -280,13 +281,13 @@ impl State {
     }
 
     /// What became of operations that were deferred.
-    pub(super) fn ended(&mut self, batch: &[Deferred], outcomes: &[Outcome]) {
-        self.queue.done(batch);
-        for (number, deferred) in batch.iter().enumerate() {
+    pub(super) fn ended(&mut self, batch: &[Deferred], request: &Request, outcomes: &[Outcome]) {
+        self.queue.done(batch, request.payload.len());
+        for (number, (deferred, step)) in batch.iter().zip(&request.steps).enumerate() {
             // The last outcome is that of the whole request, if there are fewer.
             match outcomes.get(number).or(outcomes.last()) {
                 // Its caller was told that all of it is written.
-                Some(Ok((Reply::Written { len, .. }, _))) if (*len as usize) < deferred.data.len() => self.refused(deferred, Errno::ENOSPC),
+                Some(Ok((Reply::Written { len, .. }, _))) if (*len as usize) < step.bytes() => self.refused(deferred, Errno::ENOSPC),
                 Some(Ok((Reply::Attr(attr) | Reply::Written { attr, .. }, _))) => self.cache.learn_attr(attr, deferred.changed),
                 Some(Err(e)) => self.refused(deferred, *e),
                 _ => {}

@@ -24,6 +24,7 @@ mod queue;
 mod quick_read;
 mod room;
 mod scope;
+mod sender;
 #[cfg(test)]
 mod shared_tests;
 mod shown;
@@ -32,11 +33,11 @@ mod tests;
 
 use crate::leases::{LeaseClient, LeaseHolder};
 use crate::unsynced::Unsynced;
+use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
-use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::caller::{Alone, Caller, User};
+use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
@@ -49,10 +50,10 @@ use bytes::Bytes;
 use cache::{MetadataCache, far_object};
 use clock::Clock;
 use foresee::single;
-use queue::{Deferred, Needs, Queue};
+use queue::{Needs, Queue};
 use room::Room;
 use scope::{Basis, OFTEN};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// More may come that goes with the same request, unless somebody waits.
@@ -101,6 +102,8 @@ struct Shared<V> {
     work: Condvar,
     /// Something was done.
     done: Condvar,
+    /// The mount is in use again, or was closed.
+    renewal: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -117,7 +120,8 @@ struct State {
     trusted: Option<Instant>,
     room: Room,
     used: Option<Instant>,
-    has_sender: bool,
+    /// How many of the background threads were started.
+    threads: usize,
     is_closed: bool,
 }
 
@@ -130,8 +134,8 @@ impl<V: LeaseClient> WriteBehind<V> {
     /// `errors` are those of the whole mount.
     pub(super) fn with_errors(volume: V, errors: Arc<WriteErrors>, options: impl Fn() -> Behind + Send + Sync + 'static) -> Self {
         let (unsynced, state) = (Unsynced::new(Arc::clone(&errors)), Mutex::new(State { errors, ..State::default() }));
-        let (work, done) = Default::default();
-        let shared = Arc::new(Shared { volume, options: Box::new(options), state, unsynced, work, done });
+        let (work, done, renewal) = Default::default();
+        let shared = Arc::new(Shared { volume, options: Box::new(options), state, unsynced, work, done, renewal });
         shared.volume.set_holder(Arc::<Shared<V>>::downgrade(&shared));
         Self(shared)
     }
@@ -144,14 +148,28 @@ impl<V: LeaseClient> WriteBehind<V> {
 
 impl<V: Translator> Drop for WriteBehind<V> {
     fn drop(&mut self) {
-        self.0.state().is_closed = true;
-        self.0.work.notify_all();
+        self.0.stop();
     }
 }
 
 impl<V> Shared<V> {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no panic holds it")
+    }
+
+    /// Keeps the leases renewed for a while.
+    fn note_use(&self, state: &mut State) {
+        let now = driver::now();
+        if state.used.replace(now).is_none_or(|used| now >= used + USED) {
+            self.renewal.notify_one();
+        }
+    }
+
+    /// Lets the background threads end.
+    fn stop(&self) {
+        self.state().is_closed = true;
+        self.work.notify_all();
+        self.renewal.notify_all();
     }
 }
 
@@ -201,21 +219,16 @@ impl<V: LeaseClient> Shared<V> {
 
     fn answer_now(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
         let mut state = self.wait_for_room(caller, steps, payload.len());
-        let now = driver::now();
         let basis = self.lasting()?;
         self.count_on(basis, &mut state);
-        state.used = Some(now);
+        self.note_use(&mut state);
+        if !state.is_distrusted() {
+            Self::start(self, &mut state);
+        }
         if state.is_distrusted() {
             return None;
         }
-        if !state.has_sender {
-            state.has_sender = true;
-            Self::start(self, &mut state);
-        }
         let was_empty = state.queue.is_empty();
-        if was_empty && state.room.is_older_than(room::AGE_MAX) {
-            self.work.notify_one();
-        }
         let outcomes = state.answer(caller, steps, payload, basis)?;
         if state.waiting > 0 && matches!(single(steps), Some((Fop::Release { .. }, ..))) {
             // It may have taken back what they wait for.
@@ -432,92 +445,10 @@ impl<V: LeaseClient> Shared<V> {
         }
         state.waiting -= 1;
     }
-
-    // ---- the sender ----
-
-    fn start(this: &Arc<Self>, state: &mut State) {
-        let shared = Arc::downgrade(this);
-        if let Err(e) = thread::spawn("write-behind", move || send(&shared)) {
-            tracing::warn!(%e, "cannot start the write-behind thread; changes are sent synchronously");
-            state.distrust();
-            state.has_sender = false;
-        }
-    }
-
-    /// One turn of the sender; false at the end.
-    fn turn(&self) -> bool {
-        let mut state = self.state();
-        state.fetched.tidy();
-        if state.queue.is_empty() {
-            if state.is_closed {
-                return false;
-            }
-            if !state.room.is_older_than(RENEW) {
-                (state, _) = self.work.wait_timeout(state, RENEW).expect("no panic holds it");
-            }
-        }
-        if state.queue.is_empty() {
-            if state.used.is_some_and(|used| driver::since(used) < USED) {
-                drop(state);
-                self.look_for_room();
-            } else {
-                drop(self.work.wait_timeout(state, USED));
-            }
-            return true;
-        }
-        if state.waiting == 0 && !state.queue.is_full() && !state.is_closed {
-            (state, _) = self.work.wait_timeout(state, LINGER).expect("no panic holds it");
-        }
-        let batch = state.queue.take();
-        let is_due = state.room.is_older_than(RENEW);
-        drop(state);
-        self.send(&batch);
-        if is_due {
-            self.look_for_room();
-        }
-        true
-    }
-
-    fn send(&self, batch: &[Deferred]) {
-        let Some(first) = batch.first() else { return };
-        // No process waits for this request, so nothing interrupts it.
-        let caller = &Caller::new(0, first.user);
-        let steps: Vec<Step> = batch
-            .iter()
-            .map(|deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time })
-            .collect();
-        let joined;
-        let payload = match batch {
-            [one] => &one.data,
-            _ => {
-                joined = batch.iter().map(|deferred| &deferred.data[..]).collect::<Vec<_>>().concat();
-                &joined
-            }
-        };
-        let (_, outcomes) = self.request(caller, None, &steps, payload);
-        self.state().ended(batch, &outcomes);
-        self.done.notify_all();
-    }
-
-    /// It also keeps this mount alone.
-    fn look_for_room(&self) {
-        let caller = &Caller::new(0, User::default());
-        let (asked, used) = (driver::now(), self.state().room.used());
-        let free = match self.volume.call_as(caller, &Fop::StatFs, &[]) {
-            Ok((Reply::StatFs(free), _)) => Some(free),
-            _ => None,
-        };
-        self.state().room.measure(free, asked, used);
-    }
 }
 
 fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
     outcomes.pop().unwrap_or(Err(Errno::EIO))
-}
-
-/// Sends what is deferred until nobody uses the client any more.
-fn send<V: LeaseClient>(shared: &Weak<Shared<V>>) {
-    while shared.upgrade().is_some_and(|shared| shared.turn()) {}
 }
 
 impl<V: LeaseClient> Translator for WriteBehind<V> {
@@ -562,7 +493,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
             self.0.lease_file(caller, gfid);
         }
         let unshared = self.0.believed().is_some_and(|mut state| {
-            state.used = Some(driver::now());
+            self.0.note_use(&mut state);
             state.cache.writes(&[gfid])
         });
         if unshared { self.0.volume.lock_unshared(caller, gfid, lock, how) } else { self.0.volume.lock_as(caller, gfid, lock, how) }
@@ -592,8 +523,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
         // The servers close by themselves what is open.
         self.0.state().queue.drop_closes();
         self.0.drain();
-        self.0.state().is_closed = true;
-        self.0.work.notify_all();
+        self.0.stop();
         self.0.volume.close();
     }
 }

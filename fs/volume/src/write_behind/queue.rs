@@ -4,6 +4,7 @@ use crate::about::{Names, about, names_of};
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
+use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use bytes::Bytes;
 use std::collections::hash_map::Entry;
@@ -41,6 +42,25 @@ impl Deferred {
     pub(super) fn touches(&self) -> impl Iterator<Item = Gfid> {
         touched(&self.fop).into_iter().flatten().flatten().chain(self.also.iter().copied())
     }
+}
+
+/// Operations that are sent in one request.
+#[derive(Debug)]
+pub(super) struct Batch {
+    /// Their data has moved to the request.
+    pub(super) operations: Vec<Deferred>,
+    pub(super) request: Request,
+    pub(super) user: User,
+}
+
+impl Batch {
+    pub(super) fn has_fsync(&self) -> bool {
+        self.operations.iter().any(is_fsync)
+    }
+}
+
+const fn is_fsync(deferred: &Deferred) -> bool {
+    matches!(deferred.fop, Fop::Fsync { .. })
 }
 
 /// What must have been done before something else is asked for.
@@ -269,25 +289,41 @@ impl Queue {
         false
     }
 
-    /// The next ones that fit into one request. They count until [`Queue::done`].
-    pub(super) fn take(&mut self) -> Vec<Deferred> {
+    /// The next ones that fit into one request. With those in flight they are no more than one request could hold, so a failover has
+    /// to repeat no more.
+    fn next_batch(&self) -> impl Iterator<Item = &Deferred> {
         let (user, mut bytes) = (self.waiting.front().map(|deferred| deferred.user), 0);
-        let fits = |(number, deferred): &(usize, &Deferred)| {
+        let fits = move |(number, deferred): &(usize, &Deferred)| {
             bytes += deferred.data.len();
             // Where all bricks died together, a rename that is said again is only taken for done among the first ones.
             let is_sure = *number < STEPS_MAX || !matches!(deferred.fop, Fop::Rename { .. });
             Some(deferred.user) == user && bytes <= PAYLOAD_BYTES_MAX && is_sure
         };
-        let count = self.waiting.iter().take(LATE_MAX).enumerate().take_while(fits).count();
-        let batch: Vec<Deferred> = self.waiting.drain(..count).collect();
-        self.sent += batch.len();
-        self.sent_bytes = batch.iter().map(|deferred| deferred.data.len()).sum();
-        self.bytes -= self.sent_bytes;
-        batch
+        (self.sent..LATE_MAX).zip(&self.waiting).take_while(fits).map(|(_, deferred)| deferred)
     }
 
-    pub(super) fn done(&mut self, batch: &[Deferred]) {
-        (self.sent, self.sent_bytes) = (self.sent - batch.len(), 0);
+    /// Whether the next batch may join those of `user` that are in flight.
+    pub(super) fn can_follow(&self, user: User) -> bool {
+        self.next_batch().next().is_some_and(|first| first.user == user) && !self.next_batch().any(is_fsync)
+    }
+
+    /// The next batch. Its operations count until [`Queue::done`].
+    pub(super) fn take(&mut self) -> Option<Batch> {
+        let count = self.next_batch().count();
+        let mut operations: Vec<Deferred> = self.waiting.drain(..count).collect();
+        let user = operations.first()?.user;
+        let step = |deferred: &Deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time };
+        let steps = operations.iter().map(step).collect();
+        let mut parts: Vec<_> =
+            operations.iter_mut().map(|deferred| std::mem::take(&mut deferred.data)).filter(|data| !data.is_empty()).collect();
+        let payload = Bytes::from(if parts.len() == 1 { parts.remove(0) } else { parts.concat() });
+        (self.sent, self.sent_bytes, self.bytes) = (self.sent + count, self.sent_bytes + payload.len(), self.bytes - payload.len());
+        Some(Batch { operations, request: Request { steps, payload }, user })
+    }
+
+    /// The oldest batch in flight, with `bytes` of data, was answered.
+    pub(super) fn done(&mut self, batch: &[Deferred], bytes: usize) {
+        (self.sent, self.sent_bytes) = (self.sent - batch.len(), self.sent_bytes - bytes);
         self.confirmed += batch.iter().filter(|deferred| deferred.is_change()).count() as u64;
         if self.changed.len() > CHANGED_MAX {
             self.changed.retain(|_, change| *change > self.confirmed);

@@ -26,12 +26,8 @@ impl Room {
         self.used
     }
 
-    pub(super) fn is_older_than(&self, age: Duration) -> bool {
-        self.measured.is_none_or(|measured| driver::since(measured) >= age)
-    }
-
     pub(super) fn is_ample(&self) -> bool {
-        self.used < self.limit && !self.is_older_than(AGE_MAX)
+        self.used < self.limit && self.measured.is_some_and(|measured| driver::since(measured) < AGE_MAX)
     }
 
     /// Counts an operation with `bytes` of payload.

@@ -14,6 +14,7 @@ use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::HashMap;
+use std::sync::Weak;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A group's primary, which gives leases.

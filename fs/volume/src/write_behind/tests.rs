@@ -9,6 +9,7 @@ use brickraft_vocabulary::steps::{fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// A client that is told whether it is alone.

@@ -19,6 +19,13 @@ use std::sync::Arc;
 const RING_ENTRIES: u32 = 256;
 /// Writes of so many bytes do not go through the ring.
 const AT_ONCE_MAX: usize = 16 << 10;
+/// A stream of large writes is written to the disk in pieces of this size, so that the disk works while the next ones arrive and
+/// little is left for the fsync.
+const WRITEBACK_BYTES: u32 = 8 << 20;
+/// Shorter writes are not taken for a stream.
+const STREAM_BYTES_MIN: usize = 256 << 10;
+/// Pieces that are being handed to the disk. With more, the disk is the limit already.
+const WRITEBACKS_MAX: usize = 4;
 /// Objects whose new names are remembered until they are synced; beyond that the next fsync syncs everything.
 const NAMED_MAX: usize = 65_536;
 
@@ -45,6 +52,7 @@ enum Job {
     },
     /// A sync of the dirty bitmap, and what waits for it.
     Mark(Vec<Unmarked>),
+    Writeback,
     /// The read of the workers' signal. One is under way whenever they have a job.
     Signal,
 }
@@ -101,6 +109,7 @@ pub(super) struct DataPath {
     named_all: bool,
     /// A sync failed: what the kernel dropped will not be reported twice, so no later sync may succeed.
     latched: bool,
+    writebacks: usize,
 }
 
 impl DataPath {
@@ -119,6 +128,7 @@ impl DataPath {
             named: BTreeMap::new(),
             named_all: false,
             latched: false,
+            writebacks: 0,
         })
     }
 
@@ -161,6 +171,19 @@ impl DataPath {
         self.next += 1;
         self.jobs.insert(self.next, job);
         self.ring.submit(self.next, op);
+    }
+
+    /// Starts the writeback of the piece that a write has completed, if it has.
+    fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize) {
+        let piece = u64::from(WRITEBACK_BYTES);
+        let end = (offset + len as u64) / piece * piece;
+        if len >= STREAM_BYTES_MIN && end > offset && self.writebacks < WRITEBACKS_MAX {
+            self.next += 1;
+            if self.ring.start_writeback(self.next, file, end - piece, WRITEBACK_BYTES) {
+                self.jobs.insert(self.next, Job::Writeback);
+                self.writebacks += 1;
+            }
+        }
     }
 
     /// False: the job was not taken.
@@ -441,7 +464,9 @@ impl DirStore {
                     if shows { Ok(attr) } else { Err(Errno::ENOSPC) }
                 });
                 self.data.done.push((token, DataDone::Write(attr)));
+                self.data.write_back(file, offset, len);
             }
+            (Job::Writeback, _) => self.data.writebacks -= 1,
             (Job::Unsign(write), FileDone::Fsync(Ok(()))) => {
                 self.note_unsigned(write.gfid);
                 self.write(write);

@@ -1,0 +1,113 @@
+//! The background threads of write-behind: one sends what was deferred, the other renews the leases and measures the free space.
+//!
+//! They are two so that a long transfer does not let the leases expire, and a renewal does not leave the link idle.
+
+use super::queue::Batch;
+use super::{LINGER, RENEW, Shared, State, USED};
+use crate::leases::LeaseClient;
+use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::fop::{Fop, Reply};
+use brickraft_vocabulary::pipeline::Request;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+impl<V: LeaseClient> Shared<V> {
+    /// Starts the threads that are not running. They end when nobody uses the client any more.
+    pub(super) fn start(this: &Arc<Self>, state: &mut State) {
+        let threads: [(&str, fn(&Self) -> bool); 2] = [("write-behind", Self::send_next), ("lease-renewal", Self::renew_next)];
+        for (name, turn) in threads.into_iter().skip(state.threads) {
+            let shared = Arc::downgrade(this);
+            if let Err(e) = thread::spawn(name, move || while shared.upgrade().is_some_and(|shared| turn(&shared)) {}) {
+                tracing::warn!(%e, "cannot start the {name} thread; changes are sent synchronously");
+                return state.distrust();
+            }
+            state.threads += 1;
+        }
+    }
+
+    /// One turn of the sender; false at the end.
+    fn send_next(&self) -> bool {
+        let mut state = self.state();
+        if state.queue.is_empty() {
+            if state.is_closed {
+                return false;
+            }
+            drop(self.work.wait_timeout(state, USED));
+            return true;
+        }
+        if state.waiting == 0 && !state.queue.is_full() && !state.is_closed {
+            (state, _) = self.work.wait_timeout(state, LINGER).expect("no panic holds it");
+        }
+        let Some(batch) = state.queue.take() else { return true };
+        let has_backlog = state.queue.can_follow(batch.user) && !batch.has_fsync();
+        drop(state);
+        if has_backlog {
+            self.stream(batch)
+        } else {
+            self.send(&batch)
+        }
+        true
+    }
+
+    fn send(&self, Batch { operations, request, user }: &Batch) {
+        // No process waits for this request, so nothing interrupts it.
+        let (_, outcomes) = self.request(&Caller::new(0, *user), None, &request.steps, &request.payload);
+        self.state().ended(operations, request, &outcomes);
+        self.done.notify_all();
+    }
+
+    /// Keeps several batches in flight, for as long as the next one is ready before the last one is confirmed.
+    fn stream(&self, first: Batch) {
+        let user = first.user;
+        let (mut pipeline, tracker) = (self.volume.pipeline(Caller::new(0, user)), self.unsynced.track_stream());
+        let (mut next, mut in_flight) = (Some(first), VecDeque::new());
+        loop {
+            if let Some(Batch { operations, request, .. }) = next {
+                in_flight.push_back((operations, self.volume.verifier()));
+                pipeline.send(request);
+            } else {
+                let Some(((operations, verifier), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else { return };
+                let Request { steps, payload } = &request;
+                tracker.note((user, verifier), steps, payload, &outcomes);
+                self.state().ended(&operations, &request, &outcomes);
+                self.done.notify_all();
+            }
+            let may_send = pipeline.has_room() && !tracker.must_end(&self.volume);
+            let mut state = self.state();
+            let is_ready = may_send && (state.queue.is_full() || state.waiting > 0) && state.queue.can_follow(user);
+            next = is_ready.then(|| state.queue.take()).flatten();
+        }
+    }
+
+    /// One turn of the thread that renews; false at the end.
+    fn renew_next(&self) -> bool {
+        let mut state = self.state();
+        state.fetched.tidy();
+        if state.is_closed {
+            return false;
+        }
+        let is_in_use = state.used.is_some_and(|used| driver::since(used) < USED) || state.queue.has_changes();
+        let due = state.room.measured.map_or_else(driver::now, |measured| measured + RENEW);
+        match due.saturating_duration_since(driver::now()) {
+            _ if !is_in_use => drop(self.renewal.wait_timeout(state, USED)),
+            wait if !wait.is_zero() => drop(self.renewal.wait_timeout(state, wait)),
+            _ => {
+                drop(state);
+                self.look_for_room();
+            }
+        }
+        true
+    }
+
+    /// The request also renews the leases.
+    pub(super) fn look_for_room(&self) {
+        let caller = &Caller::new(0, User::default());
+        let (asked, used) = (driver::now(), self.state().room.used());
+        let free = match self.volume.call_as(caller, &Fop::StatFs, &[]) {
+            Ok((Reply::StatFs(free), _)) => Some(free),
+            _ => None,
+        };
+        self.state().room.measure(free, asked, used);
+    }
+}
