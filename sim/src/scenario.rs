@@ -40,6 +40,8 @@ pub enum Scenario {
     Failover,
     /// One mount that writes much, and one fault: see [`crate::streaming`].
     Streaming,
+    /// Two groups, two mounts and no fault: see [`crate::rename_race`].
+    RenameRace,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -89,11 +91,13 @@ impl Scenario {
         Self::StaleCopy,
         Self::Failover,
         Self::Streaming,
+        Self::RenameRace,
     ];
 
     fn groups(self) -> usize {
         match self {
             Self::OneGroup | Self::SplitBrain | Self::SharedNames | Self::StaleCopy | Self::Failover | Self::Streaming => 1,
+            Self::RenameRace => 2,
             Self::Renames => 3,
             Self::SeveralGroups => *pick(&[1, 2, 2, 2, 3, 3, 8]),
         }
@@ -102,7 +106,7 @@ impl Scenario {
     fn faults(self) -> Vec<Fault> {
         match self {
             Self::OneGroup => FAULTS.to_vec(),
-            Self::SplitBrain | Self::SharedNames | Self::StaleCopy | Self::Failover | Self::Streaming => Vec::new(),
+            Self::SplitBrain | Self::SharedNames | Self::StaleCopy | Self::Failover | Self::Streaming | Self::RenameRace => Vec::new(),
             Self::Renames => vec![Fault::PowerCutAll],
             Self::SeveralGroups => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
         }
@@ -117,6 +121,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::StaleCopy => return crate::stale_copy::play().await,
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
+        Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames => {}
     }
     let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();

@@ -20,6 +20,7 @@ mod mount;
 mod operator;
 mod os;
 mod promises;
+mod rename_race;
 mod runner;
 mod scenario;
 mod server;

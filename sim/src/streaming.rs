@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 /// One at a time, these leave a brick running that has all acknowledged writes. So no call may fail.
 const FAULTS: &[Fault] = {
     use Fault::*;
-    &[Crash, Pause, Isolate, CutLinks, SlowLinks, SlowDisk, ChangeGroupCount]
+    &[Pause, Isolate, CutLinks, SlowLinks, SlowDisk, ChangeGroupCount]
 };
 
 /// Writes a new file in one burst, and reads it back.
@@ -65,7 +65,14 @@ pub async fn play() {
             task::sleep(Duration::from_micros(random(0..3_000))).await;
             net::reset(if chance(0.5) { world.mounts[0].host } else { pick(&world.servers).host }, 0.7);
         }
-        episode(&world, &[*pick(FAULTS)]).await;
+        if chance(0.25) {
+            beginning.notified().await;
+            task::sleep(Duration::from_micros(random(0..3_000))).await;
+            pick(&world.servers).kill(false);
+            task::sleep(random_ms(500, 4_000)).await;
+        } else {
+            episode(&world, &[*pick(FAULTS)]).await;
+        }
         is_over.set(true);
     };
     let (begins, writing) = (beginning.clone(), is_over.clone());

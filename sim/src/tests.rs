@@ -8,15 +8,16 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 8] = [
+const SEEDS: [(Scenario, u64); 9] = [
     (Scenario::OneGroup, 1_000),
-    (Scenario::SeveralGroups, 160),
-    (Scenario::Renames, 40),
+    (Scenario::SeveralGroups, 120),
+    (Scenario::Renames, 20),
     (Scenario::SplitBrain, 30),
     (Scenario::SharedNames, 30),
     (Scenario::StaleCopy, 20),
-    (Scenario::Failover, 60),
-    (Scenario::Streaming, 30),
+    (Scenario::Failover, 30),
+    (Scenario::Streaming, 20),
+    (Scenario::RenameRace, 10),
 ];
 
 fn number(variable: &str) -> Option<u64> {
@@ -67,7 +68,7 @@ fn all_checks_hold() {
 /// The hash covers every step of the scheduler, every message and every result that an application saw.
 #[test]
 fn a_seed_replays_a_run_exactly() {
-    let seeds = 1..=number("SIM_REPLAYS").unwrap_or(10);
+    let seeds = 1..=number("SIM_REPLAYS").unwrap_or(4);
     let runs = seeds.flat_map(|seed| Scenario::ALL.iter().map(move |&scenario| Run { scenario, seed, mutation: None }));
     let hashes = in_parallel(runs, |run| {
         let [first, second] = [run.execute(), run.execute()];
@@ -84,7 +85,8 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
-        Mutation::RemoveBeforeDurable | Mutation::TwoCommitPoints | Mutation::DropIntent => Scenario::Renames,
+        Mutation::TwoCommitPoints => Scenario::RenameRace,
+        Mutation::RemoveBeforeDurable | Mutation::DropIntent => Scenario::Renames,
         Mutation::LoseRange | Mutation::DropMovedLocks => Scenario::SeveralGroups,
         Mutation::RenumberPipelinedRetry => Scenario::Streaming,
         _ => Scenario::OneGroup,

@@ -3,6 +3,7 @@
 use super::require;
 use crate::promises::Promise::{Delivery, NoErrors, Retention};
 use crate::promises::Since;
+use brickraft_vocabulary::fop::DirEntry;
 use std::ops::Range;
 
 /// One read returned the `versions` of a file's blocks. The newest of them came from one write to `blocks`, which began at `since`.
@@ -24,4 +25,9 @@ pub fn check_replacement(path: &str, has_content: bool) {
 /// A second exclusive create of `name` has succeeded. The earlier of both began at `since`.
 pub fn check_second_winner(name: &str, since: Since) {
     require!(!since.kept(&[Delivery, Retention, NoErrors]), "two exclusive creates of {name} succeeded");
+}
+
+/// Mounts have raced to rename one file.
+pub fn check_one_name(names: &[DirEntry]) {
+    require!(names.len() == 1, "after racing renames one file has the names {names:?}");
 }
