@@ -20,7 +20,9 @@ use std::time::{Duration, Instant};
 /// Leases of one session, and of all.
 const OF_ONE_MAX: usize = 16_384;
 const ALL_MAX: usize = 1_000_000;
-/// After a lease was asked back the bucket has none for so long, four times as long after the next one, up to the last time.
+/// So many recalls in a row are a bucket that passes from one mount to another and back, not contention.
+const FREE_RECALLS: u32 = 2;
+/// After the next recall the bucket has no lease for so long, four times as long after each further one, up to the last time.
 const PAUSE: Duration = Duration::from_millis(40);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Buckets whose pauses are remembered.
@@ -109,7 +111,7 @@ impl Default for Leases {
 }
 
 impl Leases {
-    /// Without leases. Where one is asked back there is none for so long.
+    /// Without leases. Where they are recalled again and again there is none for so long.
     #[must_use]
     pub fn with_pause(pause: Duration) -> Self {
         let (buckets, sessions, changing, heated, barred, count, writes, news, terms) = Default::default();
@@ -345,7 +347,7 @@ impl Leases {
     }
 
     fn pause_after(&self, times: u32) -> Duration {
-        (self.pause * 4_u32.pow(times.saturating_sub(1).min(8))).min(PAUSE_MAX)
+        times.checked_sub(FREE_RECALLS + 1).map_or(Duration::ZERO, |more| (self.pause * 4_u32.pow(more.min(8))).min(PAUSE_MAX))
     }
 
     /// It has answered that it gave these back. One that was taken meanwhile, and lent anew, is not meant.
@@ -459,7 +461,7 @@ mod tests {
     fn where_they_are_asked_back_again_and_again_there_are_none_for_a_while() {
         let (mut l, mut now) = three();
         let mut pauses = Vec::new();
-        for _ in 0..3 {
+        for _ in 0..5 {
             l.renew(1, now + Duration::from_secs(9));
             assert!(l.ask(now, 1, A, false) && l.clear(now, 2, &[change(A)]).is_some());
             l.given_back(1, &[A]);
@@ -470,7 +472,7 @@ mod tests {
             l.given_back(1, &[A]);
             pauses.push((now - began).as_millis());
         }
-        assert_eq!(pauses, [40, 160, 640]);
+        assert_eq!(pauses, [0, 0, 40, 160, 640]);
     }
 
     #[test]

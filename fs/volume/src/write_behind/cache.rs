@@ -7,6 +7,7 @@
 mod requests;
 
 use super::direct_reads::Vouched;
+use super::readdir_ahead::Walk;
 use super::scope::{Basis, Scope};
 use super::shown::Shown;
 use brickraft_driver as driver;
@@ -53,6 +54,7 @@ pub(super) struct MetadataCache {
     new_dirs: Option<(u64, u64, u32)>,
     /// What was listed last, in order.
     listed: Vec<Gfid>,
+    walk: Walk,
     /// It outlives all else: applications remember what they saw.
     shown: Shown,
 }
@@ -148,6 +150,10 @@ impl MetadataCache {
 
     pub(super) const fn scope(&mut self) -> &mut Scope {
         &mut self.scope
+    }
+
+    pub(super) const fn walk(&mut self) -> &mut Walk {
+        &mut self.walk
     }
 
     /// Whether nobody else looks at any of these objects.
@@ -348,6 +354,11 @@ impl MetadataCache {
     fn doubt(&mut self, dir: Gfid) {
         let dir = &mut self.entry(dir).dir;
         (dir.is_whole, dir.next) = (false, None);
+    }
+
+    /// Whether a directory's attributes and listing are cached.
+    pub(super) fn is_listed(&self, dir: Gfid) -> bool {
+        self.attr(dir, Sure::Exactly).is_some() && self.whole(dir).is_some_and(|dir| dir.order.is_some() && dir.next.is_none())
     }
 
     /// A page of a directory that was listed to its end, if `certain` tells the attributes of all that it shows.

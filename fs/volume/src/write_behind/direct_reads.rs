@@ -109,7 +109,7 @@ impl<V: LeaseClient> Shared<V> {
     }
 
     fn read_ordered(&self, caller: &Caller, (gfid, offset, len): Range) -> Outcome {
-        super::last_outcome(self.ask(caller, &[Step::plain(Fop::Read { gfid, offset, len })], &[], None)?)
+        super::last_outcome(self.ask(caller, &[Step::plain(Fop::Read { gfid, offset, len })], &[], &[])?)
     }
 
     /// Counts a read towards the load of a brick while it runs.

@@ -76,6 +76,9 @@ impl State {
             }
             Fop::ReadDir { gfid, cookie, bytes, plus } => {
                 let page = self.cache.page(*gfid, (*cookie, *bytes), *plus, |gfid| self.certain(gfid))?;
+                if let Reply::Entries { entries, .. } = &page {
+                    self.cache.note_listed(*cookie, entries);
+                }
                 caller.answered_under(alone);
                 plain(page)
             }
@@ -139,6 +142,12 @@ impl State {
         Some(vec![plain(Reply::Done), plain(Reply::Attr(attr))])
     }
 
+    /// Whether only the lease on its bucket is missing to defer the creation of the directory `new`. In a volume of several groups the
+    /// bucket is the parent's, or else the directory is created in [`Gfid::FAR`].
+    pub(super) fn needs_spare_bucket(&self, parent: Gfid, new: Gfid) -> bool {
+        !parent.is_per_group() && self.cache.writes(&[parent]) && !self.cache.writes(&[new]) && self.cache.plain_dir(parent).is_some()
+    }
+
     fn make(
         &mut self,
         caller: &Caller,
@@ -149,7 +158,12 @@ impl State {
     ) -> Option<Outcome> {
         let dir = self.cache.plain_dir(parent).filter(|_| self.cache.lacks_name(parent, name))?.clone();
         let umask = umask.unwrap_or(0);
-        let settled = Step::Make { fop: fop.clone(), umask }.settle(vec![Ok(Reply::Attr(dir)), Err(Errno::ENODATA)]).ok()??;
+        let mut settled = Step::Make { fop: fop.clone(), umask }.settle(vec![Ok(Reply::Attr(dir)), Err(Errno::ENODATA)]).ok()??;
+        if let Fop::MkDir { gfid, .. } = &mut settled
+            && self.needs_spare_bucket(parent, *gfid)
+        {
+            *gfid = gfid.moved_to(self.cache.scope().take_spare()?);
+        }
         let (gfid, mode, uid, gid, kind, size) = match &settled {
             Fop::Create { gfid, mode, uid, gid, .. } => (*gfid, *mode, *uid, *gid, FileKind::File, 0),
             Fop::MkDir { gfid, mode, uid, gid, .. } => (*gfid, *mode, *uid, *gid, FileKind::Dir, 0),

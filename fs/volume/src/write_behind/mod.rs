@@ -22,12 +22,14 @@ mod direct_reads;
 mod foresee;
 mod queue;
 mod quick_read;
+mod readdir_ahead;
 mod room;
 mod scope;
 mod sender;
 #[cfg(test)]
 mod shared_tests;
 mod shown;
+mod spare;
 #[cfg(test)]
 mod tests;
 
@@ -52,7 +54,7 @@ use clock::Clock;
 use foresee::single;
 use queue::{Needs, Queue};
 use room::Room;
-use scope::{Basis, OFTEN};
+use scope::{Basis, OFTEN, Wanted};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -263,7 +265,14 @@ impl<V: LeaseClient> Shared<V> {
         }
         // Who only removes and renames is not told the servers' time otherwise, and nothing is deferred without it.
         if let Some(gfid) = self.believed().and_then(|state| state.clock.question()) {
-            return self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], None).is_ok();
+            return self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[]).is_ok();
+        }
+        match single(steps) {
+            Some((Fop::MkDir { parent, gfid, .. }, ..)) if self.lease_spare_buckets(caller, *parent, *gfid) => return true,
+            Some((query @ (Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. }), ..)) if self.list_ahead(caller, query) => {
+                return true;
+            }
+            _ => {}
         }
         let parent = match single(steps) {
             Some((Fop::Create { parent, .. } | Fop::MkDir { parent, .. } | Fop::Symlink { parent, .. }, ..)) => parent,
@@ -274,7 +283,7 @@ impl<V: LeaseClient> Shared<V> {
             }
             Some((Fop::GetXattr { gfid, name }, ..)) if self.lasting().is_some() => {
                 let questions = self.state().cache.questions_ahead(*gfid, name);
-                let Some(Ok(outcomes)) = (questions.len() > 1).then(|| self.ask(caller, &questions, &[], None)) else { return false };
+                let Some(Ok(outcomes)) = (questions.len() > 1).then(|| self.ask(caller, &questions, &[], &[])) else { return false };
                 // Where there are some, each is asked for by itself.
                 if outcomes.iter().any(Result::is_ok) {
                     self.state().cache.forget_listing();
@@ -284,7 +293,7 @@ impl<V: LeaseClient> Shared<V> {
             Some((Fop::Lookup { parent, .. }, ..)) if self.lasting().is_some() => {
                 let Some(cookie) = self.state().cache.next_page(*parent) else { return false };
                 let question = [Step::plain(Fop::ReadDir { gfid: *parent, cookie, bytes: PAGE_BYTES, plus: true })];
-                return self.ask(caller, &question, &[], None).is_ok();
+                return self.ask(caller, &question, &[], &[]).is_ok();
             }
             _ => return false,
         };
@@ -293,48 +302,73 @@ impl<V: LeaseClient> Shared<V> {
         if !lease && !self.state().cache.is_busy(*parent) {
             return false;
         }
-        self.ask(caller, &MetadataCache::questions(*parent, PAGE_BYTES), &[], lease.then_some((*parent, true))).is_ok()
+        self.ask(caller, &MetadataCache::questions(*parent, PAGE_BYTES), &[], lease.then_some((parent.bucket(), true)).as_slice()).is_ok()
     }
 
     /// Asks for a lease to write a file's bucket, if that is worth it by now.
     fn lease_file(&self, caller: &Caller, gfid: Gfid) -> bool {
         let wants = self.believed().is_some_and(|mut state| state.cache.scope().wants(gfid, true, 1));
-        wants && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], Some((gfid, true))).is_ok()
+        wants && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[(gfid.bucket(), true)]).is_ok()
     }
 
-    /// A lease that is worth asking for together with these looks.
-    fn wanted_lease(&self, steps: &[Step]) -> Option<(Gfid, bool)> {
+    /// Asks for leases on buckets for new directories, if the directory `new` needs one.
+    fn lease_spare_buckets(&self, caller: &Caller, parent: Gfid, new: Gfid) -> bool {
+        let needy = self.believed().filter(|state| state.needs_spare_bucket(parent, new));
+        let buckets = needy.map(|mut state| state.cache.scope().spare.wanted()).unwrap_or_default();
+        let leases: Vec<Wanted> = buckets.iter().map(|bucket| (*bucket, true)).collect();
+        // The step is there because a request needs an operation; it waits for nothing that was deferred.
+        if leases.is_empty() || self.ask(caller, &[Step::plain(Fop::StatFs)], &[], &leases).is_err() {
+            return false;
+        }
+        let mut state = self.state();
+        let scope = state.cache.scope();
+        let granted: Vec<Bucket> = buckets.into_iter().filter(|bucket| scope.writes_bucket(*bucket)).collect();
+        scope.spare.add(granted.into_iter());
+        true
+    }
+
+    /// A lease that is worth asking for together with these steps.
+    fn wanted_lease(&self, steps: &[Step]) -> Option<Wanted> {
         let (Some(Step::Do { fop, .. }), Some(Basis::Leases(_))) = (steps.first(), self.lasting()) else { return None };
-        let (gfid, weight) = match fop {
-            Fop::ReadDir { gfid, .. } => (*gfid, OFTEN),
-            Fop::Lookup { parent: Gfid::FAR, name } => (far_object(name)?, 1),
-            Fop::Lookup { parent: gfid, .. } | Fop::GetAttr { gfid } | Fop::GetXattr { gfid, .. } | Fop::Open { gfid, .. } => (*gfid, 1),
+        let mut state = self.state();
+        let (gfid, writes, weight) = match fop {
+            Fop::ReadDir { gfid, .. } => (*gfid, false, OFTEN),
+            Fop::Lookup { parent: Gfid::FAR, name } => (far_object(name)?, false, 1),
+            Fop::Lookup { parent: gfid, .. } | Fop::GetAttr { gfid } | Fop::GetXattr { gfid, .. } | Fop::Open { gfid, .. } => {
+                (*gfid, false, 1)
+            }
+            // A process that has listed a directory and removes a name may well remove them all. Only a change recalls others' leases.
+            Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } if state.cache.is_listed(*parent) => (*parent, true, OFTEN),
             _ => return None,
         };
         // It is a step itself.
-        (steps.len() < STEPS_MAX && self.state().cache.scope().wants(gfid, false, weight)).then_some((gfid, false))
+        (steps.len() < STEPS_MAX && state.cache.scope().wants(gfid, writes, weight)).then_some((gfid.bucket(), writes))
     }
 
-    /// One request; whether the lease was given.
-    fn request(&self, caller: &Caller, lease: Option<(Gfid, bool)>, steps: &[Step], payload: &[u8]) -> (bool, Vec<Outcome>) {
-        let mut lent = false;
-        let outcomes = self.unsynced.track(caller, &self.volume, steps, payload, || match (lease, steps) {
-            (None, [Step::Do { fop, through, .. }]) => vec![self.volume.call_through_as(caller, fop, payload, *through)],
-            (None, _) => self.volume.compound_as(caller, steps, payload),
-            (Some((gfid, writes)), _) => {
-                let lease = Step::Lease { bucket: gfid.bucket(), writes };
-                let all: Vec<Step> = std::iter::once(lease).chain(steps.iter().cloned()).collect();
+    /// One request; which of the leases were granted.
+    fn request(&self, caller: &Caller, leases: &[Wanted], steps: &[Step], payload: &[u8]) -> (Vec<bool>, Vec<Outcome>) {
+        let mut granted = vec![false; leases.len()];
+        let outcomes = self.unsynced.track(caller, &self.volume, steps, payload, || match (leases, steps) {
+            ([], [Step::Do { fop, through, .. }]) => vec![self.volume.call_through_as(caller, fop, payload, *through)],
+            ([], _) => self.volume.compound_as(caller, steps, payload),
+            _ => {
+                let all: Vec<Step> =
+                    leases.iter().map(|&(bucket, writes)| Step::Lease { bucket, writes }).chain(steps.iter().cloned()).collect();
                 let mut outcomes = self.volume.compound_as(caller, &all, payload);
                 // An error there is that of the whole request.
-                lent = outcomes.first().is_some_and(Result::is_ok) && matches!(outcomes.remove(0), Ok((Reply::Leased, _)));
+                let answered = outcomes.iter().take(leases.len()).take_while(|outcome| outcome.is_ok()).count();
+                granted
+                    .iter_mut()
+                    .zip(outcomes.drain(..answered))
+                    .for_each(|(granted, outcome)| *granted = matches!(outcome, Ok((Reply::Leased, _))));
                 outcomes
             }
         });
-        (lent, outcomes)
+        (granted, outcomes)
     }
 
     /// Asks the servers, once they have done what was deferred before.
-    fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], lease: Option<(Gfid, bool)>) -> Result<Vec<Outcome>, Errno> {
+    fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &[Wanted]) -> Result<Vec<Outcome>, Errno> {
         caller.waits()?;
         // Nothing is deferred between the wait and the begin.
         let mut state = self.settled(caller, &Needs::of(steps), None)?;
@@ -342,7 +376,7 @@ impl<V: LeaseClient> Shared<V> {
         let (mut begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
         drop(state);
         let asked = clock::here();
-        let (lent, mut outcomes) = self.request(caller, lease, steps, payload);
+        let (granted, mut outcomes) = self.request(caller, leases, steps, payload);
         let mut state = self.state();
         state.clock.hear(steps, &outcomes, asked);
         steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).for_each(|(fop, bytes)| state.room.charge(fop, bytes));
@@ -350,7 +384,7 @@ impl<V: LeaseClient> Shared<V> {
         if state.queue.changed_since(confirmed, &shown) && !Mutation::TrustOvertakenReply.is_on() {
             drop(state);
             self.settle(caller, &shown)?;
-            let (_, mut outcomes) = self.request(caller, None, steps, payload);
+            let (_, mut outcomes) = self.request(caller, &[], steps, payload);
             self.state().cache.show_all(&mut outcomes);
             return Ok(outcomes);
         }
@@ -358,10 +392,12 @@ impl<V: LeaseClient> Shared<V> {
             Some(basis) => {
                 self.count_on(basis, &mut state);
                 let goes_on = before.is_some_and(|before| before.time().since == basis.time().since);
-                match lease {
-                    Some((gfid, writes)) if lent && goes_on => state.cache.lent(gfid.bucket(), writes, &mut begun),
-                    Some((gfid, _)) => state.cache.scope().refused(gfid.bucket()),
-                    None => {}
+                for (&(bucket, writes), is_granted) in leases.iter().zip(granted) {
+                    if is_granted && goes_on {
+                        state.cache.lent(bucket, writes, &mut begun);
+                    } else {
+                        state.cache.scope().refused(bucket);
+                    }
                 }
                 let now = (!self.volume.no_atime().files).then(|| state.clock.roughly());
                 state.cache.end(steps, &outcomes, begun, now);
@@ -463,7 +499,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
         let outcome = match (self.0.answer(caller, &steps, payload), fop) {
             (Some(outcomes), _) => last_outcome(outcomes),
             (None, Fop::Read { gfid, offset, len }) if through == Through::default() => self.0.read(caller, (*gfid, *offset, *len)),
-            (None, _) => self.0.ask(caller, &steps, payload, self.0.wanted_lease(&steps)).and_then(last_outcome),
+            (None, _) => self.0.ask(caller, &steps, payload, self.0.wanted_lease(&steps).as_slice()).and_then(last_outcome),
         };
         // The object may be missing because its creation failed or was lost.
         if let (Fop::Fsync { gfid, .. }, Ok(_) | Err(Errno::ENOENT)) = (fop, &outcome) {
@@ -475,7 +511,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         self.0
             .answer(caller, steps, payload)
-            .unwrap_or_else(|| self.0.ask(caller, steps, payload, self.0.wanted_lease(steps)).unwrap_or_else(|e| vec![Err(e)]))
+            .unwrap_or_else(|| self.0.ask(caller, steps, payload, self.0.wanted_lease(steps).as_slice()).unwrap_or_else(|e| vec![Err(e)]))
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {

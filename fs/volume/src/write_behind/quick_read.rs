@@ -108,7 +108,7 @@ impl<V: LeaseClient> Shared<V> {
         let reads = files.iter().map(|&(gfid, len)| Fop::Read { gfid, offset: 0, len });
         let late = |fop| Step::Late { fop, bytes: 0, time: TimeSpec::default() };
         let steps: Vec<Step> = opens.chain(reads).map(late).collect();
-        let Ok(outcomes) = self.ask(caller, &steps, &[], None) else { return false };
+        let Ok(outcomes) = self.ask(caller, &steps, &[], &[]) else { return false };
         let mut state = self.state();
         for (number, &(gfid, size)) in files.iter().enumerate() {
             let Some(Ok((opened, _))) = outcomes.get(number) else { continue };

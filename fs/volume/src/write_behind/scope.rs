@@ -3,6 +3,7 @@
 //! Times are those of [`super::cache::MetadataCache`]: they count events. A lease and its answers come on several connections, in any order. So a
 //! lease that was asked back since it was asked for counts as given back, and an answer from before it, as old.
 
+use super::spare::SpareBuckets;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::Alone;
@@ -13,6 +14,9 @@ use std::time::{Duration, Instant};
 pub(super) const OFTEN: u32 = 2;
 /// Who was refused one asks again after so long.
 const REFUSED: Duration = Duration::from_millis(if cfg!(test) { 0 } else { 200 });
+
+/// A lease to ask for: its bucket, and whether it is to write.
+pub(super) type Wanted = (Bucket, bool);
 
 /// What a mount counts on, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +54,7 @@ pub(super) struct Scope {
     /// When something was last changed from here without a lease.
     changed: HashMap<Bucket, u64>,
     uses: HashMap<Bucket, Uses>,
+    pub(super) spare: SpareBuckets,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +97,17 @@ impl Scope {
 
     /// Whether nobody else looks at an object.
     pub(super) fn writes(&self, gfid: Gfid) -> bool {
-        self.is_alone() || !gfid.is_per_group() && self.held.get(&gfid.bucket()).is_some_and(|held| held.writes)
+        self.is_alone() || !gfid.is_per_group() && self.writes_bucket(gfid.bucket())
+    }
+
+    /// Whether it has a lease to write a bucket.
+    pub(super) fn writes_bucket(&self, bucket: Bucket) -> bool {
+        self.held.get(&bucket).is_some_and(|held| held.writes)
+    }
+
+    /// A bucket for a new directory, in which nobody else looks.
+    pub(super) fn take_spare(&mut self) -> Option<Bucket> {
+        self.spare.take(|bucket| self.held.get(&bucket).is_some_and(|held| held.writes))
     }
 
     /// Something is changed from here.

@@ -52,7 +52,7 @@ impl<V: LeaseClient> Shared<V> {
 
     fn send(&self, Batch { operations, request, user }: &Batch) {
         // No process waits for this request, so nothing interrupts it.
-        let (_, outcomes) = self.request(&Caller::new(0, *user), None, &request.steps, &request.payload);
+        let (_, outcomes) = self.request(&Caller::new(0, *user), &[], &request.steps, &request.payload);
         self.state().ended(operations, request, &outcomes);
         self.done.notify_all();
     }

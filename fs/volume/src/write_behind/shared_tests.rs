@@ -25,6 +25,8 @@ struct Primary {
     /// Operations that were deferred, and looks that reached it.
     late: AtomicUsize,
     looks: AtomicUsize,
+    /// Those that a process waited for.
+    requests: AtomicUsize,
 }
 
 impl Primary {
@@ -82,6 +84,8 @@ impl Translator for Guest {
         let looks = fops.iter().filter(|fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. })).count();
         self.primary.looks.fetch_add(looks, Ordering::Relaxed);
         self.primary.late.fetch_add(steps.iter().filter(|step| step.is_late()).count(), Ordering::Relaxed);
+        let is_awaited = !steps.iter().any(Step::is_late) && !matches!(steps, [Step::Do { fop: Fop::StatFs, .. }]);
+        self.primary.requests.fetch_add(is_awaited.into(), Ordering::Relaxed);
         let touched = self.primary.clear(self.session, &fops);
         let leases = steps.iter().map(|step| match step {
             Step::Lease { bucket, writes } => self.primary.leases.lock().unwrap().ask(Instant::now(), self.session, *bucket, *writes),
@@ -117,7 +121,7 @@ impl Primary {
     fn new(client: Client) -> Arc<Self> {
         let (leases, lease_holders, late, looks) =
             (Mutex::new(Leases::with_pause(Duration::ZERO)), Mutex::default(), Default::default(), Default::default());
-        Arc::new(Self { client, leases, lease_holders, late, looks })
+        Arc::new(Self { client, leases, lease_holders, late, looks, requests: AtomicUsize::default() })
     }
 
     fn mount(self: &Arc<Self>, session: u64, client: Client) -> WriteBehind<Guest> {
@@ -242,4 +246,41 @@ fn a_warm_look_costs_nothing_while_nobody_changes_what_it_shows() {
     let (gfid, name) = file(10, 2);
     mounts[1].call(&Fop::Unlink { parent: dir(2), name: name.clone() }, &[]).unwrap();
     assert_eq!(mounts[0].call(&Fop::Lookup { parent: dir(2), name }, &[]), Err(Errno::ENOENT), "{gfid}");
+}
+
+/// Requests that were not deferred.
+fn requests_during(primary: &Primary, work: impl FnOnce()) -> usize {
+    let before = primary.requests.load(Ordering::Relaxed);
+    work();
+    primary.requests.load(Ordering::Relaxed) - before
+}
+
+/// Lists a tree depth first; the directories, each after those in it, with their parents and names.
+fn find(mount: &WriteBehind<Guest>, dir: Gfid) -> Vec<(Gfid, Bytes)> {
+    let entries: Vec<_> = pages(mount, dir, true).flat_map(Result::unwrap).collect();
+    let below = |entry: brickraft_vocabulary::fop::DirEntry| {
+        assert_eq!(mount.call(&Fop::Lookup { parent: dir, name: entry.name.clone() }, &[]).unwrap().0.object(), Some(entry.gfid));
+        find(mount, entry.gfid).into_iter().chain([(dir, entry.name)])
+    };
+    entries.into_iter().flat_map(below).collect()
+}
+
+#[test]
+fn a_tree_is_created_and_walked_in_few_requests_beside_another_mount() {
+    let (primary, mounts) = mounts(2);
+    let mkdir = |parent: Gfid, name: usize| {
+        let name = Bytes::from(name.to_string());
+        let gfid = Gfid::in_bucket(Gfid::directory_bucket(parent, &name), rand::random());
+        let make = Step::Make { fop: Fop::MkDir { parent, name, gfid, mode: 0o755, uid: 0, gid: 0 }, umask: 0o022 };
+        mounts[0].in_order(&[make], &[]).unwrap().0.object().unwrap()
+    };
+    let create = || (0..10).map(|n| mkdir(Gfid::ROOT, n)).for_each(|dir| (0..39).for_each(|n| _ = mkdir(dir, n)));
+    let requests = requests_during(&primary, create);
+    assert!(requests < 60, "{requests} requests to create 400 directories");
+    let mut dirs = Vec::new();
+    let requests = requests_during(&primary, || dirs = find(&mounts[1], Gfid::ROOT));
+    assert!(dirs.len() == 400 && requests < 80, "{requests} requests to list {} directories", dirs.len());
+    let (parent, name) = dirs.swap_remove(200);
+    mounts[0].call(&Fop::RmDir { parent, name }, &[]).unwrap();
+    assert_eq!(find(&mounts[1], Gfid::ROOT).len(), 399, "what was prefetched is recalled like anything else");
 }

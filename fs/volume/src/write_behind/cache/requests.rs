@@ -18,16 +18,16 @@ const PASSING_MAX: usize = 4096;
 const LISTED_MAX: usize = 10_000;
 
 /// When a request was sent.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 struct Asked {
     time: u64,
-    /// A lease that came with the answers, and their time in that bucket. A listing shows objects of others too.
-    lent: Option<(Bucket, u64)>,
+    /// The leases that came with the answers, and their time in each bucket. A listing shows objects of others too.
+    lent: Vec<(Bucket, u64)>,
 }
 
 impl Asked {
-    fn of(self, gfid: Gfid) -> u64 {
-        self.lent.filter(|(bucket, _)| *bucket == gfid.bucket()).map_or(self.time, |(_, time)| time)
+    fn of(&self, gfid: Gfid) -> u64 {
+        self.lent.iter().find(|(bucket, _)| *bucket == gfid.bucket()).map_or(self.time, |(_, time)| *time)
     }
 }
 
@@ -119,7 +119,7 @@ impl MetadataCache {
     pub(in crate::write_behind) fn lent(&mut self, bucket: Bucket, writes: bool, Begun { asked, .. }: &mut Begun) {
         self.time += 1;
         let time = self.scope.lent(bucket, writes, asked.time, self.time);
-        asked.lent = (self.forgotten <= asked.time).then_some((bucket, time));
+        asked.lent.extend((self.forgotten <= asked.time).then_some((bucket, time)));
     }
 
     /// It has ended, and nothing can be believed.
@@ -140,7 +140,7 @@ impl MetadataCache {
         if let [Step::Do { fop: Fop::GetAttr { gfid: dir }, .. }, _, Step::Do { fop: Fop::GetXattr { gfid, name }, .. }] = steps
             && (dir, &name[..]) == (gfid, XATTR_DEFAULT)
         {
-            self.learn_dir(*dir, outcomes, begun.asked);
+            self.learn_dir(*dir, outcomes, &begun.asked);
         }
         let mut moved = begun.moved.into_iter();
         // Steps without an outcome may have been carried out all the same.
@@ -156,7 +156,7 @@ impl MetadataCache {
                 }
                 self.end_names(fop, &names, outcome, moved, begun.asked.time);
             } else {
-                self.learn(fop, outcome, begun.asked, now);
+                self.learn(fop, outcome, &begun.asked, now);
             }
         }
     }
@@ -257,7 +257,7 @@ impl MetadataCache {
         }
     }
 
-    fn still_holds(&self, gfid: Gfid, asked: Asked) -> bool {
+    fn still_holds(&self, gfid: Gfid, asked: &Asked) -> bool {
         self.holds(gfid, asked.of(gfid))
     }
 
@@ -270,7 +270,7 @@ impl MetadataCache {
     }
 
     /// Takes in the answer to a question.
-    fn learn(&mut self, fop: &Fop, outcome: &Outcome, asked: Asked, now: Option<TimeSpec>) {
+    fn learn(&mut self, fop: &Fop, outcome: &Outcome, asked: &Asked, now: Option<TimeSpec>) {
         match (fop, outcome) {
             (Fop::Lookup { parent, name }, Ok((Reply::Attr(attr), _))) => {
                 self.learn_attr(attr, asked.of(attr.gfid));
@@ -308,7 +308,7 @@ impl MetadataCache {
     }
 
     /// The servers have answered the questions of [`MetadataCache::questions`].
-    fn learn_dir(&mut self, dir: Gfid, outcomes: &[Outcome], asked: Asked) {
+    fn learn_dir(&mut self, dir: Gfid, outcomes: &[Outcome], asked: &Asked) {
         if let [Ok((Reply::Attr(attr), _)), Ok(_), Err(Errno::ENODATA | Errno::EOPNOTSUPP)] = outcomes
             && self.still_holds(dir, asked)
         {
@@ -316,18 +316,24 @@ impl MetadataCache {
         }
     }
 
+    /// Notes what a page shows, because a process may need that next.
+    pub(in crate::write_behind) fn note_listed(&mut self, cookie: u64, entries: &[DirEntry]) {
+        if cookie == 0 {
+            self.listed.clear();
+        }
+        let room = LISTED_MAX.saturating_sub(self.listed.len());
+        self.listed.extend(entries.iter().filter(|entry| entry.attr.is_some()).take(room).map(|entry| entry.gfid));
+        self.walk.note_page(entries);
+    }
+
     /// A page of a listing.
-    fn learn_page(&mut self, dir: Gfid, (cookie, plus): (u64, bool), entries: &[DirEntry], end: bool, asked: Asked) {
+    fn learn_page(&mut self, dir: Gfid, (cookie, plus): (u64, bool), entries: &[DirEntry], end: bool, asked: &Asked) {
         for entry in entries {
             if let Some(attr) = &entry.attr {
                 self.learn_attr(attr, asked.of(attr.gfid));
             }
         }
-        if cookie == 0 {
-            self.listed.clear();
-        }
-        self.listed
-            .extend(entries.iter().filter(|entry| entry.attr.is_some()).take(LISTED_MAX.saturating_sub(self.listed.len())).map(|e| e.gfid));
+        self.note_listed(cookie, entries);
         if !self.still_holds(dir, asked) {
             return;
         }
@@ -360,7 +366,7 @@ impl MetadataCache {
     }
 
     /// Which objects of a listing have no extended attributes.
-    fn learn_bare(&mut self, entries: &[DirEntry], bits: &[u8], asked: Asked) {
+    fn learn_bare(&mut self, entries: &[DirEntry], bits: &[u8], asked: &Asked) {
         for (number, entry) in entries.iter().enumerate() {
             let is_bare = bits.get(number / 8).is_some_and(|byte| byte >> (number % 8) & 1 == 1);
             if is_bare && self.still_holds(entry.gfid, asked) {
