@@ -25,6 +25,7 @@ mod spared;
 mod spread;
 mod squash;
 mod status;
+mod streaming;
 #[path = "../support/mod.rs"]
 mod support;
 mod tree;
