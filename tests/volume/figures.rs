@@ -72,9 +72,11 @@ fn metrics(primary: &Host, other: &Host, written: f64) {
     let (own, its) = (("brick", own.as_str()), ("brick", its.as_str()));
     let (mount, replica) = (("from", "mount"), ("from", "primary"));
     wait_for("all that was written is told", TOLD, || {
-        let (here, there) = (page(primary), figure(&page(other), WRITTEN, &[its, replica]));
+        let (here, there) = (page(primary), page(other));
         let has_room = figure(&here, "brickraft_brick_size_bytes", &[own]).is_some();
-        let has_read = figure(&here, "brickraft_brick_read_bytes_total", &[own]) >= Some(written / 2.0);
+        // A file's first read goes to the primary. Under a lease the others may go to the copy on the reader's host.
+        let [first, rest] = [&here, &there].map(|page| figure(page, "brickraft_brick_read_bytes_total", &[]).unwrap_or_default());
+        let (has_read, there) = (first > 0.0 && first + rest >= written / 2.0, figure(&there, WRITTEN, &[its, replica]));
         (has_room && has_read && there == Some(written) && figure(&here, WRITTEN, &[own, mount]) == there).then_some(())
     });
     let (here, there) = (page(primary), page(other));
