@@ -62,11 +62,14 @@ impl<S: Disk> ReplicaCore<S> {
 
     pub(super) fn checkpoint_synced_here(&mut self, mark: u64, done: DataDone) {
         if !matches!(done, DataDone::Synced(Ok(()))) {
-            self.note_damage(format!("cannot sync the brick: {done:?}"));
-            if self.role == Role::Primary {
-                self.p.checkpoint = None;
-                self.p.failed = Some(self.others()).filter(|o| !o.is_empty());
+            let why = format!("cannot sync the brick: {done:?}");
+            if self.role != Role::Primary {
+                // It may have lost data, so it must neither stay in sync nor answer when the primary asks again.
+                return self.fatal(why);
             }
+            self.note_damage(why);
+            self.p.checkpoint = None;
+            self.p.failed = Some(self.others()).filter(|o| !o.is_empty());
             return;
         }
         match self.role {

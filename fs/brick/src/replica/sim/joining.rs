@@ -1,4 +1,4 @@
-//! A brick whose disk fails or hangs while it returns to its group.
+//! A brick whose disk fails or hangs while it returns to its group, or at a checkpoint.
 
 use super::recipes::{act, content, world, write};
 use super::world::World;
@@ -28,6 +28,16 @@ fn a_brick_that_cannot_sync_its_heal_stops() {
     let (mut w, brick) = with_returning_brick();
     store(&mut w, brick).fail_next_sync();
     w.run_for(Duration::from_secs(5));
+}
+
+#[test]
+#[should_panic(expected = "cannot sync the brick")]
+fn a_secondary_that_cannot_sync_a_checkpoint_stops() {
+    let mut w = world(2, 1);
+    act(&mut w, 0, write(0)).unwrap();
+    let secondary = 3 - w.config.primary;
+    store(&mut w, secondary).fail_next_sync();
+    w.run_for(Duration::from_secs(10));
 }
 
 #[test]
