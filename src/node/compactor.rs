@@ -1,9 +1,9 @@
 //! `--auto-compaction-mode`: history that nobody asked to be kept is compacted by the leader.
 
-use super::config::AutoCompaction;
 use brickraft_engine::kv::types::{Command, Keyspace};
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::Revision;
+use brickraft_management::node::config::AutoCompaction;
 use std::collections::VecDeque;
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! `--discovery` and `--discovery-token`: the founders of a new cluster find each other by a list at another etcd.
 
-use super::config::{ServerConfig, initial_cluster};
 use anyhow::{Result, bail, ensure};
 use brickraft_engine::member::identity::{InitialMember, member_id};
+use brickraft_management::node::config::{ServerConfig, initial_cluster};
 use brickraft_net::discovery::{DiscoveryError, Registry};
 use std::time::{Duration, Instant};
 

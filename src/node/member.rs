@@ -1,14 +1,11 @@
 //! The thread that runs this server's member of the coordination store: consensus, log, store, and the sockets of
 //! peers and etcd clients, so that a request never changes threads.
 
-use super::config::ServerConfig;
 use super::data_dir;
 use super::discovery::find_founders;
 use super::join::{self, JoinFile};
 use super::keys::Keys;
 use super::removal;
-use super::tls::{self, Stamp};
-use super::url::{Url, peer_address};
 use super::web::{self, Asking, Surveyor};
 use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_engine::io::background::BackgroundIo;
@@ -19,6 +16,9 @@ use brickraft_engine::member::stats::SharedStats;
 use brickraft_engine::member::{Clock, MemberConfig, MemberCore, MemberHandle, MemberStatus, Start, driver};
 use brickraft_engine::raft::{Membership, Role};
 use brickraft_engine::types::NodeId;
+use brickraft_management::node::config::ServerConfig;
+use brickraft_management::node::tls::{self, Stamp};
+use brickraft_management::node::url::{Url, peer_address};
 use brickraft_net::etcd::{Access, Limits, Metrics, Port, Settings};
 use brickraft_net::peers::{self, Addresses, PeerPort, PeerTls, Tls, Who};
 use brickraft_net::stream::Listener;

@@ -11,11 +11,21 @@ mod transport;
 mod web;
 
 use brickraft_management::node::{admin, figures, keys, lookup, redact, survey};
-pub use brickraft_management::node::{bricks, cluster, config, keeper, restore, tls, url};
 pub(crate) use brickraft_management::node::{data_dir, join};
 
-pub use config::ServerConfig;
+pub use brickraft_management::node::ServerConfig;
 pub use removal::Removed;
+
+macro_rules! moved_to_management {
+    ($($name:ident),*) => {$(
+        /// The former path of a module of [`brickraft_management::node`].
+        #[deprecated(note = "use the module of this name in `brickraft_management::node`")]
+        pub mod $name {
+            pub use brickraft_management::node::$name::*;
+        }
+    )*};
+}
+moved_to_management!(bricks, cluster, config, keeper, restore, tls, url);
 
 use admin::{Admin, Parts};
 use anyhow::{Context, Result, anyhow};

@@ -2,10 +2,10 @@
 //! start again; one of `etcd` among those of `brickraft server`, or the other way round, says so and ends.
 
 use super::join::member_dir;
-use super::url::peer_address;
 use anyhow::{Context, Result};
 use brickraft_engine::member::{MemberHandle, MemberStatus};
 use brickraft_engine::types::Index;
+use brickraft_management::node::url::peer_address;
 use brickraft_net::peers::{self, Kind, PeerTls, Who};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
