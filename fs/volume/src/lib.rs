@@ -38,6 +38,7 @@ mod notices;
 pub mod options;
 mod pipeline;
 pub mod placement;
+mod polling;
 pub mod rebalance;
 pub mod record;
 mod session;

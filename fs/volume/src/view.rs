@@ -2,6 +2,7 @@
 
 use crate::distribute::Known;
 use crate::network::{Network, Unanswered};
+use crate::polling::{Backoff, sample};
 use crate::record::{VolumeStatus, VolumeView};
 use crate::trouble::TroubleLog;
 use crate::write_behind::Behind;
@@ -49,6 +50,7 @@ impl Route {
 pub(super) struct View {
     shared: Arc<Shared>,
     group: usize,
+    backoff: Mutex<Backoff>,
 }
 
 /// What the clients of all groups learn together.
@@ -71,6 +73,8 @@ struct State {
     behind: Behind,
     /// Of each group; one at least.
     routes: Vec<Route>,
+    /// The server that was the first to answer the last poll.
+    responsive: String,
     service: Service,
     no_atime: NoAtime,
 }
@@ -118,6 +122,7 @@ impl View {
                             behind: view.volume.options().behind(),
                             view,
                             routes,
+                            responsive: server.clone(),
                             service: Service::Open,
                             no_atime: NoAtime::default(),
                         }),
@@ -125,7 +130,7 @@ impl View {
                         refusal: Mutex::default(),
                         troubles: TroubleLog::default(),
                     });
-                    return Ok(Self { shared, group: 0 });
+                    return Ok(Self { shared, group: 0, backoff: Mutex::default() });
                 }
                 Err(e) => last = e,
             }
@@ -135,7 +140,7 @@ impl View {
 
     /// The same for another group, which the volume must have.
     pub(super) fn of_group(&self, group: usize) -> Self {
-        Self { shared: Arc::clone(&self.shared), group }
+        Self { shared: Arc::clone(&self.shared), group, backoff: Mutex::default() }
     }
 
     pub(super) fn troubles(&self) -> &TroubleLog {
@@ -236,9 +241,12 @@ impl View {
         !matches!(self.shared.state.read().expect("no panic holds it").service, Service::Stopped | Service::Deleted)
     }
 
-    /// Asks the servers, unless somebody else has asked or learnt something since `version`.
+    /// Asks the servers, unless somebody else has asked or learnt something since `version`. It backs off while the group is down.
     pub(super) fn refresh(&self, version: u64) {
-        self.ask_unless(|| self.route().version != version);
+        // Calls on a stopped volume fail without waiting, so they must see its start at once.
+        if !self.is_in_service() || self.backoff.lock().expect("no panic holds it").is_due(driver::now(), version) {
+            self.ask_unless(|| self.route().version != version);
+        }
     }
 
     /// Asks the servers, unless `known` or somebody else has asked since this was called.
@@ -270,15 +278,21 @@ impl Shared {
         self.state.read().expect("no panic holds it").view.clone()
     }
 
-    /// Asks the servers until one knows something new.
+    /// Asks a few servers until one knows something new.
     fn ask(&self) {
         let (mut known, mut unknown, mut refusal) = (false, 0, String::new());
-        let answers = self.ask_all();
+        let servers = {
+            let state = self.state.read().expect("no panic holds it");
+            sample(&state.view.servers, &state.responsive)
+        };
+        let (asked, answers) = (servers.len(), self.ask_all(servers));
         let mut until = driver::now() + ASK_TIMEOUT;
         while let Ok((server, answer)) = answers.recv_timeout(until.saturating_duration_since(driver::now())) {
             match answer {
                 Ok(new) => {
-                    known = true;
+                    if !std::mem::replace(&mut known, true) {
+                        self.state.write().expect("no panic holds it").responsive = server;
+                    }
                     let stale = self.take(new);
                     if !stale {
                         break;
@@ -293,7 +307,7 @@ impl Shared {
                 }
             }
         }
-        if !known && unknown * 2 > self.current().servers.len() {
+        if !known && unknown * 2 > asked {
             self.is_unknown(&refusal);
         }
     }
@@ -335,9 +349,9 @@ impl Shared {
     }
 
     /// All at once: one that is gone must not keep the caller from the others' answers.
-    fn ask_all(&self) -> mpsc::Receiver<(String, Result<VolumeView, Unanswered>)> {
+    fn ask_all(&self, servers: Vec<String>) -> mpsc::Receiver<(String, Result<VolumeView, Unanswered>)> {
         let (answers, receiver) = mpsc::channel();
-        for server in self.current().servers {
+        for server in servers {
             let (answers, network, name) = (answers.clone(), self.network.clone(), self.name.clone());
             let asking = thread::spawn("view", move || {
                 let answer = network.view(&server, &name, ASK_TIMEOUT);
