@@ -1,6 +1,8 @@
 //! Thousands of mounts that do nothing, and one that works beside them. A mount is spoken for here by its two connections, as
 //! brickraft's own makes them: one for operations, one on which the server gives signs of life.
 
+mod busy;
+
 use crate::circumstances::{Circumstances, load_average};
 use crate::kv::{build, root};
 use crate::proc::{cpu_us, memory};
@@ -29,7 +31,10 @@ pub(crate) struct Options {
     /// Mounts that do nothing
     #[arg(long, default_value_t = 10_000)]
     sessions: u32,
-    /// Seconds for which the server's processor time is counted
+    /// Keeps the mounts busy instead, and compares their throughput with that of 16
+    #[arg(long)]
+    busy: bool,
+    /// Seconds for which the server's processor time or the throughput is counted
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// Operations of each kind by the mount that works
@@ -157,6 +162,9 @@ async fn idle(target: Target, number: u32, opening: Rc<Semaphore>, there: mpsc::
 }
 
 async fn measure(options: &Options, target: Target, pid: u32) -> Result<String> {
+    if options.busy {
+        return busy::compare(target, options.sessions, Duration::from_secs(options.seconds)).await;
+    }
     let mut worker = Calls::open(target, 0).await?;
     let alone = work(&mut worker, options.operations, 1).await?;
     let (before, idle_cpu) = (memory(&[pid])?, cpu_of(pid, options.seconds).await?);
