@@ -339,6 +339,11 @@ impl BrickServer {
         self.deliver(ReplicaEvent::Leave) && matches!(task::timeout(LEAVE_TIMEOUT, left).await, Ok(Ok(())))
     }
 
+    /// Starts to make `to` the primary while this brick stays in sync; false if the group is not ready for that.
+    pub fn transfer_primary(&self, to: BrickId) -> bool {
+        self.core(|core| core.transfer_primary(to)) == Some(true) && self.deliver(ReplicaEvent::Timer)
+    }
+
     /// Leaves the group and tells the mounts, so that they fail over at once, and closes the brick.
     pub async fn stop(&self) {
         if self.is_open() && !self.step_down().await {

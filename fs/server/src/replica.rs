@@ -61,6 +61,7 @@ pub trait Core {
     fn info(&self) -> GroupInfo;
     fn conflict(&self) -> Option<Conflict>;
     fn discard_history(&mut self) -> bool;
+    fn transfer_primary(&mut self, to: BrickId) -> bool;
     fn opens(&self) -> u64;
     fn writers(&self, within: Duration) -> Vec<u64>;
     fn look(&mut self, fop: &Fop) -> Option<FopResult>;
@@ -103,6 +104,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn discard_history(&mut self) -> bool {
         Self::discard_history(self)
+    }
+    fn transfer_primary(&mut self, to: BrickId) -> bool {
+        Self::transfer_primary(self, to)
     }
     fn opens(&self) -> u64 {
         Self::opens(self)

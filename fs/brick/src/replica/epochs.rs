@@ -51,10 +51,15 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// Before the group is told to take this brick in under its incarnation: the disk must know it. False: it cannot.
     pub(super) fn offer(&mut self) -> bool {
-        if self.meta.incarnation == self.incarnation {
+        self.offer_incarnation(self.incarnation)
+    }
+
+    /// The same for an incarnation that this process does not run under yet.
+    pub(super) fn offer_incarnation(&mut self, incarnation: u64) -> bool {
+        if self.meta.incarnation == incarnation {
             return true;
         }
-        let meta = crate::store::BrickMeta { held: self.held(), incarnation: self.incarnation, ..self.meta };
+        let meta = crate::store::BrickMeta { held: self.held(), incarnation, ..self.meta };
         if let Err(e) = self.store.set_meta(meta) {
             self.fatal(format!("cannot note the incarnation: {e}"));
             return false;
@@ -74,6 +79,8 @@ impl<S: Disk> ReplicaCore<S> {
         }
         self.save_history();
         let before = self.role;
+        let transferred = self.incarnation_after_transfer().filter(|next| config.incarnations.get(&self.brick) == Some(next));
+        self.incarnation = transferred.unwrap_or(self.incarnation);
         let holds = config.holds(self.brick, self.incarnation);
         let mut meta = self.meta;
         meta.epoch = config.epoch;
@@ -104,6 +111,9 @@ impl<S: Disk> ReplicaCore<S> {
         };
         tracing::info!(brick = self.brick, epoch = self.group.epoch, role = ?self.role, in_sync = ?self.group.in_sync, "new epoch");
         self.change_role(&last, before, same_reign);
+        if transferred.is_some() {
+            self.others().into_iter().for_each(|brick| self.send_hello(brick));
+        }
         if first {
             self.p.grace_until = self.now;
         }
@@ -117,11 +127,12 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     fn change_role(&mut self, last: &GroupConfig, before: Role, same_reign: bool) {
-        if before == Role::Primary && self.role != Role::Primary {
+        // After a transfer the role may have come back before this brick heard of either change.
+        if before == Role::Primary && !(self.role == Role::Primary && same_reign) {
             self.abandon_primary();
         }
         match (before, self.role) {
-            (Role::Primary, Role::Primary) => self.primary_in_new_epoch(last),
+            (Role::Primary, Role::Primary) if same_reign => self.primary_in_new_epoch(last),
             (_, Role::Primary) => {
                 if before == Role::Outsider {
                     match self.o.ready_replies() {
@@ -154,6 +165,7 @@ impl<S: Disk> ReplicaCore<S> {
         let in_sync = self.group.in_sync.clone();
         self.p.suspects.retain(|b, _| in_sync.contains(b));
         self.p.failed = None;
+        self.p.transfer = None;
         self.join_in_new_epoch();
         self.asks_in_new_epoch();
         self.take_over_in_new_epoch();
@@ -367,7 +379,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
         let gone: Vec<_> = gone.into_iter().filter(|&b| b != self.brick).collect();
         let base = self.group.without(&gone);
-        self.wanted_by_join(base)
+        self.wanted_by_join(base).or_else(|| self.wanted_by_transfer())
     }
 
     fn wanted_by_restarted(&self) -> Option<GroupConfig> {

@@ -89,7 +89,9 @@ impl Join {
 
 impl<S: Disk> ReplicaCore<S> {
     pub(super) fn is_frozen(&self) -> bool {
-        self.p.join.as_ref().is_some_and(Join::is_frozen) || self.p.scrub.as_ref().is_some_and(super::scrub::Scrub::is_frozen)
+        self.p.transfer.is_some()
+            || self.p.join.as_ref().is_some_and(Join::is_frozen)
+            || self.p.scrub.as_ref().is_some_and(super::scrub::Scrub::is_frozen)
     }
 
     /// Whether changes wait just now.

@@ -29,6 +29,7 @@
 //!   watermark that travels with each op), makes these objects equal to its own by heal, hands over its reply
 //!   table, and then serves. An op that only some bricks had was never acknowledged nor shown, so either
 //!   outcome is right, and now all have the same one.
+//! - *Transfer*. A primary can pass its role to a secondary and stay in sync; see [`transfer`].
 //! - *Retries*. Outcomes are remembered for each session until the client has acknowledged them, on
 //!   every in-sync brick, because each one applied the op itself. A new primary recognises a retry. A brick
 //!   that joins gets the table.
@@ -138,6 +139,7 @@ mod secondary;
 mod sessions;
 mod takeover;
 mod touched;
+mod transfer;
 mod types;
 mod unhealed;
 

@@ -11,6 +11,7 @@ use super::recent::Recent;
 use super::scrub::Scrub;
 use super::sessions::Known;
 use super::takeover::TakeOver;
+use super::transfer::Transfer;
 use super::types::{BrickId, ClientRequest, PeerMsg, RepOp, ReplicaError};
 use super::unhealed::Unhealed;
 use super::{Disk, ReplicaCore, Role, Task, query::Query};
@@ -38,6 +39,7 @@ pub(super) struct Primary {
     /// Taken over; until then clients wait.
     pub serving: bool,
     pub take_over: Option<TakeOver>,
+    pub transfer: Option<Transfer>,
     /// The last op's number. The epoch in which this brick became primary is the upper half.
     pub seq: u64,
     pub flights: BTreeMap<u64, Flight>,
@@ -180,7 +182,7 @@ impl<S: Disk> ReplicaCore<S> {
         if self.p.serving && self.is_repeated(&r) {
             return;
         }
-        if !self.p.serving || (self.holds_changes() && is_change(&r.fop)) {
+        if !self.p.serving || self.incarnation_after_transfer().is_some() || (self.holds_changes() && is_change(&r.fop)) {
             if self.p.room.len() >= ROOM_MAX {
                 return self.refuse(&r, ReplicaError::Busy);
             }
@@ -266,6 +268,10 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     pub(super) fn on_session_gone(&mut self, session: u64) {
+        // The mount has moved on to another primary. Its replies are needed here in case that one fails.
+        if self.role == Role::Secondary {
+            return;
+        }
         for gfid in self.sessions.gone(session) {
             self.drop_orphan(gfid);
         }
@@ -291,6 +297,7 @@ impl<S: Disk> ReplicaCore<S> {
         moved |= self.advance_repair();
         moved |= self.advance_join();
         moved |= self.advance_scrub();
+        self.advance_transfer();
         if !self.p.serving || self.holds_changes() {
             // Queries need not wait for the thaw.
             return moved;

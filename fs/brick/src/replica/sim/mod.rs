@@ -12,4 +12,5 @@ mod recipes;
 mod regrouped;
 mod restored;
 mod seeds;
+mod transfers;
 mod world;

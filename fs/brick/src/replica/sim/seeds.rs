@@ -88,6 +88,10 @@ fn run(seed: u64, bricks: u64, faults: Faults) -> (u64, u64) {
     for _ in 0..w.rng.random_range(4..20) {
         let time = w.rng.random_range(20..2500);
         w.run_for(ms(time));
+        if w.rng.random_bool(0.5) && super::transfers::start(&mut w) {
+            let time = w.rng.random_range(0..40);
+            w.run_for(ms(time));
+        }
         fault(&mut w, faults, bricks);
         if w.rng.random_bool(0.3) {
             w.mend_all();
