@@ -73,8 +73,9 @@ pub(crate) fn run(c: &Context_, command: &Peer) -> Result<()> {
             c.print.show(&peers, |peers| {
                 let others: Vec<_> = peers.iter().filter(|p| !p.local).collect();
                 let mut text = format!("Number of Peers: {}\n", others.len());
+                let has_all_voters = peers.iter().filter(|p| p.voter).count() >= brickraft_engine::member::POOL_VOTERS_MAX;
                 for p in others {
-                    let state = if p.voter { "Peer in Cluster" } else { "Peer is catching up" };
+                    let state = if p.voter || has_all_voters { "Peer in Cluster" } else { "Peer is catching up" };
                     let link = if p.connected { "Connected" } else { "Disconnected" };
                     text.push_str(&format!("\nHostname: {}\nUuid: {:016x}\nState: {state} ({link})\n", p.node.host, p.node.id.0));
                 }

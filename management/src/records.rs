@@ -3,6 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `node/<id>` | [`NodeRecord`] |
+//! | `standby/<id>` | [`StandbyRecord`] |
 //! | `volume/<name>` | [`VolumeRecord`] |
 //! | `brick/<id>` | [`BrickRecord`] |
 //! | `group/<volume>/<number>` | [`GroupConfig`] |
@@ -36,6 +37,10 @@ pub struct NodeRecord {
     /// Where its management and brick port answers, `host:port`.
     pub address: String,
 }
+
+/// Marks a learner that is to be promoted when the pool lacks a voter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyRecord {}
 
 /// A brick.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +138,12 @@ pub fn node_key(id: NodeId) -> String {
     format!("node/{:016x}", id.0)
 }
 
+/// The key of a server's [`StandbyRecord`].
+#[must_use]
+pub fn standby_key(id: NodeId) -> String {
+    format!("standby/{:016x}", id.0)
+}
+
 /// The key of a volume's record.
 #[must_use]
 pub fn volume_key(name: &str) -> String {
@@ -156,6 +167,8 @@ pub fn group_key(volume: &str, group: usize) -> String {
 pub struct ClusterView {
     /// The servers.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
+    /// Those that wait for a vacancy among the voters.
+    pub standbys: BTreeMap<NodeId, StandbyRecord>,
     /// The volumes by name.
     pub volumes: BTreeMap<String, VolumeRecord>,
     /// The bricks.
@@ -170,6 +183,8 @@ pub struct ClusterView {
     pub credentials: BTreeMap<String, CredentialRecord>,
     /// When each record that could be read was last changed, by key.
     revisions: BTreeMap<String, u64>,
+    /// When a record other than a group's configuration was last written.
+    pub(crate) layout_revision: u64,
 }
 
 impl ClusterView {
@@ -180,6 +195,7 @@ impl ClusterView {
         let Some((kind, rest)) = key.split_once('/') else { return };
         let taken = match kind {
             "node" => set(&mut self.nodes, hex(rest).map(NodeId), key, value),
+            "standby" => set(&mut self.standbys, hex(rest).map(NodeId), key, value),
             "volume" => set(&mut self.volumes, Some(rest.to_owned()), key, value),
             "authority" => set(&mut self.authority, Some(key.to_owned()), key, value),
             "identity" => set(&mut self.identities, hex(rest).map(NodeId), key, value),
@@ -188,6 +204,9 @@ impl ClusterView {
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
         };
+        if kind != "group" {
+            self.layout_revision = self.layout_revision.max(revision);
+        }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.
         match value {
             Some(_) if taken => drop(self.revisions.insert(key.to_owned(), revision)),

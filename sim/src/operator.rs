@@ -36,7 +36,8 @@ async fn query<T: DeserializeOwned>(request: &Ask) -> Result<T, String> {
     ask_server(random(0..SERVERS), request).await
 }
 
-async fn command(request: Ask) -> Result<(), String> {
+/// Sends a command to one of the first [`SERVERS`] servers.
+pub async fn command(request: Ask) -> Result<(), String> {
     event!("command {request:?}");
     query::<Value>(&request).await.map(drop).inspect_err(|why| event!("the command fails: {why}"))
 }
@@ -63,9 +64,13 @@ pub async fn some_primary() -> Option<String> {
 
 /// One of the bricks for which `volume status` shows this state.
 pub async fn some_brick(state: &str) -> Option<String> {
-    let status: Vec<VolumeStatusReport> = query(&Ask::VolumeStatus { name: Some(name()) }).await.ok()?;
-    let names: Vec<&String> = status[0].bricks.iter().filter(|brick| brick.state == state).map(|brick| &brick.name).collect();
-    (!names.is_empty()).then(|| (*pick(&names)).clone())
+    let names = bricks_in_state(state).await.ok()?;
+    (!names.is_empty()).then(|| pick(&names).clone())
+}
+
+async fn bricks_in_state(state: &str) -> Result<Vec<String>, String> {
+    let status: Vec<VolumeStatusReport> = query(&Ask::VolumeStatus { name: Some(name()) }).await?;
+    Ok(status[0].bricks.iter().filter(|brick| brick.state == state).map(|brick| brick.name.clone()).collect())
 }
 
 /// The groups' epochs, if `server` reaches a majority and sees every brick in sync.
@@ -126,6 +131,37 @@ async fn move_data(request: Ask) {
     .await;
 }
 
+/// Waits for a pool of so many servers, then creates the volume on `bricks` and starts it.
+pub async fn create_on(servers: usize, bricks: Vec<String>, replica: usize) {
+    eventually("the servers to register", async || match query::<Vec<PeerStatus>>(&Ask::PoolList).await? {
+        peers if peers.len() == servers => Ok(()),
+        peers => Err(format!("{peers:?}")),
+    })
+    .await;
+    let create = Ask::VolumeCreate { name: name(), replica, bricks, force: false };
+    for request in [create, Ask::VolumeStart { name: name(), force: true }] {
+        eventually("the new volume", async || command(request.clone()).await).await;
+    }
+}
+
+/// Waits until no primary's server has two primaries more than another server of its group.
+pub async fn wait_for_even_primaries() {
+    let layout = layout().await;
+    eventually("the primaries to spread", async || {
+        let primaries = bricks_in_state("primary").await?;
+        let servers: Vec<usize> = primaries.iter().map(|brick| server_of(brick)).collect();
+        let load = |brick: &String| {
+            let server = server_of(brick);
+            servers.iter().filter(|other| **other == server).count()
+        };
+        let is_even = |group: &Vec<String>| {
+            group.iter().any(|brick| primaries.contains(brick) && group.iter().all(|other| load(brick) <= load(other) + 1))
+        };
+        if layout.iter().all(is_even) { Ok(()) } else { Err(format!("{primaries:?}")) }
+    })
+    .await;
+}
+
 impl Operator {
     fn new_brick(&self, server: usize) -> String {
         brick_name(server % SERVERS, self.bricks_made.replace(self.bricks_made.get() + 1))
@@ -144,16 +180,7 @@ impl Operator {
 
     /// Creates the volume and starts it.
     pub async fn create(&self, groups: usize, replica: usize) {
-        eventually("the servers to register", async || match query::<Vec<PeerStatus>>(&Ask::PoolList).await? {
-            peers if peers.len() == SERVERS => Ok(()),
-            peers => Err(format!("{peers:?}")),
-        })
-        .await;
-        let bricks: Vec<String> = (0..groups).flat_map(|_| self.new_group(replica)).collect();
-        let create = Ask::VolumeCreate { name: name(), replica, bricks, force: false };
-        for request in [create, Ask::VolumeStart { name: name(), force: true }] {
-            eventually("the new volume", async || command(request.clone()).await).await;
-        }
+        create_on(SERVERS, (0..groups).flat_map(|_| self.new_group(replica)).collect(), replica).await;
     }
 
     /// `replace-brick`, or with a single copy `add-brick`.

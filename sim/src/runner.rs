@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// A run that takes more steps is spinning.
+/// A run that takes more steps is spinning, unless its size was chosen by hand.
 const STEPS_MAX: u64 = 20_000_000;
 /// Steps in which killed processes may free their memory after a run.
 const CLEANUP_STEPS_MAX: usize = 200_000;
@@ -68,7 +68,11 @@ impl Run {
         let panic = catch_unwind(AssertUnwindSafe(|| {
             while !done.get() && first_violation().is_none() {
                 assert!(scheduler.step(), "all threads wait for each other");
-                assert!(trace::steps() < STEPS_MAX, "the run does not end; {} ran last", os::describe_current());
+                assert!(
+                    trace::steps() < STEPS_MAX || self.scenario == Scenario::LargePool,
+                    "the run does not end; {} ran last",
+                    os::describe_current()
+                );
             }
         }));
         let text = |panic: &(dyn std::any::Any + Send)| {

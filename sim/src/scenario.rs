@@ -42,6 +42,10 @@ pub enum Scenario {
     Streaming,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
     RenameRace,
+    /// Four groups, whose primaries spread out again after a server has failed.
+    Failback,
+    /// More servers than vote: see [`crate::large_pool`].
+    LargePool,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -92,24 +96,29 @@ impl Scenario {
         Self::Failover,
         Self::Streaming,
         Self::RenameRace,
+        Self::Failback,
+        Self::LargePool,
     ];
 
     fn groups(self) -> usize {
         match self {
-            Self::OneGroup | Self::SplitBrain | Self::SharedNames | Self::StaleCopy | Self::Failover | Self::Streaming => 1,
-            Self::RenameRace => 2,
             Self::Renames => 3,
+            Self::Failback => 4,
             Self::SeveralGroups => *pick(&[1, 2, 2, 2, 3, 3, 8]),
+            _ => 1,
         }
     }
 
-    fn faults(self) -> Vec<Fault> {
-        match self {
-            Self::OneGroup => FAULTS.to_vec(),
-            Self::SplitBrain | Self::SharedNames | Self::StaleCopy | Self::Failover | Self::Streaming | Self::RenameRace => Vec::new(),
+    fn episodes(self) -> Vec<Vec<Fault>> {
+        let faults = match self {
+            Self::Failback => {
+                return vec![vec![*pick(&[Fault::Crash, Fault::PowerCut, Fault::RestartInTurn])], vec![Fault::Failback], draw(FAULTS)];
+            }
             Self::Renames => vec![Fault::PowerCutAll],
             Self::SeveralGroups => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
-        }
+            _ => FAULTS.to_vec(),
+        };
+        (0..random(1..=3)).map(|_| draw(&faults)).collect()
     }
 }
 
@@ -122,14 +131,15 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,
-        Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames => {}
+        Scenario::LargePool => return crate::large_pool::play().await,
+        Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames | Scenario::Failback => {}
     }
-    let episodes: Vec<Vec<Fault>> = (0..random(1..=3)).map(|_| draw(&scenario.faults())).collect();
+    let episodes = scenario.episodes();
     if !wanted.is_empty() && !episodes.iter().flatten().any(|fault| wanted.contains(fault)) {
         return;
     }
     let world =
-        World::new(if scenario == Scenario::Renames { Workload::renames() } else { Workload::random(scenario == Scenario::SeveralGroups) });
+        World::new(if scenario == Scenario::Renames { Workload::renames() } else { Workload::random(scenario != Scenario::OneGroup) });
     event!("mounts on {:?}: {}", world.mounts.iter().map(|mount| mount.host).collect::<Vec<_>>(), world.workload);
     world.servers.iter().for_each(Server::start);
     world.operator.create(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;

@@ -11,11 +11,12 @@
 //! | [`checks`] | the properties |
 //! | [`scenario`] | the course of one run |
 //!
-//! Not simulated: the kernel's caches and FUSE, TLS, gRPC, `DirStore`, and changes of the store's membership.
+//! Not simulated: the kernel's caches and FUSE, TLS, gRPC, `DirStore`, and servers that join.
 
 mod checks;
 mod failover;
 mod faults;
+mod large_pool;
 mod mount;
 mod operator;
 mod os;

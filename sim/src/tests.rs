@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 9] = [
+const SEEDS: [(Scenario, u64); 11] = [
     (Scenario::OneGroup, 1_000),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
@@ -18,9 +18,12 @@ const SEEDS: [(Scenario, u64); 9] = [
     (Scenario::Failover, 30),
     (Scenario::Streaming, 20),
     (Scenario::RenameRace, 10),
+    (Scenario::Failback, 10),
+    (Scenario::LargePool, 2),
 ];
 
-fn number(variable: &str) -> Option<u64> {
+/// The value of a numeric environment variable.
+pub fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
 }
 

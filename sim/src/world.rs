@@ -3,7 +3,7 @@
 use crate::mount::MountPoint;
 use crate::operator::Operator;
 use crate::os::{self, Host, chance, net, pick};
-use crate::server::{Server, servers};
+use crate::server::{SERVERS, Server, servers};
 use crate::workload::keys::KeyClients;
 use crate::workload::{MOUNTS_MAX, Workload};
 use std::rc::Rc;
@@ -23,7 +23,7 @@ impl World {
     /// Nothing runs yet. Now and then the first mount is on a server's host.
     pub fn new(workload: Workload) -> Self {
         let keys = Rc::<KeyClients>::default();
-        let (servers, workload) = (servers(&keys), Rc::new(workload));
+        let (servers, workload) = (servers(SERVERS, &keys), Rc::new(workload));
         let host = |index| if index == 0 && chance(0.2) { pick(&servers).host } else { os::add_host() };
         let mounts = (0..*pick(&[1, 2, 2, MOUNTS_MAX])).map(|index| MountPoint::new(index, host(index), workload.clone())).collect();
         Self { servers, mounts, workload, keys, operator: Operator::default() }

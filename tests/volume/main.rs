@@ -21,6 +21,7 @@ mod options;
 mod recovery;
 mod refusals;
 mod replace;
+mod scale;
 mod spared;
 mod spread;
 mod squash;

@@ -3,7 +3,9 @@
 
 use super::core::MemberCore;
 use super::leases::Renewal;
-use super::types::{Answer, Ask, AskError, Forward, LeaseTtl, MemberError, MemberOutput, MemberReply, NodeLeases, PeerMessage, Proposal};
+use super::types::{
+    Answer, Ask, AskError, Forward, LeaseTtl, MemberError, MemberOutput, MemberReply, NodeLeases, POOL_VOTERS_MAX, PeerMessage, Proposal,
+};
 use crate::io::Io;
 use crate::raft::{ConfChange, ConfError, ProposeError, Role};
 use crate::types::{Index, NodeId, Term, Time};
@@ -206,7 +208,10 @@ impl<I: Io> MemberCore<I> {
         if taken {
             return Some(MemberError::PeerUrlExists);
         }
-        let full = matches!(change, ConfChange::AddLearner(..)) && members.learners.len() >= self.config.learners_max;
+        // The limit is for `member add`. It covers neither a probed server, which is added without URLs, nor a large pool's standbys.
+        let is_standby = |id: &NodeId| members.voters.len() >= POOL_VOTERS_MAX && self.leader.heard.contains_key(id);
+        let learners = members.learners.keys().filter(|id| !is_standby(id)).count();
+        let full = matches!(change, ConfChange::AddLearner(..)) && !info.peer_urls.is_empty() && learners >= self.config.learners_max;
         (full && !members.contains(id)).then_some(MemberError::TooManyLearners)
     }
 

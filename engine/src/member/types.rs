@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use thiserror::Error;
 
+/// In a pool of servers, `peer probe` makes at most this many voters. Further servers follow as learners.
+pub const POOL_VOTERS_MAX: usize = 7;
+
 /// How a member behaves. Bounds end in `_max`.
 #[derive(Clone, Debug)]
 pub struct MemberConfig {

@@ -55,7 +55,7 @@ pub struct VolumeRecord {
 }
 
 /// Replica groups of one volume at most: each mount and each change of the record knows all of them.
-pub const GROUPS_MAX: usize = 256;
+pub const GROUPS_MAX: usize = 1024;
 
 impl VolumeRecord {
     /// The numbers of the groups that there are.
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn groups_have_equal_shares_of_all_buckets() {
         assert_eq!(BucketTable::equal(1), BucketTable::single());
-        for groups in [2, 3, 7, 256] {
+        for groups in [2, 3, 7, 256, GROUPS_MAX] {
             let table = BucketTable::equal(groups);
             let mut next = 0;
             for (group, range) in table.ranges.iter().enumerate() {

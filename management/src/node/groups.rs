@@ -2,7 +2,8 @@
 
 use super::admin::Admin;
 use super::cluster::{Change, Expect};
-use super::volumes::{GROUPS_MAX, SAME_SERVER, apart, brick_names, exists, first_config, not_started};
+use super::primaries::first_configs;
+use super::volumes::{GROUPS_MAX, SAME_SERVER, apart, brick_names, exists, not_started};
 use crate::protocol::{ClientStatus, RebalanceReport};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use crate::recovery::Examined;
@@ -74,9 +75,9 @@ impl Admin {
         let name = &volume.name;
         let mut next = volume.clone();
         let mut changes: Vec<Change> = records.iter().map(|b| Change::put(brick_key(b.id), b)).collect();
+        changes.extend(first_configs(view, volume, records).iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
         for bricks in records.chunks(volume.replica) {
             let (group, ids) = (bricks[0].group, bricks.iter().map(|b| b.id).collect::<Vec<_>>());
-            changes.push(Change::put(group_key(name, group), &first_config(&ids)));
             if next.groups.len() <= group {
                 next.groups.resize(group + 1, Vec::new());
             }

@@ -6,6 +6,7 @@ use super::bricks::Bricks;
 use super::cluster::{Change, Cluster, Expect};
 use super::config::{ServerConfig, port_of};
 use super::failover::shrink;
+use super::{primaries, voters};
 use crate::records::{ClusterView, NodeRecord, node_key};
 use brickraft_brick::replica::controller::{Controller, ControllerConfig, ControllerInput};
 use brickraft_driver::task::{self, timeout};
@@ -26,7 +27,13 @@ pub const CONTROL: Duration = Duration::from_millis(100);
 
 /// Runs for as long as the server.
 pub(super) async fn run(config: ServerConfig, node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
-    tokio::join!(register(config, node, cluster.clone()), renew(node, cluster.clone(), bricks.clone()), control(cluster, bricks));
+    tokio::join!(
+        register(config, node, cluster.clone()),
+        renew(node, cluster.clone(), bricks.clone()),
+        control(cluster.clone(), bricks.clone()),
+        primaries::run(node, &bricks),
+        voters::run(&cluster)
+    );
 }
 
 /// Writes this server's own record, unless the probing server has.

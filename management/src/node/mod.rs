@@ -3,7 +3,8 @@
 //! # How a server joins
 //!
 //! - **`peer probe HOST`**: the prober asks HOST who it is (`Ask::Whoami`), adds a learner with a fresh id to the
-//!   membership, tells HOST (`Ask::Join`), and promotes it once it has caught up. HOST must be a lone server that holds
+//!   membership, tells HOST (`Ask::Join`), and promotes it once it has caught up, unless there are enough voters
+//!   (`voters.rs`). HOST must be a lone server that holds
 //!   nothing. It writes `join.json`, and starts the process anew (exec) as that member. A lone server does not know its own
 //!   address until the first probe shows it. The learner is added without an address, which the members learn once HOST has
 //!   started anew.
@@ -28,7 +29,7 @@
 //!   leader's clock. The controller at the Raft leader then takes its bricks out. A new leader counts from the start of its
 //!   own term. The primary also takes out a secondary that does not answer for a second.
 //! - *Disk hung or failed*: the brick's own server takes it out (`bricks/watchdog.rs`).
-//! - *Clients* ask all servers at once for the volume's view when an answer takes longer than 0.6 s, and every 0.2 s from
+//! - *Clients* ask a few servers at once for the volume's view when an answer takes longer than 0.6 s, and every 0.2 s from
 //!   then on. They send the operation again, with its number, to whoever is primary now.
 //!
 //! Management (`protocol.rs`) is JSON over the frames that all our protocols use: one question, one answer. The
@@ -60,6 +61,7 @@ mod names;
 mod options;
 mod peers;
 pub mod platform;
+mod primaries;
 mod profile;
 mod recover;
 pub mod redact;
@@ -71,5 +73,6 @@ pub mod survey;
 pub mod tls;
 pub mod url;
 mod volumes;
+mod voters;
 
 pub use config::ServerConfig;

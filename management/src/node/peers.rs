@@ -5,10 +5,10 @@ use super::cluster::Change;
 use super::lookup::own_name;
 use crate::address::bracketed;
 use crate::protocol::{Ask, JoinRequest, PeerStatus, Whoami, ask_over, with_port};
-use crate::records::{BrickRecord, ClusterView, NodeRecord, node_key};
+use crate::records::{BrickRecord, ClusterView, NodeRecord, StandbyRecord, node_key, standby_key};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_driver::task;
-use brickraft_engine::member::MemberError;
+use brickraft_engine::member::{MemberError, POOL_VOTERS_MAX};
 use brickraft_engine::raft::{ConfChange, MemberInfo};
 use brickraft_engine::types::NodeId;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ use std::time::Duration;
 const CATCH_UP: Duration = Duration::from_secs(40);
 
 impl Admin {
-    /// Takes a lone server in: learner first, caught up, then voter.
+    /// Takes a lone server in: learner first, caught up, then voter or standby.
     pub(super) async fn peer_probe(&self, host: &str) -> Result<Value> {
         ensure!(
             !host.is_empty() && host.len() < 256 && !host.chars().any(|c| c.is_whitespace() || c.is_control()),
@@ -42,7 +42,7 @@ impl Admin {
             self.call_by_name(them.member_id, &host).await?;
             let lost = self.lost_at(&host, &address, them.member_id).await?;
             let membership = self.cluster.member().members(true).await.map_err(quorum)?;
-            if membership.learners.contains_key(&them.member_id) {
+            if membership.learners.contains_key(&them.member_id) && !self.cluster.read().await?.standbys.contains_key(&them.member_id) {
                 // An earlier probe broke off.
                 let voters = self.call_member(them.member_id, introduced(&host, &them), &host).await?;
                 return Ok(json!({ "voters": voters, "warning": self.succeed(&lost, them.member_id, None).await? }));
@@ -188,10 +188,30 @@ impl Admin {
         )
     }
 
-    /// Tells the members where a new one is, and lets it vote.
+    /// Tells the members where a new one is, and lets it vote unless there are enough voters. Returns their number.
     async fn call_member(&self, id: NodeId, info: MemberInfo, host: &str) -> Result<usize> {
-        self.cluster.member().conf_change(ConfChange::Update(id, info)).await.map_err(quorum)?;
-        self.promote(id, host).await
+        let voters = self.cluster.member().conf_change(ConfChange::Update(id, info)).await.map_err(quorum)?.voters.len();
+        if voters < POOL_VOTERS_MAX {
+            return self.promote(id, host).await;
+        }
+        self.wait_for_learner(id, host).await?;
+        self.cluster.commit(&[], vec![Change::put(standby_key(id), &StandbyRecord {})]).await?;
+        Ok(voters)
+    }
+
+    /// Waits until a learner can read the current records.
+    async fn wait_for_learner(&self, id: NodeId, host: &str) -> Result<()> {
+        let (view, started) = (self.cluster.read().await?, brickraft_driver::now());
+        let address = &view.nodes.get(&id).with_context(|| format!("{host} has not registered yet; run `peer probe` again"))?.address;
+        while let Err(e) = self.ask::<Value>(address, &Ask::VolumeList, PEER_ANSWER).await {
+            ensure!(
+                brickraft_driver::since(started) < CATCH_UP,
+                "{host} has joined, but did not catch up in {} s ({e}); run `peer probe` again to retry",
+                CATCH_UP.as_secs()
+            );
+            task::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
     }
 
     /// Waits until the learner has caught up, and lets it vote.

@@ -58,7 +58,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Gives `heir`, which votes by now, the places of servers that were lost for good; what is to be said of bricks that need a
+    /// Gives `heir`, which has joined by now, the places of servers that were lost for good; what is to be said of bricks that need a
     /// hand. `host`: what their bricks' names begin with from now on, if not with the same.
     pub(super) async fn succeed(&self, lost: &[NodeRecord], heir: NodeId, host: Option<&str>) -> Result<Option<String>> {
         let mut told = Vec::new();

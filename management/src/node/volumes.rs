@@ -4,6 +4,7 @@ use super::access::who_may_mount;
 use super::admin::{Admin, PEER_ANSWER, check_brick_path};
 use super::cluster::{Change, Expect};
 use super::options::TRIES_MAX;
+use super::primaries::first_configs;
 use crate::protocol::{Ask, BrickName, BrickStatus, ClientStatus, VolumeInfo, VolumeView};
 use crate::records::{BrickRecord, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -77,11 +78,6 @@ pub(super) fn too_old(brick: &BrickRecord) -> String {
     format!("{brick}: its server's release knows volumes of one replica group only: install this one's there")
 }
 
-/// The configuration that a group begins with.
-pub(super) fn first_config(bricks: &[BrickId]) -> GroupConfig {
-    GroupConfig::initial(bricks, bricks.iter().map(|&b| (b, 0)).collect())
-}
-
 /// How long `volume start` waits for bricks that are on their way.
 const START: Duration = Duration::from_secs(8);
 
@@ -117,7 +113,7 @@ impl Admin {
             name: name.to_owned(),
             replica,
             status: VolumeStatus::Created,
-            groups: ids.clone(),
+            groups: ids,
             buckets: BucketTable::equal(groups),
             options: BTreeMap::new(),
             apart: groups > 1,
@@ -126,7 +122,7 @@ impl Admin {
             rebalance: None,
         };
         let mut changes = vec![Change::put(volume_key(name), &volume)];
-        changes.extend(ids.iter().enumerate().map(|(at, ids)| Change::put(group_key(name, at), &first_config(ids))));
+        changes.extend(first_configs(&view, &volume, &prepared).iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
         changes.extend(prepared.iter().map(|b| Change::put(brick_key(b.id), b)));
         // Its servers may have been detached meanwhile.
         let known = nodes.iter().map(|&node| node_key(node)).filter(|key| view.revision(key) != 0);

@@ -25,6 +25,11 @@ const PORT: u16 = 2380;
 /// Messages in each channel of the transport.
 const MESSAGES_MAX: usize = 1024;
 
+thread_local! {
+    /// The messages that members have sent to each other in this run, and their bytes.
+    pub static TRAFFIC: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+}
+
 /// How a disk responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Speed {
@@ -128,7 +133,9 @@ fn transport(id: NodeId, peers: &BTreeMap<NodeId, Host>) -> Transport {
     let links: BTreeMap<NodeId, Link> = peers.iter().filter(|(peer, _)| **peer != id).map(link).collect();
     spawn(async move {
         while let Some((to, message)) = to_send.recv().await {
-            links[&to].send(Packet::of(message.encode().expect("plain data")));
+            let packet = Packet::of(message.encode().expect("plain data"));
+            TRAFFIC.set((TRAFFIC.get().0 + 1, TRAFFIC.get().1 + packet.head.len() as u64));
+            links[&to].send(packet);
         }
     });
     let mut port = net::listen(PORT);

@@ -13,7 +13,7 @@ use crate::os::{self, Host, Process, ms};
 use crate::workload::keys::{self, KeyClients};
 use brickraft_driver::task::{sleep, spawn};
 use brickraft_engine::member::identity::{InitialMember, bootstrap};
-use brickraft_engine::member::{MemberHandle, Start};
+use brickraft_engine::member::{MemberHandle, POOL_VOTERS_MAX, Start};
 use brickraft_engine::raft::Membership;
 use brickraft_engine::types::NodeId;
 use brickraft_management::node::ServerConfig;
@@ -30,7 +30,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// All of them vote.
+/// In all scenarios but [`crate::large_pool`].
 pub const SERVERS: usize = 3;
 /// The operator's host comes before the servers'.
 const FIRST_HOST: usize = 1;
@@ -76,7 +76,7 @@ struct Running {
 pub struct Server {
     pub index: usize,
     pub host: Host,
-    id: NodeId,
+    pub id: NodeId,
     founders: Membership,
     pub data_dir: RefCell<DataDir>,
     pub log_speed: Rc<Cell<Speed>>,
@@ -85,12 +85,15 @@ pub struct Server {
     running: RefCell<Option<Running>>,
 }
 
-/// The founders of a new cluster, on new hosts.
-pub fn servers(key_clients: &Rc<KeyClients>) -> Vec<Rc<Server>> {
-    let hosts: Vec<Host> = (0..SERVERS).map(|_| os::add_host()).collect();
+/// The founders of a new cluster, on new hosts. Those beyond [`POOL_VOTERS_MAX`] are learners.
+pub fn servers(count: usize, key_clients: &Rc<KeyClients>) -> Vec<Rc<Server>> {
+    let hosts: Vec<Host> = (0..count).map(|_| os::add_host()).collect();
     assert_eq!(hosts[0], Host(FIRST_HOST));
     let member = |host: &Host| InitialMember { name: format!("m{}", host.0), peer_urls: vec![format!("http://{}:2380", ip(*host))] };
-    let (_, founders) = bootstrap(&hosts.iter().map(member).collect::<Vec<_>>(), "sim");
+    let (_, mut founders) = bootstrap(&hosts.iter().map(member).collect::<Vec<_>>(), "sim");
+    while founders.voters.len() > POOL_VOTERS_MAX {
+        founders.learners.extend(founders.voters.pop_last());
+    }
     let server = |(index, id)| Server {
         index,
         host: hosts[index],

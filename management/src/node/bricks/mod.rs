@@ -166,7 +166,7 @@ impl Bricks {
     }
 
     /// `HOST:/DIR`, for the log.
-    fn name(&self, id: BrickId) -> String {
+    pub(super) fn name(&self, id: BrickId) -> String {
         self.view().bricks.get(&id).map_or_else(|| format!("{id:016x}"), ToString::to_string)
     }
 

@@ -187,6 +187,7 @@ impl Worker {
             clock: self.env.clock,
             group: group_key(&record.volume, record.group),
             label: RefCell::default(),
+            label_revision: Cell::default(),
             links: RefCell::default(),
             _scrub: task::spawn(scrub::run(self.env.clone(), self.id, self.shared.clone(), self.server.clone())).guard(),
         });
@@ -216,10 +217,17 @@ impl Worker {
 
     /// A write that fails is retried with the next change of the records, or after [`REOPEN`].
     fn update_label(&self, open: &OpenBrick, record: &BrickRecord, view: &ClusterView) {
+        // A label lists all bricks of the volume, so it is not built again for each failover.
+        if open.label_revision.replace(Some(view.layout_revision)) == Some(view.layout_revision) {
+            return;
+        }
         let Some(label) = Label::of(&record.volume, view).filter(|label| open.label.borrow().as_ref() != Some(label)) else { return };
         match self.env.disks.disks.write_label(Path::new(&record.path), &label) {
             Ok(()) => *open.label.borrow_mut() = Some(label),
-            Err(e) => tracing::warn!(path = %record.path, "cannot update the volume's label, which `volume recover` reads: {e:#}"),
+            Err(e) => {
+                open.label_revision.set(None);
+                tracing::warn!(path = %record.path, "cannot update the volume's label, which `volume recover` reads: {e:#}");
+            }
         }
     }
 
@@ -262,6 +270,8 @@ struct OpenBrick {
     group: String,
     /// The label on its disk, once that is known.
     label: RefCell<Option<Label>>,
+    /// The [`ClusterView::layout_revision`] for which that label is current.
+    label_revision: Cell<Option<u64>>,
     links: RefCell<BTreeMap<BrickId, (Target, Box<dyn PeerLink>)>>,
     _scrub: Guard,
 }

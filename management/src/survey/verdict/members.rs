@@ -2,6 +2,7 @@
 
 use super::{finding, list};
 use crate::survey::{Finding, Kind, Remedy, Server, Severity, Survey};
+use brickraft_engine::member::POOL_VOTERS_MAX;
 use brickraft_engine::types::NodeId;
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
@@ -9,8 +10,9 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     let leader = voters.iter().find(|s| s.leader && s.answers).map(|s| s.id);
     let needed = voters.len() / 2 + 1;
     let answering = voters.iter().filter(|s| s.answers).count();
-    let cut_off: Vec<&Server> = voters.iter().copied().filter(|s| is_cut_off(s, leader)).collect();
-    let mut found: Vec<Finding> = survey.servers.iter().filter_map(|s| server(s, answering >= needed)).collect();
+    let should_follow = |s: &&Server| s.voter || voters.len() >= POOL_VOTERS_MAX;
+    let cut_off: Vec<&Server> = survey.servers.iter().filter(should_follow).filter(|s| is_cut_off(s, leader)).collect();
+    let mut found: Vec<Finding> = survey.servers.iter().filter_map(|s| server(s, answering >= needed, voters.len())).collect();
     if answering < needed {
         found.push(no_majority(&voters, answering, needed));
         return found;
@@ -19,7 +21,7 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
         let what = format!("{} answers, but does not follow the leader of the coordination store: its peer port may be blocked", s.host);
         finding(Severity::Degraded, Kind::CutOff, what, vec![Remedy::on(&s.host, "brickraft doctor")])
     }));
-    found.extend(spare(voters.len(), answering - cut_off.len(), needed, "brickraft peer probe HOST"));
+    found.extend(spare(voters.len(), answering - cut_off.iter().filter(|s| s.voter).count(), needed, "brickraft peer probe HOST"));
     if leader.is_none() {
         let what = "The coordination store has no leader: changes wait for the election, which takes a second or two";
         let remedies = vec![Remedy::anywhere("brickraft status"), Remedy::anywhere("brickraft doctor").when("it stays so")];
@@ -47,7 +49,7 @@ pub(super) fn rejoin(host: &str) -> Vec<Remedy> {
 }
 
 /// `decides`: there is a majority, which can put another server in the place of this one.
-fn server(server: &Server, decides: bool) -> Option<Finding> {
+fn server(server: &Server, decides: bool, voters: usize) -> Option<Finding> {
     let host = &server.host;
     let why = server.why.as_deref().map_or_else(String::new, |why| format!(" ({why})"));
     if server.replaced {
@@ -71,7 +73,7 @@ fn server(server: &Server, decides: bool) -> Option<Finding> {
             vec![Remedy::on(host, "brickraft --version")],
         ));
     }
-    (!server.voter).then(|| {
+    (!server.voter && voters < POOL_VOTERS_MAX).then(|| {
         let what = format!("{host} is catching up, and does not vote yet");
         let again = Remedy::anywhere(format!("brickraft peer probe {host}")).when("it stays so");
         finding(Severity::Note, Kind::CatchingUp, what, vec![again])
