@@ -62,8 +62,6 @@ pub enum Fault {
     ChangeReplicaCount,
     /// `add-brick` and `rebalance`, or `remove-brick` of a group.
     ChangeGroupCount,
-    /// The primaries that an earlier episode has displaced spread out again, with all promises in force.
-    Failback,
 }
 
 impl Fault {
@@ -84,9 +82,6 @@ impl Fault {
     /// Suspends the promises that it may break. `redundant`: it is the only fault, and each group has another brick in sync.
     fn suspend_promises(self, redundant: bool) {
         use Fault::{CrashAll, CutLinks, FailingDisk, FullDisk, KillMount, PauseMount, PowerCutAll, SlowLinks, Split};
-        if self == Self::Failback {
-            return;
-        }
         if matches!(self, CrashAll | PowerCutAll) || (self.restarts_bricks() && !redundant) {
             suspend(Retention);
         }
@@ -184,7 +179,6 @@ impl Injection<'_> {
             Fault::OldBrick | Fault::OldBrickAllDown => self.restore_brick(fault == Fault::OldBrickAllDown).await,
             Fault::OldDataDir => self.restore_data_dir().await,
             Fault::RestartInTurn => self.restart_in_turn().await,
-            Fault::Failback => operator::wait_for_even_primaries().await,
             Fault::ReplaceBrick => world.operator.replace_brick().await,
             Fault::ChangeReplicaCount => world.operator.change_replica_count().await,
             Fault::ChangeGroupCount => world.operator.change_group_count().await,

@@ -4,7 +4,7 @@
 use crate::checks::require;
 use crate::checks::the_system_recovers::eventually;
 use crate::mount::visit;
-use crate::operator::{self, wait_for_even_primaries, wait_until_healthy};
+use crate::operator::{self, wait_for_failback, wait_until_healthy};
 use crate::os::{self, elapsed, ms, net, pick};
 use crate::server::member::TRAFFIC;
 use crate::server::{SERVERS, Server, brick_name, ip, servers};
@@ -90,7 +90,7 @@ pub async fn play() {
         require!(read.is_ok(), "a synced file cannot be read: {read:?}");
     };
 
-    let victim = pick(standbys);
+    let (victim, primaries) = (pick(standbys), operator::primaries_by_server().await);
     let fail = async {
         net::power_off(victim.host);
         victim.kill(true);
@@ -101,15 +101,11 @@ pub async fn play() {
     let come_back = async {
         net::power_on(victim.host);
         victim.start();
-        wait_until_healthy().await;
-        wait_for_even_primaries().await;
+        wait_for_failback(&primaries).await;
     };
     measure("it returns", &member, come_back).await;
     measure("a voter is replaced", &member, replace_voter(&servers[LOST_VOTER], &member)).await;
-    eventually("an idle pool to leave the log alone", async || match measure("idle", &member, sleep(ms(8_000))).await {
-        0 => Ok(()),
-        entries => Err(format!("{entries} entries")),
-    })
-    .await;
     verify().await;
+    let entries = measure("idle", &member, sleep(ms(6_000))).await;
+    require!(entries == 0, "an idle pool has written {entries} entries to the log");
 }

@@ -13,6 +13,7 @@ use brickraft_volume::rebalance::RebalanceState;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -144,20 +145,22 @@ pub async fn create_on(servers: usize, bricks: Vec<String>, replica: usize) {
     }
 }
 
-/// Waits until no primary's server has two primaries more than another server of its group.
-pub async fn wait_for_even_primaries() {
-    let layout = layout().await;
-    eventually("the primaries to spread", async || {
-        let primaries = bricks_in_state("primary").await?;
-        let servers: Vec<usize> = primaries.iter().map(|brick| server_of(brick)).collect();
-        let load = |brick: &String| {
-            let server = server_of(brick);
-            servers.iter().filter(|other| **other == server).count()
-        };
-        let is_even = |group: &Vec<String>| {
-            group.iter().any(|brick| primaries.contains(brick) && group.iter().all(|other| load(brick) <= load(other) + 1))
-        };
-        if layout.iter().all(is_even) { Ok(()) } else { Err(format!("{primaries:?}")) }
+/// How many primaries each server has.
+pub async fn primaries_by_server() -> BTreeMap<usize, usize> {
+    let mut counts = BTreeMap::new();
+    for brick in eventually("volume status", async || bricks_in_state("primary").await).await {
+        *counts.entry(server_of(&brick)).or_default() += 1;
+    }
+    counts
+}
+
+/// Waits until the volume is healthy, and each server has at most one primary or no more than it had at `first`.
+pub async fn wait_for_failback(first: &BTreeMap<usize, usize>) {
+    eventually("the primaries to return", async || {
+        try_healthy().await?;
+        let now = primaries_by_server().await;
+        let is_back = now.iter().all(|(server, count)| count <= first.get(server).unwrap_or(&1));
+        if is_back { try_healthy().await } else { Err(format!("{now:?}, at first {first:?}")) }
     })
     .await;
 }

@@ -42,7 +42,7 @@ pub enum Scenario {
     Streaming,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
     RenameRace,
-    /// Four groups, whose primaries spread out again after a server has failed.
+    /// Four groups, whose primaries return after a server has failed; then any fault.
     Failback,
     /// More servers than vote: see [`crate::large_pool`].
     LargePool,
@@ -111,9 +111,7 @@ impl Scenario {
 
     fn episodes(self) -> Vec<Vec<Fault>> {
         let faults = match self {
-            Self::Failback => {
-                return vec![vec![*pick(&[Fault::Crash, Fault::PowerCut, Fault::RestartInTurn])], vec![Fault::Failback], draw(FAULTS)];
-            }
+            Self::Failback => return vec![draw(FAULTS)],
             Self::Renames => vec![Fault::PowerCutAll],
             Self::SeveralGroups => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
             _ => FAULTS.to_vec(),
@@ -150,6 +148,12 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     }
 
     world.mounts.iter().for_each(MountPoint::start);
+    if scenario == Scenario::Failback {
+        let first = operator::primaries_by_server().await;
+        episode(&world, &[*pick(&[Fault::Crash, Fault::PowerCut, Fault::RestartInTurn])]).await;
+        // All promises are in force again meanwhile.
+        operator::wait_for_failback(&first).await;
+    }
     for faults in &episodes {
         sleep(random_ms(300, 2_000)).await;
         episode(&world, faults).await;

@@ -153,12 +153,19 @@ pub fn succeeded(applied: Applied) -> Result<bool> {
     }
 }
 
+/// Whether a [`Cluster::commit`] has certainly changed nothing.
+pub(super) fn is_refusal(outcome: &Result<bool>) -> bool {
+    outcome.as_ref().map_or_else(|e| e.downcast_ref() == Some(&MemberError::RequestTooLarge), |committed| !committed)
+}
+
 /// Turns etcd's words into the operator's.
 fn explain(e: MemberError) -> anyhow::Error {
     match e {
         MemberError::NoLeader | MemberError::Timeout | MemberError::TimeoutLeaderFail | MemberError::LeaderChanged => {
             anyhow!("the cluster has no majority, so its configuration cannot be read or changed ({e}); see `brickraft peer status`")
         }
+        MemberError::RequestTooLarge => anyhow::Error::new(e)
+            .context("the records exceed --max-request-bytes; name fewer bricks, and add the others with `volume add-brick`"),
         e => anyhow!("cluster store: {e}"),
     }
 }

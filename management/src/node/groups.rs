@@ -75,7 +75,6 @@ impl Admin {
         let name = &volume.name;
         let mut next = volume.clone();
         let mut changes: Vec<Change> = records.iter().map(|b| Change::put(brick_key(b.id), b)).collect();
-        changes.extend(first_configs(view, volume, records).iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
         for bricks in records.chunks(volume.replica) {
             let (group, ids) = (bricks[0].group, bricks.iter().map(|b| b.id).collect::<Vec<_>>());
             if next.groups.len() <= group {
@@ -83,6 +82,7 @@ impl Admin {
             }
             next.groups[group] = ids;
         }
+        changes.extend(first_configs(view, &next, records).iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
         changes.push(Change::put(volume_key(name), &next));
         let nodes: BTreeSet<String> = records.iter().map(|b| node_key(b.node)).collect();
         let mut expect: Vec<Expect> = nodes.into_iter().map(|key| Expect::At(key.clone(), view.revision(&key))).collect();

@@ -2,7 +2,7 @@
 
 use super::access::who_may_mount;
 use super::admin::{Admin, PEER_ANSWER, check_brick_path};
-use super::cluster::{Change, Expect};
+use super::cluster::{Change, Expect, is_refusal};
 use super::options::TRIES_MAX;
 use super::primaries::first_configs;
 use crate::protocol::{Ask, BrickName, BrickStatus, ClientStatus, VolumeInfo, VolumeView};
@@ -128,8 +128,11 @@ impl Admin {
         let known = nodes.iter().map(|&node| node_key(node)).filter(|key| view.revision(key) != 0);
         let mut expect: Vec<Expect> = known.map(|key| Expect::At(key.clone(), view.revision(&key))).collect();
         expect.push(Expect::Absent(volume_key(name)));
-        if !self.cluster.commit(&expect, changes).await? {
+        let committed = self.cluster.commit(&expect, changes).await;
+        if is_refusal(&committed) {
             self.release(&view, &volume_id, &prepared).await;
+        }
+        if !committed? {
             let other = self.cluster.read().await?.volumes.contains_key(name);
             ensure!(!other, "Volume {name} already exists (brickraft volume info {name})");
             bail!("the pool has changed meanwhile; look at `brickraft peer status`, and try again");

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// The size of a thread's stack. Only the pages that it touches cost memory.
 const STACK_BYTES: usize = 2 << 20;
 /// Threads at one time; more are a leak.
-const THREADS_MAX: usize = 2_000;
+const THREADS_MAX: usize = 10_000;
 /// How far a clock runs fast or slow, in parts per million.
 const DRIFT_PPM_MAX: i64 = 1_000;
 

@@ -66,7 +66,12 @@ impl DataDir {
 }
 
 /// Small bounds, so that a short run has checkpoints, new segments and snapshots.
-fn config(id: NodeId) -> MemberConfig {
+fn config(id: NodeId, members: usize) -> MemberConfig {
+    // A large pool is there to measure the defaults, and its volume is created by one large entry.
+    if members > super::SERVERS {
+        let wal = WalConfig { segment_bytes: 2 << 20, log_id: 7, ..WalConfig::default() };
+        return MemberConfig { id, cluster_id: 1, wal, ..MemberConfig::default() };
+    }
     MemberConfig {
         id,
         cluster_id: 1,
@@ -89,7 +94,7 @@ pub fn open(
     let (clock, log, [tables, history]) = (Clock::start(), dir.log.clone(), dir.store.clone());
     let store = Arc::new(Store::with_backend(tables, history, 1 << 20).expect("the store opens after every fault"));
     log.set_manual(false);
-    let core = MemberCore::open(config(id), start, log.open(), store.clone(), clock.now(), brickraft_driver::random());
+    let core = MemberCore::open(config(id, peers.len()), start, log.open(), store.clone(), clock.now(), brickraft_driver::random());
     let core = core.expect("the member opens after every fault");
     log.set_manual(true);
     let (handle, inbox) = MemberHandle::new(store, core.status(), clock);
