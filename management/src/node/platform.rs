@@ -55,7 +55,7 @@ pub trait Disks: Send + Sync {
     fn write_label(&self, path: &Path, label: &Label) -> Result<()>;
 
     /// Stores in a brick which part of the volume it holds, for `brick export`.
-    fn write_share(&self, _brick: &BrickRecord, _view: &ClusterView) {}
+    fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()>;
 
     /// The brick has been removed from the records.
     fn forget(&self, _brick: BrickId) {}

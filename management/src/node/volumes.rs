@@ -80,6 +80,8 @@ pub(super) fn too_old(brick: &BrickRecord) -> String {
 
 /// How long `volume start` waits for bricks that are on their way.
 const START: Duration = Duration::from_secs(8);
+/// How many of those that do not come up it names.
+const LATE_NAMED_MAX: usize = 10;
 
 pub(super) fn brick_names(view: &ClusterView, ids: impl IntoIterator<Item = BrickId>) -> Vec<BrickName> {
     let name = |id| view.bricks.get(&id).map_or_else(|| format!("{id:016x}"), ToString::to_string);
@@ -233,10 +235,12 @@ impl Admin {
             }
             // One that failed is tried again, but not soon.
             if brickraft_driver::since(asked) >= START || (!late.is_empty() && late.iter().all(|b| b.error.is_some())) {
-                let state = |b: &&BrickStatus| {
-                    format!("{} is {}", b.name, b.error.as_deref().unwrap_or(if b.online { &b.state } else { "not up" }))
+                let state = |b: &&BrickStatus| match &b.error {
+                    Some(why) => format!("{} is not up: {why}", b.name),
+                    None => format!("{} is {}", b.name, if b.online { &b.state } else { "not up" }),
                 };
-                let states: Vec<String> = late.iter().map(state).collect();
+                let rest = (late.len() > LATE_NAMED_MAX).then(|| format!("and {} more", late.len() - LATE_NAMED_MAX));
+                let states: Vec<String> = late.iter().take(LATE_NAMED_MAX).map(state).chain(rest).collect();
                 return Some(format!("{} (brickraft volume status {name})", states.join("; ")));
             }
             task::sleep(Duration::from_millis(100)).await;

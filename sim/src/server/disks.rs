@@ -119,10 +119,10 @@ impl platform::Disks for Disks {
         Ok(())
     }
 
-    fn write_share(&self, brick: &BrickRecord, view: &ClusterView) {
-        if let Ok(disk) = self.access(Path::new(&brick.path)) {
-            disk.state().distributed |= view.volumes.get(&brick.volume).is_some_and(|volume| !volume.is_plain());
-        }
+    fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()> {
+        self.access(Path::new(&brick.path))?.state().distributed |=
+            view.volumes.get(&brick.volume).is_some_and(|volume| !volume.is_plain());
+        Ok(())
     }
 
     fn probe(&self, path: &Path) {

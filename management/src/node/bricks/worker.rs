@@ -208,7 +208,6 @@ impl Worker {
         let Some(record) = view.bricks.get(&self.id) else { return };
         let Some(config) = view.group(&record.volume, record.group) else { return };
         if let Some(open) = self.open.borrow().upgrade() {
-            self.env.disks.disks.write_share(record, view);
             self.update_label(&open, record, view);
             self.update_links(&open, config, view);
         }
@@ -222,11 +221,12 @@ impl Worker {
             return;
         }
         let Some(label) = Label::of(&record.volume, view).filter(|label| open.label.borrow().as_ref() != Some(label)) else { return };
-        match self.env.disks.disks.write_label(Path::new(&record.path), &label) {
+        let disks = &self.env.disks.disks;
+        match disks.write_share(record, view).and(disks.write_label(Path::new(&record.path), &label)) {
             Ok(()) => *open.label.borrow_mut() = Some(label),
             Err(e) => {
                 open.label_revision.set(None);
-                tracing::warn!(path = %record.path, "cannot update the volume's label, which `volume recover` reads: {e:#}");
+                tracing::warn!(path = %record.path, "cannot update the volume's label, which `volume recover` and `brick export` read: {e:#}");
             }
         }
     }

@@ -129,10 +129,8 @@ impl Disks for LocalDisks {
         label.write(dir, unix_seconds())
     }
 
-    fn write_share(&self, brick: &BrickRecord, view: &ClusterView) {
-        if let Some(Err(error)) = Share::of(brick, view).map(|share| share.write(Path::new(&brick.path))) {
-            tracing::warn!(path = %brick.path, %error, "cannot record the brick's group, which `brick export` needs");
-        }
+    fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()> {
+        Share::of(brick, view).map_or(Ok(()), |share| share.write(Path::new(&brick.path)))
     }
 
     fn forget(&self, brick: BrickId) {
