@@ -69,6 +69,12 @@ mutations! {
     DropMovedLocks,
     /// A pipelined request whose answer was lost is sent again under new numbers.
     RenumberPipelinedRetry,
+    /// The fsync of a striped file leaves out its chunks.
+    SkipChunkSync,
+    /// A truncation leaves the extents of a striped file as they are.
+    KeepTruncatedStripes,
+    /// A mount keeps what it has read ahead after another one has changed the file.
+    KeepReadAhead,
 }
 
 #[cfg(debug_assertions)]

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Mounts the volume in the running process; tries until that works or the process is dead.
-fn open(write_behind: bool) -> Option<Mount> {
+pub fn open(write_behind: bool) -> Option<Mount> {
     let mut servers: Vec<String> = (0..SERVERS).map(address).collect();
     while os::current_process().is_alive() {
         servers.rotate_left(random(0..SERVERS));

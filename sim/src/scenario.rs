@@ -46,6 +46,8 @@ pub enum Scenario {
     Failback,
     /// More servers than vote: see [`crate::large_pool`].
     LargePool,
+    /// One striped file, two mounts and one fault: see [`crate::striping`].
+    Striping,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -98,6 +100,7 @@ impl Scenario {
         Self::RenameRace,
         Self::Failback,
         Self::LargePool,
+        Self::Striping,
     ];
 
     fn groups(self) -> usize {
@@ -130,6 +133,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::Streaming => return crate::streaming::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
+        Scenario::Striping => return crate::striping::play().await,
         Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames | Scenario::Failback => {}
     }
     let episodes = scenario.episodes();
@@ -189,7 +193,8 @@ async fn wait_for_bricks(world: &World, layout: &Layout, keeps: fn(&mut SimStore
     }
 }
 
-async fn check_bricks(world: &World, layout: &Layout, reachable: &BTreeSet<Gfid>) {
+/// Checks that the copies are equal, and hold only what is `reachable`.
+pub async fn check_bricks(world: &World, layout: &Layout, reachable: &BTreeSet<Gfid>) {
     let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
     wait_for_bricks(world, layout, nothing_is_left_over::keeps_orphans).await;
     let inspect = |brick: &String| {

@@ -29,6 +29,7 @@ mod shared_names;
 mod split_brain;
 mod stale_copy;
 mod streaming;
+mod striping;
 mod tests;
 mod workload;
 mod world;

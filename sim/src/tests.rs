@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 11] = [
+const SEEDS: [(Scenario, u64); 12] = [
     (Scenario::OneGroup, 1_000),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
@@ -20,6 +20,7 @@ const SEEDS: [(Scenario, u64); 11] = [
     (Scenario::RenameRace, 10),
     (Scenario::Failback, 10),
     (Scenario::LargePool, 2),
+    (Scenario::Striping, 20),
 ];
 
 /// The value of a numeric environment variable.
@@ -90,8 +91,9 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
         Mutation::TwoCommitPoints => Scenario::RenameRace,
         Mutation::RemoveBeforeDurable | Mutation::DropIntent => Scenario::Renames,
-        Mutation::LoseRange | Mutation::DropMovedLocks => Scenario::SeveralGroups,
+        Mutation::LoseRange | Mutation::DropMovedLocks | Mutation::SkipChunkSync => Scenario::SeveralGroups,
         Mutation::RenumberPipelinedRetry => Scenario::Streaming,
+        Mutation::KeepTruncatedStripes | Mutation::KeepReadAhead => Scenario::Striping,
         _ => Scenario::OneGroup,
     }
 }

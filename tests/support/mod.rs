@@ -176,12 +176,23 @@ fn tail(path: &Path) -> String {
 /// words when it finds a mismatch. Its reports go to `artifacts`.
 #[track_caller]
 pub fn fsx(file: &Path, artifacts: &Path, seconds: u64) {
+    fsx_with(file, artifacts, seconds, "");
+}
+
+/// The same with the text of a configuration file.
+#[track_caller]
+pub fn fsx_with(file: &Path, artifacts: &Path, seconds: u64, configuration: &str) {
     let fsx = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/bin/fsx");
     assert!(fsx.exists(), "{} is missing: run `cargo xtask setup`", fsx.display());
     let seconds = std::env::var("BRICKRAFT_FSX_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(seconds);
     let seed = std::process::id().to_string();
     let mut c = command(["timeout", &seconds.to_string()]);
-    c.arg(&fsx).args(["-q", "-S", &seed, "-P"]).arg(artifacts).arg(file);
+    c.arg(&fsx);
+    if !configuration.is_empty() {
+        std::fs::write(artifacts.join("fsx.toml"), configuration).expect("write the configuration of fsx");
+        c.arg("-f").arg(artifacts.join("fsx.toml"));
+    }
+    c.args(["-q", "-S", &seed, "-P"]).arg(artifacts).arg(file);
     let ended = output(&mut c);
     // timeout(1) says 124 when fsx was still content at the end.
     assert_eq!(ended.status.code(), Some(124), "fsx -S {seed}: {}\n{}{}", ended.status, text(&ended.stdout), text(&ended.stderr));

@@ -25,6 +25,7 @@ pub(super) fn run(c: &Context_, name: &str, repair: bool) -> Result<()> {
         let examples = findings.examples.iter().map(|example| format!("\n  {example}"));
         format!("volume check: {name}: {findings}{}", examples.collect::<String>())
     });
+    ensure!(findings.missing_chunks == 0, "volume check: {name}: files that lack a chunk must be removed, or restored from a backup");
     ensure!(findings.unrepaired() == 0, "volume check: {name}: faults remain; to repair them: brickraft volume check {name} --repair");
     Ok(())
 }

@@ -64,6 +64,8 @@ pub(crate) fn touches(fop: &Fop) -> impl Iterator<Item = (Gfid, Touch)> + use<> 
         Fop::Fallocate { gfid, offset, len, .. } => one(gfid, Touch::Range { start: *offset, end: offset.saturating_add(*len) }),
         Fop::SetXattr { gfid, .. } | Fop::RemoveXattr { gfid, .. } => one(gfid, Touch::Attributes),
         Fop::Fsync { gfid, .. } => one(gfid, Touch::Sync),
+        // A change becomes another operation when its turn comes.
+        Fop::Stripe { gfid, op } => one(gfid, if op.is_query() { Touch::Look } else { Touch::Attributes }),
     };
     named.into_iter().flatten()
 }
@@ -136,6 +138,7 @@ mod tests {
             Fop::Objects { first: 0, last: u16::MAX, after: None },
             Fop::Changes { first: 0, last: u16::MAX, since: 0 },
             Fop::Inspect { gfid, query: brickraft_vocabulary::inspection::Inspection::Stat },
+            brickraft_vocabulary::stripe::StripeOp::Get.on(gfid),
         ]
     }
 

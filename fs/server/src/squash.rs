@@ -15,6 +15,7 @@ use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec, XATTR_FENCE};
 use brickraft_vocabulary::intent::{Intent, Part};
 use brickraft_vocabulary::steps::without_set_id;
+use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -104,6 +105,14 @@ impl Check<'_, '_> {
             Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs => Ok(()),
             // Only a rebalance may list objects.
             Fop::Objects { .. } | Fop::Changes { .. } | Fop::Inspect { .. } => no(Errno::EPERM),
+            // Knowing the gfid of a chunk is the permission to use it.
+            Fop::ReadDir { gfid: Gfid::FAR, .. } => no(Errno::EPERM),
+            Fop::Stripe { gfid, op: StripeOp::Get } if self.may_use_open(*gfid, READ).await.is_ok() => Ok(()),
+            Fop::Stripe { op: StripeOp::Ticket | StripeOp::CheckTicket(_), .. } => Ok(()),
+            Fop::Stripe { gfid, op } => {
+                let attr = self.may_use_open(*gfid, WRITE).await?;
+                if op.is_query() { Ok(()) } else { self.drop_set_id(&attr).await }
+            }
             Fop::Symlink { parent: Gfid::INTENTS, .. } => self.intent(fop).await,
             Fop::Release { .. } | Fop::Fsync { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => Ok(()),
             Fop::Lookup { parent, .. } => self.may(*parent, SEARCH).await.map(drop),

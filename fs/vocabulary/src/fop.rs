@@ -489,6 +489,11 @@ pub enum Fop {
         gfid: Gfid,
         query: crate::inspection::Inspection,
     },
+    /// About the layout of a striped file. Only for servers with [`STRIPES`](crate::wire::STRIPES).
+    Stripe {
+        gfid: Gfid,
+        op: crate::stripe::StripeOp,
+    },
 }
 
 impl Fop {
@@ -593,6 +598,7 @@ pub enum Reply {
     /// The term of a session's leases: while it is the same, they are all good.
     Term(u64),
     Changes(Box<crate::changes::Changes>),
+    Head(Box<crate::stripe::Head>),
 }
 
 impl Reply {

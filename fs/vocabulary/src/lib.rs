@@ -3,6 +3,7 @@
 //! - [`fop`], [`steps`], [`translator`] and [`volume`]: an operation, several in one request, the answer, and who carries it out;
 //! - [`group`] and [`wire`]: who holds the copies, and what a mount and a brick write to each other;
 //! - [`pointer`]: names that stand for objects of other groups;
+//! - [`stripe`]: which parts of a large file are stored in other groups;
 //! - [`intent`]: what a group records of an operation that spans several buckets;
 //! - [`gate`] and [`changes`]: which buckets a group keeps from its clients, and what changes in them while they are copied;
 //! - [`leases`]: which buckets a mount may rely on while others are there;
@@ -32,6 +33,7 @@ pub mod pipeline;
 pub mod pointer;
 pub mod roam;
 pub mod steps;
+pub mod stripe;
 pub mod translator;
 pub mod volume;
 pub mod wire;

@@ -144,8 +144,11 @@ pub const DIRECT_READS: u64 = 256;
 pub const CHANGES: u64 = 512;
 /// A feature: the server takes [`ClientMessage::Following`].
 pub const PIPELINING: u64 = 1024;
+/// A feature: the server takes [`Fop::Stripe`].
+pub const STRIPES: u64 = 2048;
 /// All features of this version.
-pub const FEATURES: u64 = LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES | PIPELINING;
+pub const FEATURES: u64 =
+    LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES | PIPELINING | STRIPES;
 
 impl ClientMessage {
     /// The message, and what stands behind it.

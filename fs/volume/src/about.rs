@@ -16,6 +16,7 @@ pub(crate) const fn about(fop: &Fop) -> Option<Gfid> {
         | Fop::SetAttr { gfid, .. }
         | Fop::Write { gfid, .. }
         | Fop::Append { gfid }
+        | Fop::Stripe { gfid, .. }
         | Fop::Fallocate { gfid, .. }
         | Fop::SetXattr { gfid, .. }
         | Fop::RemoveXattr { gfid, .. } => Some(*gfid),

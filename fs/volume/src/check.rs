@@ -31,6 +31,8 @@ pub struct Findings {
     pub links: u64,
     /// Copies that a move has left in a group that does not own them. They are never repaired.
     pub leftovers: u64,
+    /// Chunks that a striped file names and no group has. They cannot be repaired: the file has to be restored.
+    pub missing_chunks: u64,
     /// How many of all these were repaired.
     pub repaired: u64,
     /// Some of them. They name gfids, never paths.
@@ -42,10 +44,10 @@ impl Findings {
         self.examples.extend((self.examples.len() < EXAMPLES_MAX).then_some(text));
     }
 
-    /// The faults that `--repair` would mend and that are still there.
+    /// The faults that are still there, other than leftovers.
     #[must_use]
     pub const fn unrepaired(&self) -> u64 {
-        (self.orphans + self.dangling + self.links).saturating_sub(self.repaired)
+        (self.orphans + self.dangling + self.links + self.missing_chunks).saturating_sub(self.repaired)
     }
 }
 
@@ -56,6 +58,7 @@ impl std::fmt::Display for Findings {
             (self.orphans, "object", " without a name"),
             (self.dangling, "name", " without an object"),
             (self.links, "wrong link count", ""),
+            (self.missing_chunks, "missing chunk", ""),
             (self.leftovers, "leftover", " of a move"),
         ];
         let found =

@@ -7,7 +7,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step, one_by_one};
 use brickraft_vocabulary::volume::Through;
-use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, SEVERAL};
+use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, SEVERAL, STRIPES};
 use bytes::Bytes;
 use std::time::Instant;
 
@@ -45,6 +45,7 @@ impl Client {
         payload: &[u8],
     ) -> Vec<Outcome> {
         let needs = steps.iter().fold(SEVERAL, |needs, step| match step {
+            _ if matches!(step.fop(), Some(Fop::Stripe { .. })) => needs | STRIPES,
             Step::Late { fop: Fop::Read { .. }, .. } => needs | LATE | LATE_READS,
             Step::Late { .. } => needs | LATE,
             _ => needs,

@@ -36,13 +36,16 @@ pub mod network;
 mod news;
 mod notices;
 pub mod options;
+mod parallel;
 mod pipeline;
 pub mod placement;
 mod polling;
+mod read_ahead;
 pub mod rebalance;
 pub mod record;
 mod session;
 mod stack;
+mod stripe;
 mod trouble;
 mod unsynced;
 mod view;
@@ -58,11 +61,12 @@ use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::pipeline::Pipeline;
 use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::stripe::{Head, Layout, StripeOp, XATTR_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
-use brickraft_vocabulary::wire::{Behind, CHANGES, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, ServerMessage};
+use brickraft_vocabulary::wire::{Behind, CHANGES, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, STRIPES, ServerMessage};
 use bytes::Bytes;
 use exclusive::{Answer, ExclusiveLease};
 use leases::{LeaseClient, LeaseHolder};
@@ -201,6 +205,7 @@ impl Client {
             Fop::Append { gfid } if features == 0 => Ok(self.write_at_end(caller, *gfid, payload, handle)),
             Fop::Lock { .. } | Fop::KeepLocks { .. } if features & LOCKS == 0 => Ok(self.lock_here(fop)),
             Fop::Changes { .. } | Fop::Inspect { .. } if features & CHANGES == 0 => Ok(Err(Errno::ENOSYS)),
+            Fop::Stripe { gfid, op } if features & STRIPES == 0 => Ok(self.without_stripes(caller, *gfid, op)),
             _ => self.attempt(caller, route, Asked { op, retry: sent || broken, handle, fop }, payload, deadline),
         })
     }
@@ -261,6 +266,18 @@ impl Client {
             (Reply::Attr(attr), _) => self.carry_out(caller, &Fop::Write { gfid, offset: attr.size }, payload, handle),
             _ => Err(Errno::EIO),
         }
+    }
+
+    /// An older primary can only serve files that have no layout.
+    fn without_stripes(&self, caller: &Caller, gfid: Gfid, op: &StripeOp) -> Outcome {
+        let ask = |fop| self.carry_out(caller, &fop, &[], Through::default());
+        match (*op == StripeOp::Get).then(|| ask(Fop::GetXattr { gfid, name: Bytes::from_static(XATTR_LAYOUT) })) {
+            Some(Err(Errno::ENODATA)) => {}
+            Some(Err(e)) => return Err(e),
+            _ => return Err(Errno::ENOSYS),
+        }
+        let (Reply::Attr(attr), data) = ask(Fop::GetAttr { gfid })? else { return Err(Errno::EIO) };
+        Ok((Reply::Head(Box::new(Head { attr, layout: Layout::default(), is_deleted: false, generation: None })), data))
     }
 
     fn prepare_retry(&self, again: &Again, route: &Route, waited: Duration) {

@@ -5,6 +5,7 @@
 
 use crate::GroupClient;
 use crate::distribute::{BACKGROUND, Distribute};
+use crate::read_ahead::ReadAhead;
 use crate::view::View;
 use crate::write_behind::WriteBehind;
 use brickraft_driver::thread::{self, Parker};
@@ -20,17 +21,17 @@ const UNSYNCED_INTERVAL: Duration = Duration::from_secs(1);
 const SETTLE_DELAY: Duration = Duration::from_millis(100);
 
 /// Follows the volume's servers for as long as there is a view of it.
-pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>) {
+pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>, read_ahead: &Arc<ReadAhead>) {
     let (view, parker, groups) = (Arc::downgrade(view), groups.pending_parker(), Arc::downgrade(groups));
     let settled = groups.clone();
     if let Err(e) = thread::spawn("intents", move || settle(&settled, &parker)) {
         tracing::warn!(%e, "cannot start the thread that finishes operations on several groups; the servers will do that");
     }
-    let tended = groups.clone();
+    let (tended, read_ahead) = (groups.clone(), Arc::clone(read_ahead));
     if let Err(e) = thread::spawn("unsynced", move || tend_unsynced(&tended)) {
         tracing::warn!(%e, "cannot start the thread that syncs old changes");
     }
-    if let Err(e) = thread::spawn("news", move || look(&view, &groups)) {
+    if let Err(e) = thread::spawn("news", move || look(&view, &groups, &read_ahead)) {
         tracing::warn!(%e, "cannot start the thread that follows the volume's servers");
     }
 }
@@ -54,9 +55,10 @@ fn tend_unsynced(groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
     }
 }
 
-fn look(view: &Weak<View>, groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
+fn look(view: &Weak<View>, groups: &Weak<Distribute<WriteBehind<GroupClient>>>, read_ahead: &ReadAhead) {
     loop {
         thread::sleep(LOOK);
+        read_ahead.expire();
         let Some(view) = view.upgrade() else { return };
         view.look_around();
         let Some(groups) = groups.upgrade() else { return };

@@ -10,6 +10,7 @@ pub mod scrub;
 use crate::record::VolumeRecord;
 use crate::write_behind::Behind;
 use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::stripe::HEAD_BYTES_MIN;
 use foreign::Foreign;
 use hosts::Hosts;
 use std::collections::BTreeMap;
@@ -78,6 +79,9 @@ const CHOOSE_LOCAL: &str = "cluster.choose-local";
 const THROTTLE: &str = "cluster.rebal-throttle";
 /// How many times what it worked a mover rests then.
 const THROTTLES: &[(&str, u64)] = &[("lazy", 4), ("normal", 2), ("aggressive", 0)];
+/// Large files are striped over the groups.
+pub const SHARD: &str = "features.shard";
+const SHARD_BLOCK: &str = "features.shard-block-size";
 /// Nobody may change anything.
 pub const READ_ONLY: &str = "features.read-only";
 
@@ -153,6 +157,19 @@ pub const OPTIONS: &[Row] = &[
         default: "10%",
         text: "A replica group with less free space than this gets no new files while other groups have space. Existing files are not \
              affected.",
+    },
+    Row {
+        key: SHARD,
+        kind: Kind::Switch,
+        default: "off",
+        text: "Stripe new data of large files over the replica groups. Volumes that are created with several groups have it on. Turning \
+             it off is safe: files that are striped stay so.",
+    },
+    Row {
+        key: SHARD_BLOCK,
+        kind: Kind::Size(HEAD_BYTES_MIN, 4 << 40),
+        default: "8MB",
+        text: "How much of each file stays in its own replica group when features.shard is on. Smaller files are not striped.",
     },
     Row {
         key: THROTTLE,
@@ -448,6 +465,11 @@ impl<'a> Options<'a> {
     #[must_use]
     pub fn keep_free(self) -> u64 {
         self.value(MIN_FREE).trim_end_matches('%').parse().unwrap_or(0)
+    }
+
+    /// The offset from which on files are striped, if they are.
+    pub(crate) fn stripes_from(self) -> Option<u64> {
+        size(self.value(SHARD_BLOCK)).filter(|bytes| self.is_on(SHARD) && *bytes >= HEAD_BYTES_MIN)
     }
 
     /// What a mount that is alone may put off.

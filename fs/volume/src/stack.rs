@@ -2,7 +2,9 @@
 
 use crate::distribute::Distribute;
 use crate::network::Network;
+use crate::read_ahead::ReadAhead;
 use crate::record::VolumeView;
+use crate::stripe::Stripe;
 use crate::view::{OpenError, View};
 use crate::write_behind::WriteBehind;
 use crate::{ClientOptions, GroupClient, news};
@@ -19,11 +21,13 @@ use brickraft_vocabulary::wire::NoAtime;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// The client of a volume: distribute over write-behind over the client of each replica group.
+/// The client of a volume: read-ahead over stripe over distribute over write-behind over the client of each replica group.
 #[derive(Debug)]
 pub struct VolumeClient {
     view: Arc<View>,
     groups: Arc<Distribute<WriteBehind<GroupClient>>>,
+    stripe: Arc<Stripe<WriteBehind<GroupClient>>>,
+    read_ahead: Arc<ReadAhead>,
     errors: Arc<WriteErrors>,
     closed: Once,
 }
@@ -45,8 +49,9 @@ impl VolumeClient {
             WriteBehind::with_errors(GroupClient::new(view, options), Arc::clone(&shared), move || known.behind(options.write_behind))
         };
         let groups = Arc::new(Distribute::new(Box::new(source), client).with_errors(Arc::clone(&errors)));
-        news::follow(&view, &groups);
-        Ok(Self { view, groups, errors, closed: Once::new() })
+        let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
+        news::follow(&view, &groups, &read_ahead);
+        Ok(Self { view, groups, stripe, read_ahead, errors, closed: Once::new() })
     }
 
     /// What the client knows of the volume.
@@ -58,15 +63,19 @@ impl VolumeClient {
 
 impl Translator for VolumeClient {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Result<(Reply, Bytes), Errno> {
-        self.groups.call_through_as(caller, fop, payload, handle)
+        let outcome = self.stripe.call(caller, fop, payload, handle);
+        self.read_ahead.invalidate(fop);
+        outcome
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        self.groups.compound_as(caller, steps, payload)
+        let outcomes = self.stripe.compound(caller, steps, payload);
+        steps.iter().filter_map(Step::fop).for_each(|fop| self.read_ahead.invalidate(fop));
+        outcomes
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.groups.read_direct_as(caller, gfid, offset, into)
+        self.read_ahead.read(&self.stripe, caller, (gfid, offset), into)
     }
 
     fn has_locks(&self) -> bool {
@@ -82,7 +91,7 @@ impl Translator for VolumeClient {
     }
 
     fn flush_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
-        self.groups.flush_as(caller, gfid).and_then(|()| self.errors.take(gfid))
+        self.stripe.flush(caller, gfid).and_then(|()| self.errors.take(gfid))
     }
 
     fn write_errors(&self) -> Option<&WriteErrors> {
@@ -90,7 +99,7 @@ impl Translator for VolumeClient {
     }
 
     fn prepare_close_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
-        self.groups.flush_as(caller, gfid)
+        self.stripe.flush(caller, gfid)
     }
 
     fn set_no_atime(&self, no_atime: NoAtime) {

@@ -206,6 +206,7 @@ impl View {
             groups: volume.group_numbers().collect(),
             is_plain: volume.is_plain(),
             keep_free: volume.options().keep_free(),
+            stripes_from: volume.options().stripes_from(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use brickraft_brick::store::{PRIVATE_XATTR_PREFIX, extents};
 use brickraft_vocabulary::fop::FALLOC_KEEP_SIZE;
+use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use rustix::fs::{self, AtFlags, CWD, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
 use std::ffi::CStr;
 use std::fs::{File, Metadata};
@@ -30,12 +31,16 @@ pub(super) fn make(from: &Path, meta: &Metadata, to: &Path, copied: &mut dyn FnM
         fs::mknodat(CWD, to, kind, Mode::from_raw_mode(0o600), rdev)?;
         return Ok(Vec::new());
     }
-    // One that is replaced by a pipe meanwhile must not hold us up.
-    let flags = i32::try_from((fs::OFlags::NOFOLLOW | fs::OFlags::NONBLOCK).bits()).unwrap_or_default();
-    let input = File::options().read(true).custom_flags(flags).open(from)?;
+    let input = open(from)?;
     let output = File::options().write(true).create_new(true).mode(0o600).open(to)?;
     data(&input, &output, copied)?;
     Ok(extents::subtract(&extents::allocated(&input, 0, u64::MAX)?, &extents::allocated(&output, 0, u64::MAX)?))
+}
+
+/// Opens a file of a brick. One that is replaced by a pipe meanwhile must not hold us up.
+pub(super) fn open(path: &Path) -> io::Result<File> {
+    let flags = i32::try_from((fs::OFlags::NOFOLLOW | fs::OFlags::NONBLOCK).bits()).unwrap_or_default();
+    File::options().read(true).custom_flags(flags).open(path)
 }
 
 /// Reserves disk space in a finished copy, where its file system can.
@@ -117,7 +122,7 @@ fn xattrs(path: &Path) -> io::Result<Vec<(std::ffi::CString, Vec<u8>)>> {
     };
     let mut found = Vec::new();
     for name in names[..n].split_inclusive(|b| *b == 0).filter(|name| !name.starts_with(PRIVATE_XATTR_PREFIX)) {
-        let Ok(name) = CStr::from_bytes_with_nul(name) else { continue };
+        let Some(name) = CStr::from_bytes_with_nul(name).ok().filter(|name| name.to_bytes() != XATTR_LAYOUT) else { continue };
         let mut value = vec![0; XATTR_BYTES_MAX];
         let n = fs::lgetxattr(path, name, &mut value[..])?;
         value.truncate(n);

@@ -5,6 +5,7 @@
 use super::{Export, Step};
 use anyhow::{Context, Result};
 use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::stripe::is_chunk;
 use std::fs::{DirBuilder, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -24,6 +25,10 @@ impl Export<'_> {
                 for entry in brick.far_objects().with_context(|| format!("list the objects of {}", brick.path().display()))? {
                     let (gfid, named_by) = entry.with_context(|| format!("list the objects of {}", brick.path().display()))?;
                     if self.reached.contains(&gfid) || self.links.contains_key(&gfid) {
+                        continue;
+                    }
+                    // It is exported with its file.
+                    if is_chunk(gfid) && self.bricks.find(named_by).is_some() {
                         continue;
                     }
                     let Some(from) = brick.find(gfid) else { continue };

@@ -6,6 +6,7 @@
 mod copy;
 mod lost;
 mod share;
+mod stripes;
 
 pub(crate) use share::Share;
 
@@ -248,10 +249,21 @@ impl Export<'_> {
             return std::fs::hard_link(first, to);
         }
         let (done, told) = (&mut self.done, &mut self.told);
-        let unreserved = copy::make(&from, &meta, to, &mut |bytes| {
+        let copied = &mut |bytes| {
             done.bytes += bytes;
             told(done);
-        })?;
+        };
+        let layout = stripes::layout(&from, &meta)?;
+        let mut unreserved = copy::make(&from, &meta, to, copied)?;
+        let joined = stripes::join(self.bricks, &layout, to, &mut unreserved, copied);
+        if !matches!(joined, Ok(true)) {
+            // Under its own name it would pass for the whole file.
+            let partial = to.with_file_name(format!("{gfid}.partial"));
+            std::fs::rename(to, &partial)?;
+            self.missing.push(to.to_owned());
+            joined?;
+            return Err(io::Error::other(format!("a chunk is on none of the bricks; the rest is in {}", partial.display())));
+        }
         if !unreserved.is_empty() {
             self.reservations.push((to.to_owned(), unreserved));
         }

@@ -1,6 +1,7 @@
 //! Runs the servers' own clients of volumes ([`brickraft_volume::maintenance`]), each on a thread of its own.
 //!
-//! A server resolves the intents that its primaries report as abandoned. The one that leads also runs `volume check`.
+//! A server resolves the intents that its primaries report as abandoned, and removes the chunks of their deleted files.
+//! The one that leads also runs `volume check`.
 
 use super::bricks::Bricks;
 use super::cluster::Cluster;

@@ -12,6 +12,7 @@ use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::wire::GROUPS;
+use brickraft_volume::options::SHARD;
 pub(super) use brickraft_volume::record::GROUPS_MAX;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,7 +118,7 @@ impl Admin {
             status: VolumeStatus::Created,
             groups: ids,
             buckets: BucketTable::equal(groups),
-            options: BTreeMap::new(),
+            options: (groups > 1).then(|| (SHARD.to_owned(), "on".to_owned())).into_iter().collect(),
             apart: groups > 1,
             check: None,
             workers: BTreeMap::new(),

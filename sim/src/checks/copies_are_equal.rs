@@ -16,7 +16,7 @@ pub struct Object {
     /// Of a symbolic link.
     pub target: Bytes,
     content_hash: u64,
-    xattrs: Vec<(Bytes, Bytes)>,
+    pub xattrs: Vec<(Bytes, Bytes)>,
 }
 
 /// All objects in a brick's index, with or without a name.

@@ -6,6 +6,7 @@ use super::require;
 use brickraft_brick::heal::HealStore;
 use brickraft_brick::store::{BrickStore, SimStore};
 use brickraft_vocabulary::fop::{FileKind, Gfid};
+use brickraft_vocabulary::stripe::{Layout, XATTR_LAYOUT, is_chunk};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether the brick keeps files without a name, as it does for a while after a mount has died or the primary has changed.
@@ -34,8 +35,17 @@ pub fn check_volume(groups: &[&BTreeMap<Gfid, Object>], reachable: &BTreeSet<Gfi
         .copied()
         .flatten()
         .filter(|(gfid, object)| !gfid.is_top() && !gfid.is_per_group() && object.attr.kind != FileKind::Symlink);
+    let layout = |(_, object): (_, &Object)| {
+        let (_, value) = object.xattrs.iter().find(|(name, _)| name == XATTR_LAYOUT)?;
+        Some(Layout::decode(value, object.attr.size).expect("a valid layout").0)
+    };
+    let layouts: Vec<Layout> = stored.clone().filter_map(layout).collect();
+    let chunks: BTreeSet<Gfid> = layouts.iter().flat_map(Layout::chunks).collect();
     for (gfid, object) in stored {
-        require!(reachable.contains(gfid), "no path leads to {object:?}");
-        require!(seen.insert(gfid), "two groups have {object:?}");
+        // A fault between the creation of chunks and their entry in the layout leaves them empty, until `volume check --repair`.
+        let is_unused_chunk = is_chunk(*gfid) && object.attr.size == 0;
+        require!(reachable.contains(gfid) || chunks.contains(gfid) || is_unused_chunk, "no path leads to {object:?}");
+        require!(seen.insert(*gfid), "two groups have {object:?}");
     }
+    require!(chunks.is_subset(&seen), "chunks are missing: {:?}", chunks.difference(&seen).collect::<Vec<_>>());
 }

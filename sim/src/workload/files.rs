@@ -15,6 +15,8 @@ use std::rc::Rc;
 /// A block is one sector, which a power cut does not tear.
 const BLOCK_BYTES: usize = 512;
 const BLOCKS: usize = 4;
+/// Blocks that begin here lie in two chunks, if the volume stripes.
+pub const STRIPED: u64 = (9 << 20) - 2 * BLOCK_BYTES as u64;
 /// The versions of a name. Before the first it is absent too.
 const CREATED: u64 = 1;
 const REMOVED: u64 = 2;
@@ -23,6 +25,8 @@ const REMOVED: u64 = 2;
 pub struct File {
     /// Unique in the run. Each block holds it, so that a block of another file is noticed.
     number: u64,
+    /// The offset of the first block.
+    base: u64,
     dir: String,
     name: String,
     since: Since,
@@ -50,11 +54,16 @@ pub fn decode_block(path: &str, file: u64, content: &[u8], index: usize) -> u64 
 impl File {
     /// A file in `dir` that the running process is about to create.
     pub fn new(number: u64, dir: &str) -> Rc<Self> {
+        Self::at(number, dir, 0)
+    }
+
+    /// The same with a hole of `base` bytes at its start.
+    pub fn at(number: u64, dir: &str, base: u64) -> Rc<Self> {
         let name = format!("f{number}");
         let register = |what: &str| Register::new(format!("{what} of {dir}/{name}"));
         let (entry, mode) = (register("the name"), register("the mode"));
         let blocks = std::array::from_fn(|index| register(&format!("block {index}")));
-        Rc::new(Self { number, dir: dir.to_owned(), name, since: Since::now(), entry, mode, blocks, writes: RefCell::default() })
+        Rc::new(Self { number, base, dir: dir.to_owned(), name, since: Since::now(), entry, mode, blocks, writes: RefCell::default() })
     }
 
     fn path(&self) -> String {
@@ -107,11 +116,13 @@ impl File {
 
     fn verify_content(&self, mount: &Mount, descriptor: &Descriptor) -> Result<()> {
         let (reads, path) = (self.blocks.each_ref().map(|block| block.begin_read()), self.path());
-        let content = mount.read(descriptor)?;
+        let content = if self.base == 0 { mount.read(descriptor) } else { mount.read_at(descriptor, self.base, 4096) }?;
         let versions: [u64; BLOCKS] = std::array::from_fn(|index| decode_block(&path, self.number, &content, index));
         note!("read {} -> {versions:?}", self.name);
         reads.into_iter().zip(versions).for_each(|(read, version)| read.end(version));
-        let newest = versions.into_iter().max().and_then(|version| usize::try_from(version).ok()?.checked_sub(1));
+        // A write to several chunks is not atomic.
+        let newest =
+            versions.into_iter().max().filter(|_| self.base == 0).and_then(|version| usize::try_from(version).ok()?.checked_sub(1));
         if let Some((blocks, since)) = newest.and_then(|at| self.writes.borrow().get(at).cloned()) {
             check_write(&path, &versions, blocks, since);
         }
@@ -150,7 +161,7 @@ impl Writer {
         let version = file.writes.borrow().len() as u64;
         let marks: Vec<Mark> = file.blocks[blocks.clone()].iter().map(|block| block.attempt(version)).collect();
         let data = encode_block(file.number, version).repeat(blocks.len());
-        let result = mount.write(&self.descriptor, Some((first * BLOCK_BYTES) as u64), &data);
+        let result = mount.write(&self.descriptor, Some(file.base + (first * BLOCK_BYTES) as u64), &data);
         note!("write {} version {version} to {blocks:?} -> {result:?}", file.name);
         file.report("a write", result);
         if result.is_ok() {

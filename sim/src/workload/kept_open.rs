@@ -1,6 +1,6 @@
 //! Locks and unlinked files that an application keeps for a long time, while their files move between groups.
 
-use super::files::encode_block;
+use super::files::{STRIPED, encode_block};
 use super::syscalls::{Descriptor, Mount};
 use crate::checks::files_in_use_follow::{check_exclusive, check_kept};
 use crate::os::{chance, pick};
@@ -39,7 +39,7 @@ impl HeldLock {
         let (gfid, mut this) = (file.attr.gfid, Self { file, owner, hold: 0, grants: 0, since });
         // A mount may grant a lock under a delegation that has expired. Only a write proves that it holds.
         let before = all.count(gfid);
-        let taken = mount.lock(&this.file, owner).and_then(|hold| mount.write_locked(&this.file, hold).map(|()| hold));
+        let taken = mount.lock(&this.file, owner).and_then(|hold| mount.write_locked(&this.file, hold, 0).map(|()| hold));
         match taken {
             // Otherwise the order of the two grants is unknown.
             Ok(hold) if all.count(gfid) == before => {
@@ -57,7 +57,8 @@ impl HeldLock {
     /// Writes under the lock, and perhaps releases it.
     pub fn work(self, mount: &Mount, all: &Grants) -> Option<Self> {
         let gfid = self.file.attr.gfid;
-        let (was_granted_again, written) = (all.count(gfid) != self.grants, mount.write_locked(&self.file, self.hold));
+        let (was_granted_again, written) =
+            (all.count(gfid) != self.grants, mount.write_locked(&self.file, self.hold, *pick(&[0, STRIPED])));
         check_exclusive(gfid, was_granted_again, written);
         check_kept("a write under a lock", written, self.since);
         if written.is_ok() && chance(0.9) {

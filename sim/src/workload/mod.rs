@@ -340,7 +340,8 @@ impl<'a> Application<'a> {
         if self.writers.len() == WRITERS_MAX {
             self.writers.remove(0).close(self.mount);
         }
-        let file = File::new(self.workload.next_number(), self.some_dir());
+        let base = if self.workload.spanning.is_some() && chance(0.4) { files::STRIPED } else { 0 };
+        let file = File::at(self.workload.next_number(), self.some_dir(), base);
         self.workload.files.borrow_mut().push(file.clone());
         self.make_recent(&file);
         self.writers.extend(Writer::create(self.mount, file));

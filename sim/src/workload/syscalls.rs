@@ -30,7 +30,7 @@ pub struct Descriptor {
 }
 
 /// Root, in a new system call.
-fn caller() -> Caller {
+pub fn caller() -> Caller {
     Caller::new(0, User::default())
 }
 
@@ -50,7 +50,7 @@ fn attr(outcome: Outcome) -> Result<Attr> {
 }
 
 impl Mount {
-    fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
+    pub fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
         let outcome = self.client.call_as(&caller(), fop, payload);
         if tracing::enabled!(target: "sim", tracing::Level::TRACE) {
             tracing::trace!(target: "sim", "{fop:?} -> {:?}", outcome.as_ref().map(|(reply, _)| reply));
@@ -152,9 +152,9 @@ impl Mount {
         note!("unlock {} for {owner} -> {result:?}", file.attr.gfid);
     }
 
-    pub fn write_locked(&self, file: &Descriptor, hold: u64) -> Result<()> {
+    pub fn write_locked(&self, file: &Descriptor, hold: u64, offset: u64) -> Result<()> {
         let (gfid, through) = (file.attr.gfid, Through { fence: 0, hold });
-        let result = self.client.call_through_as(&caller(), &Fop::Write { gfid, offset: 0 }, b"locked", through).map(drop);
+        let result = self.client.call_through_as(&caller(), &Fop::Write { gfid, offset }, b"locked", through).map(drop);
         note!("write {gfid} under a lock -> {result:?}");
         result
     }

@@ -67,7 +67,7 @@ impl<S: Disk> ReplicaCore<S> {
                 _ => self.busy(&r),
             };
         }
-        if let Err(e) = self.check_fence(&r).and_then(|()| self.fit_to_limits(&mut r.fop)) {
+        if let Err(e) = self.check_fence(&r).and_then(|()| self.prepare_for_stripes(&mut r)).and_then(|()| self.fit_to_limits(&mut r.fop)) {
             self.order.done(ticket);
             return self.refused(&r, e, confirmed);
         }
@@ -125,6 +125,10 @@ impl<S: Disk> ReplicaCore<S> {
             Ok(reply) => {
                 self.note_gate(&r.fop);
                 self.note_intent(r);
+                // It is kept only for its chunks, so no close will follow.
+                if let Some(&gfid) = keep.iter().find(|gfid| !self.sessions.is_open(**gfid) && self.now >= self.p.grace_until) {
+                    self.drop_orphan(gfid);
+                }
                 if let (Fop::Create { open: true, .. }, Reply::Attr(attr)) = (&r.fop, &reply) {
                     self.sessions.open(r.session, attr.gfid);
                 }
@@ -151,8 +155,8 @@ impl<S: Disk> ReplicaCore<S> {
         }
     }
 
-    /// Files that this change may take the last name of, while somebody has them open (or may have).
-    fn files_to_keep(&self, fop: &Fop, behind: &[Attr]) -> Vec<Gfid> {
+    /// Files that this change may take the last name of, while somebody has them open (or may have), or that have chunks.
+    fn files_to_keep(&mut self, fop: &Fop, behind: &[Attr]) -> Vec<Gfid> {
         let victim = match fop {
             Fop::Unlink { .. } | Fop::Leave { .. } => behind.first(),
             // Two names: the first may lack its object, and both may have the same one.
@@ -161,7 +165,7 @@ impl<S: Disk> ReplicaCore<S> {
             }
             _ => None,
         };
-        let open = |a: &&Attr| self.sessions.is_open(a.gfid) || self.now < self.p.grace_until;
+        let open = |a: &&Attr| self.sessions.is_open(a.gfid) || self.now < self.p.grace_until || self.has_chunks(a.gfid);
         victim.filter(|a| a.kind == FileKind::File && a.nlink <= 1).filter(open).map(|a| a.gfid).into_iter().collect()
     }
 
@@ -246,7 +250,7 @@ impl<S: Disk> ReplicaCore<S> {
         let touches = match op {
             RepOp::DropOrphan(gfid) => {
                 let named = matches!(self.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if a.nlink > 0);
-                if (self.sessions.is_open(gfid) && !self.has_left(gfid)) || named {
+                if (self.sessions.is_open(gfid) && !self.has_left(gfid)) || named || self.keeps_deleted_head(gfid) {
                     return;
                 }
                 if let Err(e) = self.store.keep_orphan(gfid, false) {
@@ -257,18 +261,6 @@ impl<S: Disk> ReplicaCore<S> {
             _ => Vec::new(),
         };
         let time = self.op_time();
-        self.launch(Launch {
-            session: 0,
-            op: 0,
-            acked: 0,
-            time,
-            touches,
-            rep: op,
-            payload: Bytes::new(),
-            client: None,
-            local: Some(Ok(Reply::Done)),
-            others_first: None,
-            size_before: 0,
-        });
+        self.launch(Launch::internal(op, touches, time));
     }
 }

@@ -111,6 +111,7 @@ fn probe_of(fop: &Fop) -> Option<Fop> {
         | Fop::ListXattr { gfid }
         | Fop::Lseek { gfid, .. }
         | Fop::Inspect { gfid, .. }
+        | Fop::Stripe { gfid, .. }
         | Fop::Open { gfid, .. }
         | Fop::Link { gfid, .. }
         | Fop::SetAttr { gfid, .. }

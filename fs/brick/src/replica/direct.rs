@@ -16,7 +16,10 @@ impl<S: Disk> ReplicaCore<S> {
         self.note_use();
         let is_sound = !self.wiped && !self.dead && self.p.failed.is_none() && self.p.repair.is_none();
         let in_sync = self.role != Role::Outsider && self.group.epoch == epoch;
-        is_sound && in_sync && matches!(self.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if (a.size, a.mtime) == (size, mtime))
+        is_sound
+            && in_sync
+            && self.check_in_head(gfid, read.offset, read.len.into()).is_ok()
+            && matches!(self.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if (a.size, a.mtime) == (size, mtime))
     }
 
     pub(super) fn on_direct_read(&mut self, conn: u64, request: u64, read: &DirectRead) {

@@ -20,6 +20,7 @@ fn parse(value: &[u8]) -> Option<u64> {
 const fn file_of(fop: &Fop) -> Option<Gfid> {
     match fop {
         Fop::Write { gfid, .. } | Fop::Append { gfid } | Fop::SetAttr { gfid, .. } | Fop::Fallocate { gfid, .. } => Some(*gfid),
+        Fop::Stripe { gfid, .. } => Some(*gfid),
         _ => None,
     }
 }

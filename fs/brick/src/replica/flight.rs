@@ -126,6 +126,14 @@ pub(super) struct Launch {
     pub size_before: u64,
 }
 
+impl Launch {
+    /// A change of the primary's own, which it has applied.
+    pub fn internal(rep: RepOp, touches: Vec<Gfid>, time: TimeSpec) -> Self {
+        let (payload, local) = (Bytes::new(), Some(Ok(Reply::Done)));
+        Self { session: 0, op: 0, acked: 0, time, touches, rep, payload, client: None, local, others_first: None, size_before: 0 }
+    }
+}
+
 impl<S: Disk> ReplicaCore<S> {
     /// Gives an op its number and sends it to the other bricks.
     pub(super) fn launch(&mut self, l: Launch) -> u64 {

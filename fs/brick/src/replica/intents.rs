@@ -50,13 +50,14 @@ impl<S: Disk> ReplicaCore<S> {
         self.role != Role::Primary || self.intents().is_ok_and(|(table, _)| !table.forbids_lease(session, bucket))
     }
 
-    /// The intents that a server is to resolve. Only a primary that serves has any.
+    /// The intents that a server is to resolve, and the deleted files whose chunks it is to remove. Only a primary that serves has any.
     pub fn abandoned_intents(&mut self) -> Vec<Gfid> {
         if self.role != Role::Primary || !self.p.serving {
             return Vec::new();
         }
         let (gate, now) = (self.gate().clone(), self.now.since(Time(0)));
+        let deleted: Vec<Gfid> = self.p.deleted.keys().copied().collect();
         let Ok((table, _)) = self.intents() else { return Vec::new() };
-        table.abandoned(now).filter(|intent| gate.passage(0, intent.bucket()) == Passage::Open).take(REPORTED_MAX).collect()
+        table.abandoned(now).chain(deleted).filter(|intent| gate.passage(0, intent.bucket()) == Passage::Open).take(REPORTED_MAX).collect()
     }
 }

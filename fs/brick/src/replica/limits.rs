@@ -6,6 +6,7 @@
 //! Free space is no such limit. Operations that may need much of it go to the other bricks first ([`super::flight`]).
 
 use super::chain::FORWARDING;
+use super::stripes::STRIPING;
 use super::types::{BrickId, PeerMsg};
 use super::{Disk, ReplicaCore};
 use crate::heal::XATTRS_BYTES_MAX;
@@ -54,7 +55,7 @@ impl<S: Disk> ReplicaCore<S> {
 
     pub(super) fn announce_limits(&mut self, to: BrickId, wants_answer: bool) {
         let announcement = Announcement { wants_answer, limits: self.limits.known.get(&self.brick).copied() };
-        let payload = postcard::to_allocvec(&(announcement, FORWARDING)).unwrap_or_default();
+        let payload = postcard::to_allocvec(&(announcement, FORWARDING | STRIPING)).unwrap_or_default();
         self.send_with(to, PeerMsg::NeedConfig { epoch: CARRIER_EPOCH }, payload.into());
     }
 

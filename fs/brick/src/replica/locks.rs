@@ -96,6 +96,14 @@ impl Locks {
         self.table.among(is_one).any(|(_, held)| held.lock.is_reservation() || self.holds.get(&held.hold).is_some_and(|h| !h.follows_moves))
     }
 
+    /// Counts as a sign of life of a hold. False: it is being ended.
+    pub(super) fn renew(&mut self, hold: u64, now: Time) -> bool {
+        self.holds.get_mut(&hold).is_none_or(|hold| {
+            hold.heard = now;
+            hold.state == State::Lives
+        })
+    }
+
     fn is_settled(&self) -> bool {
         self.expected.as_ref().is_some_and(BTreeSet::is_empty) && self.holds.values().all(|h| h.state == State::Lives)
     }

@@ -137,6 +137,7 @@ mod recent;
 mod scrub;
 mod secondary;
 mod sessions;
+mod stripes;
 mod takeover;
 mod touched;
 mod transfer;

@@ -10,6 +10,7 @@ use super::order::{Mode::Exclusive, keys};
 use super::recent::Recent;
 use super::scrub::Scrub;
 use super::sessions::Known;
+use super::stripes::Deleted;
 use super::takeover::TakeOver;
 use super::transfer::Transfer;
 use super::types::{BrickId, ClientRequest, PeerMsg, RepOp, ReplicaError};
@@ -92,6 +93,8 @@ pub(super) struct Primary {
     /// Until then unlinked files are kept, since somebody may have them open.
     pub grace_until: Time,
     pub grace_over: bool,
+    /// Orphans that only remain because they are striped.
+    pub deleted: BTreeMap<Gfid, Deleted>,
     pub locks: Locks,
     /// `None`: it must be read first.
     pub gate: Option<Gate>,

@@ -29,6 +29,10 @@ impl<S: Disk> ReplicaCore<S> {
             self.order.done(ticket);
             return self.refuse(&query.request, refusal);
         }
+        if let Some(result) = self.stripe_query(&query.request) {
+            self.order.done(ticket);
+            return self.answer(query, result, Bytes::new());
+        }
         if let Fop::Read { gfid, offset, len } = query.request.fop {
             self.tasks.insert(ticket, Task::Query(query));
             return self.submit(DataTask::Query(ticket), DataOp::Read { gfid, offset, len });

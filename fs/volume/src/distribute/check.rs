@@ -13,8 +13,9 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::intent::{Holder, Intent, Part, Slot, Transaction, UNCACHED};
 use brickraft_vocabulary::listing::pages_as;
-use brickraft_vocabulary::pointer::{self, bucket_of_name, parse_far_name, parse_passing_name};
+use brickraft_vocabulary::pointer::{self, bucket_of_name, far_name, parse_far_name, parse_passing_name};
 use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::stripe::is_chunk;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,8 @@ struct Scan {
     pointers: BTreeMap<Gfid, Pointer>,
     /// The names in `FAR`, with their objects.
     links: BTreeMap<Bytes, (Gfid, FileKind)>,
+    /// The striped files, with their chunks.
+    heads: Vec<(Gfid, Vec<Gfid>)>,
     /// Objects in a group that does not own their bucket.
     leftovers: Vec<(usize, Gfid)>,
 }
@@ -54,6 +57,11 @@ impl<V: Translator> Distribute<V> {
         let named: BTreeSet<_> = scan.pointers.values().map(|p| key(p.to, p.kind, p.own)).collect();
         scan.pointers.retain(|_, p| !linked.contains(&key(p.to, p.kind, p.own)));
         scan.links.retain(|name, link| link_key((name, link)).is_none_or(|key| !named.contains(&key)));
+        let seen: BTreeSet<Gfid> = scan.links.values().map(|(object, _)| *object).collect();
+        scan.heads.iter().try_for_each(|(file, _)| self.check_head(*file, &seen, repair, &mut findings))?;
+        for (file, chunks) in &scan.heads {
+            chunks.iter().for_each(|chunk| _ = scan.links.remove(&far_name(*chunk, *file)));
+        }
         if scan.pointers.len() + scan.links.len() + scan.leftovers.len() == 0 {
             return Ok(findings);
         }
@@ -65,7 +73,10 @@ impl<V: Translator> Distribute<V> {
         }
         for (name, &(object, kind)) in &scan.links {
             if !busy.contains(&object) && parse_passing_name(name).is_none_or(|staged| !busy.contains(&staged)) {
-                self.check_link(caller, (name, object, kind), repair, &mut findings)?;
+                match parse_far_name(name).filter(|_| is_chunk(object)) {
+                    Some(chunk) => self.check_chunk(chunk, repair, &mut findings)?,
+                    None => self.check_link(caller, (name, object, kind), repair, &mut findings)?,
+                }
             }
         }
         for (group, gfid) in scan.leftovers.into_iter().filter(|(group, gfid)| self.home(*gfid) != *group) {
@@ -90,6 +101,7 @@ impl<V: Translator> Distribute<V> {
             after = Some(*last);
             let (own, foreign): (Vec<_>, Vec<_>) = objects.into_iter().partition(|(gfid, ..)| is_own(gfid.bucket()));
             scan.pointers.extend(self.pointers_among(caller, &own)?.into_iter().map(|pointer| (pointer.own, pointer)));
+            scan.heads.extend(self.layouts_among(caller, &own)?);
             // Each group has a gate, which is a symbolic link in the first bucket.
             let may_be_gate = |gfid: Gfid, kind| kind == FileKind::Symlink && gfid.bucket() == Gfid::FAR.bucket();
             scan.leftovers.extend(foreign.into_iter().filter(|(gfid, kind, _)| !may_be_gate(*gfid, *kind)).map(|(gfid, ..)| (group, gfid)));
@@ -103,7 +115,10 @@ impl<V: Translator> Distribute<V> {
         let texts = self.send_each(caller, links.iter().map(|&gfid| (gfid, (Fop::ReadLink { gfid }, UNCACHED))).collect());
         let mut pointers = Vec::new();
         for (own, text) in links.into_iter().zip(texts) {
-            if let Some(Reply::Data(text)) = if_any(text)? {
+            // `EINVAL`: it is no symbolic link.
+            if text != Err(Errno::EINVAL)
+                && let Some(Reply::Data(text)) = if_any(text)?
+            {
                 pointers.extend(pointer::Pointer::parse(&text).map(|pointer::Pointer { to, kind }| Pointer { own, to, kind }));
             }
         }

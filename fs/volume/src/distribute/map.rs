@@ -20,6 +20,8 @@ pub(crate) struct Known {
     pub(crate) is_plain: bool,
     /// A group of which less is free, in percent, gets no new files while others have room.
     pub(crate) keep_free: u64,
+    /// See `features.shard-block-size`; `None`: striping is off.
+    pub(crate) stripes_from: Option<u64>,
 }
 
 /// Whoever knows more than the mount: what is known by now, or, given a version, after a search for a newer table.

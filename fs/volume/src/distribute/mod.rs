@@ -22,6 +22,8 @@
 //!   keeping changes of names in order, as their journals do.
 
 mod check;
+mod check_stripes;
+mod chunks;
 mod create;
 mod listing;
 mod locks;
@@ -61,8 +63,7 @@ use map::{Map, Source};
 use opened::Opened;
 pub(crate) use pending::BACKGROUND;
 use pending::Pending;
-use requests::OPTIONAL;
-pub(crate) use requests::intents_directory;
+pub(crate) use requests::{OPTIONAL, intents_directory};
 use room::Rooms;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -174,7 +175,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Whether the volume has one group that knows nothing of others: then that group is asked for everything.
-    fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         self.map.known().is_plain
     }
 

@@ -4,7 +4,7 @@ use super::{Distribute, unexpected};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::intent::{DIRECTORY, Intent, UNCACHED, intent_name};
-use brickraft_vocabulary::steps::{STEPS_MAX, Step};
+use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a system call waits for a group that it can do without.
-pub(super) const OPTIONAL: Duration = Duration::from_secs(2);
+pub(crate) const OPTIONAL: Duration = Duration::from_secs(2);
 
 /// An operation and the token of the intent that it is done under, or [`UNCACHED`].
 pub(super) type Fenced = (Fop, u64);
@@ -65,6 +65,11 @@ impl<V: Translator> Distribute<V> {
     pub(super) fn send_all(&self, caller: &Caller, of: Gfid, all: &[Fenced]) -> Result<Vec<Reply>, Errno> {
         let mut replies = Vec::new();
         self.send_rest(caller, of, all, &mut replies).map(|()| replies)
+    }
+
+    /// The last outcome of steps that are never split. If the object has moved, all are sent again.
+    pub(crate) fn in_one_request(&self, caller: &Caller, of: Gfid, steps: &[Step], payload: &[u8]) -> Outcome {
+        self.at_home(caller, of, |_, group| group.in_order_as(caller, steps, payload))
     }
 
     /// Sends those that have no reply yet.

@@ -44,6 +44,8 @@ impl<V: Translator> Distribute<V> {
             match self.read_intent(caller, gfid) {
                 Ok(Some((_, stage))) if Mutation::DropIntent.is_on() => drop(self.send(caller, gfid, erase(gfid, stage == Stage::Applied))),
                 Ok(found) => intents.extend(found),
+                // It is no symbolic link, but the head of a deleted file.
+                Err(Errno::EINVAL) => left += usize::from(self.reclaim(caller, gfid).is_err()),
                 Err(_) => left += 1,
             }
         }

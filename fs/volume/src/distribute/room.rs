@@ -42,6 +42,12 @@ impl Rooms {
         self.figures(group).map(|figures| figures.blocks.saturating_mul(figures.frsize.into()))
     }
 
+    /// What a group can still take, as far as this mount knows.
+    pub(super) fn free_bytes(&self, group: usize) -> u64 {
+        let figures = self.all().get(&group).filter(|room| !room.is_out && !room.is_down).and_then(|room| room.figures);
+        figures.map_or(0, |figures| figures.bavail.saturating_mul(figures.frsize.into()))
+    }
+
     /// A group has refused something for want of room, whatever it says.
     pub(super) fn is_out(&self, group: usize) {
         let room = Room { figures: self.figures(group), is_out: true, is_down: false, seen: driver::now() };

@@ -121,8 +121,6 @@ pub const FOREIGN: &[Foreign] = &[
     // Where files and reads go.
     not("cluster.read-hash-mode", "a file is read from the least busy in-sync brick; see performance.direct-read and cluster.choose-local"),
     not("cluster.*", "it is not supported yet, or tunes a GlusterFS component that brickraft does not have"),
-    is("features.shard", "off", "files are stored whole on each brick"),
-    not("features.shard-block-size", "files are stored whole on each brick"),
     is("features.worm", "off", "WORM is not supported yet; features.read-only rejects all changes"),
     is("features.trash", "off", "trash is not supported yet"),
     is("features.quota", "off", "quotas are not supported yet"),

@@ -2,7 +2,7 @@
 //!
 //! A file's gfid begins with its bucket. So each of these files is copied under a gfid that differs in that alone, and a pointer to the
 //! copy takes the name in one step, while the directory's bucket is closed. Programs see nothing of it: inode numbers are made of the
-//! gfid's end. Files that somebody has open, that the change log names, or that have several names stay for now; so do all
+//! gfid's end. Files that somebody has open, that the change log names, or that have several names or chunks stay for now; so do all
 //! while a new primary does not know yet which are open.
 //!
 //! A copy that nobody came to name is known by the gfid of its pointer ([`mark`]): the next mover takes it away.
@@ -22,6 +22,7 @@ use brickraft_vocabulary::changes::Change;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_OVER_POINTER, Reply, XATTR_CREATE, XATTR_SPREAD};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::pointer::{far_name, parse_far_name, passing_name};
+use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,11 @@ fn mark(dir: Gfid) -> Gfid {
 
 fn is_marked(pointer: Gfid, dir: Gfid) -> bool {
     pointer.bucket() == dir.bucket() && pointer.0[2..].starts_with(&MARK)
+}
+
+/// Chunks are named after their file's gfid, which therefore must not change.
+fn is_unstriped(home: &impl Translator, gfid: Gfid) -> bool {
+    matches!(home.call_as(&Caller::process(), &StripeOp::Get.on(gfid), &[]), Ok((Reply::Head(head), _)) if head.layout.extents.is_empty())
 }
 
 /// A file, and the copy that takes its place.
@@ -125,7 +131,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             if bucket == dir.bucket() {
                 continue;
             }
-            if old.nlink != 1 {
+            if old.nlink != 1 || (old.size > HEAD_BYTES_MIN && !is_unstriped(home, old.gfid)) {
                 left += 1;
                 continue;
             }
@@ -224,7 +230,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let Some(Ok((Reply::Attr(of_dir), _))) = now.next() else { return Ok(BTreeSet::new()) };
         let is_same = |(pair, now): &(&Pair, _)| {
             let Ok((Reply::Attr(attr), _)) = now else { return false };
-            (attr.gfid, attr.nlink) == (pair.old.gfid, 1) && !in_use.contains(&attr.gfid)
+            (attr.gfid, attr.nlink) == (pair.old.gfid, 1) && !in_use.contains(&attr.gfid) && is_unstriped(home, attr.gfid)
         };
         let free: Vec<&Pair> = some.iter().zip(now).filter(is_same).map(|(pair, _)| pair).collect();
         if free.is_empty() {

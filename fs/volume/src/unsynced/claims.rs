@@ -6,6 +6,7 @@ use brickraft_driver as driver;
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr};
+use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -121,7 +122,8 @@ impl Expect {
 
 /// Whether [`Claims::note`] takes note of this operation.
 pub(super) fn is_tracked(fop: &Fop) -> bool {
-    let of_content = matches!(fop, Fop::Write { .. } | Fop::Append { .. } | Fop::Fallocate { .. });
+    let of_content =
+        matches!(fop, Fop::Write { .. } | Fop::Append { .. } | Fop::Fallocate { .. } | Fop::Stripe { op: StripeOp::Commit { .. }, .. });
     of_content || matches!(fop, Fop::SetAttr { .. } | Fop::SetXattr { .. } | Fop::RemoveXattr { .. }) || names_of(fop).is_some()
 }
 
@@ -182,6 +184,10 @@ impl Claims {
                 self.write(*gfid, offset, &data[..data.len().min(*len as usize)], stamp);
             }
             (Fop::Fallocate { gfid, offset, len, mode }, _) => self.allocate(*gfid, (*offset, offset.saturating_add(*len)), *mode, stamp),
+            // The data is claimed at its chunk. The head must keep the size, as after an fallocate of no bytes.
+            (&Fop::Stripe { gfid, op: StripeOp::Commit { end, grows, .. } }, _) => {
+                self.allocate(gfid, (end, end), if grows { 0 } else { FALLOC_KEEP_SIZE }, stamp);
+            }
             (Fop::SetAttr { gfid, set }, Reply::Attr(attr)) => self.set_attr(*gfid, set, attr, stamp),
             (Fop::SetXattr { gfid, name, value, .. }, _) => {
                 let is_acl = name == XATTR_ACCESS;

@@ -3,6 +3,7 @@
 use super::claims::{Claim, Expect, Part};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_DATA};
+use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
@@ -98,14 +99,16 @@ fn read(caller: &Caller, group: &impl Translator, gfid: Gfid, offset: u64, len: 
 
 /// Skips holes, which may be as large as the file.
 fn is_zero(caller: &Caller, group: &impl Translator, gfid: Gfid, mut offset: u64, end: u64) -> Result<bool, Errno> {
+    // Of a striped file, this is about its head alone.
+    let ask = |fop| group.call_through_as(caller, &fop, &[], Through { fence: UNCACHED, hold: 0 });
     while offset < end {
-        offset = match group.call_as(caller, &Fop::Lseek { gfid, offset, whence: SEEK_DATA }, &[]) {
+        offset = match ask(Fop::Lseek { gfid, offset, whence: SEEK_DATA }) {
             Ok((Reply::Offset(data), _)) if data < end => data.max(offset),
             Ok(_) | Err(Errno::ENXIO) => break,
             Err(e) => return Err(e),
         };
         let len = (end - offset).min(PAYLOAD_BYTES_MAX as u64);
-        if read(caller, group, gfid, offset, len as u32)?.iter().any(|byte| *byte != 0) {
+        if ask(Fop::Read { gfid, offset, len: len as u32 })?.1.iter().any(|byte| *byte != 0) {
             return Ok(false);
         }
         offset += len;

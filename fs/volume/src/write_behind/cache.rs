@@ -17,6 +17,7 @@ use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, FileKind, Fop, Gfid, NAM
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
+use brickraft_vocabulary::stripe::Layout;
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 
@@ -94,6 +95,8 @@ pub(super) struct Object {
     pub(super) was_read: bool,
     /// The primary has answered a read, so the next ones may be direct.
     pub(super) vouched: Option<Vouched>,
+    /// A file's layout, with its [`Head::generation`](brickraft_vocabulary::stripe::Head::generation).
+    pub(super) layout: Option<(Layout, u64)>,
 }
 
 /// What is known of a directory's names.
@@ -270,6 +273,13 @@ impl MetadataCache {
         (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(driver::now()));
     }
 
+    fn learn_layout(&mut self, gfid: Gfid, layout: Layout) {
+        self.time += 1;
+        // The file may come from another group, whose cache counts its own time.
+        let generation = self.time.wrapping_add(self.order.0);
+        self.entry(gfid).layout = Some((layout, generation));
+    }
+
     /// Attributes as applications see them ([`Shown`]).
     pub(super) fn shown(&self, attr: &Attr) -> Attr {
         let mut attr = attr.clone();
@@ -424,6 +434,7 @@ impl MetadataCache {
 
     /// An object was made here, in a directory that hands nothing down.
     pub(super) fn is_new(&mut self, attr: &Attr) {
+        self.learn_layout(attr.gfid, Layout::default());
         let object = self.entry(attr.gfid);
         (object.is_bare, object.is_new, object.seen) = (true, true, Some(driver::now()));
         if attr.kind == FileKind::Dir {

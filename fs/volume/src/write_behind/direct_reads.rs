@@ -6,7 +6,8 @@
 //! From then on, one that still acts in that epoch may answer.
 //!
 //! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. The file stays with it, so that
-//! only one disk reads ahead. If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
+//! only one disk reads ahead, unless several of its reads are in flight at once.
+//! If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
 //! the access time, but reads no data from its disk.
 
 use super::cache::Sure;
@@ -18,6 +19,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::stripe::is_chunk;
 use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
 
@@ -39,6 +41,16 @@ impl State {
     fn other_reads_at(&self, brick: BrickId, file: Gfid) -> usize {
         self.reads_in_flight.iter().filter(|((at, gfid), _)| *at == brick && *gfid != file).map(|(_, count)| count).sum()
     }
+
+    /// Chooses the copy for a direct read, and counts the read there. It is the file's `usual` one, unless reads queue up at that.
+    fn begin_read(&mut self, sources: &ReadSources, usual: BrickId, file: Gfid) -> BrickId {
+        let load = |brick: BrickId| self.other_reads_at(brick, file) + self.reads_in_flight.get(&(brick, file)).unwrap_or(&0);
+        let is_stream = is_chunk(file) || self.reads_in_flight.contains_key(&(usual, file));
+        let idlest = sources.bricks.iter().copied().filter(|_| is_stream).min_by_key(|brick| load(*brick));
+        let brick = idlest.filter(|brick| load(*brick) < load(usual)).unwrap_or(usual);
+        *self.reads_in_flight.entry((brick, file)).or_default() += 1;
+        brick
+    }
 }
 
 impl<V: LeaseClient> Shared<V> {
@@ -47,7 +59,9 @@ impl<V: LeaseClient> Shared<V> {
         let range = (gfid, offset, u32::try_from(into.len()).ok().filter(|_| caller.may_wait())?);
         let sources = self.volume.read_sources((self.options)())?;
         let (request, vouched) = self.direct_request(&sources, range)?;
-        let read = self.in_flight((vouched.brick, gfid), || self.volume.read_from_brick(caller, vouched.brick, &request, into));
+        let brick = self.state().begin_read(&sources, vouched.brick, gfid);
+        let read = self.volume.read_from_brick(caller, brick, &request, into);
+        count_down(&mut self.state().reads_in_flight, (brick, gfid));
         // Checked again afterwards: it must not show a change that is still on its way, or was made to pages that were.
         let read = read.filter(|_| self.direct_request(&sources, range) == Some((request, vouched)));
         if read.is_none() {

@@ -88,6 +88,7 @@ impl State {
             }
             Fop::Write { gfid, offset } if room => self.write(caller, (*gfid, Some(*offset)), fop, payload)?,
             Fop::Append { gfid } if room => self.write(caller, (*gfid, None), fop, payload)?,
+            Fop::Stripe { gfid, op } => self.stripe_op(caller, *gfid, op, alone)?,
             Fop::Read { gfid, offset, len } => self.read_fetched(*gfid, *offset, *len)?,
             Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop)?,
             Fop::Unlink { parent, name } if can_defer => self.remove(caller, *parent, name, false)?,
@@ -200,6 +201,7 @@ impl State {
         let attr = self.cache.attr(gfid, Sure::Roughly).filter(|attr| attr.kind == FileKind::File && attr.mode & SET_ID == 0)?;
         let len = u32::try_from(payload.len()).ok().filter(|len| *len > 0 && self.cache.writes(&[gfid]))?;
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
+        self.misses_extents(attr, offset, payload.len()).filter(|misses| *misses)?;
         let time = self.clock.now()?;
         let attr = Attr { size: attr.size.max(end), mtime: time, ctime: time, ..attr.clone() };
         let changed = self.cache.foresee(attr.clone(), Sure::Roughly);

@@ -20,6 +20,7 @@ mod cache;
 mod clock;
 mod direct_reads;
 mod foresee;
+mod layouts;
 mod queue;
 mod quick_read;
 mod readdir_ahead;
@@ -46,10 +47,11 @@ use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::listing::{Order, PAGE_BYTES};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
+use brickraft_vocabulary::stripe::{StripeOp, is_chunk};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
-use cache::{MetadataCache, far_object};
+use cache::{MetadataCache, Sure, far_object};
 use clock::Clock;
 use foresee::single;
 use queue::{Needs, Queue};
@@ -277,8 +279,13 @@ impl<V: LeaseClient> Shared<V> {
         let parent = match single(steps) {
             Some((Fop::Create { parent, .. } | Fop::MkDir { parent, .. } | Fop::Symlink { parent, .. }, ..)) => parent,
             Some((Fop::Unlink { parent, .. }, ..)) if matches!(self.lasting(), Some(Basis::Leases(_))) => parent,
+            Some((Fop::Read { gfid, .. }, ..)) if is_chunk(*gfid) => return self.lease_chunk(caller, *gfid),
             Some((Fop::Read { gfid, offset: 0, .. }, ..)) => return self.fetch_around(caller, *gfid),
-            Some((Fop::Write { gfid, .. } | Fop::Append { gfid }, through, _)) if through == Through::default() => {
+            Some((fop @ (Fop::Write { gfid, .. } | Fop::Append { gfid }), through, _)) if through == Through::default() => {
+                let offset = if let Fop::Write { offset, .. } = fop { Some(*offset) } else { None };
+                return self.lease_file(caller, *gfid) | self.fetch_layout(caller, *gfid, offset, steps.iter().map(Step::bytes).sum());
+            }
+            Some((Fop::Stripe { gfid, op: StripeOp::Commit { .. } }, through, _)) if through == Through::default() => {
                 return self.lease_file(caller, *gfid);
             }
             Some((Fop::GetXattr { gfid, name }, ..)) if self.lasting().is_some() => {
@@ -307,8 +314,25 @@ impl<V: LeaseClient> Shared<V> {
 
     /// Asks for a lease to write a file's bucket, if that is worth it by now.
     fn lease_file(&self, caller: &Caller, gfid: Gfid) -> bool {
-        let wants = self.believed().is_some_and(|mut state| state.cache.scope().wants(gfid, true, 1));
+        let wants = self.believed().is_some_and(|mut state| state.cache.scope().wants(gfid, true, if is_chunk(gfid) { OFTEN } else { 1 }));
         wants && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[(gfid.bucket(), true)]).is_ok()
+    }
+
+    /// Asks for a file's layout, if only that is missing to defer a write.
+    fn fetch_layout(&self, caller: &Caller, gfid: Gfid, offset: Option<u64>, len: usize) -> bool {
+        let lacks =
+            |state: &State| state.cache.attr(gfid, Sure::Roughly).is_some_and(|attr| state.misses_extents(attr, offset, len).is_none());
+        let wants = self.believed().is_some_and(|state| state.cache.writes(&[gfid]) && lacks(&state));
+        wants && self.ask(caller, &[Step::plain(StripeOp::Get.on(gfid))], &[], &[]).is_ok()
+    }
+
+    /// Direct reads need a lease and attributes. Other files get those when they are looked up and opened.
+    fn lease_chunk(&self, caller: &Caller, gfid: Gfid) -> bool {
+        let Some(mut state) = self.believed().filter(|state| state.cache.attr(gfid, Sure::Roughly).is_none()) else { return false };
+        let (is_leased, wants) = (state.cache.scope().since(gfid).is_some(), state.cache.scope().wants(gfid, false, OFTEN));
+        drop(state);
+        let lease = wants.then_some((gfid.bucket(), false));
+        (is_leased || wants) && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], lease.as_slice()).is_ok()
     }
 
     /// Asks for leases on buckets for new directories, if the directory `new` needs one.
@@ -337,6 +361,7 @@ impl<V: LeaseClient> Shared<V> {
             Fop::Lookup { parent: gfid, .. } | Fop::GetAttr { gfid } | Fop::GetXattr { gfid, .. } | Fop::Open { gfid, .. } => {
                 (*gfid, false, 1)
             }
+            Fop::Stripe { gfid, op: StripeOp::Get } => (*gfid, false, 1),
             // A process that has listed a directory and removes a name may well remove them all. Only a change recalls others' leases.
             Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } if state.cache.is_listed(*parent) => (*parent, true, OFTEN),
             _ => return None,

@@ -6,6 +6,7 @@ use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
+use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
@@ -269,6 +270,18 @@ impl Queue {
         last.data.extend_from_slice(payload);
         (last.time, last.changed) = (time, changed);
         self.bytes += payload.len();
+        true
+    }
+
+    /// Merges a commit into the file's last operation, if that is a commit of the same extent.
+    pub(super) fn merge_commit(&mut self, gfid: Gfid, (id, end): (u64, u64), (user, time): (User, TimeSpec), changed: u64) -> bool {
+        let last = self.waiting.iter_mut().rev().take(LOOKS_BACK_MAX).find(|deferred| deferred.touches().any(|other| other == gfid));
+        let Some(last) = last.filter(|last| last.user == user) else { return false };
+        match &mut last.fop {
+            Fop::Stripe { op: StripeOp::Commit { id: same, end: before, .. }, .. } if *same == id => *before = end.max(*before),
+            _ => return false,
+        }
+        (last.time, last.changed) = (time, changed);
         true
     }
 

@@ -84,6 +84,7 @@ impl Kind {
             Fop::Fsync { gfid, .. } => (Self::Fsync, *gfid),
             Fop::Lock { gfid, .. } => (Self::Lock, *gfid),
             Fop::KeepLocks { .. } => (Self::KeepLocks, Gfid::ROOT),
+            Fop::Stripe { gfid, op } => (if op.is_query() { Self::Stat } else { Self::SetAttr }, *gfid),
             Fop::Point { parent, .. } => (Self::Point, *parent),
             Fop::Leave { parent, .. } => (Self::Leave, *parent),
             Fop::Objects { .. } | Fop::Changes { .. } | Fop::Inspect { .. } => (Self::Objects, Gfid::ROOT),

@@ -10,6 +10,7 @@ use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage, Span};
 use brickraft_vocabulary::intent::{IntentTable, Refusal};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
+use brickraft_vocabulary::stripe::{Head, Layout, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
@@ -135,6 +136,11 @@ impl Group {
             }
             Fop::Fsync { gfid: Gfid::FAR, data_only: true } => DataOp::SyncAll,
             Fop::Fsync { gfid, data_only } => DataOp::Fsync { gfid: *gfid, data_only: *data_only },
+            &Fop::Stripe { gfid, op: StripeOp::Get } => {
+                let Reply::Attr(attr) = self.store.query(&Fop::GetAttr { gfid })? else { return Err(Errno::EIO) };
+                let head = Head { attr, layout: Layout::default(), is_deleted: false, generation: None };
+                return Ok((Reply::Head(Box::new(head)), Bytes::new()));
+            }
             &Fop::Changes { first, last, since } => return Ok((self.read_changes(Span { first, last }, since)?, Bytes::new())),
             Fop::Release { .. } => {
                 self.note_open(mount, fop);
@@ -250,7 +256,7 @@ impl Servers {
         let source = move |_| {
             let record = record.lock().unwrap();
             let groups = record.group_numbers().collect();
-            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10 }
+            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: None }
         };
         Distribute::new(Box::new(source), client)
     }

@@ -5,8 +5,9 @@ use crate::about::{Names, about, names_of};
 use crate::write_behind::queue::count_down;
 use brickraft_driver as driver;
 use brickraft_vocabulary::acl::XATTR_DEFAULT;
-use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
 
 const DAY: i64 = 24 * 60 * 60;
@@ -61,7 +62,7 @@ fn changed(fop: &Fop) -> Option<Gfid> {
             | Fop::Lseek { .. }
             | Fop::Open { .. }
     );
-    about(fop).filter(|_| !looks)
+    about(fop).filter(|_| !looks && !matches!(fop, Fop::Stripe { op, .. } if op.is_query()))
 }
 
 impl MetadataCache {
@@ -181,8 +182,14 @@ impl MetadataCache {
         let alone = self.holds(gfid, began);
         self.touch(gfid);
         let object = self.entry(gfid);
+        object.layout.take_if(|(layout, _)| match fop {
+            _ if outcome.is_err() => true,
+            Fop::Stripe { op, .. } => !matches!(op, StripeOp::Commit { .. }),
+            Fop::Append { .. } | Fop::SetAttr { set: SetAttr { size: Some(_), .. }, .. } => !layout.extents.is_empty(),
+            _ => false,
+        });
         match (fop, outcome) {
-            (Fop::SetAttr { .. }, Ok((Reply::Attr(attr), _))) | (_, Ok((Reply::Written { attr, .. }, _))) if alone => {
+            (Fop::SetAttr { .. } | Fop::Stripe { .. }, Ok((Reply::Attr(attr), _))) | (_, Ok((Reply::Written { attr, .. }, _))) if alone => {
                 (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(driver::now()));
             }
             _ => {}
@@ -285,6 +292,10 @@ impl MetadataCache {
             }
             (Fop::Lookup { parent, name }, Err(Errno::ENOENT)) => self.passes(*parent, name, *parent),
             (Fop::GetAttr { .. }, Ok((Reply::Attr(attr), _))) => self.learn_attr(attr, asked.of(attr.gfid)),
+            (_, Ok((Reply::Head(head), _))) if self.still_holds(head.attr.gfid, asked) => {
+                self.learn_attr(&head.attr, asked.of(head.attr.gfid));
+                self.learn_layout(head.attr.gfid, head.layout.clone());
+            }
             (Fop::Read { gfid, .. }, _) => self.accessed(*gfid, now),
             (Fop::ReadDir { gfid, cookie, plus, .. }, Ok((Reply::Entries { entries, end }, bare))) => {
                 self.learn_page(*gfid, (*cookie, *plus), entries, *end, asked);

@@ -1,0 +1,128 @@
+//! Writes, fallocate and truncation of a file that is striped, or large enough to be.
+
+use super::{Stripe, lock, retry};
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
+use brickraft_vocabulary::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, Reply};
+use brickraft_vocabulary::steps::Outcome;
+use brickraft_vocabulary::stripe::{StripeOp, WRONG_LAYOUT};
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
+use std::ops::Range;
+use std::time::Duration;
+
+/// A file, and the conditions of the handle through which it is changed.
+pub(super) type Handle = (Gfid, Through);
+
+/// If a non-blocking caller has to wait halfway, the whole write is repeated. Larger writes therefore go to a blocking thread at once.
+const NON_BLOCKING_BYTES_MAX: usize = 64 << 10;
+/// How long a truncation waits for a group to free its space.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn written(outcome: Outcome) -> Result<(u32, Attr), Errno> {
+    match outcome?.0 {
+        Reply::Written { len, attr } if len > 0 => Ok((len, attr)),
+        _ => Err(Errno::EIO),
+    }
+}
+
+impl<V: Translator> Stripe<V> {
+    /// A failure after the first piece makes it a short write.
+    pub(super) fn write(&self, caller: &Caller, handle: Handle, offset: u64, data: &[u8]) -> Result<Reply, Errno> {
+        let piece = |done: u32| retry(|| self.write_piece(caller, handle, offset + u64::from(done), &data[done as usize..]));
+        let (mut len, mut attr) = piece(0)?;
+        while (len as usize) < data.len() {
+            match piece(len) {
+                Ok((more, after)) => (len, attr) = (len + more, after),
+                Err(ELSEWHERE) => return Err(ELSEWHERE),
+                Err(_) => break,
+            }
+        }
+        Ok(Reply::Written { len, attr })
+    }
+
+    /// Writes as much of `data` as goes to one object.
+    fn write_piece(&self, caller: &Caller, handle @ (file, through): Handle, at: u64, data: &[u8]) -> Result<(u32, Attr), Errno> {
+        let head = self.groups.head(caller, file)?;
+        let (extent, end) = self.place(caller, (&head, through), at, true)?;
+        let up_to = |end: u64| &data[..(end - at).min(data.len() as u64) as usize];
+        let (len, mut attr) = if let Some(extent) = extent {
+            if data.len() > NON_BLOCKING_BYTES_MAX {
+                caller.waits()?;
+            }
+            let (gfid, offset, end) = extent.locate(at);
+            let (len, _) = match written(self.change_chunk(caller, handle, gfid, &Fop::Write { gfid, offset }, up_to(end))) {
+                // The file goes on in a new extent, without the group that is full.
+                Err(Errno::ENOSPC | Errno::EDQUOT) if at >= head.attr.size => {
+                    self.groups.avoid_group_of(gfid);
+                    return self.groups.call_through_as(caller, &StripeOp::Seal.on(file), &[], through).and(Err(WRONG_LAYOUT));
+                }
+                result => result?,
+            };
+            (len, self.commit(caller, handle, StripeOp::Commit { id: extent.id, end: at + u64::from(len), grows: true })?)
+        } else {
+            written(self.groups.call_through_as(caller, &Fop::Write { gfid: file, offset: at }, up_to(end), through))?
+        };
+        if extent.is_some_and(|extent| extent.holes != 0) || (at > head.attr.size && head.layout.overlaps(head.attr.size, at)) {
+            lock(&self.state(file)).has_new_holes = true;
+        }
+        head.layout.add_blocks(&mut attr);
+        Ok((len, attr))
+    }
+
+    fn commit(&self, caller: &Caller, (file, through): Handle, commit: StripeOp) -> Result<Attr, Errno> {
+        if let Reply::Attr(attr) = self.groups.call_through_as(caller, &commit.on(file), &[], through)?.0 {
+            Ok(attr)
+        } else {
+            Err(Errno::EIO)
+        }
+    }
+
+    pub(super) fn fallocate(&self, caller: &Caller, handle: Handle, mut range: Range<u64>, mode: u32) -> Result<Reply, Errno> {
+        caller.waits()?;
+        if mode & !(FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE) != 0 {
+            return Err(Errno::EOPNOTSUPP);
+        }
+        while !range.is_empty() {
+            range.start = retry(|| self.fallocate_segment(caller, handle, range.clone(), mode))?;
+        }
+        self.count_holes(caller, handle.0);
+        Ok(Reply::Done)
+    }
+
+    /// Returns the offset that it has reached.
+    fn fallocate_segment(&self, caller: &Caller, handle @ (file, through): Handle, range: Range<u64>, mode: u32) -> Result<u64, Errno> {
+        let head = self.groups.head(caller, file)?;
+        let (extent, end) = self.place(caller, (&head, through), range.start, mode & FALLOC_PUNCH_HOLE == 0)?;
+        let (start, end) = (range.start, end.min(range.end));
+        let Some(extent) = extent else {
+            let fop = Fop::Fallocate { gfid: file, offset: start, len: end - start, mode };
+            return self.groups.call_through_as(caller, &fop, &[], through).map(|_| end);
+        };
+        for (column, gfid) in extent.chunks().enumerate() {
+            let (offset, stop) = (extent.chunk_offset(column, start), extent.chunk_offset(column, end));
+            if offset < stop {
+                self.change_chunk(caller, handle, gfid, &Fop::Fallocate { gfid, offset, len: stop - offset, mode }, &[])?;
+            }
+        }
+        self.commit(caller, handle, StripeOp::Commit { id: extent.id, end, grows: mode & FALLOC_KEEP_SIZE == 0 }).map(|_| end)
+    }
+
+    /// The head's primary truncates the file in one step. What follows only frees space.
+    pub(super) fn truncate(&self, caller: &Caller, (file, through): Handle, fop: &Fop) -> Result<Reply, Errno> {
+        caller.waits()?;
+        let (mut reply, _) = self.groups.call_through_as(caller, fop, &[], through)?;
+        let extents = self.groups.head(caller, file)?.layout.extents;
+        if extents.iter().any(|extent| extent.has_garbage) {
+            // Later changes could hide the loss of this one from the next fsync.
+            self.groups.durable_head(caller, file)?;
+            if let Err(e) = caller.within(RECLAIM_TIMEOUT, || retry(|| self.groups.reclaim(caller, file))) {
+                tracing::warn!(%file, %e, "a truncated file keeps some space until its next truncation, or volume check --repair");
+            }
+        }
+        if !extents.is_empty() {
+            self.count_holes(caller, file);
+            self.add_blocks(caller, &mut reply)?;
+        }
+        Ok(reply)
+    }
+}
