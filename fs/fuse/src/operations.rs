@@ -264,7 +264,8 @@ impl FileSystem for Edge {
 
     fn readlink(&self, asker: Asker, ino: INodeNo) -> Res<Data> {
         let caller = &asker.caller();
-        self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::ReadLink { gfid })).map(Data::Shared)
+        let text = |gfid| self.retries.link(gfid).map_or_else(|| self.call_data(caller, &Fop::ReadLink { gfid }), Ok);
+        self.on_object(caller, ino, text).map(Data::Shared)
     }
 
     /// The kernel itself checks permissions (`default_permissions`); only the object's existence is left to see.

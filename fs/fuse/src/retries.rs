@@ -1,9 +1,11 @@
 //! The kernel's second try. Another mount may replace a file between its look-up and its use. On `ESTALE` the kernel begins the call anew,
 //! but only once; so what it finds then is held open at the servers for a moment, and stays even if it is replaced again.
+//! The servers keep only regular files, so the text of a symbolic link is remembered here instead.
 
 use brickraft_vocabulary::caller::{Caller, User};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::translator::Translator;
+use bytes::Bytes;
 use rustix::fs::OFlags;
 use std::collections::HashMap;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -24,13 +26,15 @@ pub(super) struct Retries {
     volume: Arc<dyn Translator>,
     /// Until when each thread may be in its second try, and how many files it may find yet.
     threads: Mutex<HashMap<u32, (Instant, u32)>>,
+    /// The texts of the links that they have found, and until when they are needed.
+    links: Mutex<HashMap<Gfid, (Instant, Bytes)>>,
     /// Who closes files when their time has come.
     closer: OnceLock<SyncSender<(Instant, Gfid, User)>>,
 }
 
 impl Retries {
     pub(super) fn new(volume: Arc<dyn Translator>) -> Self {
-        Self { volume, threads: Mutex::default(), closer: OnceLock::new() }
+        Self { volume, threads: Mutex::default(), links: Mutex::default(), closer: OnceLock::new() }
     }
 
     fn threads(&self) -> MutexGuard<'_, HashMap<u32, (Instant, u32)>> {
@@ -58,12 +62,28 @@ impl Retries {
             if found.kind == FileKind::Dir {
                 return Ok(found);
             }
-            if self.hold(caller, found.gfid) != Err(Errno::ENOENT) {
+            let kept = if found.kind == FileKind::Symlink { self.keep_link(caller, found.gfid) } else { self.hold(caller, found.gfid) };
+            if kept != Err(Errno::ENOENT) {
                 self.threads().entry(thread).and_modify(|try_| *try_ = (Instant::now() + LASTS, try_.1.saturating_sub(1)));
                 return Ok(found);
             }
         }
         look()
+    }
+
+    /// The text of a link that a second try has found. It never changes.
+    pub(super) fn link(&self, gfid: Gfid) -> Option<Bytes> {
+        self.links.lock().expect("no panic holds it").get(&gfid).map(|(_, text)| text.clone())
+    }
+
+    fn keep_link(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        let (Reply::Data(text), _) = self.volume.call_as(caller, &Fop::ReadLink { gfid }, &[])? else { return Err(Errno::EIO) };
+        let (mut links, now) = (self.links.lock().expect("no panic holds it"), Instant::now());
+        links.retain(|_, (until, _)| now < *until);
+        if links.len() < HELD_MAX {
+            links.insert(gfid, (now + LASTS, text));
+        }
+        Ok(())
     }
 
     fn hold(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
@@ -90,5 +110,51 @@ impl Retries {
             tracing::warn!(%e, "no thread to hold files: one that is replaced again and again may be called stale");
         }
         closer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickraft_vocabulary::steps::Outcome;
+    use brickraft_vocabulary::volume::Through;
+    use std::cell::Cell;
+
+    /// Its links 1 and 2 have been replaced by the time they are read.
+    struct Links;
+
+    impl Translator for Links {
+        fn call_through_as(&self, _: &Caller, fop: &Fop, _: &[u8], _: Through) -> Outcome {
+            match fop {
+                Fop::ReadLink { gfid } if gfid.0[0] <= 2 => Err(Errno::ENOENT),
+                _ => Ok((Reply::Data("target".into()), Bytes::new())),
+            }
+        }
+    }
+
+    #[test]
+    fn a_second_try_finds_a_link_that_it_can_follow() {
+        let (retries, lookups) = (Retries::new(Arc::new(Links)), Cell::new(0));
+        retries.expect(7);
+        let look = || {
+            lookups.set(lookups.get() + 1);
+            let (gfid, (atime, mtime, ctime)) = (Gfid([lookups.get(); 16]), Default::default());
+            Ok(Attr {
+                gfid,
+                kind: FileKind::Symlink,
+                mode: 0o777,
+                nlink: 1,
+                uid: 0,
+                gid: 0,
+                rdev: 0,
+                size: 6,
+                blocks: 0,
+                atime,
+                mtime,
+                ctime,
+            })
+        };
+        let found = retries.look_up(&Caller::new(7, User::default()), look).unwrap().gfid;
+        assert_eq!((found, retries.link(found)), (Gfid([3; 16]), Some("target".into())));
     }
 }
