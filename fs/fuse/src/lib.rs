@@ -52,6 +52,9 @@ pub use union::{Caching, Invalidator, UnionMount, UnionMountOptions, identity, p
 #[deprecated(note = "use `Handshake`")]
 pub type VolumeFs = Handshake;
 
+/// Requests of one processor that may wait for the servers at once, by rings. Many disks need many requests in flight.
+const BLOCKED_REQUESTS: usize = 32;
+
 /// How a volume is mounted.
 #[derive(Clone, Debug)]
 pub struct MountOptions {
@@ -138,7 +141,7 @@ impl Mount {
         // Beside rings the device has only FORGETs to tell.
         let threads = if by_ring { 1 } else { options.threads };
         let session = device::serve(session, Arc::clone(&raw), Arc::clone(&dispatcher), threads).inspect_err(detached)?;
-        let plan = Plan { threads: options.threads.max(2 * possible_cpus()), gathers: true, kept_max };
+        let plan = Plan { threads: options.threads.max(BLOCKED_REQUESTS * possible_cpus()), gathers: true, kept_max };
         let ring = by_ring.then(|| Ring::start(&raw, plan, &dispatcher)).transpose().inspect_err(detached)?;
         let device = attach::device_of(dir)?;
         attach::read_ahead(device);

@@ -30,6 +30,8 @@
 //! Volumes are served in the same way. What a mount knows, or may put off, is answered by the one thread; what the servers have to be asked for,
 //! by helpers ([`ELSEWHERE`]). Who waits for a lock keeps an entry, so a queue has many of them.
 
+mod helpers;
+
 use super::convert::errno;
 use super::farewell::ASKERS;
 use super::serve::{Call, Dispatcher};
@@ -37,11 +39,11 @@ use super::wire::Out;
 use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing, never_preempt};
 use brickraft_vocabulary::caller::{self, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
-use std::collections::VecDeque;
+use helpers::{Helpers, Job};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -159,7 +161,7 @@ impl Ring {
         let (tell, told) = std::sync::mpsc::channel();
         for n in 0..queues * rings {
             let queue = n % queues;
-            let helpers = plan.gathers.then(|| Helpers::start(each, queue, dispatcher, &mut threads)).transpose()?;
+            let helpers = plan.gathers.then(|| Helpers::start(each, queue, dispatcher)).transpose()?;
             let (device, dispatcher, tell) = (Arc::clone(device), Arc::clone(dispatcher), tell.clone());
             let run = move || {
                 brickraft_vocabulary::roam::bind(queue);
@@ -291,70 +293,6 @@ fn serve(ring: FuseRing, dispatcher: &Dispatcher, helpers: Option<&Helpers>) -> 
         }
         Some(entry)
     })
-}
-
-/// A request, and where its answer goes.
-type Job = (FuseEntry, Arc<FuseReturns>);
-
-#[derive(Debug, Default)]
-struct Jobs {
-    waiting: VecDeque<Job>,
-    /// Threads that wait for one.
-    idle: usize,
-    ended: bool,
-}
-
-/// Threads on a queue's processor that work on those of its requests which may take long. They end when this is dropped.
-#[derive(Debug)]
-struct Helpers(Arc<(Mutex<Jobs>, Condvar)>);
-
-impl Helpers {
-    fn start(count: usize, queue: usize, dispatcher: &Arc<Dispatcher>, threads: &mut Vec<JoinHandle<()>>) -> io::Result<Self> {
-        let helpers = Self(Arc::default());
-        for _ in 0..count {
-            let (shared, dispatcher) = (Arc::clone(&helpers.0), Arc::clone(dispatcher));
-            let run = move || {
-                brickraft_vocabulary::roam::bind(queue);
-                while let Some((entry, returns)) = Self::next(&shared) {
-                    if let Some(entry) = finish(&dispatcher, entry, &returns) {
-                        returns.give(entry);
-                    }
-                }
-            };
-            threads.push(Builder::new().name(format!("fuse-help-{queue}")).spawn(run)?);
-        }
-        Ok(helpers)
-    }
-
-    /// The next request; `None` at the end.
-    fn next((jobs, work): &(Mutex<Jobs>, Condvar)) -> Option<Job> {
-        let mut jobs = jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        jobs.idle += 1;
-        let nothing = |jobs: &mut Jobs| jobs.waiting.is_empty() && !jobs.ended;
-        let mut jobs = work.wait_while(jobs, nothing).unwrap_or_else(PoisonError::into_inner);
-        jobs.idle -= 1;
-        jobs.waiting.pop_front()
-    }
-
-    /// Whether a thread would begin with another request now.
-    fn any_idle(&self) -> bool {
-        let jobs = self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
-        jobs.idle > jobs.waiting.len()
-    }
-
-    fn take(&self, entry: FuseEntry, returns: &Arc<FuseReturns>) {
-        let (jobs, work) = &*self.0;
-        jobs.lock().unwrap_or_else(PoisonError::into_inner).waiting.push_back((entry, Arc::clone(returns)));
-        work.notify_one();
-    }
-}
-
-impl Drop for Helpers {
-    fn drop(&mut self) {
-        let (jobs, work) = &*self.0;
-        jobs.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
-        work.notify_all();
-    }
 }
 
 #[cfg(test)]
