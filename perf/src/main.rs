@@ -11,6 +11,7 @@ mod kv;
 mod path;
 mod placement;
 mod proc;
+mod rack;
 mod servers;
 mod sessions;
 mod union;
@@ -36,6 +37,11 @@ enum Command {
     /// A part of `fs`
     #[command(hide = true)]
     FsTurn(fs::Inside),
+    /// The same on hosts with limited links and spinning disks
+    Rack(rack::Options),
+    /// A part of `rack`
+    #[command(hide = true)]
+    RackTurn(rack::Turn),
     /// A brick's steps by splice, zero-copy sends, registered buffers, linked and batched operations, and plainly
     Path(path::Options),
     /// Where data goes in a volume of up to 10,000 bricks: a simulation
@@ -54,6 +60,8 @@ fn main() -> ExitCode {
         Command::Union(options) => union::run(&options),
         Command::Fs(options) => fs::run(&options),
         Command::FsTurn(inside) => fs::inside(&inside),
+        Command::Rack(options) => rack::run(&options),
+        Command::RackTurn(turn) => rack::turn(&turn),
         Command::Path(options) => path::run(&options),
         Command::Placement(options) => placement::run(&options),
         Command::Heal(options) => heal::run(&options),

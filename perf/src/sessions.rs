@@ -10,7 +10,7 @@ use crate::servers::{Place, Server};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_net::frame::{Frame, FrameReader, Preface, encode, write_all};
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, NoticeHello, ServerMessage, VERSION};
+use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, IDLE, NoticeHello, ServerMessage, VERSION};
 use bytes::Bytes;
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -34,8 +34,8 @@ pub(crate) struct Options {
     /// Keeps the mounts busy instead, and compares their throughput with that of 16
     #[arg(long)]
     busy: bool,
-    /// Seconds for which the server's processor time or the throughput is counted
-    #[arg(long, default_value_t = 10)]
+    /// Seconds for which the server's processor time or the throughput is counted. Idle mounts get a heartbeat every 30
+    #[arg(long, default_value_t = 30)]
     seconds: u64,
     /// Operations of each kind by the mount that works
     #[arg(long, default_value_t = 2000)]
@@ -114,7 +114,7 @@ impl Calls {
 async fn listen(read: OwnedReadHalf, mut write: OwnedWriteHalf) -> Result<()> {
     let mut read = FrameReader::new(read);
     while let Some(frame) = read.next().await? {
-        write_all(&mut write, &mut [encode(frame.id, &[], 0)]).await?;
+        write_all(&mut write, &mut [encode(frame.id, IDLE, 0)]).await?;
     }
     bail!("the server has hung up")
 }

@@ -5,15 +5,15 @@ mod gluster;
 mod ground;
 mod load;
 mod moose;
-mod plot;
+pub(crate) mod plot;
 mod profile;
 mod programs;
 mod rebalance;
 mod report;
 mod sources;
-mod system;
+pub(crate) mod system;
 mod turn;
-mod volume;
+pub(crate) mod volume;
 mod work;
 
 use crate::circumstances::{Circumstances, load_average};
@@ -103,7 +103,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Some(path) => path.canonicalize().with_context(|| format!("{}", path.display()))?,
         None => build(&target)?,
     };
-    system::install(&systems)?;
+    system::install(&systems, system::WORKS)?;
     let disk = if options.data.is_some() { None } else { Some(Disk::mount(&target.join("perf-data"))?) };
     let data = options.data.as_deref().or(disk.as_ref().map(|d| &*d.dir)).context("nowhere to lie")?.canonicalize()?;
     let dir = tempfile::Builder::new().prefix("sources").tempdir_in(&data)?;

@@ -30,7 +30,7 @@ pub(crate) enum System {
 type Packages = &'static [(&'static str, &'static str)];
 
 /// What the works run.
-const WORKS: Packages =
+pub(super) const WORKS: Packages =
     &[("/usr/bin/git", "git"), ("/usr/bin/sqlite3", "sqlite3"), ("/usr/bin/dbench", "dbench"), ("/usr/bin/python3", "python3")];
 
 /// Says whether a package may start its services: <https://people.debian.org/~hmh/invokerc.d-policyrc.d-specification.txt>.
@@ -41,7 +41,7 @@ const FORBIDDEN: i32 = 101;
 impl System {
     pub(crate) const ALL: [Self; 4] = [Self::Brickraft, Self::Gluster, Self::Moose, Self::Ext4];
 
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Brickraft => "brickraft",
             Self::Gluster => "GlusterFS",
@@ -86,8 +86,8 @@ impl System {
 }
 
 /// Installs what is missing from Debian, and lets no service of it start.
-pub(super) fn install(systems: &[System]) -> Result<()> {
-    let all = systems.iter().flat_map(|s| s.packages()).chain(WORKS);
+pub(crate) fn install(systems: &[System], tools: Packages) -> Result<()> {
+    let all = systems.iter().flat_map(|s| s.packages()).chain(tools);
     let missing: Vec<&str> = all.filter(|(program, _)| !Path::new(program).exists()).map(|(_, package)| *package).collect();
     if missing.is_empty() {
         return Ok(());

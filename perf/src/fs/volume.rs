@@ -132,7 +132,7 @@ pub(super) fn pair(dir: &Path, group: u32) -> Result<Vec<PathBuf>> {
 }
 
 /// Tries until it works.
-pub(super) fn until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
+pub(crate) fn until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
     let began = Instant::now();
     while let Err(e) = attempt() {
         if began.elapsed() > READY_MAX {
@@ -144,7 +144,7 @@ pub(super) fn until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Resu
 }
 
 /// Bytes that do not compress.
-pub(super) fn pattern(bytes: usize) -> Vec<u8> {
+pub(crate) fn pattern(bytes: usize) -> Vec<u8> {
     use rand::{RngCore, SeedableRng};
     let mut content = vec![0; bytes];
     rand::rngs::SmallRng::seed_from_u64(1).fill_bytes(&mut content);

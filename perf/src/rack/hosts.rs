@@ -1,0 +1,94 @@
+//! The rack's hosts, links and disks. This process is the first of its own namespaces, so nothing outside changes.
+
+use super::scenes::Setup;
+use super::{delay, slow_disk};
+use anyhow::{Context, Result, ensure};
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// A server without disks: a third vote, or MooseFS's master.
+pub(super) const WITNESS: usize = 9;
+pub(super) const CLIENTS: [usize; 2] = [11, 12];
+/// Where the turn's directory is mounted, so that scripts need no quoting.
+pub(super) const DIR: &str = "/run/rack";
+
+/// Runs a shell script, which must succeed. Its output goes to a file, because daemons would keep a pipe open.
+pub(super) fn sh(script: &str) -> Result<()> {
+    let log = tempfile::NamedTempFile::new_in("/run")?;
+    let (out, err) = (log.as_file().try_clone()?, log.as_file().try_clone()?);
+    let status = Command::new("sh").args(["-ec", script]).stdin(Stdio::null()).stdout(out).stderr(err).status().context("run sh")?;
+    ensure!(status.success(), "{script}: {}", String::from_utf8_lossy(&fs::read(log.path())?).trim());
+    Ok(())
+}
+
+/// The prefix of a command that runs on a host.
+pub(super) fn on(host: usize) -> String {
+    format!("nsenter --net=/run/netns/h{host}")
+}
+
+pub(super) fn address(host: usize) -> String {
+    format!("10.78.0.{host}")
+}
+
+/// Kills all processes of a host.
+pub(super) fn stop(host: usize) -> Result<()> {
+    sh(&format!("ip netns pids h{host} | xargs -r kill -9 || true"))
+}
+
+fn add_host(host: usize, switch: &str, mbit: Option<u32>, mtu: u32) -> Result<()> {
+    let address = address(host);
+    sh(&format!(
+        "ip netns add h{host}; ip link add v{host} mtu {mtu} master {switch} up type veth peer eth0 mtu {mtu} netns h{host}
+         ip -n h{host} address add {address}/24 dev eth0; ip -n h{host} link set eth0 up; ip -n h{host} link set lo up
+         echo {address} h{host} >>/etc/hosts"
+    ))?;
+    let Some(shaper) = mbit.map(|mbit| format!("root tbf rate {mbit}mbit burst 128k latency 20ms")) else { return Ok(()) };
+    sh(&format!("tc qdisc add dev v{host} {shaper}; tc -n h{host} qdisc add dev eth0 {shaper}"))
+}
+
+/// See the module's text.
+pub(super) struct Rack {
+    pub(super) setup: Setup,
+    /// Each with its host. Neighbours are on different hosts.
+    pub(super) bricks: Vec<(usize, String)>,
+}
+
+impl Rack {
+    pub(super) fn build(setup: Setup, dir: &Path) -> Result<Self> {
+        sh(&format!("mount -t tmpfs none /run; mkdir {DIR}"))?;
+        crate::command::run(Command::new("mount").arg("--bind").arg(dir).arg(DIR))?;
+        sh("echo 127.0.0.1 localhost $(hostname) >/run/hosts; mount --bind /run/hosts /etc/hosts
+            sed 's/^hosts:.*/hosts: files/' /etc/nsswitch.conf >/run/nsswitch; mount --bind /run/nsswitch /etc/nsswitch.conf
+            ip link add near up type bridge; ip link add far up type bridge")?;
+        let (mtu, is_delayed) = (setup.mtu(), !setup.round_trip.is_zero());
+        if is_delayed {
+            delay::connect(["tap0", "tap1"], setup.round_trip / 2)?;
+            sh(&format!("ip link set tap0 mtu {mtu} master near up; ip link set tap1 mtu {mtu} master far up"))?;
+        }
+        (1..=setup.servers).chain([WITNESS]).try_for_each(|host| add_host(host, "near", setup.server_mbit, mtu))?;
+        CLIENTS.into_iter().try_for_each(|host| add_host(host, if is_delayed { "far" } else { "near" }, setup.client_mbit, mtu))?;
+        let mut rack = Self { setup, bricks: Vec::new() };
+        for number in 0..setup.servers * setup.spinning_disks.max(1) {
+            let (image, disk) = (format!("/run/image{number}"), format!("{DIR}/disk{number}"));
+            sh(&format!("truncate -s 8G {image}; mkfs.xfs -q {image}"))?;
+            let device = if setup.spinning_disks > 0 { slow_disk::attach(&image)? } else { image };
+            sh(&format!("mkdir {disk}; mount -o loop,noatime {device} {disk}; mkdir {disk}/brick"))?;
+            rack.bricks.push((number % setup.servers + 1, format!("{disk}/brick")));
+        }
+        Ok(rack)
+    }
+}
+
+impl Drop for Rack {
+    /// The file systems must go while this process still serves their disks.
+    fn drop(&mut self) {
+        slow_disk::set_slow(false);
+        let stopped = (1..=self.setup.servers).chain([WITNESS]).chain(CLIENTS).try_for_each(stop);
+        std::thread::sleep(Duration::from_secs(1));
+        if let Err(e) = stopped.and_then(|()| sh(&format!("umount {DIR}/disk*"))) {
+            eprintln!("{e:#}");
+        }
+    }
+}
