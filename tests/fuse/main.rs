@@ -9,6 +9,7 @@ mod groups;
 mod outage;
 mod posix;
 mod semantics;
+mod stripes;
 mod survival;
 
 #[path = "../support/mod.rs"]

@@ -27,6 +27,7 @@ mod spread;
 mod squash;
 mod status;
 mod streaming;
+mod stripes;
 #[path = "../support/mod.rs"]
 mod support;
 mod tree;

@@ -1,0 +1,162 @@
+//! Striped files on three groups of two copies.
+
+use crate::grow::settled;
+use crate::lab::{HEAL, Lab};
+use crate::support::{BRICKRAFT, command, fsx_with, output, run, text, wait_for};
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, TryRecvError};
+
+const MIB: u64 = 1 << 20;
+const FSX: &str = "flen = 12582912\n[opsize]\nmax = 300000\n[weights]\ntruncate = 2\nposix_fallocate = 1\npunch_hole = 1\n";
+
+/// The bricks of group `n` are called `gN`, on the hosts `n` and `n + 1`.
+fn group(lab: &Lab, n: usize) -> [String; 2] {
+    [n, n + 1].map(|host| lab.hosts[host % 3].brick_name(&format!("g{n}")))
+}
+
+fn brick(lab: &Lab, n: usize, copy: usize) -> PathBuf {
+    let host = &lab.hosts[(n + copy) % 3];
+    host.path(host.brick(&format!("g{n}")))
+}
+
+/// The volume, and two mounts of it.
+fn start() -> (Lab, [PathBuf; 2]) {
+    let lab = Lab::with_cluster();
+    let bricks: Vec<String> = (0..3).flat_map(|n| group(&lab, n)).collect();
+    lab.hosts[0].ok(&["volume", "create", "rep", "replica", "2"].into_iter().chain(bricks.iter().map(String::as_str)).collect::<Vec<_>>());
+    lab.hosts[0].ok(&["volume", "set", "rep", "features.shard-block-size", "4MB"]);
+    lab.hosts[0].ok(&["volume", "start", "rep"]);
+    lab.whole_with(6);
+    let mounts = [0, 2].map(|host| lab.hosts[host].mount("h1,h2,h3", "rep", "mnt"));
+    (lab, mounts)
+}
+
+fn chunks(brick: &Path) -> Vec<PathBuf> {
+    let far = fs::read_dir(brick.join(".brickraft/far")).expect("list").map(|entry| entry.expect("an entry"));
+    far.filter(|entry| entry.file_name().as_encoded_bytes().get(4..16) == Some(b"737472697065")).map(|entry| entry.path()).collect()
+}
+
+/// The MiB in the chunks of each group.
+fn striped_mib(lab: &Lab) -> [u64; 3] {
+    [0, 1, 2].map(|n| {
+        chunks(&brick(lab, n, 0)).iter().filter_map(|chunk| chunk.metadata().ok()).map(|meta| meta.blocks() * 512).sum::<u64>() / MIB
+    })
+}
+
+/// Writes and syncs a file in which no two blocks are equal.
+fn fill(path: &Path, mib: u64) -> Vec<u8> {
+    let content = (0..mib * MIB / 4096).map(|block| block.to_le_bytes().repeat(512)).collect::<Vec<_>>().concat();
+    File::create(path).and_then(|mut file| file.write_all(&content).and_then(|()| file.sync_all())).expect("write");
+    content
+}
+
+#[track_caller]
+fn assert_content(path: &Path, expected: &[u8]) {
+    assert!(fs::read(path).expect("read") == expected, "{} differs", path.display());
+}
+
+fn sh(dir: &Path, script: &str) -> String {
+    run(command(["sh", "-ec", script]).current_dir(dir))
+}
+
+#[test]
+fn a_striped_file_behaves_like_any_other_and_its_space_is_freed() {
+    let (lab, [a, b]) = start();
+    let mut content = fill(&a.join("big"), 34);
+    assert_eq!(striped_mib(&lab), [10; 3]);
+    assert_content(&b.join("big"), &content);
+    assert_eq!(b.join("big").metadata().expect("stat").blocks() * 512 / MIB, 34);
+    assert_eq!(sh(&b, "getfattr -m - big"), "", "a copy must not get the layout");
+
+    sh(&b, "mkdir d; ln big d/link; rm big; truncate -s 19M d/link");
+    content.truncate(19 << 20);
+    assert_eq!(striped_mib(&lab), [5; 3]);
+    let logs = [&a, &b].map(|mount| OpenOptions::new().append(true).open(mount.join("d/link")).expect("open"));
+    for turn in 0..10 {
+        (&logs[usize::from(turn % 2)]).write_all(&[turn; 1000]).expect("append");
+        content.extend([turn; 1000]);
+    }
+    assert_content(&a.join("d/link"), &content);
+
+    sh(&a, "truncate -s 1T sparse; echo x | dd of=sparse bs=1M seek=500001 conv=notrunc; fallocate -o 8M -l 6M sparse; sync sparse d/link");
+    let sparse = File::open(b.join("sparse")).expect("open");
+    assert_eq!(rustix::fs::seek(&sparse, rustix::fs::SeekFrom::Data(20 * MIB)), Ok(500_001 * MIB));
+    assert_eq!(sparse.metadata().expect("stat").blocks() * 512 / MIB, 6);
+
+    let out = tempfile::tempdir().expect("a directory");
+    run(command([BRICKRAFT, "brick", "export", "--to"]).arg(out.path()).args((0..3).map(|n| brick(&lab, n, 1))));
+    assert_content(&out.path().join("d/link"), &content);
+    assert_eq!(sh(out.path(), "getfattr -m - sparse; dd if=sparse bs=1M skip=500001 count=1 | tr -d '\\0'").trim(), "x");
+    assert_eq!(out.path().join("sparse").metadata().expect("stat").blocks() * 512 / MIB, 6);
+    assert!(lab.hosts[0].ok(&["volume", "check", "rep"]).contains("no faults"));
+
+    drop(logs);
+    sh(&a, "rm sparse; touch d/new; mv d/new d/link");
+    wait_for("the replaced file's chunks to go", HEAL, || (striped_mib(&lab) == [2; 3]).then_some(()));
+    let mut byte = [0];
+    sparse.read_exact_at(&mut byte, 500_001 * MIB).expect("read what is still open");
+    assert_eq!(&byte, b"x");
+    drop(sparse);
+    wait_for("all chunks to go", HEAL, || (0..6).all(|n| chunks(&brick(&lab, n / 2, n % 2)).is_empty()).then_some(()));
+}
+
+#[test]
+fn a_chunk_is_read_from_its_other_copy_and_is_an_error_when_both_are_gone() {
+    let (mut lab, [a, b]) = start();
+    let content = fill(&a.join("big"), 10);
+    lab.hosts[1].kill();
+    assert_content(&b.join("big"), &content);
+    lab.hosts[2].unmount("mnt");
+    lab.hosts[0].unmount("mnt");
+    lab.hosts[2].kill();
+    for brick in [0, 1].map(|copy| brick(&lab, 1, copy)) {
+        run(command(["find"]).arg(brick.join("")).args(["-name", "????737472697065*", "-delete"]));
+    }
+    lab.hosts[1..].iter_mut().for_each(|host| host.start());
+    lab.whole_with(6);
+    let read = fs::read(lab.hosts[0].mount("h1", "rep", "mnt").join("big"));
+    assert_eq!(read.map(|data| data.len()).map_err(|e| e.raw_os_error()), Err(Some(5)));
+    let check = lab.hosts[0].output(&["volume", "check", "rep", "--repair"]);
+    assert!(!check.status.success() && text(&check.stdout).contains("1 missing chunk"), "{check:?}");
+    let out = tempfile::tempdir().expect("a directory");
+    let export = output(command([BRICKRAFT, "brick", "export", "--to"]).arg(out.path()).args((0..3).map(|n| brick(&lab, n, 0))));
+    assert!(
+        !export.status.success() && sh(out.path(), "ls").trim().ends_with(".partial") && !out.path().join("big").exists(),
+        "{export:?}"
+    );
+}
+
+#[test]
+fn fsx_passes_while_servers_are_killed_and_a_group_is_added_and_removed() {
+    let (mut lab, [a, b]) = start();
+    let content = fill(&a.join("big"), 22);
+    let ([new, new2], [old, old2]) = (group(&lab, 3), group(&lab, 0));
+    std::thread::scope(|scope| {
+        let ((_running, ended), file) = (mpsc::channel::<()>(), a.join("fsx"));
+        scope.spawn(move || {
+            let artifacts = tempfile::tempdir().expect("a directory");
+            while ended.try_recv() == Err(TryRecvError::Empty) {
+                fsx_with(&file, artifacts.path(), 15, FSX);
+            }
+        });
+        lab.hosts[0].ok(&["volume", "set", "rep", "cluster.rebal-throttle", "aggressive"]);
+        lab.hosts[0].ok(&["volume", "add-brick", "rep", &new, &new2]);
+        for (host, words) in
+            [&["volume", "rebalance", "rep", "start"][..], &["volume", "remove-brick", "rep", &old, &old2, "start"]].iter().enumerate()
+        {
+            lab.whole_with(8);
+            lab.hosts[2].ok(words);
+            lab.hosts[host].kill();
+            assert_content(&b.join("big"), &content);
+            lab.hosts[host].start();
+            settled(&lab);
+        }
+        lab.hosts[2].ok(&["volume", "remove-brick", "rep", &old, &old2, "commit"]);
+    });
+    assert_eq!(chunks(&brick(&lab, 0, 0)), Vec::<PathBuf>::new());
+    assert_content(&lab.hosts[1].mount("h2", "rep", "mnt").join("big"), &content);
+    assert!(lab.hosts[0].ok(&["volume", "check", "rep"]).contains("no faults"));
+}
