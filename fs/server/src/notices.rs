@@ -6,7 +6,7 @@ use crate::brick::{BrickServer, wall};
 use crate::transport::{Connection, Message};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
-use brickraft_vocabulary::wire::{NOT_YET, NOTICE, Notice, SILENCE_MAX};
+use brickraft_vocabulary::wire::{IDLE, IDLE_NOTICE, NOT_YET, NOTICE, Notice, SILENCE_MAX};
 use bytes::Bytes;
 use std::io;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use std::time::Duration;
 /// Heartbeats are aligned to multiples of this many milliseconds, because many at once cost less than each by itself.
 const HEARTBEAT_ALIGN_MS: u32 = 10;
 
-/// The time until the last aligned moment before [`NOTICE`] is over.
-fn until_heartbeat() -> Duration {
-    NOTICE - Duration::from_millis((wall().nsec / 1_000_000 % HEARTBEAT_ALIGN_MS).into())
+/// The time until the last aligned moment before `interval` is over.
+fn until_heartbeat(interval: Duration) -> Duration {
+    interval - Duration::from_millis((wall().nsec / 1_000_000 % HEARTBEAT_ALIGN_MS).into())
 }
 
 impl BrickServer {
@@ -60,7 +60,9 @@ impl BrickServer {
                     _ = config.wait_for(|config| config.epoch > known_epoch) => {}
                     () = recalls.changed() => {}
                     _ = stopping.changed() => {}
-                    () = task::sleep(until_heartbeat()) => {}
+                    // The mount sends nothing unasked, so this is the end of the connection.
+                    _ = connection.incoming.next(), if answer.head == IDLE => break,
+                    () = task::sleep(until_heartbeat(if answer.head == IDLE { IDLE_NOTICE } else { NOTICE })) => {}
                 }
             }
         }

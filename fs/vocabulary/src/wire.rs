@@ -257,6 +257,10 @@ impl DirectRead {
 pub const NOT_YET: &[u8] = &[1];
 /// A server says something at least this often on a connection for notices.
 pub const NOTICE: Duration = Duration::from_secs(1);
+/// The answer of a mount that has nothing open or locked and is not in use. It connects anew when that changes.
+pub const IDLE: &[u8] = &[2];
+/// After that answer the next heartbeat comes within this time.
+pub const IDLE_NOTICE: Duration = Duration::from_secs(30);
 /// Who hears nothing there for so long takes the other side for gone.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
 

@@ -104,7 +104,7 @@ impl Default for ClientOptions {
             op_timeout: Duration::from_secs(60),
             connect_timeout: Duration::from_millis(700),
             patience: Duration::from_millis(600),
-            idle_max: 16,
+            idle_max: 32,
             write_behind: true,
         }
     }
@@ -164,7 +164,12 @@ impl GroupClient {
         Self::with_key(view, options, SessionKey::new(driver::random()))
     }
 
-    /// The same for a session that has several clients.
+    /// Whether a thread follows the notices of the primary.
+    fn is_listening(&self) -> bool {
+        self.0.listener.lock().expect("no panic holds it").is_some()
+    }
+
+    /// For a session that has several clients.
     fn with_key(view: Arc<View>, options: ClientOptions, key: SessionKey) -> Self {
         Self(Arc::new_cyclic(|me| Client {
             options,

@@ -43,6 +43,11 @@ impl Locks {
         self.state().hold == hold
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        let state = self.state();
+        state.table.of(state.hold).next().is_none()
+    }
+
     /// The hold to lock in, and how often locks were said again by now.
     fn begin(&self) -> (u64, u64) {
         let mut state = self.state();

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 /// Between two looks. Somebody who replaces all servers in less time loses the mounts that stood still.
 const LOOK: Duration = Duration::from_secs(5);
+/// The same while the mount is idle and hears of no change.
+const IDLE_LOOK: Duration = Duration::from_secs(300);
 /// Between two looks at the unsynced changes.
 const UNSYNCED_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,6 +24,8 @@ const SETTLE_DELAY: Duration = Duration::from_millis(100);
 
 /// Follows the volume's servers for as long as there is a view of it.
 pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>, read_ahead: &Arc<ReadAhead>) {
+    // The clients exist from here on, so an early unmount closes them.
+    groups.greeted().into_iter().for_each(|group| _ = groups.group(group));
     let (view, parker, groups) = (Arc::downgrade(view), groups.pending_parker(), Arc::downgrade(groups));
     let settled = groups.clone();
     if let Err(e) = thread::spawn("intents", move || settle(&settled, &parker)) {
@@ -56,9 +60,15 @@ fn tend_unsynced(groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
 }
 
 fn look(view: &Weak<View>, groups: &Weak<Distribute<WriteBehind<GroupClient>>>, read_ahead: &ReadAhead) {
+    let Some(activity) = view.upgrade().map(|view| view.activity()) else { return };
+    groups.upgrade().iter().for_each(Distribute::greet);
     loop {
         thread::sleep(LOOK);
         read_ahead.expire();
+        // Without a session nobody would tell it of changes.
+        if groups.upgrade().is_some_and(|groups| groups.clients().any(|group| group.client().is_listening())) {
+            activity.park_timeout(IDLE_LOOK);
+        }
         let Some(view) = view.upgrade() else { return };
         view.look_around();
         let Some(groups) = groups.upgrade() else { return };

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 const HUNG_UP_MAX: u32 = 3;
 /// A group that shows no sign of serving for so long is not just failing over.
 const STALL: Duration = Duration::from_millis(3500);
+/// Longer than a mount keeps renewing its leases, and than its intents take to finish.
+const IDLE_AFTER: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct Session {
@@ -34,6 +36,8 @@ struct State {
     /// The last sign that the group serves: an outcome, or a notice while no attempt is failing.
     alive: Option<Instant>,
     failed: Option<Instant>,
+    /// The last operation that [`Session::is_idle`] has seen, and since when.
+    quiet: Option<(u64, Instant)>,
 }
 
 /// The numbers of operations; they count as under way until this is dropped.
@@ -86,6 +90,13 @@ impl Session {
         let mut state = self.state.lock().expect("no panic holds it");
         state.failed = (!served).then(driver::now);
         state.alive = served.then(driver::now).or(state.alive);
+    }
+
+    /// Whether nothing is open, and no operation has begun for [`IDLE_AFTER`]. It has to be asked regularly.
+    pub(super) fn is_idle(&self) -> bool {
+        let state = &mut *self.state.lock().expect("no panic holds it");
+        state.quiet.take_if(|(op, _)| *op != state.last_op || !state.under_way.is_empty() || !state.open.is_empty());
+        driver::since(state.quiet.get_or_insert((state.last_op, driver::now())).1) >= IDLE_AFTER
     }
 
     /// The primary has sent a notice.

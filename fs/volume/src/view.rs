@@ -7,6 +7,7 @@ use crate::record::{VolumeStatus, VolumeView};
 use crate::trouble::TroubleLog;
 use crate::write_behind::Behind;
 use brickraft_driver::sync::{Mutex, RwLock, mpsc};
+use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::wire::NoAtime;
@@ -64,6 +65,8 @@ struct Shared {
     /// What the log was told last of a server's refusal.
     refusal: Mutex<String>,
     troubles: TroubleLog,
+    /// See [`View::note_activity`].
+    activity: Arc<Parker>,
 }
 
 #[derive(Debug)]
@@ -129,6 +132,7 @@ impl View {
                         asking: Mutex::new(driver::now()),
                         refusal: Mutex::default(),
                         troubles: TroubleLog::default(),
+                        activity: Arc::default(),
                     });
                     return Ok(Self { shared, group: 0, backoff: Mutex::default() });
                 }
@@ -145,6 +149,16 @@ impl View {
 
     pub(super) fn troubles(&self) -> &TroubleLog {
         &self.shared.troubles
+    }
+
+    /// The mount is in use, or its servers change. Otherwise it seldom asks for a newer view.
+    pub(super) fn note_activity(&self) {
+        self.shared.activity.unpark();
+    }
+
+    /// What [`View::note_activity`] wakes.
+    pub(super) fn activity(&self) -> Arc<Parker> {
+        Arc::clone(&self.shared.activity)
     }
 
     pub(super) fn network(&self) -> &dyn Network {
@@ -271,6 +285,12 @@ impl View {
     /// Asks one server after the other until one answers. Those before it that are none of the cluster's any more are forgotten.
     pub(super) fn look_around(&self) {
         self.shared.look_around();
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.activity.unpark();
     }
 }
 

@@ -125,7 +125,7 @@ impl<V: Translator> Distribute<V> {
         self.map.known().table.group_of(gfid.bucket())
     }
 
-    fn group(&self, number: usize) -> Result<&V, Errno> {
+    pub(crate) fn group(&self, number: usize) -> Result<&V, Errno> {
         self.groups.get(number)
     }
 

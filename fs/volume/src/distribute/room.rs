@@ -2,16 +2,21 @@
 
 use super::requests::OPTIONAL;
 use super::{Distribute, unexpected};
+use crate::parallel::in_parallel;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, StatFs};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// So long an answer is good enough to place a new object by.
 const FRESH: Duration = Duration::from_secs(12);
+
+/// In a larger volume a mount opens its session with a group only when it needs it.
+const GREETED_MAX: usize = 16;
 
 /// What is known of a group.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +67,19 @@ impl Rooms {
 }
 
 impl<V: Translator> Distribute<V> {
+    /// The groups of [`Distribute::greet`].
+    pub(crate) fn greeted(&self) -> Vec<usize> {
+        Some(self.map.known().groups.clone()).filter(|groups| (2..=GREETED_MAX).contains(&groups.len())).unwrap_or_default()
+    }
+
+    /// Opens the sessions of a new mount. A group's first request waits up to a second for another mount's exclusive lease.
+    pub(crate) fn greet(self: &Arc<Self>) {
+        let this = Arc::clone(self);
+        let greet =
+            move |caller: &Caller, group: &usize| caller.within(OPTIONAL, || this.group(*group)?.call_as(caller, &Fop::StatFs, &[]));
+        in_parallel(&Caller::process(), self.greeted(), greet);
+    }
+
     /// What is known of a group, which is asked if that is old.
     fn room(&self, caller: &Caller, group: usize) -> Result<Room, Errno> {
         let fresh = || self.rooms.all().get(&group).copied().filter(|room| driver::since(room.seen) < FRESH);

@@ -144,6 +144,10 @@ impl<V: LeaseClient> WriteBehind<V> {
         Self(shared)
     }
 
+    pub(super) fn client(&self) -> &V {
+        &self.0.volume
+    }
+
     /// See [`Unsynced::tend`].
     pub(super) fn tend_unsynced(&self) {
         self.0.unsynced.tend(&self.0.volume, driver::now());
