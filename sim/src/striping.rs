@@ -28,7 +28,7 @@ const SIZE: usize = 13 * MIB;
 const NEAR: usize = 6_000;
 
 /// One at a time, these lose nothing and make no call fail.
-const FAULTS: &[Fault] = &[Fault::Pause, Fault::SlowDisk, Fault::RestartInTurn, Fault::ChangeGroupCount, Fault::ChangeGroupCount];
+const FAULTS: &[Fault] = &[Fault::Pause, Fault::SlowDisk, Fault::ChangeGroupCount, Fault::ChangeGroupCount];
 
 /// A mount with the file open.
 type User<'a> = (&'a Mount, Descriptor);

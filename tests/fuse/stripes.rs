@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::support::{command, run};
 use rustix::io::Errno;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 const ALL: &[usize] = &[0, 1, 2];
 const MIB: usize = 1 << 20;
@@ -30,6 +30,7 @@ fn synced_stripes_survive_a_power_cut_and_the_loss_of_others_is_reported() {
     cluster.cut_power(ALL);
     cluster.boot(ALL);
     assert!(fs::read(theirs.dir.join("synced")).expect("read") == vec![1; 14 * MIB]);
+    assert_eq!(synced.metadata().expect("stat").blocks() as usize * 512 / MIB, 14, "the head keeps no preallocated space");
 }
 
 #[test]

@@ -12,7 +12,9 @@ use super::{Disk, ReplicaCore};
 use crate::store::OpCtx;
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Reply, SEEK_DATA, SetAttr};
+use brickraft_vocabulary::fop::{
+    Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, FopResult, Gfid, Reply, SEEK_DATA, SetAttr,
+};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::stripe::{BAD_LAYOUT, EXTENTS_MAX, HEAD_BYTES_MIN, Head, Layout, StripeOp, WRONG_LAYOUT, XATTR_LAYOUT, is_chunk};
 use bytes::Bytes;
@@ -59,7 +61,8 @@ impl<S: Disk> ReplicaCore<S> {
     /// Refuses a read of bytes that are not in the head.
     pub(super) fn check_in_head(&mut self, gfid: Gfid, start: u64, len: u64) -> Result<(), Errno> {
         let end = start.saturating_add(len);
-        if end > HEAD_BYTES_MIN && self.layout(gfid)?.0.overlaps(start, end) { Err(WRONG_LAYOUT) } else { Ok(()) }
+        let is_striped = end > HEAD_BYTES_MIN && self.layout(gfid)?.0.overlaps(start, end) && start < self.attr(gfid)?.size;
+        if is_striped { Err(WRONG_LAYOUT) } else { Ok(()) }
     }
 
     /// The answer to a query, unless it is the store's.
@@ -175,6 +178,11 @@ impl<S: Disk> ReplicaCore<S> {
             StripeOp::Add { .. } if self.p.deleted.contains_key(&gfid) => return Err(Errno::ENOENT),
             StripeOp::Add { version, ref extent } if version == layout.version && extent.is_valid() => {
                 self.check_room_for_extent(gfid, extent.start, extent.end)?;
+                // XFS preallocates past the end of a growing file, and keeps that space once the size covers it.
+                let (offset, len, mode) = (extent.start, attr.size.min(extent.end - extent.start), FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE);
+                if offset >= attr.size && len > 0 && self.group_limits().supports_fallocate(mode) {
+                    self.replicate(gfid, Fop::Fallocate { gfid, offset, len, mode })?;
+                }
                 layout.extents.push((**extent).clone());
             }
             StripeOp::Seal => layout.clip(attr.size),
@@ -193,18 +201,18 @@ impl<S: Disk> ReplicaCore<S> {
     fn settled_layout(&mut self, gfid: Gfid) -> Result<Layout, Errno> {
         let (layout, ends_at_size) = self.layout(gfid)?;
         if ends_at_size {
-            self.replicate_layout(gfid, layout.encode(false))?;
+            self.replicate(gfid, store_layout(gfid, layout.encode(false)))?;
         }
         Ok(layout)
     }
 
     fn change_layout(&mut self, gfid: Gfid, layout: Layout, ends_at_size: bool) -> Result<(), Errno> {
-        self.replicate_layout(gfid, Layout { version: layout.version.wrapping_add(1), ..layout }.encode(ends_at_size))
+        self.replicate(gfid, store_layout(gfid, Layout { version: layout.version.wrapping_add(1), ..layout }.encode(ends_at_size)))
     }
 
     /// Every brick applies this before the operation whose turn it is.
-    fn replicate_layout(&mut self, gfid: Gfid, value: Bytes) -> Result<(), Errno> {
-        let (fop, time) = (store_layout(gfid, value), self.op_time());
+    fn replicate(&mut self, gfid: Gfid, fop: Fop) -> Result<(), Errno> {
+        let time = self.op_time();
         self.store.apply(&fop, &OpCtx { time })?;
         self.launch(Launch::internal(RepOp::Fop { fop, keep: Vec::new() }, vec![gfid], time));
         Ok(())

@@ -37,6 +37,9 @@ impl<V: Translator> Distribute<V> {
     pub(super) fn create(&self, caller: &Caller, at: At<'_>, fop: &Fop, handle: Through) -> Outcome {
         let elsewhere = |bucket| self.create_in(caller, at, in_bucket(fop.clone(), bucket)).map(|attr| (Reply::Attr(attr), Bytes::new()));
         if let Some(bucket) = self.place(caller, fop)? {
+            if matches!(fop, Fop::Create { .. }) && caller.may_wait() {
+                self.heads.advance();
+            }
             match elsewhere(bucket) {
                 Err(HOME_DOWN) => self.rooms.is_down(self.map.known().table.group_of(bucket)),
                 Err(Errno::ENOSPC | Errno::EDQUOT) => self.rooms.is_out(self.map.known().table.group_of(bucket)),

@@ -25,6 +25,7 @@ mod check;
 mod check_stripes;
 mod chunks;
 mod create;
+mod heads;
 mod listing;
 mod locks;
 mod look;
@@ -90,6 +91,7 @@ pub(super) struct Distribute<V> {
     /// Those of the whole mount.
     errors: Arc<WriteErrors>,
     wide: Wide,
+    heads: heads::Heads,
     /// Counts the locks that were asked for.
     lockers: AtomicU64,
 }
@@ -112,6 +114,7 @@ impl<V: Translator> Distribute<V> {
             rooms: Rooms::default(),
             errors: Arc::default(),
             wide: Wide::default(),
+            heads: heads::Heads::default(),
             lockers: AtomicU64::default(),
         }
     }
@@ -206,6 +209,7 @@ impl<V: Translator> Distribute<V> {
         // One group alone has nobody to share with.
         if !self.is_plain() {
             self.wide.note(fop, bytes);
+            self.heads.note(fop, bytes);
             self.subtrees.note(fop, bytes);
         }
     }

@@ -47,7 +47,7 @@ struct Grown {
 
 /// See the module's text.
 pub(super) struct Wide {
-    known: Mutex<Lru<Gfid, (Instant, bool)>>,
+    known: Mutex<Lru<Gfid, (Instant, Option<bool>)>>,
     grown: Mutex<BTreeMap<Bucket, Grown>>,
 }
 
@@ -58,8 +58,8 @@ impl Default for Wide {
 }
 
 impl Wide {
-    /// Notes whether a directory is wide.
-    pub(super) fn learn(&self, dir: Gfid, is_wide: bool) {
+    /// Notes whether a directory is wide; `None`: nobody has decided it.
+    pub(super) fn learn(&self, dir: Gfid, is_wide: Option<bool>) {
         self.known.lock().expect("no panic holds it").put(dir, (driver::now(), is_wide));
     }
 
@@ -74,15 +74,15 @@ impl Wide {
                 }
             }
             // Asking would make the directory's first file wait for all deferred changes.
-            Fop::MkDir { gfid, .. } => self.learn(*gfid, false),
+            Fop::MkDir { gfid, .. } => self.learn(*gfid, None),
             Fop::Write { gfid, .. } | Fop::Append { gfid } => {
                 if let Some(grown) = self.grown.lock().expect("no panic holds it").get_mut(&gfid.bucket()) {
                     grown.bytes += bytes as u64;
                 }
             }
             // Names that somebody gives this attribute by hand count at once on his mount.
-            Fop::SetXattr { gfid, name, value, .. } if name == XATTR_SPREAD => self.learn(*gfid, value == "1"),
-            Fop::RemoveXattr { gfid, name } if name == XATTR_SPREAD => self.learn(*gfid, false),
+            Fop::SetXattr { gfid, name, value, .. } if name == XATTR_SPREAD => self.learn(*gfid, Some(value == "1")),
+            Fop::RemoveXattr { gfid, name } if name == XATTR_SPREAD => self.learn(*gfid, None),
             _ => {}
         }
     }
@@ -150,7 +150,7 @@ impl<V: Translator> Distribute<V> {
         match self.ask(caller, dir, &Fop::SetXattr { gfid: dir, name, value, flags: XATTR_CREATE }) {
             Ok(_) => {
                 tracing::info!(%dir, "the new files of a large directory are spread over all groups from now on");
-                self.wide.learn(dir, true);
+                self.wide.learn(dir, Some(true));
             }
             // Somebody has decided it already.
             Err(Errno::EEXIST | Errno::ENOENT) => {}
@@ -158,7 +158,7 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
-    fn is_wide(&self, caller: &Caller, dir: Gfid) -> Result<bool, Errno> {
+    fn is_wide(&self, caller: &Caller, dir: Gfid) -> Result<Option<bool>, Errno> {
         let known = self.wide.known.lock().expect("no panic holds it").get(dir);
         if let Some((_, is_wide)) = known.filter(|(seen, _)| driver::since(*seen) < FRESH) {
             return Ok(is_wide);
@@ -167,7 +167,7 @@ impl<V: Translator> Distribute<V> {
         if asked == Err(ELSEWHERE) {
             return Err(ELSEWHERE);
         }
-        let is_wide = matches!(asked, Ok(Reply::Data(value)) if value == "1");
+        let is_wide = if let Ok(Reply::Data(value)) = asked { Some(value == "1") } else { None };
         self.wide.learn(dir, is_wide);
         Ok(is_wide)
     }
@@ -175,7 +175,11 @@ impl<V: Translator> Distribute<V> {
     /// The bucket of what `fop` creates, if that is another than its directory's.
     pub(super) fn place(&self, caller: &Caller, fop: &Fop) -> Result<Option<Bucket>, Errno> {
         let (dir, first, leaves) = match fop {
-            Fop::Create { parent, name, .. } => (*parent, Gfid::directory_bucket(*parent, name), self.is_wide(caller, *parent)?),
+            Fop::Create { parent, name, .. } => {
+                let (hashed, is_wide) = (Gfid::directory_bucket(*parent, name), self.is_wide(caller, *parent)?);
+                let head = self.next_head_bucket(hashed);
+                (*parent, head.unwrap_or(hashed), is_wide.unwrap_or(head.is_some()))
+            }
             Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.subtrees.keeps(*parent)),
             _ => return Ok(None),
         };
