@@ -57,7 +57,7 @@ impl ExclusiveLease {
         state.asked.is_none_or(|asked| now >= asked + ASK_AGAIN).then(|| *state.asked.insert(now))
     }
 
-    /// The connection broke: ask again at once.
+    /// The last question may get no answer in time: ask again at once.
     pub(super) fn unanswered(&self) {
         self.state().asked = None;
     }
@@ -84,7 +84,10 @@ impl ExclusiveLease {
         let mut state = self.state();
         state.served = state.served.max(Some(sent));
         let Some(Answer { alone, leases }) = answer.filter(|_| state.of == of) else { return };
-        state.alone = alone;
+        // The answer that came with a slow operation must not shorten a later one.
+        let later = |new: Alone, old: Option<Alone>| old.filter(|old| old.since == new.since && old.until > new.until).unwrap_or(new);
+        let leases = leases.map(|(new, term)| (later(new, state.leases.map(|(old, _)| old)), term));
+        state.alone = alone.map(|new| later(new, state.alone));
         // An answer may have been overtaken by one of a later term.
         if leases.is_none_or(|(_, term)| state.leases.is_none_or(|(_, known)| known <= term)) {
             state.leases = leases;

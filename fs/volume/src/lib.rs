@@ -319,6 +319,10 @@ impl Client {
         deadline: Instant,
     ) -> Result<Result<(T, Bytes), Errno>, Again> {
         let mut connection = self.connection(route)?;
+        // An answer counts only once its operation has ended, so the renewal does not rely on one that came with a long transfer.
+        if matches!(message, ClientMessage::Op { fop: Fop::StatFs, .. }) {
+            self.exclusive.unanswered();
+        }
         let answered = self.ask_if_alone(caller, &mut *connection, route, deadline)?;
         // Another mount may change at any moment what this one learns, unless there is none.
         caller.answered_under(answered.map_or_else(|| self.exclusive.alone(), |answer| answer.alone));

@@ -13,7 +13,7 @@ use super::types::{BrickId, ClientRequest, PeerMsg, RepOp};
 use super::{Disk, ReplicaCore, Task};
 use crate::heal::{Direction, HealItem, HealPlan, Healer, Step, heal_objects};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply, StatFs};
+use brickraft_vocabulary::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, StatFs};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -219,8 +219,29 @@ impl<S: Disk> ReplicaCore<S> {
     pub(super) fn ask_for_room(&mut self, request: ClientRequest, least: StatFs, mut left: Vec<BrickId>) {
         match left.pop() {
             Some(of) => self.ask(of, Fop::StatFs, Why::Room { request, least, left }),
-            None => self.show(&request, Ok(Reply::StatFs(least)), Bytes::new()),
+            None => {
+                if let Ok(Reply::StatFs(mine)) = self.store.query(&Fop::StatFs) {
+                    self.p.last_room = Some((least, mine.bavail.saturating_mul(mine.frsize.into())));
+                }
+                self.show(&request, Ok(Reply::StatFs(least)), Bytes::new());
+            }
         }
+    }
+
+    /// Mounts renew their leases with this request, so it must not queue behind data on the way to the other bricks. It then gets the
+    /// last answer less what has been written since, and the others are asked for the next one.
+    pub(super) fn answer_statfs(&mut self, mut request: ClientRequest, mine: StatFs) {
+        if let Some((last, free_then)) = self.p.last_room.filter(|_| self.p.bytes >= PAYLOAD_BYTES_MAX) {
+            let used = free_then.saturating_sub(mine.bavail.saturating_mul(mine.frsize.into())) / u64::from(last.frsize.max(1));
+            let estimate = StatFs { bavail: last.bavail.saturating_sub(used), bfree: last.bfree.saturating_sub(used), ..last };
+            self.show(&request, Ok(Reply::StatFs(estimate)), Bytes::new());
+            if self.p.asks.values().any(|ask| matches!(ask.why, Why::Room { .. })) {
+                return;
+            }
+            // No connection has this number.
+            request.conn = 0;
+        }
+        self.ask_for_room(request, mine, self.others());
     }
 
     /// Runs a request for the second time, now without asking.

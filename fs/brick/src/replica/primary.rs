@@ -20,7 +20,7 @@ use crate::touches::is_change;
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::changes::ChangeLog;
-use brickraft_vocabulary::fop::{Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Fop, Gfid, Reply, StatFs, TimeSpec};
 use brickraft_vocabulary::gate::Gate;
 use brickraft_vocabulary::intent::IntentTable;
 use bytes::Bytes;
@@ -95,6 +95,8 @@ pub(super) struct Primary {
     pub grace_over: bool,
     /// Orphans that only remain because they are striped.
     pub deleted: BTreeMap<Gfid, Deleted>,
+    /// The last answer to `StatFs`, and the bytes that were free on this brick then.
+    pub last_room: Option<(StatFs, u64)>,
     pub locks: Locks,
     /// `None`: it must be read first.
     pub gate: Option<Gate>,

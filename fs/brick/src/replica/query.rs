@@ -77,8 +77,7 @@ impl<S: Disk> ReplicaCore<S> {
             return self.refuse(&query.request, ReplicaError::Busy);
         }
         if let Ok(Reply::StatFs(mine)) = result {
-            let others = self.others();
-            return self.ask_for_room(query.request, mine, others);
+            return self.answer_statfs(query.request, mine);
         }
         if !query.confirmed && result == Err(Errno::ENOENT) && self.confirm(&query.request) {
             return;
