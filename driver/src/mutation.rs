@@ -75,6 +75,8 @@ mutations! {
     KeepTruncatedStripes,
     /// A mount keeps what it has read ahead after another one has changed the file.
     KeepReadAhead,
+    /// A mount returns a lease without saying that its kernel still caches answers.
+    IgnoreKernelCache,
 }
 
 #[cfg(debug_assertions)]

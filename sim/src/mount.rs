@@ -23,7 +23,7 @@ pub fn open(write_behind: bool) -> Option<Mount> {
         servers.rotate_left(random(0..SERVERS));
         let options = ClientOptions { write_behind, ..ClientOptions::default() };
         match VolumeClient::open(Box::new(Network), &servers, VOLUME, options) {
-            Ok(client) => return Some(Mount { client, since: Since::now() }),
+            Ok(client) => return Some(Mount { client, dentries: Default::default(), since: Since::now() }),
             Err(_) => sleep(ms(200)),
         }
     }

@@ -125,6 +125,9 @@ fn fence([(old, file), new]: &[User<'_>; 2], model: &mut [u8]) -> Result<()> {
 fn work(first: &Mount, second: &Mount, is_disturbed: &Cell<bool>) -> Result<()> {
     let (file, mut model) = (first.create(Gfid::ROOT, "striped")?, Vec::new());
     let mut users = [(second, second.open(file.attr.gfid, 0)?), (first, file)];
+    (0..5).try_for_each(|_| first.lookup(Gfid::ROOT, "striped").map(drop))?;
+    write(&users[0], &mut model, None, 1)?;
+    require!(first.lookup(Gfid::ROOT, "striped")?.size == 1, "the kernel's cache has outlived another mount's write");
     stream(&users, &mut model)?;
     fence(&users, &mut model)?;
     is_disturbed.set(true);

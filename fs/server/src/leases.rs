@@ -82,6 +82,11 @@ impl RecallChannel {
         self.manager.leases.borrow().asked_back(self.session)
     }
 
+    /// See [`Leases::still_cached`].
+    pub(crate) fn still_cached(&self, buckets: &[Bucket], time: Duration) {
+        self.manager.leases.borrow_mut().still_cached(self.session, buckets, now() + time);
+    }
+
     pub(crate) fn returned(&self, buckets: &[Bucket]) {
         self.manager.leases.borrow_mut().answered(self.session, buckets);
         self.manager.released.notify_waiters();

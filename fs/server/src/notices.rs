@@ -6,7 +6,7 @@ use crate::brick::{BrickServer, wall};
 use crate::transport::{Connection, Message};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
-use brickraft_vocabulary::wire::{IDLE, IDLE_NOTICE, NOT_YET, NOTICE, Notice, SILENCE_MAX};
+use brickraft_vocabulary::wire::{IDLE, IDLE_NOTICE, NOT_YET, NOTICE, Notice, SILENCE_MAX, STILL_CACHED};
 use bytes::Bytes;
 use std::io;
 use std::time::Duration;
@@ -47,6 +47,9 @@ impl BrickServer {
             };
             connection.outgoing.send(&[Message::encode(id, &notice, Bytes::new())]).await?;
             let Some(answer) = task::timeout(SILENCE_MAX, connection.incoming.next()).await?? else { break };
+            if let [STILL_CACHED, ms] = answer.head[..] {
+                recalls.still_cached(&recalled, Duration::from_millis(ms.into()));
+            }
             if answer.head != NOT_YET {
                 recalls.returned(&recalled);
             }

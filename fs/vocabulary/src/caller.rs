@@ -166,6 +166,11 @@ impl Caller {
         self.validity.set(Validity { until, lease });
     }
 
+    /// Records that an answer is valid until then, without the exclusive lease.
+    pub fn valid_until(&self, end: Instant) {
+        self.validity.set(Validity { until: self.validity.get().until.map(|until| until.min(end)), lease: None });
+    }
+
     /// The exclusive lease that covered the last answer.
     #[must_use]
     pub const fn exclusive_lease(&self) -> Option<Alone> {

@@ -56,6 +56,8 @@ pub struct Leases {
     changing: HashMap<Bucket, Vec<(u64, u32)>>,
     /// When leases were asked back last, and how often in a row.
     heated: HashMap<Bucket, (Instant, u32)>,
+    /// Returned leases whose answers a kernel still caches: until when, and whose, unless they are those of several sessions.
+    cached: HashMap<Bucket, (Instant, Option<u64>)>,
     /// What is on its way to another group.
     barred: Vec<Span>,
     /// The first pause after a lease was asked back.
@@ -115,7 +117,7 @@ impl Leases {
     #[must_use]
     pub fn with_pause(pause: Duration) -> Self {
         let (buckets, sessions, changing, heated, barred, count, writes, news, terms) = Default::default();
-        Self { buckets, sessions, changing, heated, barred, pause, count, writes, news, terms }
+        Self { buckets, sessions, changing, heated, cached: HashMap::default(), barred, pause, count, writes, news, terms }
     }
 
     fn holder(&mut self, session: u64) -> &mut Holder {
@@ -168,6 +170,7 @@ impl Leases {
             self.drop_all(session);
             self.forget_if_over(session);
         }
+        self.cached.retain(|_, (until, _)| now < *until);
         self.heated.retain(|_, (at, _)| now < *at + 2 * PAUSE_MAX);
     }
 
@@ -211,7 +214,12 @@ impl Leases {
         let is_full = holder.buckets.len() >= OF_ONE_MAX || self.count >= ALL_MAX;
         let changes = self.changing.get(&bucket).is_some_and(|changes| changes.iter().any(|(other, _)| *other != session));
         let pause = self.heated.get(&bucket).is_some_and(|(at, times)| now < *at + self.pause_after(*times));
-        if is_full || changes || pause || self.barred.iter().any(|span| span.has(bucket)) {
+        if is_full
+            || changes
+            || (writes && self.cached_by_others(now, session, bucket).is_some())
+            || pause
+            || self.barred.iter().any(|span| span.has(bucket))
+        {
             return false;
         }
         let in_the_way = |lease: &&Lease| lease.asked_back.is_some() || (lease.session != session && (writes || lease.writes));
@@ -282,13 +290,14 @@ impl Leases {
     #[must_use]
     pub fn concern(&self, session: u64, changes: bool) -> bool {
         let (own, own_writes) = self.sessions.get(&session).map_or((0, 0), |holder| (holder.buckets.len(), holder.writes));
-        self.writes > own_writes || (changes && self.count > own)
+        self.writes > own_writes || (changes && (self.count > own || !self.cached.is_empty()))
     }
 
     /// Asks everything back that is in the way of a session's operation; when that is over at the latest. `None`: nothing is.
     pub fn clear(&mut self, now: Instant, session: u64, touched: &[Touched]) -> Option<Instant> {
         let (mut over, mut silent) = (None, Vec::new());
         for &Touched { bucket, changes } in touched.iter().filter(|_| !Mutation::DropRecall.is_on()) {
+            over = over.max(self.cached_by_others(now, session, bucket).filter(|_| changes));
             let Some(leases) = self.buckets.get_mut(&bucket) else { continue };
             for lease in leases.iter_mut().filter(|lease| lease.session != session && (changes || lease.writes)) {
                 let Some(holder) = self.sessions.get_mut(&lease.session) else { continue };
@@ -329,7 +338,7 @@ impl Leases {
 
     /// The buckets go to another group, or may again be used: these are all that do not stay.
     pub fn bar(&mut self, spans: Vec<Span>) -> Vec<Touched> {
-        let barred = self.buckets.keys().filter(|bucket| spans.iter().any(|span| span.has(**bucket)));
+        let barred = self.buckets.keys().chain(self.cached.keys()).filter(|bucket| spans.iter().any(|span| span.has(**bucket)));
         let barred = barred.map(|&bucket| Touched { bucket, changes: true }).collect();
         self.barred = spans;
         barred
@@ -356,6 +365,18 @@ impl Leases {
         let is_meant = |bucket: &&Bucket| self.buckets.get(bucket).is_some_and(|leases| leases.iter().any(meant));
         let buckets: Vec<Bucket> = buckets.iter().filter(is_meant).copied().collect();
         self.given_back(session, &buckets);
+    }
+
+    /// A session returns leases, but its kernel may use their answers until then. Others must not change these buckets before.
+    pub fn still_cached(&mut self, session: u64, buckets: &[Bucket], until: Instant) {
+        for bucket in buckets {
+            let known = self.cached.entry(*bucket).or_insert((until, Some(session)));
+            *known = (known.0.max(until), known.1.filter(|other| *other == session));
+        }
+    }
+
+    fn cached_by_others(&self, now: Instant, session: u64, bucket: Bucket) -> Option<Instant> {
+        self.cached.get(&bucket).filter(|(until, by)| now < *until && *by != Some(session)).map(|(until, _)| *until)
     }
 
     /// It has given these back.

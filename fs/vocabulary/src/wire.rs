@@ -146,9 +146,11 @@ pub const CHANGES: u64 = 512;
 pub const PIPELINING: u64 = 1024;
 /// A feature: the server takes [`Fop::Stripe`].
 pub const STRIPES: u64 = 2048;
+/// A feature: the server heeds [`STILL_CACHED`].
+pub const KERNEL_CACHES: u64 = 4096;
 /// All features of this version.
 pub const FEATURES: u64 =
-    LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES | PIPELINING | STRIPES;
+    LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES | PIPELINING | STRIPES | KERNEL_CACHES;
 
 impl ClientMessage {
     /// The message, and what stands behind it.
@@ -255,6 +257,8 @@ impl DirectRead {
 
 /// The answer to [`Notice::GiveBack`] of a mount that still has changes to deliver. It is asked again.
 pub const NOT_YET: &[u8] = &[1];
+/// The first byte of an answer that returns the leases. The second is the milliseconds for which others must not change their buckets yet.
+pub const STILL_CACHED: u8 = 3;
 /// A server says something at least this often on a connection for notices.
 pub const NOTICE: Duration = Duration::from_secs(1);
 /// The answer of a mount that has nothing open or locked and is not in use. It connects anew when that changes.

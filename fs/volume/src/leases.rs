@@ -10,11 +10,15 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::sync::Weak;
+use std::time::Duration;
 
 /// The layer that caches and defers under leases.
 pub(crate) trait LeaseHolder: Send + Sync {
     /// Gives up these leases, and waits a while for their deferred changes. False: some changes are still unconfirmed.
     fn recall(&self, buckets: &[Bucket]) -> bool;
+
+    /// After a recall: how long the kernel may still use what it has cached of these buckets.
+    fn still_cached(&self, buckets: &[Bucket]) -> Duration;
 
     /// The buckets with deferred changes that no primary has confirmed.
     fn unconfirmed(&self) -> Vec<Bucket>;
@@ -24,6 +28,11 @@ pub(crate) trait LeaseHolder: Send + Sync {
 pub(crate) trait LeaseClient: Translator {
     /// The time in which leases hold that were given since it began.
     fn leases(&self) -> Option<Alone>;
+
+    /// Whether the primary heeds [`LeaseHolder::still_cached`].
+    fn waits_for_kernel_caches(&self) -> bool {
+        false
+    }
 
     /// Registers the receiver of recalls.
     fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>);

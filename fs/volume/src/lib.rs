@@ -66,7 +66,9 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
-use brickraft_vocabulary::wire::{Behind, CHANGES, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, STRIPES, ServerMessage};
+use brickraft_vocabulary::wire::{
+    Behind, CHANGES, ClientHello, ClientMessage, DirectRead, KERNEL_CACHES, LEASES, LOCKS, NoAtime, STRIPES, ServerMessage,
+};
 use bytes::Bytes;
 use exclusive::{Answer, ExclusiveLease};
 use leases::{LeaseClient, LeaseHolder};
@@ -519,6 +521,10 @@ impl LeaseClient for GroupClient {
 
     fn lock_unshared(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.0.lock(caller, gfid, lock, how, true)
+    }
+
+    fn waits_for_kernel_caches(&self) -> bool {
+        self.0.session.features(self.0.view.life()).is_some_and(|features| features & KERNEL_CACHES != 0)
     }
 
     fn verifier(&self) -> u64 {

@@ -10,7 +10,7 @@ use crate::view::Route;
 use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::wire::{IDLE, IDLE_NOTICE, NOT_YET, Notice, NoticeHello, SILENCE_MAX};
+use brickraft_vocabulary::wire::{IDLE, IDLE_NOTICE, NOT_YET, Notice, NoticeHello, SILENCE_MAX, STILL_CACHED};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -66,7 +66,7 @@ impl Client {
     }
 
     /// Does as a notice says. The answer.
-    fn notice(&self, head: &[u8]) -> &'static [u8] {
+    fn notice(&self, head: &[u8]) -> Vec<u8> {
         self.session.heard();
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => {
@@ -75,13 +75,16 @@ impl Client {
             }
             Ok(Notice::GiveBack(buckets)) => {
                 if self.lease_holder().is_some_and(|lease_holder| !lease_holder.recall(&buckets)) {
-                    return NOT_YET;
+                    return NOT_YET.to_vec();
+                }
+                if let Some(time) = self.lease_holder().map(|holder| holder.still_cached(&buckets)).filter(|time| !time.is_zero()) {
+                    return vec![STILL_CACHED, u8::try_from(time.as_millis() + 1).unwrap_or(u8::MAX)];
                 }
             }
             // One that a later version sends is a sign of life at least.
             Ok(Notice::Alive) | Err(_) => {}
         }
-        &[]
+        Vec::new()
     }
 }
 
@@ -113,7 +116,7 @@ fn serve(here: &impl Fn() -> Option<Arc<Client>>, route: &Route, notices: &mut d
             (said, _) => said.and_then(|head| {
                 let answer = client.notice(&head);
                 idle_since = (is_idle && answer.is_empty()).then(driver::now);
-                notices.answer(if idle_since.is_some() { IDLE } else { answer })
+                notices.answer(if idle_since.is_some() { IDLE } else { &answer })
             }),
         };
         if let Err(e) = answered {

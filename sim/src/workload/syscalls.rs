@@ -1,4 +1,4 @@
-//! System calls on a mount, as the operations that the FUSE dispatcher makes of them. There is no kernel cache above.
+//! System calls on a mount, as the operations that the FUSE dispatcher makes of them. Of the kernel's caches only lookups are modelled.
 
 use crate::os::trace::note;
 use crate::promises::Since;
@@ -20,6 +20,7 @@ pub type Result<T> = std::result::Result<T, Errno>;
 /// A mounted volume.
 pub struct Mount {
     pub client: VolumeClient,
+    pub dentries: super::dentries::Dentries,
     pub since: Since,
 }
 
@@ -51,7 +52,8 @@ fn attr(outcome: Outcome) -> Result<Attr> {
 
 impl Mount {
     pub fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
-        let outcome = self.client.call_as(&caller(), fop, payload);
+        let call = || self.client.call_as(&caller(), fop, payload);
+        let outcome = if brickraft_brick::replica::is_change(fop) { self.dentries.change(call) } else { call() };
         if tracing::enabled!(target: "sim", tracing::Level::TRACE) {
             tracing::trace!(target: "sim", "{fop:?} -> {:?}", outcome.as_ref().map(|(reply, _)| reply));
         }
@@ -63,7 +65,7 @@ impl Mount {
     }
 
     pub fn lookup(&self, parent: Gfid, entry: &str) -> Result<Attr> {
-        attr(self.call(&Fop::Lookup { parent, name: name(entry) }, &[]))
+        self.dentries.lookup(parent, entry, |caller| attr(self.client.call_as(caller, &Fop::Lookup { parent, name: name(entry) }, &[])))
     }
 
     /// What `..` in a directory leads to.

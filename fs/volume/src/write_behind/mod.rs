@@ -20,6 +20,7 @@ mod cache;
 mod clock;
 mod direct_reads;
 mod foresee;
+mod kernel_cache;
 mod layouts;
 mod queue;
 mod quick_read;
@@ -113,6 +114,7 @@ struct Shared<V> {
 #[derive(Debug, Default)]
 struct State {
     cache: MetadataCache,
+    kernel: kernel_cache::KernelCache,
     queue: Queue,
     fetched: quick_read::Fetched,
     reads_in_flight: HashMap<(BrickId, Gfid), usize>,
@@ -188,6 +190,10 @@ impl<V: LeaseClient> LeaseHolder for Shared<V> {
         self.settled(&Caller::process(), &needs, Some(driver::now() + RECALL_WAIT_MAX)).is_ok_and(|state| !state.queue.holds_up(&needs))
     }
 
+    fn still_cached(&self, buckets: &[Bucket]) -> Duration {
+        self.state().kernel.recalled(if Mutation::IgnoreKernelCache.is_on() { &[] } else { buckets })
+    }
+
     fn unconfirmed(&self) -> Vec<Bucket> {
         self.state().queue.unconfirmed()
     }
@@ -237,7 +243,17 @@ impl<V: LeaseClient> Shared<V> {
             return None;
         }
         let was_empty = state.queue.is_empty();
-        let outcomes = state.answer(caller, steps, payload, basis)?;
+        let outcomes = match basis {
+            Basis::Leases(leases) if self.volume.waits_for_kernel_caches() => {
+                // The copy collects the answer's validity without the kernel's cache, which is none.
+                let outcomes = state.answer(&caller.clone(), steps, payload, basis)?;
+                if let Some((fop, outcome)) = steps.last().and_then(Step::fop).zip(outcomes.last()) {
+                    state.kernel.allow(caller, fop, outcome, leases.until);
+                }
+                outcomes
+            }
+            _ => state.answer(caller, steps, payload, basis)?,
+        };
         if state.waiting > 0 && matches!(single(steps), Some((Fop::Release { .. }, ..))) {
             // It may have taken back what they wait for.
             self.done.notify_all();

@@ -34,7 +34,7 @@ impl Basis {
         }
     }
 
-    /// How long the kernel may keep what it is told: it is not asked for leases.
+    /// The exclusive lease, under which the kernel may keep whatever it is told. For the others see [`super::kernel_cache`].
     pub(super) const fn kernels(self) -> Option<Alone> {
         match self {
             Self::Alone(time) => Some(time),

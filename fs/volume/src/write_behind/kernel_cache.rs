@@ -1,0 +1,67 @@
+//! Lets the kernel cache names and attributes under leases on buckets, for a moment that covers a burst of system calls.
+//!
+//! Names cannot be taken out of the kernel's cache without waiting for locks that a blocked request may hold. So a lease is returned at
+//! once, together with the time that its answers may still be in use. Other mounts read meanwhile, and only their changes wait.
+
+use brickraft_driver as driver;
+use brickraft_driver::collections::HashMap;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, Reply};
+use brickraft_vocabulary::steps::Outcome;
+use std::time::{Duration, Instant};
+
+/// How long the kernel keeps an answer.
+const TIMEOUT: Duration = Duration::from_millis(25);
+/// The same with a margin: the kernel counts in ticks, from when the waiting process runs again.
+const IN_USE: Duration = Duration::from_millis(200);
+/// What must be left of the lease. The server's lease covers the rest of the margin.
+const LEASE_LEFT_MIN: Duration = Duration::from_millis(100);
+/// A bucket that is recalled twice within this time is shared, and is not cached for as long.
+const SHARED: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+struct Use {
+    until: Option<Instant>,
+    /// The last but one, and the last.
+    recalls: [Option<Instant>; 2],
+}
+
+/// See the module's text.
+#[derive(Debug, Default)]
+pub(super) struct KernelCache(HashMap<Bucket, Use>);
+
+impl KernelCache {
+    /// Tells `caller` how long it may keep an answer from the cache, whose leases last until `lease_ends`.
+    pub(super) fn allow(&mut self, caller: &Caller, fop: &Fop, outcome: &Outcome, lease_ends: Instant) {
+        let (object, entries) = match (fop, outcome) {
+            (Fop::ReadDir { gfid, .. }, Ok((Reply::Entries { entries, .. }, _))) => (*gfid, &entries[..]),
+            (_, Ok((Reply::Head(head), _))) => (head.attr.gfid, &[][..]),
+            (_, Ok((Reply::Pointer { pointer, .. }, _))) => (*pointer, &[][..]),
+            // These attributes are only roughly right.
+            (Fop::SetAttr { .. } | Fop::Stripe { .. } | Fop::Write { .. } | Fop::Append { .. }, _) => return caller.answered_under(None),
+            (_, Ok((Reply::Attr(attr), _))) => (attr.gfid, &[][..]),
+            _ => return,
+        };
+        let listed = entries.iter().filter_map(|entry| Some(entry.attr.as_ref()?.gfid));
+        let (now, shown) = (driver::now(), fop.names().map(|(parent, _)| parent).chain([object]).chain(listed));
+        let note = |gfid: Gfid| {
+            let bucket = self.0.entry(gfid.bucket()).or_default();
+            let is_shared = matches!(bucket.recalls, [Some(before), Some(last)] if last < before + SHARED && now < last + SHARED);
+            bucket.until = if is_shared { bucket.until } else { Some(now + IN_USE) };
+            !is_shared
+        };
+        let is_allowed = now + LEASE_LEFT_MIN <= lease_ends && shown.filter(|gfid| !gfid.is_per_group()).all(note);
+        caller.valid_until(if is_allowed { now + TIMEOUT } else { now });
+    }
+
+    /// Notes a recall. Returns how long the kernel may still use what it has of these buckets.
+    pub(super) fn recalled(&mut self, buckets: &[Bucket]) -> Duration {
+        let now = driver::now();
+        let recall = |bucket: &Bucket| {
+            let bucket = self.0.entry(*bucket).or_default();
+            bucket.recalls = [bucket.recalls[1], Some(now)];
+            bucket.until
+        };
+        buckets.iter().filter_map(recall).max().map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+    }
+}
