@@ -121,8 +121,17 @@ impl FileRing {
     /// Starts writing a range's dirty pages to the disk, and ends as [`FileDone::Write`] of no bytes. It is only a hint. False: it was
     /// not taken, because it would block.
     pub fn start_writeback(&mut self, token: u64, file: Arc<File>, offset: u64, len: u32) -> bool {
+        self.submit_optional(token, Work::Writeback { file, offset, len, waits: false })
+    }
+
+    /// The same for a whole file, but it ends when the pages are written. Its error is not reported again by the next fsync.
+    pub fn write_out(&mut self, token: u64, file: Arc<File>) -> bool {
+        self.submit_optional(token, Work::Writeback { file, offset: 0, len: 0, waits: true })
+    }
+
+    fn submit_optional(&mut self, token: u64, work: Work) -> bool {
         let Inner::Uring(driver) = &mut self.inner else { return false };
-        if let Err(e) = driver.submit(token, Work::Writeback { file, offset, len }) {
+        if let Err(e) = driver.submit(token, work) {
             tracing::error!(error = %e, "io_uring_enter");
         }
         true

@@ -85,6 +85,8 @@ pub enum Work {
     },
     /// Starts writing a range's dirty pages to the disk. It makes nothing durable, and leaves errors for the next fsync.
     Writeback {
+        /// Waits for the pages. An error is then reported here instead.
+        waits: bool,
         /// Which file.
         file: Arc<File>,
         /// In bytes.
@@ -279,9 +281,11 @@ impl Slot {
                 let flags = if *data_only { types::FsyncFlags::DATASYNC } else { types::FsyncFlags::empty() };
                 opcode::Fsync::new(types::Fd(file.as_raw_fd())).flags(flags).build()
             }
-            Work::Writeback { file, offset, len } => {
+            Work::Writeback { file, offset, len, waits } => {
                 const SYNC_FILE_RANGE_WRITE: u32 = 2;
-                opcode::SyncFileRange::new(types::Fd(file.as_raw_fd()), *len).offset(*offset).flags(SYNC_FILE_RANGE_WRITE).build()
+                const SYNC_FILE_RANGE_WAIT_AFTER: u32 = 4;
+                let flags = SYNC_FILE_RANGE_WRITE | if *waits { SYNC_FILE_RANGE_WAIT_AFTER } else { 0 };
+                opcode::SyncFileRange::new(types::Fd(file.as_raw_fd()), *len).offset(*offset).flags(flags).build()
             }
         }
     }

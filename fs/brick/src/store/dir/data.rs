@@ -26,6 +26,10 @@ const WRITEBACK_BYTES: u32 = 8 << 20;
 const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
+/// A larger file could hold up the others of a [`Commit`].
+const COMMIT_FILE_BYTES_MAX: u64 = 1 << 20;
+/// Fsyncs of one [`Commit`].
+const COMMIT_MAX: usize = 128;
 /// Objects whose new names are remembered until they are synced; beyond that the next fsync syncs everything.
 const NAMED_MAX: usize = 65_536;
 
@@ -53,6 +57,8 @@ enum Job {
     /// A sync of the dirty bitmap, and what waits for it.
     Mark(Vec<Unmarked>),
     Writeback,
+    /// The data of a file in the [`Commit`].
+    WriteOut,
     /// The read of the workers' signal. One is under way whenever they have a job.
     Signal,
 }
@@ -86,6 +92,13 @@ struct SyncGroup {
     result: Res<()>,
 }
 
+/// Fsyncs that start together once the data of all their files is written, and so share the journal's commit and the disk's flush.
+#[derive(Default)]
+struct Commit {
+    fsyncs: Vec<(u64, Arc<File>, bool)>,
+    writing: usize,
+}
+
 /// The ring and what is under way on it.
 pub(super) struct DataPath {
     /// Dropped before the ring: that ends the read of their signal, which the ring waits for.
@@ -110,6 +123,7 @@ pub(super) struct DataPath {
     /// A sync failed: what the kernel dropped will not be reported twice, so no later sync may succeed.
     latched: bool,
     writebacks: usize,
+    commit: Commit,
 }
 
 impl DataPath {
@@ -129,6 +143,7 @@ impl DataPath {
             named_all: false,
             latched: false,
             writebacks: 0,
+            commit: Commit::default(),
         })
     }
 
@@ -204,8 +219,29 @@ impl DataPath {
     }
 
     fn start_syncs(&mut self, group: u64, files: Vec<(Arc<File>, bool)>) {
+        let is_small = |file: &&Arc<File>| file.metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= COMMIT_FILE_BYTES_MAX);
+        let joins = self.groups.len() > 1 && self.commit.fsyncs.len() < COMMIT_MAX;
+        self.next += 1;
+        if joins
+            && let Some(file) = files.first().map(|(file, _)| file).filter(is_small)
+            && self.ring.write_out(self.next, Arc::clone(file))
+        {
+            self.jobs.insert(self.next, Job::WriteOut);
+            self.commit.writing += 1;
+            return self.commit.fsyncs.extend(files.into_iter().map(|(file, data_only)| (group, file, data_only)));
+        }
         for (file, data_only) in files {
             self.start(Job::Sync { group }, FileOp::Fsync { file, data_only });
+        }
+    }
+
+    fn written_out(&mut self, done: &FileDone) {
+        self.latched |= !matches!(done, FileDone::Write(Ok(_)));
+        self.commit.writing -= 1;
+        if self.commit.writing == 0 {
+            for (group, file, data_only) in std::mem::take(&mut self.commit.fsyncs) {
+                self.start(Job::Sync { group }, FileOp::Fsync { file, data_only });
+            }
         }
     }
 
@@ -234,7 +270,8 @@ impl DataPath {
         if g.left == 0
             && let Some(g) = self.groups.remove(&group)
         {
-            self.done.push((g.token, DataDone::Synced(g.result)));
+            // Another operation on the same descriptor may have taken the error.
+            self.done.push((g.token, DataDone::Synced(g.result.and(if self.latched { Err(Errno::EIO) } else { Ok(()) }))));
         }
     }
 }
@@ -466,6 +503,7 @@ impl DirStore {
                 self.data.done.push((token, DataDone::Write(attr)));
                 self.data.write_back(file, offset, len);
             }
+            (Job::WriteOut, done) => self.data.written_out(&done),
             (Job::Writeback, _) => self.data.writebacks -= 1,
             (Job::Unsign(write), FileDone::Fsync(Ok(()))) => {
                 self.note_unsigned(write.gfid);
