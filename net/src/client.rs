@@ -176,16 +176,20 @@ impl Connection {
         self.read_answer(&mut patiently(go_on))
     }
 
-    /// The same for a request without a payload. The answer's goes to the start of `into`, and its length is told.
+    /// The same for a request without a payload. The answer's goes to the start of `into`, and its length is told. `go_on` gets the time
+    /// since the last byte, because a busy link is no sign of a dead server.
     ///
     /// # Errors
     /// As [`Self::call`]; `InvalidData` when it does not fit.
     pub fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)> {
-        let mut wait = patiently(go_on);
-        self.write_request(head, &[], &mut wait)?;
-        let (head, len) = self.read_answer_head(&mut wait)?;
+        self.write_request(head, &[], &mut patiently(&mut *go_on))?;
+        let (head, len) = self.read_answer_head(&mut patiently(&mut *go_on))?;
         let too_long = || io::Error::new(io::ErrorKind::InvalidData, format!("an answer of {len} bytes is more than was asked for"));
-        self.read_exact(into.get_mut(..len).ok_or_else(too_long)?, &mut wait)?;
+        let mut rest = into.get_mut(..len).ok_or_else(too_long)?;
+        while !rest.is_empty() {
+            let read = self.read_some(rest, &mut patiently(&mut *go_on))?;
+            rest = &mut rest[read..];
+        }
         Ok((head, len))
     }
 
@@ -263,12 +267,19 @@ impl Connection {
 
     fn read_exact(&mut self, mut into: &mut [u8], wait: Wait<'_>) -> io::Result<()> {
         while !into.is_empty() {
+            let read = self.read_some(into, wait)?;
+            into = &mut into[read..];
+        }
+        Ok(())
+    }
+
+    fn read_some(&mut self, into: &mut [u8], wait: Wait<'_>) -> io::Result<usize> {
+        loop {
             match self.stream.read(into) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(n) => into = &mut into[n..],
+                Ok(n) => return Ok(n),
                 Err(e) => wait(e)?,
             }
         }
-        Ok(())
     }
 }

@@ -34,7 +34,7 @@ const REORDER_BYTES: u64 = 2 * UNIT;
 const SLOW_READS: u32 = 3;
 const SLOW: Duration = Duration::from_millis(5);
 /// A block that takes longer has waited in a queue.
-const CONGESTED: Duration = Duration::from_millis(400);
+const CONGESTED: Duration = Duration::from_millis(800);
 /// A stream that nobody reads for so long is dropped, and a reader waits no longer for a block.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 

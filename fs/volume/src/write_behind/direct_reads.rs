@@ -79,7 +79,7 @@ impl<V: LeaseClient> Shared<V> {
             sources.bricks.iter().copied().min_by_key(|brick| state.other_reads_at(*brick, gfid)).unwrap_or(sources.primary)
         };
         let is_vouched = || self.direct_request(&sources, range).is_some();
-        if brick != sources.primary
+        if (brick != sources.primary || is_chunk(gfid))
             && !is_vouched()
             && let Some(size) = self.size_if_primary_is_busy(&sources, gfid)
         {
@@ -104,9 +104,10 @@ impl<V: LeaseClient> Shared<V> {
         Some((DirectRead { epoch: vouched.epoch, gfid, offset, len, size: attr.size, mtime: attr.mtime }, vouched))
     }
 
-    /// The file's size, if it is cached and an extra round trip may be faster than waiting for the primary's disk.
+    /// The file's size, if it is cached and an extra round trip may be faster than waiting for the primary's disk. A chunk's
+    /// first reads come several at once.
     fn size_if_primary_is_busy(&self, sources: &ReadSources, gfid: Gfid) -> Option<u64> {
-        let state = self.believed().filter(|state| state.other_reads_at(sources.primary, gfid) > 0)?;
+        let state = self.believed().filter(|state| is_chunk(gfid) || state.other_reads_at(sources.primary, gfid) > 0)?;
         state.cache.attr(gfid, Sure::Exactly).map(|attr| attr.size)
     }
 

@@ -354,6 +354,10 @@ impl<V: LeaseClient> Shared<V> {
 
     /// Direct reads need a lease and attributes. Other files get those when they are looked up and opened.
     fn lease_chunk(&self, caller: &Caller, gfid: Gfid) -> bool {
+        // The group may not have been used for a while. This request renews the mount's leases.
+        if self.lasting().is_none() && (self.options)().writes {
+            let _ = self.volume.call_as(caller, &Fop::StatFs, &[]);
+        }
         let Some(mut state) = self.believed().filter(|state| state.cache.attr(gfid, Sure::Roughly).is_none()) else { return false };
         let (is_leased, wants) = (state.cache.scope().since(gfid).is_some(), state.cache.scope().wants(gfid, false, OFTEN));
         drop(state);
