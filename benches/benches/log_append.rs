@@ -232,12 +232,7 @@ fn measure(
 }
 
 fn main() {
-    let seconds = std::env::var("BRICKRAFT_BENCH_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(3);
-    let mut c = Criterion::default()
-        .warm_up_time(Duration::from_secs(1))
-        .measurement_time(Duration::from_secs(seconds))
-        .sample_size(10)
-        .configure_from_args();
+    let mut c = brickraft_benches::criterion();
     let mut lines = Vec::new();
     for waiters in WAITERS {
         let c = &mut c;

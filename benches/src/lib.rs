@@ -4,10 +4,23 @@ use brickraft_engine::io::Io;
 use brickraft_engine::io::uring::Readiness;
 use brickraft_engine::types::GroupId;
 use brickraft_engine::wal::{LogBatch, Lsn, Wal, WalError};
+use criterion::Criterion;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+/// Criterion as the command line and `BRICKRAFT_BENCH_SECONDS` configure it.
+#[must_use]
+pub fn criterion() -> Criterion {
+    let seconds = std::env::var("BRICKRAFT_BENCH_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(3);
+    Criterion::default()
+        .warm_up_time(Duration::from_secs(1))
+        .measurement_time(Duration::from_secs(seconds))
+        .sample_size(10)
+        .configure_from_args()
+}
 
 /// A log shared by the tasks of one current-thread runtime: an append is a future that resolves when it is durable. Cloning gives another handle.
 pub struct AsyncWal<I: Io>(Arc<Mutex<Shared<I>>>);

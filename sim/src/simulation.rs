@@ -11,7 +11,7 @@
 //! | [`checks`] | the properties |
 //! | [`scenario`] | the course of one run |
 //!
-//! Not simulated: the kernel's caches and FUSE, TLS, gRPC, `DirStore`, and servers that join.
+//! Not simulated: the kernel's page cache and FUSE, TLS, gRPC, `DirStore`, and servers that join.
 
 mod checks;
 mod failover;
