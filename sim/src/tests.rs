@@ -20,7 +20,7 @@ const SEEDS: [(Scenario, u64); 12] = [
     (Scenario::RenameRace, 10),
     (Scenario::Failback, 10),
     (Scenario::LargePool, 2),
-    (Scenario::Striping, 20),
+    (Scenario::Striping, 100),
 ];
 
 /// The value of a numeric environment variable.

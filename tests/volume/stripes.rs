@@ -157,9 +157,9 @@ fn fsx_passes_while_servers_are_killed_and_a_group_is_added_and_removed() {
             lab.hosts[host].start();
             settled(&lab);
         }
+        assert_eq!(chunks(&brick(&lab, 0, 0)), Vec::<PathBuf>::new());
         lab.hosts[2].ok(&["volume", "remove-brick", "rep", &old, &old2, "commit"]);
     });
-    assert_eq!(chunks(&brick(&lab, 0, 0)), Vec::<PathBuf>::new());
     assert_content(&lab.hosts[1].mount("h2", "rep", "mnt").join("big"), &content);
     assert!(lab.hosts[0].ok(&["volume", "check", "rep"]).contains("no faults"));
 }
