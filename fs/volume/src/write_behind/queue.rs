@@ -85,10 +85,7 @@ fn touched(fop: &Fop) -> Option<[Option<Gfid>; 2]> {
         | Fop::MkNod { parent, gfid, .. }
         | Fop::MkDir { parent, gfid, .. }
         | Fop::Symlink { parent, gfid, .. }
-        | Fop::Point { parent, gfid, .. }
         | Fop::Leave { parent, gfid, .. } => [Some(*parent), Some(*gfid)],
-        // Nothing about an intent is ever deferred.
-        Fop::Unlink { parent: Gfid::INTENTS, .. } => [Some(Gfid::INTENTS), None],
         Fop::Rename { parent, new_parent, .. } => [Some(*parent), Some(*new_parent)],
         _ => return None,
     })
