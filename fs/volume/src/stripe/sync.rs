@@ -71,8 +71,10 @@ impl<V: Translator> Stripe<V> {
         let state = self.is_active().then(|| lock(&self.files).get(file)).flatten();
         if let Some(state) = state {
             let before = lock(&state).unsynced.clone();
-            let layout = self.groups.head(caller, file)?.layout;
-            let chunks: Vec<Gfid> = layout.chunks().filter(|chunk| before.chunks.contains_key(chunk)).collect();
+            // A close must not wait for the servers, so it uses the layout only if that is cached.
+            let cached = self.groups.head(&caller.clone().non_blocking(true), file).ok();
+            let may_be_live = |chunk: &Gfid| cached.as_ref().is_none_or(|head| head.layout.chunks().any(|other| other == *chunk));
+            let chunks: Vec<Gfid> = before.chunks.keys().copied().filter(may_be_live).collect();
             // The others were truncated away.
             lock(&state).unsynced.chunks.retain(|chunk, change| *change > before.changes || chunks.contains(chunk));
             chunks.iter().try_for_each(|chunk| self.groups.flush_as(caller, *chunk))?;
