@@ -73,8 +73,6 @@ mutations! {
     SkipChunkSync,
     /// A truncation leaves the extents of a striped file as they are.
     KeepTruncatedStripes,
-    /// A mount keeps what it has read ahead after another one has changed the file.
-    KeepReadAhead,
     /// A mount returns a lease without saying that its kernel still caches answers.
     IgnoreKernelCache,
 }

@@ -91,7 +91,7 @@ fn compare_holes((mount, file): &User<'_>, model: &[u8], at: usize) -> Result<()
     Ok(())
 }
 
-/// A slow link starts the read-ahead, and then either mount writes to what has been read ahead.
+/// A slow link starts the read-ahead in some runs, and then either mount writes to what has been read ahead.
 fn stream(users: &[User<'_>; 2], model: &mut Vec<u8>) -> Result<()> {
     const READ_BYTES: usize = MIB / 4;
     (STRIPED..SIZE).step_by(MIB).try_for_each(|at| write(&users[0], model, Some(at + MIB - 1), 1))?;

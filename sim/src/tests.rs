@@ -93,7 +93,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::RemoveBeforeDurable | Mutation::DropIntent => Scenario::Renames,
         Mutation::LoseRange | Mutation::DropMovedLocks | Mutation::SkipChunkSync => Scenario::SeveralGroups,
         Mutation::RenumberPipelinedRetry => Scenario::Streaming,
-        Mutation::KeepTruncatedStripes | Mutation::KeepReadAhead | Mutation::IgnoreKernelCache => Scenario::Striping,
+        Mutation::KeepTruncatedStripes | Mutation::IgnoreKernelCache => Scenario::Striping,
         _ => Scenario::OneGroup,
     }
 }

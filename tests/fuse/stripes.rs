@@ -60,13 +60,20 @@ fn a_mount_that_has_lost_its_lock_changes_no_chunk() {
     let cluster = Cluster::start();
     cluster.create("v", 1, ALL);
     let [ours, theirs] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
-    let file = File::create(ours.dir.join("image")).expect("create");
-    file.lock().and_then(|()| (8..11).try_for_each(|number| write_mib(&file, number, 1))).expect("write under a lock");
-    let other = File::open(theirs.dir.join("image")).expect("open");
-    ours.process.signal("STOP");
-    let taken = other.lock();
-    ours.process.signal("CONT");
-    taken.expect("take the lock of a silent mount");
-    assert!((8..11).all(|number| write_mib(&file, number, 2).is_err()));
+    // In a process of its own: the children of other tests would inherit a descriptor of the stopped mount, and hang when they close it.
+    let script = r"
+import fcntl, os, signal, sys
+ours, theirs = (os.open(dir + '/image', os.O_RDWR | os.O_CREAT) for dir in sys.argv[1:3])
+fcntl.flock(ours, fcntl.LOCK_EX)
+os.pwrite(ours, bytes([1]) * (3 << 20), 8 << 20)
+os.kill(int(sys.argv[3]), signal.SIGSTOP)
+try: fcntl.flock(theirs, fcntl.LOCK_EX)
+finally: os.kill(int(sys.argv[3]), signal.SIGCONT)
+for mib in 8, 9, 10:
+    try: os.pwrite(ours, b'late', mib << 20)
+    except OSError as e: print(e.errno, end=' ')
+";
+    let errors = run(command(["python3", "-c", script]).args([&ours.dir, &theirs.dir]).arg(ours.process.pid().to_string()));
+    assert_eq!(errors.trim(), "5 5 5");
     assert!(fs::read(theirs.dir.join("image")).expect("read")[8 * MIB..] == vec![1; 3 * MIB]);
 }

@@ -8,7 +8,6 @@
 
 use crate::stripe::Stripe;
 use brickraft_driver::collections::HashMap;
-use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
@@ -145,7 +144,7 @@ impl ReadAhead {
         let head = source.groups.head(caller, file).ok()?;
         let mut streams = self.streams();
         let stream = streams.get_mut(&file)?;
-        if std::mem::replace(&mut stream.generation, head.generation) != head.generation && !Mutation::KeepReadAhead.is_on() {
+        if std::mem::replace(&mut stream.generation, head.generation) != head.generation {
             stream.blocks.clear();
         }
         if head.generation.is_none() {
