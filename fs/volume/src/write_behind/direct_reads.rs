@@ -6,7 +6,7 @@
 //! From then on, one that still acts in that epoch may answer.
 //!
 //! The first read also chooses the file's copy: the one at which this mount has the fewest reads in flight. The file stays with it, so that
-//! only one disk reads ahead, unless several of its reads are in flight at once.
+//! only one disk reads ahead, unless it is striped.
 //! If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
 //! the access time, but reads no data from its disk.
 
@@ -42,11 +42,12 @@ impl State {
         self.reads_in_flight.iter().filter(|((at, gfid), _)| *at == brick && *gfid != file).map(|(_, count)| count).sum()
     }
 
-    /// Chooses the copy for a direct read, and counts the read there. It is the file's `usual` one, unless reads queue up at that.
+    /// Chooses the copy for a direct read, and counts the read there. It is the file's `usual` one, unless the file is striped.
     fn begin_read(&mut self, sources: &ReadSources, usual: BrickId, file: Gfid) -> BrickId {
         let load = |brick: BrickId| self.other_reads_at(brick, file) + self.reads_in_flight.get(&(brick, file)).unwrap_or(&0);
-        let is_stream = is_chunk(file) || self.reads_in_flight.contains_key(&(usual, file));
-        let idlest = sources.bricks.iter().copied().filter(|_| is_stream).min_by_key(|brick| load(*brick));
+        let layout = self.cache.object(file).and_then(|object| object.layout.as_ref());
+        let is_striped = is_chunk(file) || layout.is_some_and(|(layout, _)| !layout.extents.is_empty());
+        let idlest = sources.bricks.iter().copied().filter(|_| is_striped).min_by_key(|brick| load(*brick));
         let brick = idlest.filter(|brick| load(*brick) < load(usual)).unwrap_or(usual);
         *self.reads_in_flight.entry((brick, file)).or_default() += 1;
         brick
