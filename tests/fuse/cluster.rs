@@ -86,6 +86,11 @@ impl Cluster {
         self.kill(servers);
         for &n in servers {
             wait_for("the disk is free", PATIENCE, || output(command(["umount"]).arg(self.disk(n))).status.success().then_some(()));
+            // A mount namespace that another test has made keeps a copy of the mount, and a new mount would get the same dead
+            // superblock. Removing the mount point detaches all copies.
+            fs::remove_dir(self.disk(n)).and_then(|()| fs::create_dir(self.disk(n))).expect("replace the mount point");
+            let loop_devices = || run(command(["losetup", "--associated"]).arg(self.disk(n).with_extension("img")));
+            wait_for("the loop device is free", PATIENCE, || loop_devices().trim().is_empty().then_some(()));
             self.mount_disk(n);
         }
     }
