@@ -135,7 +135,7 @@ fn fsx_passes_while_servers_are_killed_and_a_group_is_added_and_removed() {
     let content = fill(&a.join("big"), 22);
     // Concurrent readers are sent to all copies.
     sh(&a, "for n in 1 2 3 4 5 6; do head -c 6M big >part$n; done");
-    sh(&b, "ls part? | xargs -P6 -n1 cmp -n 6M big");
+    sh(&b, "ls part? | xargs -P6 -n1 cmp -n 6M big; rm part?");
     let ([new, new2], [old, old2]) = (group(&lab, 3), group(&lab, 0));
     std::thread::scope(|scope| {
         let ((_running, ended), file) = (mpsc::channel::<()>(), a.join("fsx"));

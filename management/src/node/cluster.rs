@@ -96,7 +96,10 @@ impl Cluster {
     /// # Errors
     /// Without a majority; it is then unknown whether the change was made.
     pub async fn commit(&self, expect: &[Expect], changes: Vec<Change>) -> Result<bool> {
-        let applied = self.member.propose(transaction(expect, changes)).await.map_err(explain)?;
+        let applied = self.member.propose(transaction(expect, changes)).await.map_err(|e| match e {
+            MemberError::RequestTooLarge => explain(e),
+            _ => UnknownOutcome(explain(e)).into(),
+        })?;
         succeeded(applied)
     }
 
@@ -153,9 +156,14 @@ pub fn succeeded(applied: Applied) -> Result<bool> {
     }
 }
 
-/// Whether a [`Cluster::commit`] has certainly changed nothing.
-pub(super) fn is_refusal(outcome: &Result<bool>) -> bool {
-    outcome.as_ref().map_or_else(|e| e.downcast_ref() == Some(&MemberError::RequestTooLarge), |committed| !committed)
+/// The error of a [`Cluster::commit`] that may still take effect.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct UnknownOutcome(anyhow::Error);
+
+/// Whether a command has failed and certainly changed no record. Only then may its preparations be undone.
+pub(super) fn is_refusal<T>(outcome: &Result<T>) -> bool {
+    outcome.as_ref().is_err_and(|e| !e.is::<UnknownOutcome>())
 }
 
 /// Turns etcd's words into the operator's.

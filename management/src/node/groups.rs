@@ -1,7 +1,8 @@
 //! `volume add-brick` and `remove-brick` of whole replica groups, and `volume rebalance`.
 
 use super::admin::Admin;
-use super::cluster::{Change, Expect};
+use super::cluster::{Change, Expect, is_refusal};
+use super::options::TRIES_MAX;
 use super::primaries::first_configs;
 use super::volumes::{GROUPS_MAX, SAME_SERVER, apart, brick_names, exists, not_started};
 use crate::protocol::{ClientStatus, RebalanceReport};
@@ -65,7 +66,7 @@ impl Admin {
         ensure!(force || apart(&records, GROUPS_MAX), SAME_SERVER);
         let records = self.prepare(&view, &volume.id, records, force, true).await?;
         let done = self.commit_groups(&view, volume, &records).await;
-        if done.is_err() {
+        if is_refusal(&done) {
             self.release(&view, &volume.id, &records).await;
         }
         done.map(|()| json!({ "groups": numbers.len() }))
@@ -83,12 +84,30 @@ impl Admin {
             next.groups[group] = ids;
         }
         changes.extend(first_configs(view, &next, records).iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
-        changes.push(Change::put(volume_key(name), &next));
         let nodes: BTreeSet<String> = records.iter().map(|b| node_key(b.node)).collect();
-        let mut expect: Vec<Expect> = nodes.into_iter().map(|key| Expect::At(key.clone(), view.revision(&key))).collect();
-        expect.push(Expect::At(volume_key(name), view.revision(&volume_key(name))));
-        ensure!(self.cluster.commit(&expect, changes).await?, "volume {name} or the pool has been changed by somebody else; try again");
-        Ok(())
+        let expect: Vec<Expect> = nodes.into_iter().map(|key| Expect::At(key.clone(), view.revision(&key))).collect();
+        self.commit_planned(view, &next, &expect, &changes).await
+    }
+
+    /// Commits a volume's record that was planned from `view`, and other changes with it. What the servers' own maintenance has written
+    /// into the record meanwhile is kept, and is no conflict.
+    async fn commit_planned(&self, view: &ClusterView, next: &VolumeRecord, expect: &[Expect], changes: &[Change]) -> Result<()> {
+        let (name, key) = (&next.name, volume_key(&next.name));
+        let mut tried = None;
+        for _ in 0..TRIES_MAX {
+            let latest = self.cluster.read().await?;
+            let (current, revision) = (exists(&latest, name)?, latest.revision(&key));
+            let rebased =
+                |record: &VolumeRecord| VolumeRecord { workers: current.workers.clone(), check: current.check.clone(), ..record.clone() };
+            if rebased(exists(view, name)?) != *current || tried.replace(revision) == Some(revision) {
+                break;
+            }
+            let expect = [expect, &[Expect::At(key.clone(), revision)]].concat();
+            if self.cluster.commit(&expect, [changes, &[Change::put(key.clone(), &rebased(next))]].concat()).await? {
+                return Ok(());
+            }
+        }
+        bail!("volume {name} or the pool has been changed by somebody else; try again")
     }
 
     /// Begins to move data to where it belongs.
@@ -222,11 +241,8 @@ impl Admin {
         while next.groups.last().is_some_and(Vec::is_empty) {
             next.groups.pop();
         }
-        let mut changes = vec![Change::put(volume_key(name), &next)];
-        changes.extend(groups.iter().map(|group| Change::Delete(group_key(name, *group))));
+        let mut changes: Vec<_> = groups.iter().map(|group| Change::Delete(group_key(name, *group))).collect();
         changes.extend(gone.iter().map(|brick| Change::Delete(brick_key(*brick))));
-        let expect = [Expect::At(volume_key(name), view.revision(&volume_key(name)))];
-        ensure!(self.cluster.commit(&expect, changes).await?, "volume {name} has been changed by somebody else; try again");
-        Ok(())
+        self.commit_planned(view, &next, &[], &changes).await
     }
 }

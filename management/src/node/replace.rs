@@ -10,7 +10,7 @@
 //!   last good copy whose disk was brought to another server: it goes on as what it is.
 
 use super::admin::{Admin, PEER_ANSWER};
-use super::cluster::{Change, Expect};
+use super::cluster::{Change, Expect, is_refusal};
 use super::volumes::{REPLICA_MAX, SAME_SERVER, apart, exists, too_old};
 use crate::protocol::{Ask, Taken};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
@@ -205,7 +205,7 @@ impl Admin {
         (new.id, new.on_root) = (taken.brick, taken.on_root);
         let come = [new];
         let done = self.regroup(&Regroup { volume: &old.volume, gone: &[old.id], come: &come, last: is_last }).await;
-        if done.is_err() && !taken.was_there {
+        if is_refusal(&done) && !taken.was_there {
             self.release(&view, &volume.id, &come).await;
         }
         done
@@ -277,7 +277,7 @@ impl Admin {
             Some(e) => Err(e),
             None => self.regroup(&Regroup { volume: name, gone: &[], come: &come, last: false }).await,
         };
-        if done.is_err() {
+        if is_refusal(&done) {
             self.release(&view, &volume.id, &made).await;
         }
         done.map(|()| json!({}))

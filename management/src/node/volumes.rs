@@ -132,7 +132,7 @@ impl Admin {
         let mut expect: Vec<Expect> = known.map(|key| Expect::At(key.clone(), view.revision(&key))).collect();
         expect.push(Expect::Absent(volume_key(name)));
         let committed = self.cluster.commit(&expect, changes).await;
-        if is_refusal(&committed) {
+        if is_refusal(&committed) || matches!(committed, Ok(false)) {
             self.release(&view, &volume_id, &prepared).await;
         }
         if !committed? {
