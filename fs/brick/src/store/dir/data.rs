@@ -1,8 +1,10 @@
 //! Reads, writes and syncs, on the ring; and the results of the workers, which the ring announces too.
 
 use super::DirStore;
+use super::commit::{Action, Commit};
 use super::handles::bucket_path;
 use super::prefetch::Prefetched;
+use super::sync_errors::Overlaps;
 use super::sys::{self, At, Res};
 use super::workers::Workers;
 use crate::store::{DataDone, DataOp};
@@ -26,10 +28,6 @@ const WRITEBACK_BYTES: u32 = 8 << 20;
 const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
-/// A larger file could hold up the others of a [`Commit`].
-const COMMIT_FILE_BYTES_MAX: u64 = 1 << 20;
-/// Fsyncs of one [`Commit`].
-const COMMIT_MAX: usize = 128;
 /// Objects whose new names are remembered until they are synced; beyond that the next fsync syncs everything.
 const NAMED_MAX: usize = 65_536;
 
@@ -46,7 +44,7 @@ enum Job {
         len: usize,
     },
     /// The sync that makes the removal of a signature durable, and the write that waits for it.
-    Unsign(WriteOp),
+    Unsign(u64, WriteOp),
     Sync {
         group: u64,
     },
@@ -88,15 +86,9 @@ struct WriteOp {
 /// The syncs that together answer one `Fsync`.
 struct SyncGroup {
     token: u64,
+    gfid: Gfid,
     left: usize,
     result: Res<()>,
-}
-
-/// Fsyncs that start together once the data of all their files is written, and so share the journal's commit and the disk's flush.
-#[derive(Default)]
-struct Commit {
-    fsyncs: Vec<(u64, Arc<File>, bool)>,
-    writing: usize,
 }
 
 /// The ring and what is under way on it.
@@ -124,6 +116,7 @@ pub(super) struct DataPath {
     latched: bool,
     writebacks: usize,
     commit: Commit,
+    overlaps: Overlaps<(u64, Res<()>)>,
 }
 
 impl DataPath {
@@ -144,6 +137,7 @@ impl DataPath {
             latched: false,
             writebacks: 0,
             commit: Commit::default(),
+            overlaps: Overlaps::new(),
         })
     }
 
@@ -219,30 +213,41 @@ impl DataPath {
     }
 
     fn start_syncs(&mut self, group: u64, files: Vec<(Arc<File>, bool)>) {
-        let is_small = |file: &&Arc<File>| file.metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= COMMIT_FILE_BYTES_MAX);
-        let joins = self.groups.len() > 1 && self.commit.fsyncs.len() < COMMIT_MAX;
-        self.next += 1;
-        if joins
-            && let Some(file) = files.first().map(|(file, _)| file).filter(is_small)
-            && self.ring.write_out(self.next, Arc::clone(file))
-        {
-            self.jobs.insert(self.next, Job::WriteOut);
-            self.commit.writing += 1;
-            return self.commit.fsyncs.extend(files.into_iter().map(|(file, data_only)| (group, file, data_only)));
-        }
-        for (file, data_only) in files {
-            self.start(Job::Sync { group }, FileOp::Fsync { file, data_only });
+        let fsyncs = files.into_iter().map(|(file, data_only)| (group, file, data_only)).collect();
+        if let Some(action) = self.commit.add(fsyncs, self.groups.len() == 1) {
+            self.run_commit(action);
         }
     }
 
-    fn written_out(&mut self, done: &FileDone) {
-        self.latched |= !matches!(done, FileDone::Write(Ok(_)));
-        self.commit.writing -= 1;
-        if self.commit.writing == 0 {
-            for (group, file, data_only) in std::mem::take(&mut self.commit.fsyncs) {
-                self.start(Job::Sync { group }, FileOp::Fsync { file, data_only });
+    fn run_commit(&mut self, action: Action) {
+        self.next += 1;
+        let is_started = match action {
+            Action::Write(file) => self.ring.start_writeback(self.next, file, 0, 0),
+            Action::Wait(file) => self.ring.write_out(self.next, file),
+            Action::Sync(fsyncs) => {
+                return fsyncs
+                    .into_iter()
+                    .for_each(|(group, file, data_only)| self.start(Job::Sync { group }, FileOp::Fsync { file, data_only }));
             }
+        };
+        if is_started {
+            self.jobs.insert(self.next, Job::WriteOut);
+        } else {
+            // Without io_uring the fsync writes the data.
+            self.written_out(true);
         }
+    }
+
+    fn written_out(&mut self, is_ok: bool) {
+        self.latched |= !is_ok;
+        let action = self.commit.step_ended();
+        self.run_commit(action);
+    }
+
+    /// A sync of a file has ended, and has latched if it failed. `answer` has its request's token and result.
+    fn answer_syncs(&mut self, gfid: Gfid, number: u64, answer: Option<(u64, Res<()>)>) {
+        let latched = if self.latched { Err(Errno::EIO) } else { Ok(()) };
+        self.done.extend(self.overlaps.end(gfid, number, answer).map(|(token, result)| (token, DataDone::Synced(result.and(latched)))));
     }
 
     /// The directories whose syncs make the object's names durable: those that hold them and, as long as they are
@@ -270,8 +275,7 @@ impl DataPath {
         if g.left == 0
             && let Some(g) = self.groups.remove(&group)
         {
-            // Another operation on the same descriptor may have taken the error.
-            self.done.push((g.token, DataDone::Synced(g.result.and(if self.latched { Err(Errno::EIO) } else { Ok(()) }))));
+            self.answer_syncs(g.gfid, group, Some((g.token, g.result)));
         }
     }
 }
@@ -383,8 +387,8 @@ impl DirStore {
         let writing = self.data.writing.entry(write.gfid).or_default();
         *writing = (writing.0 + 1, writing.1.max(time));
         if must_sync {
-            let file = Arc::clone(&write.file);
-            self.data.start(Job::Unsign(write), FileOp::Fsync { file, data_only: false });
+            let (file, number) = (Arc::clone(&write.file), self.data.overlaps.begin(write.gfid));
+            self.data.start(Job::Unsign(number, write), FileOp::Fsync { file, data_only: false });
         } else {
             self.write(write);
         }
@@ -438,9 +442,8 @@ impl DirStore {
                 Err(e) => return Err(e),
             }
         }
-        self.data.next += 1;
-        let group = self.data.next;
-        self.data.groups.insert(group, SyncGroup { token, left: files.len(), result: Ok(()) });
+        let group = self.data.overlaps.begin(gfid);
+        self.data.groups.insert(group, SyncGroup { token, gfid, left: files.len(), result: Ok(()) });
         self.start_when_marked(vec![Unmarked::Fsync(group, files)]);
         Ok(())
     }
@@ -503,14 +506,16 @@ impl DirStore {
                 self.data.done.push((token, DataDone::Write(attr)));
                 self.data.write_back(file, offset, len);
             }
-            (Job::WriteOut, done) => self.data.written_out(&done),
+            (Job::WriteOut, done) => self.data.written_out(matches!(done, FileDone::Write(Ok(_)))),
             (Job::Writeback, _) => self.data.writebacks -= 1,
-            (Job::Unsign(write), FileDone::Fsync(Ok(()))) => {
+            (Job::Unsign(number, write), FileDone::Fsync(Ok(()))) => {
+                self.data.answer_syncs(write.gfid, number, None);
                 self.note_unsigned(write.gfid);
                 self.write(write);
             }
-            (Job::Unsign(write), _) => {
+            (Job::Unsign(number, write), _) => {
                 self.data.latched = true;
+                self.data.answer_syncs(write.gfid, number, None);
                 let failed = self.written(write.gfid, &write.file, Err(Errno::EIO));
                 self.data.done.push((write.token, DataDone::Write(failed.map(|(_, attr)| attr))));
             }

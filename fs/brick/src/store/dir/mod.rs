@@ -7,6 +7,7 @@
 
 mod bitmap;
 mod change;
+mod commit;
 mod create;
 mod create_object;
 mod data;
@@ -23,6 +24,7 @@ mod query;
 mod remove;
 mod signature;
 mod sweep;
+mod sync_errors;
 mod sys;
 #[cfg(test)]
 mod tests;
