@@ -13,10 +13,14 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::Reply;
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::wire::{DIRECT_READS, DirectRead, NoticeHello, ServerMessage};
+use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A server that does not answer, or does not know such reads, is left alone for so long.
 const PAUSE: Duration = Duration::from_secs(10);
+/// A read may wait behind this mount's others at the same brick. It gets the usual patience for each, up to so many.
+const QUEUED_MAX: usize = 5;
 
 /// The bricks of a group that may be read directly.
 #[derive(Clone, Debug)]
@@ -46,6 +50,10 @@ struct Replica {
     is_local: bool,
     idle: Vec<Box<dyn Connection>>,
     failed: Option<Instant>,
+    /// When it last answered a read.
+    served: Option<Instant>,
+    /// Each read in flight holds a reference.
+    reads: Arc<()>,
 }
 
 impl Direct {
@@ -73,6 +81,8 @@ impl Client {
                 address,
                 idle: Vec::new(),
                 failed: None,
+                served: None,
+                reads: Arc::default(),
             });
             *state = State { epoch: route.epoch, replicas: replicas.collect() };
         }
@@ -89,23 +99,33 @@ impl Client {
 
     /// See [`crate::leases::LeaseClient::read_from_brick`].
     pub(super) fn read_from_brick(&self, caller: &Caller, brick: BrickId, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
-        let (address, idle) = self.direct.with_replica(read.epoch, brick, |replica| (replica.address.clone(), replica.idle.pop()))?;
+        let (address, idle, reads) = self
+            .direct
+            .with_replica(read.epoch, brick, |replica| (replica.address.clone(), replica.idle.pop(), Arc::clone(&replica.reads)))?;
+        let patience = self.options.patience * (Arc::strong_count(&reads) - 1).clamp(1, QUEUED_MAX) as u32;
+        let mut go_on = |waited| waited < patience && !caller.is_killed() && self.view.route().epoch == read.epoch;
         let hello = NoticeHello { brick, session: self.session.id, key: Some(self.session.key) };
         let connection = idle.map_or_else(|| self.view.network().connect_to_read(&address, &hello, self.options.connect_timeout), Ok);
         let answer = connection.and_then(|mut connection| {
             let head = postcard::to_allocvec(read).expect("plain data");
-            Ok((connection.call_into(&head, into, &mut |waited| waited < self.options.patience && !caller.is_killed())?, connection))
+            Ok((connection.call_into(&head, into, &mut go_on)?, connection))
         });
         let (head, len) = self.direct.with_replica(read.epoch, brick, |replica| match answer {
             Ok((response, connection)) => {
                 if replica.idle.len() < self.options.idle_max {
                     replica.idle.push(connection);
                 }
+                replica.served = Some(driver::now());
                 Some(response)
             }
             Err(e) => {
                 tracing::debug!(%e, %address, "no direct read");
-                (replica.failed, replica.idle) = (Some(driver::now()), Vec::new());
+                // A full link loses packets of single connections. That is no reason to put its load on the other copies.
+                let is_busy =
+                    e.kind() == io::ErrorKind::TimedOut && replica.served.is_some_and(|at| driver::since(at) < self.options.patience);
+                if !is_busy {
+                    (replica.failed, replica.idle) = (Some(driver::now()), Vec::new());
+                }
                 None
             }
         })??;
