@@ -102,6 +102,8 @@ fn metadata([a, b]: &[String; 2]) -> Result<()> {
     let entries = fs::read_to_string("/run/names")?.lines().count();
     let tree = |name: &str, script: String| measure(&format!("{name}, entries/s"), None, || sh(&script).map(|()| entries));
     tree("tar -x", format!("tar -C {a}/tree -xf /run/tar"))?;
+    tree("rm -rf, not read before", format!("rm -rf {a}/tree"))?;
+    sh(&format!("mkdir {a}/tree; tar -C {a}/tree -xf /run/tar"))?;
     tree("find", format!("find {b}/tree -size +1G"))?;
     tree("grep -r", format!("grep -rc import {b}/tree"))?;
     tree("rm -rf", format!("rm -rf {a}/tree"))

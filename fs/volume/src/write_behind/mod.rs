@@ -48,7 +48,7 @@ use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::listing::{Order, PAGE_BYTES};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
-use brickraft_vocabulary::stripe::{StripeOp, is_chunk};
+use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp, is_chunk};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
@@ -79,6 +79,8 @@ const RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// An unmount drops the deferred changes once the servers have confirmed none of them for so long.
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A write of this size is taken for the start of a large file.
+const STREAM_WRITE_BYTES_MIN: usize = 128 << 10;
 
 /// What the volume's options allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -309,10 +311,13 @@ impl<V: LeaseClient> Shared<V> {
             Some((Fop::Read { gfid, offset: 0, .. }, ..)) => return self.fetch_around(caller, *gfid),
             Some((fop @ (Fop::Write { gfid, .. } | Fop::Append { gfid }), through, _)) if through == Through::default() => {
                 let offset = if let Fop::Write { offset, .. } = fop { Some(*offset) } else { None };
-                return self.lease_file(caller, *gfid) | self.fetch_layout(caller, *gfid, offset, steps.iter().map(Step::bytes).sum());
+                let len: usize = steps.iter().map(Step::bytes).sum();
+                // A stream will need the layout. Later the question would have to wait for its deferred writes.
+                let (weight, ahead) = if len >= STREAM_WRITE_BYTES_MIN { (OFTEN, HEAD_BYTES_MIN as usize) } else { (1, 0) };
+                return self.lease_file(caller, *gfid, weight) | self.fetch_layout(caller, *gfid, offset, len + ahead);
             }
             Some((Fop::Stripe { gfid, op: StripeOp::Commit { .. } }, through, _)) if through == Through::default() => {
-                return self.lease_file(caller, *gfid);
+                return self.lease_file(caller, *gfid, 1);
             }
             Some((Fop::GetXattr { gfid, name }, ..)) if self.lasting().is_some() => {
                 let questions = self.state().cache.questions_ahead(*gfid, name);
@@ -339,8 +344,9 @@ impl<V: LeaseClient> Shared<V> {
     }
 
     /// Asks for a lease to write a file's bucket, if that is worth it by now.
-    fn lease_file(&self, caller: &Caller, gfid: Gfid) -> bool {
-        let wants = self.believed().is_some_and(|mut state| state.cache.scope().wants(gfid, true, if is_chunk(gfid) { OFTEN } else { 1 }));
+    fn lease_file(&self, caller: &Caller, gfid: Gfid, weight: u32) -> bool {
+        let wants =
+            self.believed().is_some_and(|mut state| state.cache.scope().wants(gfid, true, if is_chunk(gfid) { OFTEN } else { weight }));
         wants && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[(gfid.bucket(), true)]).is_ok()
     }
 
@@ -505,12 +511,20 @@ impl<V: LeaseClient> Shared<V> {
         state.waiting += 1;
         self.work.notify_one();
         let (mut killed, limit) = (false, caller.limit(|| self.volume.is_stalled()).map(|limit| driver::now() + limit));
+        let (began, earlier, mut is_starving) = (driver::now(), state.queue.changes(), false);
         while state.queue.holds_up(needs) && !killed && until.or(limit).is_none_or(|until| driver::now() < until) {
+            if !is_starving && state.queue.confirmed() > earlier && driver::since(began) >= LOOK_AGAIN {
+                (is_starving, state.queue.starving) = (true, state.queue.starving + 1);
+            }
             let (next, waited) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
             state = next;
             killed = waited.timed_out() && self.is_interrupted(caller);
         }
         state.waiting -= 1;
+        if is_starving {
+            state.queue.starving -= 1;
+            self.done.notify_all();
+        }
         match () {
             () if killed => Err(Errno::EINTR),
             () if until.is_none() && state.queue.holds_up(needs) => Err(Errno::ENOTCONN),
@@ -581,7 +595,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
         self.0.settle(caller, &Needs::all())?;
         // A non-blocking caller can use a delegation, but not ask for the lease that it needs.
         if caller.may_wait() {
-            self.0.lease_file(caller, gfid);
+            self.0.lease_file(caller, gfid, 1);
         }
         let unshared = self.0.believed().is_some_and(|mut state| {
             self.0.note_use(&mut state);

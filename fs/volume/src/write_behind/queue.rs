@@ -55,8 +55,8 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn has_fsync(&self) -> bool {
-        self.operations.iter().any(is_fsync)
+    pub(super) fn fsyncs(&self) -> usize {
+        self.operations.iter().filter(|deferred| is_fsync(deferred)).count()
     }
 }
 
@@ -68,6 +68,8 @@ const fn is_fsync(deferred: &Deferred) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Needs {
     all: bool,
+    /// All changes of names.
+    all_names: bool,
     objects: Vec<Gfid>,
     names: Vec<(Gfid, Bytes)>,
     buckets: Vec<Bucket>,
@@ -121,6 +123,12 @@ impl Needs {
                 (_, Some(Fop::Lookup { parent, name })) => needs.names.push((*parent, name.clone())),
                 // It may take the place of a directory in which something is being made.
                 (_, Some(Fop::Rename { .. })) => needs.all = true,
+                // The steps of an operation on several groups hold locks, so they do not wait for the data of other files.
+                (_, Some(Fop::Unlink { parent: Gfid::INTENTS, .. })) => needs.all_names = true,
+                (_, Some(Fop::Point { parent, to, .. })) => {
+                    needs.all_names = true;
+                    needs.objects.extend([*parent, *to]);
+                }
                 (_, Some(fop)) => match touched(fop) {
                     Some(objects) => needs.objects.extend(objects.into_iter().flatten()),
                     None => needs.all = true,
@@ -179,11 +187,13 @@ pub(super) struct Queue {
     /// The last change of each object, if it came after the one that is `forgotten`.
     changed: HashMap<Gfid, u64>,
     forgotten: u64,
+    /// Callers that a stream of later changes would hold up for ever. While there are any, the queue counts as full.
+    pub(super) starving: usize,
 }
 
 impl Queue {
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.waiting.len() < WAITING_MAX && self.bytes + bytes <= BYTES_MAX
+        self.starving == 0 && self.waiting.len() < WAITING_MAX && self.bytes + bytes <= BYTES_MAX
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -198,9 +208,19 @@ impl Queue {
     /// Whether something has not been done that `needs` waits for.
     pub(super) fn holds_up(&self, needs: &Needs) -> bool {
         (needs.all && self.sent + self.waiting.len() > 0)
+            || (needs.all_names && !self.names.is_empty())
             || needs.objects.iter().any(|gfid| self.touched.contains_key(gfid))
             || needs.names.iter().any(|name| self.names.contains_key(name))
             || (!needs.buckets.is_empty() && self.touched.keys().any(|gfid| needs.buckets.contains(&gfid.bucket())))
+    }
+
+    /// Fsyncs that are not sent yet.
+    pub(super) fn fsyncs(&self) -> usize {
+        self.waiting.iter().filter(|deferred| is_fsync(deferred)).count()
+    }
+
+    pub(super) const fn changes(&self) -> u64 {
+        self.changes
     }
 
     pub(super) const fn confirmed(&self) -> u64 {

@@ -11,6 +11,10 @@ use brickraft_vocabulary::fop::{Fop, Reply};
 use brickraft_vocabulary::pipeline::Request;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The longest wait for more fsyncs to share a commit. It is never more than a quarter of the last commit's time.
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 
 impl<V: LeaseClient> Shared<V> {
     /// Starts the threads that are not running. They end when nobody uses the client any more.
@@ -40,7 +44,7 @@ impl<V: LeaseClient> Shared<V> {
             (state, _) = self.work.wait_timeout(state, LINGER).expect("no panic holds it");
         }
         let Some(batch) = state.queue.take() else { return true };
-        let has_backlog = state.queue.can_follow(batch.user) && !batch.has_fsync();
+        let has_backlog = state.queue.can_follow(batch.user) && batch.fsyncs() == 0;
         drop(state);
         if has_backlog {
             self.stream(batch)
@@ -50,11 +54,20 @@ impl<V: LeaseClient> Shared<V> {
         true
     }
 
-    fn send(&self, Batch { operations, request, user }: &Batch) {
+    fn send(&self, batch @ Batch { operations, request, user }: &Batch) {
+        let began = driver::now();
         // No process waits for this request, so nothing interrupts it.
         let (_, outcomes) = self.request(&Caller::new(0, *user), &[], &request.steps, &request.payload);
-        self.state().ended(operations, request, &outcomes);
+        let mut state = self.state();
+        state.ended(operations, request, &outcomes);
         self.done.notify_all();
+        // Group commit: the writers that were just released will sync again soon. Without a wait for them the writers would stay
+        // in two halves that take turns, and each half would pay for a flush.
+        let writers = if batch.fsyncs() > 0 { batch.fsyncs() + state.queue.fsyncs() } else { 0 };
+        if writers > 1 {
+            let is_gathering = |state: &mut State| state.queue.fsyncs() < writers && !state.queue.is_full();
+            drop(self.work.wait_timeout_while(state, (driver::since(began) / 4).min(COMMIT_DELAY_MAX), is_gathering));
+        }
     }
 
     /// Keeps several batches in flight, for as long as the next one is ready before the last one is confirmed.
