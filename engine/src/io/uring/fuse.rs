@@ -10,7 +10,7 @@
 #![allow(clippy::host_endian_bytes, reason = "the kernel's own memory")]
 
 use super::mapping::Mapping;
-use io_uring::{IoUring, opcode, squeue, types};
+use io_uring::{EnterFlags, IoUring, opcode, squeue, types};
 use rustix::event::{EventfdFlags, PollFlags};
 use rustix::ioctl;
 use std::collections::VecDeque;
@@ -332,7 +332,12 @@ impl FuseRing {
     /// Waits for something to come.
     fn wait(&mut self, turn: &mut VecDeque<(u64, i32)>) -> io::Result<()> {
         while turn.is_empty() {
-            passing(self.ring.submit_and_wait(1))?;
+            // Without the flag (Linux 6.15) an idle mount would show as 100% iowait on every processor.
+            let mut flags = EnterFlags::GETEVENTS;
+            flags.set(EnterFlags::NO_IOWAIT, self.ring.params().is_feature_no_iowait());
+            let submissions = self.ring.submission().len() as u32;
+            // SAFETY: there is no argument; what the submissions point to is covered by `push`.
+            passing(unsafe { self.ring.submitter().enter::<libc::sigset_t>(submissions, 1, flags.bits(), None) })?;
             turn.extend(self.ring.completion().map(|done| (done.user_data(), done.result())));
         }
         Ok(())
