@@ -5,6 +5,7 @@ use crate::protocol::{Ask, AskError, VolumeView, ask_as};
 use crate::speaker::{Credential, Speaker, connector};
 use brickraft_net::client::Connection;
 use brickraft_net::frame::Preface;
+use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello};
 use brickraft_volume::network::{self, Network, Unanswered};
 use brickraft_volume::{ClientOptions, OpenError, VolumeClient};
@@ -80,12 +81,9 @@ impl Tcp {
         };
         connection.map(Stream)
     }
-}
 
-impl Network for Tcp {
-    fn view(&self, server: &str, volume: &str, timeout: Duration) -> Result<VolumeView, Unanswered> {
-        let ask = Ask::VolumeView { name: volume.into(), features: FEATURES };
-        let mut view: VolumeView = ask_as(&self.0, server, &ask, timeout).map_err(|e| match e {
+    fn ask_view(&self, server: &str, ask: &Ask, timeout: Duration) -> Result<VolumeView, Unanswered> {
+        let mut view: VolumeView = ask_as(&self.0, server, ask, timeout).map_err(|e| match e {
             AskError::Refused(why) => Unanswered::Refused(why),
             // Its own text recommends `--server`, which mounts do not have.
             AskError::Unreachable { address, what } => Unanswered::Unreachable(format!("{address}: {what}")),
@@ -96,6 +94,20 @@ impl Network for Tcp {
             server.clone_into(address);
         }
         Ok(view)
+    }
+}
+
+impl Network for Tcp {
+    fn view(&self, server: &str, volume: &str, timeout: Duration) -> Result<VolumeView, Unanswered> {
+        self.ask_view(server, &Ask::VolumeView { name: volume.into(), features: FEATURES }, timeout)
+    }
+
+    fn watch(&self, server: &str, volume: &str, (group, epoch): (usize, u64), timeout: Duration) -> Option<VolumeView> {
+        self.ask_view(server, &Ask::WatchView { name: volume.into(), features: FEATURES, group, epoch }, timeout).ok()
+    }
+
+    fn usage(&self, server: &str, volume: &str, timeout: Duration) -> Option<Vec<StatFs>> {
+        ask_as(&self.0, server, &Ask::VolumeUsage { name: volume.into() }, timeout).ok()
     }
 
     fn connect(&self, address: &str, hello: &ClientHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {

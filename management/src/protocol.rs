@@ -184,6 +184,17 @@ pub enum Ask {
         #[serde(default)]
         features: u64,
     },
+    /// The same, but the answer waits until `group` has left `epoch`, for [`brickraft_volume::network::WATCH`] at most.
+    WatchView {
+        name: String,
+        features: u64,
+        group: usize,
+        epoch: u64,
+    },
+    /// The size and free space of each group, for `df`.
+    VolumeUsage {
+        name: String,
+    },
     // Between servers.
     /// Who are you?
     Whoami,

@@ -2,6 +2,7 @@
 //! brickraft's own makes them: one for operations, one on which the server gives signs of life.
 
 mod busy;
+mod failover;
 
 use crate::circumstances::{Circumstances, load_average};
 use crate::kv::{build, root};
@@ -34,6 +35,9 @@ pub(crate) struct Options {
     /// Keeps the mounts busy instead, and compares their throughput with that of 16
     #[arg(long)]
     busy: bool,
+    /// Freezes their primary instead, and counts their connections. Each mount takes about six threads and descriptors
+    #[arg(long, conflicts_with = "busy")]
+    failover: bool,
     /// Seconds for which the server's processor time or the throughput is counted. Idle mounts get a heartbeat every 30
     #[arg(long, default_value_t = 30)]
     seconds: u64,
@@ -234,10 +238,19 @@ fn target(place: &Place<'_>, server: &Server) -> Result<Target> {
     Ok(Target { server: format!("{}:24007", server.host).parse()?, brick: u64::from_str_radix(brick, 16)?, epoch })
 }
 
+fn on_one_server(options: &Options, place: &Place<'_>) -> Result<String> {
+    let server = place.server(1)?;
+    place.ask(&["volume", "create", VOLUME, &format!("{}:{}", server.host, place.dir.join("brick").display()), "force"])?;
+    place.ask(&["volume", "start", VOLUME])?;
+    let target = target(place, &server)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    LocalSet::new().block_on(&runtime, measure(options, target, server.child.id()))
+}
+
 /// Runs the measurement, and prints it.
 pub(crate) fn run(options: &Options) -> Result<()> {
     ensure!(options.operations > 0, "--operations: at least 1");
-    raise_files(options.sessions)?;
+    raise_files(options.sessions.saturating_mul(if options.failover { 3 } else { 1 }))?;
     let directory = root().join("target");
     let program = match &options.brickraft {
         Some(path) => path.canonicalize().with_context(|| format!("{}", path.display()))?,
@@ -248,12 +261,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let dir = tempfile::Builder::new().prefix("sessions").tempdir_in(&data)?;
     let mut circumstances = Circumstances::now(load_average())?;
     let place = Place { program: &program, dir: dir.path() };
-    let server = place.server(1)?;
-    place.ask(&["volume", "create", VOLUME, &format!("{}:{}", server.host, dir.path().join("brick").display()), "force"])?;
-    place.ask(&["volume", "start", VOLUME])?;
-    let target = target(&place, &server)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = LocalSet::new().block_on(&runtime, measure(options, target, server.child.id()));
+    let result = if options.failover { failover::measure(&place, options.sessions) } else { on_one_server(options, &place) };
     circumstances.ended();
     println!("{}\n{}", result?, circumstances.text());
     Ok(())

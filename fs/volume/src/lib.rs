@@ -119,6 +119,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Waits between two attempts.
 const RETRY_WAIT: Duration = Duration::from_millis(20);
+/// The longest wait before an unreachable primary is tried again.
+const RECONNECT_WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// The client of one replica group.
 #[derive(Debug)]
@@ -157,6 +159,8 @@ enum Again {
     Rerouted,
     /// In a moment.
     Later,
+    /// There is no connection; nothing was sent.
+    Unreachable,
     /// The connection broke: the operation may have been carried out.
     Broken,
 }
@@ -293,11 +297,9 @@ impl Client {
         match again {
             Again::Rerouted => {}
             Again::Later => thread::sleep(pause),
-            Again::Broken => {
+            Again::Broken | Again::Unreachable => {
                 self.view.refresh(route.version);
-                if self.view.route().version == route.version {
-                    thread::sleep(pause);
-                }
+                self.view.wait_for_route(route.version, pause, waited.min(RECONNECT_WAIT_MAX));
             }
         }
     }
@@ -435,8 +437,7 @@ impl Client {
         };
         self.view.network().connect(&route.address, &hello, self.options.connect_timeout).map_err(|e| {
             tracing::debug!(%e, address = %route.address, "cannot connect");
-            self.view.refresh(route.version);
-            Again::Later
+            Again::Unreachable
         })
     }
 

@@ -1,11 +1,15 @@
 //! The way to the servers: all that the client needs of a network.
 
 use crate::record::VolumeView;
+use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::wire::{ClientHello, NoticeHello};
 use bytes::Bytes;
 use std::fmt::Debug;
 use std::io;
 use std::time::Duration;
+
+/// How long a server holds back the answer to [`Network::watch`].
+pub const WATCH: Duration = Duration::from_secs(2);
 
 /// Why a server did not show a volume. The texts are for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,6 +29,16 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// # Errors
     /// Its refusal, or that it did not answer within `timeout`.
     fn view(&self, server: &str, volume: &str, timeout: Duration) -> Result<VolumeView, Unanswered>;
+
+    /// The same, once `group` has left `epoch` or [`WATCH`] has passed. `None`: the server did not answer, or cannot do that.
+    fn watch(&self, _server: &str, _volume: &str, (_group, _epoch): (usize, u64), _timeout: Duration) -> Option<VolumeView> {
+        None
+    }
+
+    /// The figures of each group, as `server` has gathered them. `None`: as for [`Network::watch`].
+    fn usage(&self, _server: &str, _volume: &str, _timeout: Duration) -> Option<Vec<StatFs>> {
+        None
+    }
 
     /// A connection to a brick.
     ///

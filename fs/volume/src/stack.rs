@@ -1,6 +1,6 @@
 //! The top of the translator stack.
 
-use crate::distribute::Distribute;
+use crate::distribute::{Distribute, add_space};
 use crate::network::Network;
 use crate::read_ahead::ReadAhead;
 use crate::record::VolumeView;
@@ -63,6 +63,12 @@ impl VolumeClient {
 
 impl Translator for VolumeClient {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Result<(Reply, Bytes), Errno> {
+        if matches!(fop, Fop::StatFs)
+            && caller.may_wait()
+            && let Some(sum) = self.view.usage().and_then(|groups| groups.into_iter().reduce(add_space))
+        {
+            return Ok((Reply::StatFs(sum), Bytes::new()));
+        }
         let outcome = self.stripe.call(caller, fop, payload, handle);
         self.read_ahead.invalidate(fop);
         outcome

@@ -1,14 +1,17 @@
 //! What a client knows of its volume, and how it learns more.
 
-use crate::distribute::Known;
+mod watch;
+
+use crate::distribute::{Known, SMALL_VOLUME_GROUPS_MAX};
 use crate::network::{Network, Unanswered};
 use crate::polling::{Backoff, sample};
 use crate::record::{VolumeStatus, VolumeView};
 use crate::trouble::TroubleLog;
 use crate::write_behind::Behind;
-use brickraft_driver::sync::{Mutex, RwLock, mpsc};
+use brickraft_driver::sync::{Condvar, Mutex, RwLock, mpsc};
 use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::wire::NoAtime;
 use std::sync::Arc;
@@ -52,6 +55,7 @@ pub(super) struct View {
     shared: Arc<Shared>,
     group: usize,
     backoff: Mutex<Backoff>,
+    watch: Mutex<watch::Watch>,
 }
 
 /// What the clients of all groups learn together.
@@ -65,6 +69,8 @@ struct Shared {
     /// What the log was told last of a server's refusal.
     refusal: Mutex<String>,
     troubles: TroubleLog,
+    /// Notified when a [`watch`] has ended.
+    watched: (Mutex<()>, Condvar),
     /// See [`View::note_activity`].
     activity: Arc<Parker>,
 }
@@ -78,6 +84,8 @@ struct State {
     routes: Vec<Route>,
     /// The server that was the first to answer the last poll.
     responsive: String,
+    /// All that answered it.
+    answered: Vec<String>,
     service: Service,
     no_atime: NoAtime,
 }
@@ -98,6 +106,8 @@ enum Service {
 const SLOW_REFRESH: Duration = Duration::from_millis(250);
 /// How long one server may take to answer while a caller waits.
 const ASK_TIMEOUT: Duration = Duration::from_millis(700);
+/// The same for the usage of a volume, for which it asks the others.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a volume must be unknown to most servers to count as deleted.
 const UNKNOWN_MAX: Duration = Duration::from_secs(2);
 /// How long the others have to answer after one that knew nothing new.
@@ -126,15 +136,17 @@ impl View {
                             view,
                             routes,
                             responsive: server.clone(),
+                            answered: Vec::new(),
                             service: Service::Open,
                             no_atime: NoAtime::default(),
                         }),
                         asking: Mutex::new(driver::now()),
                         refusal: Mutex::default(),
                         troubles: TroubleLog::default(),
+                        watched: Default::default(),
                         activity: Arc::default(),
                     });
-                    return Ok(Self { shared, group: 0, backoff: Mutex::default() });
+                    return Ok(Self { shared, group: 0, backoff: Mutex::default(), watch: Mutex::default() });
                 }
                 Err(e) => last = e,
             }
@@ -144,7 +156,7 @@ impl View {
 
     /// The same for another group, which the volume must have.
     pub(super) fn of_group(&self, group: usize) -> Self {
-        Self { shared: Arc::clone(&self.shared), group, backoff: Mutex::default() }
+        Self { shared: Arc::clone(&self.shared), group, backoff: Mutex::default(), watch: Mutex::default() }
     }
 
     pub(super) fn troubles(&self) -> &TroubleLog {
@@ -259,9 +271,20 @@ impl View {
     /// Asks the servers, unless somebody else has asked or learnt something since `version`. It backs off while the group is down.
     pub(super) fn refresh(&self, version: u64) {
         // Calls on a stopped volume fail without waiting, so they must see its start at once.
-        if !self.is_in_service() || self.backoff.lock().expect("no panic holds it").is_due(driver::now(), version) {
+        let is_due = || !self.is_watched(version) && self.backoff.lock().expect("no panic holds it").is_due(driver::now(), version);
+        if !self.is_in_service() || is_due() {
             self.ask_unless(|| self.route().version != version);
+            self.start_watch(version);
         }
+    }
+
+    /// The figures of all groups from one server, if the volume has too many to ask each.
+    pub(super) fn usage(&self) -> Option<Vec<StatFs>> {
+        let servers = {
+            let state = self.shared.state.read().expect("no panic holds it");
+            state.view.volume.group_numbers().nth(SMALL_VOLUME_GROUPS_MAX).map(|_| sample(&state.view.servers, &state.responsive))?
+        };
+        servers.iter().filter(|_| self.is_in_service()).find_map(|server| self.network().usage(server, &self.shared.name, USAGE_TIMEOUT))
     }
 
     /// Asks the servers, unless `known` or somebody else has asked since this was called.
@@ -301,7 +324,7 @@ impl Shared {
 
     /// Asks a few servers until one knows something new.
     fn ask(&self) {
-        let (mut known, mut unknown, mut refusal) = (false, 0, String::new());
+        let (mut answered, mut unknown, mut refusal) = (Vec::new(), 0, String::new());
         let servers = {
             let state = self.state.read().expect("no panic holds it");
             sample(&state.view.servers, &state.responsive)
@@ -311,9 +334,7 @@ impl Shared {
         while let Ok((server, answer)) = answers.recv_timeout(until.saturating_duration_since(driver::now())) {
             match answer {
                 Ok(new) => {
-                    if !std::mem::replace(&mut known, true) {
-                        self.state.write().expect("no panic holds it").responsive = server;
-                    }
+                    answered.push(server);
                     let stale = self.take(new);
                     if !stale {
                         break;
@@ -328,9 +349,12 @@ impl Shared {
                 }
             }
         }
-        if !known && unknown * 2 > asked {
+        if answered.is_empty() && unknown * 2 > asked {
             self.is_unknown(&refusal);
         }
+        let mut state = self.state.write().expect("no panic holds it");
+        state.responsive = answered.first().unwrap_or(&state.responsive).clone();
+        state.answered = answered;
     }
 
     /// Tells the log what a server says, once.

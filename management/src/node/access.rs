@@ -112,6 +112,8 @@ const fn requires(ask: &Ask) -> Requires {
         | Ask::VolumeHealInfo { .. }
         | Ask::VolumeRebalanceStatus { .. }
         | Ask::VolumeView { .. }
+        | Ask::WatchView { .. }
+        | Ask::VolumeUsage { .. }
         | Ask::Whoami
         | Ask::BrickStatus
         | Ask::VolumeClients { .. }

@@ -23,6 +23,7 @@ use brickraft_driver::task;
 use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::NodeId;
+use futures_util::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -69,6 +70,7 @@ pub struct Admin {
     pub(super) keys: Keys,
     /// What mounts have asked of the bricks.
     pub(super) load: Recorder,
+    pub(super) usage: super::usage::UsageCache,
     /// Set when the server must start anew as a member of another cluster.
     restart: Rc<Notify>,
     /// Peer and volume changes run one at a time on a server; across servers the store's transactions order them.
@@ -92,8 +94,8 @@ impl Admin {
         task::spawn(super::maintenance::run(node, cluster.clone(), Rc::downgrade(&bricks), network.clone()));
         task::spawn(keeper::run(config.clone(), node, cluster.clone(), bricks.clone()));
         let load = Recorder::of_bricks(bricks.clone());
-        let (restart, one_at_a_time) = (Rc::default(), tokio::sync::Mutex::default());
-        Rc::new(Self { config, node, cluster_id, cluster, bricks, clients, disks, network, keys, load, restart, one_at_a_time })
+        let (usage, restart, one_at_a_time) = Default::default();
+        Rc::new(Self { config, node, cluster_id, cluster, bricks, clients, disks, network, keys, load, usage, restart, one_at_a_time })
     }
 
     /// Takes the bricks out of their groups and closes them. It does not wait for a disk that hangs.
@@ -116,6 +118,17 @@ impl Admin {
     #[must_use]
     pub fn keys(&self) -> &Keys {
         &self.keys
+    }
+
+    /// Sends a request to the servers of these bricks, all at once.
+    pub(super) async fn ask_servers<T: DeserializeOwned>(
+        &self,
+        view: &ClusterView,
+        bricks: impl Iterator<Item = BrickId>,
+        ask: &Ask,
+        timeout: Duration,
+    ) -> Vec<(NodeId, Result<T>)> {
+        join_all(view.servers_of(bricks).into_iter().map(async |node| (node, self.ask_node(view, node, ask.clone(), timeout).await))).await
     }
 
     /// Answers a request as it comes over the network: both are JSON.
@@ -208,6 +221,12 @@ impl Admin {
                 self.clients.may_mount(&name, caller, features).await?;
                 value(self.volume_view(&name, features)?)
             }
+            Ask::WatchView { name, features, group, epoch } => {
+                self.clients.may_mount(&name, caller, features).await?;
+                self.wait_for_epoch(&name, group, epoch).await;
+                value(self.volume_view(&name, features)?)
+            }
+            Ask::VolumeUsage { name } => value(self.volume_usage(&name).await?),
             Ask::Whoami => value(self.whoami().await?),
             Ask::Join(request) => self.join(&request, caller, seen_by).await,
             Ask::BrickPrepare { volume, brick, path, force } => {

@@ -21,9 +21,9 @@ impl Admin {
         let volume = exists(&view, name)?;
         ensure!(volume.status == VolumeStatus::Started, not_started(name));
         let mut sessions: BTreeMap<u64, ClientStatus> = BTreeMap::new();
-        for node in view.servers_of(volume.groups.iter().flatten().copied()) {
-            let ask = Ask::BrickClients { volume: name.to_owned() };
-            for client in self.ask_node::<Vec<ClientStatus>>(&view, node, ask, PEER_ALIVE).await.unwrap_or_default() {
+        let ask = Ask::BrickClients { volume: name.to_owned() };
+        for (_, clients) in self.ask_servers::<Vec<ClientStatus>>(&view, volume.groups.iter().flatten().copied(), &ask, PEER_ALIVE).await {
+            for client in clients.unwrap_or_default() {
                 // One that has just turned to another brick may be known to both.
                 match sessions.entry(client.session) {
                     Entry::Vacant(new) => drop(new.insert(client)),
@@ -40,9 +40,11 @@ impl Admin {
         for volume in Self::select(&view, name)? {
             let mut known: BTreeMap<BrickId, BrickDetail> = BTreeMap::new();
             let mut silent = BTreeMap::new();
-            for node in view.servers_of(volume.groups.iter().flatten().copied()) {
-                let ask = Ask::BrickDetail { volume: volume.name.clone() };
-                match self.ask_node::<Vec<BrickDetail>>(&view, node, ask, PEER_ANSWER).await {
+            let ask = Ask::BrickDetail { volume: volume.name.clone() };
+            for (node, answer) in
+                self.ask_servers::<Vec<BrickDetail>>(&view, volume.groups.iter().flatten().copied(), &ask, PEER_ANSWER).await
+            {
+                match answer {
                     Ok(found) => known.extend(found.into_iter().map(|brick| (brick.id, brick))),
                     Err(e) => drop(silent.insert(node, format!("{e:#}"))),
                 }

@@ -61,13 +61,8 @@ impl Admin {
 
     /// What the servers of these bricks say of all that they should run. One that does not answer says nothing.
     pub(super) async fn running(&self, view: &ClusterView, bricks: impl IntoIterator<Item = BrickId>) -> BTreeMap<BrickId, RunningBrick> {
-        let mut running = BTreeMap::new();
-        for node in view.servers_of(bricks) {
-            if let Ok(bricks) = self.ask_node::<Vec<RunningBrick>>(view, node, Ask::BrickStatus, PEER_ALIVE).await {
-                running.extend(bricks.into_iter().map(|b| (b.id, b)));
-            }
-        }
-        running
+        let answers = self.ask_servers::<Vec<RunningBrick>>(view, bricks.into_iter(), &Ask::BrickStatus, PEER_ALIVE).await;
+        answers.into_iter().flat_map(|(_, bricks)| bricks.unwrap_or_default()).map(|brick| (brick.id, brick)).collect()
     }
 
     async fn ask_primaries(&self, name: &str, request: AdminRequest) -> Result<HealReport> {

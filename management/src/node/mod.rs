@@ -72,6 +72,7 @@ mod successor;
 pub mod survey;
 pub mod tls;
 pub mod url;
+mod usage;
 mod volumes;
 mod voters;
 

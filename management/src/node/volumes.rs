@@ -301,6 +301,16 @@ impl Admin {
         Ok(volumes.map(|volume| VolumeInfo { bricks: brick_names(&view, volume.groups.iter().flatten().copied()), volume }).collect())
     }
 
+    /// Waits until a mount that knows `epoch` of `group` has something to learn, or its watch ends.
+    pub(super) async fn wait_for_epoch(&self, name: &str, group: usize, epoch: u64) {
+        let mut views = self.cluster.changes();
+        let changed = views.wait_for(|view| {
+            let is_started = view.volumes.get(name).is_some_and(|volume| volume.status == VolumeStatus::Started);
+            !is_started || view.group(name, group).is_none_or(|config| config.epoch > epoch)
+        });
+        let _ = brickraft_driver::task::timeout(brickraft_volume::network::WATCH, changed).await;
+    }
+
     /// From what this server last saw: a mount asks exactly when the majority may be away, and bricks refuse old epochs.
     /// `features`: what the mount knows.
     pub(super) fn volume_view(&self, name: &str, features: u64) -> Result<VolumeView> {

@@ -13,6 +13,7 @@ use brickraft_management::node::platform::{self, LinkEvent, PeerLink};
 use brickraft_management::protocol::{Ask, BRICK_PORT, CONNECT_TIMEOUT};
 use brickraft_net::frame::Preface;
 use brickraft_server::{Incoming, Message, Outgoing};
+use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::wire::{BrickHello, ClientHello, FEATURES, NoticeHello};
 use brickraft_volume::network::{self as client, Unanswered};
 use brickraft_volume::record::VolumeView;
@@ -117,6 +118,14 @@ impl platform::Network for Network {
 impl client::Network for Network {
     fn view(&self, server: &str, volume: &str, limit: Duration) -> Result<VolumeView, Unanswered> {
         block_on(ask(server, &Ask::VolumeView { name: volume.into(), features: FEATURES }, limit))
+    }
+
+    fn watch(&self, server: &str, volume: &str, (group, epoch): (usize, u64), limit: Duration) -> Option<VolumeView> {
+        block_on(ask(server, &Ask::WatchView { name: volume.into(), features: FEATURES, group, epoch }, limit)).ok()
+    }
+
+    fn usage(&self, server: &str, volume: &str, limit: Duration) -> Option<Vec<StatFs>> {
+        block_on(ask(server, &Ask::VolumeUsage { name: volume.into() }, limit)).ok()
     }
 
     fn connect(&self, address: &str, hello: &ClientHello, limit: Duration) -> io::Result<Box<dyn client::Connection>> {

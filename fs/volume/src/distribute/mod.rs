@@ -66,6 +66,7 @@ pub(crate) use pending::BACKGROUND;
 use pending::Pending;
 pub(crate) use requests::{OPTIONAL, intents_directory};
 use room::Rooms;
+pub(crate) use room::{SMALL_VOLUME_GROUPS_MAX, add_space};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 /// So long an answer is good enough to place a new object by.
 const FRESH: Duration = Duration::from_secs(12);
 
-/// In a larger volume a mount opens its session with a group only when it needs it.
-const GREETED_MAX: usize = 16;
+/// In a larger volume a mount opens its session with a group only when it needs it, and `df` asks one server.
+pub(crate) const SMALL_VOLUME_GROUPS_MAX: usize = 16;
 
 /// What is known of a group.
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +69,7 @@ impl Rooms {
 impl<V: Translator> Distribute<V> {
     /// The groups of [`Distribute::greet`].
     pub(crate) fn greeted(&self) -> Vec<usize> {
-        Some(self.map.known().groups.clone()).filter(|groups| (2..=GREETED_MAX).contains(&groups.len())).unwrap_or_default()
+        Some(self.map.known().groups.clone()).filter(|groups| (2..=SMALL_VOLUME_GROUPS_MAX).contains(&groups.len())).unwrap_or_default()
     }
 
     /// Opens the sessions of a new mount. A group's first request waits up to a second for another mount's exclusive lease.
@@ -138,7 +138,7 @@ impl<V: Translator> Distribute<V> {
                     Err(e) => return Err(e),
                 }
             }
-            all.into_iter().reduce(add).filter(|_| is_answered).ok_or(Errno::ENOTCONN)
+            all.into_iter().reduce(add_space).filter(|_| is_answered).ok_or(Errno::ENOTCONN)
         };
         // If no group answers, wait for one as any other call does.
         sum().or_else(|e| if e == Errno::ENOTCONN { self.ask(caller, Gfid::ROOT, &Fop::StatFs).and_then(|_| sum()) } else { Err(e) })
@@ -146,7 +146,7 @@ impl<V: Translator> Distribute<V> {
 }
 
 /// Both together, in the units of the first.
-fn add(sum: StatFs, one: StatFs) -> StatFs {
+pub(crate) fn add_space(sum: StatFs, one: StatFs) -> StatFs {
     let scaled =
         |blocks: u64| u64::try_from(u128::from(blocks) * u128::from(one.frsize) / u128::from(sum.frsize.max(1))).unwrap_or(u64::MAX);
     StatFs {

@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 /// Between two looks at the bricks.
 const LOOK: Duration = Duration::from_secs(1);
+/// With more mounts their figures are refreshed less often, so that the cost per second stays the same.
+const MOUNTS_PER_LOOK: usize = 1000;
 /// Between two looks at their disks.
 const LOOK_AT_DISKS: Duration = Duration::from_secs(10);
 
@@ -82,10 +84,8 @@ pub(super) struct Move {
     pub(super) rebalance: Rebalance,
 }
 
-fn look(admin: &Admin, disks: &Disks, hosts: &mut Hosts) -> Look {
-    let (bricks, view, mounts) = (&admin.bricks, admin.cluster.view(), admin.clients.mounts());
-    let passed = hosts.look(&mounts, |session| bricks.flow_control().account(session));
-    let mut look = Look { mounts, passed, ..Look::default() };
+fn look(admin: &Admin, disks: &Disks) -> Look {
+    let (bricks, view, mut look) = (&admin.bricks, admin.cluster.view(), Look::default());
     // Every server reports every group, so that an alert can fire for a group whose own servers are all down.
     for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
         look.groups.extend(volume.group_numbers().map(|group| ((volume.name.clone(), group), volume.groups[group].len() as u64)));
@@ -135,18 +135,25 @@ pub(super) fn looks() -> MutexGuard<'static, BTreeMap<NodeId, Look>> {
 /// Looks at a server's bricks for as long as it has any.
 pub async fn follow(admin: Weak<Admin>) {
     let Some(node) = admin.upgrade().map(|admin| admin.node) else { return };
-    let (disks, mut hosts) = (Rc::<Disks>::default(), Hosts::default());
+    let (disks, mut hosts, mut skipped) = (Rc::<Disks>::default(), Hosts::default(), 0);
     let mut looked_at_disks: Option<(Instant, usize)> = None;
     while let Some(here) = admin.upgrade() {
         here.bricks.refresh().await;
-        let found = look(&here, &disks, &mut hosts);
+        let mut found = look(&here, &disks);
+        if let Some(last) = looks().get_mut(&node).filter(|last| skipped < last.mounts.len() / MOUNTS_PER_LOOK) {
+            (found.mounts, found.passed) = (std::mem::take(&mut last.mounts), std::mem::take(&mut last.passed));
+            (*last, skipped) = (found, skipped + 1);
+        } else {
+            (found.mounts, skipped) = (here.clients.mounts(), 0);
+            found.passed = hosts.look(&found.mounts, |session| here.bricks.flow_control().account(session));
+            looks().insert(node, found);
+        }
         let running = paths(&here.bricks);
         // A new brick's disk is looked at at once.
         if looked_at_disks.is_none_or(|(at, count)| at.elapsed() >= LOOK_AT_DISKS || count != running.len()) {
             looked_at_disks = Some((Instant::now(), running.len()));
             disks.ask(running);
         }
-        looks().insert(node, found);
         drop(here);
         tokio::time::sleep(LOOK).await;
     }
