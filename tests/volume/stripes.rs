@@ -104,6 +104,27 @@ fn a_striped_file_behaves_like_any_other_and_its_space_is_freed() {
 }
 
 #[test]
+fn what_was_read_ahead_does_not_hide_a_later_write() {
+    let (lab, [a, b]) = start();
+    fill(&a.join("big"), 60);
+    // Read-ahead starts only when all reads are slow.
+    for (host, device) in lab.hosts.iter().flat_map(|host| [(host, "eth0"), (host, "lo")]) {
+        run(&mut host.command(format!("tc qdisc add dev {device} root tbf rate 200mbit burst 128k latency 20ms").split(' ')));
+    }
+    let [other, reader] = [&a, &b].map(|mount| OpenOptions::new().read(true).write(true).open(mount.join("big")).expect("open"));
+    let is_marked = |mib: u64| {
+        let mut block = vec![0; MIB as usize];
+        reader.read_exact_at(&mut block, mib * MIB).expect("read");
+        block[1..].starts_with(b"mark")
+    };
+    for (start, writer) in [(0, &other), (30, &reader)] {
+        assert!(!(start..start + 20).any(is_marked));
+        (start + 20..start + 30).for_each(|mib| writer.write_all_at(b"mark", mib * MIB + 1).expect("write"));
+        assert!((start + 20..start + 30).all(is_marked), "stale data after {start} MiB");
+    }
+}
+
+#[test]
 fn a_chunk_is_read_from_its_other_copy_and_is_an_error_when_both_are_gone() {
     let (mut lab, [a, b]) = start();
     let content = fill(&a.join("big"), 10);

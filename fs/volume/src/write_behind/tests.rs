@@ -27,6 +27,8 @@ struct Says {
     /// Why writes are refused.
     refusal: Mutex<Option<Errno>>,
     is_full: AtomicBool,
+    /// Of each compound request.
+    latency: Mutex<Duration>,
 }
 
 impl Says {
@@ -59,6 +61,8 @@ impl Translator for Lone {
 
     fn compound_as(&self, _: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         assert!(fits(steps, payload.len()), "a server would refuse these {} steps", steps.len());
+        let latency = *self.says.latency.lock().unwrap();
+        std::thread::sleep(latency);
         self.says.late.fetch_add(steps.iter().filter(|step| step.is_late()).count(), Ordering::Relaxed);
         self.says.requests.fetch_add(1, Ordering::Relaxed);
         one_by_one(steps, payload, |number, fop, data, through| {
@@ -94,8 +98,8 @@ fn mount(servers: &Servers, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
 }
 
 fn mount_of(client: Client, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
-    let (requests, late, listings, refusal, is_full) = Default::default();
-    let says = Arc::new(Says { since: Mutex::new(Some(Instant::now())), requests, late, listings, refusal, is_full });
+    let (requests, late, listings, refusal, is_full, latency) = Default::default();
+    let says = Arc::new(Says { since: Mutex::new(Some(Instant::now())), requests, late, listings, refusal, is_full, latency });
     let volume = WriteBehind::new(Lone { client, says: says.clone() }, move || Behind {
         writes: may,
         flushes: may,
@@ -466,4 +470,20 @@ fn a_mount_that_has_made_nothing_puts_off_renames_and_removals() {
     Volume::close(&volume);
     let requests = says.requests.load(Ordering::Relaxed) - before;
     assert!(requests < 80 && list(&others, Gfid::ROOT, false).is_empty(), "{requests} requests for 100 files");
+}
+
+#[test]
+fn a_stream_of_deferred_writes_does_not_starve_a_caller_that_waits_for_all() {
+    let (volume, says) = mount(&Servers::new(1), true);
+    let ((gfid, create), is_settled) = (file(0), AtomicBool::new(false));
+    volume.in_order(&[create], &[]).unwrap();
+    *says.latency.lock().unwrap() = Duration::from_millis(50);
+    let write = || drop(volume.call(&Fop::Write { gfid, offset: 0 }, b"abc").unwrap());
+    (0..2000).for_each(|_| write());
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (0..50_000).inspect(|_| write()).any(|_| is_settled.load(Ordering::Relaxed)));
+        volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
+        is_settled.store(true, Ordering::Relaxed);
+        assert!(writer.join().unwrap(), "it waited until the writer had ended");
+    });
 }
