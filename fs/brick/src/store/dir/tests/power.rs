@@ -38,6 +38,8 @@ impl Disk {
 
     pub(super) fn unmount(&self) {
         run("umount", &[&self.at("disk")]);
+        // This detaches the copies in other mount namespaces, which would keep an aborted file system for the next mount.
+        std::fs::remove_dir(self.at("disk")).and_then(|()| std::fs::create_dir(self.at("disk"))).unwrap();
     }
 }
 
