@@ -88,6 +88,15 @@ fn obstacles(fop: &Fop) -> Vec<Guard> {
     guards
 }
 
+/// Fails with `error` if the name stands for `object`.
+fn refuse_if_named(look: impl FnOnce(&Fop) -> FopResult, (parent, name): (Gfid, Bytes), object: Gfid, error: Errno) -> Result<(), Refusal> {
+    match look(&Fop::Lookup { parent, name }) {
+        Ok(found) if found.object() == Some(object) => Err(Refusal::Fail(error)),
+        Ok(_) | Err(Errno::ENOENT) => Ok(()),
+        Err(e) => Err(Refusal::Fail(e)),
+    }
+}
+
 #[derive(Debug)]
 struct Entry {
     /// `None`: it is done, or cannot be read.
@@ -190,21 +199,25 @@ impl IntentTable {
         match fop {
             Fop::Symlink { parent: Gfid::INTENTS, name, gfid, .. } => {
                 let intent = Intent::recorded_by(fop).filter(|_| *name == intent_name(*gfid, false)).ok_or(Refusal::Fail(Errno::EINVAL))?;
-                if self.conflicts(&intent, session) { Err(Refusal::Fail(Errno::EBUSY)) } else { Ok(()) }
+                if self.conflicts(&intent, session) {
+                    return Err(Refusal::Fail(Errno::EBUSY));
+                }
+                // A file that moves into its own bucket is staged under its own gfid. If another mount has given it the new name
+                // since the plan was made, this transaction would look committed from its start, and could not be aborted.
+                match intent.slot() {
+                    Some(Slot { parent, name, staged: Some(staged), .. }) => {
+                        refuse_if_named(&mut look, (*parent, name.clone()), *staged, Errno::ESTALE)
+                    }
+                    _ => Ok(()),
+                }
             }
             // Removing the primary intent aborts a rename. That is refused while its new name is staged, and after the commit.
             Fop::Unlink { parent: Gfid::INTENTS, name } => {
                 let intent = parse_intent_name(name).and_then(|(gfid, _)| self.entries.get(&gfid)?.intent.as_ref());
                 let slot = intent.filter(|intent| intent.gfid == primary_of(intent.pointer)).and_then(Intent::slot);
                 let Some(Slot { parent, name, staged: Some(staged), .. }) = slot else { return Ok(()) };
-                for (parent, name) in [(*parent, name.clone()), (Gfid::FAR, passing_name(*staged))] {
-                    match look(&Fop::Lookup { parent, name }) {
-                        Ok(found) if found.object() == Some(*staged) => return Err(Refusal::Fail(Errno::EEXIST)),
-                        Ok(_) | Err(Errno::ENOENT) => {}
-                        Err(e) => return Err(Refusal::Fail(e)),
-                    }
-                }
-                Ok(())
+                let names = [(*parent, name.clone()), (Gfid::FAR, passing_name(*staged))];
+                names.into_iter().try_for_each(|name| refuse_if_named(&mut look, name, *staged, Errno::EEXIST))
             }
             // A repeated exchange must not swap back.
             Fop::Rename { parent: Gfid::FAR, name, flags: RENAME_EXCHANGE, .. }
@@ -304,6 +317,14 @@ mod tests {
         assert_eq!(check(&table, &abort, 0), Err(Refusal::Fail(Errno::EEXIST)), "its pointer exists");
         table.note(&abort, Some(1), Duration::ZERO);
         assert_eq!((check(&table, &remove, 0), check(&table, &remove, token(intent.gfid))), (Ok(()), Err(Refusal::Fail(Errno::ESTALE))));
+    }
+
+    #[test]
+    fn a_rename_that_would_look_committed_from_its_start_is_refused() {
+        let (table, intent) = (IntentTable::default(), replacing(7));
+        let record =
+            |pointer| table.check(&intent.record(), 1, UNCACHED, |_| Ok(Reply::Pointer { pointer, to: DIR, kind: FileKind::File }));
+        assert_eq!([intent.pointer, REPLACED].map(record), [Err(Refusal::Fail(Errno::ESTALE)), Ok(())]);
     }
 
     #[test]
