@@ -1,7 +1,7 @@
 //! `credential`.
 
 use super::Context_;
-use super::print::table;
+use super::print::{note, table};
 use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_management::protocol::Ask;
 use brickraft_net::hex;
@@ -22,6 +22,9 @@ pub(crate) enum Credential {
         /// Allow mounting volumes, but no changes to the cluster
         #[arg(long)]
         read_only: bool,
+        /// Allow only mounting this directory, for reading and writing
+        #[arg(long, value_name = "VOLUME/DIR", conflicts_with = "read_only")]
+        directory: Option<String>,
         /// Output file [default: NAME.credential]
         #[arg(long, short = 'o', value_name = "FILE")]
         output: Option<PathBuf>,
@@ -34,7 +37,7 @@ pub(crate) enum Credential {
 
 pub(crate) fn run(c: &Context_, command: &Credential) -> Result<()> {
     match command {
-        Credential::Create { name, read_only, output } => create(c, name, *read_only, output.as_deref()),
+        Credential::Create { name, read_only, directory, output } => create(c, name, *read_only, directory.clone(), output.as_deref()),
         Credential::List => {
             let all: Vec<Value> = c.ask(&Ask::CredentialList).map_err(|e| anyhow!("credential list: failed: {e}"))?;
             c.print.show(&all, |all| {
@@ -54,14 +57,15 @@ pub(crate) fn run(c: &Context_, command: &Credential) -> Result<()> {
 fn list(all: &[Value]) -> String {
     let row = |one: &Value| {
         let may = if one["read_only"] == true { "mount" } else { "mount, change the cluster" };
+        let may = one["directory"].as_str().map_or_else(|| may.to_owned(), |directory| format!("mount {directory}"));
         let authority = if one["old"] == true { "old: recreate it" } else { "current" };
-        vec![one["name"].as_str().unwrap_or_default().to_owned(), may.into(), authority.into()]
+        vec![one["name"].as_str().unwrap_or_default().to_owned(), may, authority.into()]
     };
     table(&["Name", "May", "Authority"], &all.iter().map(row).collect::<Vec<_>>())
 }
 
 /// The key is made here and leaves this machine in the file only: the server signs what belongs to it.
-fn create(c: &Context_, name: &str, read_only: bool, output: Option<&Path>) -> Result<()> {
+fn create(c: &Context_, name: &str, read_only: bool, directory: Option<String>, output: Option<&Path>) -> Result<()> {
     let failed = |e: &dyn std::fmt::Display| anyhow!("credential create: {name}: failed: {e}");
     ensure!(!name.contains('/'), failed(&"the name must not contain a slash; use --output to choose the file"));
     let path = output.map_or_else(|| PathBuf::from(format!("{name}.credential")), Path::to_owned);
@@ -70,13 +74,17 @@ fn create(c: &Context_, name: &str, read_only: bool, output: Option<&Path>) -> R
     // First of all, so that nothing is signed for a file that cannot be written.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let mut file = file.map_err(|e| failed(&format!("{}: {e}", path.display())))?;
-    let written = c.ask::<Value>(&Ask::CredentialCreate { name: name.to_owned(), read_only, public_key }).map_err(|e| failed(&e)).and_then(
-        |signed| {
-            let part = |name: &str| signed[name].as_str().context("the server's answer has no certificate");
-            let text = format!("{}{}{}", part("chain")?, key.serialize_pem(), part("trusted")?);
-            file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))
-        },
-    );
+    let ask = match directory {
+        Some(directory) => Ask::CredentialCreateConfined { name: name.to_owned(), directory, public_key },
+        None => Ask::CredentialCreate { name: name.to_owned(), read_only, public_key },
+    };
+    let mut warning = String::new();
+    let written = c.ask::<Value>(&ask).map_err(|e| failed(&e)).and_then(|signed| {
+        warning = note(&signed);
+        let part = |name: &str| signed[name].as_str().context("the server's answer has no certificate");
+        let text = format!("{}{}{}", part("chain")?, key.serialize_pem(), part("trusted")?);
+        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))
+    });
     if let Err(e) = written {
         let _ = std::fs::remove_file(&path);
         return Err(e);
@@ -84,7 +92,7 @@ fn create(c: &Context_, name: &str, read_only: bool, output: Option<&Path>) -> R
     let path = std::path::absolute(&path)?;
     c.print.show(&json!({ "credential": path }), |_| {
         format!(
-            "credential create: {name}: success: {0}\nuse it with `brickraft --credential {0} ...`, or mount -o credential={0}",
+            "credential create: {name}: success: {0}\nuse it with `brickraft --credential {0} ...`, or mount -o credential={0}{warning}",
             path.display()
         )
     });

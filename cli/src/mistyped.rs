@@ -8,7 +8,7 @@ use std::num::{IntErrorKind, ParseIntError};
 /// Words that users of GlusterFS and etcd know: below which command, and what is said to who types them.
 const ELSEWHERE: &[(&str, &[&str], &str)] = &[
     ("volume", &["tier"], "not supported yet: volumes have no storage tiers"),
-    ("volume", &["quota", "inode-quota"], "not supported yet"),
+    ("volume", &["inode-quota"], "`brickraft volume quota NAME enable` covers limits on objects too"),
     ("volume", &["statedump", "geo-replication"], "not supported yet; `brickraft volume status` shows the bricks"),
     ("volume", &["clear-locks", "barrier"], "not supported yet"),
     ("volume", &["bitrot"], "use `brickraft volume scrub NAME` to verify file contents"),
@@ -227,7 +227,7 @@ mod tests {
     fn words_of_glusterfs_and_etcd_are_known() {
         for (typed, answer) in [
             ("volume tier v status", "volume tier: not supported yet"),
-            ("volume quota v enable", "not supported yet"),
+            ("volume inode-quota v enable", "volume quota NAME enable"),
             ("volume bitrot v scrub status", "volume scrub"),
             ("put a b", "etcdctl"),
         ] {

@@ -90,6 +90,7 @@ const WORDS: &[&str] = &[
     "enable-ino32",
     "sync-umount",
     "credential",
+    "subdir-mount",
     "quick-umount",
     "log-level",
     "log-file",
@@ -110,6 +111,8 @@ struct Parsed {
     mount: MountOptions,
     client: ClientOptions,
     backup: Vec<String>,
+    /// With a leading slash, or empty.
+    subdir: String,
     log_level: Option<String>,
     log_file: Option<String>,
     credential: Option<PathBuf>,
@@ -149,6 +152,8 @@ fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
             "bg" | "fg" => p.retry = name == "bg",
             "sync-umount" | "quick-umount" => p.mount.farewell = name == "sync-umount",
             "credential" => p.credential = Some(std::path::absolute(value).with_context(|| format!("option {option}"))?),
+            "subdir-mount" if value.is_empty() => bail!("option subdir-mount: name a directory, as in subdir-mount=/data"),
+            "subdir-mount" => p.subdir = format!("/{value}"),
             "log-file" => p.log_file = Some(value.to_owned()),
             "backup-volfile-servers" | "backupvolfile-server" => p.backup.extend(source::backup_servers(value)),
             "attribute-timeout" => p.mount.attribute_timeout = seconds(name, value)?,
@@ -227,7 +232,7 @@ fn mount(args: &MountArgs, print: Printer) -> Result<()> {
     if parsed.generic.remount {
         return remount(&dir, &parsed.generic, args.called.fake);
     }
-    let (mut servers, volume) = source::read(&args.source)?;
+    let (mut servers, volume) = source::read(&(args.source.clone() + &parsed.subdir))?;
     if args.called.fake {
         return Ok(());
     }

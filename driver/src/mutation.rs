@@ -75,6 +75,10 @@ mutations! {
     KeepTruncatedStripes,
     /// A mount returns a lease without saying that its kernel still caches answers.
     IgnoreKernelCache,
+    /// A primary lets writers go on when its share of a quota is used up.
+    IgnoreQuotaGrant,
+    /// A primary does not check the objects that a confined client names.
+    IgnoreBoundary,
 }
 
 #[cfg(debug_assertions)]

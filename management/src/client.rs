@@ -1,16 +1,17 @@
 //! The client of a volume on TCP.
 
 use crate::node::config::is_wildcard;
-use crate::protocol::{Ask, AskError, VolumeView, ask_as};
+use crate::protocol::{ANSWER_TIMEOUT, Ask, AskError, VolumeView, ask_as};
 use crate::speaker::{Credential, Speaker, connector};
 use brickraft_net::client::Connection;
 use brickraft_net::frame::Preface;
-use brickraft_vocabulary::fop::StatFs;
+use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello};
 use brickraft_volume::network::{self, Network, Unanswered};
 use brickraft_volume::{ClientOptions, OpenError, VolumeClient};
 use bytes::Bytes;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
@@ -82,13 +83,17 @@ impl Tcp {
         connection.map(Stream)
     }
 
-    fn ask_view(&self, server: &str, ask: &Ask, timeout: Duration) -> Result<VolumeView, Unanswered> {
-        let mut view: VolumeView = ask_as(&self.0, server, ask, timeout).map_err(|e| match e {
+    fn ask<T: DeserializeOwned>(&self, server: &str, ask: &Ask, timeout: Duration) -> Result<T, Unanswered> {
+        ask_as(&self.0, server, ask, timeout).map_err(|e| match e {
             AskError::Refused(why) => Unanswered::Refused(why),
             // Its own text recommends `--server`, which mounts do not have.
             AskError::Unreachable { address, what } => Unanswered::Unreachable(format!("{address}: {what}")),
             e => Unanswered::Unreachable(e.to_string()),
-        })?;
+        })
+    }
+
+    fn ask_view(&self, server: &str, ask: &Ask, timeout: Duration) -> Result<VolumeView, Unanswered> {
+        let mut view: VolumeView = self.ask(server, ask, timeout)?;
         // A single server that listens on all addresses does not know which one its mounts use.
         for address in view.bricks.values_mut().chain(&mut view.servers).filter(|address| is_wildcard(address)) {
             server.clone_into(address);
@@ -108,6 +113,10 @@ impl Network for Tcp {
 
     fn usage(&self, server: &str, volume: &str, timeout: Duration) -> Option<Vec<StatFs>> {
         ask_as(&self.0, server, &Ask::VolumeUsage { name: volume.into() }, timeout).ok()
+    }
+
+    fn entry_point(&self, server: &str, source: &str) -> Result<(Gfid, String), Unanswered> {
+        self.ask(server, &Ask::EntryPoint { source: source.into() }, ANSWER_TIMEOUT)
     }
 
     fn connect(&self, address: &str, hello: &ClientHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {

@@ -177,6 +177,17 @@ pub enum Ask {
         name: String,
         what: crate::profile::What,
     },
+    /// Answered by the store's leader, to which other servers pass it on.
+    VolumeQuota {
+        name: String,
+        command: crate::quota::QuotaCommand,
+    },
+    /// A credential that may only mount `directory`, which is `VOLUME/PATH`.
+    CredentialCreateConfined {
+        name: String,
+        directory: String,
+        public_key: String,
+    },
     // A mount's.
     VolumeView {
         name: String,
@@ -195,7 +206,23 @@ pub enum Ask {
     VolumeUsage {
         name: String,
     },
+    /// See [`Network::entry_point`](brickraft_volume::network::Network::entry_point).
+    EntryPoint {
+        source: String,
+    },
     // Between servers.
+    /// To the leader: makes a directory to which clients are confined a project. The answer is its gfid.
+    ProjectPrepare {
+        volume: String,
+        path: String,
+    },
+    /// To the leader, from a primary. The answer is a list of grants.
+    UsageReport {
+        brick: BrickId,
+        report: brickraft_vocabulary::quota::Report,
+    },
+    /// The server's [`FEATURES`](brickraft_vocabulary::wire::FEATURES).
+    Features,
     /// Who are you?
     Whoami,
     /// Become a member of my cluster.

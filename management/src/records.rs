@@ -10,6 +10,8 @@
 //! | `authority/cluster` | [`AuthorityRecord`] |
 //! | `identity/<id>` | [`IdentityRecord`] |
 //! | `credential/<name>` | [`CredentialRecord`] |
+//! | `confinement/<credential>` | [`ConfinementRecord`] |
+//! | `project/<volume id>/<id>` | [`Project`](brickraft_vocabulary::project::Project) |
 //!
 //! Ids are written as 16 hexadecimal digits.
 //!
@@ -22,10 +24,12 @@
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::project::{ProjectConfig, ProjectId, Projects};
 pub use brickraft_volume::record::{BucketRange, BucketTable, VolumeRecord, VolumeStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 /// A server of the trusted pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,6 +121,27 @@ pub struct CredentialRecord {
     pub made: u64,
 }
 
+/// The only directory that a credential may use.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfinementRecord {
+    /// The volume's name.
+    pub volume: String,
+    /// The directory's path in it.
+    pub path: String,
+}
+
+/// The key of a credential's [`ConfinementRecord`].
+#[must_use]
+pub fn confinement_key(credential: &str) -> String {
+    format!("confinement/{credential}")
+}
+
+/// The key of a project's record.
+#[must_use]
+pub fn project_key(volume_id: &str, id: ProjectId) -> String {
+    format!("project/{volume_id}/{:016x}", id.0)
+}
+
 /// The key of the authority's record.
 pub const AUTHORITY_KEY: &str = "authority/cluster";
 
@@ -181,9 +206,13 @@ pub struct ClusterView {
     pub identities: BTreeMap<NodeId, IdentityRecord>,
     /// The credentials by name.
     pub credentials: BTreeMap<String, CredentialRecord>,
+    /// Those that are limited to a directory.
+    pub confinements: BTreeMap<String, ConfinementRecord>,
+    /// The projects by volume id. No entry is empty.
+    pub projects: BTreeMap<String, Arc<Projects>>,
     /// When each record that could be read was last changed, by key.
     revisions: BTreeMap<String, u64>,
-    /// When a record other than a group's configuration was last written.
+    /// When a record other than a group's configuration or a project was last written.
     pub(crate) layout_revision: u64,
 }
 
@@ -200,11 +229,13 @@ impl ClusterView {
             "authority" => set(&mut self.authority, Some(key.to_owned()), key, value),
             "identity" => set(&mut self.identities, hex(rest).map(NodeId), key, value),
             "credential" => set(&mut self.credentials, Some(rest.to_owned()), key, value),
+            "confinement" => set(&mut self.confinements, Some(rest.to_owned()), key, value),
+            "project" => rest.split_once('/').is_some_and(|(volume, id)| self.set_project(volume, hex(id).map(ProjectId), key, value)),
             "brick" => set(&mut self.bricks, hex(rest), key, value),
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
         };
-        if kind != "group" {
+        if kind != "group" && kind != "project" {
             self.layout_revision = self.layout_revision.max(revision);
         }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.
@@ -213,6 +244,29 @@ impl ClusterView {
             Some(_) => {}
             None => drop(self.revisions.remove(key)),
         }
+    }
+
+    fn set_project(&mut self, volume: &str, id: Option<ProjectId>, key: &str, value: Option<&[u8]>) -> bool {
+        let mut read = BTreeMap::new();
+        let Some(id) = id.filter(|_| set(&mut read, id, key, value)) else { return false };
+        Arc::make_mut(self.projects.entry(volume.to_owned()).or_default()).set(id, read.remove(&id));
+        self.projects.retain(|_, projects| projects.iter().len() > 0);
+        true
+    }
+
+    /// The projects of the volume with this id.
+    #[must_use]
+    pub fn projects_of(&self, volume_id: &str) -> Arc<Projects> {
+        self.projects.get(volume_id).cloned().unwrap_or_default()
+    }
+
+    /// What a volume's bricks need to know of them; `None`: it has neither projects nor quotas.
+    #[must_use]
+    pub fn project_config(&self, name: &str) -> Option<ProjectConfig> {
+        let volume = self.volumes.get(name)?;
+        let (enforces_limits, recount) = (volume.options().has_quotas(), volume.check.as_ref().map_or(0, |check| check.number));
+        let has_projects = enforces_limits || self.projects.contains_key(&volume.id);
+        has_projects.then(|| ProjectConfig { projects: self.projects_of(&volume.id), enforces_limits, recount })
     }
 
     /// The store's revision at which a record was last changed, as a compare-and-swap needs it; 0: there is none.

@@ -16,13 +16,18 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use tokio::sync::{mpsc, oneshot, watch};
 
+thread_local! {
+    /// The directory that new mounts of this run show; empty for the whole volume.
+    pub static DIRECTORY: std::cell::Cell<&'static str> = const { std::cell::Cell::new("") };
+}
+
 /// Mounts the volume in the running process; tries until that works or the process is dead.
 pub fn open(write_behind: bool) -> Option<Mount> {
     let mut servers: Vec<String> = (0..SERVERS).map(address).collect();
     while os::current_process().is_alive() {
         servers.rotate_left(random(0..SERVERS));
         let options = ClientOptions { write_behind, ..ClientOptions::default() };
-        match VolumeClient::open(Box::new(Network), &servers, VOLUME, options) {
+        match VolumeClient::open(Box::new(Network), &servers, &format!("{VOLUME}{}", DIRECTORY.get()), options) {
             Ok(client) => return Some(Mount { client, dentries: Default::default(), since: Since::now() }),
             Err(_) => sleep(ms(200)),
         }

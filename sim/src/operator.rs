@@ -33,7 +33,7 @@ async fn ask_server<T: DeserializeOwned>(server: usize, request: &Ask) -> Result
     ask(&address(server), request, ANSWER_TIMEOUT).await.map_err(|e| e.to_string())
 }
 
-async fn query<T: DeserializeOwned>(request: &Ask) -> Result<T, String> {
+pub async fn query<T: DeserializeOwned>(request: &Ask) -> Result<T, String> {
     ask_server(random(0..SERVERS), request).await
 }
 

@@ -44,6 +44,10 @@ pub enum Scenario {
     RenameRace,
     /// Four groups, whose primaries return after a server has failed; then any fault.
     Failback,
+    /// As `SeveralGroups`, with mounts that are confined to a directory with a quota.
+    Tenant,
+    /// Two mounts that fill a quota and name objects outside it, and one fault: see [`crate::tenants`].
+    Quotas,
     /// More servers than vote: see [`crate::large_pool`].
     LargePool,
     /// One striped file, two mounts and one fault: see [`crate::striping`].
@@ -99,6 +103,8 @@ impl Scenario {
         Self::Streaming,
         Self::RenameRace,
         Self::Failback,
+        Self::Tenant,
+        Self::Quotas,
         Self::LargePool,
         Self::Striping,
     ];
@@ -107,7 +113,7 @@ impl Scenario {
         match self {
             Self::Renames => 3,
             Self::Failback => 4,
-            Self::SeveralGroups => *pick(&[1, 2, 2, 2, 3, 3, 8]),
+            Self::SeveralGroups | Self::Tenant => *pick(&[1, 2, 2, 2, 3, 3, 8]),
             _ => 1,
         }
     }
@@ -116,7 +122,7 @@ impl Scenario {
         let faults = match self {
             Self::Failback => return vec![draw(FAULTS)],
             Self::Renames => vec![Fault::PowerCutAll],
-            Self::SeveralGroups => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
+            Self::SeveralGroups | Self::Tenant => [FAULTS, &[Fault::ChangeGroupCount; 10]].concat(),
             _ => FAULTS.to_vec(),
         };
         (0..random(1..=3)).map(|_| draw(&faults)).collect()
@@ -134,7 +140,8 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
         Scenario::Striping => return crate::striping::play().await,
-        Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames | Scenario::Failback => {}
+        Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames | Scenario::Failback | Scenario::Tenant => {}
+        Scenario::Quotas => return crate::tenants::play().await,
     }
     let episodes = scenario.episodes();
     if !wanted.is_empty() && !episodes.iter().flatten().any(|fault| wanted.contains(fault)) {
@@ -146,6 +153,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     world.servers.iter().for_each(Server::start);
     world.operator.create(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;
     operator::wait_until_healthy().await;
+    let tenant = if scenario == Scenario::Tenant { Some(crate::tenants::move_in().await) } else { None };
     let (host, workload, since) = (os::add_host(), world.workload.clone(), Since::now());
     if let Err(errno) = visit(host, move |mount| workload.prepare(mount)).await {
         acknowledged_or_error::check_error("the preparation", errno, since);
@@ -171,7 +179,15 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     wait_for_bricks(&world, &operator::layout().await, nothing_is_left_over::keeps_intents).await;
     let (workload, since) = (world.workload.clone(), Since::now());
     match visit(host, move |mount| workload.verify(mount)).await {
-        Ok(reachable) => check_bricks(&world, &operator::layout().await, &reachable).await,
+        Ok(mut reachable) => {
+            if tenant.is_some() {
+                reachable.extend(crate::tenants::move_out().await);
+            }
+            check_bricks(&world, &operator::layout().await, &reachable).await;
+            if let Some(dir) = tenant {
+                crate::checks::quotas_hold::check_usage(&world, dir).await;
+            }
+        }
         Err(errno) => acknowledged_or_error::check_error("the last reading", errno, since),
     }
     check_store(&world).await;

@@ -30,6 +30,7 @@ mod split_brain;
 mod stale_copy;
 mod streaming;
 mod striping;
+mod tenants;
 mod tests;
 mod workload;
 mod world;

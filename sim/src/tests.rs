@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 12] = [
+const SEEDS: [(Scenario, u64); 14] = [
     (Scenario::OneGroup, 1_000),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
@@ -19,6 +19,8 @@ const SEEDS: [(Scenario, u64); 12] = [
     (Scenario::Streaming, 20),
     (Scenario::RenameRace, 10),
     (Scenario::Failback, 10),
+    (Scenario::Tenant, 40),
+    (Scenario::Quotas, 12),
     (Scenario::LargePool, 2),
     (Scenario::Striping, 100),
 ];
@@ -89,6 +91,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
+        Mutation::IgnoreQuotaGrant | Mutation::IgnoreBoundary => Scenario::Quotas,
         Mutation::TwoCommitPoints => Scenario::RenameRace,
         Mutation::RemoveBeforeDurable | Mutation::DropIntent => Scenario::Renames,
         Mutation::LoseRange | Mutation::DropMovedLocks | Mutation::SkipChunkSync => Scenario::SeveralGroups,

@@ -100,6 +100,13 @@ impl Cluster {
         run(enter(&self.netns, [BRICKRAFT, "--mode", "script"]).args(words).env("BRICKRAFT_SERVER", "127.0.0.1"));
     }
 
+    /// A program in the servers' network.
+    pub fn in_network(&self, words: &[&str]) -> std::process::Command {
+        let mut program = enter(&self.netns, words);
+        program.env("BRICKRAFT_SERVER", "127.0.0.1");
+        program
+    }
+
     /// A started volume with a brick on each of these servers.
     pub fn create(&self, name: &str, copies: usize, servers: &[usize]) {
         let mut words = vec!["volume".to_owned(), "create".to_owned(), name.to_owned()];

@@ -8,6 +8,7 @@ mod fsx;
 mod groups;
 mod outage;
 mod posix;
+mod quotas;
 mod semantics;
 mod stripes;
 mod survival;

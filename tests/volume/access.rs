@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const AT_ONCE: Duration = Duration::from_secs(20);
 
 /// `rep` on h1 and h2. h3 is no server: a stranger.
-fn two_servers() -> Lab {
+pub fn two_servers() -> Lab {
     let mut lab = Lab::new();
     for host in &mut lab.hosts[..2] {
         host.start();
@@ -29,7 +29,7 @@ fn two_servers() -> Lab {
 }
 
 /// Makes a credential on `host` and gives its file, which all hosts see.
-fn credential(host: &Host, name: &str, more: &[&str]) -> String {
+pub fn credential(host: &Host, name: &str, more: &[&str]) -> String {
     let path = host.dir.join(format!("{name}.credential")).to_str().expect("plain path").to_owned();
     host.ok(&[&["credential", "create", name, "--output", &path], more].concat());
     assert_eq!(fs::metadata(&path).expect("the credential").permissions().mode() & 0o777, 0o600);
@@ -38,7 +38,7 @@ fn credential(host: &Host, name: &str, more: &[&str]) -> String {
 
 /// The command is refused soon, in one line that has `expected` in it.
 #[track_caller]
-fn refused(host: &Host, words: &[&str], expected: &str) {
+pub fn refused(host: &Host, words: &[&str], expected: &str) {
     let asked = Instant::now();
     let answer = host.output(words);
     let said = text(&answer.stderr);

@@ -30,6 +30,7 @@ mod streaming;
 mod stripes;
 #[path = "../support/mod.rs"]
 mod support;
+mod tenants;
 mod traffic;
 mod tree;
 mod walk;

@@ -352,3 +352,20 @@ fn several_groups_survive_an_old_snapshot_and_a_lost_group() {
     assert_eq!(contents(&site), surviving.iter().map(|n| format!("{n}\n")).collect::<String>());
     site.mounted("big", |_| site.sh(2, "for i in $(seq 31 50); do mkdir mnt/$i && echo $i > mnt/$i/f || exit; done && df mnt"));
 }
+
+#[test]
+fn quotas_return_with_a_snapshot_and_later_ones_can_be_set_again() {
+    let mut site = Site::with_volume();
+    let write = |site: &Site, path: &str| site.mounted("rep", |mnt| write_durably(&mnt.join(path), &[1; 600 << 10]).map_err(|e| e.kind()));
+    site.mounted("rep", |mnt| ["early", "late"].map(|dir| fs::create_dir(mnt.join(dir)).expect("mkdir")));
+    site.sh(2, "brickraft volume quota rep enable && brickraft volume quota rep limit-usage /early 1MB");
+    let members = site.save_snapshot();
+    site.sh(2, "brickraft volume quota rep limit-usage /late 1MB");
+    assert_eq!(["early/a", "late/a"].map(|path| write(&site, path)), [Ok(()); 2]);
+    site.restore_snapshot(&members);
+    site.sh(2, "brickraft --mode script volume recover rep");
+    site.says("WELL");
+    assert_eq!(["early/b", "late/b"].map(|path| write(&site, path)), [Err(std::io::ErrorKind::QuotaExceeded), Ok(())]);
+    site.sh(2, "brickraft volume quota rep limit-usage /late 1500KB");
+    assert_eq!(write(&site, "late/c"), Err(std::io::ErrorKind::QuotaExceeded));
+}

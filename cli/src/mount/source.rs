@@ -1,17 +1,19 @@
 //! The names of servers and volumes in a mount's source and options.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use brickraft_fs::project::{normalize, split_source};
 use brickraft_management::address::split_hosts;
 use brickraft_management::protocol::with_port;
 
-/// Reads `HOST[:PORT][,HOST[:PORT]...]:VOLUME` into servers and volume. Slashes around the volume's name are ignored.
+/// Reads `HOST[:PORT][,HOST[:PORT]...]:VOLUME[/DIRECTORY]` into the servers and the rest. Slashes around the volume's name are ignored.
 pub(super) fn read(text: &str) -> Result<(Vec<String>, String)> {
     let malformed = || format!("{text}: not HOST:VOLUME");
-    let (hosts, volume) = text.rsplit_once(':').with_context(malformed)?;
-    let volume = volume.trim_matches('/');
+    // The directory may contain colons.
+    let (hosts, _) = split_source(text).0.rsplit_once(':').with_context(malformed)?;
+    let (volume, directory) = split_source(text[hosts.len() + 1..].trim_matches('/'));
     ensure!(!volume.is_empty() && !volume.contains(']') && !hosts.split(',').any(str::is_empty), malformed());
-    ensure!(!volume.contains('/'), "{text}: mounting a subdirectory is not supported yet");
-    Ok((hosts.split(',').map(with_port).collect(), volume.to_owned()))
+    let directory = normalize(directory).map_err(|why| anyhow!("{text}: {why}"))?;
+    Ok((hosts.split(',').map(with_port).collect(), volume.to_owned() + directory.trim_end_matches('/')))
 }
 
 /// Reads the value of `backup-volfile-servers`: hosts with colons between them, IPv6 addresses in brackets.
@@ -31,7 +33,8 @@ mod tests {
         assert_eq!(read("a,b:/rep").expect("two").0, ["a:24007", "b:24007"]);
         assert_eq!(read("127.0.0.1:24008:rep").expect("port").0, ["127.0.0.1:24008"]);
         assert_eq!(read("[fd00::1],[::1]:24008:/rep/").expect("IPv6").0, ["[fd00::1]:24007", "[::1]:24008"]);
-        for bad in ["rep", ":rep", "a:", "a:/", "a,:rep", "[fd00::1]", "a:rep/sub", "a:/rep/sub/"] {
+        assert_eq!(read("a:7:/rep//x:y/z/").expect("a directory"), (vec!["a:7".into()], "rep/x:y/z".into()));
+        for bad in ["rep", ":rep", "a:", "a:/", "a,:rep", "[fd00::1]", "a:rep/..", "a:/rep/sub/../.."] {
             assert!(read(bad).is_err(), "{bad}");
         }
     }

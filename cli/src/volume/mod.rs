@@ -6,6 +6,7 @@ mod detail;
 mod health;
 mod options;
 mod profile;
+mod quota;
 mod rebalance;
 mod recover;
 mod top;
@@ -155,6 +156,14 @@ pub(crate) enum Volume {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Limit the space and the number of files in directories
+    #[command(override_usage = quota::USAGE, after_help = quota::HELP)]
+    Quota {
+        /// The volume's name
+        name: String,
+        #[arg(hide = true, allow_negative_numbers = true)]
+        words: Vec<String>,
+    },
     /// Show operation counts and latencies per brick
     #[command(
         override_usage = "brickraft volume profile NAME start | info [peek | incremental [peek] | cumulative | clear] | stop",
@@ -255,6 +264,7 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
         }
         Volume::Status { name: Some(name), words } if !words.is_empty() => detail::status(c, name, words),
         Volume::Status { name, .. } => health::status(c, name.as_ref()),
+        Volume::Quota { name, words } => quota::run(c, name, words).map_err(|e| anyhow!("volume quota: {name}: failed: {e:#}")),
         Volume::List => {
             let names: Vec<String> = c.ask(&Ask::VolumeList).map_err(|e| anyhow!("volume list: {e}"))?;
             c.print.show(&names, |n| if n.is_empty() { NO_VOLUMES.into() } else { n.join("\n") });

@@ -66,8 +66,14 @@ pub(crate) fn touches(fop: &Fop) -> impl Iterator<Item = (Gfid, Touch)> + use<> 
         Fop::Fsync { gfid, .. } => one(gfid, Touch::Sync),
         // A change becomes another operation when its turn comes.
         Fop::Stripe { gfid, op } => one(gfid, if op.is_query() { Touch::Look } else { Touch::Attributes }),
+        Fop::Project { gfid, op } => one(gfid, if op.is_query() { Touch::Look } else { Touch::Attributes }),
     };
     named.into_iter().flatten()
+}
+
+/// The objects on a disk that an operation names, directories first.
+pub fn named_objects(fop: &Fop) -> impl Iterator<Item = Gfid> + use<> {
+    touches(fop).map(|(gfid, _)| gfid)
 }
 
 /// True for what goes to every brick: it changes something, or makes it durable.
@@ -139,6 +145,7 @@ mod tests {
             Fop::Changes { first: 0, last: u16::MAX, since: 0 },
             Fop::Inspect { gfid, query: brickraft_vocabulary::inspection::Inspection::Stat },
             brickraft_vocabulary::stripe::StripeOp::Get.on(gfid),
+            brickraft_vocabulary::project::ProjectOp::Get.on(gfid),
         ]
     }
 

@@ -223,7 +223,7 @@ pub(super) trait FileSystem: std::fmt::Debug + Send + Sync {
 
     fn remove_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<()>;
 
-    fn statfs(&self, asker: Asker) -> Res<StatFs>;
+    fn statfs(&self, asker: Asker, ino: INodeNo) -> Res<StatFs>;
 
     // Files.
 

@@ -10,7 +10,7 @@ use super::serve::Call;
 use super::wire::{Listing, opcode};
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, RENAME_EXCHANGE, Reply, StatFs};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, StatFs};
 use brickraft_vocabulary::steps::Step;
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, WriteFlags};
@@ -307,9 +307,9 @@ impl FileSystem for Edge {
         result
     }
 
-    fn statfs(&self, asker: Asker) -> Res<StatFs> {
+    fn statfs(&self, asker: Asker, ino: INodeNo) -> Res<StatFs> {
         let caller = &asker.caller();
-        match self.call(caller, &Fop::StatFs)? {
+        match self.volume.stat_fs_as(caller, self.nodes.gfid(ino).unwrap_or(Gfid::ROOT))?.0 {
             Reply::StatFs(room) => Ok(room),
             other => Err(unexpected(&Fop::StatFs, &other)),
         }

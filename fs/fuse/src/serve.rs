@@ -197,7 +197,7 @@ impl Dispatcher {
             opcode::SETLK => fs.set_lock(asker, call.lock())?,
             // Only a thread that must not block tries it here. Waiting is left to `answer_later`.
             opcode::SETLKW => fs.set_lock(asker, call.lock()).map_err(|e| if e == Errno::EAGAIN { ELSEWHERE } else { e })?,
-            opcode::STATFS => _ = out.stat_fs(&fs.statfs(asker)?),
+            opcode::STATFS => _ = out.stat_fs(&fs.statfs(asker, ino)?),
             opcode::DESTROY => fs.destroy(),
             _ => return Err(Errno::ENOSYS),
         }

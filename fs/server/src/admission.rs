@@ -4,6 +4,7 @@
 use brickraft_brick::replica::{ReplicaError, is_change};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop};
+use brickraft_vocabulary::project::ProjectId;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -36,8 +37,9 @@ pub struct Squash {
     pub others: Option<User>,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct State {
+    scope: Option<Arc<[ProjectId]>>,
     access: Access,
     squash: Squash,
     read_only_since: Option<Instant>,
@@ -86,6 +88,11 @@ impl Rights {
         self.state().squash = squash;
     }
 
+    /// Confines the connection to these projects; `None`: it may use the whole volume. Call it before access is given.
+    pub fn set_scope(&self, scope: Option<Arc<[ProjectId]>>) {
+        self.state().scope = scope;
+    }
+
     /// Closes the connection.
     pub fn disconnect(&self) {
         self.disconnect.notify_one();
@@ -106,6 +113,10 @@ impl Admission {
 
     pub(crate) fn is_denied(&self) -> bool {
         self.rights.access() == Access::Denied
+    }
+
+    pub(crate) fn scope(&self) -> Option<Arc<[ProjectId]>> {
+        self.rights.state().scope.clone()
     }
 
     pub(crate) fn is_mover(&self) -> bool {

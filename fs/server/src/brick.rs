@@ -128,6 +128,7 @@ pub struct BrickServer {
     pub(crate) sessions: RefCell<Sessions>,
     pub(crate) leases: Rc<LeaseManager>,
     pub(crate) open_files: OpenFiles,
+    pub(crate) projects: crate::projects::ProjectState,
     /// The group's latest configuration, whether or not the brick is open.
     pub(crate) config: watch::Sender<GroupConfig>,
     /// True once the brick has left its group to stop. A notice connection holds a receiver until its mount knows.
@@ -162,6 +163,7 @@ impl BrickServer {
             sessions: RefCell::new(Sessions::new(quiet_since)),
             leases,
             open_files: OpenFiles::default(),
+            projects: Default::default(),
             config: watch::Sender::default(),
             stopping: watch::Sender::new(false),
         })
@@ -275,9 +277,13 @@ impl BrickServer {
 
     /// Starts loading what `query` needs; `None` if it is cached.
     pub(crate) fn start_prefetch(&self, query: &Fop) -> Option<oneshot::Receiver<()>> {
+        self.watch_prefetch(self.core(|core| core.prefetch(query))??)
+    }
+
+    /// Tells when the core's prefetch with this ticket has finished.
+    pub(crate) fn watch_prefetch(&self, ticket: u64) -> Option<oneshot::Receiver<()>> {
         let mut slot = self.open.borrow_mut();
         let open = slot.as_mut()?;
-        let ticket = open.core.prefetch(query)?;
         let (waiter, loaded) = oneshot::channel();
         open.prefetches.insert(ticket, waiter);
         Some(loaded)

@@ -117,10 +117,16 @@ impl<'a> CompoundExecutor<'a> {
         }
         let anonymous = self.admission.anonymous(user)?;
         if let Some(anonymous) = anonymous {
+            // The permission check may itself change the file, and waits.
+            self.server.check_boundary(self.admission, &fop, &data)?;
             self.check_permissions(anonymous, position.epoch, &mut fop).await?;
         }
+        self.server.check_boundary(self.admission, &fop, &data)?;
         let tracked = anonymous.is_some().then(|| fop.clone());
-        let answer = self.execute(self.session, position, through, fop, data).await;
+        let mut answer = self.execute(self.session, position, through, fop, data).await;
+        if let Ok((Reply::Objects(objects), _)) = &mut answer {
+            objects.retain(|(gfid, ..)| self.server.may_see(self.admission, *gfid));
+        }
         if let (Some(fop), Ok(_)) = (tracked, &answer) {
             self.server.open_files.note(self.session, &fop);
         }

@@ -34,6 +34,9 @@ impl BrickServer {
                 }
                 window.reserve(request.id, &read.fop());
                 self.prefetch(&Fop::GetAttr { gfid: read.gfid }).await;
+                if !self.may_see(admission, read.gfid) {
+                    return Err(io::ErrorKind::PermissionDenied.into());
+                }
                 // A file's first read went through the primary, which has updated the access time if the mount wants that.
                 self.core(|core| core.files().prepare_atime(&read.fop(), NoAtime { files: true, dirs: true }));
                 if let Some(sent) = self.read_zero_copy(session, request.id, &read, &mut *connection.outgoing).await? {

@@ -13,6 +13,7 @@
 //! | `flow_control` | bounds the requests and bytes in flight |
 //! | `compound`, `squash` | execute compound requests, and check the permissions of squashed users |
 //! | `prefetch` | loads cold objects before the server reads them, so that its thread does not block |
+//! | `projects` | confines connections to their directories, and holds writers back until the quota allows them |
 //! | `node_lease` | tells the brick until when it may serve |
 //! | `replica`, `directory` | hide the type of the disk; adapt a brick in a directory |
 //!
@@ -31,6 +32,7 @@ mod notices;
 mod peers;
 mod pipeline;
 mod prefetch;
+mod projects;
 mod replica;
 mod requests;
 mod session_keys;

@@ -180,10 +180,15 @@ impl<'a> Pipeline<'a> {
             }
             let (number, data) = (first + index as u64, payload.split_to(step.bytes()));
             self.collector.state.borrow_mut().in_flight += 1;
-            let refusal = self.admission.deferred_refusal(fop).or_else(|| {
-                let request = position.step(index).request((self.route.conn, number), self.session, Through::default(), fop.clone(), data);
-                (!self.server.deliver(ReplicaEvent::Client(ClientRequest { time: Some(*time), ..request }))).then_some(ReplicaError::Busy)
-            });
+            let refusal =
+                self.admission.deferred_refusal(fop).or_else(|| self.server.check_boundary(self.admission, fop, &data).err()).or_else(
+                    || {
+                        let request =
+                            position.step(index).request((self.route.conn, number), self.session, Through::default(), fop.clone(), data);
+                        (!self.server.deliver(ReplicaEvent::Client(ClientRequest { time: Some(*time), ..request })))
+                            .then_some(ReplicaError::Busy)
+                    },
+                );
             if let Some(refusal) = refusal {
                 self.collector.record(Response { request: number, result: Err(refusal), payload: Bytes::new() });
             }

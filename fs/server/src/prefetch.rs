@@ -41,7 +41,7 @@ impl BrickServer {
 }
 
 /// A load also ends when the brick closes.
-async fn wait(loads: impl IntoIterator<Item = oneshot::Receiver<()>>) {
+pub(crate) async fn wait(loads: impl IntoIterator<Item = oneshot::Receiver<()>>) {
     let all = async {
         for load in loads {
             let _ = load.await;

@@ -1,7 +1,7 @@
 //! A replication core behind a trait object, so that the server is compiled once for real and for simulated disks.
 
 use brickraft_brick::heal::scrub::{Job, Next, Pace};
-use brickraft_brick::replica::{Conflict, Disk, GroupConfig, GroupInfo, ReplicaCore, ReplicaEvent, ReplicaOutput};
+use brickraft_brick::replica::{Conflict, Disk, GroupConfig, GroupInfo, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput};
 use brickraft_brick::store::SimStore;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, TimeSpec};
@@ -51,7 +51,7 @@ impl Replica {
 
 /// The methods of [`ReplicaCore`] that a server uses.
 #[allow(missing_docs, reason = "documented on ReplicaCore")]
-pub trait Core {
+pub trait Core: ProjectControl {
     fn handle(&mut self, now: Time, wall: TimeSpec, event: ReplicaEvent);
     fn poll_output(&mut self) -> Option<ReplicaOutput>;
     fn next_timeout(&self) -> Time;

@@ -6,6 +6,7 @@ use crate::compound::{CompoundExecutor, Position};
 use crate::flow_control::Window;
 use crate::leases::Permit;
 use crate::pipeline::Pipeline;
+use crate::projects::operations;
 use crate::sessions::{LastServed, RECENT_WRITE};
 use crate::transport::{Connection, Incoming, Message, Outgoing, invalid};
 use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
@@ -14,7 +15,7 @@ use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Step, fits};
 use brickraft_vocabulary::volume::Through;
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, NoAtime, ServerMessage, VERSION};
+use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, HAS_PROJECTS, NoAtime, ServerMessage, VERSION};
 use bytes::Bytes;
 use serde::Serialize;
 use std::cell::RefCell;
@@ -163,7 +164,7 @@ impl<'a> Reader<'a> {
                 }
                 ClientMessage::Session { version, features } => {
                     tracing::debug!(version, features, "the mount's protocol");
-                    self.reply(id, Ok(Reply::Session { version: VERSION, features: FEATURES }));
+                    self.reply_with_projects(id, Reply::Session { version: VERSION, features: FEATURES });
                 }
                 ClientMessage::Alone => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),
                 ClientMessage::Here => self.renew_leases(id),
@@ -190,6 +191,11 @@ impl<'a> Reader<'a> {
         self.respond(id, &reply, Bytes::new());
     }
 
+    /// A mount learns of projects when it renews its leases, so it defers nothing for long without knowing of them.
+    fn reply_with_projects(&self, id: u64, reply: Reply) {
+        self.respond(id, &ServerMessage::Ok(reply), Bytes::from_static(if self.server.has_projects() { HAS_PROJECTS } else { &[] }));
+    }
+
     fn executor(&mut self) -> &mut CompoundExecutor<'a> {
         self.executor.get_or_insert_with(|| CompoundExecutor::new(self.server, self.session, self.admission))
     }
@@ -208,7 +214,7 @@ impl<'a> Reader<'a> {
             self.server.leases.recall_all(self.session);
         }
         let term = self.server.leases.renew(self.session);
-        self.reply(id, Ok(if self.grant_exclusive() { Reply::Done } else { Reply::Term(term) }));
+        self.reply_with_projects(id, if self.grant_exclusive() { Reply::Done } else { Reply::Term(term) });
     }
 
     async fn operation(&mut self, request: Request, position: Position, through: Through, fop: Fop) {
@@ -218,9 +224,10 @@ impl<'a> Reader<'a> {
             return self.reply(id, Err(refusal));
         }
         self.server.prefetch_for(self.session, std::iter::once(&fop)).await;
+        self.server.prepare_projects(self.admission, self.session, [(&fop, &payload[..], false)].into_iter()).await;
         let permit = self.server.permit(self.admission, self.session, std::iter::once(&fop)).await;
         self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
-        if self.admission.anonymous(user) != Ok(None) {
+        if self.admission.anonymous(user) != Ok(None) || self.admission.scope().is_some() {
             match self.executor().operation(user, position, through, fop, payload).await {
                 Ok((reply, data)) => self.respond(id, &ServerMessage::Ok(reply), data),
                 Err(e) => self.reply(id, Err(e)),
@@ -239,10 +246,13 @@ impl<'a> Reader<'a> {
         let fops = steps.iter().filter_map(Step::fop);
         fops.clone().for_each(|fop| self.window.reserve(id, fop));
         self.server.prefetch_for(self.session, fops.clone()).await;
+        self.server.prepare_projects(self.admission, self.session, operations(steps, &payload)).await;
         let permit = self.server.permit(self.admission, self.session, fops.clone()).await;
         self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
         let is_deferred = !steps.is_empty() && steps.iter().all(Step::is_late) && fits(steps, payload.len());
-        if is_deferred && self.admission.anonymous(user) == Ok(None) {
+        // The executor filters lists of objects for a confined client.
+        let lists = || steps.iter().any(|step| matches!(step.fop(), Some(Fop::Objects { .. })));
+        if is_deferred && self.admission.anonymous(user) == Ok(None) && !lists() {
             return self.pipeline().submit(id, position, steps, payload, permit).await;
         }
         self.pipeline().drain().await;

@@ -103,6 +103,8 @@ impl Check<'_, '_> {
         match fop {
             // Attributes are not secret, and locks need an open file.
             Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs => Ok(()),
+            Fop::Project { op, .. } if op.is_query() => Ok(()),
+            Fop::Project { .. } => no(Errno::EPERM),
             // Only a rebalance may list objects.
             Fop::Objects { .. } | Fop::Changes { .. } | Fop::Inspect { .. } => no(Errno::EPERM),
             // Knowing the gfid of a chunk is the permission to use it.

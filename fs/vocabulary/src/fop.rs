@@ -494,6 +494,11 @@ pub enum Fop {
         gfid: Gfid,
         op: crate::stripe::StripeOp,
     },
+    /// About an object's project, or a project's quota. Only for servers with [`PROJECTS`](crate::wire::PROJECTS).
+    Project {
+        gfid: Gfid,
+        op: crate::project::ProjectOp,
+    },
 }
 
 impl Fop {
@@ -514,6 +519,18 @@ impl Fop {
             _ => [None, None],
         };
         names.into_iter().flatten()
+    }
+
+    /// The directory and the gfid of the object that it creates. A pointer is no object.
+    #[must_use]
+    pub const fn creates(&self) -> Option<(Gfid, Gfid)> {
+        match *self {
+            Self::Create { parent, gfid, .. }
+            | Self::MkNod { parent, gfid, .. }
+            | Self::MkDir { parent, gfid, .. }
+            | Self::Symlink { parent, gfid, .. } => Some((parent, gfid)),
+            _ => None,
+        }
     }
 
     /// The lock session of a request about locks.
@@ -599,6 +616,8 @@ pub enum Reply {
     Term(u64),
     Changes(Box<crate::changes::Changes>),
     Head(Box<crate::stripe::Head>),
+    Project(crate::project::ProjectId),
+    Quota(crate::quota::Status),
 }
 
 impl Reply {

@@ -4,6 +4,7 @@
 //! - [`group`] and [`wire`]: who holds the copies, and what a mount and a brick write to each other;
 //! - [`pointer`]: names that stand for objects of other groups;
 //! - [`stripe`]: which parts of a large file are stored in other groups;
+//! - [`project`] and [`quota`]: directory trees with a boundary or a limit;
 //! - [`intent`]: what a group records of an operation that spans several buckets;
 //! - [`gate`] and [`changes`]: which buckets a group keeps from its clients, and what changes in them while they are copied;
 //! - [`leases`]: which buckets a mount may rely on while others are there;
@@ -31,6 +32,8 @@ pub mod locks;
 pub mod lru;
 pub mod pipeline;
 pub mod pointer;
+pub mod project;
+pub mod quota;
 pub mod roam;
 pub mod steps;
 pub mod stripe;

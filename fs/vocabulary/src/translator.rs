@@ -78,6 +78,19 @@ pub trait Translator: Send + Sync + 'static {
         self.flush_as(caller, gfid)
     }
 
+    /// [`Fop::StatFs`] within the quotas that apply to an object.
+    ///
+    /// # Errors
+    /// As [`Translator::call_as`].
+    fn stat_fs_as(&self, caller: &Caller, _gfid: Gfid) -> Outcome {
+        self.call_as(caller, &Fop::StatFs, &[])
+    }
+
+    /// Whether the servers last said that the volume has [projects](crate::project) or quotas.
+    fn has_projects(&self) -> bool {
+        false
+    }
+
     /// See [`Volume::order_of`].
     fn order_of(&self, _dir: Gfid) -> Order {
         Order::default()

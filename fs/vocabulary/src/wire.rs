@@ -148,9 +148,25 @@ pub const PIPELINING: u64 = 1024;
 pub const STRIPES: u64 = 2048;
 /// A feature: the server heeds [`STILL_CACHED`].
 pub const KERNEL_CACHES: u64 = 4096;
+/// A feature: the server takes [`Fop::Project`].
+pub const PROJECTS: u64 = 8192;
+/// The payload of the answers to [`ClientMessage::Session`] and [`ClientMessage::Here`] while the volume has projects or quotas.
+pub const HAS_PROJECTS: &[u8] = &[1];
 /// All features of this version.
-pub const FEATURES: u64 =
-    LOCKS | SEVERAL | USERS | GROUPS | LATE | LEASES | COVERS | LATE_READS | DIRECT_READS | CHANGES | PIPELINING | STRIPES | KERNEL_CACHES;
+pub const FEATURES: u64 = LOCKS
+    | SEVERAL
+    | USERS
+    | GROUPS
+    | LATE
+    | LEASES
+    | COVERS
+    | LATE_READS
+    | DIRECT_READS
+    | CHANGES
+    | PIPELINING
+    | STRIPES
+    | KERNEL_CACHES
+    | PROJECTS;
 
 impl ClientMessage {
     /// The message, and what stands behind it.

@@ -17,6 +17,7 @@ pub(crate) const fn about(fop: &Fop) -> Option<Gfid> {
         | Fop::Write { gfid, .. }
         | Fop::Append { gfid }
         | Fop::Stripe { gfid, .. }
+        | Fop::Project { gfid, .. }
         | Fop::Fallocate { gfid, .. }
         | Fop::SetXattr { gfid, .. }
         | Fop::RemoveXattr { gfid, .. } => Some(*gfid),

@@ -64,7 +64,8 @@ impl Client {
         }
         let head = ClientMessage::Session { version: VERSION, features: FEATURES }.encode(Behind::default());
         match connection.call(&head, &[], &mut self.patience(caller, route, deadline)) {
-            Ok((head, _)) => {
+            Ok((head, flags)) => {
+                self.view.note_projects(&flags);
                 self.keep(route.primary, connection);
                 match postcard::from_bytes::<ServerMessage>(&head) {
                     Ok(Ok(Reply::Session { features, .. })) => Ok(Some(features)),

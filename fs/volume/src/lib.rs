@@ -46,6 +46,7 @@ pub mod record;
 mod session;
 mod stack;
 mod stripe;
+mod subdirectory;
 mod trouble;
 mod unsynced;
 mod view;
@@ -67,7 +68,7 @@ use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
 use brickraft_vocabulary::wire::{
-    Behind, CHANGES, ClientHello, ClientMessage, DirectRead, KERNEL_CACHES, LEASES, LOCKS, NoAtime, STRIPES, ServerMessage,
+    Behind, CHANGES, ClientHello, ClientMessage, DirectRead, KERNEL_CACHES, LEASES, LOCKS, NoAtime, PROJECTS, STRIPES, ServerMessage,
 };
 use bytes::Bytes;
 use exclusive::{Answer, ExclusiveLease};
@@ -83,6 +84,7 @@ use trouble::Told;
 use view::{Route, View};
 
 pub use stack::VolumeClient;
+pub use subdirectory::path_error;
 pub use view::OpenError;
 
 /// How a client behaves.
@@ -216,6 +218,7 @@ impl Client {
             Fop::Append { gfid } if features == 0 => Ok(self.write_at_end(caller, *gfid, payload, handle)),
             Fop::Lock { .. } | Fop::KeepLocks { .. } if features & LOCKS == 0 => Ok(self.lock_here(fop)),
             Fop::Changes { .. } | Fop::Inspect { .. } if features & CHANGES == 0 => Ok(Err(Errno::ENOSYS)),
+            Fop::Project { .. } if features & PROJECTS == 0 => Ok(Err(Errno::ENOSYS)),
             Fop::Stripe { gfid, op } if features & STRIPES == 0 => Ok(self.without_stripes(caller, *gfid, op)),
             _ => self.attempt(caller, route, Asked { op, retry: sent || broken, handle, fop }, payload, deadline),
         })
@@ -382,7 +385,8 @@ impl Client {
         let Some(asked) = self.exclusive.question(route.life()) else { return Ok(None) };
         let question = if features & LEASES == 0 { ClientMessage::Alone } else { ClientMessage::Here };
         let head = question.encode(Behind::default());
-        match connection.call(&head, &[], &mut self.patience(caller, route, deadline)) {
+        match connection.call(&head, &[], &mut self.patience(caller, route, deadline)).inspect(|(_, flags)| self.view.note_projects(flags))
+        {
             Ok((head, _)) => Ok(Some(match postcard::from_bytes::<ServerMessage>(&head) {
                 Ok(Ok(Reply::Term(term))) => self.exclusive.not_alone(asked, Some(term)),
                 Ok(Ok(_)) => self.exclusive.still_alone(asked, driver::now()),
@@ -487,6 +491,10 @@ impl Translator for GroupClient {
 
     fn pipeline(&self, caller: Caller) -> Box<dyn Pipeline + '_> {
         Box::new(pipeline::Window::new(&self.0, caller))
+    }
+
+    fn has_projects(&self) -> bool {
+        self.0.view.has_projects()
     }
 
     fn has_locks(&self) -> bool {

@@ -1,4 +1,4 @@
-//! A server's own client of a volume. It finishes the operations that mounts have abandoned, and runs `volume check`.
+//! A server's own client of a volume. It finishes the operations that mounts have abandoned, labels projects, and runs `volume check`.
 
 use crate::check::Findings;
 use crate::distribute::{BACKGROUND, Distribute};
@@ -7,10 +7,13 @@ use crate::view::{OpenError, View};
 use crate::{ClientOptions, GroupClient};
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::key::SessionKey;
+use brickraft_vocabulary::project::{ProjectId, Projects};
 use brickraft_vocabulary::translator::Translator;
 use std::sync::Arc;
+
+pub use crate::distribute::relabel::Walked;
 
 /// See the module's text. It caches and defers nothing. Its session ends when it is dropped.
 #[derive(Debug)]
@@ -48,6 +51,30 @@ impl Maintenance {
         let left = caller.within(BACKGROUND, || self.groups.resolve_abandoned(caller, abandoned));
         self.groups.settle_all(BACKGROUND);
         left
+    }
+
+    /// The directories from the root to `path`.
+    ///
+    /// # Errors
+    /// `ENOENT`, `ENOTDIR` (also for a symbolic link), or a group does not answer.
+    pub fn walk_path(&self, path: &str) -> Result<Vec<Gfid>, Errno> {
+        let caller = &Caller::process();
+        caller.within(BACKGROUND, || self.groups.walk_path(caller, Gfid::ROOT, path))
+    }
+
+    /// Whether an object's group says that it does not exist.
+    #[must_use]
+    pub fn is_gone(&self, gfid: Gfid) -> bool {
+        let caller = &Caller::process();
+        caller.within(BACKGROUND, || self.groups.call_as(caller, &Fop::GetAttr { gfid }, &[])) == Err(Errno::ENOENT)
+    }
+
+    /// Corrects the labels below the directory of the project `top`, for as long as `go_on` says so. Repeat it until nothing changes.
+    ///
+    /// # Errors
+    /// A group did not answer, or refused a label.
+    pub fn relabel(&self, projects: &Projects, top: ProjectId, go_on: &dyn Fn() -> bool) -> Result<Walked, Errno> {
+        self.groups.relabel(projects, top, go_on)
     }
 
     /// Checks the volume for as long as `go_on` says so.

@@ -1,7 +1,7 @@
 //! The way to the servers: all that the client needs of a network.
 
 use crate::record::VolumeView;
-use brickraft_vocabulary::fop::StatFs;
+use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::wire::{ClientHello, NoticeHello};
 use bytes::Bytes;
 use std::fmt::Debug;
@@ -38,6 +38,14 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// The figures of each group, as `server` has gathered them. `None`: as for [`Network::watch`].
     fn usage(&self, _server: &str, _volume: &str, _timeout: Duration) -> Option<Vec<StatFs>> {
         None
+    }
+
+    /// Where a mount of `VOLUME/DIRECTORY` begins to look: a directory that it may use, and the path from there.
+    ///
+    /// # Errors
+    /// As [`Network::view`].
+    fn entry_point(&self, _server: &str, source: &str) -> Result<(Gfid, String), Unanswered> {
+        Ok((Gfid::ROOT, brickraft_vocabulary::project::split_source(source).1.into()))
     }
 
     /// A connection to a brick.

@@ -82,6 +82,10 @@ const THROTTLES: &[(&str, u64)] = &[("lazy", 4), ("normal", 2), ("aggressive", 0
 /// Large files are striped over the groups.
 pub const SHARD: &str = "features.shard";
 const SHARD_BLOCK: &str = "features.shard-block-size";
+/// Directory quotas are enforced.
+pub const QUOTA: &str = "features.quota";
+/// The soft limit of quotas that have none of their own.
+pub const SOFT_LIMIT: &str = "features.default-soft-limit";
 /// Nobody may change anything.
 pub const READ_ONLY: &str = "features.read-only";
 
@@ -104,7 +108,8 @@ pub const OPTIONS: &[Row] = &[
         kind: Kind::Hosts,
         default: "*",
         text: "Comma-separated clients that may mount the volume: addresses (10.0.0.7), address patterns (10.0.0.*), networks \
-             (10.0.0.0/24, fd00::/64) and host names. The pool's own servers are always allowed, unless auth.reject lists them.",
+             (10.0.0.0/24, fd00::/64) and host names. The pool's own servers are always allowed, unless auth.reject lists them. \
+             /DIR(HOSTS), with vertical bars between the hosts, allows them only that directory.",
     },
     Row {
         key: REJECT,
@@ -129,6 +134,18 @@ pub const OPTIONS: &[Row] = &[
         kind: Kind::Switch,
         default: "off",
         text: "Reject all changes from mounts with EROFS, regardless of their mount options. Self-heal continues.",
+    },
+    Row {
+        key: QUOTA,
+        kind: Kind::Switch,
+        default: "off",
+        text: "Enforce the limits of directories. Set by volume quota enable and disable, and kept when all options are reset.",
+    },
+    Row {
+        key: SOFT_LIMIT,
+        kind: Kind::Percent,
+        default: "80%",
+        text: "A directory that uses more than this share of its quota is reported by status and in the metrics.",
     },
     Row {
         key: OWNER[0],
@@ -317,6 +334,9 @@ pub fn read(key: &str, value: &str) -> Result<Setting, OptionError> {
     match find(key)? {
         Found::Here(row) => {
             let value = row.kind.read(value).map_err(|why| OptionError::Value(row.key, why))?;
+            if row.key == REJECT && value.contains('(') {
+                return Err(OptionError::Value(REJECT, format!("it applies to the whole volume; only {ALLOW} takes directories")));
+            }
             Ok(Setting::Note(row.key.into(), value))
         }
         Found::Foreign(foreign) => {
@@ -340,7 +360,8 @@ pub fn switch(value: &str) -> Option<bool> {
 }
 
 /// Reads `64MB`, `64 MiB`, `64m`, `65536`: all units are of 1,024.
-fn size(value: &str) -> Option<u64> {
+#[must_use]
+pub fn size(value: &str) -> Option<u64> {
     let digits = value.bytes().take_while(u8::is_ascii_digit).count();
     let unit = value[digits..].trim_start().to_ascii_lowercase();
     let shift = match unit.trim_end_matches('b').trim_end_matches('i') {
@@ -465,6 +486,18 @@ impl<'a> Options<'a> {
     #[must_use]
     pub fn keep_free(self) -> u64 {
         self.value(MIN_FREE).trim_end_matches('%').parse().unwrap_or(0)
+    }
+
+    /// Whether directory quotas are enforced.
+    #[must_use]
+    pub fn has_quotas(self) -> bool {
+        self.is_on(QUOTA)
+    }
+
+    /// The default soft limit, in percent.
+    #[must_use]
+    pub fn soft_limit(self) -> u8 {
+        self.value(SOFT_LIMIT).trim_end_matches('%').parse().unwrap_or(100)
     }
 
     /// The offset from which on files are striped, if they are.

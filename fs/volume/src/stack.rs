@@ -5,6 +5,7 @@ use crate::network::Network;
 use crate::read_ahead::ReadAhead;
 use crate::record::VolumeView;
 use crate::stripe::Stripe;
+use crate::subdirectory::Top;
 use crate::view::{OpenError, View};
 use crate::write_behind::WriteBehind;
 use crate::{ClientOptions, GroupClient, news};
@@ -30,10 +31,11 @@ pub struct VolumeClient {
     read_ahead: Arc<ReadAhead>,
     errors: Arc<WriteErrors>,
     closed: Once,
+    top: Top,
 }
 
 impl VolumeClient {
-    /// Learns of `volume` from one of `servers` (`host:port`).
+    /// Learns of `volume` from one of `servers` (`host:port`). With `VOLUME/DIRECTORY`, that directory is the client's [`Gfid::ROOT`].
     ///
     /// # Errors
     /// No server answers, or there is no such volume, or it is not started.
@@ -51,7 +53,8 @@ impl VolumeClient {
         let groups = Arc::new(Distribute::new(Box::new(source), client).with_errors(Arc::clone(&errors)));
         let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
         news::follow(&view, &groups, &read_ahead);
-        Ok(Self { view, groups, stripe, read_ahead, errors, closed: Once::new() })
+        let top = Top::find(&view, &groups, volume).inspect_err(|_| groups.close())?;
+        Ok(Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), top })
     }
 
     /// What the client knows of the volume.
@@ -63,21 +66,29 @@ impl VolumeClient {
 
 impl Translator for VolumeClient {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Result<(Reply, Bytes), Errno> {
-        if matches!(fop, Fop::StatFs)
-            && caller.may_wait()
-            && let Some(sum) = self.view.usage().and_then(|groups| groups.into_iter().reduce(add_space))
-        {
-            return Ok((Reply::StatFs(sum), Bytes::new()));
+        if matches!(fop, Fop::StatFs) {
+            return self.stat_fs_as(caller, Gfid::ROOT);
         }
-        let outcome = self.stripe.call(caller, fop, payload, handle);
+        let outcome = self.top.parent(fop).unwrap_or_else(|| self.stripe.call(caller, &self.top.fop(fop), payload, handle));
         self.read_ahead.invalidate(fop);
-        outcome
+        self.top.outward(outcome)
+    }
+
+    fn stat_fs_as(&self, caller: &Caller, gfid: Gfid) -> Outcome {
+        let figures = match caller.may_wait().then(|| self.view.usage()?.into_iter().reduce(add_space)).flatten() {
+            Some(sum) => sum,
+            None => match self.groups.call_as(caller, &Fop::StatFs, &[])?.0 {
+                Reply::StatFs(figures) => figures,
+                _ => return Err(Errno::EIO),
+            },
+        };
+        Ok((Reply::StatFs(self.groups.within_quota(caller, self.top.inward(gfid), figures)?), Bytes::new()))
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        let outcomes = self.stripe.compound(caller, steps, payload);
+        let outcomes = self.stripe.compound(caller, &self.top.steps(steps), payload);
         steps.iter().filter_map(Step::fop).for_each(|fop| self.read_ahead.invalidate(fop));
-        outcomes
+        outcomes.into_iter().map(|outcome| self.top.outward(outcome)).collect()
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
@@ -89,7 +100,7 @@ impl Translator for VolumeClient {
     }
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.groups.lock_as(caller, gfid, lock, how)
+        self.groups.lock_as(caller, self.top.inward(gfid), lock, how)
     }
 
     fn keeps(&self, hold: u64) -> bool {
@@ -113,11 +124,11 @@ impl Translator for VolumeClient {
     }
 
     fn order_of(&self, dir: Gfid) -> Order {
-        self.groups.order_of(dir)
+        self.groups.order_of(self.top.inward(dir))
     }
 
     fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {
-        self.groups.undisturbed_in(dir)
+        self.groups.undisturbed_in(self.top.inward(dir))
     }
 
     fn close(&self) {

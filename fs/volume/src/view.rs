@@ -13,8 +13,9 @@ use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
-use brickraft_vocabulary::wire::NoAtime;
+use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Why a volume cannot be mounted.
@@ -73,6 +74,7 @@ struct Shared {
     watched: (Mutex<()>, Condvar),
     /// See [`View::note_activity`].
     activity: Arc<Parker>,
+    has_projects: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -121,7 +123,7 @@ impl View {
             match network.view(server, name, Duration::from_secs(10)) {
                 Ok(mut view) => {
                     if view.volume.status != VolumeStatus::Started {
-                        return Err(OpenError::NotStarted(name.into()));
+                        return Err(OpenError::NotStarted(view.volume.name));
                     }
                     // The servers that the user named come first: they were reachable from here once.
                     let known = std::mem::take(&mut view.servers);
@@ -131,6 +133,7 @@ impl View {
                     let shared = Arc::new(Shared {
                         network,
                         name: name.into(),
+                        has_projects: view.volume.options().has_quotas().into(),
                         state: RwLock::new(State {
                             behind: view.volume.options().behind(),
                             view,
@@ -157,6 +160,15 @@ impl View {
     /// The same for another group, which the volume must have.
     pub(super) fn of_group(&self, group: usize) -> Self {
         Self { shared: Arc::clone(&self.shared), group, backoff: Mutex::default(), watch: Mutex::default() }
+    }
+
+    /// Takes the payload of a primary's answer. The flag is never cleared, because the groups do not all learn of projects at once.
+    pub(super) fn note_projects(&self, flags: &[u8]) {
+        self.shared.has_projects.fetch_or(flags == HAS_PROJECTS, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_projects(&self) -> bool {
+        self.shared.has_projects.load(Ordering::Relaxed)
     }
 
     pub(super) fn troubles(&self) -> &TroubleLog {
@@ -381,7 +393,7 @@ impl Shared {
 
     /// Notes whether the volume can be used, and tells the log of a change.
     fn turns(&self, state: &mut State, now: Service) {
-        let (before, name) = (std::mem::replace(&mut state.service, now), &self.name);
+        let (before, name) = (std::mem::replace(&mut state.service, now), &state.view.volume.name);
         match now {
             _ if before == now => {}
             Service::Open if before == Service::Stopped => tracing::warn!("volume {name} was started again: the mount goes on"),

@@ -6,7 +6,7 @@
 use super::admin::Admin;
 use super::keys::Keys;
 use crate::protocol::Ask;
-use crate::records::ClusterView;
+use crate::records::{ClusterView, ConfinementRecord};
 use anyhow::{Result, bail, ensure};
 use brickraft_engine::types::NodeId;
 use brickraft_net::identity::{CREDENTIALS, Guard, Shown};
@@ -71,6 +71,11 @@ impl Caller {
         }
     }
 
+    /// The directory that the caller's credential is limited to.
+    pub(super) fn confinement<'a>(&self, view: &'a ClusterView) -> Option<&'a ConfinementRecord> {
+        view.confinements.get(&self.shown.as_ref().filter(|shown| shown.unit == CREDENTIALS)?.name)
+    }
+
     /// Whether this is the server with that id, as far as that must be proved.
     #[must_use]
     pub fn is_server(&self, id: NodeId, view: &ClusterView, keys: &Keys) -> bool {
@@ -114,6 +119,8 @@ const fn requires(ask: &Ask) -> Requires {
         | Ask::VolumeView { .. }
         | Ask::WatchView { .. }
         | Ask::VolumeUsage { .. }
+        | Ask::EntryPoint { .. }
+        | Ask::Features
         | Ask::Whoami
         | Ask::BrickStatus
         | Ask::VolumeClients { .. }

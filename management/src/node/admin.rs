@@ -23,6 +23,7 @@ use brickraft_driver::task;
 use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::NodeId;
+use brickraft_vocabulary::project::split_source;
 use futures_util::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -71,13 +72,14 @@ pub struct Admin {
     /// What mounts have asked of the bricks.
     pub(super) load: Recorder,
     pub(super) usage: super::usage::UsageCache,
+    pub(super) projects: super::projects::Leader,
     /// Set when the server must start anew as a member of another cluster.
     restart: Rc<Notify>,
     /// Peer and volume changes run one at a time on a server; across servers the store's transactions order them.
     pub(super) one_at_a_time: tokio::sync::Mutex<()>,
 }
 
-fn value(v: impl Serialize) -> Result<Value> {
+pub(super) fn value(v: impl Serialize) -> Result<Value> {
     Ok(serde_json::to_value(v)?)
 }
 
@@ -91,11 +93,28 @@ impl Admin {
         let clients = Clients::start(cluster.clone(), bricks.flow_control().clone());
         task::spawn(keys.clone().keep(node, cluster.clone()));
         task::spawn(mover::run(node, cluster.clone(), network.clone()));
-        task::spawn(super::maintenance::run(node, cluster.clone(), Rc::downgrade(&bricks), network.clone()));
         task::spawn(keeper::run(config.clone(), node, cluster.clone(), bricks.clone()));
         let load = Recorder::of_bricks(bricks.clone());
-        let (usage, restart, one_at_a_time) = Default::default();
-        Rc::new(Self { config, node, cluster_id, cluster, bricks, clients, disks, network, keys, load, usage, restart, one_at_a_time })
+        let (usage, projects, restart, one_at_a_time) = Default::default();
+        let this = Rc::new(Self {
+            config,
+            node,
+            cluster_id,
+            cluster,
+            bricks,
+            clients,
+            disks,
+            network,
+            keys,
+            load,
+            usage,
+            projects,
+            restart,
+            one_at_a_time,
+        });
+        task::spawn(super::maintenance::run(Rc::downgrade(&this)));
+        task::spawn(super::projects::run(Rc::downgrade(&this), this.cluster.changes()));
+        this
     }
 
     /// Takes the bricks out of their groups and closes them. It does not wait for a disk that hangs.
@@ -199,7 +218,11 @@ impl Admin {
             Ask::VolumeScrub { name } => value(self.volume_scrub(&name).await?),
             Ask::VolumeCheck { name, repair } => value(self.volume_check(&name, repair).await?),
             Ask::ClusterSecure { rotate } => self.cluster_secure(rotate).await,
-            Ask::CredentialCreate { name, read_only, public_key } => self.credential_create(&name, read_only, &public_key).await,
+            Ask::CredentialCreate { name, read_only, public_key } => self.credential_create(&name, read_only, &public_key, None).await,
+            Ask::CredentialCreateConfined { name, directory, public_key } => self.create_confined(&name, &directory, &public_key).await,
+            Ask::VolumeQuota { .. } | Ask::ProjectPrepare { .. } | Ask::UsageReport { .. } => self.ask_leader(ask).await,
+            Ask::EntryPoint { source } => value(self.entry_point(&source, caller).await?),
+            Ask::Features => value(brickraft_vocabulary::wire::FEATURES),
             Ask::CredentialList => self.credential_list().await,
             Ask::CredentialRevoke { name } => self.credential_revoke(&name).await,
             Ask::Entrust(handover) => self.entrusted(&handover).await,
@@ -219,14 +242,14 @@ impl Admin {
             Ask::BrickProfile { volume, what } => value(self.brick_profile(&volume, what).await),
             Ask::VolumeView { name, features } => {
                 self.clients.may_mount(&name, caller, features).await?;
-                value(self.volume_view(&name, features)?)
+                value(self.volume_view(split_source(&name).0, features)?)
             }
             Ask::WatchView { name, features, group, epoch } => {
                 self.clients.may_mount(&name, caller, features).await?;
-                self.wait_for_epoch(&name, group, epoch).await;
-                value(self.volume_view(&name, features)?)
+                self.wait_for_epoch(split_source(&name).0, group, epoch).await;
+                value(self.volume_view(split_source(&name).0, features)?)
             }
-            Ask::VolumeUsage { name } => value(self.volume_usage(&name).await?),
+            Ask::VolumeUsage { name } => value(self.volume_usage(split_source(&name).0).await?),
             Ask::Whoami => value(self.whoami().await?),
             Ask::Join(request) => self.join(&request, caller, seen_by).await,
             Ask::BrickPrepare { volume, brick, path, force } => {

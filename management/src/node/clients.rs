@@ -7,15 +7,17 @@
 use super::access::{Caller, check_certificate};
 use super::cluster::Cluster;
 use super::names::Names;
+use super::projects::Directories;
 use super::volumes::exists;
 use crate::protocol::ClientStatus;
 use crate::records::{ClusterView, VolumeRecord};
-use anyhow::{Result, bail};
+use anyhow::{Context, Error, Result, bail, ensure};
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::{now, task};
 use brickraft_server::{Access, Admission, FlowControl, KeyCheck, Rights, SessionKeys, Squash};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::key::SessionKey;
+use brickraft_vocabulary::project::{normalize, split_source};
 use brickraft_vocabulary::wire::USERS;
 use brickraft_volume::options::{ALLOW, REJECT};
 use std::cell::RefCell;
@@ -85,7 +87,7 @@ impl Clients {
                 Ok(()) => {}
             }
         }
-        let mut verdicts: BTreeMap<(&str, IpAddr, Option<&str>), Result<(), String>> = BTreeMap::new();
+        let mut verdicts: BTreeMap<(&str, IpAddr, Option<&str>), Result<Directories, String>> = BTreeMap::new();
         for (client, rights, volume) in all() {
             let caller = &client.caller;
             let verdict = match verdicts.entry((&volume.name, caller.address, caller.shown.as_ref().map(|shown| shown.serial.as_str()))) {
@@ -93,7 +95,10 @@ impl Clients {
                 Entry::Vacant(first) => first.insert(self.check_host(view, volume, caller).await.map_err(|e| e.to_string())),
             };
             match verdict {
-                Ok(()) => rights.set_access(access(volume, client.session)),
+                Ok(allowed) => {
+                    rights.set_scope(allowed.scope(&self.cluster.view(), volume));
+                    rights.set_access(access(volume, client.session));
+                }
                 Err(why) => deny(rights, why),
             }
         }
@@ -126,17 +131,22 @@ impl Clients {
             rights.set_squash(squash(volume, session));
             let verdict =
                 self.check_host(&view, volume, caller).await.inspect_err(|why| tracing::warn!("refusing a mount's requests: {why}"));
-            rights.admit(verdict.map_or(Access::Denied, |()| access(volume, session)));
+            if let (Ok(allowed), Access::Unknown) = (&verdict, rights.access()) {
+                rights.set_scope(allowed.scope(&self.cluster.view(), volume));
+            }
+            rights.admit(verdict.map_or(Access::Denied, |_| access(volume, session)));
         }
         let records = self.cluster.changes();
         Ok(Admission::new(rights, move || volume_of(&records.borrow(), brick).is_some_and(|volume| is_mover(volume, session))))
     }
 
-    /// Whether `caller` may mount `volume` with a program that has these features.
+    /// Whether `caller` may mount `VOLUME[/DIRECTORY]` with a program that has these features: the directory that allows it, and the
+    /// path from there.
     ///
     /// # Errors
     /// The reason why not, or that there is no such volume.
-    pub(super) async fn may_mount(&self, volume: &str, caller: &Caller, features: u64) -> Result<()> {
+    pub(super) async fn may_mount(&self, source: &str, caller: &Caller, features: u64) -> Result<(String, String)> {
+        let (volume, path) = split_source(source);
         let view = self.cluster.view();
         let record = exists(&view, volume)?;
         if record.options().squash().is_on() && features & USERS == 0 {
@@ -145,10 +155,24 @@ impl Clients {
                  brickraft on its host and mount again, or turn the option off (brickraft volume reset {volume} server.root-squash)"
             );
         }
-        self.check_host(&view, record, caller).await
+        let (allowed, path) = (self.check_host(&view, record, caller).await?, normalize(path).map_err(Error::msg)?);
+        allowed.split(&path).with_context(|| {
+            format!(
+                "Volume {volume}: {caller} may not mount {path}; {ALLOW} and its credential allow only {allowed} (HOST:/{volume}/DIRECTORY)"
+            )
+        })
     }
 
-    async fn check_host(&self, view: &ClusterView, volume: &VolumeRecord, caller: &Caller) -> Result<()> {
+    /// The directories that both the caller's address and its credential allow.
+    async fn check_host(&self, view: &ClusterView, volume: &VolumeRecord, caller: &Caller) -> Result<Directories> {
+        let allowed = self.check_address(view, volume, caller).await?;
+        let Some(only) = caller.confinement(view) else { return Ok(allowed) };
+        let (name, limit) = (&volume.name, format!("the credential is limited to {}{}", only.volume, only.path));
+        ensure!(only.volume == *name, "Volume {name} may not be mounted: {limit}");
+        allowed.within(&only.path).with_context(|| format!("Volume {name}: {limit}, but {ALLOW} allows {caller} only {allowed}"))
+    }
+
+    async fn check_address(&self, view: &ClusterView, volume: &VolumeRecord, caller: &Caller) -> Result<Directories> {
         let (name, options, address) = (&volume.name, volume.options(), caller.address);
         check_certificate(name, options, caller, view)?;
         let (allow, reject) = (options.allow(), options.reject());
@@ -158,14 +182,17 @@ impl Clients {
             bail!("Volume {name} may not be mounted from {address}: it is listed in {REJECT} (brickraft volume get {name} {REJECT})");
         }
         if address.is_loopback() || allow.include(address, |_| false) {
-            return Ok(());
+            return Ok(Directories::whole_volume());
         }
         let pool = self.pool(view);
         self.names.look_up(&allow.names().chain(pool.iter().copied()).collect::<Vec<_>>()).await;
         if allow.include(address, is_called) || pool.into_iter().any(is_called) {
-            return Ok(());
+            return Ok(Directories::whole_volume());
         }
-        bail!("Volume {name} may not be mounted from {address}: it is not listed in {ALLOW} (brickraft volume get {name} {ALLOW})")
+        let listed = allow.directories().filter(|(_, hosts)| hosts.include(address, is_called)).map(|(path, _)| path);
+        Directories::new(listed).with_context(|| {
+            format!("Volume {name} may not be mounted from {address}: it is not listed in {ALLOW} (brickraft volume get {name} {ALLOW})")
+        })
     }
 
     /// The hosts of the pool's servers. The record of a detached server may still exist.

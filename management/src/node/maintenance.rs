@@ -3,13 +3,10 @@
 //! A server resolves the intents that its primaries report as abandoned, and removes the chunks of their deleted files.
 //! The one that leads also runs `volume check`.
 
-use super::bricks::Bricks;
-use super::cluster::Cluster;
+use super::admin::Admin;
 use super::mover::Book;
-use super::platform::Network;
 use crate::records::{ClusterView, VolumeStatus};
 use brickraft_driver::{task, thread};
-use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_volume::maintenance::Maintenance;
 use brickraft_volume::rebalance::{Ledger, Trouble};
@@ -38,9 +35,9 @@ fn current(orders: &Orders) -> Option<Job> {
 }
 
 /// The jobs of this server, by volume and by the name under which the volume's record lists the worker.
-fn wanted(node: NodeId, view: &ClusterView, bricks: &Bricks, leads: bool) -> BTreeMap<(String, String), Job> {
+fn wanted(admin: &Admin, view: &ClusterView, leads: bool) -> BTreeMap<(String, String), Job> {
     let mut abandoned: BTreeMap<&String, Vec<Gfid>> = BTreeMap::new();
-    for brick in bricks.all() {
+    for brick in admin.bricks.all() {
         if let (Some(record), Some(Ok(status))) = (view.bricks.get(&brick.id), brick.status()) {
             abandoned.entry(&record.volume).or_default().extend(status.abandoned);
         }
@@ -48,9 +45,11 @@ fn wanted(node: NodeId, view: &ClusterView, bricks: &Bricks, leads: bool) -> BTr
     let mut jobs = BTreeMap::new();
     for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
         if let Some(intents) = abandoned.remove(&volume.name).filter(|intents| !intents.is_empty()) {
-            jobs.insert((volume.name.clone(), node.to_string()), Job::Resolve(intents));
+            jobs.insert((volume.name.clone(), admin.node.to_string()), Job::Resolve(intents));
         }
-        if let Some(check) = volume.check.as_ref().filter(|check| leads && check.findings.is_none()) {
+        if let Some(check) =
+            volume.check.as_ref().filter(|check| leads && check.findings.is_none() && !admin.projects.owes_check(view, volume))
+        {
             jobs.insert((volume.name.clone(), "check".into()), Job::Check { number: check.number, repair: check.repair });
         }
     }
@@ -58,12 +57,13 @@ fn wanted(node: NodeId, view: &ClusterView, bricks: &Bricks, leads: bool) -> BTr
 }
 
 /// Runs for as long as the server.
-pub(super) async fn run(node: NodeId, cluster: Cluster, bricks: Weak<Bricks>, network: Arc<dyn Network>) {
+pub(super) async fn run(admin: Weak<Admin>) {
     let mut threads: BTreeMap<(String, String), Arc<Mutex<Job>>> = BTreeMap::new();
     loop {
         task::sleep(INTERVAL).await;
-        let (view, Some(bricks)) = (cluster.view(), bricks.upgrade()) else { return };
-        let mut jobs = wanted(node, &view, &bricks, cluster.member().last_status().is_leader());
+        let Some(admin) = admin.upgrade() else { return };
+        let (cluster, network, view) = (&admin.cluster, &admin.network, admin.cluster.view());
+        let mut jobs = wanted(&admin, &view, cluster.member().last_status().is_leader());
         // A thread holds the only weak reference until it ends.
         threads.retain(|key, orders| {
             let job = if Arc::weak_count(orders) > 0 { jobs.remove(key) } else { None };
@@ -72,7 +72,7 @@ pub(super) async fn run(node: NodeId, cluster: Cluster, bricks: Weak<Bricks>, ne
         for ((volume, worker), job) in jobs {
             let orders = Arc::downgrade(threads.entry((volume.clone(), worker.clone())).or_insert(Arc::new(Mutex::new(job))));
             let servers: Vec<String> = view.nodes.values().map(|node| node.address.clone()).collect();
-            let (network, book) = (network.for_volumes(), Book::open(&cluster, &volume, Arc::default()));
+            let (network, book) = (network.for_volumes(), Book::open(cluster, &volume, Arc::default()));
             let started = thread::spawn("maintenance", move || {
                 let client = Maintenance::open(network, &servers, &volume).map_err(|e| Trouble::Record(e.to_string()));
                 if let Err(e) = client.and_then(|client| work(&client, &book, &worker, &orders)) {

@@ -63,6 +63,7 @@ mod peers;
 pub mod platform;
 mod primaries;
 mod profile;
+mod projects;
 mod recover;
 pub mod redact;
 mod replace;

@@ -71,7 +71,7 @@ impl Admin {
     pub(super) async fn volume_reset(&self, name: &str, option: Option<&str>) -> Result<Value> {
         self.change_volume(name, |volume| {
             let Some(typed) = option else {
-                volume.options.clear();
+                volume.options.retain(|key, _| key == options::QUOTA);
                 return Ok(());
             };
             // Notes, and what another release may have set, go by their full names.

@@ -43,6 +43,7 @@ impl Redact for Heal {
 
 impl Redact for Host {
     fn redact(&mut self) {
+        self.quotas.iter_mut().for_each(|near| near.fullest.clear());
         for brick in &mut self.bricks {
             redact_damage(&mut brick.damage);
             brick.heals.iter_mut().for_each(Redact::redact);

@@ -5,7 +5,7 @@ use super::authority::{self, AUTHORITIES_MAX};
 use super::cluster::{Change, Cluster, Expect};
 use super::keys::{self, Handover, Secret};
 use crate::protocol::Ask;
-use crate::records::{AUTHORITY_KEY, AuthorityRecord, ClusterView, CredentialRecord, credential_key};
+use crate::records::{AUTHORITY_KEY, AuthorityRecord, ClusterView, ConfinementRecord, CredentialRecord, confinement_key, credential_key};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
@@ -155,14 +155,20 @@ impl Admin {
     }
 
     /// Signs a credential for who holds the key to `public_key`.
-    pub(super) async fn credential_create(&self, name: &str, read_only: bool, public_key: &str) -> Result<Value> {
+    pub(super) async fn credential_create(
+        &self,
+        name: &str,
+        read_only: bool,
+        public_key: &str,
+        only: Option<&ConfinementRecord>,
+    ) -> Result<Value> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
         ensure!(
             (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_plain) && !name.starts_with(['-', '.']),
             "{name:?} is not a valid credential name: use up to {NAME_BYTES_MAX} letters, digits, - _ . @"
         );
         for _ in 0..TRIES {
-            if let Some(answer) = self.try_credential_create(name, read_only, public_key).await? {
+            if let Some(answer) = self.try_credential_create(name, read_only, public_key, only).await? {
                 return Ok(answer);
             }
         }
@@ -170,7 +176,13 @@ impl Admin {
     }
 
     /// None when somebody else was faster.
-    async fn try_credential_create(&self, name: &str, read_only: bool, public_key: &str) -> Result<Option<Value>> {
+    async fn try_credential_create(
+        &self,
+        name: &str,
+        read_only: bool,
+        public_key: &str,
+        only: Option<&ConfinementRecord>,
+    ) -> Result<Option<Value>> {
         let view = self.cluster.read().await?;
         let record = view.authority().context("the cluster has no certificate authority yet; run `brickraft cluster secure` first")?;
         let key = self.keys.sealing_key().context("this server has not received the authority's key; use another one (--server)")?;
@@ -182,21 +194,25 @@ impl Admin {
         let put = Change::put(credential_key(name), &credential);
         // The authority must not be dropped meanwhile.
         let expect = [Expect::Absent(credential_key(name)), unchanged(&view, AUTHORITY_KEY.into())];
-        let committed = self.cluster.commit(&expect, vec![put]).await?;
+        let confinement = only.map_or(Change::Delete(confinement_key(name)), |only| Change::put(confinement_key(name), only));
+        let committed = self.cluster.commit(&expect, vec![confinement, put]).await?;
         Ok(committed.then(|| json!({ "chain": signed.chain, "trusted": authority::trusted(record) })))
     }
 
     pub(super) async fn credential_list(&self) -> Result<Value> {
         let view = self.cluster.read().await?;
         let signs = view.authority().map_or(0, |a| a.generation);
-        let one = |(name, c): (&String, &CredentialRecord)| json!({ "name": name, "read_only": c.read_only, "made": c.made, "old": c.generation < signs });
+        let one = |(name, c): (&String, &CredentialRecord)| {
+            let directory = view.confinements.get(name).map(|only| format!("{}{}", only.volume, only.path));
+            json!({ "name": name, "read_only": c.read_only, "made": c.made, "old": c.generation < signs, "directory": directory })
+        };
         Ok(view.credentials.iter().map(one).collect())
     }
 
     pub(super) async fn credential_revoke(&self, name: &str) -> Result<Value> {
         let view = self.cluster.read().await?;
         ensure!(view.credentials.contains_key(name), "credential {name} does not exist (brickraft credential list)");
-        self.cluster.commit(&[], vec![Change::Delete(credential_key(name))]).await?;
+        self.cluster.commit(&[], vec![Change::Delete(credential_key(name)), Change::Delete(confinement_key(name))]).await?;
         Ok(json!({}))
     }
 }

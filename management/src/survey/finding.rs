@@ -80,6 +80,8 @@ pub enum Kind {
     MoveStalled,
     /// `volume check` has found objects without names, names without objects, wrong link counts or leftovers of moves.
     Inconsistent,
+    /// Directories are above the soft limits of their quotas.
+    Quota,
 }
 
 /// A line to type.

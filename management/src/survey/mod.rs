@@ -134,6 +134,9 @@ pub struct Host {
     pub disk_stalled: bool,
     /// The data directory.
     pub data: Disk,
+    /// Directories near their quotas; only the leader knows them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quotas: Vec<crate::quota::NearLimit>,
     /// Its bricks of started volumes.
     pub bricks: Vec<HostBrick>,
     /// The mounts that use them.

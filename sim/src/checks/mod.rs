@@ -12,7 +12,9 @@ pub mod namespace_is_a_tree;
 pub mod no_stale_read;
 pub mod nothing_is_left_over;
 pub mod operations_are_atomic;
+pub mod quotas_hold;
 pub mod synced_data_survives;
+pub mod tenants_are_confined;
 pub mod the_system_recovers;
 pub mod writes_keep_their_order;
 

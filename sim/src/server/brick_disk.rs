@@ -199,8 +199,12 @@ impl BrickStore for OpenBrick {
     }
 
     fn apply(&mut self, fop: &Fop, ctx: &OpCtx) -> FopResult {
+        self.apply_labelled(fop, ctx, &[])
+    }
+
+    fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         self.disk.writes.notify_waiters();
-        self.on_disk(|store| store.apply(fop, ctx))
+        self.on_disk(|store| store.apply_labelled(fop, ctx, label))
     }
 
     fn submit(&mut self, token: u64, op: DataOp) {

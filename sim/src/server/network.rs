@@ -13,7 +13,7 @@ use brickraft_management::node::platform::{self, LinkEvent, PeerLink};
 use brickraft_management::protocol::{Ask, BRICK_PORT, CONNECT_TIMEOUT};
 use brickraft_net::frame::Preface;
 use brickraft_server::{Incoming, Message, Outgoing};
-use brickraft_vocabulary::fop::StatFs;
+use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::wire::{BrickHello, ClientHello, FEATURES, NoticeHello};
 use brickraft_volume::network::{self as client, Unanswered};
 use brickraft_volume::record::VolumeView;
@@ -126,6 +126,10 @@ impl client::Network for Network {
 
     fn usage(&self, server: &str, volume: &str, limit: Duration) -> Option<Vec<StatFs>> {
         block_on(ask(server, &Ask::VolumeUsage { name: volume.into() }, limit)).ok()
+    }
+
+    fn entry_point(&self, server: &str, source: &str) -> Result<(Gfid, String), Unanswered> {
+        block_on(ask(server, &Ask::EntryPoint { source: source.into() }, brickraft_management::protocol::ANSWER_TIMEOUT))
     }
 
     fn connect(&self, address: &str, hello: &ClientHello, limit: Duration) -> io::Result<Box<dyn client::Connection>> {

@@ -67,7 +67,8 @@ impl<S: Disk> ReplicaCore<S> {
                 _ => self.busy(&r),
             };
         }
-        if let Err(e) = self.check_fence(&r).and_then(|()| self.prepare_for_stripes(&mut r)).and_then(|()| self.fit_to_limits(&mut r.fop)) {
+        let admitted = self.check_fence(&r).and_then(|()| self.prepare_for_projects(&mut r, &behind));
+        if let Err(e) = admitted.and_then(|()| self.prepare_for_stripes(&mut r)).and_then(|()| self.fit_to_limits(&mut r.fop)) {
             self.order.done(ticket);
             return self.refused(&r, e, confirmed);
         }
@@ -121,7 +122,8 @@ impl<S: Disk> ReplicaCore<S> {
         touches.extend(behind.iter().map(|a| a.gfid));
         touches.sort_unstable();
         touches.dedup();
-        match self.store.apply(&r.fop, &OpCtx { time }) {
+        let label = if r.fop.creates().is_some() { r.payload.clone() } else { Bytes::new() };
+        match self.store.apply_labelled(&r.fop, &OpCtx { time }, &label) {
             Ok(reply) => {
                 self.note_gate(&r.fop);
                 self.note_intent(r);
@@ -139,7 +141,7 @@ impl<S: Disk> ReplicaCore<S> {
                     time,
                     touches,
                     rep: RepOp::Fop { fop: r.fop.clone(), keep },
-                    payload: Bytes::new(),
+                    payload: label,
                     client: Some((r.conn, r.request)),
                     local: Some(Ok(reply)),
                     others_first: None,

@@ -112,6 +112,7 @@ fn probe_of(fop: &Fop) -> Option<Fop> {
         | Fop::Lseek { gfid, .. }
         | Fop::Inspect { gfid, .. }
         | Fop::Stripe { gfid, .. }
+        | Fop::Project { gfid, .. }
         | Fop::Open { gfid, .. }
         | Fop::Link { gfid, .. }
         | Fop::SetAttr { gfid, .. }

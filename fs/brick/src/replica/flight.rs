@@ -184,6 +184,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
         self.note_missed(f);
         self.log_change(f);
+        self.charge_estimate(f);
         // What this disk has still to do is noted when it has.
         if let Some(j) = self.p.join.as_mut().filter(|_| f.local.is_some()) {
             j.changed(f);
@@ -419,6 +420,7 @@ impl<S: Disk> ReplicaCore<S> {
                 }
             }
         }
+        self.charge_result(&f);
         self.p.by_op.remove(&(f.session, f.op));
         let result = f.local.clone().unwrap_or(Err(Errno::EIO));
         if !f.is_sync() {

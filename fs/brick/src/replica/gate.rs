@@ -103,6 +103,7 @@ impl<S: Disk> ReplicaCore<S> {
                 self.p.change_log = None;
             }
             self.locks_follow_gate(&old, &new);
+            self.sum_open_buckets();
             // Another group has these now, or their move here has failed.
             for gfid in self.store.orphans().unwrap_or_default() {
                 if self.has_left(gfid) {

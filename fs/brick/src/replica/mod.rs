@@ -132,6 +132,7 @@ mod outsider;
 mod patrol;
 mod prefetch;
 mod primary;
+mod projects;
 mod query;
 mod recent;
 mod scrub;
@@ -149,11 +150,12 @@ mod format_page;
 #[cfg(test)]
 mod sim;
 
-pub use crate::touches::is_change;
+pub use crate::touches::{is_change, named_objects};
 pub use gate::buckets;
 pub use history::{History, PRIMARIES_MAX, Position};
 pub use lineage::Conflict;
 pub use locks::{HOLDS_MAX, WAITERS_MAX};
+pub use projects::{CountStep, ProjectControl};
 pub use sessions::{REPLIES_MAX, SESSIONS_MAX};
 pub use touched::{changes, touched};
 pub use types::*;
@@ -301,6 +303,8 @@ pub struct ReplicaCore<S> {
     /// The token of the prefetch for the patrol's next listing.
     patrol_prefetch: Option<u64>,
     limits: limits::MemberLimits,
+    /// `None`: the volume has neither projects nor quotas.
+    projects: Option<brickraft_vocabulary::project::ProjectConfig>,
     leaving: bool,
     wiped: bool,
     dead: bool,
@@ -365,6 +369,7 @@ impl<S: Disk> ReplicaCore<S> {
             patrol: Patrol::new(seed),
             patrol_prefetch: None,
             limits,
+            projects: None,
             leaving: false,
             wiped: false,
             dead: false,

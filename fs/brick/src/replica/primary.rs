@@ -103,6 +103,7 @@ pub(super) struct Primary {
     /// `None`: they must be read first.
     pub intents: Option<IntentTable>,
     pub change_log: Option<ChangeLog>,
+    pub accounts: super::projects::Accounts,
     /// Until then the group counts as being used by mounts.
     pub in_use_until: Time,
     /// When it began to serve.
@@ -139,6 +140,7 @@ impl Primary {
     pub fn forget_tracking(&mut self) {
         (self.gate, self.intents, self.change_log) = (None, None, None);
         self.missed.values_mut().for_each(Missed::forget_changes);
+        self.accounts.recount();
     }
 
     pub fn next_id(&mut self) -> u64 {
@@ -367,6 +369,7 @@ impl<S: Disk> ReplicaCore<S> {
         self.tick_history();
         self.tick_grace();
         self.tick_locks();
+        self.tick_accounts();
     }
 
     /// After the grace time: drops files without a name that nobody has said to have open.

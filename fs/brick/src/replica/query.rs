@@ -29,7 +29,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.order.done(ticket);
             return self.refuse(&query.request, refusal);
         }
-        if let Some(result) = self.stripe_query(&query.request) {
+        if let Some(result) = self.project_query(&query.request).or_else(|| self.stripe_query(&query.request)) {
             self.order.done(ticket);
             return self.answer(query, result, Bytes::new());
         }

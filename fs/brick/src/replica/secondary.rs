@@ -139,7 +139,7 @@ impl<S: Disk> ReplicaCore<S> {
                 for &gfid in keep {
                     self.store.keep_orphan(gfid, true)?;
                 }
-                self.store.apply(fop, &OpCtx { time: r.time })
+                self.store.apply_labelled(fop, &OpCtx { time: r.time }, &r.payload)
             }
             RepOp::DropOrphan(gfid) => self.store.keep_orphan(*gfid, false).map(|()| Reply::Done),
             RepOp::SessionGone(session) => {

@@ -16,6 +16,7 @@ use brickraft_vocabulary::fop::{
     Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, FopResult, Gfid, Reply, SEEK_DATA, SetAttr,
 };
 use brickraft_vocabulary::intent::UNCACHED;
+use brickraft_vocabulary::project::XATTR_LABEL;
 use brickraft_vocabulary::stripe::{BAD_LAYOUT, EXTENTS_MAX, HEAD_BYTES_MIN, Head, Layout, StripeOp, WRONG_LAYOUT, XATTR_LAYOUT, is_chunk};
 use bytes::Bytes;
 
@@ -31,16 +32,21 @@ pub(super) enum Deleted {
     Reclaimed,
 }
 
+/// Whether an extended attribute is replicated, healed and moved like a user's, but kept from mounts.
+fn is_hidden(name: &[u8]) -> bool {
+    name == XATTR_LAYOUT || name == XATTR_LABEL
+}
+
 fn store_layout(gfid: Gfid, value: Bytes) -> Fop {
     Fop::SetXattr { gfid, name: Bytes::from_static(XATTR_LAYOUT), value, flags: 0 }
 }
 
 impl<S: Disk> ReplicaCore<S> {
-    fn is_mover(&mut self, r: &ClientRequest) -> bool {
+    pub(super) fn is_mover(&mut self, r: &ClientRequest) -> bool {
         r.session != 0 && r.session == self.gate().mover
     }
 
-    fn attr(&mut self, gfid: Gfid) -> Result<Attr, Errno> {
+    pub(super) fn attr(&mut self, gfid: Gfid) -> Result<Attr, Errno> {
         if let Reply::Attr(attr) = self.store.query(&Fop::GetAttr { gfid })? { Ok(attr) } else { Err(Errno::EINVAL) }
     }
 
@@ -75,10 +81,10 @@ impl<S: Disk> ReplicaCore<S> {
             Fop::Read { gfid, offset, len } => self.check_in_head(gfid, offset, len.into()).err().map(Err),
             Fop::Lseek { gfid, offset, .. } => self.check_in_head(gfid, offset, u64::MAX).err().map(Err),
             Fop::Open { gfid, .. } if self.p.deleted.contains_key(&gfid) => Some(Err(Errno::ENOENT)),
-            Fop::GetXattr { ref name, .. } if name == XATTR_LAYOUT => Some(Err(Errno::ENODATA)),
+            Fop::GetXattr { ref name, .. } if is_hidden(name) => Some(Err(Errno::ENODATA)),
             Fop::ListXattr { .. } => Some(self.store.query(&r.fop).map(|reply| {
                 let Reply::Data(names) = reply else { return reply };
-                let visible = names.split_inclusive(|byte| *byte == 0).filter(|name| name.strip_suffix(&[0]) != Some(XATTR_LAYOUT));
+                let visible = names.split_inclusive(|byte| *byte == 0).filter(|name| !name.strip_suffix(&[0]).is_some_and(is_hidden));
                 Reply::Data(visible.flatten().copied().collect())
             })),
             _ => None,
@@ -129,6 +135,7 @@ impl<S: Disk> ReplicaCore<S> {
         let len = r.payload.len() as u64;
         match r.fop {
             Fop::Stripe { gfid, ref op } => self.translate_stripe_op(r, gfid, op).map(|fop| r.fop = fop),
+            Fop::Project { gfid, op } => self.translate_project_op(gfid, op).map(|fop| r.fop = fop),
             _ if self.is_mover(r) => Ok(()),
             Fop::Write { gfid, offset } => self.prepare_write(gfid, offset, len, false),
             Fop::Fallocate { gfid, offset, len, .. } => self.prepare_write(gfid, offset, len, false),
@@ -139,7 +146,7 @@ impl<S: Disk> ReplicaCore<S> {
                 if shrinks && !Mutation::KeepTruncatedStripes.is_on() { self.change_layout(gfid, layout, true) } else { Ok(()) }
             }
             Fop::Link { gfid, .. } if self.p.deleted.contains_key(&gfid) => Err(Errno::ENOENT),
-            Fop::SetXattr { ref name, .. } | Fop::RemoveXattr { ref name, .. } if name == XATTR_LAYOUT => Err(Errno::EPERM),
+            Fop::SetXattr { ref name, .. } | Fop::RemoveXattr { ref name, .. } if is_hidden(name) => Err(Errno::EPERM),
             _ => Ok(()),
         }
     }

@@ -292,6 +292,13 @@ pub trait BrickStore: HealStore {
     /// # Errors
     /// As the system call; `EINVAL` for what is not a change of metadata.
     fn apply(&mut self, fop: &Fop, ctx: &OpCtx) -> FopResult;
+    /// The same, and an object that it creates has this project `label` before it has a name. An empty label is none.
+    ///
+    /// # Errors
+    /// As [`BrickStore::apply`]; `EOPNOTSUPP` from a store without labels.
+    fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
+        if label.is_empty() { self.apply(fop, ctx) } else { Err(Errno::EOPNOTSUPP) }
+    }
     /// Starts a data operation; it ends in [`BrickStore::reap`]. Conflicting operations (same file, at
     /// least one write) may end in any order: keeping them apart is the caller's duty.
     fn submit(&mut self, token: u64, op: DataOp);

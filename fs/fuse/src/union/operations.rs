@@ -226,7 +226,7 @@ impl FileSystem for Edge {
         self.union.removexattr(self.ino(node.0), name)
     }
 
-    fn statfs(&self, _: Asker) -> Res<StatFs> {
+    fn statfs(&self, _: Asker, _: INodeNo) -> Res<StatFs> {
         self.union.statfs()
     }
 

@@ -62,6 +62,7 @@ impl<V: Translator> Distribute<V> {
 
     /// Creates durable, empty chunks for the extent `id` in up to `width` groups that have room. Returns their buckets.
     pub(crate) fn create_chunks(self: &Arc<Self>, caller: &Caller, file: Gfid, id: u64, width: usize) -> Vec<Bucket> {
+        let Ok(project) = self.project_of(caller, file) else { return Vec::new() };
         let mut places = self.random_places();
         places.sort_by_cached_key(|(group, _)| self.has_room(&caller.clone().non_blocking(true), *group) == Ok(false));
         places.truncate(width);
@@ -71,7 +72,7 @@ impl<V: Translator> Distribute<V> {
             let this = Arc::clone(self);
             let created = in_parallel(caller, places.clone(), move |caller, &(group, bucket)| {
                 let fits = this.has_room(caller, group) == Ok(true) || (use_reserve && this.rooms.free_bytes(group) >= FREE_BYTES_MIN);
-                (fits && this.create_chunk(caller, file, chunk_gfid(id, bucket))).then_some(bucket)
+                (fits && this.create_chunk(caller, file, chunk_gfid(id, bucket), &project.label())).then_some(bucket)
             });
             Some(created.into_iter().flatten().collect::<Vec<_>>()).filter(|buckets| !buckets.is_empty())
         };
@@ -92,11 +93,11 @@ impl<V: Translator> Distribute<V> {
         places.into_iter().map(|(group, (_, bucket))| (group, bucket)).collect()
     }
 
-    fn create_chunk(&self, caller: &Caller, file: Gfid, gfid: Gfid) -> bool {
+    fn create_chunk(&self, caller: &Caller, file: Gfid, gfid: Gfid, label: &[u8]) -> bool {
         // Permissions are checked at the head, which tells the gfids of its chunks only to those who may open it.
         let (parent, name, mode) = (Gfid::FAR, far_name(gfid, file), 0o666);
         let create = Fop::Create { parent, name, gfid, mode, uid: POINTER_ID, gid: POINTER_ID, open: false };
-        let created = caller.within(CREATE_TIMEOUT, || self.send_all(caller, gfid, &[(create, UNCACHED), fsync(gfid)]));
+        let created = caller.within(CREATE_TIMEOUT, || self.send_labelled(caller, gfid, &[(create, UNCACHED), fsync(gfid)], label));
         if created.as_ref().is_err_and(|e| is_unanswered(*e)) {
             self.rooms.is_down(self.home(gfid));
         }

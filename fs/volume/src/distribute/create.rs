@@ -42,7 +42,7 @@ impl<V: Translator> Distribute<V> {
             }
             match elsewhere(bucket) {
                 Err(HOME_DOWN) => self.rooms.is_down(self.map.known().table.group_of(bucket)),
-                Err(Errno::ENOSPC | Errno::EDQUOT) => self.rooms.is_out(self.map.known().table.group_of(bucket)),
+                Err(e) if self.is_out_of_space(e) => self.rooms.is_out(self.map.known().table.group_of(bucket)),
                 made => return shown(made),
             }
         }
@@ -95,6 +95,7 @@ impl<V: Translator> Distribute<V> {
         if kind == FileKind::Dir {
             return Err(Errno::EPERM);
         }
+        self.check_same_project(caller, gfid, at.parent)?;
         let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
         let (attr, intent) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &[]))?;
         // The caller may remove the other name next.
@@ -111,13 +112,17 @@ impl<V: Translator> Distribute<V> {
             (*parent, *name) = (Gfid::FAR, link.far_name(pointer.own));
         }
         let (opens, is_new) = (matches!(make, Fop::Create { open: true, .. }), !matches!(make, Fop::Link { .. }));
+        let label = self.project_of(caller, link.parent)?.label();
         self.record(caller, &permit, []).inspect_err(|e| self.abandon(caller, &permit, *e))?;
         let steps = std::iter::once((make, token(intent.gfid))).chain(acls.iter().map(|fop| (fop.clone(), UNCACHED)));
         // A pointer that survives a power cut must have its link, unless the whole file is gone.
         let steps = steps.chain((!is_new).then(|| sync(Gfid::FAR)));
         // A new object can go to another group instead.
-        let made =
-            if is_new { caller.within(OPTIONAL, || self.record(caller, &intent, steps)) } else { self.record(caller, &intent, steps) };
+        let made = if is_new {
+            caller.within(OPTIONAL, || self.record_labelled(caller, &intent, steps, &label))
+        } else {
+            self.record(caller, &intent, steps)
+        };
         let named = match made.as_deref() {
             Ok([Reply::Attr(attr), ..]) => self.commit_name(caller, link, pointer, [&permit, &intent]).map(|()| attr.clone()),
             _ => {

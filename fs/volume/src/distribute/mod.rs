@@ -33,6 +33,8 @@ mod map;
 mod mend;
 mod opened;
 mod pending;
+mod projects;
+pub(crate) mod relabel;
 mod remove;
 mod rename;
 mod requests;
@@ -346,6 +348,10 @@ impl<V: Translator> Translator for Distribute<V> {
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
         self.group(self.home(gfid)).ok()?.read_direct_as(caller, gfid, offset, into)
+    }
+
+    fn has_projects(&self) -> bool {
+        self.clients().next().is_some_and(V::has_projects)
     }
 
     fn has_locks(&self) -> bool {

@@ -45,6 +45,7 @@ impl<V: Translator> Distribute<V> {
             }
             caller.waits()?;
             let (source, target) = (self.look(caller, from)?, self.look_for(caller, to)?);
+            self.check_same_project(caller, from.parent, to.parent)?;
             match (&target, flags) {
                 (_, 3..) => Err(Errno::EINVAL),
                 (Some(_), RENAME_NOREPLACE) => Err(Errno::EEXIST),
@@ -132,9 +133,11 @@ impl<V: Translator> Distribute<V> {
                 return Ok(());
             }
             let fop = Fop::Lookup { parent: at, name: Bytes::from_static(b"..") };
-            at = match self.send(caller, at, (fop.clone(), token))? {
-                Reply::Pointer { to, .. } => to,
-                other => return Err(unexpected(&fop, &other)),
+            at = match self.send(caller, at, (fop.clone(), token)) {
+                Ok(Reply::Pointer { to, .. }) => to,
+                // The top of what a confined mount may use.
+                Err(Errno::EXDEV) => return Ok(()),
+                other => return Err(unexpected(&fop, &other?)),
             };
         }
         Err(Errno::EMLINK)

@@ -38,8 +38,9 @@ pub(super) fn erase(intent: Gfid, done: bool) -> Fenced {
     (Fop::Unlink { parent: Gfid::INTENTS, name: intent_name(intent, done) }, UNCACHED)
 }
 
-fn step((fop, fence): &Fenced) -> Step {
-    Step::Do { fop: fop.clone(), through: Through { fence: *fence, hold: 0 }, bytes: 0 }
+fn step((fop, fence): &Fenced, label: &[u8]) -> Step {
+    let bytes = if matches!(fop.creates(), Some((Gfid::FAR, _))) { label.len() as u32 } else { 0 };
+    Step::Do { fop: fop.clone(), through: Through { fence: *fence, hold: 0 }, bytes }
 }
 
 impl<V: Translator> Distribute<V> {
@@ -63,8 +64,13 @@ impl<V: Translator> Distribute<V> {
 
     /// Several in one request, up to the first that fails.
     pub(super) fn send_all(&self, caller: &Caller, of: Gfid, all: &[Fenced]) -> Result<Vec<Reply>, Errno> {
+        self.send_labelled(caller, of, all, &[])
+    }
+
+    /// The same, where one of them creates an object in `FAR` with this project `label`.
+    pub(super) fn send_labelled(&self, caller: &Caller, of: Gfid, all: &[Fenced], label: &[u8]) -> Result<Vec<Reply>, Errno> {
         let mut replies = Vec::new();
-        self.send_rest(caller, of, all, &mut replies).map(|()| replies)
+        self.send_rest(caller, of, all, label, &mut replies).map(|()| replies)
     }
 
     /// The last outcome of steps that are never split. If the object has moved, all are sent again.
@@ -73,10 +79,12 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Sends those that have no reply yet.
-    fn send_rest(&self, caller: &Caller, of: Gfid, all: &[Fenced], replies: &mut Vec<Reply>) -> Result<(), Errno> {
+    fn send_rest(&self, caller: &Caller, of: Gfid, all: &[Fenced], label: &[u8], replies: &mut Vec<Reply>) -> Result<(), Errno> {
         self.at_home(caller, of, |number, group| {
             let rest = &all[replies.len()..];
-            for ((fop, _), outcome) in rest.iter().zip(group.compound_as(caller, &rest.iter().map(step).collect::<Vec<_>>(), &[])) {
+            let steps: Vec<Step> = rest.iter().map(|fenced| step(fenced, label)).collect();
+            let payload = if steps.iter().any(|step| step.bytes() > 0) { label } else { &[] };
+            for ((fop, _), outcome) in rest.iter().zip(group.compound_as(caller, &steps, payload)) {
                 replies.push(outcome?.0);
                 self.note(fop, 0, number);
             }
@@ -86,11 +94,22 @@ impl<V: Translator> Distribute<V> {
 
     /// Records an intent, and sends `then` in the same request. The replies to those.
     pub(super) fn record(&self, caller: &Caller, intent: &Intent, then: impl IntoIterator<Item = Fenced>) -> Result<Vec<Reply>, Errno> {
+        self.record_labelled(caller, intent, then, &[])
+    }
+
+    /// The same with a `label` as in [`Self::send_labelled`].
+    pub(super) fn record_labelled(
+        &self,
+        caller: &Caller,
+        intent: &Intent,
+        then: impl IntoIterator<Item = Fenced>,
+        label: &[u8],
+    ) -> Result<Vec<Reply>, Errno> {
         let all: Vec<Fenced> = std::iter::once((intent.record(), UNCACHED)).chain(then).collect();
         let mut replies = Vec::new();
         // A group may have no directory for intents yet, and the bucket may move on to another such group meanwhile.
         let mut prepared = None;
-        while let Err(e) = self.send_rest(caller, intent.gfid, &all, &mut replies) {
+        while let Err(e) = self.send_rest(caller, intent.gfid, &all, label, &mut replies) {
             let home = self.home(intent.gfid);
             if e != Errno::ENOENT || !replies.is_empty() || prepared.replace(home) == Some(home) {
                 return Err(e);
@@ -108,7 +127,7 @@ impl<V: Translator> Distribute<V> {
         for (group, indexes) in by_group {
             let mut rest = &indexes[..];
             while !rest.is_empty() {
-                let steps: Vec<Step> = rest.iter().take(STEPS_MAX).map(|index| step(&all[*index].1)).collect();
+                let steps: Vec<Step> = rest.iter().take(STEPS_MAX).map(|index| step(&all[*index].1, &[])).collect();
                 let mut outcomes = self.group(group).map_or_else(|e| vec![Err(e)], |group| group.compound_as(caller, &steps, &[]));
                 if let Some(&Err(e)) = outcomes.last().filter(|last| last.as_ref().is_err_and(|e| is_unanswered(*e))) {
                     outcomes.resize(rest.len(), Err(e));

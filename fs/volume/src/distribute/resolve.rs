@@ -181,6 +181,13 @@ impl<V: Translator> Distribute<V> {
 
     /// Creates the intent's pointer. The link is returned if its name is taken, or its parent is gone or lies below it by now.
     fn restore_name<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link) -> Result<Option<&'a Link>, Errno> {
+        // The group that accepted the intent could not check that its mount may use the parent.
+        if matches!(intent.part, Part::Create(_)) {
+            match self.check_same_project(caller, link.object, link.parent) {
+                Err(Errno::EXDEV) => return Ok(Some(link)),
+                same => if_any(same)?,
+            };
+        }
         match self.check_outside(caller, link.object, link.parent, UNCACHED) {
             Err(Errno::EINVAL | Errno::EMLINK) => return Ok(Some(link)),
             outside => if_any(outside)?,

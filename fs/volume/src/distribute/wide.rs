@@ -197,7 +197,7 @@ impl<V: Translator> Distribute<V> {
 
     /// After a refusal: the bucket of another group that may take what was to be made.
     pub(super) fn find_room(&self, caller: &Caller, fop: &Fop, e: Errno) -> Option<Bucket> {
-        let (Fop::Create { parent, .. } | Fop::MkDir { parent, .. }, Errno::ENOSPC | Errno::EDQUOT) = (fop, e) else { return None };
+        let (Fop::Create { parent, .. } | Fop::MkDir { parent, .. }, true) = (fop, self.is_out_of_space(e)) else { return None };
         self.rooms.is_out(self.home(*parent));
         self.place(caller, fop).ok()?
     }

@@ -123,7 +123,8 @@ pub const FOREIGN: &[Foreign] = &[
     not("cluster.*", "it is not supported yet, or tunes a GlusterFS component that brickraft does not have"),
     is("features.worm", "off", "WORM is not supported yet; features.read-only rejects all changes"),
     is("features.trash", "off", "trash is not supported yet"),
-    is("features.quota", "off", "quotas are not supported yet"),
+    is("features.quota-deem-statfs", "on", "df always shows the limit of a directory"),
+    is("features.inode-quota", "on", "features.quota covers limits on objects too"),
     is("features.uss", "off", "volume snapshots are not supported yet"),
     // Who may what.
     is("server.ssl", "on", SERVERS_SSL),

@@ -1,5 +1,6 @@
 //! Lists of hosts, as `auth.allow` and `auth.reject` have them.
 
+use brickraft_vocabulary::project::normalize;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -17,6 +18,8 @@ enum Entry {
     /// The addresses that begin with so many bits of this one.
     Network(IpAddr, u8),
     Name(String),
+    /// Hosts that may use only this directory.
+    Directory(String, Hosts),
 }
 
 impl Hosts {
@@ -33,7 +36,13 @@ impl Hosts {
 
     /// The host names in the list.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter_map(|entry| if let Entry::Name(name) = entry { Some(name.as_str()) } else { None })
+        let entries = self.0.iter().chain(self.directories().flat_map(|(_, hosts)| &hosts.0));
+        entries.filter_map(|entry| if let Entry::Name(name) = entry { Some(name.as_str()) } else { None })
+    }
+
+    /// The directories in the list, each with its hosts. [`Hosts::include`] leaves those out.
+    pub fn directories(&self) -> impl Iterator<Item = (&str, &Self)> {
+        self.0.iter().filter_map(|entry| if let Entry::Directory(path, hosts) = entry { Some((path.as_str(), hosts)) } else { None })
     }
 
     /// Whether the host at `address` is meant; `is_called` tells whether a name is that host's.
@@ -43,6 +52,7 @@ impl Hosts {
             Entry::Pattern(pattern) => matches(pattern, &address.to_string()),
             Entry::Network(network, bits) => first_bits(*network, *bits) == first_bits(address, *bits),
             Entry::Name(name) => is_called(name),
+            Entry::Directory(..) => false,
         })
     }
 }
@@ -57,6 +67,7 @@ impl fmt::Display for Hosts {
             match entry {
                 Entry::Pattern(text) | Entry::Name(text) => write!(f, "{comma}{text}")?,
                 Entry::Network(address, bits) => write!(f, "{comma}{address}/{bits}")?,
+                Entry::Directory(path, hosts) => write!(f, "{comma}{path}({})", hosts.to_string().replace(',', "|"))?,
             }
         }
         Ok(())
@@ -65,6 +76,13 @@ impl fmt::Display for Hosts {
 
 impl Entry {
     fn read(text: &str) -> Result<Self, String> {
+        if text.contains(['(', ')']) {
+            let parts = text.strip_suffix(')').and_then(|text| text.rsplit_once('('));
+            let (path, hosts) =
+                parts.ok_or_else(|| format!("'{text}' is not a directory with its hosts, as in /data(10.0.0.1|10.0.1.*)"))?;
+            let hosts = hosts.split('|').map(|host| Self::read(host.trim())).collect::<Result<_, _>>()?;
+            return Ok(Self::Directory(normalize(path.trim_end())?, Hosts(hosts)));
+        }
         if let Ok(address) = text.parse::<IpAddr>() {
             return Ok(Self::Pattern(address.to_canonical().to_string()));
         }
@@ -82,9 +100,6 @@ impl Entry {
             return Err(format!(
                 "'{text}': wildcards match addresses (10.0.0.*), not names; list the names, or use a network (10.0.0.0/24)"
             ));
-        }
-        if text.contains('(') {
-            return Err(format!("'{text}': per-directory access is not supported yet"));
         }
         let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
         // `10.0.0` and `10.0.0.300` are slips.

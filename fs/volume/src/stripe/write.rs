@@ -52,7 +52,7 @@ impl<V: Translator> Stripe<V> {
             let (gfid, offset, end) = extent.locate(at);
             let (len, _) = match written(self.change_chunk(caller, handle, gfid, &Fop::Write { gfid, offset }, up_to(end))) {
                 // The file goes on in a new extent, without the group that is full.
-                Err(Errno::ENOSPC | Errno::EDQUOT) if at >= head.attr.size => {
+                Err(e) if self.groups.is_out_of_space(e) && at >= head.attr.size => {
                     self.groups.avoid_group_of(gfid);
                     return self.groups.call_through_as(caller, &StripeOp::Seal.on(file), &[], through).and(Err(WRONG_LAYOUT));
                 }

@@ -16,6 +16,7 @@ use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, FileKind, Fop, Gfid, NAME_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::pointer::parse_far_name;
+use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
 use brickraft_vocabulary::stripe::Layout;
 use bytes::Bytes;
@@ -97,6 +98,8 @@ pub(super) struct Object {
     pub(super) vouched: Option<Vouched>,
     /// A file's layout, with its [`Head::generation`](brickraft_vocabulary::stripe::Head::generation).
     pub(super) layout: Option<(Layout, u64)>,
+    /// A change of the label recalls the lease, like any other change.
+    pub(super) project: Option<ProjectId>,
 }
 
 /// What is known of a directory's names.
@@ -271,6 +274,10 @@ impl MetadataCache {
         self.shown.confirm(attr);
         let object = self.entry(attr.gfid);
         (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(driver::now()));
+    }
+
+    pub(super) fn learn_project(&mut self, gfid: Gfid, project: ProjectId) {
+        self.entry(gfid).project = Some(project);
     }
 
     fn learn_layout(&mut self, gfid: Gfid, layout: Layout) {

@@ -9,6 +9,7 @@ use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::pipeline::Request;
+use brickraft_vocabulary::project::ProjectOp;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
@@ -88,6 +89,7 @@ impl State {
             }
             Fop::Write { gfid, offset } if room => self.write(caller, (*gfid, Some(*offset)), fop, payload)?,
             Fop::Append { gfid } if room => self.write(caller, (*gfid, None), fop, payload)?,
+            Fop::Project { gfid, op: ProjectOp::Get } => plain(Reply::Project(self.cache.object(*gfid)?.project?)),
             Fop::Stripe { gfid, op } => self.stripe_op(caller, *gfid, op, alone)?,
             Fop::Read { gfid, offset, len } => self.read_fetched(*gfid, *offset, *len)?,
             Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop)?,

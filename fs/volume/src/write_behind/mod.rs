@@ -24,6 +24,7 @@ mod kernel_cache;
 mod layouts;
 mod queue;
 mod quick_read;
+mod quota;
 mod readdir_ahead;
 mod room;
 mod scope;
@@ -127,6 +128,7 @@ struct State {
     errors: Arc<WriteErrors>,
     trusted: Option<Instant>,
     room: Room,
+    credits: quota::Credits,
     used: Option<Instant>,
     /// How many of the background threads were started.
     threads: usize,
@@ -229,8 +231,11 @@ impl<V: LeaseClient> Shared<V> {
 
     /// Answers a request without the servers, if that can be done.
     fn answer(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
-        self.answer_now(caller, steps, payload)
-            .or_else(|| self.explore(caller, steps).then(|| self.answer_now(caller, steps, payload)).flatten())
+        let attempt = || {
+            self.answer_now(caller, steps, payload)
+                .or_else(|| self.fetch_credit(caller, steps, payload.len()).then(|| self.answer_now(caller, steps, payload))?)
+        };
+        attempt().or_else(|| self.explore(caller, steps).then(attempt)?)
     }
 
     fn answer_now(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
@@ -244,6 +249,7 @@ impl<V: LeaseClient> Shared<V> {
         if state.is_distrusted() {
             return None;
         }
+        let project = if self.volume.has_projects() { state.spend_credit(steps, payload.len()).ok()? } else { None };
         let was_empty = state.queue.is_empty();
         let outcomes = match basis {
             Basis::Leases(leases) if self.volume.waits_for_kernel_caches() => {
@@ -256,6 +262,9 @@ impl<V: LeaseClient> Shared<V> {
             }
             _ => state.answer(caller, steps, payload, basis)?,
         };
+        if let (Some(project), Some(Ok((Reply::Attr(new), _)))) = (project, outcomes.last()) {
+            state.cache.learn_project(new.gfid, project);
+        }
         if state.waiting > 0 && matches!(single(steps), Some((Fop::Release { .. }, ..))) {
             // It may have taken back what they wait for.
             self.done.notify_all();
@@ -585,6 +594,10 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
         self.0.read_direct(caller, gfid, offset, into)
+    }
+
+    fn has_projects(&self) -> bool {
+        self.0.volume.has_projects()
     }
 
     fn has_locks(&self) -> bool {

@@ -150,6 +150,10 @@ impl Bricks {
         }
     }
 
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
+    }
+
     pub(super) fn get(&self, id: BrickId) -> Option<Rc<Brick>> {
         self.all.borrow().get(&id).map(|(brick, _)| brick.clone())
     }

@@ -211,6 +211,7 @@ impl Worker {
             self.update_label(&open, record, view);
             self.update_links(&open, config, view);
         }
+        self.server.set_projects(view.project_config(&record.volume));
         self.server.set_config(config);
     }
 

@@ -62,7 +62,7 @@ impl Kind {
             Fop::ReadDir { gfid, plus: false, .. } => (Self::ReadDir, *gfid),
             Fop::ReadDir { gfid, .. } => (Self::ReadDirP, *gfid),
             Fop::StatFs => (Self::StatFs, Gfid::ROOT),
-            Fop::GetXattr { gfid, .. } | Fop::ListXattr { gfid } => (Self::GetXattr, *gfid),
+            Fop::GetXattr { gfid, .. } | Fop::ListXattr { gfid } | Fop::Project { gfid, .. } => (Self::GetXattr, *gfid),
             Fop::Lseek { gfid, .. } => (Self::Seek, *gfid),
             Fop::Open { gfid, .. } => (Self::Open, *gfid),
             Fop::Release { gfid } => (Self::Release, *gfid),

@@ -36,6 +36,7 @@ pub(super) struct Look {
     /// How many of them are in sync, of those whose primary is here.
     pub(super) in_sync: BTreeMap<(String, usize), u64>,
     pub(super) moves: Vec<Move>,
+    pub(super) quotas: Vec<crate::quota::NearLimit>,
     /// Volume, host and session.
     pub(super) mounts: BTreeSet<(String, IpAddr, u64)>,
     pub(super) passed: BTreeMap<Host, Passed>,
@@ -86,6 +87,11 @@ pub(super) struct Move {
 
 fn look(admin: &Admin, disks: &Disks) -> Look {
     let (bricks, view, mut look) = (&admin.bricks, admin.cluster.view(), Look::default());
+    look.quotas = admin.near_limits();
+    // The metrics are public.
+    if crate::node::access::is_secure(&view, &admin.keys) {
+        look.quotas.iter_mut().flat_map(|near| &mut near.fullest).for_each(|quota| quota.path = format!("{:016x}", quota.id));
+    }
     // Every server reports every group, so that an alert can fire for a group whose own servers are all down.
     for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
         look.groups.extend(volume.group_numbers().map(|group| ((volume.name.clone(), group), volume.groups[group].len() as u64)));

@@ -4,6 +4,7 @@ use super::counts::{Asker, KINDS, Times};
 use super::hosts::Passed;
 use super::kind::Kind;
 use super::look::{Look, Member, Move, Name, Own, Running, looks};
+use crate::quota::{Gauge, Resource};
 use brickraft_engine::histogram::HistogramView;
 use brickraft_net::prometheus::{Labels, Page, labels};
 use brickraft_vocabulary::fop::Errno;
@@ -70,6 +71,7 @@ pub fn page() -> String {
     operations(&mut page, &all);
     heals(&mut page, &all);
     volumes(&mut page, &all);
+    quotas(&mut page, &all);
     page.into_text()
 }
 
@@ -97,6 +99,22 @@ fn states(page: &mut Page, all: &[&Look]) {
         "Number of in-sync bricks in a replica group. Reported by the primary's server.",
         in_sync,
     );
+}
+
+fn quotas(page: &mut Page, all: &[&Look]) {
+    let volumes = || all.iter().flat_map(|look| &look.quotas);
+    let help = "Number of directories above the soft limit of a quota. Reported by the store's leader.";
+    page.gauges("brickraft_quota_directories_near_limit", help, volumes().map(|near| (labels(&[("volume", &near.volume)]), near.count)));
+    let mut gauges = |name, help, resource, value: fn(Gauge) -> u64| {
+        let quotas = volumes().flat_map(|near| near.fullest.iter().map(move |quota| (&near.volume, quota)));
+        let samples = quotas
+            .filter_map(|(volume, quota)| Some((labels(&[("volume", volume), ("path", &quota.path)]), value(quota.gauge(resource)?))));
+        page.gauges(name, help, samples);
+    };
+    gauges("brickraft_quota_used_bytes", "Bytes used in a directory that is near a limit.", Resource::Bytes, |gauge| gauge.used);
+    gauges("brickraft_quota_limit_bytes", "Hard limit on the bytes of such a directory.", Resource::Bytes, |gauge| gauge.hard);
+    gauges("brickraft_quota_used_objects", "Objects in a directory that is near a limit.", Resource::Objects, |gauge| gauge.used);
+    gauges("brickraft_quota_limit_objects", "Hard limit on the objects of such a directory.", Resource::Objects, |gauge| gauge.hard);
 }
 
 fn rooms(page: &mut Page, all: &[&Look]) {

@@ -61,6 +61,7 @@ impl Admin {
             data,
             bricks,
             mounts,
+            quotas: self.near_limits(),
             certificates: self.certificates(),
             load: self.load.history(),
         })

@@ -3,6 +3,7 @@
 mod copies;
 mod machines;
 mod members;
+mod quotas;
 mod skew;
 mod store;
 
@@ -15,6 +16,7 @@ pub fn judge(survey: &Survey) -> Verdict {
     findings.extend(members::findings(survey));
     findings.extend(copies::findings(survey));
     findings.extend(machines::findings(survey));
+    findings.extend(quotas::findings(survey));
     findings.extend(store::alarms(survey));
     findings.extend(store::stalled_disks(survey));
     // One that is away is taken to be installed as the others are.

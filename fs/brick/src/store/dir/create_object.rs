@@ -8,6 +8,7 @@ use crate::store::pointer::pointer;
 use crate::store::{OpCtx, XATTR_GFID, check};
 use brickraft_vocabulary::acl;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_NOREPLACE, TimeSpec};
+use brickraft_vocabulary::project::XATTR_LABEL;
 use std::fs::File;
 use std::sync::Arc;
 
@@ -57,7 +58,7 @@ const MODE_SETGID: u32 = 0o2000;
 
 impl DirStore {
     /// Create, MkNod, MkDir, Symlink.
-    pub(super) fn make(&mut self, fop: &Fop, ctx: &OpCtx) -> Res<Attr> {
+    pub(super) fn make(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> Res<Attr> {
         let none: &[u8] = b"";
         let (parent, name, node) = match fop {
             Fop::Create { parent, name, gfid, mode, uid, gid, .. } => {
@@ -79,13 +80,22 @@ impl DirStore {
         if matches!(fop, Fop::MkNod { kind: FileKind::Dir | FileKind::Symlink, .. }) {
             return Err(Errno::EINVAL);
         }
-        self.make_named(*parent, name, node, false, ctx.time)
+        let label = (!label.is_empty()).then(|| (XATTR_LABEL, label.to_vec()));
+        self.make_named(*parent, name, node, false, ctx.time, label.as_slice())
     }
 
     /// `point`: it is a pointer, which users cannot make.
-    pub(super) fn make_named(&mut self, parent: Gfid, name: &[u8], mut node: NewNode<'_>, point: bool, time: TimeSpec) -> Res<Attr> {
+    pub(super) fn make_named(
+        &mut self,
+        parent: Gfid,
+        name: &[u8],
+        mut node: NewNode<'_>,
+        point: bool,
+        time: TimeSpec,
+        label: &Xattrs,
+    ) -> Res<Attr> {
         let dir = self.handles.dir(parent).map_err(|e| self.parent_error(parent, e))?;
-        if self.make_as_before((parent, &dir, name), &node, time) {
+        if self.make_as_before((parent, &dir, name), &node, time, label) {
             return self.made((parent, &dir, name), &node, time);
         }
         match self.entry(&dir, name)? {
@@ -95,7 +105,7 @@ impl DirStore {
             None => {}
         }
         let inherited = if point { None } else { self.inherit(&dir, &mut node)? };
-        let xattrs = inherited.as_deref().unwrap_or_default();
+        let xattrs = &[label, inherited.as_deref().unwrap_or_default()].concat();
         if !point && pointer(node.kind, node.uid, node.gid, || Ok(node.target.to_vec()))?.is_some() {
             return Err(Errno::EPERM);
         }
@@ -112,13 +122,13 @@ impl DirStore {
     }
 
     /// Makes a file that has a [`Precedent`]. False, with nothing changed, where it has none or anything is in the way.
-    fn make_as_before(&mut self, (parent, dir, name): (Gfid, &File, &[u8]), node: &NewNode<'_>, time: TimeSpec) -> bool {
+    fn make_as_before(&mut self, (parent, dir, name): (Gfid, &File, &[u8]), node: &NewNode<'_>, time: TimeSpec, label: &Xattrs) -> bool {
         let Some(before) = self.precedent.filter(|before| Precedent::of(parent, node, before.lacked) == Some(*before)) else {
             return false;
         };
         let is_dirty = !self.latched && [parent.bucket(), before.bucket].iter().all(|bucket| self.bitmap.set().contains(*bucket));
         is_dirty
-            && self.make_in_index(node, &[], Some(time), Some(before.lacked)).is_ok()
+            && self.make_in_index(node, label, Some(time), Some(before.lacked)).is_ok()
             && self.name_leaf(node.gfid, (dir, name), false).is_ok()
     }
 

@@ -222,6 +222,10 @@ impl BrickStore for DirStore {
     }
 
     fn apply(&mut self, fop: &Fop, ctx: &OpCtx) -> FopResult {
+        self.apply_labelled(fop, ctx, &[])
+    }
+
+    fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         if let Fop::SetAttr { gfid, .. } | Fop::SetXattr { gfid, .. } | Fop::MkDir { gfid, .. } = fop {
             self.precedent.take_if(|precedent| precedent.parent == *gfid);
         }
@@ -232,7 +236,7 @@ impl BrickStore for DirStore {
             }
         }
         match fop {
-            Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } => self.make(fop, ctx).map(Reply::Attr),
+            Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } => self.make(fop, ctx, label).map(Reply::Attr),
             Fop::Link { gfid, parent, name } => self.link(*gfid, *parent, name, ctx).map(Reply::Attr),
             Fop::Unlink { parent, name } => self.unlink(*parent, name, ctx).map(|()| Reply::Done),
             Fop::RmDir { parent, name } => self.rm_dir(*parent, name, ctx).map(|()| Reply::Done),

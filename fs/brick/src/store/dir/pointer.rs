@@ -28,7 +28,7 @@ impl DirStore {
         check::name(parent, name)?;
         check::new_node(gfid, kind, target)?;
         let node = NewNode { gfid, kind, mode: 0o777, uid: POINTER_ID, gid: POINTER_ID, rdev: 0, target };
-        self.make_named(parent, name, node, true, ctx.time).map(drop)
+        self.make_named(parent, name, node, true, ctx.time, &[]).map(drop)
     }
 
     /// Takes a name away if it stands for `gfid`.

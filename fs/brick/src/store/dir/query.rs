@@ -9,6 +9,7 @@ use crate::store::objects::objects;
 use crate::store::{bits, check};
 use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, Fop, FopResult, Gfid, Reply, SEEK_DATA, SEEK_HOLE, StatFs};
 use brickraft_vocabulary::pointer::Pointer;
+use brickraft_vocabulary::project::XATTR_LABEL;
 use bytes::Bytes;
 use rustix::fs::Stat;
 use std::fs::File;
@@ -168,7 +169,7 @@ impl DirStore {
     /// See [`crate::store::BrickStore::bare_entries`].
     pub(super) fn bare(&mut self, dir: Gfid, entries: &[DirEntry]) -> Bytes {
         let Ok((Obj::Dir(dir), _)) = self.find(dir) else { return Bytes::new() };
-        bits(entries, |entry| At::Path(&dir, &entry.name).has_only(check::is_private_xattr))
+        bits(entries, |entry| At::Path(&dir, &entry.name).has_only(|name| check::is_private_xattr(name) || name == XATTR_LABEL))
     }
 
     fn stat_fs(&self) -> FopResult {

@@ -19,6 +19,7 @@ use brickraft_vocabulary::fop::{
     Attr, Bucket, DirEntry, Errno, FALLOC_PUNCH_HOLE, FileKind, Fop, FopResult, Gfid, PAYLOAD_BYTES_MAX, Reply, StatFs, TimeSpec,
 };
 use brickraft_vocabulary::pointer::Pointer;
+use brickraft_vocabulary::project::XATTR_LABEL;
 use bytes::Bytes;
 use node::Node;
 use power::Journal;
@@ -342,7 +343,9 @@ impl BrickStore for SimStore {
     }
 
     fn bare_entries(&mut self, _: Gfid, entries: &[DirEntry]) -> Bytes {
-        bits(entries, |entry| self.tree.get(entry.gfid).is_ok_and(|node| node.xattrs.keys().all(|name| check::is_private_xattr(name))))
+        bits(entries, |entry| {
+            self.tree.get(entry.gfid).is_ok_and(|node| node.xattrs.keys().all(|name| check::is_private_xattr(name) || name == XATTR_LABEL))
+        })
     }
 
     fn prefetch(&mut self, token: u64, _: Access<'_>) -> bool {
@@ -402,11 +405,18 @@ impl BrickStore for SimStore {
     }
 
     fn apply(&mut self, fop: &Fop, ctx: &OpCtx) -> FopResult {
+        self.apply_labelled(fop, ctx, &[])
+    }
+
+    fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         let time = ctx.time;
         touches(fop).filter(|(_, touch)| matches!(touch, Touch::Names | Touch::Range { .. })).for_each(|(gfid, _)| self.unsign(gfid));
         match fop {
             Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } | Fop::Point { .. } => {
-                let (parent, name, gfid, node) = new_node(fop)?;
+                let (parent, name, gfid, mut node) = new_node(fop)?;
+                if !label.is_empty() && fop.creates().is_some() {
+                    node.xattrs.insert(Bytes::from_static(XATTR_LABEL), Bytes::copy_from_slice(label));
+                }
                 self.check_target(&node.target)?;
                 let point = matches!(fop, Fop::Point { .. });
                 if self.full && self.tree.entry(parent, name)?.is_none() {

@@ -60,6 +60,7 @@ fn changed(fop: &Fop) -> Option<Gfid> {
             | Fop::GetXattr { .. }
             | Fop::ListXattr { .. }
             | Fop::Lseek { .. }
+            | Fop::Project { .. }
             | Fop::Open { .. }
     );
     about(fop).filter(|_| !looks && !matches!(fop, Fop::Stripe { op, .. } if op.is_query()))
@@ -296,6 +297,7 @@ impl MetadataCache {
                 self.learn_attr(&head.attr, asked.of(head.attr.gfid));
                 self.learn_layout(head.attr.gfid, head.layout.clone());
             }
+            (Fop::Project { gfid, .. }, Ok((Reply::Project(id), _))) if self.still_holds(*gfid, asked) => self.learn_project(*gfid, *id),
             (Fop::Read { gfid, .. }, _) => self.accessed(*gfid, now),
             (Fop::ReadDir { gfid, cookie, plus, .. }, Ok((Reply::Entries { entries, end }, bare))) => {
                 self.learn_page(*gfid, (*cookie, *plus), entries, *end, asked);

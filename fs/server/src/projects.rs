@@ -1,0 +1,125 @@
+//! The waiting that [projects](brickraft_vocabulary::project) need: for labels on a cold disk, for grants, and between the steps of a count.
+//!
+//! A request waits for its grant before the core sees it. A refusal by the core could let later deferred operations overtake it.
+
+use crate::admission::Admission;
+use crate::brick::BrickServer;
+use crate::prefetch::wait;
+use brickraft_brick::replica::{CountStep, ReplicaError, named_objects};
+use brickraft_driver::task::{self, Guard};
+use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::project::ProjectConfig;
+use brickraft_vocabulary::quota::{Grant, Report, growth};
+use brickraft_vocabulary::steps::Step;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Between two reports, unless a request waits.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// After this long a request goes on, and is judged by the usage that is known.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after an answer that was not enough.
+const GRANT_RETRY: Duration = Duration::from_millis(20);
+
+/// An operation, its payload, and whether it was deferred.
+type Operation<'a> = (&'a Fop, &'a [u8], bool);
+
+/// The operations of a compound request.
+pub(crate) fn operations<'a>(steps: &'a [Step], mut payload: &'a [u8]) -> impl Iterator<Item = Operation<'a>> {
+    steps.iter().filter_map(move |step| Some((step.fop()?, payload.split_off(..step.bytes())?, step.is_late())))
+}
+
+#[derive(Default)]
+pub(crate) struct ProjectState {
+    /// Runs while the volume has projects or quotas.
+    counter: RefCell<Option<Guard>>,
+    report_due: Notify,
+    granted: Notify,
+}
+
+impl BrickServer {
+    /// Takes the volume's projects; `None`: it has neither projects nor quotas. Call it before [`BrickServer::set_config`].
+    pub fn set_projects(self: &Rc<Self>, config: Option<ProjectConfig>) {
+        if config.is_some() != self.has_projects() {
+            self.projects.counter.replace(config.is_some().then(|| task::spawn(count(Rc::downgrade(self))).guard()));
+        }
+        self.core(|core| core.configure(config));
+    }
+
+    pub(crate) fn has_projects(&self) -> bool {
+        self.projects.counter.borrow().is_some()
+    }
+
+    /// Waits until a report for the leader is due; `None` if there is nothing to report then.
+    pub async fn usage_report(&self, is_full: bool) -> Option<Report> {
+        let _ = task::timeout(REPORT_INTERVAL, self.projects.report_due.notified()).await;
+        self.core(|core| core.report(is_full))?
+    }
+
+    /// Takes the leader's answer to the last report.
+    pub fn grant(&self, grants: &[Grant]) {
+        self.core(|core| core.grant(grants));
+        self.projects.granted.notify_waiters();
+    }
+
+    /// Waits until the labels for `operations` are cached, and their quotas are decided.
+    pub(crate) async fn prepare_projects(&self, admission: &Admission, session: u64, operations: impl Iterator<Item = Operation<'_>>) {
+        if !self.has_projects() {
+            return;
+        }
+        let (is_confined, mut loads, mut growing) = (admission.scope().is_some(), Vec::new(), Vec::new());
+        // Objects that this request creates are not on the disk, and their parents' projects pay for them.
+        let (mut seen, mut new) = (BTreeSet::new(), BTreeSet::new());
+        for operation @ (fop, ..) in operations {
+            new.extend(fop.creates().map(|(_, gfid)| gfid));
+            let grows = growth(fop, 0).is_some_and(|(payer, _)| !new.contains(&payer)) || matches!(fop, Fop::Project { .. });
+            growing.extend(grows.then_some(operation));
+            let unseen = named_objects(fop).filter(|gfid| (grows || is_confined) && !new.contains(gfid) && seen.insert(*gfid));
+            loads.extend(unseen.filter_map(|gfid| self.start_prefetch(&Fop::GetAttr { gfid })));
+        }
+        wait(loads).await;
+        let lacks = |&(fop, payload, is_deferred): &Operation<'_>| self.core(|core| core.lacks_grant(session, fop, payload, is_deferred));
+        let mut must_wait = || {
+            growing.retain(|operation| lacks(operation) == Some(true));
+            !growing.is_empty()
+        };
+        let granted = async {
+            while must_wait() {
+                self.projects.report_due.notify_one();
+                let _ = task::timeout(REPORT_INTERVAL, self.projects.granted.notified()).await;
+                if must_wait() {
+                    task::sleep(GRANT_RETRY).await;
+                }
+            }
+        };
+        let _ = task::timeout(GRANT_TIMEOUT, granted).await;
+    }
+
+    /// Refuses an operation that reaches outside the connection's directories. The core must get it without a wait in between.
+    pub(crate) fn check_boundary(&self, admission: &Admission, fop: &Fop, payload: &[u8]) -> Result<(), ReplicaError> {
+        let Some(scope) = admission.scope() else { return Ok(()) };
+        self.core(|core| core.check_boundary(&scope, fop, payload)).unwrap_or(Err(ReplicaError::Busy))
+    }
+
+    /// Whether an object lies within the connection's directories.
+    pub(crate) fn may_see(&self, admission: &Admission, gfid: Gfid) -> bool {
+        admission.scope().is_none_or(|scope| self.core(|core| core.is_within(&scope, gfid)) == Some(true))
+    }
+}
+
+async fn count(server: Weak<BrickServer>) {
+    let mut step = CountStep::Idle;
+    while let Some(server) = server.upgrade() {
+        step = server.core(|core| core.count_step(matches!(step, CountStep::Prefetch(_)))).unwrap_or(CountStep::Idle);
+        let load = if let CountStep::Prefetch(ticket) = step { server.watch_prefetch(ticket) } else { None };
+        drop(server);
+        match step {
+            CountStep::Continue => task::yield_now().await,
+            CountStep::Prefetch(_) => wait(load).await,
+            CountStep::Idle => task::sleep(REPORT_INTERVAL).await,
+        }
+    }
+}
