@@ -9,7 +9,7 @@ use std::fs;
 fn a_host_or_a_credential_reaches_only_its_directory() {
     let lab = two_servers();
     let (server, client) = (&lab.hosts[0], &lab.hosts[2]);
-    let whole = server.mount("h1", "rep", "whole");
+    let whole = server.mount("h1", "rep", "mnt");
     run(command(["sh", "-ec", "mkdir -p a/x/y ab b; echo old >a/x/old; echo secret >b/secret; sync b/secret; ln -s ../b a/out"])
         .current_dir(&whole));
     server.ok(&["volume", "set", "rep", "auth.allow", "/a(h3|192.0.2.*),/new(h3),/(192.0.2.7)"]);
@@ -28,18 +28,18 @@ fn a_host_or_a_credential_reaches_only_its_directory() {
     not_mounted("h1:/rep/new", "rw", "does not exist");
     not_mounted("h1:/rep/a/out", "rw", "not a directory");
 
-    let tenant = client.mount_with("h2", "rep", "a", "subdir-mount=a");
+    let tenant = client.mount_with("h2", "rep", "mnt", "subdir-mount=a");
     run(command(["sh", "-ec", "cp x/old new; ln new x/link; mkdir z; mv x/y z; chmod 750 .; sync new ."]).current_dir(&tenant));
     assert_eq!(fs::read_to_string(whole.join("a/x/link")).expect("read"), "old\n");
     // This mount knows gfids that now lie outside its directory.
     server.ok(&["volume", "set", "rep", "auth.allow", "/a/x(h3)"]);
-    let inner = client.mount("h1", "rep/a/x", "x");
+    let inner = client.mount("h1", "rep/a/x", "mnt2");
     assert_eq!(fs::read_to_string(inner.join("old")).expect("read"), "old\n");
     let change = || fs::File::create(tenant.join("z/late")).and_then(|file| file.sync_all());
     wait_for("the servers refuse them", HEAL, || change().err().filter(|e| e.kind() == std::io::ErrorKind::PermissionDenied));
     assert!(!whole.join("a/z/late").exists());
-    client.unmount("x");
-    client.unmount("a");
+    client.unmount("mnt2");
+    client.unmount("mnt");
 
     server.ok(&["cluster", "secure"]);
     server.ok(&["volume", "set", "rep", "client.ssl", "on", "auth.allow", "*"]);
@@ -48,7 +48,7 @@ fn a_host_or_a_credential_reaches_only_its_directory() {
     assert!(server.ok(&["credential", "list"]).contains("mount rep/b"));
     not_mounted("h1:/rep/a", &option, "allow only /b");
     refused(client, &["--credential", &file, "--server", "h1", "volume", "quota", "rep", "enable"], "cannot run this command");
-    let tenant = client.mount_with("h1", "rep/b", "b", &option);
+    let tenant = client.mount_with("h1", "rep/b", "mnt", &option);
     assert_eq!(fs::read_to_string(tenant.join("secret")).expect("read"), "secret\n");
     server.ok(&["volume", "set", "rep", "auth.allow", "/a(h3)"]);
     wait_for("the mount loses its access", HEAL, || fs::File::create(tenant.join("late")).and_then(|file| file.sync_all()).err());

@@ -1,8 +1,8 @@
 //! One object copied as it is: kind, data, reserved space, owner, mode, extended attributes, times.
 
+use brickraft_brick::replica::is_hidden_xattr;
 use brickraft_brick::store::{PRIVATE_XATTR_PREFIX, extents};
 use brickraft_vocabulary::fop::FALLOC_KEEP_SIZE;
-use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use rustix::fs::{self, AtFlags, CWD, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
 use std::ffi::CStr;
 use std::fs::{File, Metadata};
@@ -122,7 +122,7 @@ fn xattrs(path: &Path) -> io::Result<Vec<(std::ffi::CString, Vec<u8>)>> {
     };
     let mut found = Vec::new();
     for name in names[..n].split_inclusive(|b| *b == 0).filter(|name| !name.starts_with(PRIVATE_XATTR_PREFIX)) {
-        let Some(name) = CStr::from_bytes_with_nul(name).ok().filter(|name| name.to_bytes() != XATTR_LAYOUT) else { continue };
+        let Some(name) = CStr::from_bytes_with_nul(name).ok().filter(|name| !is_hidden_xattr(name.to_bytes())) else { continue };
         let mut value = vec![0; XATTR_BYTES_MAX];
         let n = fs::lgetxattr(path, name, &mut value[..])?;
         value.truncate(n);

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 pub(super) struct Brickraft {
     program: PathBuf,
     dir: PathBuf,
+    /// What is mounted of the volume; empty for all of it.
+    directory: &'static str,
     /// No rings for the mounts.
     by_device: bool,
     /// KiB, where it is not left to the mounts.
@@ -42,7 +44,35 @@ impl Brickraft {
         }
         place.ask(&["volume", "start", NAME])?;
         place.until("all bricks are in sync", || place.is_whole(bricks.len()))?;
-        Ok(Self { program: program.into(), dir: dir.into(), by_device: size.device, read_ahead: size.read_ahead, _servers: servers })
+        let mut volume = Self {
+            program: program.into(),
+            dir: dir.into(),
+            directory: "",
+            by_device: size.device,
+            read_ahead: size.read_ahead,
+            _servers: servers,
+        };
+        if let Some(has_quota) = size.has_quota {
+            volume.use_subdirectory(has_quota)?;
+        }
+        Ok(volume)
+    }
+
+    fn use_subdirectory(&mut self, has_quota: bool) -> Result<()> {
+        let whole = self.dir.join("whole");
+        std::fs::create_dir(&whole)?;
+        self.mount(&whole)?;
+        std::fs::create_dir(whole.join("tenant"))?;
+        crate::command::run(std::process::Command::new("umount").arg(&whole))?;
+        self.directory = "/tenant";
+        let commands: [&[&str]; 3] =
+            [&["enable"], &["limit-usage", self.directory, "100GB"], &["limit-objects", self.directory, "10000000"]];
+        for words in commands.into_iter().filter(|_| has_quota) {
+            self.place().ask(&[&["volume", "quota", NAME], words].concat())?;
+        }
+        // The server's own session ends, so that a mount can get the exclusive lease.
+        std::thread::sleep(std::time::Duration::from_secs(4));
+        Ok(())
     }
 
     fn place(&self) -> Place<'_> {
@@ -52,7 +82,7 @@ impl Brickraft {
 
 impl Volume for Brickraft {
     fn mount(&self, on: &Path) -> Result<()> {
-        let source = format!("127.0.0.1,127.0.0.2:{NAME}");
+        let source = format!("127.0.0.1,127.0.0.2:{NAME}{}", self.directory);
         let way = if self.by_device { "noio_uring" } else { "rw" };
         self.place().ask(&["mount", "-o", way, &source, on.to_str().context("a path in UTF-8")?])?;
         let Some(kib) = self.read_ahead else { return Ok(()) };

@@ -56,6 +56,9 @@ pub(crate) struct Options {
     /// Another build of brickraft as the only peer
     #[arg(long, conflicts_with_all = ["systems", "rebalance", "profile"])]
     against: Option<PathBuf>,
+    /// A directory with a quota; the only peer is the same build without quotas
+    #[arg(long, conflicts_with_all = ["systems", "rebalance", "profile", "against"])]
+    quota: bool,
     /// Where all data lies, instead of on an ext4 of its own in an image
     #[arg(long)]
     data: Option<PathBuf>,
@@ -96,7 +99,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let grows = |s: &&System| !options.rebalance || matches!(s, System::Brickraft | System::Gluster);
     let systems: Vec<System> = System::ALL.iter().filter(|s| options.systems.contains(s)).filter(grows).copied().collect();
     let systems = if options.profile { vec![System::Brickraft] } else { systems };
-    let systems = if options.against.is_some() { vec![System::Brickraft, System::Before] } else { systems };
+    let systems = if options.against.is_some() || options.quota { vec![System::Brickraft, System::Before] } else { systems };
     ensure!(!systems.is_empty(), "--rebalance: only brickraft and gluster have one that is started");
     let target = root().join("target");
     let brickraft = match &options.brickraft {
@@ -148,6 +151,7 @@ fn compare(options: &Options, systems: &[System], works: &[&'static Work], mut j
     for round in 0..options.rounds {
         for system in turns(systems, round) {
             job.system = system;
+            job.size.has_quota = options.quota.then_some(system == System::Brickraft);
             job.brickraft.clone_from(before.as_ref().filter(|_| system == System::Before).unwrap_or(&ours));
             let ended = turn::works(&job, works, |work, outcome| match outcome {
                 Ok(figures) => {
@@ -168,7 +172,8 @@ fn compare(options: &Options, systems: &[System], works: &[&'static Work], mut j
     setting.circumstances.ended();
     println!("\n{}", table.text());
     if !options.discard {
-        let name = options.name.as_deref().unwrap_or(if before.is_some() { "fs-against" } else { "fs" });
+        let name =
+            options.name.as_deref().or(options.quota.then_some("fs-quota")).unwrap_or(if before.is_some() { "fs-against" } else { "fs" });
         table.keep(&root().join("perf/results"), name, &setting)?;
     }
     ensure!(table.failures() == 0, "{} works failed", table.failures());

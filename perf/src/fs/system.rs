@@ -79,7 +79,7 @@ impl System {
                 format!("{} {}", self.name(), said(Command::new("dpkg-query").args(["-W", "-f=${Version}", package])))
             }
             (Self::Brickraft, None) => said(Command::new(brickraft).arg("--version")),
-            (Self::Before, None) => "the build of `--against`".into(),
+            (Self::Before, None) => "the baseline of `--against` or `--quota`".into(),
             (_, None) => "ext4 of the kernel".into(),
         }
     }

@@ -26,6 +26,9 @@ const END_MAX: Duration = Duration::from_secs(30);
 /// How much of everything.
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
 pub(crate) struct Size {
+    /// The works run in a subdirectory, with a quota or without.
+    #[arg(skip)]
+    pub(super) has_quota: Option<bool>,
     /// Groups of two bricks each
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=40))]
     pub(super) groups: u32,

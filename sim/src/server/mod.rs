@@ -40,6 +40,12 @@ pub fn ip(host: Host) -> IpAddr {
     Ipv4Addr::new(127, 0, 2, u8::try_from(host.0).expect("a few hosts")).into()
 }
 
+/// The address that servers see. `auth.allow` never confines a loopback address, so tenants get one of the range for documentation.
+fn source_ip(host: Host) -> IpAddr {
+    let is_tenant = host.0 >= FIRST_HOST + SERVERS && !crate::mount::DIRECTORY.get().is_empty();
+    if is_tenant { Ipv4Addr::new(192, 0, 2, host.0 as u8).into() } else { ip(host) }
+}
+
 fn host_of(ip: IpAddr) -> Host {
     let IpAddr::V4(ip) = ip else { panic!("{ip} is not a simulated host") };
     Host(ip.octets()[3].into())

@@ -46,7 +46,7 @@ pub async fn serve(admin: Rc<Admin>) {
         let admin = admin.clone();
         spawn(async move {
             let hello = socket.recv().await?;
-            let caller = Caller::at(ip(socket.peer()));
+            let caller = Caller::at(super::source_ip(socket.peer()));
             match Preface::parse(hello.payload[..].try_into().expect("8 bytes")).expect("a preface") {
                 Preface::Management => {
                     let seen_by = SocketAddr::new(ip(current_process().host()), BRICK_PORT);

@@ -157,6 +157,7 @@ pub use lineage::Conflict;
 pub use locks::{HOLDS_MAX, WAITERS_MAX};
 pub use projects::{CountStep, ProjectControl};
 pub use sessions::{REPLIES_MAX, SESSIONS_MAX};
+pub use stripes::is_hidden_xattr;
 pub use touched::{changes, touched};
 pub use types::*;
 

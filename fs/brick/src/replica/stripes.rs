@@ -33,8 +33,9 @@ pub(super) enum Deleted {
 }
 
 /// Whether an extended attribute is replicated, healed and moved like a user's, but kept from mounts.
-fn is_hidden(name: &[u8]) -> bool {
-    name == XATTR_LAYOUT || name == XATTR_LABEL
+#[must_use]
+pub fn is_hidden_xattr(name: &[u8]) -> bool {
+    [XATTR_LAYOUT, XATTR_LABEL, super::projects::XATTR_RESERVED].contains(&name)
 }
 
 fn store_layout(gfid: Gfid, value: Bytes) -> Fop {
@@ -81,10 +82,10 @@ impl<S: Disk> ReplicaCore<S> {
             Fop::Read { gfid, offset, len } => self.check_in_head(gfid, offset, len.into()).err().map(Err),
             Fop::Lseek { gfid, offset, .. } => self.check_in_head(gfid, offset, u64::MAX).err().map(Err),
             Fop::Open { gfid, .. } if self.p.deleted.contains_key(&gfid) => Some(Err(Errno::ENOENT)),
-            Fop::GetXattr { ref name, .. } if is_hidden(name) => Some(Err(Errno::ENODATA)),
+            Fop::GetXattr { ref name, .. } if is_hidden_xattr(name) => Some(Err(Errno::ENODATA)),
             Fop::ListXattr { .. } => Some(self.store.query(&r.fop).map(|reply| {
                 let Reply::Data(names) = reply else { return reply };
-                let visible = names.split_inclusive(|byte| *byte == 0).filter(|name| !name.strip_suffix(&[0]).is_some_and(is_hidden));
+                let visible = names.split_inclusive(|byte| *byte == 0).filter(|name| !name.strip_suffix(&[0]).is_some_and(is_hidden_xattr));
                 Reply::Data(visible.flatten().copied().collect())
             })),
             _ => None,
@@ -146,7 +147,7 @@ impl<S: Disk> ReplicaCore<S> {
                 if shrinks && !Mutation::KeepTruncatedStripes.is_on() { self.change_layout(gfid, layout, true) } else { Ok(()) }
             }
             Fop::Link { gfid, .. } if self.p.deleted.contains_key(&gfid) => Err(Errno::ENOENT),
-            Fop::SetXattr { ref name, .. } | Fop::RemoveXattr { ref name, .. } if is_hidden(name) => Err(Errno::EPERM),
+            Fop::SetXattr { ref name, .. } | Fop::RemoveXattr { ref name, .. } if is_hidden_xattr(name) => Err(Errno::EPERM),
             _ => Ok(()),
         }
     }
@@ -218,7 +219,7 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     /// Every brick applies this before the operation whose turn it is.
-    fn replicate(&mut self, gfid: Gfid, fop: Fop) -> Result<(), Errno> {
+    pub(super) fn replicate(&mut self, gfid: Gfid, fop: Fop) -> Result<(), Errno> {
         let time = self.op_time();
         self.store.apply(&fop, &OpCtx { time })?;
         self.launch(Launch::internal(RepOp::Fop { fop, keep: Vec::new() }, vec![gfid], time));

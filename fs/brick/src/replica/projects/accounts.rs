@@ -17,6 +17,8 @@ use brickraft_vocabulary::quota::{Usage, growth};
 use brickraft_vocabulary::stripe::is_chunk;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+/// The end of the space that a user has reserved beyond the end of a file. Without it that could not be told from XFS's own preallocation.
+pub(in crate::replica) const XATTR_RESERVED: &[u8] = b"trusted.brickraft-reserved";
 /// Sizes are rounded up to this.
 const BLOCK_BYTES: u64 = 4096;
 /// Entries that are cached. Debug builds keep few, so that the simulator evicts some.
@@ -57,17 +59,6 @@ impl Entry {
             is_internal,
             is_unlinked: attr.nlink == 0,
         }
-    }
-
-    /// Blocks beyond the size count only if a user `may_have_reserved` them.
-    pub fn measured(attr: &Attr, label: ProjectId, may_have_reserved: bool) -> Self {
-        let mut entry = Self::dense(attr, label);
-        let (size, allocated) = (rounded(entry.size), attr.blocks.saturating_mul(512));
-        let overhead = 2 * BLOCK_BYTES + size / 256;
-        if attr.kind == FileKind::File && (allocated < size || (may_have_reserved && allocated - size > overhead)) {
-            (entry.is_dense, entry.charge.bytes) = (false, Usage::bytes(allocated).bytes);
-        }
-        entry
     }
 
     /// The bytes that a write or an fallocate of this range is expected to add.
@@ -168,12 +159,34 @@ impl<S: Disk> ReplicaCore<S> {
         }
         let label = self.read_label(attr.gfid)?;
         // An object that was counted and has no entry was charged as dense.
-        let entry =
-            if self.p.accounts.count.has_passed(attr.gfid) { Entry::dense(attr, label) } else { Entry::measured(attr, label, true) };
+        let entry = if self.p.accounts.count.has_passed(attr.gfid) { Entry::dense(attr, label) } else { self.measure(attr, label) };
         if self.projects.is_some() {
             self.p.accounts.insert(attr.gfid, entry);
         }
         Ok(entry)
+    }
+
+    fn measure(&mut self, attr: &Attr, label: ProjectId) -> Entry {
+        let entry = Entry::dense(attr, label);
+        let (size, allocated) = (rounded(entry.size), if attr.kind == FileKind::File { attr.blocks.saturating_mul(512) } else { 0 });
+        let charged = if allocated > size { rounded(self.reserved_end(attr.gfid)).clamp(size, allocated) } else { allocated };
+        Entry { is_dense: charged == size, charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge }, ..entry }
+    }
+
+    fn reserved_end(&mut self, gfid: Gfid) -> u64 {
+        match self.store.query(&Fop::GetXattr { gfid, name: XATTR_RESERVED.into() }) {
+            Ok(Reply::Data(end)) => end[..].try_into().map_or(0, u64::from_be_bytes),
+            _ => 0,
+        }
+    }
+
+    /// Raises [`XATTR_RESERVED`] if `fop` needs that.
+    pub(super) fn record_reservation(&mut self, fop: &Fop) -> Result<(), Errno> {
+        match reservation(fop) {
+            Some((gfid, end)) if end > self.entry(gfid)?.size.max(self.reserved_end(gfid)) => self
+                .replicate(gfid, Fop::SetXattr { gfid, name: XATTR_RESERVED.into(), value: end.to_be_bytes().to_vec().into(), flags: 0 }),
+            _ => Ok(()),
+        }
     }
 
     /// Replaces or removes an entry, and charges the difference.
@@ -202,7 +215,7 @@ impl<S: Disk> ReplicaCore<S> {
         if let Fop::Write { offset, .. } | Fop::Fallocate { offset, .. } = *fop {
             let (Some(mut entry), len @ 1..) = (self.p.accounts.entries.get(&payer).copied(), most.bytes.unsigned_abs()) else { return };
             entry.charge = entry.charge + entry.growth(offset, len);
-            if !reserves(fop) {
+            if reservation(fop).is_none() {
                 entry.size = entry.size.max(offset.saturating_add(len));
             }
             entry.is_dense &= entry.charge.bytes.unsigned_abs() == rounded(entry.size);
@@ -228,9 +241,9 @@ impl<S: Disk> ReplicaCore<S> {
                 continue;
             }
             let relabels = matches!(fop, Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) if name == XATTR_LABEL);
-            let may_have_reserved = fop.is_some_and(reserves) || old.charge.bytes.unsigned_abs() > rounded(old.size);
             let measured = self.attr(gfid).and_then(|attr| {
-                let mut entry = Entry::measured(&attr, if relabels { self.read_label(gfid)? } else { old.label }, may_have_reserved);
+                let label = if relabels { self.read_label(gfid)? } else { old.label };
+                let mut entry = self.measure(&attr, label);
                 // This drops the estimates of writes that are still in flight, so those are measured too.
                 entry.is_dense &= attr.kind != FileKind::File || !self.p.touch.contains_key(&gfid);
                 Ok(entry)
@@ -269,7 +282,12 @@ impl<S: Disk> ReplicaCore<S> {
     }
 }
 
-/// Whether it may allocate blocks beyond the end of the file.
-const fn reserves(fop: &Fop) -> bool {
-    matches!(fop, Fop::Fallocate { mode, .. } if *mode & (FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE) == FALLOC_KEEP_SIZE)
+/// The file in which it may allocate blocks beyond the end, and up to where.
+const fn reservation(fop: &Fop) -> Option<(Gfid, u64)> {
+    match *fop {
+        Fop::Fallocate { gfid, offset, len, mode } if mode & (FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE) == FALLOC_KEEP_SIZE => {
+            Some((gfid, offset.saturating_add(len)))
+        }
+        _ => None,
+    }
 }

@@ -8,7 +8,7 @@ mod boundary;
 mod count;
 mod quotas;
 
-pub(super) use accounts::Accounts;
+pub(super) use accounts::{Accounts, XATTR_RESERVED};
 pub use count::CountStep;
 
 use super::types::{ClientRequest, ReplicaError};
@@ -167,7 +167,7 @@ impl<S: Disk> ReplicaCore<S> {
                     Err(Errno::EXDEV)
                 }
             }
-            _ => self.check_limits(r),
+            _ => self.check_limits(r).and_then(|()| self.record_reservation(&r.fop)),
         }
     }
 
