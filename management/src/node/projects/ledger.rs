@@ -91,10 +91,11 @@ impl Ledger {
     fn grant(&mut self, now: Instant, number: usize, &Request { project, limit, held, needed }: &Request) -> Option<Grant> {
         let total = self.groups.values().fold(Usage::ZERO, |sum, group| sum + group.used(project));
         let others = self.groups.iter().filter(|(other, _)| **other != number).filter_map(|(_, group)| group.granted.get(&project));
-        let free = others.filter(|(_, since)| now < *since + GRANT_TERM).fold(limit - total, |free, (granted, _)| free - *granted);
+        // Their last units do not count: a group that holds the last one without using it must not block the others.
+        let granted = others.filter(|(_, since)| now < *since + GRANT_TERM).map(|(granted, _)| granted.map(|n| if n > 1 { n } else { 0 }));
+        let free = granted.fold(limit - total, |free, granted| free - granted);
         let divisor = if self.groups.len() > 1 { 2 } else { 1 };
-        // One unit is always granted. A group that holds the rest without using it must not block the others.
-        let share = free.zip(needed, |free, needed| (free / divisor).max(needed.min(free)).max(1));
+        let share = free.zip(needed, |free, needed| (free / divisor).max(needed.min(free)).max(0));
         let share = share.zip(limit, |share, limit| if limit == i64::MAX { limit } else { share });
         let group = self.groups.get_mut(&number)?;
         group.granted.insert(project, (share.zip(held, i64::max), now));
