@@ -265,6 +265,7 @@ impl<S: Disk> ReplicaCore<S> {
     fn on_secondary_says(&mut self, from: BrickId, msg: PeerMsg, payload: &Bytes) {
         match msg {
             PeerMsg::Ack { seq, result, .. } => self.on_ack(from, seq, result),
+            PeerMsg::Pong { .. } => self.on_pong(from, payload),
             PeerMsg::QueryReply { id, result, .. } => self.on_query_reply(from, id, result),
             PeerMsg::HealReturn(tag) => self.on_heal_return(from, tag, payload),
             PeerMsg::JoinReadyDone { attempt, seq, .. } => self.on_join_ready_done(from, attempt, seq),
@@ -299,7 +300,7 @@ impl<S: Disk> ReplicaCore<S> {
                     self.on_complete(complete);
                 }
                 if ping {
-                    self.send(from, PeerMsg::Pong { epoch: self.group.epoch });
+                    self.on_ping(from, &payload);
                 }
             }
             PeerMsg::Query { id, after, fop, .. } => self.on_query(from, id, after, fop),

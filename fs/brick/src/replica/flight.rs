@@ -11,8 +11,6 @@ use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, SetAtt
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most ops that are sent again to one brick at a time.
-const RESEND_MAX: usize = 64;
 /// Most requests that wait for one op: the first and its retries.
 const CLIENTS_MAX: usize = 8;
 /// Most directories whose mtime the primary remembers.
@@ -58,6 +56,11 @@ impl Flight {
         if !self.clients.contains(&(conn, request)) && self.clients.len() < CLIENTS_MAX {
             self.clients.push((conn, request));
         }
+    }
+
+    /// Whether it waits for a brick to which the primary itself has sent it.
+    pub fn awaits_direct(&self) -> bool {
+        self.waiting.iter().any(|brick| !self.chained.contains(brick))
     }
 
     /// A write's answer, which may be shorter than its data where the disk ran full.
@@ -217,30 +220,9 @@ impl<S: Disk> ReplicaCore<S> {
         }
     }
 
-    fn send_flight(&mut self, to: BrickId, seq: u64) {
+    pub(super) fn send_flight(&mut self, to: BrickId, seq: u64) {
         let Some(f) = self.p.flights.get(&seq) else { return };
         self.send_with(to, self.op_message(seq, f), f.payload.clone());
-    }
-
-    /// Sends again what is overdue, oldest first. An op is not overdue while a brick keeps acknowledging earlier ones: it is queued
-    /// behind them, and a second copy would only load the link.
-    pub(super) fn resend_flights(&mut self) {
-        let overdue = |(&seq, f): (&u64, &Flight)| {
-            let waits_since = |brick| self.peers.get(brick).map(|peer| peer.acknowledged).filter(|(last, _)| *last < seq).map(|(_, at)| at);
-            let pause = self.timing.retransmit * (1 << f.sent.1.min(4));
-            let is_late = |brick| self.now.since(waits_since(brick).map_or(f.sent.0, |at| at.max(f.sent.0))) >= pause;
-            let late: Vec<BrickId> = f.waiting.iter().filter(|brick| is_late(*brick)).copied().collect();
-            (!late.is_empty()).then_some((seq, late))
-        };
-        for (seq, late) in self.p.flights.iter().filter_map(overdue).take(RESEND_MAX).collect::<Vec<_>>() {
-            let Some(f) = self.p.flights.get_mut(&seq) else { continue };
-            f.sent = (self.now, f.sent.1 + 1);
-            // If the head of the chain is late too, the chain is not to blame.
-            if f.waiting.iter().all(|brick| f.chained.contains(brick)) {
-                self.pause_chain();
-            }
-            late.into_iter().for_each(|brick| self.send_flight(brick, seq));
-        }
     }
 
     fn send_waiting(&mut self, seq: u64, only: Option<BrickId>) {
@@ -267,6 +249,10 @@ impl<S: Disk> ReplicaCore<S> {
                 f.waiting.remove(&from);
                 f.refused.remove(&from);
                 f.applied.insert(from);
+                if !f.chained.is_empty() {
+                    // Each hop of a chain gets the whole timeout.
+                    f.sent.0 = self.now;
+                }
                 self.peers.entry(from).or_default().acknowledged = (seq, self.now);
             }
             Err(e) => {

@@ -134,6 +134,7 @@ mod prefetch;
 mod primary;
 mod query;
 mod recent;
+mod resend;
 mod scrub;
 mod secondary;
 mod sessions;
@@ -266,6 +267,8 @@ struct PeerState {
     features: u64,
     /// The op that it last acknowledged, and when.
     acknowledged: (u64, Time),
+    /// Its last answer to a ping.
+    receipt: resend::Receipt,
 }
 
 /// One brick of one replica group.

@@ -346,7 +346,7 @@ impl<S: Disk> ReplicaCore<S> {
                 continue;
             };
             if ping_due {
-                self.send(brick, PeerMsg::Complete { epoch: self.group.epoch, complete, ping: true });
+                self.ping(brick, complete);
             }
             let heard = self.peers.get(&brick).map_or(Time(0), |p| p.heard).max(since);
             let silent = self.now.since(heard) >= self.timing.peer_timeout;

@@ -213,14 +213,19 @@ impl<S: Disk> ReplicaCore<S> {
         self.answer_queries();
     }
 
+    /// The oldest op that waits for its turn or for the disk.
+    pub(super) fn first_unapplied(&self) -> Option<u64> {
+        let waiting = self.tasks.values().filter_map(|t| if let Task::Replicated(r) = t { Some(r.seq) } else { None });
+        waiting.chain(self.s.running.keys().copied()).min()
+    }
+
     /// Answers the queries whose op has been applied.
     pub(super) fn answer_queries(&mut self) {
         if self.s.queries.is_empty() {
             return;
         }
         let Some(next) = self.s.next else { return };
-        let waiting = self.tasks.values().filter_map(|t| if let Task::Replicated(r) = t { Some(r.seq) } else { None });
-        let first_open = waiting.chain(self.s.running.keys().copied()).min().unwrap_or(next);
+        let first_open = self.first_unapplied().unwrap_or(next);
         let is_ready = |q: &PeerQuery| q.after < first_open && !q.prefetch.is_some_and(|token| self.prefetches.is_running(token));
         let (ready, wait): (Vec<_>, Vec<_>) = std::mem::take(&mut self.s.queries).into_iter().partition(is_ready);
         self.s.queries = wait;

@@ -12,5 +12,6 @@ mod recipes;
 mod regrouped;
 mod restored;
 mod seeds;
+mod slow_links;
 mod transfers;
 mod world;

@@ -1,6 +1,7 @@
 //! The world that the bricks run in: time, messages, leases, crashes.
 
 use super::client::Client;
+use super::slow_links::SlowLinks;
 use crate::replica::controller::{Controller, ControllerConfig, ControllerInput};
 use crate::replica::{
     BrickId, ClientRequest, ConfigProposal, Conflict, GroupConfig, PeerMsg, ReplicaCore, ReplicaError, ReplicaEvent, ReplicaOutput,
@@ -67,6 +68,7 @@ pub struct World {
     pub client_cut: BTreeSet<(usize, BrickId)>,
     pub loss: f64,
     pub duplication: f64,
+    pub slow_links: Option<SlowLinks>,
     pub clients: Vec<Client>,
     /// A hash over everything that happened.
     pub trace: u64,
@@ -101,6 +103,7 @@ impl World {
             client_cut: BTreeSet::new(),
             loss: 0.0,
             duplication: 0.0,
+            slow_links: None,
             clients: Vec::new(),
             trace: seed,
             tables_lost: Vec::new(),
@@ -302,6 +305,7 @@ impl World {
                     let late = Duration::from_micros(self.rng.random_range(100..2_000_000));
                     self.post(late, Event::Peer { to, life, from: brick, msg: msg.clone(), payload: payload.clone() });
                 }
+                let delay = self.slow_links.as_mut().map_or(delay, |links| links.transmit(self.now, (brick, to), &msg));
                 self.post(delay, Event::Peer { to, life, from: brick, msg, payload });
             }
             ReplicaOutput::Reply { conn, request, result, payload } => {

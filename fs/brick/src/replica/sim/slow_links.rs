@@ -1,0 +1,48 @@
+//! Ops that are queued on a slow link are not sent again. [`super::seeds`] covers those that are lost.
+
+use super::client::Client;
+use super::recipes::{begin, content, world, write};
+use super::world::ms;
+use crate::replica::{BrickId, PeerMsg};
+use brickraft_engine::types::Time;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// 1 MiB at 100 Mbit/s.
+const OP_TIME: Duration = Duration::from_millis(88);
+const WRITERS: usize = 8;
+const WRITES_EACH: usize = 10;
+
+/// Links between bricks that deliver in order, and take [`OP_TIME`] for each op.
+#[derive(Default)]
+pub struct SlowLinks {
+    busy_until: BTreeMap<(BrickId, BrickId), Time>,
+    /// By sender.
+    ops_sent: BTreeMap<BrickId, usize>,
+}
+
+impl SlowLinks {
+    /// Queues a message, and returns the time until it arrives.
+    pub fn transmit(&mut self, now: Time, link: (BrickId, BrickId), msg: &PeerMsg) -> Duration {
+        let is_op = matches!(msg, PeerMsg::Op { .. });
+        *self.ops_sent.entry(link.0).or_default() += usize::from(is_op);
+        let until = self.busy_until.entry(link).or_default();
+        *until = now.max(*until).after(if is_op { OP_TIME } else { Duration::from_micros(100) });
+        until.since(now)
+    }
+}
+
+#[test]
+fn the_primary_sends_each_write_once_although_its_link_stalls() {
+    for bricks in [2, 3] {
+        let mut w = world(bricks, WRITERS);
+        let (primary, epoch) = (w.config.primary, w.config.epoch);
+        let busy_until = (1..=bricks).map(|to| ((primary, to), w.now.after(ms(400)))).collect();
+        w.slow_links = Some(SlowLinks { busy_until, ..SlowLinks::default() });
+        (0..WRITERS * WRITES_EACH).for_each(|n| begin(&mut w, n % WRITERS, write(0)));
+        w.run_until("all writes", Duration::from_secs(60), |w| w.clients.iter().all(Client::is_idle));
+        assert_eq!(w.slow_links.take().unwrap().ops_sent[&primary], WRITERS * WRITES_EACH, "with {bricks} bricks");
+        assert_eq!(w.config.epoch, epoch, "a brick left");
+        content(&mut w, 0);
+    }
+}
