@@ -9,7 +9,8 @@
 //! delivers them, and a new primary takes his word for it ([`Leases::reclaim`]).
 //!
 //! Nothing is asked back for another lease: who wants one that is in somebody's way does without. So does everybody for a while where leases
-//! are asked back again and again: a bucket that several change at once costs what it costs without them.
+//! are asked back again and again: a bucket that several change at once costs what it costs without them. Mounts that take turns
+//! are not held back: the back-off ends with each lease that has lasted long enough to pay for its recall.
 
 use crate::fop::Bucket;
 use crate::gate::Span;
@@ -25,6 +26,8 @@ const FREE_RECALLS: u32 = 2;
 /// After the next recall the bucket has no lease for so long, four times as long after each further one, up to the last time.
 const PAUSE: Duration = Duration::from_millis(40);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Leases have paid for their recall if they lasted this long, multiplied by the number of holders.
+const TURN: Duration = Duration::from_millis(100);
 /// Buckets whose pauses are remembered.
 const HEATED_MAX: usize = 65_536;
 /// Who listens answers within that time, whether he relies on his leases or not.
@@ -75,6 +78,7 @@ pub struct Leases {
 struct Lease {
     session: u64,
     writes: bool,
+    granted: Instant,
     asked_back: Option<Instant>,
 }
 
@@ -228,7 +232,7 @@ impl Leases {
             return false;
         }
         others.into_iter().for_each(|other| self.take(other, &[bucket]));
-        self.lend(session, bucket, writes);
+        self.lend(now, session, bucket, writes);
         true
     }
 
@@ -239,7 +243,7 @@ impl Leases {
             let holder = self.holder(session);
             holder.reclaims = Some(now + RECLAIMS);
             if holder.buckets.len() < OF_ONE_MAX && self.count < ALL_MAX && !self.buckets.contains_key(&bucket) {
-                self.lend(session, bucket, true);
+                self.lend(now, session, bucket, true);
             }
         }
         if !buckets.is_empty() {
@@ -247,7 +251,7 @@ impl Leases {
         }
     }
 
-    fn lend(&mut self, session: u64, bucket: Bucket, writes: bool) {
+    fn lend(&mut self, now: Instant, session: u64, bucket: Bucket, writes: bool) {
         let leases = self.buckets.entry(bucket).or_default();
         match leases.iter_mut().find(|lease| lease.session == session) {
             Some(lease) if lease.writes || !writes => {}
@@ -257,7 +261,7 @@ impl Leases {
                 self.holder(session).writes += 1;
             }
             None => {
-                leases.push(Lease { session, writes, asked_back: None });
+                leases.push(Lease { session, writes, granted: now, asked_back: None });
                 self.count += 1;
                 self.writes += usize::from(writes);
                 let holder = self.holder(session);
@@ -299,6 +303,7 @@ impl Leases {
         for &Touched { bucket, changes } in touched.iter().filter(|_| !Mutation::DropRecall.is_on()) {
             over = over.max(self.cached_by_others(now, session, bucket).filter(|_| changes));
             let Some(leases) = self.buckets.get_mut(&bucket) else { continue };
+            let (mut recalled, mut youngest) = (0, None);
             for lease in leases.iter_mut().filter(|lease| lease.session != session && (changes || lease.writes)) {
                 let Some(holder) = self.sessions.get_mut(&lease.session) else { continue };
                 let is_new = lease.asked_back.is_none();
@@ -312,15 +317,25 @@ impl Leases {
                 if is_new {
                     holder.asked_back.push(bucket);
                     self.news.push(lease.session);
-                    if self.heated.len() < HEATED_MAX || self.heated.contains_key(&bucket) {
-                        let heated = self.heated.entry(bucket).or_insert((now, 0));
-                        *heated = (now, if now < heated.0 + 2 * PAUSE_MAX { heated.1 + 1 } else { 1 });
-                    }
+                    (recalled, youngest) = (recalled + 1, youngest.max(Some(lease.granted)));
                 }
+            }
+            if let Some(granted) = youngest {
+                self.note_recall(now, bucket, recalled, granted);
             }
         }
         silent.into_iter().for_each(|(holder, bucket)| self.take(holder, &[bucket]));
         over
+    }
+
+    /// Advances the bucket's back-off, or ends it. The last of the `recalled` leases was `granted` then.
+    fn note_recall(&mut self, now: Instant, bucket: Bucket, recalled: u32, granted: Instant) {
+        if now >= granted + TURN * recalled {
+            self.heated.remove(&bucket);
+        } else if self.heated.len() < HEATED_MAX || self.heated.contains_key(&bucket) {
+            let (last, times) = self.heated.entry(bucket).or_insert((now, 0));
+            (*last, *times) = (now, if now < *last + 2 * PAUSE_MAX { times.saturating_add(recalled) } else { recalled });
+        }
     }
 
     /// Asks a session for all that it has: it may not count on leases any more.
@@ -494,6 +509,26 @@ mod tests {
             pauses.push((now - began).as_millis());
         }
         assert_eq!(pauses, [0, 0, 40, 160, 640]);
+    }
+
+    /// How many of 20 changes, one in each `interval`, find all `readers` with a lease.
+    fn turns_with_leases(readers: &[u64], interval: Duration) -> usize {
+        let (mut l, start) = three();
+        readers.iter().for_each(|reader| _ = l.renew(*reader, start + IDLE_MAX));
+        let turn = |number: &u32| {
+            let now = start + interval * *number;
+            let is_granted = readers.iter().all(|reader| l.ask(now, *reader, A, false));
+            l.clear(now + interval, 3, &[change(A)]);
+            readers.iter().for_each(|reader| l.answered(*reader, &[A]));
+            is_granted
+        };
+        (0..20).filter(turn).count()
+    }
+
+    #[test]
+    fn mounts_that_take_turns_are_not_backed_off() {
+        assert_eq!([turns_with_leases(&[1], TURN), turns_with_leases(&[1, 2], 2 * TURN)], [20, 20]);
+        assert!(turns_with_leases(&[1], TURN / 2) <= 5 && turns_with_leases(&[1, 2], TURN) <= 5);
     }
 
     #[test]

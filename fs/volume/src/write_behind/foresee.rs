@@ -77,7 +77,7 @@ impl State {
             Fop::ReadDir { gfid, cookie, bytes, plus } => {
                 let page = self.cache.page(*gfid, (*cookie, *bytes), *plus, |gfid| self.certain(gfid))?;
                 if let Reply::Entries { entries, .. } = &page {
-                    self.cache.note_listed(*cookie, entries);
+                    self.cache.note_listed(*gfid, *cookie, entries);
                 }
                 caller.answered_under(alone);
                 plain(page)

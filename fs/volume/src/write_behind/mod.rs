@@ -229,8 +229,9 @@ impl<V: LeaseClient> Shared<V> {
 
     /// Answers a request without the servers, if that can be done.
     fn answer(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
+        // The answer comes from the cache either way, so the requests that fill it must not shorten its validity: they get a copy.
         self.answer_now(caller, steps, payload)
-            .or_else(|| self.explore(caller, steps).then(|| self.answer_now(caller, steps, payload)).flatten())
+            .or_else(|| self.explore(&caller.clone(), steps).then(|| self.answer_now(caller, steps, payload)).flatten())
     }
 
     fn answer_now(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
@@ -306,7 +307,11 @@ impl<V: LeaseClient> Shared<V> {
         }
         let parent = match single(steps) {
             Some((Fop::Create { parent, .. } | Fop::MkDir { parent, .. } | Fop::Symlink { parent, .. }, ..)) => parent,
-            Some((Fop::Unlink { parent, .. }, ..)) if matches!(self.lasting(), Some(Basis::Leases(_))) => parent,
+            Some((Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } | Fop::Rename { parent, .. }, ..))
+                if matches!(self.lasting(), Some(Basis::Leases(_))) =>
+            {
+                parent
+            }
             Some((Fop::Read { gfid, .. }, ..)) if is_chunk(*gfid) => return self.lease_chunk(caller, *gfid),
             Some((Fop::Read { gfid, offset: 0, .. }, ..)) => return self.fetch_around(caller, *gfid),
             Some((fop @ (Fop::Write { gfid, .. } | Fop::Append { gfid }), through, _)) if through == Through::default() => {

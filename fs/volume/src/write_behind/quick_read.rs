@@ -2,7 +2,8 @@
 //! ([`MetadataCache::holds`]).
 //!
 //! Who reads several files of a listing will read the others too, so these are fetched many at a time: opened, which has the bricks compare
-//! them, read, and closed. Each is kept until the kernel has asked for it once.
+//! them, read, and closed. Each is kept until the kernel has asked for it once. While most of them are, as under `grep -r`, the next
+//! directory starts with the window that the last one has reached.
 
 use super::cache::{MetadataCache, Sure};
 use super::{Shared, State};
@@ -27,6 +28,8 @@ const ONE_BY_ONE: usize = 2;
 const FILES_MAX: usize = LATE_MAX / 2;
 /// Entries of a listing that are looked at for them.
 const LOOKS_MAX: usize = 1024;
+/// Each hit allows one file to wait unread. This bounds what is fetched in vain when a reader changes its pattern.
+const HITS_MAX: usize = 2 * FILES_MAX;
 
 /// Small files that wait to be read.
 #[derive(Debug, Default)]
@@ -34,6 +37,8 @@ pub(super) struct Fetched {
     /// When each was asked for, by [`MetadataCache::now`], and its content.
     files: HashMap<Gfid, (u64, Bytes)>,
     bytes: usize,
+    /// Files that were read to their end from here, up to [`HITS_MAX`].
+    hits: usize,
     /// When the last ones came.
     came: Option<Instant>,
     /// The last listing, by its first object, and how many of its files had to be asked for.
@@ -51,6 +56,11 @@ impl Fetched {
 
     fn take(&mut self, gfid: Gfid) -> Option<(u64, Bytes)> {
         self.files.remove(&gfid).inspect(|(_, content)| self.bytes -= content.len().max(PAGE_BYTES))
+    }
+
+    /// Whether more files were read than are waiting.
+    fn pays(&self) -> bool {
+        self.hits > self.files.len()
     }
 
     /// Drops what nobody has wanted.
@@ -75,6 +85,7 @@ impl State {
         let (part, holds) = (within(offset)..within(offset.saturating_add(len.into())), self.cache.holds(gfid, asked));
         if !holds || part.end == content.len() {
             self.fetched.take(gfid);
+            self.fetched.hits = if holds { (self.fetched.hits + 1).min(HITS_MAX) } else { 0 };
         }
         holds.then(|| Ok((Reply::Payload, content.slice(part))))
     }
@@ -83,7 +94,8 @@ impl State {
     fn neighbours(&mut self, gfid: Gfid) -> Option<Vec<(Gfid, u32)>> {
         let (size, listed) = (small(&self.cache, gfid)?, self.cache.listed());
         let at = listed.iter().position(|other| *other == gfid)?;
-        let misses = self.fetched.misses.filter(|(first, _)| *first == listed[0]).map_or(1, |(_, misses)| misses + 1);
+        let goes_on = |(first, _): &(Gfid, usize)| *first == listed[0] || self.fetched.pays();
+        let misses = self.fetched.misses.filter(goes_on).map_or(1, |(_, misses)| (misses + 1).min(FILES_MAX));
         self.fetched.misses = Some((listed[0], misses));
         let unread = |other: &&Gfid| self.cache.object(**other).is_some_and(|object| !object.was_read);
         let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter(unread);

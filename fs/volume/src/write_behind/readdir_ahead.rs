@@ -39,22 +39,24 @@ pub(super) struct Walk {
 }
 
 impl Walk {
-    /// Takes a page of a listing. Entries without attributes are in other groups.
-    pub(super) fn note_page(&mut self, entries: &[DirEntry]) {
-        if self.known.len() >= KNOWN_MAX || self.listed.is_some_and(|listed| driver::since(listed) >= IDLE_MAX) {
+    /// Takes a page of the listing of `dir`. Entries without attributes are in other groups.
+    pub(super) fn note_page(&mut self, dir: Gfid, entries: &[DirEntry]) {
+        if self.known.len().max(self.stack.len()) >= KNOWN_MAX || self.listed.is_some_and(|listed| driver::since(listed) >= IDLE_MAX) {
             *self = Self::default();
         }
         self.listed = Some(driver::now());
+        // It may be removed next, and a missing directory would end the request for those behind it.
+        self.known.entry(dir).and_modify(|is_pending| *is_pending = false);
         for entry in entries.iter().rev().filter(|entry| entry.kind == FileKind::Dir && entry.attr.is_some()) {
-            self.known.entry(entry.gfid).or_insert_with(|| {
+            // One that was fetched before may have been recalled since.
+            if self.known.insert(entry.gfid, true) != Some(true) {
                 self.stack.push(entry.gfid);
-                true
-            });
+            }
         }
     }
 
     /// The directories to fetch now that a process needs `dir`, itself first. `lists`: it needs more than the attributes.
-    fn next(&mut self, dir: Gfid, lists: bool) -> Option<Vec<Gfid>> {
+    fn next(&mut self, dir: Gfid, lists: bool, is_cached: impl Fn(Gfid) -> bool) -> Option<Vec<Gfid>> {
         let is_pending = self.known.get_mut(&dir).filter(|is_pending| **is_pending)?;
         // Attributes alone are no sign of a walk: `ls -l` needs those too.
         if !lists && self.descents < ONE_BY_ONE {
@@ -64,7 +66,7 @@ impl Walk {
         self.descents += 1;
         let count = DIRS_MAX.min(4 * self.descents.saturating_sub(ONE_BY_ONE));
         let others = std::iter::from_fn(|| self.stack.pop()).filter(|other| self.known.insert(*other, false) == Some(true));
-        Some(std::iter::once(dir).chain(others).take(count).collect())
+        Some(std::iter::once(dir).chain(others.filter(|other| !is_cached(*other))).take(count).collect())
     }
 }
 
@@ -85,13 +87,15 @@ impl<V: LeaseClient> Shared<V> {
         let Some(mut state) = self.believed() else { return false };
         let cache = &mut state.cache;
         let Some((needed, lists)) = subject(cache, query) else { return false };
-        let Some(mut dirs) = cache.walk().next(needed, lists) else { return false };
-        dirs.retain(|dir| *dir == needed || !cache.is_listed(*dir));
-        if dirs.len() < 2 {
-            return false;
-        }
+        let mut walk = std::mem::take(cache.walk());
+        let dirs = walk.next(needed, lists, |dir| cache.is_listed(dir));
+        *cache.walk() = walk;
+        let Some(dirs) = dirs.filter(|dirs| dirs.len() > 1) else { return false };
         let unleased = dirs.iter().filter(|dir| matches!(basis, Basis::Leases(_)) && cache.scope().since(**dir).is_none());
-        let leases: Vec<Wanted> = unleased.map(|dir| (dir.bucket(), false)).collect();
+        let mut leases: Vec<Wanted> = unleased.map(|dir| (dir.bucket(), false)).collect();
+        // The directories of a subtree share a bucket.
+        leases.sort_unstable();
+        leases.dedup();
         drop(state);
         let list = |gfid| Fop::ReadDir { gfid, cookie: 0, bytes: if gfid == needed { PAGE_BYTES } else { AHEAD_BYTES }, plus: true };
         // The attributes come second, because a listing may change the access time.

@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 /// So many looks or changes in a bucket are worth a lease.
 pub(super) const OFTEN: u32 = 2;
-/// Who was refused one asks again after so long.
-const REFUSED: Duration = Duration::from_millis(if cfg!(test) { 0 } else { 200 });
+/// The pause after a refusal doubles from the first value to the second: most conflicts end with the next request.
+const REFUSED_MIN: Duration = Duration::from_millis(2);
+const REFUSED_MAX: Duration = Duration::from_millis(if cfg!(test) { 0 } else { 200 });
 
 /// A lease to ask for: its bucket, and whether it is to write.
 pub(super) type Wanted = (Bucket, bool);
@@ -67,7 +68,8 @@ struct Held {
 struct Uses {
     looks: u32,
     changes: u32,
-    refused: Option<Instant>,
+    /// The last refusal, and the pause after it.
+    refused: Option<(Instant, Duration)>,
 }
 
 impl Scope {
@@ -125,11 +127,12 @@ impl Scope {
         let uses = self.uses.entry(gfid.bucket()).or_default();
         let count = if writes { &mut uses.changes } else { &mut uses.looks };
         *count = count.saturating_add(weight);
-        *count >= OFTEN && uses.refused.is_none_or(|at| driver::since(at) >= REFUSED)
+        *count >= OFTEN && uses.refused.is_none_or(|(at, pause)| driver::since(at) >= pause)
     }
 
     pub(super) fn refused(&mut self, bucket: Bucket) {
-        self.uses.entry(bucket).or_default().refused = Some(driver::now());
+        let refused = &mut self.uses.entry(bucket).or_default().refused;
+        *refused = Some((driver::now(), refused.map_or(REFUSED_MIN, |(_, pause)| 2 * pause).min(REFUSED_MAX)));
     }
 
     /// A lease was given that was asked for at `asked`. The time from which on the answers that came with it can be believed.

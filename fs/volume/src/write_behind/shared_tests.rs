@@ -6,6 +6,7 @@ use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, dump};
 use brickraft_brick::replica::touched;
+use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::leases::{Leases, Touched};
 use brickraft_vocabulary::listing::pages;
@@ -27,6 +28,10 @@ struct Primary {
     looks: AtomicUsize,
     /// Those that a process waited for.
     requests: AtomicUsize,
+    /// Listings that failed.
+    failed_listings: AtomicUsize,
+    /// Requests that read files, and the files in them.
+    reads: Mutex<(usize, usize)>,
 }
 
 impl Primary {
@@ -78,7 +83,8 @@ impl Translator for Guest {
         self.several(&[Step::Do { fop: fop.clone(), through, bytes: payload.len() as u32 }], payload).pop().expect("an outcome")
     }
 
-    fn compound_as(&self, _: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+    fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        caller.answered_under(None);
         assert!(fits(steps, payload.len()), "a server would refuse these {} steps", steps.len());
         let fops: Vec<&Fop> = steps.iter().filter_map(Step::fop).collect();
         let looks = fops.iter().filter(|fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. })).count();
@@ -86,6 +92,10 @@ impl Translator for Guest {
         self.primary.late.fetch_add(steps.iter().filter(|step| step.is_late()).count(), Ordering::Relaxed);
         let is_awaited = !steps.iter().any(Step::is_late) && !matches!(steps, [Step::Do { fop: Fop::StatFs, .. }]);
         self.primary.requests.fetch_add(is_awaited.into(), Ordering::Relaxed);
+        if let files @ 1.. = fops.iter().filter(|fop| matches!(fop, Fop::Read { .. })).count() {
+            let mut reads = self.primary.reads.lock().unwrap();
+            *reads = (reads.0 + 1, reads.1 + files);
+        }
         let touched = self.primary.clear(self.session, &fops);
         let leases = steps.iter().map(|step| match step {
             Step::Lease { bucket, writes } => self.primary.leases.lock().unwrap().ask(Instant::now(), self.session, *bucket, *writes),
@@ -99,6 +109,9 @@ impl Translator for Guest {
                 _ => self.client.call_late(fop, data, late, through.fence),
             }
         });
+        let failed =
+            steps.iter().zip(&outcomes).any(|(step, outcome)| matches!((step.fop(), outcome), (Some(Fop::ReadDir { .. }), Err(_))));
+        self.primary.failed_listings.fetch_add(failed.into(), Ordering::Relaxed);
         outcomes.iter_mut().zip(lent).filter(|(_, lent)| *lent).for_each(|(outcome, _)| *outcome = plain(Reply::Leased));
         for change in touched.iter().filter(|touched| touched.changes) {
             self.primary.leases.lock().unwrap().changed(self.session, change.bucket);
@@ -112,6 +125,10 @@ impl LeaseClient for Guest {
         Some(Alone { since: self.since, until: Instant::now() + Duration::from_secs(60) })
     }
 
+    fn waits_for_kernel_caches(&self) -> bool {
+        true
+    }
+
     fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>) {
         self.primary.lease_holders.lock().unwrap().insert(self.session, lease_holder);
     }
@@ -121,7 +138,16 @@ impl Primary {
     fn new(client: Client) -> Arc<Self> {
         let (leases, lease_holders, late, looks) =
             (Mutex::new(Leases::with_pause(Duration::ZERO)), Mutex::default(), Default::default(), Default::default());
-        Arc::new(Self { client, leases, lease_holders, late, looks, requests: AtomicUsize::default() })
+        Arc::new(Self {
+            client,
+            leases,
+            lease_holders,
+            late,
+            looks,
+            requests: AtomicUsize::default(),
+            failed_listings: AtomicUsize::default(),
+            reads: Mutex::default(),
+        })
     }
 
     fn mount(self: &Arc<Self>, session: u64, client: Client) -> WriteBehind<Guest> {
@@ -283,4 +309,93 @@ fn a_tree_is_created_and_walked_in_few_requests_beside_another_mount() {
     let (parent, name) = dirs.swap_remove(200);
     mounts[0].call(&Fop::RmDir { parent, name }, &[]).unwrap();
     assert_eq!(find(&mounts[1], Gfid::ROOT).len(), 399, "what was prefetched is recalled like anything else");
+}
+
+const DIRS: usize = 40;
+const FILES: usize = 10;
+
+/// Two mounts, of which the first has written [`DIRS`] directories with [`FILES`] small files each.
+fn mounts_with_tree() -> (Arc<Primary>, Vec<WriteBehind<Guest>>) {
+    let (primary, mounts) = mounts(2);
+    for dir in 0..DIRS {
+        act_as_kernel(&mounts[0], &Op::Mkdir(format!("/{dir}"))).unwrap();
+        for path in (0..FILES).map(|file| format!("/{dir}/{file}")) {
+            act_as_kernel(&mounts[0], &Op::Create(path.clone())).unwrap();
+            act_as_kernel(&mounts[0], &Op::Write(path, b"text".to_vec())).unwrap();
+        }
+    }
+    (primary, mounts)
+}
+
+fn children(mount: &WriteBehind<Guest>, dir: Gfid) -> Vec<Gfid> {
+    pages(mount, dir, true).flat_map(Result::unwrap).map(|entry| entry.gfid).collect()
+}
+
+#[test]
+fn a_tree_is_prefetched_again_after_another_mount_has_changed_it() {
+    let (primary, mounts) = mounts_with_tree();
+    for round in 0..2 {
+        let list = |dir| assert_eq!(children(&mounts[1], dir).len(), FILES + round);
+        let requests = requests_during(&primary, || children(&mounts[1], Gfid::ROOT).into_iter().for_each(list));
+        assert!(requests < DIRS / 3, "{requests} requests in round {round}");
+        (0..DIRS).for_each(|dir| act_as_kernel(&mounts[0], &Op::Create(format!("/{dir}/new{round}"))).unwrap());
+    }
+}
+
+/// Otherwise the kernel looks up each of its names.
+#[test]
+fn the_kernel_may_cache_a_listing_that_starts_a_prefetch() {
+    let (primary, mounts) = mounts_with_tree();
+    let is_cacheable_miss = |gfid| {
+        let (caller, list) = (Caller::new(0, User::default()), Fop::ReadDir { gfid, cookie: 0, bytes: PAGE_BYTES, plus: true });
+        let requests = requests_during(&primary, || drop(mounts[1].0.answer(&caller, &[Step::plain(list)], &[])));
+        requests > 0 && !caller.cache_timeout(Duration::MAX).is_zero()
+    };
+    assert!(children(&mounts[1], Gfid::ROOT).into_iter().any(is_cacheable_miss));
+}
+
+#[test]
+fn small_files_are_prefetched_across_directories_while_they_are_read() {
+    // The first directory is read whole, and `count` files of each other one.
+    let reads = |count| {
+        let (primary, mounts) = mounts_with_tree();
+        for (number, dir) in children(&mounts[1], Gfid::ROOT).into_iter().enumerate() {
+            for gfid in children(&mounts[1], dir).into_iter().take(if number == 0 { FILES } else { count }) {
+                assert_eq!(mounts[1].call(&Fop::Read { gfid, offset: 0, len: 4096 }, &[]).unwrap().1, "text");
+            }
+        }
+        *primary.reads.lock().unwrap()
+    };
+    let ((requests, _), (_, files)) = (reads(FILES), reads(1));
+    assert!(requests < 2 * DIRS, "{requests} requests to read all files");
+    assert!(files < DIRS + 4 * FILES, "{files} files fetched to read one in each directory");
+}
+
+#[test]
+fn renames_are_deferred_again_after_another_mount_has_listed_the_directory() {
+    let (primary, mounts) = mounts_with_tree();
+    let parent = children(&mounts[1], Gfid::ROOT)[0];
+    children(&mounts[1], parent);
+    let rename = |n: usize| {
+        let [name, new_name] = [n, n + FILES].map(|n| Bytes::from(n.to_string()));
+        mounts[0].call(&Fop::Rename { parent, name, new_parent: parent, new_name, flags: 0 }, &[]).unwrap();
+    };
+    let requests = requests_during(&primary, || (0..200).for_each(rename));
+    assert!(requests < 100, "{requests} requests for 200 renames");
+}
+
+#[test]
+fn directories_that_a_walk_has_removed_are_not_prefetched() {
+    fn remove_below(mount: &WriteBehind<Guest>, parent: Gfid) {
+        for entry in pages(mount, parent, true).flat_map(Result::unwrap) {
+            remove_below(mount, entry.gfid);
+            mount.call(&Fop::RmDir { parent, name: entry.name }, &[]).unwrap();
+        }
+    }
+    let (primary, mounts) = mounts(2);
+    for path in (0..DIRS).flat_map(|dir| ["", "/a", "/b", "/b/c"].map(|below| format!("/{dir}{below}"))) {
+        act_as_kernel(&mounts[0], &Op::Mkdir(path)).unwrap();
+    }
+    remove_below(&mounts[1], Gfid::ROOT);
+    assert_eq!(primary.failed_listings.load(Ordering::Relaxed), 0);
 }

@@ -328,13 +328,13 @@ impl MetadataCache {
     }
 
     /// Notes what a page shows, because a process may need that next.
-    pub(in crate::write_behind) fn note_listed(&mut self, cookie: u64, entries: &[DirEntry]) {
+    pub(in crate::write_behind) fn note_listed(&mut self, dir: Gfid, cookie: u64, entries: &[DirEntry]) {
         if cookie == 0 {
             self.listed.clear();
         }
         let room = LISTED_MAX.saturating_sub(self.listed.len());
         self.listed.extend(entries.iter().filter(|entry| entry.attr.is_some()).take(room).map(|entry| entry.gfid));
-        self.walk.note_page(entries);
+        self.walk.note_page(dir, entries);
     }
 
     /// A page of a listing.
@@ -344,7 +344,7 @@ impl MetadataCache {
                 self.learn_attr(attr, asked.of(attr.gfid));
             }
         }
-        self.note_listed(cookie, entries);
+        self.note_listed(dir, cookie, entries);
         if !self.still_holds(dir, asked) {
             return;
         }
