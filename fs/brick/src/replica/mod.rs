@@ -135,6 +135,7 @@ mod primary;
 mod projects;
 mod query;
 mod recent;
+mod resend;
 mod scrub;
 mod secondary;
 mod sessions;
@@ -269,6 +270,8 @@ struct PeerState {
     features: u64,
     /// The op that it last acknowledged, and when.
     acknowledged: (u64, Time),
+    /// Its last answer to a ping.
+    receipt: resend::Receipt,
 }
 
 /// One brick of one replica group.
