@@ -133,6 +133,8 @@ enum Command {
     Manual(manual::Manual),
     /// Mount a volume: HOST:VOLUME DIRECTORY
     Mount(mount::MountArgs),
+    /// Hand a mounted volume over to this program, with its open files and locks
+    Remount(mount::remount::RemountArgs),
     /// Mount a union of directories and volumes, AUFS style: -o br=TOP:BELOW DIRECTORY
     Union(union::UnionArgs),
 }
@@ -245,6 +247,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) ->
         Command::Member(command) => member::run(&command),
         Command::Snapshot(command) => snapshot::run(&command),
         Command::Mount(args) => mount::run(&args, print),
+        Command::Remount(args) => mount::remount::run(&args, print),
         Command::Union(args) => union::run(&args, print),
     };
     let result = result.and_then(|()| say::unsaid().map_or(Ok(()), |e| Err(anyhow!("write to standard output: {e}"))));

@@ -1,7 +1,12 @@
 //! `brickraft mount`, and `mount.brickraft` as mount(8) calls it.
 
+mod descriptors;
+mod handover;
 pub(super) mod lingering;
+mod process;
+pub(super) mod remount;
 pub(super) mod source;
+mod supervisor;
 mod umount;
 
 use super::called::{self, Called};
@@ -10,12 +15,11 @@ use super::print::Printer;
 use super::union::cut;
 use crate::signals::Stop;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use brickraft_fs::fuse::{Mount, MountFlags, MountOptions, Mounted, Transport, detach, identity, mounts, set_flags};
+use brickraft_fs::fuse::{Mount, MountFlags, MountOptions, Mounted, Transport, detach, mounts, set_flags};
 use brickraft_fs::volume::{ClientOptions, VolumeClient};
 use brickraft_management::client;
 use brickraft_management::speaker::Credential;
 use clap::Args;
-use lingering::{Record, Resource};
 use rustix::io::Errno;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -23,7 +27,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, Args)]
@@ -52,6 +55,8 @@ pub(crate) struct MountArgs {
     ///
     /// io_uring, noio_uring: require or forbid FUSE over io_uring (used where available).
     ///
+    /// supervise: start a new process if the one that serves the mount dies; open files and locks survive. Implies noio_uring.
+    ///
     /// sync-umount: umount(2) itself waits until everything is written. This prevents suspending the machine and freezing the container.
     ///
     /// log-level=LEVEL, log-file=FILE: logging (/var/log/brickraft/DIR.log).
@@ -63,6 +68,12 @@ pub(crate) struct MountArgs {
     /// Tell on this standard output when the mount is live (used by the background process)
     #[arg(long, hide = true)]
     tell_ready: bool,
+    /// Take descriptors from standard input (used by the supervisor and by `brickraft remount`)
+    #[arg(long, hide = true)]
+    inherit: bool,
+    /// Only check that a mount with this version of the journal can be resumed
+    #[arg(long, hide = true)]
+    can_resume: Option<u32>,
     /// Unmount instead (used by umount(8)'s helper)
     #[arg(long, hide = true)]
     umount: bool,
@@ -71,6 +82,17 @@ pub(crate) struct MountArgs {
     umount_flag: Vec<OsString>,
     #[command(flatten)]
     called: Called,
+}
+
+impl MountArgs {
+    /// The arguments of another process that serves this mount.
+    fn words(&self, dir: &Path, tell_ready: bool) -> Vec<OsString> {
+        let mode = if tell_ready { "--tell-ready" } else { "--foreground" };
+        let mut words = vec!["mount".into(), mode.into(), self.source.as_str().into(), dir.into()];
+        words.extend(self.called.sloppy.then(|| "--sloppy".into()));
+        words.extend(self.options.iter().flat_map(|options| ["-o".into(), options.into()]));
+        words
+    }
 }
 
 /// What the line that the background process prints begins with.
@@ -89,6 +111,7 @@ const WORDS: &[&str] = &[
     "fg",
     "enable-ino32",
     "sync-umount",
+    "supervise",
     "credential",
     "subdir-mount",
     "quick-umount",
@@ -118,6 +141,7 @@ struct Parsed {
     credential: Option<PathBuf>,
     /// Keep retrying while the volume is not available.
     retry: bool,
+    supervise: bool,
 }
 
 pub(super) fn seconds(name: &str, value: &str) -> Result<Duration> {
@@ -173,6 +197,8 @@ fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
                     _ => bail!("option {option}: must be on or off"),
                 };
             }
+            "supervise" if option == name => p.supervise = true,
+            "supervise" => bail!("option {option}: supervise takes no value"),
             "io_uring" => p.mount.transport = Transport::Ring,
             "noio_uring" => p.mount.transport = Transport::Device,
             "negative-timeout" | "direct-io-mode" => bail!("option {name} is not supported yet"),
@@ -180,6 +206,7 @@ fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
             _ => bail!("{}", flags::unknown(option, WORDS)),
         }
     }
+    ensure!(!p.supervise || p.mount.transport != Transport::Ring, "options supervise and io_uring exclude each other: leave one out");
     p.mount.flags = p.generic.flags(MountFlags::default());
     p.client.write_behind = !(p.mount.flags.sync || p.mount.flags.dir_sync);
     p.mount.labels.clone_from(&p.generic.labels);
@@ -228,6 +255,14 @@ pub(crate) fn run(args: &MountArgs, print: Printer) -> Result<()> {
 
 fn mount(args: &MountArgs, print: Printer) -> Result<()> {
     let parsed = parse(&args.options, args.called.sloppy)?;
+    if let Some(version) = args.can_resume {
+        return process::can_resume(version, &parsed);
+    }
+    let inherited = if args.inherit { process::inherit(&parsed)? } else { descriptors::Descriptors::default() };
+    // Before anything touches the mount point, which nobody serves at this moment.
+    if inherited.get(descriptors::Role::Device).is_some() {
+        return process::resume(args, &parsed, inherited);
+    }
     let dir = mount_point(&args.dir)?;
     if parsed.generic.remount {
         return remount(&dir, &parsed.generic, args.called.fake);
@@ -239,14 +274,13 @@ fn mount(args: &MountArgs, print: Printer) -> Result<()> {
     servers.extend(parsed.backup.iter().cloned());
     ensure!(mounted_on(&dir)?.is_none(), "{} is already mounted or mount point busy", dir.display());
     if args.foreground || args.tell_ready {
-        return serve(&args.source, &servers, &volume, &dir, &parsed, args.tell_ready);
+        if parsed.supervise && !args.inherit {
+            return supervisor::run(args, &dir);
+        }
+        return process::start(args, &servers, &volume, &dir, &parsed, inherited);
     }
     let mut command = Command::new(args.called.program()?);
-    command.args(["mount", "--tell-ready"]).arg(&args.source).arg(&dir);
-    command.args(args.called.sloppy.then_some("--sloppy"));
-    for o in &args.options {
-        command.arg("-o").arg(o);
-    }
+    command.args(args.words(&dir, true));
     match in_background(command, &dir, parsed.log_level.as_deref(), parsed.log_file.as_deref())? {
         Started::Mounted if print.json => print.show(&serde_json::json!({ "mounted": dir }), |_| String::new()),
         Started::Mounted => {}
@@ -263,26 +297,6 @@ fn remount(dir: &Path, generic: &Generic, fake: bool) -> Result<()> {
     let mut flags = volume.with_context(|| format!("no volume is mounted on {}", dir.display()))?.flags;
     flags = generic.flags(flags);
     if fake { Ok(()) } else { set_flags(dir, flags).with_context(|| format!("remount {}", dir.display())) }
-}
-
-fn serve(source: &str, servers: &[String], volume: &str, dir: &Path, parsed: &Parsed, mut tell_ready: bool) -> Result<()> {
-    let stop = Stop::install()?;
-    let Some(client) = connect(servers, volume, parsed, &stop, &mut tell_ready)? else { return Ok(()) };
-    let resource = Resource::Volume(client.volume().volume.id);
-    lingering::wait_for(&resource)?;
-    let farewell = parsed.mount.farewell || !Record::is_possible();
-    let options = MountOptions { source: source.to_owned(), farewell, ..parsed.mount.clone() };
-    // Several processes may have been retrying for this directory; one of them mounts.
-    let turn = parsed.retry.then(|| std::fs::File::open(dir).and_then(|dir| dir.lock().map(|()| dir)).ok());
-    ensure!(mounted_on(dir)?.is_none(), "{} is already mounted or mount point busy", dir.display());
-    let mount = Mount::new(Arc::new(client), dir, &options).with_context(|| format!("mount on {}", dir.display()))?;
-    drop(turn);
-    let record = identity(dir).ok().and_then(|(device, _)| Record::new(device, &[resource]));
-    is_live(stop, dir, true, tell_ready)?;
-    let ended = mount.wait().context("serve the mount");
-    tidy_log();
-    record.iter().for_each(Record::finish);
-    ended
 }
 
 /// Opens the volume. With `bg` it retries, and clears `tell_ready` once it has told the waiting command so. `None`: a signal ended that.
@@ -411,7 +425,9 @@ mod tests {
         let good =
             parse(&["ro,_netdev".into(), "attribute-timeout=0.5,nosymfollow,context=\"u:r:t:s0:c1,c2\"".into()], false).expect("good");
         assert!(good.mount.flags.read_only && good.mount.flags.no_sym_follow && good.mount.labels.len() == 1);
-        for bad in ["nonsense", "attribute-timeout=x", "attribute-timeout=-1", "reader-thread-count=0"] {
+        for bad in
+            ["nonsense", "attribute-timeout=x", "attribute-timeout=-1", "reader-thread-count=0", "supervise=no", "supervise,io_uring"]
+        {
             assert!(parse(&[bad.into()], false).is_err(), "{bad}");
         }
         parse(&["nonsense".into()], true).expect("passed over");

@@ -57,6 +57,10 @@ mutations! {
     HideLostWrites,
     /// A mount does not report the failure of a deferred change.
     HideDeferredErrors,
+    /// The next process of a mount does not report the deferred changes that died with the previous one.
+    HideCrashLoss,
+    /// The next process of a mount does not take over its locks.
+    DropResumedLocks,
     /// A rename removes the old name before the new one is durable.
     RemoveBeforeDurable,
     /// A rename does not lock its source, so two that race can both commit.

@@ -65,7 +65,8 @@ fn summary(servers: &[String], failures: &[Unanswered], volume: &str) -> Unanswe
 }
 
 /// The servers of a volume, as `speaker` reaches them.
-pub(crate) fn network(speaker: Speaker) -> Box<dyn Network> {
+#[must_use]
+pub fn network(speaker: Speaker) -> Box<dyn Network> {
     Box::new(Tcp(speaker))
 }
 

@@ -42,6 +42,8 @@ pub enum Scenario {
     Streaming,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
     RenameRace,
+    /// A mount whose process is handed over and killed: see [`crate::resume`].
+    Resume,
     /// Four groups, whose primaries return after a server has failed; then any fault.
     Failback,
     /// As `SeveralGroups`, with mounts that are confined to a directory with a quota.
@@ -102,6 +104,7 @@ impl Scenario {
         Self::Failover,
         Self::Streaming,
         Self::RenameRace,
+        Self::Resume,
         Self::Failback,
         Self::Tenant,
         Self::Quotas,
@@ -133,6 +136,7 @@ impl Scenario {
 pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     match scenario {
         Scenario::SplitBrain => return crate::split_brain::play().await,
+        Scenario::Resume => return crate::resume::play().await,
         Scenario::SharedNames => return crate::shared_names::play().await,
         Scenario::StaleCopy => return crate::stale_copy::play().await,
         Scenario::Failover => return crate::failover::play().await,
@@ -201,7 +205,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
 }
 
 /// Waits until no brick `keeps` something, for at most [`QUIET_MAX`].
-async fn wait_for_bricks(world: &World, layout: &Layout, keeps: fn(&mut SimStore) -> bool) {
+pub async fn wait_for_bricks(world: &World, layout: &Layout, keeps: fn(&mut SimStore) -> bool) {
     let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
     let deadline = elapsed() + QUIET_MAX;
     while elapsed() < deadline && layout.iter().flatten().any(|brick| keeps(&mut disk(brick).state().store)) {

@@ -22,6 +22,7 @@ mod operator;
 mod os;
 mod promises;
 mod rename_race;
+mod resume;
 mod runner;
 mod scenario;
 mod server;

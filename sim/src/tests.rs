@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 14] = [
+const SEEDS: [(Scenario, u64); 15] = [
     (Scenario::OneGroup, 1_000),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
@@ -18,6 +18,7 @@ const SEEDS: [(Scenario, u64); 14] = [
     (Scenario::Failover, 30),
     (Scenario::Streaming, 20),
     (Scenario::RenameRace, 10),
+    (Scenario::Resume, 30),
     (Scenario::Failback, 10),
     (Scenario::Tenant, 40),
     (Scenario::Quotas, 12),
@@ -92,6 +93,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
         Mutation::ReadInOldEpoch => Scenario::StaleCopy,
         Mutation::IgnoreQuotaGrant | Mutation::IgnoreBoundary => Scenario::Quotas,
+        Mutation::HideCrashLoss | Mutation::DropResumedLocks => Scenario::Resume,
         Mutation::TwoCommitPoints => Scenario::RenameRace,
         Mutation::RemoveBeforeDurable | Mutation::DropIntent => Scenario::Renames,
         Mutation::LoseRange | Mutation::DropMovedLocks | Mutation::SkipChunkSync => Scenario::SeveralGroups,

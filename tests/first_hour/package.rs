@@ -76,6 +76,13 @@ fn wait_for_file(debian: &Debian, dir: &str) {
     wait_for(&format!("the volume on {dir}"), PATIENCE, || debian.shell(&format!("grep kept {dir}/file")).0.then_some(()));
 }
 
+fn an_upgrade_hands_the_mount_over(debian: &Debian) {
+    let pid = debian.run("systemctl show --property MainPID --value brickraft-mount@srv-films");
+    debian.install();
+    // The old program's name would end in "(deleted)".
+    assert_eq!(debian.run(&format!("readlink /proc/{}/exe && cat /srv/films/file", pid.trim())), "/usr/bin/brickraft\nkept\n");
+}
+
 /// An application that keeps the mount busy, and writes by path while the unit restarts and stops.
 fn never_leaves_a_writable_directory(debian: &Debian) {
     let application = "cd /srv/films; while :; do echo x > /srv/films/late; sleep 0.01; done 2> /dev/null";
@@ -148,6 +155,7 @@ fn its_units_run_a_server_and_a_mount() {
     debian.run("brickraft volume create v replica 2 127.0.0.1:/srv/b1 127.0.0.1:/srv/b2 force && brickraft volume start v");
     debian.run("echo SOURCE=127.0.0.1:v > /etc/brickraft/srv-films.mount && systemctl enable --now brickraft-mount@srv-films");
     debian.run("echo kept > /srv/films/file && sync /srv/films/file");
+    an_upgrade_hands_the_mount_over(&debian);
     // The mount's process dies, and the mount comes back.
     debian.run("kill -9 $(systemctl show --property MainPID --value brickraft-mount@srv-films)");
     wait_for_file(&debian, "/srv/films");

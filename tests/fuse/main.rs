@@ -9,6 +9,7 @@ mod groups;
 mod outage;
 mod posix;
 mod quotas;
+mod remount;
 mod semantics;
 mod stripes;
 mod survival;

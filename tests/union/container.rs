@@ -80,6 +80,13 @@ impl Container {
         Self { name, path: path.to_owned(), host }
     }
 
+    /// Makes the host's `dir` its `/data`.
+    pub fn bind_data(&self, dir: &Path) {
+        let config = self.path.join(&self.name).join("config");
+        let before = fs::read_to_string(&config).expect("read the configuration");
+        fs::write(config, format!("{before}lxc.mount.entry = {} data none bind,create=dir 0 0\n", dir.display())).expect("write");
+    }
+
     fn lxc(&self, program: &str, more: &[&str]) -> Command {
         let path = self.path.to_str().expect("plain path");
         let mut c = (self.host)(&[program, "-n", &self.name, "-P", path]);

@@ -17,6 +17,7 @@ mod posix;
 mod refused;
 mod replicated;
 mod stack;
+mod tenant;
 mod unnamed;
 mod volatile;
 

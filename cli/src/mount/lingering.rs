@@ -54,6 +54,16 @@ fn record_name(device: &str) -> std::io::Result<String> {
     Ok(format!("{device}-{}", fs::symlink_metadata(Path::new(DEVICES).join(device))?.ino()))
 }
 
+/// Where the process of the file system `device` listens for `brickraft remount`.
+pub(super) fn socket_path(device: u64) -> Option<PathBuf> {
+    Some(directory()?.with_file_name("mounts").join(record_name(&device_name(device)).ok()?))
+}
+
+/// Whether the file system that a record or a socket is named after still exists.
+pub(super) fn is_mounted(name: &str) -> bool {
+    name.split_once('-').is_some_and(|(device, _)| record_name(device).is_ok_and(|mounted| mounted == name))
+}
+
 /// A locked file that lists what this process writes to.
 #[derive(Debug)]
 pub(crate) struct Record {
@@ -130,7 +140,7 @@ fn wait(matters: impl Fn(&str, &str) -> bool) -> Result<()> {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
         let Some((device, _)) = name.split_once('-') else { continue };
-        if record_name(device).is_ok_and(|mounted| mounted == name) {
+        if is_mounted(&name) {
             continue;
         }
         let Ok(file) = File::open(&path) else { continue };

@@ -3,9 +3,12 @@
 
 use super::convert::errno;
 use super::handshake::Handshake;
+use super::pause::{Parked, Worker};
 use super::serve::{Call, Dispatcher};
 use super::wire::{Head, Numbers, Out};
+use brickraft_vocabulary::caller::ELSEWHERE;
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
+use bytes::Bytes;
 use fuser::{INodeNo, Session};
 use rustix::io::Errno as Os;
 use std::io::{self, IoSlice};
@@ -20,20 +23,27 @@ const OUT_BYTES: usize = 16;
 const BUFFER_BYTES: usize = PAYLOAD_BYTES_MAX + 4096;
 /// `FUSE_NOTIFY_INVAL_INODE`.
 const INVALIDATE_INODE: i32 = 2;
+/// `FUSE_NOTIFY_RESEND`, and `FUSE_UNIQUE_RESEND`, which marks the requests that it brings.
+const RESEND: i32 = 7;
+const RESENT: u64 = 1 << 63;
 
 /// Serves the connection of `session` with so many threads. The returned one ends after the unmount, when all of them have ended.
 pub(super) fn serve(
-    session: Session<Handshake>,
+    session: impl Into<Option<Session<Handshake>>>,
     device: Arc<OwnedFd>,
     dispatcher: Arc<Dispatcher>,
     threads: usize,
 ) -> io::Result<JoinHandle<io::Result<()>>> {
+    let (session, worker) = (session.into(), dispatcher.pause.worker());
     Builder::new().name("fuse".into()).spawn(move || {
         let ended = std::thread::scope(|scope| {
-            let start = |n| Builder::new().name(format!("fuse-{n}")).spawn_scoped(scope, || work(&device, &dispatcher));
+            let start = |n| {
+                let worker = dispatcher.pause.worker();
+                Builder::new().name(format!("fuse-{n}")).spawn_scoped(scope, || work(&device, &dispatcher, worker))
+            };
             let failed = |e: &io::Error| tracing::warn!(%e, "cannot start a thread to serve the kernel");
             let others: Vec<_> = (1..threads).filter_map(|n| start(n).inspect_err(failed).ok()).collect();
-            let own = work(&device, &dispatcher);
+            let own = work(&device, &dispatcher, worker);
             others
                 .into_iter()
                 .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
@@ -49,7 +59,7 @@ pub(super) fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that served the mount panicked")))
 }
 
-fn work(device: &Arc<OwnedFd>, dispatcher: &Dispatcher) -> io::Result<()> {
+fn work(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, _worker: Worker) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match rustix::io::read(device, &mut buffer[..]) {
@@ -66,7 +76,43 @@ fn work(device: &Arc<OwnedFd>, dispatcher: &Dispatcher) -> io::Result<()> {
     }
 }
 
-fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Dispatcher, buffer: &mut [u8], len: usize) {
+/// Serves a parked request in a thread of its own.
+pub(super) fn replay(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, request: Bytes) {
+    let (unique, worker) = (Numbers(&request).u64(8), dispatcher.pause.worker());
+    let (own, dispatcher) = (Arc::clone(device), Arc::clone(dispatcher));
+    let serve = move || {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        buffer[..request.len()].copy_from_slice(&request);
+        dispatch(&own, &dispatcher, &mut buffer, request.len());
+        drop(worker);
+    };
+    if let Err(e) = Builder::new().name("fuse-replay".into()).spawn(serve) {
+        tracing::warn!(%e, "cannot start a thread for a parked request");
+        Reply(Some((Arc::clone(device), unique))).send(Err(Errno::EIO));
+    }
+}
+
+/// Has the kernel send all unanswered requests again (Linux 6.9).
+pub(super) fn resend(device: &OwnedFd) -> Result<(), Os> {
+    write(device, RESEND, 0, &[])
+}
+
+fn answer_later(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, call: Call<'_>, request: Bytes, mut reply: Reply) {
+    let (device, own, worker) = (Arc::clone(device), Arc::clone(dispatcher), dispatcher.pause.worker());
+    dispatcher.answer_later(call, move |answer| {
+        if answer != Err(ELSEWHERE) {
+            return reply.send(answer);
+        }
+        // Whoever serves it next answers it.
+        reply.0.take();
+        Arc::clone(&own.pause).park(Parked::Device(request.clone()), move || {
+            replay(&device, &own, request);
+            drop(worker);
+        });
+    });
+}
+
+fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, buffer: &mut [u8], len: usize) {
     let (header, rest) = buffer.split_first_chunk_mut::<IN_BYTES>().expect("the buffer is larger");
     let op_bytes = dispatcher.op_bytes(Head::new(header).opcode).min(len - IN_BYTES);
     let ((op, payload), len) = (rest.split_at_mut(op_bytes), len - IN_BYTES - op_bytes);
@@ -74,11 +120,19 @@ fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Dispatcher, buffer: &mut [u8], l
     if dispatcher.forget(call, &payload[..len]) {
         return;
     }
-    let reply = Reply(Some((Arc::clone(device), Numbers(header).u64(8))));
-    if dispatcher.is_farewell(call) {
+    let (unique, request) = (Numbers(header).u64(8), || Bytes::from([&header[..], op, &payload[..len]].concat()));
+    if dispatcher.pause.is_on() {
+        let (wake, woken) = std::sync::mpsc::channel::<()>();
+        dispatcher.pause.park(Parked::Device(request()), move || drop(wake));
+        let _ = woken.recv();
+    }
+    let reply = Reply(Some((Arc::clone(device), unique)));
+    if unique & RESENT != 0 && !call.is_repeatable() {
+        reply.send(Err(Errno::EIO));
+    } else if dispatcher.is_farewell(call) {
         dispatcher.farewell.keep(call.asker.pid, move || reply.send(Err(Errno::EIO)));
     } else if dispatcher.needs_a_thread(call) {
-        dispatcher.answer_later(call, move |answer| reply.send(answer));
+        answer_later(device, dispatcher, call, request(), reply);
     } else {
         reply.send(dispatcher.answer(call, payload, len).map(|bytes| &payload[..bytes]));
     }

@@ -2,6 +2,7 @@
 
 use brickraft_vocabulary::errseq;
 use brickraft_vocabulary::fop::DirEntry;
+use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::listing::{Cursor, Order};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -10,6 +11,9 @@ use std::sync::{Arc, Mutex};
 pub(super) const DOT: u64 = i64::MAX as u64 - 3;
 /// The offset after `.` and before the first real name.
 pub(super) const DOTDOT: u64 = i64::MAX as u64 - 2;
+
+/// The kernel sends the position with each request.
+const DIRS: Table<u64, (Order, errseq::Cursor)> = Table::new("dir");
 
 /// A position in a listing with the entries already fetched behind it.
 #[derive(Debug, Default)]
@@ -28,14 +32,37 @@ pub(super) struct DirStream {
 #[derive(Debug, Default)]
 pub(super) struct Dirs {
     open: Mutex<(u64, HashMap<u64, Arc<Mutex<DirStream>>>)>,
+    journal: Journal,
+}
+
+fn stream(order: Order, errors: errseq::Cursor) -> Arc<Mutex<DirStream>> {
+    Arc::new(Mutex::new(DirStream { cursor: Cursor::new(order), errors, ..DirStream::default() }))
 }
 
 impl Dirs {
+    pub(super) fn new(journal: &Journal) -> Self {
+        Self { journal: journal.clone(), ..Self::default() }
+    }
+
+    pub(super) fn save(&self) {
+        for (handle, stream) in &self.open.lock().expect("no panic holds it").1 {
+            let stream = stream.lock().expect("no panic holds it");
+            self.journal.set(DIRS, *handle, || Some((stream.cursor.order(), stream.errors)));
+        }
+    }
+
+    pub(super) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
+        let streams = saved.rows(DIRS)?.into_iter().map(|(handle, (order, errors))| (handle, stream(order, errors)));
+        *self.open.lock().expect("no panic holds it") = (super::handles::unused_number(), streams.collect());
+        Ok(())
+    }
+
     pub(super) fn open(&self, order: Order, errors: errseq::Cursor) -> u64 {
         let mut open = self.open.lock().expect("no panic holds it");
         open.0 += 1;
         let handle = open.0;
-        open.1.insert(handle, Arc::new(Mutex::new(DirStream { cursor: Cursor::new(order), errors, ..DirStream::default() })));
+        open.1.insert(handle, stream(order, errors));
+        self.journal.set(DIRS, handle, || Some((order, errors)));
         handle
     }
 
@@ -45,5 +72,6 @@ impl Dirs {
 
     pub(super) fn close(&self, handle: u64) {
         self.open.lock().expect("no panic holds it").1.remove(&handle);
+        self.journal.set(DIRS, handle, || None);
     }
 }

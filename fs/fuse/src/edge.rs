@@ -7,11 +7,13 @@ use super::filesystem::{Asker, Entry, File, FileLock, LockRequest, Open, Stat};
 use super::handles::{Handle, Handles};
 use super::locks::{Locks, Wanted};
 use super::nodes::{Nodes, generation, inode_number};
+use super::pause::Pause;
 use super::retries::Retries;
 use super::set_id::SET_GID;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, XATTR_FENCE};
+use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
@@ -49,9 +51,16 @@ impl std::fmt::Debug for Edge {
 }
 
 impl Edge {
-    pub(super) fn new(volume: Arc<dyn Translator>, options: MountOptions, waiters_max: usize) -> Self {
-        let locks = Arc::new(Locks::new(Arc::clone(&volume), waiters_max));
-        let (nodes, dirs, handles, maps_direct, device) = Default::default();
+    pub(super) fn new(
+        volume: Arc<dyn Translator>,
+        options: MountOptions,
+        waiters_max: usize,
+        journal: &Journal,
+        pause: &Arc<Pause>,
+    ) -> Self {
+        let locks = Arc::new(Locks::new(Arc::clone(&volume), waiters_max).resumable(journal, pause));
+        let (nodes, dirs, handles) = (Nodes::new(journal), Dirs::new(journal), Handles::new(journal));
+        let (maps_direct, device) = Default::default();
         let files = options.flags.no_atime || options.flags.read_only;
         volume.set_no_atime(NoAtime { files, dirs: files || options.flags.no_dir_atime });
         let retries = Retries::new(Arc::clone(&volume));
@@ -245,7 +254,9 @@ impl Edge {
     pub(super) fn sync_file(&self, caller: &Caller, (ino, fh): File, data_only: bool) -> Result<(), Errno> {
         let gfid = self.nodes.gfid(ino)?;
         let synced = self.done(caller, &Fop::Fsync { gfid, data_only });
-        self.handles.update(fh.0, |handle| self.after_fsync(gfid, synced, &mut handle.errors)).unwrap_or(synced)
+        let synced = self.handles.update(fh.0, |handle| self.after_fsync(gfid, synced, &mut handle.errors)).unwrap_or(synced);
+        // After an error the journal keeps the old cursor: the process may die before the kernel has the answer.
+        synced.inspect(|()| self.handles.save_one(fh.0))
     }
 
     /// A descriptor gets an error also if another one has got it first.
@@ -266,6 +277,7 @@ impl Edge {
         let (name, value) = (Bytes::from_static(XATTR_FENCE), Bytes::from(token.to_string()));
         self.done(caller, &Fop::SetXattr { gfid, name, value, flags: 0 })?;
         self.handles.update(fh.0, |handle| handle.token = token);
+        self.handles.save_one(fh.0);
         Ok(())
     }
 }

@@ -160,6 +160,11 @@ impl Farewell {
         Ok(())
     }
 
+    /// The processes that it has started.
+    pub(super) fn children(&self) -> Vec<u32> {
+        self.0.lock().askers.iter().map(|asker| asker.pid).filter(|pid| *pid != 0).collect()
+    }
+
     /// Whether it has begun to bring things to an end.
     pub(super) fn has_come(&self) -> bool {
         self.0.lock().ending

@@ -2,6 +2,7 @@
 
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::errseq::Cursor;
+use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use fuser::INodeNo;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +11,15 @@ use std::sync::{PoisonError, RwLock};
 /// `ioctl(fd, FENCE_IOCTL, &token)`, the token a u64: `_IOW('B', 1, __u64)`. It raises the file's fence to the token, and
 /// from then on what goes through the handle is refused with `ESTALE` once somebody raised the fence further.
 pub const FENCE_IOCTL: u32 = 0x4008_4201;
+
+/// The fields of [`Handle`], by its number.
+const HANDLES: Table<u64, (u64, User, u64, [bool; 3], Cursor)> = Table::new("handle");
+
+/// A number above all that earlier processes of the mount gave out, since a RELEASE may come again after a crash.
+pub(super) fn unused_number() -> u64 {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    now.tv_sec.cast_unsigned() * 1_000_000_000 + now.tv_nsec.cast_unsigned()
+}
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Handle {
@@ -28,17 +38,51 @@ pub(super) struct Handle {
 }
 
 /// The handles of a mount, by number.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Handles {
     last: AtomicU64,
     open: RwLock<HashMap<u64, Handle>>,
+    journal: Journal,
 }
 
 impl Handles {
+    pub(super) fn new(journal: &Journal) -> Self {
+        Self { last: AtomicU64::default(), open: RwLock::default(), journal: journal.clone() }
+    }
+
+    /// Writes one handle to the journal. [`Self::update`] leaves that to its caller.
+    pub(super) fn save_one(&self, number: u64) {
+        if self.journal.is_on() {
+            let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+            let row = |h: &Handle| (h.ino.0, h.opener, h.token, [h.writes, h.maps, h.is_direct], h.errors);
+            self.journal.set(HANDLES, number, || open.get(&number).map(row));
+        }
+    }
+
+    pub(super) fn save(&self) {
+        let numbers: Vec<u64> = self.open.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
+        numbers.into_iter().for_each(|number| self.save_one(number));
+    }
+
+    pub(super) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
+        self.last.store(unused_number(), Ordering::Relaxed);
+        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        for (number, (ino, opener, token, [writes, maps, is_direct], errors)) in saved.rows(HANDLES)? {
+            open.insert(number, Handle { ino: INodeNo(ino), opener, token, writes, maps, is_direct, errors });
+        }
+        Ok(())
+    }
+
+    /// The node id of each saved handle.
+    pub(super) fn saved_nodes(saved: &Saved) -> std::io::Result<Vec<u64>> {
+        Ok(saved.rows(HANDLES)?.into_iter().map(|(_, row)| row.0).collect())
+    }
+
     /// A number for a new handle.
     pub(super) fn open(&self, handle: Handle) -> u64 {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, handle);
+        self.save_one(number);
         number
     }
 
@@ -66,5 +110,6 @@ impl Handles {
 
     pub(super) fn close(&self, number: u64) {
         self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&number);
+        self.save_one(number);
     }
 }

@@ -16,9 +16,12 @@ mod farewell;
 mod filesystem;
 mod handles;
 mod handshake;
+mod journal_file;
 mod locks;
 mod nodes;
 mod operations;
+mod pause;
+mod resume;
 mod retries;
 mod ring;
 mod seek;
@@ -28,6 +31,7 @@ mod union;
 mod wire;
 
 use attach::What;
+use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::volume::Volume;
 use edge::Edge;
 use farewell::Farewell;
@@ -45,6 +49,9 @@ use std::time::Duration;
 pub use attach::{MountFlags, Mounted, SetFlag, detach, mounts, set_flags, set_point_flags};
 pub use handles::FENCE_IOCTL;
 pub use handshake::Handshake;
+pub use journal_file::JournalFile;
+pub use pause::FILLER_XATTR;
+pub use resume::{Connection, Fillers, Inherited, Paused};
 pub use ring::Transport;
 pub use union::{Caching, Invalidator, UnionMount, UnionMountOptions, identity, processes};
 
@@ -99,7 +106,8 @@ impl Default for MountOptions {
 pub struct Mount {
     session: JoinHandle<io::Result<()>>,
     /// For a mount that fusermount has made.
-    unmounter: SessionUnmounter,
+    unmounter: Option<SessionUnmounter>,
+    connection: Connection,
     ring: Option<Ring>,
     dir: PathBuf,
 }
@@ -113,12 +121,15 @@ impl Mount {
     /// # Errors
     /// What mount(2) or the opening of /dev/fuse says.
     pub fn new(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions) -> io::Result<Self> {
-        let by_ring = options.transport.wants_ring()?;
+        Self::attach(volume, dir, options, None)
+    }
+
+    fn attach(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions, journal: Option<&Journal>) -> io::Result<Self> {
+        // The kernel does not resend the requests of rings.
+        let by_ring = !journal.is_some_and(Journal::is_on) && options.transport.wants_ring()?;
         let mut config = Config::default();
         config.acl = SessionACL::All;
-        let (farewell, kept_max) = (Farewell::default(), waiters_max(by_ring));
-        let edge = Arc::new(Edge::new(Arc::clone(&volume).into_translator(), options.clone(), kept_max));
-        let dispatcher = Dispatcher::new(edge.clone(), farewell.clone());
+        let (edge, dispatcher) = assemble(volume, options, by_ring, &journal.cloned().unwrap_or_default());
         let what = What { kind: Self::TYPE, source: &options.source, flags: options.flags, labels: &options.labels };
         let detached = |_: &io::Error| drop(attach::detach(dir));
         let (mut session, by_ring) = match attach::attach(dir, what) {
@@ -136,19 +147,32 @@ impl Mount {
             Err(e) => return Err(e),
         };
         let raw = Arc::new(session.as_fd().try_clone_to_owned().inspect_err(detached)?);
-        edge.device.get_or_init(|| Arc::clone(&raw));
-        let unmounter = session.unmount_callable();
-        // Beside rings the device has only FORGETs to tell.
-        let threads = if by_ring { 1 } else { options.threads };
-        let session = device::serve(session, Arc::clone(&raw), Arc::clone(&dispatcher), threads).inspect_err(detached)?;
-        let plan = Plan { threads: options.threads.max(BLOCKED_REQUESTS * possible_cpus()), gathers: true, kept_max };
-        let ring = by_ring.then(|| Ring::start(&raw, plan, &dispatcher)).transpose().inspect_err(detached)?;
-        let device = attach::device_of(dir)?;
-        attach::read_ahead(device);
-        if options.farewell {
-            farewell.start(device, move || volume.close(), || ());
+        if journal.is_some_and(Journal::is_on) {
+            let unsupported = |e| io::Error::other(format!("option supervise needs Linux 6.9 or later (FUSE_NOTIFY_RESEND: {e})"));
+            device::resend(&raw).map_err(unsupported).inspect_err(detached)?;
         }
-        Ok(Self { session, unmounter, ring, dir: dir.to_owned() })
+        let (unmounter, number) = (session.unmount_callable(), attach::device_of(dir).inspect_err(detached)?);
+        attach::read_ahead(number);
+        let buffers = (by_ring && journal.is_some()).then(|| resume::new_buffers(plan(options))).flatten();
+        let (journal, threads) = (journal.cloned().unwrap_or_default(), options.threads);
+        let connection = Connection { edge, dispatcher, device: raw, number, by_ring, buffers, threads, journal };
+        connection.save();
+        Ok(Self { unmounter: Some(unmounter), ..Self::serve(connection, Some(session), dir, options).inspect_err(detached)? })
+    }
+
+    /// Starts the threads.
+    fn serve(connection: Connection, session: Option<Session<Handshake>>, dir: &Path, options: &MountOptions) -> io::Result<Self> {
+        let Connection { edge, dispatcher, device, by_ring, buffers, .. } = &connection;
+        edge.device.get_or_init(|| Arc::clone(device));
+        // Beside rings the device has only FORGETs to tell.
+        let threads = if *by_ring { 1 } else { options.threads };
+        let session = device::serve(session, Arc::clone(device), Arc::clone(dispatcher), threads)?;
+        let ring = by_ring.then(|| Ring::start_in(buffers.as_ref(), device, plan(options), dispatcher)).transpose()?;
+        if options.farewell {
+            let edge = Arc::clone(edge);
+            dispatcher.farewell.start(connection.number, move || edge.volume.close(), || ());
+        }
+        Ok(Self { session, unmounter: None, ring, dir: dir.to_owned(), connection })
     }
 
     /// Unmounts and waits until the last request is answered.
@@ -157,7 +181,7 @@ impl Mount {
     /// `EBUSY` while the mount is in use.
     pub fn unmount(mut self) -> io::Result<()> {
         match attach::unmount(&self.dir) {
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => self.unmounter.unmount().and_then(|()| self.wait()),
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => self.unmounter.as_mut().ok_or(e)?.unmount().and_then(|()| self.wait()),
             unmounted => unmounted.and_then(|()| self.wait()),
         }
     }
@@ -173,6 +197,16 @@ impl Mount {
         }
         ended
     }
+}
+
+fn plan(options: &MountOptions) -> Plan {
+    Plan { threads: options.threads.max(BLOCKED_REQUESTS * possible_cpus()), gathers: true, kept_max: waiters_max(true) }
+}
+
+fn assemble(volume: Arc<dyn Volume>, options: &MountOptions, by_ring: bool, journal: &Journal) -> (Arc<Edge>, Arc<Dispatcher>) {
+    let pause = Arc::default();
+    let edge = Arc::new(Edge::new(volume.into_translator(), options.clone(), waiters_max(by_ring), journal, &pause));
+    (Arc::clone(&edge), Dispatcher::with_pause(edge, Farewell::default(), pause))
 }
 
 fn by_fusermount(options: &MountOptions) -> Vec<MountOption> {

@@ -6,9 +6,11 @@
 //! those whose owner no FLUSH has named.
 
 use super::filesystem::FileLock;
+use super::pause::Pause;
 use super::ring::possible_cpus;
-use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
+use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::killed;
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
 use brickraft_vocabulary::translator::Translator;
@@ -32,6 +34,9 @@ pub(super) const F_WRLCK: i32 = 1;
 pub(super) const F_UNLCK: i32 = 2;
 /// How long after a FLUSH its RELEASE is waited for. There is none if the file is still open elsewhere.
 const RELEASE_WAIT: Duration = Duration::from_millis(250);
+
+/// By handle: each owner's file, number, kind and hold, and whether it has ended.
+const OWNERS: Table<u64, Vec<(Gfid, u64, bool, u64, bool)>> = Table::new("owner");
 
 /// What the kernel wants locked, and for whom.
 #[derive(Clone, Copy, Debug)]
@@ -91,11 +96,37 @@ pub(super) struct Locks {
     waiters_max: usize,
     /// A RELEASE has given up its locks.
     released: Condvar,
+    pause: Arc<Pause>,
+    journal: Journal,
 }
 
 impl Locks {
     pub(super) fn new(volume: Arc<dyn Translator>, waiters_max: usize) -> Self {
-        Self { volume, handles: Mutex::default(), waiting: AtomicUsize::new(0), waiters_max, released: Condvar::new() }
+        let (handles, waiting, released, pause, journal) = Default::default();
+        Self { volume, handles, waiting, waiters_max, released, pause, journal }
+    }
+
+    /// Makes it journal its owners, and park its waiters during a pause.
+    pub(super) fn resumable(self, journal: &Journal, pause: &Arc<Pause>) -> Self {
+        Self { journal: journal.clone(), pause: Arc::clone(pause), ..self }
+    }
+
+    /// An owner that is still giving up its locks is saved as active: after a crash its FLUSH comes again.
+    fn save_one(&self, handle: u64, owners: &[Owner]) {
+        let row = |o: &Owner| (o.gfid, o.owner, o.flock, o.hold, o.state == OwnerState::Ended && o.hold == 0);
+        self.journal.set(OWNERS, handle, || Some(owners.iter().map(row).collect()));
+    }
+
+    pub(super) fn save(&self) {
+        self.handles().iter().for_each(|(handle, owners)| self.save_one(*handle, owners));
+    }
+
+    pub(super) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
+        // The RELEASE of any handle may be on its way.
+        let state = |has_ended| if has_ended { OwnerState::Ended } else { OwnerState::MayEnd(Instant::now()) };
+        let owner = |(gfid, owner, flock, hold, has_ended)| Owner { gfid, owner, flock, hold, state: state(has_ended) };
+        *self.handles() = saved.rows(OWNERS)?.into_iter().map(|(handle, rows)| (handle, rows.into_iter().map(owner).collect())).collect();
+        Ok(())
     }
 
     fn handles(&self) -> MutexGuard<'_, HashMap<u64, Vec<Owner>>> {
@@ -204,6 +235,7 @@ impl Locks {
         loop {
             match self.take(caller, wanted, lock, LockHow::Wait) {
                 Err(Errno::EAGAIN) if killed::is_interrupted(wanted.thread) => return Err(Errno::EINTR),
+                Err(Errno::EAGAIN) if self.pause.is_on() => return Err(ELSEWHERE),
                 Err(Errno::EAGAIN) => {}
                 outcome => return outcome,
             }
@@ -231,6 +263,7 @@ impl Locks {
             owners.len() - 1
         });
         (owners[known].hold, owners[known].state) = (hold.unwrap_or(owners[known].hold), OwnerState::Active);
+        self.save_one(wanted.handle, owners);
         Ok(())
     }
 
@@ -239,8 +272,12 @@ impl Locks {
         if self.volume.lock_as(&caller.uninterruptible(), gfid, lock, LockHow::GiveUp)? == Locked::None {
             let mut handles = self.handles();
             let of = |o: &&mut Owner| (o.gfid, o.owner, o.flock) == (gfid, lock.owner, lock.flock);
-            for o in handles.values_mut().flatten().filter(of).filter(|o| self.volume.keeps(o.hold)) {
-                o.hold = 0;
+            for (handle, owners) in handles.iter_mut() {
+                let Some(o) = owners.iter_mut().find(of) else { continue };
+                if self.volume.keeps(o.hold) {
+                    o.hold = 0;
+                }
+                self.save_one(*handle, owners);
             }
         }
         Ok(())
@@ -286,6 +323,7 @@ impl Locks {
             self.end(caller, o.gfid, o.owner, o.flock);
         }
         self.handles().remove(&handle);
+        self.journal.set(OWNERS, handle, || None);
         self.released.notify_all();
         Ok(())
     }

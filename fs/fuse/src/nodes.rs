@@ -4,9 +4,12 @@
 //! live objects share those bits, the later one gets the next free id. A live file that goes to another bucket keeps its id.
 //! An inode number is the last 64 bits, which never change.
 
+mod resume;
+
 use super::set_id::SET_GID;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, TimeSpec};
+use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::listing::Order;
 use bytes::Bytes;
 use fuser::INodeNo;
@@ -19,6 +22,7 @@ pub(super) struct Nodes {
     live: Mutex<HashMap<u64, Node>>,
     /// Locked after `live`.
     index: Mutex<Index>,
+    journal: Journal,
 }
 
 /// A name in a directory.
@@ -31,6 +35,7 @@ struct Index {
     ids: HashMap<Gfid, u64>,
     /// Directories by their places.
     dirs: HashMap<Place, u64>,
+    journal: Journal,
 }
 
 #[derive(Debug)]
@@ -64,6 +69,8 @@ struct Content {
     paged: Option<(TimeSpec, TimeSpec)>,
     /// Changes that began or ended.
     changes: u64,
+    /// The kernel may have pages from the mount's previous process, even with writes that were lost.
+    is_inherited: bool,
 }
 
 impl Nodes {
@@ -78,6 +85,7 @@ impl Nodes {
         let node = live.entry(number).or_insert_with(|| Node::new(attr));
         node.lookups += 1;
         node.note(attr);
+        resume::save(&self.journal, number, Some(node));
         INodeNo(number)
     }
 
@@ -86,8 +94,14 @@ impl Nodes {
         let mut live = self.live.lock().expect("no panic holds it");
         if attr.gfid == Gfid::ROOT {
             live.entry(INodeNo::ROOT.0).or_insert_with(|| Node { lookups: 1, ..Node::new(attr) }).note(attr);
-        } else if let Some(node) = self.index().ids.get(&identity(attr.gfid)).and_then(|number| live.get_mut(number)) {
+        } else if let Some(&number) = self.index().ids.get(&identity(attr.gfid))
+            && let Some(node) = live.get_mut(&number)
+        {
+            let before = (node.gfid, node.set_gid_group);
             node.note(attr);
+            if before != (node.gfid, node.set_gid_group) {
+                resume::save(&self.journal, number, Some(node));
+            }
         }
     }
 
@@ -163,7 +177,7 @@ impl Nodes {
             .lock()
             .expect("no panic holds it")
             .get_mut(&ino.0)
-            .is_some_and(|node| std::mem::replace(&mut node.content.paged, now) == now)
+            .is_some_and(|node| (std::mem::replace(&mut node.content.paged, now) == now) & !std::mem::take(&mut node.content.is_inherited))
     }
 
     /// Whether the kernel's listing of a directory is right still, for who opens it now; from now on it is.
@@ -241,6 +255,7 @@ impl Nodes {
                 index.place(&mut live, ino.0, None);
                 live.remove(&ino.0);
             }
+            resume::save(&self.journal, ino.0, live.get(&ino.0));
         }
     }
 }
@@ -256,6 +271,7 @@ impl Index {
         self.dirs.extend(place.map(|place| (place, number)));
         // The kernel's listing has the old `..`.
         node.listed = None;
+        resume::save(&self.journal, number, Some(node));
     }
 }
 

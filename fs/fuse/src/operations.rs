@@ -288,6 +288,9 @@ impl FileSystem for Edge {
     }
 
     fn get_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<Data> {
+        if name == super::FILLER_XATTR.as_bytes() {
+            return Err(Errno::ENODATA);
+        }
         let caller = &asker.caller();
         let value = self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
         // `ls -l` asks each file for its label, unless it hears that the file system has none.
@@ -393,6 +396,8 @@ impl FileSystem for Edge {
     }
 
     fn release(&self, asker: Asker, (ino, fh): File) -> Res<()> {
+        // After a crash it may come a second time.
+        self.handles.get(fh.0).ok_or(Errno::EBADF)?;
         let caller = &self.opener(asker, fh);
         let object = self.nodes.gfid(ino);
         self.locks.release(caller, fh.0)?;

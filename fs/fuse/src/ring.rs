@@ -34,9 +34,11 @@ mod helpers;
 
 use super::convert::errno;
 use super::farewell::ASKERS;
+use super::pause::{Parked, Pause};
 use super::serve::{Call, Dispatcher};
 use super::wire::Out;
 use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing, never_preempt};
+use brickraft_engine::io::uring::fuse_memory::FuseMemory;
 use brickraft_vocabulary::caller::{self, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
 use helpers::{Helpers, Job};
@@ -109,12 +111,17 @@ impl Transport {
 
 /// The processors that there may ever be: the kernel has a queue for each.
 pub(super) fn possible_cpus() -> usize {
-    let list = std::fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
-    let count = |part: &str| {
+    cpus("possible").map_or(1, |cpus| cpus.len().max(1))
+}
+
+/// One of the kernel's lists of processors.
+pub(super) fn cpus(which: &str) -> Option<Vec<usize>> {
+    let list = std::fs::read_to_string(format!("/sys/devices/system/cpu/{which}")).ok()?;
+    let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(last.parse::<usize>().ok()? + 1 - first.parse::<usize>().ok()?)
+        Some(first.parse::<usize>().ok()?..=last.parse().ok()?)
     };
-    list.trim().split(',').map(count).sum::<Option<usize>>().unwrap_or(1).max(1)
+    Some(list.trim().split(',').map(range).collect::<Option<Vec<_>>>()?.into_iter().flatten().collect())
 }
 
 /// How long a request may take.
@@ -141,6 +148,30 @@ pub(super) struct Plan {
     pub(super) kept_max: usize,
 }
 
+impl Plan {
+    /// The entries of each queue, where it gathers.
+    pub(super) fn entries(self) -> usize {
+        self.threads.div_ceil(possible_cpus()).max(1) + ASKERS + OWN_ENTRIES + self.kept_max
+    }
+}
+
+/// Buffers that can be passed to another program.
+#[derive(Debug)]
+pub(super) struct SharedBuffers {
+    pub(super) memory: FuseMemory,
+    /// Of each queue.
+    pub(super) entries: usize,
+    /// The queue and number of the entries that held a request when this program got them.
+    pub(super) inherited: Vec<(u16, usize)>,
+}
+
+impl SharedBuffers {
+    fn ring(&self, device: &OwnedFd, queue: u16) -> io::Result<FuseRing> {
+        let inherited = self.inherited.iter().filter(|(of, _)| *of == queue).map(|(_, id)| *id).collect();
+        FuseRing::in_memory(device, queue, self.entries, PAYLOAD_BYTES_MAX, &self.memory, inherited)
+    }
+}
+
 /// The threads of a connection.
 #[derive(Debug)]
 pub(super) struct Ring(Vec<JoinHandle<()>>);
@@ -152,6 +183,16 @@ impl Ring {
     /// # Errors
     /// When threads or rings cannot be made. The mount must go then: the kernel waits for the missing ones.
     pub(super) fn start(device: &Arc<OwnedFd>, plan: Plan, dispatcher: &Arc<Dispatcher>) -> io::Result<Self> {
+        Self::start_in(None, device, plan, dispatcher)
+    }
+
+    /// The same with these buffers, for a plan that gathers.
+    pub(super) fn start_in(
+        buffers: Option<&Arc<SharedBuffers>>,
+        device: &Arc<OwnedFd>,
+        plan: Plan,
+        dispatcher: &Arc<Dispatcher>,
+    ) -> io::Result<Self> {
         let queues = possible_cpus();
         let each = plan.threads.div_ceil(queues).max(1);
         // A ring whose only entry is kept serves nobody meanwhile.
@@ -163,16 +204,18 @@ impl Ring {
             let queue = n % queues;
             let helpers = plan.gathers.then(|| Helpers::start(each, queue, dispatcher)).transpose()?;
             let (device, dispatcher, tell) = (Arc::clone(device), Arc::clone(dispatcher), tell.clone());
+            let buffers = buffers.cloned();
             let run = move || {
                 brickraft_vocabulary::roam::bind(queue);
                 let mut entries = 1;
                 if helpers.is_some() {
-                    entries = alone + OWN_ENTRIES + plan.kept_max;
+                    entries = plan.entries();
                     // Where this fails, requests that nobody waits for cost two switches more.
                     let _ = never_preempt();
                 }
                 let queue = u16::try_from(queue).expect("the kernel counts queues in 16 bits");
-                let ring = match FuseRing::new(&device, queue, entries, PAYLOAD_BYTES_MAX) {
+                let private = || FuseRing::new(&device, queue, entries, PAYLOAD_BYTES_MAX);
+                let ring = match buffers.map_or_else(private, |buffers| buffers.ring(&device, queue)) {
                     Ok(ring) => ring,
                     Err(e) => return drop(tell.send(Err(e))),
                 };
@@ -212,11 +255,20 @@ fn finish(dispatcher: &Dispatcher, mut entry: FuseEntry, returns: &Arc<FuseRetur
     if dispatcher.needs_a_thread(Call::new(entry.header(), entry.op())) {
         let (header, op) = (*entry.header(), *entry.op());
         let mut kept = Kept(Some((entry, Arc::clone(returns))));
-        dispatcher.answer_later(Call::new(&header, &op), move |answer| kept.give(answer));
+        let pause = Arc::clone(&dispatcher.pause);
+        dispatcher.answer_later(Call::new(&header, &op), move |answer| match kept.0.take_if(|_| answer == Err(ELSEWHERE)) {
+            Some(job) => park(&pause, job),
+            None => kept.give(answer),
+        });
         return None;
     }
     entry.answer(|request| attempt(dispatcher, request));
     Some(entry)
+}
+
+fn park(pause: &Pause, (entry, returns): Job) {
+    let (queue, id) = entry.position();
+    pause.park(Parked::Ring(queue, id), move || returns.retry(entry));
 }
 
 /// Hands the mount's own STATFS to its farewell, and returns any other request.
@@ -265,6 +317,10 @@ fn serve(ring: FuseRing, dispatcher: &Dispatcher, helpers: Option<&Helpers>) -> 
     let mut waited = false;
     let mut careful_until = None;
     ring.serve(|entry, more| {
+        if dispatcher.pause.is_on() {
+            park(&dispatcher.pause, (entry, Arc::clone(&returns)));
+            return None;
+        }
         let mut entry = unless_farewell(dispatcher, entry, &returns)?;
         let here = |request: FuseRequest<'_>| attempt(dispatcher, request);
         if !entry.is_awaited() {

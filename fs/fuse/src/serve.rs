@@ -4,6 +4,7 @@
 use super::convert::node_kind;
 use super::farewell::Farewell;
 use super::filesystem::{Asker, Change, File, FileLock, FileSystem, LockRequest, Lookup, Res, Write};
+use super::pause::Pause;
 use super::wire::{Head, Listing, Numbers, Out, cut, handle_of, names, opcode, set_attr};
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Errno, FileKind};
@@ -47,6 +48,20 @@ impl<'a> Call<'a> {
         Change { set, handle: handle_of(self.op).map(FileHandle), kill_priv }
     }
 
+    /// Whether it is safe to serve although a process that died may have carried it out.
+    pub(super) fn is_repeatable(&self) -> bool {
+        use opcode::*;
+        let has = |at, flag| OFlags::from_bits_retain(self.op.u32(at)).contains(flag);
+        match self.opcode {
+            SYMLINK | MKNOD | MKDIR | LINK | UNLINK | RMDIR | RENAME | RENAME2 | REMOVEXATTR => false,
+            CREATE => !has(0, OFlags::EXCL),
+            WRITE => !has(32, OFlags::APPEND),
+            // XATTR_CREATE would fail the second time.
+            SETXATTR => self.op.u32(4) == 0,
+            _ => true,
+        }
+    }
+
     /// For requests whose structure begins with a handle.
     fn file(&self) -> File {
         (self.ino, FileHandle(self.op.u64(0)))
@@ -73,11 +88,16 @@ pub(super) struct Dispatcher {
     pub(super) farewell: Farewell,
     /// The kernel sends the longer `fuse_setxattr_in`. Set by the handshake.
     pub(super) extended_setxattr: AtomicBool,
+    pub(super) pause: Arc<Pause>,
 }
 
 impl Dispatcher {
     pub(super) fn new(fs: Arc<dyn FileSystem>, farewell: Farewell) -> Arc<Self> {
-        Arc::new(Self { fs, farewell, extended_setxattr: AtomicBool::new(false) })
+        Self::with_pause(fs, farewell, Arc::default())
+    }
+
+    pub(super) fn with_pause(fs: Arc<dyn FileSystem>, farewell: Farewell, pause: Arc<Pause>) -> Arc<Self> {
+        Arc::new(Self { fs, farewell, extended_setxattr: AtomicBool::new(false), pause })
     }
 
     /// The size of the structure between a request's header and its names or data. Rings deliver the two apart; the device does not.
@@ -117,7 +137,7 @@ impl Dispatcher {
         call.opcode == opcode::SETLKW || (call.opcode == opcode::LSEEK && self.fs.lseek_waits(call.ino))
     }
 
-    /// Serves such a request. `reply` may be called by another thread, later.
+    /// Serves such a request. `reply` may be called by another thread, later. It gets `ELSEWHERE` if the request is to be parked.
     pub(super) fn answer_later(&self, call: Call<'_>, reply: impl FnOnce(Res<&[u8]>) + Send + 'static) {
         if call.opcode == opcode::SETLKW {
             return self.fs.wait_for_lock(call.asker, call.lock(), Box::new(move |taken| reply(taken.map(|()| &[][..]))));

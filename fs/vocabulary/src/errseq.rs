@@ -4,18 +4,22 @@
 //! error that no fsync has reported yet also goes to descriptors that are opened later. close(2) reports errors without consuming them.
 
 use crate::fop::{Bucket, Errno, Gfid};
+use crate::journal::{Journal, Saved, Table};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Objects whose last error is remembered. Beyond that, one error stands for all objects.
 const OBJECTS_MAX: usize = 100_000;
 
+/// The key `None` stands for all objects.
+const ERRORS: Table<Option<Gfid>, Error> = Table::new("error");
+
 /// The errors of one mount.
 #[derive(Debug, Default)]
 pub struct WriteErrors(Mutex<State>);
 
 /// How far a descriptor has been told.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Cursor {
     /// The last error's number at the time of the open.
     opened: u64,
@@ -23,7 +27,7 @@ pub struct Cursor {
     reported: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 struct Error {
     number: u64,
     errno: Errno,
@@ -37,6 +41,7 @@ struct State {
     by_object: HashMap<Gfid, Error>,
     /// An error that applies to every object.
     all: Option<Error>,
+    journal: Journal,
 }
 
 /// A file keeps its errors when it moves to another bucket.
@@ -61,7 +66,15 @@ impl State {
             error.seen = true;
             result = result.and(Err(error.errno));
         }
+        if result.is_err() {
+            self.save(gfid);
+        }
         result
+    }
+
+    fn save(&self, gfid: Gfid) {
+        self.journal.set(ERRORS, None, || self.all);
+        self.journal.set(ERRORS, Some(key(gfid)), || self.by_object.get(&key(gfid)).copied());
     }
 }
 
@@ -74,18 +87,43 @@ impl WriteErrors {
     pub fn record(&self, gfid: Gfid, errno: Errno) {
         let mut state = self.state();
         if state.by_object.len() >= OBJECTS_MAX {
-            state.by_object.clear();
             state.all = Some(state.next(Errno::EIO));
+            std::mem::take(&mut state.by_object).into_keys().for_each(|gfid| state.save(gfid));
         }
         let errno = state.by_object.get(&key(gfid)).filter(|error| !error.seen).map_or(errno, |error| error.errno);
         let error = state.next(errno);
         state.by_object.insert(key(gfid), error);
+        state.save(gfid);
     }
 
     /// Changes may have been lost, and it is not known of which objects.
     pub fn record_for_all(&self, errno: Errno) {
         let mut state = self.state();
         state.all = Some(state.next(errno));
+        state.save(Gfid::ROOT);
+    }
+
+    /// Writes all errors to `journal`, and later ones too.
+    pub fn save(&self, journal: &Journal) {
+        let mut state = self.state();
+        state.journal = journal.clone();
+        state.by_object.keys().chain([&Gfid::ROOT]).for_each(|gfid| state.save(*gfid));
+    }
+
+    /// Takes over the errors of the mount's previous process, whose cursors stay valid.
+    ///
+    /// # Errors
+    /// The journal cannot be decoded.
+    pub fn restore(&self, saved: &Saved) -> std::io::Result<()> {
+        let mut state = self.state();
+        for (object, error) in saved.rows(ERRORS)? {
+            state.last = state.last.max(error.number);
+            match object {
+                Some(gfid) => _ = state.by_object.insert(gfid, error),
+                None => state.all = Some(error),
+            }
+        }
+        Ok(())
     }
 
     /// The cursor of a descriptor that is opened now.

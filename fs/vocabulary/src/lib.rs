@@ -11,6 +11,7 @@
 //! - [`caller`], [`killed`] and [`roam`]: what a thread that serves the kernel knows beside the operation;
 //! - [`listing`]: a directory page by page, whichever brick answers;
 //! - [`errseq`]: which descriptor gets the error of a change that was already acknowledged;
+//! - [`journal`]: the state that the next process of a mount resumes from;
 //! - [`key`]: who speaks for a mount;
 //! - [`locks`]: who has locked what;
 //! - [`acl`] and [`lru`]: small things that several parts need.
@@ -24,6 +25,7 @@ pub mod gate;
 pub mod group;
 pub mod inspection;
 pub mod intent;
+pub mod journal;
 pub mod key;
 pub mod killed;
 pub mod leases;

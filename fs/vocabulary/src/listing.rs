@@ -45,6 +45,12 @@ impl Cursor {
         Self { order, ..Self::default() }
     }
 
+    /// Whose cookies it has.
+    #[must_use]
+    pub const fn order(&self) -> Order {
+        self.order
+    }
+
     /// Goes on behind the entry with this cookie; 0 is the start.
     pub fn seek(&mut self, cookie: u64) {
         if cookie == 0 {

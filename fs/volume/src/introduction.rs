@@ -29,7 +29,8 @@ impl Client {
         // Who is refused gets to know it by what it asks next.
         let Some(features) = self.ask_features(caller, route, deadline)? else { return Ok(FEATURES) };
         // Nobody opens them for anything by that: their rights were looked at when they were opened.
-        let open: Vec<Fop> = self.session.open_files().into_iter().map(|gfid| Fop::Open { gfid, flags: OFlags::PATH.bits() }).collect();
+        let open: Vec<Fop> =
+            self.session.opens_unknown_to(route.life()).into_iter().map(|gfid| Fop::Open { gfid, flags: OFlags::PATH.bits() }).collect();
         let mut rest = &open[..];
         while let Some((number, e)) = self.tell(caller, route, features, rest, deadline)? {
             tracing::warn!(fop = ?rest[number], %e, "an open file is gone at the new primary");

@@ -12,6 +12,7 @@ use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
@@ -19,6 +20,9 @@ use std::time::{Duration, Instant};
 
 /// How long who waits for a lock of this mount itself rests before it looks again.
 const TURN: Duration = Duration::from_millis(50);
+
+/// The locks themselves are saved by `distribute`.
+const HOLD: Table<(), u64> = Table::new("hold");
 
 #[derive(Debug, Default)]
 pub(super) struct Locks(Mutex<State>);
@@ -31,11 +35,31 @@ struct State {
     /// How often the locks were said again. What another primary gave meanwhile may be missing there.
     said: u64,
     delegations: delegation::Delegations,
+    journal: Journal,
 }
 
 impl Locks {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("no panic holds it")
+    }
+
+    pub(super) fn save(&self, journal: &Journal) {
+        let mut state = self.state();
+        state.journal = journal.clone();
+        journal.set(HOLD, (), || Some(state.hold));
+    }
+
+    pub(super) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
+        saved.single(HOLD).map(|hold| self.state().hold = hold.unwrap_or(0))
+    }
+
+    /// Takes over the locks that the previous process had on a file in `hold`, and the delegation that it may have had.
+    pub(super) fn inherit(&self, gfid: Gfid, hold: u64, locks: &[Lock]) -> Result<(), Errno> {
+        let mut state = self.state();
+        if state.hold != 0 {
+            state.delegations.inherit(gfid);
+        }
+        if state.hold == hold { locks.iter().try_for_each(|&lock| state.table.take(gfid, Held { hold, lock })) } else { Ok(()) }
     }
 
     /// False once all that was locked in `hold` was lost.
@@ -53,6 +77,7 @@ impl Locks {
         let mut state = self.state();
         if state.hold == 0 {
             state.hold = driver::random::<u64>().clamp(1, u64::MAX - 1);
+            state.journal.set(HOLD, (), || Some(state.hold));
         }
         (state.hold, state.said)
     }
@@ -72,6 +97,7 @@ impl Locks {
             let lost = state.table.of(hold).count();
             state.table.end(hold);
             state.hold = 0;
+            state.journal.set(HOLD, (), || None);
             state.delegations.doubt();
             if lost > 0 {
                 tracing::error!(

@@ -77,7 +77,8 @@ impl Client {
                 if self.lease_holder().is_some_and(|lease_holder| !lease_holder.recall(&buckets)) {
                     return NOT_YET.to_vec();
                 }
-                if let Some(time) = self.lease_holder().map(|holder| holder.still_cached(&buckets)).filter(|time| !time.is_zero()) {
+                let cached = self.lease_holder().map(|holder| holder.still_cached(&buckets).max(self.session.inherited_cache()));
+                if let Some(time) = cached.filter(|time| !time.is_zero()) {
                     return vec![STILL_CACHED, u8::try_from(time.as_millis() + 1).unwrap_or(u8::MAX)];
                 }
             }

@@ -1,5 +1,7 @@
 //! What a mount must remember so that each operation happens once and open files stay open.
 
+mod resume;
+
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Fop, Gfid};
@@ -38,6 +40,7 @@ struct State {
     failed: Option<Instant>,
     /// The last operation that [`Session::is_idle`] has seen, and since when.
     quiet: Option<(u64, Instant)>,
+    journaled: resume::Journaled,
 }
 
 /// The numbers of operations; they count as under way until this is dropped.
@@ -71,6 +74,7 @@ impl Session {
         let op = state.last_op + 1;
         state.last_op += operations as u64;
         state.under_way.insert(op);
+        self.reserve_numbers(&mut state);
         Ticket { op, session: self }
     }
 
@@ -126,6 +130,9 @@ impl Session {
             }
             _ => {}
         }
+        if let Fop::Open { gfid, .. } | Fop::Create { gfid, .. } | Fop::Release { gfid } = fop {
+            state.save_open(*gfid);
+        }
     }
 
     /// One entry for each time that a file is open.
@@ -140,7 +147,9 @@ impl Session {
     }
 
     pub(super) fn introduced(&self, primary: (BrickId, u64), features: u64) {
-        self.state.lock().expect("no panic holds it").knows = Some((primary, features));
+        let mut state = self.state.lock().expect("no panic holds it");
+        state.knows = Some((primary, features));
+        self.save_session(&mut state);
     }
 
     pub(super) fn has_hung_up(&self, primary: (BrickId, u64)) -> bool {

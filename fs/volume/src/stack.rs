@@ -1,5 +1,7 @@
 //! The top of the translator stack.
 
+mod resume;
+
 use crate::distribute::{Distribute, add_space};
 use crate::network::Network;
 use crate::read_ahead::ReadAhead;
@@ -13,6 +15,7 @@ use brickraft_driver::sync::Once;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step};
@@ -40,21 +43,32 @@ impl VolumeClient {
     /// # Errors
     /// No server answers, or there is no such volume, or it is not started.
     pub fn open(network: Box<dyn Network>, servers: &[String], volume: &str, options: ClientOptions) -> Result<Self, OpenError> {
-        let view = Arc::new(View::open(network.into(), servers, volume)?);
+        let client = Self::assemble(Arc::new(View::open(network.into(), servers, volume)?), options, Vec::new());
+        news::follow(&client.view, &client.groups, &client.read_ahead);
+        let top = Top::find(&client.view, &client.groups, volume).inspect_err(|_| client.groups.close())?;
+        Ok(Self { top, ..client })
+    }
+
+    /// Builds the stack, without sending anything. `sessions` has the keys of those that are continued, by group.
+    fn assemble(view: Arc<View>, options: ClientOptions, sessions: Vec<Option<SessionKey>>) -> Self {
         let (known, of) = (Arc::clone(&view), Arc::clone(&view));
         let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
         let errors = Arc::<WriteErrors>::default();
         let shared = Arc::clone(&errors);
-        let client = move |group| {
+        let client = move |group: usize| {
             let view = Arc::new(of.of_group(group));
             let known = Arc::clone(&view);
-            WriteBehind::with_errors(GroupClient::new(view, options), Arc::clone(&shared), move || known.behind(options.write_behind))
+            let client = match sessions.get(group) {
+                Some(Some(key)) => GroupClient::with_key(view, options, *key),
+                _ => GroupClient::new(view, options),
+            };
+            let client = WriteBehind::with_errors(client, Arc::clone(&shared), move || known.behind(options.write_behind));
+            resume::save_group(&client, false);
+            client
         };
         let groups = Arc::new(Distribute::new(Box::new(source), client).with_errors(Arc::clone(&errors)));
         let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
-        news::follow(&view, &groups, &read_ahead);
-        let top = Top::find(&view, &groups, volume).inspect_err(|_| groups.close())?;
-        Ok(Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), top })
+        Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), top: Top(Gfid::ROOT) }
     }
 
     /// What the client knows of the volume.

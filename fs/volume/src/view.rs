@@ -1,5 +1,6 @@
 //! What a client knows of its volume, and how it learns more.
 
+mod resume;
 mod watch;
 
 use crate::distribute::{Known, SMALL_VOLUME_GROUPS_MAX};
@@ -13,6 +14,7 @@ use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
+use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -75,6 +77,7 @@ struct Shared {
     /// See [`View::note_activity`].
     activity: Arc<Parker>,
     has_projects: AtomicBool,
+    journal: Journal,
 }
 
 #[derive(Debug)]
@@ -129,32 +132,37 @@ impl View {
                     let known = std::mem::take(&mut view.servers);
                     view.servers = servers.to_vec();
                     view.servers.extend(known.into_iter().filter(|s| !servers.contains(s)));
-                    let routes = (0..view.groups.len().max(1)).map(|group| route_of(&view, group, 1)).collect();
-                    let shared = Arc::new(Shared {
-                        network,
-                        name: name.into(),
-                        has_projects: view.volume.options().has_quotas().into(),
-                        state: RwLock::new(State {
-                            behind: view.volume.options().behind(),
-                            view,
-                            routes,
-                            responsive: server.clone(),
-                            answered: Vec::new(),
-                            service: Service::Open,
-                            no_atime: NoAtime::default(),
-                        }),
-                        asking: Mutex::new(driver::now()),
-                        refusal: Mutex::default(),
-                        troubles: TroubleLog::default(),
-                        watched: Default::default(),
-                        activity: Arc::default(),
-                    });
-                    return Ok(Self { shared, group: 0, backoff: Mutex::default(), watch: Mutex::default() });
+                    return Ok(Self::new(network, name, server, view));
                 }
                 Err(e) => last = e,
             }
         }
         Err(last.into())
+    }
+
+    fn new(network: Arc<dyn Network>, name: &str, server: &str, view: VolumeView) -> Self {
+        let routes = (0..view.groups.len().max(1)).map(|group| route_of(&view, group, 1)).collect();
+        let shared = Arc::new(Shared {
+            network,
+            name: name.into(),
+            has_projects: view.volume.options().has_quotas().into(),
+            state: RwLock::new(State {
+                behind: view.volume.options().behind(),
+                view,
+                routes,
+                responsive: server.into(),
+                answered: Vec::new(),
+                service: Service::Open,
+                no_atime: NoAtime::default(),
+            }),
+            asking: Mutex::new(driver::now()),
+            refusal: Mutex::default(),
+            troubles: TroubleLog::default(),
+            watched: Default::default(),
+            activity: Arc::default(),
+            journal: Journal::default(),
+        });
+        Self { shared, group: 0, backoff: Mutex::default(), watch: Mutex::default() }
     }
 
     /// The same for another group, which the volume must have.
@@ -232,6 +240,7 @@ impl View {
         state.view.groups[self.group] = config;
         let version = state.routes[self.group].version + 1;
         state.routes[self.group] = Route { verifier, ..route_of(&state.view, self.group, version) };
+        self.shared.save(&state);
         true
     }
 
@@ -486,6 +495,7 @@ impl Shared {
             }
         }
         (state.behind, state.view) = (view.volume.options().behind(), view);
+        self.save(&state);
         stale && !moved
     }
 }

@@ -25,6 +25,7 @@ pub struct Mount {
 }
 
 /// An open file or directory.
+#[derive(Clone)]
 pub struct Descriptor {
     pub attr: Attr,
     errors: Cursor,

@@ -9,6 +9,7 @@
 
 #![allow(clippy::host_endian_bytes, reason = "the kernel's own memory")]
 
+use super::fuse_memory::{FuseMemory, HEADER_BYTES};
 use super::mapping::Mapping;
 use io_uring::{EnterFlags, IoUring, opcode, squeue, types};
 use rustix::event::{EventfdFlags, PollFlags};
@@ -88,26 +89,41 @@ const DEVICE: types::Fixed = types::Fixed(0);
 #[derive(Debug)]
 pub struct FuseEntry {
     id: usize,
-    header: Box<Header>,
-    payload: Mapping,
+    queue: u16,
+    /// The header, and from [`HEADER_BYTES`] on the payload.
+    memory: Mapping,
+    /// It came back without an answer.
+    is_retry: bool,
 }
 
 impl FuseEntry {
-    fn new(id: usize, payload_bytes: usize) -> io::Result<Self> {
-        let header = Box::new(Header { in_out: [0; 128], op: [0; 128], entry: [0; 32] });
-        Ok(Self { id, header, payload: Mapping::new(payload_bytes)? })
+    fn head(&self) -> &Header {
+        // SAFETY: the mapping begins on a page and is larger than a header, and any bytes are one.
+        unsafe { &*self.memory.as_slice().as_ptr().cast() }
+    }
+
+    fn parts(&mut self) -> (&mut Header, &mut [u8]) {
+        let (header, payload) = self.memory.as_mut_slice().split_at_mut(HEADER_BYTES);
+        // SAFETY: as in `head`.
+        (unsafe { &mut *header.as_mut_ptr().cast() }, payload)
+    }
+
+    /// Its queue, and its number in its ring.
+    #[must_use]
+    pub const fn position(&self) -> (u16, usize) {
+        (self.queue, self.id)
     }
 
     /// `fuse_in_header`.
     #[must_use]
     pub fn header(&self) -> &[u8; 40] {
-        self.header.in_out.first_chunk().expect("forty bytes of more")
+        self.head().in_out.first_chunk().expect("forty bytes of more")
     }
 
     /// The operation's own part.
     #[must_use]
     pub fn op(&self) -> &[u8; 128] {
-        &self.header.op
+        &self.head().op
     }
 
     /// Whether somebody waits for the answer.
@@ -119,10 +135,9 @@ impl FuseEntry {
     /// Puts an answer in the request's place. `answer` gives an error number (0: none) and the bytes of the payload that are the answer; or `None`
     /// when it has none yet, and has left the request as it was. Says whether there is an answer.
     pub fn answer(&mut self, answer: impl FnOnce(FuseRequest<'_>) -> Option<(i32, usize)>) -> bool {
-        let Header { in_out, op, entry } = &mut *self.header;
+        let (Header { in_out, op, entry }, room) = self.parts();
         let len = u32::from_ne_bytes(entry[16..20].try_into().expect("four bytes")) as usize;
         let unique: [u8; 8] = in_out[8..16].try_into().expect("eight bytes");
-        let room = self.payload.as_mut_slice();
         let len = len.min(room.len());
         let header = in_out.first_chunk().expect("forty bytes of more");
         let Some((error, bytes)) = answer(FuseRequest { header, op, payload: room, len }) else { return false };
@@ -136,12 +151,13 @@ impl FuseEntry {
     }
 
     fn commit_id(&self) -> u64 {
-        u64::from_ne_bytes(self.header.entry[8..16].try_into().expect("eight bytes"))
+        u64::from_ne_bytes(self.head().entry[8..16].try_into().expect("eight bytes"))
     }
 
     fn segments(&mut self) -> [Segment; 2] {
-        let header = std::ptr::from_mut(&mut *self.header).cast();
-        let payload = Segment { base: self.payload.as_mut_slice().as_mut_ptr(), len: self.payload.len() };
+        let len = self.memory.len() - HEADER_BYTES;
+        let (header, payload) = self.parts();
+        let (header, payload) = (std::ptr::from_mut(header).cast(), Segment { base: payload.as_mut_ptr(), len });
         [Segment { base: header, len: size_of::<Header>() }, payload]
     }
 }
@@ -160,6 +176,11 @@ impl FuseReturns {
         // Before the entries: whoever gives one afterwards wakes anew. Where nothing was counted there may be entries all the same.
         let _ = rustix::io::read(&self.event, &mut [0_u8; 8]);
         std::mem::take(&mut *self.answered.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Gives back an unanswered request, which the ring then delivers again.
+    pub fn retry(&self, entry: FuseEntry) {
+        self.give(FuseEntry { is_retry: true, ..entry });
     }
 
     /// Has an answer sent.
@@ -192,6 +213,8 @@ pub struct FuseRing {
     entries: Vec<Option<FuseEntry>>,
     returns: Arc<FuseReturns>,
     listens: bool,
+    /// The entries that hold a request from the start.
+    inherited: Vec<usize>,
 }
 
 impl std::fmt::Debug for FuseRing {
@@ -207,6 +230,27 @@ impl FuseRing {
     /// # Errors
     /// What io_uring_setup(2) says: `EPERM` where it is forbidden, `EINVAL` where 128-byte submissions are unknown.
     pub fn new(device: &OwnedFd, queue: u16, entries: usize, payload_bytes: usize) -> io::Result<Self> {
+        Self::with_buffers(device, queue, entries, |_| Mapping::new(HEADER_BYTES + payload_bytes))
+    }
+
+    /// As [`Self::new`], for the only ring of a queue, with its buffers in `memory`. The `inherited` entries hold requests that the previous
+    /// program received and did not answer.
+    ///
+    /// # Errors
+    /// As there, and what mmap(2) says.
+    pub fn in_memory(
+        device: &OwnedFd,
+        queue: u16,
+        entries: usize,
+        payload_bytes: usize,
+        memory: &FuseMemory,
+        inherited: Vec<usize>,
+    ) -> io::Result<Self> {
+        let buffer = |id| memory.map(usize::from(queue) * entries + id, HEADER_BYTES + payload_bytes);
+        Ok(Self { inherited, ..Self::with_buffers(device, queue, entries, buffer)? })
+    }
+
+    fn with_buffers(device: &OwnedFd, queue: u16, entries: usize, buffer: impl Fn(usize) -> io::Result<Mapping>) -> io::Result<Self> {
         // Each entry once, and the poll for those that come back.
         let size = u32::try_from(entries + 1).map_err(io::Error::other)?.next_power_of_two();
         // A copy of this process would keep the connection, see `bare`.
@@ -215,8 +259,9 @@ impl FuseRing {
         ring.submitter().register_files(&[device.as_raw_fd()])?;
         let event = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let returns = Arc::new(FuseReturns { answered: Mutex::default(), event });
-        let entries = (0..entries).map(|id| FuseEntry::new(id, payload_bytes).map(Some)).collect::<io::Result<_>>()?;
-        Ok(Self { ring, queue, entries, returns, listens: false })
+        let entries =
+            (0..entries).map(|id| Ok(Some(FuseEntry { id, queue, memory: buffer(id)?, is_retry: false }))).collect::<io::Result<_>>()?;
+        Ok(Self { ring, queue, entries, returns, listens: false, inherited: Vec::new() })
     }
 
     /// Whether such a ring can be made here.
@@ -242,7 +287,8 @@ impl FuseRing {
     /// What registration said, when the kernel takes none of them: it serves the connection by reads of the device then.
     pub fn serve(mut self, mut take: impl FnMut(FuseEntry, usize) -> Option<FuseEntry>) -> io::Result<()> {
         let segments: Vec<[Segment; 2]> = self.entries.iter_mut().flatten().map(FuseEntry::segments).collect();
-        for (id, segments) in segments.iter().enumerate() {
+        let inherited = std::mem::take(&mut self.inherited);
+        for (id, segments) in segments.iter().enumerate().filter(|(id, _)| !inherited.contains(id)) {
             self.push(self.command(id, REGISTER, 0, Some(segments)))?;
         }
         let mut left = segments.len();
@@ -250,6 +296,7 @@ impl FuseRing {
         // Those that a request has come by.
         let mut used = vec![false; left];
         let mut turn = VecDeque::with_capacity(left + 1);
+        turn.extend(inherited.iter().map(|id| (*id as u64, 0)));
         // Some came before INIT was answered.
         let mut early = false;
         loop {
@@ -261,7 +308,7 @@ impl FuseRing {
             while let Some((id, result)) = turn.pop_front() {
                 if id == BACK {
                     self.listens = false;
-                    self.returns.take().into_iter().try_for_each(|entry| self.commit(entry))?;
+                    self.take_back(&mut turn)?;
                     if self.entries.iter().any(Option::is_none) {
                         self.listen()?;
                     }
@@ -301,6 +348,20 @@ impl FuseRing {
                 }
             }
         }
+    }
+
+    /// Commits the entries that other threads have answered, and adds the others to `turn`.
+    fn take_back(&mut self, turn: &mut VecDeque<(u64, i32)>) -> io::Result<()> {
+        for mut entry in self.returns.take() {
+            let id = entry.id;
+            if std::mem::take(&mut entry.is_retry) {
+                turn.push_back((id as u64, 0));
+                self.entries[id] = Some(entry);
+            } else {
+                self.commit(entry)?;
+            }
+        }
+        Ok(())
     }
 
     /// Gives an answer, and the entry, to the kernel, with the next call.

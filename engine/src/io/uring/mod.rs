@@ -11,6 +11,7 @@
 
 pub mod bare;
 pub mod fuse;
+pub mod fuse_memory;
 mod mapping;
 
 use super::AlignedBuf;

@@ -6,6 +6,8 @@
 //!
 //! Each group's client has a hold of its own. So callers get a number for each locked file instead, which stays the same when it moves.
 
+mod resume;
+
 use super::Distribute;
 use super::requests::OPTIONAL;
 use brickraft_driver::mutation::Mutation;
@@ -13,6 +15,7 @@ use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
+use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
 use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::Translator;
@@ -47,6 +50,7 @@ struct State {
     /// Each lock has its file's number as its hold.
     table: LockTable,
     last_number: u64,
+    journal: Journal,
 }
 
 /// See the module's text.
@@ -105,12 +109,17 @@ impl State {
 impl<V: Translator> Distribute<V> {
     pub(super) fn lock_at_home(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.at_home(caller, gfid, |number, group| {
-            self.locks_at(caller, gfid, number)?.file(gfid, number).requests += 1;
+            let mut state = self.locks_at(caller, gfid, number)?;
+            state.file(gfid, number).requests += 1;
+            state.save_before(gfid, lock, how);
+            drop(state);
             let answer = group.lock_as(caller, gfid, lock, how);
             let mut state = self.locked.state();
             let file = state.file(gfid, number);
             (file.requests, file.used) = (file.requests - 1, driver::now());
-            state.note((gfid, number), lock, how, answer?)
+            let answer = state.note((gfid, number), lock, how, answer?);
+            state.save(gfid);
+            answer
         })
     }
 
@@ -152,9 +161,10 @@ impl<V: Translator> Distribute<V> {
             // Otherwise the next request for the file does it.
             drop(self.locks_at(caller, gfid, self.home(gfid)));
         }
-        let State { files, by_number, table, .. } = &mut *self.locked.state();
+        let State { files, by_number, table, journal, .. } = &mut *self.locked.state();
         let is_unused = |file: &File| file.requests == 0 && !file.is_moving && driver::since(file.used) >= REMEMBERED;
         files.retain(|gfid, file| !is_unused(file) || !table.on(*gfid).is_empty());
+        by_number.values().filter(|gfid| !files.contains_key(gfid)).for_each(|gfid| resume::forget(journal, *gfid));
         by_number.retain(|_, gfid| files.contains_key(gfid));
     }
 
@@ -196,6 +206,7 @@ impl<V: Translator> Distribute<V> {
         }
         let file = state.file(gfid, to);
         (file.group, file.hold, file.is_moving) = (to, claimed.unwrap_or(0), false);
+        state.save(gfid);
         drop(state);
         if let Ok(group) = self.group(old.group) {
             let _ =

@@ -53,6 +53,17 @@ impl Opened {
 }
 
 impl<V: Translator> Distribute<V> {
+    /// Counts an open of the mount's previous process.
+    pub(crate) fn inherit_open(&self, gfid: Gfid, group: usize) {
+        self.opened.note(&Fop::Open { gfid, flags: 0 }, group);
+    }
+
+    /// How often a file is open, and a group where it is open, or else its home.
+    pub(crate) fn opens_of(&self, gfid: Gfid) -> (u32, usize) {
+        let none = (0, self.home(gfid));
+        self.opened.files().range((gfid, 0)..=(gfid, usize::MAX)).fold(none, |(sum, _), ((_, group), times)| (sum + times, *group))
+    }
+
     /// Opens at their homes what is open at other groups, and closes it there.
     pub(super) fn follow_files(&self, caller: &Caller) {
         let Ok(_following) = self.opened.following.try_lock() else { return };

@@ -7,6 +7,7 @@ use brickraft_driver::thread::Parker;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid};
 use brickraft_vocabulary::intent::{Intent, Part};
+use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::pointer::bucket_of_name;
 use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +20,11 @@ const PENDING_MAX: usize = 4096;
 /// How long background work waits for a group.
 pub(crate) const BACKGROUND: Duration = Duration::from_secs(10);
 
+/// The servers leave the intents of a live session alone for a minute, so the mount's next process has to resolve them.
+const INTENTS: Table<Gfid, (u64, Intent, Stage)> = Table::new("intent");
+
 /// How far an intent is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) enum Stage {
     /// A thread of this mount is in the middle of the operation.
     Active,
@@ -52,6 +56,7 @@ struct State {
     /// Buckets and the intents that lock names in them.
     locked: BTreeSet<(Bucket, Gfid)>,
     last: u64,
+    journal: Journal,
 }
 
 /// See the module's text.
@@ -84,12 +89,14 @@ impl Pending {
         let item = Item { intent: intent.clone(), stage, number: state.last };
         state.locked.extend(item.locked_buckets().map(|bucket| (bucket, intent.gfid)));
         state.items.insert(intent.gfid, item);
+        state.save(intent.gfid);
         self.count.store(state.items.len(), Ordering::Relaxed);
     }
 
     pub(super) fn end(&self, intent: Gfid) {
         let mut state = self.state();
         state.remove(intent);
+        state.save(intent);
         self.count.store(state.items.len(), Ordering::Relaxed);
     }
 
@@ -121,6 +128,10 @@ impl Pending {
 }
 
 impl State {
+    fn save(&self, gfid: Gfid) {
+        self.journal.set(INTENTS, gfid, || self.items.get(&gfid).map(|item| (item.number, item.intent.clone(), item.stage)));
+    }
+
     fn remove(&mut self, intent: Gfid) {
         for bucket in self.items.remove(&intent).iter().flat_map(Item::locked_buckets) {
             self.locked.remove(&(bucket, intent));
@@ -129,6 +140,22 @@ impl State {
 }
 
 impl<V: Translator> Distribute<V> {
+    pub(crate) fn save_intents(&self, journal: &Journal) {
+        let mut state = self.pending.state();
+        state.journal = journal.clone();
+        state.items.keys().for_each(|gfid| state.save(*gfid));
+    }
+
+    pub(crate) fn restore_intents(&self, saved: &Saved) -> std::io::Result<()> {
+        let mut rows = saved.rows(INTENTS)?;
+        rows.sort_unstable_by_key(|(_, (number, ..))| *number);
+        for (_, (_, intent, stage)) in rows {
+            self.pending.put(&intent, if stage == Stage::Active { Stage::InDoubt } else { stage });
+            self.pending.parker.unpark();
+        }
+        Ok(())
+    }
+
     /// Leaves the rest of an operation to the background.
     pub(super) fn hand_over(&self, caller: &Caller, intent: &Intent, stage: Stage) {
         if self.pending.len() >= PENDING_MAX / 2 && caller.may_wait() {

@@ -49,6 +49,11 @@ pub(super) struct Delegations {
 }
 
 impl Delegations {
+    /// The primary may still have a delegation of the mount's previous process.
+    pub(super) fn inherit(&mut self, gfid: Gfid) {
+        self.files.insert(gfid, Delegation::Due);
+    }
+
     /// The primary is another one, or has given all locks away: no delegation can be counted on.
     pub(super) fn doubt(&mut self) {
         self.files
@@ -146,19 +151,27 @@ impl Client {
         outcome
     }
 
+    /// Starts the thread that returns delegations, unless it runs. False if that fails.
+    fn start_returner(&self, state: &mut State) -> bool {
+        let me = self.me.clone();
+        let returner = move || {
+            while me.upgrade().is_some_and(|client| client.return_unused()) {
+                thread::sleep(LOOK);
+            }
+        };
+        state.delegations.has_returner = state.delegations.has_returner || thread::spawn("delegations", returner).is_ok();
+        state.delegations.has_returner
+    }
+
+    /// Returns the previous process's delegations in the background.
+    pub(crate) fn return_inherited_delegations(&self) {
+        self.start_returner(&mut self.locks.state());
+    }
+
     /// Asks for a delegation. That it is refused is no error.
     fn request_delegation(&self, caller: &Caller, mut state: MutexGuard<'_, State>, gfid: Gfid) -> Result<(), Errno> {
-        if !state.delegations.has_returner {
-            let me = self.me.clone();
-            let returner = move || {
-                while me.upgrade().is_some_and(|client| client.return_unused()) {
-                    thread::sleep(LOOK);
-                }
-            };
-            if thread::spawn("delegations", returner).is_err() {
-                return Ok(());
-            }
-            state.delegations.has_returner = true;
+        if !self.start_returner(&mut state) {
+            return Ok(());
         }
         state.delegations.files.insert(gfid, Delegation::Moving);
         drop(state);

@@ -1,11 +1,14 @@
 //! What the bricks must have if no acknowledged change was lost. A later change replaces the claims that it makes untrue.
 
+mod resume;
+
 use super::SYNC_GROUP;
 use crate::about::{Names, names_of};
 use brickraft_driver as driver;
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr};
+use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -22,7 +25,7 @@ pub(super) const DATA_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 <<
 const MINIMAL_ACL_BYTES: usize = 28;
 
 /// The part of an object that a claim is about. fdatasync covers those before `Attributes`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(super) enum Part {
     /// Content from this offset on. The ranges of one file do not overlap.
     Range(u64),
@@ -36,7 +39,7 @@ pub(super) enum Part {
 }
 
 /// What is expected there.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) enum Expect {
     Data(Bytes),
     Checksum {
@@ -69,7 +72,7 @@ pub(super) enum Expect {
 }
 
 /// When and for whom a change was made.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct Stamp {
     /// Grows with each answered request.
     pub(super) number: u64,
@@ -78,7 +81,7 @@ pub(super) struct Stamp {
     pub(super) user: User,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct Claim {
     pub(super) expect: Expect,
     pub(super) stamp: Stamp,
@@ -139,6 +142,9 @@ pub(super) struct Claims {
     /// Changes for which there was no room: the lowest verifier, and the highest number.
     untracked: Option<(u64, u64)>,
     data_bytes: Arc<AtomicUsize>,
+    journal: Journal,
+    /// Some date from the mount's previous process. The group is synced without delay.
+    is_inherited: bool,
 }
 
 impl Claims {
@@ -161,7 +167,7 @@ impl Claims {
     }
 
     fn insert(&mut self, gfid: Gfid, part: Part, expect: Expect, stamp: Stamp) {
-        self.oldest = Some(self.oldest.map_or(stamp.verifier, |oldest| oldest.min(stamp.verifier)));
+        self.set_oldest(Some(self.oldest.map_or(stamp.verifier, |oldest| oldest.min(stamp.verifier))));
         self.since.get_or_insert_with(driver::now);
         if self.all.len() < CLAIMS_MAX {
             self.all.insert((gfid, part), Claim { expect, stamp });
@@ -364,12 +370,13 @@ impl Claims {
         if *fsync == SYNC_GROUP {
             self.all.retain(|_, claim| !covers(claim.stamp.number));
             self.untracked.take_if(|(_, number)| covers(*number));
-            self.since = Some(driver::now());
+            (self.since, self.is_inherited) = (Some(driver::now()), false);
         } else if let Fop::Fsync { gfid, data_only } = *fsync {
             self.retain_of(gfid, |part, claim| !covers(claim.stamp.number) || (data_only && *part >= Part::Attributes));
         }
         if self.all.is_empty() && self.untracked.is_none() {
-            (self.oldest, self.since) = (None, None);
+            self.since = None;
+            self.set_oldest(None);
         }
     }
 
@@ -381,7 +388,9 @@ impl Claims {
 
     /// Whether it is time to sync the whole group.
     pub(super) fn is_due(&self, now: Instant, age_max: Duration) -> bool {
-        self.all.len() >= CLAIMS_MAX / 2 || self.since.is_some_and(|since| now.saturating_duration_since(since) >= age_max)
+        self.is_inherited
+            || self.all.len() >= CLAIMS_MAX / 2
+            || self.since.is_some_and(|since| now.saturating_duration_since(since) >= age_max)
     }
 
     /// Whether some claim may date from before `verifier`.
@@ -414,7 +423,7 @@ impl Claims {
     }
 
     pub(super) fn find_oldest(&mut self) {
-        self.oldest = self.all.values().map(|claim| claim.stamp.verifier).chain(self.untracked.map(|(verifier, _)| verifier)).min();
+        self.set_oldest(self.all.values().map(|claim| claim.stamp.verifier).chain(self.untracked.map(|(verifier, _)| verifier)).min());
     }
 }
 

@@ -311,6 +311,7 @@ impl State {
                 _ => {}
             }
         }
+        self.queue.dirty.confirm(batch, self.queue.confirmed());
     }
 
     fn refused(&mut self, deferred: &Deferred, e: Errno) {

@@ -26,6 +26,7 @@ mod queue;
 mod quick_read;
 mod quota;
 mod readdir_ahead;
+mod resume;
 mod room;
 mod scope;
 mod sender;

@@ -1,5 +1,6 @@
 //! What was deferred, in order, and what waits for it.
 
+use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::User;
@@ -189,6 +190,7 @@ pub(super) struct Queue {
     forgotten: u64,
     /// Callers that a stream of later changes would hold up for ever. While there are any, the queue counts as full.
     pub(super) starving: usize,
+    pub(super) dirty: Dirty,
 }
 
 impl Queue {
@@ -255,6 +257,7 @@ impl Queue {
     pub(super) fn push(&mut self, deferred: Deferred) {
         if deferred.is_change() {
             self.changes += 1;
+            self.dirty.add(&deferred, self.changes);
             self.changed.extend(deferred.touches().map(|gfid| (gfid, self.changes)));
         }
         for gfid in deferred.touches() {

@@ -1,0 +1,41 @@
+//! The nodes in the journal. What is known of the kernel's caches is left out.
+
+use super::{Content, Index, Node, Nodes, Place, identity};
+use brickraft_vocabulary::fop::{Attr, Gfid};
+use brickraft_vocabulary::journal::{Journal, Saved, Table};
+use std::sync::Mutex;
+
+/// The fields of [`Node`], by node id.
+const NODES: Table<u64, (Gfid, u64, Option<Box<Attr>>, Option<Place>, Option<u32>)> = Table::new("node");
+
+pub(super) fn save(journal: &Journal, number: u64, node: Option<&Node>) {
+    journal.set(NODES, number, || node.map(|node| (node.gfid, node.lookups, node.dir.clone(), node.place.clone(), node.set_gid_group)));
+}
+
+impl Nodes {
+    pub(crate) fn new(journal: &Journal) -> Self {
+        let index = Mutex::new(Index { journal: journal.clone(), ..Index::default() });
+        Self { live: Mutex::default(), index, journal: journal.clone() }
+    }
+
+    pub(crate) fn save(&self) {
+        self.live.lock().expect("no panic holds it").iter().for_each(|(number, node)| save(&self.journal, *number, Some(node)));
+    }
+
+    pub(crate) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
+        let (mut live, mut index) = (self.live.lock().expect("no panic holds it"), self.index());
+        for (number, (gfid, lookups, dir, place, set_gid_group)) in saved.rows(NODES)? {
+            index.ids.insert(identity(gfid), number);
+            index.dirs.extend(place.clone().map(|place| (place, number)));
+            let content = Content { is_inherited: true, ..Content::default() };
+            live.insert(number, Node { gfid, dir, lookups, content, place, set_gid_group, listed: None });
+        }
+        Ok(())
+    }
+
+    /// The objects behind saved node ids.
+    pub(crate) fn saved_gfids(saved: &Saved, numbers: &[u64]) -> std::io::Result<Vec<Gfid>> {
+        let gfids: std::collections::HashMap<u64, Gfid> = saved.rows(NODES)?.into_iter().map(|(number, row)| (number, row.0)).collect();
+        Ok(numbers.iter().filter_map(|number| gfids.get(number).copied()).collect())
+    }
+}
