@@ -78,6 +78,7 @@ def state_survives(replace):
     os.mkdir(f"{mine}/list")
     for name in listed:
         os.close(os.open(f"{mine}/list/{name}", os.O_CREAT))
+    os.fsync(os.open(f"{mine}/list", os.O_RDONLY))
     listing = os.scandir(f"{mine}/list")
     first = next(listing).name
     unlinked, later, ranged, held = (create(f"{mine}/{name}", b"data") for name in ("unlinked", "later", "ranged", "held"))

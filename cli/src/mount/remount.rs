@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Condvar, Mutex};
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,10 @@ use std::time::{Duration, Instant};
 const LISTEN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long the mount's process may take to answer. Its own limits are shorter.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Between two attempts to connect, and between two requests of a filler.
+/// Between two attempts to connect.
 const RETRY: Duration = Duration::from_millis(20);
+/// A filler that was answered tries again after this, for the next attempt to pause.
+const REFILL: Duration = Duration::from_millis(300);
 const FILLER_STACK_BYTES: usize = 64 << 10;
 const UNSUPPORTED: &str = "its process takes no handover (it is from a release before 0.3.0, of `brickraft dev` or of another user, or has another /run): unmount it and mount it again";
 
@@ -121,20 +123,35 @@ fn request(mounted: &Mounted) -> Result<(UnixStream, Message)> {
     bail!(UNSUPPORTED)
 }
 
+#[derive(Default)]
+struct Latch(Mutex<bool>, Condvar);
+
+impl Latch {
+    fn set(&self) {
+        *self.0.lock().expect("no panic holds it") = true;
+        self.1.notify_all();
+    }
+
+    /// Whether it was set in time.
+    fn wait(&self, timeout: Duration) -> bool {
+        *self.1.wait_timeout_while(self.0.lock().expect("no panic holds it"), timeout, |is_set| !*is_set).expect("no panic holds it").0
+    }
+}
+
 /// Keeps the fillers in flight until the next answer.
 fn fill(dir: &Path, fillers: &Fillers, stream: UnixStream) -> Result<Message> {
-    let is_over = &AtomicBool::new(false);
+    let is_over = &Latch::default();
     thread::scope(|scope| {
         let started = fillers.cpus.iter().try_for_each(|cpu| start_fillers(scope, dir, *cpu, fillers.each, is_over));
         let answer = started.and_then(|()| receive(&stream).context("its process ended or hung during the handover: see its log"));
-        is_over.store(true, Ordering::Relaxed);
+        is_over.set();
         // This ends a pause that is not complete, and with it the fillers.
         drop(stream);
         answer
     })
 }
 
-fn start_fillers<'a>(scope: &'a Scope<'a, '_>, dir: &'a Path, cpu: Option<usize>, count: usize, is_over: &'a AtomicBool) -> Result<()> {
+fn start_fillers<'a>(scope: &'a Scope<'a, '_>, dir: &'a Path, cpu: Option<usize>, count: usize, is_over: &'a Latch) -> Result<()> {
     if let Some(cpu) = cpu {
         // The threads inherit it.
         let mut only = CpuSet::new();
@@ -145,9 +162,11 @@ fn start_fillers<'a>(scope: &'a Scope<'a, '_>, dir: &'a Path, cpu: Option<usize>
         sched_setaffinity(None, &only).with_context(|| format!("the mount has a FUSE ring on CPU {cpu}: {advice}"))?;
     }
     let filler = move || {
-        while !is_over.load(Ordering::Relaxed) {
+        loop {
             let _ = send_filler(dir);
-            thread::sleep(RETRY);
+            if is_over.wait(REFILL) {
+                break;
+            }
         }
     };
     let spawn = |_| thread::Builder::new().stack_size(FILLER_STACK_BYTES).spawn_scoped(scope, filler).map(drop);

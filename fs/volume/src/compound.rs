@@ -27,7 +27,9 @@ impl Client {
         if hold != 0 && !self.locks.keeps(hold) {
             return vec![Err(Errno::EIO)];
         }
-        let mut outcomes = self.compound_numbered(caller, (self.session.begin(steps.len()).op(), false), steps, payload);
+        let ticket = self.session.begin(steps.len()).opening(steps.iter().filter_map(Step::fop));
+        let mut outcomes = self.compound_numbered(caller, (ticket.op(), false), steps, payload);
+        drop(ticket);
         if let Some(refusal @ Err(Errno::ESTALE)) = outcomes.last_mut()
             && hold != 0
         {

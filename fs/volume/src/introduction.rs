@@ -31,6 +31,7 @@ impl Client {
         // Nobody opens them for anything by that: their rights were looked at when they were opened.
         let open: Vec<Fop> =
             self.session.opens_unknown_to(route.life()).into_iter().map(|gfid| Fop::Open { gfid, flags: OFlags::PATH.bits() }).collect();
+        let _opening = self.view.journal().is_on().then(|| self.session.begin(1).opening(&open));
         let mut rest = &open[..];
         while let Some((number, e)) = self.tell(caller, route, features, rest, deadline)? {
             tracing::warn!(fop = ?rest[number], %e, "an open file is gone at the new primary");

@@ -206,7 +206,7 @@ impl Client {
     }
 
     fn carry_out(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
-        self.carry_out_numbered(caller, self.session.begin(1).op(), false, fop, payload, handle)
+        self.carry_out_numbered(caller, self.session.begin(1).opening([fop]).op(), false, fop, payload, handle)
     }
 
     /// The same under a number of the session's; `sent`: it may have been carried out before.

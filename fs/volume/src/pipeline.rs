@@ -99,7 +99,8 @@ impl Pipeline for Window<'_> {
         if self.requests.is_empty() {
             self.link = self.connect();
         }
-        let (ticket, sent) = (self.client.session.begin(request.steps.len()), self.link.is_some().then(driver::now));
+        let ticket = self.client.session.begin(request.steps.len()).opening(request.steps.iter().filter_map(|step| step.fop()));
+        let sent = self.link.is_some().then(driver::now);
         if self.write(ticket.op(), &request).is_err() {
             self.link = None;
         }

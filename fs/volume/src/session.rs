@@ -48,6 +48,8 @@ struct State {
 pub(super) struct Ticket<'a> {
     op: u64,
     session: &'a Session,
+    /// See [`Ticket::opening`].
+    opening: Vec<Gfid>,
 }
 
 impl Ticket<'_> {
@@ -59,7 +61,9 @@ impl Ticket<'_> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        self.session.state.lock().expect("no panic holds it").under_way.remove(&self.op);
+        let mut state = self.session.state.lock().expect("no panic holds it");
+        state.under_way.remove(&self.op);
+        self.opening.iter().for_each(|gfid| state.count_opening(*gfid, -1));
     }
 }
 
@@ -75,7 +79,7 @@ impl Session {
         state.last_op += operations as u64;
         state.under_way.insert(op);
         self.reserve_numbers(&mut state);
-        Ticket { op, session: self }
+        Ticket { op, session: self, opening: Vec::new() }
     }
 
     /// All ops up to this one have been answered.

@@ -1,18 +1,19 @@
 //! A session in the journal. The next process continues it, so the primary keeps its open files, locks and leases.
 
-use super::{Session, State};
+use super::{Session, State, Ticket};
 use brickraft_driver as driver;
 use brickraft_driver::sync::MutexGuard;
-use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
+use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
 /// The key, a number that no operation has reached, and the primary that knows the open files.
 const SESSION: Table<(), (SessionKey, u64, Option<Order>)> = Table::new("session");
-/// How often the primary has confirmed each file as open.
+/// How often the primary may count each file as open, at most.
 const OPEN: Table<Gfid, u32> = Table::new("open");
 /// Operation numbers that one write of the journal reserves.
 const RESERVATION: u64 = 1 << 20;
@@ -27,12 +28,38 @@ pub(super) struct Journaled {
     inherited_primary: Option<Order>,
     /// The opens that this primary has yet to hear of.
     unannounced: Vec<Gfid>,
+    /// The opens in flight.
+    opening: BTreeMap<Gfid, u32>,
     resumed: Option<Instant>,
 }
 
 impl State {
     pub(super) fn save_open(&self, gfid: Gfid) {
-        self.journaled.journal.set(OPEN, gfid, || self.open.get(&gfid).copied());
+        self.journaled.journal.set(OPEN, gfid, || {
+            self.open.get(&gfid).into_iter().chain(self.journaled.opening.get(&gfid)).copied().reduce(u32::saturating_add)
+        });
+    }
+
+    pub(super) fn count_opening(&mut self, gfid: Gfid, change: i32) {
+        let count = self.journaled.opening.remove(&gfid).unwrap_or(0).saturating_add_signed(change);
+        self.journaled.opening.extend((count > 0).then_some((gfid, count)));
+        self.save_open(gfid);
+    }
+}
+
+impl Ticket<'_> {
+    /// Journals the opens among `fops` while it lives. Otherwise a crash before their answer would leave them open until the unmount.
+    pub(crate) fn opening<'f>(mut self, fops: impl IntoIterator<Item = &'f Fop>) -> Self {
+        for fop in fops {
+            let (Fop::Open { gfid, .. } | Fop::Create { gfid, open: true, .. }) = fop else { continue };
+            let mut state = self.session.locked();
+            if !state.journaled.journal.is_on() {
+                break;
+            }
+            state.count_opening(*gfid, 1);
+            self.opening.push(*gfid);
+        }
+        self
     }
 }
 
