@@ -1,5 +1,7 @@
 //! What a mount must remember so that each operation happens once and open files stay open.
 
+mod resume;
+
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Fop, Gfid};
@@ -38,6 +40,7 @@ struct State {
     failed: Option<Instant>,
     /// The last operation that [`Session::is_idle`] has seen, and since when.
     quiet: Option<(u64, Instant)>,
+    journaled: resume::Journaled,
 }
 
 /// The numbers of operations; they count as under way until this is dropped.
@@ -45,6 +48,8 @@ struct State {
 pub(super) struct Ticket<'a> {
     op: u64,
     session: &'a Session,
+    /// See [`Ticket::opening`].
+    opening: Vec<Gfid>,
 }
 
 impl Ticket<'_> {
@@ -56,7 +61,9 @@ impl Ticket<'_> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        self.session.state.lock().expect("no panic holds it").under_way.remove(&self.op);
+        let mut state = self.session.state.lock().expect("no panic holds it");
+        state.under_way.remove(&self.op);
+        self.opening.iter().for_each(|gfid| state.count_opening(*gfid, -1));
     }
 }
 
@@ -71,7 +78,8 @@ impl Session {
         let op = state.last_op + 1;
         state.last_op += operations as u64;
         state.under_way.insert(op);
-        Ticket { op, session: self }
+        self.reserve_numbers(&mut state);
+        Ticket { op, session: self, opening: Vec::new() }
     }
 
     /// All ops up to this one have been answered.
@@ -126,6 +134,9 @@ impl Session {
             }
             _ => {}
         }
+        if let Fop::Open { gfid, .. } | Fop::Create { gfid, .. } | Fop::Release { gfid } = fop {
+            state.save_open(*gfid);
+        }
     }
 
     /// One entry for each time that a file is open.
@@ -140,7 +151,9 @@ impl Session {
     }
 
     pub(super) fn introduced(&self, primary: (BrickId, u64), features: u64) {
-        self.state.lock().expect("no panic holds it").knows = Some((primary, features));
+        let mut state = self.state.lock().expect("no panic holds it");
+        state.knows = Some((primary, features));
+        self.save_session(&mut state);
     }
 
     pub(super) fn has_hung_up(&self, primary: (BrickId, u64)) -> bool {
