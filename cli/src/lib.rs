@@ -11,6 +11,7 @@ mod brick;
 mod called;
 mod config;
 mod credential;
+mod csi;
 mod dev;
 mod discovery_flags;
 mod doctor;
@@ -125,6 +126,8 @@ enum Command {
     /// Save, check and restore snapshots of the coordination store
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
+    /// Run the CSI driver for Kubernetes
+    Csi(csi::CsiArgs),
     /// Check and generate configuration files
     #[command(subcommand)]
     Config(config::Config),
@@ -234,6 +237,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) ->
             Ok(code) => return code,
             Err(e) => Err(e),
         },
+        Command::Csi(args) => csi::run(args, cli.credential),
         Command::Config(command) => config::run(&context, &command),
         Command::Manual(command) => manual::run(&command),
         Command::Dev(args) => launcher.dev(&args, print.json),

@@ -48,7 +48,24 @@ const PACKAGES: &[(&str, &str)] = &[
     ("lintian", "lintian"),
     ("chromium", "chromium"),
     ("chromedriver", "chromium-driver"),
+    ("openssl", "openssl"),
+    ("rpcbind", "rpcbind"),
+    ("ganesha.nfsd", "nfs-ganesha"),
+    ("nfs-cp", "libnfs-utils"),
+    ("smbd", "samba"),
+    ("smbclient", "smbclient"),
 ];
+
+/// Packages of plugins, which bring no program.
+const PLUGINS: [&str; 2] = ["nfs-ganesha-vfs", "samba-vfs-modules"];
+
+/// Packages that enable network services, with their units. The tests start their own instances, in network namespaces.
+const SERVICES: [(&str, &[&str]); 3] =
+    [("rpcbind", &["rpcbind.socket", "rpcbind"]), ("nfs-ganesha", &["nfs-ganesha"]), ("samba", &["smbd", "nmbd", "samba-ad-dc"])];
+
+/// Shell code that keeps packages from starting services until the shell exits, unless the machine has a policy of its own.
+const NO_SERVICES: &str = r#"policy=/usr/sbin/policy-rc.d
+[ -e $policy ] || { trap "rm $policy" EXIT; trap "exit 1" HUP INT TERM; printf '#!/bin/sh\nexit 101\n' > $policy; chmod +x $policy; }"#;
 
 /// What the containers of the union's tests are made of: unpacked, not installed.
 const CONTAINER_PACKAGES: &[&str] =
@@ -64,6 +81,8 @@ const WORKSPACES: [&str; 2] = ["Cargo.toml", "benches/Cargo.toml"];
 const RELEASED: &str = "BRICKRAFT_RELEASED";
 /// What the names of the tests that need them begin with.
 const UPGRADE_TESTS: &str = "upgrade::a_cluster_is_upgraded";
+/// The test that needs kube-apiserver on PATH.
+const KUBERNETES_TEST: &str = "csi_manifests_are_accepted_by_kube_apiserver";
 
 const USAGE: &str = "usage: cargo xtask test [FILTER...] | setup | suites [etcd-client|etcd3] | deb";
 
@@ -95,6 +114,11 @@ fn found(program: &str) -> bool {
     std::env::split_paths(&path).chain(extra).any(|dir| dir.join(program).is_file())
 }
 
+fn is_installed(package: &str) -> bool {
+    let status = Command::new("dpkg-query").args(["--show", "--showformat=${db:Status-Status}", package]).output();
+    status.is_ok_and(|status| status.stdout == b"installed")
+}
+
 fn setup() -> Result<()> {
     prepare_host()?;
     fetch()
@@ -103,6 +127,7 @@ fn setup() -> Result<()> {
 /// Installs missing Debian packages and makes /dev/fuse; without root, says how.
 fn prepare_host() -> Result<()> {
     let mut missing: Vec<&str> = PACKAGES.iter().filter(|(program, _)| !found(program)).map(|(_, package)| *package).collect();
+    missing.extend(PLUGINS.iter().filter(|package| !is_installed(package)));
     // protoc's own definitions are a package apart.
     if !Path::new("/usr/include/google/protobuf/descriptor.proto").exists() {
         missing.push("libprotobuf-dev");
@@ -122,11 +147,15 @@ fn prepare_host() -> Result<()> {
         ensure!(root, "these tests need Debian packages; run: sudo sh -c '{line}'");
         eprintln!("xtask: {line}");
         let status = Command::new("sh")
-            .args(["-c", &line])
+            .args(["-c", &format!("{NO_SERVICES}\n{line}")])
             .env("DEBIAN_FRONTEND", "noninteractive")
             .stdout(Stdio::null())
             .status()
             .context("run apt-get")?;
+        for unit in SERVICES.iter().filter(|(package, _)| missing.contains(package)).flat_map(|(_, units)| *units) {
+            // This fails where there is no systemd.
+            let _ = Command::new("systemctl").args(["disable", unit]).output();
+        }
         ensure!(status.success(), "apt-get failed ({status}); the line was: {line}");
     }
     ensure!(
@@ -279,8 +308,15 @@ fn test(filters: &[String]) -> Result<()> {
     if released.is_none() {
         eprintln!("xtask: the rolling-upgrade test is left out: set {RELEASED} to the directory of the released programs to run it");
     }
+    let has_kubernetes = found("kube-apiserver");
+    if !has_kubernetes {
+        eprintln!("xtask: the test of the Kubernetes manifests is left out: put kube-apiserver on PATH to run it");
+    }
     let configure = |program: &mut Command| {
         program.args(filters);
+        if !has_kubernetes {
+            program.args(["--skip", KUBERNETES_TEST]);
+        }
         if std::env::var_os("RUST_TEST_THREADS").is_none() {
             // Most whole-system tests wait for something most of the time.
             let cores = thread::available_parallelism().map_or(1, usize::from);

@@ -12,7 +12,7 @@ use std::time::Instant;
 const TARGETS: [&str; 3] = ["--lib", "--bins", "--tests"];
 
 /// The programs that drive the real binary. They leave much CPU time idle.
-const SYSTEM: [&str; 7] = ["etcd_api", "first_hour", "fuse", "promises", "suites", "union", "volume"];
+const SYSTEM: [&str; 8] = ["etcd_api", "first_hour", "fuse", "integrations", "promises", "suites", "union", "volume"];
 
 /// Programs with a few long tests that mostly wait, in network namespaces of their own. They run at the same time.
 const CONCURRENT: [&str; 2] = ["promises", "suites"];

@@ -6,7 +6,7 @@ use brickraft_management::address::split_hosts;
 use brickraft_management::protocol::with_port;
 
 /// Reads `HOST[:PORT][,HOST[:PORT]...]:VOLUME[/DIRECTORY]` into the servers and the rest. Slashes around the volume's name are ignored.
-pub(super) fn read(text: &str) -> Result<(Vec<String>, String)> {
+pub(crate) fn read(text: &str) -> Result<(Vec<String>, String)> {
     let malformed = || format!("{text}: not HOST:VOLUME");
     // The directory may contain colons.
     let (hosts, _) = split_source(text).0.rsplit_once(':').with_context(malformed)?;

@@ -1,0 +1,159 @@
+//! The Controller service. A volume's capacity is its quota, and a directory without one is a creation or deletion that was interrupted.
+
+use crate::id::{self, VolumeId};
+use crate::pool::Client;
+use crate::quota::Quotas;
+use crate::request::{self, Access, Map, Secret, missing, require};
+use crate::{Driver, Pool, pb, signed};
+use brickraft_management::speaker::Credential;
+use tonic::{Result, Status};
+
+/// The capacity of a volume whose request names none.
+const DEFAULT_BYTES: u64 = 1 << 30;
+/// A token for the next page is this and the last id, so it stays valid when volumes come and go.
+const TOKEN_PREFIX: &str = "after:";
+
+fn check_capabilities(capabilities: &[pb::VolumeCapability]) -> Result<()> {
+    capabilities.iter().try_for_each(|capability| Access::parse(Some(capability)).map(drop))
+}
+
+impl Driver {
+    /// The request's credential, or else the driver's.
+    pub(crate) fn credential<'a>(&'a self, secret: &'a Option<Secret>) -> Option<&'a Credential> {
+        secret.as_ref().map(|secret| &secret.credential).or(self.credential.as_ref())
+    }
+
+    /// The pool that a StorageClass's parameters choose.
+    fn pool(&self, parameters: &Map) -> Result<&Pool> {
+        if let Some(key) = parameters.keys().find(|key| *key != "volume" && !key.starts_with("csi.storage.k8s.io/")) {
+            return Err(Status::invalid_argument(format!("unknown parameter {key:?}; the only one is `volume`")));
+        }
+        let name = parameters.get("volume").map(String::as_str);
+        let pool = self.config.pools.iter().find(|pool| name.is_none_or(|name| name == pool.name));
+        pool.ok_or_else(|| Status::invalid_argument(format!("volume {:?} is not among the driver's --volume", name.unwrap_or_default())))
+    }
+
+    pub(crate) fn controller_get_capabilities(&self, _: pb::Empty) -> Result<pb::ControllerGetCapabilitiesResponse> {
+        use pb::controller_rpc::Type;
+        let all = [Type::CreateDeleteVolume, Type::ListVolumes, Type::GetCapacity, Type::ExpandVolume, Type::SingleNodeMultiWriter];
+        let capabilities = all.map(|kind| pb::ControllerCapability { rpc: Some(pb::ControllerRpc { r#type: kind.into() }) }).into();
+        Ok(pb::ControllerGetCapabilitiesResponse { capabilities })
+    }
+
+    pub(crate) fn create_volume(&self, request: pb::CreateVolumeRequest) -> Result<pb::CreateVolumeResponse> {
+        require("name", &request.name)?;
+        request.volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
+        check_capabilities(&request.volume_capabilities)?;
+        if request.volume_content_source.is_some() {
+            return Err(Status::unimplemented("snapshots and clones are not supported yet; remove the claim's dataSource"));
+        }
+        if !request.mutable_parameters.is_empty() {
+            return Err(Status::invalid_argument("there are no mutable parameters; remove the claim's volumeAttributesClassName"));
+        }
+        let sizes = request::sizes(request.capacity_range.unwrap_or_default())?;
+        let id = VolumeId::for_name(self.pool(&request.parameters)?, &request.name);
+        let secret = Secret::parse(&request.secrets)?;
+        let _busy = self.volumes.acquire(&id.text)?;
+        let quotas = Quotas::new(id.pool, self.credential(&secret));
+        // First, so that a caller who may not set quotas leaves no directory behind.
+        quotas.enable()?;
+        Client::open(id.pool, self.credential(&secret))?.create(&id)?;
+        let bytes = match quotas.get(id.path())? {
+            Some(bytes) if sizes.contains(&bytes) => bytes,
+            Some(bytes) => return Err(Status::already_exists(format!("{} exists with another capacity, {bytes} bytes", id.text))),
+            None if *sizes.start() == 0 => DEFAULT_BYTES.min(*sizes.end()),
+            None => *sizes.start(),
+        };
+        // Also if it is set: the request that set it may not have finished.
+        quotas.set(id.path(), bytes)?;
+        Ok(pb::CreateVolumeResponse { volume: Some(pb::Volume { capacity_bytes: signed(bytes), volume_id: id.text }) })
+    }
+
+    pub(crate) fn delete_volume(&self, request: pb::DeleteVolumeRequest) -> Result<pb::Empty> {
+        require("volume_id", &request.volume_id)?;
+        let (id, name) = match (VolumeId::parse(&self.config.pools, &request.volume_id), id::provisioned_name(&request.volume_id)) {
+            (Ok(id), Some(name)) => (id, name),
+            (Ok(id), None) => return Err(Status::invalid_argument(format!("the driver did not create {}; delete it by hand", id.text))),
+            // Its pool was taken out of the configuration. Success would leave the data behind unnoticed.
+            (Err(e), Some(_)) => return Err(Status::failed_precondition(e.message())),
+            (Err(_), None) => return Ok(pb::Empty {}),
+        };
+        let secret = Secret::parse(&request.secrets)?;
+        let _busy = self.volumes.acquire(&id.text)?;
+        // First, so that a caller who may not remove quotas deletes nothing.
+        Quotas::new(id.pool, self.credential(&secret)).remove(id.path())?;
+        Client::open(id.pool, self.credential(&secret))?.delete(name)?;
+        Ok(pb::Empty {})
+    }
+
+    pub(crate) fn controller_expand_volume(
+        &self,
+        request: pb::ControllerExpandVolumeRequest,
+    ) -> Result<pb::ControllerExpandVolumeResponse> {
+        require("volume_id", &request.volume_id)?;
+        let sizes = request::sizes(request.capacity_range.ok_or_else(|| missing("capacity_range"))?)?;
+        check_capabilities(request.volume_capability.as_slice())?;
+        let id = VolumeId::parse(&self.config.pools, &request.volume_id)?;
+        let secret = Secret::parse(&request.secrets)?;
+        let _busy = self.volumes.acquire(&id.text)?;
+        let quotas = Quotas::new(id.pool, self.credential(&secret));
+        let current = quotas.get(id.path())?.ok_or_else(|| Status::not_found(format!("{} does not exist, or has no quota", id.text)))?;
+        if current > *sizes.end() {
+            return Err(Status::out_of_range(format!("{} has {current} bytes, and cannot shrink", id.text)));
+        }
+        let bytes = current.max(*sizes.start());
+        quotas.set(id.path(), bytes)?;
+        Ok(pb::ControllerExpandVolumeResponse { capacity_bytes: signed(bytes), node_expansion_required: false })
+    }
+
+    pub(crate) fn validate_volume_capabilities(
+        &self,
+        request: pb::ValidateVolumeCapabilitiesRequest,
+    ) -> Result<pb::ValidateVolumeCapabilitiesResponse> {
+        let pb::ValidateVolumeCapabilitiesRequest { volume_id, volume_context, volume_capabilities, parameters, secrets } = request;
+        require("volume_id", &volume_id)?;
+        volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
+        let id = VolumeId::parse(&self.config.pools, &volume_id)?;
+        Client::open(id.pool, self.credential(&Secret::parse(&secrets)?))?.require(&id)?;
+        let message = match check_capabilities(&volume_capabilities).and_then(|()| self.pool(&parameters)) {
+            Ok(pool) if parameters.contains_key("volume") && pool.name != id.pool.name => format!("{volume_id} is not in {}", pool.name),
+            Ok(_) => String::new(),
+            Err(e) => e.message().to_owned(),
+        };
+        let confirmed = message.is_empty().then_some(pb::Confirmed { volume_context, volume_capabilities, parameters });
+        Ok(pb::ValidateVolumeCapabilitiesResponse { confirmed, message })
+    }
+
+    pub(crate) fn list_volumes(&self, request: pb::ListVolumesRequest) -> Result<pb::ListVolumesResponse> {
+        let page = usize::try_from(request.max_entries).map_err(|_| Status::invalid_argument("max_entries must not be negative"))?;
+        let after = match request.starting_token.as_str() {
+            "" => "",
+            token => token.strip_prefix(TOKEN_PREFIX).ok_or_else(|| Status::aborted("invalid starting_token; list from the start"))?,
+        };
+        let mut volumes = Vec::new();
+        for pool in &self.config.pools {
+            for (path, bytes) in Quotas::new(pool, self.credential.as_ref()).all()? {
+                volumes.push(pb::Volume { capacity_bytes: signed(bytes), volume_id: format!("{}{path}", pool.name) });
+            }
+        }
+        volumes.retain(|volume| id::provisioned_name(&volume.volume_id).is_some() && volume.volume_id.as_str() > after);
+        volumes.sort_by(|a, b| a.volume_id.cmp(&b.volume_id));
+        let mut next_token = String::new();
+        if (1..volumes.len()).contains(&page) {
+            volumes.truncate(page);
+            next_token = format!("{TOKEN_PREFIX}{}", volumes[page - 1].volume_id);
+        }
+        Ok(pb::ListVolumesResponse {
+            entries: volumes.into_iter().map(|volume| pb::ListEntry { volume: Some(volume) }).collect(),
+            next_token,
+        })
+    }
+
+    pub(crate) fn get_capacity(&self, request: pb::GetCapacityRequest) -> Result<pb::GetCapacityResponse> {
+        let pool = self.pool(&request.parameters)?;
+        // Kubernetes asks without an access mode, so only the type is checked.
+        let is_block = request.volume_capabilities.iter().any(|capability| capability.block.is_some());
+        let bytes = if is_block { 0 } else { Client::open(pool, self.credential.as_ref())?.free_bytes()? };
+        Ok(pb::GetCapacityResponse { available_capacity: signed(bytes) })
+    }
+}

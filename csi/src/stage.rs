@@ -1,0 +1,121 @@
+//! A staged volume: its mount, and a directory of state that lets a later driver mount it again.
+
+use crate::host::{self, Host};
+use crate::id::{VolumeId, digest};
+use crate::{Context, ignore_missing};
+use brickraft_fs::fuse::{MountFlags, detach, set_point_flags};
+use rustix::io::Errno;
+use rustix::mount::mount_bind;
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use tonic::{Result, Status};
+
+/// The file with the request's mount options.
+pub(crate) const OPTIONS: &str = "options";
+/// The file with the mount's credential, if it has one.
+pub(crate) const CREDENTIAL: &str = "credential";
+/// The file with the target path of the last pod that asked for the volume exclusively.
+pub(crate) const WRITER: &str = "writer";
+/// The file that is renamed to one of the above.
+const NEW: &str = "new";
+/// The directory on which a bind mount is prepared.
+const SCRATCH: &str = "scratch";
+
+/// The locked state of a staging path.
+pub(crate) struct Stage {
+    pub(crate) point: PathBuf,
+    dir: PathBuf,
+    /// `brickraft mount` shares this lock. If the driver is killed and that command lives on, the next driver does not mount twice.
+    lock: File,
+}
+
+/// The directory with the state of the staging path `point`.
+pub(crate) fn state_of(state_dir: &Path, point: &Path) -> PathBuf {
+    state_dir.join("staged").join(digest(point.as_os_str().as_bytes()))
+}
+
+impl Stage {
+    /// Fails with ABORTED while somebody else works on `point`.
+    pub(crate) fn lock(state_dir: &Path, point: PathBuf) -> Result<Self> {
+        let dir = state_of(state_dir, &point);
+        let opened = DirBuilder::new().recursive(true).mode(0o700).create(&dir).and_then(|()| File::open(&dir));
+        let lock = opened.context(format_args!("open {}", dir.display()))?;
+        match lock.try_lock() {
+            Err(TryLockError::WouldBlock) => return Err(Status::aborted(format!("{} is being mounted; retry later", point.display()))),
+            locked => locked.context(format_args!("lock {}", dir.display()))?,
+        }
+        let stage = Self { point, dir, lock };
+        stage.remove_scratch()?;
+        Ok(stage)
+    }
+
+    pub(crate) fn read(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.dir.join(name)).ok()
+    }
+
+    /// Replaces or removes a file atomically. No sync is needed: mounts do not outlive the machine either.
+    pub(crate) fn write(&self, name: &str, text: Option<&str>) -> io::Result<()> {
+        let (new, path) = (self.dir.join(NEW), self.dir.join(name));
+        let replace = |text: &str| {
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?.write_all(text.as_bytes())?;
+            fs::rename(&new, &path)
+        };
+        text.map_or_else(|| ignore_missing(fs::remove_file(&path)), replace).context(format_args!("update {}", path.display()))
+    }
+
+    /// Mounts with the saved options and credential. Fails with INVALID_ARGUMENT for bad options, and otherwise with UNAVAILABLE.
+    pub(crate) fn mount(&self, host: &Host, id: &VolumeId<'_>) -> Result<()> {
+        let options = self.read(OPTIONS).ok_or_else(|| Status::failed_precondition(format!("{} is not staged", id.text)))?;
+        let mut command = host.command();
+        command.args(["mount", &id.source()]).arg(&self.point).args(["-o", &format!("supervise,nosuid,nodev,{options}")]);
+        let credential = self.dir.join(CREDENTIAL);
+        if credential.exists() {
+            command.args(["-o", &format!("credential={}", credential.display())]);
+        }
+        let Err(why) = host::run(command.stdin(self.lock.try_clone()?))? else { return Ok(()) };
+        host::run(command.arg("--fake"))?.map_err(Status::invalid_argument)?;
+        Err(Status::unavailable(format!("mount {}: {why}", id.text)))
+    }
+
+    /// Whether the mount's process and its supervisor are both gone.
+    pub(crate) fn is_dead(&self) -> bool {
+        !host::is_served(&self.point) && matches!(rustix::fs::statfs(&self.point), Err(Errno::NOTCONN | Errno::CONNABORTED))
+    }
+
+    /// Bind-mounts the volume on `target`. Changes of flags do not propagate to the host's mount namespace, so they are set on a scratch
+    /// mount first, from which the target inherits them. That also leaves no moment in which a read-only target is writable.
+    pub(crate) fn bind(&self, target: &Path, flags: MountFlags) -> io::Result<()> {
+        let scratch = self.dir.join(SCRATCH);
+        let bound = fs::create_dir(&scratch).and_then(|()| {
+            mount_bind(&self.point, &scratch)?;
+            set_point_flags(&scratch, flags)?;
+            Ok(mount_bind(&scratch, target)?)
+        });
+        self.remove_scratch()?;
+        bound.context(format_args!("bind-mount on {}", target.display()))
+    }
+
+    fn remove_scratch(&self) -> io::Result<()> {
+        let scratch = self.dir.join(SCRATCH);
+        // Usually nothing is mounted there. If something stays, the removal fails.
+        let _ = detach(&scratch);
+        ignore_missing(fs::remove_dir(&scratch)).context(format_args!("remove {}", scratch.display()))
+    }
+
+    /// Removes the saved state.
+    pub(crate) fn clear(&self) -> io::Result<()> {
+        [CREDENTIAL, OPTIONS, WRITER, NEW].iter().try_for_each(|name| self.write(name, None))
+    }
+}
+
+impl Drop for Stage {
+    fn drop(&mut self) {
+        // This succeeds only if no state is saved.
+        let _ = fs::remove_dir(&self.dir);
+        // Closing is not enough while a child of another thread has the descriptor.
+        let _ = self.lock.unlock();
+    }
+}

@@ -1,0 +1,59 @@
+//! Other software on top of a volume: Kubernetes, NFS-Ganesha and Samba. The scenarios are in the Python files beside this one, so the
+//! CSI driver is tested with another gRPC implementation than its own.
+
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::path::Path;
+use support::{BRICKRAFT, command, run};
+
+/// Runs a function of a Python module in namespaces of its own. The shell is their init: all processes and mounts end with it.
+fn scenario(module: &str, function: &str) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let python = root.join("target/suites/python/bin/python");
+    assert!(python.exists(), "{} is missing: run `cargo xtask setup`", python.display());
+    let dir = tempfile::Builder::new().prefix("brickraft-").tempdir().expect("temporary directory");
+    let mut test = command(["timeout", "--signal=KILL", "900", "unshare", "--net", "--uts", "--pid", "--mount-proc", "--kill-child"]);
+    test.args(["sh", "-c", "\"$@\"; exit", "sh"]).arg(python).arg("-B").arg(root.join(format!("tests/integrations/{module}.py")));
+    run(test.arg(function).env("BRICKRAFT", BRICKRAFT).current_dir(&dir));
+}
+
+#[test]
+fn csi_calls_are_idempotent_when_the_driver_is_killed_at_each_step() {
+    scenario("csi", "life_cycle");
+}
+
+#[test]
+fn csi_mounts_survive_upgrades_crashes_and_outages() {
+    scenario("csi", "survival");
+}
+
+#[test]
+fn csi_requests_get_the_codes_of_the_specification() {
+    scenario("csi", "codes");
+}
+
+#[test]
+fn csi_credentials_come_from_secrets() {
+    scenario("csi", "credentials");
+}
+
+#[test]
+fn csi_manifests_are_accepted_by_kube_apiserver() {
+    scenario("manifests", "accepted");
+}
+
+#[test]
+fn nfs_file_handles_stay_valid_on_another_gateway() {
+    scenario("gateways", "nfs");
+}
+
+#[test]
+fn smb_files_streams_and_attributes_are_on_another_gateway() {
+    scenario("gateways", "smb");
+}
+
+#[test]
+fn file_handles_are_valid_on_a_subdirectory_mount() {
+    scenario("gateways", "handles");
+}
