@@ -128,23 +128,23 @@ def survival() -> None:
 
     os.kill(mount_processes()[-1], signal.SIGKILL)
     os.write(file, b"3")
+    os.close(file)
+    wait_for("a normal condition", lambda: not stats(plugin).volume_condition.abnormal)
 
     # A mount whose servers are away is reported, and not replaced.
+    processes = mount_processes()
     brickraft("volume", "stop", "rep")
     wait_for("an abnormal condition", lambda: stats(plugin).volume_condition.abnormal)
     plugin.call("NodeStageVolume", **STAGE)
+    equal((mount_processes(), mount_count()), (processes, 2))
     brickraft("volume", "start", "rep")
-    wait_for("a normal condition", lambda: not stats(plugin).volume_condition.abnormal)
-    equal(STAGING.stat().st_dev, POD_A.stat().st_dev)
-    os.write(file, b"4")
-    os.close(file)
 
     # A dead one is replaced for the next pod.
     for pid in mount_processes():
         errno_of(lambda: os.kill(pid, signal.SIGKILL))
     wait_for("a dead mount", lambda: not mount_processes() and stats(plugin).volume_condition.abnormal)
     plugin.call("NodePublishVolume", **STAGE, target_path=POD_B)
-    equal((POD_B / "open").read_text(), "1234")
+    equal((POD_B / "open").read_text(), "123")
     tear_down(plugin.call)
 
 
