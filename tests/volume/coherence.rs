@@ -172,3 +172,16 @@ fn two_mounts_see_each_others_changes_at_once() {
 fn eight_mounts_see_each_others_changes_at_once() {
     work(8);
 }
+
+/// The kernel takes a long listing in several requests, of which only the first reaches the volume.
+#[test]
+fn the_end_of_a_long_listing_is_cached_no_longer_than_its_start() {
+    let lab = Lab::with_volume();
+    let [writer, reader] = [1, 2].map(|host| lab.hosts[host].mount("h1,h2", "rep", "mnt"));
+    (0..500).for_each(|n| fs::write(writer.join(n.to_string()), "").expect("create"));
+    for len in 1..=3 {
+        let last = fs::read_dir(&reader).expect("list").last().expect("a name").expect("an entry").file_name();
+        fs::write(writer.join(&last), vec![0; len]).expect("write");
+        assert_eq!(fs::metadata(reader.join(&last)).expect("stat").len(), len as u64);
+    }
+}

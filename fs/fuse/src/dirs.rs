@@ -6,6 +6,7 @@ use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::listing::{Cursor, Order};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 /// The kernel's offset of `.`; servers' cookies never reach it (ext4 ends one below 2^63).
 pub(super) const DOT: u64 = i64::MAX as u64 - 3;
@@ -21,6 +22,8 @@ pub(super) struct DirStream {
     /// The cookie that the kernel will come back with if it goes on where it stopped.
     pub(super) position: u64,
     pub(super) ahead: VecDeque<DirEntry>,
+    /// Until when the kernel may cache those.
+    pub(super) valid_until: Option<Instant>,
     /// Behind those.
     pub(super) cursor: Cursor,
     pub(super) end: bool,

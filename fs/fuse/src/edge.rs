@@ -217,6 +217,10 @@ impl Edge {
             stream.position = position;
             stream.plus = plus;
         }
+        // These entries were fetched for an earlier request, and are valid no longer than its answer.
+        if let Some(until) = stream.valid_until.filter(|_| !stream.ahead.is_empty()) {
+            caller.valid_until(until);
+        }
         loop {
             while let Some(entry) = stream.ahead.front() {
                 if add(entry, entry.cookie) {
@@ -235,6 +239,7 @@ impl Edge {
                 page => page?,
             };
             (stream.ahead, stream.end) = (entries.into(), end);
+            stream.valid_until = Some(std::time::Instant::now() + caller.cache_timeout(Duration::MAX));
         }
     }
 }
