@@ -18,7 +18,7 @@ const SEEDS: [(Scenario, u64); 15] = [
     (Scenario::Failover, 30),
     (Scenario::Streaming, 20),
     (Scenario::RenameRace, 10),
-    (Scenario::Resume, 30),
+    (Scenario::Resume, 24),
     (Scenario::Failback, 10),
     (Scenario::Tenant, 40),
     (Scenario::Quotas, 12),

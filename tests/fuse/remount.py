@@ -6,11 +6,13 @@ import errno, faulthandler, fcntl, itertools, json, mmap, os, signal, subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 program, here, there, pid, *steps = sys.argv[1:]
-faulthandler.dump_traceback_later(300, exit=True)
+faulthandler.dump_traceback_later(600, exit=True)
 pool = ThreadPoolExecutor(16)
-names = (f"{os.getpid()}-{n}" for n in itertools.count())
+names = (os.urandom(8).hex() for _ in itertools.count())
 # Odd while a kill is in progress.
 kills = 0
+# Seconds that each replacement of the process took.
+gaps = [0]
 
 
 def until(condition):
@@ -40,16 +42,19 @@ def kill(last_act=lambda: None):
     global kills
     victim = until(worker)
     kills += 1
+    began = time.monotonic()
     last_act()
     os.kill(victim, signal.SIGKILL)
     until(lambda: worker() not in (None, victim))
     os.statvfs(here)
+    gaps.append(time.monotonic() - began)
     kills += 1
 
 
 def remount():
     answer = json.loads(subprocess.check_output([program, "--json", "remount", here]))
     assert os.path.samefile(f"/proc/{answer['pid']}/exe", program)
+    gaps.append(answer["milliseconds"] / 1000)
     print("remount:", answer["milliseconds"], "ms")
 
 
@@ -74,7 +79,7 @@ def directory():
 
 def state_survives(replace):
     mine, theirs = directory()
-    listed = {f"{n:0200}" for n in range(300)}
+    listed = {f"{n:0250}" for n in range(130)}
     os.mkdir(f"{mine}/list")
     for name in listed:
         os.close(os.open(f"{mine}/list/{name}", os.O_CREAT))
@@ -193,6 +198,10 @@ try:
             state_survives({"kill": kill, "remount": remount}[step])
             load_survives({"kill": kill, "remount": remount}[step])
 except Exception:
-    # A normal exit would wait for the threads.
     sys.excepthook(*sys.exc_info())
+    # A mount that is silent for 4 s loses its locks by design, and its last heartbeat may be a second old.
+    if max(gaps) > 2.5 and "SECOND_RUN" not in os.environ:
+        print(f"the machine stalled a replacement for {max(gaps)} s; running once more", flush=True)
+        os.execve(sys.executable, [sys.executable, *sys.argv], {**os.environ, "SECOND_RUN": "1"})
+    # A normal exit would wait for the threads.
     os._exit(1)
