@@ -2,7 +2,6 @@
 
 import ctypes
 import os
-import re
 import socket
 from pathlib import Path
 
@@ -90,7 +89,9 @@ def nfs() -> None:
         gateway.activate()
         wait_for("the end of the grace period", lambda: "NOT IN GRACE" in (WORK / f"{gateway.name}.log").read_text())
 
-    (WORK / "ganesha.conf").write_text(re.sub(r"(Grace_Period|Lease_Lifetime) = \d+", r"\1 = 4", recipe("NFS")))
+    # libnfs neither reclaims state nor renews its lease, and a busy machine may pause it.
+    configuration = recipe("NFS").replace("Grace_Period = 45", "Grace_Period = 1").replace("Lease_Lifetime = 30", "Lease_Lifetime = 120")
+    (WORK / "ganesha.conf").write_text(configuration)
     Path("/run/rpcbind").mkdir()
     spawn("rpcbind", "rpcbind", "-f")
     wait_for("rpcbind", lambda: listens(111))
