@@ -94,7 +94,9 @@ fn fill(mount: &Mount, resource: Resource, name: &str, steps_max: u64) -> (u64, 
 
 /// The main function of the operator's process.
 pub async fn play() {
-    let world = World::new(Workload::random(false));
+    let mut world = World::new(Workload::random(false));
+    // A host that boots would start them, with their random workload.
+    world.mounts.clear();
     world.servers.iter().for_each(Server::start);
     world.operator.create(random(1..=3), *pick(&[2, 3])).await;
     operator::wait_until_healthy().await;

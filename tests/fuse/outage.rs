@@ -56,3 +56,18 @@ fn with_frozen_servers_a_signal_interrupts_and_an_unmount_ends() {
     assert!(busy.process.log().contains("unwritten changes with"), "{}", busy.process.log());
     cluster.kill(&[0, 1, 2]);
 }
+
+#[test]
+fn a_mount_that_hears_of_the_restart_from_the_bricks_first_resumes() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0, 1]);
+    let mount = cluster.mount("v", "a", "rw");
+    let file = File::create(mount.dir.join("open")).expect("create");
+    file.sync_all().expect("fsync");
+    cluster.brickraft(&["volume", "stop", "v"]);
+    wait_for("the mount notices", PATIENCE, || file.sync_all().err());
+    cluster.brickraft(&["volume", "start", "v"]);
+    cluster.in_sync("v");
+    std::thread::sleep(Duration::from_secs(2));
+    wait_for("the mount resumes", PATIENCE, || file.sync_all().ok());
+}

@@ -233,7 +233,8 @@ impl View {
     /// Takes a configuration that a brick told; false when it is nothing new.
     pub(super) fn learn(&self, config: GroupConfig) -> bool {
         let mut state = self.shared.state.write().expect("no panic holds it");
-        if state.view.groups.get(self.group).is_none_or(|known| known.epoch >= config.epoch) {
+        // Only a view with a new epoch shows that a stopped volume was started again, so that epoch must not be known before.
+        if state.service == Service::Stopped || state.view.groups.get(self.group).is_none_or(|known| known.epoch >= config.epoch) {
             return false;
         }
         let verifier = state.routes[self.group].verifier + u64::from(all_restarted(&state.view.groups[self.group], &config));
