@@ -145,6 +145,8 @@ impl Mount {
     pub fn unmount(&mut self) {
         // A process that another test forks has this test's descriptors until it executes its program.
         wait_for("the unmount", PATIENCE, || output(command(["umount"]).arg(&self.dir)).status.success().then_some(()));
+        // This detaches the copies in the mount namespaces of other tests, which would keep the process alive.
+        fs::remove_dir(&self.dir).and_then(|()| fs::create_dir(&self.dir)).expect("replace the mount point");
         assert!(self.process.ended_well(PATIENCE), "{}", self.process.log());
     }
 }
