@@ -167,12 +167,15 @@ mod tests {
             ("10.0.0", "not an address"),
             ("a,,b", "not an address"),
             ("*.example.com", "list the names"),
-            ("/dir(10.0.0.1)", "not supported yet"),
+            ("dir(10.0.0.1)", "absolute path"),
+            ("/dir(10.0.0.1", "not a directory with its hosts"),
+            ("/dir()", "not an address"),
             ("a b", "not an address"),
         ] {
             let said = Hosts::read(bad).expect_err(bad);
             assert!(said.contains(why), "{bad}: {said}");
         }
         assert_eq!(Hosts::read("10.0.0.0/8 , Me,*").expect("good").to_string(), "10.0.0.0/8,me,*");
+        assert_eq!(Hosts::read("/a/ (Me | 10.0.0.0/8),/(*)").expect("good").to_string(), "/a(me|10.0.0.0/8),/(*)");
     }
 }
