@@ -25,6 +25,7 @@ use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId, Projects};
+use brickraft_vocabulary::shared_map::SharedMap;
 pub use brickraft_volume::record::{BucketRange, BucketTable, VolumeRecord, VolumeStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,7 +212,7 @@ pub struct ClusterView {
     /// The projects by volume id. No entry is empty.
     pub projects: BTreeMap<String, Arc<Projects>>,
     /// When each record that could be read was last changed, by key.
-    revisions: BTreeMap<String, u64>,
+    revisions: SharedMap<String, u64>,
     /// When a record other than a group's configuration or a project was last written.
     pub(crate) layout_revision: u64,
 }
@@ -240,9 +241,9 @@ impl ClusterView {
         }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.
         match value {
-            Some(_) if taken => drop(self.revisions.insert(key.to_owned(), revision)),
+            Some(_) if taken => drop(self.revisions.set(key.to_owned(), Some(revision))),
             Some(_) => {}
-            None => drop(self.revisions.remove(key)),
+            None => drop(self.revisions.set(key.to_owned(), None)),
         }
     }
 
@@ -250,7 +251,7 @@ impl ClusterView {
         let mut read = BTreeMap::new();
         let Some(id) = id.filter(|_| set(&mut read, id, key, value)) else { return false };
         Arc::make_mut(self.projects.entry(volume.to_owned()).or_default()).set(id, read.remove(&id));
-        self.projects.retain(|_, projects| projects.iter().len() > 0);
+        self.projects.retain(|_, projects| projects.count() > 0);
         true
     }
 

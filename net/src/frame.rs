@@ -225,7 +225,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     async fn payload(&mut self, len: usize) -> io::Result<Bytes> {
-        if len <= self.buffer.len() {
+        if len <= self.buffer.len() || (len <= READ_BYTES_MAX / 8 && self.fill(len).await?) {
             return Ok(self.buffer.split_to(len).freeze());
         }
         // The rest goes straight into its own buffer, and the next frame begins a read.

@@ -132,6 +132,10 @@ async fn connect(far: &Far) -> io::Result<Stream> {
     let attempt = async {
         let stream = TcpStream::connect(&far.address).await?;
         stream.set_nodelay(true)?;
+        if far.preface == Preface::Brick {
+            // Acknowledgements queue behind the mounts' data on the way back. BBR takes that for congestion, and the copy falls behind.
+            let _ = rustix::net::sockopt::set_tcp_congestion(&stream, "cubic");
+        }
         let mut stream = Stream::Tcp(stream);
         if let Some(tls) = &far.tls {
             stream = tls.connect(&far.address, stream).await?;

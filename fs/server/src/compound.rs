@@ -2,7 +2,7 @@
 //!
 //! Each operation goes to the core as an ordinary request under the mount's own number. So replication and retries know nothing of
 //! compounds, and one that is repeated after a failover executes each of its operations once. Here they are executed one after the
-//! other; [`crate::pipeline`] has deferred ones in flight together.
+//! other, except for consecutive listings; [`crate::pipeline`] has deferred ones in flight together.
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
@@ -14,6 +14,7 @@ use brickraft_vocabulary::steps::{Outcome, Step, fits};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::SeveralAnswer;
 use bytes::{Bytes, BytesMut};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -78,6 +79,28 @@ impl<'a> CompoundExecutor<'a> {
                 return result.map(|reply| (reply, payload));
             }
         }
+    }
+
+    /// Executes the listings with which `steps` begin, all at once: each waits for a second brick, and perhaps for the disk.
+    async fn list_together(&mut self, position: Position, steps: &[Step]) -> VecDeque<Answer> {
+        let (first, mut answers, mut missing) = (self.last_request + 1, VecDeque::new(), 0);
+        for (index, step) in steps.iter().enumerate() {
+            let Step::Do { fop: fop @ Fop::ReadDir { .. }, through, bytes: 0 } = step else { break };
+            self.last_request += 1;
+            let refusal = self.admission.refusal(fop).or_else(|| self.server.check_boundary(self.admission, fop, &[]).err());
+            let request =
+                position.step(index).request((self.route.conn, self.last_request), self.session, *through, fop.clone(), Bytes::new());
+            missing += usize::from(refusal.is_none() && self.server.deliver(ReplicaEvent::Client(request)));
+            answers.push_back(Err(refusal.unwrap_or(ReplicaError::Busy)));
+        }
+        while missing > 0
+            && let Ok(Some(Response { request, result, payload })) = task::timeout(RESPONSE_TIMEOUT, self.responses.recv()).await
+        {
+            if let Some(answer) = request.checked_sub(first).and_then(|index| answers.get_mut(index as usize)) {
+                (*answer, missing) = (result.map(|reply| (reply, payload)), missing - 1);
+            }
+        }
+        answers
     }
 
     /// Executes an operation on the server's own behalf.
@@ -165,8 +188,16 @@ impl<'a> CompoundExecutor<'a> {
             return (Err(ReplicaError::Errno(Errno::EINVAL)), Bytes::new());
         }
         let (mut outcomes, mut data) = (Vec::with_capacity(steps.len()), BytesMut::new());
+        let mut listings = VecDeque::new();
         for (index, step) in steps.iter().enumerate() {
-            match self.step(user, position.step(index), step, payload.split_to(step.bytes())).await {
+            if listings.is_empty() && self.admission.anonymous(user) == Ok(None) {
+                listings = self.list_together(position.step(index), &steps[index..]).await;
+            }
+            let answer = match listings.pop_front() {
+                Some(listing) => listing,
+                None => self.step(user, position.step(index), step, payload.split_to(step.bytes())).await,
+            };
+            match answer {
                 Ok(done) => outcomes.push(split_payload(Ok(done), &mut data)),
                 Err(ReplicaError::Errno(e)) => {
                     outcomes.push((Err(e), 0));

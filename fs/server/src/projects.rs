@@ -5,14 +5,14 @@
 use crate::admission::Admission;
 use crate::brick::BrickServer;
 use crate::prefetch::wait;
-use brickraft_brick::replica::{CountStep, ReplicaError, named_objects};
+use brickraft_brick::replica::{CountStep, Growth, ReplicaError, named_objects};
 use brickraft_driver::task::{self, Guard};
 use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::project::ProjectConfig;
 use brickraft_vocabulary::quota::{Grant, Report, growth};
 use brickraft_vocabulary::steps::Step;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -72,16 +72,18 @@ impl BrickServer {
         }
         let (is_confined, mut loads, mut growing) = (admission.scope().is_some(), Vec::new(), Vec::new());
         // Objects that this request creates are not on the disk, and their parents' projects pay for them.
-        let (mut seen, mut new) = (BTreeSet::new(), BTreeSet::new());
-        for operation @ (fop, ..) in operations {
-            new.extend(fop.creates().map(|(_, gfid)| gfid));
-            let grows = growth(fop, 0).is_some_and(|(payer, _)| !new.contains(&payer)) || matches!(fop, Fop::Project { .. });
-            growing.extend(grows.then_some(operation));
-            let unseen = named_objects(fop).filter(|gfid| (grows || is_confined) && !new.contains(gfid) && seen.insert(*gfid));
+        let (mut seen, mut new) = (BTreeSet::new(), BTreeMap::new());
+        for (fop, payload, is_deferred) in operations {
+            let payer = growth(fop, 0).map(|(payer, _)| payer);
+            let origin = payer.and_then(|payer| new.get(&payer).copied());
+            new.extend(fop.creates().map(|(parent, gfid)| (gfid, origin.unwrap_or((parent, payload)))));
+            let grows = payer.is_some() || matches!(fop, Fop::Project { .. });
+            growing.extend(grows.then_some(Growth { fop, payload, is_deferred, origin }));
+            let unseen = named_objects(fop).filter(|gfid| (grows || is_confined) && !new.contains_key(gfid) && seen.insert(*gfid));
             loads.extend(unseen.filter_map(|gfid| self.start_prefetch(&Fop::GetAttr { gfid })));
         }
         wait(loads).await;
-        let lacks = |&(fop, payload, is_deferred): &Operation<'_>| self.core(|core| core.lacks_grant(session, fop, payload, is_deferred));
+        let lacks = |operation: &Growth<'_>| self.core(|core| core.lacks_grant(session, operation));
         let mut must_wait = || {
             growing.retain(|operation| lacks(operation) == Some(true));
             !growing.is_empty()

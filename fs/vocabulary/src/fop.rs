@@ -12,8 +12,23 @@ use std::fmt;
 /// The 128-bit id of a file or directory, the same on every brick. Never reused.
 ///
 /// Its first 16 bits are its [`Bucket`]: the unit of placement, of heal and of rebalance.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Gfid(pub [u8; 16]);
+
+/// The order of the bytes, without a call to memcmp.
+impl Ord for Gfid {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+    }
+}
+
+impl PartialOrd for Gfid {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 /// One of a volume's 65,536 shares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -37,6 +37,7 @@ pub mod pointer;
 pub mod project;
 pub mod quota;
 pub mod roam;
+pub mod shared_map;
 pub mod steps;
 pub mod stripe;
 pub mod translator;

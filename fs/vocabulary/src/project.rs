@@ -6,9 +6,9 @@
 
 use crate::fop::{Fop, Gfid, NAME_BYTES_MAX};
 use crate::quota::{Limit, Usage};
+use crate::shared_map::SharedMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The extended attribute with the label. The name is short so that it fits into an ext4 inode beside the gfid.
@@ -122,20 +122,49 @@ impl Project {
 /// The projects of one volume. A copy shares the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Projects {
-    by_id: BTreeMap<ProjectId, Arc<Project>>,
-    by_path: BTreeMap<Arc<str>, ProjectId>,
+    by_id: SharedMap<ProjectId, Arc<Project>>,
+    by_path: SharedMap<Arc<str>, ProjectId>,
+    /// How many records name each id as their parent.
+    children: SharedMap<ProjectId, usize>,
+    /// See [`Projects::unsettled`].
+    unsettled: SharedMap<ProjectId, ()>,
 }
 
 impl Projects {
     /// Adds, replaces or removes a record.
     pub fn set(&mut self, id: ProjectId, project: Option<Project>) {
-        if let Some(old) = self.by_id.remove(&id).filter(|old| self.at(&old.path) == Some(id)) {
-            self.by_path.remove(old.path.as_str());
+        let project = project.map(Arc::new);
+        if let Some(old) = self.by_id.set(id, project.clone()) {
+            self.children.set(old.parent, self.children.get(&old.parent).map(|count| count - 1).filter(|count| *count > 0));
+            if self.at(&old.path) == Some(id) {
+                self.by_path.set(old.path.as_str().into(), None);
+            }
         }
-        if let Some(project) = project {
-            self.by_path.extend((!project.is_displaced).then(|| (project.path.as_str().into(), id)));
-            self.by_id.insert(id, Arc::new(project));
+        self.unsettled.set(id, project.as_ref().filter(|new| new.phase != Phase::Ready || new.limits().is_none()).map(|_| ()));
+        if let Some(new) = project {
+            self.children.set(new.parent, Some(self.children.get(&new.parent).map_or(1, |count| count + 1)));
+            if !new.is_displaced {
+                self.by_path.set(new.path.as_str().into(), Some(id));
+            }
         }
+    }
+
+    /// The number of records.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.by_id.count()
+    }
+
+    /// The records that may need a background job: those that are not ready, or have no limits.
+    pub fn unsettled(&self) -> impl Iterator<Item = (ProjectId, &Project)> {
+        self.unsettled.iter().filter_map(|(id, ())| Some((*id, self.get(*id)?)))
+    }
+
+    /// Whether a label that `is_used` may have another [ancestry](Self::ancestry) than it had in `old`.
+    pub fn changes_ancestry(&self, old: &Self, is_used: impl Fn(ProjectId) -> bool) -> bool {
+        let changed = self.by_id.difference(&old.by_id).chain(old.by_id.difference(&self.by_id));
+        let mut moved = changed.filter(|id| self.get(**id).map(|new| new.parent) != old.get(**id).map(|old| old.parent));
+        moved.any(|id| is_used(*id) || self.children.get(id).is_some())
     }
 
     /// One record. The root has one only while it has limits.
@@ -157,14 +186,14 @@ impl Projects {
     }
 
     /// All records.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (ProjectId, &Project)> {
+    pub fn iter(&self) -> impl Iterator<Item = (ProjectId, &Project)> {
         self.by_id.iter().map(|(id, project)| (*id, &**project))
     }
 
     /// The project of an object with this label.
     #[must_use]
     pub fn resolve(&self, label: ProjectId) -> ProjectId {
-        if self.by_id.contains_key(&label) { label } else { ProjectId::ROOT }
+        if self.get(label).is_some() { label } else { ProjectId::ROOT }
     }
 
     /// That project and those above it, up to the root.

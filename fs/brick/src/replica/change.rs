@@ -127,6 +127,7 @@ impl<S: Disk> ReplicaCore<S> {
             Ok(reply) => {
                 self.note_gate(&r.fop);
                 self.note_intent(r);
+                self.charge_removal(&r.fop, behind, &keep);
                 // It is kept only for its chunks, so no close will follow.
                 if let Some(&gfid) = keep.iter().find(|gfid| !self.sessions.is_open(**gfid) && self.now >= self.p.grace_until) {
                     self.drop_orphan(gfid);

@@ -145,7 +145,9 @@ impl<S: Disk> ReplicaCore<S> {
     pub(super) fn confirm(&mut self, r: &ClientRequest) -> bool {
         let second = self.others().first().copied();
         // The probe of these is all of their answer: where both bricks agree on it, it is right whatever became of this one's directory.
-        let shows_all = second.is_some() && matches!(r.fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Open { .. });
+        // A listing cannot have changed without the mtime that is compared.
+        let shows_all =
+            second.is_some() && matches!(r.fop, Fop::ReadDir { .. } | Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Open { .. });
         if !shows_all && !self.check_intact() {
             self.busy(r);
             return true;

@@ -156,7 +156,7 @@ pub use gate::buckets;
 pub use history::{History, PRIMARIES_MAX, Position};
 pub use lineage::Conflict;
 pub use locks::{HOLDS_MAX, WAITERS_MAX};
-pub use projects::{CountStep, ProjectControl};
+pub use projects::{CountStep, Growth, ProjectControl};
 pub use sessions::{REPLIES_MAX, SESSIONS_MAX};
 pub use stripes::is_hidden_xattr;
 pub use touched::{changes, touched};

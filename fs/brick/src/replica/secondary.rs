@@ -105,10 +105,10 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     pub(super) fn on_complete(&mut self, complete: u64) {
-        self.s.recent = self.s.recent.split_off(&(complete + 1));
-        self.s.remembered = self.s.remembered.split_off(&(complete + 1));
+        remove_through(&mut self.s.recent, complete);
+        remove_through(&mut self.s.remembered, complete);
         // One epoch's worth of patience: a lost acknowledgement is asked for while the op is not complete.
-        self.s.outcomes = self.s.outcomes.split_off(&(complete + 1));
+        remove_through(&mut self.s.outcomes, complete);
     }
 
     pub(super) fn start_replicated(&mut self, ticket: Ticket, r: Received) {
@@ -269,6 +269,13 @@ impl<S: Disk> ReplicaCore<S> {
         self.s.asked = false;
         let ranges = Ranges::of(self.s.recent.values());
         self.send_with(self.group.primary, PeerMsg::Recent { epoch: self.group.epoch, objects: ranges.objects() }, ranges.encode());
+    }
+}
+
+/// Removes the entries up to `last`. Usually there are none, and `split_off` would allocate all the same.
+fn remove_through<T>(map: &mut BTreeMap<u64, T>, last: u64) {
+    if map.first_key_value().is_some_and(|(first, _)| *first <= last) {
+        *map = map.split_off(&(last + 1));
     }
 }
 

@@ -66,8 +66,9 @@ impl<V: Translator> Distribute<V> {
         let mut places = self.random_places();
         places.sort_by_cached_key(|(group, _)| self.has_room(&caller.clone().non_blocking(true), *group) == Ok(false));
         places.truncate(width);
-        // The head's group is still busy with the start of the file.
-        places.sort_by_cached_key(|(group, _)| *group == self.home(file));
+        // The head's group is still busy with the start of the file, so it comes last. The first chunks get a unit more than the
+        // others; in a cyclic order that evens out over files whose heads are spread.
+        places.sort_by_cached_key(|(group, _)| (*group <= self.home(file), *group));
         let create = |use_reserve: bool| {
             let this = Arc::clone(self);
             let created = in_parallel(caller, places.clone(), move |caller, &(group, bucket)| {

@@ -56,6 +56,11 @@ pub(super) struct Batch {
 }
 
 impl Batch {
+    /// Whether it is full of data, so that more is likely to follow.
+    pub(super) fn is_bulk(&self) -> bool {
+        self.request.payload.len() >= PAYLOAD_BYTES_MAX
+    }
+
     pub(super) fn fsyncs(&self) -> usize {
         self.operations.iter().filter(|deferred| is_fsync(deferred)).count()
     }

@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 
 /// The largest file that is fetched before it is read.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
+/// The same while most of what is fetched is read to its end.
+const SCANNED_BYTES_MAX: u64 = 256 << 10;
 /// All that waits to be read, each file counted as a page at least; and for how long it does.
 const FETCHED_BYTES_MAX: usize = 32 << 20;
 const PAGE_BYTES: usize = 4096;
@@ -72,8 +74,8 @@ impl Fetched {
 }
 
 /// The size of a file that is small.
-fn small(cache: &MetadataCache, gfid: Gfid) -> Option<u32> {
-    let attr = cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File && (1..=SMALL_BYTES_MAX).contains(&attr.size))?;
+fn small(cache: &MetadataCache, gfid: Gfid, bytes_max: u64) -> Option<u32> {
+    let attr = cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File && (1..=bytes_max).contains(&attr.size))?;
     u32::try_from(attr.size).ok()
 }
 
@@ -92,14 +94,15 @@ impl State {
 
     /// The files to fetch together with one that is read now, itself first; and their sizes.
     fn neighbours(&mut self, gfid: Gfid) -> Option<Vec<(Gfid, u32)>> {
-        let (size, listed) = (small(&self.cache, gfid)?, self.cache.listed());
+        let bytes_max = if self.fetched.pays() { SCANNED_BYTES_MAX } else { SMALL_BYTES_MAX };
+        let (size, listed) = (small(&self.cache, gfid, bytes_max)?, self.cache.listed());
         let at = listed.iter().position(|other| *other == gfid)?;
         let goes_on = |(first, _): &(Gfid, usize)| *first == listed[0] || self.fetched.pays();
         let misses = self.fetched.misses.filter(goes_on).map_or(1, |(_, misses)| (misses + 1).min(FILES_MAX));
         self.fetched.misses = Some((listed[0], misses));
         let unread = |other: &&Gfid| self.cache.object(**other).is_some_and(|object| !object.was_read);
         let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter(unread);
-        let all = std::iter::once((gfid, size)).chain(others.filter_map(|other| Some((*other, small(&self.cache, *other)?))));
+        let all = std::iter::once((gfid, size)).chain(others.filter_map(|other| Some((*other, small(&self.cache, *other, bytes_max)?))));
         let (room, mut bytes) = (PAYLOAD_BYTES_MAX.min(FETCHED_BYTES_MAX.saturating_sub(self.fetched.bytes)), 0);
         let fits = |(_, size): &(Gfid, u32)| {
             bytes += PAGE_BYTES.max(*size as usize);

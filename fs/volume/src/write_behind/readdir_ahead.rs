@@ -98,8 +98,9 @@ impl<V: LeaseClient> Shared<V> {
         leases.dedup();
         drop(state);
         let list = |gfid| Fop::ReadDir { gfid, cookie: 0, bytes: if gfid == needed { PAGE_BYTES } else { AHEAD_BYTES }, plus: true };
-        // The attributes come second, because a listing may change the access time.
-        let steps: Vec<Step> = dirs.iter().flat_map(|&gfid| [list(gfid), Fop::GetAttr { gfid }]).map(Step::plain).collect();
+        // The server runs consecutive listings concurrently. The attributes come last, because a listing may change the access time.
+        let steps: Vec<Step> =
+            dirs.iter().copied().map(list).chain(dirs.iter().map(|&gfid| Fop::GetAttr { gfid })).map(Step::plain).collect();
         let is_answered = self.ask(caller, &steps, &[], &leases).is_ok();
         let cache = &mut self.state().cache;
         if cache.scope().since(needed).is_none() {

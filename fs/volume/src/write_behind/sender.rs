@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// The longest wait for more fsyncs to share a commit. It is never more than a quarter of the last commit's time.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
+/// How long the sender waits for the next batch of a large file before it waits for a response, during which it cannot send.
+const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
 
 impl<V: LeaseClient> Shared<V> {
     /// Starts the threads that are not running. They end when nobody uses the client any more.
@@ -44,7 +46,7 @@ impl<V: LeaseClient> Shared<V> {
             (state, _) = self.work.wait_timeout(state, LINGER).expect("no panic holds it");
         }
         let Some(batch) = state.queue.take() else { return true };
-        let has_backlog = state.queue.can_follow(batch.user) && batch.fsyncs() == 0;
+        let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk()) && batch.fsyncs() == 0;
         drop(state);
         if has_backlog {
             self.stream(batch)
@@ -76,6 +78,7 @@ impl<V: LeaseClient> Shared<V> {
         let (mut pipeline, tracker) = (self.volume.pipeline(Caller::new(0, user)), self.unsynced.track_stream());
         let (mut next, mut in_flight) = (Some(first), VecDeque::new());
         loop {
+            let expects_more = next.as_ref().is_some_and(Batch::is_bulk);
             if let Some(Batch { operations, request, .. }) = next {
                 in_flight.push_back((operations, self.volume.verifier()));
                 pipeline.send(request);
@@ -88,6 +91,10 @@ impl<V: LeaseClient> Shared<V> {
             }
             let may_send = pipeline.has_room() && !tracker.must_end(&self.volume);
             let mut state = self.state();
+            if may_send && expects_more {
+                let is_filling = |state: &mut State| !state.queue.is_full() && state.waiting == 0 && !state.is_closed;
+                (state, _) = self.work.wait_timeout_while(state, STREAM_GAP_MAX, is_filling).expect("no panic holds it");
+            }
             let is_ready = may_send && (state.queue.is_full() || state.waiting > 0) && state.queue.can_follow(user);
             next = is_ready.then(|| state.queue.take()).flatten();
         }

@@ -43,7 +43,7 @@ impl Admin {
                 ensure!(limit.soft_percent <= Some(100), "the soft limit must be from 0% to 100%");
                 let path = normalize(&path).map_err(Error::msg)?;
                 let (dir, _) = self.make_project(volume, &path, |project| set_limit(project, resource, Some(limit))).await?;
-                return Ok(self.quotas(volume, |id| id == ProjectId::of(dir)));
+                return Ok(self.quotas(volume, Some(&[ProjectId::of(dir)].into())));
             }
             QuotaCommand::Remove { path, resource } => return self.remove_limit(volume, &path, resource).await,
             QuotaCommand::List { paths } => {
@@ -51,7 +51,7 @@ impl Admin {
                 for path in &paths {
                     listed.extend(self.find_project(volume, path).await?);
                 }
-                return Ok(self.quotas(volume, |id| paths.is_empty() || listed.contains(&id)));
+                return Ok(self.quotas(volume, (!paths.is_empty()).then_some(&listed)));
             }
         }
         Ok(Vec::new())
@@ -59,7 +59,7 @@ impl Admin {
 
     async fn remove_limit(&self, volume: &VolumeRecord, path: &str, resource: Resource) -> Result<Vec<Quota>> {
         let Some(id) = self.find_project(volume, path).await? else { return Ok(Vec::new()) };
-        let before = self.quotas(volume, |other| other == id);
+        let before = self.quotas(volume, Some(&[id].into()));
         self.edit_projects(&volume.id, |projects| {
             let mut project = projects.get(id).cloned();
             project.iter_mut().for_each(|project| set_limit(project, resource, None));

@@ -48,7 +48,7 @@ fn unneeded<'a>(
 ) -> impl Iterator<Item = (ProjectId, &'a Project)> + use<'a> {
     let confined = confined_paths(view, volume);
     let is_needed = move |project: &Project| project.limits().is_some() || (!project.is_displaced && confined.contains(&project.path));
-    projects.iter().filter(move |(_, project)| project.phase != Phase::Dissolving && !is_needed(project))
+    projects.unsettled().filter(move |(_, project)| project.phase != Phase::Dissolving && !is_needed(project))
 }
 
 /// The jobs with their volumes' ids, the most urgent first.
@@ -61,7 +61,7 @@ pub(super) fn due(admin: &Admin, view: &ClusterView) -> Vec<(Job, String)> {
             Some(volume) if volume.status == VolumeStatus::Started => {
                 add(volume.check.as_ref().filter(|_| admin.projects.owes_check(view, volume)).map(|check| Job::Check(check.number)));
                 add(unneeded(view, volume, projects).next().map(|_| Job::Retire));
-                projects.iter().for_each(|(id, project)| match project.phase {
+                projects.unsettled().for_each(|(id, project)| match project.phase {
                     Phase::Labelling => add(Some(Job::Label(id))),
                     Phase::Dissolving => add(Some(Job::Dissolve(id))),
                     Phase::Ready => {}

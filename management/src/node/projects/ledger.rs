@@ -2,7 +2,7 @@
 
 use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::quota::{GRANT_TERM, Grant, Report, Request, Usage};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// A new ledger grants nothing for this long, unless all groups have reported their counts.
@@ -61,6 +61,12 @@ impl Ledger {
             sums.entry(*project).and_modify(|sum| *sum = *sum + *used).or_insert(*used);
         }
         sums
+    }
+
+    /// The same for some projects.
+    pub fn usage_of(&self, projects: &BTreeSet<ProjectId>) -> BTreeMap<ProjectId, Usage> {
+        let parts = |id| self.groups.values().flat_map(move |group| [group.inherited.get(&id), group.reported.get(&id)]).flatten();
+        projects.iter().map(|&id| (id, parts(id).fold(Usage::ZERO, |sum, used| sum + *used))).collect()
     }
 
     /// `None`: the report does not follow the last one, and a full one is needed.

@@ -37,7 +37,7 @@ impl Located {
         let old = projects.get(id);
         ensure!(old.is_none_or(|old| old.dir == dir), "{path} has the same project ID as another directory; recreate it");
         ensure!(
-            old.is_some() || projects.iter().len() < PROJECTS_MAX,
+            old.is_some() || projects.count() < PROJECTS_MAX,
             "{PROJECTS_MAX} directories have a quota or a confined client; remove some"
         );
         let phase = if id == ProjectId::ROOT || old.is_some_and(|old| old.phase == Phase::Ready) { Phase::Ready } else { Phase::Labelling };

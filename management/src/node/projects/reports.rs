@@ -12,6 +12,7 @@ use brickraft_driver::{now, task};
 use brickraft_vocabulary::project::{Phase, Project, ProjectId};
 use brickraft_vocabulary::quota::{GRANT_TERM, Grant, Report};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -57,9 +58,10 @@ impl Admin {
             .context("a full report is needed")
     }
 
-    /// The quotas of the `wanted` projects, by path.
-    pub(super) fn quotas(&self, volume: &VolumeRecord, wanted: impl Fn(ProjectId) -> bool) -> Vec<Quota> {
-        let (usage, is_complete) = self.with_ledger(volume, |ledger| (ledger.usage(), ledger.is_complete()));
+    /// The quotas of the `wanted` projects or of all, by path.
+    pub(super) fn quotas(&self, volume: &VolumeRecord, wanted: Option<&BTreeSet<ProjectId>>) -> Vec<Quota> {
+        let (usage, is_complete) =
+            self.with_ledger(volume, |ledger| (wanted.map_or_else(|| ledger.usage(), |ids| ledger.usage_of(ids)), ledger.is_complete()));
         let (projects, default) = (self.cluster.view().projects_of(&volume.id), volume.options().soft_limit());
         let gauge = |limit: Option<Limit>, used: i64| {
             limit.map(|limit| Gauge {
@@ -78,7 +80,11 @@ impl Admin {
                 is_counting: !is_complete || project.phase != Phase::Ready,
             }
         };
-        let mut quotas: Vec<Quota> = projects.iter().filter(|(id, project)| wanted(*id) && project.limits().is_some()).map(quota).collect();
+        let records: Vec<_> = match wanted {
+            Some(ids) => ids.iter().filter_map(|id| Some((*id, projects.get(*id)?))).collect(),
+            None => projects.iter().collect(),
+        };
+        let mut quotas: Vec<Quota> = records.into_iter().filter(|(_, project)| project.limits().is_some()).map(quota).collect();
         quotas.sort_by(|a, b| a.path.cmp(&b.path));
         quotas
     }
@@ -86,7 +92,7 @@ impl Admin {
     /// One entry for each started volume with quotas, if this server leads.
     pub(in crate::node) fn near_limits(&self) -> Vec<NearLimit> {
         let near = |volume: &VolumeRecord| {
-            let mut fullest = self.quotas(volume, |_| true);
+            let mut fullest = self.quotas(volume, None);
             fullest.retain(|quota| quota.bytes.iter().chain(&quota.objects).any(|gauge| gauge.is_near()));
             fullest.sort_by_cached_key(|quota| Reverse(quota.percent()));
             let count = fullest.len() as u64;

@@ -84,7 +84,7 @@ pub(super) fn add_to<K: Ord + Copy>(sums: &mut BTreeMap<K, Usage>, key: K, amoun
 /// The usage in the buckets that the group serves.
 #[derive(Default)]
 pub(super) struct Totals {
-    by_label: BTreeMap<ProjectId, Usage>,
+    pub by_label: BTreeMap<ProjectId, Usage>,
     /// Each includes the projects below it.
     pub by_project: BTreeMap<ProjectId, Usage>,
     /// Since the last report.
@@ -227,17 +227,32 @@ impl<S: Disk> ReplicaCore<S> {
         }
     }
 
+    /// Releases the charge of an object that `fop` has just deleted, which saves [`Self::charge_result`] the search for it.
+    pub(in crate::replica) fn charge_removal(&mut self, fop: &Fop, behind: &[Attr], keep: &[Gfid]) {
+        if let (Some(_), Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. }, [object], []) = (&self.projects, fop, behind, keep)
+            && (object.kind == FileKind::Dir || object.nlink == 1)
+        {
+            self.update(object.gfid, None);
+        }
+    }
+
     /// Measures what a completed change has touched, unless the estimate was exact.
     pub(in crate::replica) fn charge_result(&mut self, flight: &Flight) {
         if self.projects.is_none() || flight.is_sync() {
             return;
         }
         let fop = if let RepOp::Fop { fop, .. } = &flight.rep { Some(fop) } else { None };
-        let is_whole_write = matches!(flight.local, Some(Ok(Reply::Written { len, .. })) if len as usize == flight.payload.len());
+        let is_exact = match fop {
+            // With a second object, one is replaced.
+            Some(Fop::Rename { parent, new_parent, .. }) => {
+                flight.touches.iter().filter(|gfid| ![parent, new_parent].contains(gfid)).count() == 1
+            }
+            Some(Fop::SetAttr { set, .. }) => set.size.is_none(),
+            _ => matches!(flight.local, Some(Ok(Reply::Written { len, .. })) if len as usize == flight.payload.len()),
+        };
         for &gfid in &flight.touches {
             let Some(old) = self.p.accounts.entries.get(&gfid).copied() else { continue };
-            if (is_whole_write && old.is_dense) || fop.is_some_and(|fop| fop.creates().is_some() || fop.names().any(|(dir, _)| dir == gfid))
-            {
+            if (is_exact && old.is_dense) || fop.is_some_and(|fop| fop.creates().is_some() || fop.names().any(|(dir, _)| dir == gfid)) {
                 continue;
             }
             let relabels = matches!(fop, Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) if name == XATTR_LABEL);

@@ -18,7 +18,19 @@ use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId, ProjectOp, XATTR_LABEL};
 use brickraft_vocabulary::quota::{Grant, Report};
 use bytes::Bytes;
-use std::sync::Arc;
+
+/// An operation that may take space, before the core gets it.
+#[derive(Clone, Copy, Debug)]
+pub struct Growth<'a> {
+    /// The operation.
+    pub fop: &'a Fop,
+    /// Its payload.
+    pub payload: &'a [u8],
+    /// The mount has acknowledged it already.
+    pub is_deferred: bool,
+    /// If the same request creates the object that pays: the existing directory above it, and the payload of the creation in that directory.
+    pub origin: Option<(Gfid, &'a [u8])>,
+}
 
 /// What a brick's server does with the projects of its core.
 pub trait ProjectControl {
@@ -29,7 +41,7 @@ pub trait ProjectControl {
     fn count_step(&mut self, is_loaded: bool) -> CountStep;
 
     /// Whether an operation has to wait for a grant, which the next report then requests.
-    fn lacks_grant(&mut self, session: u64, fop: &Fop, payload: &[u8], is_deferred: bool) -> bool;
+    fn lacks_grant(&mut self, session: u64, operation: &Growth<'_>) -> bool;
 
     /// The next report for the leader; `None` if there is nothing to tell, or this is no primary.
     fn report(&mut self, is_full: bool) -> Option<Report>;
@@ -54,7 +66,7 @@ impl<S: Disk> ProjectControl for ReplicaCore<S> {
                 if old.recount != new.recount {
                     self.p.accounts.recount();
                 }
-                if !Arc::ptr_eq(&old.projects, &new.projects) {
+                if new.projects.changes_ancestry(&old.projects, |label| self.p.accounts.totals.by_label.contains_key(&label)) {
                     self.p.accounts.totals.roll_up(&new.projects);
                 }
             }
@@ -71,8 +83,8 @@ impl<S: Disk> ProjectControl for ReplicaCore<S> {
             .unwrap_or(CountStep::Idle)
     }
 
-    fn lacks_grant(&mut self, session: u64, fop: &Fop, payload: &[u8], is_deferred: bool) -> bool {
-        self.keeps_accounts() && self.request_grants(session, fop, payload, is_deferred)
+    fn lacks_grant(&mut self, session: u64, operation: &Growth<'_>) -> bool {
+        self.keeps_accounts() && self.request_grants(session, operation)
     }
 
     fn report(&mut self, is_full: bool) -> Option<Report> {
@@ -152,7 +164,10 @@ impl<S: Disk> ReplicaCore<S> {
         for attr in behind {
             self.entry_with(attr)?;
         }
-        for (gfid, _) in touches(&r.fop) {
+        // A new object exists only if its creation is repeated, and then so does its name. That is cheaper to look for.
+        let is_free = |(parent, name): (Gfid, &Bytes)| self.store.query(&Fop::Lookup { parent, name: name.clone() }) == Err(Errno::ENOENT);
+        let new = r.fop.creates().filter(|_| r.fop.names().all(is_free)).map(|(_, gfid)| gfid);
+        for (gfid, _) in touches(&r.fop).filter(|(gfid, _)| Some(*gfid) != new) {
             accounts::optional(self.entry(gfid))?;
         }
         match r.fop {

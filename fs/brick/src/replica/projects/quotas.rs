@@ -1,5 +1,6 @@
 //! Enforces the limits at a primary: the leader's grants, the mounts' credit, and `EDQUOT`. See [`brickraft_vocabulary::quota`].
 
+use super::Growth;
 use crate::replica::types::ClientRequest;
 use crate::replica::{Disk, ReplicaCore};
 use brickraft_driver::mutation::Mutation;
@@ -88,10 +89,17 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     /// See [`ProjectControl::lacks_grant`](super::ProjectControl::lacks_grant).
-    pub(super) fn request_grants(&mut self, session: u64, fop: &Fop, payload: &[u8], is_deferred: bool) -> bool {
+    pub(super) fn request_grants(&mut self, session: u64, &Growth { fop, payload, is_deferred, origin }: &Growth<'_>) -> bool {
         let cost = match *fop {
             Fop::Project { op: ProjectOp::Credit(project) | ProjectOp::Status(project), .. } => Some((project, Usage::ZERO)),
-            _ => self.cost(fop, payload).filter(|_| self.gate().mover != session),
+            _ if self.gate().mover == session => None,
+            // An object that is known to exist pays itself, whatever the request claims.
+            _ => match origin.zip(growth(fop, payload.len())).filter(|(_, (payer, _))| !self.p.accounts.entries.contains_key(payer)) {
+                Some(((dir, label), (payer, most))) if !payer.is_per_group() => {
+                    self.paying_label(dir, label).ok().map(|label| (label, most))
+                }
+                _ => self.cost(fop, payload),
+            },
         };
         let (Some((label, cost)), Some(config), accounts) = (cost, &self.projects, &mut self.p.accounts) else { return false };
         // One write may exceed a grant. Otherwise the groups' shares of the last megabytes would all be too small for it.

@@ -40,7 +40,8 @@ impl DirStore {
             mtime = mtime.or(Some(ctx.time));
         }
         let private = std::sync::Arc::clone(&self.handles.private);
-        let at = obj.at(&private);
+        let open = self.handles.linked_file(gfid);
+        let at = open.as_ref().map_or_else(|| obj.at(&private), |(file, _)| sys::At::Fd(file));
         if set.uid.is_some() || set.gid.is_some() {
             at.chown(set.uid, set.gid)?;
         }

@@ -2,16 +2,20 @@
 //! the disk's flush.
 //!
 //! Data is written in waves, each in the order of the inode numbers. File systems keep data near its inode, so that saves seeks.
+//! While commits wait for a slow disk, new files are also *clustered*: created in one directory, so that their data is adjacent.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// A larger file could hold up the others.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Files of one commit.
 const FILES_MAX: usize = 64;
+/// Data that takes this long to write has probably waited for a seek.
+const SEEK: Duration = Duration::from_millis(3);
 
 /// The number of the request that it belongs to, a file or directory, and `data_only`.
 pub(super) type Fsync = (u64, Arc<File>, bool);
@@ -35,7 +39,10 @@ pub(super) struct Commit {
     arrived: Vec<(u64, Arc<File>)>,
     /// The rest of this wave. One step runs at a time.
     wave: VecDeque<Action>,
-    is_running: bool,
+    /// When the first wave began, while one is running.
+    began: Option<Instant>,
+    /// How many more new files are to be clustered.
+    to_cluster: usize,
     /// The last commit had several files.
     was_shared: bool,
 }
@@ -51,7 +58,12 @@ impl Commit {
         self.arrived.push(object);
         self.fsyncs.extend(fsyncs);
         self.files += 1;
-        (!self.is_running).then(|| self.step_ended())
+        self.began.is_none().then(|| self.step_ended())
+    }
+
+    /// Whether the file that is created now is to be clustered.
+    pub(super) fn clusters_next(&mut self) -> bool {
+        self.to_cluster.checked_sub(1).inspect(|left| self.to_cluster = *left).is_some()
     }
 
     pub(super) fn step_ended(&mut self) -> Action {
@@ -62,9 +74,13 @@ impl Commit {
             self.wave.extend(self.arrived.iter().map(|(_, file)| Action::Write(Arc::clone(file))).chain(last));
             self.wave.extend(self.arrived.drain(..).map(|(_, file)| Action::Wait(file)));
         }
-        self.is_running = !self.wave.is_empty();
+        let began = *self.began.get_or_insert_with(Instant::now);
         self.wave.pop_front().unwrap_or_else(|| {
             self.was_shared = std::mem::take(&mut self.files) > 1;
+            if self.was_shared && began.elapsed() >= SEEK {
+                self.to_cluster = FILES_MAX;
+            }
+            self.began = None;
             Action::Sync(std::mem::take(&mut self.fsyncs))
         })
     }
@@ -89,7 +105,10 @@ mod tests {
         let mut add = |n: usize, is_alone| commit.add(vec![(0, Arc::clone(&files[n]), false)], is_alone).map(text).unwrap_or_default();
         assert_eq!(add(0, true), "sync [0]");
         assert_eq!([2, 3, 4, 0, 1].map(|n| add(n, false)), ["wait 2", "", "sync [4]", "", ""]);
+        assert!(!commit.clusters_next());
+        std::thread::sleep(SEEK);
         let steps = [(); 6].map(|()| text(commit.step_ended()));
         assert_eq!(steps, ["write 0", "write 1", "wait 3", "wait 0", "wait 1", "sync [2, 3, 0, 1]"]);
+        assert_eq!((0..2 * FILES_MAX).filter(|_| commit.clusters_next()).count(), FILES_MAX);
     }
 }

@@ -56,6 +56,14 @@ type Xattrs = [(&'static [u8], Vec<u8>)];
 
 const MODE_SETGID: u32 = 0o2000;
 
+/// Creates a file in `tmp`, and moves it to `path`. A file system places an inode and its data near the directory of its creation.
+fn create_clustered(private: &File, path: &[u8], node: &NewNode<'_>) -> Res<File> {
+    let tmp = format!("tmp/{}", node.gfid).into_bytes();
+    let file = sys::create_file(private, &tmp, node.mode)?;
+    sys::rename(private, &tmp, private, path, RENAME_NOREPLACE).inspect_err(|_| _ = sys::unlink(private, &tmp))?;
+    Ok(file)
+}
+
 impl DirStore {
     /// Create, MkNod, MkDir, Symlink.
     pub(super) fn make(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> Res<Attr> {
@@ -140,7 +148,7 @@ impl DirStore {
             self.bitmap.made(node.gfid);
             self.note_unsigned(node.gfid);
         }
-        let stat = match self.handles.open_file(node.gfid) {
+        let stat = match self.handles.open_file(node.gfid).or_else(|| self.handles.cached_dir(node.gfid)) {
             Some(file) => sys::stat_fd(&file)?,
             None => sys::stat_at(dir, name)?,
         };
@@ -211,7 +219,9 @@ impl DirStore {
         if orphan || (self.handles.places(node.gfid).is_ok() && self.handles.dir(node.gfid).is_ok()) {
             return Err(Errno::EEXIST);
         }
+        let is_clustered = node.kind == FileKind::File && self.data.commit.clusters_next();
         let make = |private: &File| match node.kind {
+            FileKind::File if is_clustered => create_clustered(private, &path, node).map(Some),
             FileKind::File => sys::create_file(private, &path, node.mode).map(Some),
             FileKind::Symlink => sys::symlink(node.target, private, &path).map(|()| None),
             kind => sys::mknod(private, &path, kind, node.rdev).map(|()| None),
@@ -261,14 +271,14 @@ impl DirStore {
         xattrs: &Xattrs,
         time: TimeSpec,
     ) -> Res<()> {
-        let known =
-            self.handles.leaf(node.gfid, true).is_ok() || (self.handles.places(node.gfid).is_ok() && self.handles.dir(node.gfid).is_ok());
+        let known = self.handles.leaf(node.gfid, self.has_orphans).is_ok()
+            || (self.handles.places(node.gfid).is_ok() && self.handles.dir(node.gfid).is_ok());
         if known {
             return Err(Errno::EEXIST);
         }
         let tmp = format!("tmp/{}", node.gfid).into_bytes();
         let private = Arc::clone(&self.handles.private);
-        match sys::mkdir(&private, &tmp) {
+        match sys::mkdir_with(&private, &tmp, node.mode) {
             Err(Errno::EEXIST) => sys::rmdir(&private, &tmp).and_then(|()| sys::mkdir(&private, &tmp))?,
             other => other?,
         }

@@ -115,7 +115,7 @@ pub(super) struct DataPath {
     /// A sync failed: what the kernel dropped will not be reported twice, so no later sync may succeed.
     latched: bool,
     writebacks: usize,
-    commit: Commit,
+    pub(super) commit: Commit,
     overlaps: Overlaps<(u64, Res<()>)>,
 }
 

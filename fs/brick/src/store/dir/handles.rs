@@ -54,12 +54,18 @@ pub(super) fn bucket_path(bucket: brickraft_vocabulary::fop::Bucket) -> String {
 
 /// `index/ab/cd/<gfid>`.
 pub(super) fn leaf_path(gfid: Gfid) -> Vec<u8> {
-    format!("{}/{gfid}", bucket_path(gfid.bucket())).into_bytes()
+    index_path(gfid, b"")
 }
 
 /// `index/ab/cd/<gfid>.dir`.
 pub(super) fn place_path(gfid: Gfid) -> Vec<u8> {
-    format!("{}/{gfid}.dir", bucket_path(gfid.bucket())).into_bytes()
+    index_path(gfid, b".dir")
+}
+
+/// Most operations need several of these, so this avoids `format!`.
+fn index_path(gfid: Gfid, suffix: &[u8]) -> Vec<u8> {
+    let hex = gfid.0.map(|byte| [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
+    [&b"index/"[..], &hex[0], b"/", &hex[1], b"/", hex.as_flattened(), suffix].concat()
 }
 
 /// `orphans/<gfid>`.
@@ -149,6 +155,12 @@ impl Handles {
     /// A file's descriptor, if it is open.
     pub(super) fn open_file(&mut self, gfid: Gfid) -> Option<Arc<File>> {
         self.files.get(gfid)
+    }
+
+    /// An open file that still has both its name and its link in the index. Its descriptor saves the lookup of its path.
+    pub(super) fn linked_file(&mut self, gfid: Gfid) -> Option<(Arc<File>, Stat)> {
+        let file = self.files.get(gfid)?;
+        sys::stat_fd(&file).ok().filter(|stat| stat.st_nlink == 2).map(|stat| (file, stat))
     }
 
     /// Makes the index directory of a bucket; they appear when they are first needed.

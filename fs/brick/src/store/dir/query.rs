@@ -1,7 +1,7 @@
 //! Queries.
 
 use super::DirStore;
-use super::handles::Obj;
+use super::handles::{Obj, leaf_path};
 use super::pointer::pointer_at;
 use super::sys::{self, At, Res};
 use crate::store::above::{ABOVE, above};
@@ -56,8 +56,7 @@ impl DirStore {
                     return Err(Errno::ENODATA);
                 }
                 check::xattr(name, b"")?;
-                let (obj, _) = self.find(*gfid)?;
-                Ok(Reply::Data(obj.at(&self.handles.private).get_xattr(name)?.into()))
+                Ok(Reply::Data(self.get_xattr(*gfid, name)?.into()))
             }
             Fop::ListXattr { gfid } => {
                 let (obj, _) = self.find(*gfid)?;
@@ -78,6 +77,17 @@ impl DirStore {
                 sys::seek(&file, *offset, hole).map(Reply::Offset)
             }
             _ => Err(Errno::EINVAL),
+        }
+    }
+
+    fn get_xattr(&mut self, gfid: Gfid, name: &[u8]) -> Res<Vec<u8>> {
+        if let Some((file, _)) = self.handles.linked_file(gfid) {
+            return At::Fd(&file).get_xattr(name);
+        }
+        // Most objects are files in the index, and need no search.
+        match self.handles.cached_dir(gfid).is_none().then(|| At::Path(&self.handles.private, &leaf_path(gfid)).get_xattr(name)) {
+            None | Some(Err(Errno::ENOENT)) => self.find(gfid)?.0.at(&self.handles.private).get_xattr(name),
+            Some(value) => value,
         }
     }
 
@@ -102,7 +112,7 @@ impl DirStore {
     }
 
     pub(super) fn attr_of(&mut self, gfid: Gfid) -> Res<Attr> {
-        let (_, stat) = self.find(gfid)?;
+        let stat = self.handles.linked_file(gfid).map_or_else(|| self.find(gfid).map(|(_, stat)| stat), |(_, stat)| Ok(stat))?;
         Ok(sys::attr(gfid, &stat))
     }
 
@@ -121,7 +131,7 @@ impl DirStore {
             Err(e) => return Err(e),
         };
         if stat.st_nlink == 1 && !sys::is_dir(&stat) {
-            let path = super::handles::leaf_path(gfid);
+            let path = leaf_path(gfid);
             return match self.handles.in_bucket(gfid, |private| sys::link(dir, name, private, &path)) {
                 Ok(()) => Ok(Some((gfid, sys::stat_at(dir, name)?))),
                 // The index has another object under this gfid: this one is a copy that somebody made.

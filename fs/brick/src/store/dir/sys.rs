@@ -97,8 +97,13 @@ pub(super) fn stat_fd(file: &File) -> Res<Stat> {
 }
 
 pub(super) fn mkdir(at: &File, name: &[u8]) -> Res<()> {
+    mkdir_with(at, name, 0)
+}
+
+/// The directory gets the owner's permissions, and those of `mode` that the umask leaves.
+pub(super) fn mkdir_with(at: &File, name: &[u8], mode: u32) -> Res<()> {
     point();
-    fs::mkdirat(at, name, Mode::from_raw_mode(0o700)).map_err(errno)
+    fs::mkdirat(at, name, Mode::from_raw_mode(mode & 0o777 | 0o700)).map_err(errno)
 }
 
 pub(super) fn mknod(at: &File, name: &[u8], kind: FileKind, rdev: u64) -> Res<()> {
