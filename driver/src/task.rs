@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::oneshot;
 
+/// Sockets that an event loop takes from the kernel at a time. With more, the first have left the processor's cache before their tasks run.
+const READY_SOCKETS_MAX: usize = 48;
+
 /// A task ended without a result: it was aborted, it panicked, or its event loop ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the task ended without a result")]
@@ -113,7 +116,8 @@ pub fn run_event_loop(main: LocalFuture<'_>) -> io::Result<()> {
         return Ok(());
     }
     // A `LocalSet` would wake its tasks through the future that the runtime blocks on: one more system call for each ready socket.
-    let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
+    let runtime =
+        Builder::new_current_thread().enable_all().max_io_events_per_tick(READY_SOCKETS_MAX).build_local(LocalOptions::default())?;
     runtime.block_on(main);
     runtime.shutdown_background();
     Ok(())

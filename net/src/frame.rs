@@ -218,6 +218,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             // The other side may say nothing for long.
             self.buffer = BytesMut::new();
         }
+        // The start of the buffer is the most likely to be in the processor's cache.
+        let _ = self.buffer.is_empty() && self.buffer.try_reclaim(self.ask);
         // What was read before may be in use yet, and keeps the whole buffer alive: it is filled before there is another.
         if self.buffer.capacity() - self.buffer.len() < missing.max(self.ask / 4) {
             self.buffer.reserve(missing.max(self.ask));

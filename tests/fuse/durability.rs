@@ -5,7 +5,7 @@ use crate::support::{command, run};
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -134,4 +134,30 @@ fn a_mount_that_was_idle_while_the_volume_ran_full_does_not_defer_writes() {
     run(command(["fallocate", "-l", &(room.f_bavail * room.f_frsize - (512 << 10)).to_string()]).arg(cluster.disk(0).join("ballast")));
     file.metadata().expect("stat");
     assert_eq!(file.write_all(&DATA.repeat(20)).map_err(|e| e.kind()), Err(std::io::ErrorKind::StorageFull));
+}
+
+/// Their fsyncs share commits, so the bricks create most of the files in `tmp` and move them into the index.
+#[test]
+fn files_of_concurrent_writers_survive_a_power_cut_after_their_fsync() {
+    let mut cluster = Cluster::start_on(["xfs", "ext4", "xfs"]);
+    cluster.create("v", 3, ALL);
+    let mount = cluster.mount("v", "a", "rw");
+    let names = |writer: usize| (0..12).map(move |number| format!("{writer}/{number}"));
+    std::thread::scope(|scope| {
+        for writer in 0..8 {
+            let dir = &mount.dir;
+            scope.spawn(move || {
+                fs::create_dir(dir.join(writer.to_string())).expect("mkdir");
+                for name in names(writer) {
+                    let mut file = File::create(dir.join(&name)).expect("create");
+                    file.write_all(name.as_bytes()).and_then(|()| file.sync_all()).expect("write and sync");
+                }
+            });
+        }
+    });
+    cluster.cut_power(ALL);
+    for path in (0..8).flat_map(names).flat_map(|name| [0, 1, 2].map(|n| cluster.disk(n).join("v").join(&name))) {
+        let (content, links) = (fs::read_to_string(&path).expect("read a brick"), path.metadata().expect("stat").nlink());
+        assert!(content.contains('/') && path.ends_with(&content) && links == 2, "{}: {content:?}, {links} links", path.display());
+    }
 }

@@ -3,6 +3,7 @@
 use crate::flow_control::FlowControl;
 use crate::leases::LeaseManager;
 use crate::node_lease::NodeLease;
+use crate::outbox::Outbox;
 use crate::pipeline::Collector;
 use crate::replica::{Completions, Core, Replica};
 use crate::sessions::Sessions;
@@ -84,7 +85,7 @@ pub(crate) struct Response {
 
 /// Where the responses of one connection go. Flow control bounds the queues.
 pub(crate) enum Sink {
-    Remote(mpsc::UnboundedSender<Message>),
+    Remote(Rc<Outbox>),
     Local(mpsc::UnboundedSender<Response>),
     Pipeline(Rc<Collector>),
 }
@@ -250,7 +251,7 @@ impl BrickServer {
     fn carry_out(&self, open: &mut Open, output: ReplicaOutput) -> Option<Closed> {
         match output {
             ReplicaOutput::Reply { conn, request, result, payload } => match self.sinks.borrow().get(&conn) {
-                Some(Sink::Remote(to)) => drop(to.send(Message::encode(request, &result, payload))),
+                Some(Sink::Remote(to)) => to.push(Message::encode(request, &result, payload)),
                 Some(Sink::Local(to)) => drop(to.send(Response { request, result, payload })),
                 Some(Sink::Pipeline(collector)) => collector.record(Response { request, result, payload }),
                 None => {}

@@ -3,6 +3,7 @@
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Sink};
+use crate::outbox::Outbox;
 use crate::transport::{Connection, FileRange, Message, Outgoing};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
@@ -12,7 +13,6 @@ use bytes::Bytes;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// A brick that was closed answers nothing; the connection is closed after this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,8 +23,8 @@ impl BrickServer {
     /// # Errors
     /// The connection's own, or the read cannot be served here. The mount then repeats it as an ordinary request, and learns why.
     pub async fn serve_direct_reads(self: &Rc<Self>, session: u64, admission: &Admission, mut connection: Connection) -> io::Result<()> {
-        let (sink, mut responses) = mpsc::unbounded_channel();
-        let (route, window) = (self.route(Sink::Remote(sink)), self.flow_control.connect(session));
+        let (outbox, mut responses) = (Rc::<Outbox>::default(), Vec::new());
+        let (route, window) = (self.route(Sink::Remote(outbox.clone())), self.flow_control.connect(session));
         let serve = async {
             while let Some(request) = window.next(&mut *connection.incoming).await? {
                 let read: DirectRead = request.decode("direct read")?;
@@ -46,9 +46,9 @@ impl BrickServer {
                 if !self.deliver(ReplicaEvent::DirectRead { conn: route.conn, request: request.id, session, read }) {
                     return Err(io::ErrorKind::NotFound.into());
                 }
-                let response = task::timeout(READ_TIMEOUT, responses.recv()).await?.ok_or(io::ErrorKind::NotFound)?;
-                connection.outgoing.send(std::slice::from_ref(&response)).await?;
-                window.responded(request.id, response.wire_bytes());
+                task::timeout(READ_TIMEOUT, outbox.take(&mut responses)).await?;
+                connection.outgoing.send(&responses).await?;
+                responses.drain(..).for_each(|response| window.responded(request.id, response.wire_bytes()));
             }
             Ok(())
         };

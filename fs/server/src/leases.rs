@@ -50,6 +50,11 @@ impl Permit {
         }
     }
 
+    /// False: it keeps nobody from getting a lease, and need not be finished.
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.change.buckets.is_empty()
+    }
+
     /// The operation was executed, or never will be.
     pub(crate) fn finish(mut self) {
         self.manager.finish(&std::mem::take(&mut self.change));

@@ -29,6 +29,7 @@ mod flow_control;
 mod leases;
 mod node_lease;
 mod notices;
+mod outbox;
 mod peers;
 mod pipeline;
 mod prefetch;

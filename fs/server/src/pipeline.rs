@@ -10,6 +10,7 @@ use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
 use crate::compound::{Position, RESPONSE_TIMEOUT, split_payload};
 use crate::leases::Permit;
+use crate::outbox::Outbox;
 use crate::transport::Message;
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::task;
@@ -21,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
 /// After this many operations of a request the task yields, so that they are sent and the other bricks work in parallel.
 const BURST_MAX: usize = 16;
@@ -51,12 +52,12 @@ pub(crate) struct Collector {
     state: RefCell<State>,
     /// Notified when no operation is in flight any more.
     idle: Notify,
-    responses: mpsc::UnboundedSender<Message>,
+    responses: Rc<Outbox>,
 }
 
 impl Collector {
     fn respond(&self, id: u64, answer: &SeveralAnswer, data: Bytes) {
-        let _ = self.responses.send(Message::encode(id, answer, data));
+        self.responses.push(Message::encode(id, answer, data));
     }
 
     /// Returns the number of its first operation.
@@ -119,12 +120,7 @@ pub(crate) struct Pipeline<'a> {
 }
 
 impl<'a> Pipeline<'a> {
-    pub(crate) fn new(
-        server: &'a Rc<BrickServer>,
-        session: u64,
-        admission: &'a Admission,
-        responses: mpsc::UnboundedSender<Message>,
-    ) -> Self {
+    pub(crate) fn new(server: &'a Rc<BrickServer>, session: u64, admission: &'a Admission, responses: Rc<Outbox>) -> Self {
         let collector = Rc::new(Collector { state: RefCell::default(), idle: Notify::new(), responses });
         Self { route: server.route(Sink::Pipeline(collector.clone())), server, session, admission, collector, opening: Vec::new() }
     }

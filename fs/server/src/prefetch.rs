@@ -42,10 +42,14 @@ impl BrickServer {
 
 /// A load also ends when the brick closes.
 pub(crate) async fn wait(loads: impl IntoIterator<Item = oneshot::Receiver<()>>) {
+    let mut loads = loads.into_iter().peekable();
+    if loads.peek().is_none() {
+        return;
+    }
     let all = async {
         for load in loads {
             let _ = load.await;
         }
     };
-    let _ = task::timeout(PREFETCH_TIMEOUT, all).await;
+    let _ = Box::pin(task::timeout(PREFETCH_TIMEOUT, all)).await;
 }

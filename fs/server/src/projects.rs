@@ -97,7 +97,7 @@ impl BrickServer {
                 }
             }
         };
-        let _ = task::timeout(GRANT_TIMEOUT, granted).await;
+        let _ = Box::pin(task::timeout(GRANT_TIMEOUT, granted)).await;
     }
 
     /// Refuses an operation that reaches outside the connection's directories. The core must get it without a wait in between.

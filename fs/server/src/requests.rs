@@ -5,6 +5,7 @@ use crate::brick::{BrickServer, Sink};
 use crate::compound::{CompoundExecutor, Position};
 use crate::flow_control::Window;
 use crate::leases::Permit;
+use crate::outbox::Outbox;
 use crate::pipeline::Pipeline;
 use crate::projects::operations;
 use crate::sessions::{LastServed, RECENT_WRITE};
@@ -23,14 +24,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// A session without a connection for this long is over, and its open files are released.
 const SESSION_GRACE: Duration = Duration::from_secs(60);
 /// How often a new primary checks whether the recent writers are back.
 const WRITERS_POLL: Duration = Duration::from_millis(50);
-/// Responses that are sent with one write.
-const BATCH_MAX: usize = 64;
 
 /// The permits of requests that are with the core, by request. They are finished when the response has been sent.
 type Permits = RefCell<BTreeMap<u64, Permit>>;
@@ -47,21 +45,20 @@ impl BrickServer {
         let Connection { mut incoming, outgoing } = connection;
         let session = hello.session;
         self.admit(hello).await;
-        let (responses, queue) = mpsc::unbounded_channel();
+        let responses = &Rc::<Outbox>::default();
         let route = self.route(Sink::Remote(responses.clone()));
-        let (window, permits) = (Rc::new(self.flow_control.connect(session)), Rc::<Permits>::default());
-        let mut writer = task::spawn(write_responses(outgoing, queue, window.clone(), permits.clone()));
+        let (window, permits) = (&self.flow_control.connect(session), &Permits::default());
         let mut reader =
             Reader { server: self, session, admission, conn: route.conn, window, permits, responses, executor: None, pipeline: None };
         let serve = async {
             tokio::select! {
                 biased;
-                ended = &mut writer => ended.unwrap_or(Ok(())),
+                never = responses.suppress_wakeups() => match never {},
                 ended = reader.run(&mut *incoming) => ended,
+                ended = write_responses(outgoing, responses, window, permits) => ended,
             }
         };
         let result = admission.until_disconnected(serve).await;
-        writer.abort();
         if self.sessions.borrow_mut().disconnected(now(), session) {
             let server = Rc::downgrade(self);
             task::spawn(async move {
@@ -106,14 +103,10 @@ async fn deny(mut connection: Connection) -> io::Result<()> {
     Ok(())
 }
 
-async fn write_responses(
-    mut outgoing: Box<dyn Outgoing>,
-    mut queue: mpsc::UnboundedReceiver<Message>,
-    window: Rc<Window>,
-    permits: Rc<Permits>,
-) -> io::Result<()> {
+async fn write_responses(mut outgoing: Box<dyn Outgoing>, outbox: &Outbox, window: &Window, permits: &Permits) -> io::Result<()> {
     let mut batch = Vec::new();
-    while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
+    loop {
+        outbox.take(&mut batch).await;
         outgoing.send(&batch).await?;
         for response in batch.drain(..) {
             window.responded(response.id, response.wire_bytes());
@@ -122,7 +115,6 @@ async fn write_responses(
             }
         }
     }
-    Ok(())
 }
 
 /// What a request carries beside its operations.
@@ -139,9 +131,9 @@ struct Reader<'a> {
     session: u64,
     admission: &'a Admission,
     conn: u64,
-    window: Rc<Window>,
-    permits: Rc<Permits>,
-    responses: mpsc::UnboundedSender<Message>,
+    window: &'a Window,
+    permits: &'a Permits,
+    responses: &'a Rc<Outbox>,
     executor: Option<CompoundExecutor<'a>>,
     pipeline: Option<Pipeline<'a>>,
 }
@@ -184,7 +176,7 @@ impl<'a> Reader<'a> {
     }
 
     fn respond(&self, id: u64, head: &impl Serialize, payload: Bytes) {
-        let _ = self.responses.send(Message::encode(id, head, payload));
+        self.responses.push(Message::encode(id, head, payload));
     }
 
     fn reply(&self, id: u64, reply: ServerMessage) {
@@ -228,13 +220,15 @@ impl<'a> Reader<'a> {
         let permit = self.server.permit(self.admission, self.session, std::iter::once(&fop)).await;
         self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
         if self.admission.anonymous(user) != Ok(None) || self.admission.scope().is_some() {
-            match self.executor().operation(user, position, through, fop, payload).await {
+            match Box::pin(self.executor().operation(user, position, through, fop, payload)).await {
                 Ok((reply, data)) => self.respond(id, &ServerMessage::Ok(reply), data),
                 Err(e) => self.reply(id, Err(e)),
             }
             return permit.finish();
         }
-        self.permits.borrow_mut().insert(id, permit);
+        if permit.has_changes() {
+            self.permits.borrow_mut().insert(id, permit);
+        }
         let request = position.request((self.conn, id), self.session, through, fop, payload);
         if !self.server.deliver(ReplicaEvent::Client(request)) {
             self.reply(id, Err(ReplicaError::Busy));
@@ -258,7 +252,7 @@ impl<'a> Reader<'a> {
         self.pipeline().drain().await;
         let (outcomes, data) = match self.pipeline().failure() {
             Some(error) => (Err(error), Bytes::new()),
-            None => self.executor().compound(user, position, steps, payload).await,
+            None => Box::pin(self.executor().compound(user, position, steps, payload)).await,
         };
         match &outcomes {
             Ok(_) => permit.finish(),

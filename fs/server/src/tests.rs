@@ -8,6 +8,8 @@ use brickraft_brick::store::{BrickMeta, SimStore};
 use brickraft_driver::{LocalFuture, now, task};
 use brickraft_engine::member::Clock;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::project::{Phase, Project, ProjectConfig, ProjectId, Projects};
+use brickraft_vocabulary::quota::Limit;
 use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, ServerMessage, SeveralAnswer};
 use bytes::Bytes;
@@ -176,5 +178,40 @@ fn a_pipelined_request_does_not_overtake_one_that_must_be_retried() {
         f.send_mkdir(1, false);
         f.send_mkdir(2, true);
         assert_eq!([f.receive().await, f.receive().await], [(1, Ok(true)), (2, Ok(true))]);
+    });
+}
+
+#[test]
+fn concurrent_listings_are_answered_in_order_up_to_the_first_failure() {
+    run(async |mut f| {
+        f.send_mkdir(1, false);
+        assert_eq!(f.receive().await, (1, Ok(true)));
+        let list = |gfid| Step::plain(Fop::ReadDir { gfid, cookie: 0, bytes: 4096, plus: true });
+        let steps = [Gfid([11; 16]), Gfid::ROOT, Gfid([99; 16]), Gfid::ROOT].map(list).into();
+        let request = ClientMessage::Several { first: 2, acked: 0, retry: false, epoch: f.config().epoch, steps };
+        let _ = f.requests.send(Message { id: 2, head: request.encode(Behind::default()).into(), payload: Bytes::new() });
+        let answer: SeveralAnswer = f.responses.recv().await.expect("the connection is open").decode("response").expect("a response");
+        let count = |reply| if let Reply::Entries { entries, .. } = reply { entries.len() } else { usize::MAX };
+        let counts: Vec<_> = answer.expect("outcomes").into_iter().map(|(outcome, _)| outcome.map(count)).collect();
+        assert_eq!(counts, [Ok(0), Ok(1), Err(Errno::ENOENT)]);
+    });
+}
+
+#[test]
+fn a_write_behind_a_repeated_create_asks_for_a_grant() {
+    run(async |mut f| {
+        let (mut projects, gfid, bytes) = (Projects::default(), Gfid([11; 16]), Some(Limit { hard: 1 << 30, soft_percent: None }));
+        let (dir, path, parent, phase) = (Gfid::ROOT, "/".into(), ProjectId::ROOT, Phase::Ready);
+        projects.set(parent, Some(Project { dir, path, is_displaced: false, parent, phase, bytes, objects: None }));
+        let configure = |enforces_limits| Some(ProjectConfig { projects: projects.clone().into(), enforces_limits, recount: 0 });
+        let create = Fop::Create { parent: dir, name: "file".into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
+        f.server.set_projects(configure(false));
+        assert!(matches!(f.ask(create.clone()).await, Some(Ok(_))));
+        f.server.set_projects(configure(true));
+        let steps = vec![Step::plain(create), Step::Do { fop: Fop::Write { gfid, offset: 0 }, through: Default::default(), bytes: 4 }];
+        let request = ClientMessage::Several { first: 2, acked: 0, retry: false, epoch: f.config().epoch, steps };
+        let _ = f.requests.send(Message { id: 2, head: request.encode(Behind::default()).into(), payload: "data".into() });
+        let report = f.server.usage_report(true).await.expect("a report");
+        assert!(report.requests.iter().any(|request| request.needed.bytes > 0) && f.responses.is_empty());
     });
 }

@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 /// What framing adds to each message, for flow control and traffic counters.
 pub const HEADER_BYTES: usize = 20;
+/// Most messages fit into this, so they are encoded without a reallocation.
+const HEAD_BYTES_USUAL: usize = 192;
 
 /// One request, response or notice.
 #[derive(Clone, Debug)]
@@ -25,7 +27,7 @@ pub struct Message {
 
 impl Message {
     pub(crate) fn encode(id: u64, head: &impl Serialize, payload: Bytes) -> Self {
-        Self { id, head: postcard::to_allocvec(head).expect("plain data").into(), payload }
+        Self { id, head: postcard::to_extend(head, Vec::with_capacity(HEAD_BYTES_USUAL)).expect("plain data").into(), payload }
     }
 
     /// `what` names the message in the error.

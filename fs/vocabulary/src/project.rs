@@ -268,4 +268,19 @@ mod tests {
         assert_eq!(["/a", "/a/b", "/ab", "/"].map(|path| below(path, "/a")), [Some(""), Some("/b"), None, None]);
         assert_eq!(below("/a", "/"), Some("/a"));
     }
+
+    #[test]
+    fn only_records_that_move_a_used_label_change_its_ancestry() {
+        let with = |old: &Projects, id: u64, parent: Option<u64>| {
+            let (mut new, dir, path, phase) = (old.clone(), Gfid::ROOT, format!("/{id}"), Phase::Ready);
+            let record = |parent| Project { dir, path, is_displaced: false, parent, phase, bytes: None, objects: None };
+            new.set(ProjectId(id), parent.map(ProjectId).map(record));
+            new
+        };
+        // 2 lies in 1, whose parent 5 has no record. Neither has 3.
+        let old = with(&with(&Projects::default(), 1, Some(5)), 2, Some(1));
+        let changes = |id, parent| with(&old, id, parent).changes_ancestry(&old, |label| [2, 3].contains(&label.0));
+        assert!(!changes(4, Some(1)) && !changes(2, Some(1)));
+        assert!(changes(3, Some(0)) && changes(5, Some(0)) && changes(1, Some(0)) && changes(1, None) && changes(2, None));
+    }
 }

@@ -273,7 +273,7 @@ impl<S: Disk> ReplicaCore<S> {
 }
 
 /// Removes the entries up to `last`. Usually there are none, and `split_off` would allocate all the same.
-fn remove_through<T>(map: &mut BTreeMap<u64, T>, last: u64) {
+pub(super) fn remove_through<T>(map: &mut BTreeMap<u64, T>, last: u64) {
     if map.first_key_value().is_some_and(|(first, _)| *first <= last) {
         *map = map.split_off(&(last + 1));
     }

@@ -84,7 +84,7 @@ impl Sessions {
         }
         if acked > s.acked {
             s.acked = acked;
-            s.replies = s.replies.split_off(&(acked + 1));
+            super::secondary::remove_through(&mut s.replies, acked);
         }
     }
 

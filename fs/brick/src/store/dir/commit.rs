@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Files of one commit.
 const FILES_MAX: usize = 64;
-/// Data that takes this long to write has probably waited for a seek.
-const SEEK: Duration = Duration::from_millis(3);
+/// Data that takes this long to write has probably waited for a seek. In debug builds every disk is slow, so that tests cluster.
+const SEEK: Duration = Duration::from_millis(if cfg!(debug_assertions) { 0 } else { 3 });
 
 /// The number of the request that it belongs to, a file or directory, and `data_only`.
 pub(super) type Fsync = (u64, Arc<File>, bool);
