@@ -72,12 +72,15 @@ impl BrickServer {
         }
         let (is_confined, mut loads, mut growing) = (admission.scope().is_some(), Vec::new(), Vec::new());
         // Objects that this request creates are not on the disk, and their parents' projects pay for them.
-        let (mut seen, mut new) = (BTreeSet::new(), BTreeMap::new());
+        let (mut seen, mut new, mut checked) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
         for (fop, payload, is_deferred) in operations {
             let payer = growth(fop, 0).map(|(payer, _)| payer);
             let origin = payer.and_then(|payer| new.get(&payer).copied());
             new.extend(fop.creates().map(|(parent, gfid)| (gfid, origin.unwrap_or((parent, payload)))));
-            let grows = payer.is_some() || matches!(fop, Fop::Project { .. });
+            // A batch of new files needs the same two decisions for each: one on objects and one on bytes.
+            let dir = origin.map(|(dir, _)| dir).or(fop.creates().map(|(dir, _)| dir)).filter(|dir| is_deferred && !dir.is_per_group());
+            let is_first = dir.is_none_or(|dir| checked.insert((dir, fop.creates().is_some())));
+            let grows = (payer.is_some() && is_first) || matches!(fop, Fop::Project { .. });
             growing.extend(grows.then_some(Growth { fop, payload, is_deferred, origin }));
             let unseen = named_objects(fop).filter(|gfid| (grows || is_confined) && !new.contains_key(gfid) && seen.insert(*gfid));
             loads.extend(unseen.filter_map(|gfid| self.start_prefetch(&Fop::GetAttr { gfid })));

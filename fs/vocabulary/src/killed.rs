@@ -25,6 +25,13 @@ pub fn wants_to_leave(thread: u32) -> bool {
         && read("syscall").is_ok_and(|call| call.starts_with(|c: char| c.is_ascii_digit()))
 }
 
+/// True when there is certainly no such thread any more. Thread 0 is an unknown one.
+#[must_use]
+pub fn has_exited(thread: u32) -> bool {
+    let thread = i32::try_from(thread).ok().and_then(rustix::process::Pid::from_raw);
+    thread.is_some_and(|thread| rustix::process::test_kill_process(thread) == Err(rustix::io::Errno::SRCH))
+}
+
 /// True for umount(8). It calls stat and statfs on the mount point only to save time, and unmounts also when they fail.
 pub fn is_umount(thread: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{thread}/comm")).is_ok_and(|name| name == "umount\n")

@@ -202,6 +202,10 @@ impl BrickStore for OpenBrick {
         self.apply_labelled(fop, ctx, &[])
     }
 
+    fn was_repeated(&self) -> bool {
+        self.disk.state().store.was_repeated()
+    }
+
     fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         self.disk.writes.notify_waiters();
         self.on_disk(|store| store.apply_labelled(fop, ctx, label))

@@ -299,6 +299,10 @@ pub trait BrickStore: HealStore {
     fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         if label.is_empty() { self.apply(fop, ctx) } else { Err(Errno::EOPNOTSUPP) }
     }
+    /// Whether the last [`BrickStore::apply`] repeated a creation: the object was there already. Only quotas need to know.
+    fn was_repeated(&self) -> bool {
+        false
+    }
     /// Starts a data operation; it ends in [`BrickStore::reap`]. Conflicting operations (same file, at
     /// least one write) may end in any order: keeping them apart is the caller's duty.
     fn submit(&mut self, token: u64, op: DataOp);

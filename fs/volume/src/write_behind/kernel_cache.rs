@@ -7,6 +7,7 @@ use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, Reply};
+use brickraft_vocabulary::killed::has_exited;
 use brickraft_vocabulary::steps::Outcome;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,10 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_millis(25);
 /// The same with a margin: the kernel counts in ticks, from when the waiting process runs again.
 const IN_USE: Duration = Duration::from_millis(200);
+/// A thread that has exited has taken all its answers, so only the ticks remain: two of 10 ms at most.
+const AFTER_EXIT: Duration = TIMEOUT.saturating_add(Duration::from_millis(20));
+/// Threads that are remembered for each bucket.
+const THREADS_MAX: usize = 8;
 /// What must be left of the lease. The server's lease covers the rest of the margin.
 const LEASE_LEFT_MIN: Duration = Duration::from_millis(100);
 /// A bucket that is recalled twice within this time is shared, and is not cached for as long.
@@ -22,8 +27,30 @@ const SHARED: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 struct Use {
     until: Option<Instant>,
+    /// Those that got answers since the bucket was last out of use. With [`THREADS_MAX`] of them there may be more.
+    threads: Vec<u32>,
     /// The last but one, and the last.
     recalls: [Option<Instant>; 2],
+}
+
+impl Use {
+    fn extend(&mut self, now: Instant, thread: u32) {
+        if self.until.replace(now + IN_USE).is_none_or(|until| until <= now) {
+            self.threads.clear();
+        }
+        if self.threads.len() < THREADS_MAX && !self.threads.contains(&thread) {
+            self.threads.push(thread);
+        }
+    }
+
+    fn remaining(&self, now: Instant) -> Duration {
+        let left = self.until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
+        if left > AFTER_EXIT && self.threads.len() < THREADS_MAX && self.threads.iter().copied().all(has_exited) {
+            AFTER_EXIT
+        } else {
+            left
+        }
+    }
 }
 
 /// See the module's text.
@@ -47,7 +74,9 @@ impl KernelCache {
         let note = |gfid: Gfid| {
             let bucket = self.0.entry(gfid.bucket()).or_default();
             let is_shared = matches!(bucket.recalls, [Some(before), Some(last)] if last < before + SHARED && now < last + SHARED);
-            bucket.until = if is_shared { bucket.until } else { Some(now + IN_USE) };
+            if !is_shared {
+                bucket.extend(now, caller.thread());
+            }
             !is_shared
         };
         let is_allowed = now + LEASE_LEFT_MIN <= lease_ends && shown.filter(|gfid| !gfid.is_per_group()).all(note);
@@ -60,8 +89,27 @@ impl KernelCache {
         let recall = |bucket: &Bucket| {
             let bucket = self.0.entry(*bucket).or_default();
             bucket.recalls = [bucket.recalls[1], Some(now)];
-            bucket.until
+            bucket.remaining(now)
         };
-        buckets.iter().filter_map(recall).max().map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+        buckets.iter().map(recall).max().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_margin_ends_when_all_readers_have_exited() {
+        // Above the largest possible thread id.
+        let (now, gone) = (driver::now(), 1 << 23);
+        let remaining = |threads: &[u32]| {
+            let mut bucket = Use::default();
+            threads.iter().for_each(|thread| bucket.extend(now, *thread));
+            bucket.remaining(now)
+        };
+        assert_eq!(remaining(&[gone, gone + 1]), AFTER_EXIT);
+        let many: Vec<u32> = (gone..).take(THREADS_MAX).chain([std::process::id()]).collect();
+        assert_eq!([&[gone, std::process::id()][..], &[0], &many].map(remaining), [IN_USE; 3]);
     }
 }

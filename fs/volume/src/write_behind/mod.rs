@@ -503,6 +503,10 @@ impl<V: LeaseClient> Shared<V> {
             if !state.queue.holds_up(&needs) || !state.queue.has_room(0) || !state.cache.writes(&[gfid]) {
                 return Ok(false);
             }
+            // A batch with an fsync is sent alone, which would interrupt the streams of other files.
+            if state.queue.is_streaming() {
+                return Ok(false);
+            }
             state.defer(caller, fop.clone(), &[], TimeSpec::default(), 0);
         }
         self.settle(caller, &needs)?;

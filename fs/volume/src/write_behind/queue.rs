@@ -207,6 +207,11 @@ impl Queue {
         self.waiting.is_empty()
     }
 
+    /// Whether several requests full of data are in flight.
+    pub(super) const fn is_streaming(&self) -> bool {
+        self.sent_bytes > 2 * PAYLOAD_BYTES_MAX
+    }
+
     /// Whether more would need another request.
     pub(super) fn is_full(&self) -> bool {
         self.waiting.len() >= LATE_MAX || self.bytes >= PAYLOAD_BYTES_MAX

@@ -222,6 +222,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.update(payer, Some(entry));
         } else if let Some(Ok(Reply::Attr(new))) = &flight.local
             && !self.p.accounts.entries.contains_key(&new.gfid)
+            && !self.store.was_repeated()
         {
             self.update(new.gfid, Some(Entry::dense(new, ProjectId::from_label(&flight.payload))));
         }

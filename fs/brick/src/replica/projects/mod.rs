@@ -164,9 +164,7 @@ impl<S: Disk> ReplicaCore<S> {
         for attr in behind {
             self.entry_with(attr)?;
         }
-        // A new object exists only if its creation is repeated, and then so does its name. That is cheaper to look for.
-        let is_free = |(parent, name): (Gfid, &Bytes)| self.store.query(&Fop::Lookup { parent, name: name.clone() }) == Err(Errno::ENOENT);
-        let new = r.fop.creates().filter(|_| r.fop.names().all(is_free)).map(|(_, gfid)| gfid);
+        let new = r.fop.creates().map(|(_, gfid)| gfid);
         for (gfid, _) in touches(&r.fop).filter(|(gfid, _)| Some(*gfid) != new) {
             accounts::optional(self.entry(gfid))?;
         }
@@ -182,7 +180,11 @@ impl<S: Disk> ReplicaCore<S> {
                     Err(Errno::EXDEV)
                 }
             }
-            _ => self.check_limits(r).and_then(|()| self.record_reservation(&r.fop)),
+            _ => match self.check_limits(r) {
+                // A repeated creation costs nothing.
+                Err(Errno::EDQUOT) if new.is_some_and(|gfid| self.entry(gfid).is_ok()) => Ok(()),
+                checked => checked.and_then(|()| self.record_reservation(&r.fop)),
+            },
         }
     }
 

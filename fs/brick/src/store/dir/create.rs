@@ -132,6 +132,7 @@ impl DirStore {
             kept: BTreeSet::new(),
             has_orphans: true,
             has_swept: true,
+            was_repeated: false,
             unswept: BTreeSet::new(),
             data,
             prefetcher,

@@ -108,7 +108,10 @@ impl DirStore {
         }
         match self.entry(&dir, name)? {
             // Our own work, done before: the first answer was lost.
-            Some((gfid, stat)) if gfid == node.gfid && sys::kind(&stat) == node.kind => return Ok(sys::attr(gfid, &stat)),
+            Some((gfid, stat)) if gfid == node.gfid && sys::kind(&stat) == node.kind => {
+                self.was_repeated = true;
+                return Ok(sys::attr(gfid, &stat));
+            }
             Some(_) => return Err(Errno::EEXIST),
             None => {}
         }

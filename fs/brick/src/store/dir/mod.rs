@@ -77,6 +77,7 @@ pub struct DirStore {
     /// Objects that are known to have no signature.
     unsigned: BTreeSet<Gfid>,
     watched: Watched,
+    was_repeated: bool,
     /// A write of identity or bitmap failed.
     latched: bool,
 }
@@ -225,7 +226,12 @@ impl BrickStore for DirStore {
         self.apply_labelled(fop, ctx, &[])
     }
 
+    fn was_repeated(&self) -> bool {
+        self.was_repeated
+    }
+
     fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
+        self.was_repeated = false;
         if let Fop::SetAttr { gfid, .. } | Fop::SetXattr { gfid, .. } | Fop::MkDir { gfid, .. } = fop {
             self.precedent.take_if(|precedent| precedent.parent == *gfid);
         }

@@ -60,6 +60,7 @@ pub struct SimStore {
     /// With a seed, operations end late and in any order.
     jitter: Option<SmallRng>,
     stalled: bool,
+    was_repeated: bool,
     intact: bool,
     full: bool,
     /// The next write ends after so many bytes.
@@ -91,6 +92,7 @@ impl SimStore {
             writing: BTreeMap::new(),
             jitter: None,
             stalled: false,
+            was_repeated: false,
             intact: true,
             full: false,
             cut_short: None,
@@ -408,7 +410,12 @@ impl BrickStore for SimStore {
         self.apply_labelled(fop, ctx, &[])
     }
 
+    fn was_repeated(&self) -> bool {
+        self.was_repeated
+    }
+
     fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
+        self.was_repeated = fop.creates().is_some_and(|(_, gfid)| self.tree.attr(gfid).is_ok_and(|attr| attr.nlink > 0));
         let time = ctx.time;
         touches(fop).filter(|(_, touch)| matches!(touch, Touch::Names | Touch::Range { .. })).for_each(|(gfid, _)| self.unsign(gfid));
         match fop {
