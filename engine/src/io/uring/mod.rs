@@ -283,9 +283,11 @@ impl Slot {
                 opcode::Fsync::new(types::Fd(file.as_raw_fd())).flags(flags).build()
             }
             Work::Writeback { file, offset, len, waits } => {
+                const SYNC_FILE_RANGE_WAIT_BEFORE: u32 = 1;
                 const SYNC_FILE_RANGE_WRITE: u32 = 2;
                 const SYNC_FILE_RANGE_WAIT_AFTER: u32 = 4;
-                let flags = SYNC_FILE_RANGE_WRITE | if *waits { SYNC_FILE_RANGE_WAIT_AFTER } else { 0 };
+                // Only with all three flags does the kernel skip no dirty page.
+                let flags = SYNC_FILE_RANGE_WRITE | if *waits { SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WAIT_AFTER } else { 0 };
                 opcode::SyncFileRange::new(types::Fd(file.as_raw_fd()), *len).offset(*offset).flags(flags).build()
             }
         }
@@ -297,7 +299,7 @@ impl Slot {
             let e = io::Error::from_raw_os_error(-result);
             // The kernel gave up before anything was moved in this step: as with EINTR of pwrite. A sync
             // is not repeated: its error may have been the one report of a lost write.
-            let again = transient(&e) && !matches!(self.work, Work::Fsync { .. });
+            let again = transient(&e) && !matches!(self.work, Work::Fsync { .. } | Work::Writeback { waits: true, .. });
             let part = self.moved > 0 && matches!(self.work, Work::Write { short: true, .. });
             return match (again, part) {
                 (true, _) => None,

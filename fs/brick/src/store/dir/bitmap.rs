@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const DIRTY_FILE: &str = "dirty";
+pub(super) const DIRTY_FILE: &str = "dirty";
 const DIRTY_MAGIC: [u8; 8] = *b"BRKDIRTY";
 /// The buckets that are noted, two bytes each.
 const XATTR_NOTED: &str = "trusted.brickraft.noted";

@@ -28,6 +28,8 @@ pub(super) enum Action {
     /// Wait until it is written, then call [`Commit::step_ended`].
     Wait(Arc<File>),
     Sync(Vec<Fsync>),
+    /// The same for files whose data is all written.
+    SyncWritten(Vec<Fsync>),
 }
 
 /// See the module's text.
@@ -81,7 +83,7 @@ impl Commit {
                 self.to_cluster = FILES_MAX;
             }
             self.began = None;
-            Action::Sync(std::mem::take(&mut self.fsyncs))
+            Action::SyncWritten(std::mem::take(&mut self.fsyncs))
         })
     }
 }
@@ -99,7 +101,9 @@ mod tests {
         let text = |action| match action {
             Action::Write(file) => format!("write {}", number(file)),
             Action::Wait(file) => format!("wait {}", number(file)),
-            Action::Sync(fsyncs) => format!("sync {:?}", fsyncs.into_iter().map(|(_, file, _)| number(file)).collect::<Vec<_>>()),
+            Action::Sync(fsyncs) | Action::SyncWritten(fsyncs) => {
+                format!("sync {:?}", fsyncs.into_iter().map(|(_, file, _)| number(file)).collect::<Vec<_>>())
+            }
         };
         let mut commit = Commit::default();
         let mut add = |n: usize, is_alone| commit.add(vec![(0, Arc::clone(&files[n]), false)], is_alone).map(text).unwrap_or_default();

@@ -119,7 +119,7 @@ impl DirStore {
         let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open far"))?;
         let bitmap = Bitmap::open(&private, &private_path)?;
         let history = super::history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
-        let data = DataPath::new().map_err(io_error(&path, "make the ring for data"))?;
+        let data = DataPath::new(&private).map_err(io_error(&path, "make the ring for data"))?;
         let prefetcher = super::prefetch::Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
         let handles = Handles::new(root, private, far);
         let mut store = Self {

@@ -1,6 +1,7 @@
 //! Reads, writes and syncs, on the ring; and the results of the workers, which the ring announces too.
 
 use super::DirStore;
+use super::barrier::Barrier;
 use super::commit::{Action, Commit};
 use super::handles::bucket_path;
 use super::prefetch::Prefetched;
@@ -57,6 +58,8 @@ enum Job {
     Writeback,
     /// The data of a file in the [`Commit`].
     WriteOut,
+    /// The sync of the [`Barrier`], with the group of each sync that it replaces.
+    Barrier(Vec<u64>),
     /// The read of the workers' signal. One is under way whenever they have a job.
     Signal,
 }
@@ -116,11 +119,12 @@ pub(super) struct DataPath {
     latched: bool,
     writebacks: usize,
     pub(super) commit: Commit,
+    barrier: Option<Barrier>,
     overlaps: Overlaps<(u64, Res<()>)>,
 }
 
 impl DataPath {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(super) fn new(private: &File) -> io::Result<Self> {
         Ok(Self {
             workers: Workers::new()?,
             can_prefetch: true,
@@ -137,6 +141,7 @@ impl DataPath {
             latched: false,
             writebacks: 0,
             commit: Commit::default(),
+            barrier: Barrier::open(private),
             overlaps: Overlaps::new(),
         })
     }
@@ -224,7 +229,11 @@ impl DataPath {
         let is_started = match action {
             Action::Write(file) => self.ring.start_writeback(self.next, file, 0, 0),
             Action::Wait(file) => self.ring.write_out(self.next, file),
-            Action::Sync(fsyncs) => {
+            Action::SyncWritten(fsyncs) if let Some(file) = self.barrier.as_ref().and_then(Barrier::place) => {
+                let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
+                return self.start(Job::Barrier(groups), FileOp::Fsync { file, data_only: false });
+            }
+            Action::Sync(fsyncs) | Action::SyncWritten(fsyncs) => {
                 return fsyncs
                     .into_iter()
                     .for_each(|(group, file, data_only)| self.start(Job::Sync { group }, FileOp::Fsync { file, data_only }));
@@ -234,6 +243,7 @@ impl DataPath {
             self.jobs.insert(self.next, Job::WriteOut);
         } else {
             // Without io_uring the fsync writes the data.
+            self.barrier = None;
             self.written_out(true);
         }
     }
@@ -507,6 +517,10 @@ impl DirStore {
                 self.data.write_back(file, offset, len);
             }
             (Job::WriteOut, done) => self.data.written_out(matches!(done, FileDone::Write(Ok(_)))),
+            (Job::Barrier(groups), done) => {
+                let result = if let FileDone::Fsync(result) = done { result.map_err(Errno::from) } else { Err(Errno::EIO) };
+                groups.into_iter().for_each(|group| self.data.sync_ended(group, result));
+            }
             (Job::Writeback, _) => self.data.writebacks -= 1,
             (Job::Unsign(number, write), FileDone::Fsync(Ok(()))) => {
                 self.data.answer_syncs(write.gfid, number, None);

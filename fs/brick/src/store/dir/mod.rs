@@ -5,6 +5,7 @@
 //! - `handles` finds objects by gfid, `sys` has the system calls, `prefetch` reads cold objects ahead on `workers`;
 //! - `query`, `create_object`, `pointer`, `remove`, `change` and `data` are the file operations, `heal` is heal's.
 
+mod barrier;
 mod bitmap;
 mod change;
 mod commit;
