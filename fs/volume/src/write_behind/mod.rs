@@ -300,7 +300,7 @@ impl<V: LeaseClient> Shared<V> {
 
     /// Asks the servers for what this request and the next ones need: a directory in which files are made one after the other, an extended
     /// attribute of all files of a listing.
-    fn explore(&self, caller: &Caller, steps: &[Step]) -> bool {
+    fn explore(self: &Arc<Self>, caller: &Caller, steps: &[Step]) -> bool {
         if !caller.may_wait() {
             return false;
         }

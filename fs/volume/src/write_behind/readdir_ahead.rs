@@ -2,17 +2,20 @@
 //!
 //! Each listing names subdirectories. Once a process has descended into some of them, the next ones are fetched with the one that it
 //! needs, in one request: a lease, the first page and the attributes of each. The longer the walk goes on, the more are fetched at a time.
+//! Once the requests are full, a thread goes on fetching while the process works.
 
-use super::Shared;
 use super::cache::MetadataCache;
 use super::scope::{Basis, Wanted};
+use super::{LOOK_AGAIN, Shared, State};
 use crate::leases::LeaseClient;
-use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
+use brickraft_driver::sync::MutexGuard;
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::listing::PAGE_BYTES;
 use brickraft_vocabulary::steps::{STEPS_MAX, Step};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Directories of one request: each takes three steps.
@@ -25,6 +28,10 @@ const KNOWN_MAX: usize = 65_536;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// So many subdirectories are listed one by one. With each after them, four more are fetched than with the last.
 const ONE_BY_ONE: usize = 1;
+/// A request for so many directories starts the background thread. Debug builds need fewer, because the simulator's trees are small.
+const BACKGROUND_FROM: usize = if cfg!(debug_assertions) && !cfg!(test) { 2 } else { DIRS_MAX };
+/// Requests in the background after the last wait of a process. This bounds what is fetched in vain when a walk ends early.
+const BACKGROUND_MAX: usize = 8;
 
 /// The subdirectories that recent listings have shown.
 #[derive(Debug, Default)]
@@ -36,13 +43,17 @@ pub(super) struct Walk {
     /// How often a process had to wait for one.
     descents: usize,
     listed: Option<Instant>,
+    /// `Some` while the background thread runs: the directories that it has asked for.
+    in_background: Option<Vec<Gfid>>,
+    /// The requests that it may still make.
+    budget: usize,
 }
 
 impl Walk {
     /// Takes a page of the listing of `dir`. Entries without attributes are in other groups.
     pub(super) fn note_page(&mut self, dir: Gfid, entries: &[DirEntry]) {
         if self.known.len().max(self.stack.len()) >= KNOWN_MAX || self.listed.is_some_and(|listed| driver::since(listed) >= IDLE_MAX) {
-            *self = Self::default();
+            *self = Self { in_background: self.in_background.take(), ..Self::default() };
         }
         self.listed = Some(driver::now());
         // It may be removed next, and a missing directory would end the request for those behind it.
@@ -65,8 +76,17 @@ impl Walk {
         *is_pending = false;
         self.descents += 1;
         let count = DIRS_MAX.min(4 * self.descents.saturating_sub(ONE_BY_ONE));
-        let others = std::iter::from_fn(|| self.stack.pop()).filter(|other| self.known.insert(*other, false) == Some(true));
-        Some(std::iter::once(dir).chain(others.filter(|other| !is_cached(*other))).take(count).collect())
+        Some(std::iter::once(dir).chain(self.upcoming(is_cached)).take(count).collect())
+    }
+
+    /// Takes the directories that are still to be fetched.
+    fn upcoming(&mut self, is_cached: impl Fn(Gfid) -> bool) -> impl Iterator<Item = Gfid> {
+        let Self { stack, known, .. } = self;
+        std::iter::from_fn(|| stack.pop()).filter(move |dir| known.insert(*dir, false) == Some(true) && !is_cached(*dir))
+    }
+
+    pub(super) fn is_in_background(&self, dir: Gfid) -> bool {
+        self.in_background.iter().any(|dirs| dirs.contains(&dir))
     }
 }
 
@@ -82,15 +102,55 @@ fn subject(cache: &MetadataCache, query: &Fop) -> Option<(Gfid, bool)> {
 
 impl<V: LeaseClient> Shared<V> {
     /// Fetches the directory that `query` needs together with the next ones; false if that is not worth it.
-    pub(super) fn list_ahead(&self, caller: &Caller, query: &Fop) -> bool {
+    pub(super) fn list_ahead(self: &Arc<Self>, caller: &Caller, query: &Fop) -> bool {
         let (Some(basis), true) = (self.lasting(), (self.options)().fetches) else { return false };
         let Some(mut state) = self.believed() else { return false };
         let cache = &mut state.cache;
         let Some((needed, lists)) = subject(cache, query) else { return false };
+        if cache.walk().is_in_background(needed) {
+            cache.walk().budget = BACKGROUND_MAX;
+            drop(self.done.wait_timeout_while(state, LOOK_AGAIN, |state| state.cache.walk().is_in_background(needed)));
+            return true;
+        }
         let mut walk = std::mem::take(cache.walk());
         let dirs = walk.next(needed, lists, |dir| cache.is_listed(dir));
         *cache.walk() = walk;
         let Some(dirs) = dirs.filter(|dirs| dirs.len() > 1) else { return false };
+        let is_answered = self.fetch_listings(caller, (state, basis), &dirs);
+        if is_answered && dirs.len() >= BACKGROUND_FROM {
+            self.start_background(Caller::new(0, caller.user()));
+        }
+        is_answered
+    }
+
+    fn start_background(self: &Arc<Self>, caller: Caller) {
+        let (this, mut state) = (Arc::clone(self), self.state());
+        let walk = state.cache.walk();
+        let run = move || {
+            while this.fetch_upcoming(&caller) {}
+            this.state().cache.walk().in_background = None;
+            this.done.notify_all();
+        };
+        walk.budget = BACKGROUND_MAX;
+        if walk.in_background.is_none() && thread::spawn("readdir-ahead", run).is_ok() {
+            walk.in_background = Some(Vec::new());
+        }
+    }
+
+    /// One turn of the background thread; false at its end.
+    fn fetch_upcoming(&self, caller: &Caller) -> bool {
+        let Some((basis, mut state)) = self.lasting().zip(self.believed().filter(|state| !state.is_closed)) else { return false };
+        let mut walk = std::mem::take(state.cache.walk());
+        let count = if walk.budget > 0 && walk.descents > 0 { DIRS_MAX } else { 0 };
+        let dirs: Vec<Gfid> = walk.upcoming(|dir| state.cache.is_listed(dir)).take(count).collect();
+        *state.cache.walk() = Walk { in_background: Some(dirs.clone()), budget: walk.budget.saturating_sub(1), ..walk };
+        self.done.notify_all();
+        !dirs.is_empty() && self.fetch_listings(caller, (state, basis), &dirs)
+    }
+
+    /// One request for the leases, first pages and attributes of `dirs`, which is not empty.
+    fn fetch_listings(&self, caller: &Caller, (mut state, basis): (MutexGuard<'_, State>, Basis), dirs: &[Gfid]) -> bool {
+        let (cache, needed) = (&mut state.cache, dirs[0]);
         let unleased = dirs.iter().filter(|dir| matches!(basis, Basis::Leases(_)) && cache.scope().since(**dir).is_none());
         let mut leases: Vec<Wanted> = unleased.map(|dir| (dir.bucket(), false)).collect();
         // The directories of a subtree share a bucket.

@@ -331,12 +331,16 @@ impl MetadataCache {
 
     /// Notes what a page shows, because a process may need that next.
     pub(in crate::write_behind) fn note_listed(&mut self, dir: Gfid, cookie: u64, entries: &[DirEntry]) {
+        self.walk.note_page(dir, entries);
+        // The process is still working on another directory.
+        if self.walk.is_in_background(dir) {
+            return;
+        }
         if cookie == 0 {
             self.listed.clear();
         }
         let room = LISTED_MAX.saturating_sub(self.listed.len());
         self.listed.extend(entries.iter().filter(|entry| entry.attr.is_some()).take(room).map(|entry| entry.gfid));
-        self.walk.note_page(dir, entries);
     }
 
     /// A page of a listing.
