@@ -212,7 +212,7 @@ pub const OPTIONS: &[Row] = &[
         key: QUICK_READ,
         kind: Kind::Switch,
         default: "on",
-        text: "Prefetch a directory's files of up to 64 KiB when several are read, and subdirectories when a tree is walked. This updates their atime.",
+        text: "Prefetch a directory's files of up to 256 KiB when several are read, and subdirectories when a tree is walked. This updates their atime.",
     },
     Row {
         key: DIRECT_READ,

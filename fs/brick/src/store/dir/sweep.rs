@@ -45,7 +45,7 @@ impl DirStore {
         Ok(())
     }
 
-    /// What is in `tmp` never got its name: empty directories and links to places.
+    /// What is in `tmp` never got its name: empty files and directories, and links to places.
     fn sweep_tmp(&mut self) -> Res<()> {
         let tmp = sys::open_dir(&self.handles.private, b"tmp")?;
         for name in sys::list_all(&tmp)? {
