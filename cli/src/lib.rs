@@ -24,6 +24,7 @@ mod log;
 mod log_outputs;
 mod manual;
 mod member;
+mod migrate;
 mod mistyped;
 mod mount;
 mod peer;
@@ -126,6 +127,9 @@ enum Command {
     /// Save, check and restore snapshots of the coordination store
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
+    /// Take over the data of etcd or GlusterFS
+    #[command(subcommand)]
+    Migrate(migrate::Migrate),
     /// Run the CSI driver for Kubernetes
     Csi(csi::CsiArgs),
     /// Check and generate configuration files
@@ -250,6 +254,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) ->
         Command::Credential(command) => credential::run(&context, &command),
         Command::Member(command) => member::run(&command),
         Command::Snapshot(command) => snapshot::run(&command),
+        Command::Migrate(command) => migrate::run(&context, command),
         Command::Mount(args) => mount::run(&args, print),
         Command::Remount(args) => mount::remount::run(&args, print),
         Command::Union(args) => union::run(&args, print),

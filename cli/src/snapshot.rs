@@ -10,7 +10,7 @@ use brickraft_management::node::restore::{Restore, restore};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::fs::File;
-use std::io::{BufReader, Write};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -130,12 +130,11 @@ async fn save(path: &Path, endpoint: &Endpoint) -> Result<()> {
 }
 
 /// Checks a backup, which the caller then reads `passes` times; all of that is shown as the progress of `what`.
-fn open(what: &str, path: &Path, skip_hash: bool, passes: u64) -> Result<BackupReader<Metered<BufReader<File>>>> {
+pub(crate) fn open(what: &str, path: &Path, skip_hash: bool, passes: u64) -> Result<BackupReader<Metered<File>>> {
     let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
-    // The check takes two: the blocks, and the hash.
-    let total = file.metadata()?.len().saturating_mul(passes + if skip_hash { 0 } else { 2 });
-    BackupReader::open(Metered::new(what, BufReader::with_capacity(1 << 20, file), total), skip_hash)
-        .map_err(|e| anyhow!("{}: {e}", path.display()))
+    // The hash takes one more.
+    let total = file.metadata()?.len().saturating_mul(passes + u64::from(!skip_hash));
+    BackupReader::open(Metered::new(what, file, total), skip_hash).map_err(|e| anyhow!("{}: {e}", path.display()))
 }
 
 fn status(path: &Path, write_out: Option<&str>) -> Result<()> {

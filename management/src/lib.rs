@@ -5,6 +5,7 @@
 //! | [`records`] | servers, volumes, bricks and groups as the coordination store keeps them |
 //! | [`protocol`], [`speaker`], [`client`] | requests to a server's management port, and who sends them |
 //! | [`node`] | one server's part: its configuration, its answers to requests, its bricks, failover and rebalance |
+//! | [`migrate`] | taking over the data of etcd and GlusterFS, and directory trees |
 //! | [`quota`] | the requests and answers of `volume quota` |
 //! | [`survey`] | the facts and the verdict of `brickraft status` |
 //! | [`recovery`], [`export`] | rebuilding records from bricks, and copying files out of bricks |
@@ -14,6 +15,7 @@
 pub mod address;
 pub mod client;
 pub mod export;
+pub mod migrate;
 pub mod node;
 pub mod profile;
 pub mod protocol;

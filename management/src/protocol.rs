@@ -67,6 +67,10 @@ pub enum Ask {
     VolumeDelete {
         name: String,
     },
+    /// For `migrate gluster` and `volume create ... adopt`.
+    Migration {
+        step: crate::migrate::record::Step,
+    },
     VolumeList,
     VolumeInfo {
         name: Option<String>,

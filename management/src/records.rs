@@ -11,6 +11,7 @@
 //! | `identity/<id>` | [`IdentityRecord`] |
 //! | `credential/<name>` | [`CredentialRecord`] |
 //! | `confinement/<credential>` | [`ConfinementRecord`] |
+//! | `migration/<volume>` | [`MigrationRecord`] |
 //! | `project/<volume id>/<id>` | [`Project`](brickraft_vocabulary::project::Project) |
 //!
 //! Ids are written as 16 hexadecimal digits.
@@ -21,6 +22,7 @@
 //!
 //! A volume has 65,536 buckets, and its record a table that says which replica group has which (`fs/volume/src/placement.rs`).
 
+use crate::migrate::record::MigrationRecord;
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
@@ -209,6 +211,8 @@ pub struct ClusterView {
     pub credentials: BTreeMap<String, CredentialRecord>,
     /// Those that are limited to a directory.
     pub confinements: BTreeMap<String, ConfinementRecord>,
+    /// The migrations by volume name.
+    pub migrations: BTreeMap<String, MigrationRecord>,
     /// The projects by volume id. No entry is empty.
     pub projects: BTreeMap<String, Arc<Projects>>,
     /// When each record that could be read was last changed, by key.
@@ -231,6 +235,7 @@ impl ClusterView {
             "identity" => set(&mut self.identities, hex(rest).map(NodeId), key, value),
             "credential" => set(&mut self.credentials, Some(rest.to_owned()), key, value),
             "confinement" => set(&mut self.confinements, Some(rest.to_owned()), key, value),
+            "migration" => set(&mut self.migrations, Some(rest.to_owned()), key, value),
             "project" => rest.split_once('/').is_some_and(|(volume, id)| self.set_project(volume, hex(id).map(ProjectId), key, value)),
             "brick" => set(&mut self.bricks, hex(rest), key, value),
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),

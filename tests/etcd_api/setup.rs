@@ -26,7 +26,10 @@ fn what_others_wrote_is_refused_and_stays() {
     for command in [&mut s.server(0, &[]), &mut s.etcd(0, &[])] {
         let said = output(command);
         let words = text(&said.stderr);
-        assert!(!said.status.success() && words.contains("data of an etcd member") && words.contains("make-mirror"), "{words}");
+        assert!(
+            !said.status.success() && words.contains("data of an etcd member") && words.contains("brickraft migrate etcd --from"),
+            "{words}"
+        );
         assert_eq!(files(&s.data(0)), [etcds.join("db")]);
     }
     // What comes to lie there later is put aside with the rest when the server joins others.

@@ -105,8 +105,8 @@ fn a_backup_restores_to_clusters_of_one_and_of_three() {
     };
     refused(&good[..good.len() / 2], &format!("bad.db: backup refused at byte {}: the file breaks off here", good.len() / 2));
     let mut altered = good.clone();
-    altered[good.len() / 2] ^= 1;
-    refused(&altered, "backup refused at byte 64: the block of");
+    altered[3 * 4096 + 2000] ^= 1;
+    refused(&altered, &format!("backup refused at byte {}: expected sha256", good.len() - 32));
     refused(b"no backup", "the file ends inside its header");
 
     for i in 0..3 {

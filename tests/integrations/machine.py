@@ -1,6 +1,7 @@
 """A test's machine. main.rs starts each test in new mount, network and PID namespaces, which take everything with them when it ends."""
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -24,6 +25,17 @@ def run(*words: object, stdin: str = "") -> str:
 
 def succeeds(*words: object) -> bool:
     return subprocess.run([str(word) for word in words], capture_output=True, timeout=PATIENCE).returncode == 0
+
+
+def refused(expected: str, *words: object) -> None:
+    """Runs a command that must fail with this message."""
+    done = subprocess.run([str(word) for word in words], input="", capture_output=True, text=True, timeout=PATIENCE)
+    assert done.returncode != 0 and expected in done.stderr, f"{words}: exit code {done.returncode}\n{done.stdout}{done.stderr}"
+
+
+def end(process: subprocess.Popen, how: int = signal.SIGTERM) -> None:
+    process.send_signal(how)
+    process.wait(PATIENCE)
 
 
 def spawn(name: str, *words: object) -> subprocess.Popen:
@@ -65,7 +77,7 @@ def start_server() -> None:
     wait_for("the bricks", lambda: brickraft("--json", "volume", "status", "rep").count('"primary"') >= 2)
 
 
-def main(tests: dict) -> None:
+def main(tests: dict, setup: Callable[[], None] = start_server) -> None:
     """Runs the function that the command line names, and shows the logs if it fails."""
     assert os.getppid() == 1, "run this through main.rs: it needs namespaces of its own"
     os.umask(0o022)
@@ -81,7 +93,7 @@ def main(tests: dict) -> None:
     for directory in ["/run", "/var/log"]:
         run("mount", "-t", "tmpfs", "-o", "mode=755", "none", directory)
     try:
-        start_server()
+        setup()
         tests[sys.argv[1]]()
     except BaseException:
         for log in [*WORK.glob("*.log"), *Path("/var/log").rglob("*.log")]:

@@ -1,5 +1,5 @@
-//! Other software on top of a volume: Kubernetes, NFS-Ganesha and Samba. The scenarios are in the Python files beside this one, so the
-//! CSI driver is tested with another gRPC implementation than its own.
+//! Other software with ours: Kubernetes, NFS-Ganesha, Samba, and the data of etcd and GlusterFS. The scenarios are in the Python files
+//! beside this one, so the CSI driver is tested with another gRPC implementation than its own.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -56,4 +56,44 @@ fn smb_files_streams_and_attributes_are_on_another_gateway() {
 #[test]
 fn file_handles_are_valid_on_a_subdirectory_mount() {
     scenario("gateways", "handles");
+}
+
+#[test]
+fn a_replicated_gluster_volume_with_a_stale_brick_moves_in_and_back() {
+    scenario("migrate_gluster", "replicated");
+}
+
+#[test]
+fn a_sharded_gluster_volume_with_arbiters_moves_in_and_back_through_power_cuts() {
+    scenario("migrate_gluster", "distributed");
+}
+
+#[test]
+fn gluster_split_brains_keep_both_versions() {
+    scenario("migrate_gluster", "split_brain");
+}
+
+#[test]
+fn etcd_snapshots_move_in_and_back() {
+    scenario("migrate_etcd", "snapshots");
+}
+
+#[test]
+fn etcd_data_directory_moves_in_with_its_log() {
+    scenario("migrate_etcd", "data_directory");
+}
+
+#[test]
+fn etcd_cluster_keeps_its_members_and_only_committed_writes() {
+    scenario("migrate_etcd", "cluster");
+}
+
+#[test]
+fn etcd_keeps_our_records_in_its_snapshots() {
+    scenario("migrate_etcd", "own_records");
+}
+
+#[test]
+fn etcd_moves_in_and_back_under_kube_apiserver() {
+    scenario("migrate_etcd", "kubernetes");
 }

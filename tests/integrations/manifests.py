@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 
 from machine import REPOSITORY, WORK, brickraft, equal, main, run, spawn, succeeds, wait_for
 
@@ -29,7 +30,7 @@ def controller_may(**attributes: str) -> bool:
     return post("/apis/authorization.k8s.io/v1/subjectaccessreviews", json.dumps(review))["status"]["allowed"]
 
 
-def start_api_server() -> None:
+def start_api_server() -> subprocess.Popen:
     (WORK / "tokens").write_text("test,admin,admin,system:masters\n")
     run("openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", "accounts.key")
     flags = """
@@ -38,16 +39,20 @@ def start_api_server() -> None:
         --service-account-issuer=https://h1 --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key
         --disable-admission-plugins=ServiceAccount
     """
-    spawn("kube-apiserver", "kube-apiserver", *flags.split())
+    server = spawn("kube-apiserver", "kube-apiserver", *flags.split())
     for path in ["/readyz", "/api/v1/namespaces/default"]:
         wait_for(path, lambda: succeeds(*CURL, API + path))
+    return server
+
+
+def create_all() -> list[dict]:
+    files = sorted((REPOSITORY / "packaging/kubernetes").glob("*.yaml"))
+    return [create(document) for file in files for document in file.read_text().split("\n---\n")]
 
 
 def accepted() -> None:
     start_api_server()
-    files = sorted((REPOSITORY / "packaging/kubernetes").glob("*.yaml"))
-    objects = [create(document) for file in files for document in file.read_text().split("\n---\n")]
-    workloads = [item for item in objects if item["kind"] in ["Deployment", "DaemonSet"]]
+    workloads = [item for item in create_all() if item["kind"] in ["Deployment", "DaemonSet"]]
     equal(len(workloads), 3)
     # Pods pass admission checks that their templates do not.
     for item in workloads:
@@ -63,4 +68,5 @@ def accepted() -> None:
     equal(keys.split(), ["/registry/csidrivers/brickraft.csi"])
 
 
-main(globals())
+if __name__ == "__main__":
+    main(globals())

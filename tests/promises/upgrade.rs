@@ -104,6 +104,11 @@ fn a_cluster_is_upgraded_one_server_at_a_time() {
     wide.finish();
     let (old_mount, written) = (rep.old.clone(), rep.finish());
     lab.bricks_become_equal();
+    // The released command verifies what it saves, and knows only its own format.
+    let (backup, old) = (dir.path().join("store.db"), dir.path().join("brickraft"));
+    lab.hosts[0].program = old.to_str().expect("plain path").into();
+    lab.hosts[0].ok(&["snapshot", "save", backup.to_str().expect("plain path")]);
+    BRICKRAFT.clone_into(&mut lab.hosts[0].program);
     add_group(&lab);
     written.iter().for_each(|written| written.assert_kept(&old_mount));
 }

@@ -2,6 +2,7 @@
 //! See ARCHITECTURE.md, "Tests".
 
 mod access;
+mod adopt;
 mod bricks;
 mod coherence;
 mod crowd;

@@ -54,14 +54,22 @@ const PACKAGES: &[(&str, &str)] = &[
     ("nfs-cp", "libnfs-utils"),
     ("smbd", "samba"),
     ("smbclient", "smbclient"),
+    ("/usr/bin/etcd", "etcd-server"),
+    ("glusterd", "glusterfs-server"),
+    ("mount.glusterfs", "glusterfs-client"),
 ];
 
 /// Packages of plugins, which bring no program.
 const PLUGINS: [&str; 2] = ["nfs-ganesha-vfs", "samba-vfs-modules"];
 
 /// Packages that enable network services, with their units. The tests start their own instances, in network namespaces.
-const SERVICES: [(&str, &[&str]); 3] =
-    [("rpcbind", &["rpcbind.socket", "rpcbind"]), ("nfs-ganesha", &["nfs-ganesha"]), ("samba", &["smbd", "nmbd", "samba-ad-dc"])];
+const SERVICES: [(&str, &[&str]); 5] = [
+    ("etcd-server", &["etcd"]),
+    ("glusterfs-server", &["glusterd", "glustereventsd"]),
+    ("rpcbind", &["rpcbind.socket", "rpcbind"]),
+    ("nfs-ganesha", &["nfs-ganesha"]),
+    ("samba", &["smbd", "nmbd", "samba-ad-dc"]),
+];
 
 /// Shell code that keeps packages from starting services until the shell exits, unless the machine has a policy of its own.
 const NO_SERVICES: &str = r#"policy=/usr/sbin/policy-rc.d
@@ -81,8 +89,8 @@ const WORKSPACES: [&str; 2] = ["Cargo.toml", "benches/Cargo.toml"];
 const RELEASED: &str = "BRICKRAFT_RELEASED";
 /// What the names of the tests that need them begin with.
 const UPGRADE_TESTS: &str = "upgrade::a_cluster_is_upgraded";
-/// The test that needs kube-apiserver on PATH.
-const KUBERNETES_TEST: &str = "csi_manifests_are_accepted_by_kube_apiserver";
+/// What the names of the tests that need kube-apiserver on PATH end with.
+const KUBERNETES_TEST: &str = "_kube_apiserver";
 
 const USAGE: &str = "usage: cargo xtask test [FILTER...] | setup | suites [etcd-client|etcd3] | deb";
 
@@ -310,7 +318,9 @@ fn test(filters: &[String]) -> Result<()> {
     }
     let has_kubernetes = found("kube-apiserver");
     if !has_kubernetes {
-        eprintln!("xtask: the test of the Kubernetes manifests is left out: put kube-apiserver on PATH to run it");
+        eprintln!(
+            "xtask: the tests of the Kubernetes manifests and of a migration under Kubernetes are left out: put kube-apiserver on PATH"
+        );
     }
     let configure = |program: &mut Command| {
         program.args(filters);

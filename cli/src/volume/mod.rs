@@ -24,9 +24,10 @@ use wait::Wait;
 pub(crate) enum Volume {
     /// Create a volume from directories on the servers
     #[command(
-        override_usage = "brickraft volume create NAME [replica N] HOST:/DIRECTORY... [force]",
+        override_usage = "brickraft volume create NAME [replica N] HOST:/DIRECTORY... [force] [adopt [--dry-run]]",
         after_help = "replica N: keep N copies of each file (default 1). Every N consecutive bricks form a replica group,\n           and \
-             files are distributed over the groups\nforce: allow bricks on the root partition, and several copies on one server"
+             files are distributed over the groups\nforce: allow bricks on the root partition, and several copies on one server\n\
+             adopt: take over the files in one of the directories, in place"
     )]
     Create {
         /// The volume's name
@@ -34,6 +35,9 @@ pub(crate) enum Volume {
         /// [replica N] HOST:/DIRECTORY... [force]
         #[arg(required = true, hide = true)]
         words: Vec<String>,
+        /// With `adopt`: show what was found, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Start a volume, so that clients can mount it
     Start {
@@ -235,14 +239,14 @@ pub(crate) enum Volume {
 
 /// Reads `[replica N] BRICK... [force]`.
 fn create_words(words: &[String]) -> Result<(usize, Vec<String>, bool)> {
-    let read = bricks::read(words, &["force"])?;
+    let read = bricks::read(words, &["force", "adopt"])?;
     ensure!(read.replica != Some(1), "replica count should be greater than 1; for a single copy, omit `replica`");
-    Ok((read.replica.unwrap_or(1), read.bricks, !read.verbs.is_empty()))
+    Ok((read.replica.unwrap_or(1), read.bricks, read.verbs.iter().any(|verb| verb == "force")))
 }
 
 pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
     match command {
-        Volume::Create { name, words } => create(c, name, words),
+        Volume::Create { name, words, dry_run } => create(c, name, words, *dry_run),
         Volume::Start { name, force } => simple(c, "start", name, &Ask::VolumeStart { name: name.clone(), force: force.is_some() }, ""),
         Volume::Stop { name, .. } => {
             let question = "Stopping volume will make its data inaccessible. Do you want to continue?";
@@ -289,9 +293,13 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
 
 const NO_VOLUMES: &str = "No volumes present in cluster; create one with `brickraft volume create`";
 
-fn create(c: &Context_, name: &str, words: &[String]) -> Result<()> {
+fn create(c: &Context_, name: &str, words: &[String], dry_run: bool) -> Result<()> {
     let failed = |e: &dyn std::fmt::Display| anyhow!("volume create: {name}: failed: {e}");
     let (replica, bricks, force) = create_words(words).map_err(|e| failed(&e))?;
+    if words.iter().any(|word| word == "adopt") {
+        return crate::migrate::adopt(c, name, (replica, bricks, force), dry_run);
+    }
+    ensure!(!dry_run, failed(&"--dry-run works only with `adopt`"));
     let ask = Ask::VolumeCreate { name: name.to_owned(), replica, bricks, force };
     let answer: Value = c.ask(&ask).map_err(|e| failed(&e))?;
     c.print.show(&answer, |a| {

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 /// etcd's bound on a lease's time.
-const LEASE_TTL_S_MAX: i64 = 9_000_000_000;
+pub(super) const LEASE_TTL_S_MAX: i64 = 9_000_000_000;
 /// Puts in a batch from which on [`Writer::warm`] is worth its time.
 const WARM_MIN: usize = 8;
 /// What is wanted of a change of a key.

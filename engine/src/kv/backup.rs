@@ -1,8 +1,10 @@
-//! Backup files: FORMAT.md, "Backup file". What `Maintenance/Snapshot` sends and `brickraft snapshot restore` reads.
+//! Backup files. [`BackupReader`] reads those in etcd's format ([`super::etcd`]), and those of releases before 0.3.0, which [`Backup`]
+//! still writes for their clients (FORMAT.md, "Backup file").
 
 use super::codec::{SNAPSHOT_TABLES, State, USER_CURRENT_PLACE};
 use super::current;
 use super::error::StoreError;
+use super::etcd::{EtcdInventory, bbolt, import};
 use super::snapshot::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, StreamParser};
 use super::store::Store;
 use super::types::Keyspace;
@@ -18,7 +20,7 @@ const HEADER_BYTES: usize = 64;
 const BLOCK_HEADER_BYTES: usize = 8;
 /// etcd's clients want the length without the hash to be a multiple of this.
 const SECTOR_BYTES: u64 = 512;
-const HASH_BYTES: u64 = 32;
+pub(super) const HASH_BYTES: u64 = 32;
 
 /// Why a backup file is refused.
 #[derive(Debug, Error)]
@@ -110,7 +112,7 @@ impl std::fmt::Debug for Backup {
 /// What a backup file holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupSummary {
-    /// CRC-32 of the store snapshot stream.
+    /// The hash that etcd's `snapshot status` prints; in the earlier format, the CRC-32 of the store snapshot stream.
     pub hash: u32,
     /// The revision of the user key space.
     pub revision: Revision,
@@ -126,6 +128,17 @@ pub struct BackupSummary {
     pub membership: Option<Bytes>,
 }
 
+/// Where a backup came from.
+#[derive(Clone, Debug)]
+pub struct BackupOrigin {
+    /// Tells this backup from others.
+    pub hash: u32,
+    /// The cluster; 0 for one of etcd.
+    pub cluster_id: u64,
+    /// Its membership, as the member encodes it.
+    pub membership: Option<Bytes>,
+}
+
 /// A backup file whose header and hash are checked.
 #[derive(Debug)]
 pub struct BackupReader<R> {
@@ -133,9 +146,27 @@ pub struct BackupReader<R> {
     stream: u64,
     bytes: u64,
     cluster_id: u64,
+    is_etcd: bool,
+    /// The SHA-256 of the content, once it was computed.
+    digest: Option<[u8; 32]>,
 }
 
-fn damaged<T>(offset: u64, what: impl Into<String>) -> Result<T, BackupError> {
+/// The SHA-256 of the first `length` bytes.
+fn digest(file: &mut dyn bbolt::Input, length: u64) -> io::Result<[u8; 32]> {
+    file.rewind()?;
+    let mut sha = Sha256::new();
+    let mut left = length;
+    let mut buffer = vec![0; 256 * 1024];
+    while left > 0 {
+        let step = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+        file.read_exact(&mut buffer[..step])?;
+        sha.update(&buffer[..step]);
+        left -= step as u64;
+    }
+    Ok(sha.finalize().into())
+}
+
+pub(super) fn damaged<T>(offset: u64, what: impl Into<String>) -> Result<T, BackupError> {
     Err(BackupError::Damaged { offset, what: what.into() })
 }
 
@@ -157,7 +188,13 @@ impl<R: Read + Seek> BackupReader<R> {
         }
         file.read_exact(&mut header)?;
         if &header[..8] != MAGIC {
-            return damaged(0, format!("begins with {:02x?}, not with a backup's {MAGIC:02x?}", &header[..8]));
+            if bbolt::is_bbolt(&header) {
+                return Self::open_etcd(file, bytes, skip_hash);
+            }
+            return damaged(
+                0,
+                format!("begins with {:02x?}, not like a snapshot of etcd or brickraft; if it is compressed, unpack it", &header[..8]),
+            );
         }
         let told = u32::from_le_bytes([header[60], header[61], header[62], header[63]]);
         let found = crc32fast::hash(&header[..60]);
@@ -176,7 +213,7 @@ impl<R: Read + Seek> BackupReader<R> {
         if !skip_hash && bytes > expected {
             return damaged(expected, format!("{} bytes follow the end", bytes - expected));
         }
-        let mut reader = Self { file, stream, bytes, cluster_id: number(&header, 24) };
+        let mut reader = Self { file, stream, bytes, cluster_id: number(&header, 24), is_etcd: false, digest: None };
         if !skip_hash {
             // The blocks first: they say where.
             reader.blocks(&mut |_| Ok(()))?;
@@ -185,20 +222,46 @@ impl<R: Read + Seek> BackupReader<R> {
         Ok(reader)
     }
 
-    fn check_hash(&mut self, length: u64) -> Result<(), BackupError> {
-        self.file.rewind()?;
-        let mut sha = Sha256::new();
-        let mut left = length;
-        let mut buffer = vec![0; 256 * 1024];
-        while left > 0 {
-            let step = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
-            self.file.read_exact(&mut buffer[..step])?;
-            sha.update(&buffer[..step]);
-            left -= step as u64;
+    fn open_etcd(mut file: R, bytes: u64, skip_hash: bool) -> Result<Self, BackupError> {
+        let cluster_id = import::Header::read(&mut bbolt::Reader::open(&mut file)?)?.origin.cluster_id;
+        let mut reader = Self { file, stream: 0, bytes, cluster_id, is_etcd: true, digest: None };
+        if !skip_hash {
+            if bytes % SECTOR_BYTES != HASH_BYTES {
+                return damaged(
+                    bytes,
+                    "the file does not end with a hash; to restore a copy of etcd's member/snap/db, add --skip-hash-check",
+                );
+            }
+            reader.check_hash(bytes - HASH_BYTES)?;
         }
+        Ok(reader)
+    }
+
+    /// Where it came from. This is cheaper than [`Self::summary`].
+    ///
+    /// # Errors
+    /// As [`Self::summary`].
+    pub fn origin(&mut self) -> Result<BackupOrigin, BackupError> {
+        if !self.is_etcd {
+            return self.summary().map(|BackupSummary { hash, cluster_id, membership, .. }| BackupOrigin { hash, cluster_id, membership });
+        }
+        let digest = self.digest.map_or_else(|| digest(&mut self.file, self.bytes - self.bytes % SECTOR_BYTES), Ok)?;
+        let membership = import::Header::read(&mut bbolt::Reader::open(&mut self.file)?)?.origin.membership;
+        Ok(BackupOrigin { hash: crc32fast::hash(&digest), cluster_id: self.cluster_id, membership })
+    }
+
+    /// What a file in etcd's format holds besides keys.
+    ///
+    /// # Errors
+    /// It is damaged, or has the earlier format.
+    pub fn etcd_inventory(&mut self) -> Result<EtcdInventory, BackupError> {
+        import::inventory(&mut bbolt::Reader::open(&mut self.file)?)
+    }
+
+    fn check_hash(&mut self, length: u64) -> Result<(), BackupError> {
+        let found = *self.digest.insert(digest(&mut self.file, length)?);
         let mut told = [0; HASH_BYTES as usize];
         self.file.read_exact(&mut told)?;
-        let found: [u8; HASH_BYTES as usize] = sha.finalize().into();
         if told != found {
             return damaged(length, format!("expected sha256 {}, got {}", hex(&told), hex(&found)));
         }
@@ -238,6 +301,9 @@ impl<R: Read + Seek> BackupReader<R> {
     /// # Errors
     /// As [`Self::open`], and when what the blocks hold is damaged.
     pub fn summary(&mut self) -> Result<BackupSummary, BackupError> {
+        if self.is_etcd {
+            return import::summary(&mut bbolt::Reader::open(&mut self.file)?, self.bytes);
+        }
         let mut parser = StreamParser::default();
         let mut keys = 0;
         let mut crc = crc32fast::Hasher::new();
@@ -268,6 +334,9 @@ impl<R: Read + Seek> BackupReader<R> {
     /// # Errors
     /// As [`Self::summary`]; the store is unchanged then.
     pub fn restore(&mut self, store: &Store) -> Result<(), BackupError> {
+        if self.is_etcd {
+            return import::load(&mut bbolt::Reader::open(&mut self.file)?, store);
+        }
         let mut writer = store.begin_restore()?;
         self.blocks(&mut |block| Ok(writer.push(block)?))?;
         writer.finish()?;
@@ -291,7 +360,16 @@ pub struct Refound {
 }
 
 impl Store {
-    /// Starts a backup of this moment.
+    /// Sets the applied index and term to 0, before [`Self::refound`]. Stores with the same content then start the same log, however
+    /// many entries each took to get there.
+    pub fn reset_applied(&self) -> Result<(), StoreError> {
+        self.write(&|_, _| super::Wanted::Nothing, |writer| {
+            (writer.state.applied, writer.state.term) = Default::default();
+            Ok(())
+        })
+    }
+
+    /// Starts a backup of this moment, in the format of releases before 0.3.0. [`Self::write_etcd_snapshot`] writes the current one.
     pub fn backup(&self, cluster_id: u64, member: NodeId) -> Result<Backup, StoreError> {
         let reader = self.snapshot()?;
         let revision = reader.revision(Keyspace::User);

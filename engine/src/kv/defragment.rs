@@ -23,7 +23,7 @@ const STEP_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 16 << 20 };
 /// Where the store's file is, and how it is opened.
 #[derive(Debug)]
 pub(super) struct StoreFile {
-    path: PathBuf,
+    pub path: PathBuf,
     copy: PathBuf,
     cache_bytes: usize,
 }

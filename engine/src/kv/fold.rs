@@ -299,7 +299,7 @@ impl Superseded {
     }
 }
 
-fn record_bytes(key: &[u8], value: &[u8]) -> u64 {
+pub(super) fn record_bytes(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64 + RECORD_OVERHEAD_BYTES
 }
 

@@ -17,6 +17,7 @@
 //! | `store.rs` | the face: open, apply, checkpoint, reads; `tally.rs` counts them |
 //! | `codec.rs`, `backend.rs` | tables and records; opening redb |
 //! | `snapshot.rs`, `backup.rs` | the stream both ways; backup files |
+//! | `etcd/` | etcd's database format, both ways; `bulk.rs` + `sort.rs` build the tables from it |
 //! | `watch.rs` + `lookup.rs`, `lessor.rs` | the watch hub; the leader's clock on leases, and `lease_checkpoint.rs` what its successor learns of it |
 //! | `defragment.rs`, `hash.rs` | a smaller file; hashes of the state |
 //!
@@ -143,11 +144,13 @@ mod backend;
 mod backup;
 mod base;
 mod block;
+mod bulk;
 mod check;
 mod codec;
 mod current;
 mod defragment;
 mod error;
+mod etcd;
 mod fold;
 mod hash;
 mod history;
@@ -164,6 +167,7 @@ mod read;
 mod runs;
 mod segments;
 mod snapshot;
+mod sort;
 mod store;
 mod table;
 mod tally;
@@ -172,9 +176,10 @@ pub mod types;
 mod watch;
 
 pub use alarm::adds;
-pub use backup::{Backup, BackupError, BackupReader, BackupSummary, Refound};
+pub use backup::{Backup, BackupError, BackupOrigin, BackupReader, BackupSummary, Refound};
 pub use check::check_command;
 pub use error::{ReadError, StoreError};
+pub use etcd::EtcdInventory;
 pub(crate) use lease_checkpoint::{LeaseCheckpoint, SavedLeases};
 pub use lessor::Lessor;
 pub(crate) use lessor::Saved;

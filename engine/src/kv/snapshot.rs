@@ -342,25 +342,35 @@ impl RestoreWriter {
 
     /// Takes the next portion. After an error, drop the writer: the stream cannot be mended.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), StoreError> {
-        let Self { txn, parser, keys, .. } = self;
-        let Some((txn, appender)) = txn else { return parser.refuse("the stream has ended") };
-        parser.push(chunk, &mut |place, key, value| {
-            if BLOCK_PLACES.contains(&place) && is_outside(value) {
-                return Err(damaged("snapshot", "block", value));
-            }
-            if place == USER_CURRENT_PLACE {
-                // What is damaged is refused by its checksum, with the stream's words.
-                *keys += current::count(value).unwrap_or(0);
-            }
-            let value = if BLOCK_PLACES.contains(&place) { appender.append(value)? } else { Cow::Borrowed(value) };
-            txn.open_table(SNAPSHOT_TABLES[place].1)?.insert(key, &value[..])?;
-            Ok(())
-        })
+        let mut parser = std::mem::take(&mut self.parser);
+        let pushed = parser.push(chunk, &mut |place, key, value| self.insert(place, key, value));
+        self.parser = parser;
+        pushed
+    }
+
+    /// Adds a row to the table at `place` in [`SNAPSHOT_TABLES`].
+    pub(super) fn insert(&mut self, place: usize, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        let Some((txn, appender)) = &mut self.txn else { return self.parser.refuse("the stream has ended") };
+        if BLOCK_PLACES.contains(&place) && is_outside(value) {
+            return Err(damaged("snapshot", "block", value));
+        }
+        if place == USER_CURRENT_PLACE {
+            // What is damaged is refused by its checksum, with the stream's words.
+            self.keys += current::count(value).unwrap_or(0);
+        }
+        let value = if BLOCK_PLACES.contains(&place) { appender.append(value)? } else { Cow::Borrowed(value) };
+        txn.open_table(SNAPSHOT_TABLES[place].1)?.insert(key, &value[..])?;
+        Ok(())
     }
 
     /// Checks that the stream is complete and undamaged, and makes it the store's state, durably.
     pub fn finish(mut self) -> Result<(Index, Term), StoreError> {
-        let (mut state, membership) = std::mem::take(&mut self.parser).finish()?;
+        let (state, membership) = std::mem::take(&mut self.parser).finish()?;
+        self.commit(state, membership)
+    }
+
+    /// Makes the inserted rows the store's content, durably.
+    pub(super) fn commit(mut self, mut state: State, membership: Option<Bytes>) -> Result<(Index, Term), StoreError> {
         state.keys = self.keys;
         let Some((txn, appender)) = self.txn.take() else { return self.parser.refuse("the stream has ended") };
         let committed = appender.finish()?;

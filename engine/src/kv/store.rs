@@ -421,7 +421,7 @@ impl Store {
     }
 
     /// Runs `f` on the state in memory; what it did is seen once it is done.
-    fn write<R>(&self, wants: Wants<'_>, f: impl FnOnce(&mut Writer<'_>) -> Result<R, StoreError>) -> Result<R, StoreError> {
+    pub(super) fn write<R>(&self, wants: Wants<'_>, f: impl FnOnce(&mut Writer<'_>) -> Result<R, StoreError>) -> Result<R, StoreError> {
         let _turn = self.take_turn()?;
         let layers = lock(&self.inner.layers).clone();
         let frozen = layers.frozen.as_deref().map(read_lock);
@@ -770,7 +770,7 @@ fn place_of(table: Def) -> Result<usize, StoreError> {
     PLAIN_TABLES.iter().position(|plain| plain.name() == name).ok_or_else(|| damaged("meta", "table", name.as_bytes()))
 }
 
-fn lease_info(key: &[u8], value: &[u8]) -> Result<LeaseInfo, StoreError> {
+pub(super) fn lease_info(key: &[u8], value: &[u8]) -> Result<LeaseInfo, StoreError> {
     match (key.try_into(), value.try_into()) {
         (Ok(id), Ok(ttl_s)) => Ok(LeaseInfo { id: i64::from_be_bytes(id), ttl_s: i64::from_le_bytes(ttl_s) }),
         _ => Err(damaged("leases", "record", value)),

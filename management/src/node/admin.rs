@@ -73,6 +73,7 @@ pub struct Admin {
     pub(super) load: Recorder,
     pub(super) usage: super::usage::UsageCache,
     pub(super) projects: super::projects::Leader,
+    pub(super) migrations: super::migration::Migrations,
     /// Set when the server must start anew as a member of another cluster.
     restart: Rc<Notify>,
     /// Peer and volume changes run one at a time on a server; across servers the store's transactions order them.
@@ -95,7 +96,7 @@ impl Admin {
         task::spawn(mover::run(node, cluster.clone(), network.clone()));
         task::spawn(keeper::run(config.clone(), node, cluster.clone(), bricks.clone()));
         let load = Recorder::of_bricks(bricks.clone());
-        let (usage, projects, restart, one_at_a_time) = Default::default();
+        let (usage, projects, migrations, restart, one_at_a_time) = Default::default();
         let this = Rc::new(Self {
             config,
             node,
@@ -109,6 +110,7 @@ impl Admin {
             load,
             usage,
             projects,
+            migrations,
             restart,
             one_at_a_time,
         });
@@ -162,6 +164,7 @@ impl Admin {
     /// The answer, or the text of the refusal. `seen_by` is our address as the asker uses it.
     pub async fn answer(&self, ask: Ask, caller: &Caller, seen_by: SocketAddr) -> Result<Value, String> {
         access::check(&ask, caller, &self.cluster.view(), &self.keys).map_err(|e| e.to_string())?;
+        super::migration::check(&ask, &self.cluster.view()).map_err(|e| e.to_string())?;
         let changes = matches!(
             ask,
             Ask::PeerProbe { .. }
@@ -208,6 +211,7 @@ impl Admin {
             Ask::VolumeRecover { name, bricks, sources, force, agreed } => {
                 value(self.volume_recover(&name, (&bricks, &sources), force, agreed.as_deref()).await?)
             }
+            Ask::Migration { step } => Box::pin(self.migration_step(step, caller)).await,
             Ask::VolumeList => value(self.cluster.read().await?.volumes.keys().collect::<Vec<_>>()),
             Ask::VolumeInfo { name } => value(self.volume_info(name.as_deref()).await?),
             Ask::VolumeStatus { name } => value(self.volume_status(name.as_deref()).await?),
@@ -351,7 +355,7 @@ pub(super) fn host_of_url(url: &str) -> Option<String> {
 }
 
 /// A brick's directory must be absolute and plain, so that the same directory has one name.
-pub(super) fn check_brick_path(path: &str) -> Result<()> {
+pub(crate) fn check_brick_path(path: &str) -> Result<()> {
     let p = Path::new(path);
     ensure!(p.is_absolute(), "brick path {path} must be absolute (HOST:/DIRECTORY)");
     ensure!(p.components().all(|c| matches!(c, Component::RootDir | Component::Normal(_))), "brick path {path} must not contain . or ..");

@@ -76,9 +76,8 @@ pub fn check(config: &ServerConfig) -> Result<()> {
     let etcds: Vec<String> = ETCDS.iter().map(|name| member.join(name)).filter(|p| p.exists()).map(|p| p.display().to_string()).collect();
     ensure!(
         etcds.is_empty(),
-        "--data-dir {} holds the data of an etcd member ({}), which brickraft cannot read; nothing there was changed. To migrate its \
-         keys, start this server with its own --data-dir while etcd is running, and copy them: etcdctl --endpoints=ETCD make-mirror \
-         THIS-SERVER",
+        "--data-dir {} holds the data of an etcd member ({}); nothing there was changed. Stop etcd, convert it with \
+         `brickraft migrate etcd --from {0} --data-dir NEW`, and start this server with --data-dir NEW",
         dir.display(),
         etcds.join(", ")
     );
@@ -201,7 +200,7 @@ mod tests {
         std::fs::write(path("member/precious"), "").expect("write");
         assert!(refused(&config).contains("member/precious"));
         std::fs::create_dir(path("member/snap")).expect("create");
-        assert!(refused(&config).contains("holds the data of an etcd member") && refused(&config).contains("make-mirror"));
+        assert!(refused(&config).contains("holds the data of an etcd member") && refused(&config).contains("brickraft migrate etcd"));
         // What an earlier start made beside them counts.
         std::fs::write(path("member/kv.redb"), "").expect("write");
         check(&config).expect("a member");

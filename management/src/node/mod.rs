@@ -56,6 +56,7 @@ pub mod keys;
 pub mod local;
 pub mod lookup;
 mod maintenance;
+mod migration;
 mod mover;
 mod names;
 mod options;
@@ -74,7 +75,7 @@ pub mod survey;
 pub mod tls;
 pub mod url;
 mod usage;
-mod volumes;
+pub(crate) mod volumes;
 mod voters;
 
 pub use config::ServerConfig;

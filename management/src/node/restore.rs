@@ -55,6 +55,17 @@ pub struct Restored {
 /// # Errors
 /// Flags that do not fit each other, a directory that is in use, a damaged backup, a full disk.
 pub fn restore<R: Read + Seek>(plan: &Restore<'_>, backup: &mut BackupReader<R>) -> Result<Restored> {
+    check(plan)?;
+    let origin = backup.origin().map_err(|e| anyhow!("{e}"))?;
+    let old: Membership = match &origin.membership {
+        Some(bytes) => postcard::from_bytes(bytes).context("the snapshot's member list cannot be read")?,
+        None => Membership::default(),
+    };
+    create_member(plan, (&old, origin.cluster_id), &mut |store, _| backup.restore(store).map(|()| origin.hash).map_err(|e| anyhow!("{e}")))
+}
+
+/// Refuses flags that do not fit each other, and a directory that is in use.
+pub(crate) fn check(plan: &Restore<'_>) -> Result<()> {
     let me = plan.members.iter().find(|m| m.name == plan.name);
     let me =
         me.with_context(|| format!("couldn't find local name {:?} in the initial cluster configuration (--initial-cluster)", plan.name))?;
@@ -65,29 +76,36 @@ pub fn restore<R: Read + Seek>(plan: &Restore<'_>, backup: &mut BackupReader<R>)
         plan.name,
         plan.advertise_peer_urls
     );
+    check_empty(plan.data_dir).map(drop)
+}
+
+/// Fills the new store, which is in the given directory. Returns a hash that tells its content from other content.
+pub(crate) type Fill<'a> = &'a mut dyn FnMut(&Store, &Path) -> Result<u32>;
+
+/// As [`restore`], for content of the cluster with the members `old` and the ID `old_cluster`.
+pub(crate) fn create_member(plan: &Restore<'_>, (old, old_cluster): (&Membership, u64), fill: Fill<'_>) -> Result<Restored> {
     let dir = plan.data_dir;
     let existed = check_empty(dir)?;
-    let summary = backup.summary().map_err(|e| anyhow!("{e}"))?;
-    let old: Membership = match &summary.membership {
-        Some(bytes) => postcard::from_bytes(bytes).context("the snapshot's member list cannot be read")?,
-        None => Membership::default(),
-    };
-    let founders = founders(plan, &old, summary.cluster_id);
+    let founders = founders(plan, old, old_cluster);
     let member_id =
         founders.voters.iter().find(|(_, info)| info.name == plan.name).map(|(id, _)| *id).context("two members have the same name")?;
-    // Members that restored something else do not fit, and must not meet.
-    let lineage =
-        format!("{}\nrestored {:016x} {} {} {}", plan.token, summary.cluster_id, summary.hash, plan.bump_revision, plan.mark_compacted);
-    let identity = Identity { cluster_id: cluster_id_of(&founders, &lineage), member_id, name: plan.name.to_owned() };
+    let identify = |hash| {
+        // Members that restored something else do not fit, and must not meet.
+        let lineage = format!("{}\nrestored {old_cluster:016x} {hash} {} {}", plan.token, plan.bump_revision, plan.mark_compacted);
+        Identity { cluster_id: cluster_id_of(&founders, &lineage), member_id, name: plan.name.to_owned() }
+    };
+    let lock = make_private(dir).and_then(|()| std::fs::File::open(dir)).with_context(|| format!("create {}", dir.display()))?;
+    ensure!(!matches!(lock.try_lock(), Err(std::fs::TryLockError::WouldBlock)), "another command is writing to data-dir {}", dir.display());
     // The directory itself is never replaced: it may be a mount point or a symbolic link.
+    let _ = std::fs::remove_dir_all(dir.join(format!("member{RESTORING}")));
     let making = free_name(&join::member_dir(dir), RESTORING);
-    let made = make(plan, backup, &making, &founders, &identity).and_then(|records| {
+    let made = make(plan, fill, &making, &founders, &identify).and_then(|made| {
         let member = join::member_dir(dir);
         std::fs::rename(&making, &member).with_context(|| format!("rename {} to {}", making.display(), member.display()))?;
         for dir in [dir.to_owned(), dir.join("..")].iter().take(if existed { 1 } else { 2 }) {
             std::fs::File::open(dir).and_then(|d| d.sync_all()).with_context(|| format!("sync {}", dir.display()))?;
         }
-        Ok(records)
+        Ok(made)
     });
     if made.is_err() {
         let _ = std::fs::remove_dir_all(&making);
@@ -95,7 +113,7 @@ pub fn restore<R: Read + Seek>(plan: &Restore<'_>, backup: &mut BackupReader<R>)
             let _ = std::fs::remove_dir(dir);
         }
     }
-    let records = made?;
+    let (identity, records) = made?;
     let bricks = records.bricks.values().filter(|b| !founders.contains(b.node));
     let missing: BTreeSet<String> = bricks.map(|b| b.host.clone()).collect();
     Ok(Restored { identity, records, missing: missing.into_iter().collect() })
@@ -135,21 +153,21 @@ fn founders(plan: &Restore<'_>, old: &Membership, old_cluster: u64) -> Membershi
     founders
 }
 
-fn make<R: Read + Seek>(
+fn make(
     plan: &Restore<'_>,
-    backup: &mut BackupReader<R>,
+    fill: Fill<'_>,
     member: &Path,
     founders: &Membership,
-    identity: &Identity,
-) -> Result<ClusterView> {
+    identify: &dyn Fn(u32) -> Identity,
+) -> Result<(Identity, ClusterView)> {
     let log = member.join(super::join::LOG);
     make_private(&log).with_context(|| format!("create {}", log.display()))?;
     let store = Store::open(&member.join(super::join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
-    backup.restore(&store).map_err(|e| anyhow!("{e}"))?;
+    let identity = identify(fill(&store, member)?);
     let (all, _) = store.range(Keyspace::System, &all_records()).map_err(|e| anyhow!("{e}"))?;
     let io = DiskIo::open(&log).with_context(|| format!("open the log's directory {}", log.display()))?;
     let options = Refound { bump_revision: plan.bump_revision, mark_compacted: plan.mark_compacted, ..Refound::default() };
     refound(io, WalConfig::default(), &store, founders, options)?;
     identity.claim(member)?;
-    Ok(build(&all.kvs))
+    Ok((identity, build(&all.kvs)))
 }

@@ -23,7 +23,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// Copies of one file at most.
 pub(super) const REPLICA_MAX: usize = 16;
 
-pub(super) fn check_name(name: &str) -> Result<()> {
+pub(crate) fn check_name(name: &str) -> Result<()> {
     ensure!(!name.is_empty(), "volume name must not be empty");
     ensure!(name.len() <= NAME_BYTES_MAX, "Volume name exceeds {NAME_BYTES_MAX} characters");
     ensure!(
@@ -35,7 +35,7 @@ pub(super) fn check_name(name: &str) -> Result<()> {
 }
 
 /// Reads `HOST:/DIR`.
-pub(super) fn split_brick(brick: &str) -> Result<(&str, String)> {
+pub(crate) fn split_brick(brick: &str) -> Result<(&str, String)> {
     let split = brick.split_once(":/").filter(|(host, _)| !host.is_empty());
     let (host, path) = split.with_context(|| format!("Wrong brick type: {brick}, use <HOSTNAME>:<export-dir-abs-path>"))?;
     let path = format!("/{}", path.trim_end_matches('/'));

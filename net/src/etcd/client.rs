@@ -290,7 +290,9 @@ impl Client {
     /// As [`Self::snapshot`].
     pub async fn snapshot_counting(&self, take: &mut dyn FnMut(&[u8], u64) -> io::Result<()>) -> Result<u64, ClientError> {
         let mut client = pb::maintenance_client::MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut stream = client.snapshot(self.request(pb::SnapshotRequest {})).await.map_err(|s| self.failed(s))?.into_inner();
+        let mut request = self.request(pb::SnapshotRequest {});
+        request.metadata_mut().insert(super::maintenance::ETCD_SNAPSHOT, 1.into());
+        let mut stream = client.snapshot(request).await.map_err(|s| self.failed(s))?.into_inner();
         let (mut bytes, mut left) = (0, None);
         while let Some(portion) = stream.message().await.map_err(|s| self.failed(s))? {
             take(&portion.blob, portion.remaining_bytes)?;

@@ -5,12 +5,14 @@ use super::pb::etcdserverpb as pb;
 use super::status::ApiError;
 use super::{Api, convert};
 use brickraft_engine::kv::types::{Command, CommandResponse, Keyspace};
-use brickraft_engine::kv::{Alarm, AlarmType, Backup, StoreError};
+use brickraft_engine::kv::{Alarm, AlarmType, BackupError, Store};
 use brickraft_engine::member::MemberError;
 use brickraft_engine::types::NodeId;
+use bytes::Bytes;
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 use pb::maintenance_server::Maintenance;
+use std::io;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,11 +25,28 @@ const SNAPSHOT_QUEUE_MAX: usize = 4;
 /// How long a write at the quota waits for compacted history to be removed.
 const COLLECT_WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// The user agent of `brickraft snapshot save` before 0.3.0, which discards a snapshot in etcd's format.
+const OLD_CLIENT: &str = "tonic/0.14.9";
+/// With this header, a client with that user agent gets etcd's format too.
+pub(super) const ETCD_SNAPSHOT: &str = "brickraft-etcd-snapshot";
+
+fn write_old_backup(
+    store: &Store,
+    (cluster_id, member): (u64, NodeId),
+    send: &mut dyn FnMut(Bytes, u64) -> io::Result<()>,
+) -> Result<(), BackupError> {
+    let mut backup = store.backup(cluster_id, member)?;
+    while let Some(chunk) = backup.next_chunk()? {
+        send(chunk, backup.remaining_bytes())?;
+    }
+    Ok(())
+}
+
 fn alarm_member(alarm: Alarm) -> pb::AlarmMember {
     pb::AlarmMember { member_id: alarm.member.0, alarm: i32::from(alarm.kind as u8) }
 }
 
-fn alarm_type(number: i32) -> Option<AlarmType> {
+pub(super) fn alarm_type(number: i32) -> Option<AlarmType> {
     AlarmType::from_number(u8::try_from(number).ok()?)
 }
 
@@ -222,31 +241,28 @@ impl Maintenance for Api {
         self.admit_root(&request).await?;
         let (store, member) = (self.handle().store().clone(), NodeId(self.0.member_id));
         let (cluster_id, header, version) = (self.0.cluster_id, self.header_now(), self.settings().version.clone());
+        let metadata = request.metadata();
+        let is_old_client = metadata.get("user-agent").is_some_and(|agent| agent == OLD_CLIENT) && !metadata.contains_key(ETCD_SNAPSHOT);
         let (portions, stream) = mpsc::channel(SNAPSHOT_QUEUE_MAX);
         // Reading a large store takes its time: beside the member's thread.
         tokio::task::spawn_blocking(move || {
-            let failed = |e: StoreError| Status::from(ApiError::from(MemberError::from(e)));
-            let mut backup: Backup = match store.backup(cluster_id, member) {
-                Ok(backup) => backup,
-                Err(e) => return drop(portions.blocking_send(Err(failed(e)))),
+            let mut send = |blob, remaining_bytes| {
+                let portion = pb::SnapshotResponse { header: Some(header), remaining_bytes, blob, version: version.clone() };
+                portions.blocking_send(Ok(portion)).map_err(|_| io::Error::other("the client is gone"))
             };
-            loop {
-                let portion = match backup.next_chunk() {
-                    Ok(Some(blob)) => Ok(pb::SnapshotResponse {
-                        header: Some(header),
-                        remaining_bytes: backup.remaining_bytes(),
-                        blob,
-                        version: version.clone(),
-                    }),
-                    Ok(None) => return,
-                    Err(e) => Err(failed(e)),
-                };
-                let last = portion.is_err();
-                // A client that is gone ends it.
-                if portions.blocking_send(portion).is_err() || last {
-                    return;
+            let sent = match is_old_client {
+                true => write_old_backup(&store, (cluster_id, member), &mut send),
+                false => store.write_etcd_snapshot(cluster_id, &mut send),
+            };
+            let failure = match sent {
+                Ok(()) => return,
+                Err(BackupError::Store(e)) => ApiError::from(MemberError::from(e)),
+                Err(e) => {
+                    tracing::warn!(%e, "a snapshot was not completed");
+                    ApiError::Internal("the snapshot cannot be written; see the server's log")
                 }
-            }
+            };
+            let _ = portions.blocking_send(Err(failure.into()));
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }

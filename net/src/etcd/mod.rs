@@ -107,6 +107,7 @@ mod health;
 mod kv;
 mod lease;
 mod lock;
+pub mod log_entry;
 mod maintenance;
 mod metrics;
 mod offload;

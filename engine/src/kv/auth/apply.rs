@@ -1,6 +1,6 @@
 //! Changes of the auth store, and whether commands are allowed, inside a write transaction.
 
-use super::state::{AuthState, Grants, META_KEY, ROLE_PREFIX, USER_PREFIX};
+use super::state::{AuthState, Grants, META_KEY, Meta, ROLE_PREFIX, USER_PREFIX};
 use super::types::{AuthCommand, AuthError, Identity, Permission, ROOT, Role, User};
 use crate::kv::apply::{Stop, Writer, insert, lease_keys, remove};
 use crate::kv::error::StoreError;
@@ -19,6 +19,30 @@ fn record_key(prefix: u8, name: &str) -> Vec<u8> {
 
 fn encode(record: &impl serde::Serialize) -> Result<Vec<u8>, StoreError> {
     postcard::to_allocvec(record).map_err(|e| StoreError::Damaged { table: "auth", what: format!("encode: {e}") })
+}
+
+/// A row of the table `auth`, from a snapshot in etcd's format.
+pub(in crate::kv) enum Row<'a> {
+    /// It has no key for tokens. The first login proposes one.
+    Meta {
+        enabled: bool,
+        revision: u64,
+    },
+    User(&'a str, User),
+    Role(&'a str, Role),
+}
+
+impl Row<'_> {
+    /// The key and the value.
+    pub(in crate::kv) fn encode(self) -> Result<(Vec<u8>, Vec<u8>), StoreError> {
+        Ok(match self {
+            Self::Meta { enabled, revision } => {
+                (META_KEY.to_vec(), encode(&Meta { enabled, revision, enabled_at: 0, token_key: Bytes::new() })?)
+            }
+            Self::User(name, user) => (record_key(USER_PREFIX, name), encode(&user)?),
+            Self::Role(name, role) => (record_key(ROLE_PREFIX, name), encode(&role)?),
+        })
+    }
 }
 
 /// Whether `[key, range_end)` holds a key.
@@ -154,7 +178,7 @@ impl Writer<'_> {
     }
 
     fn auth_enable(&mut self, token_key: &Bytes) -> Result<(), Stop> {
-        if self.auth.enabled() {
+        if self.auth.enabled() && !self.auth.token_key().is_empty() {
             return Ok(());
         }
         let root = self.auth.user(ROOT).ok_or(refused(AuthError::RootUserNotExist))?;

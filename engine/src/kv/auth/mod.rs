@@ -33,7 +33,8 @@
 //! memory, and loses them when a member restarts. Here switching authentication on puts a random key into the auth store. A
 //! token is {user, revision that set its password, revision of the switching on, time} under HMAC-SHA-256 of that key. So
 //! every member can check it, also after a restart, and logging in writes nothing. The cost: whoever reads a member's disk
-//! or backup can make tokens until authentication is switched off and on. (He has all the data anyway.)
+//! can make tokens until authentication is switched off and on. (He has all the data anyway.) Snapshots do not hold the key: a restored
+//! store accepts no simple token until the first login has proposed a new one.
 //!
 //! **Web tokens** are checked by the crate jsonwebtoken with ring's cryptography, since TLS uses ring already. Its own back
 //! ends are aws-lc-rs (a second C library), or the `rsa` crate, whose timing leak (RUSTSEC-2023-0071) has no fix.
@@ -43,5 +44,6 @@ mod ranges;
 mod state;
 mod types;
 
+pub(super) use apply::Row;
 pub use state::{AuthState, Grants};
 pub use types::{AuthCommand, AuthError, Identity, Permission, PermissionKind, ROOT, Role, User};

@@ -54,7 +54,9 @@ impl Disks for LocalDisks {
                 "{path} is already part of a volume; name another directory. If the cluster has lost that volume's records, \
                  `brickraft volume recover NAME HOST:{path}` brings it back"
             ),
-            StoreError::NotEmpty { .. } => anyhow!("{path} is not empty; empty it, or choose another directory"),
+            StoreError::NotEmpty { .. } => {
+                anyhow!("{path} is not empty; empty it, or choose another directory (`volume create ... adopt` takes over its files)")
+            }
             e @ (StoreError::Unsuitable { .. } | StoreError::Io { .. }) => mention_root(anyhow!("{e}")),
             e => anyhow!("{e}"),
         })?;
@@ -199,6 +201,10 @@ fn open_when_closed(dir: &Path) -> Result<DirStore, StoreError> {
 /// Creates an empty brick where somebody emptied the directory or replaced the disk. Files that are left have no index and cannot be
 /// trusted, so they are moved to a directory next to the brick.
 fn create_again(dir: &Path, meta: BrickMeta) -> Result<(), String> {
+    // Restored records may be older than an undone migration.
+    if [".brickraft-migration", ".glusterfs/.brickraft-migration"].iter().any(|work| dir.join(work).exists()) {
+        return Err(format!("{} was given back to GlusterFS, and is left as it is", dir.display()));
+    }
     tracing::warn!(path = %dir.display(), "the brick's identity is gone; it starts anew, empty, and is healed");
     let entries = std::fs::read_dir(dir).map_err(|e| format!("read {}: {e}", dir.display()))?;
     let left: Vec<_> = entries.filter_map(Result::ok).filter(|entry| entry.file_name() != "lost+found").collect();

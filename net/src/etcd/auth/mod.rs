@@ -65,7 +65,7 @@ impl AuthSettings {
     }
 }
 
-fn permission(p: Option<authpb::Permission>) -> Result<Permission, AuthError> {
+pub(super) fn permission(p: Option<authpb::Permission>) -> Result<Permission, AuthError> {
     let p = p.ok_or(AuthError::PermissionNotGiven)?;
     let kind = match authpb::permission::Type::try_from(p.perm_type) {
         Ok(authpb::permission::Type::Read) => PermissionKind::Read,
@@ -109,7 +109,12 @@ impl Api {
     /// A token for a user and its password.
     async fn log_in(&self, name: &str, password: &str) -> Result<String, ApiError> {
         self.handle().read_index().await?;
-        let auth = self.check_password(name, password).await?;
+        let mut auth = self.check_password(name, password).await?;
+        if auth.token_key().is_empty() && !self.0.tokens.are_dated() {
+            // A snapshot has no key for tokens, so the first login after a restore draws one.
+            self.handle().propose(Command::Auth(AuthCommand::Enable { token_key: token_key() })).await?;
+            auth = self.check_password(name, password).await?;
+        }
         Ok(self.0.tokens.assign(&auth, name)?)
     }
 

@@ -59,20 +59,21 @@ fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs())
 }
 
-fn key_of(auth: &AuthState) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, auth.token_key())
+/// `None` between a restore and the first login: anybody could sign with an empty key.
+fn key_of(auth: &AuthState) -> Option<hmac::Key> {
+    (!auth.token_key().is_empty()).then(|| hmac::Key::new(hmac::HMAC_SHA256, auth.token_key()))
 }
 
 impl Simple {
     fn sign(&self, auth: &AuthState) -> Option<String> {
         let body = postcard::to_allocvec(self).ok()?;
-        Some(format!("{}.{}", hex::encode(&body), hex::encode(hmac::sign(&key_of(auth), &body).as_ref())))
+        Some(format!("{}.{}", hex::encode(&body), hex::encode(hmac::sign(&key_of(auth)?, &body).as_ref())))
     }
 
     fn open(auth: &AuthState, token: &str) -> Option<Self> {
         let (body, signature) = token.split_once('.')?;
         let (body, signature) = (hex::decode(body)?, hex::decode(signature)?);
-        hmac::verify(&key_of(auth), &body, &signature).ok()?;
+        hmac::verify(&key_of(auth)?, &body, &signature).ok()?;
         postcard::from_bytes(&body).ok()
     }
 }

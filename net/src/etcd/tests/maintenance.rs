@@ -98,8 +98,9 @@ fn a_snapshot_arrives_whole() {
         let summary = BackupReader::open(Cursor::new(&file), false).expect("a backup").summary().expect("whole");
         assert_eq!((summary.keys, summary.cluster_id), (3, s.handle.last_status().cluster_id));
         let mut m = MaintenanceClient::new(s.channel.clone());
-        let first =
-            m.snapshot(pb::SnapshotRequest {}).await.expect("snapshot").into_inner().message().await.expect("a portion").expect("one");
+        let mut request = tonic::Request::new(pb::SnapshotRequest {});
+        request.metadata_mut().insert(crate::etcd::maintenance::ETCD_SNAPSHOT, 1.into());
+        let first = m.snapshot(request).await.expect("snapshot").into_inner().message().await.expect("a portion").expect("one");
         assert_eq!((first.blob.len() as u64 + first.remaining_bytes, first.version.as_str()), (bytes, crate::etcd::ETCD_VERSION));
     });
 }

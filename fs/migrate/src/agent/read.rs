@@ -1,0 +1,152 @@
+//! Reads the objects of a brick in its old format.
+
+use super::tree::{Object, Tree};
+use crate::format::{FAR, Format, TIMES, join, parse_place, show};
+use crate::protocol::{Attributes, DEPTH_MAX, MESSAGE_BYTES, Node, Page, Query};
+use anyhow::{Context, Result, ensure};
+use brickraft_brick::heal::XATTRS_BYTES_MAX;
+use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::stripe::XATTR_LAYOUT;
+use bytes::{Buf, Bytes};
+use rustix::fs::FileType;
+
+/// The directory in which the last page ended, with its names.
+pub(super) type Listing = (Bytes, Vec<Box<[u8]>>);
+
+pub(super) fn list(
+    tree: &Tree<'_>,
+    format: Format,
+    dirs: &[(usize, Bytes)],
+    mut after: Bytes,
+    cache: &mut Option<Listing>,
+) -> Result<Page> {
+    let (mut page, mut bytes) = (Page::default(), 0);
+    for (number, dir) in dirs {
+        let cached = cache.take().filter(|(path, _)| path == dir && !after.is_empty());
+        let names = cached.map_or_else(|| tree.names(dir), |(_, names)| Ok(names))?;
+        for name in &names[names.partition_point(|name| name[..] <= after[..])..] {
+            let path = join(dir, name);
+            let node =
+                node(tree, format, &path)?.with_context(|| format!("{} has vanished; stop all programs that write there", show(&path)))?;
+            bytes += path.len() + node.attributes.weight();
+            page.entries.push((*number, node));
+            if bytes >= MESSAGE_BYTES {
+                *cache = Some((dir.clone(), names));
+                return Ok(page);
+            }
+        }
+        after.clear();
+    }
+    Ok(Page { is_last: true, ..page })
+}
+
+pub(super) fn find(tree: &Tree<'_>, format: Format, queries: &[Query]) -> Result<Vec<Option<Node>>> {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    for query in queries {
+        let (path, expected) = match query {
+            Query::Path(path) => (Some(path.clone()), None),
+            Query::File(id) => (Some(format.handle(*id, false)), Some((Some(*id), false))),
+            Query::Dir(id) => (path_of_dir(tree, format, *id)?, Some((Some(*id), true))),
+        };
+        let node = path.map_or(Ok(None), |path| node(tree, format, &path))?;
+        bytes += node.as_ref().map_or(0, |node| node.path.len() + node.attributes.weight());
+        found.push(node.filter(|node| expected.is_none_or(|expected| expected == (node.id, node.is_dir()))));
+        if bytes >= MESSAGE_BYTES {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Follows the handles up to the root.
+fn path_of_dir(tree: &Tree<'_>, format: Format, mut id: Gfid) -> Result<Option<Bytes>> {
+    let mut names = Vec::new();
+    while !id.is_top() {
+        let handle = format.handle(id, true);
+        if names.len() == DEPTH_MAX || tree.stat(&handle)?.is_none_or(|stat| FileType::from_raw_mode(stat.st_mode) != FileType::Symlink) {
+            return Ok(None);
+        }
+        let place = tree.read_link(&handle)?;
+        let Some((parent, name)) = parse_place(&place) else { return Ok(None) };
+        names.push(name.to_vec());
+        id = parent;
+    }
+    names.extend((id == Gfid::FAR).then(|| FAR.to_vec()));
+    names.reverse();
+    Ok(Some(names.join(&b'/').into()))
+}
+
+pub(super) fn node(tree: &Tree<'_>, format: Format, path: &Bytes) -> Result<Option<Node>> {
+    let Some(stat) = tree.stat(path)? else { return Ok(None) };
+    ensure!(stat.st_dev == tree.device, "{} is another file system or subvolume; unmount it, or move it away", show(path));
+    let kind = FileType::from_raw_mode(stat.st_mode);
+    let attributes = Attributes {
+        mode: stat.st_mode,
+        owner: (stat.st_uid, stat.st_gid),
+        device: stat.st_rdev,
+        link_target: if kind == FileType::Symlink { tree.read_link(path)? } else { Bytes::new() },
+        xattrs: Vec::new(),
+        atime: (stat.st_atime, stat.st_atime_nsec as u32),
+        mtime: (stat.st_mtime, stat.st_mtime_nsec as u32),
+    };
+    let (size, disk_bytes) = if kind == FileType::RegularFile { (stat.st_size as u64, stat.st_blocks as u64 * 512) } else { (0, 0) };
+    let (inode, names, ctime) = (stat.st_ino, stat.st_nlink as _, (stat.st_ctime, stat.st_ctime_nsec as u32));
+    let mut node = Node { path: path.clone(), attributes, inode, size, disk_bytes: disk_bytes.min(size), names, ctime, ..Node::default() };
+    read_xattrs(&tree.object(path, kind)?, format, &mut node).with_context(|| show(path))?;
+    if let Some(id) = node.id.filter(|_| !node.is_dir()) {
+        match tree.stat(&format.handle(id, false))? {
+            Some(handle) if handle.st_ino == inode => node.names = node.names.saturating_sub(1),
+            // Somebody copied another file on the brick, with its attributes.
+            Some(_) => node.id = None,
+            None => {}
+        }
+    }
+    Ok(Some(node))
+}
+
+fn read_xattrs(object: &Object, format: Format, node: &mut Node) -> Result<()> {
+    let mut bytes = 0;
+    for name in object.names()? {
+        ensure!(
+            name != XATTR_LAYOUT,
+            "it is a striped file of a brickraft volume; converting those is not supported yet, so copy it through a mount"
+        );
+        if name == format.id_xattr() && format != Format::Plain {
+            node.id = object.get(&name)?[..].try_into().ok().map(Gfid);
+        } else if format == Format::Gluster && format.owns_xattr(&name) {
+            read_gluster_xattr(object, &name, node).with_context(|| format!("invalid attribute {}", name.escape_ascii()))?;
+        } else if !format.owns_xattr(&name) && !format.target().owns_xattr(&name) {
+            let value = object.get(&name)?;
+            bytes += (name.len() + value.len()) as u64;
+            ensure!(bytes <= XATTRS_BYTES_MAX, "it has more than {XATTRS_BYTES_MAX} bytes of extended attributes; remove some");
+            node.attributes.xattrs.push((name, value));
+        }
+    }
+    node.attributes.xattrs.sort();
+    Ok(())
+}
+
+fn read_gluster_xattr(object: &Object, name: &[u8], node: &mut Node) -> Result<()> {
+    if let Some(brick) = name.strip_prefix(b"trusted.afr.") {
+        let mut counters = object.get(name)?;
+        let pending = [counters.try_get_u32()?, counters.try_get_u32()?, counters.try_get_u32()?].map(|counter| counter != 0);
+        node.pending.extend(pending.contains(&true).then(|| (Bytes::copy_from_slice(brick), pending)));
+    }
+    match name {
+        TIMES => {
+            let mut value = object.get(name)?;
+            let _version_and_flags = (value.try_get_u8()?, value.try_get_u64()?);
+            for time in [&mut node.ctime, &mut node.attributes.mtime, &mut node.attributes.atime] {
+                *time = (value.try_get_i64()?, value.try_get_u64()?.min(999_999_999) as u32);
+            }
+        }
+        b"trusted.glusterfs.dht.linkto" => node.links_to_group = true,
+        b"trusted.glusterfs.dht.mds" => node.is_metadata_home = true,
+        b"trusted.glusterfs.shard.file-size" if node.attributes.kind() == FileType::RegularFile => {
+            let shard_bytes = object.get(b"trusted.glusterfs.shard.block-size")?.try_get_u64().unwrap_or(0);
+            node.sharding = Some((shard_bytes, object.get(name)?.try_get_u64()?)).filter(|_| shard_bytes > 0);
+        }
+        _ => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,272 @@
+//! The system calls of a migration. Paths may have any length, and never lead through a symbolic link or out of the brick.
+
+use crate::format::{join, show, split};
+use crate::protocol::{Attributes, Op, Time};
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use rustix::buffer::spare_capacity;
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, ResolveFlags, Stat, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::Errno;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::rc::Rc;
+
+const OPEN_DIRS_MAX: usize = 8;
+/// The longest path of one system call.
+const PATH_BYTES_MAX: usize = 4000;
+/// The usual and the largest size of an extended attribute, or of the list of their names.
+const XATTR_BYTES: [usize; 2] = [512, 64 << 10];
+const OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::NOCTTY).union(OFlags::NOATIME).union(OFlags::CLOEXEC);
+
+/// Gives access to an object's extended attributes.
+pub(crate) enum Object {
+    Open(OwnedFd),
+    /// One that cannot be opened, by a path through the descriptor of its directory.
+    Special {
+        path: Bytes,
+        _dir: Rc<OwnedFd>,
+    },
+}
+
+fn read_growing(read: impl Fn(&mut Vec<u8>) -> Result<usize, Errno>) -> Result<Bytes, Errno> {
+    let mut buffer = Vec::with_capacity(XATTR_BYTES[0]);
+    match read(&mut buffer) {
+        Err(Errno::RANGE) => buffer.reserve(XATTR_BYTES[1]),
+        result => return result.map(|_| buffer.into()),
+    }
+    read(&mut buffer).map(|_| Bytes::copy_from_slice(&buffer))
+}
+
+impl Object {
+    pub(crate) fn names(&self) -> io::Result<Vec<Bytes>> {
+        let list = read_growing(|buffer| match self {
+            Self::Open(file) => fs::flistxattr(file, spare_capacity(buffer)),
+            Self::Special { path, .. } => fs::llistxattr(&path[..], spare_capacity(buffer)),
+        })?;
+        // XFS lists each ACL under a second name.
+        let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !name.starts_with(b"trusted.SGI_ACL_"));
+        Ok(names.map(|name| list.slice_ref(name)).collect())
+    }
+
+    /// Empty if it is not set.
+    pub(crate) fn get(&self, name: &[u8]) -> io::Result<Bytes> {
+        let value = read_growing(|buffer| match self {
+            Self::Open(file) => fs::fgetxattr(file, name, spare_capacity(buffer)),
+            Self::Special { path, .. } => fs::lgetxattr(&path[..], name, spare_capacity(buffer)),
+        });
+        if value == Err(Errno::NODATA) { Ok(Bytes::new()) } else { Ok(value?) }
+    }
+
+    fn set(&self, name: &[u8], value: &[u8]) -> io::Result<()> {
+        Ok(match self {
+            Self::Open(file) => fs::fsetxattr(file, name, value, XattrFlags::empty()),
+            Self::Special { path, .. } => fs::lsetxattr(&path[..], name, value, XattrFlags::empty()),
+        }?)
+    }
+
+    pub(crate) fn remove(&self, name: &[u8]) -> io::Result<()> {
+        let removed = match self {
+            Self::Open(file) => fs::fremovexattr(file, name),
+            Self::Special { path, .. } => fs::lremovexattr(&path[..], name),
+        };
+        if matches!(removed, Err(Errno::NODATA | Errno::OPNOTSUPP)) { Ok(()) } else { Ok(removed?) }
+    }
+}
+
+/// A brick's directory.
+pub(crate) struct Tree<'a> {
+    root: Rc<OwnedFd>,
+    pub device: u64,
+    /// The most recently used first.
+    open_dirs: RefCell<VecDeque<(Vec<u8>, Rc<OwnedFd>)>>,
+    step: &'a dyn Fn() -> Result<()>,
+}
+
+impl<'a> Tree<'a> {
+    pub(crate) fn open(path: &Path, step: &'a dyn Fn() -> Result<()>) -> Result<Self> {
+        let root = fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).context("open the directory")?;
+        Ok(Self { device: fs::fstat(&root)?.st_dev, root: Rc::new(root), open_dirs: RefCell::default(), step })
+    }
+
+    fn dir(&self, path: &[u8]) -> io::Result<Rc<OwnedFd>> {
+        let mut open = self.open_dirs.borrow_mut();
+        let cached = open.iter().position(|(known, _)| known == path).and_then(|at| open.remove(at));
+        let (path, dir) = cached.map_or_else(|| self.resolve(path).map(|dir| (path.to_vec(), dir)), Ok)?;
+        open.truncate(OPEN_DIRS_MAX - 1);
+        open.push_front((path, dir.clone()));
+        Ok(dir)
+    }
+
+    fn resolve(&self, mut path: &[u8]) -> io::Result<Rc<OwnedFd>> {
+        let mut dir = self.root.clone();
+        while !path.is_empty() {
+            let part = path.get(..PATH_BYTES_MAX).map_or(path, |long| split(long).0);
+            let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+            dir = Rc::new(fs::openat2(&dir, part, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), rules)?);
+            path = path.get(part.len() + 1..).unwrap_or_default();
+        }
+        Ok(dir)
+    }
+
+    /// The directory and the name.
+    fn at<'p>(&self, path: &'p [u8]) -> io::Result<(Rc<OwnedFd>, &'p [u8])> {
+        match split(path) {
+            (_, b"..") => Err(ErrorKind::InvalidFilename.into()),
+            (dir, name) => Ok((self.dir(dir)?, if name.is_empty() { b"." } else { name })),
+        }
+    }
+
+    /// The same for a new name. Creates up to `levels` directories above it.
+    fn at_new<'p>(&self, path: &'p [u8], levels: u32) -> io::Result<(Rc<OwnedFd>, &'p [u8])> {
+        match self.at(path) {
+            Err(e) if e.kind() == ErrorKind::NotFound && levels > 0 => {
+                let (dir, name) = self.at_new(split(path).0, levels - 1)?;
+                fs::mkdirat(dir, name, Mode::RWXU)?;
+                self.at(path)
+            }
+            found => found,
+        }
+    }
+
+    fn with<T>(&self, verb: &str, path: &[u8], call: impl FnOnce(Rc<OwnedFd>, &[u8]) -> Result<T, Errno>) -> Result<T> {
+        self.at(path).and_then(|(dir, name)| Ok(call(dir, name)?)).with_context(|| format!("{verb} {}", show(path)))
+    }
+
+    pub(crate) fn stat(&self, path: &[u8]) -> Result<Option<Stat>> {
+        match self.at(path).and_then(|(dir, name)| Ok(fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?)) {
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            stat => stat.map(Some).with_context(|| format!("stat {}", show(path))),
+        }
+    }
+
+    pub(crate) fn exists(&self, path: &[u8]) -> Result<bool> {
+        Ok(self.stat(path)?.is_some())
+    }
+
+    pub(crate) fn file(&self, path: &[u8], access: OFlags) -> Result<File> {
+        self.with("open", path, |dir, name| fs::openat(dir, name, access | OPEN, Mode::empty())).map(File::from)
+    }
+
+    /// With a known `kind`, further calls are faster.
+    pub(crate) fn object(&self, path: &[u8], kind: FileType) -> Result<Object> {
+        self.with("open", path, |dir, name| match kind {
+            FileType::RegularFile | FileType::Directory => fs::openat(dir, name, OPEN, Mode::empty()).map(Object::Open),
+            _ => Ok(Object::Special { path: join(format!("/proc/self/fd/{}", dir.as_raw_fd()).as_bytes(), name), _dir: dir }),
+        })
+    }
+
+    pub(crate) fn read_link(&self, path: &[u8]) -> Result<Bytes> {
+        Ok(self.with("read", path, |dir, name| fs::readlinkat(dir, name, Vec::new()))?.into_bytes().into())
+    }
+
+    /// The names in a directory, sorted.
+    pub(crate) fn names(&self, path: &[u8]) -> Result<Vec<Box<[u8]>>> {
+        self.with("list", path, |dir, name| {
+            let entries = fs::Dir::new(fs::openat(dir, name, OFlags::DIRECTORY | OPEN, Mode::empty())?)?;
+            let mut names = entries.map(|entry| Ok(entry?.file_name().to_bytes().into())).collect::<Result<Vec<Box<[u8]>>, Errno>>()?;
+            names.retain(|name| !matches!(&name[..], b"." | b".."));
+            names.sort_unstable();
+            Ok(names)
+        })
+    }
+
+    pub(crate) fn apply(&self, path: &[u8], op: &Op) -> Result<()> {
+        /// Those of a handle.
+        const LEVELS: u32 = 3;
+        (self.step)()?;
+        let (verb, result) = match op {
+            Op::Create(attributes, size) => {
+                ("create", self.at_new(path, LEVELS).and_then(|(dir, name)| create(&dir, name, attributes, *size)))
+            }
+            Op::LinkFrom(from) => {
+                let (dir, name) = self.at_new(path, LEVELS).with_context(|| format!("create {}", show(path)))?;
+                return self.with("make a hard link to", from, |old_dir, old| fs::linkat(old_dir, old, dir, name, AtFlags::empty()));
+            }
+            Op::Write(offset, data) => ("write", self.file(path, OFlags::WRONLY)?.write_all_at(data, *offset)),
+            Op::Sync => ("sync", self.file(path, OFlags::RDONLY)?.sync_all()),
+            Op::SetAttributes(attributes) => {
+                ("set the attributes of", self.set_attributes(path, &self.object(path, attributes.kind())?, attributes))
+            }
+            Op::SetTimes(atime, mtime) => ("set the times of", self.set_times(path, [*atime, *mtime])),
+            Op::Tag(tags) => {
+                let object = self.object(path, FileType::Unknown)?;
+                let tag = |(name, value): &(Bytes, Bytes)| if value.is_empty() { object.remove(name) } else { object.set(name, value) };
+                ("set an extended attribute of", tags.iter().try_for_each(tag))
+            }
+        };
+        result.with_context(|| format!("{verb} {}", show(path)))
+    }
+
+    /// The owner comes first, because changing it clears set-ID bits and capabilities.
+    fn set_attributes(&self, path: &[u8], object: &Object, attributes: &Attributes) -> io::Result<()> {
+        let ((dir, name), (uid, gid)) = (self.at(path)?, attributes.owner);
+        fs::chownat(&dir, name, Some(Uid::from_raw_unchecked(uid)), Some(Gid::from_raw_unchecked(gid)), AtFlags::SYMLINK_NOFOLLOW)?;
+        attributes.xattrs.iter().try_for_each(|(name, value)| object.set(name, value))?;
+        if attributes.kind() != FileType::Symlink {
+            fs::chmodat(&dir, name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
+        }
+        self.set_times(path, [attributes.atime, attributes.mtime])
+    }
+
+    fn set_times(&self, path: &[u8], times: [Time; 2]) -> io::Result<()> {
+        let [last_access, last_modification] = times.map(|(tv_sec, nanoseconds)| Timespec { tv_sec, tv_nsec: nanoseconds.into() });
+        let (dir, name) = self.at(path)?;
+        Ok(fs::utimensat(dir, name, &Timestamps { last_access, last_modification }, AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+
+    /// Never replaces anything.
+    pub(crate) fn rename(&self, from: &[u8], to: &[u8]) -> Result<()> {
+        (self.step)()?;
+        let (dir, name) = self.at(to).with_context(|| format!("create {}", show(to)))?;
+        self.with("rename", from, |old_dir, old| fs::renameat_with(old_dir, old, dir, name, RenameFlags::NOREPLACE))?;
+        self.open_dirs.take();
+        Ok(())
+    }
+
+    /// Removes the files below `top` that `may_remove` chooses, and all directories that are then empty. `top` may be missing.
+    pub(crate) fn prune(&self, top: &[u8], may_remove: &dyn Fn(&[u8], &Stat) -> Result<bool>) -> Result<()> {
+        let mut stack = Vec::from_iter(self.exists(top)?.then(|| (Bytes::copy_from_slice(top), false)));
+        while let Some((dir, is_visited)) = stack.pop() {
+            if is_visited {
+                (self.step)()?;
+                self.with("remove", &dir, |parent, name| match fs::unlinkat(parent, name, AtFlags::REMOVEDIR) {
+                    Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(()),
+                    removed => removed,
+                })?;
+                continue;
+            }
+            stack.push((dir.clone(), true));
+            for path in self.names(&dir)?.iter().map(|name| join(&dir, name)) {
+                let Some(stat) = self.stat(&path)? else { continue };
+                if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+                    stack.push((path, false));
+                } else if may_remove(&path, &stat).with_context(|| show(&path))? {
+                    (self.step)()?;
+                    self.with("remove", &path, |dir, name| fs::unlinkat(dir, name, AtFlags::empty()))?;
+                }
+            }
+        }
+        self.open_dirs.take();
+        Ok(())
+    }
+
+    pub(crate) fn sync(&self) -> Result<()> {
+        fs::syncfs(&self.root).context("sync the file system")
+    }
+}
+
+fn create(dir: &OwnedFd, name: &[u8], attributes: &Attributes, size: u64) -> io::Result<()> {
+    Ok(match attributes.kind() {
+        FileType::Directory => fs::mkdirat(dir, name, Mode::RWXU),
+        FileType::Symlink => fs::symlinkat(&attributes.link_target[..], dir, name),
+        FileType::RegularFile => {
+            fs::ftruncate(fs::openat(dir, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OPEN, Mode::RWXU)?, size)
+        }
+        kind => fs::mknodat(dir, name, kind, Mode::RWXU, attributes.device),
+    }?)
+}

@@ -1,0 +1,206 @@
+//! Migrations of real directories with in-process agents, which crash at each of their changes in turn. They need root.
+//! tests/integrations/migrate_gluster.py has the bricks that GlusterFS itself writes and reads.
+
+use crate::agent::Session;
+use crate::format::{Format, VOLUME_ID};
+use crate::{Attributes, Brick, Job, Migration, Plan, Role};
+use anyhow::{Result, ensure};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+/// `object ID PATH...` gives objects a gfid and a handle. `mark BRICK PATH DATA METADATA ENTRIES` blames a brick.
+const TOOLS: &str = r#"
+    object() { id=$1; shift; for path; do setfattr -hn trusted.gfid -v 0x${id}000000000000000000000000000009 $path
+        [ -d $path ] || { index=${path%%/*}/.glusterfs/$id/00; mkdir -p $index; ln $path $index/${id}000000-0000-0000-0000-000000000009; }; done; }
+    mark() { setfattr -n trusted.afr.$1 -v 0x0000000${3}0000000${4}0000000$5 $2; }
+"#;
+
+/// Two groups of two bricks: a hard link, a stale copy, a deleted name, a link file, and a file with a shard in the other group.
+const GLUSTER: &str = r"
+    mkdir {0..3}/{d,.shard}; object 01 ?/d; setfattr -n trusted.gfid -v 0xbe318638e8a04c6d977d7a937aa84806 ?/.shard
+    for b in 0 1; do echo linked > $b/a; ln $b/a $b/d/b; echo stale$b > $b/d/c; yes head | head -c 4096 > $b/big; : > $b/far; done
+    for b in 2 3; do echo far > $b/far; echo tail > $b/.shard/04000000-0000-0000-0000-000000000009.2; done
+    echo deleted > 0/d/gone; object 02 ?/a; object 03 ?/d/c; object 04 ?/big; object 05 ?/far; object 06 ?/.shard/*; object 07 0/d/gone
+    mark c0 1/d/c 1 0 0; mark c0 1/d 0 0 1; chmod 1000 [01]/far; setfattr -n trusted.glusterfs.dht.linkto -v x [01]/far
+    setfattr -n trusted.glusterfs.shard.block-size -v 0x0000000000001000 ?/big
+    setfattr -n trusted.glusterfs.shard.file-size -v 0x0000000000002005 ?/big
+    touch -d @1000 ? ?/* ?/d/*
+";
+
+struct Lab {
+    dir: tempfile::TempDir,
+    plan: Plan,
+}
+
+impl Lab {
+    fn new(from: Format, groups: &[&[Role]], script: &str) -> Self {
+        // In memory, where syncing costs nothing.
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let roles = groups.iter().enumerate().flat_map(|(group, roles)| roles.iter().map(move |role| (group, *role)));
+        let brick = |(id, (group, role))| {
+            let path = format!("{}/{id}", dir.path().display());
+            std::fs::create_dir(&path).unwrap();
+            if from == Format::Gluster {
+                rustix::fs::setxattr(&path, VOLUME_ID, &[2; 16], rustix::fs::XattrFlags::empty()).unwrap();
+            }
+            Brick { id, host: "h".into(), path, client: format!("c{id}"), group, role }
+        };
+        let plan =
+            Plan { job: Job { volume: [1; 16], gluster_volume: [2; 16], from, attempt: 1 }, bricks: (0..).zip(roles).map(brick).collect() };
+        let lab = Self { dir, plan };
+        lab.sh(script);
+        lab
+    }
+
+    fn sh(&self, script: &str) -> String {
+        let done = Command::new("bash").arg("-ec").arg(format!("{TOOLS}{script}")).current_dir(&self.dir).output().unwrap();
+        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        String::from_utf8_lossy(&done.stdout).into()
+    }
+
+    /// Runs `work` with new agents, each of which dies after so many changes.
+    fn run<T>(&self, changes: i64, work: impl FnOnce(&Migration<'_>) -> Result<T>) -> Result<T> {
+        let agents: Vec<_> = self.plan.bricks.iter().map(|_| (Mutex::<Session>::default(), AtomicI64::new(changes))).collect();
+        work(&Migration::new(&self.plan, &|brick, request| {
+            let (session, left) = &agents[brick.id as usize];
+            session.lock().unwrap().answer(Path::new(&brick.path), request, &|| {
+                ensure!(left.fetch_sub(1, Ordering::Relaxed) > 0, "crashed");
+                Ok(())
+            })
+        }))
+    }
+
+    fn crashes<T>(&self, changes: i64, work: impl FnOnce(&Migration<'_>) -> Result<T>) -> bool {
+        self.run(changes, work).inspect_err(|e| assert_eq!(e.root_cause().to_string(), "crashed", "{e:#}")).is_err()
+    }
+
+    fn root(&self) -> Result<Attributes> {
+        Ok(self.run(0, |bricks| bricks.survey(&|_| {}))?.root)
+    }
+
+    fn convert(&mut self) {
+        let root = self.root().unwrap();
+        self.run(i64::MAX, |bricks| bricks.stage(&|_| {}).and_then(|_| bricks.switch(&root))).unwrap();
+        self.plan.job.from = self.plan.job.from.target();
+    }
+
+    /// All names, link counts, data and extended attributes, but for times and what is kept of an old brick.
+    fn state(&self) -> String {
+        self.sh(r"list() { find ? -path '?/.*/.brickraft-migration' -prune -o $@ -print | sort; }
+            list | xargs stat -c '%N %A %h %u'; list -type f | xargs cksum; list | xargs getfattr -hdm- -ehex | grep -v mdata")
+    }
+}
+
+const PAIR: &[Role] = &[Role::Data, Role::Data];
+
+/// Each phase is interrupted after `changes`, for every number of them, and must end as if it never was.
+fn crash_everywhere(make: impl Fn() -> Lab) {
+    let mut undisturbed = make();
+    let before = undisturbed.state();
+    undisturbed.convert();
+    let after = undisturbed.state();
+    for changes in 0.. {
+        let lab = make();
+        let (root, stage) = (lab.root().unwrap(), |bricks: &Migration<'_>| bricks.stage(&|_| {}));
+        let mut has_crashed = lab.crashes(changes, stage) | lab.crashes(changes / 2, |bricks| bricks.discard());
+        lab.run(i64::MAX, |bricks| bricks.discard()).unwrap();
+        // A plain tree's directories keep their IDs, which mean nothing there.
+        assert!(lab.plan.job.from == Format::Plain || lab.state() == before, "after {changes} changes:\n{}\n{before}", lab.state());
+        has_crashed |= lab.crashes(changes, stage);
+        lab.run(i64::MAX, stage).unwrap();
+        has_crashed |= lab.crashes(changes, |bricks| bricks.switch(&root));
+        lab.run(i64::MAX, |bricks| bricks.switch(&root)).unwrap();
+        assert_eq!(lab.state(), after, "after {changes} changes");
+        if !has_crashed {
+            return assert!(changes > 10);
+        }
+    }
+}
+
+fn migrated() -> Lab {
+    let mut lab = Lab::new(Format::Gluster, &[PAIR, PAIR], GLUSTER);
+    lab.convert();
+    lab
+}
+
+#[test]
+fn a_migration_survives_a_crash_at_each_change() {
+    crash_everywhere(|| Lab::new(Format::Gluster, &[PAIR, PAIR], GLUSTER));
+}
+
+#[test]
+fn an_undo_survives_a_crash_at_each_change() {
+    crash_everywhere(migrated);
+}
+
+#[test]
+fn an_adoption_survives_a_crash_at_each_change() {
+    crash_everywhere(|| Lab::new(Format::Plain, &[&[Role::Empty, Role::Data]], "cd 1; mkdir -p a/b; echo 1 > f; ln f a/b/g; ln -s f l"));
+}
+
+#[test]
+fn a_round_trip_keeps_the_right_copies_in_their_groups() {
+    let mut lab = migrated();
+    assert_eq!(lab.sh("cat 0/.brickraft/.brickraft-migration/old/d/*"), "stale0\ndeleted\n");
+    lab.convert();
+    assert_eq!(
+        lab.sh("echo [02]/* [02]/d/*; cat 0/d/c 3/far; stat -c '%h %Y' 1/d/b"),
+        "0/a 0/big 0/d 2/d 2/far 0/d/b 0/d/c\nstale1\nfar\n3 1000\n"
+    );
+    lab.sh("(yes head | head -c 4096; head -c 4096 /dev/zero; echo tail) | cmp - 1/big");
+}
+
+#[test]
+fn pending_marks_decide_between_copies() {
+    for (marks, expected) in [
+        ("mark c1 0/f 1 0 0", "a 644"),
+        ("mark c1 0/f 1 0 0; chmod 1000 ?/f", "a 1000"),
+        ("mark c0 2/f 1 0 0", "b 644"),
+        ("mark c0 1/f 1 0 0; chmod 600 0/f 2/f; mark c1 0/f 0 1 0", "b 600"),
+        ("mark c0 2/f 1 0 0; mark c1 2/f 1 0 0", "a 644 b 644"),
+        ("echo longer > 1/f; mark dirty 0/f 1 0 0", "longer 644"),
+        ("echo longer > 1/f", "a 644 longer 644"),
+        ("rm 0/f 0/.glusterfs/01/00/*", "b 644"),
+        ("rm 0/f 2/f; mark c1 0 0 0 1", ""),
+        ("mark c1 0/f 1 0 0; chmod 3644 ?/f; setfattr -n trusted.glusterfs.dht.linkto -v x ?/f", "a 644"),
+    ] {
+        let script = format!("umask 22; echo a > 0/f; echo b > 1/f; : > 2/f; object 01 ?/f; {marks}");
+        let mut lab = Lab::new(Format::Gluster, &[&[Role::Data, Role::Data, Role::Arbiter]], &script);
+        lab.convert();
+        for brick in 0..2 {
+            let found = lab.sh(&format!("shopt -s nullglob; for f in {brick}/*; do echo $(cat $f; stat -c %a $f); done | sort | xargs"));
+            assert_eq!(found.trim(), expected, "{marks}");
+        }
+    }
+}
+
+#[test]
+fn wide_and_deep_trees_move_whole() {
+    let script = "mkdir {0,1}/d{1..30}; touch 0/d{1..30}/f{1..9} 0/e{1..200} 1/e{1..50}x; cd 1; for n in {1..25}; do d=$(printf %0200d $n); mkdir $d; cd $d; done; : > f";
+    let mut lab = Lab::new(Format::Gluster, &[&[Role::Data], &[Role::Data]], script);
+    let files = |lab: &Lab| lab.sh("find ?/* -type f -printf '%p %i\n' | sort");
+    let before = files(&lab);
+    lab.convert();
+    lab.convert();
+    assert_eq!((before.lines().count(), files(&lab)), (521, before));
+}
+
+#[test]
+fn trees_that_cannot_be_bricks_are_refused() {
+    for (script, expected) in
+        [(": > 0/f; ln 0/f outside", "hard links outside"), ("mkdir -p 0/a/.brickraft", "/a/.brickraft: bricks reserve")]
+    {
+        let error = format!("{:#}", Lab::new(Format::Plain, &[&[Role::Data]], script).root().unwrap_err());
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn an_earlier_attempt_is_fenced() {
+    let mut lab = Lab::new(Format::Gluster, &[PAIR], "");
+    lab.run(i64::MAX, |bricks| bricks.stage(&|_| {})).unwrap();
+    lab.plan.job.attempt -= 1;
+    assert!(format!("{:#}", lab.run(i64::MAX, |bricks| bricks.discard()).unwrap_err()).contains("taken over"));
+}

@@ -1,0 +1,16 @@
+//! Takes over other systems' data (docs/migration.md). All of this runs in the command's process; `node/migration.rs` is the servers' part.
+
+pub mod etcd;
+mod gluster;
+pub mod record;
+pub mod volume;
+
+use std::time::Duration;
+
+/// Hears of a phase, of how much of it is done, and of the total if that is known. An empty phase says only that the last one goes on.
+pub type Progress<'a> = &'a (dyn Fn(&'static str, u64, Option<u64>) + Sync);
+
+/// An estimate from the time of the dry run: the real one takes `factor` times as long, and writes `bytes` at 100 MB/s.
+fn estimated_seconds(dry_run: Duration, factor: u32, bytes: u64) -> u64 {
+    (dry_run * factor).as_secs() + bytes / 100_000_000 + 1
+}

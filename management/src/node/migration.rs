@@ -1,0 +1,192 @@
+//! The servers' part of a volume's migration: its record, the volume's records that change with it, and calls of the bricks' agents.
+//!
+//! An agent reads and writes any directory as root. So its callers must prove who they are, also in a cluster that is not secured. There
+//! a server has no certificate. It sends a secret ticket instead, and the receiver asks it at its recorded address whether that is its own.
+
+use super::access::{Caller, Proof};
+use super::admin::{Admin, PEER_ANSWER, check_brick_path, value};
+use super::cluster::{Change, Expect};
+use super::primaries::first_configs;
+use super::volumes::{GROUPS_MAX, REPLICA_MAX, SAME_SERVER, apart, check_name, exists};
+use crate::migrate::record::{AgentCall, MigrationRecord, Phase, Step, migration_key};
+use crate::protocol::Ask;
+use crate::records::{BrickRecord, BucketRange, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, volume_key};
+use anyhow::{Context, Result, anyhow, ensure};
+use brickraft_driver::task;
+use brickraft_engine::types::NodeId;
+use brickraft_migrate::{Agent, Format, Plan, Role};
+use brickraft_volume::options::{self, Setting};
+use serde_json::Value;
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// What a server keeps for migrations.
+#[derive(Default)]
+pub(super) struct Migrations {
+    agent: Arc<Agent>,
+    ticket: OnceCell<[u8; 16]>,
+    verified: RefCell<BTreeMap<NodeId, [u8; 16]>>,
+}
+
+/// Refuses what would disturb a migration, or make its undo impossible.
+pub(super) fn check(ask: &Ask, view: &ClusterView) -> Result<()> {
+    let stripes = |(key, value): &(String, String)| options::read(key, value) == Ok(Setting::Note(options::SHARD.into(), "on".into()));
+    let (name, prevents_undo) = match ask {
+        Ask::VolumeCreate { name, .. }
+        | Ask::VolumeStart { name, .. }
+        | Ask::VolumeRecover { name, .. }
+        | Ask::VolumeResetBrick { name, .. } => (name, false),
+        Ask::VolumeSet { name, options } => (name, options.iter().any(stripes)),
+        Ask::VolumeDelete { name }
+        | Ask::VolumeAddBrick { name, .. }
+        | Ask::VolumeRemoveBrick { name, .. }
+        | Ask::VolumeRemoveGroups { name, .. }
+        | Ask::VolumeReplaceBrick { name, .. }
+        | Ask::VolumeRebalance { name, .. } => (name, true),
+        _ => return Ok(()),
+    };
+    let record = view.migrations.get(name).filter(|record| prevents_undo || record.phase != Phase::Uncommitted);
+    record.map_or(Ok(()), |record| Err(anyhow!(record.advice(name))))
+}
+
+fn bucket_ranges(plan: &Plan) -> Vec<BucketRange> {
+    let range = |group| BucketRange { first: *plan.buckets_of(group).start(), last: *plan.buckets_of(group).end(), group };
+    (0..plan.groups()).map(range).collect()
+}
+
+impl Admin {
+    pub(super) async fn migration_step(&self, step: Step, caller: &Caller) -> Result<Value> {
+        let view = self.cluster.view();
+        let is_administrator = matches!(caller.proof(&view), Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. });
+        let refusal = "a migration reads and changes existing directories: run this command as root on the server that it talks to, or pass --credential";
+        match step {
+            Step::Verify(ticket) => value(self.migrations.ticket.get() == Some(&ticket)),
+            Step::Forwarded(sender, ticket, call) => {
+                if !is_administrator && self.migrations.verified.borrow().get(&sender) != Some(&ticket) {
+                    ensure!(
+                        self.ask_node::<bool>(&view, sender, Ask::Migration { step: Step::Verify(ticket) }, PEER_ANSWER).await?,
+                        refusal
+                    );
+                    self.migrations.verified.borrow_mut().insert(sender, ticket);
+                }
+                let (agent, AgentCall { path, id, request }) = (self.migrations.agent.clone(), call);
+                check_brick_path(&path)?;
+                value(task::blocking(move || agent.call(Path::new(&path), id, &request)).await.ok().context("the server is stopping")??)
+            }
+            _ if !is_administrator => Err(anyhow!(refusal)),
+            Step::Call(host, call) => {
+                let step = Step::Forwarded(self.node, *self.migrations.ticket.get_or_init(rand::random), call);
+                self.ask_node(&view, self.find_node(&view, &host).await?, Ask::Migration { step }, PEER_ANSWER).await
+            }
+            Step::Read(name) => value(self.cluster.read().await?.migrations.get(&name)),
+            Step::Check(name, plan, force) => {
+                let bricks = self.migrated_bricks(&self.cluster.read().await?, &name, &plan).await?;
+                ensure!(force || apart(&bricks, plan.groups()), SAME_SERVER);
+                value(())
+            }
+            Step::Replace(name, records) => value(self.replace_migration(&name, records[0].as_ref(), records[1].as_ref()).await?),
+        }
+    }
+
+    /// The records of a new volume's bricks.
+    async fn migrated_bricks(&self, view: &ClusterView, name: &str, plan: &Plan) -> Result<Vec<BrickRecord>> {
+        check_name(name)?;
+        ensure!(!view.volumes.contains_key(name), "Volume {name} already exists (brickraft volume info {name})");
+        let groups: Vec<_> = plan.bricks.chunk_by(|a, b| a.group == b.group).collect();
+        let is_valid =
+            groups.iter().enumerate().all(|(n, group)| group[0].group == n && group[0].role != Role::Arbiter && group.len() <= REPLICA_MAX);
+        ensure!(
+            is_valid && (1..=GROUPS_MAX).contains(&groups.len()),
+            "a volume has 1 to {GROUPS_MAX} replica groups of 1 to {REPLICA_MAX} bricks"
+        );
+        let placed = self.place(view, name, &plan.bricks.iter().map(ToString::to_string).collect::<Vec<_>>()).await?;
+        for (new, other) in placed.iter().flat_map(|new| placed.iter().chain(view.bricks.values()).map(move |other| (new, other))) {
+            ensure!(
+                new.id == other.id || new.node != other.node || !Path::new(&new.path).starts_with(&other.path),
+                "{new} is inside the brick {other}"
+            );
+        }
+        let ours = plan.bricks.iter().zip(placed).filter(|(brick, _)| brick.role != Role::Arbiter);
+        Ok(ours.map(|(brick, placed)| BrickRecord { id: brick.id, group: brick.group, ..placed }).collect())
+    }
+
+    async fn replace_migration(&self, name: &str, old: Option<&MigrationRecord>, new: Option<&MigrationRecord>) -> Result<()> {
+        let (view, key) = (self.cluster.read().await?, migration_key(name));
+        ensure!(view.migrations.get(name) == old, "another command has taken over this migration");
+        let record = old.or(new).context("the request names no migration")?;
+        let mut keys = vec![key.clone(), volume_key(name)];
+        let mut changes = match (record.plan.job.from, old.map(|old| old.phase), new.map(|new| new.phase)) {
+            (_, None, _) => self.migrated_bricks(&view, name, &record.plan).await.map(|_| Vec::new())?,
+            (Format::Plain | Format::Gluster, Some(Phase::Switching), None | Some(Phase::Uncommitted)) => {
+                self.create_migrated(&view, name, record).await?
+            }
+            (_, Some(Phase::Uncommitted), Some(Phase::Staging)) => {
+                keys.extend((0..record.plan.groups()).map(|group| group_key(name, group)));
+                vec![self.stop_for_undo(&view, name, &record.plan).await?]
+            }
+            (Format::Brickraft, Some(Phase::Staging), Some(Phase::Switching)) => {
+                let groups = (0..record.plan.groups()).map(|group| group_key(name, group));
+                let bricks = exists(&view, name)?.groups.iter().flatten().copied().map(brick_key);
+                groups.chain(bricks).chain([volume_key(name)]).map(Change::Delete).collect()
+            }
+            _ => Vec::new(),
+        };
+        changes.push(new.map_or(Change::Delete(key.clone()), |new| Change::put(key.clone(), new)));
+        let expect: Vec<Expect> = keys.iter().map(|key| Expect::At(key.clone(), view.revision(key))).collect();
+        ensure!(self.cluster.commit(&expect, changes).await?, "volume {name} has changed meanwhile; run the command again");
+        // The next command is checked against this server's view.
+        let mut views = self.cluster.changes();
+        let _ = task::timeout(PEER_ANSWER, views.wait_for(|view| view.migrations.get(name) == new)).await;
+        Ok(())
+    }
+
+    async fn create_migrated(&self, view: &ClusterView, name: &str, record: &MigrationRecord) -> Result<Vec<Change>> {
+        let plan = &record.plan;
+        let mut bricks = self.migrated_bricks(view, name, plan).await?;
+        bricks.iter_mut().for_each(|brick| brick.on_root = record.on_root.contains(&brick.id));
+        let volume = VolumeRecord {
+            id: format!("{:032x}", u128::from_be_bytes(plan.job.volume)),
+            name: name.to_owned(),
+            replica: bricks.len() / plan.groups(),
+            status: VolumeStatus::Created,
+            groups: bricks.chunk_by(|a, b| a.group == b.group).map(|group| group.iter().map(|brick| brick.id).collect()).collect(),
+            buckets: BucketTable { version: 1, ranges: bucket_ranges(plan) },
+            options: record.options.clone(),
+            apart: plan.groups() > 1,
+            rebalance: None,
+            check: None,
+            workers: BTreeMap::new(),
+        };
+        let mut changes: Vec<Change> = bricks.iter().map(|brick| Change::put(brick_key(brick.id), brick)).collect();
+        for (group, mut config) in first_configs(view, &volume, &bricks) {
+            let filled = plan.bricks.iter().filter(|brick| (brick.group, brick.role) == (group, Role::Data));
+            config.incarnations = filled.map(|brick| (brick.id, brick.incarnation())).collect();
+            config.in_sync.retain(|brick| config.incarnations.contains_key(brick));
+            if !config.in_sync.contains(&config.primary) {
+                config.primary = *config.in_sync.first().context("a replica group has no data")?;
+            }
+            changes.push(Change::put(group_key(name, group), &config));
+        }
+        changes.push(Change::put(volume_key(name), &volume));
+        Ok(changes)
+    }
+
+    /// The undo takes every brick for a right copy.
+    async fn stop_for_undo(&self, view: &ClusterView, name: &str, plan: &Plan) -> Result<Change> {
+        let volume = exists(view, name)?;
+        ensure!(volume.buckets.ranges == bucket_ranges(plan), "files were moved between replica groups; copy them back through a mount");
+        ensure!(self.volume_clients(name).await?.is_empty(), "volume {name} is mounted; unmount it first");
+        for brick in plan.bricks.iter().filter(|brick| brick.role == Role::Data) {
+            let node = self.find_node(view, &brick.host).await?;
+            let mut in_sync =
+                view.group(name, brick.group).into_iter().flat_map(|config| &config.in_sync).filter_map(|id| view.bricks.get(id));
+            ensure!(
+                in_sync.any(|known| (known.node, &known.path) == (node, &brick.path)),
+                "{brick} is not in sync (brickraft volume status {name})"
+            );
+        }
+        Ok(Change::put(volume_key(name), &VolumeRecord { status: VolumeStatus::Stopped, ..volume.clone() }))
+    }
+}
