@@ -89,7 +89,7 @@ impl Lab {
     /// All names, link counts, data and extended attributes, but for times and what is kept of an old brick.
     fn state(&self) -> String {
         self.sh(r"list() { find ? -path '?/.*/.brickraft-migration' -prune -o $@ -print | sort; }
-            list | xargs stat -c '%N %A %h %u'; list -type f | xargs cksum; list | xargs getfattr -hdm- -ehex | grep -v mdata")
+            list | xargs stat -c '%N %A %h %u'; list -type f | xargs cksum; list | xargs getfattr -hdm- -ehex | sed /mdata/d")
     }
 }
 
