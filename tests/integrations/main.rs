@@ -69,6 +69,11 @@ fn a_sharded_gluster_volume_with_arbiters_moves_in_and_back_through_power_cuts()
 }
 
 #[test]
+fn gluster_bricks_are_rebalanced_after_the_commit() {
+    scenario("migrate_gluster", "growth");
+}
+
+#[test]
 fn gluster_split_brains_keep_both_versions() {
     scenario("migrate_gluster", "split_brain");
 }

@@ -52,6 +52,13 @@ class Client:
             return error.code().name
         return "OK"
 
+    def encoded_keys(self, revision: int) -> bytes:
+        """The answer for all keys, without its header. Python would take long to decode it."""
+        call = self.channel.unary_unary("/etcdserverpb.KV/Range", PB.RangeRequest.SerializeToString)
+        answer = call(PB.RangeRequest(**EVERYTHING, revision=revision), metadata=self.metadata, timeout=PATIENCE)
+        assert answer.count(b"key/") > 95_000
+        return answer[2 + answer[1] :]
+
     def revision(self) -> int:
         return self.Range(key=b"-").header.revision
 
@@ -72,7 +79,7 @@ def dump(client: Client, compacted: int) -> dict:
     leases = [client.LeaseTimeToLive(ID=lease.ID, keys=True) for lease in client.LeaseLeases().leases]
     return {
         "revision": revision,
-        "keys": [PB.RangeResponse(kvs=client.Range(**EVERYTHING, revision=at).kvs).SerializeToString() for at in [compacted, revision]],
+        "keys": [client.encoded_keys(at) for at in [compacted, revision]],
         "events": [event.SerializeToString() for event in events],
         "leases": {lease.ID: (lease.grantedTTL, sorted(lease.keys)) for lease in leases},
         "users": {name: list(client.UserGet(name=name).roles) for name in client.UserList().users},

@@ -293,4 +293,28 @@ def split_brain() -> None:
             compare(DISK / "b-0", describe(MOUNT), ".brickraft")
 
 
-main(globals(), setup)
+def growth() -> None:
+    """A volume without copies, in a secured pool, grows after the commit."""
+    with glusterd():
+        create("xfs", "", 3)
+        with gluster_mount():
+            fill(200)
+            expected = describe(MOUNT)
+    with pool():
+        brickraft("cluster", "secure")
+        run("fallocate", "-l", shutil.disk_usage(DISK).free - 200_000, DISK / "filler")
+        refused("of free space", *MIGRATE)
+        (DISK / "filler").unlink()
+        wait_for("the space", lambda: shutil.disk_usage(DISK).free > 1000 * MIB)
+        run(*MIGRATE)
+        run(*MIGRATE, "--commit")
+        with our_mount():
+            brickraft("volume", "add-brick", "v", f"{HOSTS[0]}:{DISK}/more", "force")
+            brickraft("volume", "rebalance", "v", "start", "--wait")
+            assert any((DISK / "more/.brickraft/far").glob("*.*"))
+            brickraft("volume", "check", "v")
+            compare(MOUNT, expected)
+
+
+if __name__ == "__main__":
+    main(globals(), setup)

@@ -10,7 +10,7 @@ use super::store::Store;
 use super::types::Keyspace;
 use crate::types::{Index, NodeId, Revision, Term};
 use bytes::{BufMut, Bytes, BytesMut};
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 use std::io::{self, Read, Seek, SeekFrom};
 use thiserror::Error;
 
@@ -50,7 +50,7 @@ fn padded_bytes(stream: u64) -> u64 {
 /// A backup on its way out, chunk by chunk; of one moment, while writes go on.
 pub struct Backup {
     reader: SnapshotReader,
-    sha: Sha256,
+    sha: Context,
     left: u64,
     header: Option<Bytes>,
 }
@@ -67,7 +67,7 @@ impl Backup {
         }
         header.put_bytes(0, HEADER_BYTES - 4 - header.len());
         header.put_u32_le(crc32fast::hash(&header));
-        Ok(Self { reader, sha: Sha256::new(), left: padded_bytes(stream) + HASH_BYTES, header: Some(header.freeze()) })
+        Ok(Self { reader, sha: Context::new(&SHA256), left: padded_bytes(stream) + HASH_BYTES, header: Some(header.freeze()) })
     }
 
     /// Bytes that are still to come.
@@ -92,7 +92,7 @@ impl Backup {
         } else {
             let mut out = BytesMut::zeroed(usize::try_from(self.left.saturating_sub(HASH_BYTES)).unwrap_or(0));
             self.sha.update(&out);
-            out.put_slice(&self.sha.finalize_reset());
+            out.put_slice(self.sha.clone().finish().as_ref());
             out.freeze()
         };
         if self.left > HASH_BYTES {
@@ -154,7 +154,7 @@ pub struct BackupReader<R> {
 /// The SHA-256 of the first `length` bytes.
 fn digest(file: &mut dyn bbolt::Input, length: u64) -> io::Result<[u8; 32]> {
     file.rewind()?;
-    let mut sha = Sha256::new();
+    let mut sha = Context::new(&SHA256);
     let mut left = length;
     let mut buffer = vec![0; 256 * 1024];
     while left > 0 {
@@ -163,7 +163,7 @@ fn digest(file: &mut dyn bbolt::Input, length: u64) -> io::Result<[u8; 32]> {
         sha.update(&buffer[..step]);
         left -= step as u64;
     }
-    Ok(sha.finalize().into())
+    sha.finish().as_ref().try_into().map_err(io::Error::other)
 }
 
 pub(super) fn damaged<T>(offset: u64, what: impl Into<String>) -> Result<T, BackupError> {

@@ -16,6 +16,7 @@ mod format;
 mod layout;
 mod migration;
 mod names;
+mod parallel;
 mod protocol;
 mod queue;
 mod replicas;

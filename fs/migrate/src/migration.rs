@@ -1,6 +1,7 @@
 //! The coordinator: each phase for all bricks of a volume.
 
 use crate::layout::{Layout, tags};
+use crate::parallel::in_parallel;
 use crate::protocol::{Attributes, Inspection, Job, Node, Query, Request, decode, encode};
 use crate::queue::Queue;
 use crate::replicas::Replica;
@@ -14,8 +15,6 @@ use std::fmt;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Mutex;
 
-/// Bricks that work at the same time.
-const THREADS_MAX: usize = 64;
 /// Of one request.
 const QUERIES_MAX: usize = 8192;
 /// Of one report.
@@ -237,15 +236,4 @@ impl<'a> Migration<'a> {
         })?;
         Ok(found.into_iter().flatten().collect())
     }
-}
-
-pub(crate) fn in_parallel<I: Send, T: Send>(items: impl IntoIterator<Item = I>, work: impl Fn(I) -> Result<T> + Sync) -> Result<Vec<T>> {
-    let (mut items, mut results) = (items.into_iter().peekable(), Vec::new());
-    while items.peek().is_some() {
-        std::thread::scope(|scope| {
-            let threads: Vec<_> = items.by_ref().take(THREADS_MAX).map(|item| scope.spawn(|| work(item))).collect();
-            results.extend(threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))));
-        });
-    }
-    results.into_iter().collect()
 }

@@ -2,6 +2,7 @@
 
 use crate::format::{Format, show, split};
 use crate::migration::{Migration, Role};
+use crate::parallel::in_parallel;
 use crate::protocol::{Node, Page, Query, Request};
 use crate::replicas::Replica;
 use anyhow::{Result, ensure};
@@ -42,7 +43,7 @@ impl Listing {
     /// The next names, each with what all bricks have under it. Empty at the end.
     pub(crate) fn next(&mut self, migration: &Migration<'_>) -> Result<BTreeMap<Position, Vec<Replica>>> {
         let hungry = self.0.iter_mut().filter(|(_, stream)| !stream.dirs.is_empty() && stream.entries.len() < LOW_WATER);
-        crate::migration::in_parallel(hungry, |(brick, stream)| {
+        in_parallel(hungry, |(brick, stream)| {
             let page: Page = migration.call(*brick, &Request::List { dirs: stream.dirs.clone(), after: stream.last.1.clone() })?;
             stream.last = page.entries.last().map(position).unwrap_or_default();
             stream.dirs.retain(|(number, _)| !page.is_last && *number >= stream.last.0);

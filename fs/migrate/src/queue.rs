@@ -1,6 +1,7 @@
 //! Sends the changes for the staged bricks in batches, and counts what they cost. A survey only counts.
 
-use crate::migration::{Migration, in_parallel};
+use crate::migration::Migration;
+use crate::parallel::in_parallel;
 use crate::protocol::{Data, MESSAGE_BYTES, Op, Query, Request, Transfer};
 use crate::shards::Content;
 use anyhow::Result;

@@ -177,6 +177,13 @@ fn pending_marks_decide_between_copies() {
 }
 
 #[test]
+fn hard_links_stay_one_file_where_a_brick_lacks_a_name_and_the_handle() {
+    let mut lab = Lab::new(Format::Gluster, &[PAIR], "touch {0,1}/a; object 01 ?/a; ln 1/a 1/b; rm -r 0/.glusterfs");
+    lab.convert();
+    assert_eq!(lab.sh("stat -c %h ?/* | xargs"), "3 3 3 3\n");
+}
+
+#[test]
 fn wide_and_deep_trees_move_whole() {
     let script = "mkdir {0,1}/d{1..30}; touch 0/d{1..30}/f{1..9} 0/e{1..200} 1/e{1..50}x; cd 1; for n in {1..25}; do d=$(printf %0200d $n); mkdir $d; cd $d; done; : > f";
     let mut lab = Lab::new(Format::Gluster, &[&[Role::Data], &[Role::Data]], script);

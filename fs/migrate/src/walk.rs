@@ -28,7 +28,7 @@ struct Pending {
     new: NewDir,
 }
 
-/// The first brick that has a file, its inode there, and the number of its version.
+/// A brick that has a file, its inode there, and the number of its version.
 type FileKey = (usize, u64, usize);
 
 pub(crate) struct Walk<'a> {
@@ -130,17 +130,17 @@ impl<'a> Walk<'a> {
                 self.add_dir(dir, name, &mut count, object.replicas)?;
             } else if let Some(heads) = versions(self.migration.plan, &object.replicas) {
                 let names = object.replicas.iter().map(|replica| replica.node.names + u64::from(object.is_renamed)).max().unwrap_or(1);
-                let Replica { brick, node } = &object.replicas[0];
+                let keys = |version| object.replicas.iter().map(|replica| (replica.brick, replica.node.inode, version)).collect::<Vec<_>>();
                 let contents = self.migration.contents(object.id, heads, &self.trusted_for_shards)?.into_iter().enumerate();
-                files.extend(contents.map(|(version, content)| (content, (*brick, node.inode, version), names)));
+                files.extend(contents.map(|(version, content)| (content, keys(version), names)));
             } else {
                 self.report.note(format!("left out: {}: only an arbiter has it, without data", show(&join(&dir.path, name))));
             }
         }
         files.sort_by_key(|(content, ..)| Reverse(content.head.attributes.mtime));
-        for (content, key, names) in files {
+        for (content, keys, names) in files {
             let name = self.free_name(dir, name, &mut count, content.head.holders[0].brick);
-            self.add_file(dir, &name, &content, key, names)?;
+            self.add_file(dir, &name, &content, &keys, names)?;
         }
         Ok(())
     }
@@ -175,16 +175,18 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    fn add_file(&mut self, dir: &Pending, name: &[u8], content: &Content, key: FileKey, names: u64) -> Result<()> {
+    fn add_file(&mut self, dir: &Pending, name: &[u8], content: &Content, keys: &[FileKey], names: u64) -> Result<()> {
         let plan = self.migration.plan;
-        let group = plan.bricks[key.0].group;
-        let id = if let Some((id, missing)) = self.linked.get_mut(&key) {
+        let group = plan.bricks[keys[0].0].group;
+        // A brick that has lost the handle shows up under some names only.
+        let known = keys.iter().find(|key| self.linked.contains_key(key));
+        let id = if let Some((id, missing)) = known.and_then(|key| self.linked.get_mut(key)) {
             *missing = missing.saturating_sub(1);
             self.report.hard_links += 1;
             *id
         } else {
             let id = self.layout.add_file(&dir.new, name, group, content)?;
-            self.linked.extend((names > 1).then(|| (key, (id, names - 1))));
+            self.linked.extend(keys.iter().filter(|_| names > 1).map(|key| (*key, (id, names - 1))));
             let is_outdated =
                 plan.bricks_of(group).any(|brick| plan.bricks[brick].role == Role::Data && !content.head.intact.contains(&brick));
             *(if content.shards.is_empty() { &mut self.report.outdated } else { &mut self.report.sharded }) += u64::from(is_outdated);

@@ -166,7 +166,7 @@ impl Command<'_> {
             let report = bricks.survey(&|so_far| (self.progress)("dry run", so_far.names(), None))?;
             bricks.check_space(&report).map(|()| report)
         })?;
-        let estimated_seconds = estimated_seconds(began.elapsed(), 5, report.bytes_to_copy);
+        let estimated_seconds = estimated_seconds(began.elapsed(), 4, report.bytes_to_copy);
         let preview = Preview { bricks: plan.bricks.iter().map(Brick::to_string).collect(), report, left_behind, estimated_seconds };
         if !(self.review)(&preview)? || self.dry_run {
             return Ok(Outcome::Unchanged);

@@ -10,7 +10,7 @@ use crate::kv::store::lease_info;
 use crate::kv::{SNAPSHOT_CHUNK_BYTES_MAX, Store, StoreError};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 use std::io;
 
 impl Store {
@@ -23,7 +23,7 @@ impl Store {
         self.checkpoint()?;
         let base = self.inner.base();
         let layout = write(&base, cluster_id, Layout::default(), &mut |_| Ok(()))?;
-        let (mut pending, mut hash, mut left) = (BytesMut::new(), Sha256::new(), layout.bytes() + HASH_BYTES);
+        let (mut pending, mut hash, mut left) = (BytesMut::new(), Context::new(&SHA256), layout.bytes() + HASH_BYTES);
         let written = write(&base, cluster_id, layout, &mut |bytes| {
             hash.update(bytes);
             pending.extend_from_slice(bytes);
@@ -34,7 +34,7 @@ impl Store {
             Ok(())
         })?;
         assert_eq!(written, layout, "a checkpoint does not change");
-        pending.extend_from_slice(&hash.finalize());
+        pending.extend_from_slice(hash.finish().as_ref());
         Ok(send(pending.freeze(), 0)?)
     }
 }

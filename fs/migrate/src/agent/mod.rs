@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
-use tree::Tree;
+use tree::{Step, Tree};
 
 /// How long a call waits for its result.
 const POLL: Duration = Duration::from_secs(1);
@@ -95,8 +95,7 @@ impl Agent {
 }
 
 impl Session {
-    /// Calls `step` before each change. Tests fail there, as a crash would.
-    pub(crate) fn answer(&mut self, path: &Path, request: &str, step: &dyn Fn() -> Result<()>) -> Result<String> {
+    pub(crate) fn answer(&mut self, path: &Path, request: &str, step: Step<'_>) -> Result<String> {
         let (job, request): (Job, Request) = decode(request)?;
         match request {
             Request::Inspect => return Ok(encode(&phases::inspect(path, job)?)),
@@ -118,7 +117,7 @@ impl Session {
             Request::Find(queries) => return Ok(encode(&read::find(tree, job.from, &queries)?)),
             Request::Read(transfers) => return Ok(encode(&data::read(tree, transfers)?)),
             Request::Begin { brick, incarnation } => self.staging = Some((job, phases::begin(tree, path, job, brick, incarnation)?)),
-            Request::Apply(ops) => ops.iter().try_for_each(|(path, op)| tree.apply(path, op))?,
+            Request::Apply(ops) => tree.apply_all(&ops)?,
             Request::Copy(transfers) => transfers.into_iter().try_for_each(|transfer| data::copy(tree, transfer))?,
             Request::Prepare => phases::prepare(tree, job)?,
             Request::Discard => phases::discard(tree, job)?,

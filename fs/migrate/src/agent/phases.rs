@@ -98,7 +98,7 @@ fn make_dir(tree: &Tree<'_>, path: &[u8]) -> Result<()> {
 }
 
 fn remove_all(tree: &Tree<'_>, path: &[u8]) -> Result<()> {
-    tree.prune(path, &|_, _| Ok(true))
+    tree.prune(path, &|_, _, _| Ok(true))
 }
 
 /// If the file has an ID in the job's new format, removes its attributes of `format`, and returns true.
@@ -119,7 +119,7 @@ fn unstage(tree: &Tree<'_>, job: Job) -> Result<()> {
         "it has begun to switch, so the cluster's record of the migration is outdated"
     );
     set_stage(tree, job, Stage::Staging)?;
-    tree.prune(NEW, &|path, stat| strip_if_linked(tree, (path, stat), job, job.from.target()).map(|_| true))
+    tree.prune(NEW, &|tree, path, stat| strip_if_linked(tree, (path, stat), job, job.from.target()).map(|_| true))
 }
 
 /// Returns the lock of our old brick.
@@ -162,7 +162,7 @@ pub(super) fn discard(tree: &Tree<'_>, job: Job) -> Result<()> {
             "the brick is missing; is its disk mounted?"
         );
     }
-    tree.prune(WORK, &|_, _| Ok(false))?;
+    tree.prune(WORK, &|_, _, _| Ok(false))?;
     tree.sync()
 }
 
@@ -206,10 +206,13 @@ fn move_out(tree: &Tree<'_>, job: Job) -> Result<()> {
 /// Both formats rely on link counts, so the old names must go. Data that was not linked stays, and so does every last link to data.
 fn move_in(tree: &Tree<'_>, job: Job) -> Result<()> {
     tree.names(NEW)?.iter().try_for_each(|name| tree.rename(&join(NEW, name), name))?;
-    tree.prune(OLD, &|path, stat| {
+    let may_remove = |tree: &Tree<'_>, path: &[u8], stat: &Stat| {
         let has_data = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_size > 0;
         Ok((stat.st_nlink > 1 && strip_if_linked(tree, (path, stat), job, job.from)?) || !has_data)
-    })?;
+    };
+    // The index is half of the work, so it gets all threads.
+    tree.prune(&join(OLD, job.from.private_dir()), &may_remove)?;
+    tree.prune(OLD, &may_remove)?;
     tree.sync()
 }
 

@@ -10,6 +10,9 @@ use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use bytes::{Buf, Bytes};
 use rustix::fs::FileType;
 
+/// Objects that are read in parallel.
+const BATCH: usize = if cfg!(test) { 7 } else { 1024 };
+
 /// The directory in which the last page ended, with its names.
 pub(super) type Listing = (Bytes, Vec<Box<[u8]>>);
 
@@ -20,24 +23,36 @@ pub(super) fn list(
     mut after: Bytes,
     cache: &mut Option<Listing>,
 ) -> Result<Page> {
-    let (mut page, mut bytes) = (Page::default(), 0);
+    let (mut page, mut bytes, mut paths) = (Page::default(), 0, Vec::new());
+    // Reads the objects at `paths` into the page; true if that is full.
+    let mut read = |paths: &mut Vec<(usize, Bytes)>| {
+        let vanished = |path: &[u8]| format!("{} has vanished; stop all programs that write there", show(path));
+        let nodes = tree.map(&std::mem::take(paths), |tree, (number, path)| {
+            Ok((*number, node(tree, format, path)?.with_context(|| vanished(path))?))
+        })?;
+        for (number, node) in nodes {
+            if bytes >= 2 * MESSAGE_BYTES {
+                break;
+            }
+            bytes += node.path.len() + node.attributes.weight();
+            page.entries.push((number, node));
+        }
+        anyhow::Ok(bytes >= MESSAGE_BYTES)
+    };
     for (number, dir) in dirs {
         let cached = cache.take().filter(|(path, _)| path == dir && !after.is_empty());
         let names = cached.map_or_else(|| tree.names(dir), |(_, names)| Ok(names))?;
         for name in &names[names.partition_point(|name| name[..] <= after[..])..] {
-            let path = join(dir, name);
-            let node =
-                node(tree, format, &path)?.with_context(|| format!("{} has vanished; stop all programs that write there", show(&path)))?;
-            bytes += path.len() + node.attributes.weight();
-            page.entries.push((*number, node));
-            if bytes >= MESSAGE_BYTES {
+            paths.push((*number, join(dir, name)));
+            if paths.len() == BATCH && read(&mut paths)? {
                 *cache = Some((dir.clone(), names));
                 return Ok(page);
             }
         }
         after.clear();
     }
-    Ok(Page { is_last: true, ..page })
+    let is_last = !read(&mut paths)?;
+    Ok(Page { is_last, ..page })
 }
 
 pub(super) fn find(tree: &Tree<'_>, format: Format, queries: &[Query]) -> Result<Vec<Option<Node>>> {
@@ -76,7 +91,7 @@ fn path_of_dir(tree: &Tree<'_>, format: Format, mut id: Gfid) -> Result<Option<B
     Ok(Some(names.join(&b'/').into()))
 }
 
-pub(super) fn node(tree: &Tree<'_>, format: Format, path: &Bytes) -> Result<Option<Node>> {
+fn node(tree: &Tree<'_>, format: Format, path: &Bytes) -> Result<Option<Node>> {
     let Some(stat) = tree.stat(path)? else { return Ok(None) };
     ensure!(stat.st_dev == tree.device, "{} is another file system or subvolume; unmount it, or move it away", show(path));
     let kind = FileType::from_raw_mode(stat.st_mode);

@@ -1,6 +1,7 @@
 //! The system calls of a migration. Paths may have any length, and never lead through a symbolic link or out of the brick.
 
 use crate::format::{join, show, split};
+use crate::parallel::in_parallel;
 use crate::protocol::{Attributes, Op, Time};
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -14,8 +15,10 @@ use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::rc::Rc;
+use std::sync::Arc;
 
+/// Threads for one request. They also overlap their waits for the disk.
+const THREADS_MAX: usize = 4;
 const OPEN_DIRS_MAX: usize = 8;
 /// The longest path of one system call.
 const PATH_BYTES_MAX: usize = 4000;
@@ -23,13 +26,18 @@ const PATH_BYTES_MAX: usize = 4000;
 const XATTR_BYTES: [usize; 2] = [512, 64 << 10];
 const OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::NOCTTY).union(OFlags::NOATIME).union(OFlags::CLOEXEC);
 
+/// Is called before each change. Tests fail there, as a crash would.
+pub(crate) type Step<'a> = &'a (dyn Fn() -> Result<()> + Sync);
+/// Chooses files by their paths and attributes.
+type Filter<'a> = &'a (dyn Fn(&Tree<'_>, &[u8], &Stat) -> Result<bool> + Sync);
+
 /// Gives access to an object's extended attributes.
 pub(crate) enum Object {
     Open(OwnedFd),
     /// One that cannot be opened, by a path through the descriptor of its directory.
     Special {
         path: Bytes,
-        _dir: Rc<OwnedFd>,
+        _dir: Arc<OwnedFd>,
     },
 }
 
@@ -80,20 +88,28 @@ impl Object {
 
 /// A brick's directory.
 pub(crate) struct Tree<'a> {
-    root: Rc<OwnedFd>,
+    root: Arc<OwnedFd>,
     pub device: u64,
     /// The most recently used first.
-    open_dirs: RefCell<VecDeque<(Vec<u8>, Rc<OwnedFd>)>>,
-    step: &'a dyn Fn() -> Result<()>,
+    open_dirs: RefCell<VecDeque<(Vec<u8>, Arc<OwnedFd>)>>,
+    step: Step<'a>,
 }
 
 impl<'a> Tree<'a> {
-    pub(crate) fn open(path: &Path, step: &'a dyn Fn() -> Result<()>) -> Result<Self> {
+    pub(crate) fn open(path: &Path, step: Step<'a>) -> Result<Self> {
         let root = fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).context("open the directory")?;
-        Ok(Self { device: fs::fstat(&root)?.st_dev, root: Rc::new(root), open_dirs: RefCell::default(), step })
+        Ok(Self { device: fs::fstat(&root)?.st_dev, root: Arc::new(root), open_dirs: RefCell::default(), step })
     }
 
-    fn dir(&self, path: &[u8]) -> io::Result<Rc<OwnedFd>> {
+    /// Calls `work` for each item, on several threads.
+    pub(crate) fn map<I: Sync, T: Send>(&self, items: &[I], work: impl Fn(&Tree<'_>, &I) -> Result<T> + Sync) -> Result<Vec<T>> {
+        let parts = items.chunks(items.len().div_ceil(THREADS_MAX).max(1));
+        let parts = parts.map(|part| (part, Self { root: self.root.clone(), open_dirs: RefCell::default(), ..*self }));
+        let results = in_parallel(parts, |(part, tree)| part.iter().map(|item| work(&tree, item)).collect::<Result<Vec<_>>>())?;
+        Ok(results.into_iter().flatten().collect())
+    }
+
+    fn dir(&self, path: &[u8]) -> io::Result<Arc<OwnedFd>> {
         let mut open = self.open_dirs.borrow_mut();
         let cached = open.iter().position(|(known, _)| known == path).and_then(|at| open.remove(at));
         let (path, dir) = cached.map_or_else(|| self.resolve(path).map(|dir| (path.to_vec(), dir)), Ok)?;
@@ -102,19 +118,19 @@ impl<'a> Tree<'a> {
         Ok(dir)
     }
 
-    fn resolve(&self, mut path: &[u8]) -> io::Result<Rc<OwnedFd>> {
+    fn resolve(&self, mut path: &[u8]) -> io::Result<Arc<OwnedFd>> {
         let mut dir = self.root.clone();
         while !path.is_empty() {
             let part = path.get(..PATH_BYTES_MAX).map_or(path, |long| split(long).0);
             let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-            dir = Rc::new(fs::openat2(&dir, part, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), rules)?);
+            dir = Arc::new(fs::openat2(&dir, part, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), rules)?);
             path = path.get(part.len() + 1..).unwrap_or_default();
         }
         Ok(dir)
     }
 
     /// The directory and the name.
-    fn at<'p>(&self, path: &'p [u8]) -> io::Result<(Rc<OwnedFd>, &'p [u8])> {
+    fn at<'p>(&self, path: &'p [u8]) -> io::Result<(Arc<OwnedFd>, &'p [u8])> {
         match split(path) {
             (_, b"..") => Err(ErrorKind::InvalidFilename.into()),
             (dir, name) => Ok((self.dir(dir)?, if name.is_empty() { b"." } else { name })),
@@ -122,7 +138,7 @@ impl<'a> Tree<'a> {
     }
 
     /// The same for a new name. Creates up to `levels` directories above it.
-    fn at_new<'p>(&self, path: &'p [u8], levels: u32) -> io::Result<(Rc<OwnedFd>, &'p [u8])> {
+    fn at_new<'p>(&self, path: &'p [u8], levels: u32) -> io::Result<(Arc<OwnedFd>, &'p [u8])> {
         match self.at(path) {
             Err(e) if e.kind() == ErrorKind::NotFound && levels > 0 => {
                 let (dir, name) = self.at_new(split(path).0, levels - 1)?;
@@ -133,7 +149,7 @@ impl<'a> Tree<'a> {
         }
     }
 
-    fn with<T>(&self, verb: &str, path: &[u8], call: impl FnOnce(Rc<OwnedFd>, &[u8]) -> Result<T, Errno>) -> Result<T> {
+    fn with<T>(&self, verb: &str, path: &[u8], call: impl FnOnce(Arc<OwnedFd>, &[u8]) -> Result<T, Errno>) -> Result<T> {
         self.at(path).and_then(|(dir, name)| Ok(call(dir, name)?)).with_context(|| format!("{verb} {}", show(path)))
     }
 
@@ -166,13 +182,26 @@ impl<'a> Tree<'a> {
 
     /// The names in a directory, sorted.
     pub(crate) fn names(&self, path: &[u8]) -> Result<Vec<Box<[u8]>>> {
+        self.names_of(path, |_| true)
+    }
+
+    fn names_of(&self, path: &[u8], is_wanted: fn(FileType) -> bool) -> Result<Vec<Box<[u8]>>> {
         self.with("list", path, |dir, name| {
             let entries = fs::Dir::new(fs::openat(dir, name, OFlags::DIRECTORY | OPEN, Mode::empty())?)?;
+            let entries = entries.filter(|entry| entry.as_ref().map_or(true, |entry| is_wanted(entry.file_type())));
             let mut names = entries.map(|entry| Ok(entry?.file_name().to_bytes().into())).collect::<Result<Vec<Box<[u8]>>, Errno>>()?;
             names.retain(|name| !matches!(&name[..], b"." | b".."));
             names.sort_unstable();
             Ok(names)
         })
+    }
+
+    /// Names and data are changed in order. Attributes come after them, in any order.
+    pub(crate) fn apply_all(&self, ops: &[(Bytes, Op)]) -> Result<()> {
+        let (attributes, ordered): (Vec<_>, Vec<_>) =
+            ops.iter().partition(|(_, op)| matches!(op, Op::SetAttributes(_) | Op::SetTimes(..) | Op::Tag(_)));
+        ordered.into_iter().try_for_each(|(path, op)| self.apply(path, op))?;
+        self.map(&attributes, |tree, (path, op)| tree.apply(path, op)).map(drop)
     }
 
     pub(crate) fn apply(&self, path: &[u8], op: &Op) -> Result<()> {
@@ -229,8 +258,23 @@ impl<'a> Tree<'a> {
     }
 
     /// Removes the files below `top` that `may_remove` chooses, and all directories that are then empty. `top` may be missing.
-    pub(crate) fn prune(&self, top: &[u8], may_remove: &dyn Fn(&[u8], &Stat) -> Result<bool>) -> Result<()> {
-        let mut stack = Vec::from_iter(self.exists(top)?.then(|| (Bytes::copy_from_slice(top), false)));
+    pub(crate) fn prune(&self, top: &[u8], may_remove: Filter<'_>) -> Result<()> {
+        if !self.exists(top)? {
+            return Ok(());
+        }
+        // Descend until there are enough subtrees for the threads.
+        let mut subtrees = VecDeque::from([Bytes::copy_from_slice(top)]);
+        while subtrees.len() < 16 * THREADS_MAX
+            && let Some(dir) = subtrees.pop_front()
+        {
+            subtrees.extend(self.names_of(&dir, |kind| kind == FileType::Directory)?.iter().map(|name| join(&dir, name)));
+        }
+        self.map(subtrees.make_contiguous(), |tree, dir| tree.prune_serially(dir, may_remove))?;
+        self.prune_serially(top, may_remove)
+    }
+
+    fn prune_serially(&self, top: &[u8], may_remove: Filter<'_>) -> Result<()> {
+        let mut stack = vec![(Bytes::copy_from_slice(top), false)];
         while let Some((dir, is_visited)) = stack.pop() {
             if is_visited {
                 (self.step)()?;
@@ -245,7 +289,7 @@ impl<'a> Tree<'a> {
                 let Some(stat) = self.stat(&path)? else { continue };
                 if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                     stack.push((path, false));
-                } else if may_remove(&path, &stat).with_context(|| show(&path))? {
+                } else if may_remove(self, &path, &stat).with_context(|| show(&path))? {
                     (self.step)()?;
                     self.with("remove", &path, |dir, name| fs::unlinkat(dir, name, AtFlags::empty()))?;
                 }
