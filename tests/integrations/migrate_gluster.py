@@ -48,7 +48,8 @@ def create(file_system: str, kind: str, bricks: int, *options: str) -> None:
     run(f"mkfs.{file_system}", "-q", "/run/disk")
     run("mount", "/run/disk", DISK)
     gluster("volume", "create", "v", *kind.split(), *[f"{HOSTS[n % 3]}:{DISK}/b-{n}" for n in range(bricks)], "force")
-    gluster("volume", "set", "v", "cluster.self-heal-daemon", "off", *options)
+    if "replica" in kind:
+        gluster("volume", "set", "v", "cluster.self-heal-daemon", "off", *options)
     gluster("volume", "start", "v")
 
 
