@@ -44,6 +44,13 @@ pub enum Proof {
     },
 }
 
+impl Proof {
+    /// Root on the server, another server, or a credential that is not read-only.
+    pub(super) const fn is_administrator(&self) -> bool {
+        matches!(self, Self::Master | Self::Server(_) | Self::Credential { read_only: false, .. })
+    }
+}
+
 impl Caller {
     /// This server itself.
     pub const OURSELVES: Self = Self { address: IpAddr::V4(Ipv4Addr::LOCALHOST), shown: None, is_master: true };
@@ -141,9 +148,9 @@ impl Admin {
         let view = self.cluster.view();
         match (caller.proof(&view), volume) {
             _ if !is_secure(&view, &self.keys) => true,
-            (Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. }, _) => true,
+            (proof, _) if proof.is_administrator() => true,
             (Proof::Credential { .. }, Some(volume)) => self.clients.may_mount(volume, caller, FEATURES).await.is_ok(),
-            (Proof::Credential { .. }, None) | (Proof::None, _) => false,
+            _ => false,
         }
     }
 }

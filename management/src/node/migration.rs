@@ -3,7 +3,7 @@
 //! An agent reads and writes any directory as root. So its callers must prove who they are, also in a cluster that is not secured. There
 //! a server has no certificate. It sends a secret ticket instead, and the receiver asks it at its recorded address whether that is its own.
 
-use super::access::{Caller, Proof};
+use super::access::Caller;
 use super::admin::{Admin, PEER_ANSWER, check_brick_path, value};
 use super::cluster::{Change, Expect};
 use super::primaries::first_configs;
@@ -59,7 +59,7 @@ fn bucket_ranges(plan: &Plan) -> Vec<BucketRange> {
 impl Admin {
     pub(super) async fn migration_step(&self, step: Step, caller: &Caller) -> Result<Value> {
         let view = self.cluster.view();
-        let is_administrator = matches!(caller.proof(&view), Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. });
+        let is_administrator = caller.proof(&view).is_administrator();
         let refusal = "a migration reads and changes existing directories: run this command as root on the server that it talks to, or pass --credential";
         match step {
             Step::Verify(ticket) => value(self.migrations.ticket.get() == Some(&ticket)),
@@ -173,7 +173,7 @@ impl Admin {
         Ok(changes)
     }
 
-    /// The undo takes every brick for a right copy.
+    /// The undo assumes that all replicas are in sync.
     async fn stop_for_undo(&self, view: &ClusterView, name: &str, plan: &Plan) -> Result<Change> {
         let volume = exists(view, name)?;
         ensure!(volume.buckets.ranges == bucket_ranges(plan), "files were moved between replica groups; copy them back through a mount");
