@@ -1,4 +1,4 @@
-//! `volume create ... adopt`, from a server that has none of the bricks.
+//! `volume create ... adopt`.
 
 use crate::lab::{HEAL, Lab};
 use crate::support::{command, run, text, wait_for};
@@ -35,10 +35,10 @@ fn an_adopted_tree_serves_before_its_second_copy_exists_and_outlives_the_first()
     let (before, name) = (inodes(), tree.file_name().and_then(|name| name.to_str()).expect("a name"));
     let [empty, full] = [0, 1].map(|host| lab.hosts[host].brick_name(name));
     let create = ["volume", "create", "rep", "replica", "2", &empty, &full, "adopt"];
-    assert!(lab.hosts[2].ok(&[&create[..], &["--dry-run"]].concat()).contains("405 files, 1 further hard links, 40 directories"));
+    assert!(lab.hosts[1].ok(&[&create[..], &["--dry-run"]].concat()).contains("405 files, 1 further hard links, 40 directories"));
     assert_equal(&expected, &tree);
     strangers_are_refused(&lab, &create);
-    lab.hosts[2].ok(&create);
+    lab.hosts[1].ok(&create);
     assert_eq!(inodes(), before);
 
     lab.hosts[0].kill();
@@ -60,6 +60,8 @@ fn strangers_are_refused(lab: &Lab, create: &[&str]) {
     const SERVER: &str = "10.77.0.2:24007";
     let remote = lab.hosts[2].output(&[&["--server", SERVER], create].concat());
     assert!(text(&remote.stderr).contains("as root on the server"), "{remote:?}");
+    let forwarded = lab.hosts[2].output(create);
+    assert!(text(&forwarded.stderr).contains("neither empty nor a brick"), "{forwarded:?}");
     let call = AgentCall { path: lab.hosts[1].brick("expected"), id: 1, request: String::new() };
     lab.hosts[2].in_network(|| {
         for peer in ask::<Vec<PeerStatus>>(SERVER, &Ask::PoolList, ANSWER_TIMEOUT).expect("the pool") {

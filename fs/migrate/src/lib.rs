@@ -25,7 +25,7 @@ mod shards;
 mod tests;
 mod walk;
 
-pub use agent::{Agent, Poll};
+pub use agent::{Agent, Poll, Reach};
 pub use format::Format;
 pub use migration::{Brick, Migration, Plan, Report, Role, Transport};
 pub use protocol::{Attributes, Inspection, Job};

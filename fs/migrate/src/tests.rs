@@ -3,8 +3,10 @@
 
 use crate::agent::Session;
 use crate::format::{Format, VOLUME_ID};
-use crate::{Attributes, Brick, Job, Migration, Plan, Role};
+use crate::protocol::{Op, Request, encode};
+use crate::{Attributes, Brick, Job, Migration, Plan, Reach, Role};
 use anyhow::{Result, ensure};
+use brickraft_vocabulary::fop::Gfid;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Mutex;
@@ -44,6 +46,7 @@ impl Lab {
             std::fs::create_dir(&path).unwrap();
             if from == Format::Gluster {
                 rustix::fs::setxattr(&path, VOLUME_ID, &[2; 16], rustix::fs::XattrFlags::empty()).unwrap();
+                rustix::fs::setxattr(&path, from.id_xattr(), &Gfid::ROOT.0, rustix::fs::XattrFlags::empty()).unwrap();
             }
             Brick { id, host: "h".into(), path, client: format!("c{id}"), group, role }
         };
@@ -65,7 +68,8 @@ impl Lab {
         let agents: Vec<_> = self.plan.bricks.iter().map(|_| (Mutex::<Session>::default(), AtomicI64::new(changes))).collect();
         work(&Migration::new(&self.plan, &|brick, request| {
             let (session, left) = &agents[brick.id as usize];
-            session.lock().unwrap().answer(Path::new(&brick.path), request, &|| {
+            let reach = if (self.plan.job.from, brick.role) == (Format::Plain, Role::Data) { Reach::Everything } else { Reach::Bricks };
+            session.lock().unwrap().answer(Path::new(&brick.path), request, reach, &|| {
                 ensure!(left.fetch_sub(1, Ordering::Relaxed) > 0, "crashed");
                 Ok(())
             })
@@ -210,4 +214,30 @@ fn an_earlier_attempt_is_fenced() {
     lab.run(i64::MAX, |bricks| bricks.stage(&|_| {})).unwrap();
     lab.plan.job.attempt -= 1;
     assert!(format!("{:#}", lab.run(i64::MAX, |bricks| bricks.discard()).unwrap_err()).contains("taken over"));
+}
+
+#[test]
+fn other_servers_reach_nothing_outside_of_bricks() {
+    let lab = Lab::new(Format::Plain, &[&[Role::Data, Role::Empty]], "umask 77; echo secret > 0/f; ln -s 0 link");
+    let mut session = Session::default();
+    let mut ask = |dir: &str, request: Request| {
+        session
+            .answer(&lab.dir.path().join(dir), &encode(&(lab.plan.job, request)), Reach::Bricks, &|| Ok(()))
+            .map_err(|e| format!("{e:#}"))
+    };
+    let begin = || Request::Begin { brick: 1, incarnation: 0 };
+    ask("1", begin()).unwrap();
+    for dir in ["0", "link"] {
+        for request in [Request::Inspect, Request::Find(vec![]), Request::Read(vec![]), Request::Apply(vec![]), Request::Discard, begin()] {
+            assert!(ask(dir, request).unwrap_err().contains("neither empty nor a brick"));
+        }
+    }
+    lab.sh("cd 1/.brickraft-migration; ln -s ../../0/f file; ln -s ../../0 dir; mknod null c 1 3");
+    let mut apply = |name: &str, op| ask("1", Request::Apply(vec![(format!(".brickraft-migration/{name}").into(), op)]));
+    for (name, errno) in [("file", 22), ("null", 22), ("dir/f", 40), ("../../0/f", 18)] {
+        assert!(apply(name, Op::Write(0, "x".into())).unwrap_err().contains(&format!("os error {errno}")), "{name}");
+    }
+    // The request calls the symbolic link a FIFO.
+    apply("file", Op::SetAttributes(Attributes { mode: 0o10_777, ..Attributes::default() })).unwrap();
+    assert_eq!(lab.sh("ls -A 0; cat 0/f; stat -c %a 0/f"), "f\nsecret\n600\n");
 }

@@ -1,7 +1,8 @@
 //! The servers' part of a volume's migration: its record, the volume's records that change with it, and calls of the bricks' agents.
 //!
-//! An agent reads and writes any directory as root. So its callers must prove who they are, also in a cluster that is not secured. There
+//! An agent reads and writes bricks as root. So its callers must prove who they are, also in a cluster that is not secured. There
 //! a server has no certificate. It sends a secret ticket instead, and the receiver asks it at its recorded address whether that is its own.
+//! Only root on this machine gets further than bricks ([`Reach`]).
 
 use super::access::Caller;
 use super::admin::{Admin, PEER_ANSWER, check_brick_path, value};
@@ -14,7 +15,7 @@ use crate::records::{BrickRecord, BucketRange, BucketTable, ClusterView, VolumeR
 use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
-use brickraft_migrate::{Agent, Format, Plan, Role};
+use brickraft_migrate::{Agent, Format, Plan, Reach, Role};
 use brickraft_volume::options::{self, Setting};
 use serde_json::Value;
 use std::cell::{OnceCell, RefCell};
@@ -71,15 +72,16 @@ impl Admin {
                     );
                     self.migrations.verified.borrow_mut().insert(sender, ticket);
                 }
-                let (agent, AgentCall { path, id, request }) = (self.migrations.agent.clone(), call);
-                check_brick_path(&path)?;
-                value(task::blocking(move || agent.call(Path::new(&path), id, &request)).await.ok().context("the server is stopping")??)
+                self.call_agent(call, Reach::Bricks).await
             }
             _ if !is_administrator => Err(anyhow!(refusal)),
-            Step::Call(host, call) => {
-                let step = Step::Forwarded(self.node, *self.migrations.ticket.get_or_init(rand::random), call);
-                self.ask_node(&view, self.find_node(&view, &host).await?, Ask::Migration { step }, PEER_ANSWER).await
-            }
+            Step::Call(host, call) => match self.find_node(&view, &host).await? {
+                node if node == self.node && caller.is_master => self.call_agent(call, Reach::Everything).await,
+                node => {
+                    let step = Step::Forwarded(self.node, *self.migrations.ticket.get_or_init(rand::random), call);
+                    self.ask_node(&view, node, Ask::Migration { step }, PEER_ANSWER).await
+                }
+            },
             Step::Read(name) => value(self.cluster.read().await?.migrations.get(&name)),
             Step::Check(name, plan, force) => {
                 let bricks = self.migrated_bricks(&self.cluster.read().await?, &name, &plan).await?;
@@ -88,6 +90,12 @@ impl Admin {
             }
             Step::Replace(name, records) => value(self.replace_migration(&name, records[0].as_ref(), records[1].as_ref()).await?),
         }
+    }
+
+    async fn call_agent(&self, AgentCall { path, id, request }: AgentCall, reach: Reach) -> Result<Value> {
+        check_brick_path(&path)?;
+        let agent = self.migrations.agent.clone();
+        value(task::blocking(move || agent.call(Path::new(&path), id, &request, reach)).await.ok().context("the server is stopping")??)
     }
 
     /// The records of a new volume's bricks.

@@ -2,8 +2,11 @@
 
 mod data;
 mod phases;
+mod reach;
 mod read;
 pub(crate) mod tree;
+
+pub use reach::Reach;
 
 use crate::protocol::{Job, Request, decode, encode};
 use anyhow::{Result, ensure};
@@ -60,7 +63,7 @@ impl Agent {
     ///
     /// # Errors
     /// The request has failed.
-    pub fn call(self: &Arc<Self>, path: &Path, id: u64, request: &str) -> Result<Poll> {
+    pub fn call(self: &Arc<Self>, path: &Path, id: u64, request: &str, reach: Reach) -> Result<Poll> {
         let mut bricks = self.bricks();
         loop {
             let is_running = |bricks: &mut BTreeMap<_, _>| matches!(bricks.get(path), Some(Slot::Running(_)));
@@ -78,15 +81,15 @@ impl Agent {
                 Some(Slot::Idle(session) | Slot::Done(session, ..)) => session,
                 _ => Session::default(),
             };
-            bricks.insert(path.into(), self.start(session, path.into(), id, request.into())?);
+            bricks.insert(path.into(), self.start(session, path.into(), id, request.into(), reach)?);
         }
     }
 
-    fn start(self: &Arc<Self>, mut session: Session, path: PathBuf, id: u64, request: String) -> Result<Slot> {
+    fn start(self: &Arc<Self>, mut session: Session, path: PathBuf, id: u64, request: String, reach: Reach) -> Result<Slot> {
         let (agent, progress) = (self.clone(), Arc::<AtomicU64>::default());
         let slot = Slot::Running(progress.clone());
         std::thread::Builder::new().name("migration".into()).spawn(move || {
-            let result = session.answer(&path, &request, &|| Ok(_ = progress.fetch_add(1, Ordering::Relaxed)));
+            let result = session.answer(&path, &request, reach, &|| Ok(_ = progress.fetch_add(1, Ordering::Relaxed)));
             agent.bricks().insert(path, Slot::Done(session, id, result));
             agent.finished.notify_all();
         })?;
@@ -95,12 +98,14 @@ impl Agent {
 }
 
 impl Session {
-    pub(crate) fn answer(&mut self, path: &Path, request: &str, step: Step<'_>) -> Result<String> {
+    pub(crate) fn answer(&mut self, path: &Path, request: &str, reach: Reach, step: Step<'_>) -> Result<String> {
         let (job, request): (Job, Request) = decode(request)?;
+        ensure!(rustix::process::geteuid().is_root(), "`brickraft server` must run as root there, to read and set trusted.* attributes");
+        let is_new = job.from == crate::Format::Plain && !path.exists();
         match request {
-            Request::Inspect => return Ok(encode(&phases::inspect(path, job)?)),
-            Request::Begin { .. } => phases::inspect(path, job).and_then(|_| Ok(std::fs::create_dir_all(path)?))?,
-            Request::Discard if job.from == crate::Format::Plain && !path.exists() => return Ok(encode(&())),
+            Request::Inspect if is_new => return Ok(encode(&phases::inspect_disk(path)?)),
+            Request::Begin { .. } if is_new => phases::inspect_disk(path).and_then(|_| Ok(std::fs::create_dir_all(path)?))?,
+            Request::Discard if is_new => return Ok(encode(&())),
             Request::Apply(_) | Request::Copy(_) | Request::Prepare => {
                 let is_current = self.staging.as_ref().is_some_and(|(begun, _)| *begun == job);
                 ensure!(is_current, "its server has restarted, or another command has taken over this migration");
@@ -108,11 +113,15 @@ impl Session {
             _ => {}
         }
         let tree = &Tree::open(path, step)?;
+        reach.check(tree)?;
+        if matches!(request, Request::Begin { .. }) {
+            phases::inspect(tree, path, job)?;
+        }
         if matches!(request, Request::Begin { .. } | Request::Discard | Request::Switch(..)) {
             *self = Self::default();
         }
         match request {
-            Request::Inspect => {}
+            Request::Inspect => return Ok(encode(&phases::inspect(tree, path, job)?)),
             Request::List { dirs, after } => return Ok(encode(&read::list(tree, job.from, &dirs, after, &mut self.listing)?)),
             Request::Find(queries) => return Ok(encode(&read::find(tree, job.from, &queries)?)),
             Request::Read(transfers) => return Ok(encode(&data::read(tree, transfers)?)),

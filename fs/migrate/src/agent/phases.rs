@@ -6,6 +6,7 @@ use crate::protocol::{Attributes, Inspection, Job, Op, Xattrs};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_brick::store::{BrickMeta, DirStore, PRIVATE_DIR, PlainBrick, has_data_disk, locate};
 use brickraft_vocabulary::acl;
+use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
 use rustix::fs::{FileType, OFlags, Stat};
 use serde::{Deserialize, Serialize};
@@ -58,16 +59,16 @@ fn stage(tree: &Tree<'_>, work: &[u8], job: Job) -> Result<Option<Stage>> {
     }
 }
 
-pub(super) fn inspect(path: &Path, job: Job) -> Result<Inspection> {
-    ensure!(rustix::process::geteuid().is_root(), "`brickraft server` must run as root there, to read and set trusted.* attributes");
+/// For a directory that does not exist yet.
+pub(super) fn inspect_disk(path: &Path) -> Result<Inspection> {
     let place = locate(path)?;
     let disk = rustix::fs::statvfs(&place.mount).context("statvfs")?;
     let is_on_root = rustix::fs::stat(&place.mount)?.st_dev == rustix::fs::stat("/")?.st_dev && has_data_disk();
-    let found = Inspection { is_empty: true, is_on_root, has_intents: false, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) };
-    if job.from == Format::Plain && !path.exists() {
-        return Ok(found);
-    }
-    let tree = &Tree::open(path, &|| Ok(()))?;
+    Ok(Inspection { is_empty: true, is_on_root, has_intents: false, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
+}
+
+pub(super) fn inspect(tree: &Tree<'_>, path: &Path, job: Job) -> Result<Inspection> {
+    let found = inspect_disk(path)?;
     let (has_begun, gluster_volume) = (stage(tree, WORK, job)?.is_some(), tree.object(b"", FileType::Directory)?.get(VOLUME_ID)?);
     match job.from {
         Format::Plain => ensure!(gluster_volume.is_empty(), "it is a brick of GlusterFS; use `brickraft migrate gluster`"),
@@ -178,6 +179,8 @@ pub(super) fn switch(tree: &Tree<'_>, job: Job, root: Attributes, tags: Xattrs) 
         }
         _ => ensure!(stage(tree, &kept, job)?.is_some(), "the staged brick is missing; is its disk mounted?"),
     }
+    // The root has one ID or the other at all times, so that `Reach::Bricks` can continue.
+    tag(tree, b"", job.from.target().id_xattr(), &Gfid::ROOT.0)?;
     let object = tree.object(b"", FileType::Directory)?;
     let is_unwanted = |name: &&Bytes| !name.starts_with(b"security.") && root.xattrs.iter().chain(&tags).all(|(wanted, _)| wanted != *name);
     object.names()?.iter().filter(is_unwanted).try_for_each(|name| object.remove(name)).context("remove an attribute of the root")?;

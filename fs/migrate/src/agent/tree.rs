@@ -164,15 +164,21 @@ impl<'a> Tree<'a> {
         Ok(self.stat(path)?.is_some())
     }
 
+    /// Opens a regular file or a directory. A device would lead out of the brick.
     pub(crate) fn file(&self, path: &[u8], access: OFlags) -> Result<File> {
-        self.with("open", path, |dir, name| fs::openat(dir, name, access | OPEN, Mode::empty())).map(File::from)
+        self.with("open", path, |dir, name| match pin(&dir, name)? {
+            (pinned, FileType::RegularFile | FileType::Directory) => {
+                fs::open(proc_path(&pinned), access | OPEN.difference(OFlags::NOFOLLOW), Mode::empty()).map(File::from)
+            }
+            _ => Err(Errno::INVAL),
+        })
     }
 
     /// With a known `kind`, further calls are faster.
     pub(crate) fn object(&self, path: &[u8], kind: FileType) -> Result<Object> {
         self.with("open", path, |dir, name| match kind {
             FileType::RegularFile | FileType::Directory => fs::openat(dir, name, OPEN, Mode::empty()).map(Object::Open),
-            _ => Ok(Object::Special { path: join(format!("/proc/self/fd/{}", dir.as_raw_fd()).as_bytes(), name), _dir: dir }),
+            _ => Ok(Object::Special { path: join(proc_path(&dir).as_bytes(), name), _dir: dir }),
         })
     }
 
@@ -219,7 +225,7 @@ impl<'a> Tree<'a> {
             Op::Write(offset, data) => ("write", self.file(path, OFlags::WRONLY)?.write_all_at(data, *offset)),
             Op::Sync => ("sync", self.file(path, OFlags::RDONLY)?.sync_all()),
             Op::SetAttributes(attributes) => {
-                ("set the attributes of", self.set_attributes(path, &self.object(path, attributes.kind())?, attributes))
+                ("set the attributes of", self.set_attributes(path, &self.object(path, FileType::Unknown)?, attributes))
             }
             Op::SetTimes(atime, mtime) => ("set the times of", self.set_times(path, [*atime, *mtime])),
             Op::Tag(tags) => {
@@ -236,8 +242,9 @@ impl<'a> Tree<'a> {
         let ((dir, name), (uid, gid)) = (self.at(path)?, attributes.owner);
         fs::chownat(&dir, name, Some(Uid::from_raw_unchecked(uid)), Some(Gid::from_raw_unchecked(gid)), AtFlags::SYMLINK_NOFOLLOW)?;
         attributes.xattrs.iter().try_for_each(|(name, value)| object.set(name, value))?;
-        if attributes.kind() != FileType::Symlink {
-            fs::chmodat(&dir, name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
+        let (pinned, kind) = pin(&dir, name)?;
+        if kind != FileType::Symlink {
+            fs::chmod(proc_path(&pinned), Mode::from_raw_mode(attributes.mode))?;
         }
         self.set_times(path, [attributes.atime, attributes.mtime])
     }
@@ -302,6 +309,16 @@ impl<'a> Tree<'a> {
     pub(crate) fn sync(&self) -> Result<()> {
         fs::syncfs(&self.root).context("sync the file system")
     }
+}
+
+/// The object that has this name now, without opening or following it.
+fn pin(dir: &OwnedFd, name: &[u8]) -> Result<(OwnedFd, FileType), Errno> {
+    let pinned = fs::openat(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+    fs::fstat(&pinned).map(|stat| (pinned, FileType::from_raw_mode(stat.st_mode)))
+}
+
+fn proc_path(fd: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", fd.as_raw_fd())
 }
 
 fn create(dir: &OwnedFd, name: &[u8], attributes: &Attributes, size: u64) -> io::Result<()> {

@@ -173,6 +173,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_store_without_a_key_accepts_no_token() {
+        let auth = AuthState::default();
+        let body =
+            postcard::to_allocvec(&Simple { user: "root".into(), since: 1, enabled_at: 0, issued_s: now_s(), nonce: 1 }).expect("plain");
+        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, auth.token_key()), &body);
+        assert!(Simple::open(&auth, &format!("{}.{}", hex::encode(&body), hex::encode(signature.as_ref()))).is_none());
+    }
+
+    #[test]
     fn hexadecimal() {
         assert_eq!(hex::decode(&hex::encode(&[0, 1, 0xab, 0xff])), Some(vec![0, 1, 0xab, 0xff]));
         assert_eq!(hex::decode("0"), None);
