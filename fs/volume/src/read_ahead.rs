@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 /// Blocks of one [`UNIT`] that a mount holds or has in flight, and that one file has ahead of its reader.
 const BLOCKS_MAX: usize = 64;
 const WINDOW_MAX: u64 = 32;
+/// The first window of a striped file. It reaches beyond a head of the default size, so that the other groups start at once.
+const STRIPED_WINDOW: u64 = 12;
 /// Files whose readers are followed.
 const STREAMS_MAX: usize = 256;
 /// The kernel's read-ahead makes no shorter requests once it has found a stream.
@@ -146,6 +148,9 @@ impl ReadAhead {
         let stream = streams.get_mut(&file)?;
         if std::mem::replace(&mut stream.generation, head.generation) != head.generation {
             stream.blocks.clear();
+            if !head.layout.extents.is_empty() {
+                stream.window = STRIPED_WINDOW;
+            }
         }
         if head.generation.is_none() {
             stream.window = 0;

@@ -4,7 +4,7 @@
 //! requests more, and each is paid for with [`BYTES_PER_FILE`] of striped data.
 
 use super::Distribute;
-use brickraft_vocabulary::fop::{Bucket, Fop};
+use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
 use brickraft_vocabulary::stripe::is_chunk;
 use brickraft_vocabulary::translator::Translator;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -39,10 +39,13 @@ impl Heads {
 
 impl<V: Translator> Distribute<V> {
     /// A bucket of the group whose turn it is, if the next file is expected to be large. `hashed` picks one of them.
-    pub(super) fn next_head_bucket(&self, hashed: Bucket) -> Option<Bucket> {
+    ///
+    /// The group of the directory `dir` comes last. Each create has to ask it, and would queue behind the data of an earlier file.
+    pub(super) fn next_head_bucket(&self, dir: Gfid, hashed: Bucket) -> Option<Bucket> {
         let known = (self.heads.credit.load(Relaxed) >= BYTES_PER_FILE).then(|| self.map.known())?;
+        let first = known.groups.iter().position(|group| *group == known.table.group_of(dir.bucket())).map_or(0, |home| home + 1);
+        let group = known.groups.get((first + self.heads.turn.load(Relaxed)).checked_rem(known.groups.len())?);
         // With many groups chance is even enough, and mounts would all begin with the same ones.
-        let group = known.groups.get(self.heads.turn.load(Relaxed).checked_rem(known.groups.len())?);
         let group = group.filter(|_| known.groups.len() <= CREDIT_MAX / BYTES_PER_FILE);
         let range = known.table.ranges.iter().filter(|range| Some(&range.group) == group).max_by_key(|range| range.last - range.first);
         Some(range.map_or(hashed, |range| Bucket(range.first + hashed.0 % (range.last - range.first).max(1))))

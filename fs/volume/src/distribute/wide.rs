@@ -177,7 +177,7 @@ impl<V: Translator> Distribute<V> {
         let (dir, first, leaves) = match fop {
             Fop::Create { parent, name, .. } => {
                 let (hashed, is_wide) = (Gfid::directory_bucket(*parent, name), self.is_wide(caller, *parent)?);
-                let head = self.next_head_bucket(hashed);
+                let head = self.next_head_bucket(*parent, hashed);
                 (*parent, head.unwrap_or(hashed), is_wide.unwrap_or(head.is_some()))
             }
             Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.subtrees.keeps(*parent)),
