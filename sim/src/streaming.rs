@@ -30,7 +30,7 @@ fn burst(mount: &Mount, dir: Gfid, beginning: &Notify) -> Result<()> {
     beginning.notify_waiters();
     for value in 1..=random(3..=7) {
         let data = vec![value; random(400 << 10..=700 << 10)];
-        let offset = (!chance(0.2)).then(|| random(0..=expected.len().min(100 << 10)));
+        let offset = (!chance(0.2)).then(|| if chance(0.2) { expected.len() } else { random(0..=expected.len().min(100 << 10)) });
         mount.write(&file, offset.map(|offset| offset as u64), &data)?;
         let start = offset.unwrap_or(expected.len());
         expected.resize(expected.len().max(start + data.len()), 0);

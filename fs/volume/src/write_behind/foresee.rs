@@ -205,11 +205,25 @@ impl State {
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
         self.misses_extents(attr, offset, payload.len()).filter(|misses| *misses)?;
         let time = self.clock.now()?;
+        let beyond_end = offset.filter(|offset| *offset >= attr.size);
         let attr = Attr { size: attr.size.max(end), mtime: time, ctime: time, ..attr.clone() };
         let changed = self.cache.foresee(attr.clone(), Sure::Roughly);
-        self.defer(caller, fop.clone(), payload, time, changed);
+        match beyond_end {
+            Some(offset) => self.defer_in_pieces(caller, (gfid, offset), payload, time, changed),
+            None => self.defer(caller, fop.clone(), payload, time, changed),
+        }
         caller.answered_under(None);
         Some(plain(Reply::Written { len, attr }))
+    }
+
+    /// Splits a write to fit the batches. It overwrites nothing, so if the mount dies halfway, the result is that of a short write.
+    fn defer_in_pieces(&mut self, caller: &Caller, (gfid, mut offset): (Gfid, u64), payload: &[u8], time: TimeSpec, changed: u64) {
+        let mut pieces = payload.chunks(self.queue.batch_size.bytes());
+        while let Some(piece) = pieces.next() {
+            // Only the response to the last piece has attributes that may be cached.
+            self.defer(caller, Fop::Write { gfid, offset }, piece, time, if pieces.len() == 0 { changed } else { 0 });
+            offset += piece.len() as u64;
+        }
     }
 
     /// Only of files and directories that are new here: others may have access lists.

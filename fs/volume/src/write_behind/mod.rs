@@ -16,6 +16,7 @@
 //! - **Loss.** If the mount's host crashes, the changes of the last moments ([`LINGER`] plus the time in transit) are lost, as on a local
 //!   file system without fsync. An fsync waits for all changes that it covers.
 
+mod batch_size;
 mod cache;
 mod clock;
 mod direct_reads;

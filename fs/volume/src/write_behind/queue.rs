@@ -1,5 +1,6 @@
 //! What was deferred, in order, and what waits for it.
 
+use super::batch_size::BatchSize;
 use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
 use brickraft_driver::collections::HashMap;
@@ -53,14 +54,11 @@ pub(super) struct Batch {
     pub(super) operations: Vec<Deferred>,
     pub(super) request: Request,
     pub(super) user: User,
+    /// It is full of data, so more is likely to follow.
+    pub(super) is_bulk: bool,
 }
 
 impl Batch {
-    /// Whether it is full of data, so that more is likely to follow.
-    pub(super) fn is_bulk(&self) -> bool {
-        self.request.payload.len() >= PAYLOAD_BYTES_MAX
-    }
-
     pub(super) fn fsyncs(&self) -> usize {
         self.operations.iter().filter(|deferred| is_fsync(deferred)).count()
     }
@@ -196,6 +194,7 @@ pub(super) struct Queue {
     /// Callers that a stream of later changes would hold up for ever. While there are any, the queue counts as full.
     pub(super) starving: usize,
     pub(super) dirty: Dirty,
+    pub(super) batch_size: BatchSize,
 }
 
 impl Queue {
@@ -292,7 +291,7 @@ impl Queue {
             (Fop::SetAttr { gfid, .. }, Fop::SetAttr { gfid: before, .. }) => gfid == before,
             _ => false,
         };
-        if !goes_on || last.user != user || last.data.len() + payload.len() > PAYLOAD_BYTES_MAX {
+        if !goes_on || last.user != user || last.data.len() + payload.len() > self.batch_size.bytes() {
             return false;
         }
         if let (Fop::SetAttr { set: new, .. }, Fop::SetAttr { set, .. }) = (fop, &mut last.fop) {
@@ -340,7 +339,7 @@ impl Queue {
     fn next_batch(&self) -> impl Iterator<Item = &Deferred> {
         let (user, mut bytes) = (self.waiting.front().map(|deferred| deferred.user), 0);
         let fits = move |(number, deferred): &(usize, &Deferred)| {
-            bytes += deferred.data.len();
+            bytes += self.batch_size.weight(deferred.data.len());
             // Where all bricks died together, a rename that is said again is only taken for done among the first ones.
             let is_sure = *number < STEPS_MAX || !matches!(deferred.fop, Fop::Rename { .. });
             Some(deferred.user) == user && bytes <= PAYLOAD_BYTES_MAX && is_sure
@@ -358,13 +357,14 @@ impl Queue {
         let count = self.next_batch().count();
         let mut operations: Vec<Deferred> = self.waiting.drain(..count).collect();
         let user = operations.first()?.user;
+        let is_bulk = operations.iter().map(|deferred| self.batch_size.weight(deferred.data.len())).sum::<usize>() >= PAYLOAD_BYTES_MAX;
         let step = |deferred: &Deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time };
         let steps = operations.iter().map(step).collect();
         let mut parts: Vec<_> =
             operations.iter_mut().map(|deferred| std::mem::take(&mut deferred.data)).filter(|data| !data.is_empty()).collect();
         let payload = Bytes::from(if parts.len() == 1 { parts.remove(0) } else { parts.concat() });
         (self.sent, self.sent_bytes, self.bytes) = (self.sent + count, self.sent_bytes + payload.len(), self.bytes - payload.len());
-        Some(Batch { operations, request: Request { steps, payload }, user })
+        Some(Batch { operations, request: Request { steps, payload }, user, is_bulk })
     }
 
     /// The oldest batch in flight, with `bytes` of data, was answered.

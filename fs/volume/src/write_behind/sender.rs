@@ -46,7 +46,7 @@ impl<V: LeaseClient> Shared<V> {
             (state, _) = self.work.wait_timeout(state, LINGER).expect("no panic holds it");
         }
         let Some(batch) = state.queue.take() else { return true };
-        let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk()) && batch.fsyncs() == 0;
+        let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk) && batch.fsyncs() == 0;
         drop(state);
         if has_backlog {
             self.stream(batch)
@@ -56,7 +56,7 @@ impl<V: LeaseClient> Shared<V> {
         true
     }
 
-    fn send(&self, batch @ Batch { operations, request, user }: &Batch) {
+    fn send(&self, batch @ Batch { operations, request, user, .. }: &Batch) {
         let began = driver::now();
         // No process waits for this request, so nothing interrupts it.
         let (_, outcomes) = self.request(&Caller::new(0, *user), &[], &request.steps, &request.payload);
@@ -77,8 +77,9 @@ impl<V: LeaseClient> Shared<V> {
         let user = first.user;
         let (mut pipeline, tracker) = (self.volume.pipeline(Caller::new(0, user)), self.unsynced.track_stream());
         let (mut next, mut in_flight) = (Some(first), VecDeque::new());
+        let (began, mut confirmed) = (driver::now(), 0);
         loop {
-            let expects_more = next.as_ref().is_some_and(Batch::is_bulk);
+            let expects_more = next.as_ref().is_some_and(|batch| batch.is_bulk);
             if let Some(Batch { operations, request, .. }) = next {
                 in_flight.push_back((operations, self.volume.verifier()));
                 pipeline.send(request);
@@ -86,7 +87,10 @@ impl<V: LeaseClient> Shared<V> {
                 let Some(((operations, verifier), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else { return };
                 let Request { steps, payload } = &request;
                 tracker.note((user, verifier), steps, payload, &outcomes);
-                self.state().ended(&operations, &request, &outcomes);
+                confirmed += payload.len();
+                let mut state = self.state();
+                state.queue.batch_size.measure(confirmed, driver::since(began));
+                state.ended(&operations, &request, &outcomes);
                 self.done.notify_all();
             }
             let may_send = pipeline.has_room() && !tracker.must_end(&self.volume);
