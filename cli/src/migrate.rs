@@ -79,8 +79,9 @@ impl Phases {
             let (_, _, most, _) = shown.get_or_insert_with(|| (phase, Progress::new(phase), 0, total));
             *most = done.max(*most);
         }
-        if let Some((_, progress, done, total)) = &*shown {
-            progress.tell(|| Reading { done: *done, total: *total, note: format!("{done} entries"), ..Reading::default() });
+        if let Some((phase, progress, done, total)) = &*shown {
+            let unit = if *phase == "convert" { "steps" } else { "entries" };
+            progress.tell(|| Reading { done: *done, total: *total, note: format!("{done} {unit}"), ..Reading::default() });
         }
     }
 
@@ -161,7 +162,14 @@ fn on_volume<T>(c: &Context_, name: &str, dry_run: bool, run: impl FnOnce(&Comma
         Ok(dry_run || c.confirm("Convert these directories?")?)
     };
     let progress = |phase, done, total| phases.tell(phase, done, total);
-    let result = run(&Command { name, dry_run, ask: &|ask| Ok(c.ask(ask)?), review: &review, progress: &progress })?;
+    let result = run(&Command {
+        name,
+        dry_run,
+        ask: &|ask| Ok(c.ask(ask)?),
+        call: &|call| Ok(call.send(&c.speaker, &c.server)?),
+        review: &review,
+        progress: &progress,
+    })?;
     Ok((result, found.into_inner()))
 }
 

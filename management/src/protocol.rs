@@ -1,5 +1,6 @@
 //! The management protocol: JSON questions and answers over one connection each (FORMAT.md, "management").
 
+use crate::migrate::agent_call::{AgentCall, attach};
 use crate::node::keys::Handover;
 use crate::node::platform::Network;
 use crate::records::{NodeRecord, VolumeRecord};
@@ -70,6 +71,10 @@ pub enum Ask {
     /// For `migrate gluster` and `volume create ... adopt`.
     Migration {
         step: crate::migrate::record::Step,
+    },
+    /// A call of a brick's agent, whose answer is not JSON alone.
+    MigrationAgent {
+        call: AgentCall,
     },
     VolumeList,
     VolumeInfo {
@@ -579,7 +584,7 @@ fn unreachable(address: &str) -> impl Fn(std::io::Error) -> AskError + '_ {
     }
 }
 
-fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
+pub(crate) fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
     let result: Result<Result<T, String>, _> = serde_json::from_slice(answer);
     result.map_err(|e| AskError::Unreachable { address: address.into(), what: format!("invalid response: {e}") })?.map_err(|why| {
         match why.contains("unknown variant `") {
@@ -603,10 +608,18 @@ pub fn ask<T: DeserializeOwned>(address: &str, ask: &Ask, timeout: Duration) -> 
 /// # Errors
 /// The server's refusal, or that it cannot be reached.
 pub fn ask_as<T: DeserializeOwned>(speaker: &Speaker, address: &str, ask: &Ask, timeout: Duration) -> Result<T, AskError> {
-    let question = serde_json::to_vec(ask).expect("plain data");
+    decode(address, &call_as(speaker, address, ask, timeout)?)
+}
+
+/// The same without decoding the answer.
+pub(crate) fn call_as(speaker: &Speaker, address: &str, ask: &Ask, timeout: Duration) -> Result<Bytes, AskError> {
     let mut c = speaker.connect(address, CONNECT_TIMEOUT.min(timeout)).map_err(unreachable(address))?;
-    let (answer, _) = c.call(&question, &[], &mut |waited| waited < timeout).map_err(unreachable(address))?;
-    decode(address, &answer)
+    Ok(c.call(&encode_ask(ask), &[], &mut |waited| waited < timeout).map_err(unreachable(address))?.0)
+}
+
+fn encode_ask(ask: &Ask) -> Vec<u8> {
+    let json = serde_json::to_vec(ask).expect("plain data");
+    if let Ask::MigrationAgent { call } = ask { attach(&json, &call.request) } else { json }
 }
 
 /// Asks from a task, as the server whose thread runs it.
@@ -615,7 +628,7 @@ pub fn ask_as<T: DeserializeOwned>(speaker: &Speaker, address: &str, ask: &Ask, 
 /// The server's refusal, or that it cannot be reached.
 pub async fn ask_async<T: DeserializeOwned>(address: &str, ask: &Ask, timeout: Duration) -> Result<T, AskError> {
     let answer = brickraft_driver::task::timeout(timeout, async { exchange(speaker::connect(address, ask).await?, ask).await }).await;
-    interpret(address, answer)
+    decode(address, &interpret(address, answer)?)
 }
 
 /// Asks from a task, over `network`.
@@ -625,6 +638,11 @@ pub(crate) async fn ask_over<T: DeserializeOwned>(
     ask: &Ask,
     timeout: Duration,
 ) -> Result<T, AskError> {
+    decode(address, &call_over(network, address, ask, timeout).await?)
+}
+
+/// The same without decoding the answer.
+pub(crate) async fn call_over(network: &dyn Network, address: &str, ask: &Ask, timeout: Duration) -> Result<Bytes, AskError> {
     interpret(address, brickraft_driver::task::timeout(timeout, network.ask(address, ask)).await)
 }
 
@@ -632,14 +650,14 @@ pub(crate) async fn ask_over<T: DeserializeOwned>(
 pub(crate) async fn exchange(mut stream: Stream, ask: &Ask) -> std::io::Result<Bytes> {
     stream.write_all(&Preface::Management.bytes()).await?;
     stream.write_all(&encode(0, &[], 0)).await?;
-    stream.write_all(&encode(1, &serde_json::to_vec(ask).expect("plain data"), 0)).await?;
+    stream.write_all(&encode(1, &encode_ask(ask), 0)).await?;
     stream.flush().await?;
     Ok(greet_back(stream).await?.head)
 }
 
-fn interpret<T: DeserializeOwned>(address: &str, answer: Result<std::io::Result<Bytes>, Elapsed>) -> Result<T, AskError> {
+fn interpret(address: &str, answer: Result<std::io::Result<Bytes>, Elapsed>) -> Result<Bytes, AskError> {
     match answer {
-        Ok(Ok(json)) => decode(address, &json),
+        Ok(Ok(answer)) => Ok(answer),
         // With TLS 1.3, a rejected client certificate shows only at the first read.
         Ok(Err(e)) => Err(unreachable(address)(brickraft_net::identity::explain(e))),
         Err(Elapsed) => Err(unreachable(address)(ErrorKind::TimedOut.into())),

@@ -2,8 +2,9 @@
 
 use crate::lab::{HEAL, Lab};
 use crate::support::{command, run, text, wait_for};
-use brickraft_management::migrate::record::{AgentCall, Step};
+use brickraft_management::migrate::agent_call::{AgentCall, Route};
 use brickraft_management::protocol::{ANSWER_TIMEOUT, Ask, PeerStatus, ask};
+use brickraft_management::speaker::Speaker;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -62,11 +63,12 @@ fn strangers_are_refused(lab: &Lab, create: &[&str]) {
     assert!(text(&remote.stderr).contains("as root on the server"), "{remote:?}");
     let forwarded = lab.hosts[2].output(create);
     assert!(text(&forwarded.stderr).contains("neither empty nor a brick"), "{forwarded:?}");
-    let call = AgentCall { path: lab.hosts[1].brick("expected"), id: 1, request: String::new() };
+    let path = lab.hosts[1].brick("expected");
     lab.hosts[2].in_network(|| {
-        for peer in ask::<Vec<PeerStatus>>(SERVER, &Ask::PoolList, ANSWER_TIMEOUT).expect("the pool") {
-            let forged = ask::<()>(SERVER, &Ask::Migration { step: Step::Forwarded(peer.node.id, [0; 16], call.clone()) }, ANSWER_TIMEOUT);
-            assert!(forged.expect_err("a wrong ticket").to_string().contains("as root on the server"));
+        let pool = ask::<Vec<PeerStatus>>(SERVER, &Ask::PoolList, ANSWER_TIMEOUT).expect("the pool");
+        for route in pool.iter().map(|peer| Route::From(peer.node.id, [0; 16])).chain([Route::To("h2".into())]) {
+            let forged = AgentCall { route, path: path.clone(), id: 1, request: "".into() }.send(&Speaker::Anybody, SERVER);
+            assert!(forged.expect_err("no proof").to_string().contains("as root on the server"));
         }
     });
 }

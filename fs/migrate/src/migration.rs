@@ -8,18 +8,22 @@ use crate::replicas::Replica;
 use crate::walk::Walk;
 use anyhow::{Context, Result, ensure};
 use brickraft_vocabulary::fop::Gfid;
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Of one request.
 const QUERIES_MAX: usize = 8192;
 /// Of one report.
 const NOTES_MAX: usize = 1000;
 const BUCKETS: usize = 1 << 16;
+/// Copying this much takes about as long as converting a name.
+const STEP_BYTES: u64 = 8 << 10;
 
 /// What a brick holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +137,12 @@ impl Report {
         self.files + self.hard_links + self.directories
     }
 
+    /// The total of the progress of [`Migration::stage`].
+    #[must_use]
+    pub const fn steps(&self) -> u64 {
+        self.names() + self.bytes_to_copy / STEP_BYTES
+    }
+
     pub(crate) fn note(&mut self, text: String) {
         if self.notes.len() < NOTES_MAX {
             self.notes.push(text);
@@ -146,7 +156,7 @@ impl Report {
 }
 
 /// Carries a request to [`Agent::call`](crate::Agent::call) on a brick's server, and returns its answer.
-pub type Transport<'a> = &'a (dyn Fn(&Brick, &str) -> Result<String> + Sync);
+pub type Transport<'a> = &'a (dyn Fn(&Brick, &Bytes) -> Result<Bytes> + Sync);
 
 /// Each method fails with the error of the first brick that fails, and can then be repeated.
 pub struct Migration<'a> {
@@ -186,10 +196,15 @@ impl<'a> Migration<'a> {
         Ok(())
     }
 
-    /// Fences the old system, and builds the new bricks beside the old ones, durably.
-    pub fn stage(&self, progress: &dyn Fn(&Report)) -> Result<Report> {
+    /// Fences the old system, and builds the new bricks beside the old ones, durably. `progress` counts up to [`Report::steps`].
+    pub fn stage(&self, progress: &(dyn Fn(u64) + Sync)) -> Result<Report> {
         self.call_all::<()>(|_, brick| Request::Begin { brick: brick.id, incarnation: brick.incarnation() })?;
-        let report = Walk::run(self, Layout { plan: self.plan, queue: Queue::new(Some(self)) }, progress)?;
+        let (names, bytes) = <(AtomicU64, AtomicU64)>::default();
+        let copied = |more| progress(names.load(Relaxed) + (bytes.fetch_add(more, Relaxed) + more) / STEP_BYTES);
+        let report = Walk::run(self, Layout { plan: self.plan, queue: Queue::new(Some((self, &copied))) }, &|so_far| {
+            names.store(so_far.names(), Relaxed);
+            copied(0);
+        })?;
         self.call_all::<()>(|_, _| Request::Prepare).map(|_| report)
     }
 

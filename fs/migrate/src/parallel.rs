@@ -15,3 +15,11 @@ pub(crate) fn in_parallel<I: Send, T: Send>(items: impl IntoIterator<Item = I>, 
     }
     results.into_iter().collect()
 }
+
+/// Runs `work` while another thread runs `other`. Both must succeed.
+pub(crate) fn beside<T>(other: impl FnOnce() -> Result<()> + Send, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    std::thread::scope(|scope| {
+        let (thread, result) = (scope.spawn(other), work());
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(result)
+    })
+}

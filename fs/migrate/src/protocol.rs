@@ -1,8 +1,7 @@
-//! What the coordinator and the agents send each other, as postcard in base64.
+//! What the coordinator and the agents send each other, as postcard.
 
 use crate::format::Format;
 use anyhow::{Context, Result};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
 use rustix::fs::FileType;
@@ -15,12 +14,12 @@ pub(crate) const MESSAGE_BYTES: usize = if cfg!(test) { 2000 } else { 1 << 20 };
 /// Levels of directories.
 pub(crate) const DEPTH_MAX: usize = 4096;
 
-pub(crate) fn encode(message: &impl Serialize) -> String {
-    BASE64_STANDARD.encode(postcard::to_extend(message, vec![VERSION]).expect("plain data"))
+pub(crate) fn encode(message: &impl Serialize) -> Bytes {
+    postcard::to_extend(message, vec![VERSION]).expect("plain data").into()
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(text: &str) -> Result<T> {
-    let parse = || postcard::from_bytes(BASE64_STANDARD.decode(text).ok()?.strip_prefix(&[VERSION])?).ok();
+pub(crate) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T> {
+    let parse = || postcard::from_bytes(message.strip_prefix(&[VERSION])?).ok();
     parse().context("invalid migration message; run the same release of brickraft on all servers")
 }
 

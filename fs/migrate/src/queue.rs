@@ -1,7 +1,7 @@
 //! Sends the changes for the staged bricks in batches, and counts what they cost. A survey only counts.
 
 use crate::migration::Migration;
-use crate::parallel::in_parallel;
+use crate::parallel::{beside, in_parallel};
 use crate::protocol::{Data, MESSAGE_BYTES, Op, Query, Request, Transfer};
 use crate::shards::Content;
 use anyhow::Result;
@@ -16,19 +16,24 @@ const NAME_BYTES: u64 = 128;
 /// Of one request.
 const TRANSFERS_MAX: usize = 256;
 
+/// Is told of each number of bytes that were copied.
+type Copied<'a> = &'a (dyn Fn(u64) + Sync);
+
 /// What waits for one brick, in the order in which it is sent.
 #[derive(Default)]
 struct Batch {
     new_files: Vec<(Bytes, Op)>,
     /// Into those, by the brick that has the data.
     transfers: BTreeMap<usize, Vec<Transfer>>,
+    /// The data of those that stay within the brick.
+    local_bytes: u64,
     ops: Vec<(Bytes, Op)>,
     bytes: usize,
 }
 
 pub(crate) struct Queue<'a> {
     /// `None` in a survey.
-    migration: Option<&'a Migration<'a>>,
+    migration: Option<(&'a Migration<'a>, Copied<'a>)>,
     batches: BTreeMap<usize, Batch>,
     is_full: bool,
     pub copied_bytes: u64,
@@ -37,7 +42,7 @@ pub(crate) struct Queue<'a> {
 }
 
 impl<'a> Queue<'a> {
-    pub(crate) const fn new(migration: Option<&'a Migration<'a>>) -> Self {
+    pub(crate) const fn new(migration: Option<(&'a Migration<'a>, Copied<'a>)>) -> Self {
         Self { migration, batches: BTreeMap::new(), is_full: false, copied_bytes: 0, space: BTreeMap::new() }
     }
 
@@ -64,7 +69,7 @@ impl<'a> Queue<'a> {
     pub(crate) fn copy(&mut self, brick: usize, path: &Bytes, content: &Content, kept: Bytes) -> Result<()> {
         let bytes: u64 = content.pieces().map(|(_, _, holders)| holders[0].node.disk_bytes).sum();
         self.copied_bytes += bytes;
-        if let Some(migration) = self.migration.filter(|_| bytes >= KEPT_BYTES_MIN)
+        if let Some((migration, _)) = self.migration.filter(|_| bytes >= KEPT_BYTES_MIN)
             && !migration.find(vec![(0, brick, Query::Path(kept.clone()))])?.is_empty()
         {
             self.push(brick, path, Op::LinkFrom(kept));
@@ -75,6 +80,7 @@ impl<'a> Queue<'a> {
         batch.new_files.push((path.clone(), Op::Create(attributes, content.size)));
         for (shift, end, holders) in content.pieces() {
             let holder = holders.iter().find(|holder| holder.brick == brick).unwrap_or(&holders[brick % holders.len()]);
+            batch.local_bytes += if holder.brick == brick { holder.node.disk_bytes } else { 0 };
             batch.transfers.entry(holder.brick).or_default().push(Transfer {
                 from: holder.node.path.clone(),
                 to: path.clone(),
@@ -97,13 +103,13 @@ impl<'a> Queue<'a> {
     pub(crate) fn flush(&mut self) -> Result<()> {
         let batches = std::mem::take(&mut self.batches);
         self.is_full = false;
-        let Some(migration) = self.migration else { return Ok(()) };
-        in_parallel(batches, |(brick, batch)| batch.send(migration, brick)).map(drop)
+        let Some((migration, copied)) = self.migration else { return Ok(()) };
+        in_parallel(batches, |(brick, batch)| batch.send(migration, brick, copied)).map(drop)
     }
 }
 
 impl Batch {
-    fn send(self, migration: &Migration<'_>, brick: usize) -> Result<()> {
+    fn send(self, migration: &Migration<'_>, brick: usize, copied: Copied<'_>) -> Result<()> {
         let apply = |ops: Vec<_>| if ops.is_empty() { Ok(()) } else { migration.call(brick, &Request::Apply(ops)) };
         apply(self.new_files)?;
         for (source, mut rest) in
@@ -113,12 +119,17 @@ impl Batch {
                 migration.call::<()>(brick, &Request::Copy(rest))?;
                 continue;
             }
-            while !rest.is_empty() {
-                let data: Data = migration.call(source, &Request::Read(rest))?;
-                apply(data.writes)?;
-                rest = data.rest;
+            // One message is written while the next is read.
+            let mut writes = Vec::new();
+            while !rest.is_empty() || !writes.is_empty() {
+                let bytes = writes.iter().map(|(_, op)| if let Op::Write(_, data) = op { data.len() as u64 } else { 0 }).sum();
+                let read =
+                    || if rest.is_empty() { Ok(Data { writes: Vec::new(), rest }) } else { migration.call(source, &Request::Read(rest)) };
+                Data { writes, rest } = beside(|| apply(writes), read)?;
+                copied(bytes);
             }
         }
+        copied(self.local_bytes);
         apply(self.ops)
     }
 }

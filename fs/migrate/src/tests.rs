@@ -241,3 +241,13 @@ fn other_servers_reach_nothing_outside_of_bricks() {
     apply("file", Op::SetAttributes(Attributes { mode: 0o10_777, ..Attributes::default() })).unwrap();
     assert_eq!(lab.sh("ls -A 0; cat 0/f; stat -c %a 0/f"), "f\nsecret\n600\n");
 }
+
+#[test]
+fn progress_advances_while_a_file_is_copied() {
+    let (lab, seen) = (Lab::new(Format::Gluster, &[PAIR], "head -c 80K /dev/urandom > 0/f; object 01 0/f"), Mutex::new(Vec::new()));
+    let report = lab.run(i64::MAX, |bricks| bricks.stage(&|steps| seen.lock().unwrap().push(steps))).unwrap();
+    let mut seen = seen.into_inner().unwrap();
+    seen.dedup();
+    assert!(seen.len() >= 10 && seen.is_sorted() && seen.last() == Some(&report.steps()), "{seen:?}");
+    lab.sh("cmp 0/f 1/.brickraft-migration/new/f");
+}

@@ -91,8 +91,8 @@ impl<'a> Walk<'a> {
             self.migration.complete(names.iter_mut().flat_map(|(_, _, objects)| objects).collect())?;
             for (dir, name, objects) in names {
                 self.visit(dir, &name, objects).with_context(|| show(&join(&dir.path, &name)))?;
-                self.layout.queue.flush_if_full()?;
                 progress(&self.report);
+                self.layout.queue.flush_if_full()?;
             }
         }
         // Only now, so that their entries neither inherit ACLs nor change the times.

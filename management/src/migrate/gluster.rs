@@ -62,8 +62,8 @@ impl Fields {
         self.get(key, |value| (!value.is_empty() && !value.contains(char::is_control)).then(|| value.into()))
     }
 
-    fn is_nonzero(&self, key: &str) -> bool {
-        self.values.get(key).is_some_and(|value| value != "0")
+    fn is_nonzero(&self, key: &str) -> Result<bool> {
+        Ok(self.values.contains_key(key) && self.get(key, |value| value.parse::<u32>().ok())? != 0)
     }
 }
 
@@ -73,10 +73,13 @@ impl Definition {
         let dir = if dir.join("info").is_file() { dir.to_owned() } else { dir.join("vols").join(name) };
         let info = Fields::read(dir.join("info"))?;
         for (key, kind) in [("disperse_count", "disperse"), ("thin_arbiter_count", "thin-arbiter"), ("tier-enabled", "tiered")] {
-            ensure!(!info.is_nonzero(key), copy_instead(name, kind));
+            ensure!(!info.is_nonzero(key)?, copy_instead(name, kind));
         }
-        ensure!(info.get("type", |kind| Some(["0", "2"].contains(&kind)))?, copy_instead(name, "striped"));
-        ensure!(info.text("status")? != "1", "volume {name} is started in GlusterFS; unmount it, and run `gluster volume stop {name}`");
+        ensure!(matches!(info.get("type", |kind| kind.parse().ok())?, 0 | 2_u32), copy_instead(name, "striped"));
+        ensure!(
+            info.get("status", |status| status.parse::<u32>().ok())? != 1,
+            "volume {name} is started in GlusterFS; unmount it, and run `gluster volume stop {name}`"
+        );
         let replica = info.get("replica_count", |count| count.parse::<usize>().ok())?.max(1);
         let is_complete =
             |count: &usize| *count > 0 && count.is_multiple_of(replica) && !info.values.contains_key(&format!("brick-{count}"));
@@ -84,7 +87,7 @@ impl Definition {
         let brick = |number: usize| {
             let file = Fields::read(dir.join("bricks").join(info.text(&format!("brick-{number}"))?))?;
             let path = file.get("path", |path| check_brick_path(path).ok().map(|()| path.trim_end_matches('/').to_owned()))?;
-            let role = if info.is_nonzero("arbiter_count") && number % replica == 2 { Role::Arbiter } else { Role::Data };
+            let role = if info.is_nonzero("arbiter_count")? && number % replica == 2 { Role::Arbiter } else { Role::Data };
             Ok(Brick {
                 id: super::volume::new_brick_id(),
                 host: file.text("hostname")?,
@@ -97,7 +100,7 @@ impl Definition {
         let id = info.get("volume-id", |id| Gfid::parse(&id.replace('-', "")))?.0;
         let mut definition =
             Self { id, bricks: (0..count).map(brick).collect::<Result<_>>()?, options: BTreeMap::new(), notes: Vec::new() };
-        if info.is_nonzero("arbiter_count") {
+        if info.is_nonzero("arbiter_count")? {
             definition.notes.push("the arbiters: the volume has two copies, and the majority of the servers prevents split brains".into());
         }
         let typed = info.values.iter().filter(|(key, _)| key.contains('.') && !IGNORED.contains(&key.as_str()));
@@ -169,6 +172,9 @@ mod tests {
         for (line, expected) in [
             ("status=1", "gluster volume stop v"),
             ("disperse_count=3", "rsync -aHAXS"),
+            ("status=1 # started", "`status`"),
+            ("type=\"2\"", "`type`"),
+            ("arbiter_count=0 # none", "`arbiter_count`"),
             ("count=4", "`count`"),
             ("count=1\nreplica_count=1", "`count`"),
             ("count=999999999999", "`brick-3`"),

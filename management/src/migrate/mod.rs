@@ -1,5 +1,6 @@
 //! Takes over other systems' data (docs/migration.md). All of this runs in the command's process; `node/migration.rs` is the servers' part.
 
+pub mod agent_call;
 pub mod etcd;
 mod gluster;
 pub mod record;

@@ -1,6 +1,5 @@
 //! The record of a volume's migration, and the requests that change it.
 
-use brickraft_engine::types::NodeId;
 use brickraft_migrate::{Attributes, Format, Plan};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -51,17 +50,6 @@ impl MigrationRecord {
     }
 }
 
-/// A request for a brick's [`Agent`](brickraft_migrate::Agent).
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AgentCall {
-    /// The brick's directory.
-    pub path: String,
-    /// Random. A call that is repeated with the same ID asks for its result.
-    pub id: u64,
-    /// Opaque.
-    pub request: String,
-}
-
 /// A step of a migration.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -72,10 +60,6 @@ pub enum Step {
     Check(String, Box<Plan>, bool),
     /// Replaces this volume's record by the second one, if it still is the first. The same transaction creates, stops or deletes the volume.
     Replace(String, Box<[Option<MigrationRecord>; 2]>),
-    /// Calls the agent on this host.
-    Call(String, AgentCall),
-    /// The same between servers, with the sender and its ticket.
-    Forwarded(NodeId, [u8; 16], AgentCall),
     /// Asks whether this is the server's ticket.
     Verify([u8; 16]),
 }

@@ -1,13 +1,15 @@
 //! `migrate gluster` and `volume create ... adopt`. Each phase is recorded in the store before the bricks enter it, so any command can
 //! go on where another one was killed.
 
+use super::agent_call::{AgentCall, Route};
 use super::gluster::Definition;
-use super::record::{AgentCall, MigrationRecord, Phase, Step};
+use super::record::{MigrationRecord, Phase, Step};
 use super::{Progress, estimated_seconds};
 use crate::node::volumes::{check_name, split_brick};
 use crate::protocol::{Ask, ClientStatus, VolumeStatusReport};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_migrate::{Brick, Format, Job, Migration, Plan, Poll, Report, Role};
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -52,9 +54,11 @@ pub struct Command<'a> {
     pub dry_run: bool,
     /// Asks a server of the pool.
     pub ask: &'a (dyn Fn(&Ask) -> Result<Value> + Sync),
+    /// Calls an agent through that server.
+    pub call: &'a (dyn Fn(AgentCall) -> Result<Poll> + Sync),
     /// Shows the result of the dry run, and returns whether to go on.
     pub review: &'a (dyn Fn(&Preview) -> Result<bool> + Sync),
-    /// Counts names.
+    /// Counts names, and in the phase `convert` [`Report::steps`].
     pub progress: Progress<'a>,
 }
 
@@ -174,7 +178,7 @@ impl Command<'_> {
         let on_root = plan.bricks.iter().zip(found).filter(|(_, found)| found.is_on_root).map(|(brick, _)| brick.id).collect();
         let record = MigrationRecord { plan, phase: Phase::Staging, root: preview.report.root.clone(), options, on_root };
         self.replace(old, Some(&record))?;
-        self.convert(&record, Some(preview.report.names()))
+        self.convert(&record, Some(preview.report.steps()))
     }
 
     fn resume(&self, record: &MigrationRecord) -> Result<Outcome> {
@@ -182,14 +186,14 @@ impl Command<'_> {
     }
 
     /// Goes through the remaining phases.
-    fn convert(&self, record: &MigrationRecord, names: Option<u64>) -> Result<Outcome> {
+    fn convert(&self, record: &MigrationRecord, steps: Option<u64>) -> Result<Outcome> {
         let (plan, advise) = (&record.plan, |e: anyhow::Error| anyhow::anyhow!("{e:#}\n{}", record.advice(self.name)));
         match record.phase {
             Phase::Staging => {
-                let staged = self.on_bricks(plan, "", |bricks| bricks.stage(&|so_far| (self.progress)("convert", so_far.names(), names)));
+                let staged = self.on_bricks(plan, "", |bricks| bricks.stage(&|done| (self.progress)("convert", done, steps)));
                 // An adoption has no --undo.
                 staged.map_err(|e| if plan.job.from == Format::Plain && self.roll_back(record).is_ok() { e } else { advise(e) })?;
-                return self.convert(&self.enter(record, Phase::Switching)?, names);
+                return self.convert(&self.enter(record, Phase::Switching)?, steps);
             }
             Phase::Switching => {
                 self.on_bricks(plan, "switch", |bricks| bricks.switch(&record.root)).map_err(advise)?;
@@ -242,11 +246,11 @@ impl Command<'_> {
 
     /// The agents' own progress is shown as `phase`, unless that is empty.
     fn on_bricks<T>(&self, plan: &Plan, phase: &'static str, work: impl FnOnce(&Migration<'_>) -> T) -> T {
-        let transport = |brick: &Brick, request: &str| {
-            let call = AgentCall { path: brick.path.clone(), id: rand::random(), request: request.into() };
-            let ask = Ask::Migration { step: Step::Call(brick.host.clone(), call) };
+        let transport = |brick: &Brick, request: &Bytes| {
+            let call =
+                AgentCall { route: Route::To(brick.host.clone()), path: brick.path.clone(), id: rand::random(), request: request.clone() };
             loop {
-                match self.request(&ask)? {
+                match (self.call)(call.clone())? {
                     Poll::Ready(answer) => return Ok(answer),
                     Poll::Pending(done) => (self.progress)(phase, done, None),
                 }

@@ -13,6 +13,7 @@ use super::platform::{Disks, Network};
 use super::redact::disclose;
 use super::url::Url;
 use super::{keeper, mover};
+use crate::migrate::agent_call::{AgentCall, detach, encode_answer};
 use crate::profile::What;
 use crate::protocol::{Ask, AskError, Whoami, ask_over};
 use crate::records::ClusterView;
@@ -152,9 +153,15 @@ impl Admin {
         join_all(view.servers_of(bricks).into_iter().map(async |node| (node, self.ask_node(view, node, ask.clone(), timeout).await))).await
     }
 
-    /// Answers a request as it comes over the network: both are JSON.
+    /// Answers a request as it comes over the network: both are JSON, with attachments for an [`AgentCall`].
     pub async fn answer_json(&self, request: &[u8], caller: &Caller, seen_by: SocketAddr) -> Vec<u8> {
-        let result = match serde_json::from_slice(request) {
+        let (json, attachment) = detach(request);
+        let result = match serde_json::from_slice(json) {
+            Ok(Ask::MigrationAgent { call }) => {
+                return encode_answer(
+                    Box::pin(self.route_agent_call(AgentCall { request: attachment.to_vec().into(), ..call }, caller)).await,
+                );
+            }
             Ok(ask) => self.answer(ask, caller, seen_by).await,
             Err(e) => Err(format!("invalid request (is it from another version of brickraft?): {e}")),
         };
@@ -211,6 +218,7 @@ impl Admin {
             Ask::VolumeRecover { name, bricks, sources, force, agreed } => {
                 value(self.volume_recover(&name, (&bricks, &sources), force, agreed.as_deref()).await?)
             }
+            Ask::MigrationAgent { .. } => Err(anyhow!("only `answer_json` answers calls of agents")),
             Ask::Migration { step } => Box::pin(self.migration_step(step, caller)).await,
             Ask::VolumeList => value(self.cluster.read().await?.volumes.keys().collect::<Vec<_>>()),
             Ask::VolumeInfo { name } => value(self.volume_info(name.as_deref()).await?),

@@ -4,24 +4,28 @@
 //! a server has no certificate. It sends a secret ticket instead, and the receiver asks it at its recorded address whether that is its own.
 //! Only root on this machine gets further than bricks ([`Reach`]).
 
-use super::access::Caller;
+use super::access::{self, Caller};
 use super::admin::{Admin, PEER_ANSWER, check_brick_path, value};
 use super::cluster::{Change, Expect};
 use super::primaries::first_configs;
 use super::volumes::{GROUPS_MAX, REPLICA_MAX, SAME_SERVER, apart, check_name, exists};
-use crate::migrate::record::{AgentCall, MigrationRecord, Phase, Step, migration_key};
-use crate::protocol::Ask;
+use crate::migrate::agent_call::{AgentCall, Route, decode_answer};
+use crate::migrate::record::{MigrationRecord, Phase, Step, migration_key};
+use crate::protocol::{Ask, call_over};
 use crate::records::{BrickRecord, BucketRange, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, volume_key};
 use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
-use brickraft_migrate::{Agent, Format, Plan, Reach, Role};
+use brickraft_migrate::{Agent, Format, Plan, Poll, Reach, Role};
 use brickraft_volume::options::{self, Setting};
 use serde_json::Value;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+
+const REFUSAL: &str =
+    "a migration reads and changes existing directories: run this command as root on the server that it talks to, or pass --credential";
 
 /// What a server keeps for migrations.
 #[derive(Default)]
@@ -59,29 +63,9 @@ fn bucket_ranges(plan: &Plan) -> Vec<BucketRange> {
 
 impl Admin {
     pub(super) async fn migration_step(&self, step: Step, caller: &Caller) -> Result<Value> {
-        let view = self.cluster.view();
-        let is_administrator = caller.proof(&view).is_administrator();
-        let refusal = "a migration reads and changes existing directories: run this command as root on the server that it talks to, or pass --credential";
         match step {
             Step::Verify(ticket) => value(self.migrations.ticket.get() == Some(&ticket)),
-            Step::Forwarded(sender, ticket, call) => {
-                if !is_administrator && self.migrations.verified.borrow().get(&sender) != Some(&ticket) {
-                    ensure!(
-                        self.ask_node::<bool>(&view, sender, Ask::Migration { step: Step::Verify(ticket) }, PEER_ANSWER).await?,
-                        refusal
-                    );
-                    self.migrations.verified.borrow_mut().insert(sender, ticket);
-                }
-                self.call_agent(call, Reach::Bricks).await
-            }
-            _ if !is_administrator => Err(anyhow!(refusal)),
-            Step::Call(host, call) => match self.find_node(&view, &host).await? {
-                node if node == self.node && caller.is_master => self.call_agent(call, Reach::Everything).await,
-                node => {
-                    let step = Step::Forwarded(self.node, *self.migrations.ticket.get_or_init(rand::random), call);
-                    self.ask_node(&view, node, Ask::Migration { step }, PEER_ANSWER).await
-                }
-            },
+            _ if !caller.proof(&self.cluster.view()).is_administrator() => Err(anyhow!(REFUSAL)),
             Step::Read(name) => value(self.cluster.read().await?.migrations.get(&name)),
             Step::Check(name, plan, force) => {
                 let bricks = self.migrated_bricks(&self.cluster.read().await?, &name, &plan).await?;
@@ -92,10 +76,37 @@ impl Admin {
         }
     }
 
-    async fn call_agent(&self, AgentCall { path, id, request }: AgentCall, reach: Reach) -> Result<Value> {
+    pub(super) async fn route_agent_call(&self, call: AgentCall, caller: &Caller) -> Result<Poll> {
+        let view = self.cluster.view();
+        access::check(&Ask::MigrationAgent { call: call.clone() }, caller, &view, self.keys())?;
+        let is_administrator = caller.proof(&view).is_administrator();
+        match &call.route {
+            &Route::From(sender, ticket) => {
+                if !is_administrator && self.migrations.verified.borrow().get(&sender) != Some(&ticket) {
+                    let verify = Ask::Migration { step: Step::Verify(ticket) };
+                    ensure!(self.ask_node::<bool>(&view, sender, verify, PEER_ANSWER).await?, REFUSAL);
+                    self.migrations.verified.borrow_mut().insert(sender, ticket);
+                }
+                self.call_agent(call, Reach::Bricks).await
+            }
+            Route::To(host) => {
+                ensure!(is_administrator, REFUSAL);
+                let node = self.find_node(&view, host).await?;
+                if node == self.node {
+                    return self.call_agent(call, if caller.is_master { Reach::Everything } else { Reach::Bricks }).await;
+                }
+                let address = &view.nodes.get(&node).with_context(|| format!("{host} has left the pool"))?.address;
+                let route = Route::From(self.node, *self.migrations.ticket.get_or_init(rand::random));
+                let ask = Ask::MigrationAgent { call: AgentCall { route, ..call } };
+                Ok(decode_answer(address, &call_over(&*self.network, address, &ask, PEER_ANSWER).await?)?)
+            }
+        }
+    }
+
+    async fn call_agent(&self, AgentCall { path, id, request, .. }: AgentCall, reach: Reach) -> Result<Poll> {
         check_brick_path(&path)?;
         let agent = self.migrations.agent.clone();
-        value(task::blocking(move || agent.call(Path::new(&path), id, &request, reach)).await.ok().context("the server is stopping")??)
+        task::blocking(move || agent.call(Path::new(&path), id, &request, reach)).await.ok().context("the server is stopping")?
     }
 
     /// The records of a new volume's bricks.

@@ -10,7 +10,7 @@ pub use reach::Reach;
 
 use crate::protocol::{Job, Request, decode, encode};
 use anyhow::{Result, ensure};
-use serde::{Deserialize, Serialize};
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -23,13 +23,12 @@ use tree::{Step, Tree};
 const POLL: Duration = Duration::from_secs(1);
 
 /// The state of a request.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug)]
 pub enum Poll {
     /// Send it again. It has changed this many objects so far.
     Pending(u64),
     /// Its answer.
-    Ready(String),
+    Ready(Bytes),
 }
 
 /// What an agent remembers of a brick between requests.
@@ -44,7 +43,7 @@ enum Slot {
     Idle(Session),
     Running(Arc<AtomicU64>),
     /// With the call's ID.
-    Done(Session, u64, Result<String>),
+    Done(Session, u64, Result<Bytes>),
 }
 
 /// See the module's text.
@@ -63,7 +62,7 @@ impl Agent {
     ///
     /// # Errors
     /// The request has failed.
-    pub fn call(self: &Arc<Self>, path: &Path, id: u64, request: &str, reach: Reach) -> Result<Poll> {
+    pub fn call(self: &Arc<Self>, path: &Path, id: u64, request: &Bytes, reach: Reach) -> Result<Poll> {
         let mut bricks = self.bricks();
         loop {
             let is_running = |bricks: &mut BTreeMap<_, _>| matches!(bricks.get(path), Some(Slot::Running(_)));
@@ -81,11 +80,11 @@ impl Agent {
                 Some(Slot::Idle(session) | Slot::Done(session, ..)) => session,
                 _ => Session::default(),
             };
-            bricks.insert(path.into(), self.start(session, path.into(), id, request.into(), reach)?);
+            bricks.insert(path.into(), self.start(session, path.into(), id, request.clone(), reach)?);
         }
     }
 
-    fn start(self: &Arc<Self>, mut session: Session, path: PathBuf, id: u64, request: String, reach: Reach) -> Result<Slot> {
+    fn start(self: &Arc<Self>, mut session: Session, path: PathBuf, id: u64, request: Bytes, reach: Reach) -> Result<Slot> {
         let (agent, progress) = (self.clone(), Arc::<AtomicU64>::default());
         let slot = Slot::Running(progress.clone());
         std::thread::Builder::new().name("migration".into()).spawn(move || {
@@ -98,7 +97,7 @@ impl Agent {
 }
 
 impl Session {
-    pub(crate) fn answer(&mut self, path: &Path, request: &str, reach: Reach, step: Step<'_>) -> Result<String> {
+    pub(crate) fn answer(&mut self, path: &Path, request: &Bytes, reach: Reach, step: Step<'_>) -> Result<Bytes> {
         let (job, request): (Job, Request) = decode(request)?;
         ensure!(rustix::process::geteuid().is_root(), "`brickraft server` must run as root there, to read and set trusted.* attributes");
         let is_new = job.from == crate::Format::Plain && !path.exists();
