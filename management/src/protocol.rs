@@ -8,7 +8,7 @@ use crate::speaker::{self, Speaker};
 use brickraft_brick::replica::{AdminRequest, BrickId, Conflict, GroupInfo};
 use brickraft_driver::task::Elapsed;
 use brickraft_engine::types::NodeId;
-use brickraft_net::frame::{Preface, encode};
+use brickraft_net::frame::{HEAD_BYTES_MAX, Preface, encode};
 use brickraft_net::server::greet_back;
 use brickraft_net::stream::Stream;
 use brickraft_volume::rebalance::Rebalance;
@@ -613,13 +613,22 @@ pub fn ask_as<T: DeserializeOwned>(speaker: &Speaker, address: &str, ask: &Ask, 
 
 /// The same without decoding the answer.
 pub(crate) fn call_as(speaker: &Speaker, address: &str, ask: &Ask, timeout: Duration) -> Result<Bytes, AskError> {
+    let request = encode_ask(ask).map_err(AskError::Refused)?;
     let mut c = speaker.connect(address, CONNECT_TIMEOUT.min(timeout)).map_err(unreachable(address))?;
-    Ok(c.call(&encode_ask(ask), &[], &mut |waited| waited < timeout).map_err(unreachable(address))?.0)
+    Ok(c.call(&request, &[], &mut |waited| waited < timeout).map_err(unreachable(address))?.0)
 }
 
-fn encode_ask(ask: &Ask) -> Vec<u8> {
+fn encode_ask(ask: &Ask) -> Result<Vec<u8>, String> {
     let json = serde_json::to_vec(ask).expect("plain data");
-    if let Ask::MigrationAgent { call } = ask { attach(&json, &call.request) } else { json }
+    within_frame("request", if let Ask::MigrationAgent { call } = ask { attach(&json, &call.request) } else { json })
+}
+
+/// Refuses a message that no frame can hold. A request grows when it is forwarded, and an answer may quote its request.
+pub(crate) fn within_frame(what: &str, message: Vec<u8>) -> Result<Vec<u8>, String> {
+    match message.len() {
+        ..=HEAD_BYTES_MAX => Ok(message),
+        bytes => Err(format!("the {what} has {bytes} bytes, and the limit is {HEAD_BYTES_MAX}; ask for less at a time")),
+    }
 }
 
 /// Asks from a task, as the server whose thread runs it.
@@ -650,7 +659,7 @@ pub(crate) async fn call_over(network: &dyn Network, address: &str, ask: &Ask, t
 pub(crate) async fn exchange(mut stream: Stream, ask: &Ask) -> std::io::Result<Bytes> {
     stream.write_all(&Preface::Management.bytes()).await?;
     stream.write_all(&encode(0, &[], 0)).await?;
-    stream.write_all(&encode(1, &encode_ask(ask), 0)).await?;
+    stream.write_all(&encode(1, &encode_ask(ask).map_err(std::io::Error::other)?, 0)).await?;
     stream.flush().await?;
     Ok(greet_back(stream).await?.head)
 }

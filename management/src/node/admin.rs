@@ -155,6 +155,11 @@ impl Admin {
 
     /// Answers a request as it comes over the network: both are JSON, with attachments for an [`AgentCall`].
     pub async fn answer_json(&self, request: &[u8], caller: &Caller, seen_by: SocketAddr) -> Vec<u8> {
+        crate::protocol::within_frame("answer", self.encoded_answer(request, caller, seen_by).await)
+            .unwrap_or_else(|refusal| serde_json::to_vec(&Err::<(), _>(refusal)).expect("plain data"))
+    }
+
+    async fn encoded_answer(&self, request: &[u8], caller: &Caller, seen_by: SocketAddr) -> Vec<u8> {
         let (json, attachment) = detach(request);
         let result = match serde_json::from_slice(json) {
             Ok(Ask::MigrationAgent { call }) => {
