@@ -1,8 +1,9 @@
 //! The steps, and the ways to take each.
 
+use super::fuse;
 use super::ring::{MIB, Op, Part, Ring};
-use anyhow::{Result, ensure};
-use rustix::fs::{AtFlags, Mode, OFlags, XattrFlags, fsetxattr, linkat, openat};
+use anyhow::{Context, Result, ensure};
+use rustix::fs::{Advice, AtFlags, Mode, OFlags, XattrFlags, fadvise, fsetxattr, linkat, openat};
 use rustix::pipe::{SpliceFlags, fcntl_setpipe_size, splice};
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -44,6 +45,12 @@ pub(super) const STEPS: &[(&str, &[Way])] = &[
         ("linked", |b| b.ring.linked(&[Op::Write(b.parts.next(BLOCK)), Op::Fsync(b.parts.fd)])),
     ]),
     ("create, set an xattr, link, write 4 KiB, close", &[("system calls", Bench::create), ("linked", Bench::create_linked)]),
+];
+
+/// Those of a mount, which need Linux 7.3.
+pub(super) const FUSE_STEPS: &[(&str, &[Way])] = &[
+    ("1 MiB from a socket through FUSE", &[("ring's buffer", |b| b.read_mounted(0)), ("zero copy", |b| b.read_mounted(1))]),
+    ("1 MiB through FUSE to write-behind", &[("ring's buffer", |b| b.write_mounted(0)), ("zero copy", |b| b.write_mounted(1))]),
 ];
 
 const fn sends<const LEN: usize>() -> [Way; 5] {
@@ -115,6 +122,8 @@ pub(super) struct Bench {
     incoming: TcpStream,
     pipe: (PipeReader, PipeWriter),
     made: u32,
+    /// The same file through FUSE, without and with zero copy.
+    mounted: Vec<File>,
 }
 
 impl Bench {
@@ -124,7 +133,40 @@ impl Bench {
         rustix::fs::syncfs(&file)?;
         fcntl_setpipe_size(&pipe.1, MIB)?;
         let (out, incoming) = (connection(Read::read_exact)?, connection(|to, buffer| to.write_all(buffer))?);
-        Ok(Self { ring, dir: File::open(dir)?, parts: Parts { fd: file.as_raw_fd(), count: 0 }, file, out, incoming, pipe, made: 0 })
+        Ok(Self {
+            ring,
+            dir: File::open(dir)?,
+            parts: Parts { fd: file.as_raw_fd(), count: 0 },
+            file,
+            out,
+            incoming,
+            pipe,
+            made: 0,
+            mounted: Vec::new(),
+        })
+    }
+
+    /// Prepares for [`FUSE_STEPS`]. False: the kernel cannot run them.
+    pub(super) fn mount(&mut self, dir: &Path) -> Result<bool> {
+        for is_zero_copy in [false, true] {
+            let Some(file) = fuse::open(dir, &self.file, is_zero_copy).context("serve a file through FUSE")? else { return Ok(false) };
+            self.mounted.push(file);
+        }
+        Ok(true)
+    }
+
+    fn read_mounted(&mut self, mount: usize) -> Result<()> {
+        let (file, offset, buffer) = (&self.mounted[mount], self.parts.next(MIB).1, self.ring.buffer());
+        if offset == 0 {
+            fadvise(file, 0, None, Advice::DontNeed)?;
+        }
+        file.read_exact_at(buffer, offset)?;
+        ensure!(buffer.iter().step_by(BLOCK).all(|byte| *byte == 7), "wrong data at {offset}");
+        Ok(())
+    }
+
+    fn write_mounted(&mut self, mount: usize) -> Result<()> {
+        Ok(self.mounted[mount].write_all_at(self.ring.buffer(), self.parts.next(MIB).1)?)
     }
 
     fn receive(&mut self, write: fn(Part) -> Op<'static>) -> Result<()> {
