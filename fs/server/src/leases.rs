@@ -218,7 +218,7 @@ impl BrickServer {
 
     fn touched<'a>(&self, admission: &Admission, session: u64, mut fops: impl Iterator<Item = &'a Fop> + Clone) -> Vec<Touched> {
         let mut touched: Vec<Touched> = Vec::new();
-        for fop in fops.clone() {
+        for fop in fops.clone().filter(|fop| self.core(|core| core.is_reclaim_step(fop)) != Some(true)) {
             let look = |query: &Fop| self.leases.may_conflict(session, changes(fop)).then(|| self.core(|core| core.look(query))?)?;
             for new in touched_by(fop, look) {
                 match touched.iter_mut().find(|known| known.bucket == new.bucket) {

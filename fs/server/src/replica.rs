@@ -66,6 +66,7 @@ pub trait Core: ProjectControl {
     fn writers(&self, within: Duration) -> Vec<u64>;
     fn look(&mut self, fop: &Fop) -> Option<FopResult>;
     fn may_lease(&mut self, session: u64, bucket: Option<Bucket>) -> bool;
+    fn is_reclaim_step(&self, fop: &Fop) -> bool;
     fn abandoned_intents(&mut self) -> Vec<Gfid>;
     fn prefetch(&mut self, fop: &Fop) -> Option<u64>;
     fn poll_prefetched(&mut self) -> Option<u64>;
@@ -119,6 +120,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn may_lease(&mut self, session: u64, bucket: Option<Bucket>) -> bool {
         Self::may_lease(self, session, bucket)
+    }
+    fn is_reclaim_step(&self, fop: &Fop) -> bool {
+        Self::is_reclaim_step(self, fop)
     }
     fn abandoned_intents(&mut self) -> Vec<Gfid> {
         Self::abandoned_intents(self)

@@ -226,6 +226,12 @@ impl<S: Disk> ReplicaCore<S> {
         Ok(())
     }
 
+    /// Whether `fop` is a step of freeing the chunks of a deleted file. No mount can reach that file, so no lease covers it.
+    #[must_use]
+    pub fn is_reclaim_step(&self, fop: &Fop) -> bool {
+        matches!(fop, Fop::ReadLink { gfid } | Fop::Fsync { gfid, .. } | Fop::Stripe { gfid, .. } if self.p.deleted.contains_key(gfid))
+    }
+
     /// Whether an orphan that nobody has open must stay for the sake of its chunks.
     pub(super) fn keeps_deleted_head(&mut self, gfid: Gfid) -> bool {
         let stays = self.p.deleted.remove(&gfid) != Some(Deleted::Reclaimed) && !self.has_left(gfid) && self.has_chunks(gfid);
