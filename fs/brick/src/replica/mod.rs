@@ -557,6 +557,7 @@ impl<S: Disk> ReplicaCore<S> {
     fn submit(&mut self, task: DataTask, op: crate::store::DataOp) {
         self.tokens += 1;
         self.data.insert(self.tokens, task);
+        self.store.set_drop_behind(self.role != Role::Primary);
         self.store.submit(self.tokens, op);
     }
 

@@ -285,6 +285,8 @@ pub trait BrickStore: HealStore {
     fn bare_entries(&mut self, _dir: Gfid, _entries: &[DirEntry]) -> Bytes {
         Bytes::new()
     }
+    /// A hint for the next writes: another brick caches the same data, so large files need not stay in this one's page cache.
+    fn set_drop_behind(&mut self, _is_on: bool) {}
     /// Executes a change (all but `Write` and `Fsync`): either wholly done, or an error with nothing
     /// changed. Marks what it touches dirty first. Creating (or linking) again what is there under that
     /// name with that gfid succeeds.

@@ -3,6 +3,7 @@
 use super::DirStore;
 use super::barrier::Barrier;
 use super::commit::{Action, Commit};
+use super::drop_behind;
 use super::handles::bucket_path;
 use super::prefetch::Prefetched;
 use super::sync_errors::Overlaps;
@@ -68,6 +69,7 @@ enum Job {
 pub(super) enum Finished {
     Prefetch { token: u64, outcome: Prefetched },
     SyncAll { token: u64, result: Res<()> },
+    DropBehind,
 }
 
 /// An operation that may start only when the dirty bitmap is durable.
@@ -118,6 +120,9 @@ pub(super) struct DataPath {
     /// A sync failed: what the kernel dropped will not be reported twice, so no later sync may succeed.
     latched: bool,
     writebacks: usize,
+    /// See [`drop_behind`]. At most one worker does that at a time.
+    pub(super) drops_behind: bool,
+    is_dropping: bool,
     pub(super) commit: Commit,
     barrier: Option<Barrier>,
     overlaps: Overlaps<(u64, Res<()>)>,
@@ -140,6 +145,8 @@ impl DataPath {
             named_all: false,
             latched: false,
             writebacks: 0,
+            drops_behind: false,
+            is_dropping: false,
             commit: Commit::default(),
             barrier: Barrier::open(private),
             overlaps: Overlaps::new(),
@@ -193,10 +200,21 @@ impl DataPath {
         let end = (offset + len as u64) / piece * piece;
         if len >= STREAM_BYTES_MIN && end > offset && self.writebacks < WRITEBACKS_MAX {
             self.next += 1;
-            if self.ring.start_writeback(self.next, file, end - piece, WRITEBACK_BYTES) {
+            if self.ring.start_writeback(self.next, Arc::clone(&file), end - piece, WRITEBACK_BYTES) {
                 self.jobs.insert(self.next, Job::Writeback);
                 self.writebacks += 1;
+                self.drop_behind(file, end);
             }
+        }
+    }
+
+    fn drop_behind(&mut self, file: Arc<File>, end: u64) {
+        if let Some(range) = drop_behind::range(end).filter(|_| self.drops_behind && !self.is_dropping) {
+            let evict = move || {
+                drop_behind::evict(&file, &range);
+                Finished::DropBehind
+            };
+            self.is_dropping = self.start_on_worker(false, evict).is_ok();
         }
     }
 
@@ -483,6 +501,10 @@ impl DirStore {
                     (token, Ok(()))
                 }
                 Finished::SyncAll { token, result } => (token, result),
+                Finished::DropBehind => {
+                    self.data.is_dropping = false;
+                    continue;
+                }
             };
             self.data.latched |= result.is_err();
             self.data.done.push((token, DataDone::Synced(result)));

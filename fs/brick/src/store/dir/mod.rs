@@ -12,6 +12,7 @@ mod commit;
 mod create;
 mod create_object;
 mod data;
+mod drop_behind;
 mod handles;
 mod heal;
 mod history;
@@ -217,6 +218,10 @@ impl BrickStore for DirStore {
 
     fn query(&mut self, fop: &Fop) -> FopResult {
         if matches!(fop, Fop::ReadDir { .. }) { self.measure_listing(|store| store.run_query(fop)) } else { self.run_query(fop) }
+    }
+
+    fn set_drop_behind(&mut self, is_on: bool) {
+        self.data.drops_behind = is_on;
     }
 
     fn bare_entries(&mut self, dir: Gfid, entries: &[DirEntry]) -> Bytes {
