@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 const BYTES_PER_FILE: usize = 8 << 20;
 const CREDIT_MAX: usize = 16 * BYTES_PER_FILE;
+/// What a file costs that stays in its directory's group. So a few large files among many small ones do not add up.
+const DECAY_BYTES: usize = 64 << 10;
 
 /// See the module's text.
 #[derive(Debug, Default)]
@@ -23,8 +25,13 @@ pub(super) struct Heads {
 impl Heads {
     /// An operation with so many bytes was carried out.
     pub(super) fn note(&self, fop: &Fop, bytes: usize) {
-        if matches!(fop, Fop::Write { gfid, .. } if is_chunk(*gfid)) {
-            self.credit.store((self.credit.load(Relaxed) + bytes).min(CREDIT_MAX), Relaxed);
+        let credit = self.credit.load(Relaxed);
+        match fop {
+            Fop::Write { gfid, .. } if is_chunk(*gfid) => self.credit.store((credit + bytes).min(CREDIT_MAX), Relaxed),
+            Fop::Create { parent, .. } if *parent != Gfid::FAR && credit < BYTES_PER_FILE => {
+                self.credit.store(credit.saturating_sub(DECAY_BYTES), Relaxed);
+            }
+            _ => {}
         }
     }
 
@@ -43,11 +50,31 @@ impl<V: Translator> Distribute<V> {
     /// The group of the directory `dir` comes last. Each create has to ask it, and would queue behind the data of an earlier file.
     pub(super) fn next_head_bucket(&self, dir: Gfid, hashed: Bucket) -> Option<Bucket> {
         let known = (self.heads.credit.load(Relaxed) >= BYTES_PER_FILE).then(|| self.map.known())?;
-        let first = known.groups.iter().position(|group| *group == known.table.group_of(dir.bucket())).map_or(0, |home| home + 1);
+        let home = known.table.group_of(dir.bucket());
+        let first = known.groups.iter().position(|group| *group == home).map_or(0, |place| place + 1);
         let group = known.groups.get((first + self.heads.turn.load(Relaxed)).checked_rem(known.groups.len())?);
         // With many groups chance is even enough, and mounts would all begin with the same ones.
         let group = group.filter(|_| known.groups.len() <= CREDIT_MAX / BYTES_PER_FILE);
         let range = known.table.ranges.iter().filter(|range| Some(&range.group) == group).max_by_key(|range| range.last - range.first);
         Some(range.map_or(hashed, |range| Bucket(range.first + hashed.0 % (range.last - range.first).max(1))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickraft_vocabulary::stripe::chunk_gfid;
+
+    #[test]
+    fn rare_large_files_do_not_spread_a_small_one() {
+        let spreads = |files_between: usize| {
+            let (heads, write) = (Heads::default(), Fop::Write { gfid: chunk_gfid(1, Bucket(1)), offset: 0 });
+            let create = Fop::Create { parent: Gfid::ROOT, name: "f".into(), gfid: Gfid([7; 16]), mode: 0, uid: 0, gid: 0, open: false };
+            heads.note(&write, 6 << 20);
+            (0..files_between).for_each(|_| heads.note(&create, 0));
+            heads.note(&write, 6 << 20);
+            heads.credit.load(Relaxed) >= BYTES_PER_FILE
+        };
+        assert_eq!([1, 100].map(spreads), [true, false]);
     }
 }
