@@ -50,7 +50,10 @@ impl State {
         let user = caller.user();
         self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
-            self.queue.push(Deferred { fop, data: payload.to_vec(), user, time, changed, also: Vec::new() });
+            // The kernel splits a large write from an unaligned buffer within a page. The rest then fits without a reallocation.
+            let mut data = Vec::with_capacity(payload.len().next_multiple_of(4096));
+            data.extend_from_slice(payload);
+            self.queue.push(Deferred { fop, data, user, time, changed, also: Vec::new() });
         }
     }
 
@@ -66,7 +69,7 @@ impl State {
         if through != Through::default() {
             return None;
         }
-        let can_defer = self.queue.has_room(payload.len());
+        let can_defer = self.queue.has_room_for(fop, payload.len());
         let room = can_defer && self.room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
@@ -260,7 +263,9 @@ impl State {
             Gfid::FAR => (self.cache.far(name).filter(|_| is_dir)?, FileKind::Dir),
             _ => self.cache.name(parent, name).filter(Name::is_plain).map(|found| (found.gfid, found.kind))?,
         };
-        if !self.cache.writes(&[parent, gfid]) || (kind == FileKind::Dir) != is_dir || (is_dir && !self.cache.is_empty_dir(gfid)) {
+        // A name in `FAR` belongs to its object's bucket.
+        let is_leased = self.cache.writes(&[gfid]) && (parent == Gfid::FAR || self.cache.writes(&[parent]));
+        if !is_leased || (kind == FileKind::Dir) != is_dir || (is_dir && !self.cache.is_empty_dir(gfid)) {
             return None;
         }
         let time = self.clock.now()?;

@@ -86,6 +86,7 @@ impl KernelCache {
     /// Notes a recall. Returns how long the kernel may still use what it has of these buckets.
     pub(super) fn recalled(&mut self, buckets: &[Bucket]) -> Duration {
         let now = driver::now();
+        tracing::debug!(?buckets, "leases recalled");
         let recall = |bucket: &Bucket| {
             let bucket = self.0.entry(*bucket).or_default();
             bucket.recalls = [bucket.recalls[1], Some(now)];

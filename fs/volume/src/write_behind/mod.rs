@@ -286,14 +286,14 @@ impl<V: LeaseClient> Shared<V> {
     fn wait_for_room(&self, caller: &Caller, steps: &[Step], bytes: usize) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let looks = |fop: &Fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Read { .. } | Fop::ReadDir { .. });
-        let changes = steps.last().and_then(Step::fop).is_some_and(|fop| !looks(fop));
+        let Some(change) = steps.last().and_then(Step::fop).filter(|fop| !looks(fop)) else { return state };
         // Without a lease a large write has to wait for the earlier ones anyway. If a late renewal arrives first, the stream goes on.
         let must_wait = |state: &State| match self.lasting() {
-            Some(_) if !state.queue.has_room(bytes) => true,
+            Some(_) if !state.queue.has_room_for(change, bytes) => true,
             Some(_) if state.room.is_ample() => false,
             _ => state.queue.is_full() && caller.limit(|| false).is_none() && state.queue.holds_up(&Needs::of(steps)),
         };
-        while changes && caller.may_wait() && must_wait(&state) && !self.is_interrupted(caller) {
+        while caller.may_wait() && must_wait(&state) && !self.is_interrupted(caller) {
             (state, _) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
         }
         state

@@ -13,10 +13,15 @@ use bytes::Bytes;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hash;
+use std::time::Duration;
 
 /// Operations, and bytes of their data, that are deferred at most.
 const WAITING_MAX: usize = 4 * LATE_MAX;
 const BYTES_MAX: usize = 8 << 20;
+/// So many removals may wait besides. They need no space and hold no data, so only the time to deliver them after a recall limits them.
+const REMOVALS_MAX: usize = WAITING_MAX;
+/// They get this room while the group confirms so many operations a second, and so delivers a full queue in less than a second.
+const FAST: f64 = 2500.0;
 /// Objects whose last change is remembered, more than all that waits can touch.
 const CHANGED_MAX: usize = 16 * WAITING_MAX;
 /// So many of the last ones are looked through for the opening of a file.
@@ -66,6 +71,10 @@ impl Batch {
 
 const fn is_fsync(deferred: &Deferred) -> bool {
     matches!(deferred.fop, Fop::Fsync { .. })
+}
+
+const fn is_removal(fop: &Fop) -> bool {
+    matches!(fop, Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. })
 }
 
 /// What must have been done before something else is asked for.
@@ -178,6 +187,9 @@ impl Needs {
 pub(super) struct Queue {
     waiting: VecDeque<Deferred>,
     bytes: usize,
+    /// How many of the waiting ones are removals, and how many of those do not count towards [`WAITING_MAX`].
+    removals: usize,
+    removals_max: usize,
     /// Operations that are under way.
     sent: usize,
     sent_bytes: usize,
@@ -199,7 +211,18 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.starving == 0 && self.waiting.len() < WAITING_MAX && self.bytes + bytes <= BYTES_MAX
+        self.starving == 0 && self.waiting.len() < WAITING_MAX + self.removals.min(self.removals_max) && self.bytes + bytes <= BYTES_MAX
+    }
+
+    pub(super) fn has_room_for(&self, fop: &Fop, bytes: usize) -> bool {
+        self.has_room(bytes) || (self.starving == 0 && is_removal(fop) && self.removals < self.removals_max)
+    }
+
+    /// The group has confirmed a batch of so many `operations`, `time` after it was sent. Small batches only show the latency.
+    pub(super) fn measure(&mut self, operations: usize, time: Duration) {
+        if operations >= STEPS_MAX {
+            self.removals_max = if operations as f64 >= FAST * time.as_secs_f64() { REMOVALS_MAX } else { 0 };
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -276,6 +299,7 @@ impl Queue {
             *self.names.entry(name).or_default() += 1;
         }
         self.bytes += deferred.data.len();
+        self.removals += usize::from(is_removal(&deferred.fop));
         self.waiting.push_back(deferred);
     }
 
@@ -357,6 +381,7 @@ impl Queue {
         let count = self.next_batch().count();
         let mut operations: Vec<Deferred> = self.waiting.drain(..count).collect();
         let user = operations.first()?.user;
+        self.removals -= operations.iter().filter(|deferred| is_removal(&deferred.fop)).count();
         let is_bulk = operations.iter().map(|deferred| self.batch_size.weight(deferred.data.len())).sum::<usize>() >= PAYLOAD_BYTES_MAX;
         let step = |deferred: &Deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time };
         let steps = operations.iter().map(step).collect();
@@ -389,5 +414,30 @@ impl Queue {
         self.waiting = rest;
         let closes: VecDeque<Deferred> = closes;
         closes.iter().for_each(|deferred| self.leave(deferred));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fill(queue: &mut Queue, fop: &Fop) -> usize {
+        let (user, time, before) = (User::default(), TimeSpec::default(), queue.waiting.len());
+        while queue.has_room_for(fop, 0) {
+            queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user, time, changed: 0, also: Vec::new() });
+        }
+        queue.waiting.len() - before
+    }
+
+    #[test]
+    fn removals_get_more_room_only_in_a_fast_group_and_starve_nothing() {
+        let (mut queue, gfid) = (Queue::default(), Gfid([7; 16]));
+        let (removal, other) = (Fop::Leave { parent: Gfid::ROOT, name: "f".into(), gfid }, Fop::Release { gfid });
+        queue.measure(LATE_MAX, Duration::from_secs(1));
+        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [WAITING_MAX, 0]);
+        queue.measure(LATE_MAX, Duration::from_millis(10));
+        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [0, REMOVALS_MAX]);
+        queue.take().unwrap();
+        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [LATE_MAX, 0]);
     }
 }

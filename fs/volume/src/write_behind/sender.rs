@@ -48,6 +48,8 @@ impl<V: LeaseClient> Shared<V> {
         let Some(batch) = state.queue.take() else { return true };
         let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk) && batch.fsyncs() == 0;
         drop(state);
+        // Taking the batch has made room.
+        self.done.notify_all();
         if has_backlog {
             self.stream(batch)
         } else {
@@ -61,6 +63,7 @@ impl<V: LeaseClient> Shared<V> {
         // No process waits for this request, so nothing interrupts it.
         let (_, outcomes) = self.request(&Caller::new(0, *user), &[], &request.steps, &request.payload);
         let mut state = self.state();
+        state.queue.measure(operations.len(), driver::since(began));
         state.ended(operations, request, &outcomes);
         self.done.notify_all();
         // Group commit: the writers that were just released will sync again soon. Without a wait for them the writers would stay
@@ -81,15 +84,18 @@ impl<V: LeaseClient> Shared<V> {
         loop {
             let expects_more = next.as_ref().is_some_and(|batch| batch.is_bulk);
             if let Some(Batch { operations, request, .. }) = next {
-                in_flight.push_back((operations, self.volume.verifier()));
+                in_flight.push_back((operations, self.volume.verifier(), driver::now()));
                 pipeline.send(request);
             } else {
-                let Some(((operations, verifier), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else { return };
+                let Some(((operations, verifier, sent), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else {
+                    return;
+                };
                 let Request { steps, payload } = &request;
                 tracker.note((user, verifier), steps, payload, &outcomes);
                 confirmed += payload.len();
                 let mut state = self.state();
                 state.queue.batch_size.measure(confirmed, driver::since(began));
+                state.queue.measure(operations.len(), driver::since(sent));
                 state.ended(&operations, &request, &outcomes);
                 self.done.notify_all();
             }
