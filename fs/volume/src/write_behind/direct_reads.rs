@@ -16,12 +16,15 @@ use super::{Shared, State};
 use crate::direct::ReadSources;
 use crate::leases::LeaseClient;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::is_chunk;
 use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
+
+/// The longest read that shares a request with its file's open. The server copies the data of such a request.
+const WITH_OPEN_BYTES_MAX: u32 = 128 << 10;
 
 /// A file, an offset and a length.
 type Range = (Gfid, u64, u32);
@@ -124,8 +127,29 @@ impl<V: LeaseClient> Shared<V> {
         Ok(read)
     }
 
+    /// An open makes the bricks compare their copies, so a read must not overtake it. Instead of waiting a round trip for a deferred one,
+    /// the read opens the file itself. The deferred one keeps its place until then, ahead of any recall or unlink.
     fn read_ordered(&self, caller: &Caller, (gfid, offset, len): Range) -> Outcome {
-        super::last_outcome(self.ask(caller, &[Step::plain(Fop::Read { gfid, offset, len })], &[], &[])?)
+        let steps = [Fop::Open { gfid, flags: 0 }, Fop::Read { gfid, offset, len }].map(Step::plain);
+        let Some(state) = Some(self.state()).filter(|state| len <= WITH_OPEN_BYTES_MAX && state.queue.has_only_open(gfid)) else {
+            return super::last_outcome(self.ask(caller, &steps[1..], &[], &[])?);
+        };
+        let outcomes = self.ask_now(caller, state, &steps, &[], &[])?;
+        if matches!(outcomes.first(), Some(Ok(_))) {
+            self.cancel_open(caller, gfid);
+        }
+        super::last_outcome(outcomes)
+    }
+
+    /// A file was opened once too often.
+    fn cancel_open(&self, caller: &Caller, gfid: Gfid) {
+        let mut state = self.state();
+        if !state.queue.take_back_open(gfid) {
+            state.defer(caller, Fop::Release { gfid }, &[], TimeSpec::default(), 0);
+            self.work.notify_one();
+        } else if state.waiting > 0 {
+            self.done.notify_all();
+        }
     }
 
     /// Counts a read towards the load of a brick while it runs.

@@ -126,6 +126,8 @@ struct State {
     clock: Clock,
     /// How many wait for something that was deferred.
     waiting: usize,
+    /// The sender will look at the queue within [`LINGER`], without being woken.
+    is_lingering: bool,
     /// Why what was deferred for a file was not done.
     errors: Arc<WriteErrors>,
     trusted: Option<Instant>,
@@ -272,7 +274,7 @@ impl<V: LeaseClient> Shared<V> {
             // It may have taken back what they wait for.
             self.done.notify_all();
         }
-        if (was_empty && !state.queue.is_empty()) || state.queue.is_full() {
+        if (was_empty && !state.queue.is_empty() && !state.is_lingering) || state.queue.is_full() {
             self.work.notify_one();
         }
         Some(outcomes)
@@ -447,8 +449,18 @@ impl<V: LeaseClient> Shared<V> {
     /// Asks the servers, once they have done what was deferred before.
     fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &[Wanted]) -> Result<Vec<Outcome>, Errno> {
         caller.waits()?;
-        // Nothing is deferred between the wait and the begin.
-        let mut state = self.settled(caller, &Needs::of(steps), None)?;
+        self.ask_now(caller, self.settled(caller, &Needs::of(steps), None)?, steps, payload, leases)
+    }
+
+    /// The same for a request that need not wait. `state` is still locked, so nothing was deferred since that was found.
+    fn ask_now(
+        &self,
+        caller: &Caller,
+        mut state: MutexGuard<'_, State>,
+        steps: &[Step],
+        payload: &[u8],
+        leases: &[Wanted],
+    ) -> Result<Vec<Outcome>, Errno> {
         let before = self.basis().inspect(|basis| self.count_on(*basis, &mut state));
         let (mut begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
         drop(state);

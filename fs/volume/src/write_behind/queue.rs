@@ -282,7 +282,9 @@ impl Queue {
 
     /// Where there are changes that the servers have not answered.
     pub(super) fn unconfirmed(&self) -> Vec<Bucket> {
-        let buckets = self.changed.iter().filter(|(_, change)| **change > self.confirmed).map(|(gfid, _)| gfid.bucket());
+        // `FAR` is in no bucket. Claiming one for it could displace the mount that has changes there.
+        let buckets =
+            self.changed.iter().filter(|(gfid, change)| **change > self.confirmed && !gfid.is_per_group()).map(|(gfid, _)| gfid.bucket());
         buckets.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -339,6 +341,12 @@ impl Queue {
         }
         (last.time, last.changed) = (time, changed);
         true
+    }
+
+    /// Whether all that is deferred for a file is one open, which has not been sent.
+    pub(super) fn has_only_open(&self, file: Gfid) -> bool {
+        let opens = |deferred: &Deferred| matches!(deferred.fop, Fop::Open { gfid, .. } if gfid == file);
+        self.touched.get(&file) == Some(&1) && self.waiting.iter().rev().take(LOOKS_BACK_MAX).any(opens)
     }
 
     /// A file is closed before the servers have heard that it was opened: they need hear of neither, if it was made then, or nothing was done to it.
@@ -427,6 +435,13 @@ mod tests {
             queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user, time, changed: 0, also: Vec::new() });
         }
         queue.waiting.len() - before
+    }
+
+    #[test]
+    fn the_removal_of_a_subtree_claims_only_its_own_bucket() {
+        let (mut queue, gfid) = (Queue::default(), Gfid([7; 16]));
+        fill(&mut queue, &Fop::Leave { parent: Gfid::FAR, name: "d".into(), gfid });
+        assert_eq!(queue.unconfirmed(), [gfid.bucket()]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::{LINGER, RENEW, Shared, State, USED};
 use crate::leases::LeaseClient;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Caller, User};
-use brickraft_vocabulary::fop::{Fop, Reply};
+use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::pipeline::Request;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,6 +17,11 @@ use std::time::Duration;
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How long the sender waits for the next batch of a large file before it waits for a response, during which it cannot send.
 const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
+
+/// Whether the next batch may wait for more operations.
+fn is_filling(state: &mut State) -> bool {
+    !state.queue.is_full() && state.waiting == 0 && !state.is_closed
+}
 
 impl<V: LeaseClient> Shared<V> {
     /// Starts the threads that are not running. They end when nobody uses the client any more.
@@ -42,20 +47,26 @@ impl<V: LeaseClient> Shared<V> {
             drop(self.work.wait_timeout(state, USED));
             return true;
         }
-        if state.waiting == 0 && !state.queue.is_full() && !state.is_closed {
-            (state, _) = self.work.wait_timeout(state, LINGER).expect("no panic holds it");
-        }
-        let Some(batch) = state.queue.take() else { return true };
+        state.is_lingering = true;
+        (state, _) = self.work.wait_timeout_while(state, LINGER, is_filling).expect("no panic holds it");
+        state.is_lingering = false;
+        let Some(batch) = self.take_batch(&mut state) else { return true };
         let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk) && batch.fsyncs() == 0;
         drop(state);
-        // Taking the batch has made room.
-        self.done.notify_all();
         if has_backlog {
             self.stream(batch)
         } else {
             self.send(&batch)
         }
         true
+    }
+
+    /// Writers that wait for room go on now, and not only when the batch is confirmed.
+    fn take_batch(&self, state: &mut State) -> Option<Batch> {
+        if !state.queue.has_room(PAYLOAD_BYTES_MAX) {
+            self.done.notify_all();
+        }
+        state.queue.take()
     }
 
     fn send(&self, batch @ Batch { operations, request, user, .. }: &Batch) {
@@ -102,11 +113,10 @@ impl<V: LeaseClient> Shared<V> {
             let may_send = pipeline.has_room() && !tracker.must_end(&self.volume);
             let mut state = self.state();
             if may_send && expects_more {
-                let is_filling = |state: &mut State| !state.queue.is_full() && state.waiting == 0 && !state.is_closed;
                 (state, _) = self.work.wait_timeout_while(state, STREAM_GAP_MAX, is_filling).expect("no panic holds it");
             }
             let is_ready = may_send && (state.queue.is_full() || state.waiting > 0) && state.queue.can_follow(user);
-            next = is_ready.then(|| state.queue.take()).flatten();
+            next = is_ready.then(|| self.take_batch(&mut state)).flatten();
         }
     }
 

@@ -32,6 +32,8 @@ struct Primary {
     failed_listings: AtomicUsize,
     /// Requests that read files, and the files in them.
     reads: Mutex<(usize, usize)>,
+    /// Opens less releases.
+    open: Mutex<isize>,
 }
 
 impl Primary {
@@ -96,6 +98,8 @@ impl Translator for Guest {
             let mut reads = self.primary.reads.lock().unwrap();
             *reads = (reads.0 + 1, reads.1 + files);
         }
+        let opens = |fop: &&Fop| isize::from(matches!(fop, Fop::Open { .. })) - isize::from(matches!(fop, Fop::Release { .. }));
+        *self.primary.open.lock().unwrap() += fops.iter().map(opens).sum::<isize>();
         let touched = self.primary.clear(self.session, &fops);
         let leases = steps.iter().map(|step| match step {
             Step::Lease { bucket, writes } => self.primary.leases.lock().unwrap().ask(Instant::now(), self.session, *bucket, *writes),
@@ -147,6 +151,7 @@ impl Primary {
             requests: AtomicUsize::default(),
             failed_listings: AtomicUsize::default(),
             reads: Mutex::default(),
+            open: Mutex::default(),
         })
     }
 
@@ -398,4 +403,22 @@ fn directories_that_a_walk_has_removed_are_not_prefetched() {
     }
     remove_below(&mounts[1], Gfid::ROOT);
     assert_eq!(primary.failed_listings.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn a_first_read_carries_the_open_and_leaves_the_file_open_once() {
+    let (primary, mounts) = mounts_with_tree();
+    let files: Vec<Gfid> = children(&mounts[1], Gfid::ROOT).into_iter().flat_map(|dir| children(&mounts[1], dir)).collect();
+    let counts = || {
+        mounts.iter().for_each(|mount| mount.0.settle(&Caller::process(), &Needs::all()).unwrap());
+        (*primary.open.lock().unwrap(), primary.late.load(Ordering::Relaxed))
+    };
+    let before = counts();
+    for &gfid in &files {
+        mounts[1].in_order(&[Fop::Open { gfid, flags: 0 }, Fop::GetAttr { gfid }].map(Step::plain), &[]).unwrap();
+        assert_eq!(mounts[1].call(&Fop::Read { gfid, offset: 0, len: 4096 }, &[]).unwrap().1, "text");
+    }
+    let (open, deferred) = counts();
+    assert_eq!(open - before.0, files.len().cast_signed());
+    assert!(deferred - before.1 < files.len(), "each open was sent by itself");
 }
