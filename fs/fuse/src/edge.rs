@@ -248,14 +248,9 @@ impl Edge {
 impl Edge {
     /// How the kernel is to use a file that is opened with `flags`. What it writes at the end lands where the servers put it, and
     /// not where the kernel thinks, so it must not go through the kernel's cache. (Only what can be read can be mapped.)
-    ///
-    /// A new file that is opened only for writing bypasses the cache too: the next open would drop its pages anyway. That saves a copy of
-    /// the data, and the kernel's query for file capabilities. Kernels that cannot map such files do not invalidate others' mappings.
     pub(super) fn open_file(&self, asker: Asker, ino: INodeNo, flags: OFlags, errors: Cursor) -> Open {
         let maps = self.maps_direct.load(Ordering::Relaxed);
-        let only_writes = flags & OFlags::RWMODE == OFlags::WRONLY;
-        let past_cache =
-            if flags.contains(OFlags::APPEND) { maps || only_writes } else { maps && only_writes && flags.contains(OFlags::CREATE) };
+        let past_cache = flags.contains(OFlags::APPEND) && (maps || flags & OFlags::RWMODE == OFlags::WRONLY);
         let (writes, maps) = (flags.intersects(OFlags::RWMODE | OFlags::CREATE), flags & OFlags::RWMODE == OFlags::RDWR);
         let handle = Handle { ino, opener: asker.user, token: 0, writes, maps, is_direct: past_cache, errors };
         Open::new(FileHandle(self.handles.open(handle)), if past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() })

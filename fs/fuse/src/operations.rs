@@ -347,10 +347,9 @@ impl FileSystem for Edge {
 
     fn write(&self, asker: Asker, ino: INodeNo, write: Write, data: &[u8]) -> Res<u32> {
         let caller = &self.opener(asker, write.handle);
-        let is_direct = self.handles.get(write.handle.0).is_some_and(|handle| handle.is_direct);
-        let past_cache = is_direct || write.flags.intersects(PAST_CACHE);
+        let past_cache = write.flags.intersects(PAST_CACHE);
         // The kernel follows an O_SYNC write with an fsync, except on a handle that bypasses its cache.
-        let syncs = write.flags.bits() & O_DSYNC != 0 && is_direct;
+        let syncs = write.flags.bits() & O_DSYNC != 0 && self.handles.get(write.handle.0).is_some_and(|handle| handle.is_direct);
         if syncs {
             caller.waits()?;
         }

@@ -3,7 +3,7 @@
 use super::cache::{Name, Sure};
 use super::queue::{Deferred, Needs};
 use super::scope::Basis;
-use super::{DISTRUST, STREAM_WRITE_BYTES_MIN, State};
+use super::{DISTRUST, State};
 use brickraft_driver as driver;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Alone, Caller};
@@ -50,11 +50,7 @@ impl State {
         let user = caller.user();
         self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
-            // The kernel splits a large write from an unaligned buffer within a page. The rest then fits without a reallocation.
-            let mut data =
-                Vec::with_capacity(payload.len().next_multiple_of(if payload.len() >= STREAM_WRITE_BYTES_MIN { 4096 } else { 1 }));
-            data.extend_from_slice(payload);
-            self.queue.push(Deferred { fop, data, user, time, changed, also: Vec::new() });
+            self.queue.push(Deferred { fop, data: payload.to_vec(), user, time, changed, also: Vec::new() });
         }
     }
 
