@@ -129,10 +129,14 @@ impl Cluster {
 
     /// Mounts a volume on the directory `on`.
     pub fn mount(&self, name: &str, on: &str, options: &str) -> Mount {
+        self.mount_with_env(name, on, options, &[])
+    }
+
+    pub fn mount_with_env(&self, name: &str, on: &str, options: &str, env: &[(&str, &str)]) -> Mount {
         let dir = self.dir.path().join(on);
         fs::create_dir_all(&dir).expect("mkdir");
         let mut c = enter(&self.netns, [BRICKRAFT, "mount", "--foreground", &format!("127.0.0.1:{name}"), "-o", options]);
-        c.arg(&dir);
+        c.arg(&dir).envs(env.iter().copied());
         let process = Daemon::spawn(c, &dir.with_extension("log"));
         let mounted = |mounts: String| mounts.lines().any(|l| l.split(' ').nth(1) == dir.to_str()).then_some(());
         wait_for("the mount", PATIENCE, || mounted(fs::read_to_string("/proc/self/mounts").expect("mounts")));

@@ -2,6 +2,8 @@
 
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::{BRICKRAFT, output, run, text, wait_for};
+use brickraft_management::protocol::{ANSWER_TIMEOUT, Ask, ask};
+use brickraft_net::frame::HEAD_BYTES_MAX;
 use serde_json::Value;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -175,4 +177,19 @@ fn a_silent_name_server_holds_up_only_the_command_that_asks_it() {
         }
         assert!(text(&create.join().expect("the command").stderr).contains("its name cannot be resolved"));
     });
+}
+
+#[test]
+fn requests_and_answers_that_exceed_a_frame_are_refused() {
+    let mut lab = Lab::of(1);
+    lab.hosts[0].start();
+    let stop = |bytes: usize| Ask::VolumeStop { name: "v".repeat(bytes) };
+    let longest = HEAD_BYTES_MAX - serde_json::to_vec(&stop(0)).expect("JSON").len();
+    // The refusal quotes the name.
+    for (bytes, what) in [(longest, "the answer has"), (longest + 1, "the request has")] {
+        let answer = lab.hosts[0].in_network(|| ask::<Value>("127.0.0.1:24007", &stop(bytes), ANSWER_TIMEOUT));
+        let refusal = answer.expect_err("no such volume").to_string();
+        assert!(refusal.starts_with(what), "{refusal:.200}");
+    }
+    lab.hosts[0].ok(&["volume", "list"]);
 }

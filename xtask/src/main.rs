@@ -41,6 +41,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("lxc-start", "lxc"),
     ("debootstrap", "debootstrap"),
     ("setpriv", "util-linux"),
+    ("fincore", "util-linux-extra"),
     ("getfacl", "acl"),
     ("strip", "binutils"),
     ("faketime", "faketime"),

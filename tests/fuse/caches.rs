@@ -1,0 +1,77 @@
+//! What stays in the caches of mounts and bricks, and what is deferred beside another mount.
+
+use crate::cluster::{Cluster, PATIENCE};
+use crate::support::{command, output, run, wait_for};
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+
+const MIB: usize = 1 << 20;
+
+/// The files on all disks that match a test of find(1), one on each line.
+fn on_disks(cluster: &Cluster, test: [&str; 2]) -> Vec<u8> {
+    output(command(["find"]).args([0, 1, 2].map(|n| cluster.disk(n))).args(test)).stdout
+}
+
+#[test]
+fn a_secondary_drops_a_stream_from_its_page_cache_and_keeps_the_data() {
+    let mut cluster = Cluster::start();
+    cluster.create("v", 2, &[0, 1]);
+    let (primary, mount) = (cluster.in_sync("v"), cluster.mount("v", "a", "rw"));
+    let mut file = File::create(mount.dir.join("film")).expect("create");
+    (0..12).try_for_each(|_| file.write_all(&vec![5; 8 * MIB]).and_then(|()| file.sync_all())).expect("write");
+    let cached = ["-name", "film", "-exec", "fincore", "--bytes", "--noheadings", "--output=RES", "{}", "+"];
+    wait_for("the secondary drops its pages", PATIENCE, || {
+        let bytes: usize = run(command(["find"]).arg(cluster.disk(1 - primary)).args(cached)).trim().parse().expect("a number");
+        (bytes <= 72 * MIB).then_some(())
+    });
+    cluster.cut_power(&[primary]);
+    assert!(fs::read(mount.dir.join("film")).expect("read") == vec![5; 96 * MIB]);
+}
+
+#[test]
+fn freeing_the_chunks_of_a_deleted_file_recalls_no_lease_on_its_directory() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0, 1, 2]);
+    let [ours, theirs] = ["a", "b"].map(|on| cluster.mount_with_env("v", on, "rw", &[("BRICKRAFT_LOG", "debug")]));
+    let recalls = || ours.process.log().matches("Bucket(0)").count();
+    let list = || assert!(fs::read_dir(&ours.dir).expect("list").count() > 0);
+    fs::write(ours.dir.join("big"), vec![1; 12 * MIB]).expect("write");
+    wait_for("another mount's change recalls the lease", PATIENCE, || {
+        list();
+        fs::write(theirs.dir.join("small"), "").expect("create");
+        (recalls() > 0).then_some(())
+    });
+    let before = recalls();
+    fs::remove_file(ours.dir.join("big")).expect("unlink");
+    wait_for("the head is gone", PATIENCE, || {
+        list();
+        on_disks(&cluster, ["-size", "12M"]).is_empty().then_some(())
+    });
+    assert_eq!(recalls(), before);
+}
+
+#[test]
+fn a_removed_tree_is_gone_for_other_mounts_and_leaks_nothing_if_its_mount_dies() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0, 1, 2]);
+    let [ours, theirs] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    let build = |name: &str| {
+        fs::create_dir(ours.dir.join(name)).expect("mkdir");
+        (0..500).for_each(|n| fs::write(ours.dir.join(format!("{name}/leaf{n}")), "text").expect("create"));
+        assert_eq!(fs::read_dir(theirs.dir.join(name)).expect("list").count(), 500);
+    };
+    build("seen");
+    let held = File::open(theirs.dir.join("seen")).expect("open");
+    fs::remove_dir_all(ours.dir.join("seen")).expect("remove");
+    assert_eq!(rustix::fs::mkdirat(&held, "late", rustix::fs::Mode::RWXU), Err(rustix::io::Errno::NOENT));
+    assert_eq!(fs::metadata(theirs.dir.join("seen")).expect_err("removed").kind(), ErrorKind::NotFound);
+
+    build("cut");
+    fs::remove_dir_all(ours.dir.join("cut")).expect("remove");
+    ours.process.signal("KILL");
+    // If removals were lost, the directory gets its name back.
+    wait_for("no file is left without a path", 2 * PATIENCE, || {
+        let _ = fs::remove_dir_all(theirs.dir.join("cut"));
+        on_disks(&cluster, ["-name", "leaf*"]).is_empty().then_some(())
+    });
+}
