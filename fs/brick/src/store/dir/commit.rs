@@ -1,12 +1,10 @@
 //! Group commit: fsyncs of small files start together once the data of all of them is written, and so share the journal's commit and
 //! the disk's flush.
 //!
-//! Data is written in waves, each in the order of the inode numbers. File systems keep data near its inode, so that saves seeks.
+//! Each file's data goes to the disk when its fsync arrives, so the disk's queue can merge and reorder the writes.
 //! While commits wait for a slow disk, new files are also *clustered*: created in one directory, so that their data is adjacent.
 
-use std::collections::VecDeque;
 use std::fs::File;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,10 +21,8 @@ pub(super) type Fsync = (u64, Arc<File>, bool);
 /// What the caller has to start.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Hand the file's data to the disk, then call [`Commit::step_ended`].
+    /// Write the file's data to the disk, then call [`Commit::written`].
     Write(Arc<File>),
-    /// Wait until it is written, then call [`Commit::step_ended`].
-    Wait(Arc<File>),
     Sync(Vec<Fsync>),
     /// The same for files whose data is all written.
     SyncWritten(Vec<Fsync>),
@@ -37,11 +33,8 @@ pub(super) enum Action {
 pub(super) struct Commit {
     fsyncs: Vec<Fsync>,
     files: usize,
-    /// Files of the next wave, with their inode numbers.
-    arrived: Vec<(u64, Arc<File>)>,
-    /// The rest of this wave. One step runs at a time.
-    wave: VecDeque<Action>,
-    /// When the first wave began, while one is running.
+    /// Files whose data is being written, and when the first one began.
+    writing: usize,
     began: Option<Instant>,
     /// How many more new files are to be clustered.
     to_cluster: usize,
@@ -51,16 +44,16 @@ pub(super) struct Commit {
 
 impl Commit {
     /// Takes the fsyncs of a request, whose object comes first. `is_alone`: no other request is being synced.
-    pub(super) fn add(&mut self, fsyncs: Vec<Fsync>, is_alone: bool) -> Option<Action> {
-        let object = fsyncs.first().filter(|_| (!is_alone || self.was_shared) && self.files < FILES_MAX).and_then(|(_, file, _)| {
-            let meta = file.metadata().ok().filter(|meta| meta.is_file() && meta.len() <= FILE_BYTES_MAX)?;
-            Some((meta.ino(), Arc::clone(file)))
-        });
-        let Some(object) = object else { return Some(Action::Sync(fsyncs)) };
-        self.arrived.push(object);
+    pub(super) fn add(&mut self, fsyncs: Vec<Fsync>, is_alone: bool) -> Action {
+        let is_small = |file: &File| file.metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= FILE_BYTES_MAX);
+        let joins = (!is_alone || self.was_shared) && self.files < FILES_MAX;
+        let Some((_, file, _)) = fsyncs.first().filter(|(_, file, _)| joins && is_small(file)) else { return Action::Sync(fsyncs) };
+        let write = Action::Write(Arc::clone(file));
         self.fsyncs.extend(fsyncs);
         self.files += 1;
-        self.began.is_none().then(|| self.step_ended())
+        self.writing += 1;
+        self.began.get_or_insert_with(Instant::now);
+        write
     }
 
     /// Whether the file that is created now is to be clustered.
@@ -68,23 +61,15 @@ impl Commit {
         self.to_cluster.checked_sub(1).inspect(|left| self.to_cluster = *left).is_some()
     }
 
-    pub(super) fn step_ended(&mut self) -> Action {
-        if self.wave.is_empty() {
-            self.arrived.sort_by_key(|(inode, _)| *inode);
-            // A wait also writes. The last file is waited for first, and the others are usually done by then.
-            let last = self.arrived.pop().map(|(_, file)| Action::Wait(file));
-            self.wave.extend(self.arrived.iter().map(|(_, file)| Action::Write(Arc::clone(file))).chain(last));
-            self.wave.extend(self.arrived.drain(..).map(|(_, file)| Action::Wait(file)));
+    /// One file's data is on the disk.
+    pub(super) fn written(&mut self) -> Option<Action> {
+        self.writing -= 1;
+        let began = self.began.take_if(|_| self.writing == 0)?;
+        self.was_shared = std::mem::take(&mut self.files) > 1;
+        if self.was_shared && began.elapsed() >= SEEK {
+            self.to_cluster = FILES_MAX;
         }
-        let began = *self.began.get_or_insert_with(Instant::now);
-        self.wave.pop_front().unwrap_or_else(|| {
-            self.was_shared = std::mem::take(&mut self.files) > 1;
-            if self.was_shared && began.elapsed() >= SEEK {
-                self.to_cluster = FILES_MAX;
-            }
-            self.began = None;
-            Action::SyncWritten(std::mem::take(&mut self.fsyncs))
-        })
+        Some(Action::SyncWritten(std::mem::take(&mut self.fsyncs)))
     }
 }
 
@@ -93,26 +78,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_files_are_written_in_the_order_of_their_inodes_and_synced_together() {
-        let mut files = [(); 5].map(|()| Arc::new(tempfile::tempfile().unwrap()));
-        files.sort_by_key(|file| file.metadata().unwrap().ino());
+    fn small_files_are_written_at_once_and_synced_after_the_last_write() {
+        let files = [(); 5].map(|()| Arc::new(tempfile::tempfile().unwrap()));
         files[4].set_len(FILE_BYTES_MAX + 1).unwrap();
         let number = |file| files.iter().position(|other| Arc::ptr_eq(other, &file)).unwrap();
         let text = |action| match action {
             Action::Write(file) => format!("write {}", number(file)),
-            Action::Wait(file) => format!("wait {}", number(file)),
             Action::Sync(fsyncs) | Action::SyncWritten(fsyncs) => {
                 format!("sync {:?}", fsyncs.into_iter().map(|(_, file, _)| number(file)).collect::<Vec<_>>())
             }
         };
         let mut commit = Commit::default();
-        let mut add = |n: usize, is_alone| commit.add(vec![(0, Arc::clone(&files[n]), false)], is_alone).map(text).unwrap_or_default();
+        let mut add = |n: usize, is_alone| text(commit.add(vec![(0, Arc::clone(&files[n]), false)], is_alone));
         assert_eq!(add(0, true), "sync [0]");
-        assert_eq!([2, 3, 4, 0, 1].map(|n| add(n, false)), ["wait 2", "", "sync [4]", "", ""]);
+        assert_eq!([2, 3, 4, 0, 1].map(|n| add(n, false)), ["write 2", "write 3", "sync [4]", "write 0", "write 1"]);
         assert!(!commit.clusters_next());
         std::thread::sleep(SEEK);
-        let steps = [(); 6].map(|()| text(commit.step_ended()));
-        assert_eq!(steps, ["write 0", "write 1", "wait 3", "wait 0", "wait 1", "sync [2, 3, 0, 1]"]);
+        let steps = [(); 4].map(|()| commit.written().map(text).unwrap_or_default());
+        assert_eq!(steps, ["", "", "", "sync [2, 3, 0, 1]"]);
         assert_eq!((0..2 * FILES_MAX).filter(|_| commit.clusters_next()).count(), FILES_MAX);
     }
 }

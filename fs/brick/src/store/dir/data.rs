@@ -237,16 +237,14 @@ impl DataPath {
 
     fn start_syncs(&mut self, group: u64, files: Vec<(Arc<File>, bool)>) {
         let fsyncs = files.into_iter().map(|(file, data_only)| (group, file, data_only)).collect();
-        if let Some(action) = self.commit.add(fsyncs, self.groups.len() == 1) {
-            self.run_commit(action);
-        }
+        let action = self.commit.add(fsyncs, self.groups.len() == 1);
+        self.run_commit(action);
     }
 
     fn run_commit(&mut self, action: Action) {
         self.next += 1;
         let is_started = match action {
-            Action::Write(file) => self.ring.start_writeback(self.next, file, 0, 0),
-            Action::Wait(file) => self.ring.write_out(self.next, file),
+            Action::Write(file) => self.ring.write_out(self.next, file),
             Action::SyncWritten(fsyncs) if let Some(file) = self.barrier.as_ref().and_then(Barrier::place) => {
                 let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
                 return self.start(Job::Barrier(groups), FileOp::Fsync { file, data_only: false });
@@ -268,8 +266,9 @@ impl DataPath {
 
     fn written_out(&mut self, is_ok: bool) {
         self.latched |= !is_ok;
-        let action = self.commit.step_ended();
-        self.run_commit(action);
+        if let Some(action) = self.commit.written() {
+            self.run_commit(action);
+        }
     }
 
     /// A sync of a file has ended, and has latched if it failed. `answer` has its request's token and result.
