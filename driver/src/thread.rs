@@ -5,9 +5,20 @@
 
 use crate::installed;
 use crate::sync::{Condvar, Mutex, mpsc};
+use std::cell::RefCell;
 use std::io;
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+
+thread_local! {
+    static RESETS: RefCell<Vec<Arc<dyn Fn() + Send + Sync>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Has every real thread that this one [`spawn`]s run `reset` first. Threads inherit CPU affinity and scheduling policy, so a thread that
+/// changes its own must register how to undo that.
+pub fn reset_in_children(reset: impl Fn() + Send + Sync + 'static) {
+    RESETS.with_borrow_mut(|resets| resets.push(Arc::new(reset)));
+}
 
 /// The result of a thread. Dropping the handle lets the thread run on.
 #[derive(Debug)]
@@ -36,7 +47,13 @@ pub fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 's
 fn spawn_boxed(name: &str, body: Box<dyn FnOnce() + Send>) -> io::Result<()> {
     match installed() {
         Some(driver) => driver.spawn_thread(name, body),
-        None => drop(std::thread::Builder::new().name(name.to_owned()).spawn(body)?),
+        None => {
+            let resets = RESETS.with_borrow(Vec::clone);
+            std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+                resets.iter().for_each(|reset| reset());
+                body();
+            })?;
+        }
     }
     Ok(())
 }

@@ -223,7 +223,7 @@ impl Locks {
             answer(locks.wait(&wanted, lock));
             locks.waiting.fetch_sub(1, Ordering::AcqRel);
         };
-        if let Err(e) = std::thread::Builder::new().name("lock".into()).spawn(wait) {
+        if let Err(e) = brickraft_vocabulary::roam::spawn("lock", wait) {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
             tracing::warn!(%e, "no thread to wait for a lock");
         }

@@ -446,7 +446,7 @@ impl FileSystem for Edge {
         let seek = move || {
             reply(device.and_then(|device| seek::with_dirty_pages((&*volume, &device), &caller, (ino, gfid?), offset, whence)));
         };
-        if let Err(e) = std::thread::Builder::new().name("lseek".into()).spawn(seek) {
+        if let Err(e) = brickraft_vocabulary::roam::spawn("lseek", seek) {
             tracing::warn!(%e, "cannot start a thread for lseek");
         }
     }

@@ -106,7 +106,7 @@ impl Retries {
                 let _ = volume.call_as(caller, &Fop::Release { gfid }, &[]);
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("retries".into()).spawn(close) {
+        if let Err(e) = brickraft_vocabulary::roam::spawn("retries", close) {
             tracing::warn!(%e, "no thread to hold files: one that is replaced again and again may be called stale");
         }
         closer

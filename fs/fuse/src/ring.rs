@@ -37,7 +37,7 @@ use super::farewell::ASKERS;
 use super::pause::{Parked, Pause};
 use super::serve::{Call, Dispatcher};
 use super::wire::Out;
-use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing, never_preempt};
+use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing, never_preempt, save_policy};
 use brickraft_engine::io::uring::fuse_memory::FuseMemory;
 use brickraft_vocabulary::caller::{self, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
@@ -210,6 +210,7 @@ impl Ring {
                 let mut entries = 1;
                 if helpers.is_some() {
                     entries = plan.entries();
+                    brickraft_vocabulary::roam::reset_in_children(save_policy());
                     // Where this fails, requests that nobody waits for cost two switches more.
                     let _ = never_preempt();
                 }

@@ -40,7 +40,7 @@ pub(super) fn still_wanted() -> Res<()> {
 /// Does what takes long and cannot be stopped, in a thread of its own: it goes on by itself where nobody waits for it any more.
 pub(super) fn unless_killed<T: Send + 'static>(f: impl FnOnce() -> Res<T> + Send + 'static) -> Res<T> {
     let (tell, told) = sync_channel(1);
-    std::thread::Builder::new().name("union-sync".into()).spawn(move || tell.send(f())).map_err(|_| Errno::EAGAIN)?;
+    brickraft_vocabulary::roam::spawn("union-sync", move || tell.send(f())).map_err(|_| Errno::EAGAIN)?;
     loop {
         match told.recv_timeout(LOOK) {
             Ok(done) => return done,

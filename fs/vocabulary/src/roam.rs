@@ -4,6 +4,8 @@
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::cell::Cell;
 
+pub use brickraft_driver::thread::{reset_in_children, spawn};
+
 #[derive(Clone, Copy)]
 struct Bound {
     to: CpuSet,
@@ -15,7 +17,7 @@ thread_local! {
     static BOUND: Cell<Option<Bound>> = const { Cell::new(None) };
 }
 
-/// Binds this thread to a processor, if it may run there.
+/// Binds this thread to a processor, if it may run there. Threads that it starts with [`spawn`] are not bound.
 pub fn bind(processor: usize) {
     let mut to = CpuSet::new();
     to.set(processor);
@@ -23,6 +25,7 @@ pub fn bind(processor: usize) {
         && sched_setaffinity(None, &to).is_ok()
     {
         BOUND.set(Some(Bound { to, before }));
+        reset_in_children(move || _ = sched_setaffinity(None, &before));
     }
 }
 

@@ -61,6 +61,17 @@ pub fn never_preempt() -> io::Result<()> {
     }
 }
 
+/// Returns a function that gives its caller the scheduling policy that this thread has now, if that is permitted.
+pub fn save_policy() -> impl Fn() + Send + Sync {
+    let mut priority = libc::sched_param { sched_priority: 0 };
+    // SAFETY: the kernel writes the one number; 0 is this thread.
+    unsafe { libc::sched_getparam(0, &raw mut priority) };
+    // SAFETY: it takes no pointer.
+    let policy = unsafe { libc::sched_getscheduler(0) };
+    // SAFETY: as in `never_preempt`.
+    move || _ = unsafe { libc::sched_setscheduler(0, policy, &raw const priority) }
+}
+
 /// A request, as the kernel laid it down.
 #[derive(Debug)]
 pub struct FuseRequest<'a> {

@@ -220,7 +220,7 @@ impl LazyFiles {
             && let Some(after) = self.config.flush_after
         {
             let files = Arc::clone(self);
-            let started = std::thread::Builder::new().name("union-lazy".into()).spawn(move || files.flush_now_and_then(after));
+            let started = brickraft_vocabulary::roam::spawn("union-lazy", move || files.flush_now_and_then(after));
             dirty.flushed = started.is_ok();
         }
         dirty.files.len() > DIRTY_FILES_MAX
