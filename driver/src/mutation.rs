@@ -83,6 +83,8 @@ mutations! {
     IgnoreQuotaGrant,
     /// A primary does not check the objects that a confined client names.
     IgnoreBoundary,
+    /// A mount serves a file that it prefetched in the background, although the file has changed since.
+    TrustBackgroundPrefetch,
 }
 
 #[cfg(debug_assertions)]

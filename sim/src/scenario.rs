@@ -40,6 +40,8 @@ pub enum Scenario {
     Failover,
     /// One mount that writes much, and one fault: see [`crate::streaming`].
     Streaming,
+    /// One mount reads a tree while files in it change: see [`crate::tree_scan`].
+    TreeScan,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
     RenameRace,
     /// A mount whose process is handed over and killed: see [`crate::resume`].
@@ -103,6 +105,7 @@ impl Scenario {
         Self::StaleCopy,
         Self::Failover,
         Self::Streaming,
+        Self::TreeScan,
         Self::RenameRace,
         Self::Resume,
         Self::Failback,
@@ -141,6 +144,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::StaleCopy => return crate::stale_copy::play().await,
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
+        Scenario::TreeScan => return crate::tree_scan::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
         Scenario::Striping => return crate::striping::play().await,

@@ -33,5 +33,6 @@ mod streaming;
 mod striping;
 mod tenants;
 mod tests;
+mod tree_scan;
 mod workload;
 mod world;

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 15] = [
+const SEEDS: [(Scenario, u64); 16] = [
     (Scenario::OneGroup, 1_000),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
@@ -17,6 +17,7 @@ const SEEDS: [(Scenario, u64); 15] = [
     (Scenario::StaleCopy, 20),
     (Scenario::Failover, 30),
     (Scenario::Streaming, 20),
+    (Scenario::TreeScan, 12),
     (Scenario::RenameRace, 10),
     (Scenario::Resume, 24),
     (Scenario::Failback, 10),
@@ -98,6 +99,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::RemoveBeforeDurable | Mutation::DropIntent => Scenario::Renames,
         Mutation::LoseRange | Mutation::DropMovedLocks | Mutation::SkipChunkSync => Scenario::SeveralGroups,
         Mutation::RenumberPipelinedRetry => Scenario::Streaming,
+        Mutation::TrustBackgroundPrefetch => Scenario::TreeScan,
         Mutation::KeepTruncatedStripes | Mutation::IgnoreKernelCache => Scenario::Striping,
         _ => Scenario::OneGroup,
     }

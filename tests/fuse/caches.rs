@@ -75,3 +75,47 @@ fn a_removed_tree_is_gone_for_other_mounts_and_leaks_nothing_if_its_mount_dies()
         on_disks(&cluster, ["-name", "leaf*"]).is_empty().then_some(())
     });
 }
+
+#[test]
+fn a_prefetched_tree_shows_later_changes_and_survives_a_power_cut_of_the_primary() {
+    let mut cluster = Cluster::start();
+    cluster.create("v", 3, &[0, 1, 2]);
+    let primary = cluster.in_sync("v");
+    let [reader, writer] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    for dir in (0..6).map(|n| writer.dir.join(n.to_string())) {
+        fs::create_dir(&dir).expect("mkdir");
+        (0..60).for_each(|n| fs::write(dir.join(n.to_string()), "old").expect("create"));
+    }
+    let listing = run(command(["find"]).arg(&reader.dir).args(["-type", "f", "-printf", "%P\\n"]));
+    let paths: Vec<&str> = listing.lines().collect();
+    let read = |paths: &[&str], text: &str| {
+        paths.iter().for_each(|path| assert_eq!(fs::read_to_string(reader.dir.join(path)).expect("read"), text, "{path}"));
+    };
+    // The last directory comes first: prefetching starts from the latest listing.
+    read(&paths[300..], "old");
+    read(&paths[..100], "old");
+    paths[100..300].iter().for_each(|path| fs::write(writer.dir.join(path), "new").expect("overwrite"));
+    read(&paths[100..200], "new");
+    cluster.cut_power(&[primary]);
+    read(&paths[200..300], "new");
+}
+
+#[test]
+fn background_threads_do_not_inherit_the_cpu_and_policy_of_a_fuse_ring() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0]);
+    let mount = cluster.mount("v", "a", "rw");
+    let process = std::path::PathBuf::from(format!("/proc/{}", mount.process.pid()));
+    let scheduling = |task: &std::path::Path| {
+        let [status, stat] = ["status", "stat"].map(|file| fs::read_to_string(task.join(file)).expect("read"));
+        // The policy is field 41 in proc_pid_stat(5).
+        [status.lines().find(|line| line.starts_with("Cpus_allowed:")), stat.split(' ').nth(40)]
+            .map(|text| text.expect("a field").to_owned())
+    };
+    wait_for("the sender is scheduled like the main thread", PATIENCE, || {
+        fs::write(mount.dir.join("file"), "text").expect("write");
+        let mut tasks = fs::read_dir(process.join("task")).expect("list").flatten().map(|task| task.path());
+        let sender = tasks.find(|task| fs::read_to_string(task.join("comm")).is_ok_and(|name| name == "write-behind\n"))?;
+        (scheduling(&sender) == scheduling(&process)).then_some(())
+    });
+}

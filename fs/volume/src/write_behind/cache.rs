@@ -5,6 +5,7 @@
 //! change is under way, no answer about its objects is.
 
 mod requests;
+mod tree_order;
 
 use super::direct_reads::Vouched;
 use super::readdir_ahead::Walk;
@@ -92,6 +93,8 @@ pub(super) struct Object {
     /// Its name in [`Gfid::FAR`], by which pointers find it. It goes with the object's bucket.
     far: Option<Bytes>,
     dir: Dir,
+    /// The directory that it was last listed in, and its index in [`Dir::order`]. Only a hint for prefetching.
+    position: Option<(Gfid, usize)>,
     /// The servers were asked for its content.
     pub(super) was_read: bool,
     /// The primary has answered a read, so the next ones may be direct.

@@ -114,6 +114,8 @@ struct Shared<V> {
     done: Condvar,
     /// The mount is in use again, or was closed.
     renewal: Condvar,
+    /// Prefetched files have arrived, or there is room for more.
+    prefetch: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -148,8 +150,8 @@ impl<V: LeaseClient> WriteBehind<V> {
     /// `errors` are those of the whole mount.
     pub(super) fn with_errors(volume: V, errors: Arc<WriteErrors>, options: impl Fn() -> Behind + Send + Sync + 'static) -> Self {
         let (unsynced, state) = (Unsynced::new(Arc::clone(&errors)), Mutex::new(State { errors, ..State::default() }));
-        let (work, done, renewal) = Default::default();
-        let shared = Arc::new(Shared { volume, options: Box::new(options), state, unsynced, work, done, renewal });
+        let (work, done, renewal, prefetch) = Default::default();
+        let shared = Arc::new(Shared { volume, options: Box::new(options), state, unsynced, work, done, renewal, prefetch });
         shared.volume.set_holder(Arc::<Shared<V>>::downgrade(&shared));
         Self(shared)
     }
@@ -188,6 +190,7 @@ impl<V> Shared<V> {
         self.state().is_closed = true;
         self.work.notify_all();
         self.renewal.notify_all();
+        self.prefetch.notify_all();
     }
 }
 
@@ -273,6 +276,9 @@ impl<V: LeaseClient> Shared<V> {
         if state.waiting > 0 && matches!(single(steps), Some((Fop::Release { .. }, ..))) {
             // It may have taken back what they wait for.
             self.done.notify_all();
+        }
+        if state.fetched.resumes_scan() {
+            self.prefetch.notify_all();
         }
         if (was_empty && !state.queue.is_empty() && !state.is_lingering) || state.queue.is_full() {
             self.work.notify_one();

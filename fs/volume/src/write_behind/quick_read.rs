@@ -3,17 +3,21 @@
 //!
 //! Who reads several files of a listing will read the others too, so these are fetched many at a time: opened, which has the bricks compare
 //! them, read, and closed. Each is kept until the kernel has asked for it once. While most of them are, as under `grep -r`, the next
-//! directory starts with the window that the last one has reached.
+//! directory starts with the window that the last one has reached, and a thread fetches ahead of the reader, in the order of a
+//! depth-first walk.
 
 use super::cache::{MetadataCache, Sure};
-use super::{Shared, State};
+use super::{LOOK_AGAIN, Shared, State};
 use crate::leases::LeaseClient;
-use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
+use brickraft_driver::mutation::Mutation;
+use brickraft_driver::sync::MutexGuard;
+use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
 use bytes::Bytes;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The largest file that is fetched before it is read.
@@ -32,6 +36,21 @@ const FILES_MAX: usize = LATE_MAX / 2;
 const LOOKS_MAX: usize = 1024;
 /// Each hit allows one file to wait unread. This bounds what is fetched in vain when a reader changes its pattern.
 const HITS_MAX: usize = 2 * FILES_MAX;
+/// So many hits start the background thread.
+const SCAN_FROM: usize = 16;
+/// It pauses when so many bytes wait, and ends after so long a pause.
+const SCAN_BYTES_MAX: usize = 4 << 20;
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The state of the background thread.
+#[derive(Debug, Default)]
+struct Scan {
+    /// It goes on after this file. `None`: it is not running.
+    cursor: Option<Gfid>,
+    /// The files of its request.
+    in_flight: Vec<Gfid>,
+    is_paused: bool,
+}
 
 /// Small files that wait to be read.
 #[derive(Debug, Default)]
@@ -45,6 +64,7 @@ pub(super) struct Fetched {
     came: Option<Instant>,
     /// The last listing, by its first object, and how many of its files had to be asked for.
     misses: Option<(Gfid, usize)>,
+    scan: Scan,
 }
 
 impl Fetched {
@@ -65,10 +85,20 @@ impl Fetched {
         self.hits > self.files.len()
     }
 
+    /// How many files the background thread may fetch now. It uses half of what the hits allow, in two requests.
+    fn scan_window(&self) -> usize {
+        if self.hits >= SCAN_FROM && self.files.len() <= self.hits / 4 && self.bytes < SCAN_BYTES_MAX { self.hits / 4 } else { 0 }
+    }
+
+    /// Whether the background thread is to be woken; true once for each pause.
+    pub(super) fn resumes_scan(&mut self) -> bool {
+        self.scan_window() > 0 && std::mem::take(&mut self.scan.is_paused)
+    }
+
     /// Drops what nobody has wanted.
     pub(super) fn tidy(&mut self) {
         if self.came.is_some_and(|came| driver::since(came) >= KEPT) {
-            *self = Self::default();
+            *self = Self { scan: std::mem::take(&mut self.scan), ..Self::default() };
         }
     }
 }
@@ -100,23 +130,82 @@ impl State {
         let goes_on = |(first, _): &(Gfid, usize)| *first == listed[0] || self.fetched.pays();
         let misses = self.fetched.misses.filter(goes_on).map_or(1, |(_, misses)| (misses + 1).min(FILES_MAX));
         self.fetched.misses = Some((listed[0], misses));
-        let unread = |other: &&Gfid| self.cache.object(**other).is_some_and(|object| !object.was_read);
-        let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter(unread);
-        let all = std::iter::once((gfid, size)).chain(others.filter_map(|other| Some((*other, small(&self.cache, *other, bytes_max)?))));
+        let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter_map(|other| self.unread(*other, bytes_max));
+        Some(self.one_request(std::iter::once((gfid, size)).chain(others).take(4 * misses.saturating_sub(ONE_BY_ONE))))
+    }
+
+    /// A small file that nobody has asked the servers for, with its size.
+    fn unread(&self, gfid: Gfid, bytes_max: u64) -> Option<(Gfid, u32)> {
+        let is_unread = !self.cache.object(gfid)?.was_read && !self.fetched.scan.in_flight.contains(&gfid);
+        Some((gfid, is_unread.then(|| small(&self.cache, gfid, bytes_max))??))
+    }
+
+    /// As many of `files` as fit into a request, and into memory.
+    fn one_request(&self, files: impl Iterator<Item = (Gfid, u32)>) -> Vec<(Gfid, u32)> {
         let (room, mut bytes) = (PAYLOAD_BYTES_MAX.min(FETCHED_BYTES_MAX.saturating_sub(self.fetched.bytes)), 0);
         let fits = |(_, size): &(Gfid, u32)| {
             bytes += PAGE_BYTES.max(*size as usize);
             bytes <= room
         };
-        Some(all.take(FILES_MAX.min(4 * misses.saturating_sub(ONE_BY_ONE))).take_while(fits).collect())
+        files.take(FILES_MAX).take_while(fits).collect()
     }
 }
 
 impl<V: LeaseClient> Shared<V> {
     /// Fetches a small file and its neighbours; false if that is not worth it.
-    pub(super) fn fetch_around(&self, caller: &Caller, gfid: Gfid) -> bool {
+    pub(super) fn fetch_around(self: &Arc<Self>, caller: &Caller, gfid: Gfid) -> bool {
         let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };
-        let Some(files) = state.neighbours(gfid).filter(|files| files.len() > 1) else { return false };
+        let is_in_flight = |state: &mut State| state.fetched.scan.in_flight.contains(&gfid);
+        if is_in_flight(&mut state) {
+            drop(self.prefetch.wait_timeout_while(state, LOOK_AGAIN, is_in_flight));
+            return true;
+        }
+        // It may have arrived since the caller looked.
+        if state.fetched.files.contains_key(&gfid) {
+            return true;
+        }
+        if small(&state.cache, gfid, SCANNED_BYTES_MAX).is_none() {
+            return false;
+        }
+        let files = state.neighbours(gfid).filter(|files| files.len() > 1);
+        let is_fetched = files.is_some_and(|files| self.fetch_files(caller, state, &files));
+        self.scan_after(Caller::new(0, caller.user()), gfid);
+        is_fetched
+    }
+
+    /// The reader had to wait for `file`, so the background thread starts or goes on from there.
+    fn scan_after(self: &Arc<Self>, caller: Caller, file: Gfid) {
+        let (this, fetched) = (Arc::clone(self), &mut self.state().fetched);
+        let run = move || {
+            while this.scan_next(&caller).is_some() {}
+            this.state().fetched.scan = Scan::default();
+        };
+        let is_worthwhile = fetched.hits >= SCAN_FROM && fetched.pays();
+        if is_worthwhile && (fetched.scan.cursor.is_some() || thread::spawn("quick-read", run).is_ok()) {
+            fetched.scan.cursor = Some(file);
+        }
+    }
+
+    /// One turn of the background thread; `None` at its end.
+    fn scan_next(&self, caller: &Caller) -> Option<()> {
+        let pauses = |state: &mut State| {
+            state.fetched.scan.is_paused = state.fetched.scan_window() == 0 && !state.is_closed;
+            state.fetched.scan.is_paused
+        };
+        drop(self.prefetch.wait_timeout_while(self.state(), SCAN_PAUSE_MAX, pauses));
+        let mut state = self.believed().filter(|state| !state.is_closed && (self.options)().fetches)?;
+        let next = state.cache.successors(state.fetched.scan.cursor?, LOOKS_MAX).filter_map(|gfid| state.unread(gfid, SCANNED_BYTES_MAX));
+        let files = state.one_request(next.take(state.fetched.scan_window()));
+        state.fetched.scan.cursor = Some(files.last()?.0);
+        state.fetched.scan.in_flight = files.iter().map(|(gfid, _)| *gfid).collect();
+        let is_fetched = self.fetch_files(caller, state, &files);
+        self.state().fetched.scan.in_flight.clear();
+        self.prefetch.notify_all();
+        is_fetched.then_some(())
+    }
+
+    /// One request for the content of `files`; false if none of them came.
+    fn fetch_files(&self, caller: &Caller, state: MutexGuard<'_, State>, files: &[(Gfid, u32)]) -> bool {
         let asked = state.cache.now();
         drop(state);
         let opens = files.iter().map(|&(gfid, _)| Fop::Open { gfid, flags: 0 });
@@ -132,10 +221,11 @@ impl<V: LeaseClient> Shared<V> {
             if let (Reply::Attr(attr), Some(Ok((_, content)))) = (opened, outcomes.get(files.len() + number))
                 && (attr.size, content.len()) == (size.into(), size as usize)
             {
-                state.fetched.keep(gfid, asked, content);
+                let is_trusted = Mutation::TrustBackgroundPrefetch.is_on() && state.fetched.scan.in_flight.contains(&gfid);
+                state.fetched.keep(gfid, if is_trusted { u64::MAX } else { asked }, content);
             }
         }
         self.work.notify_one();
-        true
+        files.iter().any(|(gfid, _)| state.fetched.files.contains_key(gfid))
     }
 }

@@ -371,6 +371,9 @@ impl MetadataCache {
             };
             self.add_name(dir, &entry.name, Name { gfid: entry.gfid, kind: entry.kind, stands });
         }
+        if let Some(order) = &before {
+            self.note_positions(dir, order.len(), entries);
+        }
         if goes_on {
             let dir = &mut self.entry(dir).dir;
             dir.next = entries.last().map(|last| last.cookie).filter(|_| !end);

@@ -1,0 +1,31 @@
+//! The order in which a depth-first walk visits the cached listings.
+
+use super::MetadataCache;
+use brickraft_vocabulary::fop::{DirEntry, FileKind, Gfid};
+
+impl MetadataCache {
+    /// `entries` follow the `first` names in the listing of `dir`.
+    pub(super) fn note_positions(&mut self, dir: Gfid, first: usize, entries: &[DirEntry]) {
+        for (index, entry) in (first..).zip(entries) {
+            self.objects.entry(entry.gfid).and_modify(|object| object.position = Some((dir, index)));
+        }
+    }
+
+    /// The objects that a walk reaches after `start`, within `steps` steps. It skips directories whose listings are not cached.
+    pub(in crate::write_behind) fn successors(&self, start: Gfid, steps: usize) -> impl Iterator<Item = Gfid> {
+        let after = |gfid| self.object(gfid)?.position.map(|(dir, index)| (dir, index + 1));
+        let mut path: Vec<(Gfid, usize)> = after(start).into_iter().collect();
+        let step = move || {
+            let (dir, index) = path.pop()?;
+            let Some((_, name)) = self.object(dir).and_then(|object| object.dir.order.as_ref()?.get(index)) else {
+                path.extend(after(dir).filter(|_| path.is_empty()));
+                return Some(None);
+            };
+            let entry = self.name(dir, name);
+            path.push((dir, index + 1));
+            path.extend(entry.filter(|entry| entry.kind == FileKind::Dir).map(|entry| (entry.gfid, 0)));
+            Some(entry.map(|entry| entry.gfid))
+        };
+        std::iter::from_fn(step).take(steps).flatten()
+    }
+}
