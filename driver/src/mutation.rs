@@ -85,6 +85,8 @@ mutations! {
     IgnoreBoundary,
     /// A mount serves a file that it prefetched in the background, although the file has changed since.
     TrustBackgroundPrefetch,
+    /// A change of one object does not recall the object leases on it.
+    KeepObjectLease,
 }
 
 #[cfg(debug_assertions)]

@@ -42,6 +42,8 @@ pub enum Scenario {
     Streaming,
     /// One mount reads a tree while files in it change: see [`crate::tree_scan`].
     TreeScan,
+    /// Three mounts that work in one directory, and one fault: see [`crate::busy_directory`].
+    BusyDirectory,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
     RenameRace,
     /// A mount whose process is handed over and killed: see [`crate::resume`].
@@ -106,6 +108,7 @@ impl Scenario {
         Self::Failover,
         Self::Streaming,
         Self::TreeScan,
+        Self::BusyDirectory,
         Self::RenameRace,
         Self::Resume,
         Self::Failback,
@@ -145,6 +148,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
         Scenario::TreeScan => return crate::tree_scan::play().await,
+        Scenario::BusyDirectory => return crate::busy_directory::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
         Scenario::Striping => return crate::striping::play().await,

@@ -71,7 +71,7 @@ impl FileSystem for Edge {
     }
 
     fn lookup(&self, asker: Asker, (parent, name): Name<'_>) -> Res<Lookup> {
-        let caller = &asker.caller();
+        let caller = &asker.caller().walking_a_path();
         let (ino, parent) = (parent, self.nodes.gfid(parent));
         let found = match name {
             b"." => self.find(caller, ino).map(|attr| self.entry(caller, attr)),

@@ -160,7 +160,7 @@ impl<'a> CompoundExecutor<'a> {
         if let Step::Lease { bucket, writes } = step {
             let is_granted = self.server.may_lease(self.admission, self.session, Some(*bucket))
                 && self.server.leases.grant(self.session, *bucket, *writes);
-            return Ok((if is_granted { Reply::Leased } else { Reply::Done }, Bytes::new()));
+            return lease_answer(is_granted);
         }
         // For a squashed user the permission check of the change itself drops these bits.
         if matches!(step, Step::DropSetId { .. }) && self.admission.anonymous(user)?.is_some() {
@@ -195,6 +195,10 @@ impl<'a> CompoundExecutor<'a> {
             }
             let answer = match listings.pop_front() {
                 Some(listing) => listing,
+                None if *step == Step::LeaseObject => lease_answer(match (steps[..index].last().and_then(Step::fop), outcomes.last()) {
+                    (Some(fop), Some((Ok(Reply::Attr(attr)), _))) => self.server.lease_object(self.admission, self.session, fop, attr),
+                    _ => false,
+                }),
                 None => self.step(user, position.step(index), step, payload.split_to(step.bytes())).await,
             };
             match answer {
@@ -210,6 +214,10 @@ impl<'a> CompoundExecutor<'a> {
         }
         (Ok(outcomes), data.freeze())
     }
+}
+
+fn lease_answer(is_granted: bool) -> Answer {
+    Ok((if is_granted { Reply::Leased } else { Reply::Done }, Bytes::new()))
 }
 
 /// An outcome as a response carries it: the data that was read is appended to `payload`, and its length stays with the outcome.

@@ -6,8 +6,9 @@ use crate::brick::BrickServer;
 use crate::sessions::BUCKET_LEASE;
 use brickraft_brick::replica::{changes, touched as touched_by};
 use brickraft_driver::{now, task};
-use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
+use brickraft_vocabulary::fop::{Attr, Bucket, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::Gate;
+use brickraft_vocabulary::leases::objects::{is_unchanged, sole_change};
 use brickraft_vocabulary::leases::{Leases, Touched};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +36,8 @@ pub(crate) struct LeaseManager {
 struct Change {
     session: u64,
     buckets: BTreeSet<Bucket>,
+    /// The object, if it changes only one.
+    only: Option<Gfid>,
 }
 
 /// Permission to execute an operation. Until it is finished, no other session gets a lease on the buckets that it changes.
@@ -46,7 +49,7 @@ pub(crate) struct Permit {
 impl Permit {
     fn add(&mut self, bucket: Bucket) {
         if self.change.buckets.insert(bucket) {
-            self.manager.leases.borrow_mut().changes(self.change.session, bucket);
+            self.manager.leases.borrow_mut().begin_change(self.change.session, bucket, self.change.only);
         }
     }
 
@@ -145,7 +148,9 @@ impl LeaseManager {
 
     /// Grants a lease unless it conflicts with another session.
     pub(crate) fn grant(&self, session: u64, bucket: Bucket, writes: bool) -> bool {
-        self.leases.borrow_mut().ask(now(), session, bucket, writes)
+        let is_granted = self.leases.borrow_mut().ask(now(), session, bucket, writes);
+        self.send_recalls();
+        is_granted
     }
 
     /// Recalls all leases of a session.
@@ -166,7 +171,7 @@ impl LeaseManager {
     }
 
     fn finish(&self, change: &Change) {
-        change.buckets.iter().for_each(|bucket| self.leases.borrow_mut().changed(change.session, *bucket));
+        change.buckets.iter().for_each(|bucket| self.leases.borrow_mut().end_change(change.session, *bucket, change.only));
     }
 
     fn send_recalls(&self) {
@@ -180,12 +185,12 @@ impl LeaseManager {
     }
 
     /// Recalls the conflicting leases and waits for them; false if there were none.
-    async fn resolve_conflicts(&self, session: u64, touched: &[Touched]) -> bool {
+    async fn resolve_conflicts(&self, session: u64, touched: &[Touched], only: Option<Gfid>) -> bool {
         let mut has_waited = false;
         loop {
             // Created before the check, so that no notification is missed.
             let released = self.released.notified();
-            let Some(expiry) = self.leases.borrow_mut().clear(now(), session, touched) else { return has_waited };
+            let Some(expiry) = self.leases.borrow_mut().clear_for(now(), session, touched, only) else { return has_waited };
             has_waited = true;
             self.send_recalls();
             tokio::select! {
@@ -203,14 +208,30 @@ impl BrickServer {
         !admission.squashes() && self.core(|core| core.may_lease(session, bucket)) != Some(false)
     }
 
+    /// Grants an object lease on what `fop` has returned, unless that has changed since.
+    pub(crate) fn lease_object(&self, admission: &Admission, session: u64, fop: &Fop, returned: &Attr) -> bool {
+        let (gfid, leases) = (returned.gfid, &self.leases.leases);
+        // The lease also covers the name in `FAR`.
+        let query = if matches!(fop, Fop::Lookup { parent: Gfid::FAR, .. }) { fop } else { &Fop::GetAttr { gfid } };
+        let is_offered = leases.borrow().offers_objects(now(), gfid.bucket());
+        let is_granted = is_offered
+            && self.may_lease(admission, session, Some(gfid.bucket()))
+            && matches!(self.core(|core| core.look(query)), Some(Some(Ok(Reply::Attr(attr)))) if is_unchanged(returned, &attr))
+            && leases.borrow_mut().ask_object(now(), session, gfid);
+        self.leases.send_recalls();
+        is_granted
+    }
+
     /// Waits until no other session holds a lease that conflicts with `fops`.
     pub(crate) async fn permit<'a>(&self, admission: &Admission, session: u64, fops: impl Iterator<Item = &'a Fop> + Clone) -> Permit {
-        let mut permit = Permit { manager: self.leases.clone(), change: Change { session, buckets: BTreeSet::new() } };
+        let mut changed = fops.clone().filter(|fop| changes(fop)).map(sole_change);
+        let only = changed.next().flatten().filter(|first| changed.all(|next| next == Some(*first)) && !admission.is_mover());
+        let mut permit = Permit { manager: self.leases.clone(), change: Change { session, buckets: BTreeSet::new(), only } };
         loop {
             let touched = self.touched(admission, session, fops.clone());
             touched.iter().filter(|touched| touched.changes).for_each(|touched| permit.add(touched.bucket));
             // After a wait, the holder's changes may have put other objects behind the names.
-            if !self.leases.resolve_conflicts(session, &touched).await {
+            if !self.leases.resolve_conflicts(session, &touched, only).await {
                 return permit;
             }
         }

@@ -67,6 +67,7 @@ pub struct Caller {
     began: Option<Instant>,
     may_wait: bool,
     must_finish: bool,
+    is_path_walk: bool,
     /// See [`Caller::within`].
     limit: Cell<Option<Duration>>,
     validity: Cell<Validity>,
@@ -93,13 +94,35 @@ impl Caller {
     #[must_use]
     pub const fn process() -> Self {
         let validity = Cell::new(Validity { until: None, lease: None });
-        Self { thread: 0, user: None, began: None, may_wait: true, must_finish: false, limit: Cell::new(None), validity }
+        Self {
+            thread: 0,
+            user: None,
+            began: None,
+            may_wait: true,
+            must_finish: false,
+            is_path_walk: false,
+            limit: Cell::new(None),
+            validity,
+        }
     }
 
     /// A non-blocking caller gets [`ELSEWHERE`] where another one would wait.
     #[must_use]
     pub const fn non_blocking(self, non_blocking: bool) -> Self {
         Self { may_wait: !non_blocking, ..self }
+    }
+
+    /// A caller that resolves a path, and asks again for attributes that it may not cache. Its lookup of a directory may return old times,
+    /// sizes and link counts, with no validity. The mode and owner are current.
+    #[must_use]
+    pub const fn walking_a_path(self) -> Self {
+        Self { is_path_walk: true, ..self }
+    }
+
+    /// See [`Caller::walking_a_path`].
+    #[must_use]
+    pub const fn is_path_walk(&self) -> bool {
+        self.is_path_walk
     }
 
     /// A copy with the rights of `user`, for example the one who opened the file. It collects its own validity.

@@ -10,9 +10,12 @@
 //!
 //! Nothing is asked back for another lease: who wants one that is in somebody's way does without. So does everybody for a while where leases
 //! are asked back again and again: a bucket that several change at once costs what it costs without them. Mounts that take turns
-//! are not held back: the back-off ends with each lease that has lasted long enough to pay for its recall.
+//! are not held back: the back-off ends with each lease that has lasted long enough to pay for its recall. During the back-off, mounts can
+//! lease single [`objects`].
 
-use crate::fop::Bucket;
+pub mod objects;
+
+use crate::fop::{Bucket, Gfid};
 use crate::gate::Span;
 use brickraft_driver::collections::{HashMap, HashSet};
 use brickraft_driver::mutation::Mutation;
@@ -57,8 +60,12 @@ pub struct Leases {
     sessions: HashMap<u64, Holder>,
     /// Changes that are under way, by session.
     changing: HashMap<Bucket, Vec<(u64, u32)>>,
+    /// Those of them that change only one object.
+    changing_objects: HashMap<Bucket, Vec<(u64, Gfid)>>,
     /// When leases were asked back last, and how often in a row.
-    heated: HashMap<Bucket, (Instant, u32)>,
+    heated: HashMap<(Bucket, Extent), (Instant, u32)>,
+    /// The objects of all leases.
+    objects: usize,
     /// Returned leases whose answers a kernel still caches: until when, and whose, unless they are those of several sessions.
     cached: HashMap<Bucket, (Instant, Option<u64>)>,
     /// What is on its way to another group.
@@ -80,6 +87,15 @@ struct Lease {
     writes: bool,
     granted: Instant,
     asked_back: Option<Instant>,
+    /// `None`: it covers the whole bucket.
+    objects: Option<HashSet<Gfid>>,
+}
+
+/// How much of a bucket a lease covers. Each has its own back-off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Extent {
+    Whole,
+    Objects,
 }
 
 #[derive(Debug, Default)]
@@ -121,7 +137,8 @@ impl Leases {
     #[must_use]
     pub fn with_pause(pause: Duration) -> Self {
         let (buckets, sessions, changing, heated, barred, count, writes, news, terms) = Default::default();
-        Self { buckets, sessions, changing, heated, cached: HashMap::default(), barred, pause, count, writes, news, terms }
+        let (cached, changing_objects, objects) = Default::default();
+        Self { buckets, sessions, changing, changing_objects, heated, objects, cached, barred, pause, count, writes, news, terms }
     }
 
     fn holder(&mut self, session: u64) -> &mut Holder {
@@ -214,16 +231,29 @@ impl Leases {
 
     /// Gives a session a lease, if nobody is in its way.
     pub fn ask(&mut self, now: Instant, session: u64, bucket: Bucket, writes: bool) -> bool {
-        let Some(holder) = self.sessions.get(&session).filter(|holder| holder.listens && holder.holds(now)) else { return false };
-        let is_full = holder.buckets.len() >= OF_ONE_MAX || self.count >= ALL_MAX;
         let changes = self.changing.get(&bucket).is_some_and(|changes| changes.iter().any(|(other, _)| *other != session));
-        let pause = self.heated.get(&bucket).is_some_and(|(at, times)| now < *at + self.pause_after(*times));
-        if is_full
-            || changes
-            || (writes && self.cached_by_others(now, session, bucket).is_some())
-            || pause
-            || self.barred.iter().any(|span| span.has(bucket))
-        {
+        if changes || (writes && self.cached_by_others(now, session, bucket).is_some()) || self.backs_off(now, bucket, Extent::Whole) {
+            return false;
+        }
+        if writes {
+            // Otherwise they could block the writer for ever, since its changes need not recall them.
+            self.recall_objects(now, bucket, |other| other != session);
+        }
+        let is_granted = self.make_way(now, session, bucket, writes);
+        if is_granted {
+            self.lend(now, session, bucket, writes);
+        }
+        is_granted
+    }
+
+    fn backs_off(&self, now: Instant, bucket: Bucket, extent: Extent) -> bool {
+        self.heated.get(&(bucket, extent)).is_some_and(|(at, times)| now < *at + self.pause_after(*times))
+    }
+
+    /// Whether a session may have a lease beside the existing ones. Expired leases that conflict with it are removed.
+    fn make_way(&mut self, now: Instant, session: u64, bucket: Bucket, writes: bool) -> bool {
+        let Some(holder) = self.sessions.get(&session).filter(|holder| holder.listens && holder.holds(now)) else { return false };
+        if holder.buckets.len() >= OF_ONE_MAX || self.count >= ALL_MAX || self.barred.iter().any(|span| span.has(bucket)) {
             return false;
         }
         let in_the_way = |lease: &&Lease| lease.asked_back.is_some() || (lease.session != session && (writes || lease.writes));
@@ -232,7 +262,6 @@ impl Leases {
             return false;
         }
         others.into_iter().for_each(|other| self.take(other, &[bucket]));
-        self.lend(now, session, bucket, writes);
         true
     }
 
@@ -253,7 +282,13 @@ impl Leases {
 
     fn lend(&mut self, now: Instant, session: u64, bucket: Bucket, writes: bool) {
         let leases = self.buckets.entry(bucket).or_default();
-        match leases.iter_mut().find(|lease| lease.session == session) {
+        let mut own = leases.iter_mut().find(|lease| lease.session == session);
+        if let Some(lease) = &mut own
+            && let Some(objects) = lease.objects.take()
+        {
+            (self.objects, lease.granted) = (self.objects - objects.len(), now);
+        }
+        match own {
             Some(lease) if lease.writes || !writes => {}
             Some(lease) => {
                 lease.writes = true;
@@ -261,7 +296,7 @@ impl Leases {
                 self.holder(session).writes += 1;
             }
             None => {
-                leases.push(Lease { session, writes, granted: now, asked_back: None });
+                leases.push(Lease { session, writes, granted: now, asked_back: None, objects: None });
                 self.count += 1;
                 self.writes += usize::from(writes);
                 let holder = self.holder(session);
@@ -299,12 +334,17 @@ impl Leases {
 
     /// Asks everything back that is in the way of a session's operation; when that is over at the latest. `None`: nothing is.
     pub fn clear(&mut self, now: Instant, session: u64, touched: &[Touched]) -> Option<Instant> {
+        self.clear_for(now, session, touched, None)
+    }
+
+    /// The same for an operation that may change `only` one object ([`objects::sole_change`]).
+    pub fn clear_for(&mut self, now: Instant, session: u64, touched: &[Touched], only: Option<Gfid>) -> Option<Instant> {
         let (mut over, mut silent) = (None, Vec::new());
         for &Touched { bucket, changes } in touched.iter().filter(|_| !Mutation::DropRecall.is_on()) {
             over = over.max(self.cached_by_others(now, session, bucket).filter(|_| changes));
             let Some(leases) = self.buckets.get_mut(&bucket) else { continue };
-            let (mut recalled, mut youngest) = (0, None);
-            for lease in leases.iter_mut().filter(|lease| lease.session != session && (changes || lease.writes)) {
+            let mut recalls = [Extent::Whole, Extent::Objects].map(|extent| (extent, 0, None));
+            for lease in leases.iter_mut().filter(|lease| lease.session != session && (changes || lease.writes) && lease.covers(only)) {
                 let Some(holder) = self.sessions.get_mut(&lease.session) else { continue };
                 let is_new = lease.asked_back.is_none();
                 let answers = *lease.asked_back.get_or_insert(now) + if lease.writes { DELIVERS } else { ANSWERS };
@@ -317,11 +357,14 @@ impl Leases {
                 if is_new {
                     holder.asked_back.push(bucket);
                     self.news.push(lease.session);
-                    (recalled, youngest) = (recalled + 1, youngest.max(Some(lease.granted)));
+                    let (_, recalled, youngest) = &mut recalls[usize::from(lease.objects.is_some())];
+                    (*recalled, *youngest) = (*recalled + 1, Some(lease.granted).max(*youngest));
                 }
             }
-            if let Some(granted) = youngest {
-                self.note_recall(now, bucket, recalled, granted);
+            for (extent, recalled, youngest) in recalls {
+                if let Some(granted) = youngest {
+                    self.note_recall(now, (bucket, extent), recalled, granted);
+                }
             }
         }
         silent.into_iter().for_each(|(holder, bucket)| self.take(holder, &[bucket]));
@@ -329,7 +372,7 @@ impl Leases {
     }
 
     /// Advances the bucket's back-off, or ends it. The last of the `recalled` leases was `granted` then.
-    fn note_recall(&mut self, now: Instant, bucket: Bucket, recalled: u32, granted: Instant) {
+    fn note_recall(&mut self, now: Instant, bucket: (Bucket, Extent), recalled: u32, granted: Instant) {
         if now >= granted + TURN * recalled {
             self.heated.remove(&bucket);
         } else if self.heated.len() < HEATED_MAX || self.heated.contains_key(&bucket) {
@@ -400,7 +443,9 @@ impl Leases {
         for bucket in buckets.iter().filter(|bucket| holder.buckets.remove(bucket)) {
             let Some(leases) = self.buckets.get_mut(bucket) else { continue };
             let Some(place) = leases.iter().position(|lease| lease.session == session) else { continue };
-            let writes = usize::from(leases.swap_remove(place).writes);
+            let lease = leases.swap_remove(place);
+            let writes = usize::from(lease.writes);
+            self.objects -= lease.objects.map_or(0, |objects| objects.len());
             holder.writes -= writes;
             self.writes -= writes;
             self.count -= 1;
@@ -423,12 +468,12 @@ mod tests {
         Touched { bucket, changes: false }
     }
 
-    fn change(bucket: Bucket) -> Touched {
+    pub(super) fn change(bucket: Bucket) -> Touched {
         Touched { bucket, changes: true }
     }
 
     /// Sessions 1 to 3 listen, and were there just now.
-    fn three() -> (Leases, Instant) {
+    pub(super) fn three() -> (Leases, Instant) {
         let (mut leases, now) = (Leases::default(), Instant::now());
         for session in 1..=3 {
             leases.listens(session, true);

@@ -4,7 +4,7 @@
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::cell::Cell;
 
-pub use brickraft_driver::thread::{reset_in_children, spawn};
+pub use brickraft_driver::thread::{JoinHandle, reset_in_children, spawn};
 
 #[derive(Clone, Copy)]
 struct Bound {

@@ -64,6 +64,9 @@ pub enum Step {
         /// To change it too.
         writes: bool,
     },
+    /// Asks for an [object lease](crate::leases::objects) on the file or directory whose attributes the previous step returned. The replies
+    /// are those of `Lease`. Only for servers with [`OBJECT_LEASES`](crate::wire::OBJECT_LEASES).
+    LeaseObject,
 }
 
 /// What became of an operation; the [`Bytes`] are the data of a read.
@@ -87,7 +90,7 @@ impl Step {
     pub const fn fop(&self) -> Option<&Fop> {
         match self {
             Self::Do { fop, .. } | Self::Make { fop, .. } | Self::Late { fop, .. } => Some(fop),
-            Self::DropSetId { .. } | Self::Lease { .. } => None,
+            Self::DropSetId { .. } | Self::Lease { .. } | Self::LeaseObject => None,
         }
     }
 
@@ -107,7 +110,7 @@ impl Step {
     #[must_use]
     pub fn questions(&self) -> Vec<Fop> {
         match self {
-            Self::Do { .. } | Self::Late { .. } | Self::Lease { .. } => Vec::new(),
+            Self::Do { .. } | Self::Late { .. } | Self::Lease { .. } | Self::LeaseObject => Vec::new(),
             Self::DropSetId { gfid, .. } => vec![Fop::GetAttr { gfid: *gfid }],
             Self::Make { fop, umask } => {
                 let Some((gfid, mode)) = makes(fop) else { return Vec::new() };
@@ -131,7 +134,7 @@ impl Step {
         };
         match self {
             Self::Do { fop, .. } | Self::Late { fop, .. } => Ok(Some(fop.clone())),
-            Self::Lease { .. } => Ok(None),
+            Self::Lease { .. } | Self::LeaseObject => Ok(None),
             Self::DropSetId { gfid, by_root } => {
                 let mode = without_set_id(&attr()?, *by_root);
                 Ok(mode.map(|mode| Fop::SetAttr { gfid: *gfid, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }))

@@ -150,6 +150,8 @@ pub const STRIPES: u64 = 2048;
 pub const KERNEL_CACHES: u64 = 4096;
 /// A feature: the server takes [`Fop::Project`].
 pub const PROJECTS: u64 = 8192;
+/// A feature: the server takes [`Step::LeaseObject`].
+pub const OBJECT_LEASES: u64 = 16_384;
 /// The payload of the answers to [`ClientMessage::Session`] and [`ClientMessage::Here`] while the volume has projects or quotas.
 pub const HAS_PROJECTS: &[u8] = &[1];
 /// All features of this version.
@@ -166,7 +168,8 @@ pub const FEATURES: u64 = LOCKS
     | PIPELINING
     | STRIPES
     | KERNEL_CACHES
-    | PROJECTS;
+    | PROJECTS
+    | OBJECT_LEASES;
 
 impl ClientMessage {
     /// The message, and what stands behind it.

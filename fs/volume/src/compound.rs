@@ -7,7 +7,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step, one_by_one};
 use brickraft_vocabulary::volume::Through;
-use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, SEVERAL, STRIPES};
+use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, OBJECT_LEASES, SEVERAL, STRIPES};
 use bytes::Bytes;
 use std::time::Instant;
 
@@ -50,6 +50,7 @@ impl Client {
             _ if matches!(step.fop(), Some(Fop::Stripe { .. })) => needs | STRIPES,
             Step::Late { fop: Fop::Read { .. }, .. } => needs | LATE | LATE_READS,
             Step::Late { .. } => needs | LATE,
+            Step::LeaseObject => needs | OBJECT_LEASES,
             _ => needs,
         });
         let answer = self.persist(caller, Some((first, &steps)), self.options.op_timeout, |route, features, _, deadline| {

@@ -34,6 +34,11 @@ pub(crate) trait LeaseClient: Translator {
         false
     }
 
+    /// Whether the primary knows [object leases](brickraft_vocabulary::leases::objects).
+    fn has_object_leases(&self) -> bool {
+        false
+    }
+
     /// Registers the receiver of recalls.
     fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>);
 

@@ -68,7 +68,8 @@ use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
 use brickraft_vocabulary::wire::{
-    Behind, CHANGES, ClientHello, ClientMessage, DirectRead, KERNEL_CACHES, LEASES, LOCKS, NoAtime, PROJECTS, STRIPES, ServerMessage,
+    Behind, CHANGES, ClientHello, ClientMessage, DirectRead, KERNEL_CACHES, LEASES, LOCKS, NoAtime, OBJECT_LEASES, PROJECTS, STRIPES,
+    ServerMessage,
 };
 use bytes::Bytes;
 use exclusive::{Answer, ExclusiveLease};
@@ -534,6 +535,10 @@ impl LeaseClient for GroupClient {
 
     fn waits_for_kernel_caches(&self) -> bool {
         self.0.session.features(self.0.view.life()).is_some_and(|features| features & KERNEL_CACHES != 0)
+    }
+
+    fn has_object_leases(&self) -> bool {
+        self.0.session.features(self.0.view.life()).is_some_and(|features| features & OBJECT_LEASES != 0)
     }
 
     fn verifier(&self) -> u64 {

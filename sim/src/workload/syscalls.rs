@@ -69,6 +69,15 @@ impl Mount {
         self.dentries.lookup(parent, entry, |caller| attr(self.client.call_as(caller, &Fop::Lookup { parent, name: name(entry) }, &[])))
     }
 
+    /// A lookup as part of a path, which the kernel does not cache.
+    pub fn walk_to(&self, parent: Gfid, entry: &str) -> Result<Attr> {
+        attr(self.client.call_as(&caller().walking_a_path(), &Fop::Lookup { parent, name: name(entry) }, &[]))
+    }
+
+    pub fn fstat(&self, gfid: Gfid) -> Result<Attr> {
+        attr(self.call(&Fop::GetAttr { gfid }, &[]))
+    }
+
     /// What `..` in a directory leads to.
     pub fn parent(&self, dir: Gfid) -> Result<Gfid> {
         match self.call(&Fop::Lookup { parent: dir, name: name("..") }, &[])?.0 {

@@ -2,10 +2,11 @@
 
 use super::{Dispatcher, finish};
 use brickraft_engine::io::uring::fuse::{FuseEntry, FuseReturns};
+use brickraft_vocabulary::roam::{self, JoinHandle};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, Builder, JoinHandle, Thread};
+use std::thread::{self, Thread};
 
 /// A request, and where its answer goes.
 pub(super) type Job = (FuseEntry, Arc<FuseReturns>);
@@ -41,13 +42,13 @@ impl Shared {
 
     fn spawn(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
         let this = Arc::clone(self);
-        state.handles.push(Builder::new().name(format!("fuse-help-{}", self.queue)).spawn(move || this.work())?);
+        state.handles.push(roam::spawn(&format!("fuse-help-{}", self.queue), move || this.work())?);
         (state.started, state.free) = (state.started + 1, state.free + 1);
         Ok(())
     }
 
     fn work(self: &Arc<Self>) {
-        brickraft_vocabulary::roam::bind(self.queue);
+        roam::bind(self.queue);
         while let Some((entry, returns)) = self.next() {
             let answered = finish(&self.dispatcher, entry, &returns);
             self.state().free += 1;
@@ -67,10 +68,10 @@ impl Shared {
         }
         let job = state.waiting.pop_front()?;
         state.free -= 1;
-        // The last free helper starts the next one. The ring's thread would pass on its scheduling policy.
+        // The last free helper starts the next one, so that the ring's thread is not held up by that.
         if state.free == 0
             && state.started < self.threads_max
-            && let Err(e) = brickraft_vocabulary::roam::wait(|| self.spawn(&mut state))
+            && let Err(e) = self.spawn(&mut state)
         {
             tracing::debug!(%e, "cannot start another thread for FUSE requests");
         }

@@ -4,6 +4,7 @@
 //! objects that it touches ([`MetadataCache::touch`]), and of an answer only what was not touched since its question is believed. While a
 //! change is under way, no answer about its objects is.
 
+mod contended;
 mod requests;
 mod tree_order;
 
@@ -186,6 +187,7 @@ impl MetadataCache {
         self.names = 0;
         self.time += 1;
         self.forgotten = self.time;
+        self.scope.objects.clear(self.time);
     }
 
     pub(super) fn object(&self, gfid: Gfid) -> Option<&Object> {
@@ -272,7 +274,7 @@ impl MetadataCache {
     /// The servers told an object's attributes.
     pub(super) fn learn_attr(&mut self, attr: &Attr, asked: u64) {
         if !self.holds(attr.gfid, asked) {
-            return;
+            return self.scope.objects.refresh_dir(attr);
         }
         self.shown.confirm(attr);
         let object = self.entry(attr.gfid);

@@ -3,6 +3,7 @@
 //! Names cannot be taken out of the kernel's cache without waiting for locks that a blocked request may hold. So a lease is returned at
 //! once, together with the time that its answers may still be in use. Other mounts read meanwhile, and only their changes wait.
 
+use super::scope::Scope;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::Caller;
@@ -59,7 +60,7 @@ pub(super) struct KernelCache(HashMap<Bucket, Use>);
 
 impl KernelCache {
     /// Tells `caller` how long it may keep an answer from the cache, whose leases last until `lease_ends`.
-    pub(super) fn allow(&mut self, caller: &Caller, fop: &Fop, outcome: &Outcome, lease_ends: Instant) {
+    pub(super) fn allow(&mut self, caller: &Caller, fop: &Fop, outcome: &Outcome, scope: &Scope, lease_ends: Instant) {
         let (object, entries) = match (fop, outcome) {
             (Fop::ReadDir { gfid, .. }, Ok((Reply::Entries { entries, .. }, _))) => (*gfid, &entries[..]),
             (_, Ok((Reply::Head(head), _))) => (head.attr.gfid, &[][..]),
@@ -72,6 +73,10 @@ impl KernelCache {
         let listed = entries.iter().filter_map(|entry| Some(entry.attr.as_ref()?.gfid));
         let (now, shown) = (driver::now(), fop.names().map(|(parent, _)| parent).chain([object]).chain(listed));
         let note = |gfid: Gfid| {
+            // After the recall of an object lease, every change in the contended bucket would have to wait for the kernel.
+            if scope.objects.file_since(gfid).is_some() {
+                return false;
+            }
             let bucket = self.0.entry(gfid.bucket()).or_default();
             let is_shared = matches!(bucket.recalls, [Some(before), Some(last)] if last < before + SHARED && now < last + SHARED);
             if !is_shared {

@@ -5,7 +5,7 @@
 //! servers get the changes a few milliseconds later in compound requests. Names and attributes come from the metadata cache ([`cache`]).
 //!
 //! With several mounts the same holds per bucket ([`scope`], [`brickraft_vocabulary::leases`]): a read lease allows caching, and a write
-//! lease allows deferring.
+//! lease allows deferring. In a contended bucket single files are leased instead ([`object_leases`]).
 //!
 //! - **Order.** The servers get deferred changes in order. Any other request waits for the deferred changes to the same objects.
 //! - **Other mounts.** A new mount is admitted when the exclusive lease has expired, and the holder stops deferring shortly before that. A
@@ -23,6 +23,9 @@ mod direct_reads;
 mod foresee;
 mod kernel_cache;
 mod layouts;
+mod lease_request;
+mod object_leases;
+mod prefetch;
 mod queue;
 mod quick_read;
 mod quota;
@@ -58,6 +61,7 @@ use bytes::Bytes;
 use cache::{MetadataCache, Sure, far_object};
 use clock::Clock;
 use foresee::single;
+use lease_request::LeaseRequest;
 use queue::{Needs, Queue};
 use room::Room;
 use scope::{Basis, OFTEN, Wanted};
@@ -114,7 +118,7 @@ struct Shared<V> {
     done: Condvar,
     /// The mount is in use again, or was closed.
     renewal: Condvar,
-    /// Prefetched files have arrived, or there is room for more.
+    /// A prefetch has ended, or there is room for more.
     prefetch: Condvar,
 }
 
@@ -257,6 +261,13 @@ impl<V: LeaseClient> Shared<V> {
         if state.is_distrusted() {
             return None;
         }
+        if caller.is_path_walk()
+            && matches!(basis, Basis::Leases(_))
+            && let Some(attr) = state.cache.leased_dir(steps)
+        {
+            caller.answered_under(None);
+            return Some(vec![foresee::plain(Reply::Attr(attr))]);
+        }
         let project = if self.volume.has_projects() { state.spend_credit(steps, payload.len()).ok()? } else { None };
         let was_empty = state.queue.is_empty();
         let outcomes = match basis {
@@ -264,7 +275,8 @@ impl<V: LeaseClient> Shared<V> {
                 // The copy collects the answer's validity without the kernel's cache, which is none.
                 let outcomes = state.answer(&caller.clone(), steps, payload, basis)?;
                 if let Some((fop, outcome)) = steps.last().and_then(Step::fop).zip(outcomes.last()) {
-                    state.kernel.allow(caller, fop, outcome, leases.until);
+                    let State { kernel, cache, .. } = &mut *state;
+                    kernel.allow(caller, fop, outcome, cache.scope(), leases.until);
                 }
                 outcomes
             }
@@ -430,26 +442,18 @@ impl<V: LeaseClient> Shared<V> {
         (steps.len() < STEPS_MAX && state.cache.scope().wants(gfid, writes, weight)).then_some((gfid.bucket(), writes))
     }
 
-    /// One request; which of the leases were granted.
-    fn request(&self, caller: &Caller, leases: &[Wanted], steps: &[Step], payload: &[u8]) -> (Vec<bool>, Vec<Outcome>) {
-        let mut granted = vec![false; leases.len()];
-        let outcomes = self.unsynced.track(caller, &self.volume, steps, payload, || match (leases, steps) {
-            ([], [Step::Do { fop, through, .. }]) => vec![self.volume.call_through_as(caller, fop, payload, *through)],
-            ([], _) => self.volume.compound_as(caller, steps, payload),
-            _ => {
-                let all: Vec<Step> =
-                    leases.iter().map(|&(bucket, writes)| Step::Lease { bucket, writes }).chain(steps.iter().cloned()).collect();
-                let mut outcomes = self.volume.compound_as(caller, &all, payload);
-                // An error there is that of the whole request.
-                let answered = outcomes.iter().take(leases.len()).take_while(|outcome| outcome.is_ok()).count();
-                granted
-                    .iter_mut()
-                    .zip(outcomes.drain(..answered))
-                    .for_each(|(granted, outcome)| *granted = matches!(outcome, Ok((Reply::Leased, _))));
-                outcomes
-            }
-        });
-        (granted, outcomes)
+    /// One request without leases.
+    fn request(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        self.request_with(caller, &mut LeaseRequest::default(), steps, payload)
+    }
+
+    /// One request. `leases` gets its share of the outcomes.
+    fn request_with(&self, caller: &Caller, leases: &mut LeaseRequest<'_>, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        self.unsynced.track(caller, &self.volume, steps, payload, || match steps {
+            _ if !leases.is_empty() => leases.send_with(steps, |all| self.volume.compound_as(caller, all, payload)),
+            [Step::Do { fop, through, .. }] => vec![self.volume.call_through_as(caller, fop, payload, *through)],
+            _ => self.volume.compound_as(caller, steps, payload),
+        })
     }
 
     /// Asks the servers, once they have done what was deferred before.
@@ -469,9 +473,13 @@ impl<V: LeaseClient> Shared<V> {
     ) -> Result<Vec<Outcome>, Errno> {
         let before = self.basis().inspect(|basis| self.count_on(*basis, &mut state));
         let (mut begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
+        let (sent, mut object) = (state.cache.now(), state.cache.object_lease_steps(steps));
         drop(state);
-        let asked = clock::here();
-        let (granted, mut outcomes) = self.request(caller, leases, steps, payload);
+        if !object.is_empty() && !self.volume.has_object_leases() {
+            object.clear();
+        }
+        let (asked, mut leases) = (clock::here(), LeaseRequest::new(leases, object));
+        let mut outcomes = self.request_with(caller, &mut leases, steps, payload);
         let mut state = self.state();
         state.clock.hear(steps, &outcomes, asked);
         steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).for_each(|(fop, bytes)| state.room.charge(fop, bytes));
@@ -479,7 +487,7 @@ impl<V: LeaseClient> Shared<V> {
         if state.queue.changed_since(confirmed, &shown) && !Mutation::TrustOvertakenReply.is_on() {
             drop(state);
             self.settle(caller, &shown)?;
-            let (_, mut outcomes) = self.request(caller, &[], steps, payload);
+            let mut outcomes = self.request(caller, steps, payload);
             self.state().cache.show_all(&mut outcomes);
             return Ok(outcomes);
         }
@@ -487,7 +495,7 @@ impl<V: LeaseClient> Shared<V> {
             Some(basis) => {
                 self.count_on(basis, &mut state);
                 let goes_on = before.is_some_and(|before| before.time().since == basis.time().since);
-                for (&(bucket, writes), is_granted) in leases.iter().zip(granted) {
+                for ((bucket, writes), is_granted) in leases.buckets() {
                     if is_granted && goes_on {
                         state.cache.lent(bucket, writes, &mut begun);
                     } else {
@@ -495,7 +503,11 @@ impl<V: LeaseClient> Shared<V> {
                     }
                 }
                 let now = (!self.volume.no_atime().files).then(|| state.clock.roughly());
+                let grant = state.cache.grant(steps, &outcomes, leases.object_outcomes(), sent);
                 state.cache.end(steps, &outcomes, begun, now);
+                if let Some(grant) = grant.filter(|_| goes_on) {
+                    state.cache.add_object_lease(grant);
+                }
             }
             // Whatever somebody else has learnt meanwhile may have been before this change.
             None => state.cache.abandon(&begun),

@@ -229,6 +229,11 @@ impl Queue {
         self.waiting.is_empty()
     }
 
+    /// Whether something waits to be sent, and all of it closes files.
+    pub(super) fn has_only_closes(&self) -> bool {
+        !self.is_empty() && self.waiting.iter().all(|deferred| matches!(deferred.fop, Fop::Release { .. }))
+    }
+
     /// Whether several requests full of data are in flight.
     pub(super) const fn is_streaming(&self) -> bool {
         self.sent_bytes > 2 * PAYLOAD_BYTES_MAX

@@ -7,12 +7,12 @@
 //! depth-first walk.
 
 use super::cache::{MetadataCache, Sure};
-use super::{LOOK_AGAIN, Shared, State};
+use super::{Shared, State};
 use crate::leases::LeaseClient;
+use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::MutexGuard;
-use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
@@ -36,10 +36,11 @@ const FILES_MAX: usize = LATE_MAX / 2;
 const LOOKS_MAX: usize = 1024;
 /// Each hit allows one file to wait unread. This bounds what is fetched in vain when a reader changes its pattern.
 const HITS_MAX: usize = 2 * FILES_MAX;
-/// So many hits start the background thread.
+/// The background thread starts after this many cache hits.
 const SCAN_FROM: usize = 16;
-/// It pauses when so many bytes wait, and ends after so long a pause.
+/// The background thread pauses while this many prefetched bytes are unread.
 const SCAN_BYTES_MAX: usize = 4 << 20;
+/// The background thread exits after a pause of this length.
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The state of the background thread.
@@ -157,7 +158,7 @@ impl<V: LeaseClient> Shared<V> {
         let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };
         let is_in_flight = |state: &mut State| state.fetched.scan.in_flight.contains(&gfid);
         if is_in_flight(&mut state) {
-            drop(self.prefetch.wait_timeout_while(state, LOOK_AGAIN, is_in_flight));
+            self.await_prefetch(caller, state, is_in_flight);
             return true;
         }
         // It may have arrived since the caller looked.
@@ -167,21 +168,23 @@ impl<V: LeaseClient> Shared<V> {
         if small(&state.cache, gfid, SCANNED_BYTES_MAX).is_none() {
             return false;
         }
-        let files = state.neighbours(gfid).filter(|files| files.len() > 1);
-        let is_fetched = files.is_some_and(|files| self.fetch_files(caller, state, &files));
-        self.scan_after(Caller::new(0, caller.user()), gfid);
+        let is_fetched = if let Some(files) = state.neighbours(gfid).filter(|files| files.len() > 1) {
+            self.fetch_files(caller, state, &files)
+        } else {
+            drop(state);
+            false
+        };
+        self.scan_after(caller, gfid);
         is_fetched
     }
 
     /// The reader had to wait for `file`, so the background thread starts or goes on from there.
-    fn scan_after(self: &Arc<Self>, caller: Caller, file: Gfid) {
-        let (this, fetched) = (Arc::clone(self), &mut self.state().fetched);
-        let run = move || {
-            while this.scan_next(&caller).is_some() {}
-            this.state().fetched.scan = Scan::default();
-        };
+    fn scan_after(self: &Arc<Self>, caller: &Caller, file: Gfid) {
+        let fetched = &mut self.state().fetched;
+        let fetch = |this: &Self, caller: &Caller| this.scan_next(caller).is_some();
+        let start = || self.start_prefetch("quick-read", caller, fetch, |state| state.fetched.scan = Scan::default());
         let is_worthwhile = fetched.hits >= SCAN_FROM && fetched.pays();
-        if is_worthwhile && (fetched.scan.cursor.is_some() || thread::spawn("quick-read", run).is_ok()) {
+        if is_worthwhile && (fetched.scan.cursor.is_some() || start()) {
             fetched.scan.cursor = Some(file);
         }
     }

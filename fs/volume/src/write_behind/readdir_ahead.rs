@@ -6,11 +6,11 @@
 
 use super::cache::MetadataCache;
 use super::scope::{Basis, Wanted};
-use super::{LOOK_AGAIN, Shared, State};
+use super::{Shared, State};
 use crate::leases::LeaseClient;
+use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::sync::MutexGuard;
-use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::listing::PAGE_BYTES;
@@ -109,7 +109,7 @@ impl<V: LeaseClient> Shared<V> {
         let Some((needed, lists)) = subject(cache, query) else { return false };
         if cache.walk().is_in_background(needed) {
             cache.walk().budget = BACKGROUND_MAX;
-            drop(self.done.wait_timeout_while(state, LOOK_AGAIN, |state| state.cache.walk().is_in_background(needed)));
+            self.await_prefetch(caller, state, |state| state.cache.walk().is_in_background(needed));
             return true;
         }
         let mut walk = std::mem::take(cache.walk());
@@ -118,21 +118,17 @@ impl<V: LeaseClient> Shared<V> {
         let Some(dirs) = dirs.filter(|dirs| dirs.len() > 1) else { return false };
         let is_answered = self.fetch_listings(caller, (state, basis), &dirs);
         if is_answered && dirs.len() >= BACKGROUND_FROM {
-            self.start_background(Caller::new(0, caller.user()));
+            self.start_background(caller);
         }
         is_answered
     }
 
-    fn start_background(self: &Arc<Self>, caller: Caller) {
-        let (this, mut state) = (Arc::clone(self), self.state());
+    fn start_background(self: &Arc<Self>, caller: &Caller) {
+        let mut state = self.state();
         let walk = state.cache.walk();
-        let run = move || {
-            while this.fetch_upcoming(&caller) {}
-            this.state().cache.walk().in_background = None;
-            this.done.notify_all();
-        };
+        let start = || self.start_prefetch("readdir-ahead", caller, Self::fetch_upcoming, |state| state.cache.walk().in_background = None);
         walk.budget = BACKGROUND_MAX;
-        if walk.in_background.is_none() && thread::spawn("readdir-ahead", run).is_ok() {
+        if walk.in_background.is_none() && start() {
             walk.in_background = Some(Vec::new());
         }
     }
@@ -144,7 +140,7 @@ impl<V: LeaseClient> Shared<V> {
         let count = if walk.budget > 0 && walk.descents > 0 { DIRS_MAX } else { 0 };
         let dirs: Vec<Gfid> = walk.upcoming(|dir| state.cache.is_listed(dir)).take(count).collect();
         *state.cache.walk() = Walk { in_background: Some(dirs.clone()), budget: walk.budget.saturating_sub(1), ..walk };
-        self.done.notify_all();
+        self.prefetch.notify_all();
         !dirs.is_empty() && self.fetch_listings(caller, (state, basis), &dirs)
     }
 

@@ -3,6 +3,7 @@
 //! Times are those of [`super::cache::MetadataCache`]: they count events. A lease and its answers come on several connections, in any order. So a
 //! lease that was asked back since it was asked for counts as given back, and an answer from before it, as old.
 
+use super::object_leases::ObjectLeases;
 use super::spare::SpareBuckets;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
@@ -56,6 +57,8 @@ pub(super) struct Scope {
     changed: HashMap<Bucket, u64>,
     uses: HashMap<Bucket, Uses>,
     pub(super) spare: SpareBuckets,
+    /// In buckets that are not held.
+    pub(super) objects: ObjectLeases,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,8 +96,28 @@ impl Scope {
             _ if self.is_alone() => Some(0),
             // That is another one in each group, and in no bucket.
             _ if gfid.is_per_group() => None,
-            held => held.map(|held| held.since),
+            held => held.map(|held| held.since).or_else(|| self.objects.file_since(gfid)),
         }
+    }
+
+    /// Whether a lease covers the whole bucket.
+    pub(super) fn holds_bucket(&self, bucket: Bucket) -> bool {
+        self.is_alone() || self.held.contains_key(&bucket)
+    }
+
+    /// Whether the last request for a lease on the bucket was refused.
+    pub(super) fn is_contended(&self, bucket: Bucket) -> bool {
+        !self.holds_bucket(bucket) && self.uses.get(&bucket).is_some_and(|uses| uses.refused.is_some())
+    }
+
+    /// Whether an object lease that was requested at `asked` is still valid and needed.
+    pub(super) fn accepts_object_lease(&self, bucket: Bucket, asked: u64) -> bool {
+        !self.holds_bucket(bucket) && self.given_back.get(&bucket).is_none_or(|time| *time <= asked) && self.objects.cleared() <= asked
+    }
+
+    /// Whether a change of this mount began or ended in a bucket that it does not hold.
+    pub(super) fn has_changed_since(&self, bucket: Bucket, time: u64) -> bool {
+        self.changed.get(&bucket).is_some_and(|changed| *changed > time)
     }
 
     /// Whether nobody else looks at an object.
@@ -145,6 +168,7 @@ impl Scope {
             held.writes |= writes;
             return asked;
         }
+        self.objects.remove_bucket(bucket);
         self.held.insert(bucket, Held { since: now, writes });
         if after(&self.changed) { asked } else { now }
     }
@@ -153,12 +177,15 @@ impl Scope {
     pub(super) fn doubt(&mut self, gfid: Gfid, now: u64) {
         if let Some(held) = self.held.get_mut(&gfid.bucket()) {
             held.since = now;
+        } else {
+            self.objects.clear(now);
         }
     }
 
     pub(super) fn recall(&mut self, buckets: &[Bucket], now: u64) {
         for bucket in buckets {
             self.held.remove(bucket);
+            self.objects.remove_bucket(*bucket);
             self.given_back.insert(*bucket, now);
             self.uses.remove(bucket);
         }

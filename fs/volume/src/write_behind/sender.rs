@@ -17,6 +17,8 @@ use std::time::Duration;
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How long the sender waits for the next batch of a large file before it waits for a response, during which it cannot send.
 const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
+/// A batch that only closes files waits this many times [`LINGER`]: nothing is lost with it.
+const CLOSE_LINGERS_MAX: usize = 8;
 
 /// Whether the next batch may wait for more operations.
 fn is_filling(state: &mut State) -> bool {
@@ -48,7 +50,12 @@ impl<V: LeaseClient> Shared<V> {
             return true;
         }
         state.is_lingering = true;
-        (state, _) = self.work.wait_timeout_while(state, LINGER, is_filling).expect("no panic holds it");
+        for _ in 0..CLOSE_LINGERS_MAX {
+            (state, _) = self.work.wait_timeout_while(state, LINGER, is_filling).expect("no panic holds it");
+            if !state.queue.has_only_closes() {
+                break;
+            }
+        }
         state.is_lingering = false;
         let Some(batch) = self.take_batch(&mut state) else { return true };
         let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk) && batch.fsyncs() == 0;
@@ -72,7 +79,7 @@ impl<V: LeaseClient> Shared<V> {
     fn send(&self, batch @ Batch { operations, request, user, .. }: &Batch) {
         let began = driver::now();
         // No process waits for this request, so nothing interrupts it.
-        let (_, outcomes) = self.request(&Caller::new(0, *user), &[], &request.steps, &request.payload);
+        let outcomes = self.request(&Caller::new(0, *user), &request.steps, &request.payload);
         let mut state = self.state();
         state.queue.measure(operations.len(), driver::since(began));
         state.ended(operations, request, &outcomes);

@@ -42,6 +42,8 @@ pub(in crate::write_behind) struct Begun {
     behind: Vec<Option<Gfid>>,
     /// What its renames move.
     moved: Vec<Option<Name>>,
+    /// It removes or replaces a name that no lease covers, so `behind` may be wrong.
+    is_guess: bool,
 }
 
 impl Begun {
@@ -76,6 +78,9 @@ impl MetadataCache {
             }
             let Some(fop) = step.fop() else { continue };
             begun.named.extend(changed(fop).or(if let Fop::Leave { gfid, .. } = fop { Some(*gfid) } else { None }));
+            if let Some(gfid) = changed(fop) {
+                self.scope.objects.remove_dir(gfid);
+            }
             match names_of(fop) {
                 Some(Names::Makes(dir, name, gfid)) => {
                     begun.named.extend([dir, gfid]);
@@ -114,7 +119,16 @@ impl MetadataCache {
         if behind.is_some() || !self.lacks_name(dir, name) {
             begun.behind.push(behind.map(|name| name.gfid).or(passing).or(far));
         }
+        if self.since(dir).is_none() || (behind.is_none() && passing.is_some()) {
+            begun.is_guess = true;
+            self.forget_object_leases();
+        }
         behind
+    }
+
+    fn forget_object_leases(&mut self) {
+        self.time += 1;
+        self.scope.objects.clear(self.time);
     }
 
     /// The servers gave a lease with the answers to a request.
@@ -133,6 +147,9 @@ impl MetadataCache {
     /// It has ended; `now` is the servers' time, if reads update access times.
     pub(in crate::write_behind) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
         begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
+        if begun.is_guess {
+            self.forget_object_leases();
+        }
         for behind in begun.behind {
             match behind {
                 Some(gfid) => drop(self.touch(gfid)),

@@ -1,0 +1,66 @@
+//! Object leases: what a mount caches in a directory in which another one keeps creating files.
+
+use crate::cluster::{Cluster, PATIENCE};
+use crate::support::{run, wait_for};
+use std::fs::{self, File, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::time::{Duration, Instant};
+
+/// The attribute requests that the running servers have answered. They publish the counts once a second.
+fn queries(cluster: &Cluster) -> usize {
+    std::thread::sleep(Duration::from_millis(1200));
+    let pages = run(&mut cluster.in_network(&["curl", "-s", "--noproxy", "*", "http://127.0.0.[1-3]:2379/metrics"]));
+    let counts = pages.lines().filter(|line| line.starts_with("brickraft_brick_operation_duration_seconds_count"));
+    let counts = counts.filter(|line| line.contains("\"stat\""));
+    counts.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
+}
+
+#[test]
+fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_cut() {
+    const STATS: usize = 100;
+    let mut cluster = Cluster::start();
+    cluster.create("v", 3, &[0, 1, 2]);
+    let primary = cluster.in_sync("v");
+    let mounts = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    let [ours, theirs] = mounts.each_ref().map(|mount| mount.dir.join("busy"));
+    fs::create_dir(&theirs).expect("mkdir");
+    fs::write(theirs.join("file"), "0").expect("create");
+    let (file, mut names) = (File::open(ours.join("file")).expect("open"), 0_u32..);
+    // Both mounts create files for a while; returns how often the file's attributes were read meanwhile.
+    let mut contend = |time: Duration| {
+        let began = Instant::now();
+        let round = |name: u32| {
+            File::create([&ours, &theirs][name as usize % 2].join(name.to_string())).expect("create");
+            (0..STATS).for_each(|_| assert_eq!(file.metadata().expect("fstat").len(), 1));
+            STATS
+        };
+        names.by_ref().take_while(|_| began.elapsed() < time).map(round).sum::<usize>()
+    };
+    contend(Duration::from_secs(2));
+    wait_for("most fstat calls cost no request", PATIENCE, || {
+        let (before, stats) = (queries(&cluster), contend(Duration::from_secs(1)));
+        (1..stats / 4).contains(&(queries(&cluster) - before)).then_some(())
+    });
+    let writer = File::options().write(true).open(theirs.join("file")).expect("open");
+    for (version, mode) in [("1", 0o700), ("2", 0o750), ("3", 0o755)] {
+        contend(Duration::from_millis(300));
+        if version == "3" {
+            cluster.cut_power(&[primary]);
+        }
+        writer.write_all_at(version.as_bytes(), 0).expect("overwrite");
+        assert_eq!(fs::read_to_string(ours.join("file")).expect("read"), version);
+        contend(Duration::from_millis(300));
+        fs::set_permissions(&theirs, Permissions::from_mode(mode)).expect("chmod");
+        assert_eq!(fs::metadata(&ours).expect("stat").mode() & 0o777, mode);
+        // The lease on the directory does not cover these.
+        fs::create_dir(theirs.join(format!("sub{version}"))).expect("mkdir");
+        let [here, there] = [&ours, &theirs].map(|dir| fs::metadata(dir).map(|meta| (meta.nlink(), meta.mtime_nsec())).expect("stat"));
+        assert_eq!(here, there);
+    }
+    fs::remove_file(theirs.join("file")).expect("unlink");
+    assert_eq!(file.metadata().expect("fstat").nlink(), 0);
+    contend(Duration::from_millis(300));
+    fs::rename(&theirs, theirs.with_extension("old")).expect("rename");
+    assert_eq!(fs::metadata(&ours).expect_err("renamed").kind(), ErrorKind::NotFound);
+}
