@@ -112,8 +112,10 @@ struct Open {
     leaving: Vec<oneshot::Sender<()>>,
     /// The requests that wait for a prefetch, by its ticket.
     prefetches: BTreeMap<u64, oneshot::Sender<()>>,
-    /// Notified when the core's next timeout changes.
+    /// Notified when the core's next timeout is before `timer_due`.
     reschedule: Rc<Notify>,
+    /// When the timer task wakes up. The core's deadline moves back and forth with each request, so only an earlier one reschedules it.
+    timer_due: Time,
     _tasks: [Guard; 2],
 }
 
@@ -184,6 +186,7 @@ impl BrickServer {
             leaving: Vec::new(),
             prefetches: BTreeMap::new(),
             reschedule,
+            timer_due: self.clock.now(),
             _tasks: [timer, disk],
         };
         drop(self.open.replace(Some(open)));
@@ -221,7 +224,7 @@ impl BrickServer {
     pub fn deliver(&self, event: ReplicaEvent) -> bool {
         let mut slot = self.open.borrow_mut();
         let Some(open) = slot.as_mut() else { return false };
-        let (now, wall, due) = (self.clock.now(), wall(), open.core.next_timeout());
+        let (now, wall) = (self.clock.now(), wall());
         let lease = self.node_lease.until(open.core.group().epoch);
         if std::mem::replace(&mut open.lease, lease) != lease {
             open.core.handle(now, wall, ReplicaEvent::Lease(lease));
@@ -236,7 +239,7 @@ impl BrickServer {
         while let Some(ticket) = open.core.poll_prefetched() {
             open.prefetches.remove(&ticket).map(|waiter| waiter.send(()));
         }
-        if open.core.next_timeout() != due {
+        if open.core.next_timeout() < open.timer_due {
             open.reschedule.notify_one();
         }
         if let Some(why) = closed {
@@ -246,6 +249,14 @@ impl BrickServer {
             host.closed(why);
         }
         true
+    }
+
+    /// When the timer task has to wake up next; `None` if the brick is closed.
+    fn arm_timer(&self) -> Option<Instant> {
+        self.open.borrow_mut().as_mut().map(|open| {
+            open.timer_due = open.core.next_timeout();
+            self.clock.instant(open.timer_due)
+        })
     }
 
     fn carry_out(&self, open: &mut Open, output: ReplicaOutput) -> Option<Closed> {
@@ -363,7 +374,7 @@ impl BrickServer {
 }
 
 async fn run_timer(server: Weak<BrickServer>, reschedule: Rc<Notify>) {
-    while let Some(due) = server.upgrade().and_then(|server| server.core(|core| server.clock.instant(core.next_timeout()))) {
+    while let Some(due) = server.upgrade().and_then(|server| server.arm_timer()) {
         tokio::select! {
             biased;
             () = task::sleep_until(due) => drop(server.upgrade().map(|server| server.deliver(ReplicaEvent::Timer))),

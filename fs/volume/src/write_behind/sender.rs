@@ -51,8 +51,10 @@ impl<V: LeaseClient> Shared<V> {
         }
         state.is_lingering = true;
         for _ in 0..CLOSE_LINGERS_MAX {
+            let had_only_closes = state.queue.has_only_closes();
             (state, _) = self.work.wait_timeout_while(state, LINGER, is_filling).expect("no panic holds it");
-            if !state.queue.has_only_closes() {
+            // An open that has just come gets a full turn, in which a read or a close may take it back.
+            if state.queue.has_changes() || !(had_only_closes || state.queue.has_only_closes()) {
                 break;
             }
         }
