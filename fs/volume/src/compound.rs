@@ -20,6 +20,11 @@ pub(super) fn outcomes(answer: Vec<(Result<Reply, Errno>, u32)>, mut data: Bytes
     answer.into_iter().map(share).collect()
 }
 
+/// How many operations a primary with these features takes in one request.
+pub(super) const fn steps_per_request(features: u64) -> usize {
+    if features & SEVERAL == 0 { 1 } else { STEPS_MAX }
+}
+
 impl Client {
     /// See [`brickraft_vocabulary::translator::Translator::compound_as`].
     pub(super) fn compound(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
@@ -109,22 +114,33 @@ impl Client {
         fops: &[Fop],
         deadline: Instant,
     ) -> Result<Option<(usize, Errno)>, Again> {
-        let step = |fop: &Fop| Step::Do { fop: fop.clone(), through: Through { fence: 0, hold: fop.hold().unwrap_or(0) }, bytes: 0 };
-        let at_once = if features & SEVERAL == 0 { 1 } else { STEPS_MAX };
+        let at_once = steps_per_request(features);
         for (number, fops) in fops.chunks(at_once).enumerate() {
             let ticket = self.session.begin(fops.len());
-            let outcomes: Vec<Outcome> = if let [fop] = fops {
-                let asked = Asked { op: ticket.op(), retry: false, handle: Through::default(), fop };
-                vec![self.attempt(caller, route, asked, &[], deadline)?]
-            } else {
-                let steps: Vec<Step> = fops.iter().map(step).collect();
-                self.ask_compound(caller, route, (ticket.op(), false), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
-            };
-            if let Some(Err(e)) = outcomes.last() {
-                return Ok(Some((number * at_once + outcomes.len() - 1, *e)));
+            if let Some((index, e)) = self.tell_numbered(caller, route, (ticket.op(), false), fops, deadline)? {
+                return Ok(Some((number * at_once + index, e)));
             }
         }
         Ok(None)
+    }
+
+    /// One request of [`Self::tell`], under the numbers from `op` on.
+    pub(super) fn tell_numbered(
+        &self,
+        caller: &Caller,
+        route: &Route,
+        (op, retry): (u64, bool),
+        fops: &[Fop],
+        deadline: Instant,
+    ) -> Result<Option<(usize, Errno)>, Again> {
+        let step = |fop: &Fop| Step::Do { fop: fop.clone(), through: Through { fence: 0, hold: fop.hold().unwrap_or(0) }, bytes: 0 };
+        let mut outcomes: Vec<Outcome> = if let [fop] = fops {
+            vec![self.attempt(caller, route, Asked { op, retry, handle: Through::default(), fop }, &[], deadline)?]
+        } else {
+            let steps: Vec<Step> = fops.iter().map(step).collect();
+            self.ask_compound(caller, route, (op, retry), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
+        };
+        Ok(outcomes.pop().and_then(Result::err).map(|e| (outcomes.len(), e)))
     }
 }
 
@@ -151,6 +167,8 @@ mod tests {
         requests: Arc<Mutex<Vec<Vec<u64>>>>,
         /// How many more requests it answers by closing the connection.
         hang_ups: Arc<AtomicUsize>,
+        /// It hangs up after it has carried out the request with this number.
+        loses_answer: Option<usize>,
     }
 
     fn answer(fop: &Fop) -> Result<Reply, Errno> {
@@ -190,6 +208,9 @@ mod tests {
                 }
             };
             self.requests.lock().unwrap().push(numbers);
+            if self.loses_answer == Some(self.requests.lock().unwrap().len()) {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
             Ok((head.expect("plain data").into(), Bytes::new()))
         }
     }
@@ -222,7 +243,7 @@ mod tests {
     }
 
     fn asked(features: u64, steps: &[Step]) -> (Vec<Vec<u64>>, Outcome) {
-        let server = Server { features, requests: Arc::default(), hang_ups: Arc::default() };
+        let server = Server { features, requests: Arc::default(), hang_ups: Arc::default(), loses_answer: None };
         let client = VolumeClient::open(Box::new(server.clone()), &["a".into()], "v", ClientOptions::default()).expect("open");
         let outcome = client.in_order(steps, &[]);
         let requests = server.requests.lock().unwrap().clone();
@@ -232,11 +253,23 @@ mod tests {
     /// A server of 0.1.0 hangs up on the question for its features, but so does one whose brick hangs.
     #[test]
     fn a_server_that_hangs_up_on_everything_is_not_taken_for_an_old_one() {
-        let server = Server { features: FEATURES, requests: Arc::default(), hang_ups: Arc::new(AtomicUsize::new(4)) };
+        let server = Server { features: FEATURES, requests: Arc::default(), hang_ups: Arc::new(AtomicUsize::new(4)), loses_answer: None };
         let client = VolumeClient::open(Box::new(server.clone()), &["a".into()], "v", ClientOptions::default()).expect("open");
         let steps = [Step::DropSetId { gfid: Gfid([3; 16]), by_root: false }, Step::plain(Fop::Write { gfid: Gfid([3; 16]), offset: 0 })];
         client.in_order(&steps, &[]).expect("written");
         assert_eq!(server.requests.lock().unwrap().last().map(Vec::len), Some(2), "both steps are in one request");
+    }
+
+    #[test]
+    fn an_interrupted_introduction_opens_no_file_twice() {
+        let server = Server { features: FEATURES, requests: Arc::default(), hang_ups: Arc::default(), loses_answer: Some(2) };
+        let client = VolumeClient::open(Box::new(server.clone()), &["a".into()], "v", ClientOptions::default()).expect("open");
+        let (opens, group) = (3 * STEPS_MAX, client.group(0).expect("a group").client());
+        (0..opens).for_each(|number| group.0.session.note(&Fop::Open { gfid: Gfid([number as u8 % 5; 16]), flags: 0 }, true));
+        client.call(&Fop::GetAttr { gfid: Gfid::ROOT }, &[]).expect("answered");
+        let requests = server.requests.lock().unwrap().clone();
+        assert_eq!(requests[1], requests[2], "the retry has the same numbers");
+        assert_eq!(requests.iter().filter(|numbers| numbers.len() > 1).flatten().count(), opens + STEPS_MAX);
     }
 
     /// What the kernel asks for when a user makes a file, and when he writes.

@@ -5,7 +5,6 @@ use crate::{Again, Client};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Reply};
 use brickraft_vocabulary::wire::{Behind, ClientMessage, FEATURES, LOCKS, ServerMessage, VERSION};
-use rustix::fs::OFlags;
 use std::io::ErrorKind;
 use std::sync::TryLockError;
 use std::time::Instant;
@@ -17,7 +16,7 @@ impl Client {
         if let Some(features) = self.session.features(route.life()) {
             return Ok(features);
         }
-        let _introducing = match self.introducing.try_lock() {
+        let mut progress = match self.introducing.try_lock() {
             Ok(guard) => guard,
             // Whoever waits may be killed meanwhile, so it does not wait here.
             Err(TryLockError::WouldBlock) => return Err(Again::Later),
@@ -28,19 +27,12 @@ impl Client {
         }
         // Who is refused gets to know it by what it asks next.
         let Some(features) = self.ask_features(caller, route, deadline)? else { return Ok(FEATURES) };
-        // Nobody opens them for anything by that: their rights were looked at when they were opened.
-        let open: Vec<Fop> =
-            self.session.opens_unknown_to(route.life()).into_iter().map(|gfid| Fop::Open { gfid, flags: OFlags::PATH.bits() }).collect();
-        let _opening = self.view.journal().is_on().then(|| self.session.begin(1).opening(&open));
-        let mut rest = &open[..];
-        while let Some((number, e)) = self.tell(caller, route, features, rest, deadline)? {
-            tracing::warn!(fop = ?rest[number], %e, "an open file is gone at the new primary");
-            rest = &rest[number + 1..];
-        }
+        self.reopen_files(caller, (route, features), &mut progress, deadline)?;
         if features & LOCKS != 0 {
             self.say_locks(caller, route, features, deadline)?;
         }
         self.session.introduced(route.life(), features);
+        *progress = Default::default();
         if let Err(e) = self.listen() {
             tracing::warn!(%e, "no thread to listen to the servers");
         }

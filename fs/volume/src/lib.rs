@@ -43,6 +43,7 @@ mod polling;
 mod read_ahead;
 pub mod rebalance;
 pub mod record;
+mod reopen;
 mod session;
 mod stack;
 mod stripe;
@@ -134,7 +135,7 @@ struct Client {
     options: ClientOptions,
     session: Session,
     /// Held by the one thread that tells a primary what it must know of this mount.
-    introducing: Mutex<()>,
+    introducing: Mutex<reopen::Progress>,
     locks: Locks,
     direct: direct::Direct,
     closed: AtomicBool,

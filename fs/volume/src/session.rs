@@ -82,6 +82,12 @@ impl Session {
         Ticket { op, session: self, opening: Vec::new() }
     }
 
+    /// Takes up the numbers of an earlier ticket again. The primary may have forgotten them, if it has had a request since.
+    pub(super) fn repeat(&self, op: u64) -> Ticket<'_> {
+        self.state.lock().expect("no panic holds it").under_way.insert(op);
+        Ticket { op, session: self, opening: Vec::new() }
+    }
+
     /// All ops up to this one have been answered.
     pub(super) fn acked(&self) -> u64 {
         let state = self.state.lock().expect("no panic holds it");

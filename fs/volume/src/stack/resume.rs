@@ -128,7 +128,7 @@ impl VolumeClient {
         Ok(client)
     }
 
-    fn group(&self, number: usize) -> io::Result<&Group> {
+    pub(crate) fn group(&self, number: usize) -> io::Result<&Group> {
         self.groups.group(number).map_err(io::Error::other)
     }
 
