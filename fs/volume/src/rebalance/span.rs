@@ -154,11 +154,16 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let pace = Pace::new(self.ledger);
         let converged = self.converge(&mut mirror, moving, table, &pace).map_err(|e| pace.why(e));
         mirror.drain();
-        converged?;
+        // A directory whose name was not found also fails the copy of its entries, and a restart alone would fail again.
+        let converged = match converged {
+            Err(e) if !matches!(e, Trouble::Refused(Errno::ESTALE)) => return Err(e),
+            other => other,
+        };
         if let Some(gfid) = with_other_names(old, &suspects, |gfid| mirror.links(gfid))?.first() {
             tracing::warn!(%gfid, group = from, "an object cannot move, because not all of its names were found");
             return Ok(Piece::Waits(UNNAMED));
         }
+        converged?;
         Ok(Piece::Moved(Replica { copied: mirror.copied(), in_use: mirror.in_use, names: mirror.names }))
     }
 

@@ -447,6 +447,21 @@ fn a_directory_that_a_mount_makes_before_it_hears_of_other_groups_is_not_left_be
     }
 }
 
+#[test]
+fn a_directory_with_files_moves_although_the_preparation_missed_its_name() {
+    let servers = Servers::new(1);
+    for op in (0..40).flat_map(|n| [Op::Mkdir(format!("/{n}")), Op::Create(format!("/{n}/file"))]) {
+        act(&servers.single(), &op).expect("created");
+    }
+    let expected = dump(&servers.single());
+    servers.grow();
+    servers.record.lock().unwrap().apart = true;
+    begin(&servers, Vec::new());
+    go_on(&servers, 20_000).expect("moved");
+    assert_eq!((state(&servers), dump(&servers.mount().volume)), (Some(RebalanceState::Completed), expected));
+    assert!(held(&servers, 1) > 0);
+}
+
 /// A group's client that runs a whole rebalance right after it has created the directory for intents.
 struct MovesOn(Client, Servers);
 
