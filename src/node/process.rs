@@ -5,6 +5,8 @@ use std::path::Path;
 
 /// Clock ticks in a second and bytes in a page, as Linux shows them to programs.
 const TICKS_PER_S: f64 = 100.0;
+/// The descriptor table starts with this many slots, of 8 bytes each. A brick keeps up to 3,072 files and directories open.
+const DESCRIPTOR_SLOTS: u16 = 16_384;
 
 /// Lets the process have as many open files as it may: each client and each brick's file takes one.
 pub(super) fn raise_descriptors() {
@@ -13,6 +15,14 @@ pub(super) fn raise_descriptors() {
     let most = Rlimit { current: now.maximum, ..now };
     let limit = if setrlimit(Resource::Nofile, most).is_ok() { now.maximum } else { now.current };
     brickraft_net::places::set_descriptors(limit.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX)));
+    preallocate_descriptor_table(limit.and_then(|limit| u16::try_from(limit).ok()).unwrap_or(u16::MAX).min(DESCRIPTOR_SLOTS));
+}
+
+/// Each time that the kernel doubles the table, every thread that opens a file waits for an RCU grace period, which takes 10 ms or more.
+fn preallocate_descriptor_table(slots: u16) {
+    if let Err(e) = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), i32::from(slots) - 1) {
+        tracing::debug!(%e, "cannot preallocate the descriptor table");
+    }
 }
 
 /// The figures in Prometheus' text format; those that cannot be read are left out.
