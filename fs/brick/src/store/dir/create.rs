@@ -6,6 +6,7 @@ use super::{DirStore, data::DataPath, own, probe, sys};
 use crate::store::watch::Watched;
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::lru::Lru;
 use rustix::fs::FlockOperation;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -137,7 +138,7 @@ impl DirStore {
             data,
             prefetcher,
             listings: Vec::new(),
-            precedent: None,
+            precedents: Lru::new(super::create_object::PRECEDENTS_MAX),
             limits: None,
             unsigned: BTreeSet::new(),
             watched: Watched::default(),

@@ -1,5 +1,5 @@
-//! Creating objects: the object first, nameless in the index (a directory in `tmp`), its name last. A cut at any
-//! point leaves nothing that a lookup finds.
+//! Creating objects: the object first, nameless in the index (a directory in `tmp`), its name last. A directory that
+//! inherits nothing is made under its name, and gets its gfid last. A cut at any point leaves nothing that a lookup finds.
 
 use super::DirStore;
 use super::handles::{DirPlace, leaf_path};
@@ -11,6 +11,9 @@ use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME
 use brickraft_vocabulary::project::XATTR_LABEL;
 use std::fs::File;
 use std::sync::Arc;
+
+/// Directories whose [`Precedent`] is kept.
+pub(super) const PRECEDENTS_MAX: usize = 256;
 
 /// What is to be made.
 pub(super) struct NewNode<'a> {
@@ -26,7 +29,6 @@ pub(super) struct NewNode<'a> {
 /// The last file that was made in a directory which passes nothing on. The next one like it needs no look at the directory, its name or itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Precedent {
-    pub(super) parent: Gfid,
     bucket: Bucket,
     /// Owner, group and mode.
     wanted: [u32; 3],
@@ -41,13 +43,8 @@ struct Lacks {
 }
 
 impl Precedent {
-    fn of(parent: Gfid, node: &NewNode<'_>, lacked: Lacks) -> Option<Self> {
-        (node.kind == FileKind::File).then_some(Self {
-            parent,
-            bucket: node.gfid.bucket(),
-            wanted: [node.uid, node.gid, node.mode],
-            lacked,
-        })
+    fn of(node: &NewNode<'_>, lacked: Lacks) -> Option<Self> {
+        (node.kind == FileKind::File).then_some(Self { bucket: node.gfid.bucket(), wanted: [node.uid, node.gid, node.mode], lacked })
     }
 }
 
@@ -121,20 +118,25 @@ impl DirStore {
             return Err(Errno::EPERM);
         }
         self.note(&[parent.bucket(), node.gfid.bucket()])?;
-        if node.kind == FileKind::Dir {
+        if node.kind == FileKind::Dir && inherited.is_none() && label.is_empty() {
+            self.make_dir_in_place((parent, &dir, name), &node, time)?;
+        } else if node.kind == FileKind::Dir {
             self.displace(&dir, name)?;
             self.make_dir(parent, &dir, name, &node, xattrs, time)?;
         } else {
             let lacked = self.make_in_index(&node, xattrs, Some(time), None)?;
             self.name_leaf(node.gfid, (&dir, name), true)?;
-            self.precedent = Precedent::of(parent, &node, lacked).filter(|_| inherited.is_none());
+            match Precedent::of(&node, lacked).filter(|_| inherited.is_none()) {
+                Some(precedent) => self.precedents.put(parent, precedent),
+                None => self.precedents.remove(parent),
+            }
         }
         self.made((parent, &dir, name), &node, time)
     }
 
     /// Makes a file that has a [`Precedent`]. False, with nothing changed, where it has none or anything is in the way.
     fn make_as_before(&mut self, (parent, dir, name): (Gfid, &File, &[u8]), node: &NewNode<'_>, time: TimeSpec, label: &Xattrs) -> bool {
-        let Some(before) = self.precedent.filter(|before| Precedent::of(parent, node, before.lacked) == Some(*before)) else {
+        let Some(before) = self.precedents.get(parent).filter(|before| Precedent::of(node, before.lacked) == Some(*before)) else {
             return false;
         };
         let is_dirty = !self.latched && [parent.bucket(), before.bucket].iter().all(|bucket| self.bitmap.set().contains(*bucket));
@@ -188,7 +190,7 @@ impl DirStore {
         Ok(Some(out.into()))
     }
 
-    /// Owner, then mode (a change of owner clears set-id bits), then gfid, ACLs and times.
+    /// Owner, then mode (a change of owner clears set-id bits), then times, gfid and ACLs.
     fn dress(at: At<'_>, node: &NewNode<'_>, xattrs: &Xattrs, time: Option<TimeSpec>, known: Option<Lacks>) -> Res<Lacks> {
         // A look costs less than a change.
         let look = || {
@@ -201,12 +203,12 @@ impl DirStore {
         if node.kind != FileKind::Symlink && (lacks.mode || (lacks.owner && node.mode & 0o6000 != 0)) {
             at.chmod(node.mode)?;
         }
+        if time.is_some() {
+            at.set_times(time, time)?;
+        }
         at.set_xattr(XATTR_GFID.as_bytes(), &node.gfid.0, 0)?;
         for (name, value) in xattrs {
             at.set_xattr(name, value, 0)?;
-        }
-        if time.is_some() {
-            at.set_times(time, time)?;
         }
         Ok(lacks)
     }
@@ -264,6 +266,30 @@ impl DirStore {
         linked
     }
 
+    /// `EEXIST` if an object has the gfid of a new directory.
+    fn check_unused(&mut self, gfid: Gfid, parent: Gfid) -> Res<()> {
+        // A directory outside its parent's bucket usually begins a new one, which needs no search.
+        if gfid.bucket() != parent.bucket() && self.handles.make_bucket(gfid)? && !self.has_orphans {
+            return Ok(());
+        }
+        let is_used =
+            self.handles.leaf(gfid, self.has_orphans).is_ok() || (self.handles.places(gfid).is_ok() && self.handles.dir(gfid).is_ok());
+        if is_used { Err(Errno::EEXIST) } else { Ok(()) }
+    }
+
+    /// Saves the move from `tmp`, which takes a lock of the whole file system. The place comes first, so that the sweep finds a directory
+    /// that never got its gfid.
+    fn make_dir_in_place(&mut self, (parent, dir, name): (Gfid, &File, &[u8]), node: &NewNode<'_>, time: TimeSpec) -> Res<()> {
+        self.check_unused(node.gfid, parent)?;
+        self.displace(dir, name)?;
+        self.handles.set_place(node.gfid, &[DirPlace::At(parent, name.to_vec())])?;
+        let dress = |new: File| Self::dress(At::Fd(&new), node, &[], Some(time), None).map(|_| new);
+        let finish = |()| sys::open_dir(dir, name).and_then(dress).inspect_err(|_| _ = sys::rmdir(dir, name));
+        let new = sys::mkdir_with(dir, name, node.mode).and_then(finish).inspect_err(|_| _ = self.handles.remove_place(node.gfid))?;
+        self.handles.remember_dir(node.gfid, Arc::new(new));
+        Ok(())
+    }
+
     /// Makes a directory in `tmp`, says in the index where it will be, and puts it there.
     pub(super) fn make_dir(
         &mut self,
@@ -274,11 +300,7 @@ impl DirStore {
         xattrs: &Xattrs,
         time: TimeSpec,
     ) -> Res<()> {
-        let known = self.handles.leaf(node.gfid, self.has_orphans).is_ok()
-            || (self.handles.places(node.gfid).is_ok() && self.handles.dir(node.gfid).is_ok());
-        if known {
-            return Err(Errno::EEXIST);
-        }
+        self.check_unused(node.gfid, parent)?;
         let tmp = format!("tmp/{}", node.gfid).into_bytes();
         let private = Arc::clone(&self.handles.private);
         match sys::mkdir_with(&private, &tmp, node.mode) {

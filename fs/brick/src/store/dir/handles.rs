@@ -163,15 +163,15 @@ impl Handles {
         sys::stat_fd(&file).ok().filter(|stat| stat.st_nlink == 2).map(|stat| (file, stat))
     }
 
-    /// Makes the index directory of a bucket; they appear when they are first needed.
-    pub(super) fn make_bucket(&self, gfid: Gfid) -> Res<()> {
+    /// Makes the index directory of a bucket; they appear when they are first needed. False: it existed.
+    pub(super) fn make_bucket(&self, gfid: Gfid) -> Res<bool> {
         let path = bucket_path(gfid.bucket());
         let make = |path: &str| match sys::mkdir(&self.private, path.as_bytes()) {
-            Err(Errno::EEXIST) => Ok(()),
-            other => other,
+            Err(Errno::EEXIST) => Ok(false),
+            other => other.map(|()| true),
         };
         match make(&path) {
-            Err(Errno::ENOENT) => make(&path[..8]).and_then(|()| make(&path)),
+            Err(Errno::ENOENT) => make(&path[..8]).and_then(|_| make(&path)),
             other => other,
         }
     }

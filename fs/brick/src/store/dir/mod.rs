@@ -40,6 +40,7 @@ use crate::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, L
 use crate::touches::{Touch, touches};
 use bitmap::Bitmap;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::pointer::Pointer;
 use bytes::Bytes;
 use handles::Handles;
@@ -73,7 +74,7 @@ pub struct DirStore {
     /// Buckets that are being listed.
     listings: Vec<listing::Listing>,
     /// Forgotten when a directory's mode or ACL may have changed: by a client, by a heal, and behind our back.
-    precedent: Option<create_object::Precedent>,
+    precedents: Lru<Gfid, create_object::Precedent>,
     /// Of the file system; `None`: they could not be measured.
     limits: Option<Limits>,
     /// Objects that are known to have no signature.
@@ -93,7 +94,7 @@ impl DirStore {
 
     /// Marks buckets dirty, durably, before they are changed.
     fn mark(&mut self, buckets: &[Bucket]) -> Result<(), Errno> {
-        self.precedent = None;
+        self.precedents.clear();
         self.in_bitmap(|bitmap| bitmap.mark(buckets))
     }
 
@@ -153,7 +154,7 @@ impl BrickStore for DirStore {
     }
 
     fn intact(&mut self) -> bool {
-        self.precedent = None;
+        self.precedents.clear();
         let intact = self.is_intact().unwrap_or(false);
         if !intact {
             self.handles.forget_all();
@@ -239,7 +240,7 @@ impl BrickStore for DirStore {
     fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
         self.was_repeated = false;
         if let Fop::SetAttr { gfid, .. } | Fop::SetXattr { gfid, .. } | Fop::MkDir { gfid, .. } = fop {
-            self.precedent.take_if(|precedent| precedent.parent == *gfid);
+            self.precedents.remove(*gfid);
         }
         for (gfid, _) in touches(fop).filter(|(_, touch)| *touch == Touch::Names) {
             // If there is no such directory, the operation itself says so.

@@ -1,8 +1,8 @@
 //! Start-up: puts away what a change left that was cut off. Only dirty buckets can hold such a thing.
 
 use super::DirStore;
-use super::handles::{bucket_path, leaf_path, orphan_path, swept_path};
-use super::sys::{self, Res};
+use super::handles::{DirPlace, bucket_path, leaf_path, orphan_path, swept_path};
+use super::sys::{self, At, Res};
 use crate::heal::HealStore;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, RENAME_NOREPLACE};
 use std::fs::File;
@@ -85,7 +85,11 @@ impl DirStore {
         let mut left = Vec::new();
         for name in sys::list_all(&dir)? {
             let is_left = if let Some(gfid) = name.strip_suffix(b".dir").and_then(parse) {
-                self.handles.place(gfid).and_then(|_| self.handles.dir(gfid)).err() == Some(Errno::ENOENT)
+                let is_missing = self.handles.place(gfid).and_then(|_| self.handles.dir(gfid)).err() == Some(Errno::ENOENT);
+                if is_missing {
+                    self.remove_unfinished_dir(gfid);
+                }
+                is_missing
             } else {
                 sys::stat_opt(&dir, &name)?.is_some_and(|s| s.st_nlink == 1 && !sys::is_dir(&s))
             };
@@ -94,6 +98,16 @@ impl DirStore {
             }
         }
         Ok(left)
+    }
+
+    /// An interrupted mkdir can leave an empty directory without a gfid at the place of `gfid`. Anything else there stays.
+    fn remove_unfinished_dir(&mut self, gfid: Gfid) {
+        if let Ok(DirPlace::At(parent, name)) = self.handles.place(gfid)
+            && let Ok(dir) = self.handles.dir(parent)
+            && At::Path(&dir, &name).gfid() == Ok(None)
+        {
+            let _ = sys::rmdir(&dir, &name);
+        }
     }
 
     /// What was put away goes back into the index, unless it was made again since, or goes for good.

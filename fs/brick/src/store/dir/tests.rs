@@ -358,6 +358,7 @@ fn a_change_that_is_cut_happened_wholly_or_not_at_all() {
             b.reopen();
             check_index(&mut b);
             let cut = names(&mut b);
+            assert!(cut != before || b.path().join("d/new").symlink_metadata().is_err(), "{fop:?} at {n}: a leftover");
             // Once more, as a heal or a retry would; what was done already may be refused.
             let again = b.store().apply(&fop, &CTX);
             b.reopen();
