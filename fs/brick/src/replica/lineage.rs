@@ -23,6 +23,9 @@ use std::time::Duration;
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// Saves that may follow each other without a pause after a quiet time.
 const SAVE_BURST_MAX: u32 = 32;
+/// A background save waits this long for fsyncs to end. A spinning disk is idle right after a commit, while a save during it adds a seek
+/// and a flush to the latency of all its files.
+const SAVE_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Why a brick neither serves nor is healed until an administrator acts (`volume recover`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +55,8 @@ pub(super) struct Lineage {
     failing: bool,
     /// Each background save moves this on by [`SAVE_INTERVAL`].
     budget: Time,
+    /// Since when a background save has been waiting for fsyncs.
+    delayed: Option<Time>,
     /// The last epoch in which a change was recorded.
     changed_in: u64,
     announced: Time,
@@ -69,6 +74,7 @@ impl Lineage {
             unsaved: false,
             failing: false,
             budget: Time(0),
+            delayed: None,
             changed_in: 0,
             announced: Time(0),
             peers: BTreeMap::new(),
@@ -224,6 +230,9 @@ impl<S: Disk> ReplicaCore<S> {
         if !lineage.unsaved || lineage.saving.is_some() || lineage.budget.since(self.now) >= SAVE_INTERVAL * SAVE_BURST_MAX {
             return false;
         }
+        if self.now.since(*lineage.delayed.get_or_insert(self.now)) < SAVE_DELAY_MAX && self.data.values().any(|task| task.is_fsync()) {
+            return false;
+        }
         lineage.budget = lineage.budget.max(self.now).after(SAVE_INTERVAL);
         let history = self.history_to_save();
         self.tokens += 1;
@@ -249,7 +258,7 @@ impl<S: Disk> ReplicaCore<S> {
             let last = self.lineage.current.last();
             self.lineage.current.agree(last);
         }
-        self.lineage.unsaved = false;
+        (self.lineage.unsaved, self.lineage.delayed) = (false, None);
         self.lineage.current.clone()
     }
 

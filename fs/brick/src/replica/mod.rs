@@ -251,6 +251,11 @@ enum DataTask {
 }
 
 impl DataTask {
+    /// Only an fsync gives its ticket back before it runs.
+    const fn is_fsync(self) -> bool {
+        matches!(self, Self::Flight(_, 0) | Self::Replicated(_, 0))
+    }
+
     /// The place in the order that it gives back when it ends.
     const fn ticket(self) -> Option<Ticket> {
         match self {

@@ -70,6 +70,7 @@ pub(super) enum Finished {
     Prefetch { token: u64, outcome: Prefetched },
     SyncAll { token: u64, result: Res<()> },
     DropBehind,
+    CommitDelay(u64),
 }
 
 /// An operation that may start only when the dirty bitmap is durable.
@@ -242,20 +243,39 @@ impl DataPath {
     }
 
     fn run_commit(&mut self, action: Action) {
+        match action {
+            Action::Write(file) => self.write_out(file),
+            Action::Delay(number, delay) => {
+                let wait = move || {
+                    std::thread::sleep(delay);
+                    Finished::CommitDelay(number)
+                };
+                if self.start_on_worker(true, wait).is_err() {
+                    self.expire_commit_delay(number);
+                }
+            }
+            Action::SyncWritten(fsyncs) => match self.barrier.as_ref().and_then(Barrier::place) {
+                Some(file) => {
+                    let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
+                    self.start(Job::Barrier(groups), FileOp::Fsync { file, data_only: false });
+                }
+                None => self.run_commit(Action::Sync(fsyncs)),
+            },
+            Action::Sync(fsyncs) => {
+                fsyncs.into_iter().for_each(|(group, file, data_only)| self.start(Job::Sync { group }, FileOp::Fsync { file, data_only }));
+            }
+        }
+    }
+
+    fn expire_commit_delay(&mut self, number: u64) {
+        if let Some(action) = self.commit.expire(number) {
+            self.run_commit(action);
+        }
+    }
+
+    fn write_out(&mut self, file: Arc<File>) {
         self.next += 1;
-        let is_started = match action {
-            Action::Write(file) => self.ring.write_out(self.next, file),
-            Action::SyncWritten(fsyncs) if let Some(file) = self.barrier.as_ref().and_then(Barrier::place) => {
-                let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
-                return self.start(Job::Barrier(groups), FileOp::Fsync { file, data_only: false });
-            }
-            Action::Sync(fsyncs) | Action::SyncWritten(fsyncs) => {
-                return fsyncs
-                    .into_iter()
-                    .for_each(|(group, file, data_only)| self.start(Job::Sync { group }, FileOp::Fsync { file, data_only }));
-            }
-        };
-        if is_started {
+        if self.ring.write_out(self.next, file) {
             self.jobs.insert(self.next, Job::WriteOut);
         } else {
             // Without io_uring the fsync writes the data.
@@ -302,6 +322,7 @@ impl DataPath {
         if g.left == 0
             && let Some(g) = self.groups.remove(&group)
         {
+            self.commit.synced(group);
             self.answer_syncs(g.gfid, group, Some((g.token, g.result)));
         }
     }
@@ -448,9 +469,12 @@ impl DirStore {
             self.find(gfid)?;
             return self.start_sync_all(token);
         }
-        let (is_dir, file) = match self.find(gfid)?.0 {
-            super::handles::Obj::Dir(dir) => (true, dir),
-            super::handles::Obj::Leaf(_) => (false, self.file(gfid)?),
+        let (is_dir, file) = match self.handles.linked_file(gfid) {
+            Some((file, _)) => (false, file),
+            None => match self.find(gfid)?.0 {
+                super::handles::Obj::Dir(dir) => (true, dir),
+                super::handles::Obj::Leaf(_) => (false, self.file(gfid)?),
+            },
         };
         let above = self.data.take_named(gfid);
         let mut files = vec![(file, data_only && above.is_empty() && !is_dir)];
@@ -500,6 +524,10 @@ impl DirStore {
                     (token, Ok(()))
                 }
                 Finished::SyncAll { token, result } => (token, result),
+                Finished::CommitDelay(number) => {
+                    self.data.expire_commit_delay(number);
+                    continue;
+                }
                 Finished::DropBehind => {
                     self.data.is_dropping = false;
                     continue;
