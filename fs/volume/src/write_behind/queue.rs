@@ -18,6 +18,8 @@ use std::time::Duration;
 /// Operations, and bytes of their data, that are deferred at most.
 const WAITING_MAX: usize = 4 * LATE_MAX;
 const BYTES_MAX: usize = 8 << 20;
+/// Operations of a batch without fsyncs. Two such batches are in flight, so the bricks work on one while the other is confirmed.
+const PIPELINED_MAX: usize = LATE_MAX / 2;
 /// So many removals may wait besides. They need no space and hold no data, so only the time to deliver them after a recall limits them.
 const REMOVALS_MAX: usize = WAITING_MAX;
 /// They get this room while the group confirms so many operations a second, and so delivers a full queue in less than a second.
@@ -218,7 +220,7 @@ impl Queue {
         self.has_room(bytes) || (self.starving == 0 && is_removal(fop) && self.removals < self.removals_max)
     }
 
-    /// The group has confirmed a batch of so many `operations`, `time` after it was sent. Small batches only show the latency.
+    /// The group has confirmed a batch of so many `operations` in `time`. Small batches only show the latency.
     pub(super) fn measure(&mut self, operations: usize, time: Duration) {
         if operations >= STEPS_MAX {
             self.removals_max = if operations as f64 >= FAST * time.as_secs_f64() { REMOVALS_MAX } else { 0 };
@@ -391,7 +393,8 @@ impl Queue {
 
     /// The next batch. Its operations count until [`Queue::done`].
     pub(super) fn take(&mut self) -> Option<Batch> {
-        let count = self.next_batch().count();
+        let operations_max = if self.next_batch().any(is_fsync) { LATE_MAX } else { PIPELINED_MAX };
+        let count = self.next_batch().take(operations_max).count();
         let mut operations: Vec<Deferred> = self.waiting.drain(..count).collect();
         let user = operations.first()?.user;
         self.removals -= operations.iter().filter(|deferred| is_removal(&deferred.fop)).count();
@@ -458,6 +461,18 @@ mod tests {
         queue.measure(LATE_MAX, Duration::from_millis(10));
         assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [0, REMOVALS_MAX]);
         queue.take().unwrap();
-        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [LATE_MAX, 0]);
+        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [PIPELINED_MAX, 0]);
+    }
+
+    #[test]
+    fn a_backlog_has_two_batches_in_flight_unless_it_has_fsyncs() {
+        let (gfid, size) = (Gfid([7; 16]), |batch: Batch| batch.operations.len());
+        let in_flight = |fop: Fop| {
+            let mut queue = Queue::default();
+            fill(&mut queue, &fop);
+            std::iter::from_fn(|| queue.take()).map(size).collect::<Vec<_>>()
+        };
+        assert_eq!(in_flight(Fop::Release { gfid }), [LATE_MAX / 2; 2]);
+        assert_eq!(in_flight(Fop::Fsync { gfid, data_only: false }), [LATE_MAX]);
     }
 }

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest wait for more fsyncs to share a commit. It is never more than a quarter of the last commit's time.
+/// The longest wait for more fsyncs to share a commit. It is never more than half of the last commit's time.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How long the sender waits for the next batch of a large file before it waits for a response, during which it cannot send.
 const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
@@ -91,7 +91,7 @@ impl<V: LeaseClient> Shared<V> {
         let writers = if batch.fsyncs() > 0 { batch.fsyncs() + state.queue.fsyncs() } else { 0 };
         if writers > 1 {
             let is_gathering = |state: &mut State| state.queue.fsyncs() < writers && !state.queue.is_full();
-            drop(self.work.wait_timeout_while(state, (driver::since(began) / 4).min(COMMIT_DELAY_MAX), is_gathering));
+            drop(self.work.wait_timeout_while(state, (driver::since(began) / 2).min(COMMIT_DELAY_MAX), is_gathering));
         }
     }
 
@@ -101,6 +101,7 @@ impl<V: LeaseClient> Shared<V> {
         let (mut pipeline, tracker) = (self.volume.pipeline(Caller::new(0, user)), self.unsynced.track_stream());
         let (mut next, mut in_flight) = (Some(first), VecDeque::new());
         let (began, mut confirmed) = (driver::now(), 0);
+        let mut last_response = began;
         loop {
             let expects_more = next.as_ref().is_some_and(|batch| batch.is_bulk);
             if let Some(Batch { operations, request, .. }) = next {
@@ -115,7 +116,9 @@ impl<V: LeaseClient> Shared<V> {
                 confirmed += payload.len();
                 let mut state = self.state();
                 state.queue.batch_size.measure(confirmed, driver::since(began));
-                state.queue.measure(operations.len(), driver::since(sent));
+                // The wait behind the previous batch does not count.
+                state.queue.measure(operations.len(), driver::since(sent.max(last_response)));
+                last_response = driver::now();
                 state.ended(&operations, &request, &outcomes);
                 self.done.notify_all();
             }
