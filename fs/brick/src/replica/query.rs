@@ -1,7 +1,7 @@
 //! A query at the primary: answered from the own disk, shown when nothing in it can be undone.
 
 use super::order::{Ticket, keys};
-use super::types::{ClientRequest, ReplicaError};
+use super::types::{ClientRequest, RepOp, ReplicaError};
 use super::{DataTask, Disk, ReplicaCore, Role, Task};
 use crate::store::{DataDone, DataOp};
 use crate::touches::is_change;
@@ -85,9 +85,21 @@ impl<S: Disk> ReplicaCore<S> {
         self.show(&query.request, result, payload);
     }
 
+    /// Whether all changes in flight to a directory create other names in it. A lookup's answer then holds even if they are undone.
+    fn only_adds_other_names(&self, dir: Gfid, name: &Bytes) -> bool {
+        let adds_another = |seq| match self.p.flights.get(seq).map(|flight| &flight.rep) {
+            Some(RepOp::Fop { fop, .. }) => fop.creates().is_some() && fop.names().all(|(parent, new)| parent == dir && new != name),
+            _ => false,
+        };
+        self.p.touch.get(&dir).into_iter().flatten().all(adds_another)
+    }
+
     /// Sends a query's answer, once what it shows is on all bricks.
     pub(super) fn show(&mut self, r: &ClientRequest, result: FopResult, payload: Bytes) {
-        let mut shown: Vec<Gfid> = keys(&r.fop).into_iter().map(|k| k.0).collect();
+        let mut shown: Vec<Gfid> = match &r.fop {
+            Fop::Lookup { parent, name } if self.only_adds_other_names(*parent, name) => Vec::new(),
+            fop => keys(fop).into_iter().map(|k| k.0).collect(),
+        };
         match &result {
             Ok(reply @ (Reply::Attr(_) | Reply::Pointer { .. })) => shown.extend(reply.object()),
             Ok(Reply::Entries { entries, .. }) if !self.p.touch.is_empty() => shown.extend(entries.iter().map(|e| e.gfid)),

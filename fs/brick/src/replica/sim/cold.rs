@@ -55,6 +55,22 @@ fn a_secondary_answers_a_warm_query_before_a_cold_one() {
     release(&mut w, secondary);
 }
 
+#[test]
+fn a_lookup_waits_for_an_unreplicated_create_only_of_its_own_name() {
+    let mut w = world(2, 3);
+    let (secondary, parent, gfid) = (3 - w.config.primary, Gfid::ROOT, Gfid::in_bucket(Bucket(0), [77; 14]));
+    let is_answered = |w: &mut World, client: usize, fop: Fop| {
+        begin(w, client, fop);
+        w.run_for(ms(10));
+        w.clients[client].is_idle()
+    };
+    hold(&mut w, secondary);
+    assert!(!is_answered(&mut w, 0, Fop::Create { parent, name: "new".into(), gfid, mode: 0o600, uid: 0, gid: 0, open: false }));
+    assert!(!is_answered(&mut w, 1, Fop::Lookup { parent, name: "new".into() }));
+    assert!(is_answered(&mut w, 2, Fop::Lookup { parent, name: "r0".into() }));
+    release(&mut w, secondary);
+}
+
 /// A mount sends the operations of a batch without waiting for their answers.
 #[test]
 fn a_release_does_not_overtake_a_delayed_create() {
