@@ -43,7 +43,7 @@ pub(in crate::write_behind) struct Begun {
     /// What its renames move.
     moved: Vec<Option<Name>>,
     /// It removes or replaces a name that no lease covers, so `behind` may be wrong.
-    is_guess: bool,
+    removes_unleased_name: bool,
 }
 
 impl Begun {
@@ -120,7 +120,7 @@ impl MetadataCache {
             begun.behind.push(behind.map(|name| name.gfid).or(passing).or(far));
         }
         if self.since(dir).is_none() || (behind.is_none() && passing.is_some()) {
-            begun.is_guess = true;
+            begun.removes_unleased_name = true;
             self.forget_object_leases();
         }
         behind
@@ -147,7 +147,7 @@ impl MetadataCache {
     /// It has ended; `now` is the servers' time, if reads update access times.
     pub(in crate::write_behind) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
         begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
-        if begun.is_guess {
+        if begun.removes_unleased_name {
             self.forget_object_leases();
         }
         for behind in begun.behind {
@@ -242,9 +242,14 @@ impl MetadataCache {
                     (new.is_whole, new.order, new.plain) = (true, Some(Vec::new()), is_plain.then(|| attr.clone()));
                 }
             }
-            (Names::Makes(dir, name, _), Ok(_)) if let Fop::Point { gfid, to, kind, .. } = fop => {
+            (Names::Makes(dir, name, _), Ok(_)) => {
                 self.touch(*dir);
-                self.add_name(*dir, name, Name { gfid: *to, kind: *kind, stands: Stands::Pointing(Some(*gfid)) });
+                match *fop {
+                    Fop::Point { gfid, to, kind, .. } => {
+                        self.add_name(*dir, name, Name { gfid: to, kind, stands: Stands::Pointing(Some(gfid)) })
+                    }
+                    _ => self.doubt(*dir),
+                }
             }
             (Names::Takes(dir, _), Ok(_)) => drop(self.touch(*dir)),
             (Names::Makes(dir, ..) | Names::Takes(dir, _), _) => {
