@@ -5,6 +5,8 @@ use crate::support::{run, wait_for};
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The attribute requests that the running servers have answered. They publish the counts once a second.
@@ -27,31 +29,45 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
     fs::create_dir(&theirs).expect("mkdir");
     fs::write(theirs.join("file"), "0").expect("create");
     let (file, mut names) = (File::open(ours.join("file")).expect("open"), 0_u32..);
-    // Both mounts create files for a while; returns how often the file's attributes were read meanwhile.
-    let mut contend = |time: Duration| {
+    // Both mounts create files for a while, with so many fstat calls after each; returns the number of files.
+    let mut contend = |time: Duration, stats: usize| {
         let began = Instant::now();
         let round = |name: u32| {
-            File::create([&ours, &theirs][name as usize % 2].join(name.to_string())).expect("create");
-            (0..STATS).for_each(|_| assert_eq!(file.metadata().expect("fstat").len(), 1));
-            STATS
+            let new = File::create([&ours, &theirs][name as usize % 2].join(name.to_string())).expect("create");
+            if stats > 0 {
+                // A reader that comes before the first write must not lose its leases over that.
+                assert_eq!(fs::metadata(ours.join(name.to_string())).expect("stat").len(), 0);
+                new.write_all_at(b"data", 0).expect("write");
+            }
+            (0..stats).for_each(|_| assert_eq!(file.metadata().expect("fstat").len(), 1));
+            1
         };
         names.by_ref().take_while(|_| began.elapsed() < time).map(round).sum::<usize>()
     };
-    contend(Duration::from_secs(2));
+    contend(Duration::from_secs(2), STATS);
     wait_for("most fstat calls cost no request", PATIENCE, || {
-        let (before, stats) = (queries(&cluster), contend(Duration::from_secs(1)));
-        (1..stats / 4).contains(&(queries(&cluster) - before)).then_some(())
+        let (before, stats) = (queries(&cluster), STATS * contend(Duration::from_secs(1), STATS));
+        (before > 0 && queries(&cluster) - before < stats / 4).then_some(())
     });
+    // The kernel checks the directory twice for each new file.
+    wait_for("most permission checks cost no request", PATIENCE, || {
+        let (before, files) = (queries(&cluster), contend(Duration::from_secs(1), 0));
+        (queries(&cluster) - before < files / 2).then_some(())
+    });
+    let directory = File::open(&ours).expect("open");
     let writer = File::options().write(true).open(theirs.join("file")).expect("open");
     for (version, mode) in [("1", 0o700), ("2", 0o750), ("3", 0o755)] {
-        contend(Duration::from_millis(300));
+        contend(Duration::from_millis(300), STATS);
         if version == "3" {
             cluster.cut_power(&[primary]);
         }
         writer.write_all_at(version.as_bytes(), 0).expect("overwrite");
         assert_eq!(fs::read_to_string(ours.join("file")).expect("read"), version);
-        contend(Duration::from_millis(300));
+        contend(Duration::from_millis(300), STATS);
         fs::set_permissions(&theirs, Permissions::from_mode(mode)).expect("chmod");
+        let mut stranger = Command::new("cat");
+        stranger.arg("/proc/self/fd/0/file").stdin(directory.try_clone().expect("dup")).uid(65_534).gid(65_534);
+        assert_eq!(stranger.output().expect("cat").status.success(), mode == 0o755);
         assert_eq!(fs::metadata(&ours).expect("stat").mode() & 0o777, mode);
         // The lease on the directory does not cover these.
         fs::create_dir(theirs.join(format!("sub{version}"))).expect("mkdir");
@@ -60,7 +76,7 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
     }
     fs::remove_file(theirs.join("file")).expect("unlink");
     assert_eq!(file.metadata().expect("fstat").nlink(), 0);
-    contend(Duration::from_millis(300));
+    contend(Duration::from_millis(300), STATS);
     fs::rename(&theirs, theirs.with_extension("old")).expect("rename");
     assert_eq!(fs::metadata(&ours).expect_err("renamed").kind(), ErrorKind::NotFound);
 }

@@ -227,7 +227,7 @@ impl FileSystem for Edge {
         if let Some(attr) = reads.then(|| self.nodes.unchanged(ino)).flatten() {
             return Ok(self.stat(attr, Duration::ZERO));
         }
-        let caller = &asker.caller();
+        let caller = &asker.caller().perhaps_walking_a_path();
         let changes = self.nodes.changes_of(ino);
         let attr = match self.on_object(caller, ino, |gfid| self.call_attr(caller, &Fop::GetAttr { gfid })) {
             Err(Errno::ENOENT) => return self.nodes.removed_dir(ino).map(|attr| self.stat(attr, Duration::ZERO)).ok_or(Errno::ENOENT),

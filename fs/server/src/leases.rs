@@ -6,7 +6,7 @@ use crate::brick::BrickServer;
 use crate::sessions::BUCKET_LEASE;
 use brickraft_brick::replica::{changes, touched as touched_by};
 use brickraft_driver::{now, task};
-use brickraft_vocabulary::fop::{Attr, Bucket, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Attr, Bucket, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::Gate;
 use brickraft_vocabulary::leases::objects::{is_unchanged, sole_change};
 use brickraft_vocabulary::leases::{Leases, Touched};
@@ -214,7 +214,10 @@ impl BrickServer {
         // The lease also covers the name in `FAR`.
         let query = if matches!(fop, Fop::Lookup { parent: Gfid::FAR, .. }) { fop } else { &Fop::GetAttr { gfid } };
         let is_offered = leases.borrow().offers_objects(now(), gfid.bucket());
+        // Its creator is about to write it. That would recall all objects of this session in the bucket, and start a back-off.
+        let is_unwritten = returned.kind == FileKind::File && returned.size == 0 && !matches!(fop, Fop::Create { .. });
         let is_granted = is_offered
+            && !is_unwritten
             && self.may_lease(admission, session, Some(gfid.bucket()))
             && matches!(self.core(|core| core.look(query)), Some(Some(Ok(Reply::Attr(attr)))) if is_unchanged(returned, &attr))
             && leases.borrow_mut().ask_object(now(), session, gfid);

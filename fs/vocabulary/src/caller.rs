@@ -4,6 +4,7 @@
 //! do the same through a thread-local, for users and implementations of [`Volume`](crate::volume::Volume).
 
 mod implicit;
+mod system_call;
 
 pub(crate) use implicit::with_current;
 pub use implicit::{
@@ -67,10 +68,19 @@ pub struct Caller {
     began: Option<Instant>,
     may_wait: bool,
     must_finish: bool,
-    is_path_walk: bool,
+    purpose: Purpose,
     /// See [`Caller::within`].
     limit: Cell<Option<Duration>>,
     validity: Cell<Validity>,
+}
+
+/// What a caller needs of a directory's attributes.
+#[derive(Clone, Copy, Debug)]
+enum Purpose {
+    Attributes,
+    PathWalk,
+    /// One of the two, depending on the thread's system call.
+    Unknown,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +110,7 @@ impl Caller {
             began: None,
             may_wait: true,
             must_finish: false,
-            is_path_walk: false,
+            purpose: Purpose::Attributes,
             limit: Cell::new(None),
             validity,
         }
@@ -112,17 +122,28 @@ impl Caller {
         Self { may_wait: !non_blocking, ..self }
     }
 
-    /// A caller that resolves a path, and asks again for attributes that it may not cache. Its lookup of a directory may return old times,
+    /// A caller that resolves a path, and asks again for attributes that it may not cache. For a directory it may get old times,
     /// sizes and link counts, with no validity. The mode and owner are current.
     #[must_use]
     pub const fn walking_a_path(self) -> Self {
-        Self { is_path_walk: true, ..self }
+        Self { purpose: Purpose::PathWalk, ..self }
     }
 
-    /// See [`Caller::walking_a_path`].
+    /// A caller that may be [walking a path](Caller::walking_a_path): the kernel sends the same request for a permission check and for
+    /// stat(2).
     #[must_use]
-    pub const fn is_path_walk(&self) -> bool {
-        self.is_path_walk
+    pub const fn perhaps_walking_a_path(self) -> Self {
+        Self { purpose: Purpose::Unknown, ..self }
+    }
+
+    /// See [`Caller::walking_a_path`]. It may read /proc, so ask only if that saves a request.
+    #[must_use]
+    pub fn is_path_walk(&self) -> bool {
+        match self.purpose {
+            Purpose::Attributes => false,
+            Purpose::PathWalk => true,
+            Purpose::Unknown => system_call::only_checks_permissions(self.thread),
+        }
     }
 
     /// A copy with the rights of `user`, for example the one who opened the file. It collects its own validity.

@@ -239,7 +239,7 @@ impl Leases {
             // Otherwise they could block the writer for ever, since its changes need not recall them.
             self.recall_objects(now, bucket, |other| other != session);
         }
-        let is_granted = self.make_way(now, session, bucket, writes);
+        let is_granted = self.can_grant(now, session, bucket, writes);
         if is_granted {
             self.lend(now, session, bucket, writes);
         }
@@ -251,7 +251,7 @@ impl Leases {
     }
 
     /// Whether a session may have a lease beside the existing ones. Expired leases that conflict with it are removed.
-    fn make_way(&mut self, now: Instant, session: u64, bucket: Bucket, writes: bool) -> bool {
+    fn can_grant(&mut self, now: Instant, session: u64, bucket: Bucket, writes: bool) -> bool {
         let Some(holder) = self.sessions.get(&session).filter(|holder| holder.listens && holder.holds(now)) else { return false };
         if holder.buckets.len() >= OF_ONE_MAX || self.count >= ALL_MAX || self.barred.iter().any(|span| span.has(bucket)) {
             return false;

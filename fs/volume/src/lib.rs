@@ -203,6 +203,10 @@ impl Client {
         self.closed.load(Ordering::Relaxed)
     }
 
+    fn primary_has(&self, feature: u64) -> bool {
+        self.session.features(self.view.life()).is_some_and(|features| features & feature != 0)
+    }
+
     fn lease_holder(&self) -> Option<Arc<dyn LeaseHolder>> {
         self.lease_holder.get()?.upgrade()
     }
@@ -535,11 +539,11 @@ impl LeaseClient for GroupClient {
     }
 
     fn waits_for_kernel_caches(&self) -> bool {
-        self.0.session.features(self.0.view.life()).is_some_and(|features| features & KERNEL_CACHES != 0)
+        self.0.primary_has(KERNEL_CACHES)
     }
 
     fn has_object_leases(&self) -> bool {
-        self.0.session.features(self.0.view.life()).is_some_and(|features| features & OBJECT_LEASES != 0)
+        self.0.primary_has(OBJECT_LEASES)
     }
 
     fn verifier(&self) -> u64 {

@@ -1,7 +1,7 @@
 //! Object leases: read leases on single files and directories of a bucket that is too contended to be leased as a whole.
 //!
-//! On a file, the lease covers the attributes and the content. On a directory it covers only the mode, the owner and the directory's own
-//! names, so others can create entries in it.
+//! On a file, the lease covers the attributes and the content. On a directory it covers only the mode, the owner and the name in its
+//! parent, so others can create entries in it.
 //!
 //! A session's objects in one bucket form one lease, which is recalled, expires and ends like a lease on the whole bucket. Only the test
 //! for conflicts differs: creating or writing another object leaves it alone. A removal or a rename does not name the object that it
@@ -63,7 +63,7 @@ impl Leases {
     /// Grants an object lease, unless it conflicts with a change in flight or with another lease.
     pub fn ask_object(&mut self, now: Instant, session: u64, gfid: Gfid) -> bool {
         let bucket = gfid.bucket();
-        if !self.offers_objects(now, bucket) || self.may_be_changing(session, gfid) || !self.make_way(now, session, bucket, false) {
+        if !self.offers_objects(now, bucket) || self.may_be_changing(session, gfid) || !self.can_grant(now, session, bucket, false) {
             return false;
         }
         let is_new = !self.holder(session).buckets.contains(&bucket);

@@ -261,9 +261,9 @@ impl<V: LeaseClient> Shared<V> {
         if state.is_distrusted() {
             return None;
         }
-        if caller.is_path_walk()
-            && matches!(basis, Basis::Leases(_))
+        if matches!(basis, Basis::Leases(_))
             && let Some(attr) = state.cache.leased_dir(steps)
+            && caller.is_path_walk()
         {
             caller.answered_under(None);
             return Some(vec![foresee::plain(Reply::Attr(attr))]);
@@ -412,8 +412,8 @@ impl<V: LeaseClient> Shared<V> {
         let needy = self.believed().filter(|state| state.needs_spare_bucket(parent, new));
         let buckets = needy.map(|mut state| state.cache.scope().spare.wanted()).unwrap_or_default();
         let leases: Vec<Wanted> = buckets.iter().map(|bucket| (*bucket, true)).collect();
-        // The step is there because a request needs an operation; it waits for nothing that was deferred.
-        if leases.is_empty() || self.ask(caller, &[Step::plain(Fop::StatFs)], &[], &leases).is_err() {
+        // The step is there because a request needs an operation. This one waits neither for deferred changes nor for another brick.
+        if leases.is_empty() || self.ask(caller, &[Step::plain(Fop::GetAttr { gfid: Gfid::FAR })], &[], &leases).is_err() {
             return false;
         }
         let mut state = self.state();

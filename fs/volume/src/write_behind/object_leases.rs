@@ -1,7 +1,7 @@
 //! The [object leases](brickraft_vocabulary::leases::objects) that a mount holds.
 //!
-//! A leased file is cached as under a read lease on its bucket, but not by the kernel. A leased directory only saves the request for its
-//! lookup in a path walk. The mount may forget a lease at any time; the primary then recalls it in vain.
+//! A leased file is cached as under a read lease on its bucket, but not by the kernel. A leased directory only saves the requests for its
+//! lookup and its permissions in a path walk. The mount may forget a lease at any time; the primary then recalls it in vain.
 
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::fop::{Attr, Bucket, Gfid};

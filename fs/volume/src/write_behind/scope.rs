@@ -137,7 +137,7 @@ impl Scope {
 
     /// Something is changed from here.
     pub(super) fn changes(&mut self, gfid: Gfid, time: u64) {
-        if !self.is_alone() && !self.held.contains_key(&gfid.bucket()) {
+        if !self.holds_bucket(gfid.bucket()) {
             self.changed.insert(gfid.bucket(), time);
         }
     }

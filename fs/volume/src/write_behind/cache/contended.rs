@@ -68,10 +68,11 @@ impl MetadataCache {
         }
     }
 
-    /// The attributes for a path walk, if `steps` look up a directory with an object lease.
+    /// The attributes for a path walk, if `steps` ask for those of a directory with an object lease.
     pub(in crate::write_behind) fn leased_dir(&self, steps: &[Step]) -> Option<Attr> {
         let dir = match steps {
             [Step::Do { through, .. }] if *through != Default::default() => None,
+            [Step::Do { fop: Fop::GetAttr { gfid }, .. }] => self.scope.objects.dir(*gfid),
             [Step::Do { fop: Fop::Lookup { parent: Gfid::FAR, name }, .. }] => {
                 self.scope.objects.dir(far_object(name)?).filter(|dir| dir.far.as_ref() == Some(name))
             }
