@@ -5,9 +5,7 @@
 use crate::checks::no_stale_read::check_version;
 use crate::faults::{Fault, episode};
 use crate::mount::{in_threads, visit};
-use crate::operator;
 use crate::os::{chance, pick, random, random_ms};
-use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Descriptor, Mount, Result};
 use crate::world::World;
@@ -72,8 +70,8 @@ fn change(mount: &Mount, (dir, file): (&mut Descriptor, &mut Descriptor), mut co
     mount.fsync(file).and(mount.fsync(dir)).and(Ok(counters))
 }
 
-fn check(mount: &Mount, file: &Descriptor, before: Counters) -> Result<()> {
-    let dir = mount.walk_to(Gfid::ROOT, DIR)?;
+fn check(mount: &Mount, (dir, file): (&Descriptor, &Descriptor), before: Counters) -> Result<()> {
+    let dir = if chance(0.5) { mount.walk_to(Gfid::ROOT, DIR)? } else { mount.permissions(dir.attr.gfid)? };
     check_version("the directory's mode", dir.mode.into(), before.mode.into());
     let attr = if chance(0.2) { mount.walk_to(dir.gfid, FILE)? } else { mount.fstat(file.attr.gfid)? };
     check_version("the file's size", attr.size, before.appends.into());
@@ -94,7 +92,7 @@ fn work(mount: &Mount, model: &Model) -> Result<()> {
         } else if !model.is_changing.get() && chance(0.2) {
             mount.close(mount.create(dir.attr.gfid, &random(0..u64::MAX).to_string())?);
         }
-        check(mount, &file, model.counters.get())?;
+        check(mount, (&dir, &file), model.counters.get())?;
         thread::sleep(random_ms(1, 40));
     }
     mount.close(file);
@@ -104,9 +102,7 @@ fn work(mount: &Mount, model: &Model) -> Result<()> {
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(*pick(&[1, 2]), *pick(&[2, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(*pick(&[1, 2]), *pick(&[2, 3])).await;
     visit(world.mounts[0].host, |mount| build(mount)).await.expect("nothing has failed");
     let model = Rc::<Model>::default();
     let mounts = world.mounts.iter().cycle().take(3).map(|point| {

@@ -8,7 +8,7 @@ use crate::mount::visit;
 use crate::operator;
 use crate::os::trace::event;
 use crate::os::{self, elapsed, ms, pick, random_ms};
-use crate::server::{Server, server_of};
+use crate::server::server_of;
 use crate::workload::Workload;
 use crate::workload::files::{File, Writer};
 use crate::workload::syscalls::Mount;
@@ -37,9 +37,7 @@ fn write(mount: &Mount, is_over: &Cell<bool>) -> Duration {
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(1, *pick(&[2, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(1, *pick(&[2, 3])).await;
     let (host, is_over) = (os::add_host(), Rc::new(Cell::new(false)));
     let failure = *pick(&[Failure::Killed, Failure::PowerCut, Failure::CutOff]);
     let victim = &world.servers[server_of(pick::<String>(&operator::layout().await[0]))];

@@ -3,9 +3,7 @@
 
 use crate::checks::operations_are_atomic::check_one_name;
 use crate::mount::visit;
-use crate::operator;
 use crate::os::{self, random};
-use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
 use crate::world::World;
@@ -38,9 +36,7 @@ fn shuttle(mount: &Mount, mut places: [Place; 2], is_over: &Cell<bool>) {
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(2, 2).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(2, 2).await;
     let [a, b] = visit(os::add_host(), |mount| prepare(mount)).await.expect("nothing has failed");
     let is_over = Rc::new(Cell::new(false));
     let racer = |places| {

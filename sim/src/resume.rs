@@ -214,9 +214,7 @@ async fn check_release(world: &World, life: &Life, application: Application) {
 /// The main function of the operator's process.
 pub async fn play() {
     let (world, host) = (World::new(Workload::random(false)), os::add_host());
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(*pick(&[1, 3]), 2).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(*pick(&[1, 3]), 2).await;
     // With a second mount there are leases on buckets instead of the exclusive one.
     let neighbour = Life::begin(os::add_host(), || open(true).expect("it lives")).await;
     let _ = neighbour

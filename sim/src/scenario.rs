@@ -8,7 +8,7 @@ use crate::operator::{self, Layout};
 use crate::os::trace::event;
 use crate::os::{self, elapsed, ms, net, pick, random, random_ms};
 use crate::promises::Since;
-use crate::server::{Server, server_of};
+use crate::server::server_of;
 use crate::workload::Workload;
 use crate::world::World;
 use brickraft_brick::store::SimStore;
@@ -162,9 +162,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     let world =
         World::new(if scenario == Scenario::Renames { Workload::renames() } else { Workload::random(scenario != Scenario::OneGroup) });
     event!("mounts on {:?}: {}", world.mounts.iter().map(|mount| mount.host).collect::<Vec<_>>(), world.workload);
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(scenario.groups(), *pick(&[1, 2, 2, 2, 2, 2, 2, 3, 3, 3])).await;
     let tenant = if scenario == Scenario::Tenant { Some(crate::tenants::move_in().await) } else { None };
     let (host, workload, since) = (os::add_host(), world.workload.clone(), Since::now());
     if let Err(errno) = visit(host, move |mount| workload.prepare(mount)).await {

@@ -5,9 +5,7 @@
 use crate::checks::acknowledged_or_error::check_error;
 use crate::checks::no_stale_read::check_size;
 use crate::mount::{in_threads, visit};
-use crate::operator;
 use crate::os::{self, elapsed, net, pick, random, random_ms};
-use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
 use crate::world::World;
@@ -94,9 +92,7 @@ impl Model {
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(1, 2).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(1, 2).await;
     let hosts = [os::add_host(), os::add_host()];
     let make_dirs = |mount: &Rc<Mount>| (0..DIRS).map(|dir| mount.mkdir(Gfid::ROOT, &format!("d{dir}"))).collect::<Result<_>>();
     let dirs = visit(hosts[0], make_dirs).await.expect("nothing has failed");

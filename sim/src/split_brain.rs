@@ -9,7 +9,7 @@ use crate::operator;
 use crate::os::trace::event;
 use crate::os::{self, pick, random_ms};
 use crate::promises::{Promise, suspend};
-use crate::server::{Server, server_of};
+use crate::server::server_of;
 use crate::workload::Workload;
 use crate::workload::files::{File, Writer};
 use crate::workload::syscalls::Mount;
@@ -49,9 +49,7 @@ impl Shared {
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(1, *pick(&[2, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(1, *pick(&[2, 3])).await;
     let (writer_host, reader_host) = (os::add_host(), os::add_host());
     let shared = Rc::<Shared>::default();
     let partition = async {

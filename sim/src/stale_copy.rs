@@ -9,7 +9,7 @@ use crate::mount::{in_threads, visit};
 use crate::operator;
 use crate::os::trace::event;
 use crate::os::{self, chance, pick, random, random_ms};
-use crate::server::{Server, server_of};
+use crate::server::server_of;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
 use crate::world::World;
@@ -82,9 +82,7 @@ impl Shared {
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(1, *pick(&[2, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(1, *pick(&[2, 3])).await;
     let (reader_host, writer_host) = (os::add_host(), os::add_host());
     let shared = Rc::new(visit(writer_host, |mount| Shared::create(mount)).await.expect("nothing has failed"));
     let partition = async {

@@ -4,9 +4,7 @@
 use crate::checks::writes_keep_their_order;
 use crate::faults::{Fault, episode};
 use crate::mount::visit;
-use crate::operator;
 use crate::os::{chance, net, pick, random, random_ms};
-use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
 use crate::world::World;
@@ -53,9 +51,7 @@ fn write(mount: &Mount, beginning: &Notify, is_over: &Cell<bool>) -> Result<()> 
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(1, *pick(&[2, 3, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(1, *pick(&[2, 3, 3])).await;
     let (beginning, is_over) = (Rc::new(Notify::new()), Rc::new(Cell::new(false)));
     let disturb = async {
         task::sleep(random_ms(1_500, 2_500)).await;

@@ -7,7 +7,6 @@ use crate::mount::{open, visit};
 use crate::operator;
 use crate::os::{chance, net, pick, random, random_ms};
 use crate::scenario::check_bricks;
-use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Descriptor, Mount, Result, caller};
 use crate::world::World;
@@ -152,9 +151,7 @@ fn work(first: &Mount, second: &Mount, is_disturbed: &Cell<bool>) -> Result<()> 
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(random(2..=3), *pick(&[2, 2, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(random(2..=3), *pick(&[2, 2, 3])).await;
     let (is_disturbed, is_over) = (Rc::new(Cell::new(false)), Cell::new(false));
     let disturb = async {
         while !is_disturbed.get() && !is_over.get() {

@@ -7,7 +7,6 @@ use crate::faults::{Fault, episode};
 use crate::mount::{DIRECTORY, visit};
 use crate::operator::{self, command};
 use crate::os::{add_host, pick, random};
-use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
 use crate::world::{VOLUME, World};
@@ -97,9 +96,7 @@ pub async fn play() {
     let mut world = World::new(Workload::random(false));
     // A host that boots would start them, with their random workload.
     world.mounts.clear();
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(random(1..=3), *pick(&[2, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(random(1..=3), *pick(&[2, 3])).await;
     let (own, other, secret) = visit(add_host(), |mount| prepare(mount)).await.expect("nothing has failed");
     confine().await;
     visit(add_host(), move |mount| tenants_are_confined::check(&mount.client.volume(), own, other, &secret)).await;

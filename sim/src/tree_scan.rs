@@ -3,9 +3,7 @@
 
 use crate::checks::no_stale_read::check_version;
 use crate::mount::visit;
-use crate::operator;
 use crate::os::{self, chance, pick, random_ms};
-use crate::server::Server;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
 use crate::world::World;
@@ -67,9 +65,7 @@ fn scan(mount: &Mount, files: &[File], dir: Gfid) -> Result<()> {
 /// The main function of the operator's process.
 pub async fn play() {
     let world = World::new(Workload::random(false));
-    world.servers.iter().for_each(Server::start);
-    world.operator.create(*pick(&[1, 2]), *pick(&[2, 3])).await;
-    operator::wait_until_healthy().await;
+    world.start_volume(*pick(&[1, 2]), *pick(&[2, 3])).await;
     let hosts = [os::add_host(), os::add_host()];
     let files = visit(hosts[1], |mount| build(mount)).await.expect("nothing has failed");
     let is_over = Rc::new(Cell::new(false));

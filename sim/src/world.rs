@@ -1,7 +1,7 @@
 //! The machines of one run, and what runs on them.
 
 use crate::mount::MountPoint;
-use crate::operator::Operator;
+use crate::operator::{self, Operator};
 use crate::os::{self, Host, chance, net, pick};
 use crate::server::{SERVERS, Server, servers};
 use crate::workload::keys::KeyClients;
@@ -27,6 +27,13 @@ impl World {
         let host = |index| if index == 0 && chance(0.2) { pick(&servers).host } else { os::add_host() };
         let mounts = (0..*pick(&[1, 2, 2, MOUNTS_MAX])).map(|index| MountPoint::new(index, host(index), workload.clone())).collect();
         Self { servers, mounts, workload, keys, operator: Operator::default() }
+    }
+
+    /// Starts the servers, creates the volume, and waits until it is healthy.
+    pub async fn start_volume(&self, groups: usize, copies: usize) {
+        self.servers.iter().for_each(Server::start);
+        self.operator.create(groups, copies).await;
+        operator::wait_until_healthy().await;
     }
 
     /// All but the operator's.

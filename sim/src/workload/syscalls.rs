@@ -74,6 +74,11 @@ impl Mount {
         attr(self.client.call_as(&caller().walking_a_path(), &Fop::Lookup { parent, name: name(entry) }, &[]))
     }
 
+    /// The attributes that the kernel gets for a permission check.
+    pub fn permissions(&self, gfid: Gfid) -> Result<Attr> {
+        attr(self.client.call_as(&caller().walking_a_path(), &Fop::GetAttr { gfid }, &[]))
+    }
+
     pub fn fstat(&self, gfid: Gfid) -> Result<Attr> {
         attr(self.call(&Fop::GetAttr { gfid }, &[]))
     }
