@@ -6,10 +6,14 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Below the second after which it would show without being told, and with room for a busy machine.
 const AT_ONCE: Duration = Duration::from_millis(800);
+
+/// Held while the host's limit on queued events is lowered, and by a mount that must not get that limit.
+static QUEUE_LIMIT: Mutex<()> = Mutex::new(());
 
 fn attribute(dir: &Path, name: &str) -> String {
     run(command(["getfattr", "--only-values", "-n", &format!("user.brickraft.{name}")]).arg(dir))
@@ -131,7 +135,9 @@ fn directories_that_others_make_move_and_hide_show_at_once() {
 
 #[test]
 fn names_live_on_and_own_changes_are_no_news() {
+    let usual_limit = QUEUE_LIMIT.lock();
     let stack = Stack::ours();
+    drop(usual_limit);
     let mnt = stack.mnt();
     fs::create_dir(mnt.join("dir")).expect("mkdir");
     let file = |i: usize| mnt.join(format!("dir/{i}"));
@@ -173,10 +179,12 @@ fn lost_events_make_it_forget_everything() {
     let stack = Stack::new(System::Ours);
     let (l, mnt) = (stack.lower(), stack.mnt());
     let usual = fs::read_to_string(LIMIT).expect("the limit");
+    let lowered_limit = QUEUE_LIMIT.lock();
     // Read when a mount is made.
     fs::write(LIMIT, "20").expect("set the limit");
     stack.mount();
     fs::write(LIMIT, usual).expect("the limit as it was");
+    drop(lowered_limit);
     fs::write(l.join("first"), "x").expect("write");
     let made = |i: usize| format!("made{i}");
     for round in 0..20 {
