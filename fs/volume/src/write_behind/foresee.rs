@@ -47,6 +47,10 @@ pub(super) fn plain(reply: Reply) -> Outcome {
 impl State {
     /// Puts an operation off.
     pub(super) fn defer(&mut self, caller: &Caller, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
+        // A read that was in flight at the unmount still closes its files. The servers do that at the end of the session.
+        if self.is_closed && matches!(fop, Fop::Release { .. }) {
+            return;
+        }
         let user = caller.user();
         self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
@@ -349,8 +353,9 @@ impl State {
         self.distrust();
     }
 
-    pub(super) fn is_distrusted(&self) -> bool {
-        self.trusted.is_some_and(|from| driver::now() < from)
+    /// Whether every request goes to the servers. Once the mount is closed there is no sender, and a wait for the queue would never end.
+    pub(super) fn is_bypassed(&self) -> bool {
+        self.is_closed || self.trusted.is_some_and(|from| driver::now() < from)
     }
 
     /// For some time the servers are asked for everything.

@@ -232,7 +232,7 @@ impl<V: LeaseClient> Shared<V> {
     fn believed(&self) -> Option<MutexGuard<'_, State>> {
         let mut state = self.state();
         self.count_on(self.lasting()?, &mut state);
-        (!state.is_distrusted()).then_some(state)
+        (!state.is_bypassed()).then_some(state)
     }
 
     /// Forgets what was known on another basis, or from another brick.
@@ -255,10 +255,10 @@ impl<V: LeaseClient> Shared<V> {
         let basis = self.lasting()?;
         self.count_on(basis, &mut state);
         self.note_use(&mut state);
-        if !state.is_distrusted() {
+        if !state.is_bypassed() {
             Self::start(self, &mut state);
         }
-        if state.is_distrusted() {
+        if state.is_bypassed() {
             return None;
         }
         if matches!(basis, Basis::Leases(_))
@@ -543,7 +543,7 @@ impl<V: LeaseClient> Shared<V> {
         self.settle(caller, &needs)?;
         self.failure(gfid)?;
         // Somebody else may have been told of this one's failure.
-        Ok(!self.state().is_distrusted())
+        Ok(!self.state().is_bypassed())
     }
 
     /// Waits for what was deferred, as far as `needs` goes.

@@ -136,6 +136,21 @@ pub(super) fn act_as_kernel(volume: &dyn Volume, op: &Op) -> Result<(), Errno> {
 }
 
 #[test]
+fn nothing_is_deferred_after_the_unmount() {
+    let servers = Servers::new(1);
+    let (volume, _) = mount(&servers, true);
+    (0..10).for_each(|n| act_as_kernel(&volume, &Op::Create(format!("/{n}"))).unwrap());
+    Translator::close(&volume);
+    // The sender exits meanwhile.
+    std::thread::sleep(Duration::from_millis(200));
+    let close = Fop::Release { gfid: Gfid([7; 16]) };
+    let _ = volume.call_as(&Caller::process(), &close, &[]);
+    let _ = act_as_kernel(&volume, &Op::Create("/late".into()));
+    volume.0.state().defer(&Caller::process(), close, &[], TimeSpec::default(), 0);
+    assert!(!volume.0.state().queue.holds_up(&Needs::all()), "the release of a lock would wait for ever");
+}
+
+#[test]
 fn nobody_sees_whether_changes_are_put_off() {
     let mut late = 0;
     for seed in 0..300 {
