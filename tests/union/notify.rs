@@ -13,7 +13,7 @@ use std::time::Duration;
 const AT_ONCE: Duration = Duration::from_millis(800);
 
 /// Held while the host's limit on queued events is lowered, and by a mount that must not get that limit.
-static QUEUE_LIMIT: Mutex<()> = Mutex::new(());
+pub static QUEUE_LIMIT: Mutex<()> = Mutex::new(());
 
 fn attribute(dir: &Path, name: &str) -> String {
     run(command(["getfattr", "--only-values", "-n", &format!("user.brickraft.{name}")]).arg(dir))

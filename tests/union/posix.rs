@@ -9,7 +9,9 @@ use crate::support::posix::{Counts, pjdfstest};
 
 fn count(system: System, more: &str) -> Counts {
     let stack = Stack::new(system);
+    let usual_limit = crate::notify::QUEUE_LIMIT.lock();
     stack.mount_with(more);
+    drop(usual_limit);
     let counts = pjdfstest(|suite| command([suite]), &stack.mnt(), &stack.path("pjdfstest.toml"), &[]);
     if system == System::Ours {
         assert_eq!(crate::notify::invalidated(&stack.mnt()), (0, 0), "what the union itself changed was taken for news");
