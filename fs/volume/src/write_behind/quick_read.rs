@@ -196,7 +196,7 @@ impl<V: LeaseClient> Shared<V> {
             state.fetched.scan.is_paused
         };
         drop(self.prefetch.wait_timeout_while(self.state(), SCAN_PAUSE_MAX, pauses));
-        let mut state = self.believed().filter(|state| !state.is_closed && (self.options)().fetches)?;
+        let mut state = self.believed().filter(|_| (self.options)().fetches)?;
         let next = state.cache.successors(state.fetched.scan.cursor?, LOOKS_MAX).filter_map(|gfid| state.unread(gfid, SCANNED_BYTES_MAX));
         let files = state.one_request(next.take(state.fetched.scan_window()));
         state.fetched.scan.cursor = Some(files.last()?.0);

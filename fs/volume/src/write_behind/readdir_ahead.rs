@@ -135,7 +135,7 @@ impl<V: LeaseClient> Shared<V> {
 
     /// One turn of the background thread; false at its end.
     fn fetch_upcoming(&self, caller: &Caller) -> bool {
-        let Some((basis, mut state)) = self.lasting().zip(self.believed().filter(|state| !state.is_closed)) else { return false };
+        let Some((basis, mut state)) = self.lasting().zip(self.believed()) else { return false };
         let mut walk = std::mem::take(state.cache.walk());
         let count = if walk.budget > 0 && walk.descents > 0 { DIRS_MAX } else { 0 };
         let dirs: Vec<Gfid> = walk.upcoming(|dir| state.cache.is_listed(dir)).take(count).collect();
