@@ -6,7 +6,7 @@ use crate::speaker::{Credential, Speaker, connector};
 use brickraft_net::client::Connection;
 use brickraft_net::frame::Preface;
 use brickraft_vocabulary::fop::{Gfid, StatFs};
-use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello};
+use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello, SessionHello};
 use brickraft_volume::network::{self, Network, Unanswered};
 use brickraft_volume::{ClientOptions, OpenError, VolumeClient};
 use bytes::Bytes;
@@ -136,6 +136,10 @@ impl Network for Tcp {
 
     fn connect_to_read(&self, address: &str, hello: &NoticeHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {
         Ok(Box::new(self.open(address, Preface::Direct, hello, timeout)?))
+    }
+
+    fn session(&self, address: &str, hello: &SessionHello, timeout: Duration) -> io::Result<Box<dyn network::Notices>> {
+        Ok(Box::new(self.open(address, Preface::Session, hello, timeout)?))
     }
 
     fn notices(&self, address: &str, hello: &NoticeHello, timeout: Duration) -> io::Result<Box<dyn network::Notices>> {

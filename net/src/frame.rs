@@ -34,6 +34,8 @@ pub enum Preface {
     Notices = 6,
     /// Reads of a mount that need no place in the primary's order.
     Direct = 7,
+    /// A mount's session with a server, which covers all its groups whose primaries are there.
+    Session = 8,
 }
 
 impl Preface {
@@ -59,6 +61,7 @@ impl Preface {
             (true, 5) => Ok(Self::Members),
             (true, 6) => Ok(Self::Notices),
             (true, 7) => Ok(Self::Direct),
+            (true, 8) => Ok(Self::Session),
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the other side does not speak brickraft's protocol")),
         }
     }
@@ -391,9 +394,16 @@ mod tests {
 
     #[test]
     fn only_our_preface_is_let_in() {
-        for kind in
-            [Preface::Member, Preface::Client, Preface::Brick, Preface::Management, Preface::Members, Preface::Notices, Preface::Direct]
-        {
+        for kind in [
+            Preface::Member,
+            Preface::Client,
+            Preface::Brick,
+            Preface::Management,
+            Preface::Members,
+            Preface::Notices,
+            Preface::Direct,
+            Preface::Session,
+        ] {
             assert_eq!(Preface::parse(kind.bytes()).expect("ours"), kind);
         }
         assert!(Preface::parse(*b"GET / HT").is_err());

@@ -1,5 +1,5 @@
-//! Thousands of mounts that do nothing, and one that works beside them. A mount is spoken for here by its two connections, as
-//! brickraft's own makes them: one for operations, one on which the server gives signs of life.
+//! Thousands of mounts that do nothing, and one that works beside them. An idle mount is represented by its session
+//! connection, which is all that a real one keeps open.
 
 mod busy;
 mod failover;
@@ -11,7 +11,8 @@ use crate::servers::{Place, Server};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_net::frame::{Frame, FrameReader, Preface, encode, write_all};
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
-use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, IDLE, NoticeHello, ServerMessage, VERSION};
+use brickraft_vocabulary::key::SessionKey;
+use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, ServerMessage, SessionHello, VERSION};
 use bytes::Bytes;
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -118,7 +119,7 @@ impl Calls {
 async fn listen(read: OwnedReadHalf, mut write: OwnedWriteHalf) -> Result<()> {
     let mut read = FrameReader::new(read);
     while let Some(frame) = read.next().await? {
-        write_all(&mut write, &mut [encode(frame.id, IDLE, 0)]).await?;
+        write_all(&mut write, &mut [encode(frame.id, &[], 0)]).await?;
     }
     bail!("the server has hung up")
 }
@@ -157,9 +158,9 @@ async fn work(calls: &mut Calls, operations: u32, round: u8) -> Result<Latency> 
 /// A mount that does nothing but listen until the server hangs up. It says once when it is there.
 async fn idle(target: Target, number: u32, opening: Rc<Semaphore>, there: mpsc::UnboundedSender<()>) -> Result<()> {
     let turn = opening.acquire().await?;
-    let _calls = Calls::open(target, number).await?;
-    let hello = NoticeHello { brick: target.brick, session: session(number), key: None };
-    let (read, write) = connect(target, number, Preface::Notices, &hello).await?;
+    let hello = SessionHello { key: SessionKey::new(u128::from(number).to_le_bytes()), bricks: [(target.brick, target.epoch)].into() };
+    let (read, write) = connect(target, number, Preface::Session, &hello).await?;
+    read.readable().await?;
     drop(turn);
     there.send(())?;
     listen(read, write).await
@@ -219,7 +220,7 @@ async fn cpu_of(pid: u32, seconds: u64) -> Result<f64> {
 
 /// Lets this process, and the server that it starts, have enough open files.
 fn raise_files(sessions: u32) -> Result<()> {
-    let (wanted, now) = (2 * u64::from(sessions) + FILES, getrlimit(Resource::Nofile));
+    let (wanted, now) = (u64::from(sessions) + FILES, getrlimit(Resource::Nofile));
     let enough = |limit: Option<u64>| limit.is_none_or(|n| n >= wanted);
     let maximum = if enough(now.maximum) { now.maximum } else { Some(wanted) };
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).with_context(|| {
@@ -250,7 +251,7 @@ fn on_one_server(options: &Options, place: &Place<'_>) -> Result<String> {
 /// Runs the measurement, and prints it.
 pub(crate) fn run(options: &Options) -> Result<()> {
     ensure!(options.operations > 0, "--operations: at least 1");
-    raise_files(options.sessions.saturating_mul(if options.failover { 3 } else { 1 }))?;
+    raise_files(options.sessions.saturating_mul(if options.failover { 6 } else { 1 }))?;
     let directory = root().join("target");
     let program = match &options.brickraft {
         Some(path) => path.canonicalize().with_context(|| format!("{}", path.display()))?,

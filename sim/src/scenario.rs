@@ -42,6 +42,8 @@ pub enum Scenario {
     Streaming,
     /// One mount reads a tree while files in it change: see [`crate::tree_scan`].
     TreeScan,
+    /// A mount falls idle and is used again: see [`crate::idle_mount`].
+    IdleMount,
     /// Three mounts that work in one directory, and one fault: see [`crate::busy_directory`].
     BusyDirectory,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
@@ -108,6 +110,7 @@ impl Scenario {
         Self::Failover,
         Self::Streaming,
         Self::TreeScan,
+        Self::IdleMount,
         Self::BusyDirectory,
         Self::RenameRace,
         Self::Resume,
@@ -147,6 +150,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::StaleCopy => return crate::stale_copy::play().await,
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
+        Scenario::IdleMount => return crate::idle_mount::play().await,
         Scenario::TreeScan => return crate::tree_scan::play().await,
         Scenario::BusyDirectory => return crate::busy_directory::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,

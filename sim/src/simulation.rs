@@ -17,6 +17,7 @@ mod busy_directory;
 mod checks;
 mod failover;
 mod faults;
+mod idle_mount;
 mod large_pool;
 mod mount;
 mod operator;

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 17] = [
+const SEEDS: [(Scenario, u64); 18] = [
     (Scenario::OneGroup, 1_000),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
@@ -18,6 +18,7 @@ const SEEDS: [(Scenario, u64); 17] = [
     (Scenario::Failover, 30),
     (Scenario::Streaming, 20),
     (Scenario::TreeScan, 12),
+    (Scenario::IdleMount, 12),
     (Scenario::BusyDirectory, 20),
     (Scenario::RenameRace, 10),
     (Scenario::Resume, 24),

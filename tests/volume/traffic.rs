@@ -32,15 +32,22 @@ fn growth(lab: &Lab, counter: &str, work: impl FnOnce()) -> usize {
     read() - before
 }
 
+fn connections(lab: &Lab) -> usize {
+    run(&mut lab.hosts[CLIENT].command(["ss", "-Htn", "state", "established"])).lines().count()
+}
+
 #[test]
 fn an_idle_mount_falls_silent_and_still_sees_what_changed_after_a_failover() {
-    let (mut lab, idle) = start(1);
+    let (mut lab, idle) = start(6);
     let other = lab.hosts[2].mount("h3", "rep", "mnt");
     fs::write(idle.join("file"), "old").expect("write");
     assert_eq!(fs::read(idle.join("file")).expect("read"), b"old");
     wait_for("the heartbeats to pause", 2 * HEAL, || {
         (growth(&lab, "TcpExtTCPOrigDataSent", || sleep(Duration::from_secs(4))) == 0).then_some(())
     });
+    assert_eq!(connections(&lab), 2, "one for each server with primaries");
+    let clients = lab.hosts[2].json(&["volume", "status", "rep", "clients"]);
+    assert_eq!(clients.as_array().map(Vec::len), Some(2), "each mount is listed once: {clients}");
     let primary = lab.primary();
     lab.pull_cable(primary);
     lab.hosts[primary].kill();
@@ -67,8 +74,7 @@ fn df_of_a_large_volume_does_not_connect_to_each_group() {
     let size = |path: &PathBuf| rustix::fs::statvfs(path).map(|space| space.f_blocks * space.f_frsize).expect("statvfs");
     let total = GROUPS as u64 * size(&lab.hosts[0].path(lab.hosts[0].brick("b0")));
     wait_for("the size of all groups", HEAL, || (size(&mount) == total).then_some(()));
-    let connections = run(&mut lab.hosts[CLIENT].command(["ss", "-Htn", "state", "established"]));
-    assert!(connections.lines().count() < GROUPS, "{connections}");
+    assert!(connections(&lab) < GROUPS);
     lab.hosts[1].kill();
     // The figures are gathered again by then.
     sleep(Duration::from_secs(6));

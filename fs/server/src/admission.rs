@@ -111,7 +111,9 @@ impl Admission {
         Self { rights, is_mover: Box::new(is_mover) }
     }
 
-    pub(crate) fn is_denied(&self) -> bool {
+    /// Whether the connection may use nothing.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
         self.rights.access() == Access::Denied
     }
 

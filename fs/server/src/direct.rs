@@ -24,7 +24,7 @@ impl BrickServer {
     /// The connection's own, or the read cannot be served here. The mount then repeats it as an ordinary request, and learns why.
     pub async fn serve_direct_reads(self: &Rc<Self>, session: u64, admission: &Admission, mut connection: Connection) -> io::Result<()> {
         let (outbox, mut responses) = (Rc::<Outbox>::default(), Vec::new());
-        let (route, window) = (self.route(Sink::Remote(outbox.clone())), self.flow_control.connect(session));
+        let (route, window) = (self.route(Sink::Remote(outbox.clone())), self.flow_control.connect((session, self.id)));
         let serve = async {
             while let Some(request) = window.next(&mut *connection.incoming).await? {
                 let read: DirectRead = request.decode("direct read")?;

@@ -1,7 +1,8 @@
 //! Bounds what mounts have in flight at this server, so that one that floods it, or does not read its responses, does not starve others.
 //!
-//! A request counts for its session from when it is read until its response is written, over all of the session's connections. A
-//! session is read from only while it has fewer than [`SESSION_REQUESTS_MAX`] in flight, and less than is still free for all. So one
+//! A request counts for its session from when it is read until its response is written, over all of the session's connections to
+//! one brick. (With one budget for all bricks, a hung disk would block the mount's other groups.) A session
+//! is read from only while it has fewer than [`SESSION_REQUESTS_MAX`] in flight, and less than is still free for all. So one
 //! busy session gets half of the bytes, two get a third each, and there is always room for the next. An idle session is always admitted.
 //!
 //! The requests and responses held for mounts therefore stay below [`BYTES_MAX`] plus one request for each connection, over all bricks.
@@ -9,6 +10,7 @@
 use crate::transport::{Incoming, Message, invalid};
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX};
+use brickraft_vocabulary::group::BrickId;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -27,6 +29,9 @@ const SESSION_REQUESTS_MAX: usize = 96;
 const BYTES_MAX: usize = 128 << 20;
 /// A session that waits for room and gets no response for this long is disconnected: its brick is gone.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A session's number, and the brick that it uses.
+type Key = (u64, BrickId);
 
 /// What is in flight.
 #[derive(Debug, Default)]
@@ -65,16 +70,16 @@ struct Session {
 pub struct FlowControl {
     load: Load,
     /// Each with the number of its connections.
-    sessions: Mutex<BTreeMap<u64, (Arc<Session>, usize)>>,
+    sessions: Mutex<BTreeMap<Key, (Arc<Session>, usize)>>,
 }
 
 impl FlowControl {
-    fn sessions(&self) -> MutexGuard<'_, BTreeMap<u64, (Arc<Session>, usize)>> {
+    fn sessions(&self) -> MutexGuard<'_, BTreeMap<Key, (Arc<Session>, usize)>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The window of a new connection of the session `id`.
-    pub(crate) fn connect(self: &Arc<Self>, id: u64) -> Window {
+    pub(crate) fn connect(self: &Arc<Self>, id: Key) -> Window {
         let mut sessions = self.sessions();
         let (session, connections) = sessions.entry(id).or_default();
         *connections += 1;
@@ -84,8 +89,11 @@ impl FlowControl {
     /// A session's traffic since it last had no connection.
     #[must_use]
     pub fn account(&self, session: u64) -> Account {
-        let of = |s: &Session| Account { read: s.read.load(Relaxed), written: s.written.load(Relaxed), held: s.load.get().1 as u64 };
-        self.sessions().get(&session).map_or_else(Account::default, |(session, _)| of(session))
+        self.sessions().range((session, 0)..=(session, BrickId::MAX)).fold(Account::default(), |sum, (_, (part, _))| Account {
+            read: sum.read + part.read.load(Relaxed),
+            written: sum.written + part.written.load(Relaxed),
+            held: sum.held + part.load.get().1 as u64,
+        })
     }
 }
 
@@ -93,7 +101,7 @@ impl FlowControl {
 #[derive(Debug)]
 pub(crate) struct Window {
     server: Arc<FlowControl>,
-    id: u64,
+    id: Key,
     session: Arc<Session>,
     /// The bytes of each request without a response.
     in_flight: RefCell<BTreeMap<u64, usize>>,
@@ -212,16 +220,16 @@ mod tests {
     #[tokio::test]
     async fn a_flooding_session_leaves_room_for_the_others() {
         let server = Arc::<FlowControl>::default();
-        let first = server.connect(1);
+        let first = server.connect((1, 1));
         assert_eq!(fill(&first, 0, &Fop::StatFs).await, 96);
-        let again = server.connect(1);
+        let again = server.connect((1, 1));
         let waited = task::timeout(Duration::ZERO, again.next(&mut Flood(0, Bytes::new()))).await;
         assert!(waited.is_err(), "another connection of the session gets no more room");
-        let windows: Vec<_> = (2..3000).map(|session| server.connect(session)).collect();
+        let windows: Vec<_> = (2..3000).map(|session| server.connect((session, 1))).collect();
         for (window, expected) in windows.iter().zip(std::iter::repeat_n(96, 19).chain([64, 32, 16])) {
             assert_eq!(fill(window, 0, &Fop::StatFs).await, expected, "less than is free");
         }
-        let windows = (3000..6000).map(|session| server.connect(session)).chain(windows).collect::<Vec<_>>();
+        let windows = (3000..6000).map(|session| server.connect((session, 1))).chain(windows).collect::<Vec<_>>();
         for window in &windows[..3000] {
             assert!(fill(window, 0, &Fop::StatFs).await > 0, "an idle session is always admitted");
         }
@@ -233,7 +241,7 @@ mod tests {
     #[tokio::test]
     async fn the_bytes_held_for_one_session_are_bounded() {
         let server = Arc::<FlowControl>::default();
-        let (writer, reader) = (server.connect(1), server.connect(2));
+        let (writer, reader) = (server.connect((1, 1)), server.connect((2, 1)));
         let count = fill(&writer, 1 << 20, &Fop::StatFs).await;
         assert!((63..=65).contains(&count), "{count} writes of a MiB");
         assert!(server.account(1).held <= 65 << 20 && server.account(1).read == server.account(1).held);

@@ -95,6 +95,18 @@ impl RecallChannel {
         self.manager.leases.borrow_mut().still_cached(self.session, buckets, now() + time);
     }
 
+    /// False if the session has opened a newer channel.
+    fn is_current(&self) -> bool {
+        self.manager.recall_channels.borrow().get(&self.session).is_some_and(|wake| Rc::ptr_eq(wake, &self.wake))
+    }
+
+    /// See [`Leases::suspend`].
+    pub(crate) fn suspend(self) {
+        if self.is_current() {
+            self.manager.leases.borrow_mut().suspend(self.session);
+        }
+    }
+
     pub(crate) fn returned(&self, buckets: &[Bucket]) {
         self.manager.leases.borrow_mut().answered(self.session, buckets);
         self.manager.released.notify_waiters();
@@ -103,10 +115,8 @@ impl RecallChannel {
 
 impl Drop for RecallChannel {
     fn drop(&mut self) {
-        let mut channels = self.manager.recall_channels.borrow_mut();
-        // The session may have opened a new channel already.
-        if channels.get(&self.session).is_some_and(|wake| Rc::ptr_eq(wake, &self.wake)) {
-            channels.remove(&self.session);
+        if self.is_current() {
+            self.manager.recall_channels.borrow_mut().remove(&self.session);
             self.manager.leases.borrow_mut().disconnected(now(), self.session);
             self.manager.released.notify_waiters();
         }

@@ -6,7 +6,7 @@ use crate::brick::{BrickServer, wall};
 use crate::transport::{Connection, Message};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
-use brickraft_vocabulary::wire::{IDLE, IDLE_NOTICE, NOT_YET, NOTICE, Notice, SILENCE_MAX, STILL_CACHED};
+use brickraft_vocabulary::wire::{IDLE, NOT_YET, NOTICE, Notice, SILENCE_MAX, STILL_CACHED};
 use bytes::Bytes;
 use std::io;
 use std::time::Duration;
@@ -53,6 +53,10 @@ impl BrickServer {
             if answer.head != NOT_YET {
                 recalls.returned(&recalled);
             }
+            if answer.head == IDLE {
+                recalls.suspend();
+                break;
+            }
             if is_last {
                 break;
             }
@@ -63,9 +67,7 @@ impl BrickServer {
                     _ = config.wait_for(|config| config.epoch > known_epoch) => {}
                     () = recalls.changed() => {}
                     _ = stopping.changed() => {}
-                    // The mount sends nothing unasked, so this is the end of the connection.
-                    _ = connection.incoming.next(), if answer.head == IDLE => break,
-                    () = task::sleep(until_heartbeat(if answer.head == IDLE { IDLE_NOTICE } else { NOTICE })) => {}
+                    () = task::sleep(until_heartbeat(NOTICE)) => {}
                 }
             }
         }

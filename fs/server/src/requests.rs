@@ -8,7 +8,7 @@ use crate::leases::Permit;
 use crate::outbox::Outbox;
 use crate::pipeline::Pipeline;
 use crate::projects::operations;
-use crate::sessions::{LastServed, RECENT_WRITE};
+use crate::sessions::{LastServed, RECENT_WRITE, Use};
 use crate::transport::{Connection, Incoming, Message, Outgoing, invalid};
 use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
@@ -47,7 +47,7 @@ impl BrickServer {
         self.admit(hello).await;
         let responses = &Rc::<Outbox>::default();
         let route = self.route(Sink::Remote(responses.clone()));
-        let (window, permits) = (&self.flow_control.connect(session), &Permits::default());
+        let (window, permits) = (&self.flow_control.connect((session, self.id)), &Permits::default());
         let mut reader =
             Reader { server: self, session, admission, conn: route.conn, window, permits, responses, executor: None, pipeline: None };
         let serve = async {
@@ -59,7 +59,27 @@ impl BrickServer {
             }
         };
         let result = admission.until_disconnected(serve).await;
-        if self.sessions.borrow_mut().disconnected(now(), session) {
+        self.disconnected(session, Use::Requests);
+        result
+    }
+
+    /// Keeps a session registered until `end`, or until it loses its admission. Meanwhile no other mount gets the exclusive lease.
+    pub async fn hold_session(self: &Rc<Self>, session: u64, admission: &Admission, end: impl Future<Output = ()>) {
+        if admission.is_denied() {
+            return;
+        }
+        let _traffic_counters = self.flow_control.connect((session, self.id));
+        self.sessions.borrow_mut().hold(session);
+        let wait = async {
+            end.await;
+            Ok(())
+        };
+        let _ = admission.until_disconnected(wait).await;
+        self.disconnected(session, Use::Hold);
+    }
+
+    fn disconnected(self: &Rc<Self>, session: u64, kind: Use) {
+        if self.sessions.borrow_mut().disconnected(now(), session, kind) {
             let server = Rc::downgrade(self);
             task::spawn(async move {
                 task::sleep(SESSION_GRACE).await;
@@ -68,7 +88,6 @@ impl BrickServer {
                 }
             });
         }
-        result
     }
 
     /// Counts a connection, and waits until serving it breaks no lease of another mount.

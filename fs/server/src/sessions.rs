@@ -34,6 +34,14 @@ pub(crate) struct LastServed {
     pub was_exclusive: bool,
 }
 
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Use {
+    Requests,
+    /// It only keeps the session registered. It says nothing about deferred changes, so it does not end a new primary's wait for a writer.
+    Hold,
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Role {
     /// No configuration has arrived. Nobody has granted a lease since then.
@@ -47,7 +55,7 @@ enum Role {
 pub(crate) struct Sessions {
     role: Role,
     /// How many connections each session has.
-    connections: BTreeMap<u64, usize>,
+    connections: BTreeMap<(u64, Use), usize>,
     /// The last session that disconnected without a goodbye, and when. It may be back at once.
     lost: Option<(u64, Instant)>,
     /// The last holder of the exclusive lease, and when it was granted.
@@ -86,7 +94,7 @@ impl Sessions {
             Some(_) => since + BUCKET_LEASE,
             None => since + EXCLUSIVE_LEASE,
         };
-        *self.connections.entry(session).or_default() += 1;
+        *self.connections.entry((session, Use::Requests)).or_default() += 1;
         if let Some(awaited) = &mut self.awaited {
             awaited.remove(&session);
         }
@@ -99,17 +107,21 @@ impl Sessions {
         if !matches!(self.role, Role::Primary(since) if now < since + WRITERS_GRACE) {
             return false;
         }
-        let absent = || writers().into_iter().filter(|session| !self.connections.contains_key(session)).collect();
+        let absent = || writers().into_iter().filter(|session| !self.connections.contains_key(&(*session, Use::Requests))).collect();
         !self.awaited.get_or_insert_with(absent).is_empty()
     }
 
+    /// Counts a connection for [`Use::Hold`].
+    pub(crate) fn hold(&mut self, session: u64) {
+        *self.connections.entry((session, Use::Hold)).or_default() += 1;
+    }
+
     /// Counts a closed connection; true if it was the session's last.
-    pub(crate) fn disconnected(&mut self, now: Instant, session: u64) -> bool {
-        let Some(count) = self.connections.get_mut(&session) else { return false };
-        *count -= 1;
-        let was_last = *count == 0;
+    pub(crate) fn disconnected(&mut self, now: Instant, session: u64, kind: Use) -> bool {
+        let Some(count) = self.connections.remove(&(session, kind)) else { return false };
+        self.connections.extend((count > 1).then_some(((session, kind), count - 1)));
+        let was_last = !self.is_connected(session);
         if was_last {
-            self.connections.remove(&session);
             self.lost = Some((session, now));
         }
         was_last
@@ -117,18 +129,19 @@ impl Sessions {
 
     /// The mount is gone, and its kernel caches nothing any more.
     pub(crate) fn goodbye(&mut self, session: u64) {
-        self.connections.remove(&session);
+        self.connections.remove(&(session, Use::Requests));
+        self.connections.remove(&(session, Use::Hold));
         self.exclusive.take_if(|(holder, _)| *holder == session);
     }
 
     pub(crate) fn is_connected(&self, session: u64) -> bool {
-        self.connections.contains_key(&session)
+        self.connections.range((session, Use::Requests)..=(session, Use::Hold)).next().is_some()
     }
 
     /// Grants or renews the exclusive lease, if `session` is the only one.
     pub(crate) fn grant_exclusive(&mut self, now: Instant, session: u64) -> bool {
         let blocks = |event: Option<(u64, Instant)>, lasts| event.is_some_and(|(other, at)| other != session && now < at + lasts);
-        let has_others = self.connections.keys().any(|&other| other != session);
+        let has_others = self.connections.keys().any(|&(other, _)| other != session);
         let is_blocked = has_others || blocks(self.lost, LOST) || blocks(self.exclusive, EXCLUSIVE_LEASE);
         let is_granted = self.primary_since(now) + LOST <= now && !is_blocked;
         if is_granted {
@@ -175,10 +188,10 @@ mod tests {
         let (mut s, t) = settled(true);
         s.connected(t, 7, None);
         s.connected(t, 8, None);
-        assert!(s.disconnected(t, 8) && !s.grant_exclusive(t + ms(3900), 7) && s.grant_exclusive(t + LOST, 7));
+        assert!(s.disconnected(t, 8, Use::Requests) && !s.grant_exclusive(t + ms(3900), 7) && s.grant_exclusive(t + LOST, 7));
         let t = t + LOST;
         s.goodbye(7);
-        assert!(!s.disconnected(t, 7) && !s.is_connected(7));
+        assert!(!s.disconnected(t, 7, Use::Requests) && !s.is_connected(7));
         assert_eq!(s.connected(t, 9, None), t, "nobody holds a lease");
         assert!(s.grant_exclusive(t, 9));
     }
@@ -208,6 +221,17 @@ mod tests {
         assert!(s.awaits_writers(t + BUCKET_LEASE, writers) && !s.awaits_writers(t + WRITERS_GRACE, writers));
         s.connected(t + BUCKET_LEASE, 8, None);
         assert!(!s.awaits_writers(t + BUCKET_LEASE, writers));
+    }
+
+    #[test]
+    fn a_held_session_blocks_the_exclusive_lease_but_is_still_awaited_as_a_writer() {
+        let (mut s, t) = settled(false);
+        s.hold(8);
+        s.set_primary(t, true);
+        assert!(s.awaits_writers(t, || vec![8]));
+        s.connected(t, 8, None);
+        assert!(!s.disconnected(t, 8, Use::Requests) && !s.grant_exclusive(t + 2 * LOST, 7));
+        assert!(s.disconnected(t + 2 * LOST, 8, Use::Hold) && s.grant_exclusive(t + 3 * LOST, 7));
     }
 
     #[test]

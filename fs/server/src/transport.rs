@@ -26,7 +26,11 @@ pub struct Message {
 }
 
 impl Message {
-    pub(crate) fn encode(id: u64, head: &impl Serialize, payload: Bytes) -> Self {
+    /// A message with `head` in the wire format.
+    ///
+    /// # Panics
+    /// If `head` is not plain data.
+    pub fn encode(id: u64, head: &impl Serialize, payload: Bytes) -> Self {
         Self { id, head: postcard::to_extend(head, Vec::with_capacity(HEAD_BYTES_USUAL)).expect("plain data").into(), payload }
     }
 

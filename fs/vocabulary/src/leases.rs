@@ -104,6 +104,8 @@ struct Holder {
     term: u64,
     /// It can be asked.
     listens: bool,
+    /// See [`Leases::suspend`].
+    is_suspended: bool,
     /// It relies on its leases for so long.
     until: Option<Instant>,
     /// It cannot be asked yet, or again, and keeps its leases until then at least.
@@ -151,16 +153,23 @@ impl Leases {
 
     /// A session can be asked for its leases from now on, or cannot any more. It keeps what it has.
     pub fn listens(&mut self, session: u64, listens: bool) {
-        self.holder(session).listens = listens;
+        let holder = self.holder(session);
+        (holder.listens, holder.is_suspended) = (listens, holder.is_suspended && !listens);
         if !listens {
             self.forget_if_over(session);
         }
     }
 
+    /// An idle session is about to close its recall connection. Nobody has to wait for it to reconnect. Its expired leases stay until they
+    /// conflict, so that it can renew them and keep its cache.
+    pub fn suspend(&mut self, session: u64) {
+        self.holder(session).is_suspended = true;
+    }
+
     /// A session's recall connection has ended. That does not prove that the mount is dead: it may have deferred changes, and reconnect.
     pub fn disconnected(&mut self, now: Instant, session: u64) {
         let holder = self.holder(session);
-        if holder.writes > 0 {
+        if holder.writes > 0 && !holder.is_suspended {
             holder.reclaims = holder.reclaims.max(Some(now + RECONNECTS));
         }
         self.listens(session, false);
@@ -184,7 +193,8 @@ impl Leases {
     pub fn tidy(&mut self, now: Instant) {
         let is_over = |holder: &Holder| {
             let idle = holder.ends().is_none_or(|until| now >= until + IDLE_MAX);
-            (idle && !holder.buckets.is_empty()) || (!holder.listens && !holder.holds(now))
+            (idle && !holder.buckets.is_empty())
+                || (!holder.listens && !holder.holds(now) && (!holder.is_suspended || holder.buckets.is_empty()))
         };
         let over: Vec<u64> = self.sessions.iter().filter(|(_, holder)| is_over(holder)).map(|(session, _)| *session).collect();
         for session in over {

@@ -7,6 +7,7 @@ use crate::key::SessionKey;
 use crate::steps::Step;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// For how long a mount counts on being the only one, from when it asked.
@@ -152,6 +153,8 @@ pub const KERNEL_CACHES: u64 = 4096;
 pub const PROJECTS: u64 = 8192;
 /// A feature: the server takes [`Step::LeaseObject`].
 pub const OBJECT_LEASES: u64 = 16_384;
+/// A feature: the server takes a [`SessionHello`], and the answer [`IDLE`].
+pub const SERVER_SESSIONS: u64 = 32_768;
 /// The payload of the answers to [`ClientMessage::Session`] and [`ClientMessage::Here`] while the volume has projects or quotas.
 pub const HAS_PROJECTS: &[u8] = &[1];
 /// All features of this version.
@@ -169,7 +172,8 @@ pub const FEATURES: u64 = LOCKS
     | STRIPES
     | KERNEL_CACHES
     | PROJECTS
-    | OBJECT_LEASES;
+    | OBJECT_LEASES
+    | SERVER_SESSIONS;
 
 impl ClientMessage {
     /// The message, and what stands behind it.
@@ -280,9 +284,9 @@ pub const NOT_YET: &[u8] = &[1];
 pub const STILL_CACHED: u8 = 3;
 /// A server says something at least this often on a connection for notices.
 pub const NOTICE: Duration = Duration::from_secs(1);
-/// The answer of a mount that has nothing open or locked and is not in use. It connects anew when that changes.
+/// The last answer of a mount that has nothing open, locked or deferred in the group. It reconnects when it uses the group again.
 pub const IDLE: &[u8] = &[2];
-/// After that answer the next heartbeat comes within this time.
+/// The interval of heartbeats on a [session connection](SessionHello).
 pub const IDLE_NOTICE: Duration = Duration::from_secs(30);
 /// Who hears nothing there for so long takes the other side for gone.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -307,6 +311,16 @@ impl NoticeHello {
         let ((brick, session), rest) = postcard::take_from_bytes(head)?;
         Ok(Self { brick, session, key: next(rest)?.0 })
     }
+}
+
+/// The first message of a mount's session connection. It keeps the mount registered at these bricks while it has no connection to them.
+/// The server sends [`Notice::Alive`] and [`Notice::Group`], and the mount answers with empty frames.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionHello {
+    /// The session's key.
+    pub key: SessionKey,
+    /// Primaries on this server, each with the epoch that the mount knows.
+    pub bricks: BTreeMap<BrickId, u64>,
 }
 
 /// What a server says by itself.

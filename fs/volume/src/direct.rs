@@ -61,6 +61,10 @@ impl Direct {
         self.0.lock().expect("no panic holds it")
     }
 
+    pub(super) fn close_idle_connections(&self) {
+        self.state().replicas.iter_mut().for_each(|replica| replica.idle.clear());
+    }
+
     /// Runs `action` on a replica, unless the epoch has passed.
     fn with_replica<T>(&self, epoch: u64, brick: BrickId, action: impl FnOnce(&mut Replica) -> T) -> Option<T> {
         let mut state = Some(self.state()).filter(|state| state.epoch == epoch)?;

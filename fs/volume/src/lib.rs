@@ -44,6 +44,7 @@ mod read_ahead;
 pub mod rebalance;
 pub mod record;
 mod reopen;
+mod server_sessions;
 mod session;
 mod stack;
 mod stripe;
@@ -58,7 +59,6 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::group::{BrickId, ReplicaError};
-use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::pipeline::Pipeline;
@@ -78,6 +78,7 @@ use leases::{LeaseClient, LeaseHolder};
 use locks::Locks;
 use network::Connection;
 use serde::de::DeserializeOwned;
+use server_sessions::ServerSessions;
 use session::Session;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -141,7 +142,8 @@ struct Client {
     closed: AtomicBool,
     /// For the thread that listens; and that thread.
     me: Weak<Client>,
-    listener: Mutex<Option<Arc<thread::Parker>>>,
+    listener: Mutex<notices::Listener>,
+    server_sessions: Arc<ServerSessions>,
     exclusive: ExclusiveLease,
     /// Gives leases back.
     lease_holder: OnceLock<Weak<dyn LeaseHolder>>,
@@ -170,20 +172,17 @@ enum Again {
 }
 
 impl GroupClient {
-    fn new(view: Arc<View>, options: ClientOptions) -> Self {
-        Self::with_key(view, options, SessionKey::new(driver::random()))
-    }
-
-    /// Whether a thread follows the notices of the primary.
+    /// Whether the primary's server reports changes of the group.
     fn is_listening(&self) -> bool {
-        self.0.listener.lock().expect("no panic holds it").is_some()
+        !matches!(*self.0.listener(), notices::Listener::NotStarted)
     }
 
-    /// For a session that has several clients.
-    fn with_key(view: Arc<View>, options: ClientOptions, key: SessionKey) -> Self {
+    /// The clients of all groups of a mount share `server_sessions`.
+    fn new(view: Arc<View>, options: ClientOptions, server_sessions: &Arc<ServerSessions>) -> Self {
         Self(Arc::new_cyclic(|me| Client {
             options,
-            session: Session::new(key),
+            session: Session::new(server_sessions.key),
+            server_sessions: Arc::clone(server_sessions),
             introducing: Mutex::default(),
             locks: Locks::default(),
             direct: direct::Direct::default(),
@@ -436,6 +435,7 @@ impl Client {
     }
 
     fn connect(&self, route: &Route, reclaims: Option<Vec<Bucket>>) -> Result<Box<dyn Connection>, Again> {
+        self.resume_listening(None);
         let Session { id: session, key, .. } = self.session;
         let hello = ClientHello {
             brick: route.primary,

@@ -3,6 +3,7 @@
 use crate::check::Findings;
 use crate::distribute::{BACKGROUND, Distribute};
 use crate::network::Network;
+use crate::server_sessions::ServerSessions;
 use crate::view::{OpenError, View};
 use crate::{ClientOptions, GroupClient};
 use brickraft_driver as driver;
@@ -32,7 +33,8 @@ impl Maintenance {
         let (view, key) = (Arc::new(View::open(network.into(), servers, volume)?), SessionKey::new(driver::random()));
         let (known, of) = (Arc::clone(&view), Arc::clone(&view));
         let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
-        let client = move |group| GroupClient::with_key(Arc::new(of.of_group(group)), ClientOptions::default(), key);
+        let sessions = ServerSessions::new(key);
+        let client = move |group| GroupClient::new(Arc::new(of.of_group(group)), ClientOptions::default(), &sessions);
         Ok(Self { view, groups: Distribute::new(Box::new(source), client), session: key.session() })
     }
 

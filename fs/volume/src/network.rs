@@ -2,7 +2,7 @@
 
 use crate::record::VolumeView;
 use brickraft_vocabulary::fop::{Gfid, StatFs};
-use brickraft_vocabulary::wire::{ClientHello, NoticeHello};
+use brickraft_vocabulary::wire::{ClientHello, NoticeHello, SessionHello};
 use bytes::Bytes;
 use std::fmt::Debug;
 use std::io;
@@ -59,6 +59,14 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// # Errors
     /// It cannot be reached within `timeout`.
     fn notices(&self, address: &str, hello: &NoticeHello, timeout: Duration) -> io::Result<Box<dyn Notices>>;
+
+    /// The mount's session connection with a server. Without one, idle groups keep their own connections.
+    ///
+    /// # Errors
+    /// It cannot be reached within the time.
+    fn session(&self, _address: &str, _hello: &SessionHello, _timeout: Duration) -> io::Result<Box<dyn Notices>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Whether a server runs on this host.
     fn is_here(&self, _address: &str) -> bool {

@@ -2,15 +2,16 @@
 //! that this mount does.
 //!
 //! So a mount that does nothing learns of a new primary too, and tells it in time what it has locked. When it hears nothing for
-//! [`SILENCE_MAX`], it looks for another one. A mount with nothing to lose asks for rare heartbeats ([`IDLE`]).
+//! [`SILENCE_MAX`], it looks for another one. An idle group leaves this to its [server's session](crate::server_sessions).
 
 use crate::Client;
 use crate::network::Notices;
 use crate::view::Route;
+use brickraft_driver::sync::MutexGuard;
 use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::wire::{IDLE, IDLE_NOTICE, NOT_YET, Notice, NoticeHello, SILENCE_MAX, STILL_CACHED};
+use brickraft_vocabulary::wire::{IDLE, NOT_YET, Notice, NoticeHello, SERVER_SESSIONS, SILENCE_MAX, STILL_CACHED};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,25 +19,89 @@ use std::time::Duration;
 /// Pause before the next attempt to reach a primary. It grows, but a new one does not wait for long for mounts with locks.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
 const TRY_AGAIN_MAX: Duration = Duration::from_secs(2);
-/// How often an idle listener checks whether the mount is in use again.
-const IDLE_CHECK: Duration = Duration::from_millis(400);
 /// How long a primary may take to learn what it must know of this mount.
 const INTRODUCTION: Duration = Duration::from_secs(5);
 
+/// The thread that receives a group's notices.
+#[derive(Debug, Default)]
+pub(super) enum Listener {
+    #[default]
+    NotStarted,
+    Running(Arc<Parker>),
+    /// It has ended, and the group has no connections.
+    Suspended,
+}
+
 impl Client {
+    pub(super) fn listener(&self) -> MutexGuard<'_, Listener> {
+        self.listener.lock().expect("no panic holds it")
+    }
+
     /// Listens from now on, in a thread of its own.
     pub(super) fn listen(&self) -> io::Result<()> {
-        let mut listener = self.listener.lock().expect("no panic holds it");
-        if let Some(listener) = &*listener {
+        match &mut *self.listener() {
             // There is a primary again, at which others may wait for this mount's leases.
-            listener.unpark();
-        } else {
-            let (client, parker) = (self.me.clone(), Arc::<Parker>::default());
-            let own = Arc::clone(&parker);
-            thread::spawn("notices", move || listen(&client, &own))?;
-            *listener = Some(parker);
+            Listener::Running(parker) => parker.unpark(),
+            other => *other = self.start_listener(None)?,
         }
         Ok(())
+    }
+
+    fn start_listener(&self, lost: Option<Route>) -> io::Result<Listener> {
+        let (client, parker) = (self.me.clone(), Arc::<Parker>::default());
+        let own = Arc::clone(&parker);
+        thread::spawn("notices", move || listen(&client, &own, lost)).map(|_| Listener::Running(parker))
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        matches!(*self.listener(), Listener::Suspended)
+    }
+
+    /// Ends a suspension, because the group is used again or its session on this route was `lost`.
+    pub(super) fn resume_listening(&self, lost: Option<Route>) {
+        let mut listener = self.listener();
+        if matches!(*listener, Listener::Suspended) && !self.is_closed() {
+            match self.start_listener(lost) {
+                Ok(running) => *listener = running,
+                Err(e) => tracing::warn!(%e, "cannot start the thread that receives lease recalls"),
+            }
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.session.is_idle() && self.locks.is_empty()
+    }
+
+    /// Gives up on an idle group that was removed from the volume. A new group with its number starts another listener.
+    fn stop_if_removed(&self) -> bool {
+        let mut listener = self.listener();
+        let is_removed = self.view.has_gone() && self.is_idle();
+        if is_removed {
+            *listener = Listener::NotStarted;
+            self.close_idle_connections();
+        }
+        is_removed
+    }
+
+    fn close_idle_connections(&self) {
+        self.idle.lock().expect("no panic holds it").clear();
+        self.direct.close_idle_connections();
+    }
+
+    /// Closes the connections of an idle group, once its server's session covers it.
+    fn suspend(&self, route: &Route) -> bool {
+        // With this lock held, whoever ends the session or opens a connection sees the outcome.
+        let mut listener = self.listener();
+        if !self.primary_has(SERVER_SESSIONS) || !self.server_sessions.cover(self, route) {
+            return false;
+        }
+        self.close_idle_connections();
+        // An operation may have taken a connection just before.
+        let is_idle = self.is_idle();
+        if is_idle {
+            *listener = Listener::Suspended;
+        }
+        is_idle
     }
 
     /// The way on which the primary speaks; `None`: there is none at present.
@@ -89,74 +154,60 @@ impl Client {
     }
 }
 
-/// Why a connection for notices is given up.
-#[derive(PartialEq, Eq)]
-enum End {
-    /// An idle mount is in use again, and needs frequent heartbeats.
-    InUse,
-    Lost,
-    NewPrimary,
-}
-
-/// Answers the notices on one connection: why it ended, and whether there was any. `None`: the client was closed.
-fn serve(here: &impl Fn() -> Option<Arc<Client>>, route: &Route, notices: &mut dyn Notices) -> Option<(End, bool)> {
-    let (mut idle_since, mut has_heard) = (None, false);
+/// Answers the notices on one connection until it is lost or the primary changes; true if there was any. `None`: the client was closed or
+/// suspended.
+fn serve(here: &impl Fn() -> Option<Arc<Client>>, route: &Route, notices: &mut dyn Notices) -> Option<bool> {
+    let mut has_heard = false;
     loop {
-        let said = notices.next(if idle_since.is_some() { IDLE_CHECK } else { SILENCE_MAX });
+        let said = notices.next(SILENCE_MAX);
         let client = here()?;
-        let is_idle = client.session.is_idle() && client.locks.is_empty();
-        if !is_idle {
+        let answer = said.map(|head| client.notice(&head));
+        if !client.is_idle() {
             client.view.note_activity();
+        } else if answer.as_ref().is_ok_and(Vec::is_empty) && client.suspend(route) {
+            let _ = notices.answer(IDLE);
+            return None;
         }
-        let answered = match (said, idle_since) {
-            (Err(e), Some(_)) if e.kind() == io::ErrorKind::TimedOut && !is_idle => return Some((End::InUse, has_heard)),
-            (Err(e), Some(since)) if e.kind() == io::ErrorKind::TimedOut && driver::since(since) < IDLE_NOTICE + SILENCE_MAX => {
-                client.session.heard();
-                Ok(())
-            }
-            (said, _) => said.and_then(|head| {
-                let answer = client.notice(&head);
-                idle_since = (is_idle && answer.is_empty()).then(driver::now);
-                notices.answer(if idle_since.is_some() { IDLE } else { &answer })
-            }),
-        };
-        if let Err(e) = answered {
+        if let Err(e) = answer.and_then(|answer| notices.answer(&answer)) {
             tracing::debug!(%e, address = %route.address, "the primary says nothing any more");
-            return Some((End::Lost, has_heard));
+            return Some(has_heard);
         }
         has_heard = true;
         if client.view.life() != route.life() {
-            return Some((End::NewPrimary, has_heard));
+            return Some(has_heard);
         }
     }
 }
 
-fn listen(client: &Weak<Client>, parker: &Parker) {
-    let (mut pause, mut previous) = (TRY_AGAIN, None);
+/// `lost` is the route of a connection that has just ended.
+fn listen(client: &Weak<Client>, parker: &Parker, mut lost: Option<Route>) -> Option<()> {
+    let mut pause = TRY_AGAIN;
     let here = || client.upgrade().filter(|client| !client.is_closed());
-    while let Some(client) = here() {
-        client.view.note_activity();
-        let opened = client.notices();
-        drop((client, previous.take()));
-        if let Some((route, mut notices)) = opened {
-            let Some((end, has_heard)) = serve(&here, &route, &mut *notices) else { return };
-            pause = if has_heard { TRY_AGAIN } else { pause };
-            // The primary gives no lease while it has no connection to recall it on.
-            previous = (end == End::InUse).then_some(notices);
-            if here().is_some_and(|client| client.session.is_idle() && client.locks.is_empty()) {
+    while !here()?.stop_if_removed() {
+        if lost.is_none() {
+            here()?.view.note_activity();
+            let opened = here()?.notices();
+            if let Some((route, mut notices)) = opened {
+                pause = if serve(&here, &route, &mut *notices)? { TRY_AGAIN } else { pause };
+                lost = Some(route);
+            }
+        }
+        if let Some(route) = lost.take() {
+            if here()?.is_idle() {
                 // Thousands of idle mounts must not all come at once. One that is used meanwhile is woken.
                 parker.park_timeout(Duration::ZERO);
                 parker.park_timeout(TRY_AGAIN_MAX.mul_f64(driver::random()));
             }
-            let Some(client) = here() else { return };
-            if end == End::Lost {
+            let client = here()?;
+            if client.view.life() == route.life() {
                 client.view.refresh(route.version);
             }
-            if end == End::InUse || client.view.life() != route.life() {
+            if client.view.life() != route.life() {
                 continue;
             }
         }
         parker.park_timeout(pause);
         pause = (pause * 2).min(TRY_AGAIN_MAX);
     }
+    None
 }

@@ -6,6 +6,7 @@ use crate::distribute::{Distribute, add_space};
 use crate::network::Network;
 use crate::read_ahead::ReadAhead;
 use crate::record::VolumeView;
+use crate::server_sessions::ServerSessions;
 use crate::stripe::Stripe;
 use crate::subdirectory::Top;
 use crate::view::{OpenError, View};
@@ -55,13 +56,14 @@ impl VolumeClient {
         let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
         let errors = Arc::<WriteErrors>::default();
         let shared = Arc::clone(&errors);
+        // The journal of an earlier program can have a different key for each group.
+        let key = sessions.iter().find_map(|key| *key).unwrap_or_else(|| SessionKey::new(brickraft_driver::random()));
+        let server_sessions = ServerSessions::new(key);
         let client = move |group: usize| {
             let view = Arc::new(of.of_group(group));
             let known = Arc::clone(&view);
-            let client = match sessions.get(group) {
-                Some(Some(key)) => GroupClient::with_key(view, options, *key),
-                _ => GroupClient::new(view, options),
-            };
+            let own = sessions.get(group).copied().flatten().filter(|saved| *saved != key).map(ServerSessions::new);
+            let client = GroupClient::new(view, options, own.as_ref().unwrap_or(&server_sessions));
             let client = WriteBehind::with_errors(client, Arc::clone(&shared), move || known.behind(options.write_behind));
             resume::save_group(&client, false);
             client

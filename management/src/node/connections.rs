@@ -43,6 +43,10 @@ impl Admin {
                     _ => server.serve_direct_reads(session, &admission, connection).await,
                 })
             }
+            Preface::Session => {
+                let hello = postcard::from_bytes(hello).map_err(|e| invalid(format!("client's greeting: {e}")))?;
+                self.accept_session(hello, caller, adopt).await
+            }
             Preface::Brick => self.accept_peer(hello, caller, adopt),
             Preface::Management | Preface::Member | Preface::Members => Err(invalid("members must connect to the peer port".into())),
         }

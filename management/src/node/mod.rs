@@ -70,6 +70,7 @@ pub mod redact;
 mod replace;
 pub mod restore;
 mod secure;
+mod sessions;
 mod successor;
 pub mod survey;
 pub mod tls;

@@ -14,7 +14,7 @@ use brickraft_management::protocol::{Ask, BRICK_PORT, CONNECT_TIMEOUT};
 use brickraft_net::frame::Preface;
 use brickraft_server::{Incoming, Message, Outgoing};
 use brickraft_vocabulary::fop::{Gfid, StatFs};
-use brickraft_vocabulary::wire::{BrickHello, ClientHello, FEATURES, NoticeHello};
+use brickraft_vocabulary::wire::{BrickHello, ClientHello, FEATURES, NoticeHello, SessionHello};
 use brickraft_volume::network::{self as client, Unanswered};
 use brickraft_volume::record::VolumeView;
 use bytes::Bytes;
@@ -134,6 +134,10 @@ impl client::Network for Network {
 
     fn connect(&self, address: &str, hello: &ClientHello, limit: Duration) -> io::Result<Box<dyn client::Connection>> {
         Ok(Stream::open(address, greeting(Preface::Client, hello), limit)?)
+    }
+
+    fn session(&self, address: &str, hello: &SessionHello, limit: Duration) -> io::Result<Box<dyn client::Notices>> {
+        Ok(Stream::open(address, greeting(Preface::Session, hello), limit)?)
     }
 
     fn notices(&self, address: &str, hello: &NoticeHello, limit: Duration) -> io::Result<Box<dyn client::Notices>> {

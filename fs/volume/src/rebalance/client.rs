@@ -2,6 +2,7 @@
 
 use super::{Ledger, Mover, Trouble};
 use crate::network::Network;
+use crate::server_sessions::ServerSessions;
 use crate::view::View;
 use crate::{ClientOptions, GroupClient};
 use brickraft_driver as driver;
@@ -33,7 +34,8 @@ fn with_mover<L: Ledger>(
 ) -> Result<(), Trouble> {
     let view = View::open(network.into(), servers, volume).map_err(|e| Trouble::Record(e.to_string()))?;
     let key = SessionKey::new(driver::random());
-    let open = |group| GroupClient::with_key(Arc::new(view.of_group(group)), ClientOptions::default(), key);
+    let sessions = ServerSessions::new(key);
+    let open = |group| GroupClient::new(Arc::new(view.of_group(group)), ClientOptions::default(), &sessions);
     let mut mover = Mover::new(ledger, key.session(), &open);
     let done = work(&mut mover);
     mover.close();

@@ -146,7 +146,7 @@ impl<V: LeaseClient> Shared<V> {
         let mut state = self.state();
         if !state.queue.take_back_open(gfid) {
             state.defer(caller, Fop::Release { gfid }, &[], TimeSpec::default(), 0);
-            self.work.notify_one();
+            self.wake_sender(&mut state);
         } else if state.waiting > 0 {
             self.done.notify_all();
         }

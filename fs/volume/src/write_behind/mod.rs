@@ -65,7 +65,7 @@ use lease_request::LeaseRequest;
 use queue::{Needs, Queue};
 use room::Room;
 use scope::{Basis, OFTEN, Wanted};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// More may come that goes with the same request, unless somebody waits.
@@ -108,6 +108,7 @@ pub(crate) struct Behind {
 pub(super) struct WriteBehind<V: Translator>(Arc<Shared<V>>);
 
 struct Shared<V> {
+    me: Weak<Self>,
     volume: V,
     options: Box<dyn Fn() -> Behind + Send + Sync>,
     state: Mutex<State>,
@@ -116,7 +117,7 @@ struct Shared<V> {
     work: Condvar,
     /// Something was done.
     done: Condvar,
-    /// The mount is in use again, or was closed.
+    /// The mount was closed.
     renewal: Condvar,
     /// A prefetch has ended, or there is room for more.
     prefetch: Condvar,
@@ -140,8 +141,8 @@ struct State {
     room: Room,
     credits: quota::Credits,
     used: Option<Instant>,
-    /// How many of the background threads were started.
-    threads: usize,
+    /// Whether the sender runs, and the thread that renews the leases.
+    running: [bool; 2],
     is_closed: bool,
 }
 
@@ -155,7 +156,17 @@ impl<V: LeaseClient> WriteBehind<V> {
     pub(super) fn with_errors(volume: V, errors: Arc<WriteErrors>, options: impl Fn() -> Behind + Send + Sync + 'static) -> Self {
         let (unsynced, state) = (Unsynced::new(Arc::clone(&errors)), Mutex::new(State { errors, ..State::default() }));
         let (work, done, renewal, prefetch) = Default::default();
-        let shared = Arc::new(Shared { volume, options: Box::new(options), state, unsynced, work, done, renewal, prefetch });
+        let shared = Arc::new_cyclic(|me| Shared {
+            me: me.clone(),
+            volume,
+            options: Box::new(options),
+            state,
+            unsynced,
+            work,
+            done,
+            renewal,
+            prefetch,
+        });
         shared.volume.set_holder(Arc::<Shared<V>>::downgrade(&shared));
         Self(shared)
     }
@@ -179,14 +190,6 @@ impl<V: Translator> Drop for WriteBehind<V> {
 impl<V> Shared<V> {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no panic holds it")
-    }
-
-    /// Keeps the leases renewed for a while.
-    fn note_use(&self, state: &mut State) {
-        let now = driver::now();
-        if state.used.replace(now).is_none_or(|used| now >= used + USED) {
-            self.renewal.notify_one();
-        }
     }
 
     /// Lets the background threads end.
@@ -255,9 +258,6 @@ impl<V: LeaseClient> Shared<V> {
         let basis = self.lasting()?;
         self.count_on(basis, &mut state);
         self.note_use(&mut state);
-        if !state.is_bypassed() {
-            Self::start(self, &mut state);
-        }
         if state.is_bypassed() {
             return None;
         }
@@ -559,7 +559,7 @@ impl<V: LeaseClient> Shared<V> {
         }
         caller.waits()?;
         state.waiting += 1;
-        self.work.notify_one();
+        self.wake_sender(&mut state);
         let (mut killed, limit) = (false, caller.limit(|| self.volume.is_stalled()).map(|limit| driver::now() + limit));
         let (began, earlier, mut is_starving) = (driver::now(), state.queue.changes(), false);
         while state.queue.holds_up(needs) && !killed && until.or(limit).is_none_or(|until| driver::now() < until) {
@@ -586,7 +586,7 @@ impl<V: LeaseClient> Shared<V> {
     fn drain(&self) {
         let mut state = self.state();
         state.waiting += 1;
-        self.work.notify_one();
+        self.wake_sender(&mut state);
         while state.queue.has_changes() {
             let confirmed = state.queue.confirmed();
             let stuck = |state: &mut State| state.queue.confirmed() == confirmed && state.queue.has_changes();

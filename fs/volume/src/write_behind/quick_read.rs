@@ -99,8 +99,12 @@ impl Fetched {
     /// Drops what nobody has wanted.
     pub(super) fn tidy(&mut self) {
         if self.came.is_some_and(|came| driver::since(came) >= KEPT) {
-            *self = Self { scan: std::mem::take(&mut self.scan), ..Self::default() };
+            self.clear();
         }
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self { scan: std::mem::take(&mut self.scan), ..Self::default() };
     }
 }
 
@@ -228,7 +232,7 @@ impl<V: LeaseClient> Shared<V> {
                 state.fetched.keep(gfid, if is_trusted { u64::MAX } else { asked }, content);
             }
         }
-        self.work.notify_one();
+        self.wake_sender(&mut state);
         files.iter().any(|(gfid, _)| state.fetched.files.contains_key(gfid))
     }
 }

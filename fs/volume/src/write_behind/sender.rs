@@ -1,6 +1,7 @@
 //! The background threads of write-behind: one sends what was deferred, the other renews the leases and measures the free space.
 //!
-//! They are two so that a long transfer does not let the leases expire, and a renewal does not leave the link idle.
+//! They are two so that a long transfer does not let the leases expire, and a renewal does not leave the link idle. Both end
+//! when the group is not in use, and start again on demand.
 
 use super::queue::Batch;
 use super::{LINGER, RENEW, Shared, State, USED};
@@ -10,7 +11,6 @@ use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::pipeline::Request;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// The longest wait for more fsyncs to share a commit. It is never more than half of the last commit's time.
@@ -20,22 +20,48 @@ const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
 /// A batch that only closes files waits this many times [`LINGER`]: nothing is lost with it.
 const CLOSE_LINGERS_MAX: usize = 8;
 
+/// Indices into [`State::running`].
+const SENDER: usize = 0;
+const RENEWER: usize = 1;
+
+fn is_in_use(state: &State) -> bool {
+    !state.is_closed && (state.used.is_some_and(|used| driver::since(used) < USED) || state.queue.has_changes())
+}
+
 /// Whether the next batch may wait for more operations.
 fn is_filling(state: &mut State) -> bool {
     !state.queue.is_full() && state.waiting == 0 && !state.is_closed
 }
 
 impl<V: LeaseClient> Shared<V> {
-    /// Starts the threads that are not running. They end when nobody uses the client any more.
-    pub(super) fn start(this: &Arc<Self>, state: &mut State) {
+    /// Keeps the leases renewed for a while. Afterwards the sender runs, or write-behind is bypassed.
+    pub(super) fn note_use(&self, state: &mut State) {
+        state.used = Some(driver::now());
+        self.start(state, SENDER);
+        self.start(state, RENEWER);
+    }
+
+    /// To be called when something was queued or is waited for, unless [`Self::note_use`] was called under the same lock.
+    pub(super) fn wake_sender(&self, state: &mut State) {
+        if !state.queue.is_empty() {
+            self.start(state, SENDER);
+        }
+        self.work.notify_one();
+    }
+
+    fn start(&self, state: &mut State, which: usize) {
+        if state.running[which] || state.is_closed {
+            return;
+        }
         let threads: [(&str, fn(&Self) -> bool); 2] = [("write-behind", Self::send_next), ("lease-renewal", Self::renew_next)];
-        for (name, turn) in threads.into_iter().skip(state.threads) {
-            let shared = Arc::downgrade(this);
-            if let Err(e) = thread::spawn(name, move || while shared.upgrade().is_some_and(|shared| turn(&shared)) {}) {
+        let ((name, turn), shared) = (threads[which], self.me.clone());
+        match thread::spawn(name, move || while shared.upgrade().is_some_and(|shared| turn(&shared)) {}) {
+            Ok(_) => state.running[which] = true,
+            Err(_) if state.is_bypassed() => state.distrust(),
+            Err(e) => {
                 tracing::warn!(%e, "cannot start the {name} thread; changes are sent synchronously");
-                return state.distrust();
+                state.distrust();
             }
-            state.threads += 1;
         }
     }
 
@@ -43,7 +69,8 @@ impl<V: LeaseClient> Shared<V> {
     fn send_next(&self) -> bool {
         let mut state = self.state();
         if state.queue.is_empty() {
-            if state.is_closed {
+            if !is_in_use(&state) {
+                state.running[SENDER] = false;
                 return false;
             }
             drop(self.work.wait_timeout(state, USED));
@@ -136,13 +163,13 @@ impl<V: LeaseClient> Shared<V> {
     fn renew_next(&self) -> bool {
         let mut state = self.state();
         state.fetched.tidy();
-        if state.is_closed {
+        if !is_in_use(&state) {
+            state.fetched.clear();
+            state.running[RENEWER] = false;
             return false;
         }
-        let is_in_use = state.used.is_some_and(|used| driver::since(used) < USED) || state.queue.has_changes();
         let due = state.room.measured.map_or_else(driver::now, |measured| measured + RENEW);
         match due.saturating_duration_since(driver::now()) {
-            _ if !is_in_use => drop(self.renewal.wait_timeout(state, USED)),
             wait if !wait.is_zero() => drop(self.renewal.wait_timeout(state, wait)),
             _ => {
                 drop(state);
