@@ -139,12 +139,22 @@ fn a_mount_that_was_idle_while_the_volume_ran_full_does_not_defer_writes() {
 /// Their fsyncs share commits, so the bricks create most of the files in `tmp` and move them into the index.
 #[test]
 fn files_of_concurrent_writers_survive_a_power_cut_after_their_fsync() {
+    new_files_survive_a_power_cut(8);
+}
+
+/// On XFS neither these files nor their directories get an fsync of their own.
+#[test]
+fn files_of_a_lone_writer_survive_a_power_cut_after_their_fsync() {
+    new_files_survive_a_power_cut(1);
+}
+
+fn new_files_survive_a_power_cut(writers: usize) {
     let mut cluster = Cluster::start_on(["xfs", "ext4", "xfs"]);
     cluster.create("v", 3, ALL);
     let mount = cluster.mount("v", "a", "rw");
     let names = |writer: usize| (0..12).map(move |number| format!("{writer}/{number}"));
     std::thread::scope(|scope| {
-        for writer in 0..8 {
+        for writer in 0..writers {
             let dir = &mount.dir;
             scope.spawn(move || {
                 fs::create_dir(dir.join(writer.to_string())).expect("mkdir");
@@ -156,7 +166,7 @@ fn files_of_concurrent_writers_survive_a_power_cut_after_their_fsync() {
         }
     });
     cluster.cut_power(ALL);
-    for path in (0..8).flat_map(names).flat_map(|name| [0, 1, 2].map(|n| cluster.disk(n).join("v").join(&name))) {
+    for path in (0..writers).flat_map(names).flat_map(|name| [0, 1, 2].map(|n| cluster.disk(n).join("v").join(&name))) {
         let (content, links) = (fs::read_to_string(&path).expect("read a brick"), path.metadata().expect("stat").nlink());
         assert!(content.contains('/') && path.ends_with(&content) && links == 2, "{}: {content:?}, {links} links", path.display());
     }

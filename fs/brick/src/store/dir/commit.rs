@@ -57,7 +57,7 @@ pub(super) struct Commit {
 }
 
 impl Commit {
-    /// Takes the fsyncs of a request, whose object comes first. `is_alone`: no other request is being synced.
+    /// Takes the fsyncs of a request, whose object comes first. `is_alone`: there is nothing to share a flush with.
     pub(super) fn add(&mut self, fsyncs: Vec<Fsync>, is_alone: bool) -> Action {
         let is_small = |file: &File| file.metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= FILE_BYTES_MAX);
         let joins = (!is_alone || self.was_shared) && self.files < FILES_MAX;

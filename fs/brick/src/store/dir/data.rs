@@ -26,7 +26,7 @@ const AT_ONCE_MAX: usize = 16 << 10;
 /// A stream of large writes is written to the disk in pieces of this size, so that the disk works while the next ones arrive and
 /// little is left for the fsync.
 const WRITEBACK_BYTES: u32 = 8 << 20;
-/// Shorter writes are not taken for a stream.
+/// Shorter writes are taken for a stream only at the end of a file.
 const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
@@ -196,10 +196,10 @@ impl DataPath {
     }
 
     /// Starts the writeback of the piece that a write has completed, if it has.
-    fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize) {
+    fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize, is_at_end: bool) {
         let piece = u64::from(WRITEBACK_BYTES);
         let end = (offset + len as u64) / piece * piece;
-        if len >= STREAM_BYTES_MIN && end > offset && self.writebacks < WRITEBACKS_MAX {
+        if (is_at_end || len >= STREAM_BYTES_MIN) && end > offset && self.writebacks < WRITEBACKS_MAX {
             self.next += 1;
             if self.ring.start_writeback(self.next, Arc::clone(&file), end - piece, WRITEBACK_BYTES) {
                 self.jobs.insert(self.next, Job::Writeback);
@@ -237,8 +237,10 @@ impl DataPath {
     }
 
     fn start_syncs(&mut self, group: u64, files: Vec<(Arc<File>, bool)>) {
+        // A new file is synced together with its directories. Even for a lone writer, the barrier needs fewer flushes than those fsyncs.
+        let is_alone = self.groups.len() == 1 && (files.len() == 1 || self.barrier.is_none());
         let fsyncs = files.into_iter().map(|(file, data_only)| (group, file, data_only)).collect();
-        let action = self.commit.add(fsyncs, self.groups.len() == 1);
+        let action = self.commit.add(fsyncs, is_alone);
         self.run_commit(action);
     }
 
@@ -562,8 +564,9 @@ impl DirStore {
                     let shows = written == len || attr.size == offset + written as u64;
                     if shows { Ok(attr) } else { Err(Errno::ENOSPC) }
                 });
+                let is_at_end = attr.as_ref().is_ok_and(|attr| attr.size == offset + len as u64);
                 self.data.done.push((token, DataDone::Write(attr)));
-                self.data.write_back(file, offset, len);
+                self.data.write_back(file, offset, len, is_at_end);
             }
             (Job::WriteOut, done) => self.data.written_out(matches!(done, FileDone::Write(Ok(_)))),
             (Job::Barrier(groups), done) => {
