@@ -381,7 +381,7 @@ impl FileSystem for Edge {
 
     /// Gives up locks, and tells a writer of changes that are known to have failed. Without locks the kernel asks no more (`ENOSYS`).
     fn flush(&self, asker: Asker, (ino, fh): File, owner: u64) -> Res<()> {
-        let caller = &asker.caller();
+        let caller = &asker.caller().closing();
         if !self.volume.has_locks() {
             return Err(Errno::ENOSYS);
         }

@@ -68,6 +68,7 @@ pub struct Caller {
     began: Option<Instant>,
     may_wait: bool,
     must_finish: bool,
+    is_closing: bool,
     purpose: Purpose,
     /// See [`Caller::within`].
     limit: Cell<Option<Duration>>,
@@ -110,6 +111,7 @@ impl Caller {
             began: None,
             may_wait: true,
             must_finish: false,
+            is_closing: false,
             purpose: Purpose::Attributes,
             limit: Cell::new(None),
             validity,
@@ -120,6 +122,13 @@ impl Caller {
     #[must_use]
     pub const fn non_blocking(self, non_blocking: bool) -> Self {
         Self { may_wait: !non_blocking, ..self }
+    }
+
+    /// A caller that closes a descriptor. Its system call is not looked up: execve(2) can close descriptors while it holds the lock that
+    /// /proc/PID/syscall needs, which would be a deadlock.
+    #[must_use]
+    pub const fn closing(self) -> Self {
+        Self { is_closing: true, ..self }
     }
 
     /// A caller that resolves a path, and asks again for attributes that it may not cache. For a directory it may get old times,
@@ -238,7 +247,8 @@ impl Caller {
     #[must_use]
     pub fn is_interrupted(&self, stalled: bool) -> bool {
         let (thread, waited) = (self.thread, self.began.map_or(Duration::ZERO, driver::since));
-        let signalled = || killed::is_killed(thread) || (stalled && !self.must_finish && killed::wants_to_leave(thread));
+        let wants_to_leave = if self.is_closing { killed::has_pending_interrupt } else { killed::wants_to_leave };
+        let signalled = || killed::is_killed(thread) || (stalled && !self.must_finish && wants_to_leave(thread));
         thread != 0 && ((waited >= UMOUNT_PATIENCE && killed::is_umount(thread)) || (waited >= PATIENCE && signalled()))
     }
 }

@@ -20,9 +20,13 @@ const ROUTINE: u64 = 0x7f << 16 | 0x7 << 25 | 0x3 << 31;
 /// True when the thread is in a system call and has a signal pending that should interrupt it. A page fault cannot be interrupted: an error
 /// there becomes SIGBUS.
 pub fn wants_to_leave(thread: u32) -> bool {
-    let read = |file: &str| std::fs::read_to_string(format!("/proc/{thread}/{file}"));
-    read("status").is_ok_and(|status| has_interrupt(&status))
-        && read("syscall").is_ok_and(|call| call.starts_with(|c: char| c.is_ascii_digit()))
+    has_pending_interrupt(thread)
+        && std::fs::read_to_string(format!("/proc/{thread}/syscall")).is_ok_and(|call| call.starts_with(|c: char| c.is_ascii_digit()))
+}
+
+/// The same for a thread that is known not to be in a page fault.
+pub(crate) fn has_pending_interrupt(thread: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{thread}/status")).is_ok_and(|status| has_interrupt(&status))
 }
 
 /// True when there is certainly no such thread any more. Thread 0 is an unknown one.
