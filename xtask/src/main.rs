@@ -244,11 +244,18 @@ fn cargo() -> Command {
     cargo
 }
 
-/// Cargo at the lowest priority, for work beside the tests.
-fn background_cargo() -> Command {
-    let (cargo, mut nice) = (cargo(), Command::new("nice"));
-    nice.args(["-n", "19"]).arg(cargo.get_program()).envs(cargo.get_envs().filter_map(|(name, value)| Some((name, value?))));
+/// A command at the lowest priority, for work beside the tests.
+fn in_background(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut nice = Command::new("nice");
+    nice.args(["-n", "19"]).arg(program);
     nice
+}
+
+fn background_cargo() -> Command {
+    let cargo = cargo();
+    let mut command = in_background(cargo.get_program());
+    command.envs(cargo.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command
 }
 
 /// Runs a command to its end; its failure is ours.
@@ -341,15 +348,18 @@ fn test(filters: &[String]) -> Result<()> {
     run_all(&programs, &configure, filters.is_empty())
 }
 
-/// Runs every program, also after a failure. The other tests are built, and clippy runs, on the CPU time that the running tests
-/// leave idle. Unless something failed, the output ends with a program's result line.
+/// Runs every program, also after a failure. The other tests are built, and clippy and the simulator run, on the CPU time that
+/// the running tests leave idle. Unless something failed, the output ends with a program's result line.
 fn run_all(system_tests: &[Program], configure: &(dyn Fn(&mut Command) + Sync), lint: bool) -> Result<()> {
     let (concurrent, serial): (Vec<_>, Vec<_>) = system_tests.iter().partition(|program| program.is_concurrent());
     let results = thread::scope(|scope| {
         let (built, other_tests) = mpsc::channel();
-        let linted = scope.spawn(move || {
-            let _ = built.send(timed("the build of the other tests", programs::build_other_tests));
-            lint.then(|| timed("clippy", clippy))
+        let background = scope.spawn(move || {
+            let mut programs = timed("the build of the other tests", programs::build_other_tests);
+            let simulator = programs.as_mut().ok().and_then(|all| all.extract_if(.., |program| program.is_simulator()).next());
+            let _ = built.send(programs);
+            let simulation = simulator.map(|simulator| scope.spawn(move || simulator.run_captured(configure)));
+            (lint.then(|| timed("clippy", clippy)), simulation.map(join))
         });
         let mut results: Vec<_> = serial.iter().map(|program| program.run(configure)).collect();
         let running: Vec<_> = concurrent.iter().map(|program| scope.spawn(|| program.run_captured(configure))).collect();
@@ -359,11 +369,10 @@ fn run_all(system_tests: &[Program], configure: &(dyn Fn(&mut Command) + Sync), 
         }
         let other_tests = other_tests.recv().context("the build of the other tests").flatten();
         let other_tests = other_tests.map_err(|e| results.push(Err(e))).unwrap_or_default();
-        // The last one is the simulator, which leaves no CPU time to clippy.
-        let (rest, last) = other_tests.split_at(other_tests.len().saturating_sub(1));
-        results.extend(rest.iter().map(|program| program.run(configure)));
-        results.extend(join(linted));
-        results.extend(last.iter().map(|program| program.run(configure)));
+        results.extend(other_tests.iter().map(|program| program.run(configure)));
+        let (linted, simulation) = join(background);
+        results.extend(linted);
+        results.extend(simulation.inspect(|(output, _)| print!("{output}")).map(|(_, result)| result));
         results
     });
     let failures: Vec<String> = results.iter().filter_map(|result| result.as_ref().err()).map(|e| format!("{e:#}")).collect();

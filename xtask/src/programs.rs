@@ -1,6 +1,6 @@
 //! Builds the test programs with cargo and runs them, each in its package's directory as `cargo test` does.
 
-use crate::{background_cargo, cargo};
+use crate::{background_cargo, cargo, in_background};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::fs::File;
@@ -16,6 +16,9 @@ const SYSTEM: [&str; 8] = ["etcd_api", "first_hour", "fuse", "integrations", "pr
 
 /// Programs with a few long tests that mostly wait, in network namespaces of their own. They run at the same time.
 const CONCURRENT: [&str; 2] = ["promises", "suites"];
+
+/// It has no deadlines in real time, so it can run beside the others at the lowest priority.
+const SIMULATOR: &str = "simulation";
 
 /// One test program.
 #[derive(Debug)]
@@ -67,6 +70,10 @@ impl Program {
         CONCURRENT.contains(&self.name.as_str())
     }
 
+    pub(crate) fn is_simulator(&self) -> bool {
+        self.name == SIMULATOR
+    }
+
     /// Runs it with the terminal as its output.
     pub(crate) fn run(&self, configure: &dyn Fn(&mut Command)) -> Result<()> {
         eprintln!("xtask: running {}", self.name);
@@ -83,7 +90,7 @@ impl Program {
     }
 
     fn execute(&self, configure: impl FnOnce(&mut Command)) -> Result<()> {
-        let mut command = Command::new(&self.executable);
+        let mut command = if self.is_simulator() { in_background(&self.executable) } else { Command::new(&self.executable) };
         configure(command.current_dir(&self.dir).env("CARGO_MANIFEST_DIR", &self.dir));
         let began = Instant::now();
         let status = command.status().with_context(|| format!("run {}", self.executable.display()))?;
