@@ -493,6 +493,19 @@ mod tests {
     }
 
     #[test]
+    fn a_suspended_session_keeps_its_leases_until_they_conflict_and_holds_up_nobody() {
+        let (mut l, now) = three();
+        assert!(l.ask(now, 1, A, true));
+        let (term, later) = (l.renew(1, now), now + Duration::from_secs(20));
+        l.suspend(1);
+        l.disconnected(later, 1);
+        l.tidy(later);
+        assert_eq!((l.lent(), l.renew(1, later)), (1, term));
+        assert_eq!(l.clear(later, 2, &[look(A)]), None);
+        assert_ne!(l.renew(1, later), term);
+    }
+
+    #[test]
     fn many_read_or_one_writes() {
         let (mut l, now) = three();
         assert!(l.ask(now, 1, A, false) && l.ask(now, 2, A, false) && !l.ask(now, 3, A, true) && !l.ask(now, 1, A, true));
