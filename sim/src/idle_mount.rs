@@ -33,9 +33,10 @@ type File = (Gfid, Cell<u64>);
 fn create(mount: &Mount, number: usize) -> Result<File> {
     let mut file = mount.create(mount.mkdir(Gfid::ROOT, &format!("d{number}"))?, "f")?;
     let gfid = file.attr.gfid;
+    mount.write(&file, None, b"x")?;
     mount.fsync(&mut file)?;
     mount.close(file);
-    Ok((gfid, Cell::new(0)))
+    Ok((gfid, Cell::new(1)))
 }
 
 fn append_to_some(mount: &Mount, files: &[File]) -> Result<()> {
@@ -81,7 +82,7 @@ pub async fn play() {
     let (own, resting) = (files.clone(), idle.clone());
     let user = visit(world.mounts[0].host, move |mount| {
         let work = || check(mount, &own).and_then(|()| append_to_some(mount, &own)).and_then(|()| check(mount, &own));
-        work().expect("nothing has failed");
+        create(mount, FILES).and_then(|_| work()).expect("nothing has failed");
         resting.set(Some(os::current_process()));
         while resting.get().is_some() {
             thread::sleep(ms(100));

@@ -43,6 +43,8 @@ struct Grown {
     /// In which it makes files there; at most [`DIRS_MAX`].
     dirs: BTreeSet<Gfid>,
     bytes: u64,
+    /// `bytes` at the last check. A bucket that has not changed since costs no request, or its group would never become idle.
+    checked: Option<u64>,
 }
 
 /// See the module's text.
@@ -63,12 +65,22 @@ impl Wide {
         self.known.lock().expect("no panic holds it").put(dir, (driver::now(), is_wide));
     }
 
+    /// The buckets that have changed since the last call.
+    fn take_changed(&self) -> Vec<(Bucket, Grown)> {
+        let mut all = self.grown.lock().expect("no panic holds it");
+        let changed = |(bucket, grown): (&Bucket, &mut Grown)| {
+            (grown.checked.replace(grown.bytes) != Some(grown.bytes)).then(|| (*bucket, grown.clone()))
+        };
+        all.iter_mut().filter_map(changed).collect()
+    }
+
     /// An operation was carried out, with so many bytes.
     pub(super) fn note(&self, fop: &Fop, bytes: usize) {
         match fop {
             Fop::Create { parent, gfid, .. } if *parent != Gfid::FAR => {
                 let mut grown = self.grown.lock().expect("no panic holds it");
-                let dirs = &mut grown.entry(gfid.bucket()).or_default().dirs;
+                let Grown { dirs, checked, .. } = grown.entry(gfid.bucket()).or_default();
+                *checked = None;
                 if dirs.insert(*parent) && dirs.len() > DIRS_MAX {
                     dirs.pop_first();
                 }
@@ -111,13 +123,12 @@ impl<V: Translator> Distribute<V> {
         if self.is_plain() {
             return;
         }
-        let grown: Vec<(Bucket, Grown)> =
-            self.wide.grown.lock().expect("no panic holds it").iter().map(|(bucket, grown)| (*bucket, grown.clone())).collect();
+        let grown = self.wide.take_changed();
         let home = |bucket| self.map.known().table.group_of(bucket);
         for group in grown.iter().map(|(bucket, _)| home(*bucket)).collect::<BTreeSet<_>>() {
             let _ = self.measure(caller, group);
         }
-        for (bucket, Grown { dirs, bytes }) in grown {
+        for (bucket, Grown { dirs, bytes, .. }) in grown {
             let room = self.rooms.bytes(home(bucket)).unwrap_or(u64::MAX);
             if bytes < room / WEIGH {
                 // Who makes no more files there need not be followed.
@@ -128,7 +139,7 @@ impl<V: Translator> Distribute<V> {
                 continue;
             }
             if let Some(grown) = self.wide.grown.lock().expect("no panic holds it").get_mut(&bucket) {
-                grown.bytes = 0;
+                (grown.bytes, grown.checked) = (0, None);
             }
             match self.weigh(caller, bucket) {
                 Ok(weight) if weight >= room / HEAVY => dirs.into_iter().for_each(|dir| self.widen(caller, dir)),
