@@ -20,7 +20,8 @@ export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=127.0.0.1:2379
 fail() { echo "$*" >&2; exit 1; }
 wait_for() { local end=$((SECONDS + 60)); until "$@" > /srv/wait.log 2>&1; do [ $SECONDS -lt $end ] || fail "after a minute: $*: $(cat /srv/wait.log)"; sleep 0.2; done; }
 
-dev_start() { "$program" dev --dir /srv/dev --mount /srv/m > /srv/dev.log 2>&1 & dev=$!; wait_for grep -q ^ready /srv/dev.log; }
+# The background shell may truncate the log only after grep has seen the last run's "ready".
+dev_start() { rm -f /srv/dev.log; "$program" dev --dir /srv/dev --mount /srv/m > /srv/dev.log 2>&1 & dev=$!; wait_for grep -q ^ready /srv/dev.log; }
 dev_stop() { kill -INT "$dev"; wait "$dev" || fail "dev ended badly: $(tail -1 /srv/dev.log)"; }
 # Branches lie in an image, since copies of files have other inode numbers, by which unions know them.
 image() { mkdir -p b && mount -o loop branches.img b; }
