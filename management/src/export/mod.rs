@@ -163,6 +163,10 @@ pub fn export(bricks: &Bricks, to: &Path, told: &mut dyn FnMut(&Exported)) -> Re
     let done = Exported { missing_groups: bricks.missing.clone(), ..Exported::default() };
     let (links, reached, missing, reservations) = Default::default();
     let mut this = Export { bricks, done, links, reached, missing, reservations, steps, told };
+    for brick in &bricks.all {
+        let hint = |e| io::Error::other(format!("the last synced changes are missing; make the brick writable and export again: {e}"));
+        this.check(brick.path(), brick.replay_redo_log().map_err(hint))?;
+    }
     this.run()?;
     if !bricks.missing.is_empty() {
         this.salvage(to)?;

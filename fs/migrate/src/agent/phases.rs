@@ -76,7 +76,11 @@ pub(super) fn inspect(tree: &Tree<'_>, path: &Path, job: Job) -> Result<Inspecti
             has_begun || gluster_volume[..] == job.gluster_volume,
             "it is not a brick of this GlusterFS volume; is its disk mounted?"
         ),
-        Format::Brickraft => ensure!(PlainBrick::look(path)?.meta().volume.to_be_bytes() == job.volume, "it is a brick of another volume"),
+        Format::Brickraft => {
+            let brick = PlainBrick::look(path)?;
+            ensure!(brick.meta().volume.to_be_bytes() == job.volume, "it is a brick of another volume");
+            brick.replay_redo_log()?;
+        }
     }
     let is_empty = tree.names(b"")?.iter().all(|name| [WORK, LOST_AND_FOUND].contains(&&name[..]));
     Ok(Inspection { is_empty, has_intents: tree.exists(INTENTS)? && !tree.names(INTENTS)?.is_empty(), ..found })

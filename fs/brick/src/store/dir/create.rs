@@ -145,6 +145,7 @@ impl DirStore {
             latched: false,
         };
         store.sweep().map_err(errno_error(&path, "put away what an interrupted change left"))?;
+        store.replay_redo_log().map_err(errno_error(&path, "replay .brickraft/tmp/redo, which holds synced changes"))?;
         match probe::limits(&store.handles.private) {
             Ok(limits) => store.limits = Some(limits),
             Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot measure the limits of the brick's file system"),

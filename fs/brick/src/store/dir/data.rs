@@ -1,11 +1,14 @@
 //! Reads, writes and syncs, on the ring; and the results of the workers, which the ring announces too.
 
+mod redo_io;
+
 use super::DirStore;
 use super::barrier::Barrier;
 use super::commit::{Action, Commit};
 use super::drop_behind;
 use super::handles::bucket_path;
 use super::prefetch::Prefetched;
+use super::redo::RedoLog;
 use super::sync_errors::Overlaps;
 use super::sys::{self, At, Res};
 use super::workers::Workers;
@@ -26,7 +29,7 @@ const AT_ONCE_MAX: usize = 16 << 10;
 /// A stream of large writes is written to the disk in pieces of this size, so that the disk works while the next ones arrive and
 /// little is left for the fsync.
 const WRITEBACK_BYTES: u32 = 8 << 20;
-/// Shorter writes are taken for a stream only at the end of a file.
+/// Shorter writes are not taken for a stream.
 const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
@@ -45,7 +48,7 @@ enum Job {
         offset: u64,
         len: usize,
     },
-    /// The sync that makes the removal of a signature durable, and the write that waits for it.
+    /// The sync that makes the removal of a signature durable, or content that only the redo log has; and the write that waits for it.
     Unsign(u64, WriteOp),
     Sync {
         group: u64,
@@ -59,8 +62,10 @@ enum Job {
     Writeback,
     /// The data of a file in the [`Commit`].
     WriteOut,
-    /// The sync of the [`Barrier`], with the group of each sync that it replaces.
-    Barrier(Vec<u64>),
+    /// The sync of the [`Barrier`], with the group of each sync that it replaces, and the result of [`RedoLog::start`].
+    Barrier(Vec<u64>, Option<u64>),
+    /// A commit of the redo log, with its groups.
+    Redo(Vec<u64>),
     /// The read of the workers' signal. One is under way whenever they have a job.
     Signal,
 }
@@ -71,6 +76,8 @@ pub(super) enum Finished {
     SyncAll { token: u64, result: Res<()> },
     DropBehind,
     CommitDelay(u64),
+    RedoAllocated(Res<()>),
+    RedoCheckpoint(Res<()>),
 }
 
 /// An operation that may start only when the dirty bitmap is durable.
@@ -101,6 +108,7 @@ struct SyncGroup {
 pub(super) struct DataPath {
     /// Dropped before the ring: that ends the read of their signal, which the ring waits for.
     workers: Workers<Finished>,
+    is_reading_signal: bool,
     /// False once it has turned out that there is no io_uring to wait for the workers with.
     can_prefetch: bool,
     /// `Some` while the bitmap is being synced: what came too late for that sync. The caller's operations under way bound it.
@@ -126,6 +134,8 @@ pub(super) struct DataPath {
     is_dropping: bool,
     pub(super) commit: Commit,
     barrier: Option<Barrier>,
+    /// Created when barriers are slow.
+    pub(super) redo: Option<RedoLog>,
     overlaps: Overlaps<(u64, Res<()>)>,
 }
 
@@ -133,6 +143,7 @@ impl DataPath {
     pub(super) fn new(private: &File) -> io::Result<Self> {
         Ok(Self {
             workers: Workers::new()?,
+            is_reading_signal: false,
             can_prefetch: true,
             unmarked: None,
             ring: FileRing::new(RING_ENTRIES)?,
@@ -150,6 +161,7 @@ impl DataPath {
             is_dropping: false,
             commit: Commit::default(),
             barrier: Barrier::open(private),
+            redo: None,
             overlaps: Overlaps::new(),
         })
     }
@@ -196,10 +208,10 @@ impl DataPath {
     }
 
     /// Starts the writeback of the piece that a write has completed, if it has.
-    fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize, is_at_end: bool) {
+    fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize) {
         let piece = u64::from(WRITEBACK_BYTES);
         let end = (offset + len as u64) / piece * piece;
-        if (is_at_end || len >= STREAM_BYTES_MIN) && end > offset && self.writebacks < WRITEBACKS_MAX {
+        if len >= STREAM_BYTES_MIN && end > offset && self.writebacks < WRITEBACKS_MAX {
             self.next += 1;
             if self.ring.start_writeback(self.next, Arc::clone(&file), end - piece, WRITEBACK_BYTES) {
                 self.jobs.insert(self.next, Job::Writeback);
@@ -226,14 +238,14 @@ impl DataPath {
 
     fn start_on_worker(&mut self, urgent: bool, job: impl FnOnce() -> Finished + Send + 'static) -> io::Result<()> {
         self.workers.submit(urgent, job)?;
-        if self.workers.outstanding() == 1 {
-            self.read_signal();
-        }
+        self.read_signal();
         Ok(())
     }
 
     fn read_signal(&mut self) {
-        self.start(Job::Signal, FileOp::Read { file: self.workers.signal(), offset: 0, len: 8 });
+        if self.workers.outstanding() > 0 && !std::mem::replace(&mut self.is_reading_signal, true) {
+            self.start(Job::Signal, FileOp::Read { file: self.workers.signal(), offset: 0, len: 8 });
+        }
     }
 
     fn start_syncs(&mut self, group: u64, files: Vec<(Arc<File>, bool)>) {
@@ -256,13 +268,12 @@ impl DataPath {
                     self.expire_commit_delay(number);
                 }
             }
-            Action::SyncWritten(fsyncs) => match self.barrier.as_ref().and_then(Barrier::place) {
-                Some(file) => {
-                    let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
-                    self.start(Job::Barrier(groups), FileOp::Fsync { file, data_only: false });
-                }
-                None => self.run_commit(Action::Sync(fsyncs)),
-            },
+            Action::SyncWritten(fsyncs) => {
+                let start = self.redo.as_mut().filter(|_| self.commit.is_slow()).and_then(RedoLog::start);
+                let Some(file) = self.barrier.as_ref().and_then(Barrier::place) else { return self.run_commit(Action::Sync(fsyncs)) };
+                let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
+                self.start(Job::Barrier(groups, start), FileOp::Fsync { file, data_only: false });
+            }
             Action::Sync(fsyncs) => {
                 fsyncs.into_iter().for_each(|(group, file, data_only)| self.start(Job::Sync { group }, FileOp::Fsync { file, data_only }));
             }
@@ -433,7 +444,7 @@ impl DirStore {
     }
 
     fn unsign_and_write(&mut self, write: WriteOp, time: TimeSpec) -> Res<()> {
-        let must_sync = self.begin_unsign(write.gfid, &write.file)?;
+        let must_sync = self.begin_unsign(write.gfid, &write.file)? || self.data.is_in_redo(write.gfid);
         let writing = self.data.writing.entry(write.gfid).or_default();
         *writing = (writing.0 + 1, writing.1.max(time));
         if must_sync {
@@ -479,6 +490,9 @@ impl DirStore {
             },
         };
         let above = self.data.take_named(gfid);
+        if !self.latched && self.data.fsync_by_redo(token, gfid, (!is_dir).then_some(&file)) {
+            return Ok(());
+        }
         let mut files = vec![(file, data_only && above.is_empty() && !is_dir)];
         if is_dir || !above.is_empty() {
             match sys::open_dir(&self.handles.private, bucket_path(gfid.bucket()).as_bytes()) {
@@ -514,6 +528,7 @@ impl DirStore {
     }
 
     fn workers_signalled(&mut self, read: &FileDone) {
+        self.data.is_reading_signal = false;
         // The fallback for a missing io_uring cannot read an eventfd, so the wait happens here.
         if matches!(read, FileDone::Read(Err(e)) if e.kind() == io::ErrorKind::NotSeekable) {
             self.data.can_prefetch = false;
@@ -525,7 +540,17 @@ impl DirStore {
                     self.prefetcher.finished(outcome);
                     (token, Ok(()))
                 }
-                Finished::SyncAll { token, result } => (token, result),
+                Finished::SyncAll { token, result } => {
+                    if result.is_ok() {
+                        self.data.checkpoint_redo();
+                    }
+                    (token, result)
+                }
+                Finished::RedoAllocated(result) | Finished::RedoCheckpoint(result) => {
+                    self.data.latched |= matches!(finished, Finished::RedoCheckpoint(Err(_)));
+                    self.data.redo_was_reset(result);
+                    continue;
+                }
                 Finished::CommitDelay(number) => {
                     self.data.expire_commit_delay(number);
                     continue;
@@ -538,9 +563,7 @@ impl DirStore {
             self.data.latched |= result.is_err();
             self.data.done.push((token, DataDone::Synced(result)));
         }
-        if self.data.workers.outstanding() > 0 {
-            self.data.read_signal();
-        }
+        self.data.read_signal();
     }
 
     pub(super) fn reap_data(&mut self, out: &mut Vec<(u64, DataDone)>) {
@@ -564,26 +587,31 @@ impl DirStore {
                     let shows = written == len || attr.size == offset + written as u64;
                     if shows { Ok(attr) } else { Err(Errno::ENOSPC) }
                 });
-                let is_at_end = attr.as_ref().is_ok_and(|attr| attr.size == offset + len as u64);
                 self.data.done.push((token, DataDone::Write(attr)));
-                self.data.write_back(file, offset, len, is_at_end);
+                self.data.write_back(file, offset, len);
             }
             (Job::WriteOut, done) => self.data.written_out(matches!(done, FileDone::Write(Ok(_)))),
-            (Job::Barrier(groups), done) => {
-                let result = if let FileDone::Fsync(result) = done { result.map_err(Errno::from) } else { Err(Errno::EIO) };
+            (Job::Barrier(groups, start), done) => {
+                let result = sync_result(done);
                 groups.into_iter().for_each(|group| self.data.sync_ended(group, result));
+                if result.is_ok() {
+                    self.barrier_synced(start);
+                }
             }
+            (Job::Redo(groups), done) => self.data.redo_committed(groups, sync_result(done)),
             (Job::Writeback, _) => self.data.writebacks -= 1,
             (Job::Unsign(number, write), FileDone::Fsync(Ok(()))) => {
                 self.data.answer_syncs(write.gfid, number, None);
                 self.note_unsigned(write.gfid);
-                self.write(write);
+                match self.data.supersede(write.gfid, &write.file) {
+                    Ok(()) => self.write(write),
+                    Err(e) => self.fail_write(&write, e),
+                }
             }
             (Job::Unsign(number, write), _) => {
                 self.data.latched = true;
                 self.data.answer_syncs(write.gfid, number, None);
-                let failed = self.written(write.gfid, &write.file, Err(Errno::EIO));
-                self.data.done.push((write.token, DataDone::Write(failed.map(|(_, attr)| attr))));
+                self.fail_write(&write, Errno::EIO);
             }
             (Job::Sync { group }, FileDone::Fsync(result)) => self.data.sync_ended(group, result.map_err(Errno::from)),
             (Job::History { token, counter }, FileDone::Fsync(result)) => {
@@ -603,6 +631,11 @@ impl DirStore {
         }
     }
 
+    fn fail_write(&mut self, write: &WriteOp, e: Errno) {
+        let failed = self.written(write.gfid, &write.file, Err(e));
+        self.data.done.push((write.token, DataDone::Write(failed.map(|(_, attr)| attr))));
+    }
+
     /// A write has ended: gives the file the write's time, whatever clock this brick has.
     fn written(&mut self, gfid: Gfid, file: &File, result: Res<usize>) -> Res<(usize, Attr)> {
         // A reader that began while the write was under way may have missed it.
@@ -620,6 +653,10 @@ impl DirStore {
         at.set_times(None, time)?;
         Ok((written, sys::attr(gfid, &at.stat()?)))
     }
+}
+
+fn sync_result(done: FileDone) -> Res<()> {
+    if let FileDone::Fsync(result) = done { result.map_err(Errno::from) } else { Err(Errno::EIO) }
 }
 
 impl std::os::fd::AsFd for DataPath {

@@ -53,6 +53,19 @@ impl PlainBrick {
         &self.meta
     }
 
+    /// After a power cut, synced files may exist only in the redo log. This restores them, and is the only call here that can change the brick.
+    ///
+    /// # Errors
+    /// The log cannot be read, or it has such files and the brick cannot be written.
+    pub fn replay_redo_log(&self) -> Result<(), StoreError> {
+        let is_needed = File::open(&self.private).map_err(Into::into).and_then(|private| super::redo::replay::is_needed(&private));
+        match (is_needed != Ok(false)).then(|| super::DirStore::open(&self.path)) {
+            // A server that holds the lock has replayed the log.
+            None | Some(Ok(_) | Err(StoreError::Locked { .. })) => Ok(()),
+            Some(Err(e)) => Err(e),
+        }
+    }
+
     /// Its history record, as [`BrickStore::history`](crate::store::BrickStore::history) gives it.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use super::DirStore;
 use super::handles::{DirPlace, bucket_path, leaf_path, orphan_path, swept_path};
+use super::redo;
 use super::sys::{self, At, Res};
 use crate::heal::HealStore;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, RENAME_NOREPLACE};
@@ -45,10 +46,10 @@ impl DirStore {
         Ok(())
     }
 
-    /// What is in `tmp` never got its name: empty files and directories, and links to places.
+    /// What is in `tmp` never got its name: empty files and directories, and links to places. The redo log stays.
     fn sweep_tmp(&mut self) -> Res<()> {
         let tmp = sys::open_dir(&self.handles.private, b"tmp")?;
-        for name in sys::list_all(&tmp)? {
+        for name in sys::list_all(&tmp)?.into_iter().filter(|name| redo::PATH.strip_prefix(b"tmp/") != Some(name)) {
             match sys::unlink(&tmp, &name) {
                 Err(Errno::EISDIR) => sys::rmdir(&tmp, &name)?,
                 other => other?,
