@@ -376,7 +376,15 @@ impl<V: LeaseClient> Shared<V> {
         if !lease && !self.state().cache.is_busy(*parent) {
             return false;
         }
-        self.ask(caller, &MetadataCache::questions(*parent, PAGE_BYTES), &[], lease.then_some((parent.bucket(), true)).as_slice()).is_ok()
+        let lease = lease.then_some((parent.bucket(), true));
+        // After a refusal another one is likely, and without the lease the listing would only hold up the brick.
+        if self.state().cache.scope().is_contended(parent.bucket()) {
+            let _ = self.ask(caller, &[Step::plain(Fop::GetAttr { gfid: *parent })], &[], lease.as_slice());
+            if !self.state().cache.writes(&[*parent]) {
+                return false;
+            }
+        }
+        self.ask(caller, &MetadataCache::questions(*parent, PAGE_BYTES), &[], lease.as_slice()).is_ok()
     }
 
     /// Asks for a lease to write a file's bucket, if that is worth it by now.

@@ -28,6 +28,7 @@ struct Primary {
     looks: AtomicUsize,
     /// Those that a process waited for.
     requests: AtomicUsize,
+    listings: AtomicUsize,
     /// Listings that failed.
     failed_listings: AtomicUsize,
     /// Requests that read files, and the files in them.
@@ -90,6 +91,7 @@ impl Translator for Guest {
         assert!(fits(steps, payload.len()), "a server would refuse these {} steps", steps.len());
         let fops: Vec<&Fop> = steps.iter().filter_map(Step::fop).collect();
         let looks = fops.iter().filter(|fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. })).count();
+        self.primary.listings.fetch_add(fops.iter().filter(|fop| matches!(fop, Fop::ReadDir { .. })).count(), Ordering::Relaxed);
         self.primary.looks.fetch_add(looks, Ordering::Relaxed);
         self.primary.late.fetch_add(steps.iter().filter(|step| step.is_late()).count(), Ordering::Relaxed);
         let is_awaited = !steps.iter().any(Step::is_late) && !matches!(steps, [Step::Do { fop: Fop::StatFs, .. }]);
@@ -149,6 +151,7 @@ impl Primary {
             late,
             looks,
             requests: AtomicUsize::default(),
+            listings: AtomicUsize::default(),
             failed_listings: AtomicUsize::default(),
             reads: Mutex::default(),
             open: Mutex::default(),
@@ -421,4 +424,19 @@ fn a_first_read_carries_the_open_and_leaves_the_file_open_once() {
     let (open, deferred) = counts();
     assert_eq!(open - before.0, files.len().cast_signed());
     assert!(deferred - before.1 < files.len(), "each open was sent by itself");
+}
+
+#[test]
+fn a_contended_directory_is_listed_only_once_its_lease_is_granted() {
+    let (primary, mounts) = mounts(1);
+    let (other, bucket) = (99, Gfid::ROOT.bucket());
+    let create = |n: u8| {
+        let (name, gfid) = (Bytes::from(n.to_string()), Gfid::in_bucket(bucket, [n; 14]));
+        mounts[0].call(&Fop::Create { parent: Gfid::ROOT, name, gfid, mode: 0o644, uid: 0, gid: 0, open: false }, &[]).unwrap();
+    };
+    primary.leases.lock().unwrap().changes(other, bucket);
+    (1..50).for_each(create);
+    assert!(primary.listings.load(Ordering::Relaxed) <= 1, "{:?} listings", primary.listings);
+    primary.leases.lock().unwrap().changed(other, bucket);
+    assert!(requests_during(&primary, || (50..150).for_each(create)) < 50, "creates are deferred again");
 }
