@@ -60,7 +60,7 @@ pub(crate) fn turn(turn: &Turn) -> Result<()> {
     ensure!(std::process::id() == 1, "this is a part of `brickraft-perf rack`, which gives it namespaces of its own");
     let rack = hosts::Rack::build(turn.scene.setup(), &turn.dir)?;
     let mounts = systems::start(&rack, turn.system, &turn.brickraft)?;
-    work::run(&rack, &mounts)
+    work::run(&rack, &[0, rack.setup.reader].map(|number| mounts[number].clone()))
 }
 
 /// The figures of a turn, and whether it has ended well.

@@ -24,6 +24,8 @@ pub(crate) enum Scene {
     Disks,
     /// Three groups, nothing limited; the second mount is idle until it reads the tree
     Meta,
+    /// The same, but the first mount reads the tree too, so the second stays idle
+    MetaIdle,
     /// The same with one mount
     MetaAlone,
 }
@@ -46,6 +48,8 @@ pub(super) struct Setup {
     pub(super) spinning_disks: usize,
     pub(super) copies: usize,
     pub(super) mounts: usize,
+    /// The mount that reads; the first one writes.
+    pub(super) reader: usize,
     pub(super) server_mbit: Option<u32>,
     pub(super) client_mbit: Option<u32>,
     pub(super) round_trip: Duration,
@@ -62,6 +66,7 @@ impl Scene {
             spinning_disks: 0,
             copies: 2,
             mounts: 2,
+            reader: 1,
             server_mbit: None,
             client_mbit: None,
             round_trip: Duration::ZERO,
@@ -80,7 +85,8 @@ impl Scene {
             Self::WideDown => Setup { one_down: true, ..wide },
             Self::Disks => Setup { workload: Workload::SmallFiles, servers: 2, spinning_disks: 4, ..meta },
             Self::Meta => meta,
-            Self::MetaAlone => Setup { mounts: 1, ..meta },
+            Self::MetaIdle => Setup { reader: 0, ..meta },
+            Self::MetaAlone => Setup { mounts: 1, reader: 0, ..meta },
         }
     }
 }
