@@ -159,7 +159,7 @@ fn run_seed(disk: &Disk, seed: u64) -> bool {
     (0..work.rng.random_range(5..80)).for_each(|_| work.step(&mut store));
     settle(&mut store);
     let (before, path) = (tree(&mut store), store.path().to_owned());
-    let is_kill = seed % 4 == 0;
+    let is_kill = seed.is_multiple_of(4);
     if is_kill {
         drop(store);
     } else {
