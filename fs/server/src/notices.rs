@@ -14,9 +14,9 @@ use std::time::Duration;
 /// Heartbeats are aligned to multiples of this many milliseconds, because many at once cost less than each by itself.
 const HEARTBEAT_ALIGN_MS: u32 = 10;
 
-/// The time until the last aligned moment before `interval` is over.
-fn until_heartbeat(interval: Duration) -> Duration {
-    interval - Duration::from_millis((wall().nsec / 1_000_000 % HEARTBEAT_ALIGN_MS).into())
+/// The time until the last aligned moment before [`NOTICE`] is over.
+fn until_heartbeat() -> Duration {
+    NOTICE - Duration::from_millis((wall().nsec / 1_000_000 % HEARTBEAT_ALIGN_MS).into())
 }
 
 impl BrickServer {
@@ -67,7 +67,7 @@ impl BrickServer {
                     _ = config.wait_for(|config| config.epoch > known_epoch) => {}
                     () = recalls.changed() => {}
                     _ = stopping.changed() => {}
-                    () = task::sleep(until_heartbeat(NOTICE)) => {}
+                    () = task::sleep(until_heartbeat()) => {}
                 }
             }
         }

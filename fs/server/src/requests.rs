@@ -64,18 +64,18 @@ impl BrickServer {
     }
 
     /// Keeps a session registered until `end`, or until it loses its admission. Meanwhile no other mount gets the exclusive lease.
-    pub async fn hold_session(self: &Rc<Self>, session: u64, admission: &Admission, end: impl Future<Output = ()>) {
+    pub async fn register_session(self: &Rc<Self>, session: u64, admission: &Admission, end: impl Future<Output = ()>) {
         if admission.is_denied() {
             return;
         }
         let _traffic_counters = self.flow_control.connect((session, self.id));
-        self.sessions.borrow_mut().hold(session);
+        self.sessions.borrow_mut().register(session);
         let wait = async {
             end.await;
             Ok(())
         };
         let _ = admission.until_disconnected(wait).await;
-        self.disconnected(session, Use::Hold);
+        self.disconnected(session, Use::Registration);
     }
 
     fn disconnected(self: &Rc<Self>, session: u64, kind: Use) {

@@ -39,7 +39,7 @@ pub(crate) struct LastServed {
 pub(crate) enum Use {
     Requests,
     /// It only keeps the session registered. It says nothing about deferred changes, so it does not end a new primary's wait for a writer.
-    Hold,
+    Registration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -111,9 +111,9 @@ impl Sessions {
         !self.awaited.get_or_insert_with(absent).is_empty()
     }
 
-    /// Counts a connection for [`Use::Hold`].
-    pub(crate) fn hold(&mut self, session: u64) {
-        *self.connections.entry((session, Use::Hold)).or_default() += 1;
+    /// Counts a connection for [`Use::Registration`].
+    pub(crate) fn register(&mut self, session: u64) {
+        *self.connections.entry((session, Use::Registration)).or_default() += 1;
     }
 
     /// Counts a closed connection; true if it was the session's last.
@@ -130,12 +130,12 @@ impl Sessions {
     /// The mount is gone, and its kernel caches nothing any more.
     pub(crate) fn goodbye(&mut self, session: u64) {
         self.connections.remove(&(session, Use::Requests));
-        self.connections.remove(&(session, Use::Hold));
+        self.connections.remove(&(session, Use::Registration));
         self.exclusive.take_if(|(holder, _)| *holder == session);
     }
 
     pub(crate) fn is_connected(&self, session: u64) -> bool {
-        self.connections.range((session, Use::Requests)..=(session, Use::Hold)).next().is_some()
+        self.connections.range((session, Use::Requests)..=(session, Use::Registration)).next().is_some()
     }
 
     /// Grants or renews the exclusive lease, if `session` is the only one.
@@ -224,14 +224,14 @@ mod tests {
     }
 
     #[test]
-    fn a_held_session_blocks_the_exclusive_lease_but_is_still_awaited_as_a_writer() {
+    fn a_registered_session_blocks_the_exclusive_lease_but_is_still_awaited_as_a_writer() {
         let (mut s, t) = settled(false);
-        s.hold(8);
+        s.register(8);
         s.set_primary(t, true);
         assert!(s.awaits_writers(t, || vec![8]));
         s.connected(t, 8, None);
         assert!(!s.disconnected(t, 8, Use::Requests) && !s.grant_exclusive(t + 2 * LOST, 7));
-        assert!(s.disconnected(t + 2 * LOST, 8, Use::Hold) && s.grant_exclusive(t + 3 * LOST, 7));
+        assert!(s.disconnected(t + 2 * LOST, 8, Use::Registration) && s.grant_exclusive(t + 3 * LOST, 7));
     }
 
     #[test]

@@ -88,11 +88,11 @@ impl Client {
         self.direct.close_idle_connections();
     }
 
-    /// Closes the connections of an idle group, once its server's session covers it.
+    /// Closes the connections of an idle group, once it is registered with its server's session.
     fn suspend(&self, route: &Route) -> bool {
         // With this lock held, whoever ends the session or opens a connection sees the outcome.
         let mut listener = self.listener();
-        if !self.primary_has(SERVER_SESSIONS) || !self.server_sessions.cover(self, route) {
+        if !self.primary_has(SERVER_SESSIONS) || !self.server_sessions.register(self, route) {
             return false;
         }
         self.close_idle_connections();
@@ -131,7 +131,7 @@ impl Client {
     }
 
     /// Does as a notice says. The answer.
-    fn notice(&self, head: &[u8]) -> Vec<u8> {
+    pub(super) fn notice(&self, head: &[u8]) -> Vec<u8> {
         self.session.heard();
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => {

@@ -23,7 +23,7 @@ struct Group {
     client: Weak<Client>,
     route: Route,
     /// The server has accepted a connection that names this group's primary.
-    is_covered: bool,
+    is_registered: bool,
 }
 
 /// The groups of one session, by their primaries.
@@ -46,8 +46,8 @@ impl ServerSessions {
         self.servers.lock().expect("no panic holds it")
     }
 
-    /// Whether a session covers the client's group. If not, it is added in the background.
-    pub(super) fn cover(self: &Arc<Self>, client: &Client, route: &Route) -> bool {
+    /// Whether the group is registered with its server's session. If not, it is added in the background.
+    pub(super) fn register(self: &Arc<Self>, client: &Client, route: &Route) -> bool {
         let mut servers = self.servers();
         if !servers.contains_key(&route.address) {
             let (this, address) = (Arc::clone(self), route.address.clone());
@@ -55,9 +55,9 @@ impl ServerSessions {
                 return false;
             }
         }
-        let new = || Group { client: client.me.clone(), route: route.clone(), is_covered: false };
+        let new = || Group { client: client.me.clone(), route: route.clone(), is_registered: false };
         let group = servers.entry(route.address.clone()).or_default().entry(route.primary).or_insert_with(new);
-        group.is_covered && group.route.life() == route.life()
+        group.is_registered && group.route.life() == route.life()
     }
 
     fn with_groups<T>(&self, address: &str, action: impl FnOnce(&mut Groups) -> T) -> T {
@@ -69,6 +69,10 @@ impl ServerSessions {
         thread::sleep(NOTICE);
         if let Err(e) = self.serve(address) {
             tracing::debug!(%e, address, "the session connection has ended");
+        }
+        // Back off after a refusal. No group is suspended then, so each still has its own connection.
+        if self.with_groups(address, |groups| !groups.is_empty() && groups.values().all(|group| !group.is_registered)) {
+            thread::sleep(IDLE_NOTICE);
         }
         let groups = self.servers().remove(address).unwrap_or_default();
         groups.into_values().for_each(Group::release);
@@ -91,7 +95,9 @@ impl ServerSessions {
                     &mut connection.insert((Vec::from_iter(clients.keys().copied()), self.connect(address, &clients)?)).1
                 }
             };
-            self.with_groups(address, |groups| groups.iter_mut().for_each(|(brick, group)| group.is_covered = clients.contains_key(brick)));
+            self.with_groups(address, |groups| {
+                groups.iter_mut().for_each(|(brick, group)| group.is_registered = clients.contains_key(brick))
+            });
             match notices.next(NOTICE) {
                 Ok(head) => {
                     heard = driver::now();
@@ -139,8 +145,7 @@ fn answer(notices: &mut dyn Notices, head: &[u8], clients: &BTreeMap<BrickId, Ar
     if let Ok(Notice::Group(config)) = postcard::from_bytes(head)
         && let Some(client) = config.members.iter().find_map(|brick| clients.get(brick))
     {
-        client.view.learn(config);
-        client.view.note_activity();
+        client.notice(head);
     }
     notices.answer(&[])
 }

@@ -75,7 +75,7 @@ impl Admin {
     }
 
     /// Mounts reconnect again and again, and their connections would pile up in front of a hung thread.
-    fn check_responsive(&self, brick: BrickId) -> io::Result<()> {
+    pub(super) fn check_responsive(&self, brick: BrickId) -> io::Result<()> {
         match self.bricks.get(brick) {
             Some(brick) if brick.is_hung() => Err(io::Error::new(io::ErrorKind::TimedOut, "the brick's disk does not respond")),
             _ => Ok(()),
@@ -88,14 +88,17 @@ impl Admin {
         adopt: Adopt,
         serve: impl AsyncFnOnce(Rc<BrickServer>, Connection) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
+        self.run_on_brick(id, async move |server| {
+            if let Err(e) = async { serve(server, adopt()?).await }.await {
+                tracing::debug!(brick = format_args!("{id:016x}"), %e, "connection ended");
+            }
+        })
+    }
+
+    /// Queues a task for the brick's thread.
+    pub(super) fn run_on_brick(&self, id: BrickId, task: impl AsyncFnOnce(Rc<BrickServer>) + Send + 'static) -> io::Result<()> {
         let brick = self.bricks.get(id).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("brick {id:016x} is not here")))?;
-        let is_queued = brick.spawn(move |server| {
-            Box::pin(async move {
-                if let Err(e) = async { serve(server, adopt()?).await }.await {
-                    tracing::debug!(brick = format_args!("{id:016x}"), %e, "connection ended");
-                }
-            })
-        });
+        let is_queued = brick.spawn(move |server| Box::pin(async move { task(server).await }));
         if is_queued { Ok(()) } else { Err(io::Error::other("too many connections wait for the brick")) }
     }
 }

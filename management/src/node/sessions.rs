@@ -20,22 +20,16 @@ impl Admin {
     pub(super) async fn accept_session(&self, SessionHello { key, bricks }: SessionHello, caller: &Caller, adopt: Adopt) -> io::Result<()> {
         let (session, (dropped, mut any_dropped)) = (key.session(), mpsc::channel(1));
         for &id in bricks.keys() {
-            let brick = self.bricks.get(id).ok_or_else(|| io::Error::other(format!("brick {id:016x} is not here")))?;
+            self.check_responsive(id)?;
             let (admission, dropped) = (self.clients.admit(id, session, Some(key), caller).await?, dropped.clone());
             // A mount that is refused must not see the group's configuration.
             if admission.is_denied() {
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
-            let is_queued = !brick.is_hung()
-                && brick.spawn(move |server| {
-                    Box::pin(async move {
-                        server.hold_session(session, &admission, dropped.closed()).await;
-                        let _ = dropped.try_send(());
-                    })
-                });
-            if !is_queued {
-                return Err(io::Error::other(format!("brick {id:016x} does not respond")));
-            }
+            self.run_on_brick(id, async move |server| {
+                server.register_session(session, &admission, dropped.closed()).await;
+                let _ = dropped.try_send(());
+            })?;
         }
         let (connection, records) = (adopt()?, self.cluster.changes());
         task::spawn(async move {
