@@ -71,8 +71,11 @@ impl ServerSessions {
             tracing::debug!(%e, address, "the session connection has ended");
         }
         // Back off after a refusal. No group is suspended then, so each still has its own connection.
-        if self.with_groups(address, |groups| !groups.is_empty() && groups.values().all(|group| !group.is_registered)) {
-            thread::sleep(IDLE_NOTICE);
+        if self.with_groups(address, |groups| groups.values().all(|group| !group.is_registered)) {
+            let refused = driver::now();
+            while driver::since(refused) < IDLE_NOTICE && !self.current_groups(address).is_empty() {
+                thread::sleep(NOTICE);
+            }
         }
         let groups = self.servers().remove(address).unwrap_or_default();
         groups.into_values().for_each(Group::release);
