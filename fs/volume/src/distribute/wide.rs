@@ -65,13 +65,13 @@ impl Wide {
         self.known.lock().expect("no panic holds it").put(dir, (driver::now(), is_wide));
     }
 
-    /// The buckets that have changed since the last call.
+    /// The buckets that have changed since the last call. One that was only written to waits for its next new file.
     fn take_changed(&self) -> Vec<(Bucket, Grown)> {
         let mut all = self.grown.lock().expect("no panic holds it");
         let changed = |(bucket, grown): (&Bucket, &mut Grown)| {
             (grown.checked.replace(grown.bytes) != Some(grown.bytes)).then(|| (*bucket, grown.clone()))
         };
-        all.iter_mut().filter_map(changed).collect()
+        all.iter_mut().filter(|(_, grown)| !grown.dirs.is_empty()).filter_map(changed).collect()
     }
 
     /// An operation was carried out, with so many bytes.
@@ -88,9 +88,7 @@ impl Wide {
             // Asking would make the directory's first file wait for all deferred changes.
             Fop::MkDir { gfid, .. } => self.learn(*gfid, None),
             Fop::Write { gfid, .. } | Fop::Append { gfid } => {
-                if let Some(grown) = self.grown.lock().expect("no panic holds it").get_mut(&gfid.bucket()) {
-                    grown.bytes += bytes as u64;
-                }
+                self.grown.lock().expect("no panic holds it").entry(gfid.bucket()).or_default().bytes += bytes as u64;
             }
             // Names that somebody gives this attribute by hand count at once on his mount.
             Fop::SetXattr { gfid, name, value, .. } if name == XATTR_SPREAD => self.learn(*gfid, Some(value == "1")),

@@ -72,6 +72,20 @@ fn a_directory_that_outgrows_its_group_gives_new_files_to_all() {
 }
 
 #[test]
+fn files_that_are_written_some_time_after_their_creation_count_too() {
+    let (servers, _, mount) = with_dir();
+    for path in (0..60).map(|n| format!("/d/{n}")) {
+        for op in [Op::Create(path.clone()), Op::Write(path, vec![1; 16 << 10])] {
+            act(&mount.volume, &op).expect("done");
+            mount.volume.tend();
+        }
+    }
+    mount.volume.settle_all(Duration::ZERO);
+    let all = files(&servers);
+    assert!(!all.contains(&0), "{all:?}");
+}
+
+#[test]
 fn who_forbids_it_is_heard() {
     let (servers, model, mount) = with_dir();
     let gfid = walk(&mount.volume, "/d").expect("there").gfid;
