@@ -1,15 +1,27 @@
 //! A brick on a disk of its own that loses power: ext4 in an image, whose journal stops in the midst of the work.
 
 use super::*;
-use std::process::Command;
+use std::process::{Command, Output};
+use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A file system in an image; unmounted when it is dropped.
 pub(super) struct Disk(TempDir);
 
+/// Runs a command. Until its exec, a child has copies of all tests' descriptors, which keep their disks busy. So `umount` first waits
+/// for the commands that are running.
+fn execute(program: &str, args: &[&str]) -> std::io::Result<Output> {
+    static RUNNING: RwLock<()> = RwLock::new(());
+    if program == "umount" {
+        drop(RUNNING.write());
+    }
+    let _running = RUNNING.read();
+    Command::new(program).args(args).output()
+}
+
 pub(super) fn run(program: &str, args: &[&str]) {
-    let output = Command::new(program).args(args).output().expect(program);
+    let output = execute(program, args).expect(program);
     assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -49,7 +61,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").args(["-q", &self.at("disk")]).status();
+        let _ = execute("umount", &["-q", &self.at("disk")]);
     }
 }
 
