@@ -7,6 +7,7 @@
 //! `filesystem`, which volumes (`operations`) and unions (`union::operations`) implement.
 
 mod attach;
+mod bucket_pool;
 mod convert;
 mod device;
 mod dirs;
