@@ -28,6 +28,12 @@ fn launch_of(r: &ClientRequest, time: TimeSpec, gfid: Gfid) -> Launch {
     }
 }
 
+/// The directory that a change has just created. A repeated mkdir succeeds too, but leaves the mtime as it was.
+fn new_directory(r: &ClientRequest, reply: &Reply, time: TimeSpec) -> Option<Gfid> {
+    let (Fop::MkDir { .. }, Reply::Attr(dir)) = (&r.fop, reply) else { return None };
+    (dir.mtime == time && !r.retry && r.time != Some(MOVER_TIME)).then_some(dir.gfid)
+}
+
 /// What an fsync asks a disk for.
 pub(super) fn sync_op(gfid: Gfid, data_only: bool) -> DataOp {
     let gfid = if Mutation::SkipFsync.is_on() { Gfid::ROOT } else { gfid };
@@ -127,6 +133,7 @@ impl<S: Disk> ReplicaCore<S> {
             Ok(reply) => {
                 self.note_gate(&r.fop);
                 self.note_intent(r);
+                self.p.used_names.note(&r.fop, new_directory(r, &reply, time));
                 self.charge_removal(&r.fop, behind, &keep);
                 // It is kept only for its chunks, so no close will follow.
                 if let Some(&gfid) = keep.iter().find(|gfid| !self.sessions.is_open(**gfid) && self.now >= self.p.grace_until) {

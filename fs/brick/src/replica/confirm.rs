@@ -36,6 +36,8 @@ pub(super) struct Ask {
 enum Why {
     /// Compare with our own answer, then answer the client.
     Confirm { request: ClientRequest, mine: FopResult },
+    /// The same for a directory that the other brick looks up by name ([`super::listed_dirs`]).
+    ConfirmByName { request: ClientRequest, mine: FopResult },
     /// The least room of those asked so far, and who is still to be asked.
     Room { request: ClientRequest, least: StatFs, left: Vec<BrickId> },
     /// The repair in hand compares again; `true`: the directory around the object.
@@ -45,7 +47,9 @@ enum Why {
 impl Ask {
     pub fn client(&self) -> Option<(u64, u64)> {
         match &self.why {
-            Why::Confirm { request, .. } | Why::Room { request, .. } => Some((request.conn, request.request)),
+            Why::Confirm { request, .. } | Why::ConfirmByName { request, .. } | Why::Room { request, .. } => {
+                Some((request.conn, request.request))
+            }
             Why::Repair { .. } => None,
         }
     }
@@ -154,7 +158,10 @@ impl<S: Disk> ReplicaCore<S> {
         }
         let (Some(of), Some(probe)) = (second, probe_of(&r.fop)) else { return false };
         let mine = self.store.query(&probe);
-        self.ask(of, probe, Why::Confirm { request: r.clone(), mine });
+        match self.p.listed_dirs.take(&r.fop) {
+            Some(lookup) => self.ask(of, lookup, Why::ConfirmByName { request: r.clone(), mine }),
+            None => self.ask(of, probe, Why::Confirm { request: r.clone(), mine }),
+        }
         true
     }
 
@@ -201,6 +208,10 @@ impl<S: Disk> ReplicaCore<S> {
                     _ => least,
                 };
                 self.ask_for_room(request, least, left);
+            }
+            Why::ConfirmByName { request, mine } => {
+                let is_unchanged = probe_of(&request.fop).is_some_and(|probe| self.store.query(&probe) == mine);
+                self.admit(request, is_unchanged && mine.is_ok() && theirs.is_ok() && agree(&mine, &theirs));
             }
             Why::Confirm { request, mine } => {
                 let now_mine = self.store.query(&ask.probe);
@@ -462,7 +473,7 @@ impl<S: Disk> ReplicaCore<S> {
     pub(super) fn asks_in_new_epoch(&mut self) {
         for ask in std::mem::take(&mut self.p.asks).into_values() {
             match ask.why {
-                Why::Confirm { request, .. } | Why::Room { request, .. } => {
+                Why::Confirm { request, .. } | Why::ConfirmByName { request, .. } | Why::Room { request, .. } => {
                     self.p.by_op.remove(&(request.session, request.op));
                     self.p.room.push_back(request);
                 }

@@ -69,7 +69,7 @@
 //!   itself first, forwards with `seq`, and answers when all in-sync bricks have applied (`flight.rs`).
 //! - **Queries** are answered from its disk at once, but the answer is held until everything in flight that it shows is
 //!   complete, so nothing that could be undone is ever seen. One brick's negative answer, listing or open is checked with a
-//!   second (`confirm.rs`).
+//!   second (`confirm.rs`), except for a name that never existed (`used_names.rs`).
 //! - **Cold objects** are read in the background before the work that needs them runs (`prefetch.rs`), so the brick's thread does
 //!   not wait for the disk.
 //! - **A brick that does not answer** is removed by a proposal first; only the committed epoch ends the waiting. The
@@ -124,6 +124,7 @@ mod intents;
 mod join;
 mod limits;
 mod lineage;
+mod listed_dirs;
 mod locks;
 mod migration;
 mod missed;
@@ -145,6 +146,7 @@ mod touched;
 mod transfer;
 mod types;
 mod unhealed;
+mod used_names;
 
 #[cfg(test)]
 mod format_page;

@@ -4,6 +4,7 @@ use super::checkpoint::Checkpoint;
 use super::confirm::{Ask, Repair, RepairJob};
 use super::flight::{Flight, Held, Undoing};
 use super::join::Join;
+use super::listed_dirs::ListedDirs;
 use super::locks::{Locks, is_lock};
 use super::missed::Missed;
 use super::order::{Mode::Exclusive, keys};
@@ -15,6 +16,7 @@ use super::takeover::TakeOver;
 use super::transfer::Transfer;
 use super::types::{BrickId, ClientRequest, PeerMsg, RepOp, ReplicaError};
 use super::unhealed::Unhealed;
+use super::used_names::UsedNames;
 use super::{Disk, ReplicaCore, Role, Task, query::Query};
 use crate::touches::is_change;
 use brickraft_driver::mutation::Mutation;
@@ -110,6 +112,8 @@ pub(super) struct Primary {
     pub since: Time,
     /// The mtimes that this primary last set, to tell an altered directory from a right one. Bounded.
     pub set_times: BTreeMap<Gfid, TimeSpec>,
+    pub used_names: UsedNames,
+    pub listed_dirs: ListedDirs,
     pub pinged: Time,
     pub told: u64,
     /// Until then each secondary gets all ops from this brick.
@@ -140,6 +144,7 @@ impl Primary {
     pub fn forget_tracking(&mut self) {
         (self.gate, self.intents, self.change_log) = (None, None, None);
         self.missed.values_mut().for_each(Missed::forget_changes);
+        self.used_names = UsedNames::default();
         self.accounts.recount();
     }
 

@@ -51,6 +51,7 @@ impl<S: Disk> ReplicaCore<S> {
         if let Ok(Reply::Objects(objects)) = &mut result {
             objects.iter_mut().for_each(|(gfid, _, open)| *open = self.sessions.is_open(*gfid));
         }
+        self.p.listed_dirs.note(&query.request.fop, &result);
         let beside = match (&query.request.fop, &result) {
             (Fop::ReadDir { gfid, plus: true, .. }, Ok(Reply::Entries { entries, .. })) => self.store.bare_entries(*gfid, entries),
             _ => Bytes::new(),
@@ -79,7 +80,8 @@ impl<S: Disk> ReplicaCore<S> {
         if let Ok(Reply::StatFs(mine)) = result {
             return self.answer_statfs(query.request, mine);
         }
-        if !query.confirmed && result == Err(Errno::ENOENT) && self.confirm(&query.request) {
+        let may_be_lost = result == Err(Errno::ENOENT) && !self.p.used_names.never_existed(&query.request.fop);
+        if !query.confirmed && may_be_lost && self.confirm(&query.request) {
             return;
         }
         self.show(&query.request, result, payload);
@@ -105,7 +107,8 @@ impl<S: Disk> ReplicaCore<S> {
             Ok(Reply::Entries { entries, .. }) if !self.p.touch.is_empty() => shown.extend(entries.iter().map(|e| e.gfid)),
             _ => {}
         }
-        if let (Fop::Open { gfid, .. }, Ok(_)) = (&r.fop, &result) {
+        // The server's own open only compares the copies, and is never released.
+        if let (Fop::Open { gfid, .. }, Ok(_), 1..) = (&r.fop, &result, r.session) {
             self.sessions.open(r.session, *gfid);
             self.sessions.remember(r.session, r.op, result.clone());
         }

@@ -3,6 +3,7 @@
 use super::client::register;
 use super::recipes::{act, begin, world, write};
 use super::world::{World, ms};
+use crate::heal::{ExactAttr, HealStore};
 use crate::replica::{BrickId, ClientRequest, ReplicaCore, ReplicaEvent};
 use crate::store::{BrickStore, SimStore};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, Reply};
@@ -123,4 +124,24 @@ fn a_caller_gets_its_ticket_when_the_prefetch_ends() {
     release(&mut w, primary);
     w.run_for(ms(200));
     assert_eq!([(); 2].map(|()| core(&mut w, primary).poll_prefetched()), [Some(ticket), None]);
+}
+
+#[test]
+fn a_listing_that_is_checked_by_name_survives_a_rename_and_finds_damage() {
+    for (victim, is_renamed) in [(1, false), (2, false), (1, true), (2, true)] {
+        let (mut w, root, dir) = (world(2, 1), Gfid::ROOT, Gfid::in_bucket(Bucket(0), [77; 14]));
+        let list = |gfid| Fop::ReadDir { gfid, cookie: 0, bytes: 1 << 16, plus: true };
+        act(&mut w, 0, Fop::MkDir { parent: root, name: "d".into(), gfid: dir, mode: 0o755, uid: 0, gid: 0 }).unwrap();
+        act(&mut w, 0, Fop::Link { gfid: register(0), parent: dir, name: "f".into() }).unwrap();
+        act(&mut w, 0, list(root)).unwrap();
+        if is_renamed {
+            act(&mut w, 0, Fop::Rename { parent: root, name: "d".into(), new_parent: root, new_name: "e".into(), flags: 0 }).unwrap();
+        }
+        let (mtime, store) = (w.wall(victim), core(&mut w, victim).store());
+        store.damage_remove(dir, b"f").unwrap();
+        let (attr, _) = store.heal_stat(dir).unwrap();
+        store.heal_set_attr(dir, &ExactAttr { mtime, ..ExactAttr::from(&attr) }).unwrap();
+        assert!(matches!(act(&mut w, 0, list(dir)), Ok(Reply::Entries { entries, .. }) if entries.len() == 1));
+        core(&mut w, victim).store().query(&Fop::Lookup { parent: dir, name: "f".into() }).expect("repaired");
+    }
 }

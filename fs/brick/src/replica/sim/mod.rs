@@ -14,4 +14,5 @@ mod restored;
 mod seeds;
 mod slow_links;
 mod transfers;
+mod used_names;
 mod world;

@@ -8,6 +8,7 @@ use std::fs::File;
 use std::sync::Arc;
 
 const OPEN_DIRS_MAX: usize = 1024;
+const SEEN_DIRS_MAX: usize = 512;
 const OPEN_FILES_MAX: usize = 2048;
 /// No real tree is that deep; a chain of places that is, runs in a circle.
 const DEPTH_MAX: usize = 100_000;
@@ -39,6 +40,8 @@ pub(super) struct Handles {
     far: Arc<File>,
     dirs: Lru<Gfid, Arc<File>>,
     files: Lru<Gfid, Arc<File>>,
+    /// Directories that were found by name and not through the index; see [`super::seen`].
+    pub(super) seen: Lru<Gfid, Arc<File>>,
 }
 
 /// `index/ab`.
@@ -129,6 +132,7 @@ impl Handles {
             far: Arc::new(far),
             dirs: Lru::new(OPEN_DIRS_MAX),
             files: Lru::new(OPEN_FILES_MAX),
+            seen: Lru::new(SEEN_DIRS_MAX),
         }
     }
 
@@ -136,15 +140,18 @@ impl Handles {
     pub(super) fn forget(&mut self, gfid: Gfid) {
         self.dirs.remove(gfid);
         self.files.remove(gfid);
+        self.seen.remove(gfid);
     }
 
     /// Drops all of them.
     pub(super) fn forget_all(&mut self) {
         self.dirs.clear();
         self.files.clear();
+        self.seen.clear();
     }
 
     pub(super) fn remember_dir(&mut self, gfid: Gfid, dir: Arc<File>) {
+        self.seen.remove(gfid);
         self.dirs.put(gfid, dir);
     }
 
@@ -248,6 +255,8 @@ impl Handles {
             if let Some(dir) = self.cached_dir(at) {
                 break dir;
             }
+            // From now on the index decides, also if it lacks the directory.
+            self.seen.remove(at);
             let places = self.places(at)?;
             match places.as_slice() {
                 [DirPlace::At(parent, name)] => {
@@ -304,6 +313,7 @@ impl Handles {
 
     /// The directory's one place (not for those at the top).
     pub(super) fn place(&mut self, gfid: Gfid) -> Res<DirPlace> {
+        self.seen.remove(gfid);
         let mut places = self.places(gfid)?;
         if places.len() == 1 {
             return Ok(places.remove(0));

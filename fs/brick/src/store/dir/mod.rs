@@ -25,6 +25,7 @@ mod probe;
 mod query;
 mod redo;
 mod remove;
+mod seen;
 mod signature;
 mod sweep;
 mod sync_errors;

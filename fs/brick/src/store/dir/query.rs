@@ -4,6 +4,7 @@ use super::DirStore;
 use super::handles::{Obj, leaf_path};
 use super::pointer::pointer_at;
 use super::sys::{self, At, Res};
+use crate::store::SUBDIRS_AHEAD_MAX;
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
 use crate::store::{bits, check};
@@ -33,14 +34,18 @@ impl DirStore {
             Fop::Inspect { gfid, query } => crate::heal::inspect(self, *gfid, *query),
             Fop::Lookup { parent, name } => {
                 check::name_of_query(*parent, name)?;
-                let dir = self.handles.dir(*parent).map_err(|e| self.parent_error(*parent, e))?;
+                let dir = self.dir_for_query(*parent).map_err(|e| self.parent_error(*parent, e))?;
                 let (gfid, stat) = self.entry(&dir, name)?.ok_or(Errno::ENOENT)?;
+                if sys::is_dir(&stat) {
+                    self.note_seen(&dir, name, gfid);
+                }
                 Ok(match pointer_at(&dir, name, &stat)? {
                     Some(Pointer { to, kind }) => Reply::Pointer { pointer: gfid, to, kind },
                     None => Reply::Attr(sys::attr(gfid, &stat)),
                 })
             }
-            Fop::GetAttr { gfid } | Fop::Open { gfid, .. } => self.attr_of(*gfid).map(Reply::Attr),
+            Fop::GetAttr { gfid } => self.seen_dir(*gfid).map_or_else(|| self.attr_of(*gfid), |(_, attr)| Ok(attr)).map(Reply::Attr),
+            Fop::Open { gfid, .. } => self.attr_of(*gfid).map(Reply::Attr),
             Fop::Release { .. } => Ok(Reply::Done),
             Fop::ReadLink { gfid } => {
                 let (obj, _) = self.find(*gfid)?;
@@ -108,7 +113,7 @@ impl DirStore {
     /// # Errors
     /// `ENOENT`, or the disk's.
     pub fn directory(&mut self, gfid: Gfid) -> Result<std::sync::Arc<File>, Errno> {
-        self.handles.dir(gfid)
+        self.dir_for_query(gfid)
     }
 
     pub(super) fn attr_of(&mut self, gfid: Gfid) -> Res<Attr> {
@@ -143,10 +148,14 @@ impl DirStore {
     }
 
     fn read_dir(&mut self, gfid: Gfid, cookie: u64, bytes: usize, plus: bool) -> FopResult {
-        let (dir, _) = match self.find(gfid)? {
-            (Obj::Dir(dir), stat) => (dir, stat),
-            (Obj::Leaf(_), _) => return Err(Errno::ENOTDIR),
+        let dir = match self.seen_dir(gfid) {
+            Some((dir, _)) => dir,
+            None => match self.find(gfid)? {
+                (Obj::Dir(dir), _) => dir,
+                (Obj::Leaf(_), _) => return Err(Errno::ENOTDIR),
+            },
         };
+        let mut subdirs_left = if cookie == 0 && plus { SUBDIRS_AHEAD_MAX } else { 0 };
         let bytes = bytes.min(LISTING_BYTES_MAX);
         let (mut entries, mut used, mut at) = (Vec::new(), 0, cookie);
         loop {
@@ -165,6 +174,10 @@ impl DirStore {
                 }
                 // What vanished meanwhile, or is not ours, is left out.
                 if let Some((id, stat)) = self.entry(&dir, &raw.name)? {
+                    if sys::is_dir(&stat) && subdirs_left > 0 {
+                        subdirs_left -= 1;
+                        self.note_seen(&dir, &raw.name, id);
+                    }
                     let (gfid, kind, attr) = match pointer_at(&dir, &raw.name, &stat)? {
                         Some(Pointer { to, kind }) => (to, kind, None),
                         None => (id, sys::kind(&stat), plus.then(|| sys::attr(id, &stat))),
@@ -178,7 +191,7 @@ impl DirStore {
 
     /// See [`crate::store::BrickStore::bare_entries`].
     pub(super) fn bare(&mut self, dir: Gfid, entries: &[DirEntry]) -> Bytes {
-        let Ok((Obj::Dir(dir), _)) = self.find(dir) else { return Bytes::new() };
+        let Ok(dir) = self.dir_for_query(dir) else { return Bytes::new() };
         bits(entries, |entry| At::Path(&dir, &entry.name).has_only(|name| check::is_private_xattr(name) || name == XATTR_LABEL))
     }
 

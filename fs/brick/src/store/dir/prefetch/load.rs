@@ -34,7 +34,16 @@ impl Loader {
         match need {
             Need::Object(gfid) => self.object(*gfid),
             Need::Name(parent, name) => self.entry(&self.dir(*parent)?, name, for_heal),
-            Need::Listing { dir, cookie, entries } => self.listing(*dir, *cookie, *entries, for_heal),
+            Need::Listing { dir, cookie, entries } => {
+                // The brick first looks for a file with this gfid, and that name may lie in another block of the index.
+                sys::stat_opt(&self.private, &leaf_path(*dir))?;
+                self.listing((*dir, self.dir(*dir)?), *cookie, *entries, for_heal)
+            }
+            Need::SeenName(dir, name) => self.entry(dir, name, for_heal),
+            // The brick's descriptor has a position and flags of its own.
+            Need::SeenListing { dir, open, cookie, entries } => {
+                self.listing((*dir, sys::open_dir(open, b".")?), *cookie, *entries, for_heal)
+            }
             Need::Bucket(bucket, max) => {
                 let listing = Listing::read(&self.private, *bucket, None, false)?;
                 listing.gfids().iter().take(*max).for_each(|gfid| self.object(*gfid).unwrap_or_default());
@@ -85,10 +94,7 @@ impl Loader {
         }
     }
 
-    fn listing(&self, gfid: Gfid, mut cookie: u64, mut left: usize, for_heal: bool) -> Res<()> {
-        // The brick first looks for a file with this gfid, and that name may lie in another block of the index.
-        sys::stat_opt(&self.private, &leaf_path(gfid))?;
-        let dir = self.dir(gfid)?;
+    fn listing(&self, (gfid, dir): (Gfid, File), mut cookie: u64, mut left: usize, for_heal: bool) -> Res<()> {
         // The listing itself decides about the access time.
         fcntl_setfl(&dir, OFlags::NOATIME).map_err(std::io::Error::from)?;
         while left > 0 {

@@ -38,6 +38,10 @@ enum Need {
     Name(Gfid, Bytes),
     /// Up to `entries` names after `cookie`, and their inodes.
     Listing { dir: Gfid, cookie: u64, entries: usize },
+    /// As `Name`, in a directory that is [open without the index](super::seen).
+    SeenName(Arc<File>, Bytes),
+    /// As `Listing`, of such a directory.
+    SeenListing { dir: Gfid, open: Arc<File>, cookie: u64, entries: usize },
     /// The first objects of a bucket.
     Bucket(Bucket, usize),
     /// File data. `open`: the brick's own descriptor, if it has one, so that the kernel's read-ahead goes on.
@@ -78,6 +82,10 @@ impl DirStore {
     pub(super) fn start_prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
         self.prefetcher.is_idle = false;
         let (mut needs, for_heal) = match access {
+            Access::Fop(Fop::GetAttr { gfid }) if self.handles.seen.get(*gfid).is_some() => return false,
+            Access::Fop(fop @ (Fop::Lookup { .. } | Fop::ReadDir { .. })) => {
+                (needs_of_fop(fop).into_iter().map(|need| self.without_index(need)).collect(), false)
+            }
             Access::Fop(fop) => (needs_of_fop(fop), matches!(fop, Fop::Inspect { query: Inspection::Sums { .. }, .. })),
             Access::Heal(call) => (self.needs_of_heal(call), true),
         };
@@ -114,12 +122,25 @@ impl DirStore {
         is_started
     }
 
+    /// What a query needs instead, if its directory was just seen.
+    fn without_index(&mut self, need: Need) -> Need {
+        let seen = match need {
+            Need::Name(parent, ref name) => self.handles.seen.get(parent).map(|open| Need::SeenName(open, name.clone())),
+            Need::Listing { dir, cookie, entries } => {
+                self.handles.seen.get(dir).map(|open| Need::SeenListing { dir, open, cookie, entries })
+            }
+            _ => None,
+        };
+        seen.unwrap_or(need)
+    }
+
     /// Does the first steps of an operation on this thread, so that their wait can be measured whatever follows.
     fn load_here(&mut self, need: &Need) {
         match need {
             Need::Object(gfid) | Need::Listing { dir: gfid, .. } => drop(self.find(*gfid)),
             Need::Name(parent, name) => drop(self.handles.dir(*parent).and_then(|dir| sys::stat_opt(&dir, name))),
-            Need::Bucket(..) | Need::Data { .. } => {}
+            Need::SeenName(dir, name) => drop(sys::stat_opt(dir, name)),
+            Need::SeenListing { .. } | Need::Bucket(..) | Need::Data { .. } => {}
         }
     }
 

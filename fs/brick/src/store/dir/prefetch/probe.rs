@@ -62,7 +62,8 @@ impl DirStore {
                 other => other,
             },
             Need::Listing { dir, .. } => self.probe_dir(dir).max(Cached::Unsure),
-            Need::Bucket(..) => Cached::Unsure,
+            Need::SeenName(ref dir, ref name) => Cached::from(dentry(dir, name)).min(Cached::Unsure),
+            Need::SeenListing { .. } | Need::Bucket(..) => Cached::Unsure,
             Need::Data { gfid, offset, len, .. } => match self.probe_object(gfid) {
                 Cached::Yes => self.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
                 _ => Cached::No,

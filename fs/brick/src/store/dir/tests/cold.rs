@@ -4,8 +4,10 @@ use super::power::Disk;
 use super::*;
 use crate::heal::{HealCall, execute};
 use crate::store::dir::data::Finished;
+use crate::store::dir::handles::place_path;
 use crate::store::dir::prefetch::Prefetcher;
-use std::sync::mpsc;
+use crate::store::dir::sys;
+use std::sync::{Arc, mpsc};
 
 const FILES: u8 = 40;
 
@@ -53,7 +55,7 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
     let path = PathBuf::from(disk.at("disk/brick"));
     DirStore::create(&path, conformance::meta()).unwrap();
     let mut store = open(&path);
-    fill(&mut store, 8);
+    fill(&mut store, 10);
     // Opening a brick reads its dirty buckets.
     store.reset_dirty(&BucketSet::new()).unwrap();
     drop(store);
@@ -68,6 +70,11 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
         Fop::Lookup { parent: dir(1), name: "f20".into() },
         Fop::Open { gfid: file(2, 20), flags: 0 },
         Fop::ReadDir { gfid: dir(3), cookie: 0, bytes: 1 << 16, plus: true },
+        // The second of each pair is in a directory that the first has shown.
+        Fop::ReadDir { gfid: dir(109), cookie: 0, bytes: 1 << 16, plus: true },
+        Fop::ReadDir { gfid: dir(9), cookie: 0, bytes: 1 << 16, plus: true },
+        Fop::Lookup { parent: dir(110), name: "in".into() },
+        Fop::Lookup { parent: dir(10), name: "f20".into() },
     ];
     let calls = [
         HealCall::Objects { bucket: dir(4).bucket(), after: None, max: 100 },
@@ -143,4 +150,23 @@ fn writes_to_clean_buckets_wait_for_the_bitmap_on_the_ring() {
     assert!(done.len() == 3 && done.iter().all(|(_, done)| matches!(done, DataDone::Write(Ok(_)))), "{done:?}");
     b.reopen();
     assert_eq!(b.store().dirty(), &(1..=3).map(|d| dir(d).bucket()).collect());
+}
+
+#[test]
+fn a_walk_needs_no_index_but_a_heal_finds_it_damaged() {
+    let mut b = new();
+    fill(b.store(), 1);
+    b.reopen();
+    let private = Arc::clone(&b.store().handles.private);
+    let store = b.store();
+    let list = |gfid| Fop::ReadDir { gfid, cookie: 0, bytes: 1 << 16, plus: true };
+    store.handles.forget_all();
+    sys::unlink(&private, &place_path(dir(1))).unwrap();
+    assert_eq!(store.query(&list(dir(1))), Err(Errno::ENOENT));
+    for shows_it in [list(dir(101)), Fop::Lookup { parent: dir(101), name: "in".into() }] {
+        store.query(&shows_it).unwrap();
+        assert!(matches!(store.query(&list(dir(1))), Ok(Reply::Entries { entries, .. }) if entries.len() == FILES.into()));
+        assert_eq!(store.heal_stat(dir(1)).err(), Some(Errno::ENOENT));
+        assert_eq!(store.query(&Fop::GetAttr { gfid: dir(1) }), Err(Errno::ENOENT), "the check with a second brick sees it too");
+    }
 }

@@ -1,0 +1,66 @@
+//! Failed lookups that the primary answers alone, and those that it must still check.
+
+use super::client::register;
+use super::recipes::{act, begin, world};
+use super::world::{World, ms};
+use crate::replica::ReplicaError;
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply};
+use std::time::Duration;
+
+fn gfid(number: u8) -> Gfid {
+    Gfid::in_bucket(Bucket(0), [number; 14])
+}
+
+fn mkdir() -> Fop {
+    Fop::MkDir { parent: Gfid::ROOT, name: "d".into(), gfid: gfid(70), mode: 0o755, uid: 0, gid: 0 }
+}
+
+fn lookup() -> Fop {
+    Fop::Lookup { parent: gfid(70), name: "f".into() }
+}
+
+fn assert_lost_name_is_repaired(w: &mut World) {
+    let primary = w.config.primary;
+    w.nodes.get_mut(&primary).unwrap().core.as_mut().unwrap().store().damage_remove(gfid(70), b"f").unwrap();
+    assert!(matches!(act(w, 0, lookup()), Ok(Reply::Attr(_))));
+}
+
+#[test]
+fn a_name_that_never_existed_needs_no_second_brick() {
+    let mut w = world(2, 2);
+    act(&mut w, 0, mkdir()).unwrap();
+    w.cut(1, 2);
+    begin(&mut w, 0, lookup());
+    begin(&mut w, 1, Fop::Lookup { parent: Gfid::ROOT, name: "f".into() });
+    w.run_for(ms(50));
+    assert_eq!(w.clients[0].results.last(), Some(&Err(ReplicaError::Errno(Errno::ENOENT))));
+    assert!(!w.clients[1].is_idle(), "the root is older than this primary");
+}
+
+#[test]
+fn a_lost_name_is_repaired_however_it_was_added() {
+    let parent = gfid(70);
+    let changes = [
+        Fop::Create { parent, name: "f".into(), gfid: gfid(71), mode: 0o600, uid: 0, gid: 0, open: false },
+        Fop::Link { gfid: register(0), parent, name: "f".into() },
+        Fop::Rename { parent: Gfid::ROOT, name: "r0".into(), new_parent: parent, new_name: "f".into(), flags: 0 },
+    ];
+    for change in changes {
+        let mut w = world(2, 1);
+        act(&mut w, 0, mkdir()).unwrap();
+        act(&mut w, 0, change).unwrap();
+        assert_lost_name_is_repaired(&mut w);
+    }
+}
+
+#[test]
+fn a_mkdir_that_is_repeated_at_a_new_primary_does_not_make_the_directory_new() {
+    let mut w = world(3, 1);
+    act(&mut w, 0, mkdir()).unwrap();
+    act(&mut w, 0, Fop::Link { gfid: register(0), parent: gfid(70), name: "f".into() }).unwrap();
+    w.crash(w.config.primary);
+    w.run_for(Duration::from_secs(5));
+    act(&mut w, 0, lookup()).unwrap();
+    act(&mut w, 0, mkdir()).unwrap();
+    assert_lost_name_is_repaired(&mut w);
+}
