@@ -87,6 +87,8 @@ mutations! {
     TrustBackgroundPrefetch,
     /// A change of one object does not recall the object leases on it.
     KeepObjectLease,
+    /// A mount serves the content that came with a lookup, although the file has changed since.
+    TrustLookupContent,
 }
 
 #[cfg(debug_assertions)]

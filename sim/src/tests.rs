@@ -102,7 +102,7 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::LoseRange | Mutation::DropMovedLocks | Mutation::SkipChunkSync => Scenario::SeveralGroups,
         Mutation::RenumberPipelinedRetry => Scenario::Streaming,
         Mutation::TrustBackgroundPrefetch => Scenario::TreeScan,
-        Mutation::KeepObjectLease => Scenario::BusyDirectory,
+        Mutation::KeepObjectLease | Mutation::TrustLookupContent => Scenario::BusyDirectory,
         Mutation::KeepTruncatedStripes | Mutation::IgnoreKernelCache => Scenario::Striping,
         _ => Scenario::OneGroup,
     }

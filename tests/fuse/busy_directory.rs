@@ -9,12 +9,12 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The attribute requests that the running servers have answered. They publish the counts once a second.
-fn queries(cluster: &Cluster) -> usize {
+/// The operations of one kind that the running servers have answered. They publish the counts once a second.
+fn operations(cluster: &Cluster, kind: &str) -> usize {
     std::thread::sleep(Duration::from_millis(1200));
     let pages = run(&mut cluster.in_network(&["curl", "-s", "--noproxy", "*", "http://127.0.0.[1-3]:2379/metrics"]));
     let counts = pages.lines().filter(|line| line.starts_with("brickraft_brick_operation_duration_seconds_count"));
-    let counts = counts.filter(|line| line.contains("\"stat\""));
+    let counts = counts.filter(|line| line.contains(&format!("\"{kind}\"")));
     counts.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
 }
 
@@ -46,13 +46,13 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
     };
     contend(Duration::from_secs(2), STATS);
     wait_for("most fstat calls cost no request", PATIENCE, || {
-        let (before, stats) = (queries(&cluster), STATS * contend(Duration::from_secs(1), STATS));
-        (before > 0 && queries(&cluster) - before < stats / 4).then_some(())
+        let (before, stats) = (operations(&cluster, "stat"), STATS * contend(Duration::from_secs(1), STATS));
+        (before > 0 && operations(&cluster, "stat") - before < stats / 4).then_some(())
     });
     // The kernel checks the directory twice for each new file.
     wait_for("most permission checks cost no request", PATIENCE, || {
-        let (before, files) = (queries(&cluster), contend(Duration::from_secs(1), 0));
-        (queries(&cluster) - before < files / 2).then_some(())
+        let (before, files) = (operations(&cluster, "stat"), contend(Duration::from_secs(1), 0));
+        (operations(&cluster, "stat") - before < files / 2).then_some(())
     });
     let directory = File::open(&ours).expect("open");
     let writer = File::options().write(true).open(theirs.join("file")).expect("open");
@@ -79,4 +79,43 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
     contend(Duration::from_millis(300), STATS);
     fs::rename(&theirs, theirs.with_extension("old")).expect("rename");
     assert_eq!(fs::metadata(&ours).expect_err("renamed").kind(), ErrorKind::NotFound);
+}
+
+#[test]
+fn a_small_file_comes_with_its_lookup_but_never_stale_or_damaged() {
+    let mut cluster = Cluster::start();
+    cluster.create("v", 3, &[0, 1, 2]);
+    let primary = cluster.in_sync("v");
+    let mounts = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    let [ours, theirs] = mounts.each_ref().map(|mount| mount.dir.join("busy"));
+    fs::create_dir(&theirs).expect("mkdir");
+    let mut numbers = 0_u32..;
+    // In each round one new file is read, and another is only looked up. Returns the names of the latter.
+    let mut contend = || -> Vec<String> {
+        let round = |number: u32| {
+            let [own, read, unread] = ["own", "read", "unread"].map(|kind| format!("{kind}{number}"));
+            File::create(ours.join(own)).expect("create");
+            [&read, &unread].into_iter().for_each(|name| fs::write(theirs.join(name), "old").expect("create"));
+            assert_eq!(fs::read_to_string(ours.join(read)).expect("read"), "old");
+            assert_eq!(fs::metadata(ours.join(&unread)).expect("stat").len(), 3);
+            unread
+        };
+        numbers.by_ref().take(100).map(round).collect()
+    };
+    wait_for("files are read before they are opened", PATIENCE, || {
+        let (before, rounds) = (operations(&cluster, "read"), contend().len());
+        (operations(&cluster, "read") - before > rounds * 3 / 2).then_some(())
+    });
+    fs::write(theirs.join("damaged"), "old").expect("create");
+    contend();
+    fs::write(cluster.disk(primary).join("v/busy/damaged"), "bad").expect("damage the primary's copy");
+    assert_eq!(fs::read_to_string(ours.join("damaged")).expect("read"), "old");
+    for (writer, cuts_power) in [(&ours, false), (&theirs, false), (&theirs, true)] {
+        let name = contend().pop().expect("a name");
+        if cuts_power {
+            cluster.cut_power(&[primary]);
+        }
+        File::options().write(true).open(writer.join(&name)).and_then(|file| file.write_all_at(b"new", 0)).expect("overwrite");
+        assert_eq!(fs::read_to_string(ours.join(name)).expect("read"), "new");
+    }
 }

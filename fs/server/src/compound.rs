@@ -9,10 +9,10 @@ use crate::brick::{BrickServer, Response, Route, Sink};
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::task;
 use brickraft_vocabulary::caller::User;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::{Outcome, Step, fits};
 use brickraft_vocabulary::volume::Through;
-use brickraft_vocabulary::wire::SeveralAnswer;
+use brickraft_vocabulary::wire::{NoAtime, SeveralAnswer};
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -176,10 +176,26 @@ impl<'a> CompoundExecutor<'a> {
         }
     }
 
+    /// See [`Step::ReadLeased`]. Squashed users get no leases, so there are no permissions to check.
+    async fn read_leased(&mut self, no_atime: NoAtime, position: Position, file: &Attr, bytes_max: u32) -> Option<Bytes> {
+        let len = u32::try_from(file.size).ok().filter(|len| file.kind == FileKind::File && (1..=bytes_max).contains(len))?;
+        let read = Fop::Read { gfid: file.gfid, offset: 0, len };
+        self.server.check_boundary(self.admission, &read, &[]).ok()?;
+        // An open compares the copies. If it has repaired this one, the leased attributes are wrong.
+        let (opened, _) = self.execute_own(position.epoch, Fop::Open { gfid: file.gfid, flags: 0 }).await.ok()?;
+        if !matches!(opened, Reply::Attr(now) if (now.size, now.mtime) == (file.size, file.mtime)) {
+            return None;
+        }
+        self.server.core(|core| core.files().prepare_atime(&read, no_atime));
+        let (_, content) = self.execute(self.session, position, Through::default(), read, Bytes::new()).await.ok()?;
+        (content.len() == len as usize).then_some(content)
+    }
+
     /// Executes `steps` in order, up to the first failure of a step that is not deferred.
     pub(crate) async fn compound(
         &mut self,
         user: Option<User>,
+        no_atime: NoAtime,
         position: Position,
         steps: &[Step],
         mut payload: Bytes,
@@ -193,13 +209,22 @@ impl<'a> CompoundExecutor<'a> {
             if listings.is_empty() && self.admission.anonymous(user) == Ok(None) {
                 listings = self.list_together(position.step(index), &steps[index..]).await;
             }
-            let answer = match listings.pop_front() {
-                Some(listing) => listing,
-                None if *step == Step::LeaseObject => lease_answer(match (steps[..index].last().and_then(Step::fop), outcomes.last()) {
+            let answer = match (listings.pop_front(), step) {
+                (Some(listing), _) => listing,
+                (None, Step::LeaseObject) => lease_answer(match (steps[..index].last().and_then(Step::fop), outcomes.last()) {
                     (Some(fop), Some((Ok(Reply::Attr(attr)), _))) => self.server.lease_object(self.admission, self.session, fop, attr),
                     _ => false,
                 }),
-                None => self.step(user, position.step(index), step, payload.split_to(step.bytes())).await,
+                (None, Step::ReadLeased { bytes_max }) => {
+                    let content = match (&steps[..index], &outcomes[..]) {
+                        ([.., Step::LeaseObject], [.., (Ok(Reply::Attr(file)), _), (Ok(Reply::Leased), _)]) => {
+                            self.read_leased(no_atime, position.step(index), file, *bytes_max).await
+                        }
+                        _ => None,
+                    };
+                    Ok(content.map_or((Reply::Done, Bytes::new()), |content| (Reply::Payload, content)))
+                }
+                (None, _) => self.step(user, position.step(index), step, payload.split_to(step.bytes())).await,
             };
             match answer {
                 Ok(done) => outcomes.push(split_payload(Ok(done), &mut data)),

@@ -32,7 +32,7 @@ impl BrickServer {
                 if admission.refusal(&read.fop()).is_some() || admission.squashes() {
                     return Err(io::ErrorKind::PermissionDenied.into());
                 }
-                window.reserve(request.id, &read.fop());
+                window.reserve(request.id, read.fop().answer_bytes());
                 self.prefetch(&Fop::GetAttr { gfid: read.gfid }).await;
                 if !self.may_see(admission, read.gfid) {
                     return Err(io::ErrorKind::PermissionDenied.into());

@@ -9,7 +9,7 @@
 
 use crate::transport::{Incoming, Message, invalid};
 use brickraft_driver::task;
-use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX};
+use brickraft_vocabulary::fop::PAYLOAD_BYTES_MAX;
 use brickraft_vocabulary::group::BrickId;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -157,8 +157,8 @@ impl Window {
     }
 
     /// Reserves room for the data that the response to request `id` will carry for `fop`.
-    pub(crate) fn reserve(&self, id: u64, fop: &Fop) {
-        let more = fop.answer_bytes().min(PAYLOAD_BYTES_MAX);
+    pub(crate) fn reserve(&self, id: u64, answer_bytes: usize) {
+        let more = answer_bytes.min(PAYLOAD_BYTES_MAX);
         if more == 0 {
             return;
         }
@@ -195,7 +195,7 @@ impl Drop for Window {
 mod tests {
     use super::*;
     use brickraft_driver::LocalFuture;
-    use brickraft_vocabulary::fop::Gfid;
+    use brickraft_vocabulary::fop::{Fop, Gfid};
     use bytes::Bytes;
 
     /// Requests without end, each with the same payload.
@@ -212,7 +212,7 @@ mod tests {
     async fn fill(window: &Window, payload_bytes: usize, fop: &Fop) -> u64 {
         let mut flood = Flood(0, vec![0; payload_bytes].into());
         while window.has_room() {
-            window.reserve(window.next(&mut flood).await.expect("a request").expect("one more").id, fop);
+            window.reserve(window.next(&mut flood).await.expect("a request").expect("one more").id, fop.answer_bytes());
         }
         flood.0
     }

@@ -230,7 +230,7 @@ impl<'a> Reader<'a> {
 
     async fn operation(&mut self, request: Request, position: Position, through: Through, fop: Fop) {
         let Request { id, user, no_atime, payload } = request;
-        self.window.reserve(id, &fop);
+        self.window.reserve(id, fop.answer_bytes());
         if let Some(refusal) = self.admission.refusal(&fop) {
             return self.reply(id, Err(refusal));
         }
@@ -257,7 +257,7 @@ impl<'a> Reader<'a> {
     async fn compound(&mut self, request: Request, position: Position, steps: &[Step]) {
         let Request { id, user, no_atime, payload } = request;
         let fops = steps.iter().filter_map(Step::fop);
-        fops.clone().for_each(|fop| self.window.reserve(id, fop));
+        steps.iter().for_each(|step| self.window.reserve(id, step.answer_bytes()));
         self.server.prefetch_for(self.session, fops.clone()).await;
         self.server.prepare_projects(self.admission, self.session, operations(steps, &payload)).await;
         let permit = self.server.permit(self.admission, self.session, fops.clone()).await;
@@ -271,7 +271,7 @@ impl<'a> Reader<'a> {
         self.pipeline().drain().await;
         let (outcomes, data) = match self.pipeline().failure() {
             Some(error) => (Err(error), Bytes::new()),
-            None => Box::pin(self.executor().compound(user, position, steps, payload)).await,
+            None => Box::pin(self.executor().compound(user, no_atime, position, steps, payload)).await,
         };
         match &outcomes {
             Ok(_) => permit.finish(),

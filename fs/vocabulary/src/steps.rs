@@ -67,6 +67,12 @@ pub enum Step {
     /// Asks for an [object lease](crate::leases::objects) on the file or directory whose attributes the previous step returned. The replies
     /// are those of `Lease`. Only for servers with [`OBJECT_LEASES`](crate::wire::OBJECT_LEASES).
     LeaseObject,
+    /// Reads the whole file that the previous `LeaseObject` has leased, after the checks of an open. It never fails: the reply is
+    /// [`Reply::Payload`], or [`Reply::Done`] if nothing was read. Only for servers with [`OBJECT_LEASES`](crate::wire::OBJECT_LEASES).
+    ReadLeased {
+        /// A larger file is not read.
+        bytes_max: u32,
+    },
 }
 
 /// What became of an operation; the [`Bytes`] are the data of a read.
@@ -90,8 +96,14 @@ impl Step {
     pub const fn fop(&self) -> Option<&Fop> {
         match self {
             Self::Do { fop, .. } | Self::Make { fop, .. } | Self::Late { fop, .. } => Some(fop),
-            Self::DropSetId { .. } | Self::Lease { .. } | Self::LeaseObject => None,
+            Self::DropSetId { .. } | Self::Lease { .. } | Self::LeaseObject | Self::ReadLeased { .. } => None,
         }
+    }
+
+    /// The most data that its reply can carry.
+    #[must_use]
+    pub fn answer_bytes(&self) -> usize {
+        if let Self::ReadLeased { bytes_max } = self { *bytes_max as usize } else { self.fop().map_or(0, Fop::answer_bytes) }
     }
 
     /// Whether nobody waits for it.
@@ -110,7 +122,7 @@ impl Step {
     #[must_use]
     pub fn questions(&self) -> Vec<Fop> {
         match self {
-            Self::Do { .. } | Self::Late { .. } | Self::Lease { .. } | Self::LeaseObject => Vec::new(),
+            Self::Do { .. } | Self::Late { .. } | Self::Lease { .. } | Self::LeaseObject | Self::ReadLeased { .. } => Vec::new(),
             Self::DropSetId { gfid, .. } => vec![Fop::GetAttr { gfid: *gfid }],
             Self::Make { fop, umask } => {
                 let Some((gfid, mode)) = makes(fop) else { return Vec::new() };
@@ -134,7 +146,7 @@ impl Step {
         };
         match self {
             Self::Do { fop, .. } | Self::Late { fop, .. } => Ok(Some(fop.clone())),
-            Self::Lease { .. } | Self::LeaseObject => Ok(None),
+            Self::Lease { .. } | Self::LeaseObject | Self::ReadLeased { .. } => Ok(None),
             Self::DropSetId { gfid, by_root } => {
                 let mode = without_set_id(&attr()?, *by_root);
                 Ok(mode.map(|mode| Fop::SetAttr { gfid: *gfid, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }))
@@ -213,7 +225,7 @@ pub fn one_by_one(steps: &[Step], payload: &[u8], mut ask: impl FnMut(Option<usi
 pub fn fits(steps: &[Step], payload: usize) -> bool {
     steps.len() <= if steps.iter().all(Step::is_late) { LATE_MAX } else { STEPS_MAX }
         && steps.iter().map(Step::bytes).sum::<usize>() == payload
-        && steps.iter().filter_map(Step::fop).map(Fop::answer_bytes).sum::<usize>() <= PAYLOAD_BYTES_MAX
+        && steps.iter().map(Step::answer_bytes).sum::<usize>() <= PAYLOAD_BYTES_MAX
 }
 
 #[cfg(test)]
@@ -242,6 +254,7 @@ mod tests {
         let late = Step::Late { fop: Fop::StatFs, bytes: 0, time: TimeSpec::default() };
         assert!(fits(&vec![late.clone(); LATE_MAX], 0) && !fits(&vec![late; LATE_MAX + 1], 0));
         assert!(!fits(&[write(3)], 4) && !fits(&[write(u32::MAX), write(u32::MAX)], 4));
+        assert!(!fits(&[read(1), Step::ReadLeased { bytes_max: full }], 0));
         assert!(!fits(&[read(full), read(1)], 0) && !fits(&vec![write(0); STEPS_MAX + 1], 0));
     }
 

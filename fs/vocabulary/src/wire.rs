@@ -151,7 +151,7 @@ pub const STRIPES: u64 = 2048;
 pub const KERNEL_CACHES: u64 = 4096;
 /// A feature: the server takes [`Fop::Project`].
 pub const PROJECTS: u64 = 8192;
-/// A feature: the server takes [`Step::LeaseObject`].
+/// A feature: the server takes [`Step::LeaseObject`] and [`Step::ReadLeased`].
 pub const OBJECT_LEASES: u64 = 16_384;
 /// A feature: the server takes a [`SessionHello`], and the answer [`IDLE`].
 pub const SERVER_SESSIONS: u64 = 32_768;

@@ -55,7 +55,7 @@ impl Client {
             _ if matches!(step.fop(), Some(Fop::Stripe { .. })) => needs | STRIPES,
             Step::Late { fop: Fop::Read { .. }, .. } => needs | LATE | LATE_READS,
             Step::Late { .. } => needs | LATE,
-            Step::LeaseObject => needs | OBJECT_LEASES,
+            Step::LeaseObject | Step::ReadLeased { .. } => needs | OBJECT_LEASES,
             _ => needs,
         });
         let answer = self.persist(caller, Some((first, &steps)), self.options.op_timeout, |route, features, _, deadline| {

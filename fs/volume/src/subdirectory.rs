@@ -57,7 +57,7 @@ impl Top {
             steps.to_mut().iter_mut().for_each(|step| match step {
                 Step::Do { fop, .. } | Step::Make { fop, .. } | Step::Late { fop, .. } => self.translate(fop),
                 Step::DropSetId { gfid, .. } => *gfid = self.inward(*gfid),
-                Step::Lease { .. } | Step::LeaseObject => {}
+                Step::Lease { .. } | Step::LeaseObject | Step::ReadLeased { .. } => {}
             });
         }
         steps

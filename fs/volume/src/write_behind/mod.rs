@@ -481,7 +481,8 @@ impl<V: LeaseClient> Shared<V> {
     ) -> Result<Vec<Outcome>, Errno> {
         let before = self.basis().inspect(|basis| self.count_on(*basis, &mut state));
         let (mut begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
-        let (sent, mut object) = (state.cache.now(), state.cache.object_lease_steps(steps));
+        let read = state.fetched.read_with_lookup().filter(|_| (self.options)().fetches);
+        let (sent, mut object) = (state.cache.now(), state.cache.object_lease_steps(steps, read));
         drop(state);
         if !object.is_empty() && !self.volume.has_object_leases() {
             object.clear();
@@ -513,8 +514,10 @@ impl<V: LeaseClient> Shared<V> {
                 let now = (!self.volume.no_atime().files).then(|| state.clock.roughly());
                 let grant = state.cache.grant(steps, &outcomes, leases.object_outcomes(), sent);
                 state.cache.end(steps, &outcomes, begun, now);
-                if let Some(grant) = grant.filter(|_| goes_on) {
-                    state.cache.add_object_lease(grant);
+                state.fetched.note_lookup(leases.object_outcomes());
+                if let Some((gfid, content)) = grant.filter(|_| goes_on).and_then(|grant| state.cache.add_object_lease(grant, now)) {
+                    let current = if Mutation::TrustLookupContent.is_on() { u64::MAX } else { state.cache.now() };
+                    state.fetched.keep(gfid, current, &content);
                 }
             }
             // Whatever somebody else has learnt meanwhile may have been before this change.

@@ -7,9 +7,12 @@ use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::fop::{Attr, Bucket, Gfid};
 use brickraft_vocabulary::leases::objects::is_unchanged;
 use bytes::Bytes;
+use std::collections::VecDeque;
 
 /// Beyond this many leases all are forgotten.
 const LEASES_MAX: usize = 100_000;
+/// The mount's last changes that are remembered. A response that more have overtaken is not cached.
+const CHANGES_MAX: usize = 256;
 
 /// A directory whose mode and owner are current.
 #[derive(Debug)]
@@ -33,6 +36,8 @@ pub(super) struct ObjectLeases {
     /// Leases that were added since `cleared`.
     added: usize,
     cleared: u64,
+    /// When this mount began or ended a change of an object in a bucket that it does not hold, oldest first.
+    changes: VecDeque<(u64, Gfid)>,
 }
 
 impl ObjectLeases {
@@ -47,6 +52,19 @@ impl ObjectLeases {
     /// When all leases were last forgotten.
     pub(super) const fn cleared(&self) -> u64 {
         self.cleared
+    }
+
+    pub(super) fn note_change(&mut self, gfid: Gfid, now: u64) {
+        if self.changes.len() == CHANGES_MAX {
+            self.changes.pop_front();
+        }
+        self.changes.push_back((now, gfid));
+    }
+
+    /// Whether this mount may have changed the object after `time`.
+    pub(super) fn may_have_changed(&self, gfid: Gfid, time: u64) -> bool {
+        let mut later = self.changes.iter().rev().take_while(|(at, _)| *at > time);
+        time < self.cleared || later.clone().count() == CHANGES_MAX || later.any(|(_, changed)| *changed == gfid)
     }
 
     fn make_room(&mut self, gfid: Gfid, now: u64) -> &mut InBucket {

@@ -115,11 +115,6 @@ impl Scope {
         !self.holds_bucket(bucket) && self.given_back.get(&bucket).is_none_or(|time| *time <= asked) && self.objects.cleared() <= asked
     }
 
-    /// Whether a change of this mount began or ended in a bucket that it does not hold.
-    pub(super) fn has_changed_since(&self, bucket: Bucket, time: u64) -> bool {
-        self.changed.get(&bucket).is_some_and(|changed| *changed > time)
-    }
-
     /// Whether nobody else looks at an object.
     pub(super) fn writes(&self, gfid: Gfid) -> bool {
         self.is_alone() || !gfid.is_per_group() && self.writes_bucket(gfid.bucket())
@@ -139,6 +134,7 @@ impl Scope {
     pub(super) fn changes(&mut self, gfid: Gfid, time: u64) {
         if !self.holds_bucket(gfid.bucket()) {
             self.changed.insert(gfid.bucket(), time);
+            self.objects.note_change(gfid, time);
         }
     }
 

@@ -3,7 +3,7 @@
 
 use super::{MetadataCache, Name, far_object};
 use crate::write_behind::object_leases::LeasedDir;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use bytes::Bytes;
 
@@ -16,13 +16,14 @@ pub(in crate::write_behind) struct Grant {
     /// The object's name in [`Gfid::FAR`], if the request looked that up.
     far: Option<Bytes>,
     lacks_capability: bool,
+    content: Option<Bytes>,
     /// False: this mount may have changed the object since the request. The lease counts, but the response does not.
     is_current: bool,
 }
 
 impl MetadataCache {
-    /// The steps to append to a request in order to lease its object; none if that is of no use.
-    pub(in crate::write_behind) fn object_lease_steps(&self, steps: &[Step]) -> Vec<Step> {
+    /// The steps to append to a request in order to lease its object; none if that is of no use. `read` goes with the lookup of a file.
+    pub(in crate::write_behind) fn object_lease_steps(&self, steps: &[Step], read: Option<Step>) -> Vec<Step> {
         let [Step::Do { fop, .. } | Step::Make { fop, .. }] = steps else { return Vec::new() };
         let object = match fop {
             Fop::Lookup { parent: Gfid::FAR, name } => far_object(name),
@@ -37,6 +38,7 @@ impl MetadataCache {
             (Some(gfid), Fop::Create { .. }) => {
                 vec![Step::LeaseObject, Step::plain(Fop::GetXattr { gfid, name: Bytes::from_static(XATTR_CAPABILITY) })]
             }
+            (Some(_), Fop::Lookup { .. }) => [Step::LeaseObject].into_iter().chain(read).collect(),
             (Some(_), _) => vec![Step::LeaseObject],
         }
     }
@@ -49,12 +51,15 @@ impl MetadataCache {
             attr: attr.clone(),
             far: if let Some(Fop::Lookup { parent: Gfid::FAR, name }) = step.fop() { Some(name.clone()) } else { None },
             lacks_capability: matches!(rest, [Err(Errno::ENODATA)]),
-            is_current: !self.scope.has_changed_since(attr.gfid.bucket(), asked),
+            content: if let [Ok((Reply::Payload, content))] = rest { Some(content.clone()) } else { None },
+            is_current: !self.scope.objects.may_have_changed(attr.gfid, asked),
         })
     }
 
-    /// Starts to use a lease. To be called after [`Self::end`].
-    pub(in crate::write_behind) fn add_object_lease(&mut self, Grant { attr, far, lacks_capability, is_current }: Grant) {
+    /// Starts to use a lease. To be called after [`Self::end`], with the same `now`. Returns a file's content, if that came
+    /// with it and is current.
+    pub(in crate::write_behind) fn add_object_lease(&mut self, grant: Grant, now: Option<TimeSpec>) -> Option<(Gfid, Bytes)> {
+        let Grant { attr, far, lacks_capability, content, is_current } = grant;
         self.time += 1;
         let is_current = is_current && !self.changing.contains_key(&attr.gfid);
         if attr.kind == FileKind::File {
@@ -62,10 +67,12 @@ impl MetadataCache {
             if is_current {
                 self.learn_attr(&attr, self.time);
                 self.entry(attr.gfid).lacks.extend(lacks_capability.then_some(Bytes::from_static(XATTR_CAPABILITY)));
+                return content.inspect(|_| self.accessed(attr.gfid, now)).map(|content| (attr.gfid, content));
             }
         } else if is_current {
             self.scope.objects.add_dir(LeasedDir { attr, far }, self.time);
         }
+        None
     }
 
     /// The attributes for a path walk, if `steps` ask for those of a directory with an object lease.

@@ -272,7 +272,7 @@ impl MetadataCache {
     }
 
     /// A file was read. Its time of the last access changes as bricks have it that are mounted with `relatime`, the default.
-    fn accessed(&mut self, gfid: Gfid, now: Option<TimeSpec>) {
+    pub(super) fn accessed(&mut self, gfid: Gfid, now: Option<TimeSpec>) {
         let Some(object) = self.objects.get_mut(&gfid) else { return };
         object.was_read = true;
         let (Some(attr), Some(now)) = (&mut object.attr, now) else { return };
@@ -460,6 +460,20 @@ mod tests {
         });
         assert_eq!(cache.attr(FILE, Sure::Exactly), Some(&file(5)));
         assert!(cache.name(DIR, &NAME).is_some());
+    }
+
+    #[test]
+    fn content_that_comes_with_a_lookup_is_dropped_only_if_a_change_of_its_file_may_have_overtaken_it() {
+        let other = DIR.moved_to(FILE.bucket());
+        for (changed, is_kept) in [(vec![other], true), (vec![FILE], false), ([vec![FILE], vec![other; 1000]].concat(), false)] {
+            let mut cache = MetadataCache::default();
+            cache.keep(Basis::Leases(Alone { since: Instant::now(), until: Instant::now() }), (1, 1));
+            let (steps, asked) = ([Step::plain(Fop::Lookup { parent: DIR, name: NAME.clone() })], cache.now());
+            changed.into_iter().for_each(|gfid| ask(&mut cache, Fop::Append { gfid }, Reply::Done, |_, _| {}));
+            let appended = [plain(Reply::Leased), Ok((Reply::Payload, "old".into()))];
+            let grant = cache.grant(&steps, &[plain(Reply::Attr(file(3)))], &appended, asked).expect("a lease");
+            assert_eq!((cache.add_object_lease(grant, None).is_some(), cache.attr(FILE, Sure::Roughly).is_some()), (is_kept, is_kept));
+        }
     }
 
     #[test]
