@@ -19,6 +19,14 @@ fn lookup() -> Fop {
     Fop::Lookup { parent: gfid(70), name: "f".into() }
 }
 
+fn world_with_new_directory(bricks: u64) -> World {
+    let mut w = world(bricks, 2);
+    // The client learns the epoch first: a mkdir that it has to send again does not count.
+    act(&mut w, 0, Fop::StatFs).unwrap();
+    act(&mut w, 0, mkdir()).unwrap();
+    w
+}
+
 fn assert_lost_name_is_repaired(w: &mut World) {
     let primary = w.config.primary;
     w.nodes.get_mut(&primary).unwrap().core.as_mut().unwrap().store().damage_remove(gfid(70), b"f").unwrap();
@@ -27,8 +35,7 @@ fn assert_lost_name_is_repaired(w: &mut World) {
 
 #[test]
 fn a_name_that_never_existed_needs_no_second_brick() {
-    let mut w = world(2, 2);
-    act(&mut w, 0, mkdir()).unwrap();
+    let mut w = world_with_new_directory(2);
     w.cut(1, 2);
     begin(&mut w, 0, lookup());
     begin(&mut w, 1, Fop::Lookup { parent: Gfid::ROOT, name: "f".into() });
@@ -46,8 +53,7 @@ fn a_lost_name_is_repaired_however_it_was_added() {
         Fop::Rename { parent: Gfid::ROOT, name: "r0".into(), new_parent: parent, new_name: "f".into(), flags: 0 },
     ];
     for change in changes {
-        let mut w = world(2, 1);
-        act(&mut w, 0, mkdir()).unwrap();
+        let mut w = world_with_new_directory(2);
         act(&mut w, 0, change).unwrap();
         assert_lost_name_is_repaired(&mut w);
     }
@@ -55,8 +61,7 @@ fn a_lost_name_is_repaired_however_it_was_added() {
 
 #[test]
 fn a_mkdir_that_is_repeated_at_a_new_primary_does_not_make_the_directory_new() {
-    let mut w = world(3, 1);
-    act(&mut w, 0, mkdir()).unwrap();
+    let mut w = world_with_new_directory(3);
     act(&mut w, 0, Fop::Link { gfid: register(0), parent: gfid(70), name: "f".into() }).unwrap();
     w.crash(w.config.primary);
     w.run_for(Duration::from_secs(5));
