@@ -9,7 +9,7 @@ use brickraft_vocabulary::fop::Bucket;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// So many consecutive directories never reuse each other's buckets.
+/// The size of the pool. A mkdir that is retried on a helper thread advances it twice.
 const BUCKETS_MAX: usize = 1024;
 /// Directories that share a bucket. A rebalance cannot split one.
 const DIRS_MAX: u8 = 16;

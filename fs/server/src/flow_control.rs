@@ -156,7 +156,7 @@ impl Window {
         self.session.room.notify_waiters();
     }
 
-    /// Reserves room for the data that the response to request `id` will carry for `fop`.
+    /// Reserves room for the data that the response to request `id` will carry.
     pub(crate) fn reserve(&self, id: u64, answer_bytes: usize) {
         let more = answer_bytes.min(PAYLOAD_BYTES_MAX);
         if more == 0 {

@@ -72,7 +72,7 @@ pub const PRIVATE_DIR: &[u8] = b".brickraft";
 pub const PRIVATE_XATTR_PREFIX: &[u8] = b"trusted.brickraft.";
 /// Every object carries its gfid here, 16 raw bytes.
 pub const XATTR_GFID: &str = "trusted.brickraft.gfid";
-/// So many subdirectories of a listing are expected to be listed next.
+/// The most subdirectories of one listing that are cached for a tree walk.
 pub(crate) const SUBDIRS_AHEAD_MAX: usize = 256;
 /// The content signature (see [`crate::heal::scrub`]).
 pub const XATTR_SUM: &str = "trusted.brickraft.sum";

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 
 /// Beyond this many leases all are forgotten.
 const LEASES_MAX: usize = 100_000;
-/// The mount's last changes that are remembered. A response that more have overtaken is not cached.
+/// The length of the change history. A response to a request that is older than this history is not cached.
 const CHANGES_MAX: usize = 256;
 
 /// A directory whose mode and owner are current.

@@ -44,7 +44,7 @@ const SCAN_FROM: usize = 16;
 const SCAN_BYTES_MAX: usize = 4 << 20;
 /// The background thread exits after a pause of this length.
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// So many files come with their lookups after the last one was read.
+/// The number of files that lookups may prefetch after each read.
 const LOOKUP_CREDIT: usize = 4;
 
 /// The state of the background thread.
