@@ -1,11 +1,12 @@
 //! Object leases: what a mount caches in a directory in which another one keeps creating files.
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, Mount, PATIENCE};
 use crate::support::{run, wait_for};
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -18,15 +19,21 @@ fn operations(cluster: &Cluster, kind: &str) -> usize {
     counts.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
 }
 
-#[test]
-fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_cut() {
-    const STATS: usize = 100;
-    let mut cluster = Cluster::start();
+/// Creates a volume of three copies. Returns its primary, two mounts, and the path of one new directory on each.
+fn shared_directory(cluster: &Cluster) -> (usize, [Mount; 2], [PathBuf; 2]) {
     cluster.create("v", 3, &[0, 1, 2]);
     let primary = cluster.in_sync("v");
     let mounts = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
     let [ours, theirs] = mounts.each_ref().map(|mount| mount.dir.join("busy"));
     fs::create_dir(&theirs).expect("mkdir");
+    (primary, mounts, [ours, theirs])
+}
+
+#[test]
+fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_cut() {
+    const STATS: usize = 100;
+    let mut cluster = Cluster::start();
+    let (primary, _mounts, [ours, theirs]) = shared_directory(&cluster);
     fs::write(theirs.join("file"), "0").expect("create");
     let (file, mut names) = (File::open(ours.join("file")).expect("open"), 0_u32..);
     // Both mounts create files for a while, with so many fstat calls after each; returns the number of files.
@@ -84,11 +91,7 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
 #[test]
 fn a_small_file_comes_with_its_lookup_but_never_stale_or_damaged() {
     let mut cluster = Cluster::start();
-    cluster.create("v", 3, &[0, 1, 2]);
-    let primary = cluster.in_sync("v");
-    let mounts = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
-    let [ours, theirs] = mounts.each_ref().map(|mount| mount.dir.join("busy"));
-    fs::create_dir(&theirs).expect("mkdir");
+    let (primary, _mounts, [ours, theirs]) = shared_directory(&cluster);
     let mut numbers = 0_u32..;
     // In each round one new file is read, and another is only looked up. Returns the names of the latter.
     let mut contend = || -> Vec<String> {

@@ -9,7 +9,7 @@ use brickraft_vocabulary::fop::Bucket;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// The size of the pool. A mkdir that is retried on a helper thread advances it twice.
+/// The size of the pool.
 const BUCKETS_MAX: usize = 1024;
 /// Directories that share a bucket. A rebalance cannot split one.
 const DIRS_MAX: u8 = 16;
@@ -34,6 +34,14 @@ impl BucketPool {
         self.buckets.push_back((bucket, dirs + 1));
         bucket
     }
+
+    /// Undoes the choice of `bucket` for a mkdir that failed, or that a helper thread will repeat.
+    pub(super) fn cancel(&mut self, bucket: Bucket) {
+        let chosen = self.buckets.iter().rposition(|(other, _)| *other == bucket).and_then(|at| self.buckets.remove(at));
+        if let Some((_, dirs @ 2..)) = chosen {
+            self.buckets.push_front((bucket, dirs - 1));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -47,6 +55,10 @@ mod tests {
         let (mut pool, since) = (BucketPool::default(), Instant::now());
         let mut users: BTreeMap<Bucket, Vec<usize>> = BTreeMap::new();
         for number in 0..40_000 {
+            if number % 3 == 0 {
+                let unused = pool.choose(Alone { since, until: since }, Bucket(60_000));
+                pool.cancel(unused);
+            }
             users.entry(pool.choose(Alone { since, until: since }, Bucket(number))).or_default().push(number.into());
         }
         assert_eq!(users.len(), 3 * BUCKETS_MAX);

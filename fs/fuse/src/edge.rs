@@ -175,10 +175,17 @@ impl Edge {
         Gfid::in_bucket(bucket, rand::random())
     }
 
-    /// The gfid for a new directory in `parent`, which may share a bucket with others ([`BucketPool`]). Those at the top never do.
-    pub(super) fn pooled(&self, parent: Gfid, proposed: Gfid) -> Gfid {
-        let Some(lease) = self.volume.undisturbed().filter(|_| parent != Gfid::ROOT) else { return proposed };
-        proposed.moved_to(self.bucket_pool.lock().expect("no panic holds it").choose(lease, proposed.bucket()))
+    /// Runs `mkdir` with the gfid for a new directory in `parent`. Below the top level it may share a bucket with others ([`BucketPool`]).
+    pub(super) fn with_pooled_gfid(
+        &self,
+        parent: Gfid,
+        proposed: Gfid,
+        mkdir: impl FnOnce(Gfid) -> Result<Attr, Errno>,
+    ) -> Result<Attr, Errno> {
+        let Some(lease) = self.volume.undisturbed().filter(|_| parent != Gfid::ROOT) else { return mkdir(proposed) };
+        let pool = || self.bucket_pool.lock().expect("no panic holds it");
+        let bucket = pool().choose(lease, proposed.bucket());
+        mkdir(proposed.moved_to(bucket)).inspect_err(|_| pool().cancel(bucket))
     }
 
     /// Makes what `fop` says, with what it inherits from its directory.

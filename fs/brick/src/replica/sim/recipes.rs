@@ -9,15 +9,15 @@ use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr, XATTR_
 use rand::Rng;
 use std::time::Duration;
 
-fn gfid(n: u8) -> Gfid {
+pub(super) fn gfid(n: u8) -> Gfid {
     Gfid::in_bucket(Bucket(0), [n; 14])
 }
 
-fn mkdir(parent: Gfid, name: &str, gfid: Gfid) -> Fop {
+pub(super) fn mkdir(parent: Gfid, name: &str, gfid: Gfid) -> Fop {
     Fop::MkDir { parent, name: name.to_owned().into(), gfid, mode: 0o755, uid: 0, gid: 0 }
 }
 
-fn lookup(parent: Gfid, name: &str) -> Fop {
+pub(super) fn lookup(parent: Gfid, name: &str) -> Fop {
     Fop::Lookup { parent, name: name.to_owned().into() }
 }
 

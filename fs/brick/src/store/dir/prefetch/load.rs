@@ -33,15 +33,15 @@ impl Loader {
     pub(super) fn load(&self, need: &Need, for_heal: bool) -> Res<()> {
         match need {
             Need::Object(gfid) => self.object(*gfid),
-            Need::Name(parent, name) => self.entry(&self.dir(*parent)?, name, for_heal),
-            Need::Listing { dir, cookie, entries } => {
+            Need::Name { dir, name, open: None } => self.entry(&self.dir(*dir)?, name, for_heal),
+            Need::Name { name, open: Some(dir), .. } => self.entry(dir, name, for_heal),
+            Need::Listing { dir, cookie, entries, open: None } => {
                 // The brick first looks for a file with this gfid, and that name may lie in another block of the index.
                 sys::stat_opt(&self.private, &leaf_path(*dir))?;
                 self.listing((*dir, self.dir(*dir)?), *cookie, *entries, for_heal)
             }
-            Need::SeenName(dir, name) => self.entry(dir, name, for_heal),
             // The brick's descriptor has a position and flags of its own.
-            Need::SeenListing { dir, open, cookie, entries } => {
+            Need::Listing { dir, cookie, entries, open: Some(open) } => {
                 self.listing((*dir, sys::open_dir(open, b".")?), *cookie, *entries, for_heal)
             }
             Need::Bucket(bucket, max) => {

@@ -34,14 +34,10 @@ use std::time::Duration;
 enum Need {
     /// An inode, found through the index.
     Object(Gfid),
-    /// A name in a directory, and its inode.
-    Name(Gfid, Bytes),
-    /// Up to `entries` names after `cookie`, and their inodes.
-    Listing { dir: Gfid, cookie: u64, entries: usize },
-    /// As `Name`, in a directory that is [open without the index](super::seen).
-    SeenName(Arc<File>, Bytes),
-    /// As `Listing`, of such a directory.
-    SeenListing { dir: Gfid, open: Arc<File>, cookie: u64, entries: usize },
+    /// A name in a directory, and its inode. `open`: the directory, if it is [open without the index](super::seen).
+    Name { dir: Gfid, name: Bytes, open: Option<Arc<File>> },
+    /// Up to `entries` names after `cookie`, and their inodes. `open`: as for a name.
+    Listing { dir: Gfid, cookie: u64, entries: usize, open: Option<Arc<File>> },
     /// The first objects of a bucket.
     Bucket(Bucket, usize),
     /// File data. `open`: the brick's own descriptor, if it has one, so that the kernel's read-ahead goes on.
@@ -123,24 +119,21 @@ impl DirStore {
     }
 
     /// What a query needs instead, if its directory was just seen.
-    fn without_index(&mut self, need: Need) -> Need {
-        let seen = match need {
-            Need::Name(parent, ref name) => self.handles.seen.get(parent).map(|open| Need::SeenName(open, name.clone())),
-            Need::Listing { dir, cookie, entries } => {
-                self.handles.seen.get(dir).map(|open| Need::SeenListing { dir, open, cookie, entries })
-            }
-            _ => None,
-        };
-        seen.unwrap_or(need)
+    fn without_index(&mut self, mut need: Need) -> Need {
+        if let Need::Name { dir, open, .. } | Need::Listing { dir, open, .. } = &mut need {
+            *open = self.handles.seen.get(*dir);
+        }
+        need
     }
 
     /// Does the first steps of an operation on this thread, so that their wait can be measured whatever follows.
     fn load_here(&mut self, need: &Need) {
         match need {
-            Need::Object(gfid) | Need::Listing { dir: gfid, .. } => drop(self.find(*gfid)),
-            Need::Name(parent, name) => drop(self.handles.dir(*parent).and_then(|dir| sys::stat_opt(&dir, name))),
-            Need::SeenName(dir, name) => drop(sys::stat_opt(dir, name)),
-            Need::SeenListing { .. } | Need::Bucket(..) | Need::Data { .. } => {}
+            Need::Object(gfid) | Need::Listing { dir: gfid, open: None, .. } => drop(self.find(*gfid)),
+            Need::Name { dir, name, open } => {
+                let _ = open.clone().map_or_else(|| self.handles.dir(*dir), Ok).and_then(|dir| sys::stat_opt(&dir, name));
+            }
+            Need::Listing { .. } | Need::Bucket(..) | Need::Data { .. } => {}
         }
     }
 
@@ -159,7 +152,9 @@ impl DirStore {
             HealCall::Objects { bucket, after: None, max } => vec![Need::Bucket(bucket, (max as usize).min(OBJECTS_MAX))],
             HealCall::Objects { bucket, after: Some(after), max } => objects(self.listed_after(bucket, after, max as usize)),
             HealCall::Stat { ref gfids } | HealCall::Lost { ref gfids, .. } => objects(gfids),
-            HealCall::Entries { dir, cookie, max } => vec![Need::Listing { dir, cookie, entries: (max as usize).min(ENTRIES_MAX) }],
+            HealCall::Entries { dir, cookie, max } => {
+                vec![Need::Listing { dir, cookie, entries: (max as usize).min(ENTRIES_MAX), open: None }]
+            }
             HealCall::Lookup { parent, ref name } => vec![name_in(parent, name)],
             HealCall::Xattrs { gfid } | HealCall::Signature { gfid } | HealCall::Allocated { gfid, .. } => vec![Need::Object(gfid)],
             HealCall::Sums { gfid, offset, end } => data(gfid, offset, end.saturating_sub(offset)),
@@ -176,7 +171,7 @@ fn data(gfid: Gfid, offset: u64, len: u64) -> Vec<Need> {
 /// A name that the store refuses, or that is not a real one, must not reach the kernel.
 fn name_in(parent: Gfid, name: &Bytes) -> Need {
     let is_real = name != ABOVE && crate::store::check::name(parent, name).is_ok();
-    if is_real { Need::Name(parent, name.clone()) } else { Need::Object(parent) }
+    if is_real { Need::Name { dir: parent, name: name.clone(), open: None } } else { Need::Object(parent) }
 }
 
 fn needs_of_fop(fop: &Fop) -> Vec<Need> {
@@ -186,7 +181,7 @@ fn needs_of_fop(fop: &Fop) -> Vec<Need> {
         }
         Fop::Rename { parent, name, new_parent, .. } => vec![name_in(*parent, name), Need::Object(*new_parent)],
         Fop::ReadDir { gfid, cookie, bytes, plus } => {
-            vec![Need::Listing { dir: *gfid, cookie: *cookie, entries: super::query::entries_within(*bytes as usize, *plus) }]
+            vec![Need::Listing { dir: *gfid, cookie: *cookie, entries: super::query::entries_within(*bytes as usize, *plus), open: None }]
         }
         &Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } => data(gfid, offset, end.saturating_sub(offset)),
         // A new name has no cached entry, so probing for it tells nothing. File data is read on the ring.

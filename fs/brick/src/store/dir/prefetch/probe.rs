@@ -56,14 +56,14 @@ impl DirStore {
     pub(super) fn probe(&mut self, need: &Need) -> Cached {
         match *need {
             Need::Object(gfid) => self.probe_object(gfid),
-            Need::Name(parent, ref name) => match self.probe_dir(parent) {
+            Need::Name { dir: parent, ref name, open: None } => match self.probe_dir(parent) {
                 // A name that never existed has no dentry either.
                 Cached::Yes => self.handles.dir(parent).map_or(Cached::Yes, |dir| Cached::from(dentry(&dir, name)).min(Cached::Unsure)),
                 other => other,
             },
-            Need::Listing { dir, .. } => self.probe_dir(dir).max(Cached::Unsure),
-            Need::SeenName(ref dir, ref name) => Cached::from(dentry(dir, name)).min(Cached::Unsure),
-            Need::SeenListing { .. } | Need::Bucket(..) => Cached::Unsure,
+            Need::Listing { dir, open: None, .. } => self.probe_dir(dir).max(Cached::Unsure),
+            Need::Name { ref name, open: Some(ref dir), .. } => Cached::from(dentry(dir, name)).min(Cached::Unsure),
+            Need::Listing { .. } | Need::Bucket(..) => Cached::Unsure,
             Need::Data { gfid, offset, len, .. } => match self.probe_object(gfid) {
                 Cached::Yes => self.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
                 _ => Cached::No,
