@@ -5,6 +5,7 @@ mod gluster;
 mod ground;
 mod load;
 mod moose;
+mod paired;
 pub(crate) mod plot;
 mod profile;
 mod programs;
@@ -59,6 +60,10 @@ pub(crate) struct Options {
     /// A directory with a quota; the only peer is the same build without quotas
     #[arg(long, conflicts_with_all = ["systems", "rebalance", "profile", "against"])]
     quota: bool,
+    /// With --against or --quota: both volumes stay mounted and take turns at each workload, so that changes in the machine's speed cancel
+    /// out. Needs an even number of --rounds
+    #[arg(long)]
+    paired: bool,
     /// Where all data lies, instead of on an ext4 of its own in an image
     #[arg(long)]
     data: Option<PathBuf>,
@@ -95,6 +100,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
     let works = options.works()?;
+    if options.paired {
+        ensure!(options.against.is_some() || options.quota, "--paired needs --against PROGRAM or --quota");
+        ensure!(options.rounds.is_multiple_of(2), "--paired needs an even number of --rounds, so that each side goes first equally often");
+    }
     ensure!(rustix::process::geteuid().is_root(), "mounts and namespaces need root");
     let grows = |s: &&System| !options.rebalance || matches!(s, System::Brickraft | System::Gluster);
     let systems: Vec<System> = System::ALL.iter().filter(|s| options.systems.contains(s)).filter(grows).copied().collect();
@@ -111,7 +120,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let data = options.data.as_deref().or(disk.as_ref().map(|d| &*d.dir)).context("nowhere to lie")?.canonicalize()?;
     let dir = tempfile::Builder::new().prefix("sources").tempdir_in(&data)?;
     let tar = archive(options.tar.as_deref(), dir.path())?;
-    let job = Job { system: systems[0], size: options.size.clone(), brickraft, tar, dir: data, works: Vec::new(), profile: None };
+    let job = Job { system: systems[0], size: options.size.clone(), brickraft, tar, dir: data, rebalances: false, profile: None };
     let setting = Setting {
         circumstances: Circumstances::now(load_average())?,
         versions: systems.iter().map(|s| s.version(&job.brickraft)).collect(),
@@ -122,7 +131,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         let (page, mut outcome) = (root().join("perf/results/fs-profile.md"), Ok(()));
         let mut setting = Setting { rounds: 1, ..setting };
         profile::begin(&page)?;
-        turn::works(&Job { profile: Some(page.clone()), ..job }, &works, |work, done| {
+        turn::works(&[Job { profile: Some(page.clone()), ..job }], &works, |_, work, done| {
             if let Err(e) = done {
                 outcome = Err(e.context(work.name));
             }
@@ -144,16 +153,20 @@ fn archive(given: Option<&Path>, dir: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn compare(options: &Options, systems: &[System], works: &[&'static Work], mut job: Job, mut setting: Setting) -> Result<()> {
+fn compare(options: &Options, systems: &[System], works: &[&'static Work], job: Job, mut setting: Setting) -> Result<()> {
     let mut table = Table::new(systems, works);
-    let ours = job.brickraft.clone();
+    table.paired_rounds = options.paired.then_some(options.rounds as usize);
     let before = options.against.as_ref().map(|path| path.canonicalize().with_context(|| format!("{}", path.display()))).transpose()?;
+    let job_of = |system| Job {
+        system,
+        size: Size { has_quota: options.quota.then_some(system == System::Brickraft), ..job.size.clone() },
+        brickraft: before.as_ref().filter(|_| system == System::Before).unwrap_or(&job.brickraft).clone(),
+        ..job.clone()
+    };
     for round in 0..options.rounds {
-        for system in turns(systems, round) {
-            job.system = system;
-            job.size.has_quota = options.quota.then_some(system == System::Brickraft);
-            job.brickraft.clone_from(before.as_ref().filter(|_| system == System::Before).unwrap_or(&ours));
-            let ended = turn::works(&job, works, |work, outcome| match outcome {
+        let jobs: Vec<Job> = turns(systems, round).into_iter().map(job_of).collect();
+        for jobs in jobs.chunks(if options.paired { jobs.len() } else { 1 }) {
+            let ended = turn::works(jobs, works, |system, work, outcome| match outcome {
                 Ok(figures) => {
                     eprintln!("round {round} {:9} {:16} {}", system.name(), work.name, figures.text());
                     table.add(work, system, figures);
@@ -164,8 +177,10 @@ fn compare(options: &Options, systems: &[System], works: &[&'static Work], mut j
                 }
             });
             if let Err(e) = ended {
-                eprintln!("round {round} {:9} {e:#}", system.name());
-                table.failed("the rest of a round", system, &e);
+                for Job { system, .. } in jobs {
+                    eprintln!("round {round} {:9} {e:#}", system.name());
+                    table.failed("the rest of a round", *system, &e);
+                }
             }
         }
     }

@@ -1,10 +1,10 @@
 //! Figures, their table, and the files they are kept in.
 
 use super::load::Done;
-use super::plot;
 use super::system::System;
 use super::turn::Size;
 use super::work::Work;
+use super::{paired, plot};
 use crate::circumstances::Circumstances;
 use crate::kv::report::{aligned, median};
 use anyhow::{Context, Result};
@@ -134,6 +134,11 @@ impl Row {
         };
         Self { name: work.name, text: work.text, ratios, systems }
     }
+
+    fn paired_ratio(&self, rounds: usize) -> Option<String> {
+        let rates = |system| Some(self.systems.get(&system)?.rounds.iter().map(|round| round.rate).collect::<Vec<_>>());
+        paired::ratio(&rates(System::Brickraft)?, &rates(System::Before)?, rounds)
+    }
 }
 
 /// What was run, where, and on what.
@@ -166,11 +171,18 @@ pub(super) struct Table {
     systems: Vec<System>,
     works: Vec<(&'static Work, BTreeMap<System, Vec<Figures>>)>,
     failed: Vec<(System, String)>,
+    /// The number of rounds, with `--paired`.
+    pub(super) paired_rounds: Option<usize>,
 }
 
 impl Table {
     pub(super) fn new(systems: &[System], works: &[&'static Work]) -> Self {
-        Self { systems: systems.to_vec(), works: works.iter().map(|w| (*w, BTreeMap::new())).collect(), failed: Vec::new() }
+        Self {
+            systems: systems.to_vec(),
+            works: works.iter().map(|w| (*w, BTreeMap::new())).collect(),
+            failed: Vec::new(),
+            paired_rounds: None,
+        }
     }
 
     pub(super) fn add(&mut self, work: &Work, system: System, figures: Figures) {
@@ -209,6 +221,10 @@ impl Table {
             if row.systems.values().any(|c| c.p50_us.is_some()) {
                 latencies.push([vec![row.text.to_owned()], cells(row, Cell::latency)].concat());
             }
+        }
+        if let Some(rounds) = self.paired_rounds {
+            table[0].push("rate, paired".into());
+            table[1..].iter_mut().zip(&rows).for_each(|(line, row)| line.push(row.paired_ratio(rounds).unwrap_or_else(|| "-".into())));
         }
         let mut out = format!(
             "Operations a second; us of the system's CPU for each. Medians, with the lowest and the highest round. *: cut off.\n\n{}\n{}",

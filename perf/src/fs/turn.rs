@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 const START_MAX: Duration = Duration::from_secs(300);
 /// How long a turn may take to end.
 const END_MAX: Duration = Duration::from_secs(30);
+/// A new volume grants no exclusive lease for this long, which would put the one that was started last at a disadvantage.
+const SETTLE: Duration = Duration::from_secs(4);
 
 /// How much of everything.
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
@@ -69,8 +71,8 @@ pub(super) struct Job {
     pub(super) tar: PathBuf,
     /// An empty directory for all that the system writes.
     pub(super) dir: PathBuf,
-    /// By name.
-    pub(super) works: Vec<String>,
+    /// Otherwise it runs the workloads whose names arrive on its input.
+    pub(super) rebalances: bool,
     /// The page that gets a profile of each.
     pub(super) profile: Option<PathBuf>,
 }
@@ -125,6 +127,15 @@ impl Turn {
         }
     }
 
+    /// Has the process run the workload `name`.
+    fn run(&self, name: &str, limit: Duration) -> Result<Figures> {
+        writeln!(self.child.stdin.as_ref().context("no input")?, "{name}").context("its process has ended")?;
+        match self.answer(limit)? {
+            Answer::Did(figures) => Ok(figures),
+            other => bail!("unexpected: {other:?}"),
+        }
+    }
+
     fn answer(&self, limit: Duration) -> Result<Answer> {
         match self.answers.recv_timeout(limit) {
             Ok(Answer::Failed(why)) => Err(anyhow!(why)),
@@ -148,25 +159,20 @@ impl Drop for Turn {
     }
 }
 
-/// Does `works` on a new volume, and tells each one's outcome. After one that failed the others get another volume.
-pub(super) fn works(job: &Job, works: &[&'static Work], mut tell: impl FnMut(&'static Work, Result<Figures>)) -> Result<()> {
-    // What a work needs is made, and read once, within the limit too.
-    let limit = Duration::from_secs(3 * job.size.limit) + END_MAX;
-    let mut left = works.iter().copied().peekable();
-    while left.peek().is_some() {
-        let names = left.clone().map(|w| w.name.to_owned()).collect();
-        let turn = Turn::start(&Job { works: names, ..job.clone() })?;
-        for work in left.by_ref() {
-            let outcome = match turn.answer(limit) {
-                Ok(Answer::Did(figures)) => Ok(figures),
-                Ok(other) => Err(anyhow!("unexpected: {other:?}")),
-                Err(e) => Err(e),
-            };
-            let failed = outcome.is_err();
-            tell(work, outcome);
-            if failed {
-                break;
-            }
+/// Starts a volume for each of `jobs`, runs each of `works` on one after the other, and tells each outcome. After a failure that job
+/// gets a new volume.
+pub(super) fn works(jobs: &[Job], works: &[&'static Work], mut tell: impl FnMut(System, &'static Work, Result<Figures>)) -> Result<()> {
+    let mut turns = jobs.iter().map(|job| Turn::start(job).map(Some)).collect::<Result<Vec<_>>>()?;
+    if jobs.len() > 1 {
+        std::thread::sleep(SETTLE);
+    }
+    for work in works {
+        for (job, kept) in jobs.iter().zip(&mut turns) {
+            let turn = kept.take().map_or_else(|| Turn::start(job), Ok)?;
+            // What a work needs is made, and read once, within the limit too.
+            let outcome = turn.run(work.name, Duration::from_secs(3 * job.size.limit) + END_MAX);
+            *kept = outcome.is_ok().then_some(turn);
+            tell(job.system, work, outcome);
         }
     }
     Ok(())
@@ -174,7 +180,7 @@ pub(super) fn works(job: &Job, works: &[&'static Work], mut tell: impl FnMut(&'s
 
 /// Lets a new volume grow.
 pub(super) fn rebalance(job: &Job) -> Result<Moved> {
-    match Turn::start(job)?.answer(rebalance::LIMIT)? {
+    match Turn::start(&Job { rebalances: true, ..job.clone() })?.answer(rebalance::LIMIT)? {
         Answer::Rebalanced(moved) => Ok(moved),
         other => bail!("unexpected: {other:?}"),
     }
@@ -204,22 +210,23 @@ fn end_all() {
 /// The turn itself.
 pub(crate) fn inside(inside: &Inside) -> Result<()> {
     ensure!(std::process::id() == 1, "fs-turn is a part of `fs`, which runs it as the first process of a PID namespace");
-    std::thread::spawn(|| {
-        let _ = std::io::stdin().read_to_end(&mut Vec::new());
+    let (send, names) = mpsc::channel();
+    std::thread::spawn(move || {
+        std::io::stdin().lines().map_while(Result::ok).for_each(|name| drop(send.send(name)));
         end_all();
         std::process::exit(1);
     });
     let job: Job = serde_json::from_str(&inside.job).context("read the job")?;
     let outcome = Site::start(&job).and_then(|site| {
         answer(&Answer::Ready)?;
-        if job.works.is_empty() {
+        if job.rebalances {
             return answer(&Answer::Rebalanced(rebalance::run(&job, &site)?));
         }
         if job.profile.is_some() {
             profile::keep_in(&job.dir);
         }
         let mut ground = Ground::new(&job, &site);
-        for work in job.works.iter().filter_map(|name| WORKS.iter().find(|w| w.name == name)) {
+        for work in names.iter().filter_map(|name| WORKS.iter().find(|w| w.name == name)) {
             let figures = (work.run)(&mut ground)?;
             job.profile.iter().try_for_each(|page| profile::add(page, work.name))?;
             answer(&Answer::Did(figures))?;
