@@ -244,16 +244,11 @@ fn cargo() -> Command {
     cargo
 }
 
-/// A command at the lowest priority, for work beside the tests.
-fn in_background(program: impl AsRef<std::ffi::OsStr>) -> Command {
-    let mut nice = Command::new("nice");
-    nice.args(["-n", "19"]).arg(program);
-    nice
-}
-
+/// Cargo at the lowest priority, for work beside the tests.
 fn background_cargo() -> Command {
     let cargo = cargo();
-    let mut command = in_background(cargo.get_program());
+    let mut command = Command::new("nice");
+    command.args(["-n", "19"]).arg(cargo.get_program());
     command.envs(cargo.get_envs().filter_map(|(name, value)| Some((name, value?))));
     command
 }
@@ -355,10 +350,10 @@ fn run_all(system_tests: &[Program], configure: &(dyn Fn(&mut Command) + Sync), 
     let results = thread::scope(|scope| {
         let (built, other_tests) = mpsc::channel();
         let background = scope.spawn(move || {
-            let mut programs = timed("the build of the other tests", programs::build_other_tests);
-            let simulator = programs.as_mut().ok().and_then(|all| all.extract_if(.., |program| program.is_simulator()).next());
-            let _ = built.send(programs);
+            // First, because builds and clippy often have work for only one core, and the simulator can use the rest.
+            let simulator = timed("the build of the simulator", programs::build_simulator);
             let simulation = simulator.map(|simulator| scope.spawn(move || simulator.run_captured(configure)));
+            let _ = built.send(timed("the build of the other tests", programs::build_other_tests));
             (lint.then(|| timed("clippy", clippy)), simulation.map(join))
         });
         let mut results: Vec<_> = serial.iter().map(|program| program.run(configure)).collect();
@@ -372,7 +367,7 @@ fn run_all(system_tests: &[Program], configure: &(dyn Fn(&mut Command) + Sync), 
         results.extend(other_tests.iter().map(|program| program.run(configure)));
         let (linted, simulation) = join(background);
         results.extend(linted);
-        results.extend(simulation.inspect(|(output, _)| print!("{output}")).map(|(_, result)| result));
+        results.push(simulation.inspect(|(output, _)| print!("{output}")).and_then(|(_, result)| result));
         results
     });
     let failures: Vec<String> = results.iter().filter_map(|result| result.as_ref().err()).map(|e| format!("{e:#}")).collect();

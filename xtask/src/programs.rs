@@ -1,6 +1,6 @@
 //! Builds the test programs with cargo and runs them, each in its package's directory as `cargo test` does.
 
-use crate::{background_cargo, cargo, in_background};
+use crate::{background_cargo, cargo};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::fs::File;
@@ -17,7 +17,7 @@ const SYSTEM: [&str; 8] = ["etcd_api", "first_hour", "fuse", "integrations", "pr
 /// Programs with a few long tests that mostly wait, in network namespaces of their own. They run at the same time.
 const CONCURRENT: [&str; 2] = ["promises", "suites"];
 
-/// It has no deadlines in real time, so it can run beside the others at the lowest priority.
+/// It has no deadlines in real time, so it runs beside the others, on the CPU time that even the background build leaves idle.
 const SIMULATOR: &str = "simulation";
 
 /// One test program.
@@ -34,10 +34,15 @@ pub(crate) fn build_system_tests() -> Result<Vec<Program>> {
     build(cargo(), &SYSTEM.map(|name| ["--test", name]).concat())
 }
 
+/// Builds the simulator, at the lowest priority.
+pub(crate) fn build_simulator() -> Result<Program> {
+    build(background_cargo(), &["--test", SIMULATOR])?.pop().context("cargo built no simulator")
+}
+
 /// Builds all other test programs, at the lowest priority.
 pub(crate) fn build_other_tests() -> Result<Vec<Program>> {
     let mut programs = build(background_cargo(), &TARGETS)?;
-    programs.retain(|program| !SYSTEM.contains(&program.name.as_str()));
+    programs.retain(|program| !SYSTEM.contains(&program.name.as_str()) && !program.is_simulator());
     Ok(programs)
 }
 
@@ -70,7 +75,7 @@ impl Program {
         CONCURRENT.contains(&self.name.as_str())
     }
 
-    pub(crate) fn is_simulator(&self) -> bool {
+    fn is_simulator(&self) -> bool {
         self.name == SIMULATOR
     }
 
@@ -90,7 +95,11 @@ impl Program {
     }
 
     fn execute(&self, configure: impl FnOnce(&mut Command)) -> Result<()> {
-        let mut command = if self.is_simulator() { in_background(&self.executable) } else { Command::new(&self.executable) };
+        let mut command = Command::new(&self.executable);
+        if self.is_simulator() {
+            command = Command::new("chrt");
+            command.args(["--idle", "0"]).arg(&self.executable);
+        }
         configure(command.current_dir(&self.dir).env("CARGO_MANIFEST_DIR", &self.dir));
         let began = Instant::now();
         let status = command.status().with_context(|| format!("run {}", self.executable.display()))?;
