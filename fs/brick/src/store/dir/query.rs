@@ -129,7 +129,12 @@ impl DirStore {
     /// What stands under a name: `None` when nothing does, or nothing of ours. A file whose link in the index
     /// was lost gets it back.
     pub(super) fn entry(&mut self, dir: &File, name: &[u8]) -> Res<Option<(Gfid, Stat)>> {
-        let Some(stat) = sys::stat_opt(dir, name)? else { return Ok(None) };
+        self.identify(dir, name, sys::stat_opt(dir, name)?)
+    }
+
+    /// As [`Self::entry`], for a caller that has the name's `stat` already.
+    pub(super) fn identify(&mut self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Gfid, Stat)>> {
+        let Some(stat) = stat else { return Ok(None) };
         let gfid = match At::Path(dir, name).gfid() {
             Ok(Some(gfid)) => gfid,
             Ok(None) | Err(Errno::ENOENT) => return Ok(None),

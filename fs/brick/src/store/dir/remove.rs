@@ -104,7 +104,8 @@ impl DirStore {
         check::name(to, new)?;
         let dir = self.handles.dir(parent).map_err(|e| self.parent_error(parent, e))?;
         let to_dir = self.handles.dir(to).map_err(|e| self.parent_error(to, e))?;
-        let (source, target) = (self.entry(&dir, name)?, self.entry(&to_dir, new)?);
+        let (source, occupant) = (self.entry(&dir, name)?, sys::stat_opt(&to_dir, new)?);
+        let target = self.identify(&to_dir, new, occupant)?;
         let ends = (end(&dir, name, source.as_ref())?, end(&to_dir, new, target.as_ref())?);
         let way = pointer::rename(flags, parent, to, ends.0, ends.1)?;
         let (Some(source), false) = (source, way == Way::Stay) else { return Ok(Reply::Done) };
@@ -113,7 +114,7 @@ impl DirStore {
         let mut buckets = vec![parent.bucket(), to.bucket(), source.0.bucket()];
         buckets.extend(target.as_ref().map(|t| t.0.bucket()));
         self.note(&buckets)?;
-        if target.is_none() {
+        if occupant.is_some() && target.is_none() {
             self.displace(&to_dir, new)?;
         }
         let moves = moves(&source, target.as_ref().filter(|_| flags == RENAME_EXCHANGE), (parent, name), (to, new));
