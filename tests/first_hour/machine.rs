@@ -106,3 +106,18 @@ fn status_names_a_clock_that_makes_certificates_look_expired() {
     let status = || text(&output(&mut net.command([BRICKRAFT, "status"])).stdout);
     wait_for("the clock is named", SOON, || status().contains("days ahead of that of 127.0.0.1").then_some(()));
 }
+
+#[test]
+fn status_finds_the_disk_of_a_relative_data_directory() {
+    let (net, dir) = (Netns::new(), tempfile::tempdir().expect("temporary directory"));
+    let disk = tmpfs(&dir.path().join("disk"), "20g");
+    let mut server = enter(&net, [BRICKRAFT, "server", "--listen-brick-addr", "127.0.0.1:24007", "--data-dir", "relative"]);
+    server.current_dir(&disk.0);
+    let mut server = Daemon::spawn(server, &dir.path().join("log"));
+    server.wait_line("ready", SOON);
+    let healthy = wait_for("a healthy status", SOON, || {
+        Some(output(&mut enter(&net, [BRICKRAFT, "--json", "status"]))).filter(|o| o.status.success())
+    });
+    let report = text(&healthy.stdout);
+    assert!(report.contains(&disk.0.join("relative").display().to_string()), "{report}");
+}

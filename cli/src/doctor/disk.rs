@@ -36,7 +36,7 @@ pub(super) struct Place {
 /// The places of this machine's server, or of one that is to be.
 pub(super) fn look(survey: Option<&Survey>, server: Option<&Host>, data_dir: &Path) -> Vec<Place> {
     let Some(server) = server else {
-        let there = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(data_dir);
+        let there = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
         return vec![place(None, there, there)];
     };
     let mut places = vec![place(None, &server.data.path, &server.data.path)];

@@ -86,7 +86,7 @@ pub fn locate(path: &Path) -> Result<Place, StoreError> {
     let fail = |doing| move |source: io::Error| StoreError::Io { path: path.into(), doing, source };
     let mounts = parse(&std::fs::read("/proc/self/mountinfo").map_err(fail("read the list of mounts"))?);
     let mut at = PathBuf::from("/");
-    let mut rest: Vec<OsString> = names(path);
+    let mut rest: Vec<OsString> = names(&std::path::absolute(path).map_err(fail("resolve the path"))?);
     let mut links = 0;
     while let Some(name) = rest.pop() {
         if name == ".." {
@@ -169,5 +169,10 @@ mod tests {
         std::os::unix::fs::symlink("loop", root.join("loop")).unwrap();
         assert_eq!(locate(&root.join("far/new/brick")).unwrap().path, root.join("a/b/new/brick"));
         assert!(locate(&root.join("loop")).is_err());
+    }
+
+    #[test]
+    fn a_relative_path_starts_at_the_working_directory() {
+        assert_eq!(locate(Path::new("src/new")).unwrap().path, std::env::current_dir().unwrap().join("src/new"));
     }
 }

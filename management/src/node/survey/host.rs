@@ -35,7 +35,9 @@ impl Admin {
             task::timeout(DISK, self.cluster.read()).await.ok()?.ok()
         };
         let disks = join_all(records.iter().map(|record| self.disk(PathBuf::from(&record.path))));
-        let (data, disks, confirmed) = join3(self.disk(self.config.data_dir.clone()), disks, confirm).await;
+        // The command that reads this has another working directory.
+        let data_dir = std::path::absolute(&self.config.data_dir)?;
+        let (data, disks, confirmed) = join3(self.disk(data_dir), disks, confirm).await;
         let mut bricks = Vec::new();
         for (record, disk) in records.iter().zip(disks) {
             let mut brick = HostBrick { disk, ..self.host_brick(record) };
