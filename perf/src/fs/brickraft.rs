@@ -6,6 +6,10 @@ use crate::servers::{Place, Server};
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A mount gets the exclusive lease within this time after the volume's start, or after the last other session has ended.
+pub(super) const EXCLUSIVE_LEASE_DELAY: Duration = Duration::from_secs(4);
 
 /// See the module's text.
 pub(super) struct Brickraft {
@@ -71,7 +75,7 @@ impl Brickraft {
             self.place().ask(&[&["volume", "quota", NAME], words].concat())?;
         }
         // The server's own session ends, so that a mount can get the exclusive lease.
-        std::thread::sleep(std::time::Duration::from_secs(4));
+        std::thread::sleep(EXCLUSIVE_LEASE_DELAY);
         Ok(())
     }
 

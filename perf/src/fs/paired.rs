@@ -1,6 +1,6 @@
 //! The ratio of two rates that were measured in pairs, one right after the other.
 
-use crate::kv::report::median;
+use super::report::Spread;
 
 /// The median ratio, with the lowest and the highest. `None` if a round is missing, because the pairs are then unknown.
 ///
@@ -9,9 +9,9 @@ pub(super) fn ratio(ours: &[f64], theirs: &[f64], rounds: usize) -> Option<Strin
     if ours.len() != rounds || theirs.len() != rounds {
         return None;
     }
-    let mut ratios: Vec<f64> = ours.chunks_exact(2).zip(theirs.chunks_exact(2)).map(|(a, b)| (a[0] / b[0] * a[1] / b[1]).sqrt()).collect();
-    ratios.sort_by(f64::total_cmp);
-    Some(format!("{:.2}x ({:.2}-{:.2})", median(ratios.clone())?, ratios.first()?, ratios.last()?))
+    let ratios: Vec<f64> = ours.chunks_exact(2).zip(theirs.chunks_exact(2)).map(|(a, b)| (a[0] / b[0] * a[1] / b[1]).sqrt()).collect();
+    let Spread { median, lowest, highest } = Spread::of(&ratios)?;
+    Some(format!("{median:.2}x ({lowest:.2}-{highest:.2})"))
 }
 
 #[cfg(test)]

@@ -50,14 +50,14 @@ impl Figures {
 
 /// The median, the lowest and the highest.
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Spread {
-    median: f64,
-    lowest: f64,
-    highest: f64,
+pub(super) struct Spread {
+    pub(super) median: f64,
+    pub(super) lowest: f64,
+    pub(super) highest: f64,
 }
 
 impl Spread {
-    fn of(values: &[f64]) -> Option<Self> {
+    pub(super) fn of(values: &[f64]) -> Option<Self> {
         let most = |most: fn(f64, f64) -> f64| values.iter().copied().reduce(most);
         Some(Self { median: median(values.to_vec())?, lowest: most(f64::min)?, highest: most(f64::max)? })
     }

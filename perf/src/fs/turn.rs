@@ -1,6 +1,7 @@
 //! A system's turn: a process in network, mount and PID namespaces of its own, which starts the system and does the works there.
 //! When that process ends, the kernel ends all that it started and drops all that it mounted.
 
+use super::brickraft::EXCLUSIVE_LEASE_DELAY;
 use super::ground::Ground;
 use super::profile;
 use super::rebalance::{self, Moved};
@@ -22,8 +23,6 @@ use std::time::{Duration, Instant};
 const START_MAX: Duration = Duration::from_secs(300);
 /// How long a turn may take to end.
 const END_MAX: Duration = Duration::from_secs(30);
-/// A new volume grants no exclusive lease for this long, which would put the one that was started last at a disadvantage.
-const SETTLE: Duration = Duration::from_secs(4);
 
 /// How much of everything.
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
@@ -71,7 +70,7 @@ pub(super) struct Job {
     pub(super) tar: PathBuf,
     /// An empty directory for all that the system writes.
     pub(super) dir: PathBuf,
-    /// Otherwise it runs the workloads whose names arrive on its input.
+    /// Measure a rebalance, instead of the workloads that are named on standard input.
     pub(super) rebalances: bool,
     /// The page that gets a profile of each.
     pub(super) profile: Option<PathBuf>,
@@ -159,12 +158,13 @@ impl Drop for Turn {
     }
 }
 
-/// Starts a volume for each of `jobs`, runs each of `works` on one after the other, and tells each outcome. After a failure that job
-/// gets a new volume.
+/// Starts a volume for each of `jobs`, runs every workload on each volume in turn, and passes the outcomes to `tell`. A volume on which
+/// a workload fails is replaced by a new one.
 pub(super) fn works(jobs: &[Job], works: &[&'static Work], mut tell: impl FnMut(System, &'static Work, Result<Figures>)) -> Result<()> {
     let mut turns = jobs.iter().map(|job| Turn::start(job).map(Some)).collect::<Result<Vec<_>>>()?;
     if jobs.len() > 1 {
-        std::thread::sleep(SETTLE);
+        // The volume that was started last must not be measured without its lease.
+        std::thread::sleep(EXCLUSIVE_LEASE_DELAY);
     }
     for work in works {
         for (job, kept) in jobs.iter().zip(&mut turns) {
