@@ -1,7 +1,7 @@
 //! Event loops, their tasks and their timers. Without a driver an event loop is a tokio current-thread runtime.
 
 use crate::{LocalFuture, installed, now};
-use futures_util::future::{AbortHandle, Abortable};
+use futures_util::future::{AbortHandle, Abortable, FutureExt};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -69,8 +69,8 @@ impl Drop for Guard {
 /// Runs `task` on this thread's event loop.
 pub fn spawn<T: 'static>(task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
     let (done, result) = oneshot::channel();
-    let task = Box::pin(task);
-    let abort = spawn_boxed(Box::pin(async move { drop(done.send(task.await)) }));
+    // An async block would hold `task` twice.
+    let abort = spawn_boxed(Box::pin(task.map(|output| drop(done.send(output)))));
     JoinHandle { result, abort }
 }
 

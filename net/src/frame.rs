@@ -268,10 +268,12 @@ pub async fn write_all<W: AsyncWrite + Unpin>(w: &mut W, parts: &mut [Bytes]) ->
 /// The connection's own.
 pub async fn write_some<'a, W: AsyncWrite + Unpin>(w: &mut W, parts: &'a mut [Bytes]) -> io::Result<&'a mut [Bytes]> {
     let slices: Vec<IoSlice<'_>> = parts.iter().filter(|b| !b.is_empty()).take(2 * WRITE_FRAMES_MAX).map(|b| IoSlice::new(b)).collect();
-    if slices.is_empty() {
-        return Ok(&mut []);
-    }
-    let mut written = w.write_vectored(&slices).await?;
+    let mut written = match &slices[..] {
+        [] => return Ok(&mut []),
+        // This is send(2), which skips the file layer that writev(2) goes through.
+        [only] => w.write(only).await?,
+        several => w.write_vectored(several).await?,
+    };
     if written == 0 {
         return Err(io::ErrorKind::WriteZero.into());
     }

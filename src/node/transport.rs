@@ -21,7 +21,7 @@ static SPLICES: Semaphore = Semaphore::const_new(SPLICES_MAX);
 
 /// `place` counts the connection against the limit of open files for as long as it lives.
 pub(super) fn connection(accepted: Accepted, place: Place) -> Connection {
-    let (incoming, outgoing) = (Reader { frames: accepted.frames, _place: place }, Writer { socket: accepted.write, parts: Vec::new() });
+    let (incoming, outgoing) = (Reader { frames: accepted.frames, _place: place }, Writer { socket: accepted.write });
     Connection { incoming: Box::new(incoming), outgoing: Box::new(outgoing) }
 }
 
@@ -38,17 +38,13 @@ impl Incoming for Reader {
 
 struct Writer {
     socket: WriteHalf,
-    /// Kept between two sends for its capacity.
-    parts: Vec<Bytes>,
 }
 
 impl Outgoing for Writer {
     fn send<'a>(&'a mut self, messages: &'a [Message]) -> LocalFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.parts.extend(messages.iter().flat_map(|m| [encode(m.id, &m.head, m.payload.len()), m.payload.clone()]));
-            let sent = send(&mut self.socket, &mut self.parts, PATIENCE).await;
-            self.parts.clear();
-            sent
+            let mut parts: Vec<Bytes> = messages.iter().flat_map(|m| [encode(m.id, &m.head, m.payload.len()), m.payload.clone()]).collect();
+            send(&mut self.socket, &mut parts, PATIENCE).await
         })
     }
 

@@ -23,7 +23,7 @@ impl BrickServer {
     /// # Errors
     /// The connection's own, or the read cannot be served here. The mount then repeats it as an ordinary request, and learns why.
     pub async fn serve_direct_reads(self: &Rc<Self>, session: u64, admission: &Admission, mut connection: Connection) -> io::Result<()> {
-        let (outbox, mut responses) = (Rc::<Outbox>::default(), Vec::new());
+        let outbox = Rc::<Outbox>::default();
         let (route, window) = (self.route(Sink::Remote(outbox.clone())), self.flow_control.connect((session, self.id)));
         let serve = async {
             while let Some(request) = window.next(&mut *connection.incoming).await? {
@@ -46,9 +46,9 @@ impl BrickServer {
                 if !self.deliver(ReplicaEvent::DirectRead { conn: route.conn, request: request.id, session, read }) {
                     return Err(io::ErrorKind::NotFound.into());
                 }
-                task::timeout(READ_TIMEOUT, outbox.take(&mut responses)).await?;
+                let responses = task::timeout(READ_TIMEOUT, outbox.take()).await?;
                 connection.outgoing.send(&responses).await?;
-                responses.drain(..).for_each(|response| window.responded(request.id, response.wire_bytes()));
+                responses.iter().for_each(|response| window.responded(request.id, response.wire_bytes()));
             }
             Ok(())
         };

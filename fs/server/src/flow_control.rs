@@ -114,19 +114,26 @@ impl Window {
         requests == 0 || (requests < requests_max && bytes < BYTES_MAX.saturating_sub(all_bytes))
     }
 
+    async fn wait_for_room(&self) -> io::Result<()> {
+        loop {
+            // Created before the check, so that no notification is missed.
+            let room = self.session.room.notified();
+            if self.has_room() {
+                return Ok(());
+            }
+            let waited = task::timeout(RESPONSE_TIMEOUT, room).await;
+            waited.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "none of the mount's pending requests was answered"))?;
+        }
+    }
+
     /// Reads the next request once there is room for it.
     ///
     /// # Errors
     /// The connection's own, `TimedOut` if there is no room for long, `InvalidData` if a number is reused before its response.
     pub(crate) async fn next(&self, incoming: &mut dyn Incoming) -> io::Result<Option<Message>> {
-        loop {
-            // Created before the check, so that no notification is missed.
-            let room = self.session.room.notified();
-            if self.has_room() {
-                break;
-            }
-            let waited = task::timeout(RESPONSE_TIMEOUT, room).await;
-            waited.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "none of the mount's pending requests was answered"))?;
+        if !self.has_room() {
+            // Boxed to keep the state of every connection small.
+            Box::pin(self.wait_for_room()).await?;
         }
         // Many requests may be buffered; other connections get their turn between them.
         consume_budget().await;
@@ -171,9 +178,13 @@ impl Window {
     /// The response to request `id` was sent, and had this many bytes.
     pub(crate) fn responded(&self, id: u64, bytes: usize) {
         self.session.written.fetch_add(bytes as u64, Relaxed);
-        let held = self.in_flight.borrow_mut().remove(&id);
-        if let Some(held) = held {
+        let mut in_flight = self.in_flight.borrow_mut();
+        if let Some(held) = in_flight.remove(&id) {
             self.release(1, held);
+        }
+        if in_flight.is_empty() {
+            // Frees the map's last node for the next request of any connection (see `requests`).
+            in_flight.clear();
         }
     }
 }

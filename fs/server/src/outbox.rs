@@ -1,7 +1,7 @@
 //! The responses that wait to be sent on one connection. Flow control bounds them.
 //!
 //! A channel to a second task would do, but with thousands of busy connections each task and each slot of a channel costs cache misses.
-//! This queue reuses its memory, and lets one task receive a request and send its response in a single poll.
+//! This queue holds no memory while it is empty, and lets one task receive a request and send its response in a single poll.
 
 use crate::transport::Message;
 use std::cell::{Cell, RefCell};
@@ -22,14 +22,14 @@ impl Outbox {
         self.consumer.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Waits for messages, and appends all of them to `batch`.
-    pub(crate) async fn take(&self, batch: &mut Vec<Message>) {
+    /// Waits for messages, and takes all of them.
+    pub(crate) async fn take(&self) -> Vec<Message> {
         poll_fn(|cx| {
-            batch.append(&mut self.messages.borrow_mut());
+            let batch = self.messages.take();
             self.consumer.set(batch.is_empty().then(|| cx.waker().clone()));
-            if batch.is_empty() { Poll::Pending } else { Poll::Ready(()) }
+            if batch.is_empty() { Poll::Pending } else { Poll::Ready(batch) }
         })
-        .await;
+        .await
     }
 
     /// Keeps the consumer's task from waking itself. It must poll this first and the consumer last, each time it runs.

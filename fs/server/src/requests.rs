@@ -1,4 +1,7 @@
 //! The connections on which mounts send their requests.
+//!
+//! With thousands of busy connections, a connection's memory has left the CPU cache before its next request arrives. So the state of a
+//! request is allocated anew each time: the allocator returns the block that the previous request has just freed, which is still cached.
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Sink};
@@ -22,6 +25,8 @@ use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::ControlFlow;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -40,7 +45,7 @@ impl BrickServer {
     /// The connection's own, or `InvalidData` if the mount breaks the protocol.
     pub async fn serve_requests(self: &Rc<Self>, hello: &ClientHello, admission: &Admission, connection: Connection) -> io::Result<()> {
         if admission.is_denied() {
-            return admission.until_disconnected(deny(connection)).await;
+            return admission.until_disconnected(Box::pin(deny(connection))).await;
         }
         let Connection { mut incoming, outgoing } = connection;
         let session = hello.session;
@@ -58,7 +63,7 @@ impl BrickServer {
                 ended = write_responses(outgoing, responses, window, permits) => ended,
             }
         };
-        let result = admission.until_disconnected(serve).await;
+        let result = admission.until_disconnected(pin!(serve)).await;
         self.disconnected(session, Use::Requests);
         result
     }
@@ -123,11 +128,10 @@ async fn deny(mut connection: Connection) -> io::Result<()> {
 }
 
 async fn write_responses(mut outgoing: Box<dyn Outgoing>, outbox: &Outbox, window: &Window, permits: &Permits) -> io::Result<()> {
-    let mut batch = Vec::new();
     loop {
-        outbox.take(&mut batch).await;
+        let batch = outbox.take().await;
         outgoing.send(&batch).await?;
-        for response in batch.drain(..) {
+        for response in batch {
             window.responded(response.id, response.wire_bytes());
             if let Some(permit) = permits.borrow_mut().remove(&response.id) {
                 permit.finish();
@@ -159,32 +163,9 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     async fn run(&mut self, incoming: &mut dyn Incoming) -> io::Result<()> {
-        while let Some(Message { id, head, payload }) = self.window.next(incoming).await? {
-            let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(&head).map_err(|e| invalid("request", e))?;
-            let request = Request { id, user, no_atime, payload };
-            match message {
-                ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
-                    self.operation(request, Position { op, acked, retry, epoch }, Through { fence, hold }, fop).await;
-                }
-                ClientMessage::Several { first, acked, retry, epoch, steps } => {
-                    self.pipeline().restart().await;
-                    self.compound(request, Position { op: first, acked, retry, epoch }, &steps).await;
-                }
-                ClientMessage::Following { first, acked, epoch, steps } => {
-                    self.compound(request, Position { op: first, acked, retry: false, epoch }, &steps).await;
-                }
-                ClientMessage::Session { version, features } => {
-                    tracing::debug!(version, features, "the mount's protocol");
-                    self.reply_with_projects(id, Reply::Session { version: VERSION, features: FEATURES });
-                }
-                ClientMessage::Alone => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),
-                ClientMessage::Here => self.renew_leases(id),
-                ClientMessage::Goodbye => {
-                    self.server.sessions.borrow_mut().goodbye(self.session);
-                    self.server.leases.end_session(self.session);
-                    self.server.end_session(self.session);
-                    break;
-                }
+        while let Some(message) = self.window.next(incoming).await? {
+            if Box::pin(self.dispatch(message)).await?.is_break() {
+                break;
             }
         }
         // Permits that are dropped unfinished keep other mounts from getting leases.
@@ -192,6 +173,37 @@ impl<'a> Reader<'a> {
             pipeline.drain().await;
         }
         Ok(())
+    }
+
+    /// Breaks when the mount ends its session.
+    async fn dispatch(&mut self, Message { id, head, payload }: Message) -> io::Result<ControlFlow<()>> {
+        let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(&head).map_err(|e| invalid("request", e))?;
+        let request = Request { id, user, no_atime, payload };
+        match message {
+            ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
+                self.operation(request, Position { op, acked, retry, epoch }, Through { fence, hold }, fop).await;
+            }
+            ClientMessage::Several { first, acked, retry, epoch, steps } => {
+                self.pipeline().restart().await;
+                self.compound(request, Position { op: first, acked, retry, epoch }, &steps).await;
+            }
+            ClientMessage::Following { first, acked, epoch, steps } => {
+                self.compound(request, Position { op: first, acked, retry: false, epoch }, &steps).await;
+            }
+            ClientMessage::Session { version, features } => {
+                tracing::debug!(version, features, "the mount's protocol");
+                self.reply_with_projects(id, Reply::Session { version: VERSION, features: FEATURES });
+            }
+            ClientMessage::Alone => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),
+            ClientMessage::Here => self.renew_leases(id),
+            ClientMessage::Goodbye => {
+                self.server.sessions.borrow_mut().goodbye(self.session);
+                self.server.leases.end_session(self.session);
+                self.server.end_session(self.session);
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
     }
 
     fn respond(&self, id: u64, head: &impl Serialize, payload: Bytes) {

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 /// The number of sessions to compare with.
 const FEW: usize = 16;
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 9;
 
 /// Lets `count` of the sessions work. Returns operations per second, and the slowest session's share of the mean.
 async fn load(sessions: &mut Vec<Calls>, count: usize, time: Duration) -> Result<(f64, f64)> {
@@ -44,11 +44,14 @@ pub(super) async fn compare(target: Target, many: u32, time: Duration) -> Result
             rounds.push(load(&mut sessions, *count, time).await?);
         }
     }
+    // Neighbouring measurements are compared, because the speed of a shared machine drifts.
+    let mut ratios: Vec<f64> = rows[0].1.iter().zip(&rows[1].1).map(|(few, many)| many.0 / few.0).collect();
+    ratios.sort_by(f64::total_cmp);
     let mut table = "| busy sessions | GetAttr/s | the slowest, as a share of the mean |\n|---|---|---|\n".to_owned();
     for (count, mut rounds) in rows {
         rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
         let (rate, share) = rounds[ROUNDS / 2];
         table += &format!("| {count} | {rate:.0} | {share:.2} |\n");
     }
-    Ok(table)
+    Ok(format!("{table}\nMedian ratio of {ROUNDS} rounds: {:.2}\n", ratios[ROUNDS / 2]))
 }
