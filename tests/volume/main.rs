@@ -15,6 +15,7 @@ mod heal;
 mod hung_disk;
 mod lab;
 mod locks;
+mod memory;
 mod midway;
 mod mounts;
 mod moved;

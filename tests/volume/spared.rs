@@ -223,16 +223,3 @@ fn files_are_open_at_the_servers_for_as_long_as_they_are_open() {
     let orphans = lab.brick_dir(0).join(".brickraft/orphans");
     wait_for("their room is free", Duration::from_secs(90), || fs::read_dir(&orphans).expect("list").next().is_none().then_some(()));
 }
-
-/// Its rings have hundreds of entries with room for a MiB each.
-#[test]
-fn an_idle_mount_takes_little_memory() {
-    let lab = Lab::with_volume();
-    fs::write(lab.hosts[2].mount("h1", "rep", "mnt").join("file"), "content").expect("write");
-    let kib = |pid: u32| -> Option<u64> {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.split_whitespace().next()?.parse().ok()
-    };
-    let most = lab.hosts[2].others().into_iter().filter_map(kib).max().expect("the mount's process");
-    assert!(most < 100 << 10, "{most} KiB");
-}

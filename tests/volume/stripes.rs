@@ -23,7 +23,7 @@ fn brick(lab: &Lab, n: usize, copy: usize) -> PathBuf {
 }
 
 /// The volume, and two mounts of it.
-fn start() -> (Lab, [PathBuf; 2]) {
+pub fn start() -> (Lab, [PathBuf; 2]) {
     let lab = Lab::with_cluster();
     let bricks: Vec<String> = (0..3).flat_map(|n| group(&lab, n)).collect();
     lab.hosts[0].ok(&["volume", "create", "rep", "replica", "2"].into_iter().chain(bricks.iter().map(String::as_str)).collect::<Vec<_>>());

@@ -248,6 +248,10 @@ fn check_dir(volume: &dyn Volume, sub: &Path) -> Result<()> {
 }
 
 fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Result<()> {
+    let local = options.branches.iter().all(|b| matches!(b.place, Place::Local(_)));
+    if !local {
+        crate::mount::heap::use_one_arena();
+    }
     let stop = crate::signals::Stop::install()?;
     open_many();
     // When memory runs short while a request is served, the kernel must not wait for pages of this very mount.
@@ -256,7 +260,6 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
     }
     let volumes = Arc::new(Volumes { options: options.clone(), open: Mutex::default() });
     let branches = options.branches.iter().enumerate().map(|(i, b)| volumes.branch(b, i == 0)).collect::<Result<Vec<_>>>()?;
-    let local = options.branches.iter().all(|b| matches!(b.place, Place::Local(_)));
     let config = UnionConfig { branches, ..options.union.clone() };
     let mount_options = mount_options(source, options, local);
     let union = Arc::new(Union::open(config)?);
