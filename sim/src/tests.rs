@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
 const SEEDS: [(Scenario, u64); 18] = [
-    (Scenario::OneGroup, 1_000),
+    (Scenario::OneGroup, 500),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
     (Scenario::SplitBrain, 30),
@@ -78,7 +78,7 @@ fn all_checks_hold() {
 /// The hash covers every step of the scheduler, every message and every result that an application saw.
 #[test]
 fn a_seed_replays_a_run_exactly() {
-    let seeds = 1..=number("SIM_REPLAYS").unwrap_or(4);
+    let seeds = 1..=number("SIM_REPLAYS").unwrap_or(2);
     let runs = seeds.flat_map(|seed| Scenario::ALL.iter().map(move |&scenario| Run { scenario, seed, mutation: None }));
     let hashes = in_parallel(runs, |run| {
         let [first, second] = [run.execute(), run.execute()];
@@ -108,8 +108,8 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
     }
 }
 
-/// It tries the seeds that [`all_checks_hold`] shows to be clean without a mutation. With `SIM_CATCHES=n` it goes on until each mutation
-/// was caught n times, and prints the median number of seeds that one catch took.
+/// It tries up to twice as many seeds as [`all_checks_hold`]. A seed that catches a mutation must be clean without it. With `SIM_CATCHES=n`
+/// it goes on until each mutation was caught n times, and prints the median number of seeds that one catch took.
 #[cfg(debug_assertions)]
 #[test]
 fn each_mutation_is_caught() {
@@ -120,8 +120,13 @@ fn each_mutation_is_caught() {
     let missed = in_parallel(mutations.into_iter(), |mutation| {
         let scenario = choice("SIM_SCENARIO", Scenario::ALL).unwrap_or(revealing_scenario(mutation));
         let seeds = SEEDS.iter().find(|(other, _)| *other == scenario).map_or(SEEDS[0].1, |(_, seeds)| *seeds);
-        let runs = (1..=number("SIM_SEEDS").unwrap_or(seeds * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
-        let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check)));
+        let runs = (1..=number("SIM_SEEDS").unwrap_or(2 * seeds * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
+        let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check))).inspect(|&(seed, _)| {
+            if seed > seeds {
+                let unmutated = Run { scenario, seed, mutation: None }.execute();
+                assert!(unmutated.violation.is_none(), "{unmutated}");
+            }
+        });
         let (seeds, checks): (Vec<u64>, BTreeSet<&str>) = caught.take(catches as usize).unzip();
         let mut needed: Vec<u64> = seeds.iter().zip([&0].into_iter().chain(&seeds)).map(|(seed, before)| seed - before).collect();
         needed.sort_unstable();

@@ -57,7 +57,8 @@ pub fn wait_for<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Opt
             return t;
         }
         assert!(started.elapsed() < timeout, "{what}: not within {timeout:?}");
-        std::thread::sleep(Duration::from_millis(50));
+        // Most probes start a process, so a long wait polls less often.
+        std::thread::sleep((started.elapsed() / 8).clamp(Duration::from_millis(50), Duration::from_millis(250)));
     }
 }
 

@@ -41,7 +41,11 @@ pub(crate) fn build_simulator() -> Result<Program> {
 
 /// Builds all other test programs, at the lowest priority.
 pub(crate) fn build_other_tests() -> Result<Vec<Program>> {
-    let mut programs = build(background_cargo(), &TARGETS)?;
+    let mut cargo = background_cargo();
+    if std::env::var_os("RUSTC_WRAPPER").is_none() {
+        cargo.env("RUSTC_WRAPPER", std::path::absolute("xtask/rustc-wrapper")?);
+    }
+    let mut programs = build(cargo, &TARGETS)?;
     programs.retain(|program| !SYSTEM.contains(&program.name.as_str()) && !program.is_simulator());
     Ok(programs)
 }

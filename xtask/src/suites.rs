@@ -63,7 +63,7 @@ fn etcd_client() -> Result<()> {
     fs::write(copy.join("Cargo.toml"), format!("{manifest}\n[workspace]\n"))?;
     let built = cargo()
         .env("CARGO_PROFILE_DEV_DEBUG", "none")
-        .args(["test", "--no-run", "--tests", "--message-format=json", "--quiet", "--manifest-path"])
+        .args(["test", "--no-run", "--test=*", "--message-format=json", "--quiet", "--manifest-path"])
         .arg(copy.join("Cargo.toml"))
         .arg("--target-dir")
         .arg(dir.join("target"))
