@@ -3,6 +3,7 @@
 //! A connection begins with a [`Preface`] by the side that opened it; then both sides send frames: a fixed
 //! header, a head (the message) and a payload (file content), which travels without a copy in user space.
 
+use crate::payload_pool::Buffer;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::io::{self, IoSlice};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -235,15 +236,16 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
         // The rest goes straight into its own buffer, and the next frame begins a read.
         self.ask = READ_BYTES_MIN;
-        let mut payload = BytesMut::with_capacity(len);
+        let mut buffer = Buffer::new(len);
+        let payload = &mut buffer.0;
         payload.extend_from_slice(&self.buffer.split());
         let mut rest = (&mut self.inner).take((len - payload.len()) as u64);
         while payload.len() < len {
-            if rest.read_buf(&mut payload).await? == 0 {
+            if rest.read_buf(payload).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        Ok(payload.freeze())
+        Ok(Bytes::from_owner(buffer))
     }
 }
 
