@@ -108,8 +108,8 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
     }
 }
 
-/// It tries up to twice as many seeds as [`all_checks_hold`]. A seed that catches a mutation must be clean without it. With `SIM_CATCHES=n`
-/// it goes on until each mutation was caught n times, and prints the median number of seeds that one catch took.
+/// It tries the seeds of [`all_checks_hold`], but 1,000 of `OneGroup`. A seed that catches a mutation must be clean without it.
+/// With `SIM_CATCHES=n` it goes on until each mutation was caught n times, and prints the median number of seeds per catch.
 #[cfg(debug_assertions)]
 #[test]
 fn each_mutation_is_caught() {
@@ -120,7 +120,8 @@ fn each_mutation_is_caught() {
     let missed = in_parallel(mutations.into_iter(), |mutation| {
         let scenario = choice("SIM_SCENARIO", Scenario::ALL).unwrap_or(revealing_scenario(mutation));
         let seeds = SEEDS.iter().find(|(other, _)| *other == scenario).map_or(SEEDS[0].1, |(_, seeds)| *seeds);
-        let runs = (1..=number("SIM_SEEDS").unwrap_or(2 * seeds * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
+        let limit = if scenario == Scenario::OneGroup { 1_000 } else { seeds };
+        let runs = (1..=number("SIM_SEEDS").unwrap_or(limit * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
         let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check))).inspect(|&(seed, _)| {
             if seed > seeds {
                 let unmutated = Run { scenario, seed, mutation: None }.execute();
