@@ -1,7 +1,8 @@
 //! Many sessions that each keep one request in flight: their throughput, and how evenly they share it.
 
 use super::{Calls, Target};
-use anyhow::{Result, ensure};
+use crate::kv::report::median;
+use anyhow::{Context, Result, ensure};
 use brickraft_vocabulary::fop::{Fop, Gfid};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -45,13 +46,12 @@ pub(super) async fn compare(target: Target, many: u32, time: Duration) -> Result
         }
     }
     // Neighbouring measurements are compared, because the speed of a shared machine drifts.
-    let mut ratios: Vec<f64> = rows[0].1.iter().zip(&rows[1].1).map(|(few, many)| many.0 / few.0).collect();
-    ratios.sort_by(f64::total_cmp);
+    let ratio = median(rows[0].1.iter().zip(&rows[1].1).map(|(few, many)| many.0 / few.0).collect()).context("no rounds were run")?;
     let mut table = "| busy sessions | GetAttr/s | the slowest, as a share of the mean |\n|---|---|---|\n".to_owned();
     for (count, mut rounds) in rows {
         rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
         let (rate, share) = rounds[ROUNDS / 2];
         table += &format!("| {count} | {rate:.0} | {share:.2} |\n");
     }
-    Ok(format!("{table}\nMedian ratio of {ROUNDS} rounds: {:.2}\n", ratios[ROUNDS / 2]))
+    Ok(format!("{table}\nMedian ratio of {ROUNDS} rounds: {ratio:.2}\n"))
 }
