@@ -46,7 +46,7 @@ fn assert_bounded(host: &Host, heap_mib_max: usize, stream: impl Fn(usize) + Syn
 #[test]
 fn the_bounds_hold_when_idle_and_while_64_files_stream() {
     let (lab, [writer, reader]) = stripes::start();
-    // Its rings have hundreds of entries with room for a MiB each.
+    // The FUSE rings map hundreds of 1 MiB buffers, which must not be resident until they are used.
     fs::write(writer.join("small"), "content").expect("write");
     let idle = ["RssAnon:", "RssShmem:"].map(|field| resident_mib(&lab.hosts[0].others(), field));
     assert!(idle.iter().sum::<usize>() <= BASE_MIB, "an idle mount takes {idle:?} MiB");
