@@ -8,6 +8,7 @@ mod contended;
 mod requests;
 mod tree_order;
 
+use super::clock::next_ctime;
 use super::direct_reads::Vouched;
 use super::readdir_ahead::Walk;
 use super::scope::{Basis, Scope};
@@ -249,7 +250,7 @@ impl MetadataCache {
             Some(attr) => {
                 // Not every file system counts them.
                 let nlink = if attr.nlink > 1 { attr.nlink.saturating_add_signed(dirs) } else { attr.nlink };
-                self.foresee(Attr { mtime: time, ctime: time, nlink, ..attr }, Sure::Nearly)
+                self.foresee(Attr { mtime: time, ctime: next_ctime(&attr, time), nlink, ..attr }, Sure::Nearly)
             }
             None => self.touch(dir),
         };

@@ -1,7 +1,10 @@
 //! The servers' clock, as far as a mount can know it: files that it makes have the times that they will have there.
+//!
+//! A brick stamps ctimes itself. If a predicted ctime were ahead of its clock, the next change would move the ctime back. So the
+//! estimate errs on the early side, unless the responses fit this host's own clock.
 
 use brickraft_driver as driver;
-use brickraft_vocabulary::fop::{Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use std::time::UNIX_EPOCH;
 
@@ -16,7 +19,7 @@ pub(super) struct Clock {
     ahead: Option<i128>,
     /// No change is earlier than the one before.
     last: i128,
-    /// A directory in which a name was taken or moved, and when: its mtime will tell when that was by the servers' clock.
+    /// A directory in which a name was taken or moved, and when that was requested: its mtime will tell when that was by the servers' clock.
     touched: Option<(Gfid, i128)>,
 }
 
@@ -37,25 +40,24 @@ fn told(fop: &Fop, outcome: &Outcome) -> Option<TimeSpec> {
 impl Clock {
     /// What was asked at `asked`, by this host's clock, was answered now.
     pub(super) fn hear(&mut self, steps: &[Step], outcomes: &[Outcome], asked: i128) {
-        let between = (asked + here()) / 2;
-        // A slow answer says little about the servers' time, and they replace times that are too far off.
-        let is_telling = self.ahead.is_none() || between - asked < SECOND / 2;
+        self.hear_at(steps, outcomes, asked, here());
+    }
+
+    fn hear_at(&mut self, steps: &[Step], outcomes: &[Outcome], asked: i128, answered: i128) {
         for (fop, outcome) in steps.iter().zip(outcomes).filter_map(|(step, outcome)| Some((step.fop()?, outcome))) {
             if let Some(told) = told(fop, outcome) {
-                let ahead = self.ahead;
-                self.set(told, between);
-                self.ahead = if is_telling { self.ahead } else { ahead };
+                self.sample(told, asked, answered);
             }
             match (fop, outcome) {
                 (Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } | Fop::Rename { parent, .. }, Ok(_)) => {
-                    self.touched = Some((*parent, between));
+                    self.touched = Some((*parent, asked));
                 }
                 (Fop::SetAttr { .. }, _) => self.touched = None,
                 (Fop::GetAttr { gfid }, _) => {
                     if let (Some((_, then)), Ok((Reply::Attr(attr), _))) = (self.touched.take_if(|(dir, _)| dir == gfid), outcome)
-                        && between - then < SOON
+                        && answered - then < SOON
                     {
-                        self.set(attr.mtime, then);
+                        self.sample(attr.mtime, then, answered);
                     }
                 }
                 _ => {}
@@ -68,9 +70,11 @@ impl Clock {
         self.touched.filter(|_| self.ahead.is_none()).map(|(dir, _)| dir)
     }
 
-    fn set(&mut self, told: TimeSpec, here: i128) {
-        let told = i128::from(told.sec) * SECOND + i128::from(told.nsec);
-        self.ahead = Some(told - here);
+    /// The servers' clock showed `told` at some moment between `earliest` and `latest`. An estimate that fits is kept, so a slow
+    /// response does not spoil it.
+    fn sample(&mut self, told: TimeSpec, earliest: i128, latest: i128) {
+        let (told, ahead) = (nanoseconds(told), self.ahead.unwrap_or(0));
+        self.ahead = Some(if (told - latest..=told - earliest).contains(&ahead) { ahead } else { told - latest });
         self.last = self.last.max(told);
     }
 
@@ -86,6 +90,15 @@ impl Clock {
     }
 }
 
+/// The ctime that a change at `time` gives an object. It is after the last one, even if the estimate lags behind the brick's clock.
+pub(super) fn next_ctime(before: &Attr, time: TimeSpec) -> TimeSpec {
+    time_spec(nanoseconds(before.ctime) + 1).map_or(time, |next| next.max(time))
+}
+
+fn nanoseconds(time: TimeSpec) -> i128 {
+    i128::from(time.sec) * SECOND + i128::from(time.nsec)
+}
+
 fn time_spec(nanoseconds: i128) -> Option<TimeSpec> {
     Some(TimeSpec { sec: i64::try_from(nanoseconds.div_euclid(SECOND)).ok()?, nsec: u32::try_from(nanoseconds.rem_euclid(SECOND)).ok()? })
 }
@@ -93,8 +106,45 @@ fn time_spec(nanoseconds: i128) -> Option<TimeSpec> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickraft_vocabulary::fop::{Attr, FileKind};
+    use brickraft_vocabulary::fop::FileKind;
     use bytes::Bytes;
+
+    const MS: i128 = SECOND / 1000;
+    const GFID: Gfid = Gfid([7; 16]);
+
+    fn changed_at(nanoseconds: i128) -> Attr {
+        let (gfid, kind, time) = (GFID, FileKind::File, time_spec(nanoseconds).unwrap());
+        Attr { gfid, kind, mode: 0o644, nlink: 1, uid: 0, gid: 0, rdev: 0, size: 1, blocks: 0, atime: time, mtime: time, ctime: time }
+    }
+
+    /// A request and its reply, with the milliseconds at which it was sent and answered.
+    fn exchange(clock: &mut Clock, fop: Fop, reply: Reply, [asked, answered]: [i128; 2]) {
+        clock.hear_at(&[Step::plain(fop)], &[Ok((reply, Bytes::new()))], asked * MS, answered * MS);
+    }
+
+    #[test]
+    fn neither_a_slow_response_nor_a_later_change_of_a_directory_puts_the_estimate_ahead() {
+        for skew in [0, 5 * SECOND, -5 * SECOND] {
+            let (mut clock, at) = (Clock::default(), |ms| changed_at(ms * MS + skew));
+            let write = |clock: &mut Clock, stamped, times| {
+                exchange(clock, Fop::Write { gfid: GFID, offset: 0 }, Reply::Written { len: 1, attr: at(stamped) }, times);
+                clock.ahead.unwrap() - skew
+            };
+            assert!((-10 * MS..=0).contains(&write(&mut clock, 390, [0, 400])));
+            let error = write(&mut clock, 501, [500, 502]);
+            assert!((-MS..=0).contains(&error));
+            assert_eq!([write(&mut clock, 990, [600, 1000]), write(&mut clock, 1001, [1000, 9000])], [error; 2]);
+            exchange(&mut clock, Fop::Unlink { parent: GFID, name: "f".into() }, Reply::Done, [9000, 9001]);
+            exchange(&mut clock, Fop::GetAttr { gfid: GFID }, Reply::Attr(at(9100)), [9200, 9201]);
+            assert_eq!(clock.ahead, Some(skew + error));
+        }
+    }
+
+    #[test]
+    fn a_predicted_ctime_is_after_the_last_one() {
+        let next = |time| nanoseconds(next_ctime(&changed_at(SECOND - 1), time_spec(time).unwrap()));
+        assert_eq!([next(MS), next(2 * SECOND)], [SECOND, 2 * SECOND]);
+    }
 
     #[test]
     fn it_goes_as_the_servers_and_never_back() {

@@ -1,6 +1,7 @@
 //! What can be said of a request without the servers: the answer, and whether they have to hear of it.
 
 use super::cache::{Name, Sure};
+use super::clock::next_ctime;
 use super::queue::{Deferred, Needs};
 use super::scope::Basis;
 use super::{DISTRUST, State};
@@ -210,7 +211,7 @@ impl State {
         self.misses_extents(attr, offset, payload.len()).filter(|misses| *misses)?;
         let time = self.clock.now()?;
         let beyond_end = offset.filter(|offset| *offset >= attr.size);
-        let attr = Attr { size: attr.size.max(end), mtime: time, ctime: time, ..attr.clone() };
+        let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
         let changed = self.cache.foresee(attr.clone(), Sure::Roughly);
         match beyond_end {
             Some(offset) => self.defer_in_pieces(caller, (gfid, offset), payload, time, changed),
@@ -249,7 +250,7 @@ impl State {
             gid: group.unwrap_or(attr.gid),
             atime: atime.unwrap_or(attr.atime),
             mtime: mtime.unwrap_or(attr.mtime),
-            ctime: time,
+            ctime: next_ctime(attr, time),
             ..attr.clone()
         };
         let changed = self.cache.foresee(attr.clone(), sure);
@@ -310,7 +311,7 @@ impl State {
         }
         self.cache.add_name(to, new, moved);
         match self.cache.attr(moved.gfid, Sure::Nearly).filter(|attr| attr.kind == FileKind::File).cloned() {
-            Some(attr) => self.cache.foresee(Attr { ctime: time, ..attr }, Sure::Nearly),
+            Some(attr) => self.cache.foresee(Attr { ctime: next_ctime(&attr, time), ..attr }, Sure::Nearly),
             None => self.cache.touch(moved.gfid),
         };
         let also = [Some(moved), replaced].into_iter().flatten().map(|name| name.gfid).collect();

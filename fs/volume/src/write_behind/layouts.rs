@@ -2,6 +2,7 @@
 
 use super::State;
 use super::cache::Sure;
+use super::clock::next_ctime;
 use super::foresee::plain;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Gfid, Reply};
@@ -35,7 +36,7 @@ impl State {
                 let attr = attr.clone();
                 let (time, sure) =
                     (self.clock.now()?, if self.cache.attr(gfid, Sure::Nearly).is_some() { Sure::Nearly } else { Sure::Roughly });
-                let attr = Attr { size: attr.size.max(end), mtime: time, ctime: time, ..attr };
+                let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(&attr, time), ..attr };
                 let changed = self.cache.foresee(attr.clone(), sure);
                 if !self.queue.merge_commit(gfid, (id, end), (caller.user(), time), changed) {
                     self.defer(caller, op.clone().on(gfid), &[], time, changed);
