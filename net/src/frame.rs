@@ -236,16 +236,22 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
         // The rest goes straight into its own buffer, and the next frame begins a read.
         self.ask = READ_BYTES_MIN;
-        let mut buffer = Buffer::new(len);
-        let payload = &mut buffer.0;
-        payload.extend_from_slice(&self.buffer.split());
+        let start = self.buffer.split();
+        if let Some(mut buffer) = Buffer::take(len) {
+            let (first, rest) = buffer.as_mut().split_at_mut(start.len());
+            first.copy_from_slice(&start);
+            self.inner.read_exact(rest).await?;
+            return Ok(Bytes::from_owner(buffer));
+        }
+        let mut payload = Vec::with_capacity(len);
+        payload.extend_from_slice(&start);
         let mut rest = (&mut self.inner).take((len - payload.len()) as u64);
         while payload.len() < len {
-            if rest.read_buf(payload).await? == 0 {
+            if rest.read_buf(&mut payload).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        Ok(Bytes::from_owner(buffer))
+        Ok(payload.into())
     }
 }
 

@@ -4,6 +4,8 @@ use crate::cluster::{Cluster, PATIENCE};
 use crate::support::{command, output, run, wait_for};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::time::Duration;
 
 const MIB: usize = 1 << 20;
 
@@ -18,6 +20,8 @@ fn a_secondary_drops_a_stream_from_its_page_cache_and_keeps_the_data() {
     cluster.create("v", 2, &[0, 1]);
     let (primary, mount) = (cluster.in_sync("v"), cluster.mount("v", "a", "rw"));
     let mut file = File::create(mount.dir.join("film")).expect("create");
+    // Aligned writes would bypass the cache.
+    file.write_all(&[5]).expect("write");
     (0..12).try_for_each(|_| file.write_all(&vec![5; 8 * MIB]).and_then(|()| file.sync_all())).expect("write");
     let cached = ["-name", "film", "-exec", "fincore", "--bytes", "--noheadings", "--output=RES", "{}", "+"];
     wait_for("the secondary drops its pages", PATIENCE, || {
@@ -25,7 +29,31 @@ fn a_secondary_drops_a_stream_from_its_page_cache_and_keeps_the_data() {
         (bytes <= 72 * MIB).then_some(())
     });
     cluster.cut_power(&[primary]);
-    assert!(fs::read(mount.dir.join("film")).expect("read") == vec![5; 96 * MIB]);
+    assert!(fs::read(mount.dir.join("film")).expect("read") == vec![5; 96 * MIB + 1]);
+}
+
+#[test]
+fn a_rename_advances_a_ctime_that_the_mount_has_predicted() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0]);
+    let mount = cluster.mount("v", "a", "rw");
+    for round in 0..40 {
+        let at = |name: &str| mount.dir.join(format!("{round}/{name}"));
+        let ctime = |name: &str| fs::symlink_metadata(at(name)).map(|link| (link.ctime(), link.ctime_nsec())).expect("lstat");
+        ["", "old", "replaced"].iter().for_each(|name| fs::create_dir(at(name)).expect("mkdir"));
+        fs::write(at("file"), "").expect("create");
+        // Neither change is deferred. The directory's mtime is that of the second, and must not be taken for the time of the first.
+        fs::rename(at("old"), at("replaced")).expect("rename");
+        std::thread::sleep(Duration::from_millis(50));
+        fs::hard_link(at("file"), at("link")).expect("link");
+        ctime("");
+        symlink("target", at("before")).expect("symlink");
+        let before = ctime("before");
+        // More than a tick of the kernel's clock.
+        std::thread::sleep(Duration::from_millis(15));
+        fs::rename(at("before"), at("after")).expect("rename");
+        assert!(ctime("after") > before, "round {round}");
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod posix;
 mod quotas;
 mod remount;
 mod semantics;
+mod streams;
 mod stripes;
 mod survival;
 

@@ -5,6 +5,7 @@ mod redo_io;
 use super::DirStore;
 use super::barrier::Barrier;
 use super::commit::{Action, Commit};
+use super::direct_io::DirectIo;
 use super::drop_behind;
 use super::handles::bucket_path;
 use super::prefetch::Prefetched;
@@ -22,6 +23,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Instant;
 
 const RING_ENTRIES: u32 = 256;
 /// Writes of so many bytes do not go through the ring.
@@ -48,6 +50,8 @@ enum Job {
         offset: u64,
         len: usize,
     },
+    /// A write that bypasses the page cache, and when it began.
+    DirectWrite(WriteOp, Instant),
     /// The sync that makes the removal of a signature durable, or content that only the redo log has; and the write that waits for it.
     Unsign(u64, WriteOp),
     Sync {
@@ -132,6 +136,7 @@ pub(super) struct DataPath {
     /// See [`drop_behind`]. At most one worker does that at a time.
     pub(super) drops_behind: bool,
     is_dropping: bool,
+    direct_io: DirectIo,
     pub(super) commit: Commit,
     barrier: Option<Barrier>,
     /// Created when barriers are slow.
@@ -159,6 +164,7 @@ impl DataPath {
             writebacks: 0,
             drops_behind: false,
             is_dropping: false,
+            direct_io: DirectIo::default(),
             commit: Commit::default(),
             barrier: Barrier::open(private),
             redo: None,
@@ -456,7 +462,24 @@ impl DirStore {
         Ok(())
     }
 
-    fn write(&mut self, WriteOp { token, gfid, file, offset, data }: WriteOp) {
+    fn write(&mut self, write: WriteOp) {
+        let Some(direct) = self.data.direct_io.open(&write.file, write.offset, &write.data) else { return self.write_buffered(write) };
+        let op = FileOp::Write { file: Arc::new(direct), offset: write.offset, data: write.data.clone() };
+        self.data.start(Job::DirectWrite(write, Instant::now()), op);
+    }
+
+    /// A direct write that failed is repeated through the page cache, so a full or failing disk is reported in one way only.
+    fn direct_write_ended(&mut self, write: WriteOp, began: Instant, done: &FileDone) {
+        let is_whole = matches!(done, FileDone::Write(Ok(len)) if *len == write.data.len());
+        self.data.direct_io.ended(began, Instant::now(), is_whole);
+        if !is_whole {
+            return self.write_buffered(write);
+        }
+        let written = self.written(write.gfid, &write.file, Ok(write.data.len()));
+        self.data.done.push((write.token, DataDone::Write(written.map(|(_, attr)| attr))));
+    }
+
+    fn write_buffered(&mut self, WriteOp { token, gfid, file, offset, data }: WriteOp) {
         let (len, job) = (data.len(), Job::Write { token, gfid, file: Arc::clone(&file), offset, len: data.len() });
         if len > AT_ONCE_MAX {
             self.data.start(job, FileOp::Write { file, offset, data });
@@ -590,6 +613,7 @@ impl DirStore {
                 self.data.done.push((token, DataDone::Write(attr)));
                 self.data.write_back(file, offset, len);
             }
+            (Job::DirectWrite(write, began), done) => self.direct_write_ended(write, began, &done),
             (Job::WriteOut, done) => self.data.written_out(matches!(done, FileDone::Write(Ok(_)))),
             (Job::Barrier(groups, start), done) => {
                 let result = sync_result(done);

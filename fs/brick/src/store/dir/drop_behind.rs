@@ -1,4 +1,4 @@
-//! Drops a stream's data from the page cache once it is on the disk.
+//! Drops a stream's data from the page cache once it is on the disk, where it did not [bypass it](super::direct_io).
 //!
 //! Secondaries do this, because a lone reader gets the primary's copy. The stream then reuses a few pages, instead of taking new ones
 //! and evicting the files for which this server is the primary.
@@ -9,7 +9,7 @@ use std::num::NonZeroU64;
 use std::ops::Range;
 
 /// The start of a file stays cached, and so do smaller files.
-const KEPT_BYTES: u64 = 32 << 20;
+pub(super) const KEPT_BYTES: u64 = 32 << 20;
 /// The last bytes are probably still being written to the disk.
 const LAG_BYTES: u64 = 16 << 20;
 /// The kernel skips pages that are not clean yet, so each range overlaps the ones before.

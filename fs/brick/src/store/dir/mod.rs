@@ -12,6 +12,7 @@ mod commit;
 mod create;
 mod create_object;
 mod data;
+mod direct_io;
 mod drop_behind;
 mod handles;
 mod heal;
