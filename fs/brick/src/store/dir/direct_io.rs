@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 const BYTES_MIN: usize = 512 << 10;
 /// Of the address, offset and length. A multiple of the usual sizes of sectors and blocks; the kernel refuses what does not fit.
 const ALIGNMENT: usize = 4096;
-/// The time that a write may take on average. A spinning disk needs longer.
-const LATENCY_MAX: Duration = Duration::from_millis(5);
+/// The time that a write may take on average. A spinning disk needs longer if it has to seek, or to wait for a rotation.
+const LATENCY_MAX: Duration = Duration::from_millis(8);
 /// How far writes may fall behind that rate in a row, so that a single stall does not count.
-const BACKLOG_MAX: Duration = Duration::from_millis(250);
-/// How long the page cache is used after that, or after a failure. Trying again then costs a slow disk under 1% of its time.
+const BACKLOG_MAX: Duration = Duration::from_millis(500);
+/// How long the page cache is used after that, or after a failure. Trying again then delays writes by about 1% of this time.
 const PAUSE: Duration = Duration::from_secs(60);
 
 /// The state of one brick's disk.
@@ -82,7 +82,7 @@ mod tests {
             [began, began + 2 * PAUSE].map(|now| direct.is_paused(now))
         };
         assert_eq!(after(&[&[200][..], &[1; 100]].concat().repeat(10), true), [false, false]);
-        assert_eq!(after(&[12; 40], true), [true, false]);
+        assert_eq!(after(&[15; 80], true), [true, false]);
         assert_eq!(after(&[1], false), [true, false]);
     }
 }
