@@ -12,6 +12,7 @@ mod path;
 mod placement;
 mod proc;
 mod rack;
+mod reserve;
 mod servers;
 mod sessions;
 mod union;

@@ -39,6 +39,11 @@ pub(crate) struct Size {
     /// MiB of the large file
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) large: u64,
+    /// GiB of memory that are touched and freed before the large file is written or read cold, because a hypervisor may have reclaimed
+    /// free pages, whose first use is then slow
+    #[arg(long, default_value_t = 0, value_name = "GIB", value_parser = clap::value_parser!(u8).range(..=64))]
+    #[serde(default)]
+    pub(super) touch: u8,
     /// Seconds of what is done again and again
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) seconds: u64,

@@ -4,6 +4,7 @@ use super::ground::{BLOCK, Files, Ground, MIB, entries};
 use super::load::{Done, measured, programs as run_programs, watched};
 use super::programs;
 use super::report::Figures;
+use crate::reserve;
 use anyhow::{Context, Result, ensure};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -206,6 +207,7 @@ fn synced(file: &File, done: Done) -> Result<Done> {
 
 fn write_large(ground: &mut Ground<'_>) -> Result<Figures> {
     let path = ground.dir()?.join("large");
+    reserve::touch(ground.job.size.touch.into());
     let figures = measured(|| ground.fill(&path))?;
     ground.large = Some((path, figures.operations));
     Ok(figures)
@@ -215,6 +217,7 @@ fn read_large(ground: &mut Ground<'_>, cold: bool) -> Result<Figures> {
     let (path, mib) = ground.large()?;
     if cold {
         ground.site.cold()?;
+        reserve::touch(ground.job.size.touch.into());
     }
     let file = File::open(&path).context("open the large file")?;
     let buffer = Mutex::new(vec![0; MIB]);

@@ -6,17 +6,16 @@ mod grpc;
 mod leader_kill;
 mod load;
 pub(crate) mod report;
-mod reserve;
 mod rest;
 mod watchers;
 mod work;
 
 use crate::circumstances::{Circumstances, load_average};
+use crate::reserve::Reserve;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use cluster::{Cluster, Programs, System};
 use report::{Figures, Outcome, Setting};
-use reserve::Reserve;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;

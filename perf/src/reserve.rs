@@ -14,7 +14,7 @@ const PAGE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 64 << 20;
 
 /// Touched memory, on its way back to the kernel. What is left goes back when this is dropped.
-pub(super) struct Reserve {
+pub(crate) struct Reserve {
     /// Dropped: end.
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -22,7 +22,7 @@ pub(super) struct Reserve {
 
 impl Reserve {
     /// Touches so many GiB now, and gives them back evenly over `duration`.
-    pub(super) fn new(gib: usize, duration: Duration) -> Self {
+    pub(crate) fn new(gib: usize, duration: Duration) -> Self {
         let chunks = (gib << 30) / CHUNK_BYTES;
         let mut memory: Vec<Vec<u8>> = (0..chunks).map(|_| touched(CHUNK_BYTES)).collect();
         let (stop, stopped) = mpsc::channel::<()>();
@@ -44,6 +44,11 @@ impl Drop for Reserve {
             let _ = thread.join();
         }
     }
+}
+
+/// Touches so many GiB and frees them at once. This is enough for a workload of a few seconds.
+pub(crate) fn touch(gib: usize) {
+    drop(touched(gib << 30));
 }
 
 fn touched(bytes: usize) -> Vec<u8> {
