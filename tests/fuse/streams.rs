@@ -32,9 +32,9 @@ fn direct_appends_mix_with_cached_writes_and_survive_a_power_cut_of_all_bricks()
         expected.resize(expected.len().max(offset + data.len()), 0);
         expected[offset..][..data.len()].copy_from_slice(data);
     };
-    for number in 33..64 {
+    for number in 33..64_usize {
         write(number * MIB, &block(number));
-        if number % 8 == 0 {
+        if number.is_multiple_of(8) {
             write((number + 1) * MIB - 3, b"across the end");
             write((number - 1) * MIB, &block(0));
         }
