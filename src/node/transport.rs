@@ -3,6 +3,7 @@
 use super::splice::Pages;
 use brickraft_driver::{LocalFuture, task};
 use brickraft_fs::server::{Connection, FileRange, Incoming, Message, Outgoing};
+use brickraft_fs::store::ColdReads;
 use brickraft_net::frame::{Frame, FrameReader, HEADER_BYTES, encode};
 use brickraft_net::places::Place;
 use brickraft_net::server::{Accepted, PATIENCE, send};
@@ -18,6 +19,7 @@ const SPLICE_BYTES_MIN: usize = 256 << 10;
 /// Reads that are spliced at once: each takes a thread and a pipe. Further ones are copied.
 const SPLICES_MAX: usize = 64;
 static SPLICES: Semaphore = Semaphore::const_new(SPLICES_MAX);
+static COLD_READS: ColdReads = ColdReads::new();
 
 /// `place` counts the connection against the limit of open files for as long as it lives.
 pub(super) fn connection(accepted: Accepted, place: Place) -> Connection {
@@ -57,7 +59,8 @@ impl Outgoing for Writer {
             let (WriteHalf::Tcp(_), Ok(_permit)) = (&self.socket, SPLICES.try_acquire()) else { return Ok(false) };
             let FileRange { file, offset, len } = payload;
             // io_uring would hand a splice to a thread too.
-            let pages = task::blocking(move || Pages::of(&file, offset, len)).await.unwrap_or_else(|e| Err(io::Error::other(e)));
+            let read = move || COLD_READS.read(&file, offset, || Pages::of(&file, offset, len));
+            let pages = task::blocking(read).await.unwrap_or_else(|e| Err(io::Error::other(e)));
             let Ok(pages) = pages.inspect_err(|e| tracing::debug!(%e, "a read cannot be spliced")) else { return Ok(false) };
             send(&mut self.socket, &mut [encode(message.id, &message.head, len)], PATIENCE).await?;
             let WriteHalf::Tcp(socket) = &self.socket else { unreachable!("checked above") };

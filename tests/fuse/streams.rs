@@ -1,16 +1,50 @@
-//! Large writes that bypass the bricks' page caches.
+//! Large writes and reads that do not fill the bricks' page caches.
 
 use crate::cluster::Cluster;
-use crate::support::{command, run};
+use crate::support::{command, run, wait_for};
+use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 const MIB: usize = 1 << 20;
 
 /// The content of the MiB with this number.
 fn block(number: usize) -> Vec<u8> {
     (number as u64).to_le_bytes().repeat(MIB / 8)
+}
+
+fn cached_bytes(file: &Path) -> usize {
+    run(command(["fincore", "--bytes", "--noheadings", "--output=RES"]).arg(file)).trim().parse().expect("a number")
+}
+
+#[test]
+fn a_brick_caches_a_large_file_from_its_second_read_on() {
+    const MIBS: usize = 160;
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0]);
+    let (mount, copy) = (cluster.mount("v", "a", "rw"), cluster.disk(0).join("v/film"));
+    let mut file = File::create_new(mount.dir.join("film")).expect("create");
+    (0..MIBS).for_each(|number| file.write_all(&block(number)).expect("write"));
+    file.sync_all().expect("fsync");
+    let evict = |file: &File| fadvise(file, 0, None, Advice::DontNeed).expect("drop its pages");
+    let cached_after_read = || {
+        evict(&file);
+        let mut read = vec![0; MIB];
+        for number in 0..MIBS {
+            file.read_exact_at(&mut read, (number * MIB) as u64).expect("read");
+            assert!(read == block(number), "MiB {number} differs");
+        }
+        cached_bytes(&copy) / MIB
+    };
+    // On a busy machine a direct read may time out. The mount then uses ordinary reads for 10 s, and those are always cached.
+    wait_for("a first read that is not cached, and a second that is", Duration::from_secs(120), || {
+        file.set_modified(SystemTime::now()).and_then(|()| file.sync_all()).expect("change the file");
+        evict(&File::open(&copy).expect("open"));
+        (cached_after_read() < MIBS * 2 / 3 && cached_after_read() > MIBS * 9 / 10).then_some(())
+    });
 }
 
 #[test]
@@ -23,7 +57,7 @@ fn direct_appends_mix_with_cached_writes_and_survive_a_power_cut_of_all_bricks()
     let mut expected = [vec![0; 32 * MIB], block(32)].concat();
     File::create(unbuffered.dir.join("film")).and_then(|file| file.write_all_at(&block(32), 32 * MIB as u64)).expect("write");
     for copy in &copies {
-        assert_eq!(run(command(["fincore", "--bytes", "--noheadings", "--output=RES"]).arg(copy)).trim(), "0", "{copy:?} is cached");
+        assert_eq!(cached_bytes(copy), 0, "{copy:?}");
     }
 
     let file = File::options().write(true).open(other.dir.join("film")).expect("open");

@@ -470,9 +470,9 @@ impl DirStore {
 
     /// A direct write that failed is repeated through the page cache, so a full or failing disk is reported in one way only.
     fn direct_write_ended(&mut self, write: WriteOp, began: Instant, done: &FileDone) {
-        let is_whole = matches!(done, FileDone::Write(Ok(len)) if *len == write.data.len());
-        self.data.direct_io.ended(began, Instant::now(), is_whole);
-        if !is_whole {
+        let is_complete = matches!(done, FileDone::Write(Ok(len)) if *len == write.data.len());
+        self.data.direct_io.ended(began, Instant::now(), is_complete);
+        if !is_complete {
             return self.write_buffered(write);
         }
         let written = self.written(write.gfid, &write.file, Ok(write.data.len()));

@@ -10,8 +10,8 @@ use std::ops::Range;
 
 /// The start of a file stays cached, and so do smaller files.
 pub(super) const KEPT_BYTES: u64 = 32 << 20;
-/// The last bytes are probably still being written to the disk.
-const LAG_BYTES: u64 = 16 << 20;
+/// The last bytes of a stream are probably still being written to the disk, or sent to the reader.
+pub(super) const LAG_BYTES: u64 = 16 << 20;
 /// The kernel skips pages that are not clean yet, so each range overlaps the ones before.
 const RANGE_BYTES_MAX: u64 = 256 << 20;
 

@@ -8,6 +8,7 @@
 mod barrier;
 mod bitmap;
 mod change;
+mod cold_reads;
 mod commit;
 mod create;
 mod create_object;
@@ -33,9 +34,11 @@ mod sync_errors;
 mod sys;
 #[cfg(test)]
 mod tests;
+mod thread_usage;
 mod workers;
 mod xattr_at;
 
+pub use cold_reads::ColdReads;
 pub use plain::{PlainBrick, gfid_of, pointer_of};
 
 use crate::store::watch::Watched;

@@ -9,11 +9,11 @@
 mod budget;
 mod load;
 mod probe;
-mod sleeps;
 
 use super::DirStore;
 use super::data::Finished;
 use super::sys;
+use super::thread_usage::disk_wait;
 use crate::heal::{ENTRIES_MAX, HealCall, OBJECTS_MAX, SUM_BYTES_MAX};
 use crate::store::Access;
 use crate::store::above::ABOVE;
@@ -24,7 +24,6 @@ use budget::{WaitBudget, Work};
 use bytes::Bytes;
 use load::Loader;
 use probe::Cached;
-use sleeps::disk_wait;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
