@@ -13,14 +13,15 @@ fn the_crate_etcd_clients_own_tests_pass() {
     let binaries = std::fs::read_to_string(&list).unwrap_or_else(|e| panic!("{}: {e}; run `cargo xtask setup`", list.display()));
     // What its README asks for: tokens that end after two seconds, and root with this password.
     let members = Members::start(&["--auth-token-ttl=2"]);
-    members.let_the_first_lead();
     for words in [&["user", "add", "root:rootpwd"][..], &["role", "add", "root"], &["user", "grant-role", "root", "root"]] {
         run(enter(&members.netns, ["etcdctl", "--endpoints=127.0.0.1:2379"]).env("ETCDCTL_API", "3").args(words));
     }
     let (mut passed, mut failed, mut said) = (0, Vec::new(), String::new());
-    for binary in binaries.lines() {
+    // A leader whose disk stalls for a second steps down, so the test that needs the first member to lead runs right after it is made to.
+    for (filter, binary) in ["--skip", "--exact"].into_iter().flat_map(|filter| binaries.lines().map(move |binary| (filter, binary))) {
+        members.let_the_first_lead();
         // One at a time, since some switch authentication on for everybody.
-        let ended = output(enter(&members.netns, [binary]).args(["--test-threads=1"]));
+        let ended = output(enter(&members.netns, [binary]).args(["--test-threads=1", filter, "test_move_leader"]));
         let words = text(&ended.stdout) + &text(&ended.stderr);
         for line in words.lines() {
             let Some((name, outcome)) = line.strip_prefix("test ").and_then(|l| l.split_once(" ... ")) else { continue };
