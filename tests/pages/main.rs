@@ -59,7 +59,7 @@ fn unsafe_code_stands_where_the_architecture_says() {
         assert!(
             !source.contains(word)
                 || place.starts_with("engine/src/io/uring")
-                || place == "fs/brick/src/store/dir/prefetch/sleeps.rs"
+                || place == "fs/brick/src/store/dir/thread_usage.rs"
                 || [
                     "cli/src/mount/heap.rs",
                     "fs/brick/src/store/dir/xattr_at.rs",
