@@ -142,8 +142,8 @@ def compare(root: Path, expected: dict, skip: str = "") -> None:
     assert not wrong, f"{len(wrong)} differ; found and expected: " + "\n".join(map(repr, wrong[:5]))
 
 
-# With shards, GlusterFS 10 fails about one rename in a thousand between groups with EINVAL on a busy machine, although it has made it
-# ("Failed to get trusted.glusterfs.shard.file-size"). The kernel then caches the old name for a second. Our mounts get no such excuse.
+# With shards, GlusterFS 10 fails about one rename in a thousand between groups with EINVAL on a busy machine, although it took effect
+# ("Failed to get trusted.glusterfs.shard.file-size"). The kernel then caches the old name for a second. On brickraft any failure counts.
 MV = f"""mv() {{
     command mv "$@" || {{ grep -q " {MOUNT} fuse.glusterfs " /proc/mounts && sleep 2 && test ! -e "$1" && test -e "$2"; }}
 }}"""

@@ -17,7 +17,7 @@ fn the_crate_etcd_clients_own_tests_pass() {
         run(enter(&members.netns, ["etcdctl", "--endpoints=127.0.0.1:2379"]).env("ETCDCTL_API", "3").args(words));
     }
     let (mut passed, mut failed, mut said) = (0, Vec::new(), String::new());
-    // A leader whose disk stalls for a second steps down, so the test that needs the first member to lead runs right after it is made to.
+    // A leader whose disk stalls for a second steps down, so test_move_leader runs alone, right after a transfer to the first member.
     for (filter, binary) in ["--skip", "--exact"].into_iter().flat_map(|filter| binaries.lines().map(move |binary| (filter, binary))) {
         members.let_the_first_lead();
         // One at a time, since some switch authentication on for everybody.

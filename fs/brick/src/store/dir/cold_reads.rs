@@ -17,15 +17,15 @@ const FILES_MAX: usize = 1024;
 /// Device, inode and mtime: an inode's number is reused, and a changed file counts as a new one.
 type FileId = (u64, u64, i64, i64);
 
-/// The large files that a server has lately read from its disks.
+/// The large files that a server has recently read from its disks.
 #[derive(Debug, Default)]
 pub struct ColdReads {
-    /// The most recent first. Each has the range that it was read from the disk in, as long as that was in order and for the first time.
+    /// In LRU order, newest first, with the range of the first sequential pass. `None` after a repeated or random read.
     files: Mutex<VecDeque<(FileId, Option<Range<u64>>)>>,
 }
 
 impl ColdReads {
-    /// One that knows no file.
+    /// An empty table.
     #[must_use]
     pub const fn new() -> Self {
         Self { files: Mutex::new(VecDeque::new()) }
@@ -53,9 +53,10 @@ impl ColdReads {
         let pass = pass.map(|pass| pass.start..pass.end.max(offset));
         files.truncate(FILES_MAX - 1);
         files.push_front((id, pass.clone()));
+        let Range { start, end } = pass?;
+        let end = end.saturating_sub(LAG_BYTES);
         // The ranges overlap, because the kernel skips pages that a socket still holds, and folios that reach beyond a range.
-        let end = pass.as_ref()?.end.saturating_sub(LAG_BYTES);
-        Some(end.saturating_sub(2 * LAG_BYTES).max(pass?.start)..end).filter(|range| !range.is_empty())
+        Some(end.saturating_sub(2 * LAG_BYTES).max(start)..end).filter(|range| !range.is_empty())
     }
 }
 
