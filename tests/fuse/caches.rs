@@ -16,13 +16,26 @@ fn on_disks(cluster: &Cluster, test: [&str; 2]) -> Vec<u8> {
 
 #[test]
 fn a_secondary_drops_a_stream_from_its_page_cache_and_keeps_the_data() {
+    check_drop_behind("rw", 8 * MIB);
+}
+
+#[test]
+fn small_appends_are_a_stream_too() {
+    // Without write-behind, which would merge them.
+    check_drop_behind("dirsync", MIB / 8);
+}
+
+/// A brick drops pages only where it has started their writeback.
+fn check_drop_behind(options: &str, write_bytes: usize) {
     let mut cluster = Cluster::start();
     cluster.create("v", 2, &[0, 1]);
-    let (primary, mount) = (cluster.in_sync("v"), cluster.mount("v", "a", "rw"));
+    let (primary, mount) = (cluster.in_sync("v"), cluster.mount("v", "a", options));
     let mut file = File::create(mount.dir.join("film")).expect("create");
     // Aligned writes would bypass the cache.
     file.write_all(&[5]).expect("write");
-    (0..12).try_for_each(|_| file.write_all(&vec![5; 8 * MIB]).and_then(|()| file.sync_all())).expect("write");
+    for _ in 0..12 {
+        vec![5; 8 * MIB].chunks(write_bytes).try_for_each(|data| file.write_all(data)).and_then(|()| file.sync_all()).expect("write");
+    }
     let cached = ["-name", "film", "-exec", "fincore", "--bytes", "--noheadings", "--output=RES", "{}", "+"];
     wait_for("the secondary drops its pages", PATIENCE, || {
         let bytes: usize = run(command(["find"]).arg(cluster.disk(1 - primary)).args(cached)).trim().parse().expect("a number");
@@ -136,8 +149,8 @@ fn background_threads_do_not_inherit_the_cpu_and_policy_of_a_fuse_ring() {
     let process = std::path::PathBuf::from(format!("/proc/{}", mount.process.pid()));
     let scheduling = |task: &std::path::Path| {
         let [status, stat] = ["status", "stat"].map(|file| fs::read_to_string(task.join(file)).expect("read"));
-        // The policy is field 41 in proc_pid_stat(5).
-        [status.lines().find(|line| line.starts_with("Cpus_allowed:")), stat.split(' ').nth(40)]
+        // The nice value and the policy are fields 19 and 41 in proc_pid_stat(5).
+        [status.lines().find(|line| line.starts_with("Cpus_allowed:")), stat.split(' ').nth(18), stat.split(' ').nth(40)]
             .map(|text| text.expect("a field").to_owned())
     };
     wait_for("the sender is scheduled like the main thread", PATIENCE, || {

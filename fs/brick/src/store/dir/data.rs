@@ -28,10 +28,10 @@ use std::time::Instant;
 const RING_ENTRIES: u32 = 256;
 /// Writes of so many bytes do not go through the ring.
 const AT_ONCE_MAX: usize = 16 << 10;
-/// A stream of large writes is written to the disk in pieces of this size, so that the disk works while the next ones arrive and
+/// A stream is written to the disk in pieces of this size, so that the disk works while the next writes arrive and
 /// little is left for the fsync.
 const WRITEBACK_BYTES: u32 = 8 << 20;
-/// Shorter writes are not taken for a stream.
+/// Shorter writes are taken for a stream only at the end of a file. Elsewhere their pages may soon be written again.
 const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
@@ -213,11 +213,12 @@ impl DataPath {
         self.ring.submit(self.next, op);
     }
 
-    /// Starts the writeback of the piece that a write has completed, if it has.
-    fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize) {
+    /// Starts the writeback of the piece that a write has completed, if it has. `size` is the file's after the write.
+    fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize, size: u64) {
         let piece = u64::from(WRITEBACK_BYTES);
         let end = (offset + len as u64) / piece * piece;
-        if len >= STREAM_BYTES_MIN && end > offset && self.writebacks < WRITEBACKS_MAX {
+        let is_stream = len >= STREAM_BYTES_MIN || offset + len as u64 == size;
+        if is_stream && end > offset && self.writebacks < WRITEBACKS_MAX {
             self.next += 1;
             if self.ring.start_writeback(self.next, Arc::clone(&file), end - piece, WRITEBACK_BYTES) {
                 self.jobs.insert(self.next, Job::Writeback);
@@ -610,8 +611,10 @@ impl DirStore {
                     let shows = written == len || attr.size == offset + written as u64;
                     if shows { Ok(attr) } else { Err(Errno::ENOSPC) }
                 });
+                if let Ok(attr) = &attr {
+                    self.data.write_back(file, offset, len, attr.size);
+                }
                 self.data.done.push((token, DataDone::Write(attr)));
-                self.data.write_back(file, offset, len);
             }
             (Job::DirectWrite(write, began), done) => self.direct_write_ended(write, began, &done),
             (Job::WriteOut, done) => self.data.written_out(matches!(done, FileDone::Write(Ok(_)))),
