@@ -17,6 +17,7 @@
 //!   and has it done together with that one's next request, in one switch. (With an entry for each thread, OPEN and RELEASE
 //!   took 7.1 us instead of 6.2.) The price: with a loop bound to each processor, grep took 1.6 s instead of 1.5 s
 //!   (overlayfs 1.2 s).
+//! - It has a lower nice value, which keeps callers on their CPU ([`priority`]).
 //! - What may copy a file, lists a directory, or waits for the disk goes to helper threads of the queue, and comes back to
 //!   be answered by the ring, which belongs to its thread (`FuseReturns`).
 //! - So does what would wait for a lock of the union's (`Union::standing`) or for a descriptor (`relief.rs`); other
@@ -31,13 +32,14 @@
 //! by helpers ([`ELSEWHERE`]). Who waits for a lock keeps an entry, so a queue has many of them.
 
 mod helpers;
+mod priority;
 
 use super::convert::errno;
 use super::farewell::ASKERS;
 use super::pause::{Parked, Pause};
 use super::serve::{Call, Dispatcher};
 use super::wire::Out;
-use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing, never_preempt, save_policy};
+use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing};
 use brickraft_engine::io::uring::fuse_memory::FuseMemory;
 use brickraft_vocabulary::caller::{self, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
@@ -141,7 +143,7 @@ pub(super) struct Plan {
     /// About as many requests are worked on at once.
     pub(super) threads: usize,
     /// A thread for each queue, which takes all of its requests, does the short ones, and lets others go on first when it is woken
-    /// ([`never_preempt`]): who opens and closes files in turn then has a RELEASE, which nobody waits for, and the next OPEN served in one go.
+    /// ([`priority`]): who opens and closes files in turn then has a RELEASE, which nobody waits for, and the next OPEN served in one go.
     /// For connections on which most requests are short.
     pub(super) gathers: bool,
     /// So many requests of a queue may wait for something without end, beside the others. Only where it gathers them.
@@ -210,9 +212,7 @@ impl Ring {
                 let mut entries = 1;
                 if helpers.is_some() {
                     entries = plan.entries();
-                    brickraft_vocabulary::roam::reset_in_children(save_policy());
-                    // Where this fails, requests that nobody waits for cost two switches more.
-                    let _ = never_preempt();
+                    priority::set_for_ring();
                 }
                 let queue = u16::try_from(queue).expect("the kernel counts queues in 16 bits");
                 let private = || FuseRing::new(&device, queue, entries, PAYLOAD_BYTES_MAX);
