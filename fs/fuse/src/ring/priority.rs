@@ -1,8 +1,8 @@
 //! The scheduling of a thread that serves all requests of a queue.
 //!
-//! When it replies, it still occupies the CPU, so the kernel tends to wake the caller on another one that is idle. That adds about a third to a
-//! short request. Linux's fair scheduler keeps a sleeping task queued while it has had more than its share of the CPU, and does not move it
-//! then. Next to a thread of much greater weight, this is nearly always true of the caller.
+//! When it replies, it still occupies the CPU, so the kernel tends to wake the caller on another one that is idle. That adds about a third
+//! to the latency of a short request. EEVDF delays the dequeue of a task that sleeps with negative lag, and does not migrate it on wakeup.
+//! If this thread has a much greater weight, the caller nearly always sleeps with negative lag.
 //!
 //! Weights only compare within a scheduling group, so a caller in another CPU cgroup or autogroup (session) gains nothing.
 
@@ -13,7 +13,7 @@ use rustix::process::{getpriority_process, setpriority_process};
 /// Subtracted from the nice value: nine times the weight. More gains little.
 const NICE_STEP: i32 = 10;
 
-/// Gives this thread more weight, but lets it preempt nobody. The threads that it spawns get its former settings.
+/// Raises this thread's weight and turns off its wakeup preemption. Threads that it spawns through the driver get its previous settings.
 ///
 /// Both are optimizations, so a refusal is no error. The weight needs `CAP_SYS_NICE` or `RLIMIT_NICE`.
 pub(super) fn set_for_ring() {

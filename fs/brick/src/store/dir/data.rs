@@ -31,7 +31,7 @@ const AT_ONCE_MAX: usize = 16 << 10;
 /// A stream is written to the disk in pieces of this size, so that the disk works while the next writes arrive and
 /// little is left for the fsync.
 const WRITEBACK_BYTES: u32 = 8 << 20;
-/// Shorter writes are taken for a stream only at the end of a file. Elsewhere their pages may soon be written again.
+/// A shorter write counts as part of a stream only if it ends at EOF. Elsewhere its pages may soon be overwritten.
 const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
@@ -213,7 +213,7 @@ impl DataPath {
         self.ring.submit(self.next, op);
     }
 
-    /// Starts the writeback of the piece that a write has completed, if it has. `size` is the file's after the write.
+    /// Starts the writeback of the piece that a write has completed, if it has. `size` is the file size after the write.
     fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize, size: u64) {
         let piece = u64::from(WRITEBACK_BYTES);
         let end = (offset + len as u64) / piece * piece;
