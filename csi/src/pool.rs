@@ -1,12 +1,11 @@
 //! Directories of a pool, through the volume client. The controller mounts nothing, so it needs no privileges.
 
 use crate::id::{PARENT, VolumeId};
-use brickraft_fs::fop::{Errno, FileKind, Fop, Gfid, Reply};
+use brickraft_fs::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_fs::volume::network::Unanswered;
 use brickraft_fs::volume::{ClientOptions, OpenError, Volume, VolumeClient};
 use brickraft_management::speaker::Credential;
 use brickraft_vocabulary::listing::pages;
-use bytes::Bytes;
 use std::time::Duration;
 use tonic::{Code, Result, Status};
 
@@ -106,27 +105,30 @@ impl Client {
         Ok(dir)
     }
 
-    /// Uses a stack instead of recursion, because the tenant chose the depth.
+    /// Lists each directory once. Uses a stack instead of recursion, because the tenant chose the depth.
+    ///
+    /// What is listed may be gone: a driver that was killed during an rmdir leaves the name behind, and the servers finish its
+    /// operations while this one runs.
     fn remove_tree(&self, parent: Gfid, name: &str) -> Result<(), Errno> {
-        let mut stack = match self.lookup(parent, name) {
-            Err(Errno::ENOENT) => return Ok(()),
-            dir => vec![(parent, Bytes::from(name.to_owned()), dir?)],
-        };
-        while let Some((parent, name, dir)) = stack.last().cloned() {
-            let page = pages(&self.0, dir, false).find(|page| !page.as_ref().is_ok_and(Vec::is_empty)).transpose()?;
-            if page.is_none() {
-                self.call(&Fop::RmDir { parent, name })?;
-                stack.pop();
-            }
-            for entry in page.into_iter().flatten() {
-                if entry.kind == FileKind::Dir {
-                    stack.push((dir, entry.name, entry.gfid));
-                } else {
-                    self.call(&Fop::Unlink { parent: dir, name: entry.name })?;
+        let Some(top) = if_any(self.lookup(parent, name))? else { return Ok(()) };
+        let level = |parent, name, dir| (Fop::RmDir { parent, name }, dir, self.entries(dir));
+        let mut stack = vec![level(parent, name.to_owned().into(), top)];
+        while let Some((rmdir, dir, entries)) = stack.last_mut() {
+            let dir = *dir;
+            match if_any(entries.next().transpose())?.flatten() {
+                Some(entry) if entry.kind == FileKind::Dir => stack.push(level(dir, entry.name, entry.gfid)),
+                Some(entry) => drop(if_any(self.call(&Fop::Unlink { parent: dir, name: entry.name }))?),
+                None => {
+                    if_any(self.call(rmdir))?;
+                    stack.pop();
                 }
             }
         }
         Ok(())
+    }
+
+    fn entries(&self, dir: Gfid) -> impl Iterator<Item = Result<DirEntry, Errno>> {
+        pages(&self.0, dir, false).flat_map(|page| page.map_or_else(|e| vec![Err(e)], |entries| entries.into_iter().map(Ok).collect()))
     }
 }
 

@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import time
 from pathlib import Path
 from typing import Any, Callable
 
@@ -108,6 +109,39 @@ def life_cycle() -> None:
     equal((POD_B / "open").read_text(), "before after")
     tear_down(call)
     equal(listed(plugin), [])
+
+
+def deletion() -> None:
+    """Each directory is in a bucket of its own, so a kill can leave its name behind for the next call to find."""
+    plugin = Plugin("--host-pid=1")
+    plugin.call("CreateVolume", **CREATE)
+    plugin.call("NodeStageVolume", **STAGE)
+    for n in range(300):
+        (STAGING / str(n)).mkdir()
+    # More than one page of a listing.
+    for n in range(600):
+        (STAGING / f"0/{n:0255}").touch()
+    plugin.call("NodeUnstageVolume", **UNSTAGE)
+    top = next(Path(path) for brick in WORK.glob("brick?") for path, _, names in os.walk(brick) if {"298", "299"} <= set(names))
+
+    def names_left() -> int:
+        try:
+            return len(os.listdir(top))
+        except FileNotFoundError:
+            return 0
+
+    kills = 0
+    while kills < 20 and (before := names_left()) > 5:
+        sent = plugin.send("DeleteVolume", volume_id=ID)
+        # `wait_for` polls too slowly. The call's deadline ends this loop.
+        while not sent.done() and names_left() > before - 5:
+            time.sleep(0.001)
+        plugin.restart()
+        assert sent.code().name in ["OK", "UNAVAILABLE"], sent.exception()
+        kills += sent.code().name != "OK"
+    assert kills > 0, "no deletion was interrupted"
+    plugin.call("DeleteVolume", volume_id=ID)
+    assert not is_on_a_brick("pvc-1") and not top.exists()
 
 
 def survival() -> None:

@@ -24,6 +24,11 @@ fn csi_calls_are_idempotent_when_the_driver_is_killed_at_each_step() {
 }
 
 #[test]
+fn csi_deletion_continues_after_kills_between_the_steps_of_an_rmdir() {
+    scenario("csi", "deletion");
+}
+
+#[test]
 fn csi_mounts_survive_upgrades_crashes_and_outages() {
     scenario("csi", "survival");
 }

@@ -649,3 +649,14 @@ impl Reply {
 
 /// What every translator returns.
 pub type FopResult = Result<Reply, Errno>;
+
+/// Turns `ENOENT` into `None`.
+///
+/// # Errors
+/// Any other error in `result`.
+pub fn if_any<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    match result {
+        Err(Errno::ENOENT) => Ok(None),
+        other => other.map(Some),
+    }
+}

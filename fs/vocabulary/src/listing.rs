@@ -120,6 +120,8 @@ impl Cursor {
 }
 
 /// Reads a whole directory. An error ends it.
+///
+/// A listed object may be gone, even if no other client is running: an interrupted removal leaves its name until the servers finish it.
 pub fn pages<V: Volume + ?Sized>(volume: &V, dir: Gfid, plus: bool) -> impl Iterator<Item = Result<Vec<DirEntry>, Errno>> {
     all_pages(move |cursor| cursor.page(volume, dir, plus))
 }

@@ -2,6 +2,7 @@
 
 use super::{Distribute, unexpected};
 use brickraft_vocabulary::caller::Caller;
+pub(super) use brickraft_vocabulary::fop::if_any;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::intent::{DIRECTORY, Intent, UNCACHED, intent_name};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
@@ -16,13 +17,6 @@ pub(crate) const OPTIONAL: Duration = Duration::from_secs(2);
 
 /// An operation and the token of the intent that it is done under, or [`UNCACHED`].
 pub(super) type Fenced = (Fop, u64);
-
-pub(super) fn if_any<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
-    match result {
-        Err(Errno::ENOENT) => Ok(None),
-        other => other.map(Some),
-    }
-}
 
 /// Whether the servers may have carried out a request that failed like this, or still may.
 pub(super) const fn is_unanswered(e: Errno) -> bool {
