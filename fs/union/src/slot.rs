@@ -6,7 +6,7 @@ use super::names::{PLINKS, VOLATILE, WHITEOUT_BASE, WORK};
 use super::watch::{Watched, Watcher};
 use super::whiteout::leftovers;
 use super::{BranchConfig, BranchSource, Layout, Perm, Res, UnionConfig, UnionError};
-use brickraft_vocabulary::fop::{Errno, FileKind};
+use brickraft_vocabulary::fop::{Errno, FileKind, if_any};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
@@ -270,14 +270,11 @@ impl Slot {
             if name == instance || !is_instance(&name) {
                 continue;
             }
-            let dead = match self.branch.open(At::Name(work_root, &name), Open::Path) {
-                Ok(dir) => self.branch.claim(&dir)?,
-                Err(Errno::ENOENT) => continue,
-                Err(e) => return Err(e),
-            };
-            if dead {
+            // A claim on a volume excludes nobody, so another union may be removing the same directory.
+            let dead = if_any(self.branch.open(At::Name(work_root, &name), Open::Path).and_then(|dir| self.branch.claim(&dir)))?;
+            if dead == Some(true) {
                 if let Ok(dir) = self.branch.open(At::Name(work_root, &name), Open::Path) {
-                    sweep_bitmaps(self, &dir)?;
+                    if_any(sweep_bitmaps(self, &dir))?;
                 }
                 self.delete_tree(work_root, &name)?;
             }
@@ -309,17 +306,16 @@ impl Slot {
         Ok(names)
     }
 
-    /// Removes an object with all that is in it.
+    /// Removes an object with all that is in it. What is gone already, at any step, counts as removed.
     pub(super) fn delete_tree(&self, dir: &Handle, name: &[u8]) -> Res<()> {
-        let unlinked = self.branch.unlink(dir, name);
-        if !matches!(unlinked, Err(Errno::EISDIR | Errno::EPERM)) {
-            return unlinked.or_else(|e| if e == Errno::ENOENT { Ok(()) } else { Err(e) });
-        }
-        let inner = self.branch.open(At::Name(dir, name), Open::Path)?;
-        for child in self.names(&inner)? {
-            self.delete_tree(&inner, &child)?;
-        }
-        self.branch.rmdir(dir, name)
+        let deleted = match self.branch.unlink(dir, name) {
+            Err(Errno::EISDIR | Errno::EPERM) => self.branch.open(At::Name(dir, name), Open::Path).and_then(|inner| {
+                self.names(&inner)?.iter().try_for_each(|child| self.delete_tree(&inner, child))?;
+                self.branch.rmdir(dir, name)
+            }),
+            unlinked => unlinked,
+        };
+        if_any(deleted).map(drop)
     }
 
     /// A new file for whiteouts to be hard links of: the old one has as many as it can have.

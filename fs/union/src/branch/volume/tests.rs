@@ -109,3 +109,42 @@ fn a_union_writes_to_a_volume() {
     assert_eq!(again.lookup(d, b"f").map(drop), Err(Errno::ENOENT));
     assert_eq!(std::fs::read(lower.path().join("d/f")).unwrap(), b"below");
 }
+
+/// A volume on which something else happens before each request.
+struct Shared<F>(Arc<dyn Volume>, F);
+
+impl<F: Fn() + Send + Sync + 'static> Volume for Shared<F> {
+    fn call(&self, fop: &Fop, payload: &[u8]) -> Result<(Reply, Bytes), Errno> {
+        self.1();
+        self.0.call(fop, payload)
+    }
+}
+
+#[test]
+fn a_union_opens_while_another_removes_the_same_abandoned_work_directory() {
+    use crate::{BranchConfig, BranchSource, Perm, Union, UnionConfig};
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    const PATH: [&[u8]; 3] = [crate::names::WORK, b"0123456789abcdef", b"leftover"];
+    for removal_at in 0.. {
+        let volume = volume();
+        let other = VolumeBranch::open("h:v", Arc::clone(&volume), Path::new("")).unwrap();
+        let mut dirs = vec![other.root()];
+        for (depth, name) in PATH.into_iter().enumerate() {
+            other.make(&dirs[depth], name, &New { kind: FileKind::Dir, mode: 0o700, rdev: 0, target: b"", uid: 0, gid: 0 }).unwrap();
+            dirs.push(other.open(At::Name(&dirs[depth], name), Open::Path).unwrap());
+        }
+        let requests = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&requests);
+        let shared = Shared(volume, move || {
+            if count.fetch_add(1, Ordering::Relaxed) == removal_at {
+                [2, 1].into_iter().for_each(|depth| assert!(matches!(other.rmdir(&dirs[depth], PATH[depth]), Ok(()) | Err(Errno::ENOENT))));
+            }
+        });
+        let source = BranchSource::Volume { label: "h:v".into(), volume: Arc::new(shared), subdir: "".into() };
+        let opened = Union::open(UnionConfig { branches: vec![BranchConfig { source, perm: Perm::RW }], ..UnionConfig::default() });
+        assert!(opened.is_ok(), "removed before request {removal_at}: {:?}", opened.err());
+        if requests.load(Ordering::Relaxed) <= removal_at {
+            break;
+        }
+    }
+}
