@@ -270,7 +270,7 @@ impl Slot {
             if name == instance || !is_instance(&name) {
                 continue;
             }
-            // A claim on a volume excludes nobody, so another union may be removing the same directory.
+            // `claim` takes no lock on a volume, so another union may be removing the same directory.
             let dead = if_any(self.branch.open(At::Name(work_root, &name), Open::Path).and_then(|dir| self.branch.claim(&dir)))?;
             if dead == Some(true) {
                 if let Ok(dir) = self.branch.open(At::Name(work_root, &name), Open::Path) {
@@ -306,7 +306,7 @@ impl Slot {
         Ok(names)
     }
 
-    /// Removes an object with all that is in it. What is gone already, at any step, counts as removed.
+    /// Removes an object with all that is in it. `ENOENT` at any step counts as success.
     pub(super) fn delete_tree(&self, dir: &Handle, name: &[u8]) -> Res<()> {
         let deleted = match self.branch.unlink(dir, name) {
             Err(Errno::EISDIR | Errno::EPERM) => self.branch.open(At::Name(dir, name), Open::Path).and_then(|inner| {

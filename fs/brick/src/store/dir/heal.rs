@@ -8,7 +8,9 @@ use super::sys::{self, At, Res};
 use crate::heal::{ExactAttr, HealStore, NameEntry, Place, Reader, STRANGER};
 use crate::store::extents::{self, Ranges};
 use crate::store::{BrickStore, XATTR_SUM, check};
-use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Gfid, RENAME_NOREPLACE, TimeSpec};
+use brickraft_vocabulary::fop::{
+    Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Gfid, RENAME_NOREPLACE, TimeSpec, if_any,
+};
 use bytes::Bytes;
 use rustix::fs::Stat;
 use std::fs::File;
@@ -88,11 +90,7 @@ impl DirStore {
 
     /// Where the index has a directory; `None` where it has none that is there.
     fn place_now(&mut self, gfid: Gfid) -> Res<Option<DirPlace>> {
-        match self.handles.place(gfid).and_then(|place| self.handles.live_dir(gfid).map(|_| place)) {
-            Ok(place) => Ok(Some(place)),
-            Err(Errno::ENOENT) => Ok(None),
-            Err(e) => Err(e),
-        }
+        if_any(self.handles.place(gfid).and_then(|place| self.handles.live_dir(gfid).map(|_| place)))
     }
 
     /// The descriptor and the name in it by which a place is reached.

@@ -6,7 +6,7 @@
 
 use super::xattr_at;
 use crate::store::XATTR_GFID;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec, if_any};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use std::fs::File;
 
@@ -85,11 +85,7 @@ pub(super) fn stat_at(at: &File, name: &[u8]) -> Res<Stat> {
 
 /// As [`stat_at`]; `None` when there is no such name.
 pub(super) fn stat_opt(at: &File, name: &[u8]) -> Res<Option<Stat>> {
-    match stat_at(at, name) {
-        Ok(s) => Ok(Some(s)),
-        Err(Errno::ENOENT) => Ok(None),
-        Err(e) => Err(e),
-    }
+    if_any(stat_at(at, name))
 }
 
 pub(super) fn stat_fd(file: &File) -> Res<Stat> {

@@ -110,7 +110,7 @@ fn a_union_writes_to_a_volume() {
     assert_eq!(std::fs::read(lower.path().join("d/f")).unwrap(), b"below");
 }
 
-/// A volume on which something else happens before each request.
+/// A volume that calls a hook before each request, to interleave another client's operations.
 struct Shared<F>(Arc<dyn Volume>, F);
 
 impl<F: Fn() + Send + Sync + 'static> Volume for Shared<F> {
