@@ -4,6 +4,7 @@ use crate::Context_;
 use crate::endpoint::human_bytes;
 use crate::progress::{Progress, Reading, clock};
 use anyhow::{Result, anyhow};
+use brickraft_fs::level::FormatLevel;
 use brickraft_management::migrate::etcd::{self, Source};
 use brickraft_management::migrate::volume::{Command, Outcome, Preview};
 use brickraft_management::node::config::initial_cluster;
@@ -199,8 +200,14 @@ fn from_gluster(c: &Context_, args: &GlusterArgs) -> Result<()> {
 }
 
 /// `volume create NAME ... adopt`.
-pub(crate) fn adopt(c: &Context_, name: &str, (replica, bricks, force): (usize, Vec<String>, bool), dry_run: bool) -> Result<()> {
-    let ended = on_volume(c, name, dry_run, |command| command.adopt(replica, &bricks, force));
+pub(crate) fn adopt(
+    c: &Context_,
+    name: &str,
+    (replica, bricks, force): (usize, Vec<String>, bool),
+    level: Option<FormatLevel>,
+    dry_run: bool,
+) -> Result<()> {
+    let ended = on_volume(c, name, dry_run, |command| command.adopt_at_level(replica, &bricks, force, level));
     let success = format!(
         "volume create: {name}: success: please start the volume to access data: brickraft volume start {name}\n\
          may mount: every host, until you set auth.allow\nFrom now on, change these files only through a mount."

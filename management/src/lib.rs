@@ -6,6 +6,7 @@
 //! | [`protocol`], [`speaker`], [`client`] | requests to a server's management port, and who sends them |
 //! | [`node`] | one server's part: its configuration, its answers to requests, its bricks, failover and rebalance |
 //! | [`migrate`] | taking over the data of etcd and GlusterFS, and directory trees |
+//! | [`level`] | the requests that choose a format level |
 //! | [`quota`] | the requests and answers of `volume quota` |
 //! | [`survey`] | the facts and the verdict of `brickraft status` |
 //! | [`recovery`], [`export`] | rebuilding records from bricks, and copying files out of bricks |
@@ -15,6 +16,7 @@
 pub mod address;
 pub mod client;
 pub mod export;
+pub mod level;
 pub mod migrate;
 pub mod node;
 pub mod profile;

@@ -584,12 +584,15 @@ fn unreachable(address: &str) -> impl Fn(std::io::Error) -> AskError + '_ {
     }
 }
 
+/// The end of the refusal of a request that a server does not know.
+pub(crate) const UNKNOWN_REQUEST: &str = "runs an older release that does not support this command; upgrade it";
+
 pub(crate) fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
     let result: Result<Result<T, String>, _> = serde_json::from_slice(answer);
     result.map_err(|e| AskError::Unreachable { address: address.into(), what: format!("invalid response: {e}") })?.map_err(|why| {
         match why.contains("unknown variant `") {
             // The JSON parser's message lists every request that the server knows.
-            true => AskError::Refused(format!("{address} runs an older release that does not support this command; upgrade it")),
+            true => AskError::Refused(format!("{address} {UNKNOWN_REQUEST}")),
             false => AskError::Refused(why),
         }
     })
@@ -613,9 +616,13 @@ pub fn ask_as<T: DeserializeOwned>(speaker: &Speaker, address: &str, ask: &Ask, 
 
 /// The same without decoding the answer.
 pub(crate) fn call_as(speaker: &Speaker, address: &str, ask: &Ask, timeout: Duration) -> Result<Bytes, AskError> {
-    let request = encode_ask(ask).map_err(AskError::Refused)?;
+    call_encoded(speaker, address, &encode_ask(ask).map_err(AskError::Refused)?, timeout)
+}
+
+/// The same for a request that is already encoded.
+pub(crate) fn call_encoded(speaker: &Speaker, address: &str, request: &[u8], timeout: Duration) -> Result<Bytes, AskError> {
     let mut c = speaker.connect(address, CONNECT_TIMEOUT.min(timeout)).map_err(unreachable(address))?;
-    Ok(c.call(&request, &[], &mut |waited| waited < timeout).map_err(unreachable(address))?.0)
+    Ok(c.call(request, &[], &mut |waited| waited < timeout).map_err(unreachable(address))?.0)
 }
 
 fn encode_ask(ask: &Ask) -> Result<Vec<u8>, String> {

@@ -22,10 +22,13 @@
 //!
 //! A volume has 65,536 buckets, and its record a table that says which replica group has which (`fs/volume/src/placement.rs`).
 
+pub(crate) mod encoding;
+
 use crate::migrate::record::MigrationRecord;
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::level::UnsupportedLevel;
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId, Projects};
 use brickraft_vocabulary::shared_map::SharedMap;
 pub use brickraft_volume::record::{BucketRange, BucketTable, VolumeRecord, VolumeStatus};
@@ -215,6 +218,8 @@ pub struct ClusterView {
     pub migrations: BTreeMap<String, MigrationRecord>,
     /// The projects by volume id. No entry is empty.
     pub projects: BTreeMap<String, Arc<Projects>>,
+    /// The volumes whose format level is too new for this program, by name. They are not in `volumes`.
+    pub(crate) unsupported: BTreeMap<String, UnsupportedLevel>,
     /// When each record that could be read was last changed, by key.
     revisions: SharedMap<String, u64>,
     /// When a record other than a group's configuration or a project was last written.
@@ -230,7 +235,7 @@ impl ClusterView {
         let taken = match kind {
             "node" => set(&mut self.nodes, hex(rest).map(NodeId), key, value),
             "standby" => set(&mut self.standbys, hex(rest).map(NodeId), key, value),
-            "volume" => set(&mut self.volumes, Some(rest.to_owned()), key, value),
+            "volume" => self.set_volume(rest, key, value),
             "authority" => set(&mut self.authority, Some(key.to_owned()), key, value),
             "identity" => set(&mut self.identities, hex(rest).map(NodeId), key, value),
             "credential" => set(&mut self.credentials, Some(rest.to_owned()), key, value),
@@ -250,6 +255,21 @@ impl ClusterView {
             Some(_) => {}
             None => drop(self.revisions.set(key.to_owned(), None)),
         }
+    }
+
+    fn set_volume(&mut self, name: &str, key: &str, value: Option<&[u8]>) -> bool {
+        if let Some(Err(too_new)) = value.and_then(encoding::envelope_level) {
+            self.volumes.remove(name);
+            self.unsupported.insert(name.to_owned(), too_new);
+            return false;
+        }
+        self.unsupported.remove(name);
+        set(&mut self.volumes, Some(name.to_owned()), key, value)
+    }
+
+    /// Fails if the volume exists with a format level that is too new for this program.
+    pub(crate) fn check_supported(&self, name: &str) -> anyhow::Result<()> {
+        self.unsupported.get(name).map_or(Ok(()), |too_new| Err(anyhow::anyhow!("Volume {name}: {too_new}")))
     }
 
     fn set_project(&mut self, volume: &str, id: Option<ProjectId>, key: &str, value: Option<&[u8]>) -> bool {
@@ -320,7 +340,7 @@ fn hex(text: &str) -> Option<u64> {
 /// False: it cannot be read.
 fn set<K: Ord, V: serde::de::DeserializeOwned>(map: &mut BTreeMap<K, V>, id: Option<K>, key: &str, value: Option<&[u8]>) -> bool {
     let Some(id) = id else { return false };
-    match value.map(serde_json::from_slice) {
+    match value.map(encoding::decode) {
         None => drop(map.remove(&id)),
         Some(Ok(v)) => drop(map.insert(id, v)),
         Some(Err(e)) => {

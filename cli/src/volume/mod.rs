@@ -10,11 +10,14 @@ mod quota;
 mod rebalance;
 mod recover;
 mod top;
+mod upgrade;
 mod wait;
 
 use super::Context_;
 use super::print::note;
 use anyhow::{Result, anyhow, ensure};
+use brickraft_fs::level::FormatLevel;
+use brickraft_management::level::LevelRequest;
 use brickraft_management::protocol::{Ask, ClientStatus, VolumeInfo};
 use clap::Subcommand;
 use serde_json::Value;
@@ -24,7 +27,7 @@ use wait::Wait;
 pub(crate) enum Volume {
     /// Create a volume from directories on the servers
     #[command(
-        override_usage = "brickraft volume create NAME [replica N] HOST:/DIRECTORY... [force] [adopt [--dry-run]]",
+        override_usage = "brickraft volume create NAME [replica N] HOST:/DIRECTORY... [force] [adopt [--dry-run]] [--format-level N]",
         after_help = "replica N: keep N copies of each file (default 1). Every N consecutive bricks form a replica group,\n           and \
              files are distributed over the groups\nforce: allow bricks on the root partition, and several copies on one server\n\
              adopt: take over the files in one of the directories, in place"
@@ -38,6 +41,9 @@ pub(crate) enum Volume {
         /// With `adopt`: show what was found, and change nothing
         #[arg(long)]
         dry_run: bool,
+        /// An earlier format level, so that older releases can use the volume [default: the newest that all servers support]
+        #[arg(long, value_name = "N")]
+        format_level: Option<FormatLevel>,
     },
     /// Start a volume, so that clients can mount it
     Start {
@@ -55,6 +61,10 @@ pub(crate) enum Volume {
     },
     /// Delete a stopped volume; the files on its bricks are kept
     Delete { name: String },
+    /// Raise a volume's format level, after all servers and mounts were upgraded
+    #[command(after_help = "This cannot be undone: older releases refuse the volume afterwards.\n\
+                            If servers or mounts are too old, it lists them and changes nothing.")]
+    Upgrade(upgrade::Upgrade),
     /// Show the configuration of volumes
     Info {
         /// A volume name, or "all" (the default)
@@ -246,7 +256,8 @@ fn create_words(words: &[String]) -> Result<(usize, Vec<String>, bool)> {
 
 pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
     match command {
-        Volume::Create { name, words, dry_run } => create(c, name, words, *dry_run),
+        Volume::Create { name, words, dry_run, format_level } => create(c, name, words, *dry_run, *format_level),
+        Volume::Upgrade(arguments) => upgrade::run(c, arguments),
         Volume::Start { name, force } => simple(c, "start", name, &Ask::VolumeStart { name: name.clone(), force: force.is_some() }, ""),
         Volume::Stop { name, .. } => {
             let question = "Stopping volume will make its data inaccessible. Do you want to continue?";
@@ -293,15 +304,18 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
 
 const NO_VOLUMES: &str = "No volumes present in cluster; create one with `brickraft volume create`";
 
-fn create(c: &Context_, name: &str, words: &[String], dry_run: bool) -> Result<()> {
+fn create(c: &Context_, name: &str, words: &[String], dry_run: bool, level: Option<FormatLevel>) -> Result<()> {
     let failed = |e: &dyn std::fmt::Display| anyhow!("volume create: {name}: failed: {e}");
     let (replica, bricks, force) = create_words(words).map_err(|e| failed(&e))?;
     if words.iter().any(|word| word == "adopt") {
-        return crate::migrate::adopt(c, name, (replica, bricks, force), dry_run);
+        return crate::migrate::adopt(c, name, (replica, bricks, force), level, dry_run);
     }
     ensure!(!dry_run, failed(&"--dry-run works only with `adopt`"));
-    let ask = Ask::VolumeCreate { name: name.to_owned(), replica, bricks, force };
-    let answer: Value = c.ask(&ask).map_err(|e| failed(&e))?;
+    let answer = match level {
+        Some(level) => LevelRequest::VolumeCreateAtLevel { name: name.into(), replica, bricks, force, level }.send(&c.speaker, &c.server),
+        None => c.ask(&Ask::VolumeCreate { name: name.into(), replica, bricks, force }),
+    };
+    let answer = answer.map_err(|e| failed(&e))?;
     c.print.show(&answer, |a| {
         let mounts = a["mounts"].as_str().map(|who| format!("\nmay mount: {who}")).unwrap_or_default();
         format!("volume create: {name}: success: please start the volume to access data: brickraft volume start {name}{mounts}{}", note(a))
@@ -333,15 +347,19 @@ fn info_text(v: &VolumeInfo) -> String {
         _ => ("Replicate", format!("{groups} x {replica} = {bricks}")),
     };
     let mut text = format!(
-        "\nVolume Name: {}\nType: {kind}\nVolume ID: {}\nStatus: {}\nNumber of Bricks: {count}\nTransport-type: tcp\nBricks:\n",
-        v.volume.name, v.volume.id, v.volume.status
+        "\nVolume Name: {}\nType: {kind}\nVolume ID: {}\nStatus: {}\nNumber of Bricks: {count}\nTransport-type: tcp\n\
+         Format Level: {}\nBricks:\n",
+        v.volume.name,
+        v.volume.id,
+        v.volume.status,
+        v.volume.format_level()
     );
     for (i, b) in v.bricks.iter().enumerate() {
         text.push_str(&format!("Brick{}: {}\n", i + 1, b.name));
     }
-    if !v.volume.options.is_empty() {
+    if v.volume.configured_options().next().is_some() {
         text.push_str("Options Reconfigured:\n");
-        for (key, value) in &v.volume.options {
+        for (key, value) in v.volume.configured_options() {
             text.push_str(&format!("{key}: {value}\n"));
         }
     }

@@ -79,7 +79,7 @@ pub(super) fn reset(c: &Context_, name: &str, words: &[String]) -> Result<()> {
 fn all(volume: &VolumeRecord) -> BTreeMap<&str, String> {
     let fixed = FOREIGN.iter().filter_map(|foreign| Some((foreign.key, foreign.value()?)));
     let here = OPTIONS.iter().map(|row| (row.key, volume.options().get(row).to_owned()));
-    let set = volume.options.iter().map(|(key, value)| (key.as_str(), value.clone()));
+    let set = volume.configured_options().map(|(key, value)| (key.as_str(), value.clone()));
     fixed.chain(here).chain(set).collect()
 }
 

@@ -103,12 +103,23 @@ impl Rights {
 pub struct Admission {
     rights: Arc<Rights>,
     is_mover: Box<dyn Fn() -> bool + Send>,
+    on_features: Box<dyn Fn(u64) + Send>,
 }
 
 impl Admission {
     /// `is_mover` tells whether the session is the volume's rebalance at this moment.
     pub fn new(rights: Arc<Rights>, is_mover: impl Fn() -> bool + Send + 'static) -> Self {
-        Self { rights, is_mover: Box::new(is_mover) }
+        Self { rights, is_mover: Box::new(is_mover), on_features: Box::new(drop) }
+    }
+
+    /// Calls `observer` with the features that the mount states, before its next request is read.
+    #[must_use]
+    pub fn on_features(self, observer: impl Fn(u64) + Send + 'static) -> Self {
+        Self { on_features: Box::new(observer), ..self }
+    }
+
+    pub(crate) fn report_features(&self, features: u64) {
+        (self.on_features)(features);
     }
 
     /// Whether the connection may use nothing.

@@ -6,6 +6,7 @@ use brickraft_brick::store::SimStore;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::fs::File;
 use std::sync::Arc;
@@ -74,6 +75,10 @@ pub trait Core: ProjectControl {
     fn paths(&mut self, objects: &[Gfid]) -> Vec<String>;
     fn next_to_read(&mut self, now: Time, wall: TimeSpec, pace: Pace) -> Next;
     fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool;
+    fn format_level(&self) -> FormatLevel {
+        FormatLevel::V3
+    }
+    fn set_format_level(&mut self, _level: FormatLevel) {}
     /// The disk's files.
     fn files(&mut self) -> &mut dyn Files;
 }
@@ -144,6 +149,12 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool {
         Self::was_read(self, now, job, read)
+    }
+    fn format_level(&self) -> FormatLevel {
+        Self::format_level(self)
+    }
+    fn set_format_level(&mut self, level: FormatLevel) {
+        Self::set_format_level(self, level);
     }
     fn files(&mut self) -> &mut dyn Files {
         self.store()

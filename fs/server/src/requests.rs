@@ -192,6 +192,7 @@ impl<'a> Reader<'a> {
             }
             ClientMessage::Session { version, features } => {
                 tracing::debug!(version, features, "the mount's protocol");
+                self.admission.report_features(features);
                 self.reply_with_projects(id, Reply::Session { version: VERSION, features: FEATURES });
             }
             ClientMessage::Alone => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),

@@ -12,6 +12,7 @@
 //! - [`listing`]: a directory page by page, whichever brick answers;
 //! - [`errseq`]: which descriptor gets the error of a change that was already acknowledged;
 //! - [`journal`]: the state that the next process of a mount resumes from;
+//! - [`level`]: which releases may use a volume;
 //! - [`key`]: who speaks for a mount;
 //! - [`locks`]: who has locked what;
 //! - [`acl`] and [`lru`]: small things that several parts need.
@@ -29,6 +30,7 @@ pub mod journal;
 pub mod key;
 pub mod killed;
 pub mod leases;
+pub mod level;
 pub mod listing;
 pub mod locks;
 pub mod lru;

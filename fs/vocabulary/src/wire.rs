@@ -4,9 +4,11 @@ use crate::caller::User;
 use crate::fop::{Bucket, Errno, Fop, Gfid, Reply, TimeSpec};
 use crate::group::{BrickId, GroupConfig, ReplicaError};
 use crate::key::SessionKey;
+use crate::level::FormatLevel;
 use crate::steps::Step;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ pub const ALONE: Duration = Duration::from_secs(1);
 pub const LEASE: Duration = Duration::from_millis(400);
 
 /// The first message of a mount's connection.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ClientHello {
     /// The brick that it wants to talk to.
     pub brick: BrickId,
@@ -31,6 +33,32 @@ pub struct ClientHello {
     pub was_alone: Option<bool>,
     /// On its first way to a primary: where it has put off changes that no primary has confirmed. Older mounts do not say it.
     pub reclaims: Option<Vec<Bucket>>,
+}
+
+/// Writes a greeting's fields, and then this program's newest format level. That describes the program, so no caller chooses it.
+macro_rules! serialize_greeting {
+    ($name:ident: $($field:ident),+) => {
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let Self { $($field),+ } = self;
+                let mut fields = serializer.serialize_struct(stringify!($name), [$(stringify!($field)),+].len() + 1)?;
+                $(fields.serialize_field(stringify!($field), $field)?;)+
+                fields.serialize_field("format_level", &FormatLevel::NEWEST)?;
+                fields.end()
+            }
+        }
+    };
+}
+
+serialize_greeting!(ClientHello: brick, session, silence_ms, key, was_alone, reclaims);
+serialize_greeting!(BrickHello: from, to);
+serialize_greeting!(NoticeHello: brick, session, key);
+serialize_greeting!(SessionHello: key, bricks);
+
+/// The level that follows a greeting of type `T`. Releases before 0.4.0 state none, and support level 3 at most.
+#[must_use]
+pub fn greeting_level<T: DeserializeOwned>(head: &[u8]) -> FormatLevel {
+    postcard::from_bytes::<(T, FormatLevel)>(head).map_or(FormatLevel::V3, |(_, level)| level)
 }
 
 /// The next field of a greeting, where its writer knew it.
@@ -53,7 +81,7 @@ impl ClientHello {
 }
 
 /// The first message of a connection between bricks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct BrickHello {
     /// Who speaks.
     pub from: BrickId,
@@ -157,8 +185,9 @@ pub const OBJECT_LEASES: u64 = 16_384;
 pub const SERVER_SESSIONS: u64 = 32_768;
 /// The payload of the answers to [`ClientMessage::Session`] and [`ClientMessage::Here`] while the volume has projects or quotas.
 pub const HAS_PROJECTS: &[u8] = &[1];
-/// All features of this version.
-pub const FEATURES: u64 = LOCKS
+/// All features of this version, and its newest format level.
+pub const FEATURES: u64 = FormatLevel::NEWEST.as_features()
+    | LOCKS
     | SEVERAL
     | USERS
     | GROUPS
@@ -292,7 +321,7 @@ pub const IDLE_NOTICE: Duration = Duration::from_secs(30);
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// The first message of a mount's connection for notices. The server speaks there, and the mount answers with empty frames.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct NoticeHello {
     /// The brick of whose group it wants to hear.
     pub brick: BrickId,
@@ -315,7 +344,7 @@ impl NoticeHello {
 
 /// The first message of a mount's session connection. It keeps the mount registered at these bricks while it has no connection to them.
 /// The server sends [`Notice::Alive`] and [`Notice::Group`], and the mount answers with empty frames.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct SessionHello {
     /// The session's key.
     pub key: SessionKey,
@@ -379,6 +408,9 @@ mod tests {
         };
         let head = postcard::to_allocvec(&hello).expect("plain data");
         assert_eq!(ClientHello::read(&head), Ok(hello.clone()));
+        assert_eq!(greeting_level::<ClientHello>(&head), FormatLevel::NEWEST);
+        let head = &head[..head.len() - 1];
+        assert_eq!((ClientHello::read(head), greeting_level::<ClientHello>(head)), (Ok(hello.clone()), FormatLevel::V3));
         let last = ClientHello { reclaims: None, ..hello.clone() };
         let before = ClientHello { was_alone: None, ..last.clone() };
         let first = ClientHello { key: None, silence_ms: None, ..before.clone() };

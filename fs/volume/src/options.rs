@@ -494,6 +494,11 @@ impl<'a> Options<'a> {
         self.is_on(QUOTA)
     }
 
+    /// Whether `auth.allow` limits some hosts to a directory.
+    pub(crate) fn confines_hosts(self) -> bool {
+        self.value(ALLOW).contains('(')
+    }
+
     /// The default soft limit, in percent.
     #[must_use]
     pub fn soft_limit(self) -> u8 {

@@ -1,5 +1,9 @@
 //! What is written down of a volume: its record in the coordination store, and what a mount is told of it. Both are JSON.
 
+mod level;
+
+pub use level::LEVEL_KEY;
+
 use crate::check::Check;
 use crate::placement::BUCKETS;
 pub use crate::rebalance::Rebalance;
@@ -38,7 +42,8 @@ pub struct VolumeRecord {
     pub groups: Vec<Vec<BrickId>>,
     /// Which group holds which buckets.
     pub buckets: BucketTable,
-    /// The options that were set, by name.
+    /// The options that were set, by name, and the format level under [`LEVEL_KEY`].
+    #[serde(flatten, with = "level")]
     pub options: BTreeMap<String, String>,
     /// All names of objects in other buckets are pointers, so that each bucket can move to another group by itself. Volumes of one group begin without.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

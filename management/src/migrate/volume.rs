@@ -9,6 +9,8 @@ use crate::node::volumes::{check_name, split_brick};
 use crate::protocol::{Ask, ClientStatus, VolumeStatusReport};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_migrate::{Brick, Format, Job, Migration, Plan, Poll, Report, Role};
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_volume::record::LEVEL_KEY;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -123,6 +125,15 @@ impl Command<'_> {
 
     /// Creates a volume of one replica group from `bricks`, of which one holds files.
     pub fn adopt(&self, replica: usize, bricks: &[String], force: bool) -> Result<Outcome> {
+        self.adopt_at_level(replica, bricks, force, None)
+    }
+
+    /// The same with a format level; `None` is the newest that all servers support.
+    pub fn adopt_at_level(&self, replica: usize, bricks: &[String], force: bool, level: Option<FormatLevel>) -> Result<Outcome> {
+        if let Some(level) = level {
+            let newest = FormatLevel::of_features(serde_json::from_value((self.ask)(&Ask::Features)?)?);
+            ensure!(level.supported()? <= newest, "the server runs an older release, which supports format levels up to {newest}");
+        }
         ensure!(
             bricks.len() == replica,
             "adopt takes one brick for each copy; add more groups afterwards, with `volume add-brick` and `rebalance`"
@@ -154,7 +165,8 @@ impl Command<'_> {
             ensure!(found.is_empty, "both {} and {brick} hold files; all directories but one must be empty", plan.bricks[source]);
             ensure!(!found.is_on_root || force, "{brick} is on the root partition; add `force` if that is intended");
         }
-        self.begin(None, plan, BTreeMap::new(), vec!["ctimes, and the file system's own lost+found".into()])
+        let options = level.map(|level| (LEVEL_KEY.to_owned(), level.to_string())).into_iter().collect();
+        self.begin(None, plan, options, vec!["ctimes, and the file system's own lost+found".into()])
     }
 
     /// Does the dry run, and then the real one.

@@ -168,7 +168,10 @@ impl Admin {
                 );
             }
             Ok(ask) => self.answer(ask, caller, seen_by).await,
-            Err(e) => Err(format!("invalid request (is it from another version of brickraft?): {e}")),
+            Err(e) => match serde_json::from_slice(json) {
+                Ok(request) => Box::pin(self.answer_level_request(request, caller)).await.map_err(|e| format!("{e:#}")),
+                Err(_) => Err(format!("invalid request (is it from another version of brickraft?): {e}")),
+            },
         };
         serde_json::to_vec(&result).expect("plain data")
     }
@@ -207,7 +210,7 @@ impl Admin {
             Ask::PeerDetach { host, force } => self.peer_detach(&host, force).await,
             Ask::PeerReplace { old, new } => self.peer_replace(&old, &new).await,
             Ask::PeerStatus | Ask::PoolList => value(self.peers().await?),
-            Ask::VolumeCreate { name, replica, bricks, force } => self.volume_create(&name, replica, &bricks, force).await,
+            Ask::VolumeCreate { name, replica, bricks, force } => self.volume_create(&name, replica, &bricks, force, None).await,
             Ask::VolumeStart { name, force } => self.volume_start(&name, force).await,
             Ask::VolumeStop { name } => self.volume_stop(&name).await,
             Ask::VolumeDelete { name } => self.volume_delete(&name).await,
@@ -259,12 +262,12 @@ impl Admin {
             Ask::BrickProfile { volume, what } => value(self.brick_profile(&volume, what).await),
             Ask::VolumeView { name, features } => {
                 self.clients.may_mount(&name, caller, features).await?;
-                value(self.volume_view(split_source(&name).0, features)?)
+                value(self.volume_view(split_source(&name).0)?)
             }
             Ask::WatchView { name, features, group, epoch } => {
                 self.clients.may_mount(&name, caller, features).await?;
                 self.wait_for_epoch(split_source(&name).0, group, epoch).await;
-                value(self.volume_view(split_source(&name).0, features)?)
+                value(self.volume_view(split_source(&name).0)?)
             }
             Ask::VolumeUsage { name } => value(self.volume_usage(split_source(&name).0).await?),
             Ask::Whoami => value(self.whoami().await?),
@@ -323,7 +326,8 @@ impl Admin {
         let members = self.cluster.member().last_status().membership;
         let store = self.cluster.member().store();
         let view = self.cluster.view();
-        let empty = view.volumes.is_empty() && store.revision(Keyspace::User).0 <= 1 && members.ids().count() <= 1;
+        let empty =
+            view.volumes.is_empty() && view.unsupported.is_empty() && store.revision(Keyspace::User).0 <= 1 && members.ids().count() <= 1;
         let first = |urls: &[Url]| urls.first().map_or(0, Url::port);
         Ok(Whoami {
             member_id: self.node,

@@ -6,6 +6,7 @@
 
 use super::access::{Caller, check_certificate};
 use super::cluster::Cluster;
+use super::levels::WithLevel;
 use super::names::Names;
 use super::projects::Directories;
 use super::volumes::exists;
@@ -17,6 +18,7 @@ use brickraft_driver::{now, task};
 use brickraft_server::{Access, Admission, FlowControl, KeyCheck, Rights, SessionKeys, Squash};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::key::SessionKey;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::{normalize, split_source};
 use brickraft_vocabulary::wire::USERS;
 use brickraft_volume::options::{ALLOW, REJECT};
@@ -28,6 +30,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::sync::watch;
 
 /// All connections are checked this often even if no record has changed, because a host name may resolve differently by now.
 const RECHECK: Duration = Duration::from_secs(10);
@@ -40,6 +43,8 @@ pub(super) struct Clients {
     /// Closed connections stay until the list is next read.
     connections: RefCell<Vec<(Rc<Client>, Weak<Rights>)>>,
     keys: RefCell<SessionKeys>,
+    /// The sessions of 0.2.0 mounts. They greet like 0.3.0, so the bricks' threads recognize them by their features.
+    level_2_sessions: watch::Sender<BTreeSet<u64>>,
 }
 
 /// Who is behind one connection.
@@ -47,6 +52,8 @@ struct Client {
     brick: BrickId,
     session: u64,
     has_key: bool,
+    /// From its greeting.
+    level: FormatLevel,
     caller: Caller,
     since: SystemTime,
 }
@@ -54,8 +61,8 @@ struct Client {
 impl Clients {
     /// Follows the options of all volumes from now on.
     pub(super) fn start(cluster: Cluster, flow_control: Arc<FlowControl>) -> Rc<Self> {
-        let this =
-            Rc::new(Self { cluster, flow_control, names: Names::default(), connections: RefCell::default(), keys: RefCell::default() });
+        let (names, connections, keys, level_2_sessions) = Default::default();
+        let this = Rc::new(Self { cluster, flow_control, names, connections, keys, level_2_sessions });
         task::spawn(this.clone().follow());
         this
     }
@@ -70,8 +77,32 @@ impl Clients {
         let mut changes = self.cluster.changes();
         while !matches!(task::timeout(RECHECK, changes.changed()).await, Ok(Err(_))) {
             let view = changes.borrow_and_update().clone();
-            self.keys.borrow_mut().expire(now(), self.connected().iter().map(|(client, _)| client.session));
+            let sessions: BTreeSet<u64> = self.connected().iter().map(|(client, _)| client.session).collect();
+            self.level_2_sessions.send_modify(|known| known.retain(|session| sessions.contains(session)));
+            self.keys.borrow_mut().expire(now(), sessions.iter().copied());
             self.update_rights(&view).await;
+        }
+    }
+
+    /// The newest format level that a mount supports.
+    fn level_of(&self, client: &Client) -> FormatLevel {
+        match client.level {
+            FormatLevel::V3 if !client.has_key => FormatLevel::V1,
+            FormatLevel::V3 if self.level_2_sessions.borrow().contains(&client.session) => FormatLevel::V2,
+            level => level,
+        }
+    }
+
+    /// Returns a function for the brick's thread, which checks the features that a mount states.
+    fn features_check(&self, brick: BrickId, session: u64, rights: Arc<Rights>) -> impl Fn(u64) + Send + use<> {
+        let (sessions, records) = (self.level_2_sessions.clone(), self.cluster.changes());
+        move |features| {
+            if FormatLevel::of_features(features) == FormatLevel::V2 {
+                sessions.send_modify(|sessions| _ = sessions.insert(session));
+                if let Some(Err(why)) = volume_of(&records.borrow(), brick).map(|volume| check_level(volume, FormatLevel::V2)) {
+                    deny(&rights, &why.to_string());
+                }
+            }
         }
     }
 
@@ -81,7 +112,7 @@ impl Clients {
         // What needs no name resolution takes effect at once.
         for (client, rights, volume) in all() {
             rights.set_squash(squash(volume, client.session));
-            match check_certificate(&volume.name, volume.options(), &client.caller, view) {
+            match check_certificate(&volume.name, volume.options(), &client.caller, view).and(check_level(volume, self.level_of(client))) {
                 Err(why) => deny(rights, &why.to_string()),
                 Ok(()) if matches!(rights.access(), Access::Full | Access::ReadOnly) => rights.set_access(access(volume, client.session)),
                 Ok(()) => {}
@@ -95,6 +126,7 @@ impl Clients {
                 Entry::Vacant(first) => first.insert(self.check_host(view, volume, caller).await.map_err(|e| e.to_string())),
             };
             match verdict {
+                Ok(_) if self.level_of(client) < volume.mount_level() => {}
                 Ok(allowed) => {
                     rights.set_scope(allowed.scope(&self.cluster.view(), volume));
                     rights.set_access(access(volume, client.session));
@@ -108,7 +140,14 @@ impl Clients {
     ///
     /// # Errors
     /// It does not show the key of its session.
-    pub(super) async fn admit(&self, brick: BrickId, session: u64, key: Option<SessionKey>, caller: &Caller) -> io::Result<Admission> {
+    pub(super) async fn admit(
+        &self,
+        brick: BrickId,
+        session: u64,
+        key: Option<SessionKey>,
+        level: FormatLevel,
+        caller: &Caller,
+    ) -> io::Result<Admission> {
         let check = self.keys.borrow_mut().check(now(), session, key);
         match check {
             KeyCheck::Refused => {
@@ -123,21 +162,23 @@ impl Clients {
             KeyCheck::Accepted => {}
         }
         let rights = Arc::<Rights>::default();
-        let client = Client { brick, session, has_key: key.is_some(), caller: caller.clone(), since: brickraft_driver::wall() };
+        let client = Client { brick, session, has_key: key.is_some(), level, caller: caller.clone(), since: brickraft_driver::wall() };
+        let level = self.level_of(&client);
         // Before the first wait, so that a change of the options finds it.
         self.connections.borrow_mut().push((Rc::new(client), Arc::downgrade(&rights)));
         let view = self.cluster.view();
         if let Some(volume) = volume_of(&view, brick) {
             rights.set_squash(squash(volume, session));
-            let verdict =
-                self.check_host(&view, volume, caller).await.inspect_err(|why| tracing::warn!("refusing a mount's requests: {why}"));
+            let verdict = check_level(volume, level).and(self.check_host(&view, volume, caller).await);
+            let verdict = verdict.inspect_err(|why| tracing::warn!("refusing a mount's requests: {why}"));
             if let (Ok(allowed), Access::Unknown) = (&verdict, rights.access()) {
                 rights.set_scope(allowed.scope(&self.cluster.view(), volume));
             }
             rights.admit(verdict.map_or(Access::Denied, |_| access(volume, session)));
         }
-        let records = self.cluster.changes();
-        Ok(Admission::new(rights, move || volume_of(&records.borrow(), brick).is_some_and(|volume| is_mover(volume, session))))
+        let (records, check) = (self.cluster.changes(), self.features_check(brick, session, rights.clone()));
+        let is_mover = move || volume_of(&records.borrow(), brick).is_some_and(|volume| is_mover(volume, session));
+        Ok(Admission::new(rights, is_mover).on_features(check))
     }
 
     /// Whether `caller` may mount `VOLUME[/DIRECTORY]` with a program that has these features: the directory that allows it, and the
@@ -149,6 +190,7 @@ impl Clients {
         let (volume, path) = split_source(source);
         let view = self.cluster.view();
         let record = exists(&view, volume)?;
+        check_level(record, FormatLevel::of_features(features))?;
         if record.options().squash().is_on() && features & USERS == 0 {
             bail!(
                 "Volume {volume} has server.root-squash or server.all-squash on, and this mount is too old to send user IDs: upgrade \
@@ -215,21 +257,33 @@ impl Clients {
     }
 
     /// The mounts that use bricks of `volume` here, each once.
-    pub(super) fn list(&self, volume: &str) -> Vec<ClientStatus> {
+    pub(super) fn list(&self, volume: &str) -> Vec<WithLevel<ClientStatus>> {
         let view = self.cluster.view();
         let pool = self.pool(&view);
-        let mut sessions: BTreeMap<u64, ClientStatus> = BTreeMap::new();
+        let mut sessions: BTreeMap<u64, WithLevel<ClientStatus>> = BTreeMap::new();
         for (_, client) in self.admitted(&view).filter(|(of, _)| of.name == volume) {
             let (address, session, account) = (client.caller.address, client.session, self.flow_control.account(client.session));
             let since = client.since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let host = pool.iter().find(|name| self.names.lead(name, address)).map(|&name| name.to_owned());
             let (read, written, held) = (account.read, account.written, account.held);
             let row = ClientStatus { address, host, session, since, read, written, held, older: !client.has_key };
-            let first = sessions.entry(session).or_insert(row);
+            let first =
+                &mut sessions.entry(session).or_insert(WithLevel { answer: row, format_level: Some(self.level_of(&client)) }).answer;
             first.since = first.since.min(since);
         }
         sessions.into_values().collect()
     }
+}
+
+/// Refuses a mount that supports format levels only up to `supported`, if the volume needs more.
+fn check_level(volume: &VolumeRecord, supported: FormatLevel) -> Result<()> {
+    ensure!(
+        supported >= volume.mount_level(),
+        "Volume {} has format level {}, and this mount's release supports levels up to {supported}: install the servers' release here",
+        volume.name,
+        volume.format_level()
+    );
+    Ok(())
 }
 
 fn deny(rights: &Rights, why: &str) {

@@ -1,6 +1,6 @@
 //! The cluster store as the node uses it: a view that follows the system key space, and transactions on it.
 
-use crate::records::ClusterView;
+use crate::records::{ClusterView, VolumeRecord, encoding, volume_key};
 use anyhow::{Result, anyhow, bail};
 use brickraft_brick::replica::ConfigProposal;
 use brickraft_driver::task;
@@ -39,6 +39,11 @@ impl Change {
     /// Writes `record` as JSON.
     pub fn put(key: String, record: &impl Serialize) -> Self {
         Self::Put(key, serde_json::to_vec_pretty(record).expect("plain data"))
+    }
+
+    /// Writes a volume's record in the form of its format level.
+    pub(super) fn put_volume(volume: &VolumeRecord) -> Self {
+        Self::put(volume_key(&volume.name), &encoding::volume(volume))
     }
 }
 

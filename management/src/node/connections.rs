@@ -7,7 +7,8 @@ use brickraft_brick::replica::BrickId;
 use brickraft_net::frame::Preface;
 use brickraft_net::identity::Guard;
 use brickraft_server::{BrickServer, Connection};
-use brickraft_vocabulary::wire::{BrickHello, ClientHello, NoticeHello};
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::wire::{BrickHello, ClientHello, NoticeHello, SessionHello, greeting_level};
 use std::io;
 use std::rc::Rc;
 
@@ -26,26 +27,28 @@ impl Admin {
     pub async fn accept(&self, preface: Preface, hello: &[u8], caller: &Caller, adopt: Adopt) -> io::Result<()> {
         match preface {
             Preface::Client => {
+                let level = greeting_level::<ClientHello>(hello);
                 let hello = ClientHello::read(hello).map_err(|e| invalid(format!("client's greeting: {e}")))?;
                 let (brick, session) = (hello.brick, hello.session);
                 tracing::debug!(%caller, brick = format_args!("{brick:016x}"), session = format_args!("{session:016x}"), "a mount connects");
                 self.check_responsive(brick)?;
-                let admission = self.clients.admit(brick, session, hello.key, caller).await?;
+                let admission = self.clients.admit(brick, session, hello.key, level, caller).await?;
                 self.hand_over(brick, adopt, async move |server, connection| server.serve_requests(&hello, &admission, connection).await)
             }
             Preface::Notices | Preface::Direct => {
                 let NoticeHello { brick, session, key } =
                     NoticeHello::read(hello).map_err(|e| invalid(format!("client's greeting: {e}")))?;
                 self.check_responsive(brick)?;
-                let admission = self.clients.admit(brick, session, key, caller).await?;
+                let admission = self.clients.admit(brick, session, key, greeting_level::<NoticeHello>(hello), caller).await?;
                 self.hand_over(brick, adopt, async move |server, connection| match preface {
                     Preface::Notices => server.serve_notices(session, &admission, connection).await,
                     _ => server.serve_direct_reads(session, &admission, connection).await,
                 })
             }
             Preface::Session => {
+                let level = greeting_level::<SessionHello>(hello);
                 let hello = postcard::from_bytes(hello).map_err(|e| invalid(format!("client's greeting: {e}")))?;
-                self.accept_session(hello, caller, adopt).await
+                self.accept_session(hello, level, caller, adopt).await
             }
             Preface::Brick => self.accept_peer(hello, caller, adopt),
             Preface::Management | Preface::Member | Preface::Members => Err(invalid("members must connect to the peer port".into())),
@@ -54,6 +57,7 @@ impl Admin {
 
     fn accept_peer(&self, hello: &[u8], caller: &Caller, adopt: Adopt) -> io::Result<()> {
         let BrickHello { from, to } = postcard::from_bytes(hello).map_err(|e| invalid(format!("brick's greeting: {e}")))?;
+        let level = greeting_level::<BrickHello>(hello);
         let is_stranger = self.keys.guard() == Guard::Closed && caller.shown.is_none();
         let (caller, keys, records) = (caller.clone(), self.keys.clone(), self.cluster.changes());
         let authorize = move || {
@@ -64,6 +68,10 @@ impl Admin {
             }
             if group(from) != group(to) {
                 return Err(invalid(format!("brick {from:016x} is not in the same replica group as brick {to:016x}")));
+            }
+            let needed = || view.volumes.get(group(to)?.0)?.recorded_level();
+            if level < FormatLevel::NEWEST && needed() > Some(level) {
+                return Err(invalid(format!("the server of brick {from:016x} is too old for the volume's format level")));
             }
             Ok(())
         };

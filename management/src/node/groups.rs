@@ -2,6 +2,7 @@
 
 use super::admin::Admin;
 use super::cluster::{Change, Expect, is_refusal};
+use super::levels::check_recorded;
 use super::options::TRIES_MAX;
 use super::primaries::first_configs;
 use super::volumes::{GROUPS_MAX, SAME_SERVER, apart, brick_names, exists, not_started};
@@ -10,6 +11,7 @@ use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick
 use crate::recovery::Examined;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_brick::replica::BrickId;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::rebalance::{Rebalance, RebalanceState};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -52,6 +54,7 @@ impl Admin {
         );
         check_idle(volume)?;
         if volume.is_plain() {
+            check_recorded(volume, FormatLevel::V2, "a second replica group")?;
             let older: Vec<ClientStatus> = self.volume_clients(name).await?.into_iter().filter(|c| c.older).collect();
             if let Some(hosts) = ClientStatus::hosts(&older) {
                 bail!("it is mounted on {hosts} by a release that knows volumes of one replica group only: unmount it there first");
@@ -64,7 +67,7 @@ impl Admin {
         let mut records = self.place(&view, name, bricks).await?;
         records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = numbers[at / replica]);
         ensure!(force || apart(&records, GROUPS_MAX), SAME_SERVER);
-        let records = self.prepare(&view, &volume.id, records, force, true).await?;
+        let records = self.prepare(&view, &volume.id, records, force, volume.format_level().max(FormatLevel::V2)).await?;
         let done = self.commit_groups(&view, volume, &records).await;
         if is_refusal(&done) {
             self.release(&view, &volume.id, &records).await;
@@ -103,7 +106,7 @@ impl Admin {
                 break;
             }
             let expect = [expect, &[Expect::At(key.clone(), revision)]].concat();
-            if self.cluster.commit(&expect, [changes, &[Change::put(key.clone(), &rebased(next))]].concat()).await? {
+            if self.cluster.commit(&expect, [changes, &[Change::put_volume(&rebased(next))]].concat()).await? {
                 return Ok(());
             }
         }

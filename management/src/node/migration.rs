@@ -18,6 +18,7 @@ use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_migrate::{Agent, Format, Plan, Poll, Reach, Role};
 use brickraft_volume::options::{self, Setting};
+use brickraft_volume::record::LEVEL_KEY;
 use serde_json::Value;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -112,6 +113,7 @@ impl Admin {
     /// The records of a new volume's bricks.
     async fn migrated_bricks(&self, view: &ClusterView, name: &str, plan: &Plan) -> Result<Vec<BrickRecord>> {
         check_name(name)?;
+        view.check_supported(name)?;
         ensure!(!view.volumes.contains_key(name), "Volume {name} already exists (brickraft volume info {name})");
         let groups: Vec<_> = plan.bricks.chunk_by(|a, b| a.group == b.group).collect();
         let is_valid =
@@ -137,7 +139,12 @@ impl Admin {
         let record = old.or(new).context("the request names no migration")?;
         let mut keys = vec![key.clone(), volume_key(name)];
         let mut changes = match (record.plan.job.from, old.map(|old| old.phase), new.map(|new| new.phase)) {
-            (_, None, _) => self.migrated_bricks(&view, name, &record.plan).await.map(|_| Vec::new())?,
+            (_, None, _) => {
+                if let Some(level) = record.options.get(LEVEL_KEY) {
+                    self.initial_level(&view, Some(level.parse().map_err(anyhow::Error::msg)?)).await?;
+                }
+                self.migrated_bricks(&view, name, &record.plan).await.map(|_| Vec::new())?
+            }
             (Format::Plain | Format::Gluster, Some(Phase::Switching), None | Some(Phase::Uncommitted)) => {
                 self.create_migrated(&view, name, record).await?
             }
@@ -165,7 +172,7 @@ impl Admin {
         let plan = &record.plan;
         let mut bricks = self.migrated_bricks(view, name, plan).await?;
         bricks.iter_mut().for_each(|brick| brick.on_root = record.on_root.contains(&brick.id));
-        let volume = VolumeRecord {
+        let mut volume = VolumeRecord {
             id: format!("{:032x}", u128::from_be_bytes(plan.job.volume)),
             name: name.to_owned(),
             replica: bricks.len() / plan.groups(),
@@ -178,6 +185,9 @@ impl Admin {
             check: None,
             workers: BTreeMap::new(),
         };
+        if volume.recorded_level().is_none() {
+            volume.raise_format_level(self.initial_level(view, None).await?.0);
+        }
         let mut changes: Vec<Change> = bricks.iter().map(|brick| Change::put(brick_key(brick.id), brick)).collect();
         for (group, mut config) in first_configs(view, &volume, &bricks) {
             let filled = plan.bricks.iter().filter(|brick| (brick.group, brick.role) == (group, Role::Data));
@@ -188,7 +198,7 @@ impl Admin {
             }
             changes.push(Change::put(group_key(name, group), &config));
         }
-        changes.push(Change::put(volume_key(name), &volume));
+        changes.push(Change::put_volume(&volume));
         Ok(changes)
     }
 
@@ -206,6 +216,6 @@ impl Admin {
                 "{brick} is not in sync (brickraft volume status {name})"
             );
         }
-        Ok(Change::put(volume_key(name), &VolumeRecord { status: VolumeStatus::Stopped, ..volume.clone() }))
+        Ok(Change::put_volume(&VolumeRecord { status: VolumeStatus::Stopped, ..volume.clone() }))
     }
 }

@@ -53,6 +53,7 @@ mod health;
 pub mod join;
 pub mod keeper;
 pub mod keys;
+mod levels;
 pub mod local;
 pub mod lookup;
 mod maintenance;

@@ -106,7 +106,7 @@ async fn answer(cluster: Cluster, name: String, mut questions: mpsc::UnboundedRe
                 let _ = to.send(read);
             }
             Question::Write(volume, revision, to) => {
-                let changes = vec![Change::put(key.clone(), &*volume)];
+                let changes = vec![Change::put_volume(&volume)];
                 let _ = to.send(cluster.commit(&[Expect::At(key.clone(), revision)], changes).await.map_err(|e| e.to_string()));
             }
         }

@@ -3,13 +3,14 @@
 use super::admin::{Admin, PEER_ANSWER};
 use super::cluster::{Change, Expect};
 use super::volumes::exists;
-use crate::protocol::{Ask, ClientStatus};
+use crate::protocol::{Ask, ClientStatus, UNKNOWN_REQUEST};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::ReplicaError;
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Fop, Gfid, SetAttr};
 use brickraft_volume::options::{self, Setting};
+use brickraft_volume::record::LEVEL_KEY;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -29,8 +30,12 @@ impl Admin {
             let before = exists(&view, name)?;
             let mut after = before.clone();
             let result = edit(&mut after)?;
+            // Striped files stay when striping is turned off.
+            if after.mount_level() < before.mount_level() {
+                after.raise_format_level(before.mount_level());
+            }
             let expect = [Expect::At(key.clone(), view.revision(&key))];
-            if after == *before || self.cluster.commit(&expect, vec![Change::put(key.clone(), &after)]).await? {
+            if after == *before || self.cluster.commit(&expect, vec![Change::put_volume(&after)]).await? {
                 return Ok(result);
             }
         }
@@ -52,10 +57,13 @@ impl Admin {
             ensure!(set.is_empty(), "options are set per volume; specify its name (brickraft volume list)");
             return Ok(json!({ "warning": note(&notes) }));
         }
+        if let Some((key, _)) = set.iter().find(|(key, value)| needs_level_3(key, value)) {
+            self.require_level_3(name, key).await?;
+        }
         let volume = self
             .change_volume(name, |volume| {
                 volume.options.extend(set.iter().map(|&(key, value)| (key.clone(), value.clone())));
-                ensure!(volume.options.len() <= OPTIONS_MAX, "Volume {name} would have more than {OPTIONS_MAX} options");
+                ensure!(volume.configured_options().count() <= OPTIONS_MAX, "Volume {name} would have more than {OPTIONS_MAX} options");
                 Ok(volume.clone())
             })
             .await?;
@@ -71,9 +79,10 @@ impl Admin {
     pub(super) async fn volume_reset(&self, name: &str, option: Option<&str>) -> Result<Value> {
         self.change_volume(name, |volume| {
             let Some(typed) = option else {
-                volume.options.retain(|key, _| key == options::QUOTA);
+                volume.options.retain(|key, _| key == options::QUOTA || key == LEVEL_KEY);
                 return Ok(());
             };
+            ensure!(typed != LEVEL_KEY, "the format level cannot be lowered");
             // Notes, and what another release may have set, go by their full names.
             if volume.options.remove(typed).is_none() && !typed.starts_with(options::NOTES) {
                 volume.options.remove(options::find(typed)?.key());
@@ -91,7 +100,7 @@ impl Admin {
         for node in view.servers_of(volume.groups.iter().flatten().copied()) {
             let ask = Ask::BrickClients { volume: volume.name.clone() };
             let answer = self.ask_node::<Vec<ClientStatus>>(&view, node, ask, PEER_ANSWER).await;
-            let is_older = answer.is_err_and(|e| e.to_string().contains(UNREADABLE));
+            let is_older = answer.is_err_and(|e| e.to_string().ends_with(UNKNOWN_REQUEST));
             deaf.extend(view.nodes.get(&node).filter(|_| is_older).map(|n| n.host.as_str()));
         }
         (!deaf.is_empty()).then(|| format!("servers of an older release ignore this until they are upgraded: {}", deaf.join(", ")))
@@ -138,9 +147,12 @@ impl Admin {
     }
 }
 
-/// What a server answers to a question that it does not know begins with this, in all releases.
-pub(super) const UNREADABLE: &str = "invalid request";
+/// Whether a setting enables striping, quotas or confinement.
+fn needs_level_3(key: &str, value: &str) -> bool {
+    matches!((key, value), (options::SHARD | options::QUOTA, "on")) || (key == options::ALLOW && value.contains('('))
+}
 
-fn note(notes: &[String]) -> Option<String> {
+/// Joins notes into the `warning` of an answer.
+pub(super) fn note(notes: &[String]) -> Option<String> {
     (!notes.is_empty()).then(|| notes.join("\nnote: "))
 }

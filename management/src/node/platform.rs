@@ -10,6 +10,7 @@ use brickraft_driver::LocalFuture;
 use brickraft_engine::types::{NodeId, Time};
 pub use brickraft_net::link::LinkEvent;
 use brickraft_server::{Message, Replica};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::BrickHello;
 use bytes::Bytes;
 use std::io;
@@ -56,6 +57,19 @@ pub trait Disks: Send + Sync {
 
     /// Stores in a brick which part of the volume it holds, for `brick export`.
     fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()>;
+
+    /// Raises the format level of the brick `meta` to `level`, and returns the level that it has then. Only the brick's thread calls this.
+    ///
+    /// # Errors
+    /// The disk's, or that another brick is there.
+    fn raise_format_level(&self, _path: &Path, _meta: BrickMeta, level: FormatLevel) -> Result<FormatLevel> {
+        Ok(level)
+    }
+
+    /// Whether the brick holds chunks of striped files. It may read a large directory.
+    fn has_chunks(&self, _path: &Path) -> bool {
+        false
+    }
 
     /// The brick has been removed from the records.
     fn forget(&self, _brick: BrickId) {}

@@ -2,9 +2,10 @@
 
 use super::admin::{Admin, PEER_ANSWER, check_brick_path};
 use super::cluster::{Change, Expect};
+use super::levels::WithLevel;
 use super::volumes::{GROUPS_MAX, REPLICA_MAX, check_name, split_brick};
 use crate::protocol::Ask;
-use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, brick_key, group_key, node_key, volume_key};
+use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, brick_key, group_key, node_key};
 use crate::recovery::{Action, Examined, Found, Recovery, Report, plan};
 use crate::survey::plain;
 use anyhow::{Context, Result, bail, ensure};
@@ -151,7 +152,7 @@ impl Admin {
 
     async fn commit_recovery(&self, view: &ClusterView, recovery: &Recovery) -> Result<bool> {
         let (volume, name) = (&recovery.volume, &recovery.volume.name);
-        let mut changes = vec![Change::put(volume_key(name), volume)];
+        let mut changes = vec![Change::put_volume(volume)];
         changes.extend(recovery.configs.iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
         changes.extend(recovery.servers.iter().map(|server| Change::put(node_key(server.id), server)));
         let moved = recovery.bricks.iter().filter(|brick| view.bricks.get(&brick.id) != Some(brick));
@@ -167,13 +168,14 @@ impl Admin {
     }
 
     /// A server's part: reads what a directory says about itself, without waiting for a hung disk on this thread.
-    pub(super) async fn brick_examine(&self, path: &str) -> Result<Examined> {
+    pub(super) async fn brick_examine(&self, path: &str) -> Result<WithLevel<Examined>> {
         check_brick_path(path)?;
         let examined = self.disks.query(Path::new(path), DISK, |disks, path| disks.examine(path)).await;
         let disk = examined.with_context(|| format!("its disk has not answered for {} s", DISK.as_secs()))??;
         self.bricks.refresh().await;
         let conflict = self.bricks.get(disk.brick).and_then(|brick| brick.status()?.ok()?.conflict);
-        Ok(Examined { outdated: conflict == Some(Conflict::Outdated), ..disk })
+        let format_level = self.bricks.get(disk.brick).map(|brick| brick.format_level());
+        Ok(WithLevel { answer: Examined { outdated: conflict == Some(Conflict::Outdated), ..disk }, format_level })
     }
 
     /// A server's part: lets a brick that is out of sync in `epoch` give up the changes that only it has.

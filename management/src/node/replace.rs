@@ -11,7 +11,7 @@
 
 use super::admin::{Admin, PEER_ANSWER};
 use super::cluster::{Change, Expect, is_refusal};
-use super::volumes::{REPLICA_MAX, SAME_SERVER, apart, exists, too_old};
+use super::volumes::{REPLICA_MAX, SAME_SERVER, apart, exists};
 use crate::protocol::{Ask, Taken};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context, Result, bail, ensure};
@@ -160,7 +160,7 @@ impl Admin {
         // Its server must not be detached meanwhile.
         expect.extend(wanted.come.iter().map(|b| at(&node_key(b.node))));
         let stays = |brick: &BrickId| steps.iter().any(|step| step.next.members.contains(brick));
-        let mut changes = vec![Change::put(volume_key, &volume)];
+        let mut changes = vec![Change::put_volume(&volume)];
         changes.extend(steps.iter().map(|step| Change::put(group_key(step), &step.next)));
         changes.extend(wanted.gone.iter().filter(|b| !stays(b)).map(|b| Change::Delete(brick_key(*b))));
         changes.extend(wanted.come.iter().map(|b| Change::put(brick_key(b.id), b)));
@@ -177,14 +177,8 @@ impl Admin {
         force: bool,
     ) -> Result<Taken> {
         let take = Ask::BrickTake { volume: volume.id.clone(), brick: brick.id, only, path: brick.path.clone(), force };
-        let taken: Taken = self.ask_node(view, brick.node, take, PEER_ANSWER).await?;
-        if !volume.is_plain() && !taken.groups {
-            if !taken.was_there {
-                self.release(view, &volume.id, std::slice::from_ref(brick)).await;
-            }
-            bail!(too_old(brick));
-        }
-        Ok(taken)
+        self.check_server_level(view, brick.node, volume.format_level()).await?;
+        self.ask_node(view, brick.node, take, PEER_ANSWER).await
     }
 
     /// Has a server make a brick of its directory, or take back the one that is there; then the volume has it in the place of

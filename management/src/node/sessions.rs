@@ -8,6 +8,7 @@ use crate::records::ClusterView;
 use brickraft_driver::{now, task};
 use brickraft_server::{Connection, Message};
 use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::{IDLE_NOTICE, Notice, SILENCE_MAX, SessionHello};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -17,11 +18,17 @@ use tokio::sync::{mpsc, watch};
 
 impl Admin {
     /// Registers the session at each of its bricks, and serves the connection in a task of its own.
-    pub(super) async fn accept_session(&self, SessionHello { key, bricks }: SessionHello, caller: &Caller, adopt: Adopt) -> io::Result<()> {
+    pub(super) async fn accept_session(
+        &self,
+        SessionHello { key, bricks }: SessionHello,
+        level: FormatLevel,
+        caller: &Caller,
+        adopt: Adopt,
+    ) -> io::Result<()> {
         let (session, (dropped, mut any_dropped)) = (key.session(), mpsc::channel(1));
         for &id in bricks.keys() {
             self.check_responsive(id)?;
-            let (admission, dropped) = (self.clients.admit(id, session, Some(key), caller).await?, dropped.clone());
+            let (admission, dropped) = (self.clients.admit(id, session, Some(key), level, caller).await?, dropped.clone());
             // A mount that is refused must not see the group's configuration.
             if admission.is_denied() {
                 return Err(io::ErrorKind::PermissionDenied.into());

@@ -3,15 +3,15 @@
 use super::access::who_may_mount;
 use super::admin::{Admin, PEER_ANSWER, check_brick_path};
 use super::cluster::{Change, Expect, is_refusal};
-use super::options::TRIES_MAX;
+use super::options::{TRIES_MAX, note};
 use super::primaries::first_configs;
 use crate::protocol::{Ask, BrickName, BrickStatus, ClientStatus, VolumeInfo, VolumeView};
 use crate::records::{BrickRecord, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
-use brickraft_vocabulary::wire::GROUPS;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::options::SHARD;
 pub(super) use brickraft_volume::record::GROUPS_MAX;
 use serde_json::{Value, json};
@@ -47,6 +47,7 @@ pub(crate) fn split_brick(brick: &str) -> Result<(&str, String)> {
 const NAMED_MAX: usize = 10;
 
 pub(super) fn exists<'a>(view: &'a ClusterView, name: &str) -> Result<&'a VolumeRecord> {
+    view.check_supported(name)?;
     view.volumes.get(name).with_context(|| {
         let names: Vec<&str> = view.volumes.keys().map(String::as_str).take(NAMED_MAX).collect();
         match view.volumes.len() {
@@ -75,10 +76,6 @@ pub(super) fn apart<'a>(bricks: impl IntoIterator<Item = &'a BrickRecord> + Clon
     (0..groups).all(|group| of(group).collect::<BTreeSet<_>>().len() == of(group).count())
 }
 
-pub(super) fn too_old(brick: &BrickRecord) -> String {
-    format!("{brick}: its server's release knows volumes of one replica group only: install this one's there")
-}
-
 /// How long `volume start` waits for bricks that are on their way.
 const START: Duration = Duration::from_secs(8);
 /// How many of those that do not come up it names.
@@ -90,7 +87,14 @@ pub(super) fn brick_names(view: &ClusterView, ids: impl IntoIterator<Item = Bric
 }
 
 impl Admin {
-    pub(super) async fn volume_create(&self, name: &str, replica: usize, bricks: &[String], force: bool) -> Result<Value> {
+    pub(super) async fn volume_create(
+        &self,
+        name: &str,
+        replica: usize,
+        bricks: &[String],
+        force: bool,
+        level: Option<FormatLevel>,
+    ) -> Result<Value> {
         check_name(name)?;
         ensure!(!bricks.is_empty(), "volume create: {name}: no bricks named");
         ensure!((1..=REPLICA_MAX).contains(&replica), "replica count should be from 1 to {REPLICA_MAX}");
@@ -103,28 +107,33 @@ impl Admin {
         ensure!(groups <= GROUPS_MAX, "{groups} replica groups are too many for a volume: at most {GROUPS_MAX}");
         let view = self.cluster.read().await?;
         ensure!(!view.volumes.contains_key(name), "Volume {name} already exists (brickraft volume info {name})");
+        view.check_supported(name)?;
         let volume_id = format!("{:032x}", brickraft_driver::random::<u128>());
         let mut records = self.place(&view, name, bricks).await?;
         // As GlusterFS has it: neighbours are copies of each other.
         records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = at / replica);
         ensure!(force || apart(&records, groups), SAME_SERVER);
         let nodes: BTreeSet<NodeId> = records.iter().map(|b| b.node).collect();
-        let prepared = self.prepare(&view, &volume_id, records, force, groups > 1).await?;
+        let (level, why_lower) = self.initial_level(&view, level).await?;
+        let reason = why_lower.as_ref().map(|why| format!(", but {why}")).unwrap_or_default();
+        ensure!(groups == 1 || level >= FormatLevel::V2, "several replica groups need format level 2{reason}");
+        let prepared = self.prepare(&view, &volume_id, records, force, level).await?;
         let ids: Vec<Vec<BrickId>> = prepared.chunks(replica).map(|group| group.iter().map(|b| b.id).collect()).collect();
-        let volume = VolumeRecord {
+        let mut volume = VolumeRecord {
             id: volume_id.clone(),
             name: name.to_owned(),
             replica,
             status: VolumeStatus::Created,
             groups: ids,
             buckets: BucketTable::equal(groups),
-            options: (groups > 1).then(|| (SHARD.to_owned(), "on".to_owned())).into_iter().collect(),
+            options: (groups > 1 && level >= FormatLevel::V3).then(|| (SHARD.to_owned(), "on".to_owned())).into_iter().collect(),
             apart: groups > 1,
             check: None,
             workers: BTreeMap::new(),
             rebalance: None,
         };
-        let mut changes = vec![Change::put(volume_key(name), &volume)];
+        volume.raise_format_level(level);
+        let mut changes = vec![Change::put_volume(&volume)];
         changes.extend(first_configs(&view, &volume, &prepared).iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
         changes.extend(prepared.iter().map(|b| Change::put(brick_key(b.id), b)));
         // Its servers may have been detached meanwhile.
@@ -143,7 +152,8 @@ impl Admin {
         let warning = (replica == 2 && view.nodes.len() == 2).then_some(
             "with two servers, losing either stops writes; probe a third server (it needs no bricks) before you rely on this volume",
         );
-        Ok(json!({ "warning": warning, "mounts": who_may_mount(volume.options()) }))
+        let notes: Vec<String> = [warning.map(String::from), why_lower].into_iter().flatten().collect();
+        Ok(json!({ "warning": note(&notes), "mounts": who_may_mount(volume.options()) }))
     }
 
     /// Reads `HOST:/DIR` and finds the servers.
@@ -170,30 +180,27 @@ impl Admin {
         Ok(records)
     }
 
-    /// Has servers make bricks of directories: all, or none. `several`: the volume has several groups, which they must know.
+    /// Has servers make bricks of directories: all, or none. They must support `level`.
     pub(super) async fn prepare(
         &self,
         view: &ClusterView,
         volume: &str,
         records: Vec<BrickRecord>,
         force: bool,
-        several: bool,
+        level: FormatLevel,
     ) -> Result<Vec<BrickRecord>> {
+        for (node, brick) in records.iter().rev().map(|brick| (brick.node, brick)).collect::<BTreeMap<_, _>>() {
+            self.check_server_level(view, node, level).await.with_context(|| brick.to_string())?;
+        }
         let mut prepared = Vec::new();
-        for mut record in records {
+        for record in records {
             let ask = Ask::BrickPrepare { volume: volume.to_owned(), brick: record.id, path: record.path.clone(), force };
-            let failed = match self.ask_node::<Value>(view, record.node, ask, PEER_ANSWER).await {
-                Ok(made) => {
-                    record.on_root = made["on_root"].as_bool().unwrap_or(false);
-                    let failed = (several && made["groups"] != true).then(|| anyhow!(too_old(&record)));
-                    prepared.push(record);
-                    failed
+            match self.ask_node::<Value>(view, record.node, ask, PEER_ANSWER).await {
+                Ok(made) => prepared.push(BrickRecord { on_root: made["on_root"].as_bool().unwrap_or(false), ..record }),
+                Err(e) => {
+                    self.release(view, volume, &prepared).await;
+                    return Err(e.context(record.to_string()));
                 }
-                Err(e) => Some(e.context(record.to_string())),
-            };
-            if let Some(e) = failed {
-                self.release(view, volume, &prepared).await;
-                return Err(e);
             }
         }
         Ok(prepared)
@@ -312,16 +319,9 @@ impl Admin {
     }
 
     /// From what this server last saw: a mount asks exactly when the majority may be away, and bricks refuse old epochs.
-    /// `features`: what the mount knows.
-    pub(super) fn volume_view(&self, name: &str, features: u64) -> Result<VolumeView> {
+    pub(super) fn volume_view(&self, name: &str) -> Result<VolumeView> {
         let view = self.cluster.view();
         let volume = exists(&view, name)?.clone();
-        ensure!(
-            features & GROUPS != 0 || volume.is_plain(),
-            "volume {name} has {} replica groups or had more, and this mount's release knows volumes of one only: install the servers' \
-             release here",
-            volume.group_numbers().count()
-        );
         let group = |g: usize| match &volume.groups[g][..] {
             // It was taken away.
             [] => Ok(GroupConfig::default()),

@@ -37,7 +37,7 @@ impl Label {
     }
 
     /// `None` if there is none or it cannot be read; the running brick then writes a new one.
-    pub(super) fn read(brick: &Path) -> Option<Self> {
+    pub(crate) fn read(brick: &Path) -> Option<Self> {
         let label: Self = serde_json::from_slice(&std::fs::read(file(brick)).ok()?).ok()?;
         label.volume.buckets.check(label.volume.groups.len()).is_ok().then_some(label)
     }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::gate::Gate;
+use brickraft_vocabulary::level::UnsupportedLevel;
 use brickraft_volume::rebalance::{Rebalance, RebalanceState};
 use std::collections::BTreeMap;
 
@@ -56,10 +57,20 @@ struct Evidence<'a> {
 /// # Errors
 /// No copy was found, or the directories do not belong together.
 pub(crate) fn plan(name: &str, view: &ClusterView, found: &[Found]) -> Result<Recovery> {
+    view.check_supported(name)?;
+    for Found { name, disk, .. } in found {
+        // Such a brick is not missing, and may have the newest data.
+        if let Some(why) = disk.as_ref().err().filter(|why| UnsupportedLevel::is_in(why)) {
+            bail!("{name}: {why}");
+        }
+    }
     let evidence = Evidence::new(name, view, found)?;
     let stored = view.volumes.get(name);
     let outdated = stored.is_none() || evidence.disks.iter().any(|(_, disk)| evidence.is_ahead(disk));
-    let base = evidence.newest_record(outdated)?;
+    let mut base = evidence.newest_record(outdated)?;
+    for level in evidence.labels().into_iter().map(|label| &label.volume).chain(stored).filter_map(VolumeRecord::recorded_level) {
+        base.raise_format_level(level.supported()?);
+    }
     let mut recovery = Recovery {
         report: Report::default(),
         volume: base.clone(),
@@ -83,8 +94,8 @@ pub(crate) fn plan(name: &str, view: &ClusterView, found: &[Found]) -> Result<Re
         volume.status = VolumeStatus::Started;
         report.notes.push("the volume will be started".into());
     }
-    if stored.is_none_or(|stored| stored.options != volume.options) && (stored.is_some() || !volume.options.is_empty()) {
-        let options: Vec<String> = volume.options.iter().map(|(name, value)| format!("{name} {value}")).collect();
+    if stored.into_iter().flat_map(VolumeRecord::configured_options).ne(volume.configured_options()) {
+        let options: Vec<String> = volume.configured_options().map(|(name, value)| format!("{name} {value}")).collect();
         report.notes.push(format!("options, from the bricks: {}", if options.is_empty() { "none".into() } else { options.join(", ") }));
     }
     Ok(recovery)

@@ -122,6 +122,7 @@ mod heal_server;
 mod history;
 mod intents;
 mod join;
+mod level;
 mod limits;
 mod lineage;
 mod listed_dirs;
@@ -314,6 +315,7 @@ pub struct ReplicaCore<S> {
     /// The token of the prefetch for the patrol's next listing.
     patrol_prefetch: Option<u64>,
     limits: limits::MemberLimits,
+    format_level: brickraft_vocabulary::level::FormatLevel,
     /// `None`: the volume has neither projects nor quotas.
     projects: Option<brickraft_vocabulary::project::ProjectConfig>,
     leaving: bool,
@@ -380,6 +382,7 @@ impl<S: Disk> ReplicaCore<S> {
             patrol: Patrol::new(seed),
             patrol_prefetch: None,
             limits,
+            format_level: level::INITIAL,
             projects: None,
             leaving: false,
             wiped: false,

@@ -6,8 +6,9 @@ use crate::recovery::Examined;
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::LocalFuture;
 use brickraft_server::{BrickServer, NodeLease, Status};
+use brickraft_vocabulary::level::FormatLevel;
 use std::rc::Rc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -44,9 +45,15 @@ pub(super) struct Shared {
     pub(super) lease: Arc<NodeLease>,
     /// The server stops, so the brick is not opened again.
     pub(super) is_stopping: AtomicBool,
+    /// The highest format level that the brick is known to have; 0 until its disk was read.
+    pub(super) format_level: AtomicU32,
 }
 
 impl Shared {
+    pub(super) fn format_level(&self) -> FormatLevel {
+        FormatLevel::new(self.format_level.load(Ordering::Relaxed))
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -74,6 +81,11 @@ pub(in crate::node) struct Brick {
 }
 
 impl Brick {
+    /// The format level that it has stored.
+    pub(in crate::node) fn format_level(&self) -> FormatLevel {
+        self.shared.format_level()
+    }
+
     /// How long its thread or its disk has not answered.
     pub(in crate::node) fn stalled(&self) -> Duration {
         *self.stalled.borrow()

@@ -7,8 +7,10 @@
 //! | `handle.rs` | the management thread | reaches one brick, and reads what it has published |
 //! | `watchdog.rs` | the management thread | takes a brick out of its group when it hangs or has failed |
 //! | `worker.rs`, `scrub.rs` | the brick's thread | open the brick, link it to its group, and scrub it |
+//! | `level.rs` | the brick's thread | keeps the brick's format level and the record's equal |
 
 mod handle;
+mod level;
 mod scrub;
 mod threads;
 mod watchdog;
@@ -66,11 +68,14 @@ impl Bricks {
     pub(super) fn start(node: NodeId, cluster: Cluster, keys: &Keys, disks: DiskCalls, network: Arc<dyn Network>) -> Rc<Self> {
         let (proposals, proposed) = mpsc::channel(PROPOSALS_MAX);
         task::spawn(commit_proposals(cluster.clone(), proposed));
+        let (raises, requested) = mpsc::channel(PROPOSALS_MAX);
+        task::spawn(commit_raises(cluster.clone(), requested));
         let env = Environment {
             node,
             clock: cluster.member().clock(),
             records: cluster.changes(),
             proposals,
+            raises,
             disks,
             network,
             security: keys.pool().guard.clone(),
@@ -211,5 +216,16 @@ async fn commit_proposals(cluster: Cluster, mut proposed: mpsc::Receiver<Proposa
     while let Some(Proposal { group, config, outcome }) = proposed.recv().await {
         let cluster = cluster.clone();
         task::spawn(async move { outcome.send(cluster.commit_config(&group, &config).await) });
+    }
+}
+
+async fn commit_raises(cluster: Cluster, mut requested: mpsc::Receiver<level::Raise>) {
+    while let Some(level::Raise { volume_id, level }) = requested.recv().await {
+        if cluster.view().volumes.values().any(|volume| volume.id == volume_id && volume.mount_level() < level) {
+            match super::levels::commit_level(&cluster, &volume_id, level).await {
+                Ok(()) => tracing::info!(volume_id, %level, "recorded the format level that the volume's bricks have"),
+                Err(e) => tracing::warn!(volume_id, %level, "cannot record the format level of the volume's bricks: {e:#}"),
+            }
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! links current, and passes on the configurations that the brick proposes.
 
 use super::handle::{Job, Shared, State};
+use super::level::{LevelKeeper, Raise};
 use super::scrub::{self, SharedHasher};
 use crate::node::disk_calls::DiskCalls;
 use crate::node::figures::Meter;
@@ -45,6 +46,7 @@ pub(super) struct Environment {
     pub(super) clock: Clock,
     pub(super) records: watch::Receiver<Arc<ClusterView>>,
     pub(super) proposals: mpsc::Sender<Proposal>,
+    pub(super) raises: mpsc::Sender<Raise>,
     pub(super) disks: DiskCalls,
     pub(super) network: Arc<dyn Network>,
     /// Whether servers use TLS among each other.
@@ -63,6 +65,7 @@ impl Environment {
 pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, quiet_since: Instant, mut jobs: mpsc::Receiver<Job>) {
     let server = BrickServer::new(id, env.clock, shared.lease.clone(), env.flow_control.clone(), quiet_since);
     let worker = Rc::new(Worker {
+        level: LevelKeeper::new(env.clone(), shared.clone()),
         env,
         id,
         shared,
@@ -92,6 +95,7 @@ struct Worker {
     id: BrickId,
     shared: Arc<Shared>,
     server: Rc<BrickServer>,
+    level: LevelKeeper,
     /// Owned by the server, for as long as the brick is open.
     open: RefCell<Weak<OpenBrick>>,
     failed_at: Cell<Option<Time>>,
@@ -104,6 +108,7 @@ impl Worker {
         let (mut changes, mut security) = (self.env.records.clone(), self.env.security.clone());
         while !self.shared.is_stopping.load(Ordering::Relaxed) {
             changes.mark_unchanged();
+            self.follow_level().await;
             self.open_or_close().await;
             self.apply(&self.env.view());
             tokio::select! {
@@ -121,6 +126,23 @@ impl Worker {
                 return;
             }
         }
+    }
+
+    /// Also runs while the volume is stopped, so that an older release refuses its bricks too.
+    async fn follow_level(&self) {
+        let view = self.env.view();
+        let Some(record) = view.bricks.get(&self.id).filter(|record| record.node == self.env.node && !record.reset) else { return };
+        let Some(volume) = view.volumes.get(&record.volume) else { return };
+        if self.level.is_behind(volume) {
+            let _lock = self.env.disks.lock(Path::new(&record.path)).await;
+            // A closed brick reports its trouble when it is opened.
+            if let Some(e) = self.level.store(record, volume).err().filter(|_| self.server.is_open()) {
+                tracing::error!(path = %record.path, %e, "cannot store the format level; the brick is stopped");
+                self.server.close();
+                self.fail(e.to_string());
+            }
+        }
+        self.level.report_if_ahead(volume);
     }
 
     /// The brick's record, if it should be open.
@@ -153,7 +175,10 @@ impl Worker {
             Some(reset) => {
                 State::Failed(format!("it stands still until `brickraft volume reset-brick {} {reset} commit force`", reset.volume))
             }
-            None => State::Closed,
+            None => match view.bricks.get(&self.id).map(|record| view.check_supported(&record.volume)) {
+                Some(Err(too_new)) => State::Failed(too_new.to_string()),
+                _ => State::Closed,
+            },
         };
     }
 
@@ -166,19 +191,25 @@ impl Worker {
             }
             return;
         }
-        let volume = view.volumes.get(&record.volume).and_then(|v| u128::from_str_radix(&v.id, 16).ok());
-        let meta = volume.map(|volume| BrickMeta { volume, brick: self.id, ..BrickMeta::default() });
-        let replica =
-            match meta.ok_or_else(|| "its volume has no id".to_owned()).and_then(|meta| disks.open(path, meta, self.env.clock.now())) {
-                Ok(replica) => replica,
-                Err(why) => {
-                    // It is retried every few seconds, and logged once.
-                    if self.fail(why.clone()) {
-                        tracing::error!(path = %record.path, %why, "brick cannot be started");
-                    }
-                    return;
+        let Some(volume) = view.volumes.get(&record.volume) else { return };
+        let meta = u128::from_str_radix(&volume.id, 16).map(|volume| BrickMeta { volume, brick: self.id, ..BrickMeta::default() });
+        let opened = meta.map_err(|_| "its volume has no id".to_owned()).and_then(|meta| disks.open(path, meta, self.env.clock.now()));
+        // The brick may have been created again, or restored from a backup.
+        let replica = match opened.and_then(|replica| self.level.store(record, volume).map(|()| replica).map_err(|e| e.to_string())) {
+            Ok(replica) => replica,
+            Err(why) => {
+                // It is retried every few seconds, and logged once.
+                if self.fail(why.clone()) {
+                    tracing::error!(path = %record.path, %why, "brick cannot be started");
                 }
-            };
+                return;
+            }
+        };
+        // Until the record is raised, it would admit mounts that are too old.
+        if self.level.report_if_ahead(volume) {
+            return;
+        }
+        self.level.search_chunks(record, volume);
         tracing::info!(path = %record.path, brick = format_args!("{:016x}", self.id), "brick started");
         *self.shared.meter() = Some(Meter::new(self.id, self.env.clock.now()));
         let open = Rc::new(OpenBrick {
@@ -210,6 +241,9 @@ impl Worker {
         if let Some(open) = self.open.borrow().upgrade() {
             self.update_label(&open, record, view);
             self.update_links(&open, config, view);
+        }
+        if let Some(volume) = view.volumes.get(&record.volume) {
+            self.server.with_core(|core, _, _| core.set_format_level(volume.format_level()));
         }
         self.server.set_projects(view.project_config(&record.volume));
         self.server.set_config(config);

@@ -11,6 +11,9 @@ use brickraft_brick::replica::BrickId;
 use brickraft_brick::store::{BrickMeta, BrickStore, DirStore, StoreError, file_system, has_data_disk, locate};
 use brickraft_engine::types::Time;
 use brickraft_server::Replica;
+use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::stripe::is_chunk;
 use rustix::fs::{Mode, OFlags};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -133,6 +136,19 @@ impl Disks for LocalDisks {
 
     fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()> {
         Share::of(brick, view).map_or(Ok(()), |share| share.write(Path::new(&brick.path)))
+    }
+
+    fn raise_format_level(&self, dir: &Path, meta: BrickMeta, level: FormatLevel) -> Result<FormatLevel> {
+        locate(dir)?;
+        // Levels up to 3 are only in the label.
+        let stored = DirStore::raise_format_level(dir, meta, level)?.or_else(|| Label::read(dir)?.volume.recorded_level());
+        Ok(stored.map_or(level, |stored| stored.max(level)).supported()?)
+    }
+
+    fn has_chunks(&self, dir: &Path) -> bool {
+        let gfid = |name: &str| Some(Gfid(u128::from_str_radix(name.get(..32)?, 16).ok()?.to_be_bytes()));
+        let entries = std::fs::read_dir(dir.join(".brickraft/far")).into_iter().flatten().map_while(Result::ok);
+        entries.filter_map(|entry| gfid(entry.file_name().to_str()?)).any(is_chunk)
     }
 
     fn forget(&self, brick: BrickId) {

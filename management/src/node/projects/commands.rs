@@ -26,7 +26,7 @@ impl Admin {
         match command {
             QuotaCommand::Enable if volume.options().has_quotas() => {}
             QuotaCommand::Enable => {
-                self.check_upgraded().await?;
+                self.require_level_3(name, "a quota").await?;
                 self.change_volume(name, |volume| Ok(volume.options.insert(QUOTA.into(), "on".into()))).await?;
                 // By then each mount has renewed its leases and heard of it, or defers nothing.
                 task::sleep(ALONE).await;

@@ -77,7 +77,9 @@ impl Admin {
         let (volume, path) = split_source(directory.trim_start_matches('/'));
         let is_required = exists(&self.cluster.read().await?, volume)?.options().needs_certificate();
         let only = ConfinementRecord { volume: volume.to_owned(), path: normalize(path).map_err(Error::msg)? };
+        // An older server would let the credential mount other volumes.
         self.check_upgraded().await?;
+        self.require_level_3(volume, "a confined credential").await?;
         let mut answer = self.credential_create(name, true, public_key, Some(&only)).await?;
         if !is_required {
             answer["warning"] =

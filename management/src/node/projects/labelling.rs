@@ -57,7 +57,8 @@ pub(super) fn due(admin: &Admin, view: &ClusterView) -> Vec<(Job, String)> {
     for (id, projects) in &view.projects {
         let mut add = |job: Option<Job>| jobs.extend(job.map(|job| (job, id.clone())));
         match view.volumes.values().find(|volume| volume.id == *id) {
-            None => add(Some(Job::Forget)),
+            // They may belong to a volume that this release cannot read.
+            None => add(view.unsupported.is_empty().then_some(Job::Forget)),
             Some(volume) if volume.status == VolumeStatus::Started => {
                 add(volume.check.as_ref().filter(|_| admin.projects.owes_check(view, volume)).map(|check| Job::Check(check.number)));
                 add(unneeded(view, volume, projects).next().map(|_| Job::Retire));
@@ -90,6 +91,7 @@ pub(super) async fn run(admin: Rc<Admin>, (job, volume_id): (Job, String)) {
 impl Admin {
     async fn run_job(&self, job: Job, id: &str) -> Result<()> {
         let Some(volume) = &self.cluster.view().volumes.values().find(|volume| volume.id == id).cloned() else {
+            anyhow::ensure!(self.cluster.view().unsupported.is_empty(), "the volume may have been upgraded");
             return self.edit_projects(id, |projects| Ok(projects.iter().map(|(project, _)| (project, None)).collect())).await;
         };
         match job {

@@ -3,10 +3,11 @@
 use crate::node::admin::{Admin, PEER_ALIVE};
 use crate::node::cluster::{Change, Expect};
 use crate::protocol::{Ask, AskError};
-use crate::records::{ClusterView, VolumeRecord, project_key};
+use crate::records::{ClusterView, VolumeRecord, encoding, project_key};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::{PROJECTS_MAX, Phase, Project, ProjectId, Projects};
 use brickraft_volume::path_error;
 use futures_util::future::join_all;
@@ -64,9 +65,10 @@ impl Admin {
         loop {
             let view = self.cluster.view();
             let (projects, mut keys, mut changes) = (view.projects_of(volume_id), Vec::new(), Vec::new());
+            let level = view.volumes.values().find(|volume| volume.id == volume_id).map_or(FormatLevel::V3, VolumeRecord::format_level);
             for (id, new) in plan(&projects)?.into_iter().filter(|(id, new)| projects.get(*id) != new.as_ref()).take(BATCH_MAX) {
                 let key = project_key(volume_id, id);
-                changes.push(new.map_or(Change::Delete(key.clone()), |new| Change::put(key.clone(), &new)));
+                changes.push(new.map_or(Change::Delete(key.clone()), |new| Change::put(key.clone(), &encoding::at_level(level, &new))));
                 keys.push((view.revision(&key), key));
             }
             if keys.is_empty() {

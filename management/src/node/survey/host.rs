@@ -26,7 +26,8 @@ impl Admin {
         let started = |b: &&BrickRecord| view.volumes.get(&b.volume).is_some_and(|v| v.status == VolumeStatus::Started);
         let records: Vec<&BrickRecord> = view.bricks.values().filter(|b| b.node == self.node).filter(started).collect();
         let volumes: BTreeSet<&String> = records.iter().map(|b| &b.volume).collect();
-        let mounts = volumes.into_iter().map(|v| VolumeMounts { volume: v.clone(), clients: self.clients.list(v) }).collect();
+        let clients = |volume: &str| self.clients.list(volume).into_iter().map(|mount| mount.answer).collect();
+        let mounts = volumes.into_iter().map(|v| VolumeMounts { volume: v.clone(), clients: clients(v) }).collect();
         let ahead = |record: &BrickRecord| self.bricks.get(record.id)?.ahead();
         // A brick is newer than the records only if it is newer than those that a majority has.
         let confirm = async {

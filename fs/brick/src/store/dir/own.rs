@@ -1,6 +1,8 @@
 //! The brick's identity (`.brickraft/brick`). FORMAT.md, "brick", is its specification.
 
-use crate::store::{BrickMeta, StoreError};
+use super::DirStore;
+use crate::store::{BrickMeta, PRIVATE_DIR, StoreError};
+use brickraft_vocabulary::level::FormatLevel;
 use rustix::fs::{self, Mode, OFlags, RenameFlags};
 use std::fs::File;
 use std::io;
@@ -9,15 +11,16 @@ use std::path::Path;
 
 pub(super) const META_FILE: &str = "brick";
 pub(super) const META_MAGIC: [u8; 8] = *b"BRKBRICK";
+/// The version up to format level 3, whose releases accept no other. From level 4 on, the version is the level.
 pub(super) const META_VERSION: u32 = 1;
 /// magic 8, version 4, volume 16, brick 8, incarnation 8, epoch 8, synced epoch 8, held 8, CRC-32 4.
 pub(super) const META_BYTES: usize = 72;
 const META_CRC_AT: usize = META_BYTES - 4;
 /// The identity as it stands on disk.
-pub(super) fn encode_meta(m: &BrickMeta) -> [u8; META_BYTES] {
+fn encode_meta(m: &BrickMeta, version: u32) -> [u8; META_BYTES] {
     let mut out = [0; META_BYTES];
     out[..8].copy_from_slice(&META_MAGIC);
-    out[8..12].copy_from_slice(&META_VERSION.to_le_bytes());
+    out[8..12].copy_from_slice(&version.to_le_bytes());
     out[12..28].copy_from_slice(&m.volume.to_le_bytes());
     for (i, n) in [m.brick, m.incarnation, m.epoch, m.synced_epoch, m.held].into_iter().enumerate() {
         out[28 + i * 8..36 + i * 8].copy_from_slice(&n.to_le_bytes());
@@ -31,8 +34,8 @@ fn damaged(path: &Path, offset: u64, expected: impl Into<String>, found: impl In
     StoreError::Damaged { path: path.into(), offset, expected: expected.into(), found: found.into() }
 }
 
-/// The identity in `bytes`; `path` is for the error.
-pub(super) fn decode_meta(path: &Path, bytes: &[u8]) -> Result<BrickMeta, StoreError> {
+/// The identity in `bytes`, and its version; `path` is for the error.
+fn decode_meta(path: &Path, bytes: &[u8]) -> Result<(BrickMeta, u32), StoreError> {
     if bytes.len() != META_BYTES {
         return Err(damaged(path, 0, format!("{META_BYTES} bytes"), format!("{} bytes", bytes.len())));
     }
@@ -45,24 +48,54 @@ pub(super) fn decode_meta(path: &Path, bytes: &[u8]) -> Result<BrickMeta, StoreE
     if half(META_CRC_AT) != crc {
         return Err(damaged(path, META_CRC_AT as u64, format!("CRC {crc:08x}"), format!("{:08x}", half(META_CRC_AT))));
     }
-    if half(8) != META_VERSION {
-        return Err(damaged(path, 8, format!("version {META_VERSION}"), format!("version {}", half(8))));
+    if let Err(e) = FormatLevel::new(half(8)).supported() {
+        return Err(StoreError::Io {
+            path: path.into(),
+            doing: "read the identity",
+            source: io::Error::new(io::ErrorKind::Unsupported, e),
+        });
     }
     let volume = u128::from_le_bytes(bytes[12..28].try_into().expect("16 bytes"));
-    Ok(BrickMeta { volume, brick: word(28), incarnation: word(36), epoch: word(44), synced_epoch: word(52), held: word(60) })
+    Ok((BrickMeta { volume, brick: word(28), incarnation: word(36), epoch: word(44), synced_epoch: word(52), held: word(60) }, half(8)))
 }
 
 /// The identity that comes next, or else the one before: a brick whose disk is full must still be able to note things.
 const SPARE_FILE: &str = "brick.new";
 
+impl DirStore {
+    /// Raises the format level in the identity of the brick at `path`, durably. Returns the level that is there afterwards; `None`
+    /// stands for levels 1 to 3. If the brick is open, only the thread that owns it may call this.
+    ///
+    /// # Errors
+    /// The identity cannot be read or written, or has another volume or brick than `expected`.
+    pub fn raise_format_level(path: &Path, expected: BrickMeta, level: FormatLevel) -> Result<Option<FormatLevel>, StoreError> {
+        let dir = path.join(&*String::from_utf8_lossy(PRIVATE_DIR));
+        let private = File::open(&dir).map_err(|source| StoreError::Io { path: dir.clone(), doing: "open .brickraft", source })?;
+        let (meta, mut version) = read_versioned(&private, &dir)?.ok_or_else(|| StoreError::NotABrick { path: path.into() })?;
+        if (meta.volume, meta.brick) != (expected.volume, expected.brick) {
+            return Err(StoreError::AlreadyBrick { path: path.into(), volume: meta.volume, brick: meta.brick });
+        }
+        if level >= FormatLevel::V4 && level.number() > version {
+            version = level.number();
+            write_versioned(&private, &dir, &meta, version)?;
+        }
+        Ok((version != META_VERSION).then_some(FormatLevel::new(version)))
+    }
+}
+
+/// Replaces the identity, and keeps its format level.
+pub(super) fn write_meta(private: &File, path: &Path, meta: &BrickMeta) -> Result<(), StoreError> {
+    write_versioned(private, path, meta, read_versioned(private, path)?.map_or(META_VERSION, |(_, version)| version))
+}
+
 /// Replaces the identity: durable and whole, whenever the power fails. It and the spare change places, and the spare is
 /// written over in place, so that only the first two of a brick need room on the disk.
-pub(super) fn write_meta(private: &File, path: &Path, meta: &BrickMeta) -> Result<(), StoreError> {
+fn write_versioned(private: &File, path: &Path, meta: &BrickMeta, version: u32) -> Result<(), StoreError> {
     let fail = |doing| move |e: io::Error| StoreError::Io { path: path.join(META_FILE), doing, source: e };
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = fs::openat(private, SPARE_FILE, flags, Mode::from_raw_mode(0o600)).map(File::from);
     let file = file.map_err(io::Error::from).map_err(fail("create the new identity"))?;
-    file.write_all_at(&encode_meta(meta), 0).map_err(fail("write the new identity"))?;
+    file.write_all_at(&encode_meta(meta, version), 0).map_err(fail("write the new identity"))?;
     file.set_len(META_BYTES as u64).map_err(fail("write the new identity"))?;
     file.sync_all().map_err(fail("sync the new identity"))?;
     let placed = match fs::renameat_with(private, SPARE_FILE, private, META_FILE, RenameFlags::EXCHANGE) {
@@ -75,6 +108,10 @@ pub(super) fn write_meta(private: &File, path: &Path, meta: &BrickMeta) -> Resul
 
 /// Reads the identity; `None` when there is none.
 pub(super) fn read_meta(private: &File, path: &Path) -> Result<Option<BrickMeta>, StoreError> {
+    Ok(read_versioned(private, path)?.map(|(meta, _)| meta))
+}
+
+fn read_versioned(private: &File, path: &Path) -> Result<Option<(BrickMeta, u32)>, StoreError> {
     let path = path.join(META_FILE);
     let file = match fs::openat(private, META_FILE, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
         Ok(fd) => File::from(fd),
@@ -107,8 +144,8 @@ mod tests {
     #[test]
     fn every_flipped_bit_of_the_identity_is_found() {
         let meta = BrickMeta { volume: 7 << 100, brick: 2, incarnation: 3, epoch: 4, synced_epoch: 5, held: 6 };
-        let good = encode_meta(&meta);
-        assert_eq!(decode_meta(Path::new("x"), &good).unwrap(), meta);
+        let good = encode_meta(&meta, META_VERSION);
+        assert_eq!(decode_meta(Path::new("x"), &good).unwrap(), (meta, META_VERSION));
         for bit in 0..META_BYTES * 8 {
             let mut bad = good;
             bad[bit / 8] ^= 1 << (bit % 8);

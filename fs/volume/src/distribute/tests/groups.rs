@@ -256,7 +256,8 @@ impl Servers {
         let source = move |_| {
             let record = record.lock().unwrap();
             let groups = record.group_numbers().collect();
-            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: None }
+            let level = brickraft_vocabulary::level::FormatLevel::NEWEST;
+            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: None, level }
         };
         Distribute::new(Box::new(source), client)
     }
