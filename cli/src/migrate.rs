@@ -8,6 +8,8 @@ use brickraft_fs::level::FormatLevel;
 use brickraft_management::migrate::etcd::{self, Source};
 use brickraft_management::migrate::volume::{Command, Outcome, Preview};
 use brickraft_management::node::config::initial_cluster;
+use brickraft_management::protocol::Ask;
+use brickraft_management::survey::{Kind, judge};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -131,7 +133,9 @@ fn from_etcd(c: &Context_, args: EtcdArgs) -> Result<()> {
         let Some(cluster) = &cluster else { return UNCHANGED.into() };
         let others = "\nEvery member needs this cluster ID: convert a copy of the same directory for each, with its --name.";
         let (dir, others) = (options.data_dir.display(), if found.members.len() > 1 { others } else { "" });
-        format!("migrate etcd: success: cluster {cluster}. Start the server with etcd's flags and --data-dir {dir}{others}")
+        let open = "\nnote: users protect only the client port. If you run `brickraft server`, close the others: brickraft cluster secure";
+        let open = if *users > 0 { open } else { "" };
+        format!("migrate etcd: success: cluster {cluster}. Start the server with etcd's flags and --data-dir {dir}{others}{open}")
     });
     Ok(())
 }
@@ -179,6 +183,16 @@ fn show(c: &Context_, (outcome, found): &(Outcome, Option<Preview>), success: St
         .show(&json!({ "outcome": outcome, "found": found }), |_| if *outcome == Outcome::Unchanged { UNCHANGED.into() } else { success });
 }
 
+/// What `status` notes about the copies of a new volume, as further lines.
+fn placement_notes(c: &Context_, name: &str) -> String {
+    let findings = c.ask(&Ask::Survey).map(|survey| judge(&survey).findings).unwrap_or_default();
+    findings
+        .iter()
+        .filter(|found| found.kind == Kind::SingleCopy && found.volumes == [name])
+        .flat_map(|found| ["\nnote: ", &found.what])
+        .collect()
+}
+
 fn from_gluster(c: &Context_, args: &GlusterArgs) -> Result<()> {
     let (name, success) = (&args.name, format!("migrate gluster: {}: success", args.name));
     if args.undo {
@@ -189,7 +203,7 @@ fn from_gluster(c: &Context_, args: &GlusterArgs) -> Result<()> {
         let next = format!(
             "{success}: please start the volume: brickraft volume start {name}\nUntil --commit, --undo gives the bricks back to GlusterFS."
         );
-        show(c, &on_volume(c, name, args.dry_run, |command| command.migrate_gluster(&args.from))?, next);
+        show(c, &on_volume(c, name, args.dry_run, |command| command.migrate_gluster(&args.from))?, next + &placement_notes(c, name));
     } else if c.confirm("The bricks can then no longer be given back to GlusterFS. Do you want to continue?")? {
         let (errors, _) = on_volume(c, name, false, |command| command.commit())?;
         let notes: Vec<String> =
@@ -212,6 +226,6 @@ pub(crate) fn adopt(
         "volume create: {name}: success: please start the volume to access data: brickraft volume start {name}\n\
          may mount: every host, until you set auth.allow\nFrom now on, change these files only through a mount."
     );
-    show(c, &ended.map_err(|e| anyhow!("volume create: {name}: failed: {e:#}"))?, success);
+    show(c, &ended.map_err(|e| anyhow!("volume create: {name}: failed: {e:#}"))?, success + &placement_notes(c, name));
     Ok(())
 }

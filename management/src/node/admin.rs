@@ -116,6 +116,7 @@ impl Admin {
             one_at_a_time,
         });
         task::spawn(super::maintenance::run(Rc::downgrade(&this)));
+        task::spawn(super::store_access::warn_if_open(Rc::downgrade(&this)));
         task::spawn(super::projects::run(Rc::downgrade(&this), this.cluster.changes()));
         this
     }
@@ -179,6 +180,7 @@ impl Admin {
     /// The answer, or the text of the refusal. `seen_by` is our address as the asker uses it.
     pub async fn answer(&self, ask: Ask, caller: &Caller, seen_by: SocketAddr) -> Result<Value, String> {
         access::check(&ask, caller, &self.cluster.view(), &self.keys).map_err(|e| e.to_string())?;
+        self.check_store_access(&ask, caller).map_err(|e| e.to_string())?;
         super::migration::check(&ask, &self.cluster.view()).map_err(|e| e.to_string())?;
         let changes = matches!(
             ask,
@@ -201,7 +203,12 @@ impl Admin {
                 | Ask::VolumeReset { .. }
         );
         let _guard = if changes { Some(self.one_at_a_time.lock().await) } else { None };
-        self.dispatch(ask, caller, seen_by).await.map_err(|e| format!("{e:#}"))
+        let placed = super::colocation::placed_volume(&ask);
+        let answer = self.dispatch(ask, caller, seen_by).await.map_err(|e| format!("{e:#}"))?;
+        match placed {
+            Some(name) => Ok(self.warn_of_colocation(&name, answer).await),
+            None => Ok(answer),
+        }
     }
 
     async fn dispatch(&self, ask: Ask, caller: &Caller, seen_by: SocketAddr) -> Result<Value> {
@@ -326,8 +333,11 @@ impl Admin {
         let members = self.cluster.member().last_status().membership;
         let store = self.cluster.member().store();
         let view = self.cluster.view();
-        let empty =
-            view.volumes.is_empty() && view.unsupported.is_empty() && store.revision(Keyspace::User).0 <= 1 && members.ids().count() <= 1;
+        let empty = view.volumes.is_empty()
+            && view.unsupported.is_empty()
+            && !store.auth().enabled()
+            && store.revision(Keyspace::User).0 <= 1
+            && members.ids().count() <= 1;
         let first = |urls: &[Url]| urls.first().map_or(0, Url::port);
         Ok(Whoami {
             member_id: self.node,

@@ -81,7 +81,8 @@ impl Admin {
         let _guard = self.one_at_a_time.lock().await;
         match request {
             LevelRequest::VolumeCreateAtLevel { name, replica, bricks, force, level } => {
-                self.volume_create(&name, replica, &bricks, force, Some(level)).await
+                let answer = self.volume_create(&name, replica, &bricks, force, Some(level)).await?;
+                Ok(self.warn_of_colocation(&name, answer).await)
             }
             LevelRequest::VolumeUpgrade { name, level, force, dry_run } => {
                 self.volume_upgrade(&name, level.unwrap_or(FormatLevel::NEWEST).supported()?, force, dry_run).await

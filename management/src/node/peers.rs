@@ -55,7 +55,7 @@ impl Admin {
             );
         }
         ensure!(them.members <= 1, "{host} is already part of another cluster (of {} servers)", them.members);
-        ensure!(them.empty, "{host} has volumes or keys of its own, which it would lose; empty its data directory first");
+        ensure!(them.empty, "{host} has volumes or keys of its own, or users, which it would lose; empty its data directory first");
         self.check_reachable(&address, &them).await?;
         self.check_new_member(&address).await?;
         let here = self.own_address_towards(&address).await?;

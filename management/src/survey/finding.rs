@@ -54,7 +54,7 @@ pub enum Kind {
     FewerCopies,
     /// Another copy is taking over.
     TakingOver,
-    /// A volume that keeps each file once.
+    /// A volume that keeps each file once, or several copies on one server.
     SingleCopy,
     /// Files whose content is not what it was.
     Damage,

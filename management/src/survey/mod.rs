@@ -16,6 +16,7 @@ mod verdict;
 pub use finding::{Finding, Kind, Remedy, Severity, Verdict};
 pub use load::{History, Load};
 pub use look::look;
+pub(crate) use verdict::colocation::colocated;
 pub use verdict::{judge, judge_etcd};
 
 use crate::protocol::{ClientStatus, DiskDetail};

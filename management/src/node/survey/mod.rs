@@ -90,7 +90,8 @@ impl Admin {
         let leader = latest.and_then(|m| m.leader);
         servers.iter_mut().for_each(|s| s.leader = Some(s.id) == leader);
         servers.sort_by(|a, b| a.host.cmp(&b.host));
-        let volumes = view.volumes.values().map(|v| volume(&view, v, &servers)).collect();
+        let unsupported = view.unsupported.keys().map(|name| unsupported_volume(&view, name, &servers));
+        let volumes = view.volumes.values().map(|v| volume(&view, v, &servers)).chain(unsupported).collect();
         Ok(Survey { at: clock_s(), secure: is_secure(&view, &self.keys), servers, volumes, alarms: alarms(self.cluster.member()) })
     }
 
@@ -134,16 +135,25 @@ fn alarms(member: &MemberHandle) -> BTreeSet<String> {
     member.store().alarms().into_iter().map(|alarm| alarm.kind.name().to_owned()).collect()
 }
 
+/// A replica group, with what the servers say of it.
+fn group(view: &ClusterView, config: &GroupConfig, bricks: &[BrickId], servers: &[Server]) -> Group {
+    let told = |id: BrickId| machines(servers).flat_map(|m| &m.bricks).find(|b| b.id == id);
+    // After a change of primary the one before may not know yet that it is over.
+    let primary = bricks.iter().filter_map(|&id| told(id)).find(|b| b.serves && (b.id == config.primary));
+    let copies = bricks.iter().map(|&id| copy((view, config), id, told(id), primary, servers)).collect();
+    Group { serves: primary.is_some(), copies, damage: primary.map(|p| p.damage.clone()).unwrap_or_default() }
+}
+
+/// A volume whose format level is too new for this server. Its bricks here report that as their error.
+fn unsupported_volume(view: &ClusterView, name: &str, servers: &[Server]) -> Volume {
+    let numbers: BTreeSet<usize> = view.bricks.values().filter(|brick| brick.volume == name).map(|brick| brick.group).collect();
+    let groups = numbers.into_iter().filter_map(|g| view.group(name, g)).map(|config| group(view, config, &config.members, servers));
+    Volume { name: name.to_owned(), started: true, groups: groups.collect(), ..Volume::default() }
+}
+
 /// A volume, with what the servers say of it.
 fn volume(view: &ClusterView, record: &VolumeRecord, servers: &[Server]) -> Volume {
-    let group = |g: usize| {
-        let config = view.group(&record.name, g).cloned().unwrap_or_default();
-        let told = |id: BrickId| machines(servers).flat_map(|m| &m.bricks).find(|b| b.id == id);
-        // After a change of primary the one before may not know yet that it is over.
-        let primary = record.groups[g].iter().filter_map(|&id| told(id)).find(|b| b.serves && (b.id == config.primary));
-        let copies = record.groups[g].iter().map(|&id| copy((view, &config), id, told(id), primary, servers)).collect();
-        Group { serves: primary.is_some(), copies, damage: primary.map(|p| p.damage.clone()).unwrap_or_default() }
-    };
+    let group = |g: usize| group(view, &view.group(&record.name, g).cloned().unwrap_or_default(), &record.groups[g], servers);
     let started = record.status == VolumeStatus::Started;
     let mut mounts: BTreeMap<u64, ClientStatus> = BTreeMap::new();
     let each = machines(servers).flat_map(|m| &m.mounts).filter(|m| m.volume == record.name).flat_map(|m| &m.clients);

@@ -1,5 +1,6 @@
 //! From facts to a verdict. Each file asks its own questions; docs/watch.md lists the answers.
 
+pub(super) mod colocation;
 mod copies;
 mod machines;
 mod members;
@@ -15,6 +16,7 @@ pub fn judge(survey: &Survey) -> Verdict {
     let mut findings = skew::findings(survey);
     findings.extend(members::findings(survey));
     findings.extend(copies::findings(survey));
+    findings.extend(colocation::findings(survey));
     findings.extend(machines::findings(survey));
     findings.extend(quotas::findings(survey));
     findings.extend(store::alarms(survey));
