@@ -45,6 +45,28 @@ pub trait Driver {
     fn run_event_loop(&self, main: LocalFuture<'_>);
     /// Blocks the running thread until `future` is ready. The tasks of its event loop do not run meanwhile.
     fn block_on(&self, future: Pin<&mut dyn Future<Output = ()>>);
+    /// The value to use for `limit` in place of the product's own.
+    fn limit(&self, _limit: Limit) -> Option<usize> {
+        None
+    }
+}
+
+/// A limit that a simulator may lower, so that its small workloads reach it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Limit {
+    /// Objects whose quota usage a primary caches.
+    CachedAccounts,
+    /// Directories in one read-ahead request, from which a mount continues in the background.
+    ForegroundListings,
+}
+
+impl Limit {
+    /// The value that this thread's driver gives, or else `default`.
+    #[must_use]
+    pub fn or(self, default: usize) -> usize {
+        installed().and_then(|driver| driver.limit(self)).unwrap_or(default)
+    }
 }
 
 thread_local! {

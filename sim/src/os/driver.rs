@@ -1,7 +1,7 @@
 //! The scheduler as the product sees it.
 
 use super::scheduler::{self, Clock, TimerId, with};
-use brickraft_driver::{Driver, LocalFuture};
+use brickraft_driver::{Driver, Limit, LocalFuture};
 use rand::Rng;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -28,6 +28,14 @@ impl Driver for SimDriver {
 
     fn wall(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + START + with(|state| state.now + state.clock().skew)
+    }
+
+    fn limit(&self, limit: Limit) -> Option<usize> {
+        match limit {
+            Limit::CachedAccounts => Some(4),
+            Limit::ForegroundListings => Some(2),
+            _ => None,
+        }
     }
 
     fn random(&self) -> u64 {

@@ -28,8 +28,6 @@ const KNOWN_MAX: usize = 65_536;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// So many subdirectories are listed one by one. With each after them, four more are fetched than with the last.
 const ONE_BY_ONE: usize = 1;
-/// A request for so many directories starts the background thread. Debug builds need fewer, because the simulator's trees are small.
-const BACKGROUND_FROM: usize = if cfg!(debug_assertions) && !cfg!(test) { 2 } else { DIRS_MAX };
 /// Requests in the background after the last wait of a process. This bounds what is fetched in vain when a walk ends early.
 const BACKGROUND_MAX: usize = 8;
 
@@ -117,7 +115,7 @@ impl<V: LeaseClient> Shared<V> {
         *cache.walk() = walk;
         let Some(dirs) = dirs.filter(|dirs| dirs.len() > 1) else { return false };
         let is_answered = self.fetch_listings(caller, (state, basis), &dirs);
-        if is_answered && dirs.len() >= BACKGROUND_FROM {
+        if is_answered && dirs.len() >= brickraft_driver::Limit::ForegroundListings.or(DIRS_MAX) {
             self.start_background(caller);
         }
         is_answered

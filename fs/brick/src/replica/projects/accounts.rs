@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub(in crate::replica) const XATTR_RESERVED: &[u8] = b"trusted.brickraft-reserved";
 /// Sizes are rounded up to this.
 const BLOCK_BYTES: u64 = 4096;
-/// Entries that are cached. Debug builds keep few, so that the simulator evicts some.
-const CACHED_MAX: usize = if cfg!(debug_assertions) { 4 } else { 16_384 };
+/// Entries that are cached.
+const CACHED_MAX: usize = 16_384;
 
 pub(super) fn optional<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
     result.map(Some).or_else(|e| if e == Errno::ENOENT { Ok(None) } else { Err(e) })
@@ -287,7 +287,7 @@ impl<S: Disk> ReplicaCore<S> {
     /// Evicts old entries.
     pub(in crate::replica) fn tick_accounts(&mut self) {
         let accounts = &mut self.p.accounts;
-        for _ in CACHED_MAX..accounts.cached.len() {
+        for _ in brickraft_driver::Limit::CachedAccounts.or(CACHED_MAX)..accounts.cached.len() {
             let Some(gfid) = accounts.cached.pop_front() else { break };
             if self.p.touch.contains_key(&gfid) || accounts.count.may_overlook(gfid) {
                 accounts.cached.push_back(gfid);
