@@ -1,7 +1,7 @@
 //! What fsync and close report after bricks have restarted, lost power or run full.
 
 use crate::cluster::{Cluster, Mount};
-use crate::support::{BRICKRAFT, command, run};
+use crate::support::{command, run};
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -136,7 +136,7 @@ fn a_mount_that_was_idle_while_the_volume_ran_full_does_not_defer_writes() {
     assert_eq!(file.write_all(&DATA.repeat(20)).map_err(|e| e.kind()), Err(std::io::ErrorKind::StorageFull));
 }
 
-/// Their fsyncs share commits, so the bricks create most of the files in `tmp` and move them into the index.
+/// Their fsyncs share commits.
 #[test]
 fn files_of_concurrent_writers_survive_a_power_cut_after_their_fsync() {
     new_files_survive_a_power_cut(8);
@@ -166,11 +166,6 @@ fn new_files_survive_a_power_cut(writers: usize) {
         }
     });
     cluster.cut_power(ALL);
-    // One brick replays its redo log for an export. The other does so when it starts, without a copy to heal it from.
-    let exported = cluster.dir.path().join("exported");
-    run(cluster.in_network(&[BRICKRAFT, "brick", "export", "--to"]).arg(&exported).arg(cluster.disk(0).join("v")));
-    (0..writers).flat_map(names).for_each(|name| assert_eq!(fs::read_to_string(exported.join(&name)).expect("read the export"), name));
-    drop(brickraft_fs::store::DirStore::open(&cluster.disk(2).join("v")).expect("open the brick"));
     for path in (0..writers).flat_map(names).flat_map(|name| [0, 1, 2].map(|n| cluster.disk(n).join("v").join(&name))) {
         let (content, links) = (fs::read_to_string(&path).expect("read a brick"), path.metadata().expect("stat").nlink());
         assert!(content.contains('/') && path.ends_with(&content) && links == 2, "{}: {content:?}, {links} links", path.display());

@@ -164,7 +164,7 @@ pub fn export(bricks: &Bricks, to: &Path, told: &mut dyn FnMut(&Exported)) -> Re
     let (links, reached, missing, reservations) = Default::default();
     let mut this = Export { bricks, done, links, reached, missing, reservations, steps, told };
     for brick in &bricks.all {
-        let hint = |e| io::Error::other(format!("the last synced changes are missing; make the brick writable and export again: {e}"));
+        let hint = |e| io::Error::other(format!("the last synced changes may be missing (a replay needs a writable brick): {e}"));
         this.check(brick.path(), brick.replay_redo_log().map_err(hint))?;
     }
     this.run()?;

@@ -39,7 +39,12 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// The incarnation under which this disk was last in sync, as far as it can know: the group's, if it is the one
     /// that was offered last (the process may have died before it heard that it was taken).
+    ///
+    /// An incomplete disk counts as an empty one unless it is the last in sync, so it leaves the group and is healed in full.
     fn held(&self) -> u64 {
+        if self.store.is_incomplete() && self.group.in_sync != [self.brick] {
+            return 0;
+        }
         let recorded = self.group.incarnations.get(&self.brick).copied().unwrap_or(0);
         if recorded == self.meta.incarnation { recorded } else { self.meta.held }
     }
@@ -110,6 +115,9 @@ impl<S: Disk> ReplicaCore<S> {
             (true, false) => Role::Secondary,
         };
         tracing::info!(brick = self.brick, epoch = self.group.epoch, role = ?self.role, in_sync = ?self.group.in_sync, "new epoch");
+        if holds && self.store.is_incomplete() {
+            self.accept_incomplete_disk();
+        }
         self.change_role(&last, before, same_reign);
         if transferred.is_some() {
             self.others().into_iter().for_each(|brick| self.send_hello(brick));
@@ -123,6 +131,17 @@ impl<S: Disk> ReplicaCore<S> {
                     self.send(brick, PeerMsg::Config(self.group.clone()));
                 }
             }
+        }
+    }
+
+    /// The brick is in sync again after its redo log was found damaged.
+    fn accept_incomplete_disk(&mut self) {
+        if self.others().is_empty() {
+            let effect = "changes that were synced just before the power cut may be missing; the log is kept in .brickraft/lost";
+            self.note_damage(format!("the redo log of the last copy in sync was damaged: {effect}"));
+        }
+        if let Err(e) = self.store.clear_incomplete() {
+            self.note_damage(format!("cannot move .brickraft/redo.damaged to .brickraft/lost: {e}"));
         }
     }
 

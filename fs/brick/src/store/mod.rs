@@ -210,6 +210,17 @@ pub trait BrickStore: HealStore {
     /// Whether the identity file is still there and ours, and the index's root too: false after somebody
     /// emptied or replaced the directory. Cheap enough to ask once a second.
     fn intact(&mut self) -> bool;
+    /// Whether the brick may lack changes that it had synced, because its redo log was damaged. This outlasts restarts.
+    fn is_incomplete(&self) -> bool {
+        false
+    }
+    /// The brick was healed, or its group has no better copy.
+    ///
+    /// # Errors
+    /// The disk's; the brick is then incomplete again at its next start.
+    fn clear_incomplete(&mut self) -> Result<(), Errno> {
+        Ok(())
+    }
     /// The buckets that were changed since the last [`BrickStore::reset_dirty`].
     fn dirty(&self) -> &BucketSet;
     /// Durable before it returns, unless the bit was set already. `apply` and `submit` call it themselves.

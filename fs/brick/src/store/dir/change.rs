@@ -30,7 +30,7 @@ impl DirStore {
         }
         let mut mtime = set.mtime;
         if let Some(size) = set.size {
-            let file = self.file_to_change(gfid)?;
+            let file = self.file(gfid)?;
             if size == 0 {
                 self.unsign_journaled(gfid, &file)?;
             } else {
@@ -58,7 +58,7 @@ impl DirStore {
         if mode & !FALLOC_KNOWN != 0 {
             return Err(Errno::EOPNOTSUPP);
         }
-        let file = self.file_to_change(gfid)?;
+        let file = self.file(gfid)?;
         self.mark_for_data(gfid)?;
         self.unsign_file(gfid, &file)?;
         sys::point();

@@ -15,10 +15,8 @@ use std::time::{Duration, Instant};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Files of one commit.
 const FILES_MAX: usize = 64;
-/// A sync that takes this long has probably waited for a seek. In debug builds every disk is slow, so that tests cover that case.
-const SLOW_SYNC: Duration = Duration::from_millis(if cfg!(debug_assertions) { 0 } else { 6 });
-/// So many slow syncs in a row show a slow disk.
-const SLOW_SYNCS_MIN: u32 = 4;
+/// A sync that takes this long has probably waited for a seek.
+const SLOW_SYNC: Duration = Duration::from_millis(6);
 /// The longest wait for more files. It is never more than a third of the last sync's time.
 const DELAY_MAX: Duration = Duration::from_millis(5);
 
@@ -56,8 +54,6 @@ pub(super) struct Commit {
     to_cluster: usize,
     /// The last commit had several files.
     was_shared: bool,
-    /// How many syncs in a row were slow.
-    slow_syncs: u32,
 }
 
 impl Commit {
@@ -71,15 +67,6 @@ impl Commit {
         self.files += 1;
         self.writing += 1;
         write
-    }
-
-    pub(super) const fn is_slow(&self) -> bool {
-        self.slow_syncs >= SLOW_SYNCS_MIN
-    }
-
-    /// Clusters the next new files.
-    pub(super) const fn cluster(&mut self) {
-        self.to_cluster = FILES_MAX;
     }
 
     /// Whether the file that is created now is to be clustered.
@@ -117,9 +104,8 @@ impl Commit {
     pub(super) fn synced(&mut self, request: u64) {
         let Some((_, files, began)) = self.syncing.take_if(|(first, ..)| *first == request) else { return };
         let time = began.elapsed();
-        self.slow_syncs = if time >= SLOW_SYNC { self.slow_syncs.saturating_add(1) } else { 0 };
         if files > 1 && time >= SLOW_SYNC {
-            self.cluster();
+            self.to_cluster = FILES_MAX;
             (self.expected, self.delay) = (files, Some((time / 3).min(DELAY_MAX)));
         }
     }

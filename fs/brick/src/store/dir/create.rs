@@ -134,6 +134,7 @@ impl DirStore {
             has_orphans: true,
             has_swept: true,
             was_repeated: false,
+            is_incomplete: false,
             unswept: BTreeSet::new(),
             data,
             prefetcher,

@@ -244,8 +244,7 @@ impl DirStore {
         };
         self.handles.forget(node.gfid);
         let at = file.as_ref().map_or(At::Path(&self.handles.private, &path), At::Fd);
-        let noted = self.data.redo.as_mut().zip(file.as_ref()).map_or(Ok(()), |(redo, file)| redo.created(node.gfid, file));
-        let lacked = noted.and_then(|()| Self::dress(at, node, xattrs, time, known)).inspect_err(|_| {
+        let lacked = Self::dress(at, node, xattrs, time, known).inspect_err(|_| {
             let _ = sys::unlink(&self.handles.private, &path);
         })?;
         // It will be written soon.

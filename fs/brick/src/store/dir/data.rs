@@ -1,7 +1,5 @@
 //! Reads, writes and syncs, on the ring; and the results of the workers, which the ring announces too.
 
-mod redo_io;
-
 use super::DirStore;
 use super::barrier::Barrier;
 use super::commit::{Action, Commit};
@@ -9,7 +7,6 @@ use super::direct_io::DirectIo;
 use super::drop_behind;
 use super::handles::bucket_path;
 use super::prefetch::Prefetched;
-use super::redo::RedoLog;
 use super::sync_errors::Overlaps;
 use super::sys::{self, At, Res};
 use super::workers::Workers;
@@ -52,7 +49,7 @@ enum Job {
     },
     /// A write that bypasses the page cache, and when it began.
     DirectWrite(WriteOp, Instant),
-    /// The sync that makes the removal of a signature durable, or content that only the redo log has; and the write that waits for it.
+    /// The sync that makes the removal of a signature durable, and the write that waits for it.
     Unsign(u64, WriteOp),
     Sync {
         group: u64,
@@ -66,10 +63,8 @@ enum Job {
     Writeback,
     /// The data of a file in the [`Commit`].
     WriteOut,
-    /// The sync of the [`Barrier`], with the group of each sync that it replaces, and the result of [`RedoLog::start`].
-    Barrier(Vec<u64>, Option<u64>),
-    /// A commit of the redo log, with its groups.
-    Redo(Vec<u64>),
+    /// The sync of the [`Barrier`], with the group of each sync that it replaces.
+    Barrier(Vec<u64>),
     /// The read of the workers' signal. One is under way whenever they have a job.
     Signal,
 }
@@ -80,8 +75,6 @@ pub(super) enum Finished {
     SyncAll { token: u64, result: Res<()> },
     DropBehind,
     CommitDelay(u64),
-    RedoAllocated(Res<()>),
-    RedoCheckpoint(Res<()>),
 }
 
 /// An operation that may start only when the dirty bitmap is durable.
@@ -139,8 +132,6 @@ pub(super) struct DataPath {
     direct_io: DirectIo,
     pub(super) commit: Commit,
     barrier: Option<Barrier>,
-    /// Created when barriers are slow.
-    pub(super) redo: Option<RedoLog>,
     overlaps: Overlaps<(u64, Res<()>)>,
 }
 
@@ -167,7 +158,6 @@ impl DataPath {
             direct_io: DirectIo::default(),
             commit: Commit::default(),
             barrier: Barrier::open(private),
-            redo: None,
             overlaps: Overlaps::new(),
         })
     }
@@ -276,10 +266,9 @@ impl DataPath {
                 }
             }
             Action::SyncWritten(fsyncs) => {
-                let start = self.redo.as_mut().filter(|_| self.commit.is_slow()).and_then(RedoLog::start);
                 let Some(file) = self.barrier.as_ref().and_then(Barrier::place) else { return self.run_commit(Action::Sync(fsyncs)) };
                 let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
-                self.start(Job::Barrier(groups, start), FileOp::Fsync { file, data_only: false });
+                self.start(Job::Barrier(groups), FileOp::Fsync { file, data_only: false });
             }
             Action::Sync(fsyncs) => {
                 fsyncs.into_iter().for_each(|(group, file, data_only)| self.start(Job::Sync { group }, FileOp::Fsync { file, data_only }));
@@ -451,7 +440,7 @@ impl DirStore {
     }
 
     fn unsign_and_write(&mut self, write: WriteOp, time: TimeSpec) -> Res<()> {
-        let must_sync = self.begin_unsign(write.gfid, &write.file)? || self.data.is_in_redo(write.gfid);
+        let must_sync = self.begin_unsign(write.gfid, &write.file)?;
         let writing = self.data.writing.entry(write.gfid).or_default();
         *writing = (writing.0 + 1, writing.1.max(time));
         if must_sync {
@@ -514,9 +503,6 @@ impl DirStore {
             },
         };
         let above = self.data.take_named(gfid);
-        if !self.latched && self.data.fsync_by_redo(token, gfid, (!is_dir).then_some(&file)) {
-            return Ok(());
-        }
         let mut files = vec![(file, data_only && above.is_empty() && !is_dir)];
         if is_dir || !above.is_empty() {
             match sys::open_dir(&self.handles.private, bucket_path(gfid.bucket()).as_bytes()) {
@@ -564,17 +550,7 @@ impl DirStore {
                     self.prefetcher.finished(outcome);
                     (token, Ok(()))
                 }
-                Finished::SyncAll { token, result } => {
-                    if result.is_ok() {
-                        self.data.checkpoint_redo();
-                    }
-                    (token, result)
-                }
-                Finished::RedoAllocated(result) | Finished::RedoCheckpoint(result) => {
-                    self.data.latched |= matches!(finished, Finished::RedoCheckpoint(Err(_)));
-                    self.data.redo_was_reset(result);
-                    continue;
-                }
+                Finished::SyncAll { token, result } => (token, result),
                 Finished::CommitDelay(number) => {
                     self.data.expire_commit_delay(number);
                     continue;
@@ -618,22 +594,15 @@ impl DirStore {
             }
             (Job::DirectWrite(write, began), done) => self.direct_write_ended(write, began, &done),
             (Job::WriteOut, done) => self.data.written_out(matches!(done, FileDone::Write(Ok(_)))),
-            (Job::Barrier(groups, start), done) => {
+            (Job::Barrier(groups), done) => {
                 let result = sync_result(done);
                 groups.into_iter().for_each(|group| self.data.sync_ended(group, result));
-                if result.is_ok() {
-                    self.barrier_synced(start);
-                }
             }
-            (Job::Redo(groups), done) => self.data.redo_committed(groups, sync_result(done)),
             (Job::Writeback, _) => self.data.writebacks -= 1,
             (Job::Unsign(number, write), FileDone::Fsync(Ok(()))) => {
                 self.data.answer_syncs(write.gfid, number, None);
                 self.note_unsigned(write.gfid);
-                match self.data.supersede(write.gfid, &write.file) {
-                    Ok(()) => self.write(write),
-                    Err(e) => self.fail_write(&write, e),
-                }
+                self.write(write);
             }
             (Job::Unsign(number, write), _) => {
                 self.data.latched = true;

@@ -407,14 +407,14 @@ impl HealStore for DirStore {
     }
 
     fn heal_write(&mut self, gfid: Gfid, offset: u64, data: &Bytes) -> Res<()> {
-        let file = self.file_to_change(gfid)?;
+        let file = self.file(gfid)?;
         self.mark(&[gfid.bucket()])?;
         sys::point();
         file.write_all_at(data, offset).map_err(Errno::from)
     }
 
     fn heal_punch(&mut self, gfid: Gfid, offset: u64, len: u64) -> Res<()> {
-        let file = self.file_to_change(gfid)?;
+        let file = self.file(gfid)?;
         if len == 0 {
             return Ok(());
         }
@@ -435,7 +435,7 @@ impl HealStore for DirStore {
     }
 
     fn heal_truncate(&mut self, gfid: Gfid, size: u64) -> Res<()> {
-        let file = self.file_to_change(gfid)?;
+        let file = self.file(gfid)?;
         self.mark(&[gfid.bucket()])?;
         sys::truncate(&file, size)
     }

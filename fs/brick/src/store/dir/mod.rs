@@ -1,7 +1,7 @@
 //! [`DirStore`]: a brick in a directory of a Linux file system. See FORMAT.md, "brick", for what lies where.
 //!
 //! - `create` makes and opens bricks, `own` is their identity, `bitmap` what is dirty, `sweep` repairs after a cut, `plain` looks at one that may be in use;
-//! - `probe` measures the file system's limits, `signature` removes signatures before changes, `commit` and `redo` make fsyncs cheaper;
+//! - `probe` measures the file system's limits, `signature` removes signatures before changes, `commit` makes fsyncs cheaper;
 //! - `handles` finds objects by gfid, `sys` has the system calls, `prefetch` reads cold objects ahead on `workers`;
 //! - `query`, `create_object`, `pointer`, `remove`, `change` and `data` are the file operations, `heal` is heal's.
 
@@ -87,6 +87,8 @@ pub struct DirStore {
     unsigned: BTreeSet<Gfid>,
     watched: Watched,
     was_repeated: bool,
+    /// See [`BrickStore::is_incomplete`].
+    is_incomplete: bool,
     /// A write of identity or bitmap failed.
     latched: bool,
 }
@@ -101,7 +103,6 @@ impl DirStore {
     /// Marks buckets dirty, durably, before they are changed.
     fn mark(&mut self, buckets: &[Bucket]) -> Result<(), Errno> {
         self.precedents.clear();
-        self.data.interrupt_redo();
         self.in_bitmap(|bitmap| bitmap.mark(buckets))
     }
 
@@ -167,6 +168,14 @@ impl BrickStore for DirStore {
             self.handles.forget_all();
         }
         intact
+    }
+
+    fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
+    fn clear_incomplete(&mut self) -> Result<(), Errno> {
+        self.archive_damaged_redo_log()
     }
 
     fn dirty(&self) -> &BucketSet {
@@ -255,7 +264,7 @@ impl BrickStore for DirStore {
                 self.unsign_journaled(gfid, &dir)?;
             }
         }
-        let result = match fop {
+        match fop {
             Fop::Create { .. } | Fop::MkNod { .. } | Fop::MkDir { .. } | Fop::Symlink { .. } => self.make(fop, ctx, label).map(Reply::Attr),
             Fop::Link { gfid, parent, name } => self.link(*gfid, *parent, name, ctx).map(Reply::Attr),
             Fop::Unlink { parent, name } => self.unlink(*parent, name, ctx).map(|()| Reply::Done),
@@ -270,9 +279,7 @@ impl BrickStore for DirStore {
             Fop::SetXattr { gfid, name, value, flags } => self.set_xattr(*gfid, name, value, *flags).map(|()| Reply::Done),
             Fop::RemoveXattr { gfid, name } => self.remove_xattr(*gfid, name).map(|()| Reply::Done),
             _ => Err(Errno::EINVAL),
-        };
-        self.data.redo.iter_mut().for_each(|redo| redo.applied(fop, ctx.time, label, &result));
-        result
+        }
     }
 
     fn submit(&mut self, token: u64, op: DataOp) {
@@ -304,7 +311,6 @@ impl BrickStore for DirStore {
             Ok(()) => {
                 self.handles.forget(gfid);
                 self.data.forget(gfid);
-                self.data.interrupt_redo();
                 Ok(())
             }
             Err(Errno::ENOENT) => Ok(()),

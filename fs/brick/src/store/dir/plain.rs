@@ -53,17 +53,24 @@ impl PlainBrick {
         &self.meta
     }
 
-    /// After a power cut, synced files may exist only in the redo log. This restores them, and is the only call here that can change the brick.
+    /// After a power cut, synced files may exist only in the redo log of 0.3.0. This restores them, and is
+    /// the only call here that can change the brick.
     ///
     /// # Errors
-    /// The log cannot be read, or it has such files and the brick cannot be written.
+    /// The log is damaged, or it has such files and the brick cannot be written.
     pub fn replay_redo_log(&self) -> Result<(), StoreError> {
         let is_needed = File::open(&self.private).map_err(Into::into).and_then(|private| super::redo::replay::is_needed(&private));
         match (is_needed != Ok(false)).then(|| super::DirStore::open(&self.path)) {
             // A server that holds the lock has replayed the log.
-            None | Some(Ok(_) | Err(StoreError::Locked { .. })) => Ok(()),
-            Some(Err(e)) => Err(e),
+            None | Some(Ok(_) | Err(StoreError::Locked { .. })) => {}
+            Some(Err(e)) => return Err(e),
         }
+        let path = self.private.join(&*String::from_utf8_lossy(super::redo::DAMAGED_PATH));
+        if path.exists() {
+            let found = "a damaged one, so this brick may lack synced changes; use another brick of its group".to_owned();
+            return Err(StoreError::Damaged { path, offset: 0, expected: "an intact redo log".to_owned(), found });
+        }
+        Ok(())
     }
 
     /// Its history record, as [`BrickStore::history`](crate::store::BrickStore::history) gives it.

@@ -64,8 +64,6 @@ impl DirStore {
     /// An open object that is about to lose its last name moves from the index to the orphans, before.
     fn before_last_name(&mut self, gfid: Gfid, last: bool) -> Res<()> {
         if last && self.kept.contains(&gfid) {
-            // A replay does not know which files were open.
-            self.data.interrupt_redo();
             self.has_orphans = true;
             sys::rename(&self.handles.private, &leaf_path(gfid), &self.handles.private, &orphan_path(gfid), 0)?;
         }

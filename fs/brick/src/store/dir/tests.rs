@@ -15,8 +15,6 @@ use tempfile::TempDir;
 
 mod cold;
 mod power;
-// Other builds use the log only on slow disks.
-#[cfg(debug_assertions)]
 mod redo;
 
 /// Opens a brick. A process that another test starts has all descriptors for a moment, and the lock of one that was just closed with them.

@@ -3,8 +3,10 @@
 //! Every block has a header of its own, so file content that remains from an earlier generation cannot pass for a record.
 
 use brickraft_vocabulary::fop::{Fop, Gfid, TimeSpec};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
+/// The size of the file, which was filled with zeros before its first use.
+pub(super) const LOG_BYTES: usize = 16 << 20;
 /// A commit writes whole blocks, so that a torn write cannot damage an earlier commit.
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// CRC-32 4, generation 8, length 2.
@@ -12,7 +14,7 @@ const HEADER_BYTES: usize = 14;
 const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEADER_BYTES;
 
 /// What a replay has to repeat.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub(super) enum Record {
     /// A change of names or attributes.
     Change { fop: Fop, time: TimeSpec, label: Vec<u8> },
@@ -20,24 +22,31 @@ pub(super) enum Record {
     Content { gfid: Gfid, mtime: TimeSpec, data: bytes::Bytes },
 }
 
-/// Appends a record with its sequence number.
-pub(super) fn encode(sequence: u64, record: &Record, records: &mut Vec<u8>) {
-    *records = postcard::to_extend(&(sequence, record), std::mem::take(records)).expect("plain data");
+/// The usable part of a log.
+#[derive(Debug, Default)]
+pub(super) struct Decoded {
+    /// The records with their sequence numbers, in order.
+    pub records: Vec<(u64, Record)>,
+    /// Records of an acknowledged commit may be missing.
+    pub is_damaged: bool,
 }
 
-/// Splits encoded records into one block or more.
-pub(super) fn to_blocks(generation: u64, records: &[u8]) -> Vec<u8> {
-    let mut blocks = vec![0; records.len().div_ceil(PAYLOAD_BYTES).max(1) * BLOCK_BYTES];
-    let mut payloads = records.chunks(PAYLOAD_BYTES);
-    for block in blocks.chunks_mut(BLOCK_BYTES) {
-        let payload = payloads.next().unwrap_or_default();
-        block[4..12].copy_from_slice(&generation.to_le_bytes());
-        block[12..HEADER_BYTES].copy_from_slice(&u16::try_from(payload.len()).expect("less than a block").to_le_bytes());
-        block[HEADER_BYTES..][..payload.len()].copy_from_slice(payload);
-        let crc = crc32fast::hash(&block[4..]);
-        block[..4].copy_from_slice(&crc.to_le_bytes());
+impl Decoded {
+    /// Adds the complete records of consecutive payloads, the first of which begins with a record.
+    fn extend(&mut self, payloads: &[Option<&[u8]>]) {
+        let stream = payloads.iter().flatten().copied().collect::<Vec<_>>().concat();
+        let mut rest = &stream[..];
+        let error = loop {
+            match postcard::take_from_bytes(rest) {
+                Ok((record, after)) => {
+                    self.records.push(record);
+                    rest = after;
+                }
+                Err(e) => break e,
+            }
+        };
+        self.is_damaged |= error != postcard::Error::DeserializeUnexpectedEnd;
     }
-    blocks
 }
 
 /// The generation and the payload of an intact block.
@@ -48,50 +57,85 @@ fn parse_block(block: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_le_bytes(*generation), rest.get(..u16::from_le_bytes(*len).into())?))
 }
 
-/// The complete records of the first block's generation. Fails on a record that this version does not know.
-pub(super) fn decode(file: &[u8]) -> postcard::Result<Vec<(u64, Record)>> {
-    let mut blocks = file.chunks(BLOCK_BYTES).map_while(parse_block);
-    let Some((current, _)) = blocks.next() else { return Ok(Vec::new()) };
-    let stream = blocks.map_while(|(generation, payload)| (generation == current).then_some(payload)).collect::<Vec<_>>().concat();
-    let (mut rest, mut records) = (&stream[..], Vec::new());
-    loop {
-        match postcard::take_from_bytes(rest) {
-            Ok((record, after)) => {
-                records.push(record);
-                rest = after;
-            }
-            Err(postcard::Error::DeserializeUnexpectedEnd) => return Ok(records),
-            Err(e) => return Err(e),
+/// Decodes the latest generation. `applied` is the brick's attribute of that name.
+///
+/// A log is intact if it ends, even within a record, at a block that this generation has not written, and nothing of this generation
+/// follows. A power cut can also tear a block or reorder the last ones, but that cannot be told from damage to an acknowledged commit.
+pub(super) fn decode(file: &[u8], applied: Option<u64>) -> Decoded {
+    let is_blank = |block: &[u8]| *block == [0; BLOCK_BYTES][..block.len()];
+    let blocks: Vec<_> = file.chunks(BLOCK_BYTES).collect();
+    if blocks.iter().skip(1).all(|block| is_blank(block)) {
+        return Decoded::default();
+    }
+    let parsed: Vec<_> = blocks.iter().map(|block| parse_block(block)).collect();
+    let latest = parsed.iter().flatten().map(|(generation, _)| *generation).max();
+    let payloads: Vec<_> =
+        parsed.iter().map(|block| block.and_then(|(generation, payload)| (Some(generation) == latest).then_some(payload))).collect();
+    let end = 1 + payloads[1..].iter().take_while(|payload| payload.is_some()).count();
+    let ends_at_invalid_block = blocks.get(end).is_some_and(|block| parsed[end].is_none() && !is_blank(block));
+    let has_header = payloads[0].is_some();
+    let mut log = Decoded { records: Vec::new(), is_damaged: ends_at_invalid_block || !has_header || file.len() < LOG_BYTES };
+    log.extend(&payloads[1..end]);
+    for run in payloads[end..].split(Option::is_none).filter(|run| !run.is_empty()) {
+        log.is_damaged = true;
+        // A block that is not full ends a commit, so the next one begins with a record.
+        if let Some(last) = run.iter().flatten().position(|payload| payload.len() < PAYLOAD_BYTES) {
+            log.extend(&run[last + 1..]);
         }
     }
+    // Without the header, only a record that the file system lacks proves that no checkpoint has made these records obsolete.
+    if !applied.is_some_and(|applied| has_header || log.records.iter().any(|(sequence, _)| *sequence > applied)) {
+        log.is_damaged |= !log.records.is_empty();
+        log.records.clear();
+    }
+    log
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Two blocks.
+    fn block(generation: u64, payload: &[u8]) -> Vec<u8> {
+        let mut rest = [&generation.to_le_bytes()[..], &(payload.len() as u16).to_le_bytes(), payload].concat();
+        rest.resize(BLOCK_BYTES - 4, 0);
+        [&crc32fast::hash(&rest).to_le_bytes()[..], &rest].concat()
+    }
+
+    /// Two blocks with one `Content` record.
     fn commit(generation: u64, sequence: u64) -> Vec<u8> {
-        let mut records = Vec::new();
-        encode(sequence, &Record::Content { gfid: Gfid::ROOT, mtime: TimeSpec::default(), data: vec![7; 5000].into() }, &mut records);
-        to_blocks(generation, &records)
+        let record = postcard::to_allocvec(&(sequence, 1_u8, Gfid::ROOT, TimeSpec::default(), vec![7_u8; 5000])).unwrap();
+        record.chunks(PAYLOAD_BYTES).flat_map(|payload| block(generation, payload)).collect()
     }
 
     #[test]
-    fn the_log_ends_at_a_torn_block_or_an_earlier_generation() {
-        let sequences = |file: &[u8]| decode(file).unwrap().into_iter().map(|(sequence, _)| sequence).collect::<Vec<_>>();
-        let file = [to_blocks(2, &[]), commit(2, 8), commit(2, 9), commit(1, 3)].concat();
-        assert_eq!(sequences(&file), [8, 9]);
-        for sector in 0..5 * BLOCK_BYTES / 512 {
-            let mut torn = file.clone();
-            torn[sector * 512] ^= 1;
-            assert_eq!(sequences(&torn), [8][..usize::from(sector * 512 >= 3 * BLOCK_BYTES)], "sector {sector}");
+    fn damage_is_told_from_an_unfinished_commit() {
+        let used = [block(2, &[]), commit(2, 7), commit(2, 8), commit(2, 9), commit(1, 3)].concat();
+        let (blank, invalid, earlier, header) = (vec![0; BLOCK_BYTES], vec![1; BLOCK_BYTES], block(1, &[]), block(2, &[]));
+        // The block to replace, its new bytes, `applied`; the records and the verdict.
+        let cases: [(usize, &[u8], Option<u64>, &[u64], bool); 13] = [
+            (0, &header, Some(6), &[7, 8, 9], false),
+            (0, &block(3, &[]), Some(9), &[], false),
+            (6, &blank, Some(6), &[7, 8], false),
+            (6, &earlier, Some(6), &[7, 8], false),
+            (8, &invalid, Some(6), &[7, 8, 9], false),
+            (6, &invalid, Some(6), &[7, 8], true),
+            (3, &invalid, Some(6), &[7, 9], true),
+            (3, &blank, Some(6), &[7, 9], true),
+            (7, &block(2, &[10, 99, 0]), Some(6), &[7, 8, 9], true),
+            (0, &invalid, Some(6), &[7, 8, 9], true),
+            (0, &earlier, Some(6), &[7, 8, 9], true),
+            (0, &invalid, Some(9), &[], true),
+            (0, &header, None, &[], true),
+        ];
+        for (case, (number, bytes, applied, sequences, is_damaged)) in cases.into_iter().enumerate() {
+            let mut file = vec![0; LOG_BYTES];
+            file[..used.len()].copy_from_slice(&used);
+            file[number * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
+            let log = decode(&file, applied);
+            let found: Vec<_> = log.records.iter().map(|(sequence, _)| *sequence).collect();
+            assert_eq!((&found[..], log.is_damaged), (sequences, is_damaged), "case {case}");
         }
-        assert!(sequences(&[0; 3 * BLOCK_BYTES]).is_empty());
-    }
-
-    #[test]
-    fn an_unknown_record_is_an_error() {
-        assert!(decode(&[to_blocks(1, &[]), to_blocks(1, &[1, 99, 0])].concat()).is_err());
+        assert!(decode(&used[..3 * BLOCK_BYTES], Some(6)).is_damaged, "a truncated log");
+        assert!(!decode(&[0; 3 * BLOCK_BYTES], None).is_damaged, "an unfinished allocation");
     }
 }

@@ -1,16 +1,21 @@
 //! Replays the redo log when a brick is opened. A replay that is interrupted continues at the next start.
 
-use super::format::{self, Record};
-use super::{LOG_BYTES_MAX, PATH, XATTR_APPLIED, XATTR_CAPABILITY, XATTR_SUPERSEDED, set_applied};
+use super::format::{self, BLOCK_BYTES, LOG_BYTES, Record};
+use super::{DAMAGED_PATH, PATH};
 use crate::store::dir::DirStore;
 use crate::store::dir::handles::leaf_path;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{BrickStore, OpCtx};
 use brickraft_vocabulary::fop::{Errno, Gfid, TimeSpec};
 use std::fs::File;
-use std::io::Read;
 use std::os::unix::fs::FileExt;
 
+/// Of `.brickraft`: the sequence number of the last record that the file system has.
+const XATTR_APPLIED: &[u8] = b"trusted.brickraft.applied";
+/// Of a file: a replay must not restore its content.
+const XATTR_SUPERSEDED: &[u8] = b"trusted.brickraft.superseded";
+/// The kernel removes this attribute at every write.
+const XATTR_CAPABILITY: &[u8] = b"security.capability";
 /// Of a file whose content is being restored: its [`Saved`] attributes.
 const XATTR_RESTORING: &[u8] = b"trusted.brickraft.restoring";
 const DAMAGED: Errno = Errno(libc::EBADMSG);
@@ -23,21 +28,37 @@ struct Log {
     records: Vec<(u64, Record)>,
     /// The file system has the changes up to this sequence number, and perhaps the next one.
     applied: u64,
+    is_damaged: bool,
 }
 
 impl Log {
     fn read(private: &File) -> Res<Option<Self>> {
-        let mut bytes = Vec::new();
-        match sys::open_file(private, PATH) {
+        let file = match sys::open_file(private, PATH) {
             Err(Errno::ENOENT) => return Ok(None),
-            file => file?.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?,
+            file => file?,
         };
-        let records = format::decode(&bytes).map_err(|_| DAMAGED)?;
+        let mut bytes = vec![0; file.metadata()?.len().min(LOG_BYTES as u64) as usize];
+        for (number, block) in bytes.chunks_mut(BLOCK_BYTES).enumerate() {
+            match file.read_exact_at(block, (number * BLOCK_BYTES) as u64).map_err(Errno::from) {
+                // An unreadable block counts as an invalid one.
+                Err(Errno::EIO) => block.fill(0xff),
+                other => other?,
+            }
+        }
         let applied = match At::Fd(private).get_xattr(XATTR_APPLIED) {
-            Err(Errno::ENODATA) if records.is_empty() => 0,
-            value => u64::from_le_bytes(value?.try_into().map_err(|_| DAMAGED)?),
+            Err(Errno::ENODATA) => None,
+            value => value?.try_into().ok().map(u64::from_le_bytes),
         };
-        Ok(Some(Self { records, applied }))
+        let format::Decoded { records, is_damaged } = format::decode(&bytes, applied);
+        Ok(Some(Self { records, applied: applied.unwrap_or(0), is_damaged }))
+    }
+}
+
+/// Whether a replay has found damage, and the brick has not been in sync since.
+fn was_damaged(private: &File) -> Res<bool> {
+    match At::Path(private, DAMAGED_PATH).stat() {
+        Err(Errno::ENOENT) => Ok(false),
+        found => found.map(|_| true),
     }
 }
 
@@ -52,24 +73,28 @@ fn lacks(file: &File, content: &[u8]) -> Res<bool> {
     }
 }
 
-/// Whether a replay would change the brick's files. This changes nothing itself.
+/// Whether a replay would change the brick's files, or find damage. This changes nothing itself.
 pub(in crate::store::dir) fn is_needed(private: &File) -> Res<bool> {
-    let Some(Log { records, applied }) = Log::read(private)? else { return Ok(false) };
+    let Some(Log { records, applied, is_damaged }) = Log::read(private)? else { return Ok(false) };
     let is_lost = |gfid, data| sys::open_file(private, &leaf_path(gfid)).is_ok_and(|file| lacks(&file, data) != Ok(false));
-    Ok(records
-        .iter()
-        .any(|(sequence, record)| *sequence > applied || matches!(record, Record::Content { gfid, data, .. } if is_lost(*gfid, data))))
+    Ok(is_damaged
+        || records
+            .iter()
+            .any(|(sequence, record)| *sequence > applied || matches!(record, Record::Content { gfid, data, .. } if is_lost(*gfid, data))))
 }
 
 impl DirStore {
-    /// Repeats what the file system has lost, makes that durable, and removes the log.
+    /// Repeats what the file system has lost, makes that durable, and removes the log. A damaged log is kept.
     pub(in crate::store::dir) fn replay_redo_log(&mut self) -> Res<()> {
-        let Some(Log { records, mut applied }) = Log::read(&self.handles.private)? else { return Ok(()) };
+        self.is_incomplete = was_damaged(&self.handles.private)?;
+        let Some(Log { records, mut applied, is_damaged }) = Log::read(&self.handles.private)? else { return Ok(()) };
         let before = applied;
         for (sequence, record) in &records {
-            // No fsync was acknowledged beyond a gap.
-            if sequence.saturating_sub(applied) > 1 {
-                break;
+            // In an intact log, no fsync was acknowledged beyond a gap. In a damaged one, changes beyond it may depend on the missing
+            // ones, but content is still right for the files that exist.
+            let is_beyond_gap = sequence.saturating_sub(applied) > 1;
+            if is_beyond_gap && !(is_damaged && matches!(record, Record::Content { .. })) {
+                continue;
             }
             let is_lost = *sequence > applied;
             let result = match record {
@@ -83,9 +108,9 @@ impl DirStore {
                 }
                 other => other?,
             }
-            if is_lost {
+            if is_lost && !is_beyond_gap {
                 applied = *sequence;
-                set_applied(&self.handles.private, applied)?;
+                At::Fd(&self.handles.private).set_xattr(XATTR_APPLIED, &applied.to_le_bytes(), 0)?;
             }
         }
         if applied > before {
@@ -94,8 +119,24 @@ impl DirStore {
         if !records.is_empty() {
             sys::sync_fs(&self.handles.root)?;
         }
-        sys::unlink(&self.handles.private, PATH)?;
+        if is_damaged {
+            tracing::error!(path = %self.path.display(), "the redo log is damaged: this brick may lack synced changes");
+            sys::rename(&self.handles.private, PATH, &self.handles.private, DAMAGED_PATH, 0)?;
+            self.is_incomplete = true;
+        } else {
+            sys::unlink(&self.handles.private, PATH)?;
+        }
         Ok(sys::open_dir(&self.handles.private, b"tmp")?.sync_all()?)
+    }
+
+    /// Moves a damaged log to `lost`, where it has no more effect.
+    pub(in crate::store::dir) fn archive_damaged_redo_log(&mut self) -> Res<()> {
+        if std::mem::take(&mut self.is_incomplete) {
+            let private = &self.handles.private;
+            sys::rename(private, DAMAGED_PATH, private, format!("lost/redo-{:x}", self.meta.incarnation).as_bytes(), 0)?;
+            private.sync_all()?;
+        }
+        Ok(())
     }
 
     /// Without `mtime`, the file keeps the one that it has.
