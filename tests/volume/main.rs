@@ -9,6 +9,7 @@ mod crowd;
 mod damage;
 mod export;
 mod faults;
+mod faulty_disks;
 mod figures;
 mod grow;
 mod heal;

@@ -4,6 +4,7 @@
 //!   names. Without a filter it runs rustfmt and clippy too. It prints the time of each phase.
 //! - `cargo xtask setup` only installs.
 //! - `cargo xtask suites [etcd-client|etcd3]` runs other people's test suites alone.
+//! - `cargo xtask soak` runs the two seeded testers for 30 minutes each, on an optimized build.
 //! - `cargo xtask deb` makes the Debian package.
 
 mod deb;
@@ -93,7 +94,7 @@ const UPGRADE_TESTS: &str = "upgrade::a_cluster_is_upgraded";
 /// What the names of the tests that need kube-apiserver on PATH end with.
 const KUBERNETES_TEST: &str = "_kube_apiserver";
 
-const USAGE: &str = "usage: cargo xtask test [FILTER...] | setup | suites [etcd-client|etcd3] | deb";
+const USAGE: &str = "usage: cargo xtask test [FILTER...] | setup | suites [etcd-client|etcd3] | soak | deb";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -105,6 +106,7 @@ fn main() -> ExitCode {
         Some("test") => test(&args[1..]),
         Some("setup") => setup(),
         Some("suites") => run_suites(&args[1..]),
+        Some("soak") => soak(),
         Some("deb") => make_deb(),
         _ => Err(anyhow::anyhow!("{USAGE}")),
     };
@@ -269,6 +271,21 @@ fn run_suites(names: &[String]) -> Result<()> {
         Some(other) => bail!("{other:?} is no suite; there are etcd-client and etcd3"),
     };
     run(cargo().args(["test", "--test", "suites", "--", "--nocapture", filter]))
+}
+
+/// Runs both testers, also if the first one fails.
+fn soak() -> Result<()> {
+    const SECONDS: &str = "BRICKRAFT_TESTER_SECONDS";
+    prepare_host()?;
+    let seconds = std::env::var(SECONDS).unwrap_or_else(|_| "1800".to_owned());
+    let results = [["volume", "faulty_disks"], ["fuse", "model"]].map(|tester| {
+        run(cargo()
+            .args(["test", "--release", "--test"])
+            .args(tester)
+            .args(["--", "--nocapture", "--skip", UPGRADE_TESTS])
+            .env(SECONDS, &seconds))
+    });
+    results.into_iter().collect()
 }
 
 /// Builds the program, and a package of it.

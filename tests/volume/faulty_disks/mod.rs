@@ -1,0 +1,181 @@
+//! A seeded tester for real servers on faulty disks. tests/README.md lists its variables.
+//!
+//! A seed is one cluster, and some rounds for each [`Fault`]. After each round, the mount and both copies must have all that was
+//! synced. Unsynced changes may be lost only in files whose writer got an error.
+
+mod cluster;
+mod device;
+mod faults;
+mod model;
+mod rot;
+mod upgrade;
+mod workload;
+
+use crate::support::BRICKRAFT;
+use cluster::{BOTH, Cluster, Layout};
+use device::Behavior;
+use faults::Fault;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use workload::{DIRECTORIES, Worker, sync_path};
+
+/// Operations of each worker in a round.
+const STEPS: usize = 24;
+/// Rounds of each fault in a seed.
+const PASSES: usize = 2;
+/// Bricks treat such a disk as a spinning one.
+const SLOW: Behavior = Behavior { data_read_errors: 0.0, data_write_errors: 0.0, errors: 0.0, flush_time: Duration::from_millis(8) };
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(format!("BRICKRAFT_TESTER_{name}")).ok()
+}
+
+struct Tester {
+    cluster: Cluster,
+    workers: [Worker; DIRECTORIES.len()],
+    /// Makes the choices that do not depend on timing.
+    rng: SmallRng,
+}
+
+impl Tester {
+    fn start(seed: u64) -> Self {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut layout = Layout { file_systems: ["ext4", "xfs"], groups: [1, 2, 2, 3][rng.random_range(0..4)], copies: 2 };
+        layout.file_systems.shuffle(&mut rng);
+        eprintln!("seed {seed}: {layout:?}");
+        let cluster = Cluster::start(variable("BINARY").as_deref().unwrap_or(BRICKRAFT), layout, rng.random());
+        let (mut workers, mount) = (DIRECTORIES.map(|dir| Worker::new(dir, rng.random())), cluster.mount_point());
+        for worker in &mut workers {
+            std::fs::create_dir(mount.join(worker.dir)).and_then(|()| sync_path(&mount)).expect("create a directory");
+            (0..STEPS / 3).for_each(|_| worker.step(&mount));
+            worker.sync(&mount);
+        }
+        Self { cluster, workers, rng }
+    }
+
+    fn round(&mut self, round: usize, fault: Fault) {
+        let (victim, is_slow) = (self.rng.random_range(0..2), self.rng.random_bool(0.3));
+        // A cut reveals a missing flush, but it can also hide damage, since one copy is healed after it.
+        let ends_with_cut = self.rng.random_bool(0.3) || fault == Fault::Unmount;
+        eprintln!("round {round}: {fault:?}, host h{}, slow disks: {is_slow}, final power cut: {ends_with_cut}", victim + 1);
+        for worker in &mut self.workers {
+            (worker.round, worker.idle_files) = (round, if fault == Fault::Rot { worker.files.len() } else { 0 });
+        }
+        if fault == Fault::Rot {
+            rot::flip_bits(&mut self.cluster);
+        }
+        self.cluster.rng = SmallRng::seed_from_u64(self.rng.random());
+        self.cluster.devices.iter().for_each(|device| device.set(if is_slow { SLOW } else { Behavior::default() }));
+        self.work(fault, victim);
+        let failed: Vec<_> = self.workers.iter().flat_map(|worker| &worker.files).filter(|file| file.is_in_doubt).collect();
+        if let Some(file) = failed.first() {
+            eprintln!("  calls failed on {} files, such as {} in {}", failed.len(), file.name, file.history.last().expect("the call"));
+            assert!(fault.allows_errors(), "this fault must cause no error");
+        }
+        self.cluster.unmount();
+        self.workers.iter_mut().flat_map(|worker| &mut worker.files).filter(|file| !file.is_in_doubt).for_each(model::Model::synced);
+        self.cluster.wait_in_sync();
+        if fault == Fault::Rot {
+            // Its exit status reports the damage. The checks decide whether that was repaired.
+            self.cluster.client().output(&["volume", "scrub", "rep", "--wait"]);
+            self.cluster.wait_in_sync();
+        }
+        if ends_with_cut {
+            self.cluster.cut_power(&BOTH);
+            self.check_copies("after the final power cut");
+            self.cluster.start_servers(&BOTH);
+            self.cluster.wait_in_sync();
+        }
+        self.check_copies("in sync");
+        self.cluster.mount();
+        let mount = self.cluster.mount_point();
+        self.check(&mount, "a new mount");
+        self.workers.iter_mut().for_each(|worker| worker.remove_doubtful(&mount));
+    }
+
+    /// Runs the workers. The fault begins in the first half of their steps, and ends in the second.
+    fn work(&mut self, fault: Fault, victim: usize) {
+        let (mount, half) = (&self.cluster.mount_point(), STEPS * self.workers.len() / 2);
+        let (stepped, steps) = mpsc::sync_channel(self.workers.len());
+        let wait = move |count| {
+            // The workers can be blocked until the fault ends.
+            let deadline = Instant::now() + Duration::from_secs(8);
+            (0..count).for_each(|_| _ = steps.recv_timeout(deadline.saturating_duration_since(Instant::now())));
+        };
+        std::thread::scope(|scope| {
+            for worker in &mut self.workers {
+                let stepped = stepped.clone();
+                scope.spawn(move || {
+                    for _ in 0..STEPS {
+                        worker.step(mount);
+                        let _ = stepped.send(());
+                    }
+                    if fault != Fault::Unmount {
+                        worker.sync(mount);
+                    }
+                });
+            }
+            wait(self.rng.random_range(0..half * 3 / 4));
+            fault.begin(&mut self.cluster, victim);
+            wait(half);
+            let ending = scope.spawn(|| fault.end(&mut self.cluster, victim));
+            // Spread the remaining steps over the recovery.
+            for _ in 0..half / 4 {
+                if !ending.is_finished() {
+                    wait(1);
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+            }
+            drop(wait);
+        });
+    }
+
+    fn check_copies(&self, when: &str) {
+        for host in BOTH {
+            self.cluster.drop_caches(host);
+            let (root, messages) = self.cluster.copy(host);
+            self.check(&root, &format!("{messages}the copy on h{}, {when}", host + 1));
+        }
+    }
+
+    fn check(&self, root: &Path, place: &str) {
+        let faults: Vec<_> = self.workers.iter().flat_map(|worker| worker.check(root)).collect();
+        assert!(faults.is_empty(), "{place}: {} files are wrong:\n{}", faults.len(), crate::lab::head(&faults.join("\n")));
+    }
+}
+
+fn run_seed(seed: u64, mut faults: Vec<Fault>, deadline: Instant) {
+    let mut tester = Tester::start(seed);
+    faults.shuffle(&mut tester.rng);
+    for (round, fault) in (1..).zip(faults.repeat(PASSES)) {
+        tester.round(round, fault);
+        if Instant::now() > deadline {
+            break;
+        }
+    }
+}
+
+#[test]
+fn synced_data_survives_faulty_disks() {
+    let number = |name| variable(name).map(|value| value.parse::<u64>().unwrap_or_else(|e| panic!("BRICKRAFT_TESTER_{name}: {e}")));
+    let deadline = Instant::now() + Duration::from_secs(number("SECONDS").unwrap_or(60));
+    let named = |name: &str| Fault::ALL.into_iter().find(|fault| format!("{fault:?}") == name);
+    let faults = variable("FAULTS").map_or(Some(Fault::ALL.to_vec()), |names| names.split(',').map(named).collect());
+    let faults = faults.unwrap_or_else(|| panic!("BRICKRAFT_TESTER_FAULTS: choose from {:?}", Fault::ALL));
+    let others: String =
+        ["BINARY", "FAULTS"].iter().filter_map(|name| Some(format!("BRICKRAFT_TESTER_{name}={} ", variable(name)?))).collect();
+    for seed in number("SEED").unwrap_or_else(|| rand::random::<u32>().into()).. {
+        assert!(
+            catch_unwind(AssertUnwindSafe(|| run_seed(seed, faults.clone(), deadline))).is_ok(),
+            "replay: {others}BRICKRAFT_TESTER_SEED={seed} BRICKRAFT_TESTER_SECONDS=600 cargo test --test volume faulty_disks::synced -- --nocapture"
+        );
+        if Instant::now() > deadline {
+            break;
+        }
+    }
+}
