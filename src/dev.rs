@@ -7,10 +7,10 @@ mod whereabouts;
 use crate::node::{Ended, Node, Removed};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_cli::signals::Stop;
-use brickraft_cli::{DevArgs as Args, ensure_directory, eprintln, is_dead, println};
+use brickraft_cli::{DevArgs as Args, ensure_directory, eprintln, println};
 use brickraft_engine::member::identity::InitialMember;
-use brickraft_fs::fuse::{Mount, MountOptions, detach};
-use brickraft_fs::volume::ClientOptions;
+use brickraft_fs::fuse::{Mount, MountOptions, detach, is_disconnected};
+use brickraft_fs::volume::{ClientOptions, Volume};
 use brickraft_management::client;
 use brickraft_management::node::ServerConfig;
 use brickraft_management::node::data_dir::check_space;
@@ -127,9 +127,7 @@ fn default_dir() -> Result<PathBuf> {
 
 /// Makes the directory, and gives its full name; what a killed run left mounted there is taken away.
 fn prepare_mount_point(dir: &Path) -> Result<PathBuf> {
-    if let Err(e) = rustix::fs::statfs(dir)
-        && is_dead(Some(e.raw_os_error()))
-    {
+    if is_disconnected(dir) {
         detach(dir).with_context(|| format!("unmount the dead mount on {}", dir.display()))?;
     }
     ensure_directory("--mount", dir)?;
@@ -228,10 +226,11 @@ fn serve(args: &Args, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running
     volume(dir, &hosts, server, stop)?;
     let mount = match mount_dir {
         Some(m) => {
-            let client = client::open(&servers, VOLUME, ClientOptions::default(), None)?;
+            let client = Arc::new(client::open(&servers, VOLUME, ClientOptions::default(), None)?);
             let source = if args.brick_port == BRICK_PORT { hosts[0] } else { server };
             let options = MountOptions { source: format!("{source}:{VOLUME}"), ..MountOptions::default() };
-            Some(Mount::new(Arc::new(client), m, &options).with_context(|| format!("mount on {} (--no-mount skips this)", m.display()))?)
+            let mount = Mount::new(client.clone(), m, &options);
+            Some((mount.with_context(|| format!("mount on {} (--no-mount skips this)", m.display()))?, client))
         }
         None => None,
     };
@@ -257,8 +256,12 @@ fn serve(args: &Args, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running
             Some((_, Ended::Restart | Ended::Stopped)) => break Ok(()),
         }
     };
-    if let (Some(mount), Some(m)) = (mount, mount_dir) {
+    if let (Some((mount, client)), Some(m)) = (mount, mount_dir) {
         unmount(mount, m);
+        // A busy mount was only detached, and may have deferred changes. After a failure, no server may be left to take them.
+        if ended.is_ok() {
+            client.close();
+        }
     }
     ended
 }

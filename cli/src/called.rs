@@ -81,9 +81,12 @@ pub(super) fn words(args: impl IntoIterator<Item = OsString>) -> (Vec<OsString>,
 }
 
 /// Whether this is `brickraft SOURCE DIR [-o OPTIONS]`: so mount.fuse(8) calls the program that a type is named after, which mount(8) turns to where
-/// there is no helper of ours.
+/// there is no helper of ours. `mount.fuse.brickraft` counts too: either way the type may be that of a volume or of a union.
 pub(super) fn by_mount_fuse(args: &[OsString]) -> bool {
     let [program, source, dir, rest @ ..] = args else { return false };
+    if Path::new(program).ends_with("mount.fuse.brickraft") {
+        return true;
+    }
     let is_line = Path::new(program).ends_with("brickraft")
         && dir.to_str().is_some_and(|d| d.starts_with('/'))
         && rest.first().is_none_or(|o| o == "-o");
@@ -106,7 +109,9 @@ mod tests {
 
     #[test]
     fn mount_fuse_is_told_from_people() {
-        for called in ["brickraft h:vol /m -o rw", "brickraft none /m -o rw,remount", "brickraft h:vol /m"] {
+        for called in
+            ["brickraft h:vol /m -o rw", "brickraft none /m -o rw,remount", "brickraft h:vol /m", "/sbin/mount.fuse.brickraft h:vol /m -n"]
+        {
             assert!(by_mount_fuse(&line(called)), "{called}");
         }
         for called in

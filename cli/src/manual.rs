@@ -8,10 +8,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Pages that are another name for one: where people look when they know the name of a helper or of the file.
-const OTHER_NAMES: [(&str, &str); 7] = [
+const OTHER_NAMES: [(&str, &str); 8] = [
     ("man8/umount.fuse.brickraft.8", "man1/brickraft-mount.1"),
     ("man8/umount.fuse.aufs.8", "man1/brickraft-union.1"),
     ("man8/mount.brickraft.8", "man1/brickraft-mount.1"),
+    ("man8/mount.fuse.brickraft.8", "man1/brickraft-mount.1"),
     ("man8/mount.brickraft.union.8", "man1/brickraft-union.1"),
     ("man8/mount.aufs.8", "man1/brickraft-union.1"),
     ("man8/mount.fuse.aufs.8", "man1/brickraft-union.1"),

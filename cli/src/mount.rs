@@ -16,7 +16,7 @@ use super::print::Printer;
 use super::union::cut;
 use crate::signals::Stop;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use brickraft_fs::fuse::{Mount, MountFlags, MountOptions, Mounted, Transport, detach, mounts, set_flags};
+use brickraft_fs::fuse::{Mount, MountFlags, MountOptions, Mounted, Transport, detach, is_disconnected, mounts, set_flags};
 use brickraft_fs::volume::{ClientOptions, VolumeClient};
 use brickraft_management::client;
 use brickraft_management::speaker::Credential;
@@ -221,8 +221,11 @@ pub fn is_dead(e: Option<i32>) -> bool {
     [Errno::NOTCONN, Errno::CONNABORTED].iter().any(|dead| e == Some(dead.raw_os_error()))
 }
 
-/// What to do then.
+/// What to do then. A live mount of a stopped volume returns the same error.
 pub(super) fn dead(dir: &Path) -> anyhow::Error {
+    if !is_disconnected(dir) {
+        return anyhow!("{} is on a mounted volume that is stopped, deleted or unreachable: see `brickraft status`", dir.display());
+    }
     anyhow!("the process that served what is mounted on {0} is gone: unmount it first (umount {0})", dir.display())
 }
 
@@ -327,17 +330,15 @@ fn connect(servers: &[String], volume: &str, parsed: &Parsed, stop: &Stop, tell_
 /// depends on servers.
 pub(super) fn is_live(stop: Stop, dir: &Path, network: bool, tell_ready: bool) -> Result<()> {
     umount::register(dir, network);
-    let dir = dir.to_owned();
+    let (mounted, dir) = (mounted_on(dir)?, dir.to_owned());
     if tell_ready {
         let mut out = std::io::stdout();
         // Who started this process gave up, and nobody knows of the mount.
         writeln!(out, "{READY}").and_then(|()| out.flush()).inspect_err(|_| drop(detach(&dir)))?;
     }
-    std::thread::spawn(move || {
-        stop.wait();
-        // A busy mount point goes as soon as its last user does.
-        let _ = detach(&dir);
-    });
+    if let Some(mounted) = mounted {
+        process::detach_on_signal(stop, dir, mounted.device);
+    }
     Ok(())
 }
 

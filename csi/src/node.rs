@@ -111,10 +111,19 @@ impl Driver {
         let point = mount_point("staging_target_path", &request.staging_target_path)?;
         let _busy = self.volumes.acquire(&request.volume_id)?;
         let stage = Stage::lock(&self.config.state_dir, point)?;
+        if let Some(mount) = mounted_on(&stage.point)?.filter(|mount| is_volume(mount, &request.volume_id)) {
+            stage.note_unmount(mount.device)?;
+        }
         if unmount_volume(&stage.point, &request.volume_id)? {
             let deadline = Instant::now() + EXIT_WAIT_MAX;
             while host::is_served(&stage.point) && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(50));
+            }
+            if stage.is_writing() {
+                let id = &request.volume_id;
+                return Err(Status::unavailable(format!(
+                    "{id} is unmounted, but its last changes still wait for the servers; retry later"
+                )));
             }
             stage.clear()?;
         }

@@ -3,13 +3,14 @@
 use crate::host::{self, Host};
 use crate::id::{VolumeId, digest};
 use crate::{Context, ignore_missing};
-use brickraft_fs::fuse::{MountFlags, detach, set_point_flags};
+use brickraft_fs::fuse::{Mount, MountFlags, detach, set_point_flags};
+use rustix::fs::{major, minor};
 use rustix::io::Errno;
 use rustix::mount::mount_bind;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use tonic::{Result, Status};
 
@@ -19,6 +20,8 @@ pub(crate) const OPTIONS: &str = "options";
 pub(crate) const CREDENTIAL: &str = "credential";
 /// The file with the target path of the last pod that asked for the volume exclusively.
 pub(crate) const WRITER: &str = "writer";
+/// The file with the sysfs entry of the last unmounted file system, and that entry's inode number.
+const UNMOUNTED: &str = "unmounted";
 /// The file that is renamed to one of the above.
 const NEW: &str = "new";
 /// The directory on which a bind mount is prepared.
@@ -69,8 +72,18 @@ impl Stage {
     /// Mounts with the saved options and credential. Fails with INVALID_ARGUMENT for bad options, and otherwise with UNAVAILABLE.
     pub(crate) fn mount(&self, host: &Host, id: &VolumeId<'_>) -> Result<()> {
         let options = self.read(OPTIONS).ok_or_else(|| Status::failed_precondition(format!("{} is not staged", id.text)))?;
+        match self.mount_with(host, id, &format!("supervise,nosuid,nodev,{options}")) {
+            Err(e) if e.message().contains(Mount::CANNOT_SUPERVISE) => {
+                tracing::info!("mounting {} without a supervisor: {}", id.text, Mount::CANNOT_SUPERVISE);
+                self.mount_with(host, id, &format!("nosuid,nodev,{options}"))
+            }
+            mounted => mounted,
+        }
+    }
+
+    fn mount_with(&self, host: &Host, id: &VolumeId<'_>, options: &str) -> Result<()> {
         let mut command = host.command();
-        command.args(["mount", &id.source()]).arg(&self.point).args(["-o", &format!("supervise,nosuid,nodev,{options}")]);
+        command.args(["mount", &id.source()]).arg(&self.point).args(["-o", options]);
         let credential = self.dir.join(CREDENTIAL);
         if credential.exists() {
             command.args(["-o", &format!("credential={}", credential.display())]);
@@ -83,6 +96,18 @@ impl Stage {
     /// Whether the mount's process and its supervisor are both gone.
     pub(crate) fn is_dead(&self) -> bool {
         !host::is_served(&self.point) && matches!(rustix::fs::statfs(&self.point), Err(Errno::NOTCONN | Errno::CONNABORTED))
+    }
+
+    /// Remembers the file system that is about to be unmounted. Device numbers are reused; the inode numbers of their sysfs entries are not.
+    pub(crate) fn note_unmount(&self, device: u64) -> io::Result<()> {
+        let entry = format!("/sys/class/bdi/{}:{}", major(device), minor(device));
+        self.write(UNMOUNTED, fs::symlink_metadata(&entry).ok().map(|found| format!("{entry} {}", found.ino())).as_deref())
+    }
+
+    /// Whether that file system is gone from all mount namespaces, but its process still has changes to write.
+    pub(crate) fn is_writing(&self) -> bool {
+        let is_gone = |(entry, ino): (&str, &str)| !fs::symlink_metadata(entry).is_ok_and(|found| found.ino().to_string() == ino);
+        self.read(UNMOUNTED).is_some_and(|saved| saved.split_once(' ').is_some_and(is_gone)) && host::is_served(&self.point)
     }
 
     /// Bind-mounts the volume on `target`. Changes of flags do not propagate to the host's mount namespace, so they are set on a scratch
@@ -107,7 +132,7 @@ impl Stage {
 
     /// Removes the saved state.
     pub(crate) fn clear(&self) -> io::Result<()> {
-        [CREDENTIAL, OPTIONS, WRITER, NEW].iter().try_for_each(|name| self.write(name, None))
+        [CREDENTIAL, OPTIONS, WRITER, UNMOUNTED, NEW].iter().try_for_each(|name| self.write(name, None))
     }
 }
 

@@ -44,6 +44,8 @@ pub enum Scenario {
     TreeScan,
     /// A mount falls idle and is used again: see [`crate::idle_mount`].
     IdleMount,
+    /// A mount with deferred changes is paused or cut off: see [`crate::absent_mount`].
+    AbsentMount,
     /// Three mounts that work in one directory, and one fault: see [`crate::busy_directory`].
     BusyDirectory,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
@@ -111,6 +113,7 @@ impl Scenario {
         Self::Streaming,
         Self::TreeScan,
         Self::IdleMount,
+        Self::AbsentMount,
         Self::BusyDirectory,
         Self::RenameRace,
         Self::Resume,
@@ -151,6 +154,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
         Scenario::IdleMount => return crate::idle_mount::play().await,
+        Scenario::AbsentMount => return crate::absent_mount::play().await,
         Scenario::TreeScan => return crate::tree_scan::play().await,
         Scenario::BusyDirectory => return crate::busy_directory::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,

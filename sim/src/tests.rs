@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 18] = [
+const SEEDS: [(Scenario, u64); 19] = [
     (Scenario::OneGroup, 500),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
@@ -19,6 +19,7 @@ const SEEDS: [(Scenario, u64); 18] = [
     (Scenario::Streaming, 20),
     (Scenario::TreeScan, 12),
     (Scenario::IdleMount, 12),
+    (Scenario::AbsentMount, 12),
     (Scenario::BusyDirectory, 20),
     (Scenario::RenameRace, 10),
     (Scenario::Resume, 24),

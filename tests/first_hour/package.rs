@@ -21,6 +21,7 @@ fn is_complete(debian: &Debian) {
     assert!(debian.run("bash -c '. /usr/share/bash-completion/completions/brickraft && complete -p brickraft'").contains("brickraft"));
     for (line, said) in [
         ("mount -t brickraft no-volume /mnt", "no-volume: not HOST:VOLUME"),
+        ("mount -t fuse.brickraft no-volume /mnt", "no-volume: not HOST:VOLUME"),
         ("mount -t aufs -o br=/srv=odd none /mnt", "odd"),
         ("mount -t fuse.aufs -o br=/srv=odd none /mnt", "odd"),
         ("mount -t brickraft.union -o br=/srv=odd none /mnt", "odd"),

@@ -8,6 +8,7 @@ mod durability;
 mod fencing;
 mod fsx;
 mod groups;
+mod mounting;
 mod outage;
 mod posix;
 mod quotas;

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, PATIENCE};
 use crate::support::{command, wait_for};
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Seek, Write};
 use std::time::Duration;
 
 /// Has handlers for two signals, and makes one call. Exits with 3 after SIGINT.
@@ -14,11 +14,11 @@ open(sys.argv[2], 'w'); ctypes.CDLL(None).access(sys.argv[1].encode(), 0)";
 
 #[test]
 fn with_frozen_servers_a_signal_interrupts_and_an_unmount_ends() {
-    let mut cluster = Cluster::start();
+    let cluster = Cluster::start();
     cluster.create("v", 2, &[0, 1]);
     cluster.create("w", 2, &[0, 1]);
-    // Neither may end because its calls time out.
-    let (mut idle, mut busy) = (cluster.mount("v", "idle", "op-timeout=600,noio_uring"), cluster.mount("w", "busy", "op-timeout=600"));
+    // The idle one must not end because its calls time out, and the busy one must outlast its timeout.
+    let (mut idle, mut busy) = (cluster.mount("v", "idle", "op-timeout=600,noio_uring"), cluster.mount("w", "busy", "op-timeout=3"));
     fs::write(idle.dir.join("file"), "written").expect("write");
     File::open(idle.dir.join("file")).and_then(|file| file.sync_all()).expect("fsync");
     let mut file = File::create(busy.dir.join("file")).expect("create");
@@ -36,6 +36,7 @@ fn with_frozen_servers_a_signal_interrupts_and_an_unmount_ends() {
         writer.join().expect("the writer").expect("write");
         is_deferred.then_some(())
     });
+    let length = file.stream_position().expect("tell");
     drop(file);
 
     let ready = cluster.dir.path().join("ready");
@@ -45,16 +46,17 @@ fn with_frozen_servers_a_signal_interrupts_and_an_unmount_ends() {
     let pid = rustix::process::Pid::from_child(&waiter);
     rustix::process::kill_process(pid, rustix::process::Signal::CHILD).expect("kill");
     std::thread::scope(|scope| {
-        scope.spawn(|| busy.unmount());
+        let delivery = scope.spawn(|| busy.unmount());
         std::thread::sleep(Duration::from_secs(5));
         assert!(waiter.try_wait().expect("wait").is_none(), "SIGCHLD has interrupted it");
         rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("kill");
         assert_eq!(wait_for("the waiter's end", PATIENCE, || waiter.try_wait().expect("wait")).code(), Some(3));
         idle.unmount();
+        assert!(!delivery.is_finished(), "the process has ended with a deferred write");
+        cluster.signal(&[0, 1, 2], "CONT");
     });
-    assert!(!idle.process.log().contains("dropping"), "{}", idle.process.log());
-    assert!(busy.process.log().contains("unwritten changes with"), "{}", busy.process.log());
-    cluster.kill(&[0, 1, 2]);
+    let content = fs::read(cluster.mount("w", "busy", "rw").dir.join("file")).expect("read");
+    assert!(content.len() as u64 == length && content.ends_with(b"deferred"), "{} of {length} bytes", content.len());
 }
 
 #[test]

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 /// How long each attempt to pause may take, in seconds. The mount serves in between, because a running request may need a parked one.
 const PAUSES: [u64; 4] = [1, 2, 4, 13];
 const BETWEEN_PAUSES: Duration = Duration::from_millis(100);
-/// How long the servers may take to confirm the deferred changes, and a requester to send its request.
+/// How long the servers may take to confirm the deferred changes, a requester to send its request, and the program to start.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 const POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
 const MESSAGE_BYTES_MAX: u64 = 64 << 10;
@@ -90,16 +90,27 @@ impl Handover {
         ensure!(user == rustix::process::geteuid(), "only the user who mounted it may remount it");
         stream.set_read_timeout(Some(WAIT_MAX))?;
         let Message::Remount { program } = receive(stream).context("read the request")? else { bail!("not a request") };
-        let checked = self.command(&program).arg(format!("--can-resume={VERSION}")).output();
-        let checked = checked.with_context(|| format!("run {} in the mount's namespace", program.display()))?;
-        ensure!(checked.status.success(), "{} cannot take over: {}", program.display(), String::from_utf8_lossy(&checked.stderr).trim());
+        self.check(&program)?;
         let paused = self.pause(stream)?;
+        // Nobody serves the mount while the program starts, so it must be able to start during the pause.
+        self.check(&program)?;
         let failed = self.execute(&program, &paused, stream);
         if self.journal.is_none() {
             self.client.journal().set_store(None);
         }
         self.client.save();
         failed
+    }
+
+    /// Has `program` confirm that it can take over.
+    fn check(&self, program: &Path) -> Result<()> {
+        let (mut command, (done, output), name) = (self.command(program), std::sync::mpsc::channel(), program.display());
+        std::thread::Builder::new().spawn(move || done.send(command.arg(format!("--can-resume={VERSION}")).output()))?;
+        let hangs = || format!("{name} does not start: keep the program and the credential on a local disk, not on the volume");
+        let checked = output.recv_timeout(WAIT_MAX).ok().with_context(hangs)?;
+        let checked = checked.with_context(|| format!("run {name} in the mount's namespace"))?;
+        ensure!(checked.status.success(), "{name} cannot take over: {}", String::from_utf8_lossy(&checked.stderr).trim());
+        Ok(())
     }
 
     fn command(&self, program: &Path) -> Command {

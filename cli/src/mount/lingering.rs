@@ -7,9 +7,11 @@
 //! Whether a process's file system still exists is read from sysfs. The process is never asked: it may be frozen, and its mount may be in
 //! another namespace.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use brickraft_fs::volume::{Volume, VolumeClient};
 use rustix::fs::{major, minor};
 use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{Seek, SeekFrom, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -20,6 +22,8 @@ const DEVICES: &str = "/sys/class/bdi";
 /// How long a process may take to finish.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(2);
+/// Begins the line of a record that says why acknowledged changes were lost.
+const FAILED: &str = "failed ";
 
 /// What a process may be writing to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,9 +58,14 @@ fn record_name(device: &str) -> std::io::Result<String> {
     Ok(format!("{device}-{}", fs::symlink_metadata(Path::new(DEVICES).join(device))?.ino()))
 }
 
+/// The same from the number, if sysfs is available.
+pub(super) fn unique_name(device: u64) -> Option<String> {
+    record_name(&device_name(device)).ok()
+}
+
 /// Where the process of the file system `device` listens for `brickraft remount`.
 pub(super) fn socket_path(device: u64) -> Option<PathBuf> {
-    Some(directory()?.with_file_name("mounts").join(record_name(&device_name(device)).ok()?))
+    Some(directory()?.with_file_name("mounts").join(unique_name(device)?))
 }
 
 /// Whether the file system that a record or a socket is named after still exists.
@@ -104,6 +113,13 @@ impl Record {
         self.file.set_len(text.len() as u64)
     }
 
+    /// Leaves a closed client's unreported write error for the umount helper.
+    pub(crate) fn report_errors(&self, client: &VolumeClient) {
+        if let Some(Err(e)) = client.write_errors().map(|errors| errors.at_unmount()) {
+            let _ = (&self.file).seek(SeekFrom::End(0)).and_then(|_| writeln!(&self.file, "{FAILED}{e}"));
+        }
+    }
+
     /// Tells those who wait that this process has finished.
     pub(crate) fn finish(&self) {
         let _ = fs::remove_file(&self.path);
@@ -125,12 +141,22 @@ pub(crate) fn wait_for(resource: &Resource) -> Result<()> {
     wait(|_, listed| listed.contains(&resource.line()))
 }
 
-/// Waits for the process of the file system `device`, unless that is still mounted somewhere.
+/// Opens the record of the mounted file system `device`, which its process removes at its end.
+pub(super) fn open_record(device: u64) -> Option<File> {
+    File::open(directory()?.join(unique_name(device)?)).ok()
+}
+
+/// Waits for the process of the file system `device`, unless that is still mounted somewhere. `record` was opened before the unmount.
 ///
 /// # Errors
-/// It does not finish in time.
-pub(super) fn wait_for_device(device: u64) -> Result<()> {
-    wait(|name, _| name == device_name(device))
+/// It does not finish in time, or has lost changes.
+pub(super) fn wait_for_device(device: u64, record: Option<File>) -> Result<()> {
+    wait(|name, _| name == device_name(device))?;
+    let text = record.and_then(|record| std::io::read_to_string(record).ok()).unwrap_or_default();
+    if let Some(why) = text.lines().find_map(|line| line.strip_prefix(FAILED)) {
+        bail!("unmounted, but some changes were not written ({why}): the mount's log lists them");
+    }
+    Ok(())
 }
 
 /// `matters` gets a record's device and its text.
@@ -151,7 +177,7 @@ fn wait(matters: impl Fn(&str, &str) -> bool) -> Result<()> {
         while is_busy() {
             ensure!(
                 Instant::now() < until,
-                "the process of an earlier mount is still writing after {} s: let it finish, or kill it (`fuser {}` names it)",
+                "the process of an earlier mount is still writing after {} s: let it finish, or kill it and lose its changes (`fuser {}` names it)",
                 WAIT_MAX.as_secs(),
                 path.display()
             );

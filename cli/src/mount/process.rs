@@ -13,7 +13,7 @@ use brickraft_management::client;
 use brickraft_management::speaker::{Credential, Speaker};
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Checks what [`resume`] needs, while the previous program can still go on.
@@ -90,12 +90,20 @@ pub(super) fn resume(args: &MountArgs, parsed: &Parsed, mut inherited: Descripto
             // It may have been interrupted.
             let _ = handover::send(&requester.into(), &Message::Done { pid: std::process::id() });
         }
-        std::thread::spawn(move || {
-            stop.wait();
-            detach_own(&dir, number);
-        });
+        detach_on_signal(stop, dir, number);
         Ok(())
     })
+}
+
+/// Unmounts at the first signal. A process may outlive its mount, and the next mount on `dir` may get the same `number`.
+pub(super) fn detach_on_signal(stop: Stop, dir: PathBuf, number: u64) {
+    let own = lingering::unique_name(number);
+    std::thread::spawn(move || {
+        stop.wait();
+        if lingering::unique_name(number) == own {
+            detach_own(&dir, number);
+        }
+    });
 }
 
 /// Unmounts `dir` as soon as it is not busy, unless another file system than `number` is there by now.
@@ -121,12 +129,14 @@ fn serve(mount: Mount, handover: Handover, announce: impl FnOnce() -> Result<()>
     let record = Record::new(handover.connection.number(), &[Resource::Volume(handover.client.volume().volume.id)]);
     let socket = handover::bind(handover.connection.number()).inspect_err(|e| tracing::info!("brickraft remount will not work: {e:#}"));
     announce()?;
+    let client = Arc::clone(&handover.client);
     let path = socket.map(|(listener, path)| {
         std::thread::spawn(move || handover.listen(&listener));
         path
     });
     let ended = mount.wait().context("serve the mount");
     let _ = path.map(std::fs::remove_file);
+    record.iter().for_each(|record| record.report_errors(&client));
     tidy_log();
     record.iter().for_each(Record::finish);
     ended

@@ -102,7 +102,11 @@ fn send_filler(dir: &Path) -> rustix::io::Result<usize> {
 
 /// Sends the request, and returns the first answer.
 fn request(mounted: &Mounted) -> Result<(UnixStream, Message)> {
-    let request = Message::Remount { program: std::env::current_exe().context("find the path of this executable")? };
+    let program = std::env::current_exe().context("find the path of this executable")?;
+    // The process of a 0.3.0 mount does not check this, and would wait for itself.
+    let is_on_mount = identity(&program).is_ok_and(|(device, _)| device == mounted.device);
+    ensure!(!is_on_mount, "{} is on that mount: copy it to a local disk, and run it from there", program.display());
+    let request = Message::Remount { program };
     let path = lingering::socket_path(mounted.device).context(UNSUPPORTED)?;
     for _ in 0..LISTEN_WAIT_MAX.as_millis() / RETRY.as_millis() {
         if let Ok(stream) = UnixStream::connect(&path) {

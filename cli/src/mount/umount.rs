@@ -26,6 +26,7 @@ pub(super) fn words(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
 /// Has umount(8) do its work without a helper, and waits for the mount's process unless the unmount is lazy.
 pub(super) fn run(dir: &Path, flags: &[OsString]) -> Result<()> {
     let mounted = mounted_on(dir)?;
+    let record = mounted.as_ref().and_then(|mounted| lingering::open_record(mounted.device));
     let mut umount = Command::new("/bin/umount");
     let status = umount.args(["--internal-only", "--no-canonicalize"]).args(flags).arg(dir).status().context("run umount")?;
     if !status.success() {
@@ -33,7 +34,7 @@ pub(super) fn run(dir: &Path, flags: &[OsString]) -> Result<()> {
         std::process::exit(status.code().unwrap_or(1));
     }
     match mounted {
-        Some(mounted) if !flags.iter().any(|flag| flag == "-l") => lingering::wait_for_device(mounted.device),
+        Some(mounted) if !flags.iter().any(|flag| flag == "-l") => lingering::wait_for_device(mounted.device, record),
         _ => Ok(()),
     }
 }

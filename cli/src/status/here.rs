@@ -2,7 +2,7 @@
 
 use crate::mount::is_dead;
 use crate::union::told_branches;
-use brickraft_fs::fuse::{Mount, Mounted, UnionMount, mounts};
+use brickraft_fs::fuse::{Mount, Mounted, UnionMount, is_disconnected, mounts};
 use brickraft_management::survey::look as look_at;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -61,7 +61,11 @@ fn one(mounted: &Mounted) -> Here {
 /// Asked is for the room, which the kernel remembers nothing of.
 fn volume_trouble(dir: &Path) -> Option<String> {
     let e = rustix::fs::statvfs(dir).err()?;
-    Some(if is_dead(Some(e.raw_os_error())) { format!("its process has exited: umount {}", dir.display()) } else { e.to_string() })
+    Some(match is_dead(Some(e.raw_os_error())) {
+        true if is_disconnected(dir) => format!("its process has exited: umount {}", dir.display()),
+        true => "its volume is stopped, deleted or unreachable".into(),
+        false => e.to_string(),
+    })
 }
 
 #[cfg(test)]

@@ -225,8 +225,11 @@ impl Volumes {
         })
     }
 
-    fn close(&self) {
-        self.open.lock().expect("no panic holds it").values().for_each(|client| client.close());
+    fn close(&self, record: Option<&Record>) {
+        for client in self.open.lock().expect("no panic holds it").values() {
+            client.close();
+            record.iter().for_each(|record| record.report_errors(client));
+        }
     }
 }
 
@@ -301,9 +304,10 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
     };
     // Nothing of the caller's file systems stays busy.
     let _ = std::env::set_current_dir("/");
+    let reported = record.clone();
     let close = move || {
         control.iter().for_each(|c| c.close());
-        volumes.close();
+        volumes.close(reported.as_deref());
         tidy_log();
     };
     if sync_umount {

@@ -158,6 +158,14 @@ pub(super) fn unmount(dir: &Path) -> io::Result<()> {
     bare::carry_out(|| Ok(rustix::mount::unmount(dir, UnmountFlags::empty())?))
 }
 
+/// Whether `dir` is on a FUSE mount whose process is gone. `ENOTCONN` from other calls does not show that: a live mount returns it for a
+/// stopped volume. This request is neither cached by the kernel nor sent to a server.
+#[must_use]
+pub fn is_disconnected(dir: &Path) -> bool {
+    use rustix::io::Errno;
+    matches!(rustix::fs::getxattr(dir, super::FILLER_XATTR, &mut [0_u8; 0]), Err(Errno::NOTCONN | Errno::CONNABORTED))
+}
+
 /// Gives a live mount other flags, and its file system too, as `mount -o remount` does.
 ///
 /// # Errors

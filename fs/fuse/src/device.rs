@@ -117,7 +117,7 @@ fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, buffer: &mut [u
     let op_bytes = dispatcher.op_bytes(Head::new(header).opcode).min(len - IN_BYTES);
     let ((op, payload), len) = (rest.split_at_mut(op_bytes), len - IN_BYTES - op_bytes);
     let call = Call::new(header, op);
-    if dispatcher.forget(call, &payload[..len]) {
+    if dispatcher.serve_without_reply(call, &payload[..len]) {
         return;
     }
     let (unique, request) = (Numbers(header).u64(8), || Bytes::from([&header[..], op, &payload[..len]].concat()));

@@ -285,8 +285,8 @@ impl Edge {
     }
 
     pub(super) fn wanted(&self, asker: Asker, request: LockRequest) -> Result<Wanted, Errno> {
-        let LockRequest { file: (ino, fh), owner, lock: FileLock { start, end, kind, pid }, flock } = request;
-        Ok(Wanted { gfid: self.nodes.gfid(ino)?, handle: fh.0, owner, start, end, kind, pid, thread: asker.pid, flock })
+        let LockRequest { file: (ino, fh), owner, lock: FileLock { start, end, kind, pid }, flock, unique } = request;
+        Ok(Wanted { gfid: self.nodes.gfid(ino)?, handle: fh.0, owner, start, end, kind, pid, thread: asker.pid, flock, unique })
     }
 
     /// Puts a token on a handle, once the file's fence is as high.

@@ -122,6 +122,8 @@ pub(super) struct LockRequest {
     pub(super) lock: FileLock,
     /// It comes from flock(2).
     pub(super) flock: bool,
+    /// The request's id, by which an INTERRUPT names it.
+    pub(super) unique: u64,
 }
 
 /// Bytes for a reply, in the buffer that the file system has them in: converting one kind to the other may allocate.
@@ -148,6 +150,14 @@ pub(super) trait FileSystem: std::fmt::Debug + Send + Sync {
 
     /// INIT: returns the capabilities that it wants beyond those that `handshake` requests for every mount.
     fn init(self: Arc<Self>, config: &mut KernelConfig) -> InitFlags;
+
+    /// SYNCFS.
+    fn sync_fs(&self, asker: Asker) -> Res<()>;
+
+    /// INTERRUPT: a signal is pending for the caller of the request `unique`. False asks the kernel to send no more of them.
+    fn interrupt(&self, _unique: u64) -> bool {
+        false
+    }
 
     /// DESTROY.
     fn destroy(&self);

@@ -11,8 +11,12 @@ use std::sync::atomic::Ordering;
 /// Requests that the kernel may have in flight in the background (read-ahead, asynchronous writes).
 const BACKGROUND_MAX: u16 = 64;
 
+/// `FUSE_HAS_SYNCFS` of protocol 7.47, which fuser lacks. The kernel offers it only to a server with `CAP_SYS_ADMIN` on the host.
+const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
+
 /// What every mount asks for.
 const WANTED: InitFlags = InitFlags::FUSE_DO_READDIRPLUS
+    .union(HAS_SYNCFS)
     .union(InitFlags::FUSE_PARALLEL_DIROPS)
     .union(InitFlags::FUSE_ASYNC_DIO)
     .union(InitFlags::FUSE_HANDLE_KILLPRIV_V2)

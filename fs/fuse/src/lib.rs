@@ -47,7 +47,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-pub use attach::{MountFlags, Mounted, SetFlag, detach, mounts, set_flags, set_point_flags};
+pub use attach::{MountFlags, Mounted, SetFlag, detach, is_disconnected, mounts, set_flags, set_point_flags};
 pub use handles::FENCE_IOCTL;
 pub use handshake::Handshake;
 pub use journal_file::JournalFile;
@@ -116,6 +116,8 @@ pub struct Mount {
 impl Mount {
     /// The type in /proc/mounts, by which mount(8) and findmnt(8) know a volume.
     pub const TYPE: &'static str = "fuse.brickraft";
+    /// How the error begins when the kernel cannot resend requests after a crash.
+    pub const CANNOT_SUPERVISE: &'static str = "option supervise needs Linux 6.9 or later";
 
     /// Mounts `volume` on `dir`. It is usable when this returns.
     ///
@@ -149,7 +151,7 @@ impl Mount {
         };
         let raw = Arc::new(session.as_fd().try_clone_to_owned().inspect_err(detached)?);
         if journal.is_some_and(Journal::is_on) {
-            let unsupported = |e| io::Error::other(format!("option supervise needs Linux 6.9 or later (FUSE_NOTIFY_RESEND: {e})"));
+            let unsupported = |e| io::Error::other(format!("{} (FUSE_NOTIFY_RESEND: {e})", Self::CANNOT_SUPERVISE));
             device::resend(&raw).map_err(unsupported).inspect_err(detached)?;
         }
         let (unmounter, number) = (session.unmount_callable(), attach::device_of(dir).inspect_err(detached)?);

@@ -15,7 +15,7 @@ use brickraft_vocabulary::killed;
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -27,6 +27,9 @@ const WAITERS_MAX: usize = 512;
 pub(super) fn waiters_max(by_ring: bool) -> usize {
     if by_ring { (2048 / possible_cpus()).clamp(32, 256) } else { WAITERS_MAX }
 }
+
+/// Interrupted requests that are remembered. An INTERRUPT may overtake its request, and may name one of any kind.
+const INTERRUPTS_MAX: usize = 8 * WAITERS_MAX;
 
 /// Linux's `struct flock.l_type`.
 pub(super) const F_RDLCK: i32 = 0;
@@ -55,6 +58,8 @@ pub(super) struct Wanted {
     pub(super) thread: u32,
     /// Whether it asks by flock(2).
     pub(super) flock: bool,
+    /// The request's id.
+    pub(super) unique: u64,
 }
 
 impl Wanted {
@@ -96,6 +101,7 @@ pub(super) struct Locks {
     waiters_max: usize,
     /// A RELEASE has given up its locks.
     released: Condvar,
+    interrupted: Mutex<VecDeque<u64>>,
     pause: Arc<Pause>,
     journal: Journal,
 }
@@ -103,7 +109,7 @@ pub(super) struct Locks {
 impl Locks {
     pub(super) fn new(volume: Arc<dyn Translator>, waiters_max: usize) -> Self {
         let (handles, waiting, released, pause, journal) = Default::default();
-        Self { volume, handles, waiting, waiters_max, released, pause, journal }
+        Self { volume, handles, waiting, waiters_max, released, interrupted: Mutex::default(), pause, journal }
     }
 
     /// Makes it journal its owners, and park its waiters during a pause.
@@ -229,12 +235,27 @@ impl Locks {
         }
     }
 
+    /// Ends the wait of the request `unique`, if it waits for a lock.
+    pub(super) fn interrupt(&self, unique: u64) {
+        let mut interrupted = self.interrupted.lock().expect("no panic holds it");
+        if interrupted.len() == INTERRUPTS_MAX {
+            interrupted.pop_front();
+        }
+        interrupted.push_back(unique);
+    }
+
+    /// Only INTERRUPT covers callers in other pid namespaces. Only /proc covers a connection on which an earlier release has declined
+    /// INTERRUPT.
+    fn is_interrupted(&self, wanted: &Wanted) -> bool {
+        killed::is_interrupted(wanted.thread) || self.interrupted.lock().expect("no panic holds it").contains(&wanted.unique)
+    }
+
     fn wait(&self, wanted: &Wanted, lock: Lock) -> Result<(), Errno> {
         // Whoever has the file open may lock it.
         let caller = &Caller::new(wanted.thread, User::default());
         loop {
             match self.take(caller, wanted, lock, LockHow::Wait) {
-                Err(Errno::EAGAIN) if killed::is_interrupted(wanted.thread) => return Err(Errno::EINTR),
+                Err(Errno::EAGAIN) if self.is_interrupted(wanted) => return Err(Errno::EINTR),
                 Err(Errno::EAGAIN) if self.pause.is_on() => return Err(ELSEWHERE),
                 Err(Errno::EAGAIN) => {}
                 outcome => return outcome,
@@ -366,7 +387,8 @@ mod tests {
         let volume = Arc::new(Generous(AtomicU64::new(5)));
         let locks = Locks::new(volume.clone().into_translator(), WAITERS_MAX);
         let (gfid, caller) = (Gfid([3; 16]), &Caller::process());
-        let wanted = |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false };
+        let wanted =
+            |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false, unique: 0 };
         let lock = wanted(1).lock().expect("a lock");
         assert_eq!((locks.take(caller, &wanted(1), lock, LockHow::Try), locks.hold_of(1), locks.hold_of(2)), (Ok(()), 5, 0));
         locks.give_up(caller, gfid, lock).expect("given up");
@@ -400,7 +422,8 @@ mod tests {
     fn a_late_release_leaves_the_locks_that_a_process_took_after_its_close() {
         let (volume, gfid, caller) = (Arc::new(Released::default()), Gfid([3; 16]), &Caller::process());
         let locks = Arc::new(Locks::new(volume.clone().into_translator(), WAITERS_MAX));
-        let wanted = |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false };
+        let wanted =
+            |handle| Wanted { gfid, handle, owner: 9, start: 0, end: 9, kind: F_WRLCK, pid: 0, thread: 0, flock: false, unique: 0 };
         locks.set(caller, wanted(1), false, |outcome| outcome.expect("locked"));
         locks.flush(caller, gfid, 1, 9).expect("closed");
         locks.set(caller, wanted(2), false, |outcome| outcome.expect("locked"));

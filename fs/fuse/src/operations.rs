@@ -45,6 +45,15 @@ impl FileSystem for Edge {
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
     }
 
+    fn sync_fs(&self, asker: Asker) -> Res<()> {
+        self.volume.sync_as(&asker.caller())
+    }
+
+    fn interrupt(&self, unique: u64) -> bool {
+        self.locks.interrupt(unique);
+        true
+    }
+
     fn destroy(&self) {
         self.volume.close();
     }
@@ -60,6 +69,7 @@ impl FileSystem for Edge {
             opcode::GETLK
             | opcode::FSYNC
             | opcode::FSYNCDIR
+            | opcode::SYNCFS
             | opcode::FALLOCATE
             | opcode::LSEEK
             | opcode::IOCTL
@@ -289,9 +299,6 @@ impl FileSystem for Edge {
     }
 
     fn get_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<Data> {
-        if name == super::FILLER_XATTR.as_bytes() {
-            return Err(Errno::ENODATA);
-        }
         let caller = &asker.caller();
         let value = self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
         // `ls -l` asks each file for its label, unless it hears that the file system has none.

@@ -1,10 +1,10 @@
 //! The dispatcher: decodes a request, calls the [`FileSystem`], and encodes the reply. It serves volumes and unions, by the device (`device`)
-//! and over io_uring (`ring`). An opcode that is not here gets ENOSYS. That includes INTERRUPT, so the kernel sends no more of them.
+//! and over io_uring (`ring`). An opcode that is not here gets ENOSYS.
 
 use super::convert::node_kind;
 use super::farewell::Farewell;
 use super::filesystem::{Asker, Change, File, FileLock, FileSystem, LockRequest, Lookup, Res, Write};
-use super::pause::Pause;
+use super::pause::{FILLER_XATTR, Pause};
 use super::wire::{Head, Listing, Numbers, Out, cut, handle_of, names, opcode, set_attr};
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Errno, FileKind};
@@ -27,6 +27,7 @@ pub(super) struct Call<'a> {
     pub(super) asker: Asker,
     pub(super) opcode: u32,
     pub(super) ino: INodeNo,
+    unique: u64,
     op: Numbers<'a>,
 }
 
@@ -34,7 +35,13 @@ impl<'a> Call<'a> {
     pub(super) fn new(header: &[u8; 40], op: &'a [u8]) -> Self {
         let head = Head::new(header);
         let user = User { uid: head.uid, gid: head.gid };
-        Self { asker: Asker { pid: head.pid, user }, opcode: head.opcode, ino: INodeNo(head.node), op: Numbers(op) }
+        Self {
+            asker: Asker { pid: head.pid, user },
+            opcode: head.opcode,
+            ino: INodeNo(head.node),
+            unique: Numbers(header).u64(8),
+            op: Numbers(op),
+        }
     }
 
     /// The bytes that a READ, WRITE, READDIR or READDIRPLUS asks to transfer.
@@ -76,7 +83,7 @@ impl<'a> Call<'a> {
     fn lock(&self) -> LockRequest {
         let op = self.op;
         let lock = FileLock { start: op.u64(16), end: op.u64(24), kind: op.u32(32).cast_signed(), pid: op.u32(36) };
-        LockRequest { file: self.file(), owner: op.u64(8), lock, flock: op.u32(40) & LK_FLOCK != 0 }
+        LockRequest { file: self.file(), owner: op.u64(8), lock, flock: op.u32(40) & LK_FLOCK != 0, unique: self.unique }
     }
 }
 
@@ -106,6 +113,7 @@ impl Dispatcher {
         match opcode {
             SETXATTR if self.extended_setxattr.load(Ordering::Relaxed) => 16,
             FORGET | BATCH_FORGET | MKDIR | RENAME | LINK | OPEN | OPENDIR | SETXATTR | GETXATTR | LISTXATTR | ACCESS => 8,
+            INTERRUPT | SYNCFS => 8,
             GETATTR | MKNOD | RENAME2 | FSYNC | FSYNCDIR | CREATE | TMPFILE => 16,
             RELEASE | RELEASEDIR | FLUSH | LSEEK => 24,
             IOCTL | FALLOCATE => 32,
@@ -117,11 +125,12 @@ impl Dispatcher {
         }
     }
 
-    /// Serves FORGET and BATCH_FORGET, which get no reply. Returns false for any other request.
-    pub(super) fn forget(&self, call: Call<'_>, sent: &[u8]) -> bool {
+    /// Serves FORGET, BATCH_FORGET and INTERRUPT, which get no reply. Returns false for any other request.
+    pub(super) fn serve_without_reply(&self, call: Call<'_>, sent: &[u8]) -> bool {
         match call.opcode {
             opcode::FORGET => self.fs.forget(call.ino, call.op.u64(0)),
             opcode::BATCH_FORGET => sent.chunks_exact(16).map(Numbers).for_each(|one| self.fs.forget(INodeNo(one.u64(0)), one.u64(8))),
+            opcode::INTERRUPT => return self.fs.interrupt(call.op.u64(0)),
             _ => return false,
         }
         true
@@ -218,6 +227,7 @@ impl Dispatcher {
             // Only a thread that must not block tries it here. Waiting is left to `answer_later`.
             opcode::SETLKW => fs.set_lock(asker, call.lock()).map_err(|e| if e == Errno::EAGAIN { ELSEWHERE } else { e })?,
             opcode::STATFS => _ = out.stat_fs(&fs.statfs(asker, ino)?),
+            opcode::SYNCFS => fs.sync_fs(asker)?,
             opcode::DESTROY => fs.destroy(),
             _ => return Err(Errno::ENOSYS),
         }
@@ -277,6 +287,7 @@ impl Dispatcher {
                 return self.fs.set_xattr(asker, ino, (name, value), op.u32(4), kills).map(|()| 0);
             }
             opcode::REMOVEXATTR => return self.fs.remove_xattr(asker, ino, cut::<1>(sent)?[0]).map(|()| 0),
+            opcode::GETXATTR if cut::<1>(sent)?[0] == FILLER_XATTR.as_bytes() => return Err(Errno::ENODATA),
             opcode::GETXATTR => self.fs.get_xattr(asker, ino, cut::<1>(sent)?[0])?,
             _ => self.fs.list_xattr(asker, ino)?,
         };

@@ -249,6 +249,18 @@ impl Union {
         }
     }
 
+    /// syncfs(2): syncs the lazy copies and the writable branches, unless the union is `volatile`.
+    ///
+    /// # Errors
+    /// The first error of any of them.
+    pub fn sync_fs(&self) -> Res<()> {
+        if self.config.volatile {
+            return Ok(());
+        }
+        let flushed = self.lazy.try_flush_all();
+        self.view().slots.iter().filter(|slot| slot.writable()).map(|slot| slot.branch.sync_all()).fold(flushed, Result::and)
+    }
+
     fn sync(&self, ino: u64, data_only: bool) -> Res<()> {
         let node = self.table.get(ino)?;
         if self.config.volatile {

@@ -38,6 +38,8 @@ struct Error {
 #[derive(Debug, Default)]
 struct State {
     last: u64,
+    /// Errors up to this number were reported to a syncfs.
+    synced: u64,
     by_object: HashMap<Gfid, Error>,
     /// An error that applies to every object.
     all: Option<Error>,
@@ -57,6 +59,11 @@ impl State {
 
     fn of(&mut self, gfid: Gfid) -> impl Iterator<Item = &mut Error> {
         self.by_object.get_mut(&key(gfid)).into_iter().chain(&mut self.all)
+    }
+
+    fn first(&self, wanted: impl Fn(&Error) -> bool) -> Result<(), Errno> {
+        let errors = self.by_object.values().chain(&self.all).filter(|error| wanted(error));
+        errors.min_by_key(|error| error.number).map_or(Ok(()), |error| Err(error.errno))
     }
 
     /// Marks the errors that `wanted` selects as seen, and returns the first.
@@ -151,6 +158,24 @@ impl WriteErrors {
         self.state().of(gfid).find(|error| error.number > cursor.opened.max(cursor.reported)).map_or(Ok(()), |error| Err(error.errno))
     }
 
+    /// For syncfs. The objects' own fsyncs still get the errors.
+    ///
+    /// # Errors
+    /// The first error of any object since the last call.
+    pub fn at_syncfs(&self) -> Result<(), Errno> {
+        let state = &mut *self.state();
+        let synced = std::mem::replace(&mut state.synced, state.last);
+        state.first(|error| error.number > synced)
+    }
+
+    /// For the unmount.
+    ///
+    /// # Errors
+    /// The first error of any object that no fsync has reported.
+    pub fn at_unmount(&self) -> Result<(), Errno> {
+        self.state().first(|error| !error.seen)
+    }
+
     /// For callers without a descriptor. Descriptors that are open still get the error.
     ///
     /// # Errors
@@ -188,6 +213,14 @@ mod tests {
         let mut later = errors.open(FILE);
         assert_eq!((errors.at_close(FILE, later), errors.at_fsync(FILE, &mut later)), (Ok(()), Err(Errno::EIO)));
         assert_eq!(errors.at_fsync(FILE, &mut errors.open(FILE)), Ok(()));
+    }
+
+    #[test]
+    fn syncfs_reports_an_error_once_and_leaves_it_for_fsync_and_the_unmount() {
+        let errors = WriteErrors::default();
+        errors.record(FILE, Errno::ENOSPC);
+        assert_eq!([errors.at_syncfs(), errors.at_syncfs(), errors.at_unmount()], [Err(Errno::ENOSPC), Ok(()), Err(Errno::ENOSPC)]);
+        assert_eq!([errors.take(FILE), errors.at_unmount()], [Err(Errno::ENOSPC), Ok(())]);
     }
 
     #[test]

@@ -9,9 +9,10 @@ pub fn is_killed(thread: u32) -> bool {
 }
 
 /// True when a signal waits for the thread that it would take now, or when there is no such thread any more. It cannot take it before
-/// it has the kernel's answer.
+/// it has the kernel's answer. False for a thread that /proc does not show, such as thread 0: one of another pid namespace.
 pub fn is_interrupted(thread: u32) -> bool {
-    std::fs::read_to_string(format!("/proc/{thread}/status")).map_or(true, |status| has_signal(&status))
+    let is_gone = |_| i32::try_from(thread).is_err() || has_exited(thread);
+    std::fs::read_to_string(format!("/proc/{thread}/status")).map_or_else(is_gone, |status| has_signal(&status))
 }
 
 /// Signals that do not ask a process to stop what it is doing: SIGCHLD to SIGURG, SIGVTALRM, SIGPROF, SIGWINCH, and glibc's own two.
@@ -74,7 +75,7 @@ mod tests {
             |own: u64, shared: u64, blocked: u64| format!("SigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\n");
         assert!(has_signal(&status(2, 0, 0)) && has_signal(&status(0, 3, 1)));
         assert!(!has_signal(&status(0, 0, 1)) && !has_signal(&status(2, 2, 2)));
-        assert!(is_interrupted(u32::MAX));
+        assert!(is_interrupted(u32::MAX) && !is_interrupted(0));
         let interrupts = |signal: u32| has_interrupt(&status(0, 1 << (signal - 1), 0));
         assert!([1, 2, 10, 14, 15].into_iter().all(interrupts) && ![17, 18, 20, 23, 27, 28, 33].into_iter().any(interrupts));
     }

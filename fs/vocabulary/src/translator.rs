@@ -124,6 +124,14 @@ pub trait Translator: Send + Sync + 'static {
     /// See [`Volume::set_no_atime`].
     fn set_no_atime(&self, _no_atime: NoAtime) {}
 
+    /// See [`Volume::sync_fs`].
+    ///
+    /// # Errors
+    /// As there.
+    fn sync_as(&self, _caller: &Caller) -> Result<(), Errno> {
+        Ok(())
+    }
+
     /// See [`Volume::close`].
     fn close(&self) {}
 }
@@ -187,6 +195,10 @@ impl<T: Translator> Volume for T {
 
     fn set_no_atime(&self, no_atime: NoAtime) {
         Translator::set_no_atime(self, no_atime);
+    }
+
+    fn sync_fs(&self) -> Result<(), Errno> {
+        with_current(|caller| self.sync_as(caller))
     }
 
     fn close(&self) {
@@ -260,6 +272,10 @@ impl<V: Volume + ?Sized> Translator for Adapter<V> {
 
     fn set_no_atime(&self, no_atime: NoAtime) {
         self.0.set_no_atime(no_atime);
+    }
+
+    fn sync_as(&self, caller: &Caller) -> Result<(), Errno> {
+        caller.as_current(|| self.0.sync_fs())
     }
 
     fn close(&self) {

@@ -129,7 +129,16 @@ pub trait Volume: Send + Sync + 'static {
     /// Which reads leave access times as they are, from now on.
     fn set_no_atime(&self, _no_atime: NoAtime) {}
 
-    /// Tells the servers that the client is leaving. A mount may call it several times at its end.
+    /// syncfs(2): makes all changes of this client durable.
+    ///
+    /// # Errors
+    /// The servers did not answer, or a change has failed since the last call.
+    fn sync_fs(&self) -> Result<(), Errno> {
+        Ok(())
+    }
+
+    /// Delivers and syncs the client's changes, and tells the servers that it is leaving. Deferred changes are waited for without a
+    /// time limit. A mount may call it several times at its end.
     fn close(&self) {}
 
     /// The same volume with the caller as an argument.

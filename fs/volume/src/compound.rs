@@ -2,14 +2,14 @@
 //! because its predecessor may have carried out some of them.
 
 use crate::view::Route;
-use crate::{Again, Asked, Client};
+use crate::{Again, Asked, Client, ClientOptions};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step, one_by_one};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, OBJECT_LEASES, SEVERAL, STRIPES};
 use bytes::Bytes;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Gives each outcome of an answer its share of the payload.
 pub(super) fn outcomes(answer: Vec<(Result<Reply, Errno>, u32)>, mut data: Bytes) -> Vec<Outcome> {
@@ -33,7 +33,8 @@ impl Client {
             return vec![Err(Errno::EIO)];
         }
         let ticket = self.session.begin(steps.len()).opening(steps.iter().filter_map(Step::fop));
-        let mut outcomes = self.compound_numbered(caller, (ticket.op(), false), steps, payload);
+        let timeout = if steps.iter().all(Step::is_late) { self.deferred_timeout() } else { self.options.op_timeout };
+        let mut outcomes = self.compound_numbered(caller, (ticket.op(), false), timeout, steps, payload);
         drop(ticket);
         if let Some(refusal @ Err(Errno::ESTALE)) = outcomes.last_mut()
             && hold != 0
@@ -43,11 +44,18 @@ impl Client {
         outcomes
     }
 
-    /// The same under the session's numbers from `first` on; `tried`: it may have been executed before.
+    /// How long deferred operations are retried under the same numbers. Servers keep the replies of a disconnected session only for the
+    /// default timeout, so a later retry could execute them twice.
+    pub(super) fn deferred_timeout(&self) -> Duration {
+        self.options.op_timeout.min(ClientOptions::default().op_timeout)
+    }
+
+    /// [`Self::compound`] under the session's numbers from `first` on; `tried`: it may have been executed before.
     pub(super) fn compound_numbered(
         &self,
         caller: &Caller,
         (first, mut tried): (u64, bool),
+        timeout: Duration,
         steps: &[Step],
         payload: &[u8],
     ) -> Vec<Outcome> {
@@ -58,7 +66,7 @@ impl Client {
             Step::LeaseObject | Step::ReadLeased { .. } => needs | OBJECT_LEASES,
             _ => needs,
         });
-        let answer = self.persist(caller, Some((first, &steps)), self.options.op_timeout, |route, features, _, deadline| {
+        let answer = self.persist(caller, Some((first, &steps)), timeout, |route, features, _, deadline| {
             if features & needs != needs {
                 return Ok(Ok(None));
             }
@@ -80,7 +88,9 @@ impl Client {
 
     /// Counts the files that `steps` have opened and closed.
     pub(super) fn note_opens(&self, steps: &[Step], outcomes: &[Outcome]) {
-        for (step, outcome) in steps.iter().zip(outcomes) {
+        // Undelivered ones are counted when they are replayed.
+        let is_replayed = |(step, outcome): &(&Step, &Outcome)| step.is_late() && **outcome == Err(Errno::ENOTCONN);
+        for (step, outcome) in steps.iter().zip(outcomes).filter(|pair| !is_replayed(pair)) {
             // What was closed is closed, whatever the servers say.
             if let Some(fop) = step.fop()
                 && (outcome.is_ok() || matches!(fop, Fop::Release { .. }))

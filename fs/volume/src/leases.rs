@@ -67,6 +67,16 @@ pub(crate) trait LeaseClient: Translator {
         false
     }
 
+    /// Whether a call that has `waited` for an unreachable group should fail.
+    fn has_timed_out(&self, _waited: Duration) -> bool {
+        false
+    }
+
+    /// Whether the group was removed from the volume.
+    fn is_removed(&self) -> bool {
+        false
+    }
+
     /// Which reads leave access times as they are.
     fn no_atime(&self) -> NoAtime {
         NoAtime::default()

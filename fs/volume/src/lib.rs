@@ -562,6 +562,14 @@ impl LeaseClient for GroupClient {
         self.0.session.is_stalled()
     }
 
+    fn has_timed_out(&self, waited: Duration) -> bool {
+        waited >= self.0.options.op_timeout || !self.0.view.is_in_service()
+    }
+
+    fn is_removed(&self) -> bool {
+        self.0.view.has_gone()
+    }
+
     fn no_atime(&self) -> NoAtime {
         self.0.view.no_atime()
     }

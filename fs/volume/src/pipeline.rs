@@ -4,7 +4,7 @@
 //! connections they would share the link and all arrive at the end.
 //!
 //! Only the case without trouble is pipelined. After a refusal or a broken connection the remaining requests are retried one by one,
-//! in order and under the same numbers.
+//! in order and under the same numbers. When one times out, those behind it fail too, so that none overtakes it.
 
 use crate::network::Connection;
 use crate::session::Ticket;
@@ -13,7 +13,7 @@ use crate::{Again, Client};
 use brickraft_driver as driver;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::PAYLOAD_BYTES_MAX;
+use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::pipeline::{Pipeline, Request};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome};
 use brickraft_vocabulary::wire::{ClientMessage, PIPELINING, SeveralAnswer};
@@ -40,15 +40,17 @@ pub(super) struct Window<'a> {
     requests: VecDeque<Unanswered<'a>>,
     /// While there is one, all of `requests` are in flight on it.
     link: Option<(Route, Box<dyn Connection>)>,
+    /// A request ahead of all `requests` has timed out.
+    has_timed_out: bool,
 }
 
 impl<'a> Window<'a> {
     pub(super) const fn new(client: &'a Client, caller: Caller) -> Self {
-        Self { client, caller, requests: VecDeque::new(), link: None }
+        Self { client, caller, requests: VecDeque::new(), link: None, has_timed_out: false }
     }
 
     fn deadline(&self) -> Instant {
-        driver::now() + self.client.options.op_timeout
+        driver::now() + self.client.deferred_timeout()
     }
 
     /// A connection to a primary that knows this mount and pipelines.
@@ -97,7 +99,7 @@ impl Pipeline for Window<'_> {
 
     fn send(&mut self, request: Request) {
         if self.requests.is_empty() {
-            self.link = self.connect();
+            (self.link, self.has_timed_out) = (self.connect(), false);
         }
         let ticket = self.client.session.begin(request.steps.len()).opening(request.steps.iter().filter_map(|step| step.fop()));
         let sent = self.link.is_some().then(driver::now);
@@ -109,14 +111,20 @@ impl Pipeline for Window<'_> {
 
     fn receive(&mut self) -> Option<(Request, Vec<Outcome>)> {
         let oldest = self.requests.pop_front()?;
+        let deadline = self.deadline();
         let outcomes = self.read(&oldest).unwrap_or_else(|| {
             self.link = None;
             let Request { steps, payload } = &oldest.request;
+            let timeout = deadline.saturating_duration_since(driver::now());
+            if self.has_timed_out || timeout.is_zero() {
+                return vec![Err(Errno::ENOTCONN)];
+            }
             if Mutation::RenumberPipelinedRetry.is_on() {
                 return self.client.compound(&self.caller, steps, payload);
             }
-            self.client.compound_numbered(&self.caller, (oldest.ticket.op(), oldest.sent.is_some()), steps, payload)
+            self.client.compound_numbered(&self.caller, (oldest.ticket.op(), oldest.sent.is_some()), timeout, steps, payload)
         });
+        self.has_timed_out |= outcomes == [Err(Errno::ENOTCONN)];
         if let Some((route, connection)) = self.link.take_if(|_| self.requests.is_empty()) {
             self.client.keep(route.primary, connection);
         }

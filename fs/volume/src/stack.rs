@@ -1,6 +1,8 @@
 //! The top of the translator stack.
 
+mod redelivery;
 mod resume;
+mod sync;
 
 use crate::distribute::{Distribute, add_space};
 use crate::network::Network;
@@ -24,13 +26,15 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use brickraft_vocabulary::wire::NoAtime;
 use bytes::Bytes;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+
+type Groups = Distribute<WriteBehind<GroupClient>>;
 
 /// The client of a volume: read-ahead over stripe over distribute over write-behind over the client of each replica group.
 #[derive(Debug)]
 pub struct VolumeClient {
     view: Arc<View>,
-    groups: Arc<Distribute<WriteBehind<GroupClient>>>,
+    groups: Arc<Groups>,
     stripe: Arc<Stripe<WriteBehind<GroupClient>>>,
     read_ahead: Arc<ReadAhead>,
     errors: Arc<WriteErrors>,
@@ -52,23 +56,27 @@ impl VolumeClient {
 
     /// Builds the stack, without sending anything. `sessions` has the keys of those that are continued, by group.
     fn assemble(view: Arc<View>, options: ClientOptions, sessions: Vec<Option<SessionKey>>) -> Self {
-        let (known, of) = (Arc::clone(&view), Arc::clone(&view));
-        let source = move |search: Option<u64>| search.map_or_else(|| known.known(), |version| known.known_after(version));
+        let of = Arc::clone(&view);
         let errors = Arc::<WriteErrors>::default();
         let shared = Arc::clone(&errors);
         // The journal of an earlier program can have a different key for each group.
         let key = sessions.iter().find_map(|key| *key).unwrap_or_else(|| SessionKey::new(brickraft_driver::random()));
         let server_sessions = ServerSessions::new(key);
-        let client = move |group: usize| {
+        let client = move |group: usize, groups: Weak<Groups>| {
             let view = Arc::new(of.of_group(group));
-            let known = Arc::clone(&view);
+            let (known, newest) = (Arc::clone(&view), Arc::clone(&view));
             let own = sessions.get(group).copied().flatten().filter(|saved| *saved != key).map(ServerSessions::new);
             let client = GroupClient::new(view, options, own.as_ref().unwrap_or(&server_sessions));
             let client = WriteBehind::with_errors(client, Arc::clone(&shared), move || known.behind(options.write_behind));
             resume::save_group(&client, false);
-            client
+            client.with_replayer(Box::new(move |caller, all| {
+                groups.upgrade().map(|groups| redelivery::replay(&newest, &groups, group, caller, all)).unwrap_or_default()
+            }))
         };
-        let groups = Arc::new(Distribute::new(Box::new(source), client).with_errors(Arc::clone(&errors)));
+        let groups = Arc::new_cyclic(|groups: &Weak<Groups>| {
+            let (source, groups) = (redelivery::table_source(Arc::clone(&view), groups.clone()), groups.clone());
+            Distribute::new(Box::new(source), move |group| client(group, groups.clone())).with_errors(Arc::clone(&errors))
+        });
         let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
         Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), top: Top(Gfid::ROOT) }
     }
@@ -151,7 +159,18 @@ impl Translator for VolumeClient {
         self.groups.undisturbed_in(self.top.inward(dir))
     }
 
+    fn sync_as(&self, caller: &Caller) -> Result<(), Errno> {
+        sync::sync(&self.groups, caller).and_then(|()| self.errors.at_syncfs())
+    }
+
     fn close(&self) {
-        self.closed.call_once(|| self.groups.close());
+        self.closed.call_once(|| match sync::close(&self.groups) {
+            Ok(()) => {}
+            Err(Errno::ENOTCONN) => tracing::warn!("unmount: the bricks have received all changes, but did not confirm the sync"),
+            Err(e) => {
+                tracing::error!(%e, "unmount: the sync failed");
+                self.errors.record_for_all(e);
+            }
+        });
     }
 }

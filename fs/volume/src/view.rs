@@ -296,6 +296,11 @@ impl View {
         state.view.volume.groups.get(self.group).is_none_or(Vec::is_empty)
     }
 
+    /// Whether the volume was deleted, or closed to this host.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.shared.state.read().expect("no panic holds it").service == Service::Deleted
+    }
+
     /// False when nothing can be done with the volume before an operator does something.
     pub(super) fn is_in_service(&self) -> bool {
         !matches!(self.shared.state.read().expect("no panic holds it").service, Service::Stopped | Service::Deleted)

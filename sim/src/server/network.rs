@@ -117,6 +117,10 @@ impl platform::Network for Network {
 
 impl client::Network for Network {
     fn view(&self, server: &str, volume: &str, limit: Duration) -> Result<VolumeView, Unanswered> {
+        // The threads of a killed process run on. They stop retrying deferred changes only if the volume seems to be gone.
+        if !crate::os::current_process().is_alive() {
+            return Err(Unanswered::Refused("the process was killed".into()));
+        }
         block_on(ask(server, &Ask::VolumeView { name: volume.into(), features: FEATURES }, limit))
     }
 

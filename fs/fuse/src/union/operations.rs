@@ -60,6 +60,10 @@ impl FileSystem for Edge {
         wanted
     }
 
+    fn sync_fs(&self, _: Asker) -> Res<()> {
+        self.union.sync_fs()
+    }
+
     fn destroy(&self) {
         self.union.close();
     }
@@ -90,6 +94,7 @@ impl FileSystem for Edge {
             | opcode::COPY_FILE_RANGE
             | opcode::FSYNC
             | opcode::FSYNCDIR
+            | opcode::SYNCFS
             | opcode::DESTROY => Length::Long,
             // Reads, and requests that are not served.
             _ => Length::Look,

@@ -320,6 +320,10 @@ impl Branch for VolumeBranch {
         self.done(&Fop::Fsync { gfid: gfid(file)?, data_only })
     }
 
+    fn sync_all(&self) -> Res<()> {
+        self.volume.sync_fs()
+    }
+
     fn statfs(&self) -> Res<StatFs> {
         match self.call(&Fop::StatFs)? {
             Reply::StatFs(s) => Ok(s),

@@ -205,11 +205,14 @@ impl LazyFiles {
 
     /// Syncs all that is dirty.
     pub(crate) fn flush_all(&self) {
+        // It latches, or is tried again, and is logged.
+        let _ = self.try_flush_all();
+    }
+
+    /// The same, and returns the first error.
+    pub(crate) fn try_flush_all(&self) -> Res<()> {
         let dirty: Vec<_> = lock(&self.dirty).files.values().cloned().collect();
-        for lazy in dirty {
-            // It latches, or is tried again, and is logged.
-            let _ = self.flush(&lazy, None, true);
-        }
+        dirty.iter().map(|lazy| self.flush(lazy, None, true)).fold(Ok(()), Result::and)
     }
 
     /// A file has bits that are not on the disk; whether that are as many files as there may be.

@@ -53,6 +53,11 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
+    /// Creates an object in the bucket of its gfid, which is not that of its parent.
+    pub(super) fn create_with_gfid(&self, caller: &Caller, at: At<'_>, fop: Fop) -> Result<(), Errno> {
+        self.create_in(caller, at, fop).map(drop).map_err(|e| if e == HOME_DOWN { Errno::ENOTCONN } else { e })
+    }
+
     fn create_in(&self, caller: &Caller, at: At<'_>, mut fop: Fop) -> Result<Attr, Errno> {
         caller.waits()?;
         let kind = if matches!(fop, Fop::MkDir { .. }) { FileKind::Dir } else { FileKind::File };

@@ -37,6 +37,7 @@ mod projects;
 pub(crate) mod relabel;
 mod remove;
 mod rename;
+pub(crate) mod replay;
 mod requests;
 mod resolve;
 mod room;
@@ -138,6 +139,11 @@ impl<V: Translator> Distribute<V> {
     /// The clients of the groups that have been used.
     pub(crate) fn clients(&self) -> impl Iterator<Item = &V> {
         self.groups.opened()
+    }
+
+    /// The same, with the number of each group.
+    pub(crate) fn numbered(&self) -> impl Iterator<Item = (usize, &V)> {
+        self.groups.numbered()
     }
 
     /// Repeats `attempt` while it fails with [`CHANGED`], or with `EBUSY` because of another operation's intent.

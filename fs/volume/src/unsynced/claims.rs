@@ -152,6 +152,10 @@ impl Claims {
         self.last
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty() && self.untracked.is_none()
+    }
+
     pub(super) const fn next(&mut self) -> u64 {
         self.last += 1;
         self.last
@@ -374,7 +378,7 @@ impl Claims {
         } else if let Fop::Fsync { gfid, data_only } = *fsync {
             self.retain_of(gfid, |part, claim| !covers(claim.stamp.number) || (data_only && *part >= Part::Attributes));
         }
-        if self.all.is_empty() && self.untracked.is_none() {
+        if self.is_empty() {
             self.since = None;
             self.set_oldest(None);
         }

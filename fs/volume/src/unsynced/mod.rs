@@ -7,7 +7,8 @@
 //!
 //! Lost changes are not sent again: they could overwrite what other mounts have written since.
 //!
-//! A claim ends with an fsync that covers it, or with the sync of the whole group that the mount asks for after [`UNSYNCED_MAX`].
+//! A claim ends with an fsync that covers it, or with the sync of the whole group that the mount asks for at syncfs, at its
+//! unmount, and after [`UNSYNCED_MAX`].
 
 mod claims;
 #[cfg(test)]
@@ -68,7 +69,7 @@ impl StreamTracker<'_> {
 }
 
 /// Each step with its part of the payload.
-fn with_data<'a>(steps: &'a [Step], mut payload: &'a [u8]) -> impl Iterator<Item = (&'a Step, &'a [u8])> {
+pub(crate) fn with_data<'a>(steps: &'a [Step], mut payload: &'a [u8]) -> impl Iterator<Item = (&'a Step, &'a [u8])> {
     steps.iter().map(move |step| (step, payload.split_off(..step.bytes().min(payload.len())).unwrap_or_default()))
 }
 
@@ -161,17 +162,23 @@ impl Unsynced {
             // A move syncs its objects. If one comes back later, it has changed in ways that these claims know nothing of.
             self.claims().retain_objects(group.verifier(), |gfid| gfid.is_per_group() || group.is_home_of(gfid));
         }
-        let sync = || {
-            if self.claims().is_due(now, UNSYNCED_MAX) {
-                let outcomes = self.track(caller, group, &[Step::plain(SYNC_GROUP)], &[], || vec![group.call_as(caller, &SYNC_GROUP, &[])]);
-                if outcomes == [Err(Errno::EREMCHG)] {
-                    // The group was removed after its files had been moved.
-                    *self.claims() = Claims::default();
-                }
-            }
-        };
-        if !group.is_stalled() && self.verify(caller, group).is_ok() {
-            sync();
+        if !group.is_stalled() && self.verify(caller, group).is_ok() && self.claims().is_due(now, UNSYNCED_MAX) {
+            let _ = self.sync(caller, group);
         }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.claims().is_empty()
+    }
+
+    /// Syncs the whole group. Losses are recorded in the mount's errors.
+    pub(crate) fn sync(&self, caller: &Caller, group: &impl LeaseClient) -> Result<(), Errno> {
+        match self.track(caller, group, &[Step::plain(SYNC_GROUP)], &[], || vec![group.call_as(caller, &SYNC_GROUP, &[])]).pop() {
+            // The group was removed after its files had been moved.
+            Some(Err(Errno::EREMCHG)) => *self.claims() = Claims::default(),
+            Some(Err(e)) => return Err(e),
+            _ => {}
+        }
+        Ok(())
     }
 }

@@ -55,7 +55,7 @@ impl State {
         let user = caller.user();
         self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
-            self.queue.push(Deferred { fop, data: payload.to_vec(), user, time, changed, also: Vec::new() });
+            self.queue.push(Deferred { fop, data: payload.to_vec(), user, time, changed, also: Vec::new(), end: 0 });
         }
     }
 
@@ -217,6 +217,7 @@ impl State {
             Some(offset) => self.defer_in_pieces(caller, (gfid, offset), payload, time, changed),
             None => self.defer(caller, fop.clone(), payload, time, changed),
         }
+        self.queue.set_end(end);
         caller.answered_under(None);
         Some(plain(Reply::Written { len, attr }))
     }
@@ -315,7 +316,7 @@ impl State {
             None => self.cache.touch(moved.gfid),
         };
         let also = [Some(moved), replaced].into_iter().flatten().map(|name| name.gfid).collect();
-        self.queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user: caller.user(), time, changed: 0, also });
+        self.queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user: caller.user(), time, changed: 0, also, end: 0 });
         Some(plain(Reply::Done))
     }
 
@@ -356,7 +357,7 @@ impl State {
 
     /// Whether every request goes to the servers. Once the mount is closed there is no sender, and a wait for the queue would never end.
     pub(super) fn is_bypassed(&self) -> bool {
-        self.is_closed || self.trusted.is_some_and(|from| driver::now() < from)
+        self.is_closed || self.is_draining || self.is_replaying || self.trusted.is_some_and(|from| driver::now() < from)
     }
 
     /// For some time the servers are asked for everything.

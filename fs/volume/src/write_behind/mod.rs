@@ -13,6 +13,7 @@
 //!   deferred changes, and keeps other mounts out of them until those have arrived.
 //! - **Errors.** A change is deferred only if the servers should not refuse it: the name is free, the disk has room, and the same kind of
 //!   change has succeeded in that directory. If it fails anyway, fsync and close report it ([`WriteErrors`]) and deferring pauses.
+//! - **Outages and moves.** A change stays in the queue until a group has taken or refused it ([`redelivery`]), also after the unmount.
 //! - **Loss.** If the mount's host crashes, the changes of the last moments ([`LINGER`] plus the time in transit) are lost, as on a local
 //!   file system without fsync. An fsync waits for all changes that it covers.
 
@@ -30,6 +31,7 @@ mod queue;
 mod quick_read;
 mod quota;
 mod readdir_ahead;
+mod redelivery;
 mod resume;
 mod room;
 mod scope;
@@ -38,6 +40,7 @@ mod sender;
 mod shared_tests;
 mod shown;
 mod spare;
+mod sync;
 #[cfg(test)]
 mod tests;
 
@@ -65,7 +68,7 @@ use lease_request::LeaseRequest;
 use queue::{Needs, Queue};
 use room::Room;
 use scope::{Basis, OFTEN, Wanted};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// More may come that goes with the same request, unless somebody waits.
@@ -84,8 +87,6 @@ const DISTRUST: Duration = Duration::from_secs(10);
 const RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often a waiting caller checks whether it was interrupted.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// An unmount drops the deferred changes once the servers have confirmed none of them for so long.
-const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A write of this size is taken for the start of a large file.
 const STREAM_WRITE_BYTES_MIN: usize = 128 << 10;
 
@@ -113,6 +114,7 @@ struct Shared<V> {
     options: Box<dyn Fn() -> Behind + Send + Sync>,
     state: Mutex<State>,
     unsynced: Unsynced,
+    replayer: OnceLock<redelivery::Replayer>,
     /// There is something to send, or somebody waits for it.
     work: Condvar,
     /// Something was done.
@@ -143,6 +145,12 @@ struct State {
     used: Option<Instant>,
     /// Whether the sender runs, and the thread that renews the leases.
     running: [bool; 2],
+    /// The oldest operations of the queue are being replayed.
+    is_replaying: bool,
+    /// The group had been removed at the last replay, so it has executed no later request.
+    is_removed: bool,
+    /// The unmount has begun.
+    is_draining: bool,
     is_closed: bool,
 }
 
@@ -162,6 +170,7 @@ impl<V: LeaseClient> WriteBehind<V> {
             options: Box::new(options),
             state,
             unsynced,
+            replayer: OnceLock::new(),
             work,
             done,
             renewal,
@@ -313,7 +322,7 @@ impl<V: LeaseClient> Shared<V> {
             Some(_) if state.room.is_ample() => false,
             _ => state.queue.is_full() && caller.limit(|| false).is_none() && state.queue.holds_up(&Needs::of(steps)),
         };
-        while caller.may_wait() && must_wait(&state) && !self.is_interrupted(caller) {
+        while caller.may_wait() && !state.is_replaying && must_wait(&state) && !self.is_interrupted(caller) {
             (state, _) = self.done.wait_timeout(state, LOOK_AGAIN).expect("no panic holds it");
         }
         state
@@ -574,6 +583,9 @@ impl<V: LeaseClient> Shared<V> {
         let (mut killed, limit) = (false, caller.limit(|| self.volume.is_stalled()).map(|limit| driver::now() + limit));
         let (began, earlier, mut is_starving) = (driver::now(), state.queue.changes(), false);
         while state.queue.holds_up(needs) && !killed && until.or(limit).is_none_or(|until| driver::now() < until) {
+            if state.is_replaying && self.volume.has_timed_out(driver::since(began)) {
+                break;
+            }
             if !is_starving && state.queue.confirmed() > earlier && driver::since(began) >= LOOK_AGAIN {
                 (is_starving, state.queue.starving) = (true, state.queue.starving + 1);
             }
@@ -591,25 +603,6 @@ impl<V: LeaseClient> Shared<V> {
             () if until.is_none() && state.queue.holds_up(needs) => Err(Errno::ENOTCONN),
             () => Ok(state),
         }
-    }
-
-    /// Waits for the deferred changes for as long as the servers make progress, and logs those that are left.
-    fn drain(&self) {
-        let mut state = self.state();
-        state.waiting += 1;
-        self.wake_sender(&mut state);
-        while state.queue.has_changes() {
-            let confirmed = state.queue.confirmed();
-            let stuck = |state: &mut State| state.queue.confirmed() == confirmed && state.queue.has_changes();
-            let waited;
-            (state, waited) = self.done.wait_timeout_while(state, UNMOUNT_WAIT_MAX, stuck).expect("no panic holds it");
-            if waited.timed_out() {
-                let what = state.queue.describe();
-                tracing::error!("unmount: no server answered for {} s; dropping {what}", UNMOUNT_WAIT_MAX.as_secs());
-                break;
-            }
-        }
-        state.waiting -= 1;
     }
 }
 
@@ -690,9 +683,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
     }
 
     fn close(&self) {
-        // The servers close by themselves what is open.
-        self.0.state().queue.drop_closes();
-        self.0.drain();
+        self.drain();
         self.0.stop();
         self.0.volume.close();
     }

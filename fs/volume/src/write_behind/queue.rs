@@ -42,6 +42,8 @@ pub(super) struct Deferred {
     pub(super) changed: u64,
     /// What it changes and does not name.
     pub(super) also: Vec<Gfid>,
+    /// Of an append: the file's size afterwards.
+    pub(super) end: u64,
 }
 
 impl Deferred {
@@ -338,6 +340,13 @@ impl Queue {
         true
     }
 
+    /// Sets [`Deferred::end`] of the last operation.
+    pub(super) fn set_end(&mut self, end: u64) {
+        if let Some(last) = self.waiting.back_mut() {
+            last.end = end;
+        }
+    }
+
     /// Merges a commit into the file's last operation, if that is a commit of the same extent.
     pub(super) fn merge_commit(&mut self, gfid: Gfid, (id, end): (u64, u64), (user, time): (User, TimeSpec), changed: u64) -> bool {
         let last = self.waiting.iter_mut().rev().take(LOOKS_BACK_MAX).find(|deferred| deferred.touches().any(|other| other == gfid));
@@ -440,7 +449,7 @@ mod tests {
     fn fill(queue: &mut Queue, fop: &Fop) -> usize {
         let (user, time, before) = (User::default(), TimeSpec::default(), queue.waiting.len());
         while queue.has_room_for(fop, 0) {
-            queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user, time, changed: 0, also: Vec::new() });
+            queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user, time, changed: 0, also: Vec::new(), end: 0 });
         }
         queue.waiting.len() - before
     }

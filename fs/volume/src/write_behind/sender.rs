@@ -4,6 +4,7 @@
 //! when the group is not in use, and start again on demand.
 
 use super::queue::Batch;
+use super::redelivery::Sent;
 use super::{LINGER, RENEW, Shared, State, USED};
 use crate::leases::LeaseClient;
 use brickraft_driver::{self as driver, thread};
@@ -92,7 +93,7 @@ impl<V: LeaseClient> Shared<V> {
         if has_backlog {
             self.stream(batch)
         } else {
-            self.send(&batch)
+            self.send(batch)
         }
         true
     }
@@ -105,17 +106,21 @@ impl<V: LeaseClient> Shared<V> {
         state.queue.take()
     }
 
-    fn send(&self, batch @ Batch { operations, request, user, .. }: &Batch) {
-        let began = driver::now();
+    fn send(&self, batch: Batch) {
+        let (began, fsyncs, Batch { operations, request, user, .. }) = (driver::now(), batch.fsyncs(), batch);
         // No process waits for this request, so nothing interrupts it.
-        let outcomes = self.request(&Caller::new(0, *user), &request.steps, &request.payload);
+        let outcomes = self.request(&Caller::new(0, user), &request.steps, &request.payload);
+        let sent = Sent { operations, request, outcomes };
+        if sent.needs_replay() {
+            return self.redeliver(user, vec![sent]);
+        }
         let mut state = self.state();
-        state.queue.measure(operations.len(), driver::since(began));
-        state.ended(operations, request, &outcomes);
+        state.queue.measure(sent.operations.len(), driver::since(began));
+        state.ended(&sent.operations, &sent.request, &sent.outcomes);
         self.done.notify_all();
         // Group commit: the writers that were just released will sync again soon. Without a wait for them the writers would stay
         // in two halves that take turns, and each half would pay for a flush.
-        let writers = if batch.fsyncs() > 0 { batch.fsyncs() + state.queue.fsyncs() } else { 0 };
+        let writers = if fsyncs > 0 { fsyncs + state.queue.fsyncs() } else { 0 };
         if writers > 1 {
             let is_gathering = |state: &mut State| state.queue.fsyncs() < writers && !state.queue.is_full();
             drop(self.work.wait_timeout_while(state, (driver::since(began) / 2).min(COMMIT_DELAY_MAX), is_gathering));
@@ -128,25 +133,30 @@ impl<V: LeaseClient> Shared<V> {
         let (mut pipeline, tracker) = (self.volume.pipeline(Caller::new(0, user)), self.unsynced.track_stream());
         let (mut next, mut in_flight) = (Some(first), VecDeque::new());
         let (began, mut confirmed) = (driver::now(), 0);
-        let mut last_response = began;
+        let (mut last_response, mut undelivered) = (began, Vec::new());
         loop {
             let expects_more = next.as_ref().is_some_and(|batch| batch.is_bulk);
-            if let Some(Batch { operations, request, .. }) = next {
+            if let Some(Batch { operations, request, .. }) = next.take() {
                 in_flight.push_back((operations, self.volume.verifier(), driver::now()));
                 pipeline.send(request);
             } else {
                 let Some(((operations, verifier, sent), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else {
-                    return;
+                    break;
                 };
                 let Request { steps, payload } = &request;
                 tracker.note((user, verifier), steps, payload, &outcomes);
                 confirmed += payload.len();
+                let batch = Sent { operations, request, outcomes };
+                if batch.needs_replay() || !undelivered.is_empty() {
+                    undelivered.push(batch);
+                    continue;
+                }
                 let mut state = self.state();
                 state.queue.batch_size.measure(confirmed, driver::since(began));
                 // The wait behind the previous batch does not count.
-                state.queue.measure(operations.len(), driver::since(sent.max(last_response)));
+                state.queue.measure(batch.operations.len(), driver::since(sent.max(last_response)));
                 last_response = driver::now();
-                state.ended(&operations, &request, &outcomes);
+                state.ended(&batch.operations, &batch.request, &batch.outcomes);
                 self.done.notify_all();
             }
             let may_send = pipeline.has_room() && !tracker.must_end(&self.volume);
@@ -156,6 +166,10 @@ impl<V: LeaseClient> Shared<V> {
             }
             let is_ready = may_send && (state.queue.is_full() || state.waiting > 0) && state.queue.can_follow(user);
             next = is_ready.then(|| self.take_batch(&mut state)).flatten();
+        }
+        drop((pipeline, tracker));
+        if !undelivered.is_empty() {
+            self.redeliver(user, undelivered);
         }
     }
 

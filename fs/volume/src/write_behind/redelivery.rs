@@ -1,0 +1,87 @@
+//! Keeps deferred operations in the queue when their group is unreachable or no longer has their buckets, until they have been
+//! [replayed](crate::distribute::replay). Meanwhile nothing more is deferred, and callers that depend on them wait up to their timeout.
+
+use super::queue::Deferred;
+use super::{Shared, WriteBehind};
+use crate::distribute::replay::Undelivered;
+use crate::leases::LeaseClient;
+use crate::unsynced::with_data;
+use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::fop::{Bucket, Errno, Reply};
+use brickraft_vocabulary::pipeline::Request;
+use brickraft_vocabulary::steps::{Outcome, Step};
+use bytes::Bytes;
+
+/// Replays operations, and returns the result of each.
+pub(super) type Replayer = Box<dyn Fn(&Caller, &[Undelivered<'_>]) -> Vec<Result<(), Errno>> + Send + Sync>;
+
+/// A batch whose request has ended.
+pub(super) struct Sent {
+    pub(super) operations: Vec<Deferred>,
+    pub(super) request: Request,
+    pub(super) outcomes: Vec<Outcome>,
+}
+
+const fn is_undelivered(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(Errno::ENOTCONN | Errno::EREMCHG | Errno::EREMOTE))
+}
+
+impl Sent {
+    pub(super) fn needs_replay(&self) -> bool {
+        self.outcomes.iter().any(is_undelivered)
+    }
+}
+
+impl<V: LeaseClient> Shared<V> {
+    /// Replays the first undelivered operation of `batches` and all later ones that failed, since they may depend on it.
+    pub(super) fn redeliver(&self, user: User, mut batches: Vec<Sent>) {
+        let is_removed = self.volume.is_removed();
+        let was_removed = {
+            let mut state = self.state();
+            if !state.is_bypassed() && state.queue.has_changes() {
+                tracing::warn!("a group is unreachable or its files have moved; retrying {}", state.queue.describe());
+            }
+            state.is_replaying = true;
+            std::mem::replace(&mut state.is_removed, is_removed)
+        };
+        let (mut undelivered, mut places) = (Vec::new(), Vec::new());
+        for Sent { operations, request, outcomes } in &mut batches {
+            outcomes.resize(operations.len(), outcomes.last().cloned().unwrap_or(Err(Errno::EIO)));
+            for ((deferred, (_, data)), outcome) in operations.iter().zip(with_data(&request.steps, &request.payload)).zip(outcomes) {
+                if is_undelivered(outcome) || (outcome.is_err() && !places.is_empty()) {
+                    let is_in_doubt = *outcome == Err(Errno::ENOTCONN) || (is_removed && !was_removed);
+                    let Deferred { fop, time, also, end, .. } = deferred;
+                    undelivered.push(Undelivered { fop, data, time: *time, renamed: also, end: *end, is_in_doubt });
+                    places.push(outcome);
+                }
+            }
+        }
+        let results = self.replayer.get().map(|replay| replay(&Caller::new(0, user), &undelivered)).unwrap_or_default();
+        places.into_iter().zip(results).for_each(|(place, result)| *place = result.map(|()| (Reply::Done, Bytes::new())));
+        let mut state = self.state();
+        batches.iter().for_each(|sent| state.ended(&sent.operations, &sent.request, &sent.outcomes));
+        state.is_replaying = false;
+        state.distrust();
+        self.done.notify_all();
+    }
+}
+
+impl<V: LeaseClient> WriteBehind<V> {
+    /// Without a replayer, undelivered changes fail.
+    pub(crate) fn with_replayer(self, replayer: Replayer) -> Self {
+        self.0.replayer.get_or_init(|| replayer);
+        self
+    }
+
+    /// Sends a request of a replay, past the queue and the cache.
+    pub(crate) fn send_replayed(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        let outcomes = self.0.request(caller, steps, payload);
+        self.0.state().distrust();
+        outcomes
+    }
+
+    /// The buckets with unconfirmed changes.
+    pub(crate) fn dirty_buckets(&self) -> Vec<Bucket> {
+        self.0.state().queue.unconfirmed()
+    }
+}
