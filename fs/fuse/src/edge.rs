@@ -3,7 +3,7 @@
 use super::MountOptions;
 use super::attach::has_selinux;
 use super::bucket_pool::BucketPool;
-use super::dirs::{DOT, DOTDOT, Dirs};
+use super::dirs::Dirs;
 use super::filesystem::{Asker, Entry, File, FileLock, LockRequest, Open, Stat};
 use super::handles::{Handle, Handles};
 use super::locks::{Locks, Wanted};
@@ -11,9 +11,9 @@ use super::nodes::{Nodes, generation, inode_number};
 use super::pause::Pause;
 use super::retries::Retries;
 use super::set_id::SET_GID;
-use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::Cursor;
-use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, Reply, XATTR_FENCE};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply, XATTR_FENCE};
 use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
@@ -146,10 +146,7 @@ impl Edge {
     }
 
     pub(super) fn call_attr(&self, caller: &Caller, fop: &Fop) -> Result<Attr, Errno> {
-        match self.call(caller, fop)? {
-            Reply::Attr(attr) => Ok(attr),
-            other => Err(unexpected(fop, &other)),
-        }
+        attr_of(fop, self.call(caller, fop)?)
     }
 
     pub(super) fn call_data(&self, caller: &Caller, fop: &Fop) -> Result<Bytes, Errno> {
@@ -159,11 +156,24 @@ impl Edge {
         }
     }
 
-    /// Carries out `fop` through a handle. `sheds`: it takes set-id bits away first, and whether set-group-id without group execute stays.
+    /// Makes a change through a handle. `sheds`: it takes set-id bits away first, and whether set-group-id without group execute stays.
+    ///
+    /// All changes go through here or through [`Self::make`], so that open listings learn of them.
     pub(super) fn change(&self, caller: &Caller, fop: &Fop, data: &[u8], through: Through, sheds: Option<(Gfid, bool)>) -> Outcome {
-        let Some((gfid, by_root)) = sheds else { return self.volume.call_through_as(caller, fop, data, through) };
         let bytes = u32::try_from(data.len()).map_err(|_| Errno::EINVAL)?;
-        self.volume.in_order_as(caller, &[Step::DropSetId { gfid, by_root }, Step::Do { fop: fop.clone(), through, bytes }], data)
+        let outcome = match sheds {
+            None => self.volume.call_through_as(caller, fop, data, through),
+            Some((gfid, by_root)) => {
+                self.volume.in_order_as(caller, &[Step::DropSetId { gfid, by_root }, Step::Do { fop: fop.clone(), through, bytes }], data)
+            }
+        };
+        self.dirs.note_change();
+        outcome
+    }
+
+    /// Makes a change that needs no handle.
+    pub(super) fn apply(&self, caller: &Caller, fop: &Fop, payload: &[u8]) -> Result<Reply, Errno> {
+        self.change(caller, fop, payload, Through::default(), None).map(|(reply, _)| reply)
     }
 }
 
@@ -191,70 +201,11 @@ impl Edge {
     /// Makes what `fop` says, with what it inherits from its directory.
     pub(super) fn make(&self, caller: &Caller, fop: Fop, umask: u32) -> Result<Attr, Errno> {
         let making = [Step::Make { fop, umask }];
-        match self.volume.in_order_as(caller, &making, &[])? {
+        let outcome = self.volume.in_order_as(caller, &making, &[]);
+        self.dirs.note_change();
+        match outcome? {
             (Reply::Attr(attr), _) => Ok(attr),
             (other, _) => Err(unexpected(&making, &other)),
-        }
-    }
-
-    /// Feeds entries after `offset` to `add` until it says that the kernel's buffer is full.
-    pub(super) fn list(
-        &self,
-        caller: &Caller,
-        ((dir, fh), gfid): (File, Gfid),
-        offset: u64,
-        plus: bool,
-        mut add: impl FnMut(&DirEntry, u64) -> bool,
-    ) -> Result<(), Errno> {
-        let stream = self.dirs.get(fh.0).ok_or(Errno::EBADF)?;
-        let mut stream = stream.lock().expect("no panic holds it");
-        let parent = match matches!(offset, 0 | DOT).then(|| self.parent(caller, dir, gfid)) {
-            Some(Ok(parent)) => parent,
-            Some(Err(e @ (ELSEWHERE | Errno::EINTR | Errno::ENOTCONN))) => return Err(e),
-            // It is not needed, or the directory was removed.
-            _ => gfid,
-        };
-        for (at, next, name, gfid) in [(0, DOT, &b"."[..], gfid), (DOT, DOTDOT, b"..", parent)] {
-            if (offset == 0 || offset == DOT) && offset <= at {
-                let dot = DirEntry { cookie: next, name: Bytes::from_static(name), gfid, kind: FileKind::Dir, attr: None };
-                if add(&dot, next) {
-                    return Ok(());
-                }
-            }
-        }
-        let mut added = offset == 0 || offset == DOT;
-        let position = if matches!(offset, 0 | DOT | DOTDOT) { 0 } else { offset };
-        // A rewind must see the directory anew; going on where the last answer stopped need not ask again.
-        if position == 0 || stream.position != position || stream.plus != plus {
-            stream.cursor.seek(position);
-            stream.ahead.clear();
-            stream.end = false;
-            stream.position = position;
-            stream.plus = plus;
-        }
-        // These entries were fetched for an earlier request, and are valid no longer than its answer.
-        if let Some(until) = stream.valid_until.filter(|_| !stream.ahead.is_empty()) {
-            caller.valid_until(until);
-        }
-        loop {
-            while let Some(entry) = stream.ahead.front() {
-                if add(entry, entry.cookie) {
-                    return Ok(());
-                }
-                stream.position = entry.cookie;
-                stream.ahead.pop_front();
-                added = true;
-            }
-            if stream.end {
-                return Ok(());
-            }
-            let (entries, end) = match stream.cursor.page_as(&*self.volume, caller, gfid, plus) {
-                // The kernel asks for the rest.
-                Err(ELSEWHERE) if added => return Ok(()),
-                page => page?,
-            };
-            (stream.ahead, stream.end) = (entries.into(), end);
-            stream.valid_until = Some(std::time::Instant::now() + caller.cache_timeout(Duration::MAX));
         }
     }
 }
@@ -295,10 +246,18 @@ impl Edge {
         let token = token.try_into().map(u64::from_ne_bytes).map_err(|_| Errno::EINVAL)?;
         let gfid = self.nodes.gfid(ino)?;
         let (name, value) = (Bytes::from_static(XATTR_FENCE), Bytes::from(token.to_string()));
-        self.done(caller, &Fop::SetXattr { gfid, name, value, flags: 0 })?;
+        self.apply(caller, &Fop::SetXattr { gfid, name, value, flags: 0 }, &[])?;
         self.handles.update(fh.0, |handle| handle.token = token);
         self.handles.save_one(fh.0);
         Ok(())
+    }
+}
+
+/// The attributes in the reply to `fop`.
+pub(super) fn attr_of(fop: &Fop, reply: Reply) -> Result<Attr, Errno> {
+    match reply {
+        Reply::Attr(attr) => Ok(attr),
+        other => Err(unexpected(fop, &other)),
     }
 }
 

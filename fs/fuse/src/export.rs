@@ -17,13 +17,18 @@ impl Edge {
     /// A node id is the first half of a gfid, so the object is the next one in its bucket's index.
     fn search(&self, caller: &Caller, ino: INodeNo) -> Result<Gfid, Errno> {
         let after = Gfid((u128::from(ino.0) << 64).to_be_bytes());
-        match self.call(caller, &Fop::Objects { first: after.bucket().0, last: after.bucket().0, after: Some(after) }) {
-            Ok(Reply::Objects(next)) => {
-                next.first().map(|(gfid, ..)| *gfid).filter(|gfid| gfid.0[..8] == after.0[..8]).ok_or(Errno::ESTALE)
-            }
-            Err(e @ (ELSEWHERE | Errno::EINTR | Errno::ENOTCONN)) => Err(e),
+        let look = || match self.call(caller, &Fop::Objects { first: after.bucket().0, last: after.bucket().0, after: Some(after) }) {
+            Ok(Reply::Objects(next)) => Ok(next.first().map(|(gfid, ..)| *gfid).filter(|gfid| gfid.0[..8] == after.0[..8])),
+            // A client gives up a stale handle for good, so a temporary failure must not look like one.
+            Err(e) if e.is_trouble() || matches!(e, ELSEWHERE | Errno::EINTR | Errno::ENOTCONN) => Err(e),
             _ => Err(Errno::ESTALE),
+        };
+        if let Some(gfid) = look()? {
+            return Ok(gfid);
         }
+        // Another mount may have deferred the object's creation. A query in the same bucket recalls its lease, whatever the result.
+        let _ = self.call(caller, &Fop::GetAttr { gfid: after });
+        look()?.ok_or(Errno::ESTALE)
     }
 
     /// The directory that holds a directory; for the root, the root.

@@ -92,6 +92,8 @@ pub(super) struct Change {
     pub(super) handle: Option<FileHandle>,
     /// The kernel asks to clear the set-id bits.
     pub(super) kill_priv: bool,
+    /// It sets both times to now, for which write permission is enough.
+    pub(super) is_touch: bool,
 }
 
 /// A write, as the kernel describes it.

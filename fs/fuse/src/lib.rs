@@ -9,6 +9,7 @@
 mod attach;
 mod bucket_pool;
 mod convert;
+mod credentials;
 mod device;
 mod dirs;
 mod edge;
@@ -22,6 +23,7 @@ mod locks;
 mod nodes;
 mod operations;
 mod pause;
+mod permissions;
 mod resume;
 mod retries;
 mod ring;

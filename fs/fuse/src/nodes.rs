@@ -6,6 +6,7 @@
 
 mod resume;
 
+use super::permissions::Ownership;
 use super::set_id::SET_GID;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, TimeSpec};
@@ -49,6 +50,8 @@ struct Node {
     place: Option<Place>,
     /// Its group, if it has the set-group-id bit.
     set_gid_group: Option<u32>,
+    /// What the kernel has. `None` if that is uncertain: it was told different values, and may have discarded a reply or be using an older one.
+    owner: Option<Ownership>,
     /// Of a directory: since when this mount had been alone as the kernel began to keep its listing, and whose cookies that has.
     listed: Option<(Instant, Order)>,
 }
@@ -93,7 +96,7 @@ impl Nodes {
     pub(super) fn seen(&self, attr: &Attr) {
         let mut live = self.live.lock().expect("no panic holds it");
         if attr.gfid == Gfid::ROOT {
-            live.entry(INodeNo::ROOT.0).or_insert_with(|| Node { lookups: 1, ..Node::new(attr) }).note(attr);
+            live.entry(INodeNo::ROOT.0).or_insert_with(|| Node { lookups: 1, owner: None, ..Node::new(attr) }).note(attr);
         } else if let Some(&number) = self.index().ids.get(&identity(attr.gfid))
             && let Some(node) = live.get_mut(&number)
         {
@@ -187,6 +190,25 @@ impl Nodes {
         live.get_mut(&ino.0).is_some_and(|node| std::mem::replace(&mut node.listed, now) == now && now.is_some())
     }
 
+    /// The kernel is to drop its listing of a directory at the next open.
+    pub(super) fn drop_listing(&self, ino: INodeNo) {
+        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.listed = None);
+    }
+
+    /// Whether the kernel has certainly checked permissions against this ownership.
+    pub(super) fn has_owner(&self, ino: INodeNo, attr: &Attr) -> bool {
+        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.owner == Some(Ownership::of(attr)))
+    }
+
+    /// Notes the reply to a SETATTR. The kernel always applies that, under the lock that it also holds for its permission checks.
+    pub(super) fn reset_owner(&self, ino: INodeNo, attr: &Attr) {
+        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.owner = Some(Ownership::of(attr)));
+    }
+
+    pub(super) fn is_dir(&self, ino: INodeNo) -> bool {
+        ino == INodeNo::ROOT || self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|n| n.dir.is_some())
+    }
+
     /// Counts changes of a file; goes on with each that begins or ends.
     pub(super) fn changes_of(&self, ino: INodeNo) -> u64 {
         self.live.lock().expect("no panic holds it").get(&ino.0).map_or(0, |node| node.content.changes)
@@ -240,8 +262,7 @@ impl Nodes {
     /// What the kernel is to hear when an object is not there any more. A file may have been replaced, or have gone to another bucket,
     /// since its name was looked up: on `ESTALE` the kernel looks it up anew.
     pub(super) fn gone(&self, ino: INodeNo) -> Errno {
-        let is_dir = ino == INodeNo::ROOT || self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|n| n.dir.is_some());
-        if is_dir { Errno::ENOENT } else { Errno::ESTALE }
+        if self.is_dir(ino) { Errno::ENOENT } else { Errno::ESTALE }
     }
 
     /// The kernel drops `lookups` of its references.
@@ -290,11 +311,21 @@ impl Content {
 
 impl Node {
     fn new(attr: &Attr) -> Self {
-        Self { gfid: attr.gfid, dir: None, lookups: 0, content: Content::default(), place: None, set_gid_group: None, listed: None }
+        Self {
+            gfid: attr.gfid,
+            dir: None,
+            lookups: 0,
+            content: Content::default(),
+            place: None,
+            set_gid_group: None,
+            owner: Some(Ownership::of(attr)),
+            listed: None,
+        }
     }
 
     fn note(&mut self, attr: &Attr) {
         self.gfid = attr.gfid;
+        self.owner.take_if(|owner| *owner != Ownership::of(attr));
         self.set_gid_group = (attr.mode & SET_GID != 0).then_some(attr.gid);
         if attr.kind == FileKind::Dir {
             self.dir = Some(Box::new(attr.clone()));

@@ -1,9 +1,10 @@
 //! A volume's side of the dispatcher: requests of the kernel become operations of its top translator.
 
-use super::edge::{Edge, unexpected};
+use super::edge::{Edge, attr_of, unexpected};
 use super::filesystem::{Asker, Change, Data, Entry, File, FileLock, FileSystem, Later, LockRequest, Lookup, Name, Open, Res, Stat, Write};
 use super::handles::FENCE_IOCTL;
 use super::locks::F_UNLCK;
+use super::permissions::Restricted;
 use super::ring::Length;
 use super::seek;
 use super::serve::Call;
@@ -124,27 +125,28 @@ impl FileSystem for Edge {
     fn link(&self, asker: Asker, ino: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
         let caller = &asker.caller();
         let (gfid, parent) = (self.nodes.gfid(ino)?, self.nodes.gfid(parent)?);
-        self.call_attr(caller, &Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) }).map(|attr| self.entry(caller, attr))
+        let fop = Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) };
+        attr_of(&fop, self.apply(caller, &fop, &[])?).map(|attr| self.entry(caller, attr))
     }
 
     fn unlink(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
         let parent = self.nodes.gfid(parent)?;
-        self.done(caller, &Fop::Unlink { parent, name: Bytes::copy_from_slice(name) })
+        self.apply(caller, &Fop::Unlink { parent, name: Bytes::copy_from_slice(name) }, &[]).map(drop)
     }
 
     fn rmdir(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
         let parent = self.nodes.gfid(parent)?;
         let name = Bytes::copy_from_slice(name);
-        self.done(caller, &Fop::RmDir { parent, name: name.clone() }).map(|()| self.nodes.removed(&(parent, name)))
+        self.apply(caller, &Fop::RmDir { parent, name: name.clone() }, &[]).map(|_| self.nodes.removed(&(parent, name)))
     }
 
     fn rename(&self, asker: Asker, from: Name<'_>, to: Name<'_>, flags: u32) -> Res<()> {
         let caller = &asker.caller();
         let (parent, new_parent) = (self.nodes.gfid(from.0)?, self.nodes.gfid(to.0)?);
         let (name, new_name) = (Bytes::copy_from_slice(from.1), Bytes::copy_from_slice(to.1));
-        self.done(caller, &Fop::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), flags })?;
+        self.apply(caller, &Fop::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), flags }, &[])?;
         self.nodes.renamed((parent, name), (new_parent, new_name), flags & RENAME_EXCHANGE != 0);
         Ok(())
     }
@@ -183,7 +185,7 @@ impl FileSystem for Edge {
         let gfid = Self::new_gfid(parent, &[], FileKind::File);
         let (name, errors) = (Bytes::from(format!(".tmpfile.{gfid}")), self.errors(gfid));
         let attr = self.make(caller, Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask)?;
-        if let Err(e) = self.done(&caller.uninterruptible(), &Fop::Unlink { parent, name }) {
+        if let Err(e) = self.apply(&caller.uninterruptible(), &Fop::Unlink { parent, name }, &[]) {
             let _ = self.done(caller, &Fop::Release { gfid: attr.gfid });
             return Err(e);
         }
@@ -192,16 +194,8 @@ impl FileSystem for Edge {
         Ok((entry, open))
     }
 
-    /// While nobody else changes anything the kernel keeps listings. It drops one by itself when something is changed here.
     fn open_dir(&self, ino: INodeNo) -> Res<Open> {
-        let (alone, order) =
-            self.nodes.gfid(ino).map(|dir| (self.volume.undisturbed_in(dir), self.volume.order_of(dir))).unwrap_or_default();
-        let how = match (alone, self.nodes.keeps_listing(ino, alone, order)) {
-            (None, _) => FopenFlags::empty(),
-            (Some(_), false) => FopenFlags::FOPEN_CACHE_DIR,
-            (Some(_), true) => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
-        };
-        Ok(Open::new(FileHandle(self.dirs.open(order, self.nodes.gfid(ino).map(|dir| self.errors(dir)).unwrap_or_default())), how))
+        Ok(self.open_listing(ino))
     }
 
     fn read_dir(&self, asker: Asker, dir: File, offset: u64, listing: &mut Listing<'_>) -> Res<()> {
@@ -212,7 +206,7 @@ impl FileSystem for Edge {
                 // The kernel resolves `.` and `..` by itself.
                 _ if !plus || matches!(&e.name[..], b"." | b"..") => None,
                 Some(attr) => Some(self.entry_at(caller, parent, &e.name, attr.clone())),
-                // Its group is down. The kernel looks it up when it needs to.
+                // Its group is down, or its attributes may be outdated. The kernel looks it up when it needs to.
                 None => None,
             };
             let full = !listing.add(self.number(e.gfid), next, e.kind, &e.name, entry.as_ref());
@@ -252,7 +246,8 @@ impl FileSystem for Edge {
         Ok(told)
     }
 
-    fn setattr(&self, asker: Asker, ino: INodeNo, Change { set, handle, kill_priv }: Change) -> Res<Stat> {
+    fn setattr(&self, asker: Asker, ino: INodeNo, change: Change) -> Res<Stat> {
+        let Change { ref set, handle, kill_priv, .. } = change;
         // With FUSE_HANDLE_KILLPRIV_V2 the kernel says it of a new size alone.
         let sheds = set.size.is_some().then_some(kill_priv).filter(|_| set.uid.is_none() && set.gid.is_none());
         // Only a file's size is a matter of how it was opened.
@@ -263,13 +258,14 @@ impl FileSystem for Edge {
             let by_root = asker.is_root();
             let by_user = || set.mode.is_none() && (set.uid.is_some() || set.gid.is_some() || (set.size.is_some() && !by_root));
             let sheds = sheds.unwrap_or_else(by_user);
-            let fop = Fop::SetAttr { gfid, set };
-            match self.change(caller, &fop, &[], self.through(handle), sheds.then(|| (gfid, self.keeps_set_gid(asker, ino))))? {
-                (Reply::Attr(attr), _) => Ok(attr),
-                (other, _) => Err(unexpected(&fop, &other)),
-            }
+            self.if_permitted(asker, ino, Restricted::attributes(&change), |permit, owner| {
+                let fop = Fop::SetAttr { gfid, set: permit.limit(set) };
+                let sheds = sheds.then(|| (gfid, self.keeps_set_gid(asker, ino)));
+                attr_of(&fop, self.change(caller, &fop, owner, self.through(handle), sheds)?.0)
+            })
         });
         self.nodes.changes(ino);
+        let result = result.inspect(|attr| self.nodes.reset_owner(ino, attr));
         result.map(|attr| self.told(caller, attr)).map_err(|e| self.refusal(caller, ino, e))
     }
 
@@ -288,11 +284,13 @@ impl FileSystem for Edge {
     fn set_xattr(&self, asker: Asker, ino: INodeNo, (name, value): (&[u8], &[u8]), flags: u32, kills: bool) -> Res<()> {
         let caller = &asker.caller();
         self.on_object(caller, ino, |gfid| {
-            if kills && name == XATTR_ACCESS {
-                self.clear_set_gid(caller, gfid)?;
-            }
-            let (name, value) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
-            let result = self.done(caller, &Fop::SetXattr { gfid, name, value, flags });
+            let fop = Fop::SetXattr { gfid, name: Bytes::copy_from_slice(name), value: Bytes::copy_from_slice(value), flags };
+            let result = self.if_permitted(asker, ino, Restricted::xattr(name, self.nodes.is_dir(ino)), |permit, owner| {
+                if (kills || permit.clears_set_gid) && name == XATTR_ACCESS {
+                    self.clear_set_gid(caller, gfid, owner)?;
+                }
+                self.apply(caller, &fop, owner).map(drop)
+            });
             self.nodes.changes(ino);
             result
         })
@@ -313,7 +311,12 @@ impl FileSystem for Edge {
 
     fn remove_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<()> {
         let caller = &asker.caller();
-        let result = self.on_object(caller, ino, |gfid| self.done(caller, &Fop::RemoveXattr { gfid, name: Bytes::copy_from_slice(name) }));
+        let result = self.on_object(caller, ino, |gfid| {
+            let fop = Fop::RemoveXattr { gfid, name: Bytes::copy_from_slice(name) };
+            self.if_permitted(asker, ino, Restricted::xattr(name, self.nodes.is_dir(ino)), |_, owner| {
+                self.apply(caller, &fop, owner).map(drop)
+            })
+        });
         self.nodes.changes(ino);
         result
     }

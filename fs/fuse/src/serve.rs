@@ -52,7 +52,7 @@ impl<'a> Call<'a> {
     /// What a SETATTR changes.
     pub(super) fn change(&self) -> Change {
         let (set, kill_priv) = set_attr(self.op);
-        Change { set, handle: handle_of(self.op).map(FileHandle), kill_priv }
+        Change { set, handle: handle_of(self.op).map(FileHandle), kill_priv, is_touch: super::wire::is_touch(self.op) }
     }
 
     /// Whether it is safe to serve although a process that died may have carried it out.

@@ -133,6 +133,11 @@ pub(super) fn set_attr(op: Numbers<'_>) -> (SetAttr, bool) {
     (set, given(FATTR_KILL_SUIDGID))
 }
 
+/// Whether a `fuse_setattr_in` sets both times to now.
+pub(super) fn is_touch(op: Numbers<'_>) -> bool {
+    op.u32(0) & FATTR_ATIME_NOW != 0 && op.u32(0) & FATTR_MTIME_NOW != 0
+}
+
 /// The open file through which a `fuse_setattr_in` comes.
 pub(super) fn handle_of(op: Numbers<'_>) -> Option<u64> {
     (op.u32(0) & FATTR_FH != 0).then(|| op.u64(8))

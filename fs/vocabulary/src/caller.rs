@@ -75,13 +75,15 @@ pub struct Caller {
     validity: Cell<Validity>,
 }
 
-/// What a caller needs of a directory's attributes.
+/// What a caller needs of an object's attributes.
 #[derive(Clone, Copy, Debug)]
 enum Purpose {
     Attributes,
     PathWalk,
     /// One of the two, depending on the thread's system call.
     Unknown,
+    /// Only the owner, group and mode.
+    Permissions,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -145,12 +147,24 @@ impl Caller {
         Self { purpose: Purpose::Unknown, ..self }
     }
 
+    /// A caller that needs only the owner, group and mode of an object. Its `GetAttr` need not wait for deferred writes.
+    #[must_use]
+    pub const fn checking_permissions(self) -> Self {
+        Self { purpose: Purpose::Permissions, ..self }
+    }
+
+    /// See [`Caller::checking_permissions`].
+    #[must_use]
+    pub const fn checks_permissions(&self) -> bool {
+        matches!(self.purpose, Purpose::Permissions)
+    }
+
     /// See [`Caller::walking_a_path`]. It may read /proc, so ask only if that saves a request.
     #[must_use]
     pub fn is_path_walk(&self) -> bool {
         match self.purpose {
             Purpose::Attributes => false,
-            Purpose::PathWalk => true,
+            Purpose::PathWalk | Purpose::Permissions => true,
             Purpose::Unknown => system_call::only_checks_permissions(self.thread),
         }
     }

@@ -2,6 +2,9 @@
 //!
 //! A cookie is a place in the order of one brick's file system, and means nothing to another brick: ext4 hashes names with a seed of its own.
 //! So when the primary changes, or the directory moves to another group, a listing begins anew and leaves out what it has given already.
+//!
+//! An application may bring a position back through another descriptor or mount, as an NFS gateway does. So it gets an *offset*, which
+//! holds the cookie and a hash of its order. At an offset of another order the listing restarts: names may repeat, but none is missed.
 
 use crate::caller::Caller;
 use crate::fop::{DirEntry, Errno, Fop, Gfid, Reply};
@@ -18,17 +21,36 @@ pub const PAGE_BYTES: u32 = 128 << 10;
 /// Whose cookies a directory has: a brick, and its life.
 pub type Order = (BrickId, u64);
 
+/// An offset has 20 bits for the order, the flag [`SHORTENED`], and these bits for the cookie.
+const COOKIE_BITS: u32 = 42;
+/// The offset holds only the upper bits of a 63-bit cookie. Such cookies are hashes in ascending order, so rounding down skips no name.
+const SHORTENED: u64 = 1 << COOKIE_BITS;
+const DROPPED_BITS: u32 = 63 - COOKIE_BITS;
+const TAG_SHIFT: u32 = COOKIE_BITS + 1;
+
+/// Identifies an order in an offset. The lowest and the highest value are left out, so that callers can have offsets of their own.
+fn tag((brick, life): Order) -> u64 {
+    1 + xxhash_rust::xxh3::xxh3_64_with_seed(&brick.to_le_bytes(), life) % ((1 << (63 - TAG_SHIFT)) - 2)
+}
+
+/// An entry that a cursor has returned.
+#[derive(Debug)]
+struct Given {
+    cookie: u64,
+    offset: u64,
+    name_hash: u64,
+}
+
 /// Entries, and whether they are the last.
 pub type Page = (Vec<DirEntry>, bool);
 
-/// A place in a listing. It takes 16 bytes for each name that it has given.
+/// A place in a listing. It takes 24 bytes for each name that it has given.
 #[derive(Debug, Default)]
 pub struct Cursor {
     order: Order,
     /// Where the next page begins.
     next: u64,
-    /// Cookies, and hashes of their names.
-    given: Vec<(u64, u64)>,
+    given: Vec<Given>,
     /// How many of them are of an earlier order.
     earlier: usize,
     /// The names of those.
@@ -58,23 +80,48 @@ impl Cursor {
             return;
         }
         self.next = cookie;
-        match self.given.iter().rposition(|(given, _)| *given == cookie) {
-            Some(last) => {
-                self.given.truncate(last + 1);
-                if last < self.earlier {
-                    self.begin_anew();
-                }
-            }
+        match self.given.iter().rposition(|given| given.cookie == cookie) {
+            Some(last) => self.return_to(last),
             // Nobody knows whose it is. A name twice does less harm than one that is missed.
             None if self.is_mixed => self.begin_anew(),
-            None => {}
+            None => self.given.clear(),
+        }
+    }
+
+    /// The offset for a cookie of the last page. It is at least 2^43, and below 2^63 - 2^43.
+    #[must_use]
+    pub fn offset(&self, cookie: u64) -> u64 {
+        let position = if cookie < SHORTENED { cookie } else { SHORTENED | ((cookie >> DROPPED_BITS) % SHORTENED) };
+        tag(self.order) << TAG_SHIFT | position
+    }
+
+    /// Continues after the entry with this offset, which any cursor may have returned. `order` is the directory's current one.
+    /// Returns false if the position is unknown, in which case the listing restarts.
+    pub fn seek_offset(&mut self, offset: u64, order: Order) -> bool {
+        if let Some(last) = self.given.iter().rposition(|given| given.offset == offset) {
+            self.return_to(last);
+            return true;
+        }
+        *self = Self::new(order);
+        let is_known = offset >> TAG_SHIFT == tag(order);
+        if is_known {
+            self.next = (offset % SHORTENED) << if offset & SHORTENED == 0 { 0 } else { DROPPED_BITS };
+        }
+        is_known
+    }
+
+    fn return_to(&mut self, last: usize) {
+        self.next = self.given[last].cookie;
+        self.given.truncate(last + 1);
+        if last < self.earlier {
+            self.begin_anew();
         }
     }
 
     fn begin_anew(&mut self) {
         self.is_mixed |= self.next != 0;
         (self.next, self.earlier) = (0, self.given.len());
-        self.left_out = self.given.iter().map(|(_, name)| *name).collect();
+        self.left_out = self.given.iter().map(|given| given.name_hash).collect();
     }
 
     /// The next entries, and whether they are the last.
@@ -109,7 +156,8 @@ impl Cursor {
             entries.retain(|entry| {
                 let name = self.hasher.hash_one(&entry.name);
                 let is_new = !self.left_out.contains(&name);
-                self.given.extend(is_new.then_some((entry.cookie, name)));
+                let given = Given { cookie: entry.cookie, offset: self.offset(entry.cookie), name_hash: name };
+                self.given.extend(is_new.then_some(given));
                 is_new
             });
             if end || !entries.is_empty() {
@@ -191,6 +239,37 @@ mod tests {
     #[test]
     fn another_brick_may_take_over_at_any_request() {
         gives_each_name_once(|bricks| pages(bricks, Gfid::ROOT, false).flat_map(Result::unwrap).collect());
+    }
+
+    /// As an NFS gateway does.
+    #[test]
+    fn a_new_cursor_for_each_page_misses_no_name() {
+        for change in 0..10 {
+            let (bricks, mut names, mut offset) = (Bricks { requests: AtomicU64::new(0), changes: [change, 99] }, HashSet::new(), 0);
+            loop {
+                let mut cursor = Cursor::default();
+                cursor.seek_offset(offset, bricks.order_of(Gfid::ROOT));
+                let (entries, _) = cursor.page(&bricks, Gfid::ROOT, false).unwrap();
+                let Some(last) = entries.last() else { break };
+                offset = cursor.offset(last.cookie);
+                names.extend(entries.iter().map(|entry| entry.name[0]));
+            }
+            assert_eq!(names.len(), usize::from(NAMES), "{change}");
+        }
+    }
+
+    #[test]
+    fn an_offset_is_valid_only_in_its_order_and_never_rounded_up() {
+        for (cookie, resumed) in
+            [(1, 1), (SHORTENED - 1, SHORTENED - 1), (SHORTENED + 5, SHORTENED), (u64::MAX >> 1, (1 << 63) - (1 << 21))]
+        {
+            let offset = Cursor::new((1, 1)).offset(cookie);
+            let seek = |order| {
+                let mut cursor = Cursor::default();
+                (cursor.seek_offset(offset, order), cursor.next)
+            };
+            assert_eq!([(1, 1), (2, 1), (1, 2)].map(seek), [(true, resumed), (false, 0), (false, 0)]);
+        }
     }
 
     /// As the kernel does when its caller's buffer is full.

@@ -4,6 +4,10 @@
 //! Whoever carries it out asks its [`Step::questions`] first and lets it [`Step::settle`]: the primary asks its own disk, and a
 //! mount whose primary does not know steps asks that ([`one_by_one`]).
 
+mod owner;
+
+pub use owner::ExpectedOwner;
+
 use crate::acl;
 use crate::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SetAttr, TimeSpec};
 use crate::volume::Through;

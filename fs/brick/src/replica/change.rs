@@ -86,6 +86,8 @@ impl<S: Disk> ReplicaCore<S> {
                 if !self.others().is_empty() && self.store.query(&Fop::GetAttr { gfid }).is_ok() =>
             {
                 let time = self.time_of(&r);
+                // The payload is at most a precondition, which only the primary checks.
+                r.payload.clear();
                 self.launch(Launch { others_first: Some(ticket), ..launch_of(&r, time, gfid) });
             }
             _ => {

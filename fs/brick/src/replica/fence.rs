@@ -8,6 +8,7 @@
 use super::types::ClientRequest;
 use super::{Disk, ReplicaCore};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, XATTR_FENCE};
+use brickraft_vocabulary::steps::ExpectedOwner;
 use bytes::Bytes;
 
 /// The text form of a fence. `None`: it is none.
@@ -26,11 +27,12 @@ const fn file_of(fop: &Fop) -> Option<Gfid> {
 }
 
 impl<S: Disk> ReplicaCore<S> {
-    /// Refuses what comes too late, what would lower a fence, and what counts on a lock that was lost.
+    /// Refuses what comes too late, what would lower a fence, and what counts on a lost lock or a former owner.
     pub(super) fn check_fence(&mut self, r: &ClientRequest) -> Result<(), Errno> {
         if r.hold != 0 && self.sessions.has_ended(r.hold) {
             return Err(Errno::ESTALE);
         }
+        self.check_owner(r)?;
         match &r.fop {
             Fop::SetXattr { gfid, name, value, .. } if name.as_ref() == XATTR_FENCE => {
                 let token = parse(value).filter(|&token| token != 0).ok_or(Errno::EINVAL)?;
@@ -42,6 +44,16 @@ impl<S: Disk> ReplicaCore<S> {
                 _ => Ok(()),
             },
             _ => Ok(()),
+        }
+    }
+
+    /// Enforces the request's [`ExpectedOwner`], if it has one.
+    fn check_owner(&mut self, r: &ClientRequest) -> Result<(), Errno> {
+        let (Fop::SetAttr { gfid, .. } | Fop::SetXattr { gfid, .. } | Fop::RemoveXattr { gfid, .. }) = r.fop else { return Ok(()) };
+        let Some(owner) = ExpectedOwner::decode(&r.payload) else { return Ok(()) };
+        match self.store.query(&Fop::GetAttr { gfid })? {
+            Reply::Attr(attr) if owner.matches(&attr) => Ok(()),
+            _ => Err(Errno::ESTALE),
         }
     }
 

@@ -2,11 +2,13 @@
 
 use super::edge::{Edge, News, OpenCall};
 use crate::filesystem::{Asker, Change, Data, Entry, File, FileSystem, Lookup, Name, Open, Res, Stat, Write};
+use crate::permissions::{Permit, Restricted};
 use crate::ring::Length;
 use crate::serve::Call;
 use crate::wire::{Listing, opcode};
 use brickraft_union::{Caller, Standing, asked_by};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, StatFs};
+use brickraft_vocabulary::acl::XATTR_ACCESS;
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs};
 use fuser::{INodeNo, InitFlags, KernelConfig, WriteFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
@@ -27,6 +29,17 @@ impl Edge {
     fn entry(&self, parent: INodeNo, found: brickraft_union::Entry, seen: u64) -> Entry {
         let (ino, name_ttl) = (INodeNo(self.node(found.ino)), self.life.name(parent, seen));
         Entry { ino, generation: found.generation, name_ttl, stat: self.stat(found.ino, found.attr, seen) }
+    }
+
+    /// Repeats the kernel's permission check, because the owner may have changed in the branch.
+    fn permit(&self, asker: Asker, ino: u64, change: Option<Restricted<'_>>) -> Res<Permit> {
+        // With `writeback` the kernel stores a file's mtime in the name of any user who flushes it.
+        let is_flush = |change: &Restricted<'_>| {
+            self.options.writeback
+                && matches!(change, Restricted::Attributes(Change { set, .. }) if *set == SetAttr { mtime: set.mtime, ..SetAttr::default() })
+        };
+        let Some(change) = change.filter(|change| !asker.is_root() && !is_flush(change)) else { return Ok(Permit::default()) };
+        change.check(asker, &self.union.getattr(ino)?, || self.union.getxattr(ino, XATTR_ACCESS).map(Into::into))
     }
 
     /// Opens a file that was just created in `parent`.
@@ -198,9 +211,10 @@ impl FileSystem for Edge {
         Ok(self.stat(ino, self.union.getattr(ino)?, seen))
     }
 
-    fn setattr(&self, asker: Asker, node: INodeNo, Change { set, kill_priv, .. }: Change) -> Res<Stat> {
+    fn setattr(&self, asker: Asker, node: INodeNo, change: Change) -> Res<Stat> {
+        let set = self.permit(asker, self.ino(node.0), Restricted::attributes(&change))?.limit(&change.set);
         // By the device a union takes root, and nobody else, to have CAP_FSETID.
-        let kill_priv = if self.ring { kill_priv } else { set.mode.is_none() && set.size.is_some() && !asker.is_root() };
+        let kill_priv = if self.ring { change.kill_priv } else { set.mode.is_none() && set.size.is_some() && !asker.is_root() };
         let (seen, ino) = (self.life.seen(), self.ino(node.0));
         Ok(self.stat(ino, self.set_attr(ino, &set, kill_priv)?, seen))
     }
@@ -209,10 +223,11 @@ impl FileSystem for Edge {
         self.union.readlink(node.0).map(Data::Owned)
     }
 
-    fn set_xattr(&self, _: Asker, node: INodeNo, (name, value): (&[u8], &[u8]), flags: u32, _: bool) -> Res<()> {
+    fn set_xattr(&self, asker: Asker, node: INodeNo, (name, value): (&[u8], &[u8]), flags: u32, _: bool) -> Res<()> {
         if self.own_xattr(node.0, name).is_some() {
             return Err(Errno::EPERM);
         }
+        self.permit(asker, self.ino(node.0), Restricted::xattr(name, true))?;
         self.union.setxattr(self.ino(node.0), name, value, flags)
     }
 
@@ -224,10 +239,11 @@ impl FileSystem for Edge {
         self.union.listxattr(self.ino(node.0), asker.user.uid).map(Data::Owned)
     }
 
-    fn remove_xattr(&self, _: Asker, node: INodeNo, name: &[u8]) -> Res<()> {
+    fn remove_xattr(&self, asker: Asker, node: INodeNo, name: &[u8]) -> Res<()> {
         if self.own_xattr(node.0, name).is_some() {
             return Err(Errno::EPERM);
         }
+        self.permit(asker, self.ino(node.0), Restricted::xattr(name, true))?;
         self.union.removexattr(self.ino(node.0), name)
     }
 

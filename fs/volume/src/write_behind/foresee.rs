@@ -11,7 +11,7 @@ use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::project::ProjectOp;
-use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::steps::{ExpectedOwner, Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 
@@ -75,6 +75,7 @@ impl State {
         let room = can_defer && self.room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
+            Fop::GetAttr { gfid } if caller.checks_permissions() => plain(Reply::Attr(self.cache.attr(*gfid, Sure::Roughly)?.clone())),
             Fop::GetAttr { gfid } => {
                 let attr = self.certain(*gfid)?;
                 caller.answered_under(alone);
@@ -97,7 +98,7 @@ impl State {
             Fop::Project { gfid, op: ProjectOp::Get } => plain(Reply::Project(self.cache.object(*gfid)?.project?)),
             Fop::Stripe { gfid, op } => self.stripe_op(caller, *gfid, op, alone)?,
             Fop::Read { gfid, offset, len } => self.read_fetched(*gfid, *offset, *len)?,
-            Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop)?,
+            Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop, payload)?,
             Fop::Unlink { parent, name } if can_defer => self.remove(caller, *parent, name, false)?,
             Fop::RmDir { parent, name } if can_defer => self.remove(caller, *parent, name, true)?,
             Fop::Rename { parent, name, new_parent, new_name, flags } if room => {
@@ -233,11 +234,12 @@ impl State {
     }
 
     /// Only of files and directories that are new here: others may have access lists.
-    fn set_attr(&mut self, caller: &Caller, gfid: Gfid, set: &SetAttr, fop: &Fop) -> Option<Outcome> {
+    fn set_attr(&mut self, caller: &Caller, gfid: Gfid, set: &SetAttr, fop: &Fop, payload: &[u8]) -> Option<Outcome> {
         let attr = self
             .cache
             .attr(gfid, Sure::Roughly)
-            .filter(|attr| matches!(attr.kind, FileKind::File | FileKind::Dir) && attr.mode & SET_ID == 0)?;
+            .filter(|attr| matches!(attr.kind, FileKind::File | FileKind::Dir) && attr.mode & SET_ID == 0)
+            .filter(|attr| ExpectedOwner::decode(payload).is_none_or(|owner| owner.matches(attr)))?;
         let strange = |id: Option<u32>| id == Some(u32::MAX);
         if !self.cache.writes(&[gfid]) || !self.cache.object(gfid)?.is_plain() || set.size.is_some() || strange(set.uid) || strange(set.gid)
         {
@@ -255,7 +257,7 @@ impl State {
             ..attr.clone()
         };
         let changed = self.cache.foresee(attr.clone(), sure);
-        self.defer(caller, fop.clone(), &[], time, changed);
+        self.defer(caller, fop.clone(), payload, time, changed);
         caller.answered_under(None);
         Some(plain(Reply::Attr(attr)))
     }

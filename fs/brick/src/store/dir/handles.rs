@@ -1,5 +1,6 @@
 //! From a gfid to the object: the index, the places of directories, and the descriptors kept open.
 
+use super::listing::Additions;
 use super::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::lru::Lru;
@@ -34,6 +35,7 @@ pub(super) enum Obj {
 
 /// The descriptors of a brick.
 pub(super) struct Handles {
+    pub(super) additions: Additions,
     pub(super) root: Arc<File>,
     pub(super) private: Arc<File>,
     /// `.brickraft/far`, the directory [`Gfid::FAR`].
@@ -133,6 +135,7 @@ impl Handles {
             dirs: Lru::new(OPEN_DIRS_MAX),
             files: Lru::new(OPEN_FILES_MAX),
             seen: Lru::new(SEEN_DIRS_MAX),
+            additions: Additions::default(),
         }
     }
 
@@ -183,8 +186,9 @@ impl Handles {
         }
     }
 
-    /// Runs `make` again after making the bucket's directory when that was missing.
+    /// Adds an object to the index with `make`, which runs again if the bucket's directory had to be created.
     pub(super) fn in_bucket<T>(&self, gfid: Gfid, make: impl Fn(&File) -> Res<T>) -> Res<T> {
+        self.additions.note(gfid);
         match make(&self.private) {
             Err(Errno::ENOENT) => {
                 self.make_bucket(gfid)?;

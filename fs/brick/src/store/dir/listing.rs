@@ -4,7 +4,9 @@ use super::DirStore;
 use super::handles::{bucket_path, leaf_path, part_path, place_path};
 use super::sys::{self, Res};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
+use std::collections::BTreeMap;
 use std::fs::File;
+use std::sync::{Mutex, MutexGuard};
 
 /// How much of a directory one system call lists.
 const LIST_BYTES: usize = 1 << 16;
@@ -12,6 +14,40 @@ const LIST_BYTES: usize = 1 << 16;
 const LISTING_MAX: usize = 1 << 18;
 /// Most buckets of which they are.
 const LISTINGS_MAX: usize = 4;
+
+/// A listing that lacks more new objects than this is read again.
+const ADDITIONS_MAX: usize = 1 << 16;
+
+/// The objects that have entered the index since their bucket's [`Listing`] was last used. Only such buckets are tracked.
+#[derive(Debug, Default)]
+pub(super) struct Additions(Mutex<BTreeMap<Bucket, Vec<Gfid>>>);
+
+impl Additions {
+    fn buckets(&self) -> MutexGuard<'_, BTreeMap<Bucket, Vec<Gfid>>> {
+        self.0.lock().expect("no panic holds it")
+    }
+
+    pub(super) fn note(&self, gfid: Gfid) {
+        let mut buckets = self.buckets();
+        match buckets.get_mut(&gfid.bucket()) {
+            Some(added) if added.len() < ADDITIONS_MAX => added.push(gfid),
+            Some(_) => drop(buckets.remove(&gfid.bucket())),
+            None => {}
+        }
+    }
+
+    /// `None` if they are not known.
+    fn take(&self, bucket: Bucket) -> Option<Vec<Gfid>> {
+        self.buckets().get_mut(&bucket).map(std::mem::take)
+    }
+
+    /// Begins to track `bucket`, and stops tracking those that have no listing any more.
+    fn track(&self, bucket: Bucket, listings: &[Listing]) {
+        let mut buckets = self.buckets();
+        buckets.retain(|tracked, _| listings.iter().any(|listing| listing.bucket == *tracked));
+        buckets.insert(bucket, Vec::new());
+    }
+}
 
 /// Objects of one bucket in their order: those that come first after one of them.
 pub(super) struct Listing {
@@ -54,9 +90,19 @@ impl Listing {
         &self.gfids
     }
 
+    /// Merges the new objects that fall into its range.
+    fn add(&mut self, mut added: Vec<Gfid>) {
+        added.retain(|gfid| self.after < Some(*gfid) && (self.whole || self.gfids.last() > Some(gfid)));
+        if !added.is_empty() {
+            self.gfids.append(&mut added);
+            self.cut();
+        }
+    }
+
     /// Keeps the first ones, in order. (A directory that moves may be listed twice.)
     fn cut(&mut self) {
-        self.gfids.sort_unstable();
+        // This sort merges a short tail into a sorted run in linear time.
+        self.gfids.sort();
         self.gfids.dedup();
         self.whole &= self.gfids.len() <= LISTING_MAX;
         self.gfids.truncate(LISTING_MAX);
@@ -80,8 +126,7 @@ impl DirStore {
         Ok(buckets)
     }
 
-    /// At most `max` objects after `after`, also those whose directory is not there any more. What was made since the listing
-    /// began may be missing.
+    /// At most `max` objects after `after`, also those whose directory is not there any more.
     pub(super) fn objects(&mut self, bucket: Bucket, mut after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
         let mut found = Vec::new();
         loop {
@@ -110,6 +155,10 @@ impl DirStore {
 
     /// The listing that goes on after `after`; one from the bucket's beginning is always made anew.
     fn listed(&mut self, bucket: Bucket, after: Option<Gfid>) -> Res<usize> {
+        match (self.listings.iter_mut().find(|l| l.bucket == bucket), self.handles.additions.take(bucket)) {
+            (Some(listing), Some(added)) => listing.add(added),
+            _ => self.listings.retain(|l| l.bucket != bucket),
+        }
         let goes_on =
             |l: &Listing| l.bucket == bucket && after.is_some_and(|a| l.after <= Some(a) && (l.whole || l.gfids.last() > Some(&a)));
         if let Some(at) = self.listings.iter().position(goes_on) {
@@ -122,6 +171,7 @@ impl DirStore {
             self.listings.remove(0);
         }
         self.listings.push(listing);
+        self.handles.additions.track(bucket, &self.listings);
         Ok(self.listings.len() - 1)
     }
 }

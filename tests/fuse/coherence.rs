@@ -1,0 +1,121 @@
+//! The kernel is never told outdated attributes, and nothing is decided by them.
+
+use crate::cluster::{Cluster, Mount};
+use crate::support::{BRICKRAFT, Daemon, Unmount, command, run, wait_for};
+use crate::users::as_user;
+use rustix::fs::{Mode, RawDir, SeekFrom, Timespec, Timestamps, UTIME_NOW, fchmod, fchown, fremovexattr, futimens, seek};
+use rustix::io::Errno;
+use rustix::process::Gid;
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::mem::MaybeUninit;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::Path;
+
+const USER: u32 = 1234;
+
+fn mounted<const N: usize>() -> (Cluster, [Mount; N]) {
+    let cluster = Cluster::start_on(["ext4"; 3]);
+    fs::set_permissions(cluster.dir.path(), Permissions::from_mode(0o755)).expect("chmod");
+    cluster.create("v", 2, &[0, 1]);
+    let mounts = std::array::from_fn(|n| cluster.mount("v", &format!("mount{n}"), "rw"));
+    (cluster, mounts)
+}
+
+#[test]
+fn the_rest_of_a_listing_undoes_no_change() {
+    let (_cluster, [mount]) = mounted();
+    let path = |n: usize| mount.dir.join(n.to_string());
+    (0..400).for_each(|n| drop(File::create(path(n)).expect("create")));
+    let mut listing = fs::read_dir(&mount.dir).expect("opendir");
+    assert!(listing.next().is_some());
+    for n in (0..400).step_by(20) {
+        fs::write(path(n), "longer").and_then(|()| fs::rename(path(n + 1), path(n + 1000))).expect("change");
+    }
+    assert!(listing.count() >= 379);
+    for n in (0..400).step_by(20) {
+        assert_eq!((fs::metadata(path(n)).expect("stat").len(), path(n + 1).exists()), (6, false), "{n}");
+    }
+}
+
+#[test]
+fn a_listing_continues_through_another_mount_and_misses_nothing_after_a_failover() {
+    let (mut cluster, [first, second]) = mounted();
+    (0..100).for_each(|n| drop(File::create(first.dir.join(n.to_string())).expect("create")));
+    let page = |mount: &Mount, offset, count| -> (Vec<_>, Vec<_>) {
+        let (dir, mut buffer) = (File::open(&mount.dir).expect("open"), [MaybeUninit::uninit(); 4096]);
+        seek(&dir, SeekFrom::Start(offset)).expect("lseek");
+        let mut entries = RawDir::new(&dir, &mut buffer);
+        let next = || entries.next().map(|e| e.expect("getdents")).map(|e| (e.file_name().to_owned(), e.next_entry_cookie()));
+        std::iter::from_fn(next).take(count).unzip()
+    };
+    let (start, offsets) = page(&first, 0, 50);
+    assert_eq!([start.clone(), page(&second, offsets[49], 999).0].concat(), page(&first, 0, 999).0);
+    cluster.kill(&[cluster.in_sync("v")]);
+    File::open(&second.dir).and_then(|dir| dir.sync_all()).expect("a failover");
+    assert_eq!(BTreeSet::from_iter([start, page(&second, offsets[49], 999).0].concat()).len(), 102);
+}
+
+/// `ours` and `theirs` are two ways to the same directory.
+fn a_former_owner_is_refused(ours: &Path, theirs: &Path) {
+    let times = |tv_nsec| Timestamps { last_access: Timespec { tv_sec: 1, tv_nsec }, last_modification: Timespec { tv_sec: 1, tv_nsec } };
+    let changes: [(&dyn Fn(&File) -> Result<(), Errno>, Errno); 5] = [
+        (&|file| fchmod(file, Mode::from_raw_mode(0o4755)), Errno::PERM),
+        (&|file| fchown(file, None, Some(Gid::from_raw(USER))), Errno::PERM),
+        (&|file| futimens(file, &times(0)), Errno::PERM),
+        (&|file| futimens(file, &times(UTIME_NOW)), Errno::ACCESS),
+        (&|file| fremovexattr(file, "system.posix_acl_access"), Errno::PERM),
+    ];
+    let file = File::create(ours.join("file")).expect("create");
+    for (number, (change, error)) in changes.into_iter().enumerate() {
+        chown(ours.join("file"), Some(USER), None).expect("chown");
+        assert_eq!(as_user(USER, || change(&file)), Ok(()), "{number}");
+        chown(theirs.join("file"), Some(0), Some(0)).expect("chown");
+        assert_eq!(as_user(USER, || change(&file)), Err(error), "{number}");
+    }
+    let mut capable = command(["setpriv", "--reuid=1234", "--inh-caps=+fowner", "--ambient-caps=+fowner", "chmod", "600"]);
+    run(capable.arg(ours.join("file")));
+}
+
+#[test]
+fn a_former_owner_changes_nothing_even_in_a_race_with_the_chown() {
+    let (_cluster, [ours, theirs]) = mounted();
+    a_former_owner_is_refused(&ours.dir, &theirs.dir);
+    let (file, path) = (File::open(ours.dir.join("file")).expect("open"), theirs.dir.join("file"));
+    for _ in 0..40 {
+        chown(ours.dir.join("file"), Some(USER), None).expect("chown");
+        std::thread::scope(|scope| {
+            scope.spawn(|| as_user(USER, || (0..100).try_for_each(|_| fchmod(&file, Mode::from_raw_mode(0o4755)))));
+            chown(&path, Some(0), None).expect("chown");
+        });
+        assert_eq!(fs::metadata(&path).expect("stat").mode() & 0o4000, 0, "the user has made a set-user-id file of root");
+    }
+}
+
+#[test]
+fn a_former_owner_changes_nothing_through_a_union() {
+    let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().expect("temporary directory");
+    let [branch, top] = ["branch", "top"].map(|name| dir.path().join(name));
+    [&branch, &top].into_iter().try_for_each(fs::create_dir).expect("mkdir");
+    fs::write(branch.join("ready"), "").expect("write");
+    let mut union = command([BRICKRAFT, "union", "--foreground", "-o", &format!("br={}=rw", branch.display())]);
+    union.arg(&top);
+    let _mounted = (Unmount(top.clone()), Daemon::spawn(union, &dir.path().join("log")));
+    wait_for("the union", crate::cluster::PATIENCE, || top.join("ready").exists().then_some(()));
+    a_former_owner_is_refused(&top, &branch);
+}
+
+#[test]
+fn another_mount_resolves_the_handles_of_new_objects() {
+    let (_cluster, [ours, theirs]) = mounted();
+    let script = r"
+import ctypes, os, struct, sys
+libc, other = ctypes.CDLL(None, use_errno=True), os.open(sys.argv[2], os.O_RDONLY)
+for n in range(300):
+    name, handle = f'{sys.argv[1]}/{n}', ctypes.create_string_buffer(struct.pack('Ii', 128, 0), 136)
+    os.mkdir(name) if n % 100 == 99 else open(name, 'w').close()
+    assert libc.name_to_handle_at(-100, name.encode(), handle, ctypes.byref(ctypes.c_int()), 0) == 0
+    assert n % 50 < 47 or libc.open_by_handle_at(other, handle, os.O_RDONLY) >= 0, (n, os.strerror(ctypes.get_errno()))
+";
+    run(command(["python3", "-c", script]).args([&ours.dir, &theirs.dir]));
+}
