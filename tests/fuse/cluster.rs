@@ -21,6 +21,7 @@ pub struct Cluster {
     disks: Vec<Unmount>,
     netns: Netns,
     pub dir: tempfile::TempDir,
+    pub program: String,
 }
 
 impl Cluster {
@@ -30,8 +31,13 @@ impl Cluster {
 
     /// With these types of file system on the disks.
     pub fn start_on(types: [&str; 3]) -> Self {
+        Self::start_program(BRICKRAFT, types)
+    }
+
+    /// The same with another build of the program.
+    pub fn start_program(program: &str, types: [&str; 3]) -> Self {
         let dir = tempfile::Builder::new().prefix("brickraft-cluster-").tempdir().expect("temporary directory");
-        let mut cluster = Self { servers: Default::default(), disks: Vec::new(), netns: Netns::new(), dir };
+        let mut cluster = Self { servers: Default::default(), disks: Vec::new(), netns: Netns::new(), dir, program: program.to_owned() };
         for (n, kind) in types.into_iter().enumerate() {
             let disk = cluster.disk(n);
             fs::create_dir(&disk).expect("mkdir");
@@ -57,14 +63,15 @@ impl Cluster {
     pub fn boot(&mut self, servers: &[usize]) {
         for &n in servers {
             let (host, log) = (format!("127.0.0.{}", n + 1), self.dir.path().join(format!("server{n}.log")));
-            let mut c = enter(&self.netns, [BRICKRAFT, "server", "--name", &format!("s{n}"), "--data-dir"]);
+            let mut c = enter(&self.netns, [self.program.as_str(), "server", "--name", &format!("s{n}"), "--data-dir"]);
             c.arg(self.dir.path().join(format!("data{n}"))).arg(format!("--listen-brick-addr={host}:24007"));
             c.args(["listen-client", "advertise-client"].map(|flag| format!("--{flag}-urls=http://{host}:2379")));
             c.args(["listen-peer", "initial-advertise-peer"].map(|flag| format!("--{flag}-urls=http://{host}:2380")));
             self.servers[n] = Some(Daemon::spawn(c, &log));
         }
         for n in servers {
-            let status = || output(&mut enter(&self.netns, [BRICKRAFT, "peer", "status", "--server", &format!("127.0.0.{}", n + 1)]));
+            let status =
+                || output(&mut enter(&self.netns, [self.program.as_str(), "peer", "status", "--server", &format!("127.0.0.{}", n + 1)]));
             wait_for("a server answers", PATIENCE, || status().status.success().then_some(()));
         }
     }
@@ -97,7 +104,7 @@ impl Cluster {
 
     #[track_caller]
     pub fn brickraft(&self, words: &[&str]) {
-        run(enter(&self.netns, [BRICKRAFT, "--mode", "script"]).args(words).env("BRICKRAFT_SERVER", "127.0.0.1"));
+        run(enter(&self.netns, [self.program.as_str(), "--mode", "script"]).args(words).env("BRICKRAFT_SERVER", "127.0.0.1"));
     }
 
     /// A program in the servers' network.
@@ -120,7 +127,9 @@ impl Cluster {
     /// Waits until all bricks are in sync; the position of the first primary among them.
     pub fn in_sync(&self, name: &str) -> usize {
         wait_for("all bricks are in sync", PATIENCE, || {
-            let status = output(enter(&self.netns, [BRICKRAFT, "--json", "volume", "status", name]).env("BRICKRAFT_SERVER", "127.0.0.3"));
+            let status = output(
+                enter(&self.netns, [self.program.as_str(), "--json", "volume", "status", name]).env("BRICKRAFT_SERVER", "127.0.0.3"),
+            );
             let volumes: serde_json::Value = serde_json::from_str(&text(&status.stdout)).ok()?;
             let states: Vec<_> = volumes[0]["bricks"].as_array()?.iter().map(|brick| &brick["state"]).collect();
             states.iter().position(|state| *state == "primary").filter(|_| states.iter().all(|s| *s == "primary" || *s == "in sync"))
@@ -135,7 +144,7 @@ impl Cluster {
     pub fn mount_with_env(&self, name: &str, on: &str, options: &str, env: &[(&str, &str)]) -> Mount {
         let dir = self.dir.path().join(on);
         fs::create_dir_all(&dir).expect("mkdir");
-        let mut c = enter(&self.netns, [BRICKRAFT, "mount", "--foreground", &format!("127.0.0.1:{name}"), "-o", options]);
+        let mut c = enter(&self.netns, [self.program.as_str(), "mount", "--foreground", &format!("127.0.0.1:{name}"), "-o", options]);
         c.arg(&dir).envs(env.iter().copied());
         let process = Daemon::spawn(c, &dir.with_extension("log"));
         let mounted = |mounts: String| mounts.lines().any(|l| l.split(' ').nth(1) == dir.to_str()).then_some(());

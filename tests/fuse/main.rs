@@ -4,10 +4,12 @@ mod applications;
 mod busy_directory;
 mod caches;
 mod cluster;
+mod coherence;
 mod durability;
 mod fencing;
 mod fsx;
 mod groups;
+mod model;
 mod mounting;
 mod outage;
 mod posix;
@@ -17,6 +19,7 @@ mod semantics;
 mod streams;
 mod stripes;
 mod survival;
+mod users;
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -68,7 +68,8 @@ fn unsafe_code_stands_where_the_architecture_says() {
                     "perf/src/path/fuse.rs",
                     "perf/src/path/ring.rs",
                     "perf/src/rack/delay.rs",
-                    "sim/src/os/scheduler.rs"
+                    "sim/src/os/scheduler.rs",
+                    "tests/fuse/model/mapping.rs"
                 ]
                 .contains(&&*place),
             "{place} has unsafe code"

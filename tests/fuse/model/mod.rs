@@ -1,0 +1,42 @@
+//! A seeded tester with ext4 as the model. Several users make random system calls through one to three mounts, and each result must equal
+//! that of the same call on ext4. Meanwhile a server fails or the volume grows, and mounts are handed over and mounted again.
+//!
+//! A run has rounds with consecutive seeds, each on a new cluster. A seed fixes the layout, the calls and the faults, but not their timing.
+//! The calls come one at a time; `coherence.rs` has a race.
+//!
+//! Left out, because they are not supported yet:
+//!
+//! - sendfile and mmap through a descriptor that was open while another mount changed the file's content. The kernel keeps old pages.
+//! - Paths relative to an open directory, which another mount may have moved. All paths start at the root.
+//! - Rights that a user gains through another mount, when used through an older descriptor. The kernel refuses the call by itself until it
+//!   has refreshed the attributes, so the tester calls fstat first. It does not do so for rights that were lost.
+//!
+//! Not compared, because file systems may differ: atime, ctime, block counts, the size and link count of a directory, and the exact value of an
+//! mtime that the clock has set. Mapped pages are synced before another mount is used.
+
+mod calls;
+mod generate;
+mod listing;
+mod mapping;
+mod round;
+mod system;
+
+use round::Round;
+use std::time::{Duration, Instant};
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))
+}
+
+#[test]
+fn random_calls_give_the_same_results_as_on_ext4() {
+    let mut seed = setting("BRICKRAFT_TESTER_SEED").unwrap_or_else(|| rand::random::<u32>().into());
+    let program = std::env::var("BRICKRAFT_TESTER_BINARY").unwrap_or_else(|_| crate::support::BRICKRAFT.to_owned());
+    let (began, duration) = (Instant::now(), Duration::from_secs(setting("BRICKRAFT_TESTER_SECONDS").unwrap_or(60)));
+    // The first round always runs to its end, so that a seed replays on a slower machine too.
+    Round::new(seed, &program).run(|| false);
+    while began.elapsed() < duration {
+        seed = seed.wrapping_add(1);
+        Round::new(seed, &program).run(|| began.elapsed() >= duration);
+    }
+}
