@@ -9,7 +9,7 @@ use rustix::process::Gid;
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::mem::MaybeUninit;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
 const USER: u32 = 1234;
@@ -54,6 +54,20 @@ fn a_listing_continues_through_another_mount_and_misses_nothing_after_a_failover
     cluster.kill(&[cluster.in_sync("v")]);
     File::open(&second.dir).and_then(|dir| dir.sync_all()).expect("a failover");
     assert_eq!(BTreeSet::from_iter([start, page(&second, offsets[49], 999).0].concat()).len(), 102);
+}
+
+#[test]
+fn a_change_of_attributes_does_not_hide_a_write_of_another_mount() {
+    let (_cluster, mounts) = mounted::<2>();
+    let open = |mount: &Mount| File::options().read(true).write(true).create(true).truncate(true).open(mount.dir.join("file"));
+    let [ours, theirs] = mounts.each_ref().map(|mount| open(mount).expect("open"));
+    for changes in 0..3 {
+        theirs.write_all_at(&[changes], 0).expect("write");
+        (0..changes).for_each(|_| fchmod(&ours, Mode::RWXU).expect("fchmod"));
+        let mut byte = [9];
+        ours.read_exact_at(&mut byte, 0).expect("read");
+        assert_eq!(byte, [changes]);
+    }
 }
 
 /// `ours` and `theirs` are two ways to the same directory.

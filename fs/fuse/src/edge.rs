@@ -107,6 +107,18 @@ impl Edge {
         self.stat(attr, ttl)
     }
 
+    /// The same for the reply to a SETATTR. The kernel takes a new mtime from that without dropping the file's pages, and would then never
+    /// notice another mount's earlier write. So it gets an mtime that is off by a nanosecond and already expired: the next read or stat
+    /// fetches the right one, and drops the pages.
+    pub(super) fn told_after_setattr(&self, caller: &Caller, ino: INodeNo, mut attr: Attr) -> Stat {
+        self.nodes.reset_owner(ino, &attr);
+        if attr.kind == FileKind::File && attr.size > 0 && !self.nodes.has_mtime(ino, attr.mtime) {
+            attr.mtime.nsec ^= 1;
+            caller.answered_under(None);
+        }
+        self.told(caller, attr)
+    }
+
     pub(super) fn entry(&self, caller: &Caller, attr: Attr) -> Entry {
         let (ino, name_ttl) = (self.nodes.looked_up(&attr), caller.cache_timeout(self.options.entry_timeout));
         let ttl = self.attr_ttl(caller, &attr);

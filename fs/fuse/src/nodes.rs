@@ -70,6 +70,8 @@ struct Content {
     written_at: Option<Instant>,
     /// mtime and ctime of what the kernel's pages hold, unless this mount has changed the file since.
     paged: Option<(TimeSpec, TimeSpec)>,
+    /// The mtime in the last reply of any kind.
+    mtime: Option<TimeSpec>,
     /// Changes that began or ended.
     changes: u64,
     /// The kernel may have pages from the mount's previous process, even with writes that were lost.
@@ -205,6 +207,11 @@ impl Nodes {
         self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.owner = Some(Ownership::of(attr)));
     }
 
+    /// Whether the kernel already has this mtime for a file.
+    pub(super) fn has_mtime(&self, ino: INodeNo, mtime: TimeSpec) -> bool {
+        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.content.mtime == Some(mtime))
+    }
+
     pub(super) fn is_dir(&self, ino: INodeNo) -> bool {
         ino == INodeNo::ROOT || self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|n| n.dir.is_some())
     }
@@ -330,7 +337,7 @@ impl Node {
         if attr.kind == FileKind::Dir {
             self.dir = Some(Box::new(attr.clone()));
         } else {
-            self.content.told = None;
+            (self.content.told, self.content.mtime) = (None, Some(attr.mtime));
             if self.content.paged.is_none_or(|(mtime, _)| mtime != attr.mtime) {
                 self.content.paged = Some((attr.mtime, attr.ctime));
             }

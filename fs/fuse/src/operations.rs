@@ -265,8 +265,7 @@ impl FileSystem for Edge {
             })
         });
         self.nodes.changes(ino);
-        let result = result.inspect(|attr| self.nodes.reset_owner(ino, attr));
-        result.map(|attr| self.told(caller, attr)).map_err(|e| self.refusal(caller, ino, e))
+        result.map(|attr| self.told_after_setattr(caller, ino, attr)).map_err(|e| self.refusal(caller, ino, e))
     }
 
     fn readlink(&self, asker: Asker, ino: INodeNo) -> Res<Data> {

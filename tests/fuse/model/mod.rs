@@ -10,6 +10,8 @@
 //! - Paths relative to an open directory, which another mount may have moved. All paths start at the root.
 //! - Rights that a user gains through another mount, when used through an older descriptor. The kernel refuses the call by itself until it
 //!   has refreshed the attributes, so the tester calls fstat first. It does not do so for rights that were lost.
+//! - Reading an ACL through such a descriptor without an fstat. The kernel answers from its cache.
+//! - Calls on the descriptor of a removed directory, which the bricks do not keep.
 //!
 //! Not compared, because file systems may differ: atime, ctime, block counts, the size and link count of a directory, and the exact value of an
 //! mtime that the clock has set. Mapped pages are synced before another mount is used.

@@ -197,6 +197,10 @@ impl Round {
             self.switch_mount();
         }
         let (mut user, slot) = (self.random.user(), self.mount * DESCRIPTORS_MAX + self.random.below(DESCRIPTORS_MAX));
+        if self.descriptors.contains_key(&slot) && self.in_model(&Target::Descriptor(slot)).is_some_and(|it| it.is_dir() && it.nlink() == 0)
+        {
+            self.close(slot);
+        }
         let open = self.descriptors.get(&slot).copied().filter(|_| !self.random.one_in(3));
         let target = open.map_or_else(|| Target::Path(self.random.path()), |_| Target::Descriptor(slot));
         let call = match self.random.below(100) {
@@ -270,9 +274,11 @@ impl Round {
         let inode = inode.map_or(0, |object| object.ino());
         self.note(format!("user {user} inode {inode} {call:?} = {}", summary(&expected)));
         let (root, is_denied) = (self.system.root(self.mount), |result: &Result<Value>| matches!(result, Err(Errno::PERM | Errno::ACCESS)));
-        // See the exclusion of rights that were gained through another mount.
+        // See the exclusions for rights and ACLs that another mount has changed.
         let old_descriptor = match call {
-            Call::Metadata(target @ Target::Descriptor(_), _) if self.system.layout.mounts > 1 && user != 0 => Some(target),
+            Call::Metadata(target @ Target::Descriptor(_), what) if self.system.layout.mounts > 1 => {
+                (user != 0 || matches!(what, Metadata::GetXattr(_))).then_some(target)
+            }
             _ => None,
         };
         if let Some(target) = old_descriptor.filter(|_| !is_denied(&expected)) {
