@@ -120,6 +120,7 @@ impl Tester {
                     }
                 });
             }
+            drop(stepped);
             wait(self.rng.random_range(0..half * 3 / 4));
             fault.begin(&mut self.cluster, victim);
             wait(half);

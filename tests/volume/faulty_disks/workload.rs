@@ -47,13 +47,13 @@ impl Worker {
 
     /// Runs one operation, and perhaps a sync.
     pub fn step(&mut self, mount: &Path) {
+        // While every call fails, further steps would put all files in doubt, and leave little to check.
+        if self.files.iter().filter(|file| file.is_in_doubt).count() > self.files_max / 6 {
+            return;
+        }
         let usable: Vec<_> = (self.idle_files..self.files.len()).filter(|&n| !self.files[n].is_in_doubt).collect();
         let name = format!("{}/{:012x}", self.dir, self.rng.random::<u64>() >> 16);
         let (number, op) = if usable.is_empty() || (self.files.len() < self.files_max && self.rng.random()) {
-            // While every call fails, each step would add a file.
-            if self.files.iter().filter(|file| file.is_in_doubt).count() > self.files_max {
-                return;
-            }
             self.files.push(Model::new(name));
             (self.files.len() - 1, Op::Create { len: self.rng.random_range(self.bytes_max / 2..self.bytes_max) })
         } else {
