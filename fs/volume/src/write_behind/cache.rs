@@ -99,12 +99,22 @@ pub(super) struct Object {
     position: Option<(Gfid, usize)>,
     /// The servers were asked for its content.
     pub(super) was_read: bool,
+    /// The servers have answered an open.
+    was_opened: bool,
     /// The primary has answered a read, so the next ones may be direct.
     pub(super) vouched: Option<Vouched>,
     /// A file's layout, with its [`Head::generation`](brickraft_vocabulary::stripe::Head::generation).
     pub(super) layout: Option<(Layout, u64)>,
     /// A change of the label recalls the lease, like any other change.
     pub(super) project: Option<ProjectId>,
+}
+
+impl Object {
+    /// Whether a reader may rely on the cached size. A lookup shows only the primary's copy, which may have lost its end. An open makes
+    /// the bricks compare their copies.
+    pub(super) const fn is_compared(&self) -> bool {
+        self.is_new || self.was_opened || self.was_read
+    }
 }
 
 /// What is known of a directory's names.

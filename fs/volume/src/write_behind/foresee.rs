@@ -146,6 +146,9 @@ impl State {
     fn open(&mut self, caller: &Caller, open: &Step, gfid: Gfid, alone: Option<Alone>) -> Option<Vec<Outcome>> {
         let attr = self.cache.shown(self.cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File)?);
         let open = open.fop().filter(|_| self.queue.has_room(0))?;
+        if self.first_open_to_read(open).is_some() {
+            return None;
+        }
         self.defer(caller, open.clone(), &[], TimeSpec::default(), 0);
         caller.answered_under(alone);
         Some(vec![plain(Reply::Done), plain(Reply::Attr(attr))])

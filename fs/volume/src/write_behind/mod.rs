@@ -345,6 +345,9 @@ impl<V: LeaseClient> Shared<V> {
             }
             _ => {}
         }
+        if let [Step::Do { fop: open @ Fop::Open { .. }, .. }, _] = steps {
+            return self.fetch_at_open(caller, open);
+        }
         let parent = match single(steps) {
             Some((Fop::Create { parent, .. } | Fop::MkDir { parent, .. } | Fop::Symlink { parent, .. }, ..)) => parent,
             Some((Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } | Fop::Rename { parent, .. }, ..))

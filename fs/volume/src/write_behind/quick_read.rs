@@ -19,6 +19,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
 use bytes::Bytes;
+use rustix::fs::OFlags;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -146,6 +147,13 @@ impl State {
         holds.then(|| Ok((Reply::Payload, content.slice(part))))
     }
 
+    /// The file, if `fop` opens it for reading before the bricks have compared their copies. That cannot be deferred: the kernel reads
+    /// only up to the size that it knows.
+    pub(super) fn first_open_to_read(&self, fop: &Fop) -> Option<Gfid> {
+        let &Fop::Open { gfid, flags } = fop else { return None };
+        (flags & OFlags::WRONLY.bits() == 0 && !self.cache.object(gfid)?.is_compared()).then_some(gfid)
+    }
+
     /// The files to fetch together with one that is read now, itself first; and their sizes.
     fn neighbours(&mut self, gfid: Gfid) -> Option<Vec<(Gfid, u32)>> {
         let bytes_max = if self.fetched.pays() { SCANNED_BYTES_MAX } else { SMALL_BYTES_MAX };
@@ -176,6 +184,18 @@ impl State {
 }
 
 impl<V: LeaseClient> Shared<V> {
+    /// Fetches a small file that is opened for the first time, so that its open and its read take one round trip together.
+    pub(super) fn fetch_at_open(self: &Arc<Self>, caller: &Caller, open: &Fop) -> bool {
+        let Some(gfid) = self.believed().filter(|_| (self.options)().fetches).and_then(|state| state.first_open_to_read(open)) else {
+            return false;
+        };
+        self.fetch_around(caller, gfid)
+            || self.believed().is_some_and(|state| {
+                let files = state.one_request(state.unread(gfid, SMALL_BYTES_MAX).into_iter());
+                !files.is_empty() && self.fetch_files(caller, state, &files)
+            })
+    }
+
     /// Fetches a small file and its neighbours; false if that is not worth it.
     pub(super) fn fetch_around(self: &Arc<Self>, caller: &Caller, gfid: Gfid) -> bool {
         let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };

@@ -320,6 +320,12 @@ impl MetadataCache {
                 self.learn_layout(head.attr.gfid, head.layout.clone());
             }
             (Fop::Project { gfid, .. }, Ok((Reply::Project(id), _))) if self.still_holds(*gfid, asked) => self.learn_project(*gfid, *id),
+            (Fop::Open { gfid, .. }, Ok((reply, _))) => {
+                if let Reply::Attr(attr) = reply {
+                    self.learn_attr(attr, asked.of(*gfid));
+                }
+                self.objects.entry(*gfid).and_modify(|object| object.was_opened = true);
+            }
             (Fop::Read { gfid, .. }, _) => self.accessed(*gfid, now),
             (Fop::ReadDir { gfid, cookie, plus, .. }, Ok((Reply::Entries { entries, end }, bare))) => {
                 self.learn_page(*gfid, (*cookie, *plus), entries, *end, asked);
