@@ -112,6 +112,7 @@ async fn open(
     let dir = join::member_dir(&config.data_dir);
     let (peer_ports, client_ports) = bind(config).await?;
     let stats = SharedStats::default();
+    super::page_cache::drop_below(&dir, 1).with_context(|| format!("open the files in {}", dir.display()))?;
     let store = Store::open(&dir.join(join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
     let store = Arc::new(store);
     let io =

@@ -3,6 +3,7 @@
 mod compactor;
 mod discovery;
 mod member;
+mod page_cache;
 mod port;
 mod process;
 mod removal;
