@@ -43,7 +43,7 @@ pub enum Fault {
     SlowDisk,
     HungDisk,
     FullDisk,
-    /// An fsync fails, and all after it until the brick is opened again.
+    /// An fsync fails, and all after it until the brick is opened again. Writes that were not synced may be lost then.
     FailingDisk,
     /// The disk of a member's log is slow or hangs.
     StalledLog,

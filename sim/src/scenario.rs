@@ -36,6 +36,8 @@ pub enum Scenario {
     SharedNames,
     /// One group, concurrent readers and one partition: see [`crate::stale_copy`].
     StaleCopy,
+    /// Signed files that are damaged on one brick, then heals and rebalances: see [`crate::bit_rot`].
+    BitRot,
     /// One group, one writer and one server that fails: see [`crate::failover`].
     Failover,
     /// One mount that writes much, and one fault: see [`crate::streaming`].
@@ -109,6 +111,7 @@ impl Scenario {
         Self::SplitBrain,
         Self::SharedNames,
         Self::StaleCopy,
+        Self::BitRot,
         Self::Failover,
         Self::Streaming,
         Self::TreeScan,
@@ -151,6 +154,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::Resume => return crate::resume::play().await,
         Scenario::SharedNames => return crate::shared_names::play().await,
         Scenario::StaleCopy => return crate::stale_copy::play().await,
+        Scenario::BitRot => return crate::bit_rot::play().await,
         Scenario::Failover => return crate::failover::play().await,
         Scenario::Streaming => return crate::streaming::play().await,
         Scenario::IdleMount => return crate::idle_mount::play().await,

@@ -14,6 +14,7 @@
 //! Not simulated: the kernel's page cache and FUSE, TLS, gRPC, `DirStore`, and servers that join.
 
 mod absent_mount;
+mod bit_rot;
 mod busy_directory;
 mod checks;
 mod failover;

@@ -8,13 +8,14 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 /// What runs unless the environment says otherwise.
-const SEEDS: [(Scenario, u64); 19] = [
+const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::OneGroup, 500),
     (Scenario::SeveralGroups, 120),
     (Scenario::Renames, 20),
     (Scenario::SplitBrain, 30),
     (Scenario::SharedNames, 30),
     (Scenario::StaleCopy, 20),
+    (Scenario::BitRot, 20),
     (Scenario::Failover, 30),
     (Scenario::Streaming, 20),
     (Scenario::TreeScan, 12),
@@ -46,9 +47,7 @@ fn requested() -> Box<dyn Iterator<Item = Run> + Send> {
     assert!(mutation.is_none() || cfg!(debug_assertions), "only builds with debug assertions have mutations");
     let (first, count, seconds) = (number("SIM_SEED"), number("SIM_SEEDS"), number("SIM_SECONDS"));
     if (scenario, first, count, seconds) == (None, None, None, None) {
-        return Box::new(
-            SEEDS.into_iter().flat_map(move |(scenario, count)| (1..=count).map(move |seed| Run { scenario, seed, mutation })),
-        );
+        return Box::new(SEEDS.iter().flat_map(move |&(scenario, count)| (1..=count).map(move |seed| Run { scenario, seed, mutation })));
     }
     let count = count.or(seconds.map(|_| u64::MAX)).or(first.map(|_| 1)).unwrap_or(SEEDS[0].1);
     let (scenario, first) = (scenario.unwrap_or(Scenario::OneGroup), first.unwrap_or(1));

@@ -3,6 +3,7 @@
 
 mod access;
 mod adopt;
+mod bad_copies;
 mod bricks;
 mod coherence;
 mod crowd;

@@ -93,6 +93,14 @@ pub struct Signature {
     pub mtime: TimeSpec,
 }
 
+impl Signature {
+    /// Whether both describe the same content.
+    #[must_use]
+    pub fn has_content_of(&self, other: &Self) -> bool {
+        (self.sum, self.size) == (other.sum, other.size)
+    }
+}
+
 /// A request of a heal to one brick.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants say it")]
@@ -163,6 +171,7 @@ impl HealCall {
     pub fn object(&self) -> Option<Gfid> {
         match self {
             Self::Xattrs { gfid }
+            | Self::Signature { gfid }
             | Self::Sums { gfid, .. }
             | Self::Read { gfid, .. }
             | Self::Make { gfid, .. }

@@ -9,8 +9,10 @@
 
 mod allocation;
 pub mod calls;
+pub mod content;
 mod object;
 pub mod ranges;
+mod verify;
 pub mod wire;
 
 pub use object::attr_differs;

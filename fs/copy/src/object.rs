@@ -4,6 +4,7 @@
 //! after the owner because changing the owner drops `security.capability`.
 
 use crate::calls::{CALL_BYTES_MAX, CHUNK_BYTES, ExactAttr, HealCall, HealReturn, ObjectInfo};
+use crate::content::{ContentSum, UNREADABLE};
 use crate::wire::{self, Window};
 use crate::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
@@ -28,12 +29,8 @@ pub fn attr_differs(source: &Attr, target: &Attr) -> bool {
 impl Copier {
     /// Makes an object equal, with the content in `ranges`. Without a `target` it is created, nameless; that cannot be a directory.
     pub async fn copy(&self, source: &ObjectInfo, target: Option<&ObjectInfo>, ranges: &[(u64, u64)]) -> Result<(), Errno> {
-        let (s, gfid) = (&source.attr, source.attr.gfid);
-        let Some(target) = target else {
-            self.counts.add_object();
-            return self.fill_after(vec![HealCall::Make { gfid, kind: s.kind, rdev: s.rdev, target: source.target.clone() }], source).await;
-        };
-        let t = &target.attr;
+        let Some(target) = target else { return self.create(source).await.map(drop) };
+        let (s, t) = (&source.attr, &target.attr);
         if (s.kind, s.rdev, &source.target) != (t.kind, t.rdev, &target.target) {
             return Err(Errno::EEXIST); // A gfid is never reused, so this is damage.
         }
@@ -43,11 +40,18 @@ impl Copier {
 
     /// Copies all of an object that the target has just created, without content or extended attributes.
     pub async fn fill(&self, source: &ObjectInfo) -> Result<(), Errno> {
-        self.fill_after(Vec::new(), source).await
+        self.fill_after(Vec::new(), source).await.map(drop)
     }
 
-    /// `calls` go first. A small file needs only one call to the target.
-    async fn fill_after(&self, mut calls: Vec<HealCall>, source: &ObjectInfo) -> Result<(), Errno> {
+    /// Creates an object at the target, nameless, and fills it as [`Self::fill_after`] does.
+    pub(crate) async fn create(&self, source: &ObjectInfo) -> Result<Option<u128>, Errno> {
+        let Attr { gfid, kind, rdev, .. } = source.attr;
+        self.counts.add_object();
+        self.fill_after(vec![HealCall::Make { gfid, kind, rdev, target: source.target.clone() }], source).await
+    }
+
+    /// `calls` go first. A small file needs only one call to the target. For a large one it returns the sum of the content.
+    pub(crate) async fn fill_after(&self, mut calls: Vec<HealCall>, source: &ObjectInfo) -> Result<Option<u128>, Errno> {
         let (attr, gfid, size) = (&source.attr, source.attr.gfid, source.attr.size);
         let is_file = attr.kind == FileKind::File;
         let is_large = is_file && size > CALL_BYTES_MAX as u64;
@@ -60,13 +64,11 @@ impl Copier {
         calls.extend(is_complete.then(|| HealCall::SetAttr { gfid, attr: ExactAttr::from(attr) }));
         self.batch(calls).await?;
         if is_complete {
-            return if source.xattr_sum == 0 { Ok(()) } else { self.copy_xattrs(gfid, false).await.map(drop) };
+            return if source.xattr_sum == 0 { Ok(None) } else { self.copy_xattrs(gfid, false).await.map(|_| None) };
         }
-        if is_large {
-            self.copy_chunks(gfid, (0, size), true).await?;
-        }
+        let sum = if is_large { Some(self.copy_chunks(gfid, (0, size), true).await?.1) } else { None };
         self.copy_space(attr, WHOLE).await?;
-        self.copy_attributes(source, None, true).await
+        self.copy_attributes(source, None, true).await.map(|()| sum)
     }
 
     /// Size, data and disk space of a file. Whether anything was changed.
@@ -81,7 +83,7 @@ impl Copier {
         let changed = AtomicBool::new(size != target_size || !short.is_empty());
         Window::run_all(RANGES_MAX, short.into_iter().map(|range| self.copy_range(gfid, range, false))).await?;
         for range in long {
-            changed.fetch_or(self.copy_chunks(gfid, range, false).await?, Relaxed);
+            changed.fetch_or(self.copy_chunks(gfid, range, false).await?.0, Relaxed);
         }
         // Truncation has released the space beyond the end. Without a range, space alone may have changed, anywhere.
         let beyond = (size != target_size).then_some((size, u64::MAX));
@@ -138,11 +140,12 @@ impl Copier {
         Ok(!calls.is_empty())
     }
 
-    /// Copies the chunks of a range whose checksums differ. Whether there were any. `is_blank`: the target holds no data.
-    async fn copy_chunks(&self, gfid: Gfid, (start, end): (u64, u64), is_blank: bool) -> Result<bool, Errno> {
+    /// Copies the chunks of a range whose checksums differ. Returns whether there were any, and the source's sum of the range.
+    /// `is_blank`: the target holds no data.
+    async fn copy_chunks(&self, gfid: Gfid, (start, end): (u64, u64), is_blank: bool) -> Result<(bool, u128), Errno> {
         let end = end.checked_next_multiple_of(CHUNK_BYTES).unwrap_or(u64::MAX);
         let mut at = start / CHUNK_BYTES * CHUNK_BYTES;
-        let mut changed = false;
+        let (mut changed, mut content) = (false, ContentSum::default());
         let mut copies = Window::new(COPIES_MAX);
         while at < end {
             let (wanted, source_next) = wire::sums(self.ask(HealCall::Sums { gfid, offset: at, end }).await?)?;
@@ -152,6 +155,12 @@ impl Copier {
             let next = until.min(target_next.unwrap_or(end));
             if next <= at {
                 return Err(wire::PROTOCOL);
+            }
+            for &(chunk, sum) in wanted.iter().filter(|(chunk, _)| *chunk < next / CHUNK_BYTES) {
+                if sum == UNREADABLE {
+                    return Err(Errno::EIO);
+                }
+                content.chunk(chunk, sum);
             }
             for (from, to) in runs(&wanted, &found, next / CHUNK_BYTES) {
                 changed = true;
@@ -165,7 +174,7 @@ impl Copier {
             at = next;
         }
         copies.drain().await?;
-        Ok(changed)
+        Ok((changed, content.finish()))
     }
 
     async fn copy_range(&self, gfid: Gfid, (from, to): (u64, u64), is_blank: bool) -> Result<(), Errno> {

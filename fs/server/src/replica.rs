@@ -79,6 +79,7 @@ pub trait Core: ProjectControl {
         FormatLevel::V3
     }
     fn set_format_level(&mut self, _level: FormatLevel) {}
+    fn set_sync_interval(&mut self, _interval: Option<Duration>) {}
     /// The disk's files.
     fn files(&mut self) -> &mut dyn Files;
 }
@@ -155,6 +156,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn set_format_level(&mut self, level: FormatLevel) {
         Self::set_format_level(self, level);
+    }
+    fn set_sync_interval(&mut self, interval: Option<Duration>) {
+        Self::set_sync_interval(self, interval);
     }
     fn files(&mut self) -> &mut dyn Files {
         self.store()

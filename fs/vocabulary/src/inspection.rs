@@ -15,3 +15,12 @@ pub enum Inspection {
     /// The ranges between `offset` and `end` that have disk space.
     Allocated { offset: u64, end: u64 },
 }
+
+/// Later queries are `Sums` of empty ranges at an offset that earlier releases refuse with `EINVAL`.
+impl Inspection {
+    /// Its signature.
+    pub const SIGNATURE: Self = Self::Sums { offset: u64::MAX, end: 0 };
+    /// Reports that its content does not match its signature. The primary starts to verify and repair its copy, and answers as for
+    /// [`Self::SIGNATURE`].
+    pub const REPAIR: Self = Self::Sums { offset: u64::MAX, end: 1 };
+}

@@ -68,6 +68,8 @@ pub const ALLOW: &str = "auth.allow";
 pub const REJECT: &str = "auth.reject";
 /// What a group keeps free of new files.
 const MIN_FREE: &str = "cluster.min-free-disk";
+/// How soon bricks make changes durable without an fsync.
+const SYNC_INTERVAL: &str = "storage.sync-interval";
 /// What a mount that is alone may put off.
 const WRITE_BEHIND: &str = "performance.write-behind";
 const FLUSH_BEHIND: &str = "performance.flush-behind";
@@ -241,6 +243,12 @@ pub const OPTIONS: &[Row] = &[
     },
     Row { key: scrub::EVERY, kind: Kind::Words(scrub::ROUNDS), default: "weekly", text: "How often all files are verified." },
     Row { key: scrub::RATE, kind: Kind::Words(scrub::THROTTLES), default: "lazy", text: "Scrub rate per brick: 16, 64 or 256 MiB/s." },
+    Row {
+        key: SYNC_INTERVAL,
+        kind: Kind::Number(0, 3600),
+        default: "5",
+        text: "Seconds within which bricks make changes durable without an fsync. 0 leaves that to the kernel's writeback.",
+    },
 ];
 
 /// Why an option cannot be set so. The texts are for the user.
@@ -486,6 +494,12 @@ impl<'a> Options<'a> {
     #[must_use]
     pub fn keep_free(self) -> u64 {
         self.value(MIN_FREE).trim_end_matches('%').parse().unwrap_or(0)
+    }
+
+    /// The time within which bricks make changes durable; `None`: no limit.
+    #[must_use]
+    pub fn sync_interval(self) -> Option<std::time::Duration> {
+        self.value(SYNC_INTERVAL).parse().ok().filter(|seconds| *seconds > 0).map(std::time::Duration::from_secs)
     }
 
     /// Whether directory quotas are enforced.

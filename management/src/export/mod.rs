@@ -11,10 +11,12 @@ mod stripes;
 pub(crate) use share::Share;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use brickraft_brick::heal::scrub;
 use brickraft_brick::store::extents::Ranges;
 use brickraft_brick::store::{PRIVATE_DIR, PlainBrick, gfid_of, pointer_of};
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::gate::Passage;
+use brickraft_vocabulary::stripe::Layout;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -97,6 +99,12 @@ impl Bricks {
         let objects = self.all.iter().flat_map(|brick| below(brick.path().join(".brickraft/index"))).flat_map(below).flat_map(below);
         let files = objects.take_while(|_| wanted()).filter_map(|path| path.symlink_metadata().ok()).filter(Metadata::is_file);
         files.map(|file| file.len().min(file.blocks() * 512)).sum()
+    }
+
+    /// Whether a file or one of its chunks does not match its signature.
+    fn is_damaged(&self, head: &Path, layout: &Layout) -> io::Result<bool> {
+        let chunks = layout.live().flat_map(|extent| extent.chunks()).filter_map(|chunk| self.find(chunk));
+        chunks.chain([head.to_owned()]).try_fold(false, |found, path| Ok(found || scrub::is_damaged(&copy::open(&path)?)?))
     }
 
     /// Where an object lies that another group names.
@@ -267,6 +275,12 @@ impl Export<'_> {
             self.missing.push(to.to_owned());
             joined?;
             return Err(io::Error::other(format!("a chunk is on none of the bricks; the rest is in {}", partial.display())));
+        }
+        if meta.is_file() && self.bricks.is_damaged(&from, &layout)? {
+            let damaged = to.with_file_name(format!("{gfid}.damaged"));
+            std::fs::rename(to, &damaged)?;
+            let hint = "export it from another brick of its group";
+            return Err(io::Error::other(format!("it does not match its checksum: {hint}. This copy is in {}", damaged.display())));
         }
         if !unreserved.is_empty() {
             self.reservations.push((to.to_owned(), unreserved));

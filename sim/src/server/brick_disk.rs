@@ -257,6 +257,7 @@ impl HealStore for OpenBrick {
         fn heal_reserve(gfid: Gfid, offset: u64, len: u64) -> Res<()>;
         fn heal_truncate(gfid: Gfid, size: u64) -> Res<()>;
         fn heal_remove(gfid: Gfid) -> Res<()>;
+        fn heal_flush(gfid: Gfid) -> Res<()>;
         fn heal_orphan(gfid: Gfid) -> Res<()>;
         fn heal_signature(gfid: Gfid) -> Res<Option<Bytes>>;
         fn heal_set_signature(gfid: Gfid, value: Option<&[u8]>) -> Res<()>;

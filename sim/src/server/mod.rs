@@ -1,6 +1,6 @@
 //! The process of a server: a member on one thread and management on another, which starts a thread for each brick.
 
-mod brick_disk;
+pub mod brick_disk;
 mod disks;
 mod link;
 pub mod member;

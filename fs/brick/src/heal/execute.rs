@@ -2,10 +2,12 @@
 
 use super::calls::{
     BATCH_CALLS_MAX, CALL_BYTES_MAX, CHUNK_BYTES, ENTRIES_MAX, ExactAttr, HealCall, HealResult, HealReturn, OBJECTS_MAX, ObjectInfo, Place,
-    SUM_BYTES_MAX, XATTRS_BYTES_MAX,
+    SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
-use super::scrub::{chunk_sum, signature};
+use super::repair_call::RepairCall;
+use super::scrub::{State, Stored, chunk_sum, signature};
 use super::store::{HealStore, Reader};
+use brickraft_copy::content::UNREADABLE;
 use brickraft_vocabulary::fop::{Errno, FileKind, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use bytes::Bytes;
@@ -16,6 +18,9 @@ use xxhash_rust::xxh3::Xxh3;
 /// # Errors
 /// As [`HealCall`] says for each; `EINVAL` for a call that breaks a bound (it came from another machine).
 pub fn execute<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
+    if let Some(repair) = RepairCall::decode(call) {
+        return repair.execute(store).map(|()| HealReturn::Done);
+    }
     match call {
         HealCall::Batch(calls) => batch(store, calls),
         _ if call.is_query() => query(store, call),
@@ -37,6 +42,7 @@ pub(crate) fn inspect<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, inspecti
     let answer = match inspection {
         Inspection::Stat => HealReturn::Stats(vec![Some(stat(store, gfid)?.ok_or(Errno::ENOENT)?)]),
         Inspection::Xattrs => query(store, &HealCall::Xattrs { gfid })?,
+        Inspection::SIGNATURE | Inspection::REPAIR => HealReturn::Signature(Stored::load(store, gfid)?.map(|stored| stored.signature)),
         // Unlike the heal call, it leaves a scrub's watch on the file alone.
         Inspection::Sums { offset, end } => sums(store, gfid, offset, end)?,
         Inspection::Allocated { offset, end } => query(store, &HealCall::Allocated { gfid, offset, end })?,
@@ -122,7 +128,11 @@ fn query<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
             HealReturn::Gfids(lost)
         }
         HealCall::Filled { part } => HealReturn::Buckets(store.heal_filled(*part)?),
-        HealCall::Signature { gfid } => HealReturn::Signature(store.heal_signature(*gfid)?.and_then(|b| signature::decode(&b))),
+        HealCall::Signature { gfid } => HealReturn::Signature(match Stored::load(store, *gfid)? {
+            Some(stored) => Some(stored.signature),
+            // A void one can still speak for another brick's copy.
+            None => store.heal_signature(*gfid)?.and_then(|b| signature::decode(&b)),
+        }),
         _ => return Err(Errno::EINVAL),
     })
 }
@@ -143,10 +153,7 @@ fn change<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> Result<(), E
         }
         HealCall::Write { gfid, hole, extents } => {
             store.heal_set_signature(*gfid, None)?;
-            if let Some((offset, len)) = hole {
-                store.heal_punch(*gfid, *offset, *len)?;
-            }
-            extents.iter().try_for_each(|(offset, data)| store.heal_write(*gfid, *offset, data))
+            write_extents(store, *gfid, *hole, extents)
         }
         HealCall::Restore { parent, name, gfid, dir } => {
             let (around, _) = store.heal_stat(*parent)?;
@@ -160,18 +167,35 @@ fn change<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> Result<(), E
             store.heal_set_attr(*parent, &ExactAttr::from(&around))
         }
         HealCall::Remove { gfid } if !gfid.is_top() => store.heal_remove(*gfid),
-        HealCall::Sign { gfid, signature: s } => {
-            let (attr, _) = store.heal_stat(*gfid)?;
-            if attr.size != s.size && attr.kind == FileKind::File
-                || attr.mtime != s.mtime
-                || !store.heal_unchanged(*gfid, Reader::Comparison)
-            {
-                return Err(Errno::ESTALE);
-            }
-            store.heal_set_signature(*gfid, Some(&signature::encode(s)))
-        }
+        HealCall::Sign { gfid, signature } => sign(store, *gfid, *signature, State::Advisory),
         _ => Err(Errno::EINVAL),
     }
+}
+
+/// The data of a [`HealCall::Write`].
+pub(super) fn write_extents<S: HealStore + ?Sized>(
+    store: &mut S,
+    gfid: Gfid,
+    hole: Option<(u64, u64)>,
+    extents: &[(u64, Bytes)],
+) -> Result<(), Errno> {
+    if let Some((offset, len)) = hole {
+        store.heal_punch(gfid, offset, len)?;
+    }
+    extents.iter().try_for_each(|(offset, data)| store.heal_write(gfid, *offset, data))
+}
+
+/// Executes [`HealCall::Sign`]. A file's signature gets `state`; a directory's is always advisory.
+pub(crate) fn sign<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, signature: Signature, state: State) -> Result<(), Errno> {
+    let (attr, _) = store.heal_stat(gfid)?;
+    let is_file = attr.kind == FileKind::File;
+    if (is_file && attr.size != signature.size) || attr.mtime != signature.mtime || !store.heal_unchanged(gfid, Reader::Comparison) {
+        return Err(Errno::ESTALE);
+    }
+    if is_file {
+        store.heal_flush(gfid)?;
+    }
+    Stored { signature, state: if is_file { state } else { State::Advisory } }.save(store, gfid)
 }
 
 fn stat<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid) -> Result<Option<ObjectInfo>, Errno> {
@@ -234,11 +258,13 @@ fn sums<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, offset: u64, end: u64)
         if read >= SUM_BYTES_MAX {
             return Ok(HealReturn::Sums { chunks, next: Some(at) });
         }
-        let data = store.heal_read(gfid, at, CHUNK_BYTES as usize)?;
-        // Zeros are as good as a hole: only what they read as counts.
-        if let Some(sum) = chunk_sum(&data) {
-            chunks.push((chunk, sum));
-        }
+        let sum = match store.heal_read(gfid, at, CHUNK_BYTES as usize) {
+            // It differs from the other copy's chunk then, and is rewritten.
+            Err(Errno::EIO) => Some(UNREADABLE),
+            // Zeros are as good as a hole: only what they read as counts.
+            data => chunk_sum(&data?),
+        };
+        chunks.extend(sum.map(|sum| (chunk, sum)));
         read += CHUNK_BYTES;
         at += CHUNK_BYTES;
     }

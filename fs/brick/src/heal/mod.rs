@@ -25,7 +25,8 @@
 //! Files that only the target has go once the directories of their bucket are equal; directories last.
 //!
 //! **Objects** are copied by [`brickraft_copy::Copier`]. Data is compared by the sums of 128 KiB chunks, and only chunks that
-//! differ travel; a chunk of zeros counts as a hole. Disk space is compared after that.
+//! differ travel; a chunk of zeros counts as a hole. Disk space is compared after that. A file that has a signature is verified
+//! first, and a damaged source is repaired from the target (`comparison.rs`).
 //!
 //! **The source may have lost things itself**, by somebody's hand in its directory (`loss.rs`): its index knows an object
 //! that has no name. A heal that takes a brick back in asks (`HealCall::Lost`) before it takes a name away. Where the
@@ -38,7 +39,7 @@
 //! that the core keeps from before the bulk round brings those objects up again. The last round runs under freeze and must
 //! end with `unresolved == 0`; otherwise heal the buckets, or everything.
 //!
-//! **Scrub** never repairs while the volume is in use. Its findings over buckets are suspicions (an operation may have
+//! **Scrub** repairs a file that does not match its signature at once. Its other findings are suspicions (an operation may have
 //! reached one brick only); the core freezes, scrubs the suspects again, and heals by the second report. `scrub/decide.rs`
 //! is the whole policy, as a table, tested over all cases; what it cannot decide is reported.
 //!
@@ -52,11 +53,13 @@
 //! their comparison cheap.
 
 mod changes;
+mod comparison;
 mod cx;
 mod execute;
 mod filled;
 mod healer;
 mod loss;
+pub(crate) mod repair_call;
 pub mod scrub;
 mod store;
 mod task;
@@ -72,8 +75,8 @@ pub use calls::{
     ObjectInfo, Place, STRANGER, SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
 pub use changes::{ChangeLimits, ChangeSet};
-pub(crate) use execute::inspect;
 pub use execute::{execute, xattr_sum};
+pub(crate) use execute::{inspect, sign};
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub use loss::Loss;
 pub use store::{HealStore, Reader};

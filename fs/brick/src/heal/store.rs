@@ -62,7 +62,7 @@ pub trait HealStore {
     fn heal_to_limbo(&mut self, gfid: Gfid) -> Result<Option<Place>, Errno>;
     /// Links a name to an object that is not a directory. `EEXIST` when another has the name.
     fn heal_link(&mut self, parent: Gfid, name: &[u8], gfid: Gfid) -> Result<(), Errno>;
-    /// Removes a name of a non-directory, or a stranger with all below it; `EISDIR` for a directory of ours; an absent name
+    /// Removes a name of a non-directory, or sets a stranger aside; `EISDIR` for a directory of ours; an absent name
     /// is no error. The object stays in the index.
     fn heal_unlink(&mut self, parent: Gfid, name: &[u8]) -> Result<(), Errno>;
     /// Owner, mode and times, exactly (not following a symbolic link).
@@ -95,6 +95,10 @@ pub trait HealStore {
     fn heal_signature(&mut self, gfid: Gfid) -> Result<Option<Bytes>, Errno>;
     /// Sets or removes `trusted.brickraft.sum`. The file's data must be durable before its signature is.
     fn heal_set_signature(&mut self, gfid: Gfid, value: Option<&[u8]>) -> Result<(), Errno>;
+    /// Makes a file's data durable, before it is signed.
+    fn heal_flush(&mut self, _gfid: Gfid) -> Result<(), Errno> {
+        Ok(())
+    }
     /// `reader` begins to sum the object's content.
     fn heal_watch(&mut self, _gfid: Gfid, _reader: Reader) {}
     /// Whether the content is known to be what it was at `reader`'s last [`HealStore::heal_watch`]. A store that does not track

@@ -2,6 +2,7 @@
 //! besides, removals, and last the times of directories.
 
 use super::calls::{ExactAttr, HealCall, OBJECTS_MAX, ObjectInfo};
+use super::comparison::copy_verified;
 use super::cx::Cx;
 use super::filled::filled;
 use super::healer::HealItem;
@@ -258,7 +259,7 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
     let healed = if source.attr.kind == FileKind::Dir {
         heal_dir(cx, &source, target.as_ref(), &item).await
     } else {
-        cx.copier.copy(&source, target.as_ref(), &item.data).await
+        copy_verified(cx, &source, target.as_ref(), &item.data).await
     };
     cx.set_aside(gfid, healed)
 }

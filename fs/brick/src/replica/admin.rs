@@ -51,7 +51,7 @@ impl<S: Disk> ReplicaCore<S> {
             in_flight: self.p.flights.len() as u64,
             dirty_buckets: self.store.dirty().len() as u64,
             heals: self.heal_infos(),
-            damage: self.damage.iter().cloned().collect(),
+            damage: self.set_aside.iter().chain(&self.damage).cloned().collect(),
             away: self.peers.iter().filter(|(_, p)| p.down || p.dead).map(|(b, _)| *b).collect(),
             rotten: self.patrol.rotten() as u64,
         }

@@ -78,6 +78,10 @@ impl<S: Disk> ReplicaCore<S> {
             self.order.done(ticket);
             return self.refused(&r, e, confirmed);
         }
+        if let Err(refusal) = self.check_damage(&r) {
+            self.order.done(ticket);
+            return if let ReplicaError::Errno(e) = refusal { self.answer_unapplied(&r, Err(e)) } else { self.busy(&r) };
+        }
         match r.fop {
             Fop::Write { gfid, offset } => self.start_write(ticket, r, confirmed, (gfid, Some(offset))),
             Fop::Append { gfid } => self.start_write(ticket, r, confirmed, (gfid, None)),
@@ -237,8 +241,12 @@ impl<S: Disk> ReplicaCore<S> {
         if !happened && e == Errno::ENOENT && !confirmed && self.confirm(r) {
             return;
         }
+        self.answer_unapplied(r, if happened { Ok(Reply::Done) } else { Err(e) });
+    }
+
+    /// Answers a change that no brick applies.
+    fn answer_unapplied(&mut self, r: &ClientRequest, result: Result<Reply, Errno>) {
         self.p.by_op.remove(&(r.session, r.op));
-        let result = if happened { Ok(Reply::Done) } else { Err(e) };
         if !matches!(r.fop, Fop::Fsync { .. }) {
             self.sessions.remember(r.session, r.op, result.clone());
         }

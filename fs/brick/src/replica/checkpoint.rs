@@ -61,15 +61,7 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     pub(super) fn checkpoint_synced_here(&mut self, mark: u64, done: DataDone) {
-        if !matches!(done, DataDone::Synced(Ok(()))) {
-            let why = format!("cannot sync the brick: {done:?}");
-            if self.role != Role::Primary {
-                // It may have lost data, so it must neither stay in sync nor answer when the primary asks again.
-                return self.fatal(why);
-            }
-            self.note_damage(why);
-            self.p.checkpoint = None;
-            self.p.failed = Some(self.others()).filter(|o| !o.is_empty());
+        if !self.check_synced(&done) {
             return;
         }
         match self.role {

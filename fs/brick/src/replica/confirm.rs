@@ -69,6 +69,11 @@ pub(super) struct RepairJob {
 }
 
 impl RepairJob {
+    /// Whether it is for a damaged copy of this brick: see [`ReplicaCore::queue_verification`].
+    const fn is_verification(&self) -> bool {
+        !self.judge && self.undoes.is_empty()
+    }
+
     pub fn client(&self) -> (u64, u64) {
         self.request.as_ref().map_or((0, 0), |r| (r.conn, r.request))
     }
@@ -150,8 +155,8 @@ impl<S: Disk> ReplicaCore<S> {
         let second = self.others().first().copied();
         // The probe of these is all of their answer: where both bricks agree on it, it is right whatever became of this one's directory.
         // A listing cannot have changed without the mtime that is compared.
-        let shows_all =
-            second.is_some() && matches!(r.fop, Fop::ReadDir { .. } | Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Open { .. });
+        let shows_all = second.is_some()
+            && matches!(r.fop, Fop::ReadDir { .. } | Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Open { .. } | Fop::Inspect { .. });
         if !shows_all && !self.check_intact() {
             self.busy(r);
             return true;
@@ -312,6 +317,30 @@ impl<S: Disk> ReplicaCore<S> {
         self.queue_repair(RepairJob { request: None, probe: Fop::GetAttr { gfid }, peer, judge: true, data: None, undoes: Vec::new() });
     }
 
+    /// Heals a file to each other brick. A heal verifies its source, and repairs it from the target. False: the queue is full.
+    pub(super) fn queue_verification(&mut self, gfid: Gfid) -> bool {
+        // Repairs that find no room cost a brick its place in the in-sync set.
+        let has_room = self.p.repairs.len() < REPAIRS_MAX / 2;
+        if has_room && !self.is_being_verified(gfid) {
+            for peer in self.others() {
+                self.queue_repair(RepairJob {
+                    request: None,
+                    probe: Fop::GetAttr { gfid },
+                    peer,
+                    judge: false,
+                    data: None,
+                    undoes: Vec::new(),
+                });
+            }
+        }
+        has_room
+    }
+
+    pub(super) fn is_being_verified(&self, gfid: Gfid) -> bool {
+        let mut jobs = self.p.repairs.iter().chain(self.p.repair.as_ref().map(|r| &r.job));
+        jobs.any(|job| job.is_verification() && job.probe == Fop::GetAttr { gfid })
+    }
+
     /// The repair has its turn in the order.
     pub(super) fn start_repair(&mut self, ticket: Ticket) {
         match &mut self.p.repair {
@@ -455,6 +484,7 @@ impl<S: Disk> ReplicaCore<S> {
             self.note_damage(format!("repair with brick {:016x} failed: {e}", r.job.peer));
             // Who is known to lack something is not in sync.
             match r.direction {
+                _ if r.job.is_verification() => {}
                 Direction::Push => {
                     self.p.suspects.insert(r.job.peer, true);
                 }
@@ -466,7 +496,13 @@ impl<S: Disk> ReplicaCore<S> {
 
     /// True when the answer belonged to the repair in hand.
     pub(super) fn repair_return(&mut self, from: BrickId, tag: super::HealTag, result: &crate::heal::HealResult) -> bool {
-        self.p.repair.as_mut().and_then(|r| r.talk.as_mut()).is_some_and(|t| t.on_return(from, tag, result))
+        let Some(r) = &mut self.p.repair else { return false };
+        let is_ours = r.talk.as_mut().is_some_and(|t| t.on_return(from, tag, result));
+        if is_ours {
+            // A large file takes long, and the other brick is not stuck while it answers.
+            r.began = self.now;
+        }
+        is_ours
     }
 
     /// A new epoch: asks of bricks that left are answered by those that stayed, or by us alone.

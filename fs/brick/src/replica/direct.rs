@@ -18,6 +18,7 @@ impl<S: Disk> ReplicaCore<S> {
         let in_sync = self.role != Role::Outsider && self.group.epoch == epoch;
         is_sound
             && in_sync
+            && self.damaged_file(&read.fop()).is_none()
             && self.check_in_head(gfid, read.offset, read.len.into()).is_ok()
             && matches!(self.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if (a.size, a.mtime) == (size, mtime))
     }

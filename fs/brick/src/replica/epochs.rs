@@ -191,6 +191,7 @@ impl<S: Disk> ReplicaCore<S> {
         self.p.checkpoint = None;
         self.p.scrub = None;
         self.p.compared = None;
+        self.p.verified.clear();
         self.flights_in_new_epoch();
     }
 
@@ -355,7 +356,9 @@ impl<S: Disk> ReplicaCore<S> {
                 // It is opened again, and then compared like any restored copy.
                 return self.fatal("an earlier copy was written over the brick while it was running".to_owned());
             }
+            self.refresh_damage();
         }
+        self.tick_periodic_sync();
         match self.role {
             Role::Primary => self.tick_primary(),
             Role::Secondary => {}

@@ -3,6 +3,7 @@
 use super::prefetch::Waiter;
 use super::types::{BrickId, HealTag, PeerMsg};
 use super::{Disk, ReplicaCore};
+use crate::heal::repair_call::{Action, RepairCall};
 use crate::heal::{HealCall, HealResult, Step, Work};
 use crate::store::Access;
 use brickraft_engine::types::Time;
@@ -12,6 +13,9 @@ use std::time::Duration;
 
 /// Whether a call changes anything that a mount could see.
 fn changes_content(call: &HealCall) -> bool {
+    if let Some(repair) = RepairCall::decode(call) {
+        return repair.action == Action::Rewrite;
+    }
     match call {
         HealCall::Batch(calls) => calls.iter().any(changes_content),
         _ => !call.is_query() && !matches!(call, HealCall::Sign { .. }),
@@ -66,7 +70,7 @@ impl<W: Work> Talk<W> {
             if changes_content(call) {
                 core.p.forget_tracking();
             }
-            Some(crate::heal::execute(&mut core.store, call))
+            Some(core.execute_heal_call(call))
         });
         while let Some((id, call)) = self.work.poll_call() {
             let payload = Bytes::from(postcard::to_allocvec(&call).unwrap_or_default());

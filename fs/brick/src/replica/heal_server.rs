@@ -87,7 +87,7 @@ impl<S: Disk> ReplicaCore<S> {
                     return;
                 }
                 self.forget_undone(&call);
-                crate::heal::execute(&mut self.store, &call)
+                self.execute_heal_call(&call)
             }
             Err(_) => Err(Errno::EINVAL),
         };

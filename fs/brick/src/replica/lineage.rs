@@ -186,6 +186,7 @@ impl<S: Disk> ReplicaCore<S> {
             return;
         }
         let primary = self.group.incarnations.get(&self.group.primary).copied().unwrap_or(0);
+        self.periodic_sync.note_change(self.now);
         self.lineage.current.apply(Position { primary, seq }, time.sec);
         self.lineage.unsaved = true;
         if std::mem::replace(&mut self.lineage.changed_in, self.group.epoch) != self.group.epoch {

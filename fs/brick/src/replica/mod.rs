@@ -70,6 +70,7 @@
 //! - **Queries** are answered from its disk at once, but the answer is held until everything in flight that it shows is
 //!   complete, so nothing that could be undone is ever seen. One brick's negative answer, listing or open is checked with a
 //!   second (`confirm.rs`), except for a name that never existed (`used_names.rs`).
+//! - **A damaged copy** is not served, and is repaired from another brick (`damaged.rs`).
 //! - **Cold objects** are read in the background before the work that needs them runs (`prefetch.rs`), so the brick's thread does
 //!   not wait for the disk.
 //! - **A brick that does not answer** is removed by a proposal first; only the committed epoch ends the waiting. The
@@ -112,6 +113,7 @@ mod chain;
 mod change;
 mod checkpoint;
 mod confirm;
+mod damaged;
 mod direct;
 mod epochs;
 mod fence;
@@ -132,6 +134,7 @@ mod missed;
 mod order;
 mod outsider;
 mod patrol;
+mod periodic_sync;
 mod prefetch;
 mod primary;
 mod projects;
@@ -250,6 +253,7 @@ enum DataTask {
     LeaveSync,
     /// Out of sync, while it is healed.
     EarlySync,
+    PeriodicSync,
     History,
 }
 
@@ -263,7 +267,13 @@ impl DataTask {
     const fn ticket(self) -> Option<Ticket> {
         match self {
             Self::Query(ticket) | Self::Flight(_, ticket) | Self::Replicated(_, ticket) => Some(ticket),
-            Self::DirectRead(..) | Self::Checkpoint(_) | Self::JoinSync(_) | Self::LeaveSync | Self::EarlySync | Self::History => None,
+            Self::DirectRead(..)
+            | Self::Checkpoint(_)
+            | Self::JoinSync(_)
+            | Self::LeaveSync
+            | Self::EarlySync
+            | Self::PeriodicSync
+            | Self::History => None,
         }
     }
 }
@@ -324,6 +334,9 @@ pub struct ReplicaCore<S> {
     ticked: Time,
     intact_at: Time,
     damage: VecDeque<String>,
+    /// The last answer of [`BrickStore::set_aside`].
+    set_aside: Option<String>,
+    periodic_sync: periodic_sync::PeriodicSync,
 }
 
 impl<S: Disk> ReplicaCore<S> {
@@ -390,6 +403,8 @@ impl<S: Disk> ReplicaCore<S> {
             ticked: Time(0),
             intact_at: now,
             damage: VecDeque::new(),
+            set_aside: None,
+            periodic_sync: periodic_sync::PeriodicSync::default(),
         })
     }
 
@@ -559,6 +574,7 @@ impl<S: Disk> ReplicaCore<S> {
             DataTask::Checkpoint(mark) => self.checkpoint_synced_here(mark, outcome),
             DataTask::JoinSync(attempt) => self.join_synced(attempt, outcome),
             DataTask::History => self.history_synced(&outcome),
+            DataTask::PeriodicSync => self.periodic_sync_done(&outcome),
             DataTask::EarlySync => self.synced_early(),
             DataTask::LeaveSync => self.out.push_back(ReplicaOutput::Left { last: true }),
         }
@@ -621,6 +637,9 @@ impl<S: Disk> ReplicaCore<S> {
 
     fn note_damage(&mut self, what: String) {
         const DAMAGE_MAX: usize = 64;
+        if self.damage.back() == Some(&what) {
+            return;
+        }
         tracing::warn!(brick = self.brick, "{what}");
         if self.damage.len() >= DAMAGE_MAX {
             self.damage.pop_front();

@@ -72,6 +72,7 @@ impl<S: Disk> ReplicaCore<S> {
             return;
         }
         self.o.sent = self.now;
+        self.mark_damaged_dirty();
         let msg = PeerMsg::Join { identity: self.identity(), attempt: self.o.attempt };
         let dirty = Bytes::from(self.store.dirty().to_bytes());
         self.send_with(self.group.primary, msg, dirty);

@@ -34,10 +34,11 @@ impl<S: Disk> ReplicaCore<S> {
     /// A file was read: the sum of its content, and its length. True: this copy is not what was signed, and the primary, which
     /// is another brick, must hear of it ([`super::AdminRequest::Mend`]).
     pub fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool {
+        self.patrol.new_signatures = self.signature_state();
         if self.role == Role::Outsider || self.wiped || self.dead || !self.patrol.done(&mut self.store, now, job, read) {
             return false;
         }
-        tracing::warn!(brick = self.brick, gfid = %job.gfid, "the content of a file is not what was signed");
+        self.note_about(job.gfid, "does not match its checksum");
         self.note_rotten(job.gfid);
         self.role != Role::Primary
     }

@@ -71,6 +71,8 @@ pub(super) struct Primary {
     pub scrub: Option<Scrub>,
     /// Files of which a copy is not what was signed.
     pub rotten: BTreeSet<Gfid>,
+    /// Damaged files of this brick for which a request has started a repair in this epoch.
+    pub verified: BTreeSet<Gfid>,
     /// The brick for whose sake this one was made whole from the others in sync.
     pub compared: Option<BrickId>,
     /// This brick has objects without a name, or got names back: a scrub follows the heal in hand, and no checkpoint comes before it.

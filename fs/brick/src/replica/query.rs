@@ -7,6 +7,7 @@ use crate::store::{DataDone, DataOp};
 use crate::touches::is_change;
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::gate::Span;
+use brickraft_vocabulary::inspection::Inspection;
 use bytes::Bytes;
 
 /// A client's query that waits for its turn.
@@ -25,7 +26,7 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     pub(super) fn start_query(&mut self, ticket: Ticket, query: Query) {
-        if let Err(refusal) = self.check_passage(&query.request, &[]) {
+        if let Err(refusal) = self.check_passage(&query.request, &[]).and_then(|()| self.check_damage(&query.request)) {
             self.order.done(ticket);
             return self.refuse(&query.request, refusal);
         }
@@ -37,9 +38,9 @@ impl<S: Disk> ReplicaCore<S> {
             self.tasks.insert(ticket, Task::Query(query));
             return self.submit(DataTask::Query(ticket), DataOp::Read { gfid, offset, len });
         }
-        // It would be done again after the second brick's answer.
+        // It would be done again after the second brick's answer. A mover's stat is its open: it removes all copies afterwards.
         if !query.confirmed
-            && matches!(query.request.fop, Fop::ReadDir { cookie: 0, .. } | Fop::Open { .. })
+            && matches!(query.request.fop, Fop::ReadDir { cookie: 0, .. } | Fop::Open { .. } | Fop::Inspect { query: Inspection::Stat, .. })
             && self.confirm(&query.request)
         {
             return self.order.done(ticket);
@@ -74,6 +75,10 @@ impl<S: Disk> ReplicaCore<S> {
     fn answer(&mut self, query: Query, result: FopResult, payload: Bytes) {
         if matches!(result, Err(Errno::EIO)) && !self.others().is_empty() {
             self.note_damage(format!("the disk cannot answer {:?}", query.request.fop));
+            // The heal that takes this brick back in then compares the file, and rewrites what cannot be read.
+            if let Fop::Read { gfid, .. } = query.request.fop {
+                let _ = self.store.mark_dirty(gfid.bucket());
+            }
             self.p.failed = Some(self.others());
             return self.refuse(&query.request, ReplicaError::Busy);
         }

@@ -88,7 +88,7 @@ impl<S: Disk> ReplicaCore<S> {
         }
         let mut left = self.others();
         let Some(peer) = left.pop() else { return false };
-        let look = self.talk(peer, 0, Scrubber::new(plan.clone(), true));
+        let look = self.talk(peer, 0, Scrubber::repairing(plan.clone()));
         self.p.scrub = Some(Scrub {
             peer,
             left,
@@ -113,7 +113,7 @@ impl<S: Disk> ReplicaCore<S> {
             return;
         }
         if self.others().is_empty() {
-            return self.note_damage(format!("the content of {gfid} is not what was signed, and no other copy is in sync"));
+            return self.note_about(gfid, "does not match its checksum, and no other copy is in sync");
         }
         if self.p.rotten.len() < ROTTEN_MAX {
             self.p.rotten.insert(gfid);
@@ -171,6 +171,10 @@ impl<S: Disk> ReplicaCore<S> {
     fn next_scrub_stage(&mut self, s: &mut Scrub) -> bool {
         match s.stage {
             Stage::Look => {
+                if let Some(repaired @ 1..) = s.look.as_ref().map(|t| t.work.repaired()) {
+                    s.healed += repaired;
+                    self.note_damage(format!("scrub: {repaired} objects differ from brick {:016x}; the signed version is taken", s.peer));
+                }
                 let report = s.look.take().map(|t| t.work.report()).unwrap_or_default();
                 s.left_out |= report.findings_left_out > 0;
                 s.suspects = report.findings.into();
@@ -208,7 +212,7 @@ impl<S: Disk> ReplicaCore<S> {
         let Some(peer) = s.left.pop() else { return false };
         s.peer = peer;
         s.stage = Stage::Look;
-        s.look = Some(self.talk(peer, 0, Scrubber::new(s.plan.clone(), true)));
+        s.look = Some(self.talk(peer, 0, Scrubber::repairing(s.plan.clone())));
         true
     }
 
@@ -217,10 +221,8 @@ impl<S: Disk> ReplicaCore<S> {
             if f.verdict == Verdict::Undecidable(Doubt::NoWitness) {
                 self.judge_by_time(f.gfid, s.peer);
             }
-            self.note_damage(format!(
-                "{} differs from brick {:016x} ({:?}), and no signature says who is right",
-                f.gfid, s.peer, f.difference
-            ));
+            let path = self.paths(&[f.gfid]).concat();
+            self.note_damage(format!("{path} differs from brick {:016x} ({:?}), and no signature says who is right", s.peer, f.difference));
         }
         // A bitmap must not be cleared of what is healed meanwhile.
         self.p.checkpoint = None;

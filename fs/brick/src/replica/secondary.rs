@@ -7,6 +7,7 @@ use super::recent::{Ranges, Recent};
 use super::types::{BrickId, PeerMsg, RepOp};
 use super::{DataTask, Disk, ReplicaCore, Role, Task};
 use crate::heal::HealCall;
+use crate::heal::repair_call::RepairCall;
 use crate::store::{Access, BucketSet, DataDone, DataOp, OpCtx};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
 use bytes::Bytes;
@@ -114,6 +115,10 @@ impl<S: Disk> ReplicaCore<S> {
     pub(super) fn start_replicated(&mut self, ticket: Ticket, r: Received) {
         let seq = r.seq;
         match &r.rep {
+            RepOp::Fop { fop, .. } if self.damaged_file(fop).is_some() => {
+                self.order.done(ticket);
+                self.replicated(&r, Err(Errno::EIO));
+            }
             RepOp::Fop { fop: Fop::Write { gfid, offset }, .. } => {
                 let op = DataOp::Write { gfid: *gfid, offset: *offset, data: r.payload.clone(), time: r.time };
                 self.s.running.insert(seq, r);
@@ -191,7 +196,7 @@ impl<S: Disk> ReplicaCore<S> {
     /// table, it would report a change that is not there.
     pub(super) fn forget_undone(&mut self, call: &HealCall) {
         match call {
-            HealCall::Batch(calls) => calls.iter().for_each(|call| self.forget_undone(call)),
+            HealCall::Batch(calls) if RepairCall::decode(call).is_none() => calls.iter().for_each(|call| self.forget_undone(call)),
             HealCall::Write { gfid, .. }
             | HealCall::Truncate { gfid, .. }
             | HealCall::SetXattr { gfid, .. }

@@ -77,6 +77,9 @@ pub(crate) const SUBDIRS_AHEAD_MAX: usize = 256;
 /// The content signature (see [`crate::heal::scrub`]).
 pub const XATTR_SUM: &str = "trusted.brickraft.sum";
 
+/// See [`BrickStore::set_aside`].
+pub const SET_ASIDE: &str = "files that are not part of the volume were set aside";
+
 /// Longest record that [`BrickStore::set_history`] takes.
 pub const HISTORY_BYTES_MAX: usize = 4072;
 
@@ -233,6 +236,11 @@ pub trait BrickStore: HealStore {
     /// # Errors
     /// The bitmap could not be written.
     fn reset_dirty(&mut self, keep: &BucketSet) -> Result<(), Errno>;
+
+    /// A line for the operator, which begins with [`SET_ASIDE`], if the brick keeps files that are not part of the volume.
+    fn set_aside(&mut self) -> Option<String> {
+        None
+    }
 
     // ---- limits ----
 

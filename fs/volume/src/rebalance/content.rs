@@ -9,6 +9,7 @@ use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::PoisonError;
 use std::task::Poll;
 
@@ -37,12 +38,13 @@ pub(super) enum Target {
     Unknown,
 }
 
-/// See the module's text. An object that is gone at the source is skipped: the removal of its names follows.
+/// See the module's text. An object that is gone at the source is skipped: the removal of its names follows. A round
+/// that has met a damaged file fails with `EIO`, so that the source's other copies are not removed.
 pub(super) struct Content<'a, V> {
     pub(super) transport: Transport<'a, V>,
     wire: Wire,
     copier: Copier,
-    round: Option<wire::Part<'static>>,
+    round: Option<Pin<Box<dyn Future<Output = Result<Vec<Gfid>, Errno>> + Send>>>,
 }
 
 impl<'a, V: Translator> Content<'a, V> {
@@ -72,20 +74,27 @@ impl<'a, V: Translator> Content<'a, V> {
         let Poll::Ready(result) = self.wire.run(round.as_mut()) else { return self.transport.step().map(|()| true) };
         self.round = None;
         self.transport.finish_round();
-        result.map(|()| false)
+        let damaged = result?;
+        damaged.iter().for_each(|gfid| self.transport.report_damage(*gfid));
+        if damaged.is_empty() { Ok(false) } else { Err(Errno::EIO) }
     }
 }
 
-async fn copy_round(wire: Wire, copier: Copier, round: Round, target: Target) -> Result<(), Errno> {
+/// Returns the files that do not match their signatures.
+async fn copy_round(wire: Wire, copier: Copier, round: Round, target: Target) -> Result<Vec<Gfid>, Errno> {
+    let damaged = &Mutex::new(Vec::new());
     let (wire, copier, large) = (&wire, &copier, Mutex::new(Vec::new()));
     let copy = |source: ObjectInfo, ranges: RangeSet| async move {
-        match target {
-            Target::Blank => copier.fill(&source).await,
+        let mismatch = match target {
+            Target::Blank => copier.fill_verified(&source).await?,
             Target::Unknown => {
                 let found = stat(wire, Side::Remote, source.attr.gfid).await?;
-                copier.copy(&source, Some(&found), &ranges.to_vec()).await
+                copier.copy(&source, Some(&found), &ranges.to_vec()).await?;
+                if ranges.is_empty() && source.attr.size == found.attr.size { None } else { copier.verify(&source.attr).await? }
             }
-        }
+        };
+        damaged.lock().unwrap_or_else(PoisonError::into_inner).extend(mismatch.map(|_| source.attr.gfid));
+        Ok(())
     };
     let copy_if_small = |(gfid, ranges): (Gfid, RangeSet)| {
         let large = &large;
@@ -100,7 +109,8 @@ async fn copy_round(wire: Wire, copier: Copier, round: Round, target: Target) ->
     };
     Window::run_all(SMALL_MAX, round.into_iter().map(copy_if_small)).await?;
     let large = std::mem::take(&mut *large.lock().unwrap_or_else(PoisonError::into_inner));
-    Window::run_all(LARGE_MAX, large.into_iter().map(|(source, ranges)| unless_gone(copy(source, ranges)))).await
+    Window::run_all(LARGE_MAX, large.into_iter().map(|(source, ranges)| unless_gone(copy(source, ranges)))).await?;
+    Ok(std::mem::take(&mut *damaged.lock().unwrap_or_else(PoisonError::into_inner)))
 }
 
 async fn stat(wire: &Wire, side: Side, gfid: Gfid) -> Result<ObjectInfo, Errno> {

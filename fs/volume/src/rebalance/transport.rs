@@ -77,6 +77,12 @@ impl<'a, V: Translator> Transport<'a, V> {
         self.removed.insert(gfid);
     }
 
+    /// Has the source's group repair a file that does not match its signature.
+    pub(super) fn report_damage(&self, gfid: Gfid) {
+        tracing::warn!(%gfid, "a file does not match its checksum, and is not moved until it is repaired");
+        each(self.from, &[Fop::Inspect { gfid, query: Inspection::REPAIR }]);
+    }
+
     /// Waits for the requests in flight. The engine gets their results.
     pub(super) fn drain(&mut self) {
         while self.wait_for_oldest() {}
@@ -175,6 +181,7 @@ fn query(call: &HealCall, gfid: Gfid) -> Option<Fop> {
         HealCall::Read { offset, len, .. } => return Some(Fop::Read { gfid, offset, len }),
         HealCall::Stat { .. } => Inspection::Stat,
         HealCall::Xattrs { .. } => Inspection::Xattrs,
+        HealCall::Signature { .. } => Inspection::SIGNATURE,
         HealCall::Sums { offset, end, .. } => Inspection::Sums { offset, end },
         HealCall::Allocated { offset, end, .. } => Inspection::Allocated { offset, end },
         _ => return None,

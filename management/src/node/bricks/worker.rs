@@ -246,6 +246,8 @@ impl Worker {
             self.server.with_core(|core, _, _| core.set_format_level(volume.format_level()));
         }
         self.server.set_projects(view.project_config(&record.volume));
+        let sync_interval = view.volumes.get(&record.volume).and_then(|volume| volume.options().sync_interval());
+        self.server.with_core(|core, _, _| core.set_sync_interval(sync_interval));
         self.server.set_config(config);
     }
 

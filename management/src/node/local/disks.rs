@@ -91,10 +91,10 @@ impl Disks for LocalDisks {
     }
 
     fn release(&self, dir: &Path, wanted: BrickMeta) -> Result<()> {
-        let meta = open_when_closed(dir)?.meta();
+        let store = open_when_closed(dir)?;
+        let meta = store.meta();
         ensure!((meta.volume, meta.brick) == (wanted.volume, wanted.brick), "{} belongs to another volume", dir.display());
-        let private = dir.join(".brickraft");
-        std::fs::remove_dir_all(&private).with_context(|| format!("remove {}", private.display()))
+        store.release().with_context(|| format!("remove {}/.brickraft", dir.display()))
     }
 
     fn examine(&self, dir: &Path) -> Result<Examined> {

@@ -141,7 +141,13 @@ fn group(view: &ClusterView, config: &GroupConfig, bricks: &[BrickId], servers: 
     // After a change of primary the one before may not know yet that it is over.
     let primary = bricks.iter().filter_map(|&id| told(id)).find(|b| b.serves && (b.id == config.primary));
     let copies = bricks.iter().map(|&id| copy((view, config), id, told(id), primary, servers)).collect();
-    Group { serves: primary.is_some(), copies, damage: primary.map(|p| p.damage.clone()).unwrap_or_default() }
+    let others = bricks.iter().filter_map(|&id| told(id)).filter(|b| primary.is_none_or(|p| p.id != b.id));
+    let on_host = |brick: &HostBrick, line: &String| match view.bricks.get(&brick.id) {
+        Some(record) if line.starts_with(brickraft_brick::store::SET_ASIDE) => format!("{line} (brick {record})"),
+        _ => line.clone(),
+    };
+    let damage = others.chain(primary).flat_map(|b| b.damage.iter().map(move |line| on_host(b, line))).collect();
+    Group { serves: primary.is_some(), copies, damage }
 }
 
 /// A volume whose format level is too new for this server. Its bricks here report that as their error.

@@ -3,6 +3,7 @@
 use super::{count, list};
 use crate::survey::{Brick, BrickState, Finding, Group, Heal, Kind, Remedy, Severity, Survey, Volume};
 use brickraft_brick::replica::Conflict;
+use brickraft_brick::store::SET_ASIDE;
 use brickraft_volume::rebalance::RebalanceState;
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
@@ -217,6 +218,7 @@ fn remedies<'a>(volume: &Volume, copies: impl Iterator<Item = &'a Brick>) -> Vec
 fn damage(volume: &Volume, group: &Group, good: usize) -> Vec<Finding> {
     let look = || vec![Remedy::anywhere(format!("brickraft volume heal {} info", volume.name))];
     let mut found = Vec::new();
+    let all_damaged = group.copies.iter().filter(|c| c.state == BrickState::InSync).all(|c| c.rotten.unwrap_or(0) > 0);
     for copy in &group.copies {
         let rotten = copy.rotten.unwrap_or(0);
         if rotten == 0 {
@@ -225,12 +227,18 @@ fn damage(volume: &Volume, group: &Group, good: usize) -> Vec<Finding> {
         let others = good - usize::from(copy.state == BrickState::InSync && good > 0);
         let (severity, then) = match others {
             0 => (Severity::Danger, "there is no other good copy to repair them from"),
+            _ if all_damaged => (Severity::Danger, "the other copies have damaged files too, so some may be beyond repair"),
             _ => (Severity::Degraded, "they will be repaired from another copy"),
         };
         let what = format!("{}: {} of {} changed on the disk; {then}", volume.name, count(rotten, "file"), copy.name);
         found.push(about(volume, severity, Kind::Damage, what, look()));
     }
-    if let Some(last) = group.damage.last() {
+    let (set_aside, recent): (Vec<_>, Vec<_>) = group.damage.iter().partition(|line| line.starts_with(SET_ASIDE));
+    for line in set_aside {
+        let what = format!("{}: {line}. Move or delete them", volume.name);
+        found.push(about(volume, Severity::Note, Kind::PastDamage, what, look()));
+    }
+    if let Some(last) = recent.last() {
         let what = format!("{}: damage was found recently: {last}", files_of(volume, group));
         found.push(about(volume, Severity::Note, Kind::PastDamage, what, look()));
     }

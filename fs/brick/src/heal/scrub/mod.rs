@@ -13,9 +13,12 @@ mod hasher;
 mod patrol;
 mod scrubber;
 pub mod signature;
+mod stored;
 
 pub use content::{ContentSum, chunk_sum, names_sum};
 pub use decide::{Doubt, Reason, Seen, Verdict, decide};
 pub use hasher::{Hasher, Reading};
 pub use patrol::{Job, Next, Pace, Patrol};
 pub use scrubber::{Difference, FINDINGS_MAX, Finding, ScrubReport, Scrubber};
+pub use stored::is_damaged;
+pub(crate) use stored::{State, Stored};

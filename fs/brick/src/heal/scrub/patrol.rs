@@ -4,8 +4,8 @@
 //! A file that nobody has changed for a while gets a signature; one that has a valid one is read again once in each round. What
 //! changed lately is signed before the round comes by: its buckets are noted at each checkpoint.
 
-use super::signature;
-use crate::heal::{HealCall, HealStore, OBJECTS_MAX, Reader, Signature};
+use super::stored::{State, Stored};
+use crate::heal::{HealCall, HealStore, OBJECTS_MAX, Reader, STRANGER, Signature};
 use crate::store::BucketSet;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid, TimeSpec};
@@ -36,14 +36,14 @@ pub struct Job {
     size: u64,
     mtime: TimeSpec,
     /// What its content should sum to; `None`: it is to be signed.
-    signed: Option<u128>,
+    signed: Option<Stored>,
 }
 
 impl Job {
     /// Whether the sum becomes a signature: then the data must be durable before it.
     #[must_use]
     pub const fn signs(&self) -> bool {
-        self.signed.is_none()
+        matches!(self.signed, None | Some(Stored { state: State::Damaged, .. }))
     }
 }
 
@@ -121,6 +121,8 @@ pub struct Patrol {
     signing_due: Time,
     /// Copies that are not what was signed: when each is looked at again, and how often it was.
     rotten: BTreeMap<Gfid, (Time, u32)>,
+    /// What the volume's format level allows.
+    pub(crate) new_signatures: State,
 }
 
 impl Patrol {
@@ -135,6 +137,7 @@ impl Patrol {
             signing: Walk::default(),
             signing_due: Time(0),
             rotten: BTreeMap::new(),
+            new_signatures: State::Advisory,
         }
     }
 
@@ -147,6 +150,26 @@ impl Patrol {
     #[must_use]
     pub fn rotten(&self) -> usize {
         self.rotten.len()
+    }
+
+    /// The files that [`Patrol::rotten`] counts.
+    pub(crate) fn rotten_files(&self) -> Vec<Gfid> {
+        self.rotten.keys().copied().collect()
+    }
+
+    /// A file was found damaged in another way, and is read next. False: that was known, or there are too many.
+    pub(crate) fn add_rotten(&mut self, gfid: Gfid) -> bool {
+        self.rotten.len() < ROTTEN_MAX && !self.rotten.contains_key(&gfid) && self.rotten.insert(gfid, (Time(0), 0)).is_none()
+    }
+
+    /// A file was repaired, replaced or removed. False: it was not known to be damaged.
+    pub(crate) fn remove_rotten<S: HealStore + ?Sized>(&mut self, store: &mut S, gfid: Gfid) -> bool {
+        let was_rotten = self.rotten.remove(&gfid).is_some();
+        // A read that is under way may have seen the damage, so its result must not count.
+        if was_rotten && store.heal_unchanged(gfid, Reader::Patrol) {
+            store.heal_watch(STRANGER, Reader::Patrol);
+        }
+        was_rotten
     }
 
     /// The next file to be read. `wall`: the time of day, by which files have theirs.
@@ -210,12 +233,21 @@ impl Patrol {
         let as_signed = match (read, job.signed) {
             _ if !same => true,
             (Ok((_, length)), _) if length != job.size => true,
-            (Ok((sum, _)), Some(signed)) => sum == signed,
-            (Ok((sum, _)), None) => {
-                let signature = Signature { sum, size: job.size, mtime: job.mtime };
-                // Without room for it the file stays unsigned.
-                let _ = store.heal_set_signature(job.gfid, Some(&signature::encode(&signature)));
-                true
+            (Ok((sum, _)), signed) => {
+                let found = Signature { sum, size: job.size, mtime: job.mtime };
+                let matches = signed.is_none_or(|signed| signed.signature.has_content_of(&found));
+                let new = match signed {
+                    Some(signed) if signed.state != State::Advisory => {
+                        Stored { state: if matches { State::Strict } else { State::Damaged }, ..signed }
+                    }
+                    Some(signed) if !matches => signed,
+                    _ => Stored { signature: found, state: self.new_signatures },
+                };
+                if signed != Some(new) {
+                    // Without room for it the file stays unsigned.
+                    let _ = new.save(store, job.gfid);
+                }
+                matches
             }
             // The disk cannot read it. Without a signature nothing says what it should be; whoever reads it hears of it.
             (Err(e), signed) => e != Errno::EIO || signed.is_none(),
@@ -242,12 +274,14 @@ enum Look {
 
 fn look<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, wall: TimeSpec, rest: Duration) -> Look {
     let Ok((attr, _)) = store.heal_stat(gfid) else { return Look::Nothing };
-    if attr.kind != FileKind::File || attr.size == 0 || attr.nlink == 0 {
+    if attr.kind != FileKind::File || attr.nlink == 0 {
         return Look::Nothing;
     }
-    let signature = store.heal_signature(gfid).ok().flatten().and_then(|bytes| signature::decode(&bytes));
-    let valid = signature.filter(|s| (s.size, s.mtime) == (attr.size, attr.mtime));
-    let job = Job { gfid, size: attr.size, mtime: attr.mtime, signed: valid.map(|s| s.sum) };
+    let Ok(valid) = Stored::load(store, gfid) else { return Look::Busy };
+    if attr.size == 0 && valid.is_none_or(|stored| stored.state != State::Damaged) {
+        return Look::Nothing;
+    }
+    let job = Job { gfid, size: attr.size, mtime: attr.mtime, signed: valid };
     // Users set mtimes as they like.
     let rests = u64::try_from(wall.sec - attr.ctime.sec).is_ok_and(|age| age >= rest.as_secs());
     match valid {

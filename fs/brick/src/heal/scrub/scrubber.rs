@@ -4,16 +4,17 @@
 //! like damage. It looks twice, and what it then finds is still only a suspicion. Before repairing, the caller freezes and
 //! drains, looks at the suspects again ([`Scrubber::again`]), and heals by [`ScrubReport::repairs`] of that second report.
 
-use super::content::{ContentSum, names_sum};
+use super::content::names_sum;
 use super::decide::{Doubt, Reason, Seen, Verdict, decide};
-use crate::heal::calls::{CHUNK_BYTES, HealCall, NameEntry, ObjectInfo, Place, STRANGER, Signature};
+use crate::heal::calls::{HealCall, NameEntry, ObjectInfo, Place, STRANGER, Signature};
+use crate::heal::comparison::{Comparison, Outcome};
 use crate::heal::cx::Cx;
 use crate::heal::filled::filled;
 use crate::heal::healer::{Direction, HealItem, HealPlan, Progress};
 use crate::heal::task::{Task, Work};
 use crate::heal::tree::entries;
 use crate::heal::wire::{self, Side, Window, Wire};
-use crate::heal::work::{Lister, join_ranges, merge_items};
+use crate::heal::work::{Lister, merge_items};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -24,8 +25,6 @@ use xxhash_rust::xxh3::xxh3_128;
 pub const FINDINGS_MAX: usize = 10_000;
 /// Buckets under way.
 const UNITS_MAX: usize = 4;
-/// Ranges in which two copies of one file differ.
-const RANGES_MAX: usize = 64;
 
 /// In what two copies differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,6 +111,8 @@ struct Scrub {
     cx: Cx,
     report: Arc<Mutex<ScrubReport>>,
     sign: bool,
+    /// See [`Scrubber::repairing`].
+    repairs: bool,
     /// What an earlier comparison found, by object.
     found: Arc<BTreeMap<Gfid, Finding>>,
 }
@@ -127,7 +128,17 @@ impl Scrubber {
     /// `sign`: gives what agrees on both bricks a signature where it has none that is valid.
     #[must_use]
     pub fn new(plan: HealPlan, sign: bool) -> Self {
-        Self::with(plan, sign, BTreeMap::new())
+        Self::with(plan, sign, false, BTreeMap::new())
+    }
+
+    /// One that signs, and also repairs the files that do not match their signatures. That needs no freeze.
+    pub(crate) fn repairing(plan: HealPlan) -> Self {
+        Self::with(plan, true, true, BTreeMap::new())
+    }
+
+    /// How many files it has repaired.
+    pub(crate) fn repaired(&self) -> u64 {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner).objects_healed
     }
 
     /// Looks again at what was found, while nothing changes. Two copies of a file are not read again for that, which may take
@@ -136,13 +147,13 @@ impl Scrubber {
     pub fn again(findings: Vec<Finding>, sign: bool) -> Self {
         let plan = HealPlan::objects(findings.iter().map(|f| f.gfid));
         let found = findings.into_iter().filter(|f| !f.data.is_empty()).map(|f| (f.gfid, f)).collect();
-        Self::with(plan, sign, found)
+        Self::with(plan, sign, false, found)
     }
 
-    fn with(plan: HealPlan, sign: bool, found: BTreeMap<Gfid, Finding>) -> Self {
+    fn with(plan: HealPlan, sign: bool, repairs: bool, found: BTreeMap<Gfid, Finding>) -> Self {
         let (wire, counts, report) = (Wire::default(), Arc::default(), Arc::default());
         let cx = Cx::new(wire.clone(), Direction::Push, plan, Arc::clone(&counts));
-        let scrub = Scrub { cx, report: Arc::clone(&report), sign, found: Arc::new(found) };
+        let scrub = Scrub { cx, report: Arc::clone(&report), sign, repairs, found: Arc::new(found) };
         Self { task: Task::new(wire, async move { scrub.run().await }), report, counts }
     }
 
@@ -278,8 +289,21 @@ impl Scrub {
             names_l = entries(&self.cx, Side::Local, gfid).await?;
             names_r = entries(&self.cx, Side::Remote, gfid).await?;
             (names_sum(&names_l), names_sum(&names_r))
+        } else if l.attr.kind == FileKind::File {
+            let comparison = Comparison::read(&self.cx, &l.attr, &r.attr).await?;
+            data.clone_from(&comparison.differing);
+            match self.check_copies(&comparison).await? {
+                None => (comparison.copies[0].found.sum, comparison.copies[1].found.sum),
+                Some(Verdict::Same) => return Ok(Vec::new()),
+                // With a range the finding is not judged again, which would sign copies that have the same damage.
+                Some(verdict) if data.is_empty() => {
+                    return Ok(vec![Finding { data: vec![(0, u64::MAX)], ..finding(Difference::Content, verdict) }]);
+                }
+                Some(verdict) => return Ok(vec![Finding { data, ..finding(Difference::Content, verdict) }]),
+            }
         } else {
-            self.contents(l, r, &mut data).await?
+            let text = |o: &ObjectInfo| o.target.as_ref().map_or(0, |t| xxh3_128(t));
+            (text(l), text(r))
         };
         let (local, remote) = (self.seen(Side::Local, l, content_l).await?, self.seen(Side::Remote, r, content_r).await?);
         let verdict = decide(&local, &remote, None);
@@ -297,35 +321,30 @@ impl Scrub {
         }
     }
 
-    /// Sums of two contents; `data` gets the ranges in which they differ.
-    async fn contents(&self, l: &ObjectInfo, r: &ObjectInfo, data: &mut Vec<(u64, u64)>) -> Result<(u128, u128), Errno> {
-        let text = |o: &ObjectInfo| o.target.as_ref().map_or(0, |t| xxh3_128(t));
-        if l.attr.kind != FileKind::File {
-            return Ok((text(l), text(r)));
-        }
-        let (gfid, mut sums, mut offset) = (l.attr.gfid, (ContentSum::default(), ContentSum::default()), 0);
-        loop {
-            let call = |end| HealCall::Sums { gfid, offset, end };
-            let (mut local, local_next) = wire::sums(self.cx.wire.call(Side::Local, call(u64::MAX)).await?)?;
-            let end = local_next.unwrap_or(u64::MAX);
-            let (mut remote, remote_next) = wire::sums(self.cx.wire.call(Side::Remote, call(end)).await?)?;
-            // What only one of them has summed is asked for again.
-            let next = local_next.into_iter().chain(remote_next).min();
-            let known = |(chunk, _): &(u64, u128)| next.is_none_or(|next| *chunk < next / CHUNK_BYTES);
-            local.retain(known);
-            remote.retain(known);
-            local.iter().for_each(|(n, sum)| sums.0.chunk(*n, *sum));
-            remote.iter().for_each(|(n, sum)| sums.1.chunk(*n, *sum));
-            let (local, remote): (BTreeMap<_, _>, BTreeMap<_, _>) = (local.into_iter().collect(), remote.into_iter().collect());
-            let differ = local.keys().chain(remote.keys()).filter(|n| local.get(n) != remote.get(n));
-            data.extend(differ.map(|n| (n * CHUNK_BYTES, (n + 1) * CHUNK_BYTES)));
-            join_ranges(data, RANGES_MAX);
-            match next {
-                Some(next) if next > offset => offset = next,
-                Some(_) => return Err(wire::PROTOCOL),
-                None => return Ok((sums.0.finish(), sums.1.finish())),
+    /// Deals with copies that are unreadable or do not match their signatures. `None`: [`decide`] is to judge them.
+    async fn check_copies(&self, comparison: &Comparison<'_>) -> Result<Option<Verdict>, Errno> {
+        let ([local, remote], mut outcomes) = (&comparison.copies, Vec::new());
+        // A copy whose mtime was altered too needs the other one's attributes, so it is left to a heal.
+        for (index, copy) in comparison.copies.iter().enumerate().filter(|_| self.repairs && local.found.mtime == remote.found.mtime) {
+            let Some(signature) = copy.mismatch() else { continue };
+            match comparison.repair(index, signature).await {
+                Err(Errno::ENOSYS) => {}
+                // One file that the disk refuses does not end the scrub.
+                Err(Errno::EIO | Errno::ENOSPC) => outcomes.push(Outcome::Damaged),
+                Ok(Outcome::Repaired) => {
+                    self.cx.counts().objects_healed += 1;
+                    return Ok(Some(Verdict::Same));
+                }
+                outcome => outcomes.push(outcome?),
             }
         }
+        let has_mismatch = local.mismatch().or(remote.mismatch()).is_some();
+        Ok(match (local.is_readable, remote.is_readable) {
+            (true, true) if !outcomes.contains(&Outcome::Damaged) => None,
+            (true, false) if !has_mismatch => Some(Verdict::Local(Reason::Present)),
+            (false, true) if !has_mismatch => Some(Verdict::Remote(Reason::Present)),
+            _ => Some(Verdict::Undecidable(Doubt::BothDamaged)),
+        })
     }
 
     async fn seen(&self, side: Side, o: &ObjectInfo, content: u128) -> Result<Seen, Errno> {

@@ -2,7 +2,7 @@
 
 use super::bitmap::{self, Bitmap};
 use super::handles::Handles;
-use super::{DirStore, data::DataPath, own, probe, sys};
+use super::{DirStore, data::DataPath, own, page_cache, probe, sys};
 use crate::store::watch::Watched;
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -61,7 +61,7 @@ impl DirStore {
         if made.is_err() {
             let _ = std::fs::remove_dir_all(&private_path);
         } else if left.symlink_metadata().is_ok() {
-            std::fs::rename(&left, private_path.join("swept/left")).map_err(io_error(&left, "put it into .brickraft/swept"))?;
+            std::fs::rename(&left, private_path.join("lost/left")).map_err(io_error(&left, "put it into .brickraft/lost"))?;
         }
         made
     }
@@ -118,7 +118,9 @@ impl DirStore {
         }
         let index = sys::open_dir(&private, b"index").map_err(errno_error(&private_path, "open the index"))?;
         let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open far"))?;
+        page_cache::drop_files_in(&private).map_err(errno_error(&private_path, "drop cached pages"))?;
         let bitmap = Bitmap::open(&private, &private_path)?;
+        page_cache::drop_unsynced(&root, &private, bitmap.set()).map_err(errno_error(&path, "drop cached pages"))?;
         let history = super::history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
         let data = DataPath::new(&private).map_err(io_error(&path, "make the ring for data"))?;
         let prefetcher = super::prefetch::Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
@@ -170,7 +172,7 @@ fn check_free(path: &Path) -> Result<(), StoreError> {
     let mut content = None;
     for entry in std::fs::read_dir(path).map_err(io_error(path, "list the brick's directory"))? {
         let entry = entry.map_err(io_error(path, "list the brick's directory"))?;
-        if entry.file_name() != private_name() && entry.file_name() != "lost+found" {
+        if entry.file_name() != private_name() && entry.file_name() != super::foreign::LOST_AND_FOUND {
             content = Some(entry.path());
             if let Some(other) = find_brick(&entry.path(), 0) {
                 return Err(StoreError::ContainsBrick { path: path.into(), other });

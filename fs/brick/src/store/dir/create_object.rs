@@ -359,26 +359,6 @@ impl DirStore {
         self.attr_of(gfid)
     }
 
-    /// What stands in a new name's way and is not ours goes to `lost`, where a human may look at it.
-    pub(super) fn displace(&self, dir: &File, name: &[u8]) -> Res<()> {
-        const TRIES_MAX: u32 = 10_000;
-        if sys::stat_opt(dir, name)?.is_none() {
-            return Ok(());
-        }
-        for n in 0..TRIES_MAX {
-            let mut to = format!("lost/{n}-").into_bytes();
-            to.extend_from_slice(&name[..name.len().min(200)]);
-            match sys::rename(dir, name, &self.handles.private, &to, RENAME_NOREPLACE) {
-                Err(Errno::EEXIST) => {}
-                other => {
-                    tracing::warn!(to = %String::from_utf8_lossy(&to), "moved what is not ours out of the way of a new name");
-                    return other;
-                }
-            }
-        }
-        Err(Errno::EEXIST)
-    }
-
     /// A directory's entries changed.
     pub(super) fn touched(&mut self, dir: &File, time: TimeSpec) {
         // Replicas compare it; a failure here is a failing disk, which the next change meets too.

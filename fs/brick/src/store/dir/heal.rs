@@ -2,6 +2,7 @@
 
 use super::DirStore;
 use super::create_object::NewNode;
+use super::foreign::LOST_AND_FOUND;
 use super::handles::{DirPlace, Obj, leaf_path, limbo_path, orphan_path};
 use super::sweep::gfids_of;
 use super::sys::{self, At, Res};
@@ -67,7 +68,8 @@ impl DirStore {
                 }
                 at = raw.cookie;
                 if !raw.name.is_empty() && !check::is_private(dir, &raw.name) {
-                    entries.extend(self.heal_entry(dir, &fd, &raw.name)?);
+                    let may_be_foreign = dir == Gfid::ROOT && raw.name == LOST_AND_FOUND.as_bytes();
+                    entries.extend(self.heal_entry(dir, &fd, &raw.name)?.filter(|entry| !may_be_foreign || entry.gfid != STRANGER));
                 }
             }
         }
@@ -120,22 +122,6 @@ impl DirStore {
             self.data.named(gfid, *parent);
         }
         moved
-    }
-
-    /// Removes a stranger with all below it; what of it is ours keeps its object in the index.
-    fn remove_stranger(dir: &File, name: &[u8], depth: u32) -> Res<()> {
-        const DEPTH_MAX: u32 = 256;
-        if !sys::is_dir(&sys::stat_at(dir, name)?) {
-            return sys::unlink(dir, name);
-        }
-        if depth == DEPTH_MAX {
-            return Err(Errno::EIO);
-        }
-        let inner = sys::open_dir(dir, name)?;
-        for child in sys::list_all(&inner)? {
-            Self::remove_stranger(&inner, &child, depth + 1)?;
-        }
-        sys::rmdir(dir, name)
     }
 
     /// Saves the directories of ours that lie somewhere below a stranger: they go to limbo.
@@ -371,10 +357,12 @@ impl HealStore for DirStore {
             return Err(Errno::EISDIR);
         }
         self.mark(&[parent.bucket(), entry.gfid.bucket()])?;
-        if entry.is_dir {
-            self.rescue(&dir, name, 0)?;
+        if entry.gfid != STRANGER {
+            return sys::unlink(&dir, name);
         }
-        Self::remove_stranger(&dir, name, 0)
+        self.rescue(&dir, name, 0)?;
+        // An interrupted mkdir leaves an empty directory.
+        sys::rmdir(&dir, name).or_else(|_| self.displace(&dir, name))
     }
 
     fn heal_set_attr(&mut self, gfid: Gfid, attr: &ExactAttr) -> Res<()> {
@@ -481,8 +469,11 @@ impl HealStore for DirStore {
     }
 
     fn heal_signature(&mut self, gfid: Gfid) -> Res<Option<Bytes>> {
-        let obj = self.find(gfid)?.0;
-        match obj.at(&self.handles.private).get_xattr(XATTR_SUM.as_bytes()) {
+        // Each read and write asks.
+        if self.unsigned.contains(&gfid) {
+            return Ok(None);
+        }
+        match self.get_xattr(gfid, XATTR_SUM.as_bytes()) {
             Ok(value) => Ok(Some(value.into())),
             Err(Errno::ENODATA) => Ok(None),
             Err(e) => Err(e),
@@ -504,6 +495,15 @@ impl HealStore for DirStore {
             // Only files and directories are signed.
             (None, Obj::Leaf(_)) => Ok(()),
         }
+    }
+
+    fn heal_flush(&mut self, gfid: Gfid) -> Res<()> {
+        if !self.bitmap.set().contains(gfid.bucket()) {
+            return Ok(());
+        }
+        // With a descriptor of its own, so that it takes no error from an fsync on the ring.
+        let (path, _) = self.handles.leaf(gfid, self.has_orphans)?;
+        Ok(sys::open_file(&self.handles.private, &path)?.sync_data().inspect_err(|_| self.data.latch())?)
     }
 
     fn heal_watch(&mut self, gfid: Gfid, reader: Reader) {

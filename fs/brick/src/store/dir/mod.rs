@@ -15,11 +15,13 @@ mod create_object;
 mod data;
 mod direct_io;
 mod drop_behind;
+mod foreign;
 mod handles;
 mod heal;
 mod history;
 mod listing;
 mod own;
+mod page_cache;
 mod plain;
 mod pointer;
 mod prefetch;
@@ -192,6 +194,10 @@ impl BrickStore for DirStore {
             tracing::warn!(path = %self.path.display(), error = %e, "cannot remove what was put away in .brickraft/swept");
         }
         self.in_bitmap(|bitmap| bitmap.replace(keep))
+    }
+
+    fn set_aside(&mut self) -> Option<String> {
+        self.describe_lost()
     }
 
     fn limits(&self) -> Option<Limits> {

@@ -85,7 +85,7 @@ impl DirStore {
         }
     }
 
-    fn get_xattr(&mut self, gfid: Gfid, name: &[u8]) -> Res<Vec<u8>> {
+    pub(super) fn get_xattr(&mut self, gfid: Gfid, name: &[u8]) -> Res<Vec<u8>> {
         if let Some((file, _)) = self.handles.linked_file(gfid) {
             return At::Fd(&file).get_xattr(name);
         }

@@ -310,6 +310,14 @@ impl HealStore for SimStore {
         })
     }
 
+    fn heal_flush(&mut self, gfid: Gfid) -> Res<()> {
+        if self.latched {
+            return Err(Errno::EIO);
+        }
+        self.journal.synced(self.journal.len(), self.tree.nodes.get(&gfid).map(|image| (gfid, image.clone())));
+        Ok(())
+    }
+
     fn heal_watch(&mut self, gfid: Gfid, reader: Reader) {
         self.watched.begin(gfid, reader);
     }

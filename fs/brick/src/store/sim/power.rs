@@ -92,7 +92,13 @@ impl Journal {
         for images in self.changes.iter().take(keep as usize) {
             apply(&mut nodes, images);
         }
-        for (gfid, node) in &mut nodes {
+        self.lose_unsynced_data(&mut nodes, rng);
+        nodes
+    }
+
+    /// Each file keeps what was synced, and of the rest what happened to be written.
+    fn lose_unsynced_data(&self, nodes: &mut Nodes, rng: &mut SmallRng) {
+        for (gfid, node) in nodes {
             let synced = self.synced.get(gfid).map(|(_, n)| n).or_else(|| self.base.get(gfid));
             let durable = synced.map(|n| n.content.clone()).unwrap_or_default();
             if !same(&durable, &node.content) {
@@ -100,7 +106,6 @@ impl Journal {
                 Arc::make_mut(node).content = mixed;
             }
         }
-        nodes
     }
 }
 
@@ -152,12 +157,15 @@ impl SimStore {
     }
 
     /// The brick's process is killed and the brick is opened again: nothing that was applied is lost; writes under way
-    /// may or may not have happened.
+    /// may or may not have happened. After a failed sync, data that was not synced may be lost: it was only in the page cache.
     pub fn process_killed(&mut self, rng: &mut SmallRng) {
         for p in std::mem::take(&mut self.pending) {
             if matches!(p.op, DataOp::Write { .. }) && rng.random_bool(0.5) {
                 self.finish(p);
             }
+        }
+        if self.latched {
+            self.journal.lose_unsynced_data(&mut self.tree.nodes, rng);
         }
         self.restart();
     }
