@@ -6,6 +6,7 @@ use super::commit::{Action, Commit};
 use super::direct_io::DirectIo;
 use super::drop_behind;
 use super::handles::bucket_path;
+use super::new_names::NewNames;
 use super::prefetch::Prefetched;
 use super::sync_errors::Overlaps;
 use super::sys::{self, At, Res};
@@ -14,12 +15,12 @@ use crate::store::{DataDone, DataOp};
 use brickraft_engine::io::ring::{FileDone, FileOp, FileRing};
 use brickraft_vocabulary::fop::{Attr, Errno, Gfid, PAYLOAD_BYTES_MAX, TimeSpec};
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 const RING_ENTRIES: u32 = 256;
@@ -32,8 +33,6 @@ const WRITEBACK_BYTES: u32 = 8 << 20;
 const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
-/// Objects whose new names are remembered until they are synced; beyond that the next fsync syncs everything.
-const NAMED_MAX: usize = 65_536;
 
 /// What an operation on the ring belongs to.
 enum Job {
@@ -72,7 +71,7 @@ enum Job {
 /// What a worker has done.
 pub(super) enum Finished {
     Prefetch { token: u64, outcome: Prefetched },
-    SyncAll { token: u64, result: Res<()> },
+    SyncAll { token: u64, generation: u64, result: Res<()> },
     DropBehind,
     CommitDelay(u64),
 }
@@ -119,10 +118,9 @@ pub(super) struct DataPath {
     /// Files with writes in flight: how many, and the latest of their times. Replicas whose disks finish in
     /// another order end with the same mtime.
     writing: BTreeMap<Gfid, (u32, TimeSpec)>,
-    /// Names given since the object's last fsync: its directories.
-    named: BTreeMap<Gfid, BTreeSet<Gfid>>,
-    /// `named` overflowed.
-    named_all: bool,
+    new_names: NewNames,
+    /// Held during a `syncfs`; true once one has failed. The kernel reports an error to only one of several at a time.
+    sync_fs_failed: Arc<Mutex<bool>>,
     /// A sync failed: what the kernel dropped will not be reported twice, so no later sync may succeed.
     latched: bool,
     writebacks: usize,
@@ -149,8 +147,8 @@ impl DataPath {
             done: Vec::new(),
             reaped: Vec::new(),
             writing: BTreeMap::new(),
-            named: BTreeMap::new(),
-            named_all: false,
+            new_names: NewNames::default(),
+            sync_fs_failed: Arc::default(),
             latched: false,
             writebacks: 0,
             drops_behind: false,
@@ -164,15 +162,11 @@ impl DataPath {
 
     /// `gfid` got a name in `parent` that an fsync of it has to make durable.
     pub(super) fn named(&mut self, gfid: Gfid, parent: Gfid) {
-        if self.named.len() >= NAMED_MAX {
-            self.named.clear();
-            self.named_all = true;
-        }
-        self.named.entry(gfid).or_default().insert(parent);
+        self.new_names.add(gfid, parent);
     }
 
     pub(super) fn forget(&mut self, gfid: Gfid) {
-        self.named.remove(&gfid);
+        self.new_names.forget(gfid);
     }
 
     pub(super) fn is_writing(&self, gfid: Gfid) -> bool {
@@ -304,21 +298,6 @@ impl DataPath {
     fn answer_syncs(&mut self, gfid: Gfid, number: u64, answer: Option<(u64, Res<()>)>) {
         let latched = if self.latched { Err(Errno::EIO) } else { Ok(()) };
         self.done.extend(self.overlaps.end(gfid, number, answer).map(|(token, result)| (token, DataDone::Synced(result.and(latched)))));
-    }
-
-    /// The directories whose syncs make the object's names durable: those that hold them and, as long as they are
-    /// new themselves, those above.
-    fn take_named(&mut self, gfid: Gfid) -> BTreeSet<Gfid> {
-        let mut found = BTreeSet::new();
-        let mut todo = vec![gfid];
-        while let Some(at) = todo.pop() {
-            for parent in self.named.remove(&at).unwrap_or_default() {
-                if found.insert(parent) {
-                    todo.push(parent);
-                }
-            }
-        }
-        found
     }
 
     fn sync_ended(&mut self, group: u64, result: Res<()>) {
@@ -491,7 +470,7 @@ impl DirStore {
         if self.data.latched {
             return Err(Errno::EIO);
         }
-        if self.data.named_all {
+        if self.data.new_names.has_overflowed() {
             self.find(gfid)?;
             return self.start_sync_all(token);
         }
@@ -502,7 +481,7 @@ impl DirStore {
                 super::handles::Obj::Leaf(_) => (false, self.file(gfid)?),
             },
         };
-        let above = self.data.take_named(gfid);
+        let above = self.data.new_names.take(gfid);
         let mut files = vec![(file, data_only && above.is_empty() && !is_dir)];
         if is_dir || !above.is_empty() {
             match sys::open_dir(&self.handles.private, bucket_path(gfid.bucket()).as_bytes()) {
@@ -530,11 +509,15 @@ impl DirStore {
         if self.data.latched {
             return Err(Errno::EIO);
         }
-        let root = Arc::clone(&self.handles.root);
-        self.data.start_on_worker(true, move || Finished::SyncAll { token, result: sys::sync_fs(&root) })?;
-        self.data.named.clear();
-        self.data.named_all = false;
-        Ok(())
+        let (root, failed) = (Arc::clone(&self.handles.root), Arc::clone(&self.data.sync_fs_failed));
+        let generation = self.data.new_names.next_generation();
+        let sync = move || {
+            let mut failed = failed.lock().unwrap_or_else(PoisonError::into_inner);
+            let result = if *failed { Err(Errno::EIO) } else { sys::sync_fs(&root) };
+            *failed = result.is_err();
+            Finished::SyncAll { token, generation, result }
+        };
+        Ok(self.data.start_on_worker(true, sync)?)
     }
 
     fn workers_signalled(&mut self, read: &FileDone) {
@@ -550,7 +533,10 @@ impl DirStore {
                     self.prefetcher.finished(outcome);
                     (token, Ok(()))
                 }
-                Finished::SyncAll { token, result } => (token, result),
+                Finished::SyncAll { token, generation, result } => {
+                    self.data.new_names.synced(generation);
+                    (token, result)
+                }
                 Finished::CommitDelay(number) => {
                     self.data.expire_commit_delay(number);
                     continue;

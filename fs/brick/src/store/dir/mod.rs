@@ -20,6 +20,7 @@ mod handles;
 mod heal;
 mod history;
 mod listing;
+mod new_names;
 mod own;
 mod page_cache;
 mod plain;
