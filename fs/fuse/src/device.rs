@@ -174,3 +174,9 @@ pub(super) fn write_back(device: &OwnedFd, ino: INodeNo, start: u64, end: Option
     Out::new(&mut body).u64(ino.0).u64(start).u64(end.map_or(0, |end| end - start));
     Ok(write(device, INVALIDATE_INODE, 0, &body)?)
 }
+
+/// Has the kernel ask for a file's attributes before it uses them again. It does not wait.
+pub(super) fn invalidate_attributes(device: &OwnedFd, ino: INodeNo) -> Result<(), Errno> {
+    // A negative offset leaves the pages alone.
+    write_back(device, ino, u64::MAX, None)
+}

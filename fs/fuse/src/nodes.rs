@@ -72,6 +72,8 @@ struct Content {
     paged: Option<(TimeSpec, TimeSpec)>,
     /// The mtime in the last reply of any kind.
     mtime: Option<TimeSpec>,
+    /// The size in that reply.
+    size: u64,
     /// Changes that began or ended.
     changes: u64,
     /// The kernel may have pages from the mount's previous process, even with writes that were lost.
@@ -212,6 +214,11 @@ impl Nodes {
         self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.content.mtime == Some(mtime))
     }
 
+    /// Whether this is the size that the kernel was last told for a file.
+    pub(super) fn has_size(&self, ino: INodeNo, size: u64) -> bool {
+        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.content.size == size)
+    }
+
     pub(super) fn is_dir(&self, ino: INodeNo) -> bool {
         ino == INodeNo::ROOT || self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|n| n.dir.is_some())
     }
@@ -337,7 +344,7 @@ impl Node {
         if attr.kind == FileKind::Dir {
             self.dir = Some(Box::new(attr.clone()));
         } else {
-            (self.content.told, self.content.mtime) = (None, Some(attr.mtime));
+            (self.content.told, self.content.mtime, self.content.size) = (None, Some(attr.mtime), attr.size);
             if self.content.paged.is_none_or(|(mtime, _)| mtime != attr.mtime) {
                 self.content.paged = Some((attr.mtime, attr.ctime));
             }

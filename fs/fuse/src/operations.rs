@@ -1,5 +1,6 @@
 //! A volume's side of the dispatcher: requests of the kernel become operations of its top translator.
 
+use super::device::invalidate_attributes;
 use super::edge::{Edge, attr_of, unexpected};
 use super::filesystem::{Asker, Change, Data, Entry, File, FileLock, FileSystem, Later, LockRequest, Lookup, Name, Open, Res, Stat, Write};
 use super::handles::FENCE_IOCTL;
@@ -337,8 +338,13 @@ impl FileSystem for Edge {
             Ok((outcomes.next(), self.errors(gfid)))
         })?;
         let mut open = self.open_file(asker, ino, flags, errors);
-        if matches!(&attr, Some(Ok((Reply::Attr(attr), _))) if self.nodes.has_pages_of(ino, attr)) {
+        let Some(Ok((Reply::Attr(attr), _))) = &attr else { return Ok(open) };
+        if self.nodes.has_pages_of(ino, attr) {
             open.flags |= FopenFlags::FOPEN_KEEP_CACHE;
+        }
+        // The open may have repaired a copy that had lost its end, and the kernel reads only up to the size that it has.
+        if let Some(device) = self.device.get().filter(|_| !flags.contains(OFlags::WRONLY) && !self.nodes.has_size(ino, attr.size)) {
+            let _ = invalidate_attributes(device, ino);
         }
         Ok(open)
     }
