@@ -1,9 +1,9 @@
 //! Rolling upgrades: the servers of a released cluster are replaced one at a time, while old and new mounts write.
 
-use crate::lab::{HEAL, Lab};
+use crate::lab::{HEAL, Host, Lab};
 use crate::support::{BRICKRAFT, command, output, run, text, wait_for};
 use crate::writer::{Writer, Written};
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const RELEASED: &str = "BRICKRAFT_RELEASED";
 fn unpack(commit: &str, dir: &Path) -> String {
     let released = std::env::var_os(RELEASED).unwrap_or_else(|| panic!("set {RELEASED} to the directory of the released programs"));
     let packed = Path::new(&released).join(format!("brickraft-{commit}.zst"));
-    let program = dir.join("brickraft").to_str().expect("plain path").to_owned();
+    let program = dir.join(format!("brickraft-{commit}")).to_str().expect("plain path").to_owned();
     run(command(["zstd", "--quiet", "--decompress", "-o", &program]).arg(packed));
     run(&mut command(["chmod", "+x", &program]));
     program
@@ -66,15 +66,148 @@ impl Mounts {
     }
 }
 
+fn restart(host: &mut Host, program: &str) {
+    assert!(host.server().stop(Duration::from_secs(30)), "{} did not stop cleanly", host.name);
+    program.clone_into(&mut host.program);
+    host.start();
+}
+
+/// The error of a command of `program` that must fail.
+#[track_caller]
+fn refusal(host: &Host, program: &str, words: &[&str]) -> String {
+    let answer = output(host.command([program]).args(words));
+    assert!(!answer.status.success(), "{words:?}: {answer:?}");
+    text(&answer.stderr)
+}
+
+#[track_caller]
+fn refused_mount(host: &Host, program: &str, volume: &str) -> String {
+    let (dir, log) = (host.dir.join("mnt"), host.log_option(volume));
+    let printed = refusal(host, program, &["mount", &format!("h1:{volume}"), dir.to_str().expect("plain path"), "-o", &log]);
+    // 0.1.0 writes the reason only to its log.
+    printed + &fs::read_to_string(host.dir.join(format!("{volume}.log"))).unwrap_or_default()
+}
+
+/// Waits until a command succeeds, and prints `wanted`.
+#[track_caller]
+fn wait_for_output(host: &Host, words: &[&str], wanted: &str) {
+    wait_for(wanted, HEAL, || Some(host.output(words)).filter(|answer| answer.status.success() && text(&answer.stdout).contains(wanted)));
+}
+
 /// Restarts one server after the other with this build, and calls `recover` after each.
 fn upgrade(lab: &mut Lab, recover: impl Fn(&Lab)) {
     for host in [2, 0, 1] {
-        let host = &mut lab.hosts[host];
-        assert!(host.server().stop(Duration::from_secs(30)), "{} did not stop cleanly", host.name);
-        BRICKRAFT.clone_into(&mut host.program);
-        host.start();
+        restart(&mut lab.hosts[host], BRICKRAFT);
         recover(lab);
     }
+}
+
+/// From 0.3.0, up to `volume upgrade` while the volume is in use.
+#[test]
+fn a_cluster_is_upgraded_and_then_its_volume() {
+    let dir = tempfile::tempdir().expect("make a directory");
+    let old = unpack("a127980", dir.path());
+    let mut lab = released_cluster(&old);
+    let rep = Mounts::start(&mut lab, 2, "rep");
+    upgrade(&mut lab, |lab| {
+        lab.whole();
+        rep.go_on();
+        let [h1, h2, h3] = &lab.hosts[..] else { panic!("three hosts") };
+        let why = refusal(h3, BRICKRAFT, &["volume", "upgrade", "rep", "force"]);
+        assert!(why.contains(if h2.program == old { "server h2 runs an older release" } else { "10.77.0.3" }), "{why}");
+        if h1.program == old {
+            assert!(h3.ok(&["volume", "create", "mixed", &h1.brick_name("mixed")]).contains("format level 3"));
+            h1.ok(&["volume", "start", "mixed"]);
+        }
+    });
+    let (new_mount, written) = (rep.new.clone(), rep.finish());
+    let (h3, writer) = (&lab.hosts[2], Writer::start(new_mount.join("during")));
+    assert!(h3.ok(&["volume", "info", "mixed"]).contains("Format Level: 3"));
+    h3.unmount("mnt");
+    wait_for_output(h3, &["volume", "upgrade", "rep"], "raised from 1 to 4");
+    assert!(refused_mount(h3, &old, "rep").contains("format level 4"));
+
+    // The volume goes on without the brick of a server that is rolled back.
+    restart(&mut lab.hosts[1], &old);
+    writer.goes_on(20);
+    assert!(!["primary", "in sync"].contains(&&*lab.states()[1]));
+    restart(&mut lab.hosts[1], BRICKRAFT);
+    for written in written.into_iter().chain([writer.finish()]) {
+        written.assert_no_error();
+        written.assert_kept(&new_mount);
+    }
+    lab.bricks_become_equal();
+}
+
+/// Each release serves the volumes up to its level, and leaves the others alone.
+#[test]
+fn a_rollback_is_safe_or_refused() {
+    let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(2));
+    lab.hosts.iter_mut().for_each(Host::start);
+    let [host, _] = &mut lab.hosts[..] else { panic!("two hosts") };
+    // Before 0.3.0, a server needs a probe to learn its address.
+    host.ok(&["peer", "probe", "h2"]);
+    host.ok(&["peer", "detach", "h2"]);
+    let volumes = ["v1", "v2", "v3", "v4"];
+    for (volume, level) in volumes.into_iter().zip(["1", "2", "3", "3"]) {
+        host.ok(&["volume", "create", volume, &host.brick_name(volume), "--format-level", level]);
+        host.ok(&["volume", "start", volume]);
+        fs::write(host.mount("h1", volume, "mnt").join("file"), volume).expect("write");
+        host.unmount("mnt");
+    }
+    host.ok(&["volume", "quota", "v4", "enable"]);
+    host.ok(&["volume", "quota", "v4", "limit-objects", "/", "777"]);
+    host.ok(&["volume", "upgrade", "v4"]);
+    let [first, second, third] = ["fa8ef5c", "70ebca2", "a127980"].map(|commit| unpack(commit, dir.path()));
+    assert!(refusal(host, &third, &["brick", "export", "--to", &host.brick("out"), &host.brick("v4")]).contains("version 4"));
+    for (program, level) in [(&*third, 3), (&*second, 2), (&*first, 1), (BRICKRAFT, 4)] {
+        restart(host, program);
+        let volume = volumes[level - 1];
+        wait_for_output(host, &["volume", "status", volume], "primary");
+        assert_eq!(host.json(&["volume", "list"]), serde_json::json!(volumes[..level]));
+        assert_eq!(fs::read_to_string(host.mount("h1", volume, "mnt").join("file")).expect("read"), volume);
+        host.unmount("mnt");
+    }
+    wait_for_output(host, &["volume", "quota", "v4", "list-objects"], "777");
+    for (program, volume) in [(first, "v2"), (second, "v3"), (third, "v4")] {
+        assert!(refused_mount(host, &program, volume).contains("format level"));
+    }
+}
+
+/// Once striping is turned off, only the bricks show that a volume of 0.3.0 has striped files.
+#[test]
+fn striped_files_are_kept_from_the_release_before_striping() {
+    let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(2));
+    let [server, client] = &mut lab.hosts[..] else { panic!("two hosts") };
+    [server.program, client.program] = ["a127980", "70ebca2"].map(|commit| unpack(commit, dir.path()));
+    server.start();
+    client.start();
+    server.ok(&["peer", "probe", "h2"]);
+    server.ok(&["peer", "detach", "h2"]);
+    for volume in ["striped", "whole"] {
+        let [a, b] = ["a", "b"].map(|brick| server.brick_name(&format!("{volume}-{brick}")));
+        server.ok(&["volume", "create", volume, &a, &b]);
+        server.ok(&["volume", "start", volume]);
+    }
+    let data = vec![7; 12 << 20];
+    fs::write(server.mount("h1", "striped", "mnt").join("file"), &data).expect("write");
+    server.unmount("mnt");
+    let [striped, whole] = [("striped", "mnt"), ("whole", "mnt2")].map(|(volume, on)| {
+        server.ok(&["volume", "reset", volume]);
+        client.mount("h1", volume, on)
+    });
+    restart(server, BRICKRAFT);
+    wait_for_output(server, &["volume", "info", "striped"], "Format Level: 3");
+    wait_for("the running mount is refused", HEAL, || File::open(striped.join("file")).err());
+    assert!(fs::read(server.mount("h1", "striped", "mnt").join("file")).expect("read") == data);
+
+    File::create(whole.join("file")).and_then(|file| file.sync_all()).expect("a volume without striped files stays usable");
+    let enable = ["volume", "set", "whole", "features.shard", "on"];
+    assert!(refusal(server, BRICKRAFT, &enable).contains("mounts on 10.77.0.2"));
+    client.unmount("mnt2");
+    wait_for_output(server, &enable, "success");
+    restart(server, &client.program);
+    wait_for_output(server, &["volume", "list"], "No volumes");
 }
 
 /// From 0.2.0: a secured cluster, with a volume of one group and a volume of two.
@@ -105,7 +238,7 @@ fn a_cluster_is_upgraded_one_server_at_a_time() {
     let (old_mount, written) = (rep.old.clone(), rep.finish());
     lab.bricks_become_equal();
     // The released command verifies what it saves, and knows only its own format.
-    let (backup, old) = (dir.path().join("store.db"), dir.path().join("brickraft"));
+    let (backup, old) = (dir.path().join("store.db"), dir.path().join("brickraft-70ebca2"));
     lab.hosts[0].program = old.to_str().expect("plain path").into();
     lab.hosts[0].ok(&["snapshot", "save", backup.to_str().expect("plain path")]);
     BRICKRAFT.clone_into(&mut lab.hosts[0].program);

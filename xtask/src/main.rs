@@ -90,7 +90,7 @@ const WORKSPACES: [&str; 2] = ["Cargo.toml", "benches/Cargo.toml"];
 /// Names the directory of the released programs, which are too large for the repository.
 const RELEASED: &str = "BRICKRAFT_RELEASED";
 /// What the names of the tests that need them begin with.
-const UPGRADE_TESTS: &str = "upgrade::a_cluster_is_upgraded";
+const UPGRADE_TESTS: &str = "upgrade::";
 /// What the names of the tests that need kube-apiserver on PATH end with.
 const KUBERNETES_TEST: &str = "_kube_apiserver";
 

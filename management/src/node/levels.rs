@@ -60,7 +60,7 @@ pub(super) async fn commit_level(cluster: &Cluster, id: &str, level: FormatLevel
         volume.raise_format_level(level);
         let unchanged = |key: &str| Expect::At(key.to_owned(), view.revision(key));
         let (mut expect, mut changes) = (vec![unchanged(&volume_key(&volume.name))], vec![Change::put_volume(&volume)]);
-        for (project, record) in view.projects_of(id).iter() {
+        for (project, record) in view.projects_of(id).iter().filter(|_| level >= FormatLevel::V4) {
             expect.push(unchanged(&project_key(id, project)));
             changes.push(Change::put(project_key(id, project), &encoding::at_level(volume.format_level(), record)));
         }

@@ -1,7 +1,7 @@
 //! Keeps a brick and its volume's record at the higher of their two format levels.
 //!
-//! The record is ahead after an upgrade. The brick is ahead after a restore of the store, and if it has striped files of 0.3.0 although
-//! striping was turned off.
+//! The record is ahead after an upgrade. The brick is ahead after a restore of the store, and if it has striped files of 0.3.0,
+//! which recorded no level.
 
 use super::handle::Shared;
 use super::worker::Environment;
@@ -47,20 +47,19 @@ impl LevelKeeper {
         Ok(())
     }
 
-    /// Has the record raised if the brick is ahead of it, and returns whether it is.
+    /// Has the record raised if the brick is ahead of it. Returns true if the record admits mounts that are too old for the brick.
     pub fn report_if_ahead(&self, volume: &VolumeRecord) -> bool {
         let level = self.shared.format_level();
-        let is_ahead = level > volume.mount_level();
-        if is_ahead {
+        if level > volume.recorded_level().unwrap_or(FormatLevel::V1) {
             // If the queue is full or the commit fails, the worker's next round asks again.
             let _ = self.env.raises.try_send(Raise { volume_id: volume.id.clone(), level });
         }
-        is_ahead
+        level > volume.mount_level()
     }
 
-    /// Looks for striped files that the record does not show: once, in the background, and only at level 2.
+    /// Looks for striped files, once and in the background, while the recorded level is below 3.
     pub fn search_chunks(&self, brick: &BrickRecord, volume: &VolumeRecord) {
-        if volume.is_plain() || volume.mount_level() >= FormatLevel::V3 || self.has_searched.replace(true) {
+        if volume.is_plain() || volume.recorded_level() >= Some(FormatLevel::V3) || self.has_searched.replace(true) {
             return;
         }
         let (env, shared, path, volume_id) = (self.env.clone(), self.shared.clone(), PathBuf::from(&brick.path), volume.id.clone());

@@ -221,7 +221,7 @@ async fn commit_proposals(cluster: Cluster, mut proposed: mpsc::Receiver<Proposa
 
 async fn commit_raises(cluster: Cluster, mut requested: mpsc::Receiver<level::Raise>) {
     while let Some(level::Raise { volume_id, level }) = requested.recv().await {
-        if cluster.view().volumes.values().any(|volume| volume.id == volume_id && volume.mount_level() < level) {
+        if cluster.view().volumes.values().any(|volume| volume.id == volume_id && volume.recorded_level() < Some(level)) {
             match super::levels::commit_level(&cluster, &volume_id, level).await {
                 Ok(()) => tracing::info!(volume_id, %level, "recorded the format level that the volume's bricks have"),
                 Err(e) => tracing::warn!(volume_id, %level, "cannot record the format level of the volume's bricks: {e:#}"),

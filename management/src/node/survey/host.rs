@@ -24,6 +24,7 @@ impl Admin {
     pub(in crate::node) async fn host_survey(&self) -> Result<Host> {
         let view = self.cluster.view();
         let started = |b: &&BrickRecord| view.volumes.get(&b.volume).is_some_and(|v| v.status == VolumeStatus::Started);
+        let started = |b: &&BrickRecord| started(b) || view.unsupported.contains_key(&b.volume);
         let records: Vec<&BrickRecord> = view.bricks.values().filter(|b| b.node == self.node).filter(started).collect();
         let volumes: BTreeSet<&String> = records.iter().map(|b| &b.volume).collect();
         let clients = |volume: &str| self.clients.list(volume).into_iter().map(|mount| mount.answer).collect();
