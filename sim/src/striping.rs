@@ -1,5 +1,7 @@
 //! A directed scenario for one striped file: two mounts take turns at writes, appends, truncations and holes, and compare what they read
-//! with a model, while groups come and go. Lossy faults meet striped files in [`crate::workload::files`].
+//! with a model, while groups come and go. Lossy faults meet striped files in [`crate::workload::files`] and in [`losses`].
+
+mod losses;
 
 use crate::checks::{require, writes_keep_their_order};
 use crate::faults::{Fault, episode};
@@ -152,6 +154,10 @@ fn work(first: &Mount, second: &Mount, is_disturbed: &Cell<bool>) -> Result<()> 
 pub async fn play() {
     let world = World::new(Workload::random(false));
     world.start_volume(random(2..=3), *pick(&[2, 2, 3])).await;
+    if chance(0.25) {
+        losses::play(&world).await;
+        return check_bricks(&world, &operator::layout().await, &BTreeSet::new()).await;
+    }
     let (is_disturbed, is_over) = (Rc::new(Cell::new(false)), Cell::new(false));
     let disturb = async {
         while !is_disturbed.get() && !is_over.get() {

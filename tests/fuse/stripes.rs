@@ -1,7 +1,7 @@
 //! Striped files on disks that run full or lose power, and under a lock that is lost.
 
 use crate::cluster::Cluster;
-use crate::support::{command, run};
+use crate::support::{command, output, run, text};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -11,6 +11,11 @@ const MIB: usize = 1 << 20;
 
 fn write_mib(file: &File, number: usize, value: u8) -> std::io::Result<()> {
     file.write_all_at(&vec![value; MIB], (number * MIB) as u64)
+}
+
+fn leave_free(cluster: &Cluster, n: usize, mib: u64) {
+    let disk = rustix::fs::statvfs(cluster.disk(n)).expect("statvfs");
+    run(command(["fallocate", "-l", &(disk.f_bavail * disk.f_frsize - (mib << 20)).to_string()]).arg(cluster.disk(n).join("ballast")));
 }
 
 #[test]
@@ -39,9 +44,7 @@ fn a_file_outgrows_each_group_and_goes_on_when_one_is_full() {
     cluster.create("v", 1, ALL);
     cluster.brickraft(&["volume", "set", "v", "cluster.min-free-disk", "0"]);
     for (n, free_mib) in [60, 20, 60].into_iter().enumerate() {
-        let disk = rustix::fs::statvfs(cluster.disk(n)).expect("statvfs");
-        run(command(["fallocate", "-l", &(disk.f_bavail * disk.f_frsize - (free_mib << 20)).to_string()])
-            .arg(cluster.disk(n).join("ballast")));
+        leave_free(&cluster, n, free_mib);
     }
     let mount = cluster.mount("v", "a", "rw");
     let file = File::create(mount.dir.join("big")).expect("create");
@@ -53,6 +56,74 @@ fn a_file_outgrows_each_group_and_goes_on_when_one_is_full() {
     assert!((0..written).all(|number| content[number * MIB..][..MIB] == vec![number as u8; MIB]));
     file.set_len(0).expect("truncate on full disks");
     (0..20).try_for_each(|number| write_mib(&file, number, 7)).and_then(|()| file.sync_all()).expect("there is room again");
+}
+
+#[test]
+fn a_presized_file_uses_the_other_groups_when_one_is_small_or_fills_up() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, ALL);
+    cluster.brickraft(&["volume", "set", "v", "cluster.min-free-disk", "0"]);
+    // A deferred write could only report its failure.
+    cluster.brickraft(&["volume", "set", "v", "performance.write-behind", "off"]);
+    leave_free(&cluster, 1, 10);
+    let mount = cluster.mount("v", "a", "rw");
+    let [backwards, forwards] = ["backwards", "forwards"].map(|name| File::create(mount.dir.join(name)).expect("create"));
+    [&backwards, &forwards].iter().try_for_each(|file| file.set_len(50 << 20)).expect("truncate");
+    (0..50).rev().try_for_each(|number| write_mib(&backwards, number, 1)).and_then(|()| backwards.sync_all()).expect("write");
+    (0..10).try_for_each(|number| write_mib(&forwards, number, 1)).and_then(|()| forwards.sync_all()).expect("write");
+    leave_free(&cluster, 2, 4);
+    (10..50).try_for_each(|number| write_mib(&forwards, number, 1)).and_then(|()| forwards.sync_all()).expect("write");
+    let other = cluster.mount("v", "b", "rw");
+    assert!(["backwards", "forwards"].iter().all(|name| fs::read(other.dir.join(name)).expect("read") == vec![1; 50 * MIB]));
+}
+
+#[test]
+fn a_power_cut_of_the_chunks_leaves_a_prefix_or_all_of_a_renamed_file() {
+    let mut cluster = Cluster::start();
+    cluster.create("v", 1, ALL);
+    cluster.brickraft(&["volume", "set", "v", "performance.write-behind", "off"]);
+    let mut writer = cluster.mount("v", "a", "rw");
+    let [part, log] = ["part", "log"].map(|name| File::create(writer.dir.join(name)).expect("create"));
+    (0..9).try_for_each(|number| write_mib(&log, number, 1)).and_then(|()| log.sync_all()).expect("write");
+    (0..12).try_for_each(|number| write_mib(&part, number, 1)).expect("write");
+    fs::rename(writer.dir.join("part"), writer.dir.join("copy")).expect("rename");
+    (9..14).try_for_each(|number| write_mib(&log, number, 1)).expect("write");
+    writer.process.kill();
+    cluster.cut_power(&ALL[1..]);
+    cluster.boot(&ALL[1..]);
+    cluster.in_sync("v");
+    let mount = cluster.mount("v", "b", "rw");
+    assert!(fs::read(mount.dir.join("copy")).expect("read") == vec![1; 12 * MIB]);
+    let left = fs::read(mount.dir.join("log")).expect("read");
+    assert!(left.len() >= 9 * MIB && left == vec![1; left.len()], "{} bytes are left", left.len());
+    run(command(["sh", "-ec", "echo more >>log; sync log"]).current_dir(&mount.dir));
+    assert!(fs::read(mount.dir.join("log")).expect("read") == [&left[..], b"more\n"].concat());
+}
+
+#[test]
+fn a_short_head_or_an_old_chunk_is_an_error_and_a_little_data_has_blocks() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, ALL);
+    let mut mount = cluster.mount("v", "a", "rw");
+    let [head, image, sparse] = ["head", "image", "sparse"].map(|name| File::create(mount.dir.join(name)).expect("create"));
+    write_mib(&sparse, 20, 1).and_then(|()| sparse.set_len(15 << 20)).and_then(|()| sparse.write_all_at(b"x", 12 << 20)).expect("write");
+    assert_ne!(sparse.metadata().expect("stat").blocks(), 0, "tar --sparse would skip it");
+    image.set_len(30 << 20).and_then(|()| (8..14).try_for_each(|number| write_mib(&image, number, 1))).expect("write");
+    (0..9).try_for_each(|number| write_mib(&head, number, 1)).expect("write");
+    // The unmount records the sizes, without an fsync.
+    drop((head, image, sparse));
+    mount.unmount();
+    run(command(["truncate", "-s", "1M"]).arg(cluster.disk(0).join("v/head")));
+    run(command(["find"]).arg(cluster.disk(1).join("v/.brickraft/far")).args("-size 2048k -exec truncate -s 1M {} +".split(' ')));
+    let mount = cluster.mount("v", "b", "rw");
+    let read = |name| fs::read(mount.dir.join(name)).map(|data| data.len()).map_err(|e| Errno::from_io_error(&e));
+    assert_eq!(["head", "image"].map(read), [Err(Some(Errno::UCLEAN)), Err(Some(Errno::IO))]);
+    let check = output(&mut cluster.in_network(&[crate::support::BRICKRAFT, "volume", "check", "v"]));
+    assert!(text(&check.stdout).contains("has 1048576 of 9437184 bytes"), "{check:?}");
+    let head = File::options().write(true).open(mount.dir.join("head")).expect("open");
+    assert!(head.set_len(9 << 20).is_err() && write_mib(&head, 6, 2).is_err(), "the loss would become a hole");
+    head.set_len(1 << 20).expect("accept the loss");
+    assert_eq!(read("head"), Ok(MIB));
 }
 
 #[test]

@@ -150,6 +150,44 @@ fn a_chunk_is_read_from_its_other_copy_and_is_an_error_when_both_are_gone() {
     );
 }
 
+fn cut(path: &Path, size: u64) {
+    OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(size)).expect("truncate");
+}
+
+#[test]
+fn a_short_chunk_is_repaired_from_its_other_copy_and_else_never_becomes_a_hole() {
+    let (lab, [a, b]) = start();
+    let content = fill(&a.join("big"), 13);
+    let cut_chunk = |group, copy| cut(&chunks(&brick(&lab, group, copy))[0], MIB);
+    cut_chunk(1, 0);
+    cut_chunk(2, 1);
+    assert_content(&b.join("big"), &content);
+    assert!(lab.hosts[0].ok(&["volume", "check", "rep"]).contains("no faults"));
+    assert!((0..6).all(|n| chunks(&brick(&lab, n / 2, n % 2))[0].metadata().expect("stat").len() == 3 * MIB));
+
+    (0..2).for_each(|copy| cut_chunk(1, copy));
+    let path = lab.hosts[1].mount("h2", "rep", "mnt").join("big");
+    let file = OpenOptions::new().read(true).write(true).open(&path).expect("open");
+    let unreadable = || (0..13).filter(|mib| file.read_exact_at(&mut [0], mib * MIB).is_err()).collect::<Vec<_>>();
+    let lost = unreadable();
+    assert_eq!(lost.len(), 2, "{lost:?}");
+    assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(0)), Ok(13 * MIB));
+    assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(lost[0] * MIB)), Ok(lost[0] * MIB));
+    assert_eq!(file.write_all_at(b"x", lost[1] * MIB).map_err(|e| e.raw_os_error()), Err(Some(5)));
+    assert_eq!(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 13 * MIB), Err(rustix::io::Errno::IO));
+    file.set_len(13 * MIB - 1).expect("truncate");
+    assert_eq!(unreadable(), lost);
+
+    let check = lab.hosts[0].output(&["volume", "check", "rep", "--repair"]);
+    assert!(!check.status.success() && text(&check.stdout).contains(&format!("from offset {}", lost[0] * MIB)), "{check:?}");
+    let out = tempfile::tempdir().expect("a directory");
+    let export = output(command([BRICKRAFT, "brick", "export", "--to"]).arg(out.path()).args((0..3).map(|n| brick(&lab, n, 0))));
+    assert!(!export.status.success() && !out.path().join("big").exists(), "{export:?}");
+
+    file.write_all_at(&content, 0).and_then(|()| file.sync_all()).expect("restore it in place");
+    assert_content(&a.join("big"), &content);
+}
+
 #[test]
 fn fsx_passes_while_servers_are_killed_and_a_group_is_added_and_removed() {
     let (mut lab, [a, b]) = start();

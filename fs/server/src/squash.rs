@@ -113,7 +113,7 @@ impl Check<'_, '_> {
             Fop::Stripe { op: StripeOp::Ticket | StripeOp::CheckTicket(_), .. } => Ok(()),
             Fop::Stripe { gfid, op } => {
                 let attr = self.may_use_open(*gfid, WRITE).await?;
-                if op.is_query() { Ok(()) } else { self.drop_set_id(&attr).await }
+                if op.is_query() || matches!(op, StripeOp::SetHoles { .. }) { Ok(()) } else { self.drop_set_id(&attr).await }
             }
             Fop::Symlink { parent: Gfid::INTENTS, .. } => self.intent(fop).await,
             Fop::Release { .. } | Fop::Fsync { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => Ok(()),

@@ -8,9 +8,12 @@
 //! - An extent is added only where the head has no data, and after its chunks are durable. So a missing chunk is always an error.
 //! - An extent only ever shrinks, and its id is never used again. So a write under an outdated layout lands where nobody reads.
 
+mod sizes;
+
 use crate::fop::{Attr, Bucket, Errno, Fop, Gfid};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+pub use sizes::{Checkpoint, ChunkSizes, Column, Measured, SizeOp};
 
 /// The extended attribute of a head that holds its layout. Mounts cannot see or change it.
 pub const XATTR_LAYOUT: &[u8] = b"trusted.brickraft-stripes";
@@ -24,7 +27,7 @@ pub const WIDTH_MAX: usize = 32;
 pub const EXTENTS_MAX: usize = 64;
 /// The refusal of an operation that does not fit the file's current layout (`EMEDIUMTYPE`).
 pub const WRONG_LAYOUT: Errno = Errno(124);
-/// The layout cannot be decoded (`EUCLEAN`).
+/// The layout cannot be decoded, or the head is shorter than it requires (`EUCLEAN`).
 pub const BAD_LAYOUT: Errno = Errno(117);
 
 const FORMAT: u8 = 1;
@@ -75,6 +78,17 @@ impl Extent {
         self.buckets.iter().map(|bucket| chunk_gfid(self.id, *bucket))
     }
 
+    /// The same with their places.
+    pub fn columns(&self) -> impl Iterator<Item = Column<'_>> {
+        (0..self.buckets.len()).map(|index| Column { extent: self, index })
+    }
+
+    /// The column that holds the file's byte `at`, which must be in this extent.
+    #[must_use]
+    pub const fn column_at(&self, at: u64) -> Column<'_> {
+        Column { extent: self, index: ((at - self.base()) % self.row_bytes() / UNIT) as usize }
+    }
+
     /// Its bytes within a file of this size.
     #[must_use]
     pub fn covered(&self, size: u64) -> u64 {
@@ -92,7 +106,7 @@ impl Extent {
     /// The chunk that holds the file's byte `at`, the offset in it, and the file offset at which this piece ends.
     #[must_use]
     pub fn locate(&self, at: u64) -> (Gfid, u64, u64) {
-        let column = ((at - self.base()) % self.row_bytes() / UNIT) as usize;
+        let column = self.column_at(at).index;
         (chunk_gfid(self.id, self.buckets[column]), self.chunk_offset(column, at), self.end.min((at / UNIT + 1) * UNIT))
     }
 
@@ -159,6 +173,17 @@ impl Layout {
         self.live().flat_map(Extent::chunks)
     }
 
+    /// The same with their places.
+    pub fn columns(&self) -> impl Iterator<Item = Column<'_>> {
+        self.live().flat_map(Extent::columns)
+    }
+
+    /// The column that holds the file's byte `at`; `None`: the head has it.
+    #[must_use]
+    pub fn column_at(&self, at: u64) -> Option<Column<'_>> {
+        self.segment(at).0.map(|extent| extent.column_at(at))
+    }
+
     /// Whether any of the bytes `start..end` is stored in a chunk.
     #[must_use]
     pub fn overlaps(&self, start: u64, end: u64) -> bool {
@@ -191,6 +216,8 @@ impl Layout {
     pub fn add_blocks(&self, attr: &mut Attr) {
         let blocks = |extent: &Extent| extent.covered(attr.size).saturating_sub_signed(extent.holes).div_ceil(512);
         attr.blocks = self.live().map(blocks).fold(attr.blocks, u64::saturating_add);
+        // The holes may be out of date, and tar takes a file without blocks for one without data.
+        attr.blocks = attr.blocks.max(self.overlaps(0, attr.size).into());
     }
 }
 
@@ -212,7 +239,7 @@ pub struct Head {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum StripeOp {
-    /// Answered by [`Reply::Head`](crate::fop::Reply::Head).
+    /// Answered by [`Reply::Head`](crate::fop::Reply::Head), with [`ChunkSizes`] as the payload.
     Get,
     /// Succeeds if an extent could cover `start..end`.
     CanAdd { start: u64, end: u64 },

@@ -274,7 +274,7 @@ impl Export<'_> {
             std::fs::rename(to, &partial)?;
             self.missing.push(to.to_owned());
             joined?;
-            return Err(io::Error::other(format!("a chunk is on none of the bricks; the rest is in {}", partial.display())));
+            return Err(io::Error::other(format!("a chunk or the head is missing or too short; the rest is in {}", partial.display())));
         }
         if meta.is_file() && self.bricks.is_damaged(&from, &layout)? {
             let damaged = to.with_file_name(format!("{gfid}.damaged"));

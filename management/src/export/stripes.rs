@@ -2,7 +2,7 @@
 
 use super::{Bricks, copy};
 use brickraft_brick::store::extents::{self, Ranges};
-use brickraft_vocabulary::stripe::{Extent, Layout, UNIT, XATTR_LAYOUT};
+use brickraft_vocabulary::stripe::{ChunkSizes, Extent, Layout, Measured, UNIT, XATTR_LAYOUT};
 use rustix::fs::{self, SeekFrom};
 use rustix::io::Errno;
 use std::fs::{File, Metadata};
@@ -10,20 +10,49 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The layout of the object at `path`.
-pub(super) fn layout(path: &Path, meta: &Metadata) -> io::Result<Layout> {
+/// The layout of the object at `path`, and the sizes that it requires.
+pub(super) fn layout(path: &Path, meta: &Metadata) -> io::Result<(Layout, ChunkSizes)> {
     let mut value = [0; 16 << 10];
-    match fs::lgetxattr(path, XATTR_LAYOUT, &mut value) {
-        Err(Errno::NODATA) => Ok(Layout::default()),
-        len => Ok(Layout::decode(&value[..len?], meta.len()).map_err(|_| io::Error::other("its stripe layout is damaged"))?.0),
+    let value = match fs::lgetxattr(path, XATTR_LAYOUT, &mut value) {
+        Err(Errno::NODATA) => return Ok(Default::default()),
+        len => &value[..len?],
+    };
+    let damaged = |_| io::Error::other("its stripe layout is damaged");
+    let mut sizes = ChunkSizes::decode_after_layout(value).map_err(damaged)?;
+    let size = meta.len().max(sizes.head_size());
+    let (layout, _) = Layout::decode(value, size).map_err(damaged)?;
+    sizes.clip(&layout, size);
+    Ok((layout, sizes))
+}
+
+/// Gives the copy of a head the size of the file. False: the head or a chunk has lost data that may have been synced.
+fn set_size(bricks: &Bricks, (layout, sizes): &(Layout, ChunkSizes), output: &File) -> io::Result<bool> {
+    let size = output.metadata()?.len();
+    if size < sizes.head_size() {
+        return output.set_len(sizes.head_size()).map(|()| false);
+    }
+    let found = layout.chunks().filter_map(|chunk| Some(bricks.find(chunk)?.metadata().map(|meta| (chunk, meta.len()))));
+    let measured = found.collect::<io::Result<Measured>>()?;
+    match sizes.intact_size(layout, size, &measured) {
+        Some(intact) => output.set_len(intact).map(|()| true),
+        None => Ok(layout.columns().all(|column| measured.get(&column.gfid()).is_some_and(|size| *size >= sizes.required(column)))),
     }
 }
 
-/// Copies all chunks that the bricks have, and adds their reserved space to `unreserved`. False: one is missing.
-pub(super) fn join(bricks: &Bricks, layout: &Layout, to: &Path, unreserved: &mut Ranges, copied: &mut dyn FnMut(u64)) -> io::Result<bool> {
-    let mut is_whole = true;
+/// Copies all chunks that the bricks have, and adds their reserved space to `unreserved`. False: data is missing.
+pub(super) fn join(
+    bricks: &Bricks,
+    record @ (layout, _): &(Layout, ChunkSizes),
+    to: &Path,
+    unreserved: &mut Ranges,
+    copied: &mut dyn FnMut(u64),
+) -> io::Result<bool> {
+    if layout.extents.is_empty() {
+        return Ok(true);
+    }
+    let output = File::options().write(true).open(to)?;
+    let mut is_whole = set_size(bricks, record, &output)?;
     for extent in layout.live() {
-        let output = File::options().write(true).open(to)?;
         for (column, chunk) in extent.chunks().enumerate() {
             match bricks.find(chunk) {
                 Some(path) => unreserved.extend(copy_column(&copy::open(&path)?, (extent, column), &output, copied)?),

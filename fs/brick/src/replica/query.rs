@@ -32,7 +32,8 @@ impl<S: Disk> ReplicaCore<S> {
         }
         if let Some(result) = self.project_query(&query.request).or_else(|| self.stripe_query(&query.request)) {
             self.order.done(ticket);
-            return self.answer(query, result, Bytes::new());
+            let payload = self.stripe_payload(&result);
+            return self.answer(query, result, payload);
         }
         if let Fop::Read { gfid, offset, len } = query.request.fop {
             self.tasks.insert(ticket, Task::Query(query));

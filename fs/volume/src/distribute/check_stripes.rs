@@ -3,11 +3,12 @@
 use super::Distribute;
 use super::requests::if_any;
 use crate::check::Findings;
+use crate::stripe::DIRECT;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::far_name;
-use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, Head, StripeOp, WRONG_LAYOUT};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, Head, Measured, StripeOp, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeSet;
 
@@ -27,7 +28,7 @@ impl<V: Translator> Distribute<V> {
         Ok(striped)
     }
 
-    /// Finds the missing chunks of a file, of which the scan has seen those in `seen`. A repair frees what a truncation has left.
+    /// Finds the missing and the short chunks of a file, of which the scan has seen those in `seen`. A repair frees what a truncation has left.
     pub(super) fn check_head(&self, file: Gfid, seen: &BTreeSet<Gfid>, repair: bool, findings: &mut Findings) -> Result<(), Errno> {
         let caller = &Caller::process();
         let current = || if_any(self.head(caller, file)).map(|head| head.filter(|head| !head.is_deleted));
@@ -46,10 +47,50 @@ impl<V: Translator> Distribute<V> {
                 findings.example(format!("{file} lacks its chunk {chunk} in group {}", self.home(chunk)));
             }
         }
+        match self.check_sizes(caller, file, repair, findings) {
+            // It was removed or truncated meanwhile.
+            Ok(()) | Err(Errno::ENOENT | WRONG_LAYOUT) => {}
+            Err(BAD_LAYOUT) => return Ok(()),
+            Err(e) => return Err(e),
+        }
         match (repair && head.layout.extents.iter().any(|extent| extent.has_garbage)).then(|| self.reclaim(caller, file)) {
             Some(Err(e)) if e != WRONG_LAYOUT => Err(e),
             _ => Ok(()),
         }
+    }
+
+    /// Has the bricks repair short copies, and reports what stays short. A repair records the sizes of a whole file, which an earlier
+    /// release or a crashed mount has not done. Fails with [`BAD_LAYOUT`] after it has reported a short head.
+    fn check_sizes(&self, caller: &Caller, file: Gfid, repair: bool, findings: &mut Findings) -> Result<(), Errno> {
+        self.repaired_size(caller, file)?;
+        let (head, mut measured, mut short) = (self.fresh_head(caller, file)?, Measured::new(), Vec::new());
+        if head.attr.size < head.sizes.head_size() {
+            findings.missing_chunks += 1;
+            findings.example(format!("the head of {file} has {} of {} bytes", head.attr.size, head.sizes.head_size()));
+            return Err(BAD_LAYOUT);
+        }
+        for column in head.layout.columns() {
+            let (chunk, required) = (column.gfid(), head.sizes.required(column));
+            let Some(size) = if_any(self.repaired_size(caller, chunk))? else { continue };
+            measured.insert(chunk, size);
+            if size < required {
+                let (offset, group) = (column.file_offset(size), self.home(chunk));
+                short.push(format!(
+                    "{file} has lost data from offset {offset} on: its chunk {chunk} in group {group} has {size} of {required} bytes"
+                ));
+            }
+        }
+        if !short.is_empty() {
+            self.check_unchanged(caller, &head)?;
+            if head.intact_size(&measured).is_none() {
+                findings.missing_chunks += short.len() as u64;
+                short.into_iter().for_each(|text| findings.example(text));
+            }
+        } else if repair && head.checkpoint(measured).is_some() {
+            let synced = head.layout.chunks().map(|chunk| Ok((chunk, self.sync_chunk(caller, chunk, 0)?))).collect::<Result<_, Errno>>()?;
+            head.checkpoint(synced).map(|op| self.send_size_op(caller, file, &op, DIRECT)).transpose()?;
+        }
+        Ok(())
     }
 
     /// Looks again at a chunk that the scan found in no layout. An empty one is what a mount leaves that dies while it adds an extent.

@@ -11,7 +11,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::{POINTER_ID, far_name};
-use brickraft_vocabulary::stripe::{Head, StripeOp, UNIT, chunk_gfid};
+use brickraft_vocabulary::stripe::{Column, Head, StripeOp, UNIT, chunk_gfid};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +24,13 @@ const FREE_BYTES_MIN: u64 = 8 * UNIT;
 
 const fn fsync(gfid: Gfid) -> Fenced {
     (Fop::Fsync { gfid, data_only: false }, UNCACHED)
+}
+
+/// The least `free` space in the largest set of groups that can each take an equal share of `bytes`; 0 if there is no such set.
+fn least_free_bytes(mut free: Vec<u64>, bytes: u64) -> u64 {
+    free.sort_unstable();
+    let fits = |(count, free): &(u64, &u64)| free.saturating_sub(FREE_BYTES_MIN) >= bytes / count;
+    (1..=free.len() as u64).rev().zip(&free).find(fits).map_or(0, |(_, free)| *free)
 }
 
 impl<V: Translator> Distribute<V> {
@@ -50,9 +57,31 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
-    /// Unlike an application's fsync, this leaves errors of earlier writes in the mount's record of errors.
-    pub(crate) fn sync_chunk(&self, caller: &Caller, chunk: Gfid) -> Result<(), Errno> {
-        self.send(caller, chunk, fsync(chunk)).map(drop)
+    /// The size of a chunk or head after its bricks have compared their copies and repaired a short one, which an open makes them do.
+    pub(crate) fn repaired_size(&self, caller: &Caller, gfid: Gfid) -> Result<u64, Errno> {
+        self.send(caller, gfid, (Fop::Open { gfid, flags: 0 }, UNCACHED))?;
+        let attr = self.send(caller, gfid, (Fop::GetAttr { gfid }, UNCACHED));
+        // A primary that does not hear of it closes the file with the session.
+        let _ = self.call_as(caller, &Fop::Release { gfid }, &[]);
+        if let Reply::Attr(attr) = attr? { Ok(attr.size) } else { Err(Errno::EIO) }
+    }
+
+    /// The size of a chunk. It is below `required` only if no other copy can make up for that.
+    pub(crate) fn chunk_size(&self, caller: &Caller, gfid: Gfid, required: u64) -> Result<u64, Errno> {
+        let size = self.ask_attr(caller, gfid, &Fop::GetAttr { gfid })?.size;
+        if size < required { self.repaired_size(caller, gfid) } else { Ok(size) }
+    }
+
+    /// Syncs a chunk, and returns a size that is durable. Errors of earlier writes stay in the mount's record of errors.
+    pub(crate) fn sync_chunk(&self, caller: &Caller, gfid: Gfid, required: u64) -> Result<u64, Errno> {
+        let stat = (Fop::GetAttr { gfid }, UNCACHED);
+        // A concurrent write may be undone for lack of space, so the first size alone is no lower bound.
+        let sync = || match &self.send_all(caller, gfid, &[stat.clone(), fsync(gfid), stat.clone()])?[..] {
+            [Reply::Attr(before), _, Reply::Attr(after)] => Ok(before.size.min(after.size)),
+            _ => Err(Errno::EIO),
+        };
+        let size = sync()?;
+        if size < required && self.repaired_size(caller, gfid)? > size { sync() } else { Ok(size) }
     }
 
     /// The group of this chunk has refused a write for lack of space.
@@ -60,12 +89,22 @@ impl<V: Translator> Distribute<V> {
         self.rooms.is_out(self.home(chunk));
     }
 
-    /// Creates durable, empty chunks for the extent `id` in up to `width` groups that have room. Returns their buckets.
-    pub(crate) fn create_chunks(self: &Arc<Self>, caller: &Caller, file: Gfid, id: u64, width: usize) -> Vec<Bucket> {
+    /// Creates durable, empty chunks for the extent `id` in up to `width` groups that have room. Returns their buckets. The file is known
+    /// to need `expected` more bytes, so groups without room for their share of those are left out if the others can do without them.
+    pub(crate) fn create_chunks(self: &Arc<Self>, caller: &Caller, file: Gfid, id: u64, width: usize, expected: u64) -> Vec<Bucket> {
         let Ok(project) = self.project_of(caller, file) else { return Vec::new() };
         let mut places = self.random_places();
         places.sort_by_cached_key(|(group, _)| self.has_room(&caller.clone().non_blocking(true), *group) == Ok(false));
         places.truncate(width);
+        if expected > UNIT {
+            let this = Arc::clone(self);
+            // The first question skips a group that is known to be down.
+            in_parallel(caller, places.clone(), move |caller, &(group, _)| {
+                this.has_room(caller, group) == Ok(true) && this.measure(caller, group).is_ok()
+            });
+            let least = least_free_bytes(places.iter().map(|(group, _)| self.rooms.free_bytes(*group)).collect(), expected);
+            places.retain(|(group, _)| self.rooms.free_bytes(*group) >= least);
+        }
         // The head's group is still busy with the start of the file, so it comes last. The first chunks get a unit more than the
         // others; in a cyclic order that evens out over files whose heads are spread.
         places.sort_by_cached_key(|(group, _)| (*group <= self.home(file), *group));
@@ -78,6 +117,13 @@ impl<V: Translator> Distribute<V> {
             Some(created.into_iter().flatten().collect::<Vec<_>>()).filter(|buckets| !buckets.is_empty())
         };
         create(false).or_else(|| create(true)).unwrap_or_default()
+    }
+
+    /// How many bytes an extent in these buckets can take before one of its groups is full, and how many the groups can take in all.
+    pub(crate) fn extent_capacity(&self, buckets: &[Bucket]) -> (u64, u64) {
+        let free = |bucket: &Bucket| self.rooms.free_bytes(self.home(chunk_gfid(0, *bucket))).saturating_sub(FREE_BYTES_MIN / 2);
+        let least = buckets.iter().map(free).min().unwrap_or(0) / UNIT * UNIT;
+        (least.saturating_mul(buckets.len() as u64), buckets.iter().map(free).fold(0, u64::saturating_add))
     }
 
     /// A random bucket of each group, in a random order in which groups with more buckets tend to come first.
@@ -111,19 +157,28 @@ impl<V: Translator> Distribute<V> {
         self.send(caller, chunk, sync(Gfid::FAR)).map(drop)
     }
 
+    /// Ends a chunk where its extent ends. That also frees reserved space, but may extend the chunk, so a short one is left as it is.
+    fn trim_chunk(&self, caller: &Caller, file: Gfid, column: Column<'_>) -> Result<(), Errno> {
+        let (gfid, size) = (column.gfid(), column.share_of(u64::MAX));
+        let required = self.sized_head(caller, file)?.sizes.required(column);
+        if self.repaired_size(caller, gfid)? < required {
+            return Ok(());
+        }
+        let set = SetAttr { size: Some(size), ..SetAttr::default() };
+        self.send_all(caller, gfid, &[(Fop::SetAttr { gfid, set }, UNCACHED), fsync(gfid)]).map(drop)
+    }
+
     /// Frees the space that a truncated or deleted file no longer needs in its chunks. It can be repeated, by anybody.
     pub(crate) fn reclaim(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
         let Some(head) = if_any(self.durable_head(caller, file))? else { return Ok(()) };
         // A group that is down does not keep the others from freeing their space.
         let mut result = Ok(());
         for extent in &head.layout.extents {
-            for (column, gfid) in extent.chunks().enumerate() {
+            for column in extent.columns() {
                 if head.is_deleted || !extent.is_live() {
-                    result = result.and(self.remove_chunk(caller, file, gfid));
+                    result = result.and(self.remove_chunk(caller, file, column.gfid()));
                 } else if extent.has_garbage {
-                    let set = SetAttr { size: Some(extent.chunk_offset(column, extent.end)), ..SetAttr::default() };
-                    result =
-                        result.and(if_any(self.send_all(caller, gfid, &[(Fop::SetAttr { gfid, set }, UNCACHED), fsync(gfid)])).map(drop));
+                    result = result.and(if_any(self.trim_chunk(caller, file, column)).map(drop));
                 }
             }
         }

@@ -70,6 +70,7 @@ impl VolumeClient {
     /// `TimedOut` if the servers have not confirmed the changes within `timeout`. The client is unaffected then.
     pub fn hand_over(&self, timeout: Duration) -> io::Result<()> {
         let deadline = driver::now() + timeout;
+        self.stripe.checkpoint_all(timeout / 2);
         if !self.groups.clients().all(|group| group.deliver(deadline)) {
             let why = format!("the servers did not confirm the deferred changes within {} s", timeout.as_secs());
             return Err(io::Error::new(io::ErrorKind::TimedOut, why));

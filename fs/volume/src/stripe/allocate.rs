@@ -42,14 +42,24 @@ fn free_range(head: &Head, from: u64, at: u64) -> Option<Range<u64>> {
     (has_room && at >= from).then(|| before.fold(cell.start.max(from), u64::max)..layout.segment(at).1.min(cell.end))
 }
 
+/// The space that a file still needs if its holes and the range of `change` are filled.
+fn missing_bytes(head: &Head, change: Range<u64>) -> u64 {
+    if change.start >= head.attr.size {
+        return change.end - change.start;
+    }
+    let mut attr = head.attr.clone();
+    head.layout.add_blocks(&mut attr);
+    attr.size.max(change.end).saturating_sub(attr.blocks.saturating_mul(512))
+}
+
 impl<V: Translator> Stripe<V> {
     /// The extent in which the byte `at` is to be changed (`None`: the head), and the offset up to which that holds. With `allocates` an
-    /// extent is added if possible, and the result is [`WRONG_LAYOUT`].
+    /// extent is added if possible, and the result is [`WRONG_LAYOUT`]. The file will need space up to `planned` at least.
     pub(super) fn place<'a>(
         &self,
         caller: &Caller,
         (head, through): (&'a Head, Through),
-        at: u64,
+        Range { start: at, end: planned }: Range<u64>,
         allocates: bool,
     ) -> Result<(Option<&'a Extent>, u64), Errno> {
         let (extent, end) = head.layout.segment(at);
@@ -57,7 +67,7 @@ impl<V: Translator> Stripe<V> {
             (Some(extent), _) => self.make_durable(caller, head.attr.gfid, extent.id).map(|()| (Some(extent), end)),
             (None, None) => Ok((None, end)),
             (None, Some(from)) => match free_range(head, from, at) {
-                Some(range) if self.allocate(caller, (head, through), range.clone(), at)? => Err(WRONG_LAYOUT),
+                Some(range) if self.allocate(caller, (head, through), range.clone(), at..planned)? => Err(WRONG_LAYOUT),
                 _ => Ok((None, end.min(if at < from { from } else { cell(at).end }))),
             },
         }
@@ -73,15 +83,15 @@ impl<V: Translator> Stripe<V> {
         if lock(&state).allocation.durable.contains(&id) { Ok(()) } else { Err(WRONG_LAYOUT) }
     }
 
-    /// False: the data at `at` stays in the head.
-    fn allocate(&self, caller: &Caller, (head, through): (&Head, Through), range: Range<u64>, at: u64) -> Result<bool, Errno> {
+    /// False: the data at the start of `change` stays in the head.
+    fn allocate(&self, caller: &Caller, (head, through): (&Head, Through), range: Range<u64>, change: Range<u64>) -> Result<bool, Errno> {
         let (state, size) = (self.state(head.attr.gfid), head.attr.size);
         lock(&state).allocation.refused.retain(|(_, since)| driver::since(*since) < REFUSAL_LASTS);
-        if lock(&state).allocation.refused.iter().any(|(refused, _)| refused.contains(&at)) {
+        if lock(&state).allocation.refused.iter().any(|(refused, _)| refused.contains(&change.start)) {
             return Ok(false);
         }
         caller.waits()?;
-        let refused = match self.add_extent(caller, (head, through), range.clone()) {
+        let refused = match self.add_extent(caller, (head, through), range.clone(), change) {
             Err(Errno::EEXIST) => range.start..range.end.min(size),
             Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::ENOSPC | Errno::EDQUOT) => range,
             result => {
@@ -93,15 +103,28 @@ impl<V: Translator> Stripe<V> {
         Ok(false)
     }
 
-    fn add_extent(&self, caller: &Caller, (head, through): (&Head, Through), Range { start, end }: Range<u64>) -> Result<(), Errno> {
+    fn add_extent(
+        &self,
+        caller: &Caller,
+        (head, through): (&Head, Through),
+        Range { start, mut end }: Range<u64>,
+        change: Range<u64>,
+    ) -> Result<(), Errno> {
         let (file, id) = (head.attr.gfid, driver::random::<u64>().max(1));
         // Past the end of the file a refusal is rare, and the question would wait for the deferred writes.
         if start < head.attr.size || start >= FIRST_CELL_END {
             self.groups.call_as(caller, &StripeOp::CanAdd { start, end }.on(file), &[])?;
         }
-        let buckets = self.groups.create_chunks(caller, file, id, if start < FIRST_CELL_END { FIRST_WIDTH_MAX } else { WIDTH_MAX });
+        let expected = missing_bytes(head, change.clone());
+        let buckets =
+            self.groups.create_chunks(caller, file, id, if start < FIRST_CELL_END { FIRST_WIDTH_MAX } else { WIDTH_MAX }, expected);
         if buckets.is_empty() {
             return Err(Errno::ENOSPC);
+        }
+        // If the file fits only in unequal shares, the extent ends before its smallest group is full.
+        let (even, total) = self.groups.extent_capacity(&buckets);
+        if even < expected && expected <= total && even > change.start - start {
+            end = end.min(start.saturating_add(even));
         }
         let extent = Extent { id, start, end, buckets, holes: 0, has_garbage: false };
         let add = StripeOp::Add { version: head.layout.version, extent: Box::new(extent.clone()) }.on(file);

@@ -34,7 +34,7 @@ impl<V: Translator> Stripe<V> {
             self.groups.in_one_request(caller, chunk, &[check, change], data)
         };
         let state = self.state(file);
-        lock(&state).unsynced.add(chunk);
+        lock(&state).unsynced.add(chunk, 0);
         if outcome == Err(WRONG_LAYOUT) {
             lock(&state).tickets.remove(&chunk);
         }
@@ -59,7 +59,7 @@ impl<V: Translator> Stripe<V> {
         let (reply, _) = self.groups.call_as(caller, fop, &[])?;
         for gfid in self.groups.head(caller, file)?.layout.chunks() {
             match self.groups.call_as(caller, &Fop::SetXattr { gfid, name: name.clone(), value: value.clone(), flags: 0 }, &[]) {
-                Ok(_) => lock(&self.state(file)).unsynced.add(gfid),
+                Ok(_) => lock(&self.state(file)).unsynced.add(gfid, 0),
                 Err(Errno::ENOENT) => {}
                 Err(e) => return Err(e),
             }

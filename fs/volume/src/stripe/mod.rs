@@ -3,10 +3,15 @@
 //! To the layers below a chunk is a file like any other, with leases, write-behind and direct reads. A change goes to the chunk first, and
 //! is then *committed* at the head, which updates size and mtime. If the head refuses because the layout has changed, the change is
 //! repeated under the new one. Appends always go to the head, so they stay atomic among mounts.
+//!
+//! Both steps may be deferred, and their groups fail independently. So the head records how long each chunk must be ([`sizes`], [`loss`]).
 
 mod allocate;
+mod checkpoints;
 mod fencing;
+mod loss;
 mod read;
+mod sizes;
 mod sync;
 mod usage;
 mod write;
@@ -22,6 +27,7 @@ use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
+pub(crate) use sizes::DIRECT;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -35,6 +41,7 @@ const ATTEMPTS_MAX: usize = 100;
 struct FileState {
     allocation: allocate::Allocation,
     unsynced: sync::Unsynced,
+    health: loss::Health,
     tickets: fencing::Tickets,
     /// The layout's count of holes may be out of date.
     has_new_holes: bool,
@@ -45,6 +52,7 @@ pub(crate) struct Stripe<V> {
     pub(crate) groups: Arc<Distribute<V>>,
     errors: Arc<WriteErrors>,
     files: Mutex<Lru<Gfid, Arc<Mutex<FileState>>>>,
+    checkpoints: checkpoints::Schedule,
     /// A striped file was met, perhaps before this mount heard that the volume has several groups.
     has_met_stripes: AtomicBool,
 }
@@ -81,7 +89,13 @@ fn needs_layout(fop: &Fop, bytes: usize) -> bool {
 
 impl<V: Translator> Stripe<V> {
     pub(crate) fn new(groups: Arc<Distribute<V>>, errors: Arc<WriteErrors>) -> Self {
-        Self { groups, errors, files: Mutex::new(Lru::new(FILES_MAX)), has_met_stripes: AtomicBool::new(false) }
+        Self {
+            groups,
+            errors,
+            files: Mutex::new(Lru::new(FILES_MAX)),
+            checkpoints: checkpoints::Schedule::default(),
+            has_met_stripes: AtomicBool::new(false),
+        }
     }
 
     /// Whether any file can be striped.
@@ -98,6 +112,10 @@ impl<V: Translator> Stripe<V> {
         })
     }
 
+    fn known_state(&self, file: Gfid) -> Option<Arc<Mutex<FileState>>> {
+        self.is_active().then(|| lock(&self.files).get(file)).flatten()
+    }
+
     /// What an error of a chunk means for its file.
     fn chunk_error(&self, caller: &Caller, (file, chunk): (Gfid, Gfid), e: Errno) -> Errno {
         match (e == Errno::ENOENT).then(|| self.groups.head(caller, file)) {
@@ -112,21 +130,22 @@ impl<V: Translator> Stripe<V> {
         }
     }
 
-    fn with_layout(&self, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
+    fn with_layout(self: &Arc<Self>, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
         let reply = match *fop {
             Fop::Read { gfid, offset, len } => return retry(|| self.read(caller, gfid, offset, len)).map(|data| (Reply::Payload, data)),
-            Fop::Lseek { gfid, offset, whence } => Reply::Offset(retry(|| self.seek(caller, gfid, offset, whence))?),
-            Fop::Write { gfid, offset } => self.write(caller, (gfid, through), offset, payload)?,
-            Fop::Fallocate { gfid, offset, len, mode } => self.fallocate(caller, (gfid, through), offset..offset + len, mode)?,
-            Fop::SetAttr { gfid, .. } => self.truncate(caller, (gfid, through), fop)?,
-            Fop::SetXattr { gfid, .. } => self.raise_fence(caller, gfid, fop)?,
-            Fop::Fsync { gfid, data_only } => self.fsync(caller, gfid, data_only)?,
-            _ => return Err(Errno::EINVAL),
+            Fop::Lseek { gfid, offset, whence } => retry(|| self.seek(caller, gfid, offset, whence)).map(Reply::Offset),
+            Fop::Write { gfid, offset } => self.write(caller, (gfid, through), offset, payload),
+            Fop::Fallocate { gfid, offset, len, mode } => self.fallocate(caller, (gfid, through), offset..offset + len, mode),
+            Fop::SetAttr { gfid, .. } => self.truncate(caller, (gfid, through), fop),
+            Fop::SetXattr { gfid, .. } => self.raise_fence(caller, gfid, fop),
+            Fop::Fsync { gfid, data_only } => self.fsync(caller, gfid, data_only),
+            _ => Err(Errno::EINVAL),
         };
-        Ok((reply, Bytes::new()))
+        self.start_checkpoints();
+        Ok((reply?, Bytes::new()))
     }
 
-    fn step(&self, caller: &Caller, step: &Step, data: &[u8]) -> Outcome {
+    fn step(self: &Arc<Self>, caller: &Caller, step: &Step, data: &[u8]) -> Outcome {
         match (step, step.fop()) {
             // The cached attributes tell this without waiting for deferred writes.
             (&Step::DropSetId { gfid, by_root }, _) if without_set_id(&self.groups.head(caller, gfid)?.attr, by_root).is_none() => {
@@ -138,12 +157,13 @@ impl<V: Translator> Stripe<V> {
     }
 
     /// See [`Translator::call_through_as`].
-    pub(crate) fn call(&self, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
+    pub(crate) fn call(self: &Arc<Self>, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
+        self.order_after_data(caller, fop)?;
         if !(needs_layout(fop, payload.len()) && self.is_active()) {
             match self.groups.call_through_as(caller, fop, payload, through) {
                 Err(WRONG_LAYOUT) if needs_layout(fop, payload.len()) => self.has_met_stripes.store(true, Ordering::Relaxed),
                 outcome if matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. }) => {
-                    return outcome.and_then(|(mut reply, data)| self.add_blocks(caller, &mut reply).map(|()| (reply, data)));
+                    return outcome.and_then(|(mut reply, data)| self.correct_attrs(caller, &mut reply).map(|()| (reply, data)));
                 }
                 outcome => return self.with_blocks(caller, outcome),
             }
@@ -152,7 +172,10 @@ impl<V: Translator> Stripe<V> {
     }
 
     /// See [`Translator::compound_as`].
-    pub(crate) fn compound(&self, caller: &Caller, steps: &[Step], mut payload: &[u8]) -> Vec<Outcome> {
+    pub(crate) fn compound(self: &Arc<Self>, caller: &Caller, steps: &[Step], mut payload: &[u8]) -> Vec<Outcome> {
+        if let Err(e) = steps.iter().filter_map(Step::fop).try_for_each(|fop| self.order_after_data(caller, fop)) {
+            return vec![Err(e)];
+        }
         let mut outcomes = Vec::new();
         if !(steps.iter().any(|step| step.fop().is_some_and(|fop| needs_layout(fop, step.bytes()))) && self.is_active()) {
             outcomes =

@@ -1,16 +1,21 @@
 //! Reads and lseek of a file that may be striped.
 
-use super::Stripe;
+use super::loss::damaged;
+use super::sizes::SizedHead;
+use super::{Stripe, lock};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_HOLE};
 use brickraft_vocabulary::intent::UNCACHED;
-use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, Head, WRONG_LAYOUT};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Column, HEAD_BYTES_MIN, Head, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 
-/// The objects that hold the `len` bytes from `at` on, as far as the file goes; each with an offset and a length.
-fn pieces(head: &Head, mut at: u64, len: u64) -> impl Iterator<Item = (Gfid, u64, usize)> {
+/// A head or chunk, an offset in it, and a length.
+type Piece = (Gfid, u64, usize);
+
+/// Where the `len` bytes from `at` on are, as far as the file goes.
+fn pieces(head: &Head, mut at: u64, len: u64) -> impl Iterator<Item = Piece> {
     let end = at.saturating_add(len).min(head.attr.size);
     std::iter::from_fn(move || {
         let (extent, stop) = (at < end).then(|| head.layout.segment(at))?;
@@ -20,6 +25,11 @@ fn pieces(head: &Head, mut at: u64, len: u64) -> impl Iterator<Item = (Gfid, u64
     })
 }
 
+/// The end of a short head is not the end of the file.
+fn check_head_size(head: SizedHead) -> Result<SizedHead, Errno> {
+    if head.attr.size < head.sizes.head_size() { Err(BAD_LAYOUT) } else { Ok(head) }
+}
+
 impl<V: Translator> Stripe<V> {
     /// See [`Translator::read_direct_as`].
     pub(crate) fn read_direct(&self, caller: &Caller, file: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
@@ -27,7 +37,7 @@ impl<V: Translator> Stripe<V> {
             return self.groups.read_direct_as(caller, file, offset, into);
         }
         // Without a cached layout the ordinary read asks for it.
-        let head = self.groups.head(&caller.clone().non_blocking(true), file).ok()?;
+        let head = self.groups.sized_head(&caller.clone().non_blocking(true), file).and_then(check_head_size).ok()?;
         pieces(&head, offset, into.len() as u64).try_fold(0, |done, (gfid, offset, len)| {
             (self.groups.read_direct_as(caller, gfid, offset, &mut into[done..done + len])? == len).then_some(done + len)
         })
@@ -37,27 +47,66 @@ impl<V: Translator> Stripe<V> {
         if len as usize > PAYLOAD_BYTES_MAX {
             return Err(Errno::EINVAL);
         }
-        let (head, mut parts) = (self.groups.head(caller, file)?, Vec::new());
-        for (gfid, offset, len) in pieces(&head, offset, len.into()) {
-            let read = self.groups.call_as(caller, &Fop::Read { gfid, offset, len: len as u32 }, &[]);
-            let (_, data) = read.map_err(|e| self.chunk_error(caller, (file, gfid), e))?;
-            let missing = len.saturating_sub(data.len());
+        let head = check_head_size(self.groups.sized_head(caller, file)?).or_else(|_| {
+            self.groups.repaired_size(caller, file)?;
+            check_head_size(self.groups.fresh_head(caller, file)?)
+        })?;
+        let (mut parts, mut at) = (Vec::new(), offset);
+        for piece @ (.., len) in pieces(&head, offset, len.into()) {
+            let mut data = self.read_piece(caller, file, piece)?;
+            if let Some(column) = head.layout.column_at(at).filter(|_| data.len() < len) {
+                data = self.complete_piece(caller, (&head, column), piece, data)?;
+            }
+            let is_last = data.len() < len;
             parts.push(data);
-            if missing > 0 && gfid == file {
+            if is_last {
                 break;
             }
-            if missing > 0 {
-                // The end of a chunk is a hole, unless the file was truncated meanwhile.
-                self.check_unchanged(caller, &head)?;
-                parts.push(vec![0; missing].into());
-            }
+            at += len as u64;
         }
         Ok(if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() })
     }
 
-    fn check_unchanged(&self, caller: &Caller, head: &Head) -> Result<(), Errno> {
-        let now = self.groups.head(caller, head.attr.gfid)?;
-        if head.layout.live().all(|extent| now.layout.reaches(extent.id, extent.end)) { Ok(()) } else { Err(WRONG_LAYOUT) }
+    fn read_piece(&self, caller: &Caller, file: Gfid, (gfid, offset, len): Piece) -> Result<Bytes, Errno> {
+        let read = self.groups.call_as(caller, &Fop::Read { gfid, offset, len: len as u32 }, &[]);
+        read.map(|(_, data)| data).map_err(|e| self.chunk_error(caller, (file, gfid), e))
+    }
+
+    /// A read has met the end of a chunk after `data`. The rest is a hole, or in another copy, or lost. The result is short only at the
+    /// end of a torn file.
+    fn complete_piece(
+        &self,
+        caller: &Caller,
+        (head, column): (&SizedHead, Column<'_>),
+        piece: Piece,
+        mut data: Bytes,
+    ) -> Result<Bytes, Errno> {
+        let (file, (chunk, offset, mut len)) = (head.attr.gfid, piece);
+        let expected = lock(&self.state(file)).unsynced.expected(head, column);
+        if offset + (data.len() as u64) < expected {
+            self.doubt_chunks(file);
+            let head = self.groups.fresh_head(caller, file)?;
+            let size = self.groups.repaired_size(caller, chunk).map_err(|e| self.chunk_error(caller, (file, chunk), e))?;
+            data = self.read_piece(caller, file, piece)?;
+            if data.len() < len && offset + (data.len() as u64) < head.sizes.required(column) {
+                let Some(intact) = self.groups.find_intact_size(caller, &head)? else {
+                    self.groups.check_unchanged(caller, &head)?;
+                    // A stalled writer may have delivered the data just now.
+                    let has_grown = self.groups.repaired_size(caller, chunk).is_ok_and(|now| now > size);
+                    return Err(if has_grown { WRONG_LAYOUT } else { damaged(&head, column, size) });
+                };
+                lock(&self.state(file)).health.is_torn = true;
+                len = (len as u64).min(column.share_of(intact).saturating_sub(offset)) as usize;
+            }
+        } else if !head.sizes.knows(column) {
+            // Only another copy can tell whether something is missing.
+            self.size_if_short(caller, head, column)?;
+            data = self.read_piece(caller, file, piece)?;
+        }
+        self.groups.check_unchanged(caller, head)?;
+        let mut data = Vec::from(data);
+        data.resize(len, 0);
+        Ok(data.into())
     }
 
     pub(super) fn seek(&self, caller: &Caller, file: Gfid, mut at: u64, whence: u32) -> Result<u64, Errno> {
@@ -79,15 +128,33 @@ impl<V: Translator> Stripe<V> {
             Err(Errno::ENXIO) => Ok(if whence == SEEK_HOLE { offset } else { u64::MAX }),
             found => found.map_err(|e| self.chunk_error(caller, (file, gfid), e)),
         };
-        let head = self.groups.head(caller, file)?;
-        let (size, is_inside) = (head.attr.size, at < head.attr.size);
+        let head = self.groups.sized_head(caller, file)?;
+        let search_chunk = |column: Column<'_>, at| {
+            let (chunk, offset, required) = (column.gfid(), column.share_of(at), head.sizes.required(column));
+            let size = if !head.sizes.knows(column) {
+                self.size_if_short(caller, &head, column)?.unwrap_or(required)
+            } else if offset < required {
+                self.groups.chunk_size(caller, chunk, required).map_err(|e| self.chunk_error(caller, (file, chunk), e))?
+            } else {
+                required
+            };
+            // A lost range counts as data, so that a copy reads it and gets the error.
+            let found = match search(chunk, offset)? {
+                found if size >= required || found < size => found,
+                _ if whence == SEEK_HOLE => required,
+                _ => offset.max(size),
+            };
+            Ok::<_, Errno>(column.file_offset(found))
+        };
+        let size = self.torn_size(caller, &head)?.unwrap_or(head.attr.size);
+        let is_inside = at < size;
         while at < size {
             let (extent, end) = head.layout.segment(at);
             let found = match extent {
                 None => search(file, at)?,
-                Some(extent) => extent.chunks().enumerate().try_fold(u64::MAX, |first, (column, chunk)| {
-                    search(chunk, extent.chunk_offset(column, at)).map(|offset| first.min(extent.file_offset(column, offset)))
-                })?,
+                Some(extent) => {
+                    extent.columns().try_fold(u64::MAX, |first, column| search_chunk(column, at).map(|found| first.min(found)))?
+                }
             };
             if found < end.min(size) {
                 return Ok(found);

@@ -1,4 +1,6 @@
 //! `st_blocks` of a striped file. A stat asks no chunk: an extent counts as full, except for the holes that its last writer has recorded.
+//!
+//! The size of a torn file ([`super::loss`]) is corrected in the same pass.
 
 use super::{Stripe, lock};
 use crate::distribute::OPTIONAL;
@@ -8,20 +10,26 @@ use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 
-/// A smaller difference is not worth a change of the layout.
+/// A smaller difference is not worth a change of the layout, unless the extent is nearly empty.
 const TOLERANCE_BYTES: u64 = 64 << 10;
 
 impl<V: Translator> Stripe<V> {
     /// Corrects all attributes in a reply. It fails only with [`ELSEWHERE`].
-    pub(super) fn add_blocks(&self, caller: &Caller, reply: &mut Reply) -> Result<(), Errno> {
+    pub(super) fn correct_attrs(&self, caller: &Caller, reply: &mut Reply) -> Result<(), Errno> {
         let correct = |attr: &mut Attr| {
             // A head is sparse, or has a reservation that may go on in chunks.
             let (size, space) = (attr.size, attr.blocks.saturating_mul(512));
-            let may_be_head = attr.kind == FileKind::File && size.max(space) >= HEAD_BYTES_MIN && size.abs_diff(space) > TOLERANCE_BYTES;
-            match (may_be_head && self.is_active()).then(|| self.groups.head(caller, attr.gfid)) {
-                Some(Ok(head)) => head.layout.add_blocks(attr),
+            let may_be_head =
+                attr.kind == FileKind::File && size.max(space) >= HEAD_BYTES_MIN && (space < size || space - size > TOLERANCE_BYTES);
+            match (may_be_head && self.is_active()).then(|| self.groups.sized_head(caller, attr.gfid)) {
+                Some(Ok(head)) => {
+                    attr.size = self.torn_size(caller, &head)?.map_or(size, |intact| size.min(intact));
+                    head.layout.add_blocks(attr);
+                }
                 Some(Err(ELSEWHERE)) => return Err(ELSEWHERE),
-                _ => {}
+                // Without its layout nobody can tell that the file has no data.
+                Some(Err(_)) => attr.blocks = attr.blocks.max(1),
+                None => {}
             }
             Ok(())
         };
@@ -34,7 +42,7 @@ impl<V: Translator> Stripe<V> {
 
     /// The same for an operation that must not be repeated on another thread.
     pub(super) fn with_blocks(&self, caller: &Caller, mut outcome: Outcome) -> Outcome {
-        if outcome.as_mut().is_ok_and(|(reply, _)| self.add_blocks(caller, reply).is_err()) {
+        if outcome.as_mut().is_ok_and(|(reply, _)| self.correct_attrs(caller, reply).is_err()) {
             caller.answered_under(None);
         }
         outcome
@@ -51,7 +59,7 @@ impl<V: Translator> Stripe<V> {
             for extent in head.layout.live() {
                 let used = extent.chunks().map(space).sum::<Result<u64, Errno>>()?;
                 let holes = extent.covered(head.attr.size).wrapping_sub(used).cast_signed();
-                if holes.abs_diff(extent.holes) > TOLERANCE_BYTES {
+                if holes.abs_diff(extent.holes) > TOLERANCE_BYTES.min(used / 2) {
                     self.groups.call_as(caller, &StripeOp::SetHoles { id: extent.id, holes }.on(file), &[])?;
                 }
             }

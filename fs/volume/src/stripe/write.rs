@@ -1,10 +1,12 @@
 //! Writes, fallocate and truncation of a file that is striped, or large enough to be.
 
+use super::loss::damaged;
+use super::sizes::SizedHead;
 use super::{Stripe, lock, retry};
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::Outcome;
-use brickraft_vocabulary::stripe::{StripeOp, WRONG_LAYOUT};
+use brickraft_vocabulary::stripe::{Column, Extent, HEAD_BYTES_MIN, SizeOp, StripeOp, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use std::ops::Range;
@@ -42,23 +44,32 @@ impl<V: Translator> Stripe<V> {
 
     /// Writes as much of `data` as goes to one object.
     fn write_piece(&self, caller: &Caller, handle @ (file, through): Handle, at: u64, data: &[u8]) -> Result<(u32, Attr), Errno> {
-        let head = self.groups.head(caller, file)?;
-        let (extent, end) = self.place(caller, (&head, through), at, true)?;
+        let head = self.head_for_change(caller, file)?;
+        let (extent, end) = self.place(caller, (&head, through), at..at, true)?;
         let up_to = |end: u64| &data[..(end - at).min(data.len() as u64) as usize];
         let (len, mut attr) = if let Some(extent) = extent {
             if data.len() > NON_BLOCKING_BYTES_MAX {
                 caller.waits()?;
             }
-            let (gfid, offset, end) = extent.locate(at);
+            let ((gfid, offset, end), column) = (extent.locate(at), extent.column_at(at));
+            // Lost data can be written again, from its start.
+            if let Some(size) = self.size_if_short(caller, &head, column)?.filter(|size| column.file_offset(*size) < at) {
+                return Err(damaged(&head, column, size));
+            }
             let (len, _) = match written(self.change_chunk(caller, handle, gfid, &Fop::Write { gfid, offset }, up_to(end))) {
                 // The file goes on in a new extent, without the group that is full.
-                Err(e) if self.groups.is_out_of_space(e) && at >= head.attr.size => {
+                Err(e) if self.groups.is_out_of_space(e) => {
                     self.groups.avoid_group_of(gfid);
-                    return self.groups.call_through_as(caller, &StripeOp::Seal.on(file), &[], through).and(Err(WRONG_LAYOUT));
+                    return Err(if self.end_extent(caller, handle, extent, at)? { WRONG_LAYOUT } else { e });
                 }
                 result => result?,
             };
-            (len, self.commit(caller, handle, StripeOp::Commit { id: extent.id, end: at + u64::from(len), grows: true })?)
+            let (end, extends) = (at + u64::from(len), self.note_chunk_size(&head, column, offset + u64::from(len)));
+            let attr = self.commit(caller, handle, StripeOp::Commit { id: extent.id, end, grows: true })?;
+            if extends || end > head.attr.size {
+                self.schedule_checkpoint(caller, &head);
+            }
+            (len, attr)
         } else {
             written(self.groups.call_through_as(caller, &Fop::Write { gfid: file, offset: at }, up_to(end), through))?
         };
@@ -67,6 +78,36 @@ impl<V: Translator> Stripe<V> {
         }
         head.layout.add_blocks(&mut attr);
         Ok((len, attr))
+    }
+
+    /// A change has given a chunk at least this `size`. Returns whether that is more than the head requires.
+    fn note_chunk_size(&self, head: &SizedHead, column: Column<'_>, size: u64) -> bool {
+        let state = self.state(head.attr.gfid);
+        let unsynced = &mut lock(&state).unsynced;
+        unsynced.begin(head);
+        unsynced.add(column.gfid(), size);
+        size > head.sizes.required(column)
+    }
+
+    /// Takes the bytes from `at` on out of an extent. False: its chunks have data there.
+    fn end_extent(&self, caller: &Caller, (file, through): Handle, extent: &Extent, at: u64) -> Result<bool, Errno> {
+        let head = self.groups.fresh_head(caller, file)?;
+        if !head.layout.reaches(extent.id, at + 1) {
+            return Ok(true);
+        }
+        if at >= head.attr.size {
+            return self.groups.call_through_as(caller, &StripeOp::Seal.on(file), &[], through).map(|_| true);
+        }
+        for column in extent.columns() {
+            let size = self.groups.repaired_size(caller, column.gfid()).map_err(|e| self.chunk_error(caller, (file, column.gfid()), e))?;
+            if !head.has_sizes || size.max(head.sizes.required(column)) > column.share_of(at) {
+                return Ok(false);
+            }
+        }
+        lock(&self.state(file)).has_new_holes = true;
+        self.groups.send_size_op(caller, file, &SizeOp::EndExtent { id: extent.id, end: at, mtime: head.attr.mtime }, through)?;
+        // The range may go to the head next, where a power cut must not hide it behind the old extent.
+        self.groups.durable_head(caller, file).map(|_| true)
     }
 
     fn commit(&self, caller: &Caller, (file, through): Handle, commit: StripeOp) -> Result<Attr, Errno> {
@@ -91,38 +132,54 @@ impl<V: Translator> Stripe<V> {
 
     /// Returns the offset that it has reached.
     fn fallocate_segment(&self, caller: &Caller, handle @ (file, through): Handle, range: Range<u64>, mode: u32) -> Result<u64, Errno> {
-        let head = self.groups.head(caller, file)?;
-        let (extent, end) = self.place(caller, (&head, through), range.start, mode & FALLOC_PUNCH_HOLE == 0)?;
+        let head = self.head_for_change(caller, file)?;
+        let (extent, end) = self.place(caller, (&head, through), range.clone(), mode & FALLOC_PUNCH_HOLE == 0)?;
         let (start, end) = (range.start, end.min(range.end));
         let Some(extent) = extent else {
             let fop = Fop::Fallocate { gfid: file, offset: start, len: end - start, mode };
             return self.groups.call_through_as(caller, &fop, &[], through).map(|_| end);
         };
-        for (column, gfid) in extent.chunks().enumerate() {
-            let (offset, stop) = (extent.chunk_offset(column, start), extent.chunk_offset(column, end));
-            if offset < stop {
-                self.change_chunk(caller, handle, gfid, &Fop::Fallocate { gfid, offset, len: stop - offset, mode }, &[])?;
+        let grows = mode & FALLOC_KEEP_SIZE == 0;
+        for column in extent.columns().filter(|column| column.share_of(start) < column.share_of(end)) {
+            let (gfid, offset, stop) = (column.gfid(), column.share_of(start), column.share_of(end));
+            if let Some(size) = self.size_if_short(caller, &head, column)?.filter(|size| *size < stop) {
+                return Err(damaged(&head, column, size));
             }
+            self.change_chunk(caller, handle, gfid, &Fop::Fallocate { gfid, offset, len: stop - offset, mode }, &[])?;
+            self.note_chunk_size(&head, column, if grows { stop } else { 0 });
         }
-        self.commit(caller, handle, StripeOp::Commit { id: extent.id, end, grows: mode & FALLOC_KEEP_SIZE == 0 }).map(|_| end)
+        self.commit(caller, handle, StripeOp::Commit { id: extent.id, end, grows })?;
+        if grows {
+            self.schedule_checkpoint(caller, &head);
+        }
+        Ok(end)
     }
 
     /// The head's primary truncates the file in one step. What follows only frees space.
     pub(super) fn truncate(&self, caller: &Caller, (file, through): Handle, fop: &Fop) -> Result<Reply, Errno> {
         caller.waits()?;
+        if matches!(fop, Fop::SetAttr { set, .. } if set.size > Some(HEAD_BYTES_MIN)) {
+            retry(|| self.head_for_change(caller, file))?;
+        }
         let (mut reply, _) = self.groups.call_through_as(caller, fop, &[], through)?;
         let extents = self.groups.head(caller, file)?.layout.extents;
         if extents.iter().any(|extent| extent.has_garbage) {
-            // Later changes could hide the loss of this one from the next fsync.
-            self.groups.durable_head(caller, file)?;
-            if let Err(e) = caller.within(RECLAIM_TIMEOUT, || retry(|| self.groups.reclaim(caller, file))) {
-                tracing::warn!(%file, %e, "a truncated file keeps some space until its next truncation, or volume check --repair");
-            }
+            self.free_truncated(caller, file)?;
         }
         if !extents.is_empty() {
             self.count_holes(caller, file);
-            self.add_blocks(caller, &mut reply)?;
+            self.correct_attrs(caller, &mut reply)?;
         }
         Ok(reply)
+    }
+
+    /// Makes a truncation durable, and trims the chunks.
+    pub(super) fn free_truncated(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
+        // Later changes could hide the loss of this one from the next fsync.
+        self.groups.durable_head(caller, file)?;
+        if let Err(e) = caller.within(RECLAIM_TIMEOUT, || retry(|| self.groups.reclaim(caller, file))) {
+            tracing::warn!(%file, %e, "a truncated file keeps some space until its next truncation, or volume check --repair");
+        }
+        Ok(())
     }
 }

@@ -105,6 +105,8 @@ pub(super) struct Object {
     pub(super) vouched: Option<Vouched>,
     /// A file's layout, with its [`Head::generation`](brickraft_vocabulary::stripe::Head::generation).
     pub(super) layout: Option<(Layout, u64)>,
+    /// The encoded chunk sizes that came with the layout.
+    pub(super) chunk_sizes: Bytes,
     /// A change of the label recalls the lease, like any other change.
     pub(super) project: Option<ProjectId>,
 }
@@ -294,6 +296,10 @@ impl MetadataCache {
 
     pub(super) fn learn_project(&mut self, gfid: Gfid, project: ProjectId) {
         self.entry(gfid).project = Some(project);
+    }
+
+    pub(super) fn learn_chunk_sizes(&mut self, gfid: Gfid, sizes: &[u8]) {
+        self.entry(gfid).chunk_sizes = Bytes::copy_from_slice(sizes);
     }
 
     fn learn_layout(&mut self, gfid: Gfid, layout: Layout) {

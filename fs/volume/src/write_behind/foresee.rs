@@ -96,7 +96,7 @@ impl State {
             Fop::Write { gfid, offset } if room => self.write(caller, (*gfid, Some(*offset)), fop, payload)?,
             Fop::Append { gfid } if room => self.write(caller, (*gfid, None), fop, payload)?,
             Fop::Project { gfid, op: ProjectOp::Get } => plain(Reply::Project(self.cache.object(*gfid)?.project?)),
-            Fop::Stripe { gfid, op } => self.stripe_op(caller, *gfid, op, alone)?,
+            Fop::Stripe { gfid, op } => self.stripe_op(caller, *gfid, op, payload, alone)?,
             Fop::Read { gfid, offset, len } => self.read_fetched(*gfid, *offset, *len)?,
             Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop, payload)?,
             Fop::Unlink { parent, name } if can_defer => self.remove(caller, *parent, name, false)?,

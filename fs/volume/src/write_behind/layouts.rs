@@ -7,7 +7,7 @@ use super::foresee::plain;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Gfid, Reply};
 use brickraft_vocabulary::steps::Outcome;
-use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, Head, Layout, StripeOp, is_chunk};
+use brickraft_vocabulary::stripe::{ChunkSizes, HEAD_BYTES_MIN, Head, Layout, SizeOp, StripeOp, UNIT, is_chunk};
 
 impl State {
     fn layout(&self, gfid: Gfid) -> Option<&(Layout, u64)> {
@@ -22,23 +22,43 @@ impl State {
     }
 
     /// Answers from the cache, if that is possible.
-    pub(super) fn stripe_op(&mut self, caller: &Caller, gfid: Gfid, op: &StripeOp, alone: Option<Alone>) -> Option<Outcome> {
+    pub(super) fn stripe_op(
+        &mut self,
+        caller: &Caller,
+        gfid: Gfid,
+        op: &StripeOp,
+        payload: &[u8],
+        alone: Option<Alone>,
+    ) -> Option<Outcome> {
         let (attr, (layout, generation)) = (self.cache.attr(gfid, Sure::Roughly)?, self.layout(gfid)?);
+        let sure = if self.cache.attr(gfid, Sure::Nearly).is_some() { Sure::Nearly } else { Sure::Roughly };
         match *op {
             StripeOp::Get => {
                 caller.answered_under(alone);
                 let head = Head { attr: attr.clone(), layout: layout.clone(), is_deleted: false, generation: Some(*generation) };
-                Some(plain(Reply::Head(Box::new(head))))
+                Some(Ok((Reply::Head(Box::new(head)), self.cache.object(gfid)?.chunk_sizes.clone())))
+            }
+            // It can then share a request with the fsync that follows, and the layout stays cached.
+            StripeOp::SetHoles { .. } if self.cache.writes(&[gfid]) && self.queue.has_room(payload.len()) => {
+                let SizeOp::Checkpoint(report) = SizeOp::decode(op, payload)? else { return None };
+                let mut sizes = ChunkSizes::decode(&self.cache.object(gfid)?.chunk_sizes).ok()?;
+                sizes.record_checkpoint(layout, attr.size, &report);
+                // To applications it is no change, so they keep seeing the same ctime.
+                let (attr, time) = (self.cache.shown(attr), self.clock.now()?);
+                let changed = self.cache.foresee(attr.clone(), sure);
+                self.cache.learn_chunk_sizes(gfid, &sizes.encode());
+                self.defer(caller, op.clone().on(gfid), payload, time, changed);
+                Some(plain(Reply::Attr(attr)))
             }
             StripeOp::Commit { id, end, grows: true }
                 if layout.reaches(id, end) && self.cache.writes(&[gfid]) && self.queue.has_room(0) =>
             {
-                let attr = attr.clone();
-                let (time, sure) =
-                    (self.clock.now()?, if self.cache.attr(gfid, Sure::Nearly).is_some() { Sure::Nearly } else { Sure::Roughly });
+                let (attr, time) = (attr.clone(), self.clock.now()?);
+                // The primary learns from a commit which chunk has grown, so each new unit needs its own.
+                let starts_unit = end.div_ceil(UNIT) > attr.size.div_ceil(UNIT);
                 let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(&attr, time), ..attr };
                 let changed = self.cache.foresee(attr.clone(), sure);
-                if !self.queue.merge_commit(gfid, (id, end), (caller.user(), time), changed) {
+                if starts_unit || !self.queue.merge_commit(gfid, (id, end), (caller.user(), time), changed) {
                     self.defer(caller, op.clone().on(gfid), &[], time, changed);
                 }
                 caller.answered_under(None);

@@ -315,9 +315,10 @@ impl MetadataCache {
             }
             (Fop::Lookup { parent, name }, Err(Errno::ENOENT)) => self.passes(*parent, name, *parent),
             (Fop::GetAttr { .. }, Ok((Reply::Attr(attr), _))) => self.learn_attr(attr, asked.of(attr.gfid)),
-            (_, Ok((Reply::Head(head), _))) if self.still_holds(head.attr.gfid, asked) => {
+            (_, Ok((Reply::Head(head), sizes))) if self.still_holds(head.attr.gfid, asked) => {
                 self.learn_attr(&head.attr, asked.of(head.attr.gfid));
                 self.learn_layout(head.attr.gfid, head.layout.clone());
+                self.learn_chunk_sizes(head.attr.gfid, sizes);
             }
             (Fop::Project { gfid, .. }, Ok((Reply::Project(id), _))) if self.still_holds(*gfid, asked) => self.learn_project(*gfid, *id),
             (Fop::Open { gfid, .. }, Ok((reply, _))) => {
