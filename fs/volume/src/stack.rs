@@ -160,10 +160,13 @@ impl Translator for VolumeClient {
     }
 
     fn sync_as(&self, caller: &Caller) -> Result<(), Errno> {
-        sync::sync(&self.groups, caller).and_then(|()| self.errors.at_syncfs())
+        sync::sync(&self.groups, caller)?;
+        self.stripe.checkpoint_all(crate::distribute::BACKGROUND);
+        self.errors.at_syncfs()
     }
 
     fn close(&self) {
+        self.stripe.close();
         self.closed.call_once(|| match sync::close(&self.groups) {
             Ok(()) => {}
             Err(Errno::ENOTCONN) => tracing::warn!("unmount: the bricks have received all changes, but did not confirm the sync"),
