@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::{FallocateFlags, Mode, OFlags, RenameFlags};
 
-const USERS: [u32; 4] = [0, 1001, 1002, 1003];
+pub const USERS: [u32; 4] = [0, 1001, 1002, 1003];
 /// `large` needs many requests to be listed.
 pub const TOP_DIRS: [&str; 3] = ["large", "a", "b"];
 pub const FILES: [&str; 4] = ["f0", "f1", "f2", "f3"];

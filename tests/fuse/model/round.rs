@@ -1,7 +1,7 @@
 //! One seed: chooses each step, runs it on the model and on the volume, and compares.
 
 use super::calls::{Call, Files, Io, Metadata, Slot, Target, Value, XATTRS};
-use super::generate::{FILES, Generator, TOP_DIRS};
+use super::generate::{FILES, Generator, TOP_DIRS, USERS};
 use super::listing::{Listing, names};
 use super::system::{Layout, System};
 use crate::users::as_user;
@@ -148,11 +148,6 @@ impl Round {
         self.mount = mount;
     }
 
-    fn switch_mount(&mut self) {
-        let mount = self.random.below(self.system.layout.mounts);
-        self.switch_to(mount);
-    }
-
     fn io(&mut self, target: Target, has_current_pages: bool) -> Call {
         match self.in_model(&target).filter(fs::Metadata::is_file) {
             Some(file) => Call::Io(target, self.random.io(file.len(), has_current_pages)),
@@ -176,8 +171,9 @@ impl Round {
         paths.into_iter().for_each(|path| self.call(0, &Call::Metadata(Target::Path(path), Metadata::Stat)));
     }
 
-    /// Gives a user's open file to another one through any mount. The former owner then uses the descriptor.
-    fn change_owner_while_open(&mut self, user: u32, slot: Slot) {
+    /// Gives a user's open file to another one through the next mount. The former owner then uses the descriptor.
+    fn change_owner_while_open(&mut self, slot: Slot) {
+        let user = self.random.pick(&USERS[1..]);
         let (mount, path, next_owner) = (self.mount, self.random.path(), self.random.user());
         self.close(slot);
         self.call(0, &Call::Open(slot, path.clone(), OFlags::RDWR | OFlags::CREATE, Mode::from_raw_mode(0o664)));
@@ -185,16 +181,19 @@ impl Round {
             return;
         }
         self.call(0, &Call::Metadata(Target::Descriptor(slot), Metadata::Chown(Some(user), None)));
-        self.switch_mount();
+        self.switch_to((mount + 1) % self.system.layout.mounts);
         self.call(0, &Call::Metadata(Target::Path(path), Metadata::Chown(Some(next_owner), None)));
         self.switch_to(mount);
-        let call = Call::Metadata(Target::Descriptor(slot), self.random.metadata());
-        self.call(user, &call);
+        for _ in 0..3 {
+            let call = Call::Metadata(Target::Descriptor(slot), self.random.metadata());
+            self.call(user, &call);
+        }
     }
 
     fn step(&mut self) {
         if self.random.one_in(12) {
-            self.switch_mount();
+            let mount = self.random.below(self.system.layout.mounts);
+            self.switch_to(mount);
         }
         let (mut user, slot) = (self.random.user(), self.mount * DESCRIPTORS_MAX + self.random.below(DESCRIPTORS_MAX));
         if self.descriptors.contains_key(&slot) && self.in_model(&Target::Descriptor(slot)).is_some_and(|it| it.is_dir() && it.nlink() == 0)
@@ -205,7 +204,7 @@ impl Round {
         let target = open.map_or_else(|| Target::Path(self.random.path()), |_| Target::Descriptor(slot));
         let call = match self.random.below(100) {
             0 => return self.change_while_listing(),
-            1..5 => return self.change_owner_while_open(user, slot),
+            1..5 => return self.change_owner_while_open(slot),
             5..12 => {
                 // The seed chooses when a listing ends, so that the bricks' order of names does not influence later calls.
                 let (number, path) = (self.random.below(LISTINGS_MAX), self.random.dir());
