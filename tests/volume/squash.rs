@@ -88,13 +88,18 @@ fn plant(dir: &Path) {
 
 /// What the calls say and how they end, each on a line.
 fn call_all(dir: &Path, uid: u32) -> Vec<String> {
-    let id = uid.to_string();
+    call_as(dir, CALLS, [uid; 3])
+}
+
+/// The same for a user, a group and a supplementary group.
+fn call_as(dir: &Path, calls: &[&str], ids: [u32; 3]) -> Vec<String> {
+    let [uid, gid, other] = ids.map(|id| id.to_string());
     let one = |call: &&str| {
-        let mut c = command(["setpriv", "--reuid", &id, "--regid", &id, "--clear-groups", "sh", "-c", call]);
+        let mut c = command(["setpriv", "--reuid", &uid, "--regid", &gid, "--groups", &other, "sh", "-c", call]);
         let said = output(c.env("LC_ALL", "C").current_dir(dir));
         format!("{call}: {} {}{}", said.status.code().unwrap_or(-1), text(&said.stdout), text(&said.stderr))
     };
-    CALLS.iter().map(one).collect()
+    calls.iter().map(one).collect()
 }
 
 /// Names, kinds, modes, owners and sizes. (A directory's own size is the file system's affair.)
@@ -138,4 +143,47 @@ fn root_may_do_what_the_anonymous_user_may_do_on_a_local_disk() {
         assert_eq!(left(&mnt.join(name)), left(&local.join(name)), "{name}");
     }
     dev.assert_bricks_equal();
+}
+
+/// Objects that are open to group 0, to group 100, or to both.
+const GROUP_TREE: &str = "
+mkdir -m 770 shut; mkdir -m 775 listed; mkdir -m 777 pub; mkdir -m 775 pub/dir; mkdir -m 2777 inherits
+for f in root staff named both own shut/f listed/f; do echo content >$f; chmod 660 $f; setfattr -n user.a -v b $f; done
+chgrp 100 staff; chgrp 7 named; setfacl -m g:0:rw named; setfacl -m g:100:rw both; chown 1000:0 own; chmod 755 .";
+
+const GROUP_CALLS: &[&str] = &[
+    "cat root staff named both own shut/f",
+    "for f in root staff named both own; do echo more >>$f; done",
+    "perl -e 'truncate q(root), 1 or die $!'; touch -c root",
+    "getfattr -n user.a root; setfattr -n user.a -v c root; setfattr -x user.a root",
+    "ls shut 2>/dev/null",
+    "ls listed; touch listed/new; mkdir listed/dir; ln -s a listed/link; ln own listed/hard; rm -f listed/f; mv listed/f pub",
+    "for d in pub inherits; do touch $d/f; mkdir $d/d; ln -s a $d/l; mkfifo $d/p; done",
+    "mv pub/f listed/moved; mv pub/dir inherits",
+    "chgrp 0 pub/f; chgrp 100 pub/d; chmod 2755 own inherits/f",
+];
+
+#[test]
+fn group_0_may_do_what_the_anonymous_group_may_do_on_a_local_disk() {
+    let dev = Dev::start();
+    let (mnt, local) = (dev.mnt(), dev.dir.path().join("local"));
+    let users = [[USER, 0, 0], [USER, 0, 100], [USER, USER, 0], [USER, USER, 100]];
+    for dir in (0..users.len()).flat_map(|n| [&mnt, &local].map(|top| top.join(n.to_string()))) {
+        fs::create_dir_all(&dir).expect("mkdir");
+        run(command(["sh", "-ec", GROUP_TREE]).current_dir(dir));
+    }
+    dev.brickraft(&["volume", "set", "dev", "server.root-squash", "on"]);
+    // The server refuses this only when the mount knows of the option too.
+    let is_squashed = || call_as(&mnt.join("0"), &["cat both"], [USER, USER, 0])[0].contains("denied");
+    wait_for("group 0 is squashed", Duration::from_secs(30), || is_squashed().then_some(()));
+    std::thread::sleep(2 * ALONE);
+    for (n, ids) in users.into_iter().enumerate() {
+        let expected = call_as(&local.join(n.to_string()), GROUP_CALLS, ids.map(|id| if id == 0 { ANONYMOUS } else { id }));
+        assert_eq!(call_as(&mnt.join(n.to_string()), GROUP_CALLS, ids), expected, "{ids:?}");
+    }
+    dev.brickraft(&["volume", "reset", "dev"]);
+    wait_for("root is root", Duration::from_secs(30), || fs::read(mnt.join("0/root")).ok());
+    for n in (0..users.len()).map(|n| n.to_string()) {
+        assert_eq!(left(&mnt.join(&n)), left(&local.join(&n)), "user {n}");
+    }
 }

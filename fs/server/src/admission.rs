@@ -163,6 +163,16 @@ impl Admission {
         }
     }
 
+    /// The group that group 0 counts as, if that is another one.
+    pub(crate) fn anonymous_group(&self) -> Option<u32> {
+        self.rights.state().squash.root.map(|anonymous| anonymous.gid).filter(|gid| *gid != 0)
+    }
+
+    /// Whether the server has to check the permissions of `user` for `fop`.
+    pub(crate) fn checks(&self, user: Option<User>, fop: &Fop) -> bool {
+        self.squashes() && (self.anonymous(user) != Ok(None) || crate::root_group::is_checked(fop))
+    }
+
     /// The response to an operation that may not be executed.
     pub(crate) fn refusal(&self, fop: &Fop) -> Option<ReplicaError> {
         match self.rights.access() {

@@ -6,6 +6,7 @@
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
+use crate::root_group::{Credentials, GroupCheck};
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::task;
 use brickraft_vocabulary::caller::User;
@@ -55,12 +56,14 @@ pub(crate) struct CompoundExecutor<'a> {
     route: Route,
     responses: mpsc::UnboundedReceiver<Response>,
     last_request: u64,
+    /// The supplementary groups that came with the current request.
+    pub groups: Option<Vec<u32>>,
 }
 
 impl<'a> CompoundExecutor<'a> {
     pub(crate) fn new(server: &'a Rc<BrickServer>, session: u64, admission: &'a Admission) -> Self {
         let (sink, responses) = mpsc::unbounded_channel();
-        Self { route: server.route(Sink::Local(sink)), server, session, admission, responses, last_request: 0 }
+        Self { route: server.route(Sink::Local(sink)), server, session, admission, responses, last_request: 0, groups: None }
     }
 
     /// Has the core execute an operation of `session`. Session 0 is the server itself.
@@ -143,6 +146,10 @@ impl<'a> CompoundExecutor<'a> {
             // The permission check may itself change the file, and waits.
             self.server.check_boundary(self.admission, &fop, &data)?;
             self.check_permissions(anonymous, position.epoch, &mut fop).await?;
+        } else if let (Some(user), Some(anonymous_gid)) = (user, self.admission.anonymous_group()) {
+            self.server.check_boundary(self.admission, &fop, &data)?;
+            let who = Credentials { user, groups: self.groups.clone(), anonymous_gid };
+            GroupCheck { executor: self, who, epoch: position.epoch }.fop(&mut fop).await?;
         }
         self.server.check_boundary(self.admission, &fop, &data)?;
         let tracked = anonymous.is_some().then(|| fop.clone());
@@ -206,7 +213,7 @@ impl<'a> CompoundExecutor<'a> {
         let (mut outcomes, mut data) = (Vec::with_capacity(steps.len()), BytesMut::new());
         let mut listings = VecDeque::new();
         for (index, step) in steps.iter().enumerate() {
-            if listings.is_empty() && self.admission.anonymous(user) == Ok(None) {
+            if listings.is_empty() && !self.admission.squashes() {
                 listings = self.list_together(position.step(index), &steps[index..]).await;
             }
             let answer = match (listings.pop_front(), step) {

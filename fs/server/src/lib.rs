@@ -11,7 +11,7 @@
 //! | `sessions` | tracks the mounts, exclusive leases, and the grace period of a new primary |
 //! | `leases` | grants and recalls leases on buckets |
 //! | `flow_control` | bounds the requests and bytes in flight |
-//! | `compound`, `squash` | execute compound requests, and check the permissions of squashed users |
+//! | `compound`, `squash`, `root_group` | execute compound requests, and check the permissions of squashed users |
 //! | `prefetch` | loads cold objects before the server reads them, so that its thread does not block |
 //! | `projects` | confines connections to their directories, and holds writers back until the quota allows them |
 //! | `node_lease` | tells the brick until when it may serve |
@@ -36,6 +36,7 @@ mod prefetch;
 mod projects;
 mod replica;
 mod requests;
+mod root_group;
 mod session_keys;
 mod sessions;
 mod squash;

@@ -18,6 +18,7 @@ use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::steps::{Step, fits};
+use brickraft_vocabulary::user_groups;
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::{Behind, ClientHello, ClientMessage, FEATURES, HAS_PROJECTS, NoAtime, ServerMessage, VERSION};
 use bytes::Bytes;
@@ -179,6 +180,9 @@ impl<'a> Reader<'a> {
     async fn dispatch(&mut self, Message { id, head, payload }: Message) -> io::Result<ControlFlow<()>> {
         let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(&head).map_err(|e| invalid("request", e))?;
         let request = Request { id, user, no_atime, payload };
+        if self.admission.squashes() {
+            self.executor().groups = user_groups::decode(&head);
+        }
         match message {
             ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
                 self.operation(request, Position { op, acked, retry, epoch }, Through { fence, hold }, fop).await;
@@ -251,7 +255,7 @@ impl<'a> Reader<'a> {
         self.server.prepare_projects(self.admission, self.session, [(&fop, &payload[..], false)].into_iter()).await;
         let permit = self.server.permit(self.admission, self.session, std::iter::once(&fop)).await;
         self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
-        if self.admission.anonymous(user) != Ok(None) || self.admission.scope().is_some() {
+        if self.admission.checks(user, &fop) || self.admission.scope().is_some() {
             match Box::pin(self.executor().operation(user, position, through, fop, payload)).await {
                 Ok((reply, data)) => self.respond(id, &ServerMessage::Ok(reply), data),
                 Err(e) => self.reply(id, Err(e)),

@@ -4,8 +4,8 @@
 //! permission on the directory of a name, write and search where names change, read or write where a file is opened. An open file stays
 //! usable whatever becomes of its mode, until another brick becomes the primary.
 //!
-//! Other users were checked by their kernel. A modified mount can name any user: only `server.all-squash`, which trusts no name, and
-//! `auth.allow` keep it out.
+//! Other users were checked by their kernel, and by [`crate::root_group`]. A modified mount can name any user: only
+//! `server.all-squash`, which trusts no name, and `auth.allow` keep it out.
 
 use crate::brick::wall;
 use crate::compound::CompoundExecutor;
@@ -24,21 +24,21 @@ use std::collections::BTreeMap;
 const OPEN_FILES_MAX: usize = 65_536;
 /// A user with write permission may set a file's times to now. The mount's clock may differ by this much.
 const NOW_SECONDS: u64 = 10;
-const SET_GID: u32 = 0o2000;
+pub(crate) const SET_GID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
-const GROUP_EXECUTES: u32 = 0o0010;
+pub(crate) const GROUP_EXECUTES: u32 = 0o0010;
 /// The kernel's open flag for execve(2).
 const FOR_EXEC: u32 = 0x20;
 const O_PATH: u32 = 0o10_000_000;
 
-type Checked<T = ()> = Result<T, ReplicaError>;
+pub(crate) type Checked<T = ()> = Result<T, ReplicaError>;
 
-const fn no<T>(why: Errno) -> Checked<T> {
+pub(crate) const fn no<T>(why: Errno) -> Checked<T> {
     Err(ReplicaError::Errno(why))
 }
 
 /// What open(2) needs with these flags.
-const fn needs(flags: u32) -> u32 {
+pub(crate) const fn needs(flags: u32) -> u32 {
     match flags & 0o3 {
         _ if flags & O_PATH != 0 => 0,
         0 if flags & FOR_EXEC != 0 => SEARCH,
@@ -89,6 +89,23 @@ impl CompoundExecutor<'_> {
     /// Checks whether `who` may execute `fop`, and makes that user the owner of what it creates.
     pub(crate) async fn check_permissions(&mut self, who: User, epoch: u64, fop: &mut Fop) -> Checked {
         Check { executor: self, who, epoch }.fop(fop).await
+    }
+
+    pub(crate) async fn attr(&mut self, epoch: u64, gfid: Gfid) -> Checked<Attr> {
+        match self.query(epoch, Fop::GetAttr { gfid }).await? {
+            Ok(Reply::Attr(attr)) => Ok(attr),
+            Ok(_) => no(Errno::EIO),
+            Err(e) => no(e),
+        }
+    }
+
+    /// The object's access ACL, if it has one.
+    pub(crate) async fn acl(&mut self, epoch: u64, gfid: Gfid) -> Checked<Option<Bytes>> {
+        match self.query(epoch, Fop::GetXattr { gfid, name: Bytes::from_static(XATTR_ACCESS) }).await? {
+            Ok(Reply::Data(list)) => Ok(Some(list)),
+            Ok(_) | Err(Errno::ENODATA | Errno::EOPNOTSUPP) => Ok(None),
+            Err(e) => no(e),
+        }
     }
 }
 
@@ -148,40 +165,24 @@ impl Check<'_, '_> {
         }
     }
 
-    async fn attr(&mut self, query: Fop) -> Checked<Attr> {
-        match self.executor.query(self.epoch, query).await? {
-            Ok(Reply::Attr(attr)) => Ok(attr),
-            Ok(_) => no(Errno::EIO),
-            Err(e) => no(e),
-        }
-    }
-
     fn owns(&self, attr: &Attr) -> bool {
         attr.uid == self.who.uid
     }
 
     async fn has(&mut self, attr: &Attr, want: u32) -> Checked<bool> {
-        let list = if self.owns(attr) {
-            None
-        } else {
-            match self.executor.query(self.epoch, Fop::GetXattr { gfid: attr.gfid, name: Bytes::from_static(XATTR_ACCESS) }).await? {
-                Ok(Reply::Data(list)) => Some(list),
-                Ok(_) | Err(Errno::ENODATA | Errno::EOPNOTSUPP) => None,
-                Err(e) => return no(e),
-            }
-        };
+        let list = if self.owns(attr) { None } else { self.executor.acl(self.epoch, attr.gfid).await? };
         Ok(permits(attr, list.as_deref(), self.who, want))
     }
 
     async fn may(&mut self, gfid: Gfid, want: u32) -> Checked<Attr> {
-        let attr = self.attr(Fop::GetAttr { gfid }).await?;
+        let attr = self.executor.attr(self.epoch, gfid).await?;
         // Objects in there have their names in other groups, where the directory is checked.
         if gfid.is_per_group() || self.has(&attr, want).await? { Ok(attr) } else { no(Errno::EACCES) }
     }
 
     /// The same for a file that was opened earlier. Its owner is always permitted, since owners can change the mode.
     async fn may_use_open(&mut self, gfid: Gfid, want: u32) -> Checked<Attr> {
-        let attr = self.attr(Fop::GetAttr { gfid }).await?;
+        let attr = self.executor.attr(self.epoch, gfid).await?;
         let may = self.owns(&attr) || self.executor.has_opened(gfid, want) || self.has(&attr, want).await?;
         if may { Ok(attr) } else { no(Errno::EACCES) }
     }
@@ -249,14 +250,14 @@ impl Check<'_, '_> {
     /// As with `fs.protected_hardlinks`: the user must own the file, or be permitted to read and write it.
     async fn link(&mut self, gfid: Gfid, parent: Gfid) -> Checked {
         self.may(parent, WRITE | SEARCH).await?;
-        let attr = self.attr(Fop::GetAttr { gfid }).await?;
+        let attr = self.executor.attr(self.epoch, gfid).await?;
         let is_plain = attr.kind == FileKind::File && without_set_id(&attr, false).is_none();
         let may = parent == Gfid::FAR || self.owns(&attr) || (is_plain && self.has(&attr, READ | WRITE).await?);
         if may { Ok(()) } else { no(Errno::EPERM) }
     }
 
     async fn set_attr(&mut self, gfid: Gfid, set: &mut SetAttr) -> Checked {
-        let attr = self.attr(Fop::GetAttr { gfid }).await?;
+        let attr = self.executor.attr(self.epoch, gfid).await?;
         let gives_away = set.uid.is_some_and(|uid| uid != attr.uid) || set.gid.is_some_and(|gid| gid != attr.gid && gid != self.who.gid);
         let is_owners = set.mode.is_some() || set.uid.is_some() || set.gid.is_some();
         if gives_away || (is_owners && !self.owns(&attr)) {
@@ -287,7 +288,7 @@ impl Check<'_, '_> {
         if name == XATTR_FENCE {
             return self.may_use_open(gfid, WRITE).await.map(drop);
         }
-        let attr = self.attr(Fop::GetAttr { gfid }).await?;
+        let attr = self.executor.attr(self.epoch, gfid).await?;
         let is_users = name.starts_with(b"user.") && matches!(attr.kind, FileKind::File | FileKind::Dir);
         let is_owners = name.starts_with(b"system.posix_acl_") || (attr.kind == FileKind::Dir && attr.mode & STICKY != 0);
         match (is_users, is_owners) {

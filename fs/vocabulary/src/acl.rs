@@ -53,6 +53,12 @@ pub fn permits(attr: &Attr, list: Option<&[u8]>, who: User, want: u32) -> bool {
     entries.iter().any(|e| e.0 == TAG_OTHER && has(e.1))
 }
 
+/// The groups that have an entry of their own in an ACL.
+pub fn named_groups(list: &[u8]) -> impl Iterator<Item = u32> {
+    let entries = list.get(4..).unwrap_or_default().chunks_exact(8);
+    entries.filter(|e| u16::from_le_bytes([e[0], e[1]]) == TAG_GROUP).map(|e| u32::from_le_bytes([e[4], e[5], e[6], e[7]]))
+}
+
 /// The access ACL (`None`: the mode says it all) and the mode of an object that is made with `mode` in a directory
 /// with this default ACL. `None`: the text is no ACL.
 pub fn inherit(default: &[u8], mode: u32) -> Option<(Option<Vec<u8>>, u32)> {

@@ -43,5 +43,6 @@ pub mod shared_map;
 pub mod steps;
 pub mod stripe;
 pub mod translator;
+pub mod user_groups;
 pub mod volume;
 pub mod wire;

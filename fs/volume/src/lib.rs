@@ -65,6 +65,7 @@ use brickraft_vocabulary::pipeline::Pipeline;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::{Head, Layout, StripeOp, XATTR_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::user_groups;
 use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
@@ -339,7 +340,11 @@ impl Client {
         // Another mount may change at any moment what this one learns, unless there is none.
         caller.answered_under(answered.map_or_else(|| self.exclusive.alone(), |answer| answer.alone));
         let sent = driver::now();
-        let head = message.encode_with(hold, caller.user(), self.view.no_atime());
+        let (user, no_atime) = (caller.user(), self.view.no_atime());
+        let head = match (user.uid != 0 && self.view.squashes()).then(|| user_groups::of_root_group_member(caller)).flatten() {
+            Some(groups) => user_groups::encode(message, hold, user, no_atime, &groups),
+            None => message.encode_with(hold, user, no_atime),
+        };
         let (head, data) = connection.call(&head, payload, &mut self.patience(caller, route, deadline)).map_err(|e| {
             tracing::debug!(%e, brick = route.primary, "connection lost");
             Again::Broken

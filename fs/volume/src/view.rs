@@ -220,6 +220,11 @@ impl View {
         self.shared.state.read().expect("no panic holds it").routes[self.group].verifier
     }
 
+    /// Whether the volume squashes any users.
+    pub(super) fn squashes(&self) -> bool {
+        self.shared.state.read().expect("no panic holds it").view.volume.options().squash().is_on()
+    }
+
     pub(super) fn no_atime(&self) -> NoAtime {
         self.shared.state.read().expect("no panic holds it").no_atime
     }
