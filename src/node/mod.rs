@@ -26,7 +26,20 @@ macro_rules! moved_to_management {
         }
     )*};
 }
-moved_to_management!(bricks, cluster, config, keeper, restore, tls, url);
+moved_to_management!(cluster, config, restore, tls, url);
+
+/// How programs that were written for earlier releases run bricks.
+#[deprecated(note = "use `Node`, or `brickraft_management::node::admin::Admin`")]
+pub mod bricks {
+    pub use brickraft_management::node::compat::{Bricks, on_root_file_system};
+}
+
+/// The former path of [`brickraft_management::node::keeper`].
+#[deprecated(note = "use the module of this name in `brickraft_management::node`")]
+pub mod keeper {
+    pub use brickraft_management::node::compat::run;
+    pub use brickraft_management::node::keeper::*;
+}
 
 use admin::{Admin, Parts};
 use anyhow::{Context, Result, anyhow};

@@ -22,6 +22,7 @@
 
 mod admission;
 mod brick;
+mod compat;
 mod compound;
 mod direct;
 mod directory;

@@ -91,7 +91,7 @@ impl Admin {
     pub fn start(parts: Parts) -> Rc<Self> {
         let Parts { config, node, cluster_id, member, keys, disks, network } = parts;
         let (cluster, disks) = (Cluster::follow(member), DiskCalls::new(disks));
-        let bricks = Bricks::start(node, cluster.clone(), &keys, disks.clone(), network.clone());
+        let bricks = Bricks::start(node, cluster.clone(), keys.pool(), disks.clone(), network.clone());
         let clients = Clients::start(cluster.clone(), bricks.flow_control().clone());
         task::spawn(keys.clone().keep(node, cluster.clone()));
         task::spawn(mover::run(node, cluster.clone(), network.clone()));

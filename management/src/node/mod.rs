@@ -42,6 +42,7 @@ pub mod bricks;
 mod clients;
 pub mod cluster;
 mod colocation;
+pub mod compat;
 pub mod config;
 pub mod connections;
 pub mod data_dir;

@@ -20,12 +20,12 @@ pub(super) use handle::Brick;
 
 use super::cluster::Cluster;
 use super::disk_calls::DiskCalls;
-use super::keys::Keys;
 use super::platform::Network;
 use crate::records::{BrickRecord, ClusterView};
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::types::{NodeId, Time};
+use brickraft_net::identity::Pool;
 use brickraft_server::FlowControl;
 use futures_util::future::join_all;
 use handle::{JOBS_MAX, Shared};
@@ -65,7 +65,7 @@ pub struct Bricks {
 
 impl Bricks {
     /// Runs the bricks that the records place on this server, from now on.
-    pub(super) fn start(node: NodeId, cluster: Cluster, keys: &Keys, disks: DiskCalls, network: Arc<dyn Network>) -> Rc<Self> {
+    pub(super) fn start(node: NodeId, cluster: Cluster, pool: &Pool, disks: DiskCalls, network: Arc<dyn Network>) -> Rc<Self> {
         let (proposals, proposed) = mpsc::channel(PROPOSALS_MAX);
         task::spawn(commit_proposals(cluster.clone(), proposed));
         let (raises, requested) = mpsc::channel(PROPOSALS_MAX);
@@ -78,7 +78,7 @@ impl Bricks {
             raises,
             disks,
             network,
-            security: keys.pool().guard.clone(),
+            security: pool.guard.clone(),
             flow_control: Arc::default(),
             hasher: Arc::default(),
         };

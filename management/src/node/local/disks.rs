@@ -191,7 +191,8 @@ fn unix_seconds() -> u64 {
 
 /// Whether `path` is on the root file system although another disk could hold a brick. Then the path is a mistake, or the disk that
 /// belongs there is not mounted.
-fn on_root_file_system(path: &Path) -> bool {
+#[must_use]
+pub fn on_root_file_system(path: &Path) -> bool {
     let device = |p: &Path| p.metadata().map(|m| m.dev()).ok();
     locate(path).is_ok_and(|place| device(&place.mount) == device(Path::new("/"))) && has_data_disk()
 }

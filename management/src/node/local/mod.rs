@@ -4,5 +4,6 @@ mod disks;
 mod homes;
 mod network;
 
-pub use disks::LocalDisks;
+pub use disks::{LocalDisks, on_root_file_system};
+pub(super) use homes::Homes;
 pub use network::Tcp;
