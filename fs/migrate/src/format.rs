@@ -23,6 +23,8 @@ pub(crate) const LOST_AND_FOUND: &[u8] = b"lost+found";
 pub(crate) const VOLUME_ID: &[u8] = b"trusted.glusterfs.volume-id";
 /// The times that GlusterFS shows: a version byte, flags, then seconds and nanoseconds of ctime, mtime and atime, as big-endian u64.
 pub(crate) const TIMES: &[u8] = b"trusted.glusterfs.mdata";
+/// Of a directory: a commit hash, a type, and the first and last hash of the group's names, as big-endian u32.
+pub(crate) const DHT_LAYOUT: &[u8] = b"trusted.glusterfs.dht";
 const GLUSTER_XATTRS: [&str; 6] = ["gfid2path.", "afr.", "glusterfs.", "pgfid.", "bit-rot.", "distribute."];
 
 /// How files are kept in a directory.

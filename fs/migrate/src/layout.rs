@@ -3,7 +3,7 @@
 //! With us, a file's bucket decides its group, so it gets a bucket of the group that it is in. If that is not its directory's bucket,
 //! its name is a pointer. GlusterFS finds a file in any group, provided that the directory's layout is not marked as balanced.
 
-use crate::format::{COPIES, FAR, Format, NEW, TIMES, VOLUME_ID, join};
+use crate::format::{COPIES, DHT_LAYOUT, FAR, Format, NEW, TIMES, VOLUME_ID, join};
 use crate::migration::{Plan, Role};
 use crate::protocol::{Attributes, Op, Xattrs};
 use crate::queue::Queue;
@@ -16,7 +16,6 @@ use bytes::Bytes;
 use rustix::fs::FileType;
 use xxhash_rust::xxh3::xxh3_128;
 
-const DHT_LAYOUT: &[u8] = b"trusted.glusterfs.dht";
 /// A commit hash that is not the volume's, so that `cluster.lookup-optimize` does not apply. The volume's is 0, 1, or made of a time.
 const UNBALANCED: u32 = 2;
 

@@ -2,7 +2,8 @@
 //!
 //! A coordinator ([`Migration`]) drives an [`Agent`] on each brick's server through three phases:
 //!
-//! 1. **Survey.** It walks the namespace of all bricks together (`walk`, `names`), and picks the right copies (`replicas`). Nothing changes.
+//! 1. **Survey.** It walks the namespace of all bricks together (`walk`, `names`), and picks the right copies (`replicas`, `damage`).
+//!    Nothing changes.
 //! 2. **Stage.** It walks again, and builds the new bricks in a work directory of each (`layout`, `queue`). A right copy is hard-linked,
 //!    and any other is copied. The old tree keeps its names and data, so discarding the work directories rolls back.
 //! 3. **Switch.** Each agent exchanges the two trees, and removes the old names of the files that were linked. This only rolls forward,
@@ -12,6 +13,7 @@
 //! its index is staged.
 
 mod agent;
+mod damage;
 mod format;
 mod layout;
 mod migration;

@@ -121,7 +121,7 @@ pub struct Report {
     pub deleted: u64,
     /// Conflicts that the pending-heal marks do not decide.
     pub split_brains: u64,
-    /// The first 1,000 split brains and files that are left out, as sentences.
+    /// The first 1,000 split brains, damaged copies and files that are left out, as sentences.
     pub notes: Vec<String>,
     /// For [`Migration::switch`].
     #[serde(skip)]
@@ -227,7 +227,7 @@ impl<'a> Migration<'a> {
         in_parallel(self.plan.bricks.iter().enumerate(), commit).into_iter().flatten().flatten().collect()
     }
 
-    fn call_all<T: DeserializeOwned + Send>(&self, request: impl Fn(usize, &Brick) -> Request + Sync) -> Result<Vec<T>> {
+    pub(crate) fn call_all<T: DeserializeOwned + Send>(&self, request: impl Fn(usize, &Brick) -> Request + Sync) -> Result<Vec<T>> {
         in_parallel(self.plan.bricks.iter().enumerate(), |(number, brick)| self.call(number, &request(number, brick)))
     }
 

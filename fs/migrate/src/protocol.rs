@@ -14,6 +14,11 @@ pub(crate) const MESSAGE_BYTES: usize = if cfg!(test) { 2000 } else { 1 << 20 };
 /// Levels of directories.
 pub(crate) const DEPTH_MAX: usize = 4096;
 
+/// A mark in [`Node::pending`]: the copy has bit rot.
+pub(crate) const DAMAGED: &str = "/damaged";
+/// A mark in [`Node::pending`]: DHT has given the group a range of this directory's names. A group that was just added has none.
+pub(crate) const IN_LAYOUT: &str = "/in-layout";
+
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     postcard::to_extend(message, vec![VERSION]).expect("plain data").into()
 }
@@ -85,6 +90,7 @@ pub(crate) struct Node {
     pub names: u64,
     pub ctime: Time,
     /// GlusterFS's pending-heal marks: a brick's client name or `dirty`, and whether data, metadata and entries are pending.
+    /// Also our own marks, whose names no brick can have, so that commands of 0.3.0 ignore them.
     pub pending: Vec<(Bytes, [bool; 3])>,
     /// It has DHT's link-to attribute: it is a link file, or a rebalance was moving it.
     pub links_to_group: bool,
@@ -95,6 +101,10 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    pub(crate) fn mark(&mut self, name: &'static str) {
+        self.pending.push((name.into(), [true; 3]));
+    }
+
     pub(crate) fn is_dir(&self) -> bool {
         self.attributes.kind() == FileType::Directory
     }
@@ -177,6 +187,8 @@ pub(crate) enum Request {
     Commit {
         is_arbiter: bool,
     },
+    /// `Vec<bool>`: false for each of these files that contradicts its GlusterFS signature. Since 0.4.0.
+    Verify(Vec<Bytes>),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

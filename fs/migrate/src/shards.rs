@@ -4,9 +4,8 @@ use crate::format::{SHARDS, join, uuid};
 use crate::migration::Migration;
 use crate::names::Object;
 use crate::protocol::Query;
-use crate::replicas::{Replica, Version, versions};
-use anyhow::{Context, Result, ensure};
-use brickraft_vocabulary::fop::Gfid;
+use crate::replicas::{Replica, Unusable, Version};
+use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 
 /// Of one file: 256 TiB with GlusterFS's default size.
@@ -52,22 +51,40 @@ impl Content {
 }
 
 impl Migration<'_> {
-    /// Adds their shards to the versions of a file. A split brain in a shard splits the whole file. `trusted` is of the directory of shards.
-    pub(crate) fn contents(&self, id: Option<Gfid>, heads: Vec<Version>, trusted: &[usize]) -> Result<Vec<Content>> {
+    /// The versions of a file, with their shards. A split brain in a shard splits the whole file. `trusted` is of the directory of shards.
+    /// `on_damage` is told of each damaged copy that a good one replaces.
+    pub(crate) fn contents(
+        &self,
+        file: &mut Object,
+        trusted: &[usize],
+        mut on_damage: impl FnMut(&Replica),
+    ) -> Result<Result<Vec<Content>, Unusable>> {
+        let mut versions = |object: &mut Object| {
+            let found = self.verified_versions(&mut object.replicas)?;
+            object.replicas.iter().filter(|replica| found.is_ok() && replica.is_damaged()).for_each(&mut on_damage);
+            anyhow::Ok(found)
+        };
+        let heads = match versions(file)? {
+            Ok(heads) => heads,
+            Err(why) => return Ok(Err(why)),
+        };
         let count = heads.iter().filter_map(|head| head.sharding).map(|(shard_bytes, size)| size.div_ceil(shard_bytes)).max().unwrap_or(0);
         if count <= 1 {
-            return Ok(heads.into_iter().map(|head| Content::new(head, std::iter::empty())).collect());
+            return Ok(Ok(heads.into_iter().map(|head| Content::new(head, std::iter::empty())).collect()));
         }
         ensure!(
             count <= SHARDS_MAX,
             "its size attribute says that it has {count} shards, and the limit is {SHARDS_MAX}; copy or remove it in GlusterFS"
         );
-        let id = uuid(id.context("it is sharded, but has no valid gfid; copy or remove it in GlusterFS")?);
+        let id = uuid(file.id.context("it is sharded, but has no valid gfid; copy or remove it in GlusterFS")?);
         let mut shards = BTreeMap::<u64, Vec<Version>>::new();
         for first in (1..count).step_by(BATCH as usize) {
-            for (number, object) in self.shards(&id, first..count.min(first + BATCH), trusted)? {
-                let found =
-                    versions(self.plan, &object.replicas).with_context(|| format!("only an arbiter has its shard {id}.{number}"))?;
+            for (number, mut object) in self.shards(&id, first..count.min(first + BATCH), trusted)? {
+                let found = match versions(&mut object)? {
+                    Ok(found) => found,
+                    Err(Unusable::OnlyOnArbiter) => bail!("only an arbiter has its shard {id}.{number}"),
+                    Err(why) => return Ok(Err(why)),
+                };
                 found.into_iter().for_each(|version| shards.entry(number).or_default().push(version));
             }
         }
@@ -77,7 +94,7 @@ impl Migration<'_> {
             head.intact.retain(|_| nth < heads.len());
             Content::new(head, shards.iter().map(|(number, versions)| (*number, pick(versions).holders)))
         };
-        Ok((0..shards.values().map(Vec::len).fold(heads.len(), usize::max)).map(content).collect())
+        Ok(Ok((0..shards.values().map(Vec::len).fold(heads.len(), usize::max)).map(content).collect()))
     }
 
     fn shards(&self, id: &str, numbers: std::ops::Range<u64>, trusted: &[usize]) -> Result<Vec<(u64, Object)>> {

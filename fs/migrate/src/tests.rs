@@ -17,6 +17,11 @@ const TOOLS: &str = r#"
     object() { id=$1; shift; for path; do setfattr -hn trusted.gfid -v 0x${id}000000000000000000000000000009 $path
         [ -d $path ] || { index=${path%%/*}/.glusterfs/$id/00; mkdir -p $index; ln $path $index/${id}000000-0000-0000-0000-000000000009; }; done; }
     mark() { setfattr -n trusted.afr.$1 -v 0x0000000${3}0000000${4}0000000$5 $2; }
+    bad() { setfattr -n trusted.bit-rot.bad-file -v 0x3100 "$@"; }
+    version() { setfattr -n trusted.bit-rot.version -v 0x0${1}000000000000001111111122222222 $2; }
+    sign() { for f; do version 2 $f; setfattr -n trusted.bit-rot.signature -v 0x010200000000000000$(sha256sum < $f | head -c 64) $f; done; }
+    ctime() { t=$1; shift; setfattr -n trusted.glusterfs.mdata -v 0x01$(printf %016x 0 $t 0 1 0 1 0) "$@"; }
+    layout() { setfattr -n trusted.glusterfs.dht -v 0x0000000100000000000000007fffffff "$@"; }
 "#;
 
 /// Two groups of two bricks: a hard link, a stale copy, a deleted name, a link file, and a file with a shard in the other group.
@@ -81,7 +86,8 @@ impl Lab {
     }
 
     fn root(&self) -> Result<Attributes> {
-        Ok(self.run(0, |bricks| bricks.survey(&|_| {}))?.root)
+        // Verifying a copy counts as progress, like a change.
+        Ok(self.run(i64::MAX, |bricks| bricks.survey(&|_| {}))?.root)
     }
 
     fn convert(&mut self) {
@@ -103,6 +109,7 @@ const PAIR: &[Role] = &[Role::Data, Role::Data];
 fn crash_everywhere(make: impl Fn() -> Lab) {
     let mut undisturbed = make();
     let before = undisturbed.state();
+    assert!(!undisturbed.crashes(0, |bricks| bricks.survey(&|_| {})), "the survey has changed something");
     undisturbed.convert();
     let after = undisturbed.state();
     for changes in 0.. {
@@ -166,6 +173,13 @@ fn pending_marks_decide_between_copies() {
         ("mark c0 2/f 1 0 0; mark c1 2/f 1 0 0", "a 644 b 644"),
         ("echo longer > 1/f; mark dirty 0/f 1 0 0", "longer 644"),
         ("echo longer > 1/f", "a 644 longer 644"),
+        ("bad 0/f", "b 644"),
+        ("bad 1/f 2/f", "a 644"),
+        ("echo longer > 1/f; mark dirty 0/f 1 0 0; bad 1/f", "a 644"),
+        ("bad 0/f; chmod 600 0/f 2/f; mark c1 0/f 0 1 0", "b 600"),
+        ("sign [01]/f; : > 1/f", "a 644"),
+        ("sign [01]/f; echo longer > 1/f; version 3 1/f", "a 644 longer 644"),
+        ("echo a > 1/f; chmod 666 1/f; ctime 5 ?/f", "a 644"),
         ("rm 0/f 0/.glusterfs/01/00/*", "b 644"),
         ("rm 0/f 2/f; mark c1 0 0 0 1", ""),
         ("mark c1 0/f 1 0 0; chmod 3644 ?/f; setfattr -n trusted.glusterfs.dht.linkto -v x ?/f", "a 644"),
@@ -177,6 +191,55 @@ fn pending_marks_decide_between_copies() {
             let found = lab.sh(&format!("shopt -s nullglob; for f in {brick}/*; do echo $(cat $f; stat -c %a $f); done | sort | xargs"));
             assert_eq!(found.trim(), expected, "{marks}");
         }
+    }
+}
+
+#[test]
+fn damaged_shards_and_hard_links_are_replaced_and_reported() {
+    let damage = "for f in 0/a 1/big 2/.shard/*; do printf ROT | dd of=$f conv=notrunc; bad $f; done";
+    let mut lab = Lab::new(Format::Gluster, &[PAIR, PAIR], &format!("{GLUSTER}{damage}"));
+    let notes = lab.run(0, |bricks| bricks.survey(&|_| {})).unwrap().notes;
+    assert_eq!(notes.iter().filter_map(|note| note.split(": ").nth(1)).collect::<Vec<_>>(), ["/a", "/big", "/big", "/d/b"]);
+    lab.convert();
+    assert_eq!(lab.state(), migrated().state());
+}
+
+#[test]
+fn files_without_a_good_current_copy_are_named_and_refused() {
+    for (damage, expected) in [
+        ("bad ?/a", &["/a (", "/d/b ("][..]),
+        ("bad ?/.shard/* 1/d/c", &["/big (", "/d/c ("]),
+        ("bad 0/d/c; mark c1 0/d/c 1 0 0", &["/d/c ("]),
+        ("bad 2/far; sign 3/far; echo rot > 3/far", &["/far ("]),
+        ("setfattr -n trusted.glusterfs.cs.remote -v 1 ?/a", &["/a: cloudsync"]),
+    ] {
+        let error = format!("{:#}", Lab::new(Format::Gluster, &[PAIR, PAIR], &format!("{GLUSTER}{damage}")).root().unwrap_err());
+        assert!(expected.iter().all(|part| error.contains(part)), "{damage}: {error}");
+    }
+}
+
+/// Bricks 2 and 3 are a group that was added later.
+#[test]
+fn directories_keep_their_permissions_where_bricks_disagree() {
+    let (private, plain) = ("user::rwx user:77:rwx group::--- mask::rwx other::---", "user::rwx group::r-x other::r-x");
+    for (dir, script, expected, notes) in [
+        ("", "layout ?; private [01]; chmod 770 ?; ctime 5 ?", private, 1),
+        ("", "layout ?; private [01]; chmod 770 ?; ctime 5 [01]; ctime 6 [23]; home [23]", private, 1),
+        ("", "layout [01]; private [01]; ctime 5 [01]", private, 0),
+        ("", "layout ?; private [23]; ctime 5 [01]; ctime 6 [23]", private, 1),
+        ("", "layout ?; private [23]; ctime 6 [01]; ctime 5 [23]", plain, 1),
+        ("d", "private [01]/d; ctime 5 [01]/d", private, 1),
+        ("d", "private [23]/d; ctime 5 [23]/d; home [23]/d", private, 0),
+        ("d", "private 0/d; chmod 770 ?/d; ctime 5 ?/d; home [01]/d", private, 1),
+    ] {
+        let setup =
+            "private() { chmod 700 $@; setfacl -m u:77:rwx $@; }; home() { setfattr -n trusted.glusterfs.dht.mds -v 0x00000000 $@; }
+            mkdir {0..3}/d; object 01 ?/d; chmod 755 ? ?/d";
+        let mut lab = Lab::new(Format::Gluster, &[PAIR, PAIR], &format!("{setup}; {script}"));
+        assert_eq!(lab.run(0, |bricks| bricks.survey(&|_| {})).unwrap().notes.len(), notes, "{script}");
+        lab.convert();
+        lab.convert();
+        assert_eq!(lab.sh(&format!("getfacl -cn 0/{dir} | xargs")).trim(), expected, "{script}");
     }
 }
 
@@ -200,9 +263,11 @@ fn wide_and_deep_trees_move_whole() {
 
 #[test]
 fn trees_that_cannot_be_bricks_are_refused() {
-    for (script, expected) in
-        [(": > 0/f; ln 0/f outside", "hard links outside"), ("mkdir -p 0/a/.brickraft", "/a/.brickraft: bricks reserve")]
-    {
+    for (script, expected) in [
+        (": > 0/f; ln 0/f outside", "hard links outside"),
+        (": > 0/f; bad 0/f", "bit rot"),
+        ("mkdir -p 0/a/.brickraft", "/a/.brickraft: bricks reserve"),
+    ] {
         let error = format!("{:#}", Lab::new(Format::Plain, &[&[Role::Data]], script).root().unwrap_err());
         assert!(error.contains(expected), "{error}");
     }

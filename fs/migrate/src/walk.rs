@@ -1,11 +1,12 @@
 //! Walks the namespace of the old bricks, many directories at a time, and lays out each object in the new ones.
 
+use crate::damage::DamagedFiles;
 use crate::format::{Format, LOST_AND_FOUND, SHARDS, SHARDS_ID, WORK, join, show};
 use crate::layout::{Layout, NewDir};
 use crate::migration::{Migration, Report, Role};
 use crate::names::{Listing, Object};
 use crate::protocol::{DEPTH_MAX, MESSAGE_BYTES, Query};
-use crate::replicas::{Directory, Replica, directory, versions};
+use crate::replicas::{Directory, Replica, Unusable, directory};
 use crate::shards::Content;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_vocabulary::fop::{Gfid, NAME_BYTES_MAX};
@@ -41,11 +42,13 @@ pub(crate) struct Walk<'a> {
     linked: HashMap<FileKey, (Gfid, u64)>,
     /// The bricks and inodes of directories that bricks have under different names.
     renamed: HashSet<(usize, u64)>,
+    damaged: DamagedFiles,
     report: Report,
 }
 
 impl<'a> Walk<'a> {
     pub(crate) fn run(migration: &'a Migration<'a>, mut layout: Layout<'a>, progress: &dyn Fn(&Report)) -> Result<Report> {
+        migration.require_damage_marks()?;
         let plan = migration.plan;
         let has_root =
             |brick: &usize| plan.job.from == Format::Gluster || (plan.bricks[*brick].group, plan.bricks[*brick].role) == (0, Role::Data);
@@ -58,10 +61,20 @@ impl<'a> Walk<'a> {
         let old = directory(plan, &roots).context("no brick has a root directory")?;
         let report = Report { root: old.attributes.clone(), ..Report::default() };
         let stack = vec![Pending { path: Bytes::new(), depth: 0, locations: locations(roots), old, new: layout.root() }];
-        let mut walk = Self { migration, layout, stack, trusted_for_shards, linked: HashMap::new(), renamed: HashSet::new(), report };
+        let mut walk = Self {
+            migration,
+            layout,
+            stack,
+            trusted_for_shards,
+            linked: HashMap::new(),
+            renamed: HashSet::new(),
+            damaged: DamagedFiles::default(),
+            report,
+        };
         while !walk.stack.is_empty() {
             walk.list_some(progress)?;
         }
+        walk.damaged.refuse()?;
         walk.layout.queue.flush()?;
         if let Some(((_, inode, _), _)) = walk.linked.iter().find(|(_, (_, missing))| *missing > 0 && plan.job.from == Format::Plain) {
             bail!(
@@ -99,6 +112,10 @@ impl<'a> Walk<'a> {
         for dir in dirs {
             if dir.old.is_split {
                 self.report.split_brain(format!("{}: the directory has its newest owner, mode and attributes", show(&dir.path)));
+            } else if let Some(brick) = dir.old.chosen {
+                let (path, brick) = (show(&dir.path), &self.migration.plan.bricks[brick]);
+                self.report
+                    .note(format!("check the permissions of {path}: the bricks disagree, and it gets the owner and mode on {brick}"));
             }
             self.layout.finish_dir(&dir.new, &dir.old.attributes);
             self.layout.queue.flush_if_full()?;
@@ -128,13 +145,11 @@ impl<'a> Walk<'a> {
             if object.is_dir {
                 object.replicas.retain(|replica| !object.is_renamed || self.renamed.insert((replica.brick, replica.node.inode)));
                 self.add_dir(dir, name, &mut count, object.replicas)?;
-            } else if let Some(heads) = versions(self.migration.plan, &object.replicas) {
+            } else {
+                let contents = self.contents(&dir.path, name, &mut object)?.into_iter().enumerate();
                 let names = object.replicas.iter().map(|replica| replica.node.names + u64::from(object.is_renamed)).max().unwrap_or(1);
                 let keys = |version| object.replicas.iter().map(|replica| (replica.brick, replica.node.inode, version)).collect::<Vec<_>>();
-                let contents = self.migration.contents(object.id, heads, &self.trusted_for_shards)?.into_iter().enumerate();
                 files.extend(contents.map(|(version, content)| (content, keys(version), names)));
-            } else {
-                self.report.note(format!("left out: {}: only an arbiter has it, without data", show(&join(&dir.path, name))));
             }
         }
         files.sort_by_key(|(content, ..)| Reverse(content.head.attributes.mtime));
@@ -143,6 +158,18 @@ impl<'a> Walk<'a> {
             self.add_file(dir, &name, &content, &keys, names)?;
         }
         Ok(())
+    }
+
+    /// The versions of a file. Reports why it has none, and its damaged copies.
+    fn contents(&mut self, dir: &[u8], name: &[u8], file: &mut Object) -> Result<Vec<Content>> {
+        let (plan, path) = (self.migration.plan, || show(&join(dir, name)));
+        let on_damage = |copy: &Replica| self.report.note(format!("bit rot: {}: a good copy replaces {}", path(), copy.location(plan)));
+        match self.migration.contents(file, &self.trusted_for_shards, on_damage)? {
+            Ok(contents) => return Ok(contents),
+            Err(Unusable::OnlyOnArbiter) => self.report.note(format!("left out: {}: only an arbiter has it, without data", path())),
+            Err(Unusable::Damaged(copy)) => self.damaged.add(&path(), &copy),
+        }
+        Ok(Vec::new())
     }
 
     /// `count` objects have already been given this name, or one that is derived from it.

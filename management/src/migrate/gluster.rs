@@ -21,6 +21,9 @@ const IGNORED: [&str; 6] = [
     "features.shard-block-size",
 ];
 
+/// Options that must not be left behind because of a value that we do not accept.
+const PERMISSIONS: [&str; 5] = ["server.root-squash", "server.all-squash", "server.anonuid", "server.anongid", "features.read-only"];
+
 /// A stopped volume of GlusterFS.
 #[derive(Debug)]
 pub(super) struct Definition {
@@ -117,6 +120,7 @@ impl Definition {
             Err(e) => {
                 let why = e.to_string().replace(char::is_control, "?");
                 ensure!(!key.starts_with("auth."), "{why}; without that option more clients could mount, so change it in GlusterFS first");
+                ensure!(!PERMISSIONS.contains(&key), "{why}; that option limits what users may do, so change it in GlusterFS first");
                 self.notes.push(format!("an option: {why}"));
             }
         }
@@ -180,6 +184,7 @@ mod tests {
             ("count=999999999999", "`brick-3`"),
             ("brick-1=other", "other is missing"),
             ("volume-id=1", "`volume-id`"),
+            ("server.anongid=-2", "limits what users may do"),
             ("auth.allow=10.0.0.0/99", "more clients could mount"),
         ] {
             let error = read(line).unwrap_err().to_string();

@@ -4,6 +4,7 @@ mod data;
 mod phases;
 mod reach;
 mod read;
+mod signature;
 pub(crate) mod tree;
 
 pub use reach::Reach;
@@ -124,6 +125,7 @@ impl Session {
             Request::List { dirs, after } => return Ok(encode(&read::list(tree, job.from, &dirs, after, &mut self.listing)?)),
             Request::Find(queries) => return Ok(encode(&read::find(tree, job.from, &queries)?)),
             Request::Read(transfers) => return Ok(encode(&data::read(tree, transfers)?)),
+            Request::Verify(paths) => return Ok(encode(&tree.map(&paths, |tree, path| signature::verify(tree, path, step))?)),
             Request::Begin { brick, incarnation } => self.staging = Some((job, phases::begin(tree, path, job, brick, incarnation)?)),
             Request::Apply(ops) => tree.apply_all(&ops)?,
             Request::Copy(transfers) => transfers.into_iter().try_for_each(|transfer| data::copy(tree, transfer))?,

@@ -1,8 +1,8 @@
 //! Reads the objects of a brick in its old format.
 
 use super::tree::{Object, Tree};
-use crate::format::{FAR, Format, TIMES, join, parse_place, show};
-use crate::protocol::{Attributes, DEPTH_MAX, MESSAGE_BYTES, Node, Page, Query};
+use crate::format::{DHT_LAYOUT, FAR, Format, TIMES, join, parse_place, show};
+use crate::protocol::{Attributes, DAMAGED, DEPTH_MAX, IN_LAYOUT, MESSAGE_BYTES, Node, Page, Query};
 use anyhow::{Context, Result, ensure};
 use brickraft_brick::heal::XATTRS_BYTES_MAX;
 use brickraft_vocabulary::fop::Gfid;
@@ -126,7 +126,11 @@ fn read_xattrs(object: &Object, format: Format, node: &mut Node) -> Result<()> {
             name != XATTR_LAYOUT,
             "it is a striped file of a brickraft volume; converting those is not supported yet, so copy it through a mount"
         );
-        if name == format.id_xattr() && format != Format::Plain {
+        ensure!(name != b"trusted.glusterfs.cs.remote"[..], "cloudsync has moved its data off the brick; read it in GlusterFS first");
+        // A plain tree may be a part of a former brick.
+        if name == b"trusted.bit-rot.bad-file"[..] && format != Format::Brickraft {
+            node.mark(DAMAGED);
+        } else if name == format.id_xattr() && format != Format::Plain {
             node.id = object.get(&name)?[..].try_into().ok().map(Gfid);
         } else if format == Format::Gluster && format.owns_xattr(&name) {
             read_gluster_xattr(object, &name, node).with_context(|| format!("invalid attribute {}", name.escape_ascii()))?;
@@ -155,6 +159,7 @@ fn read_gluster_xattr(object: &Object, name: &[u8], node: &mut Node) -> Result<(
                 *time = (value.try_get_i64()?, value.try_get_u64()?.min(999_999_999) as u32);
             }
         }
+        DHT_LAYOUT if object.get(name)?.iter().skip(8).any(|byte| *byte != 0) => node.mark(IN_LAYOUT),
         b"trusted.glusterfs.dht.linkto" => node.links_to_group = true,
         b"trusted.glusterfs.dht.mds" => node.is_metadata_home = true,
         b"trusted.glusterfs.shard.file-size" if node.attributes.kind() == FileType::RegularFile => {

@@ -1,0 +1,30 @@
+//! Verifies a file against the signature that GlusterFS's bit-rot daemon gave it.
+
+use super::tree::{Step, Tree};
+use crate::format::show;
+use anyhow::{Context, Result};
+use rustix::fs::{FileType, OFlags};
+use sha2::{Digest, Sha256};
+use std::io::Read;
+
+/// The type of hash in one byte, the version that was signed in eight, and the hash.
+const SIGNATURE: &[u8] = b"trusted.bit-rot.signature";
+/// Begins with the current version of the data.
+const VERSION: &[u8] = b"trusted.bit-rot.version";
+const TYPE_SHA256: u8 = 1;
+
+/// False only if the file has a signature of its current version, and other data. `progress` is called for each block.
+pub(super) fn verify(tree: &Tree<'_>, path: &[u8], progress: Step<'_>) -> Result<bool> {
+    let object = tree.object(path, FileType::Unknown)?;
+    let (signature, version) = (object.get(SIGNATURE)?, object.get(VERSION)?);
+    let current = || signature.strip_prefix(&[TYPE_SHA256])?.strip_prefix(version.get(..8)?)?.get(..32);
+    let Some(expected) = current() else { return Ok(true) };
+    let (mut file, mut hash, mut block) = (tree.file(path, OFlags::RDONLY)?, Sha256::new(), vec![0; 1 << 20]);
+    loop {
+        match file.read(&mut block).with_context(|| format!("read {}", show(path)))? {
+            0 => return Ok(hash.finalize()[..] == *expected),
+            length => hash.update(&block[..length]),
+        }
+        progress()?;
+    }
+}
