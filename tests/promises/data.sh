@@ -88,6 +88,38 @@ fill_groups() {
     for i in $(seq 8); do mv "$1/d$i/moves" "$1/d$((i + 8))/moved"; ln "$1/d$i/stays" "$1/d$((i + 8))/linked"; done
     mv "$1/d1" "$1/d2/below"
 }
+# Since 0.3.0: striped files and quotas. units FROM TO: MiBs that differ from each other, and compress well.
+units() { for n in $(seq "$1" "$2"); do yes "unit $n" | head -c 1M; done; }
+write_at() { dd of="$1" bs=1M seek="$2" iflag=fullblock oflag=seek_bytes conv=notrunc,fsync status=none; }
+fill_stripes() {
+    mkdir "$1"
+    { units 1 8; echo end; } > "$1/dense"; ln "$1/dense" "$1/linked"
+    # Its chunks are shorter than their shares of its size.
+    echo first | write_at "$1/sparse" 5000000; echo last | write_at "$1/sparse" 7000000; truncate -s 10M "$1/sparse"
+    units 1 7 > "$1/regrown"; truncate -s 4500000 "$1/regrown"; echo again | write_at "$1/regrown" 6000000; echo more >> "$1/regrown"
+}
+change_stripes() {
+    for file in "$1"/{dense,sparse,regrown}; do units 20 21 | write_at "$file" 7500000; truncate -s 9000000 "$file"; done
+}
+quotas() { br volume quota wide list; br volume quota wide list-objects; }
+has_quotas() { quotas | diff -b quotas.txt -; }
+make_tenants() {
+    br volume set wide features.shard-block-size 4MB
+    attach wide; fill_stripes wide/large; mkdir wide/small; numbers 1 1000 > wide/small/file; detach wide
+    [ "$(find c/wide.*/.brickraft/far -type f -name '????737472697065*' | wc -l)" -ge 12 ] || fail "the files are not striped"
+    br volume quota wide enable
+    br volume quota wide limit-usage /large 1GB 60; br volume quota wide limit-usage /small 64KB; br volume quota wide limit-objects /small 10
+}
+check_tenants() {
+    wait_for has_quotas
+    attach wide
+    units 1 1 | write_at wide/small/more 0 2>&1 | grep -q 'quota exceeded' || fail "the limit on bytes is not enforced"
+    touch wide/small/{1..20} 2>&1 | grep -q 'quota exceeded' || fail "the limit on objects is not enforced"
+    fill_stripes model; change_stripes model; change_stripes wide/large
+    detach wide; attach wide
+    diff -rq model wide/large || fail "the striped files are wrong after a change"
+    detach wide
+}
 make_cluster() {
     truncate -s 4G cluster.img; mkfs.ext4 -q -N 16384 -O ^has_journal cluster.img; cluster_image
     cluster_start
@@ -99,9 +131,12 @@ make_cluster() {
     br volume create grown replica 2 $(bricks grown 1a 2a) force
     for volume in wide grown; do br volume start $volume; wait_for br status; attach $volume; fill_groups $volume; detach $volume; done
     br volume add-brick grown $(bricks grown 2b 3b) force; br volume rebalance grown start --wait
+    if br volume quota --help > /dev/null 2>&1; then make_tenants; fi
     for volume in wide grown; do attach $volume; tree $volume > $volume.txt; detach $volume; done
     wait_for br status
     definitions > definitions.txt
+    # Usage is counted in the background.
+    if grep -q ^large wide.txt; then sleep 10; quotas > quotas.txt; fi
     "$program" snapshot save /srv/cluster.db
     # All at once, so that no brick leaves its group after the snapshot.
     kill -KILL "${servers[@]}"; wait
@@ -125,6 +160,7 @@ check_cluster() {
         check_volumes "at the $round start"
         definitions | diff definitions.txt - || fail "the definitions are not as they were, at the $round start"
         if br mount 127.0.0.1:wide wide > refused.log 2>&1; then fail "a mount without a credential was admitted"; fi
+        if [ -e quotas.txt ] && [ $round = second ]; then check_tenants; fi
         cluster_stop
     done
 }
@@ -140,6 +176,7 @@ check_cluster_backup() {
     wait_for br status
     br cluster secure; rm c/app.credential; br credential create app2 --read-only --output /srv/c/app.credential
     check_volumes "after the restore"
+    if [ -e quotas.txt ]; then wait_for has_quotas; fi
     cluster_stop
 }
 

@@ -3,9 +3,11 @@
 //! Files are named after the release's commit. For a new one, `data.sh make BINARY NAME.tar.xz` writes its data with its own
 //! program, and `NAME.txt` gets the command lines of its manual. The program itself stays outside the repository: see `upgrade.rs`.
 
+mod bricks_api;
 #[path = "../volume/lab.rs"]
 #[allow(dead_code, reason = "not all of it is used here")]
 mod lab;
+mod outputs;
 #[path = "../support/mod.rs"]
 mod support;
 mod upgrade;
@@ -32,7 +34,7 @@ fn for_each_release(ending: &str, check: fn(&Path)) {
 }
 
 /// A cluster's members, bricks, a backup, and a union's branches with whiteouts, renamed directories and lazy copies. Since 0.2.0 also a
-/// secured cluster with volumes of several groups, and its backup.
+/// secured cluster with volumes of several groups, and its backup. Since 0.3.0 also striped files and quotas.
 #[test]
 fn data_of_each_release_opens_whole() {
     for_each_release(".tar.xz", |archive| {
