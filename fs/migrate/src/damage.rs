@@ -1,4 +1,4 @@
-//! Finds the damaged copies of a file by what GlusterFS's bit-rot detection has left: its scrubber's marks, and its signatures.
+//! Finds the damaged copies of a file by the marks of scrubbers, and by GlusterFS's signatures.
 
 use crate::format::Format;
 use crate::migration::Migration;
@@ -52,8 +52,8 @@ impl DamagedFiles {
     pub(crate) fn refuse(&self) -> Result<()> {
         ensure!(
             self.count == 0,
-            "bit rot has left {} file(s) without a good, current copy: {}. Restore or remove them in GlusterFS. To accept a copy as it \
-             is, remove its attributes trusted.bit-rot.bad-file and trusted.bit-rot.signature on the brick (setfattr -x)",
+            "bit rot has left {} file(s) without a good, current copy: {}. Restore or remove them first. To accept a copy as it is, \
+             remove its attributes trusted.bit-rot.* or trusted.brickraft.sum on the brick (setfattr -x)",
             self.count,
             self.named.join(", ")
         );

@@ -42,8 +42,8 @@ pub(crate) fn tags(plan: &Plan, brick: usize, id: Gfid, attributes: &Attributes)
         let layout = [UNBALANCED, 0, u32::from(first) << 16, u32::from(last) << 16 | 0xffff];
         tags.extend(is_dir.then(|| (DHT_LAYOUT, layout.map(u32::to_be_bytes).concat())));
         tags.extend((id == Gfid::ROOT).then(|| (VOLUME_ID, plan.job.gluster_volume.to_vec())));
-    } else if is_dir && plan.job.from == Format::Plain {
-        // In a former brick, the signature covers the former IDs.
+    } else if plan.job.from == Format::Plain {
+        // In a former brick, a directory's signature covers the former IDs, and a file may have been changed without removing its own.
         tags.push((XATTR_SUM.as_bytes(), Vec::new()));
     }
     tags.into_iter().map(|(name, value)| (name.into(), value.into())).collect()

@@ -1,5 +1,6 @@
 //! Reads the objects of a brick in its old format.
 
+use super::signature::marks_damage;
 use super::tree::{Object, Tree};
 use crate::format::{DHT_LAYOUT, FAR, Format, TIMES, join, parse_place, show};
 use crate::protocol::{Attributes, DAMAGED, DEPTH_MAX, IN_LAYOUT, MESSAGE_BYTES, Node, Page, Query};
@@ -127,8 +128,7 @@ fn read_xattrs(object: &Object, format: Format, node: &mut Node) -> Result<()> {
             "it is a striped file of a brickraft volume; converting those is not supported yet, so copy it through a mount"
         );
         ensure!(name != b"trusted.glusterfs.cs.remote"[..], "cloudsync has moved its data off the brick; read it in GlusterFS first");
-        // A plain tree may be a part of a former brick.
-        if name == b"trusted.bit-rot.bad-file"[..] && format != Format::Brickraft {
+        if marks_damage(object, format, &name)? {
             node.mark(DAMAGED);
         } else if name == format.id_xattr() && format != Format::Plain {
             node.id = object.get(&name)?[..].try_into().ok().map(Gfid);

@@ -1,8 +1,9 @@
-//! Verifies a file against the signature that GlusterFS's bit-rot daemon gave it.
+//! Reads the marks of scrubbers, and verifies a file against the signature that GlusterFS's bit-rot daemon gave it.
 
-use super::tree::{Step, Tree};
-use crate::format::show;
+use super::tree::{Object, Step, Tree};
+use crate::format::{Format, show};
 use anyhow::{Context, Result};
+use brickraft_brick::store::XATTR_SUM;
 use rustix::fs::{FileType, OFlags};
 use sha2::{Digest, Sha256};
 use std::io::Read;
@@ -12,6 +13,15 @@ const SIGNATURE: &[u8] = b"trusted.bit-rot.signature";
 /// Begins with the current version of the data.
 const VERSION: &[u8] = b"trusted.bit-rot.version";
 const TYPE_SHA256: u8 = 1;
+const BAD_FILE: &[u8] = b"trusted.bit-rot.bad-file";
+/// The first byte of our own signature on a copy that did not match it (FORMAT.md).
+const STATE_DAMAGED: u8 = 3;
+
+/// Whether this attribute says that a scrubber has found the copy damaged. A plain tree may be a former brick of either system.
+pub(super) fn marks_damage(object: &Object, format: Format, name: &[u8]) -> Result<bool> {
+    let is_our_signature = format != Format::Gluster && name == XATTR_SUM.as_bytes();
+    Ok((format != Format::Brickraft && name == BAD_FILE) || (is_our_signature && object.get(name)?.starts_with(&[STATE_DAMAGED])))
+}
 
 /// False only if the file has a signature of its current version, and other data. `progress` is called for each block.
 pub(super) fn verify(tree: &Tree<'_>, path: &[u8], progress: Step<'_>) -> Result<bool> {
