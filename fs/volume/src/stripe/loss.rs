@@ -59,10 +59,11 @@ impl<V: Translator> Stripe<V> {
         if !head.sizes.has_unsynced_tail() || self.checkpoints.is_scheduled(file) {
             return Ok(None);
         }
+        // The size may be cached for as long as the head. Otherwise each read(2) would measure the chunks again.
+        let caller = &caller.clone();
         match caller.within(OPTIONAL, || self.groups.find_intact_size(caller, head)) {
             Ok(Some(size)) => {
                 lock(&self.state(file)).health.is_torn = true;
-                caller.answered_under(None);
                 Ok(Some(size))
             }
             Err(ELSEWHERE) => Err(ELSEWHERE),
