@@ -100,15 +100,15 @@ pub(super) fn detach_on_signal(stop: Stop, dir: PathBuf, number: u64) {
     let own = lingering::unique_name(number);
     std::thread::spawn(move || {
         stop.wait();
-        if lingering::unique_name(number) == own {
-            detach_own(&dir, number);
-        }
+        detach_own(&dir, number, own.as_deref());
     });
 }
 
 /// Unmounts `dir` as soon as it is not busy, unless another file system than `number` is there by now.
-pub(super) fn detach_own(dir: &Path, number: u64) {
-    if mounted_on(dir).is_ok_and(|mounted| mounted.is_some_and(|mounted| mounted.device == number)) {
+pub(super) fn detach_own(dir: &Path, number: u64, unique_name: Option<&str>) {
+    if lingering::unique_name(number).as_deref() == unique_name
+        && mounted_on(dir).is_ok_and(|mounted| mounted.is_some_and(|mounted| mounted.device == number))
+    {
         let _ = detach(dir);
     }
 }

@@ -2,7 +2,7 @@
 //! It reads neither, so it also restarts the programs of later releases.
 
 use super::descriptors::{Descriptors, Role, socket_pair};
-use super::{MountArgs, mounted_on, process};
+use super::{MountArgs, lingering, mounted_on, process};
 use crate::signals::Stop;
 use anyhow::{Context, Result, bail};
 use brickraft_fs::killed::is_killed;
@@ -34,8 +34,8 @@ struct Supervisor<'a> {
     stop: Option<Stop>,
     /// What the serving process sent last; empty before the mount.
     kept: Descriptors,
-    /// The mount's `st_dev`.
-    number: Option<u64>,
+    /// The mount's `st_dev`, and the name that tells it from a later mount with the same number.
+    number: Option<(u64, Option<String>)>,
 }
 
 /// Runs serving processes until the unmount.
@@ -81,7 +81,8 @@ impl Supervisor<'_> {
             let status = child.try_wait().context("wait for the mount's process")?;
             while let Ok(descriptors) = Descriptors::receive(socket) {
                 self.kept = descriptors;
-                self.number = self.number.or_else(|| Some(mounted_on(self.dir).ok()??.device));
+                let find = || mounted_on(self.dir).ok()?.map(|mounted| (mounted.device, lingering::unique_name(mounted.device)));
+                self.number = self.number.take().or_else(find);
             }
             if let Some(status) = status {
                 return Ok(status);
@@ -95,8 +96,8 @@ impl Supervisor<'_> {
             }
             if self.stop.take_if(|stop| stop.wanted()).is_some() {
                 // The child may have got the signal too, and a second one would end it before it has delivered its changes.
-                match self.number {
-                    Some(number) => process::detach_own(self.dir, number),
+                match &self.number {
+                    Some((number, name)) => process::detach_own(self.dir, *number, name.as_deref()),
                     None => _ = kill_process(pid, Signal::TERM),
                 }
             }

@@ -36,7 +36,7 @@ pub(super) fn table_source(view: Arc<View>, groups: Weak<Groups>) -> impl Fn(Opt
     }
 }
 
-/// Replays operations of the group `origin` by the newest table. It gives up only when the volume is gone.
+/// Replays operations of the group `origin` by the newest table.
 pub(super) fn replay(
     view: &Arc<View>,
     groups: &Arc<Groups>,
@@ -45,8 +45,7 @@ pub(super) fn replay(
     all: &[Undelivered<'_>],
 ) -> Vec<Result<(), Errno>> {
     let should_retry = &|| {
-        let client = groups.group(origin).map(|group| &group.client().0);
-        if view.is_deleted() || client.is_ok_and(|client| client.is_closed()) {
+        if groups.group(origin).is_ok_and(|group| group.gives_up(view.is_deleted())) {
             return false;
         }
         thread::sleep(ASK_AGAIN);

@@ -149,6 +149,8 @@ struct State {
     is_replaying: bool,
     /// The group had been removed at the last replay, so it has executed no later request.
     is_removed: bool,
+    /// Since when a replay has found that the servers refuse the volume.
+    refused_since: Option<Instant>,
     /// The unmount has begun.
     is_draining: bool,
     is_closed: bool,

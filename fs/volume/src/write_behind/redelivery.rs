@@ -3,9 +3,11 @@
 
 use super::queue::Deferred;
 use super::{Shared, WriteBehind};
+use crate::ClientOptions;
 use crate::distribute::replay::Undelivered;
 use crate::leases::LeaseClient;
 use crate::unsynced::with_data;
+use brickraft_driver as driver;
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Bucket, Errno, Reply};
 use brickraft_vocabulary::pipeline::Request;
@@ -38,7 +40,7 @@ impl<V: LeaseClient> Shared<V> {
         let is_removed = self.volume.is_removed();
         let was_removed = {
             let mut state = self.state();
-            if !state.is_bypassed() && state.queue.has_changes() {
+            if state.trusted.is_none_or(|from| from <= driver::now()) && state.queue.has_changes() {
                 tracing::warn!("a group is unreachable or its files have moved; retrying {}", state.queue.describe());
             }
             state.is_replaying = true;
@@ -71,6 +73,15 @@ impl<V: LeaseClient> WriteBehind<V> {
     pub(crate) fn with_replayer(self, replayer: Replayer) -> Self {
         self.0.replayer.get_or_init(|| replayer);
         self
+    }
+
+    /// Whether a replay should end. Servers that start or are being recovered refuse a volume as if it were deleted, so a refusal counts
+    /// only after the unmount, and once it has lasted for the default timeout.
+    pub(crate) fn gives_up(&self, is_refused: bool) -> bool {
+        let mut state = self.0.state();
+        state.refused_since = is_refused.then(|| state.refused_since.unwrap_or_else(driver::now));
+        let is_final = state.refused_since.is_some_and(|since| driver::since(since) >= ClientOptions::default().op_timeout);
+        state.is_closed || (state.is_draining && is_final)
     }
 
     /// Sends a request of a replay, past the queue and the cache.
