@@ -163,11 +163,11 @@ impl<V: Translator> Replay<'_, V> {
             (Fop::Rename { new_parent, new_name, flags, .. }, Some(at)) if has_pointers => {
                 groups.rename(caller, at, At { parent: *new_parent, name: new_name }, flags & !RENAME_KEEP_PARENT)
             }
-            // These were deferred while the volume had one group, and span buckets.
+            // It was deferred while the volume had one group.
             (Fop::MkDir { gfid, .. }, Some(at)) if has_pointers && gfid.bucket() != at.parent.bucket() => {
                 groups.create_with_gfid(caller, at, op.fop.clone())
             }
-            (Fop::Leave { gfid, .. }, Some(at)) if has_pointers && gfid.bucket() != at.parent.bucket() => {
+            (Fop::Leave { .. }, Some(at)) => {
                 let (parent, name, is_dir) = (at.parent, Bytes::clone(at.name), self.find(op, at)?.ok_or(Errno::ENOENT)? == FileKind::Dir);
                 groups.remove(caller, at, &if is_dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } })
             }

@@ -9,7 +9,7 @@ use crate::leases::LeaseClient;
 use crate::unsynced::with_data;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::{Caller, User};
-use brickraft_vocabulary::fop::{Bucket, Errno, Reply};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Reply};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use bytes::Bytes;
@@ -24,13 +24,15 @@ pub(super) struct Sent {
     pub(super) outcomes: Vec<Outcome>,
 }
 
-const fn is_undelivered(outcome: &Outcome) -> bool {
+/// A removal misses its name if a rebalance has replaced that with a pointer.
+const fn is_undelivered(deferred: &Deferred, outcome: &Outcome) -> bool {
     matches!(outcome, Err(Errno::ENOTCONN | Errno::EREMCHG | Errno::EREMOTE))
+        || matches!((&deferred.fop, outcome), (Fop::Leave { .. }, Err(Errno::ENOENT)))
 }
 
 impl Sent {
     pub(super) fn needs_replay(&self) -> bool {
-        self.outcomes.iter().any(is_undelivered)
+        self.operations.iter().zip(&self.outcomes).any(|(deferred, outcome)| is_undelivered(deferred, outcome))
     }
 }
 
@@ -50,7 +52,7 @@ impl<V: LeaseClient> Shared<V> {
         for Sent { operations, request, outcomes } in &mut batches {
             outcomes.resize(operations.len(), outcomes.last().cloned().unwrap_or(Err(Errno::EIO)));
             for ((deferred, (_, data)), outcome) in operations.iter().zip(with_data(&request.steps, &request.payload)).zip(outcomes) {
-                if is_undelivered(outcome) || (outcome.is_err() && !places.is_empty()) {
+                if is_undelivered(deferred, outcome) || (outcome.is_err() && !places.is_empty()) {
                     let is_in_doubt = *outcome == Err(Errno::ENOTCONN) || (is_removed && !was_removed);
                     let Deferred { fop, time, also, end, .. } = deferred;
                     undelivered.push(Undelivered { fop, data, time: *time, renamed: also, end: *end, is_in_doubt });
