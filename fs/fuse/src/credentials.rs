@@ -27,7 +27,8 @@ impl Credentials {
     }
 
     fn read(&self, file: &str) -> String {
-        fs::read_to_string(format!("/proc/{}/{file}", self.asker.pid)).unwrap_or_default()
+        // The thread's name in there need not be UTF-8.
+        String::from_utf8_lossy(&fs::read(format!("/proc/{}/{file}", self.asker.pid)).unwrap_or_default()).into_owned()
     }
 
     fn field(&self, name: &str) -> &str {

@@ -15,7 +15,6 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::journal::Journal;
-use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,8 +85,6 @@ struct State {
     view: VolumeView,
     /// Parsed from its options, since each read and write asks for it.
     behind: Behind,
-    /// The highest that a server has reported. It does not fall when another server is behind.
-    level: FormatLevel,
     /// Of each group; one at least.
     routes: Vec<Route>,
     /// The server that was the first to answer the last poll.
@@ -152,7 +149,6 @@ impl View {
             has_projects: view.volume.options().has_quotas().into(),
             state: RwLock::new(State {
                 behind: view.volume.options().behind(),
-                level: view.volume.format_level(),
                 view,
                 routes,
                 responsive: server.into(),
@@ -265,7 +261,6 @@ impl View {
             is_plain: volume.is_plain(),
             keep_free: volume.options().keep_free(),
             stripes_from: volume.options().stripes_from(),
-            level: state.level,
         }
     }
 
@@ -279,11 +274,6 @@ impl View {
     pub(super) fn behind(&self, may: bool) -> Behind {
         let options = self.shared.state.read().expect("no panic holds it").behind;
         Behind { writes: options.writes && may, ..options }
-    }
-
-    /// The volume's format level.
-    pub(super) fn format_level(&self) -> FormatLevel {
-        self.shared.state.read().expect("no panic holds it").level
     }
 
     pub(super) fn table_version(&self) -> u64 {
@@ -476,7 +466,6 @@ impl Shared {
             self.turns(&mut state, Service::Deleted);
             return true;
         }
-        state.level = state.level.max(new.volume.format_level());
         let is_newer =
             |a: &VolumeView, b: &VolumeView| (0..a.groups.len()).any(|n| a.groups[n].epoch > b.groups.get(n).map_or(0, |g| g.epoch));
         let (known, told) = (state.view.volume.buckets.version, new.volume.buckets.version);

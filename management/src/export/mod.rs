@@ -276,7 +276,7 @@ impl Export<'_> {
             joined?;
             return Err(io::Error::other(format!("a chunk or the head is missing or too short; the rest is in {}", partial.display())));
         }
-        if meta.is_file() && self.bricks.is_damaged(&from, &layout)? {
+        if meta.is_file() && self.bricks.is_damaged(&from, &layout.0)? {
             let damaged = to.with_file_name(format!("{gfid}.damaged"));
             std::fs::rename(to, &damaged)?;
             let hint = "export it from another brick of its group";

@@ -6,7 +6,6 @@ use brickraft_driver::sync::{RwLock, RwLockReadGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid};
-use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::translator::Translator;
 use std::time::Duration;
 
@@ -23,8 +22,6 @@ pub(crate) struct Known {
     pub(crate) keep_free: u64,
     /// See `features.shard-block-size`; `None`: striping is off.
     pub(crate) stripes_from: Option<u64>,
-    /// The volume's format level.
-    pub(crate) level: FormatLevel,
 }
 
 /// Whoever knows more than the mount: what is known by now, or, given a version, after a search for a newer table.
@@ -63,11 +60,6 @@ impl Map {
 }
 
 impl<V: Translator> Distribute<V> {
-    /// The volume's format level.
-    pub(crate) fn format_level(&self) -> FormatLevel {
-        self.map.known().level
-    }
-
     /// Takes note of changes that were heard of, and follows the files that are open or locked here. To be called now and then.
     pub(crate) fn follow(&self) {
         self.map.learn(false);

@@ -256,8 +256,7 @@ impl Servers {
         let source = move |_| {
             let record = record.lock().unwrap();
             let groups = record.group_numbers().collect();
-            let level = brickraft_vocabulary::level::FormatLevel::NEWEST;
-            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: None, level }
+            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: None }
         };
         Distribute::new(Box::new(source), client)
     }
