@@ -123,7 +123,7 @@ fn a_hung_worker_holds_up_neither_other_prefetches_nor_closing_the_brick() {
     let (started, start) = mpsc::channel();
     assert!(b.store().data.start_prefetch(move || {
         let _ = (started.send(()), hang.recv());
-        Finished::SyncAll { token: 1, result: Ok(()) }
+        Finished::SyncAll { token: 1, generation: 0, result: Ok(()) }
     }));
     start.recv().unwrap();
     assert!(b.store().prefetch(2, Access::Fop(&Fop::GetAttr { gfid: file(1, 1) })));
