@@ -222,6 +222,7 @@ impl Client {
             if closes { (None, CLOSE_TIMEOUT) } else { (Some((op, fop)), self.options.op_timeout) };
         self.persist(caller, told, timeout, |route, features, broken, deadline| match fop {
             Fop::Append { gfid } if features == 0 => Ok(self.write_at_end(caller, *gfid, payload, handle)),
+            Fop::Fsync { gfid: Gfid::FAR, .. } if features == 0 => Ok(Err(Errno::ENOSYS)),
             Fop::Lock { .. } | Fop::KeepLocks { .. } if features & LOCKS == 0 => Ok(self.lock_here(fop)),
             Fop::Changes { .. } | Fop::Inspect { .. } if features & CHANGES == 0 => Ok(Err(Errno::ENOSYS)),
             Fop::Project { .. } if features & PROJECTS == 0 => Ok(Err(Errno::ENOSYS)),

@@ -20,7 +20,7 @@ use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::errseq::WriteErrors;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use claims::{Claims, Stamp, is_tracked};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -173,12 +173,28 @@ impl Unsynced {
 
     /// Syncs the whole group. Losses are recorded in the mount's errors.
     pub(crate) fn sync(&self, caller: &Caller, group: &impl LeaseClient) -> Result<(), Errno> {
-        match self.track(caller, group, &[Step::plain(SYNC_GROUP)], &[], || vec![group.call_as(caller, &SYNC_GROUP, &[])]).pop() {
+        let send = || match group.call_as(caller, &SYNC_GROUP, &[]) {
+            Err(Errno::ENOSYS) => vec![self.sync_each_object(caller, group)],
+            outcome => vec![outcome],
+        };
+        match self.track(caller, group, &[Step::plain(SYNC_GROUP)], &[], send).pop() {
             // The group was removed after its files had been moved.
             Some(Err(Errno::EREMCHG)) => *self.claims() = Claims::default(),
             Some(Err(e)) => return Err(e),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Servers of 0.1.0 cannot sync a whole group.
+    fn sync_each_object(&self, caller: &Caller, group: &impl LeaseClient) -> Outcome {
+        let objects = self.claims().stale_objects(u64::MAX);
+        for gfid in objects {
+            match group.call_as(caller, &Fop::Fsync { gfid, data_only: false }, &[]) {
+                Ok(_) | Err(Errno::ENOENT) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok((Reply::Done, bytes::Bytes::new()))
     }
 }
