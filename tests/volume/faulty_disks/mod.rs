@@ -180,3 +180,17 @@ fn synced_data_survives_faulty_disks() {
         }
     }
 }
+
+#[test]
+fn changes_become_durable_without_an_fsync() {
+    let mut cluster = Cluster::start(BRICKRAFT, Layout { file_systems: ["ext4", "xfs"], groups: 1, copies: 2 }, 0);
+    let data = vec![7; 30_000];
+    std::fs::write(cluster.mount_point().join("file"), &data).expect("write");
+    // Three times `storage.sync-interval`, but half of the time after which the kernel would write back.
+    std::thread::sleep(Duration::from_secs(15));
+    cluster.kill_mount();
+    cluster.cut_power(&BOTH);
+    for host in BOTH {
+        assert!(std::fs::read(cluster.copy(host).0.join("file")).expect("read") == data, "h{} lost the content", host + 1);
+    }
+}
