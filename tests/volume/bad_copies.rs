@@ -151,7 +151,7 @@ fn files_that_are_not_ours_survive_a_heal_and_the_deletion_of_the_volume() {
     }
     crash_and_heal(&mut lab, host);
     wait_for_status(&lab, "0-by-hand");
-    ["stop", "delete"].iter().for_each(|verb| drop(lab.hosts[2].ok(&["--mode=script", "volume", verb, "rep"])));
+    ["stop", "delete"].iter().for_each(|verb| drop(lab.hosts[2].ok(&["volume", verb, "rep"])));
     let kept = output(command(["sh", "-c", "cat lost+found/file lost+found/*/0-by-hand/file"]).current_dir(&brick));
     assert_eq!(text(&kept.stdout), "lost+foundby-hand");
 }
