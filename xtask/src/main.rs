@@ -276,14 +276,16 @@ fn run_suites(names: &[String]) -> Result<()> {
 /// Runs both testers, also if the first one fails.
 fn soak() -> Result<()> {
     const SECONDS: &str = "BRICKRAFT_TESTER_SECONDS";
+    const SEED: &str = "BRICKRAFT_TESTER_SEED";
     prepare_host()?;
+    let seed = std::env::var(SEED).unwrap_or_else(|_| std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().to_string());
     let seconds = std::env::var(SECONDS).unwrap_or_else(|_| "1800".to_owned());
     let results = [["volume", "faulty_disks"], ["fuse", "model"]].map(|tester| {
         run(cargo()
             .args(["test", "--release", "--test"])
             .args(tester)
             .args(["--", "--nocapture", "--skip", UPGRADE_TESTS])
-            .env(SECONDS, &seconds))
+            .envs([(SECONDS, &seconds), (SEED, &seed)]))
     });
     results.into_iter().collect()
 }

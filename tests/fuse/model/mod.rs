@@ -32,7 +32,7 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 fn random_calls_give_the_same_results_as_on_ext4() {
-    let mut seed = setting("BRICKRAFT_TESTER_SEED").unwrap_or_else(|| rand::random::<u32>().into());
+    let mut seed = setting("BRICKRAFT_TESTER_SEED").unwrap_or(1);
     let program = std::env::var("BRICKRAFT_TESTER_BINARY").unwrap_or_else(|_| crate::support::BRICKRAFT.to_owned());
     let (began, duration) = (Instant::now(), Duration::from_secs(setting("BRICKRAFT_TESTER_SECONDS").unwrap_or(60)));
     // The first round always runs to its end, so that a seed replays on a slower machine too.

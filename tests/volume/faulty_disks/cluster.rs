@@ -120,6 +120,15 @@ impl Cluster {
         }
     }
 
+    /// Reboots a host if its file system has shut down or turned read-only, as it may after any I/O error.
+    pub fn reboot_if_read_only(&mut self, host: usize) {
+        if let Err(e) = tempfile::tempfile_in(self.disk(host)) {
+            eprintln!("  h{} is rebooted: {e}", host + 1);
+            self.cut_power(&[host]);
+            self.start_servers(&[host]);
+        }
+    }
+
     pub fn start_servers(&mut self, hosts: &[usize]) {
         hosts.iter().for_each(|&n| self.lab.hosts[n].start());
     }

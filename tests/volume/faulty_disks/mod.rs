@@ -77,6 +77,9 @@ impl Tester {
             eprintln!("  calls failed on {} files, such as {} in {}", failed.len(), file.name, file.history.last().expect("the call"));
             assert!(fault.allows_errors(), "this fault must cause no error");
         }
+        if matches!(fault, Fault::RefusedReads | Fault::RefusedWrites) {
+            self.cluster.reboot_if_read_only(victim);
+        }
         self.cluster.unmount();
         self.workers.iter_mut().flat_map(|worker| &mut worker.files).filter(|file| !file.is_in_doubt).for_each(model::Model::synced);
         self.cluster.wait_in_sync();
@@ -170,7 +173,7 @@ fn synced_data_survives_faulty_disks() {
     let faults = faults.unwrap_or_else(|| panic!("BRICKRAFT_TESTER_FAULTS: choose from {:?}", Fault::ALL));
     let others: String =
         ["BINARY", "FAULTS"].iter().filter_map(|name| Some(format!("BRICKRAFT_TESTER_{name}={} ", variable(name)?))).collect();
-    for seed in number("SEED").unwrap_or_else(|| rand::random::<u32>().into()).. {
+    for seed in number("SEED").unwrap_or(1).. {
         assert!(
             catch_unwind(AssertUnwindSafe(|| run_seed(seed, faults.clone(), deadline))).is_ok(),
             "replay: {others}BRICKRAFT_TESTER_SEED={seed} BRICKRAFT_TESTER_SECONDS=600 cargo test --test volume faulty_disks::synced -- --nocapture"
