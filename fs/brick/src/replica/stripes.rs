@@ -63,6 +63,13 @@ impl Record {
         Ok(Self { is_unsettled: ends_at_size || sizes != stored, is_short: size < sizes.head_size(), layout, sizes })
     }
 
+    /// Keeps the required size of the head within the extents that remain below `size`. A later truncation that cuts no extent
+    /// then needs no change of the record, and a primary of 0.3.0 makes none.
+    fn truncate(&mut self, size: u64) {
+        let ends = self.layout.live().filter(|extent| extent.start < size).map(|extent| extent.end.min(size));
+        self.sizes.record_truncation(ends.max().unwrap_or(0));
+    }
+
     /// See [`Layout::encode`].
     fn store(&self, gfid: Gfid, ends_at_size: bool) -> Fop {
         Fop::SetXattr { gfid, name: Bytes::from_static(XATTR_LAYOUT), value: self.sizes.encode_with(&self.layout, ends_at_size), flags: 0 }
@@ -219,7 +226,7 @@ impl<S: Disk> ReplicaCore<S> {
         if !shrinks {
             return self.settled_record(gfid).map(drop);
         }
-        record.sizes.record_truncation(size);
+        record.truncate(size);
         let ends_at_size = record.layout.overlaps(size, u64::MAX) && !Mutation::KeepTruncatedStripes.is_on();
         self.replicate(gfid, record.store_next_version(gfid, ends_at_size))
     }
@@ -295,7 +302,7 @@ impl<S: Disk> ReplicaCore<S> {
             }
             SizeOp::RollBack { size, mtime } if mtime == attr.mtime && (record.sizes.head_size()..attr.size).contains(&size) => {
                 record.sizes.record_rollback();
-                record.sizes.record_truncation(size);
+                record.truncate(size);
                 self.replicate(gfid, record.store_next_version(gfid, true))?;
                 Ok(Fop::SetAttr { gfid, set: SetAttr { size: Some(size), mtime: Some(self.time_of(r)), ..SetAttr::default() } })
             }
@@ -303,8 +310,7 @@ impl<S: Disk> ReplicaCore<S> {
                 let extent = record.layout.extents.iter_mut().find(|extent| extent.id == id && (extent.start..extent.end).contains(&end));
                 let extent = extent.ok_or(WRONG_LAYOUT)?;
                 (extent.end, extent.has_garbage) = (end, true);
-                // A primary of 0.3.0 does not touch the record when it truncates beyond the extents.
-                record.sizes.record_truncation(end);
+                record.truncate(end);
                 Ok(record.store_next_version(gfid, false))
             }
             _ => Err(WRONG_LAYOUT),
