@@ -120,6 +120,8 @@ impl Cluster {
         words.extend((copies > 1).then(|| ["replica".to_owned(), copies.to_string()]).into_iter().flatten());
         words.extend(servers.iter().map(|n| format!("127.0.0.{}:{}", n + 1, self.disk(*n).join(name).display())));
         self.brickraft(&words.iter().map(String::as_str).chain(["force"]).collect::<Vec<_>>());
+        // A periodic sync could hide a missing fsync.
+        self.brickraft(&["volume", "set", name, "storage.sync-interval", "0"]);
         self.brickraft(&["volume", "start", name]);
         self.in_sync(name);
     }

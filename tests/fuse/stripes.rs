@@ -31,7 +31,10 @@ fn synced_stripes_survive_a_power_cut_and_the_loss_of_others_is_reported() {
     // The heads are in the first group, which keeps its power at first.
     cluster.cut_power(&ALL[1..]);
     cluster.boot(&ALL[1..]);
-    assert_eq!([&synced, &unsynced, &unsynced].map(rustix::fs::fsync), [Ok(()), Err(Errno::IO), Ok(())]);
+    let results = [&synced, &unsynced, &unsynced].map(rustix::fs::fsync);
+    // On a slow machine the mount's checkpoint comes before the power cut.
+    let is_whole = fs::read(cluster.mount("v", "c", "rw").dir.join("unsynced")).is_ok_and(|data| data.ends_with(&vec![2; 3 * MIB]));
+    assert_eq!(results, [Ok(()), if is_whole { Ok(()) } else { Err(Errno::IO) }, Ok(())]);
     cluster.cut_power(ALL);
     cluster.boot(ALL);
     assert!(fs::read(theirs.dir.join("synced")).expect("read") == vec![1; 14 * MIB]);
@@ -98,6 +101,19 @@ fn a_power_cut_of_the_chunks_leaves_a_prefix_or_all_of_a_renamed_file() {
     assert!(left.len() >= 9 * MIB && left == vec![1; left.len()], "{} bytes are left", left.len());
     run(command(["sh", "-ec", "echo more >>log; sync log"]).current_dir(&mount.dir));
     assert!(fs::read(mount.dir.join("log")).expect("read") == [&left[..], b"more\n"].concat());
+}
+
+#[test]
+fn a_file_that_is_truncated_in_steps_is_not_taken_for_damaged() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, ALL);
+    let [ours, theirs] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    let file = File::create(ours.dir.join("file")).expect("create");
+    (0..12).try_for_each(|number| write_mib(&file, number, 1)).and_then(|()| file.sync_all()).expect("write");
+    for len in [10, 8, 6, 1, 0].map(|mib| mib * MIB) {
+        file.set_len(len as u64).expect("truncate");
+        assert!(fs::read(theirs.dir.join("file")).expect("read") == vec![1; len], "at {len} bytes");
+    }
 }
 
 #[test]
