@@ -44,6 +44,8 @@ pub struct Model {
     pub history: Vec<String>,
     content: Vec<u8>,
     unsynced: Vec<Undo>,
+    /// The data of unsynced appends. After the loss of an earlier change they land wherever the file then ends.
+    appends: Vec<Vec<u8>>,
 }
 
 impl Model {
@@ -66,6 +68,11 @@ impl Model {
         self.content[offset..end].copy_from_slice(data);
     }
 
+    pub fn append(&mut self, data: &[u8]) {
+        self.write(self.content.len(), data);
+        self.appends.push(data.to_vec());
+    }
+
     pub fn truncate(&mut self, offset: usize) {
         let size = self.content.len();
         self.content.append(&mut vec![0; offset.saturating_sub(size)]);
@@ -78,6 +85,7 @@ impl Model {
 
     pub fn synced(&mut self) {
         self.unsynced.clear();
+        self.appends.clear();
         self.may_be_missing = false;
     }
 
@@ -98,6 +106,9 @@ impl Model {
         let undos = if self.is_in_doubt { &self.unsynced[..] } else { &[] };
         let size = self.content.len();
         let (min, max) = undos.iter().fold((size, size), |(min, max), undo| (min.min(undo.size), max.max(undo.size)));
+        let appends = if self.is_in_doubt { &self.appends[..] } else { &[] };
+        let max = max + appends.iter().map(Vec::len).sum::<usize>();
+        let is_appended = |at: usize| at >= min && appends.iter().any(|data| data[..data.len().min(PERIOD_BYTES)].contains(&found[at]));
         if !(min..=max).contains(&found.len()) {
             return Err(format!("its size is {}, not in {min}..={max}", found.len()));
         }
@@ -106,8 +117,10 @@ impl Model {
             has(0, &self.content) || undos.iter().any(|undo| has(undo.offset, &undo.bytes)) || (at >= size && bytes == [0])
         };
         let odd_blocks = (0..).step_by(4096).zip(found.chunks(4096)).filter(|(at, block)| !is_allowed(*at, block));
-        let wrong: Vec<_> =
-            odd_blocks.flat_map(|(at, block)| at..at + block.len()).filter(|&at| !is_allowed(at, &found[at..=at])).collect();
+        let wrong: Vec<_> = odd_blocks
+            .flat_map(|(at, block)| at..at + block.len())
+            .filter(|&at| !is_allowed(at, &found[at..=at]) && !is_appended(at))
+            .collect();
         let (Some(first), Some(last)) = (wrong.first(), wrong.last()) else { return Ok(()) };
         let zeros = wrong.iter().filter(|&&at| found[at] == 0).count();
         Err(format!("{} bytes in {first}..={last} of {} are wrong; {zeros} of them are zeros", wrong.len(), found.len()))
@@ -124,4 +137,6 @@ fn only_unsynced_changes_may_be_lost_and_only_after_an_error() {
     model.is_in_doubt = true;
     assert!(["abc", "abcY", "abX\0"].iter().all(|found| model.compare(found.as_bytes()).is_ok()));
     assert!(["ab", "ab\0Y", "aXXY", "abXY\0"].iter().all(|found| model.compare(found.as_bytes()).is_err()));
+    model.append(b"Z");
+    assert!(model.compare(b"abcZ").is_ok() && model.compare(b"abZ").is_err());
 }

@@ -132,7 +132,10 @@ impl Worker {
         match *op {
             Op::Create { len } | Op::Append { len } => {
                 let data = file_data(&mut self.rng, len);
-                model.write(model.content().len(), &data);
+                match op {
+                    Op::Append { .. } => model.append(&data),
+                    _ => model.write(0, &data),
+                }
                 open()?.write_all(&data)
             }
             Op::Write { offset, len } => {
