@@ -409,21 +409,21 @@ fn directories_that_a_walk_has_removed_are_not_prefetched() {
 }
 
 #[test]
-fn a_first_read_carries_the_open_and_leaves_the_file_open_once() {
+fn an_open_and_its_read_wait_for_one_request_and_leave_the_file_open_once() {
     let (primary, mounts) = mounts_with_tree();
     let files: Vec<Gfid> = children(&mounts[1], Gfid::ROOT).into_iter().flat_map(|dir| children(&mounts[1], dir)).collect();
     let counts = || {
         mounts.iter().for_each(|mount| mount.0.settle(&Caller::process(), &Needs::all()).unwrap());
-        (*primary.open.lock().unwrap(), primary.late.load(Ordering::Relaxed))
+        (*primary.open.lock().unwrap(), primary.requests.load(Ordering::Relaxed))
     };
     let before = counts();
     for &gfid in &files {
         mounts[1].in_order(&[Fop::Open { gfid, flags: 0 }, Fop::GetAttr { gfid }].map(Step::plain), &[]).unwrap();
         assert_eq!(mounts[1].call(&Fop::Read { gfid, offset: 0, len: 4096 }, &[]).unwrap().1, "text");
     }
-    let (open, deferred) = counts();
+    let (open, requests) = counts();
     assert_eq!(open - before.0, files.len().cast_signed());
-    assert!(deferred - before.1 < files.len(), "each open was sent by itself");
+    assert!(requests - before.1 <= files.len(), "{} requests for {} files", requests - before.1, files.len());
 }
 
 #[test]
