@@ -414,7 +414,7 @@ fn an_open_and_its_read_wait_for_one_request_and_leave_the_file_open_once() {
     let files: Vec<Gfid> = children(&mounts[1], Gfid::ROOT).into_iter().flat_map(|dir| children(&mounts[1], dir)).collect();
     let counts = || {
         mounts.iter().for_each(|mount| mount.0.settle(&Caller::process(), &Needs::all()).unwrap());
-        (*primary.open.lock().unwrap(), primary.requests.load(Ordering::Relaxed))
+        (*primary.open.lock().unwrap(), primary.requests.load(Ordering::Relaxed) + primary.reads.lock().unwrap().0)
     };
     let before = counts();
     for &gfid in &files {

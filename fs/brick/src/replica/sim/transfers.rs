@@ -26,7 +26,8 @@ fn the_role_goes_round_under_load_and_no_brick_leaves() {
         for _ in 0..10 {
             let before = w.config.clone();
             w.run_until("the start of a transfer", LIMIT, start);
-            w.run_until("another primary", ms(500), |w| w.config.primary != before.primary);
+            // An operation that has overtaken its configuration is sent again after 250 ms, and the forwarded ones behind it after 500.
+            w.run_until("another primary", ms(750), |w| w.config.primary != before.primary);
             assert_ne!(w.config.incarnations[&before.primary], before.incarnations[&before.primary]);
             let time = w.rng.random_range(0..300);
             w.run_for(ms(time));

@@ -124,7 +124,8 @@ impl DirStore {
         moved
     }
 
-    /// Saves the directories of ours that lie somewhere below a stranger: they go to limbo.
+    /// Saves the directories of ours that lie somewhere below a stranger: they go to limbo. Our files lose their links there, which
+    /// would count as names; the index keeps them.
     fn rescue(&mut self, dir: &File, name: &[u8], depth: u32) -> Res<()> {
         const DEPTH_MAX: u32 = 256;
         if depth == DEPTH_MAX || !sys::is_dir(&sys::stat_at(dir, name)?) {
@@ -133,6 +134,9 @@ impl DirStore {
         let inner = sys::open_dir(dir, name)?;
         for child in sys::list_all(&inner)? {
             if !sys::is_dir(&sys::stat_at(&inner, &child)?) {
+                if self.heal_entry(STRANGER, &inner, &child)?.is_some_and(|entry| entry.gfid != STRANGER) {
+                    sys::unlink(&inner, &child)?;
+                }
                 continue;
             }
             if let Some(gfid) = At::Path(&inner, &child).gfid()?
