@@ -64,6 +64,9 @@ async fn scrub(world: &World, files: &[(Gfid, Bytes)]) {
 pub async fn play() {
     let (world, replica) = (World::new(Workload::random(false)), *pick(&[2, 2, 3]));
     world.start_volume(*pick(&[1, 2]), replica).await;
+    // A power cut starts the mounts of the general workload.
+    let workload = world.workload.clone();
+    visit(os::add_host(), move |mount| workload.prepare(mount)).await.expect("nothing has failed");
     let create_all = |mount: &Mount| (0..FILES).map(|number| create(mount, number)).collect::<Result<Vec<_>>>();
     let files = visit(os::add_host(), move |mount| create_all(mount)).await.expect("nothing has failed");
     scrub(&world, &files).await;
