@@ -392,7 +392,8 @@ impl MetadataCache {
 
     fn doubt(&mut self, dir: Gfid) {
         let dir = &mut self.entry(dir).dir;
-        (dir.is_whole, dir.next) = (false, None);
+        // A listing that continued from a known position would make the names whole again, without those in doubt.
+        (dir.is_whole, dir.next, dir.order) = (false, None, None);
     }
 
     /// Whether a directory's attributes and listing are cached.
