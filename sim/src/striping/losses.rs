@@ -44,8 +44,8 @@ fn copy(mount: &Mount, disturb: impl FnOnce()) -> Result<()> {
     }
 }
 
-/// The writer's host dies while one server does not hear it, or together with all servers.
-async fn crash_while_copying(world: &World) {
+/// The writer's host dies while one server does not hear it, or together with all servers. Returns whether they died.
+async fn crash_while_copying(world: &World) -> bool {
     let (host, deaf): (Host, Option<Host>) = (os::add_host(), chance(0.7).then(|| pick(&world.servers).host));
     let (process, (disturbed, has_begun), (alive, died)) =
         (os::spawn_process(host, "copier"), oneshot::channel(), oneshot::channel::<()>());
@@ -70,18 +70,29 @@ async fn crash_while_copying(world: &World) {
         world.servers.iter().for_each(|server| net::power_on(server.host));
         world.servers.iter().for_each(Server::start);
     }
+    // A cut would keep the server from ever learning that the connection is dead.
+    deaf.into_iter().for_each(|server| net::mend(host, server));
     net::expire_half_open();
     task::sleep(random_ms(8_000, 9_000)).await;
     operator::wait_until_healthy().await;
+    deaf.is_none()
 }
 
 /// Checks what the crash has left, extends it, and completes the copy.
-fn resume(mount: &Mount) -> Result<()> {
+fn resume(mount: &Mount, disks_lost_power: bool) -> Result<()> {
     let renamed = mount.lookup(Gfid::ROOT, "copy");
     let attr = renamed.clone().or_else(|_| mount.lookup(Gfid::ROOT, "part"))?;
     let (size, looks_complete) = (attr.size as usize, renamed.is_ok() || attr.mtime == MTIME);
     require!(size >= if looks_complete { COMPLETE } else { SYNCED }, "the crash has left only {attr:?}");
     let (user, mut model) = ((mount, mount.open(attr.gfid, 0)?), content(size));
+    if disks_lost_power && !looks_complete {
+        // A simulated disk may keep the size of a chunk without its unsynced sectors, as ext4 may with data=writeback.
+        for at in (SYNCED..size).step_by(MIB) {
+            let found = mount.read_at(&user.1, at as u64, MIB.min(size - at) as u32)?;
+            require!(found.iter().all(|byte| [0, BYTE].contains(byte)), "bytes from {at} on were never written");
+            model[at..at + found.len()].copy_from_slice(&found);
+        }
+    }
     (STRIPED..size).step_by(MIB).try_for_each(|at| compare(&user, &model, at, MIB.min(size - at)))?;
     write(&user, &mut model, chance(0.5).then_some(size), 10)?;
     writes_keep_their_order::check(mount, &user.1, &model)?;
@@ -120,8 +131,8 @@ fn read_damaged(mount: &Mount, is_lost: bool) -> Result<()> {
 
 /// Needs a healthy volume of several groups, and leaves no file in it.
 pub(super) async fn play(world: &World) {
-    crash_while_copying(world).await;
-    visit(os::add_host(), |mount| check_result(resume(mount))).await;
+    let disks_lost_power = crash_while_copying(world).await;
+    visit(os::add_host(), move |mount| check_result(resume(mount, disks_lost_power))).await;
     let group = pick(&operator::layout().await).clone();
     let victims = if chance(0.5) { &group[..] } else { &group[..1] };
     let is_lost = cut_chunks(world, victims) && victims.len() == group.len();

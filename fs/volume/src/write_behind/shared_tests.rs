@@ -409,6 +409,18 @@ fn directories_that_a_walk_has_removed_are_not_prefetched() {
 }
 
 #[test]
+fn a_name_whose_removal_failed_during_a_listing_is_still_found() {
+    let (_primary, mounts) = mounts_with_tree();
+    let (mount, parent) = (&mounts[1], Gfid::ROOT);
+    children(mount, parent);
+    let entries: Vec<_> = pages(mount, parent, true).flat_map(Result::unwrap).collect();
+    let name = entries[0].name.clone();
+    assert_eq!(mount.call(&Fop::RmDir { parent, name: name.clone() }, &[]), Err(Errno::ENOTEMPTY));
+    mount.call(&Fop::ReadDir { gfid: parent, cookie: entries[1].cookie, bytes: 1 << 16, plus: true }, &[]).unwrap();
+    mount.call(&Fop::Lookup { parent, name }, &[]).unwrap();
+}
+
+#[test]
 fn an_open_and_its_read_wait_for_one_request_and_leave_the_file_open_once() {
     let (primary, mounts) = mounts_with_tree();
     let files: Vec<Gfid> = children(&mounts[1], Gfid::ROOT).into_iter().flat_map(|dir| children(&mounts[1], dir)).collect();
