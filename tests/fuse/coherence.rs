@@ -57,6 +57,31 @@ fn a_listing_continues_through_another_mount_and_misses_nothing_after_a_failover
 }
 
 #[test]
+fn a_listing_does_not_continue_in_an_older_one_that_the_kernel_has_cached() {
+    let (_cluster, [mount]) = mounted();
+    let offsets = |dir: &File| {
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut entries = RawDir::new(dir, &mut buffer);
+        std::iter::from_fn(|| entries.next().map(|entry| entry.expect("getdents").next_entry_cookie())).collect::<Vec<_>>()
+    };
+    let open = || {
+        // The previous descriptor is released in the background, and the mount needs some time to get its lease.
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        File::open(&mount.dir).expect("open")
+    };
+    for files in 1..=10 {
+        let caching = open();
+        offsets(&caching);
+        File::create(mount.dir.join(files.to_string())).expect("create");
+        let after_dots = offsets(&open())[1];
+        drop(caching);
+        let rest = open();
+        seek(&rest, SeekFrom::Start(after_dots)).expect("lseek");
+        assert_eq!(offsets(&rest).len(), files);
+    }
+}
+
+#[test]
 fn a_change_of_attributes_does_not_hide_a_write_of_another_mount() {
     let (_cluster, mounts) = mounted::<2>();
     let open = |mount: &Mount| File::options().read(true).write(true).create(true).truncate(true).open(mount.dir.join("file"));

@@ -163,7 +163,13 @@ impl Dirs {
 }
 
 impl Edge {
-    /// While nobody else changes anything the kernel keeps listings. It drops one by itself when something is changed here.
+    /// A directory whose names are about to change. The kernel would still serve its old listing to a descriptor that seeks into it.
+    pub(super) fn dir_to_change(&self, ino: INodeNo) -> Res<Gfid> {
+        self.nodes.drop_listing(ino);
+        self.nodes.gfid(ino)
+    }
+
+    /// While nobody changes a directory the kernel keeps its listing.
     pub(super) fn open_listing(&self, ino: INodeNo) -> Open {
         let state = |dir| (self.volume.undisturbed_in(dir), self.volume.order_of(dir), self.errors(dir));
         let (alone, order, errors) = self.nodes.gfid(ino).map(state).unwrap_or_default();

@@ -105,7 +105,7 @@ impl FileSystem for Edge {
 
     fn make_node(&self, asker: Asker, (parent, name): Name<'_>, kind: FileKind, (mode, umask): (u32, u32), rdev: u64) -> Res<Entry> {
         let caller = &asker.caller();
-        let (parent, given, name) = (self.nodes.gfid(parent)?, name, Bytes::copy_from_slice(name));
+        let (parent, given, name) = (self.dir_to_change(parent)?, name, Bytes::copy_from_slice(name));
         let (gfid, mode, User { uid, gid }) = (Self::new_gfid(parent, &name, kind), mode & 0o7777, asker.user);
         let make = |fop| self.make(caller, fop, umask);
         let made = match kind {
@@ -117,7 +117,7 @@ impl FileSystem for Edge {
 
     fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
         let caller = &asker.caller();
-        let (parent, name) = (self.nodes.gfid(parent)?, Bytes::copy_from_slice(name));
+        let (parent, name) = (self.dir_to_change(parent)?, Bytes::copy_from_slice(name));
         let (gfid, User { uid, gid }) = (Self::new_gfid(parent, &name, FileKind::Symlink), asker.user);
         self.make(caller, Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0)
             .map(|attr| self.entry(caller, attr))
@@ -125,27 +125,27 @@ impl FileSystem for Edge {
 
     fn link(&self, asker: Asker, ino: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
         let caller = &asker.caller();
-        let (gfid, parent) = (self.nodes.gfid(ino)?, self.nodes.gfid(parent)?);
+        let (gfid, parent) = (self.nodes.gfid(ino)?, self.dir_to_change(parent)?);
         let fop = Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) };
         attr_of(&fop, self.apply(caller, &fop, &[])?).map(|attr| self.entry(caller, attr))
     }
 
     fn unlink(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
-        let parent = self.nodes.gfid(parent)?;
+        let parent = self.dir_to_change(parent)?;
         self.apply(caller, &Fop::Unlink { parent, name: Bytes::copy_from_slice(name) }, &[]).map(drop)
     }
 
     fn rmdir(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
-        let parent = self.nodes.gfid(parent)?;
+        let parent = self.dir_to_change(parent)?;
         let name = Bytes::copy_from_slice(name);
         self.apply(caller, &Fop::RmDir { parent, name: name.clone() }, &[]).map(|_| self.nodes.removed(&(parent, name)))
     }
 
     fn rename(&self, asker: Asker, from: Name<'_>, to: Name<'_>, flags: u32) -> Res<()> {
         let caller = &asker.caller();
-        let (parent, new_parent) = (self.nodes.gfid(from.0)?, self.nodes.gfid(to.0)?);
+        let (parent, new_parent) = (self.dir_to_change(from.0)?, self.dir_to_change(to.0)?);
         let (name, new_name) = (Bytes::copy_from_slice(from.1), Bytes::copy_from_slice(to.1));
         self.apply(caller, &Fop::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), flags }, &[])?;
         self.nodes.renamed((parent, name), (new_parent, new_name), flags & RENAME_EXCHANGE != 0);
@@ -156,7 +156,7 @@ impl FileSystem for Edge {
     /// kernel can say whether the caller may open it. It looks the name up anew on this answer, checks, opens and truncates.
     fn create(&self, asker: Asker, (parent, name): Name<'_>, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
         let caller = &asker.caller();
-        let parent = self.nodes.gfid(parent)?;
+        let parent = self.dir_to_change(parent)?;
         let (name, mode, User { uid, gid }) = (Bytes::copy_from_slice(name), mode & 0o7777, asker.user);
         for _ in 0..CREATE_TRIES {
             let gfid = Self::new_gfid(parent, &name, FileKind::File);
@@ -182,7 +182,7 @@ impl FileSystem for Edge {
     fn tmpfile(&self, asker: Asker, parent: INodeNo, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
         let caller = &asker.caller();
         caller.waits()?;
-        let (parent, mode, User { uid, gid }) = (self.nodes.gfid(parent)?, mode & 0o7777, asker.user);
+        let (parent, mode, User { uid, gid }) = (self.dir_to_change(parent)?, mode & 0o7777, asker.user);
         let gfid = Self::new_gfid(parent, &[], FileKind::File);
         let (name, errors) = (Bytes::from(format!(".tmpfile.{gfid}")), self.errors(gfid));
         let attr = self.make(caller, Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask)?;
