@@ -11,6 +11,8 @@
 //! - Rights that a user gains through another mount, when used through an older descriptor. The kernel refuses the call by itself until it
 //!   has refreshed the attributes, so the tester calls fstat first. It does not do so for rights that were lost.
 //! - Reading an ACL through such a descriptor without an fstat. The kernel answers from its cache.
+//! - A rename between directories as the first use of a directory that another mount has moved. The kernel cannot move its own entry
+//!   during a rename, and returns ESTALE. The tester then looks up both paths and tries once more.
 //! - Calls on the descriptor of a removed directory, which the bricks do not keep.
 //!
 //! Not compared, because file systems may differ: atime, ctime, block counts, the size and link count of a directory, and the exact value of an

@@ -284,6 +284,10 @@ impl Round {
             let _ = fs::metadata(self.on_volume.path(root, target));
         }
         let mut found = as_user(user, || self.on_volume.execute(root, call));
+        if let (Call::Rename(from, to, _), Err(Errno::STALE), 2..) = (call, &found, self.system.layout.mounts) {
+            [from, to].into_iter().for_each(|path| drop(fs::symlink_metadata(root.join(path))));
+            found = as_user(user, || self.on_volume.execute(root, call));
+        }
         if let (Ok(Value::Stat { mtime: ours, .. }), Ok(Value::Stat { mtime: theirs, .. })) = (&mut found, &mut expected)
             && self.unknown_mtimes.contains(&inode)
         {
