@@ -41,6 +41,8 @@ fn check_drop_behind(options: &str, write_bytes: usize) {
         let bytes: usize = run(command(["find"]).arg(cluster.disk(1 - primary)).args(cached)).trim().parse().expect("a number");
         (bytes <= 72 * MIB).then_some(())
     });
+    // On a loaded machine the secondary may have fallen behind.
+    cluster.in_sync("v");
     cluster.cut_power(&[primary]);
     assert!(fs::read(mount.dir.join("film")).expect("read") == vec![5; 96 * MIB + 1]);
 }
