@@ -9,6 +9,7 @@ mod durability;
 mod fencing;
 mod fsx;
 mod groups;
+mod mixed_disks;
 mod model;
 mod mounting;
 mod outage;

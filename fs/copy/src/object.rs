@@ -7,6 +7,7 @@ use crate::calls::{CALL_BYTES_MAX, CHUNK_BYTES, ExactAttr, HealCall, HealReturn,
 use crate::content::{ContentSum, UNREADABLE};
 use crate::wire::{self, Window};
 use crate::{Copier, Purpose};
+use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -132,7 +133,8 @@ impl Copier {
             if compare { wire::xattrs(self.tell(HealCall::Xattrs { gfid }).await?)?.into_iter().collect() } else { BTreeMap::new() };
         let removed = found.keys().filter(|n| !wanted.contains_key(*n)).map(|n| (n.clone(), None));
         let set = wanted.iter().filter(|(n, v)| found.get(*n) != Some(v)).map(|(n, v)| (n.clone(), Some(v.clone())));
-        let calls: Vec<_> = removed.chain(set).map(|(name, value)| HealCall::SetXattr { gfid, name, value }).collect();
+        let changes = removed.chain(set).filter(|(name, _)| !is_xfs_alias(name));
+        let calls: Vec<_> = changes.map(|(name, value)| HealCall::SetXattr { gfid, name, value }).collect();
         // A value is at most 64 KiB, so eight of them fit a message.
         for part in calls.chunks(8) {
             self.batch(part.to_vec()).await?;

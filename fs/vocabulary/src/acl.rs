@@ -9,6 +9,13 @@ pub const XATTR_ACCESS: &[u8] = b"system.posix_acl_access";
 /// The one that holds what a directory's new objects inherit.
 pub const XATTR_DEFAULT: &[u8] = b"system.posix_acl_default";
 
+/// Whether `name` is the second name under which XFS lists an ACL. Removing it there removes the ACL, and other file systems would store
+/// it as an unrelated attribute. So it must not be copied, removed or compared.
+#[must_use]
+pub fn is_xfs_alias(name: &[u8]) -> bool {
+    matches!(name, b"trusted.SGI_ACL_FILE" | b"trusted.SGI_ACL_DEFAULT")
+}
+
 const VERSION: u32 = 2;
 const TAG_USER_OBJ: u16 = 0x01;
 const TAG_USER: u16 = 0x02;

@@ -2,6 +2,7 @@
 
 use brickraft_brick::replica::is_hidden_xattr;
 use brickraft_brick::store::{PRIVATE_XATTR_PREFIX, extents};
+use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::FALLOC_KEEP_SIZE;
 use rustix::fs::{self, AtFlags, CWD, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
 use std::ffi::CStr;
@@ -122,7 +123,11 @@ fn xattrs(path: &Path) -> io::Result<Vec<(std::ffi::CString, Vec<u8>)>> {
     };
     let mut found = Vec::new();
     for name in names[..n].split_inclusive(|b| *b == 0).filter(|name| !name.starts_with(PRIVATE_XATTR_PREFIX)) {
-        let Some(name) = CStr::from_bytes_with_nul(name).ok().filter(|name| !is_hidden_xattr(name.to_bytes())) else { continue };
+        let Some(name) =
+            CStr::from_bytes_with_nul(name).ok().filter(|name| !is_hidden_xattr(name.to_bytes()) && !is_xfs_alias(name.to_bytes()))
+        else {
+            continue;
+        };
         let mut value = vec![0; XATTR_BYTES_MAX];
         let n = fs::lgetxattr(path, name, &mut value[..])?;
         value.truncate(n);

@@ -8,6 +8,7 @@ use super::repair_call::RepairCall;
 use super::scrub::{State, Stored, chunk_sum, signature};
 use super::store::{HealStore, Reader};
 use brickraft_copy::content::UNREADABLE;
+use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{Errno, FileKind, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use bytes::Bytes;
@@ -205,7 +206,10 @@ fn stat<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid) -> Result<Option<Objec
         Err(e) => return Err(e),
     };
     let target = if attr.kind == FileKind::Symlink { Some(store.heal_readlink(gfid)?) } else { None };
-    let xattr_sum = xattr_sum(&store.heal_xattrs(gfid)?);
+    // `HealCall::Xattrs` still lists the aliases: an earlier release would remove them from its own copy otherwise.
+    let mut xattrs = store.heal_xattrs(gfid)?;
+    xattrs.retain(|(name, _)| !is_xfs_alias(name));
+    let xattr_sum = xattr_sum(&xattrs);
     Ok(Some(ObjectInfo { attr, place, target, xattr_sum }))
 }
 

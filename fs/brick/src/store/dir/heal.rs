@@ -9,6 +9,7 @@ use super::sys::{self, At, Res};
 use crate::heal::{ExactAttr, HealStore, NameEntry, Place, Reader, STRANGER};
 use crate::store::extents::{self, Ranges};
 use crate::store::{BrickStore, XATTR_SUM, check};
+use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{
     Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Gfid, RENAME_NOREPLACE, TimeSpec, if_any,
 };
@@ -386,6 +387,10 @@ impl HealStore for DirStore {
 
     fn heal_set_xattr(&mut self, gfid: Gfid, name: &[u8], value: Option<&[u8]>) -> Res<()> {
         check::xattr(name, value.unwrap_or_default())?;
+        // Earlier releases copy and remove these.
+        if is_xfs_alias(name) {
+            return Ok(());
+        }
         let obj = self.find(gfid)?.0;
         self.mark(&[gfid.bucket()])?;
         let at = obj.at(&self.handles.private);

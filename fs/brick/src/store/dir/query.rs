@@ -8,6 +8,7 @@ use crate::store::SUBDIRS_AHEAD_MAX;
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
 use crate::store::{bits, check};
+use brickraft_vocabulary::acl::is_xfs_alias;
 use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, Fop, FopResult, Gfid, Reply, SEEK_DATA, SEEK_HOLE, StatFs};
 use brickraft_vocabulary::pointer::Pointer;
 use brickraft_vocabulary::project::XATTR_LABEL;
@@ -66,7 +67,7 @@ impl DirStore {
             Fop::ListXattr { gfid } => {
                 let (obj, _) = self.find(*gfid)?;
                 let mut out = Vec::new();
-                for name in obj.at(&self.handles.private).list_xattr()?.iter().filter(|n| !check::is_private_xattr(n)) {
+                for name in obj.at(&self.handles.private).list_xattr()?.iter().filter(|n| !check::is_private_xattr(n) && !is_xfs_alias(n)) {
                     out.extend_from_slice(name);
                     out.push(0);
                 }
