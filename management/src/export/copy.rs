@@ -121,13 +121,10 @@ fn xattrs(path: &Path) -> io::Result<Vec<(std::ffi::CString, Vec<u8>)>> {
         Err(rustix::io::Errno::OPNOTSUPP) => 0,
         n => n?,
     };
+    let is_exported = |name: &[u8]| !is_hidden_xattr(name) && !is_xfs_alias(name);
     let mut found = Vec::new();
     for name in names[..n].split_inclusive(|b| *b == 0).filter(|name| !name.starts_with(PRIVATE_XATTR_PREFIX)) {
-        let Some(name) =
-            CStr::from_bytes_with_nul(name).ok().filter(|name| !is_hidden_xattr(name.to_bytes()) && !is_xfs_alias(name.to_bytes()))
-        else {
-            continue;
-        };
+        let Some(name) = CStr::from_bytes_with_nul(name).ok().filter(|name| is_exported(name.to_bytes())) else { continue };
         let mut value = vec![0; XATTR_BYTES_MAX];
         let n = fs::lgetxattr(path, name, &mut value[..])?;
         value.truncate(n);
