@@ -2,6 +2,7 @@
 
 use super::listing::Additions;
 use super::sys::{self, At, Res};
+use crate::hints::HintCache;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::lru::Lru;
 use rustix::fs::Stat;
@@ -9,7 +10,6 @@ use std::fs::File;
 use std::sync::Arc;
 
 const OPEN_DIRS_MAX: usize = 1024;
-const SEEN_DIRS_MAX: usize = 512;
 const OPEN_FILES_MAX: usize = 2048;
 /// No real tree is that deep; a chain of places that is, runs in a circle.
 const DEPTH_MAX: usize = 100_000;
@@ -42,8 +42,8 @@ pub(super) struct Handles {
     far: Arc<File>,
     dirs: Lru<Gfid, Arc<File>>,
     files: Lru<Gfid, Arc<File>>,
-    /// Directories that were found by name and not through the index; see [`super::seen`].
-    pub(super) seen: Lru<Gfid, Arc<File>>,
+    /// Directories that were found by name and not through the index. Only queries use them, so changes and heals notice a damaged index.
+    hints: HintCache<Arc<File>>,
 }
 
 /// `index/ab`.
@@ -134,7 +134,7 @@ impl Handles {
             far: Arc::new(far),
             dirs: Lru::new(OPEN_DIRS_MAX),
             files: Lru::new(OPEN_FILES_MAX),
-            seen: Lru::new(SEEN_DIRS_MAX),
+            hints: HintCache::default(),
             additions: Additions::default(),
         }
     }
@@ -143,23 +143,46 @@ impl Handles {
     pub(super) fn forget(&mut self, gfid: Gfid) {
         self.dirs.remove(gfid);
         self.files.remove(gfid);
-        self.seen.remove(gfid);
+        self.hints.remove(gfid);
     }
 
     /// Drops all of them.
     pub(super) fn forget_all(&mut self) {
         self.dirs.clear();
         self.files.clear();
-        self.seen.clear();
+        self.hints = HintCache::default();
     }
 
     pub(super) fn remember_dir(&mut self, gfid: Gfid, dir: Arc<File>) {
-        self.seen.remove(gfid);
+        self.hints.remove(gfid);
         self.dirs.put(gfid, dir);
     }
 
     pub(super) fn remember_file(&mut self, gfid: Gfid, file: File) {
         self.files.put(gfid, Arc::new(file));
+    }
+
+    /// Keeps the subdirectory `name` open, because a tree walk asks for it next.
+    pub(super) fn add_hint(&mut self, parent: &File, name: &[u8], gfid: Gfid) {
+        if self.cached_dir(gfid).or_else(|| self.hints.get(gfid)).is_none()
+            && let Ok(dir) = sys::open_dir(parent, name)
+        {
+            self.hints.insert(gfid, Arc::new(dir));
+        }
+    }
+
+    pub(super) fn hint(&mut self, gfid: Gfid) -> Option<Arc<File>> {
+        self.hints.get(gfid)
+    }
+
+    /// A hinted directory with its attributes, unless another process has removed it.
+    pub(super) fn find_hinted(&mut self, gfid: Gfid) -> Option<(Obj, Stat)> {
+        let dir = self.hints.get(gfid)?;
+        let stat = sys::stat_fd(&dir).ok().filter(|stat| stat.st_nlink > 0);
+        if stat.is_none() {
+            self.hints.remove(gfid);
+        }
+        Some((Obj::Dir(dir), stat?))
     }
 
     /// A file's descriptor, if it is open.
@@ -260,7 +283,7 @@ impl Handles {
                 break dir;
             }
             // From now on the index decides, also if it lacks the directory.
-            self.seen.remove(at);
+            self.hints.remove(at);
             let places = self.places(at)?;
             match places.as_slice() {
                 [DirPlace::At(parent, name)] => {
@@ -317,7 +340,7 @@ impl Handles {
 
     /// The directory's one place (not for those at the top).
     pub(super) fn place(&mut self, gfid: Gfid) -> Res<DirPlace> {
-        self.seen.remove(gfid);
+        self.hints.remove(gfid);
         let mut places = self.places(gfid)?;
         if places.len() == 1 {
             return Ok(places.remove(0));

@@ -30,7 +30,6 @@ mod probe;
 mod query;
 mod redo;
 mod remove;
-mod seen;
 mod signature;
 mod sweep;
 mod sync_errors;

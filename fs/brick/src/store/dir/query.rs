@@ -4,7 +4,7 @@ use super::DirStore;
 use super::handles::{Obj, leaf_path};
 use super::pointer::pointer_at;
 use super::sys::{self, At, Res};
-use crate::store::SUBDIRS_AHEAD_MAX;
+use crate::hints::for_each_subdir;
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
 use crate::store::{bits, check};
@@ -35,17 +35,21 @@ impl DirStore {
             Fop::Inspect { gfid, query } => crate::heal::inspect(self, *gfid, *query),
             Fop::Lookup { parent, name } => {
                 check::name_of_query(*parent, name)?;
-                let dir = self.dir_for_query(*parent).map_err(|e| self.parent_error(*parent, e))?;
+                let dir = self.directory(*parent).map_err(|e| self.parent_error(*parent, e))?;
                 let (gfid, stat) = self.entry(&dir, name)?.ok_or(Errno::ENOENT)?;
                 if sys::is_dir(&stat) {
-                    self.note_seen(&dir, name, gfid);
+                    self.handles.add_hint(&dir, name, gfid);
                 }
                 Ok(match pointer_at(&dir, name, &stat)? {
                     Some(Pointer { to, kind }) => Reply::Pointer { pointer: gfid, to, kind },
                     None => Reply::Attr(sys::attr(gfid, &stat)),
                 })
             }
-            Fop::GetAttr { gfid } => self.seen_dir(*gfid).map_or_else(|| self.attr_of(*gfid), |(_, attr)| Ok(attr)).map(Reply::Attr),
+            Fop::GetAttr { gfid } => self
+                .handles
+                .find_hinted(*gfid)
+                .map_or_else(|| self.attr_of(*gfid), |(_, stat)| Ok(sys::attr(*gfid, &stat)))
+                .map(Reply::Attr),
             Fop::Open { gfid, .. } => self.attr_of(*gfid).map(Reply::Attr),
             Fop::Release { .. } => Ok(Reply::Done),
             Fop::ReadLink { gfid } => {
@@ -55,7 +59,14 @@ impl DirStore {
                     Obj::Leaf(path) => Ok(Reply::Data(sys::readlink(&self.handles.private, &path)?.into())),
                 }
             }
-            Fop::ReadDir { gfid, cookie, bytes, plus } => self.read_dir(*gfid, *cookie, *bytes as usize, *plus),
+            Fop::ReadDir { gfid, cookie, bytes, plus } => {
+                let (Obj::Dir(dir), _) = self.handles.find_hinted(*gfid).map_or_else(|| self.find(*gfid), Ok)? else {
+                    return Err(Errno::ENOTDIR);
+                };
+                let listing = self.read_dir(*gfid, &dir, *cookie, *bytes as usize, *plus);
+                for_each_subdir(fop, &listing, |_, name, subdir| self.handles.add_hint(&dir, name, subdir));
+                listing
+            }
             Fop::StatFs => self.stat_fs(),
             Fop::GetXattr { gfid, name } => {
                 if check::is_private_xattr(name) {
@@ -114,7 +125,7 @@ impl DirStore {
     /// # Errors
     /// `ENOENT`, or the disk's.
     pub fn directory(&mut self, gfid: Gfid) -> Result<std::sync::Arc<File>, Errno> {
-        self.dir_for_query(gfid)
+        self.handles.hint(gfid).map_or_else(|| self.handles.dir(gfid), Ok)
     }
 
     pub(super) fn attr_of(&mut self, gfid: Gfid) -> Res<Attr> {
@@ -153,19 +164,11 @@ impl DirStore {
         Ok(Some((gfid, stat)))
     }
 
-    fn read_dir(&mut self, gfid: Gfid, cookie: u64, bytes: usize, plus: bool) -> FopResult {
-        let dir = match self.seen_dir(gfid) {
-            Some((dir, _)) => dir,
-            None => match self.find(gfid)? {
-                (Obj::Dir(dir), _) => dir,
-                (Obj::Leaf(_), _) => return Err(Errno::ENOTDIR),
-            },
-        };
-        let mut subdirs_left = if cookie == 0 && plus { SUBDIRS_AHEAD_MAX } else { 0 };
+    fn read_dir(&mut self, gfid: Gfid, dir: &File, cookie: u64, bytes: usize, plus: bool) -> FopResult {
         let bytes = bytes.min(LISTING_BYTES_MAX);
         let (mut entries, mut used, mut at) = (Vec::new(), 0, cookie);
         loop {
-            let batch = sys::list(&dir, at, bytes)?;
+            let batch = sys::list(dir, at, bytes)?;
             if batch.is_empty() {
                 return Ok(Reply::Entries { entries, end: true });
             }
@@ -179,12 +182,8 @@ impl DirStore {
                     return Ok(Reply::Entries { entries, end: false });
                 }
                 // What vanished meanwhile, or is not ours, is left out.
-                if let Some((id, stat)) = self.entry(&dir, &raw.name)? {
-                    if sys::is_dir(&stat) && subdirs_left > 0 {
-                        subdirs_left -= 1;
-                        self.note_seen(&dir, &raw.name, id);
-                    }
-                    let (gfid, kind, attr) = match pointer_at(&dir, &raw.name, &stat)? {
+                if let Some((id, stat)) = self.entry(dir, &raw.name)? {
+                    let (gfid, kind, attr) = match pointer_at(dir, &raw.name, &stat)? {
                         Some(Pointer { to, kind }) => (to, kind, None),
                         None => (id, sys::kind(&stat), plus.then(|| sys::attr(id, &stat))),
                     };
@@ -197,7 +196,7 @@ impl DirStore {
 
     /// See [`crate::store::BrickStore::bare_entries`].
     pub(super) fn bare(&mut self, dir: Gfid, entries: &[DirEntry]) -> Bytes {
-        let Ok(dir) = self.dir_for_query(dir) else { return Bytes::new() };
+        let Ok(dir) = self.directory(dir) else { return Bytes::new() };
         bits(entries, |entry| At::Path(&dir, &entry.name).has_only(|name| check::is_private_xattr(name) || name == XATTR_LABEL))
     }
 

@@ -33,7 +33,7 @@ use std::time::Duration;
 enum Need {
     /// An inode, found through the index.
     Object(Gfid),
-    /// A name in a directory, and its inode. `open`: the directory, if it is [open without the index](super::seen).
+    /// A name in a directory, and its inode. `open`: the directory, if it is [open without the index](crate::hints).
     Name { dir: Gfid, name: Bytes, open: Option<Arc<File>> },
     /// Up to `entries` names after `cookie`, and their inodes. `open`: as for a name.
     Listing { dir: Gfid, cookie: u64, entries: usize, open: Option<Arc<File>> },
@@ -77,7 +77,7 @@ impl DirStore {
     pub(super) fn start_prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
         self.prefetcher.is_idle = false;
         let (mut needs, for_heal) = match access {
-            Access::Fop(Fop::GetAttr { gfid }) if self.handles.seen.get(*gfid).is_some() => return false,
+            Access::Fop(Fop::GetAttr { gfid }) if self.handles.hint(*gfid).is_some() => return false,
             Access::Fop(fop @ (Fop::Lookup { .. } | Fop::ReadDir { .. })) => {
                 (needs_of_fop(fop).into_iter().map(|need| self.without_index(need)).collect(), false)
             }
@@ -120,7 +120,7 @@ impl DirStore {
     /// What a query needs instead, if its directory was just seen.
     fn without_index(&mut self, mut need: Need) -> Need {
         if let Need::Name { dir, open, .. } | Need::Listing { dir, open, .. } = &mut need {
-            *open = self.handles.seen.get(*dir);
+            *open = self.handles.hint(*dir);
         }
         need
     }
