@@ -33,6 +33,10 @@ impl Completions for Readiness {
 }
 
 impl Files for DirStore {
+    fn set_xfs_batch_fsync(&mut self, is_on: bool) {
+        Self::set_xfs_batch_fsync(self, is_on);
+    }
+
     fn shared_file(&mut self, gfid: Gfid) -> Option<Arc<File>> {
         self.file(gfid).ok()
     }

@@ -27,6 +27,9 @@ pub trait Files {
 
     /// Decides whether `fop`, which is executed next, updates the access time.
     fn prepare_atime(&mut self, _fop: &Fop, _no_atime: NoAtime) {}
+
+    /// Applies the volume option `storage.xfs-batch-fsync`.
+    fn set_xfs_batch_fsync(&mut self, _is_on: bool) {}
 }
 
 impl Files for SimStore {}

@@ -70,6 +70,7 @@ pub const REJECT: &str = "auth.reject";
 const MIN_FREE: &str = "cluster.min-free-disk";
 /// How soon bricks make changes durable without an fsync.
 const SYNC_INTERVAL: &str = "storage.sync-interval";
+const XFS_BATCH_FSYNC: &str = "storage.xfs-batch-fsync";
 /// What a mount that is alone may put off.
 const WRITE_BEHIND: &str = "performance.write-behind";
 const FLUSH_BEHIND: &str = "performance.flush-behind";
@@ -248,6 +249,13 @@ pub const OPTIONS: &[Row] = &[
         kind: Kind::Number(0, 3600),
         default: "5",
         text: "Seconds within which bricks make changes durable without an fsync. 0 leaves that to the kernel's writeback.",
+    },
+    Row {
+        key: XFS_BATCH_FSYNC,
+        kind: Kind::Switch,
+        default: "off",
+        text: "Bricks on XFS make a batch of small files durable with one fsync. This is faster on slow disks, but relies on the order \
+             of XFS's log, which is not a documented guarantee. Do not use it with an external log or a realtime device.",
     },
 ];
 
@@ -500,6 +508,12 @@ impl<'a> Options<'a> {
     #[must_use]
     pub fn sync_interval(self) -> Option<std::time::Duration> {
         self.value(SYNC_INTERVAL).parse().ok().filter(|seconds| *seconds > 0).map(std::time::Duration::from_secs)
+    }
+
+    /// Whether bricks on XFS end a group commit with a single fsync.
+    #[must_use]
+    pub fn xfs_batch_fsync(self) -> bool {
+        self.is_on(XFS_BATCH_FSYNC)
     }
 
     /// Whether directory quotas are enforced.

@@ -4,7 +4,8 @@
 //! the file's last change, and flushes the disk's cache. So the fsync of a file that was changed *after* the data of a commit was written
 //! makes that data durable, with all names and attributes. Separate fsyncs would each flush the disk again.
 //!
-//! This does not hold for btrfs or ZFS, nor for ext4 with fast commits or without a journal. There each file and directory is synced.
+//! XFS does not promise this, so it needs the option `storage.xfs-batch-fsync`. It does not hold for btrfs or ZFS, nor for ext4 with fast
+//! commits or without a journal.
 
 use super::bitmap::DIRTY_FILE;
 use super::sys;

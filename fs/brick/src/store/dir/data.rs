@@ -130,6 +130,7 @@ pub(super) struct DataPath {
     direct_io: DirectIo,
     pub(super) commit: Commit,
     barrier: Option<Barrier>,
+    pub(super) uses_barrier: bool,
     overlaps: Overlaps<(u64, Res<()>)>,
 }
 
@@ -156,6 +157,7 @@ impl DataPath {
             direct_io: DirectIo::default(),
             commit: Commit::default(),
             barrier: Barrier::open(private),
+            uses_barrier: false,
             overlaps: Overlaps::new(),
         })
     }
@@ -241,7 +243,7 @@ impl DataPath {
 
     fn start_syncs(&mut self, group: u64, files: Vec<(Arc<File>, bool)>) {
         // A new file is synced together with its directories. Even for a lone writer, the barrier needs fewer flushes than those fsyncs.
-        let is_alone = self.groups.len() == 1 && (files.len() == 1 || self.barrier.is_none());
+        let is_alone = self.groups.len() == 1 && (files.len() == 1 || self.barrier.is_none() || !self.uses_barrier);
         let fsyncs = files.into_iter().map(|(file, data_only)| (group, file, data_only)).collect();
         let action = self.commit.add(fsyncs, is_alone);
         self.run_commit(action);
@@ -260,7 +262,9 @@ impl DataPath {
                 }
             }
             Action::SyncWritten(fsyncs) => {
-                let Some(file) = self.barrier.as_ref().and_then(Barrier::place) else { return self.run_commit(Action::Sync(fsyncs)) };
+                let Some(file) = self.barrier.as_ref().filter(|_| self.uses_barrier).and_then(Barrier::place) else {
+                    return self.run_commit(Action::Sync(fsyncs));
+                };
                 let groups = fsyncs.into_iter().map(|(group, ..)| group).collect();
                 self.start(Job::Barrier(groups), FileOp::Fsync { file, data_only: false });
             }

@@ -102,6 +102,11 @@ impl DirStore {
         &self.path
     }
 
+    /// Lets one fsync end a group commit, if the brick is on XFS. Off by default, because it relies on the order of XFS's log.
+    pub const fn set_xfs_batch_fsync(&mut self, is_on: bool) {
+        self.data.uses_barrier = is_on;
+    }
+
     /// Marks buckets dirty, durably, before they are changed.
     fn mark(&mut self, buckets: &[Bucket]) -> Result<(), Errno> {
         self.precedents.clear();
