@@ -97,9 +97,9 @@ struct Mount {
 
 impl Mount {
     fn open(dir: &Path) -> Box<dyn Subject> {
-        let program = std::env::var_os("BRICKRAFT").unwrap_or_else(|| "../target/dist/brickraft".into());
+        let program = std::env::var_os("BRICKRAFT").unwrap_or_else(|| "../target/release/brickraft".into());
         let started = Command::new(program).args(["dev", "--dir"]).arg(dir).stdout(Stdio::piped()).spawn();
-        let mut dev = Dev(started.expect("run cargo build --profile dist in the repository's root, or name a program in BRICKRAFT"));
+        let mut dev = Dev(started.expect("run cargo build --release in the repository's root, or name a program in BRICKRAFT"));
         let output = BufReader::new(dev.0.stdout.as_mut().expect("piped"));
         assert!(output.lines().map_while(Result::ok).any(|line| line.starts_with("ready")), "brickraft dev did not start");
         let dir = dir.join("mnt");

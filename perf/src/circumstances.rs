@@ -24,8 +24,7 @@ impl Circumstances {
         let program = std::env::current_exe().unwrap_or_default();
         let profile = match program.parent().and_then(|dir| dir.file_name()?.to_str()) {
             Some("debug") => "",
-            Some("release") => "--release ",
-            _ => "--profile dist ",
+            _ => "--release ",
         };
         let args: Vec<String> = std::env::args().skip(1).collect();
         Ok(Self {
@@ -58,7 +57,8 @@ pub(crate) fn load_average() -> String {
     text.split_whitespace().next().unwrap_or("?").into()
 }
 
-fn output(program: &str, args: &[&str]) -> String {
+/// What a program prints when run in the repository, or "unknown".
+pub(crate) fn output(program: &str, args: &[&str]) -> String {
     let out = Command::new(program).args(args).current_dir(root()).output();
     out.ok().map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned()).filter(|s| !s.is_empty()).unwrap_or_else(|| "unknown".into())
 }

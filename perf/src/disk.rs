@@ -28,7 +28,7 @@ impl Disk {
         // Of a run that was killed.
         let _ = Command::new("umount").arg(&dir).stderr(Stdio::null()).status();
         let used = Command::new("losetup").arg("--associated").arg(&image).output()?;
-        ensure!(used.stdout.is_empty(), "{} is mounted still: {}", image.display(), String::from_utf8_lossy(&used.stdout).trim());
+        ensure!(used.stdout.is_empty(), "{} is still mounted: {}", image.display(), String::from_utf8_lossy(&used.stdout).trim());
         if !image.exists() {
             let new = below.join("union.ext4.new");
             eprintln!("making {} ({} GiB)", image.display(), MIB >> 10);

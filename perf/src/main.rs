@@ -11,13 +11,16 @@ mod kv;
 mod path;
 mod placement;
 mod proc;
+mod publish;
 mod rack;
 mod reserve;
+mod samples;
 mod servers;
 mod sessions;
 mod union;
 
 use clap::{Parser, Subcommand};
+use samples::Samples;
 use std::process::ExitCode;
 
 #[derive(Parser)]
@@ -29,6 +32,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Regenerates the published results; run it through perf/publish
+    Publish(publish::Options),
     /// The coordination store beside etcd: three members of each, on this machine
     Kv(kv::Options),
     /// Union mounts beside the kernel's overlayfs and the FUSE unions
@@ -55,21 +60,28 @@ enum Command {
     Sessions(sessions::Options),
 }
 
+impl Command {
+    /// Runs the command. Those that compare systems add their results to `samples`.
+    fn run(self, samples: &mut Samples) -> anyhow::Result<()> {
+        match self {
+            Self::Publish(options) => publish::run(&options),
+            Self::Kv(options) => kv::run(&options, samples),
+            Self::Union(options) => union::run(&options, samples),
+            Self::Fs(options) => fs::run(&options, samples),
+            Self::FsTurn(inside) => fs::inside(&inside),
+            Self::Rack(options) => rack::run(&options, samples),
+            Self::RackTurn(turn) => rack::turn(&turn),
+            Self::Path(options) => path::run(&options),
+            Self::Placement(options) => placement::run(&options),
+            Self::Heal(options) => heal::run(&options),
+            Self::Grow(options) => grow::run(&options),
+            Self::Sessions(options) => sessions::run(&options),
+        }
+    }
+}
+
 fn main() -> ExitCode {
-    let result = match Cli::parse().command {
-        Command::Kv(options) => kv::run(&options),
-        Command::Union(options) => union::run(&options),
-        Command::Fs(options) => fs::run(&options),
-        Command::FsTurn(inside) => fs::inside(&inside),
-        Command::Rack(options) => rack::run(&options),
-        Command::RackTurn(turn) => rack::turn(&turn),
-        Command::Path(options) => path::run(&options),
-        Command::Placement(options) => placement::run(&options),
-        Command::Heal(options) => heal::run(&options),
-        Command::Grow(options) => grow::run(&options),
-        Command::Sessions(options) => sessions::run(&options),
-    };
-    match result {
+    match Cli::parse().command.run(&mut Samples::default()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("brickraft-perf: {e:#}");

@@ -73,7 +73,7 @@ impl Place<'_> {
         let began = Instant::now();
         while !done() {
             if began.elapsed() > PATIENCE {
-                bail!("not in {PATIENCE:?}: {what}");
+                bail!("timed out after {PATIENCE:?} waiting until {what}");
             }
             std::thread::sleep(Duration::from_millis(100));
         }

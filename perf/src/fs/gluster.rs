@@ -71,7 +71,7 @@ impl Volume for Gluster {
         }
         let mut xml = String::new();
         // Right after the end it may know nothing yet.
-        until("gluster tells how the rebalance stands", || {
+        until("gluster reports the status of the rebalance", || {
             xml = ask(&["--xml", "volume", "rebalance", NAME, "status"])?;
             ensure!(element(&xml, "statusStr") != Some("in progress"), "it is in progress without a process");
             Ok(())

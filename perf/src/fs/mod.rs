@@ -10,8 +10,8 @@ pub(crate) mod plot;
 mod profile;
 mod programs;
 mod rebalance;
-mod report;
-mod sources;
+pub(crate) mod report;
+pub(crate) mod sources;
 pub(crate) mod system;
 mod turn;
 pub(crate) mod volume;
@@ -20,6 +20,7 @@ mod work;
 use crate::circumstances::{Circumstances, load_average};
 use crate::disk::Disk;
 use crate::kv::{build, root};
+use crate::samples::Samples;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use report::{Setting, Table};
@@ -81,7 +82,7 @@ pub(crate) struct Options {
 impl Options {
     fn works(&self) -> Result<Vec<&'static Work>> {
         for name in &self.only {
-            ensure!(WORKS.iter().any(|w| w.is(name)), "--only {name}: no such work; see --list");
+            ensure!(WORKS.iter().any(|w| w.is(name)), "--only {name}: no such workload; see --list");
         }
         Ok(WORKS.iter().filter(|w| self.only.is_empty() || self.only.iter().any(|name| w.is(name))).collect())
     }
@@ -94,7 +95,7 @@ fn turns(systems: &[System], round: u32) -> Vec<System> {
 }
 
 /// Compares the systems as `options` say.
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options, samples: &mut Samples) -> Result<()> {
     if options.list {
         WORKS.iter().for_each(|w| println!("{:16} {}", w.name, w.text));
         return Ok(());
@@ -109,7 +110,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let systems: Vec<System> = System::ALL.iter().filter(|s| options.systems.contains(s)).filter(grows).copied().collect();
     let systems = if options.profile { vec![System::Brickraft] } else { systems };
     let systems = if options.against.is_some() || options.quota { vec![System::Brickraft, System::Before] } else { systems };
-    ensure!(!systems.is_empty(), "--rebalance: only brickraft and gluster have one that is started");
+    ensure!(!systems.is_empty(), "--rebalance: only brickraft and gluster have a rebalance command");
     let target = root().join("target");
     let brickraft = match &options.brickraft {
         Some(path) => path.canonicalize().with_context(|| format!("{}", path.display()))?,
@@ -117,7 +118,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     };
     system::install(&systems, system::WORKS)?;
     let disk = if options.data.is_some() { None } else { Some(Disk::mount(&target.join("perf-data"))?) };
-    let data = options.data.as_deref().or(disk.as_ref().map(|d| &*d.dir)).context("nowhere to lie")?.canonicalize()?;
+    let data = options.data.as_deref().or(disk.as_ref().map(|d| &*d.dir)).context("no data directory")?.canonicalize()?;
     let dir = tempfile::Builder::new().prefix("sources").tempdir_in(&data)?;
     let tar = archive(options.tar.as_deref(), dir.path())?;
     let job = Job { system: systems[0], size: options.size.clone(), brickraft, tar, dir: data, rebalances: false, profile: None };
@@ -140,7 +141,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         std::fs::write(&page, setting.text() + &std::fs::read_to_string(&page)?)?;
         return outcome;
     }
-    if options.rebalance { grow(options, &systems, job, setting) } else { compare(options, &systems, &works, job, setting) }
+    if options.rebalance { grow(options, &systems, job, setting) } else { compare(options, &systems, &works, job, setting, samples) }
 }
 
 /// The archive that is unpacked.
@@ -149,11 +150,19 @@ fn archive(given: Option<&Path>, dir: &Path) -> Result<PathBuf> {
         return path.canonicalize().with_context(|| format!("{}", path.display()));
     }
     let path = dir.join("sources.tar");
-    sources::of_crates(&path).context("pack sources; --tar FILE takes an archive of yours")?;
+    sources::of_crates(&path, sources::FILES).context("pack sources; --tar FILE takes an archive of yours")?;
     Ok(path)
 }
 
-fn compare(options: &Options, systems: &[System], works: &[&'static Work], job: Job, mut setting: Setting) -> Result<()> {
+fn compare(
+    options: &Options,
+    systems: &[System],
+    works: &[&'static Work],
+    job: Job,
+    mut setting: Setting,
+    samples: &mut Samples,
+) -> Result<()> {
+    samples.versions.clone_from(&setting.versions);
     let mut table = Table::new(systems, works);
     table.paired_rounds = options.paired.then_some(options.rounds as usize);
     let before = options.against.as_ref().map(|path| path.canonicalize().with_context(|| format!("{}", path.display()))).transpose()?;
@@ -169,6 +178,8 @@ fn compare(options: &Options, systems: &[System], works: &[&'static Work], job: 
             let ended = turn::works(jobs, works, |system, work, outcome| match outcome {
                 Ok(figures) => {
                     eprintln!("round {round} {:9} {:16} {}", system.name(), work.name, figures.text());
+                    samples.add(work.name, system.name(), [figures.rate]);
+                    samples.add(&format!("{}+cpu", work.name), system.name(), figures.cpu_us);
                     table.add(work, system, figures);
                 }
                 Err(e) => {
@@ -191,7 +202,7 @@ fn compare(options: &Options, systems: &[System], works: &[&'static Work], job: 
             options.name.as_deref().or(options.quota.then_some("fs-quota")).unwrap_or(if before.is_some() { "fs-against" } else { "fs" });
         table.keep(&root().join("perf/results"), name, &setting)?;
     }
-    ensure!(table.failures() == 0, "{} works failed", table.failures());
+    ensure!(table.failures() == 0, "{} workloads failed", table.failures());
     Ok(())
 }
 

@@ -106,7 +106,7 @@ pub(super) fn dbench(ground: &mut Ground<'_>) -> Result<Figures> {
     dbench.args(["-t", &time.as_secs().to_string(), "-D"]).arg(&dir).arg(CLIENTS).stdin(Stdio::null());
     let (out, used_us) = watched(|| dbench.output().context("run dbench"))?;
     let said = String::from_utf8_lossy(&out.stdout);
-    let rate = throughput(&said).with_context(|| format!("dbench tells no throughput: {}", said.lines().last().unwrap_or_default()))?;
+    let rate = throughput(&said).with_context(|| format!("dbench reported no throughput: {}", said.lines().last().unwrap_or_default()))?;
     let done = Done { operations: (rate * time.as_secs_f64()).round() as u64, took: time, latency: None, cut_off: false };
     Ok(Figures::of(&done, used_us))
 }

@@ -18,9 +18,9 @@ use std::path::Path;
 pub(super) struct Figures {
     pub(super) operations: u64,
     /// Operations a second.
-    rate: f64,
+    pub(super) rate: f64,
     /// Processor time of all the system's processes for each operation; nothing if it has none.
-    cpu_us: Option<f64>,
+    pub(super) cpu_us: Option<f64>,
     p50_us: Option<f64>,
     p99_us: Option<f64>,
     /// The limit came before the end: the rate is that of what was done.
@@ -50,14 +50,14 @@ impl Figures {
 
 /// The median, the lowest and the highest.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Spread {
-    pub(super) median: f64,
-    pub(super) lowest: f64,
-    pub(super) highest: f64,
+pub(crate) struct Spread {
+    pub(crate) median: f64,
+    pub(crate) lowest: f64,
+    pub(crate) highest: f64,
 }
 
 impl Spread {
-    pub(super) fn of(values: &[f64]) -> Option<Self> {
+    pub(crate) fn of(values: &[f64]) -> Option<Self> {
         let most = |most: fn(f64, f64) -> f64| values.iter().copied().reduce(most);
         Some(Self { median: median(values.to_vec())?, lowest: most(f64::min)?, highest: most(f64::max)? })
     }

@@ -69,7 +69,7 @@ impl System {
     }
 
     /// Name and version in words.
-    pub(super) fn version(self, brickraft: &Path) -> String {
+    pub(crate) fn version(self, brickraft: &Path) -> String {
         let said = |command: &mut Command| {
             let out = command.output().map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
             out.unwrap_or_default()

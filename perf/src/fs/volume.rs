@@ -29,12 +29,12 @@ pub(super) trait Volume: Sync {
 
     /// Adds a pair of bricks, and starts a rebalance.
     fn grow(&self, _pair: &[PathBuf]) -> Result<()> {
-        bail!("only brickraft and gluster have a rebalance that is started")
+        bail!("only brickraft and gluster have a rebalance command")
     }
 
     /// How many files the rebalance has moved, once it is at its end.
     fn moved(&self) -> Result<Option<u64>> {
-        bail!("only brickraft and gluster have a rebalance that is started")
+        bail!("only brickraft and gluster have a rebalance command")
     }
 }
 
@@ -81,7 +81,7 @@ impl Site {
         // Its process may still be on its way out.
         std::thread::sleep(Duration::from_millis(200));
         crate::disk::drop_caches()?;
-        self.volume.mount(&self.mnt).context("mount anew")
+        self.volume.mount(&self.mnt).context("mount again")
     }
 
     /// Writes a file, and looks for as many copies of it below the bricks.
@@ -136,7 +136,7 @@ pub(crate) fn until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Resu
     let began = Instant::now();
     while let Err(e) = attempt() {
         if began.elapsed() > READY_MAX {
-            return Err(e).with_context(|| format!("not in {} s: {what}", READY_MAX.as_secs()));
+            return Err(e).with_context(|| format!("timed out after {} s waiting until {what}", READY_MAX.as_secs()));
         }
         std::thread::sleep(Duration::from_millis(200));
     }

@@ -166,8 +166,8 @@ impl Cluster {
         bail!("{} m{member} does not answer: {last}", self.name)
     }
 
-    /// The member that leads, and its term.
-    pub(crate) async fn leader(&self) -> Result<(usize, u64)> {
+    /// The member that leads.
+    pub(crate) async fn leader(&self) -> Result<usize> {
         let started = Instant::now();
         while started.elapsed() < START_MAX {
             for member in 0..MEMBERS {
@@ -176,7 +176,7 @@ impl Cluster {
                     && status.leader != 0
                     && status.header.as_ref().is_some_and(|h| h.member_id == status.leader)
                 {
-                    return Ok((member, status.raft_term));
+                    return Ok(member);
                 }
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -225,7 +225,7 @@ impl Cluster {
 
     /// A connection to each of `count` places: all to the leader where there is one only, else to all members in turn.
     pub(crate) async fn connect(&self, count: usize) -> Result<Vec<Connection>> {
-        let first = if count == 1 { self.leader().await?.0 } else { 0 };
+        let first = if count == 1 { self.leader().await? } else { 0 };
         let mut connections = Vec::with_capacity(count);
         for i in 0..count {
             let address = self.address((first + i) % MEMBERS);

@@ -12,6 +12,7 @@ mod work;
 
 use crate::circumstances::{Circumstances, load_average};
 use crate::reserve::Reserve;
+use crate::samples::Samples;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use cluster::{Cluster, Programs, System};
@@ -85,7 +86,7 @@ pub(crate) fn root() -> &'static Path {
 }
 
 /// Compares both systems as `options` say.
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options, samples: &mut Samples) -> Result<()> {
     if options.list {
         WORKS.iter().for_each(|w| println!("{:20} {}", w.name, w.text));
         return Ok(());
@@ -108,15 +109,21 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     };
     let data = options.data.clone().unwrap_or_else(|| target.join("perf-data"));
     let programs = Programs { peer, peer_is_etcd: options.against.is_none(), brickraft, data };
+    samples.versions = vec![described.clone()];
     let mut setting = setting(options, described)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     let local = LocalSet::new();
     let results = root().join("perf/results");
     if options.trial.is_some() {
-        let mut all = Vec::new();
-        for system in systems(options) {
-            let trials = local.block_on(&runtime, leader_kill::run(system, &programs, options.trials))?;
-            all.push((programs.name(system), trials));
+        let mut all: Vec<_> = systems(options).into_iter().map(|system| (programs.name(system), Vec::new())).collect();
+        for number in 0..options.trials {
+            for (system, (name, trials)) in systems(options).into_iter().zip(&mut all) {
+                let trial =
+                    local.block_on(&runtime, leader_kill::run(system, &programs)).with_context(|| format!("{name}: trial {number}"))?;
+                eprintln!("trial {number} {name}: new puts are accepted after {:.0} ms", trial.worst_ms());
+                samples.add("leader-kill", name, [trial.worst_ms() / 1e3]);
+                trials.push(trial);
+            }
         }
         let table = report::kill_table(&setting.peer_name, &all);
         println!("\n{table}");
@@ -127,6 +134,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     for work in &works {
         outcomes.push(local.block_on(&runtime, compare(work, options, &programs)));
     }
+    outcomes.iter().for_each(|outcome| outcome.add_to(samples, &setting.peer_name));
     let table = report::table(&outcomes, &setting.peer_name);
     println!("\n{table}");
     setting.circumstances.ended();
@@ -145,7 +153,7 @@ fn keep<T: serde::Serialize>(options: &Options, dir: &Path, name: &str, setting:
 
 fn works(options: &Options) -> Result<Vec<Work>> {
     for name in &options.only {
-        ensure!(WORKS.iter().any(|w| w.name == name), "--only {name}: no such work; see --list");
+        ensure!(WORKS.iter().any(|w| w.name == name), "--only {name}: no such workload; see --list");
     }
     ensure!(options.seconds > 0.0 && options.rounds > 0 && options.rate != Some(0), "--seconds, --rounds and --rate must be above 0");
     let wanted = |w: &&Work| options.only.is_empty() || options.only.iter().any(|n| n == w.name);
@@ -209,11 +217,11 @@ async fn once(work: &Work, system: System, programs: &Programs, seconds: f64) ->
     }
 }
 
-/// Builds the binary of the working tree with the `dist` profile.
+/// Builds the binary of the working tree with `--release`.
 pub(crate) fn build(target: &Path) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let status = Command::new(cargo)
-        .args(["build", "--profile", "dist", "--package", "brickraft", "--target-dir"])
+        .args(["build", "--release", "--package", "brickraft", "--target-dir"])
         .arg(target)
         .current_dir(root())
         .status()
@@ -221,7 +229,7 @@ pub(crate) fn build(target: &Path) -> Result<PathBuf> {
     if !status.success() {
         bail!("building brickraft failed ({status})");
     }
-    Ok(target.join("dist/brickraft"))
+    Ok(target.join("release/brickraft"))
 }
 
 fn setting(options: &Options, peer: String) -> Result<Setting> {

@@ -4,6 +4,7 @@ use super::leader_kill::Trial;
 use super::work::{Target, Work};
 use crate::circumstances::Circumstances;
 use crate::proc::Memory;
+use crate::samples::Samples;
 use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -12,7 +13,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-/// The targets of the issue for kill -9 of the leader: the median and the worst of all trials.
+/// The targets for kill -9 of the leader: the median and the worst of all trials.
 const KILL_MEDIAN_MS: f64 = 1500.0;
 const KILL_WORST_MS: f64 = 2000.0;
 
@@ -127,6 +128,20 @@ impl Outcome {
     pub(crate) fn new(work: &Work, peer_rounds: Vec<Figures>, ours_rounds: Vec<Figures>, failed: Vec<String>) -> Self {
         let (peer, ours) = (medians(&peer_rounds), medians(&ours_rounds));
         Self { name: work.name, text: work.text, targets: work.targets, peer, ours, peer_rounds, ours_rounds, failed }
+    }
+
+    pub(crate) fn add_to(&self, samples: &mut Samples, peer: &str) {
+        let metrics = [
+            ("", Metric::Throughput, 1.0),
+            ("+p99", Metric::P99, 1e3),
+            ("+cpu", Metric::ServerCpu, 1.0),
+            ("+memory", Metric::Pss, f64::from(1 << 20)),
+        ];
+        for (suffix, metric, unit) in metrics {
+            for (system, rounds) in [(peer, &self.peer_rounds), ("brickraft", &self.ours_rounds)] {
+                samples.add(&[self.name, suffix].concat(), system, rounds.iter().filter_map(|round| Some(round.get(metric)? / unit)));
+            }
+        }
     }
 
     fn ratio(&self, of: impl Fn(&Figures) -> Option<f64>) -> Option<f64> {

@@ -36,7 +36,7 @@ pub(crate) async fn run(cluster: &mut Cluster, keys: u32) -> Result<Figures> {
     figures.extra("fill_s", filled.as_secs_f64());
     figures.extra("disk_bytes", bytes_below(cluster.dir())? as f64);
 
-    let follower = (cluster.leader().await?.0 + 1) % MEMBERS;
+    let follower = (cluster.leader().await? + 1) % MEMBERS;
     cluster.terminate(follower).await?;
     let began = Instant::now();
     cluster.launch(follower)?;

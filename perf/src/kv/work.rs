@@ -47,7 +47,7 @@ const PUT: Op = Op::Put { prefix: "p", keys: PUT_KEYS };
 const LINEARIZABLE: Op = Op::Range { serializable: false };
 const SERIALIZABLE: Op = Op::Range { serializable: true };
 
-/// All works. Targets are those of issue 3.
+/// All workloads.
 pub(crate) const WORKS: &[Work] = &[
     Work {
         name: "put-1",

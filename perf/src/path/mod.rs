@@ -1,9 +1,9 @@
 //! A brick's steps, each by itself and in every way that the kernel offers: which of them are worth building in.
 //!
-//! By `perf/results/path.md`, bricks use only splice from a file to a socket, for large reads. Splice from a socket does not fit, because a
+//! As a result, bricks use only splice from a file to a socket, for large reads. Splice from a socket does not fit, because a
 //! primary keeps the data to send it on. Zero-copy sends (over loopback), linked operations and batched small writes cost more CPU than the
 //! plain way, and registered buffers and batched reads save too little.
-//! So does FUSE's zero copy (`--fuse`, `perf/results/path-fuse.md`).
+//! So does FUSE's zero copy (`--fuse`).
 
 mod fuse;
 mod ring;

@@ -12,6 +12,7 @@ mod work;
 use crate::circumstances::{Circumstances, load_average};
 use crate::fs::system::{System, install};
 use crate::kv::{build, root};
+use crate::samples::Samples;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use report::Table;
@@ -51,7 +52,7 @@ pub(crate) struct Turn {
 }
 
 /// As it is typed.
-fn name(value: &impl ValueEnum) -> String {
+pub(crate) fn name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
@@ -75,7 +76,7 @@ fn run_turn(scene: Scene, system: System, program: &Path) -> Result<(Vec<work::F
 }
 
 /// Runs the scenes, and prints their table.
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options, samples: &mut Samples) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "rack makes namespaces and mounts: run it as root");
     ensure!(!options.systems.contains(&System::Ext4), "--systems: ext4 has no servers; choose from brickraft, gluster and moose");
     install(&options.systems, &[("/sbin/mkfs.xfs", "xfsprogs"), ("/sbin/tc", "iproute2"), ("/usr/bin/python3", "python3")])?;
@@ -84,6 +85,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         None => build(&root().join("target"))?,
     };
     let (mut circumstances, mut table, mut failed) = (Circumstances::now(load_average())?, Table::default(), Vec::new());
+    samples.versions = options.systems.iter().map(|system| system.version(&program)).collect();
     for round in 1..=options.rounds {
         for &scene in if options.only.is_empty() { Scene::value_variants() } else { &options.only } {
             for &system in options.systems.iter().filter(|system| **system == System::Brickraft || !scene.setup().tls) {
@@ -91,7 +93,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
                 let what = format!("{} in {}, round {round}", system.name(), name(&scene));
                 eprintln!("{what}: {}", figures.iter().map(|figure| format!("{:.1}", figure.rate)).collect::<Vec<_>>().join(" "));
                 failed.extend((!is_complete).then_some(what));
-                figures.into_iter().for_each(|figure| table.add(scene, system, figure));
+                for figure in figures {
+                    samples.add(&figure.name, system.name(), [figure.rate]);
+                    table.add(scene, system, figure);
+                }
             }
         }
     }

@@ -13,7 +13,7 @@ const SETTLE: Duration = Duration::from_secs(6);
 
 /// Repeats a command until the servers are ready for it.
 fn eventually(script: &str) -> Result<()> {
-    until("a command of the set-up", || sh(script))
+    until("a setup command succeeds", || sh(script))
 }
 
 /// With the commands that brickraft and GlusterFS have in common.

@@ -114,7 +114,7 @@ pub(super) fn run(rack: &Rack, mounts: &[String; 2]) -> Result<()> {
     let one_file = || large_files(rack, mounts, "one file", 1, 256);
     match rack.setup.workload {
         Workload::OneFile => one_file(),
-        Workload::OneFileAndTwelve => one_file().and_then(|()| large_files(rack, mounts, "12 files", 12, 24)),
+        Workload::OneFileAndTwelve => large_files(rack, mounts, "12 files", 12, 24).and_then(|()| one_file()),
         Workload::SmallFiles => small_files(rack, mounts),
         Workload::Metadata => metadata(mounts),
     }

@@ -30,7 +30,7 @@ pub(crate) struct Lower {
 
 impl Lower {
     /// Makes the branch in `dir`, or takes the one of an earlier run.
-    pub(crate) fn make(dir: &Path, tree: &Path, large: u64, target: &Path) -> Result<Self> {
+    pub(crate) fn make(dir: &Path, tree: &Path, large: u64) -> Result<Self> {
         let stamp = dir.with_extension("stamp");
         let wanted = format!("{} {large}\n", tree.display());
         if fs::read_to_string(&stamp).unwrap_or_default() != wanted {
@@ -39,7 +39,6 @@ impl Lower {
             fs::create_dir_all(dir)?;
             run(Command::new("cp").arg("-a").arg(tree).arg(dir.join("share")))?;
             large_file(&dir.join("large"), large)?;
-            python(dir, &target.join("debs"))?;
             fs::write(&stamp, &wanted)?;
         }
         let (mut all, mut files, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -83,8 +82,8 @@ fn large_file(path: &Path, bytes: u64) -> Result<()> {
     file.sync_all().context("write the large file")
 }
 
-/// A Python of Debian's, unpacked and not installed.
-fn python(dir: &Path, debs: &Path) -> Result<()> {
+/// Unpacks Debian's Python into the branch.
+pub(crate) fn add_python(dir: &Path, debs: &Path) -> Result<()> {
     fs::create_dir_all(debs)?;
     run(Command::new("apt-get").args(["-qq", "download"]).args(PYTHON).current_dir(debs).stderr(Stdio::null()))?;
     for deb in fs::read_dir(debs)? {

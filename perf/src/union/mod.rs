@@ -8,6 +8,7 @@ mod work;
 use crate::circumstances::{Circumstances, load_average};
 use crate::disk::Disk;
 use crate::kv::{build, root};
+use crate::samples::Samples;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lower::Lower;
@@ -54,13 +55,13 @@ pub(crate) struct Options {
 }
 
 /// Compares the systems as `options` say.
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: &Options, samples: &mut Samples) -> Result<()> {
     if options.list {
         WORKS.iter().for_each(|w| println!("{:16} {}", w.name, w.text));
         return Ok(());
     }
     for name in &options.only {
-        ensure!(WORKS.iter().any(|w| w.name == name), "--only {name}: no such work; see --list");
+        ensure!(WORKS.iter().any(|w| w.name == name), "--only {name}: no such workload; see --list");
     }
     ensure!(rustix::process::geteuid().is_root(), "mounts need root");
     let wanted = |name: &str, list: &[String]| list.is_empty() || list.iter().any(|n| n == name);
@@ -73,8 +74,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     };
     systems::install(&systems)?;
     let disk = if options.data.is_some() { None } else { Some(Disk::mount(&target.join("perf-data"))?) };
-    let data = options.data.as_deref().or(disk.as_ref().map(|d| &*d.dir)).context("nowhere to lie")?;
-    let lower = Lower::make(&data.join("union-lower"), &options.tree, options.large << 20, &target)?;
+    let data = options.data.as_deref().or(disk.as_ref().map(|d| &*d.dir)).context("no data directory")?;
+    let lower = Lower::make(&data.join("union-lower"), &options.tree, options.large << 20)?;
+    if wanted("python", &options.only) {
+        lower::add_python(&lower.dir, &target.join("debs"))?;
+    }
     let before = load_average();
     let mut table = Table::new(&systems);
     for round in 0..options.rounds {
@@ -84,6 +88,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
                 match (work.run)(&mut at) {
                     Ok(Some(seconds)) => {
                         eprintln!("round {round} {:14} {:16} {seconds:.3} s", system.name(), work.name);
+                        samples.add(work.name, system.name(), [seconds]);
                         table.add(work, *system, seconds);
                     }
                     Ok(None) => {}
@@ -104,10 +109,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         versions: systems.iter().map(|s| s.version(&brickraft)).collect(),
         rounds: options.rounds,
     };
+    samples.versions.clone_from(&setting.versions);
     println!("\n{}", table.text());
     if !options.discard {
         table.keep(&root().join("perf/results"), &options.name, &setting)?;
     }
-    ensure!(table.failures() == 0, "{} works failed", table.failures());
+    ensure!(table.failures() == 0, "{} workloads failed", table.failures());
     Ok(())
 }

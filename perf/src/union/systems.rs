@@ -87,6 +87,7 @@ impl System {
                 format!("{package} {}", said(Path::new("dpkg-query"), &["-W", "-f=${Version}", package]))
             }
             None if self == Self::Overlayfs => "overlayfs of the kernel".into(),
+            None if self == Self::Ours(&OWN[0]) => said(brickraft, &["--version"]),
             None => format!("{} ({})", self.name(), said(brickraft, &["--version"])),
         }
     }
@@ -190,8 +191,7 @@ impl<'a> Place<'a> {
     /// Mounts anew, with nothing cached at all.
     pub(crate) fn cold(&self) -> Result<()> {
         self.unmount()?;
-        rustix::fs::sync();
-        fs::write("/proc/sys/vm/drop_caches", "3").context("drop the kernel's caches")?;
+        crate::disk::drop_caches()?;
         self.mount()
     }
 
@@ -202,7 +202,7 @@ impl<'a> Place<'a> {
             fs::remove_dir_all(self.base.join(dir))?;
             fs::create_dir(self.base.join(dir))?;
         }
-        rustix::fs::sync();
+        rustix::fs::syncfs(fs::File::open(&self.base)?)?;
         self.mount()
     }
 

@@ -31,9 +31,10 @@ pub(crate) const WORKS: &[Work] = &[
     Work { name: "read-warm", text: "read the large file, warm", target: Some(1.3), run: read_warm },
     Work { name: "python", text: "start python3 with imports, warm, 10 times", target: Some(1.2), run: python },
     Work { name: "create", text: "create 10,000 files of 4 KiB", target: Some(4.0), run: create },
+    Work { name: "untar", text: "tar x of a copy of the tree", target: None, run: untar },
     Work { name: "copy-up-small", text: "copy-up of 10,000 small files", target: Some(1.2), run: copy_up_small },
     Work { name: "copy-up-large", text: "copy-up of the large file", target: Some(1.2), run: copy_up_large },
-    Work { name: "rm", text: "rm -rf of share/man (whiteouts)", target: Some(4.0), run: rm },
+    Work { name: "rm", text: "rm -rf of share/man, or else of the tree (whiteouts)", target: Some(4.0), run: rm },
 ];
 
 fn timed(work: impl FnOnce() -> Result<()>) -> Result<Option<f64>> {
@@ -136,6 +137,17 @@ fn create(at: &mut Place<'_>) -> Result<Option<f64>> {
     })
 }
 
+fn untar(at: &mut Place<'_>) -> Result<Option<f64>> {
+    let archive = tempfile::NamedTempFile::new_in(at.lower.dir.join(".."))?;
+    let tar = |mode: &str, dir: &Path| run(Command::new("tar").arg(mode).arg(archive.path()).arg("-C").arg(dir).arg("share"));
+    tar("-cf", &at.lower.dir)?;
+    // This also syncs the archive, so that its writeback is not timed.
+    at.fresh()?;
+    let dir = at.dir.join("new");
+    fs::create_dir(&dir)?;
+    timed(|| tar("-xf", &dir))
+}
+
 /// Appends a byte: that must copy the file first.
 fn touch(path: &Path) -> Result<()> {
     let mut file = OpenOptions::new().append(true).open(path).with_context(|| format!("open {}", path.display()))?;
@@ -166,7 +178,7 @@ fn rm(at: &mut Place<'_>) -> Result<Option<f64>> {
         return Ok(None);
     }
     at.fresh()?;
-    let victim = at.dir.join("share/man");
+    let victim = at.dir.join(if at.lower.dir.join("share/man").exists() { "share/man" } else { "share" });
     timed(|| run(Command::new("rm").arg("-rf").arg(&victim)))?
         .map(|seconds| match victim.exists() {
             true => Err(anyhow::anyhow!("{} is still there", victim.display())),

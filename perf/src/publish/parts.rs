@@ -1,0 +1,138 @@
+//! What is published. The sizes are chosen so that all parts together take about ten minutes on two cores.
+
+use clap::ValueEnum;
+
+/// A comparison that is run and recorded as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Part {
+    Store,
+    Failover,
+    Volumes,
+    Unions,
+    Rack,
+}
+
+/// What a row's values mean.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Higher is faster.
+    Rate,
+    /// Lower is faster.
+    Time,
+    /// Lower is better. It details the row above it, and is not in the chart.
+    Cost,
+}
+
+/// A row of a published table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Row {
+    /// Its name in [`crate::samples::Samples`].
+    pub(super) measurement: &'static str,
+    pub(super) label: &'static str,
+    pub(super) unit: &'static str,
+    pub(super) kind: Kind,
+    /// Whether the main README shows it.
+    pub(super) is_headline: bool,
+}
+
+impl Row {
+    const fn rate(measurement: &'static str, label: &'static str, unit: &'static str) -> Self {
+        Self { measurement, label, unit, kind: Kind::Rate, is_headline: false }
+    }
+
+    const fn time(measurement: &'static str, label: &'static str) -> Self {
+        Self { kind: Kind::Time, ..Self::rate(measurement, label, "s") }
+    }
+
+    const fn cost(measurement: &'static str, label: &'static str, unit: &'static str) -> Self {
+        Self { kind: Kind::Cost, ..Self::rate(measurement, label, unit) }
+    }
+
+    const fn headline(self) -> Self {
+        Self { is_headline: true, ..self }
+    }
+
+    /// Whether its workload drops the whole machine's caches.
+    pub(super) fn is_cold(&self) -> bool {
+        self.measurement.contains("cold") || self.measurement.starts_with("rand-read")
+    }
+}
+
+const STORE: &[Row] = &[
+    Row::rate("put-1", "put, 1 client", "puts/s"),
+    Row::rate("put-100", "put, 100 clients", "puts/s").headline(),
+    Row::cost("put-100+p99", "99th percentile latency", "ms"),
+    Row::cost("put-100+cpu", "CPU time", "µs/put"),
+    Row::cost("put-100+memory", "memory", "MiB"),
+    Row::rate("range-100", "linearizable read, 100 clients", "reads/s"),
+    Row::cost("range-100+cpu", "CPU time", "µs/read"),
+];
+
+const FAILOVER: &[Row] = &[Row::time("leader-kill", "accept puts again after the leader is killed").headline()];
+
+const VOLUMES: &[Row] = &[
+    Row::rate("create-1", "create files of 4 KiB", "files/s").headline(),
+    Row::cost("create-1+cpu", "CPU time", "µs/file"),
+    Row::rate("mkdir", "mkdir", "calls/s"),
+    Row::rate("untar", "tar x", "entries/s"),
+    Row::rate("find-cold", "find, cold", "entries/s"),
+    Row::rate("mounts", "four mounts create and read in one directory", "files/s"),
+    Row::rate("seq-write", "write a large file, then fsync", "MiB/s").headline(),
+    Row::cost("seq-write+cpu", "CPU time", "µs/MiB"),
+    Row::rate("seq-read-cold", "read a large file, cold", "MiB/s"),
+    Row::rate("rand-read-1", "random reads of 4 KiB, cold", "reads/s"),
+    Row::rate("rand-write-fsync", "random writes of 4 KiB, each with fsync", "writes/s"),
+];
+
+const UNIONS: &[Row] = &[
+    Row::time("stat-first", "stat each name in a new mount"),
+    Row::time("tar-cold", "tar c, cold"),
+    Row::time("grep", "grep -r, warm").headline(),
+    Row::time("read-cold", "read a large file, cold"),
+    Row::time("untar", "tar x").headline(),
+    Row::time("copy-up-small", "copy up small files"),
+    Row::time("rm", "rm -rf of a lower tree"),
+];
+
+const RACK: &[Row] = &[
+    Row::rate("write 12 files, MiB/s", "write 12 files to six servers", "MiB/s"),
+    Row::rate("read 12 files, MiB/s", "read 12 files from six servers", "MiB/s"),
+    Row::rate("write one file, MiB/s", "write one file to six servers", "MiB/s"),
+    Row::rate("read one file, MiB/s", "read one file from six servers", "MiB/s").headline(),
+];
+
+impl Part {
+    pub(super) const fn rows(self) -> &'static [Row] {
+        match self {
+            Self::Store => STORE,
+            Self::Failover => FAILOVER,
+            Self::Volumes => VOLUMES,
+            Self::Unions => UNIONS,
+            Self::Rack => RACK,
+        }
+    }
+
+    pub(super) const fn peers(self) -> &'static [&'static str] {
+        match self {
+            Self::Store | Self::Failover => &["etcd"],
+            Self::Volumes => &["GlusterFS", "MooseFS"],
+            Self::Unions => &["overlayfs"],
+            Self::Rack => &["MooseFS"],
+        }
+    }
+
+    /// The arguments of `brickraft-perf` that measure this part, without paths.
+    pub(super) fn arguments(self, is_smoke: bool) -> String {
+        let rows = self.rows().iter().filter(|row| row.kind != Kind::Cost && !(is_smoke && row.is_cold()));
+        let only = rows.map(|row| row.measurement).collect::<Vec<_>>().join(",");
+        let (rounds, trials, seconds, files, large) = if is_smoke { (1, 1, 0.3, 50, 4) } else { (3, 5, 1.5, 5000, 128) };
+        let common = format!("--rounds {rounds} --only {only}");
+        match self {
+            Self::Store => format!("kv --seconds {seconds} {common}"),
+            Self::Failover => format!("kv --trial leader-kill --trials {trials}"),
+            Self::Volumes => format!("fs --systems brickraft,gluster,moose --files {files} --large {large} --seconds 1 --limit 4 {common}"),
+            Self::Unions => format!("union --systems brickraft,overlayfs --large {large} {common}"),
+            Self::Rack => "rack --systems brickraft,moose --rounds 1 --only wide".into(),
+        }
+    }
+}
