@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// What runs unless the environment says otherwise.
+/// The seeds of each scenario in a soak run. Other runs take a fiftieth, and at least one.
 const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::OneGroup, 500),
     (Scenario::SeveralGroups, 120),
@@ -31,6 +31,10 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::Striping, 100),
 ];
 
+fn is_soak() -> bool {
+    std::env::var_os("BRICKRAFT_SOAK").is_some()
+}
+
 /// The value of a numeric environment variable.
 pub fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
@@ -47,7 +51,8 @@ fn requested() -> Box<dyn Iterator<Item = Run> + Send> {
     assert!(mutation.is_none() || cfg!(debug_assertions), "only builds with debug assertions have mutations");
     let (first, count, seconds) = (number("SIM_SEED"), number("SIM_SEEDS"), number("SIM_SECONDS"));
     if (scenario, first, count, seconds) == (None, None, None, None) {
-        return Box::new(SEEDS.iter().flat_map(move |&(scenario, count)| (1..=count).map(move |seed| Run { scenario, seed, mutation })));
+        let seeds = |count: u64| 1..=if is_soak() { count } else { count.div_ceil(50) };
+        return Box::new(SEEDS.iter().flat_map(move |&(scenario, count)| seeds(count).map(move |seed| Run { scenario, seed, mutation })));
     }
     let count = count.or(seconds.map(|_| u64::MAX)).or(first.map(|_| 1)).unwrap_or(SEEDS[0].1);
     let (scenario, first) = (scenario.unwrap_or(Scenario::OneGroup), first.unwrap_or(1));
@@ -78,8 +83,9 @@ fn all_checks_hold() {
 /// The hash covers every step of the scheduler, every message and every result that an application saw.
 #[test]
 fn a_seed_replays_a_run_exactly() {
-    let seeds = 1..=number("SIM_REPLAYS").unwrap_or(2);
-    let runs = seeds.flat_map(|seed| Scenario::ALL.iter().map(move |&scenario| Run { scenario, seed, mutation: None }));
+    let (scenarios, seeds) = if is_soak() { (Scenario::ALL, 2) } else { (&[Scenario::OneGroup, Scenario::Striping][..], 1) };
+    let seeds = 1..=number("SIM_REPLAYS").unwrap_or(seeds);
+    let runs = seeds.flat_map(|seed| scenarios.iter().map(move |&scenario| Run { scenario, seed, mutation: None }));
     let hashes = in_parallel(runs, |run| {
         let [first, second] = [run.execute(), run.execute()];
         assert_eq!(first.events, second.events, "{first}");
@@ -108,25 +114,27 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
     }
 }
 
-/// It tries the seeds of [`all_checks_hold`], but 1,000 of `OneGroup`. A seed that catches a mutation must be clean without it.
+/// Most seeds catch these. The others are tried only in a soak run.
+#[cfg(debug_assertions)]
+const QUICK_MUTATIONS: &[Mutation] =
+    &[Mutation::SkipReadIndex, Mutation::ServeAfterLease, Mutation::TwoCommitPoints, Mutation::IgnoreBoundary];
+
+/// Any change to the product changes what a seed does, so this searches, up to many times the seeds that a catch usually takes.
+/// A seed that catches a mutation must be clean without it.
 /// With `SIM_CATCHES=n` it goes on until each mutation was caught n times, and prints the median number of seeds per catch.
 #[cfg(debug_assertions)]
 #[test]
 fn each_mutation_is_caught() {
     let catches = number("SIM_CATCHES").unwrap_or(1);
-    let mut mutations = Mutation::ALL.to_vec();
-    let chosen = choice("SIM_MUTATION", Mutation::ALL);
-    mutations.retain(|mutation| chosen.is_none_or(|chosen| chosen == *mutation));
+    let mutations = if is_soak() { Mutation::ALL } else { QUICK_MUTATIONS };
+    let mutations = choice("SIM_MUTATION", Mutation::ALL).map_or(mutations.to_vec(), |chosen| vec![chosen]);
     let missed = in_parallel(mutations.into_iter(), |mutation| {
         let scenario = choice("SIM_SCENARIO", Scenario::ALL).unwrap_or(revealing_scenario(mutation));
-        let seeds = SEEDS.iter().find(|(other, _)| *other == scenario).map_or(SEEDS[0].1, |(_, seeds)| *seeds);
-        let limit = if scenario == Scenario::OneGroup { 1_000 } else { seeds };
+        let limit = if scenario == Scenario::OneGroup { 2_000 } else { 300 };
         let runs = (1..=number("SIM_SEEDS").unwrap_or(limit * catches)).map(|seed| Run { scenario, seed, mutation: Some(mutation) });
         let caught = runs.filter_map(|run| Some((run.seed, run.execute().violation?.check))).inspect(|&(seed, _)| {
-            if seed > seeds {
-                let unmutated = Run { scenario, seed, mutation: None }.execute();
-                assert!(unmutated.violation.is_none(), "{unmutated}");
-            }
+            let unmutated = Run { scenario, seed, mutation: None }.execute();
+            assert!(unmutated.violation.is_none(), "{unmutated}");
         });
         let (seeds, checks): (Vec<u64>, BTreeSet<&str>) = caught.take(catches as usize).unzip();
         let mut needed: Vec<u64> = seeds.iter().zip([&0].into_iter().chain(&seeds)).map(|(seed, before)| seed - before).collect();

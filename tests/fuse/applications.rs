@@ -1,7 +1,7 @@
 //! Programs that people run on file systems.
 
 use crate::support::dev::Dev;
-use crate::support::{command, run};
+use crate::support::{command, run, short_or_soak};
 
 #[test]
 fn sqlite_git_cargo_and_dbench_work() {
@@ -12,7 +12,7 @@ fn sqlite_git_cargo_and_dbench_work() {
     git(&dev);
     cargo(&dev);
     let mnt = dev.mnt();
-    let said = run(command(["dbench", "-t", "10", "-D"]).arg(&mnt).arg("4"));
+    let said = run(command(["dbench", "-t", short_or_soak("3", "10"), "-D"]).arg(&mnt).arg("4"));
     assert!(said.contains("Throughput"), "{said}");
     dev.assert_bricks_equal();
 }

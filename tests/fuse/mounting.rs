@@ -16,6 +16,24 @@ fn an_unmount_makes_its_files_durable() {
     (0..20).for_each(|n| assert_eq!(fs::read(cluster.disk(0).join(format!("v/{n}"))).expect("read"), [n; 5000]));
 }
 
+/// Other tests let the mount choose, and would not notice if it always fell back to /dev/fuse.
+#[test]
+#[ignore = "needs FUSE over io_uring"]
+fn a_volume_is_served_over_io_uring_when_required_and_by_default() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0]);
+    let data = vec![7; 4 << 20];
+    for (options, uses_rings) in [("io_uring", true), ("rw", true), ("noio_uring", false)] {
+        let mount = cluster.mount("v", options, options);
+        fs::write(mount.dir.join(options), &data).and_then(|()| File::open(mount.dir.join(options))?.sync_all()).expect("write");
+        assert!(fs::read(cluster.disk(0).join("v").join(options)).expect("read the brick") == data);
+        // This counts what read(2) has taken from /dev/fuse, but not what came through a ring.
+        let io = fs::read_to_string(format!("/proc/{}/io", mount.process.pid())).expect("read the counters");
+        let read: usize = io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).expect("rchar");
+        assert_eq!(read < data.len() / 2, uses_rings, "-o {options}: the mount's process has read {read} bytes");
+    }
+}
+
 #[test]
 fn a_caller_in_another_pid_namespace_waits_for_a_lock_until_it_gets_a_signal() {
     let cluster = Cluster::start();

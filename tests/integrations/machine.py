@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Callable, Optional, TypeVar
 
 T = TypeVar("T")
+IS_SOAK = "BRICKRAFT_SOAK" in os.environ
 BRICKRAFT = os.environ["BRICKRAFT"]
 REPOSITORY = Path(__file__).resolve().parents[2]
 WORK = Path.cwd()

@@ -44,6 +44,7 @@ fn csi_credentials_come_from_secrets() {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn csi_manifests_are_accepted_by_kube_apiserver() {
     scenario("manifests", "accepted");
 }
@@ -104,6 +105,7 @@ fn etcd_keeps_our_records_in_its_snapshots() {
 }
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn etcd_moves_in_and_back_under_kube_apiserver() {
     scenario("migrate_etcd", "kubernetes");
 }

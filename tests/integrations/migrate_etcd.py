@@ -13,11 +13,12 @@ from typing import Any
 import grpc
 
 import manifests
-from machine import BRICKRAFT, PATIENCE, REPOSITORY, WORK, brickraft, end, equal, main, refused, run, spawn, wait_for
+from machine import BRICKRAFT, IS_SOAK, PATIENCE, REPOSITORY, WORK, brickraft, end, equal, main, refused, run, spawn, wait_for
 
 run("protoc", f"--proto_path={REPOSITORY}/net/proto", f"--python_out={WORK}", "rpc.proto", "mvcc.proto", "auth.proto")
 sys.path.append(str(WORK))
 PB = importlib.import_module("rpc_pb2")
+KEYS = 102_000 if IS_SOAK else 12_000
 METHODS = {method.name: method for service in PB.DESCRIPTOR.services_by_name.values() for method in service.methods}
 BIN = Path(os.environ.get("ETCD_BIN", "/usr/bin"))
 ETCD, OURS = BIN / "etcd", WORK / "etcd"
@@ -56,7 +57,7 @@ class Client:
         """The answer for all keys, without its header. Python would take long to decode it."""
         call = self.channel.unary_unary("/etcdserverpb.KV/Range", PB.RangeRequest.SerializeToString)
         answer = call(PB.RangeRequest(**EVERYTHING, revision=revision), metadata=self.metadata, timeout=PATIENCE)
-        assert answer.count(b"key/") > 95_000
+        assert answer.count(b"key/") > KEYS - 7000
         return answer[2 + answer[1] :]
 
     def revision(self) -> int:
@@ -156,8 +157,8 @@ def checksums(directory: str) -> str:
 
 def snapshots() -> None:
     server = start(ETCD, "old")
-    fill(102_000)
-    compacted = make_history(102_000)
+    fill(KEYS)
+    compacted = make_history(KEYS)
     expected = dump(Client("root:pw"), compacted)
     run(*ETCDCTL, "--user=root:pw", "snapshot", "save", "in.db")
     end(server)
@@ -182,13 +183,13 @@ def snapshots() -> None:
 
 def data_directory() -> None:
     server = start(ETCD, "old", "--snapshot-count=50")
-    fill(102_000)
+    fill(KEYS)
     migrate = [BRICKRAFT, "migrate", "etcd", "--from=old", "--data-dir=new"]
     refused("etcd is running", *migrate)
     end(server)
     shutil.copy("old/member/snap/db", "early.db")
     server = start(ETCD, "old")
-    compacted = make_history(102_000)
+    compacted = make_history(KEYS)
     expected = dump(Client("root:pw"), compacted)
     end(server, signal.SIGKILL)
     # So the whole history is only in the log.
@@ -196,7 +197,7 @@ def data_directory() -> None:
     before = checksums("old")
     refused("brickraft migrate etcd --from old", OURS, "--data-dir=old")
     refused("must be outside", *migrate[:-1], "--data-dir=old/new")
-    assert "102000 keys" in run(*migrate, "--dry-run") and not Path("new").exists()
+    assert f"{KEYS} keys" in run(*migrate, "--dry-run") and not Path("new").exists()
     for sign in ["kv.redb", "migrated"]:
         attempt = spawn("migrate", *migrate)
         wait_for(sign, lambda: any(Path("new", member, sign).exists() for member in ["member.restoring", "member"]) or attempt.poll())

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Callable, Iterator
 
-from machine import BRICKRAFT, WORK, brickraft, end, equal, main, refused, run, spawn, succeeds, wait_for
+from machine import BRICKRAFT, IS_SOAK, WORK, brickraft, end, equal, main, refused, run, spawn, succeeds, wait_for
 
 HOSTS = [f"192.0.2.{n}" for n in [11, 12, 13]]
 DISK, MOUNT = WORK / "disk", WORK / "mnt"
@@ -183,17 +183,18 @@ def change(a: str, b: str, c: str) -> None:
 
 
 def replicated() -> None:
+    files = 20_000 if IS_SOAK else 600
     with glusterd():
         create("xfs", "replica 2", 2, "auth.reject", "10.1.2.3")
         with gluster_mount():
-            fill(20_000)
+            fill(files)
         with gluster_mount(0):
             change("d6", "d7", "d8")
             expected = describe(MOUNT)
     inodes = [(DISK / f"b-{n}/d1/f1").stat().st_ino for n in [0, 1]]
     with pool():
         found = json.loads(run(*MIGRATE, "--json"))["found"]
-        assert found["files"] > 20_000 and 5 < found["outdated"] < 20 and found["split_brains"] == 0, found
+        assert found["files"] > files and 5 < found["outdated"] < 20 and found["split_brains"] == 0, found
         assert "auth.reject: 10.1.2.3" in brickraft("volume", "info", "v")
         for brick in [0, 1]:
             compare(DISK / f"b-{brick}", expected, ".brickraft")

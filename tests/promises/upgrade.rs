@@ -104,6 +104,7 @@ fn upgrade(lab: &mut Lab, recover: impl Fn(&Lab)) {
 
 /// From 0.3.0, up to `volume upgrade` while the volume is in use.
 #[test]
+#[ignore = "needs the released programs"]
 fn a_cluster_is_upgraded_and_then_its_volume() {
     let dir = tempfile::tempdir().expect("make a directory");
     let old = unpack("a127980", dir.path());
@@ -141,6 +142,7 @@ fn a_cluster_is_upgraded_and_then_its_volume() {
 
 /// Each release serves the volumes up to its level, and leaves the others alone.
 #[test]
+#[ignore = "needs the released programs"]
 fn a_rollback_is_safe_or_refused() {
     let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(2));
     lab.hosts.iter_mut().for_each(Host::start);
@@ -176,6 +178,7 @@ fn a_rollback_is_safe_or_refused() {
 
 /// Once striping is turned off, only the bricks show that a volume of 0.3.0 has striped files.
 #[test]
+#[ignore = "needs the released programs"]
 fn striped_files_are_kept_from_the_release_before_striping() {
     let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(2));
     let [server, client] = &mut lab.hosts[..] else { panic!("two hosts") };
@@ -212,6 +215,7 @@ fn striped_files_are_kept_from_the_release_before_striping() {
 
 /// From 0.2.0: a secured cluster, with a volume of one group and a volume of two.
 #[test]
+#[ignore = "needs the released programs"]
 fn a_cluster_is_upgraded_one_server_at_a_time() {
     let dir = tempfile::tempdir().expect("make a directory");
     let mut lab = released_cluster(&unpack("70ebca2", dir.path()));
@@ -248,6 +252,7 @@ fn a_cluster_is_upgraded_one_server_at_a_time() {
 
 /// From 0.1.0, whose mounts know neither users, nor groups, nor credentials.
 #[test]
+#[ignore = "needs the released programs"]
 fn a_cluster_is_upgraded_from_the_first_release() {
     let dir = tempfile::tempdir().expect("make a directory");
     let old = unpack("fa8ef5c", dir.path());

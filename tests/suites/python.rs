@@ -2,7 +2,7 @@
 
 use crate::members::{etcd_in, judge, suites};
 use crate::support::dev::enter;
-use crate::support::{Netns, output, text};
+use crate::support::{Netns, output, short_or_soak, text};
 
 /// What does not pass, and why.
 const KNOWN: &[(&str, &str)] = &[
@@ -30,6 +30,11 @@ fn pythons_etcd3_tests_pass() {
         ["pifpaf", "-e", "PYTHON", "run", "etcd", "--cluster", "--", "python", "-m", "pytest", "-q", "-rfE", "--tb=short", "tests"],
     );
     c.current_dir(&tests).env("PATH", path).env("TEST_ETCD_VERSION", "v3.5.36").env("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python");
+    // Hypothesis starts etcdctl for each example. The suite's profile inherits from the one that this plugin loads.
+    let examples = short_or_soak(5, 100);
+    let plugin = format!("from hypothesis import settings as s\ns.register_profile('n', max_examples={examples})\ns.load_profile('n')\n");
+    std::fs::write(dir.path().join("example_count.py"), plugin).expect("write the plugin");
+    c.env("PYTHONPATH", dir.path()).env("PYTEST_PLUGINS", "example_count");
     let ended = output(&mut c);
     let said = text(&ended.stdout) + &text(&ended.stderr);
     // "FAILED tests/test_etcd3.py::TestEtcd3::test_hash - ...", and at the end "2 failed, 90 passed in 60.00s".

@@ -17,6 +17,18 @@ pub const BRICKRAFT: &str = env!("CARGO_BIN_EXE_brickraft");
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
+/// Chooses a size or duration. A test that uses this belongs in `LONG_VARIANTS` of xtask/src/levels.rs.
+pub fn short_or_soak<T>(short: T, soak: T) -> T {
+    if std::env::var_os("BRICKRAFT_SOAK").is_some() { soak } else { short }
+}
+
+/// `len` bytes that repeat `period`. In an unoptimized build this is far quicker than an iterator.
+pub fn repeated(period: &[u8], len: usize) -> Vec<u8> {
+    let mut bytes = period.repeat(len.div_ceil(period.len()));
+    bytes.truncate(len);
+    bytes
+}
+
 /// A name that no other test of this run uses, short enough for a network interface.
 pub fn unique(prefix: &str) -> String {
     format!("{prefix}{:x}x{}", std::process::id() & 0xf_ffff, NEXT.fetch_add(1, Ordering::Relaxed))
@@ -58,7 +70,7 @@ pub fn wait_for<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Opt
         }
         assert!(started.elapsed() < timeout, "{what}: not within {timeout:?}");
         // Most probes start a process, so a long wait polls less often.
-        std::thread::sleep((started.elapsed() / 8).clamp(Duration::from_millis(50), Duration::from_millis(250)));
+        std::thread::sleep((started.elapsed() / 8).clamp(Duration::from_millis(50), Duration::from_millis(500)));
     }
 }
 

@@ -43,7 +43,7 @@ fn walk(dir: &Path, each: &mut dyn FnMut(&Path)) {
     }
 }
 
-fn cold_stack() -> Option<Stack> {
+fn cold_stack() -> Stack {
     // Not in a file system in memory.
     let stack = Stack::within(System::Ours, Path::new("/var/tmp"));
     for i in 0..FILES {
@@ -51,21 +51,12 @@ fn cold_stack() -> Option<Stack> {
         fs::create_dir_all(&dir).expect("mkdir");
         fs::write(dir.join(format!("f{i}")), format!("{i}").repeat(3000)).expect("write below");
     }
-    // Not one of the tree's: to ask can begin to fetch it, and what is being fetched cannot be dropped.
-    let probe = stack.path("probe");
-    fs::create_dir(&probe).expect("mkdir");
-    fs::write(probe.join("file"), "x".repeat(3000)).expect("write");
-    chill(&probe);
     chill(&stack.lower());
-    let cold = !in_memory(&probe.join("file"));
-    if !cold {
-        eprintln!("left out: what lies in /var/tmp stays in memory");
-    }
-    cold.then_some(stack)
+    stack
 }
 
 fn check_walk(more: &str) {
-    let Some(stack) = cold_stack() else { return };
+    let stack = cold_stack();
     let (mnt, lower) = (stack.mnt(), stack.lower());
     let times = |path: &Path| {
         let m = path.metadata().expect("stat");
@@ -104,19 +95,22 @@ fn check_walk(more: &str) {
 }
 
 #[test]
+#[ignore = "needs /var/tmp on a disk"]
 fn a_cold_tree_is_fetched_ahead_of_who_walks_it() {
     check_walk("");
 }
 
 #[test]
+#[ignore = "needs /var/tmp on a disk"]
 fn it_is_so_without_rings_and_with_no_names_remembered() {
     check_walk(",noio_uring,udba=reval");
 }
 
 #[test]
+#[ignore = "needs /var/tmp on a disk"]
 fn a_branch_goes_while_it_is_being_scouted() {
     let _links = Links::install();
-    let Some(stack) = cold_stack() else { return };
+    let stack = cold_stack();
     let extra = stack.path("extra");
     fs::create_dir(&extra).expect("mkdir");
     stack.mount_with(&format!(":{}=ro", extra.display()));

@@ -68,6 +68,7 @@ fn a_user_s_own_attributes_and_links_open_nothing() {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn set_id_bits_fall_with_another_s_change_and_are_seen_to_fall() {
     let stack = Stack::new(System::Ours);
     for options in [",noio_uring,udba=none", ",noio_uring,passthrough,udba=none", ",io_uring,passthrough,udba=none"] {

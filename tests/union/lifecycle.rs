@@ -62,6 +62,7 @@ fn until_its_process_has_finished_the_branch_is_busy_and_the_next_mount_waits() 
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn umount_returns_when_all_is_on_the_branch_and_nobody_has_it_open() {
     own_mounts();
     let stack = Stack::new(System::Ours);
@@ -94,6 +95,7 @@ fn umount_returns_when_all_is_on_the_branch_and_nobody_has_it_open() {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn a_killed_process_ends_though_it_waits_for_itself_and_its_mount_is_spoken_of() {
     for transport in TRANSPORTS {
         let stack = Stack::new(System::Ours);

@@ -387,6 +387,7 @@ fn compare(objects: &[Object], transport: &str) -> (usize, Vec<String>) {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn every_object_through_every_operation_is_as_on_overlayfs() {
     crate::stack::own_mounts();
     let (mut count, mut wrong) = (0, Vec::new());

@@ -1,7 +1,7 @@
 //! `passthrough`: large files are read and written in the kernel, and seen as ever.
 
 use crate::stack::{Stack, System, fingerprint, own_mounts};
-use crate::support::{Unmount, command, fsx, output, run, wait_for};
+use crate::support::{Unmount, command, fsx, output, repeated, run, short_or_soak, wait_for};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
@@ -17,7 +17,7 @@ const TRANSPORTS: [&str; 2] = ["noio_uring", "io_uring"];
 
 fn mounted(transport: &str) -> Stack {
     let stack = Stack::new(System::Ours);
-    let content: Vec<u8> = (0..LARGE_BYTES).map(|i| (i / 7 % 251) as u8).collect();
+    let content = repeated(&Vec::from_iter((0..7 * 251).map(|i| (i / 7) as u8)), LARGE_BYTES);
     fs::write(stack.lower().join("large"), content).expect("write below");
     fs::write(stack.lower().join("small"), "small").expect("write below");
     stack.mount_with(&format!(",passthrough,udba=none,{transport}"));
@@ -33,6 +33,7 @@ fn moved(stack: &Stack) -> u64 {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn large_files_are_read_and_written_without_the_server() {
     TRANSPORTS.into_iter().for_each(read_and_write);
 }
@@ -63,6 +64,7 @@ fn read_and_write(transport: &str) {
 
 /// POSIX leaves open what `O_RDONLY | O_TRUNC` does; Linux cuts the file off, unless it runs.
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn a_program_that_runs_is_not_cut_off() {
     for transport in TRANSPORTS {
         let stack = mounted(transport);
@@ -82,6 +84,7 @@ fn a_program_that_runs_is_not_cut_off() {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn what_is_opened_for_writing_is_copied_up_first() {
     TRANSPORTS.into_iter().for_each(open_for_writing);
 }
@@ -115,6 +118,7 @@ fn open_for_writing(transport: &str) {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn a_file_that_is_cut_off_while_it_is_written_stays_one() {
     for transport in TRANSPORTS {
         let stack = mounted(transport);
@@ -131,6 +135,7 @@ fn a_file_that_is_cut_off_while_it_is_written_stays_one() {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn who_reads_a_lower_file_goes_on_and_others_see_its_copy() {
     TRANSPORTS.into_iter().for_each(read_across_a_copy_up);
 }
@@ -167,6 +172,7 @@ fn read_across_a_copy_up(transport: &str) {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn programs_run_and_fsx_finds_no_mismatch() {
     TRANSPORTS.into_iter().for_each(run_and_fsx);
 }
@@ -176,11 +182,12 @@ fn run_and_fsx(transport: &str) {
     fs::copy("/bin/bash", stack.mnt().join("bash")).expect("copy");
     assert_eq!(run(command([stack.mnt().join("bash")]).args(["-c", "echo hello"])), "hello\n");
     fs::write(stack.lower().join("fsx"), vec![0; 200_000]).expect("write below");
-    fsx(&stack.mnt().join("fsx"), &stack.path("work"), 6);
+    fsx(&stack.mnt().join("fsx"), &stack.path("work"), short_or_soak(2, 6));
 }
 
 /// Somebody else makes a file in the branch that the kernel takes for missing: who may not open it does not get it by O_CREAT.
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn a_file_that_others_made_is_opened_as_any_other() {
     for transport in TRANSPORTS {
         let stack = Stack::new(System::Ours);
@@ -221,6 +228,7 @@ fn waiting(pid: &str) -> usize {
 
 /// Requests of one processor come by one ring: while some wait for the disk, others are answered all the same.
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn others_are_answered_while_copies_wait_for_the_disk() {
     own_mounts();
     // Into a directory that is there, each waits for its own; else one holds locks that all who look into the root wait for.

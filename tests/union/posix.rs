@@ -1,11 +1,10 @@
 //! pjdfstest (the crate, installed by `cargo xtask setup`).
 //!
-//! BRICKRAFT_PJDFSTEST=all runs it on overlayfs, fuse-overlayfs and mergerfs too and prints the counts that
-//! tests/README.md has.
+//! BRICKRAFT_PJDFSTEST=all runs it on overlayfs, fuse-overlayfs and mergerfs too and prints their counts.
 
 use crate::stack::{Stack, System};
-use crate::support::command;
 use crate::support::posix::{Counts, pjdfstest};
+use crate::support::{command, short_or_soak};
 
 fn count(system: System, more: &str) -> Counts {
     let stack = Stack::new(system);
@@ -20,6 +19,7 @@ fn count(system: System, more: &str) -> Counts {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn pjdfstest_passes() {
     if std::env::var("BRICKRAFT_PJDFSTEST").is_ok_and(|v| v == "all") {
         for system in [System::Overlayfs, System::FuseOverlayfs, System::Mergerfs] {
@@ -27,7 +27,8 @@ fn pjdfstest_passes() {
             println!("{system:?}: {passed} passed, {failed} failed, {skipped} skipped: {names:?}");
         }
     }
-    for options in [",noio_uring", ",io_uring", ",noio_uring,passthrough", ",io_uring,passthrough"] {
+    let variants = [",noio_uring", ",io_uring,passthrough", ",io_uring", ",noio_uring,passthrough"];
+    for options in &variants[..short_or_soak(2, 4)] {
         let Counts { passed, failed, skipped, names } = count(System::Ours, options);
         println!("Ours{options}: {passed} passed, {failed} failed, {skipped} skipped: {names:?}");
         assert_eq!(failed, 0, "{options} {names:?}");

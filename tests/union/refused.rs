@@ -63,6 +63,7 @@ fn a_union_of_which_no_branch_is_writable_is_read_only() {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn what_cannot_be_looked_at_is_listed_and_not_passed_over() {
     own_mounts();
     let stack = Stack::new(System::Overlayfs);
@@ -131,6 +132,7 @@ fn union_on_ext4(stack: &Stack, more: &str) {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn what_chattr_protects_stays() {
     let stack = on_ext4();
     let _ext4 = Unmount(stack.path("ext4"));

@@ -20,6 +20,7 @@ fn name(file: &File, path: &Path) -> Result<(), Errno> {
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn a_file_is_made_without_a_name_and_given_one() {
     for options in [",io_uring", ",io_uring,passthrough,udba=none", ",io_uring,writeback"] {
         let stack = Stack::new(System::Ours);

@@ -2,7 +2,7 @@
 
 use crate::grow::settled;
 use crate::lab::{HEAL, Lab};
-use crate::support::{BRICKRAFT, command, output, text, wait_for};
+use crate::support::{BRICKRAFT, command, output, repeated, text, wait_for};
 use crate::writer::write_durably;
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,7 +14,7 @@ use std::time::SystemTime;
 const LARGE: usize = 1_500_000;
 
 fn content(len: usize) -> Vec<u8> {
-    (0..len).map(|at| (at % 251) as u8).collect()
+    repeated(&Vec::from_iter(0..251), len)
 }
 
 fn mount(lab: &Lab) -> PathBuf {

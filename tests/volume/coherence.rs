@@ -4,6 +4,7 @@
 //! `BRICKRAFT_COHERENCE_SECONDS=600` makes it last for longer.
 
 use crate::lab::Lab;
+use crate::support::short_or_soak;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::fs;
@@ -112,7 +113,7 @@ impl Names {
 }
 
 fn work(mounts: usize) {
-    let seconds = std::env::var("BRICKRAFT_COHERENCE_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(20);
+    let seconds = std::env::var("BRICKRAFT_COHERENCE_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(short_or_soak(10, 20));
     let mut lab = Lab::with_volume();
     let paths: Vec<PathBuf> = (0..mounts)
         .map(|n| {
@@ -139,7 +140,7 @@ fn work(mounts: usize) {
         let until = Instant::now() + Duration::from_secs(seconds);
         let is_time = || Instant::now() < until && !workers.iter().any(std::thread::ScopedJoinHandle::is_finished);
         for turn in 0.. {
-            for _ in 0..25 {
+            for _ in 0..short_or_soak(7, 25) {
                 std::thread::sleep(Duration::from_millis(if is_time() { 200 } else { 0 }));
             }
             if !is_time() {

@@ -1,7 +1,7 @@
 //! A volume gets room and loses some while it is used.
 
 use crate::lab::{HEAL, Lab};
-use crate::support::{BRICKRAFT, command, fsx, run, text, wait_for};
+use crate::support::{BRICKRAFT, command, fsx, run, short_or_soak, text, wait_for};
 use crate::tree;
 use crate::writer::Writer;
 use std::fs;
@@ -71,6 +71,7 @@ fn a_volume_grows_and_shrinks_under_load_while_servers_are_killed() {
             scope.spawn(|| {
                 while !over.load(Ordering::Relaxed) {
                     assert_eq!(tree::files(&looks.join("tree")), expected, "who lists it misses nothing");
+                    std::thread::sleep(std::time::Duration::from_millis(short_or_soak(300, 0)));
                 }
             });
             // The server that leads the store moves the data: it is one of these.

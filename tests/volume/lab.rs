@@ -329,7 +329,7 @@ impl Lab {
                 return;
             }
             assert!(started.elapsed() < HEAL, "bricks are not in sync: {last:?}");
-            std::thread::sleep(Duration::from_millis(200));
+            std::thread::sleep((started.elapsed() / 4).clamp(Duration::from_millis(200), Duration::from_millis(750)));
         }
     }
 

@@ -203,6 +203,7 @@ fn stopped(lab: &mut Lab, host: usize, file: &File) -> Duration {
         let at = Instant::now();
         file.write_all_at(b"the 1st", 0).expect("write");
         longest = longest.max(at.elapsed());
+        std::thread::sleep(Duration::from_millis(5));
     }
     assert!(lab.hosts[host].server().ended_well(Duration::from_secs(20)));
     lab.hosts[host].start();
@@ -234,6 +235,7 @@ fn a_lock_outlives_its_primary_and_not_its_host() {
             "{:?} after the primary died",
             killed.elapsed()
         );
+        std::thread::sleep(Duration::from_millis(10));
     }
     first.write_all_at(b"the 1st", 0).expect("it still has the lock");
     lab.hosts[primary].start();

@@ -2,7 +2,7 @@
 
 use crate::grow::settled;
 use crate::lab::{HEAL, Lab};
-use crate::support::{BRICKRAFT, command, fsx_with, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, command, fsx_with, output, run, short_or_soak, text, wait_for};
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -201,7 +201,7 @@ fn fsx_passes_while_servers_are_killed_and_a_group_is_added_and_removed() {
         scope.spawn(move || {
             let artifacts = tempfile::tempdir().expect("a directory");
             while ended.try_recv() == Err(TryRecvError::Empty) {
-                fsx_with(&file, artifacts.path(), 15, FSX);
+                fsx_with(&file, artifacts.path(), short_or_soak(4, 15), FSX);
             }
         });
         lab.hosts[0].ok(&["volume", "set", "rep", "cluster.rebal-throttle", "aggressive"]);

@@ -4,6 +4,7 @@ use crate::lab::{Host, head};
 use crate::support::{command, output, run, text};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 /// Files, directories and so on below `dir`, and the bytes of the files.
 fn count(dir: &Path) -> (usize, u64) {
@@ -38,9 +39,8 @@ pub fn files(tree: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Makes a tree of at least `objects` objects below `dir` out of /usr/share, by hard links: the parts with the smallest
-/// files first.
-pub fn stage(dir: &Path, objects: usize) -> PathBuf {
+/// The directories of /usr/share with their objects and bytes, those with the smallest files first.
+static PARTS: LazyLock<Vec<(PathBuf, usize, u64)>> = LazyLock::new(|| {
     let mut parts: Vec<(PathBuf, usize, u64)> = Vec::new();
     for entry in fs::read_dir("/usr/share").expect("read /usr/share").flatten() {
         if entry.file_type().is_ok_and(|t| t.is_dir()) {
@@ -49,11 +49,17 @@ pub fn stage(dir: &Path, objects: usize) -> PathBuf {
         }
     }
     parts.sort_by_key(|(_, n, bytes)| bytes / (*n as u64));
+    parts
+});
+
+/// Makes a tree of at least `objects` objects below `dir` out of /usr/share, by hard links: the parts with the smallest
+/// files first.
+pub fn stage(dir: &Path, objects: usize) -> PathBuf {
     let tree = dir.join("tree");
     fs::create_dir(&tree).expect("make the tree");
     let mut total = 0;
     let mut chosen = Vec::new();
-    for (path, n, _) in parts {
+    for (path, n, _) in &*PARTS {
         if total >= objects {
             break;
         }

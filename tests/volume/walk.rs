@@ -1,12 +1,9 @@
 //! The lab from the first probe to the unmount, with a real tree of files.
 
 use crate::lab::Lab;
-use crate::support::{command, run, wait_for};
+use crate::support::{command, run, short_or_soak, wait_for};
 use crate::tree;
 use std::time::Duration;
-
-/// Objects that are copied.
-const OBJECTS: usize = 3_000;
 
 #[test]
 fn the_gluster_lab() {
@@ -45,7 +42,7 @@ fn the_gluster_lab() {
 
     // On a third machine, which has no brick.
     let mnt = lab.hosts[2].mount("h1", "rep", "mnt");
-    let tree = tree::stage(&lab.hosts[2].dir, OBJECTS);
+    let tree = tree::stage(&lab.hosts[2].dir, short_or_soak(500, 3_000));
     run(command(["cp", "-a"]).arg(&tree).arg(&mnt));
     tree::assert_same(&lab.hosts[2], &tree, &lab.hosts[2].dir.join("mnt/tree"));
     assert!(lab.brick_differences().is_empty(), "the bricks differ:\n{}", lab.brick_differences());

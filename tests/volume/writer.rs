@@ -1,5 +1,7 @@
 //! A program that writes, syncs, and remembers what it was told is safe.
 
+use crate::support::{repeated, short_or_soak, wait_for};
+use std::collections::HashMap;
 use std::fs;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
@@ -8,6 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+/// A writer runs at full speed while a test waits for it, and for this many steps more, which the test's next fault interrupts.
+/// Otherwise it pauses between steps, except in a soak run.
+const BURST_STEPS: usize = 60;
 
 /// What became of one step.
 #[derive(Debug)]
@@ -24,12 +30,14 @@ pub struct Writer {
     dir: PathBuf,
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicUsize>,
+    /// It does not pause before so many steps are acknowledged.
+    hurry_until: Arc<AtomicUsize>,
     thread: Option<JoinHandle<Vec<Step>>>,
 }
 
 pub fn content(number: usize) -> Vec<u8> {
     let line = format!("{number} what is acknowledged stays\n");
-    line.as_bytes().iter().copied().cycle().take(100 + number % 7 * 9001).collect()
+    repeated(line.as_bytes(), 100 + number % 7 * 9001)
 }
 
 /// Writes a file that the servers have when this returns.
@@ -68,7 +76,8 @@ impl Writer {
         fs::create_dir(&dir).expect("make the writer's directory");
         std::os::unix::fs::chown(&dir, Some(uid), None).expect("give it to the writer");
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (until, count) = (stop.clone(), acknowledged.clone());
+        let hurry_until = Arc::new(AtomicUsize::new(BURST_STEPS));
+        let (until, count, goal) = (stop.clone(), acknowledged.clone(), hurry_until.clone());
         // Another user may not go through `/proc/PID/root`.
         let held = fs::File::open(&dir).expect("open the writer's directory");
         let thread = std::thread::spawn(move || {
@@ -82,19 +91,21 @@ impl Writer {
                     count.fetch_add(1, Ordering::Relaxed);
                 }
                 steps.push(Step { number, began, ended: Instant::now(), result });
+                if count.load(Ordering::Relaxed) >= goal.load(Ordering::Relaxed) {
+                    std::thread::sleep(Duration::from_millis(short_or_soak(100, 0)));
+                }
             }
             steps
         });
-        Self { dir, stop, acknowledged, thread: Some(thread) }
+        Self { dir, stop, acknowledged, hurry_until, thread: Some(thread) }
     }
 
     /// Waits until `more` further steps are acknowledged.
     #[track_caller]
     pub fn goes_on(&self, more: usize) {
         let from = self.acknowledged.load(Ordering::Relaxed);
-        crate::support::wait_for("writes go on", Duration::from_secs(60), || {
-            (self.acknowledged.load(Ordering::Relaxed) >= from + more).then_some(())
-        });
+        self.hurry_until.store(from + more + BURST_STEPS, Ordering::Relaxed);
+        wait_for("writes go on", Duration::from_secs(60), || (self.acknowledged.load(Ordering::Relaxed) >= from + more).then_some(()));
     }
 
     pub fn finish(mut self) -> Written {
@@ -139,13 +150,14 @@ impl Written {
     pub fn assert_kept_after_crashes(&self, root: &Path, crashes: usize) {
         let dir = root.join(&self.dir);
         let log = fs::read_to_string(dir.join("log")).expect("the log");
-        let logged: Vec<&str> = log.lines().collect();
+        let mut logged = HashMap::<&str, usize>::new();
+        log.lines().for_each(|line| *logged.entry(line).or_default() += 1);
         let mut repeated = 0;
         for s in self.steps.iter().filter(|s| s.result.is_ok()) {
             let path = dir.join(name(s.number));
             let got = fs::read(&path).unwrap_or_else(|e| panic!("{} was acknowledged: {e}", path.display()));
             assert!(got == content(s.number), "{} has {} bytes that are not what was acknowledged", path.display(), got.len());
-            let times = logged.iter().filter(|l| **l == s.number.to_string()).count();
+            let times = logged.get(&*s.number.to_string()).copied().unwrap_or(0);
             repeated += times.saturating_sub(1);
             assert!(times > 0 && repeated <= crashes, "line {} of the log is there {times} times", s.number);
         }

@@ -90,7 +90,8 @@ fn run(seed: u64) -> Net {
 
 #[test]
 fn properties_hold_over_many_seeds() {
-    let seeds = std::env::var("RAFT_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(1_000);
+    let default = if std::env::var_os("BRICKRAFT_SOAK").is_some() { 1_000 } else { 200 };
+    let seeds = std::env::var("RAFT_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(default);
     let start = std::env::var("RAFT_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(0);
     let (mut applied, mut reads, mut snapshots, mut terms) = (0, 0, 0, 0);
     for seed in start..start + seeds {

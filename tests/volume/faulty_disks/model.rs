@@ -1,5 +1,6 @@
 //! What a file must contain, and what it may contain after its writer got an error.
 
+use crate::support::repeated;
 use rand::Rng;
 use std::io;
 use std::path::Path;
@@ -12,9 +13,7 @@ const PERIOD_BYTES: usize = 61;
 /// The data of one write.
 pub fn file_data(rng: &mut impl Rng, len: usize) -> Vec<u8> {
     let period: Vec<u8> = MAGIC.iter().copied().chain(std::iter::repeat_with(|| rng.random_range(1..=255))).take(PERIOD_BYTES).collect();
-    let mut data = period.repeat(len.div_ceil(PERIOD_BYTES));
-    data.truncate(len);
-    data
+    repeated(&period, len)
 }
 
 /// Whether one of these blocks begins with file data.

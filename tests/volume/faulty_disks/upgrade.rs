@@ -48,6 +48,7 @@ fn cut_power_and_damage_log(copies: usize) -> (Cluster, usize) {
 }
 
 #[test]
+#[ignore = "needs the released programs"]
 fn a_cluster_is_upgraded_with_one_damaged_and_one_intact_redo_log() {
     let (mut cluster, damaged) = cut_power_and_damage_log(2);
     // The damaged brick gets every chance to take the group.
@@ -61,6 +62,7 @@ fn a_cluster_is_upgraded_with_one_damaged_and_one_intact_redo_log() {
 }
 
 #[test]
+#[ignore = "needs the released programs"]
 fn a_cluster_is_upgraded_with_a_damaged_redo_log_on_its_only_copy() {
     let (mut cluster, _) = cut_power_and_damage_log(1);
     cluster.start_servers(&[0, 1, 2]);
