@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the package is tests/api")
 }
 
 /// The files below `dir` with this extension, but for hidden and built ones.
@@ -42,7 +42,10 @@ fn every_promise_names_a_test_that_exists() {
         for word in page.split('`') {
             let Some((file, test)) = word.split_once("::").filter(|(file, _)| file.ends_with(".rs")) else { continue };
             let source = fs::read_to_string(root().join(file)).unwrap_or_else(|e| panic!("{place} names {file}: {e}"));
-            let found = source.split("#[test]").skip(1).any(|after| after.trim_start().starts_with(&format!("fn {test}()")));
+            let found = source
+                .split("#[test]")
+                .skip(1)
+                .any(|after| after.split_once("fn ").is_some_and(|(_, name)| name.starts_with(&format!("{test}()"))));
             assert!(found, "{place} names {file}::{test}, which is not a test there");
             named += 1;
         }

@@ -1,114 +1,161 @@
-//! Builds the test programs with cargo and runs them, each in its package's directory as `cargo test` does.
+//! Builds test programs with Cargo and runs them, each in its package's directory as `cargo test` does.
 
-use crate::{background_cargo, cargo};
+use crate::prerequisites;
+use crate::process::{cargo_with_nice, nice, read_lines, status, stdout, timed};
+use crate::report::Report;
+use crate::targets::{Target, Workspace};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::process::Command;
 
-/// No documentation has code to run, and looking for it takes a minute.
-const TARGETS: [&str; 3] = ["--lib", "--bins", "--tests"];
+/// How to build.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Build {
+    /// Saves CPU time now instead of in the next build.
+    pub(crate) is_first: bool,
+    /// This takes ten times as long to compile, and runs three times as fast.
+    pub(crate) optimizes_simulator: bool,
+    /// A warning of rustc or clippy counts as a failure. The tests still run.
+    pub(crate) denies_warnings: bool,
+    pub(crate) nice: u8,
+}
 
-/// The programs that drive the real binary. They leave much CPU time idle.
-const SYSTEM: [&str; 8] = ["etcd_api", "first_hour", "fuse", "integrations", "promises", "suites", "union", "volume"];
+impl Build {
+    /// For a build of most of the workspace. It is incremental only where such a build has been made before.
+    pub(crate) fn large() -> Self {
+        let mut caches = fs::read_dir("target/debug/incremental").into_iter().flatten().flatten();
+        Self { is_first: !caches.any(|entry| entry.file_name().to_string_lossy().starts_with("brickraft")), ..Self::default() }
+    }
 
-/// Programs with a few long tests that mostly wait, in network namespaces of their own. They run at the same time.
-const CONCURRENT: [&str; 2] = ["promises", "suites"];
+    /// Returns one program for each target.
+    pub(crate) fn compile<'a>(self, workspace: &Workspace, targets: &[&'a Target], report: &Report) -> Result<Vec<Program<'a>>> {
+        if targets.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut cargo = cargo_with_nice(self.nice);
+        cargo.args(["test", "--quiet", "--no-run", "--message-format=json"]).args(workspace.cargo_arguments(targets));
+        cargo.args((!self.optimizes_simulator).then_some("--config=profile.dev.package.brickraft-sim.opt-level=0"));
+        cargo.env("RUSTC_WORKSPACE_WRAPPER", std::path::absolute("xtask/rustc-wrapper")?);
+        cargo.envs(self.is_first.then_some(("BRICKRAFT_FIRST_BUILD", "1")));
+        let (mut executables, mut has_warnings) = (BTreeMap::new(), false);
+        let status = read_lines(&mut cargo, |line| {
+            let message: Value = serde_json::from_str(&line).unwrap_or_default();
+            eprint!("{}", message["message"]["rendered"].as_str().unwrap_or_default());
+            has_warnings |= message["message"]["level"] == "warning";
+            if message["profile"]["test"] == true {
+                let path = |value: &Value| value.as_str().map(PathBuf::from);
+                executables.extend(path(&message["target"]["src_path"]).zip(path(&message["executable"])));
+            }
+        })?;
+        ensure!(status.success(), "the tests do not compile");
+        if has_warnings && self.denies_warnings {
+            report.record::<()>(Err(anyhow::anyhow!("rustc or clippy printed warnings")));
+        }
+        let program = |&target: &&'a Target| {
+            let executable = executables.remove(&target.source).with_context(|| format!("cargo did not build {}", target.label))?;
+            Ok(Program { target, executable })
+        };
+        targets.iter().map(program).collect()
+    }
+}
 
-/// It has no deadlines in real time, so it runs beside the others, on the CPU time that even the background build leaves idle.
-const SIMULATOR: &str = "simulation";
+/// How to run a program.
+#[derive(Clone, Copy)]
+pub(crate) struct Run<'a> {
+    pub(crate) report: &'a Report,
+    /// Each names a program, or is part of the names of tests. None selects everything.
+    pub(crate) filters: &'a [&'a str],
+    /// A further condition on a test's name.
+    pub(crate) only: &'a (dyn Fn(&str) -> bool + Sync),
+    /// Variables to set unless the user has set them.
+    pub(crate) env: &'a [(&'a str, String)],
+    pub(crate) threads_per_core: usize,
+    pub(crate) nice: u8,
+}
+
+impl<'a> Run<'a> {
+    /// Two tests per core, since most whole-system tests wait most of the time.
+    pub(crate) fn new(report: &'a Report, filters: &'a [&'a str]) -> Self {
+        Self { report, filters, only: &|_| true, env: &[], threads_per_core: 2, nice: 0 }
+    }
+}
 
 /// One test program.
-#[derive(Debug)]
-pub(crate) struct Program {
-    name: String,
+pub(crate) struct Program<'a> {
+    pub(crate) target: &'a Target,
     executable: PathBuf,
-    /// The directory of its package.
-    dir: PathBuf,
 }
 
-/// Builds the binary and the whole-system tests.
-pub(crate) fn build_system_tests() -> Result<Vec<Program>> {
-    build(cargo(), &SYSTEM.map(|name| ["--test", name]).concat())
-}
-
-/// Builds the simulator, at the lowest priority.
-pub(crate) fn build_simulator() -> Result<Program> {
-    build(background_cargo(), &["--test", SIMULATOR])?.pop().context("cargo built no simulator")
-}
-
-/// Builds all other test programs, at the lowest priority.
-pub(crate) fn build_other_tests() -> Result<Vec<Program>> {
-    let mut cargo = background_cargo();
-    if std::env::var_os("RUSTC_WRAPPER").is_none() {
-        cargo.env("RUSTC_WRAPPER", std::path::absolute("xtask/rustc-wrapper")?);
-    }
-    let mut programs = build(cargo, &TARGETS)?;
-    programs.retain(|program| !SYSTEM.contains(&program.name.as_str()) && !program.is_simulator());
-    Ok(programs)
-}
-
-fn build(mut cargo: Command, targets: &[&str]) -> Result<Vec<Program>> {
-    let args = ["test", "--quiet", "--no-run", "--message-format=json-render-diagnostics"];
-    let built = cargo.args(args).args(targets).stderr(Stdio::inherit()).output().context("run cargo test --no-run")?;
-    ensure!(built.status.success(), "the tests do not compile");
-    let messages = String::from_utf8_lossy(&built.stdout);
-    let mut programs: Vec<Program> = messages.lines().filter_map(|line| Program::of(&serde_json::from_str(line).ok()?)).collect();
-    ensure!(!programs.is_empty(), "cargo built no test program");
-    programs.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(programs)
-}
-
-impl Program {
-    /// The program that a message of cargo announces, if it is a test.
-    fn of(message: &Value) -> Option<Self> {
-        if message["profile"]["test"] != true {
-            return None;
-        }
-        Some(Self {
-            name: message["target"]["name"].as_str()?.into(),
-            executable: message["executable"].as_str()?.into(),
-            dir: Path::new(message["manifest_path"].as_str()?).parent()?.into(),
-        })
-    }
-
-    /// Whether it runs at the same time as others. The rest run alone, because many of their tests have deadlines.
-    pub(crate) fn is_concurrent(&self) -> bool {
-        CONCURRENT.contains(&self.name.as_str())
-    }
-
-    fn is_simulator(&self) -> bool {
-        self.name == SIMULATOR
-    }
-
+impl Program<'_> {
     /// Runs it with the terminal as its output.
-    pub(crate) fn run(&self, configure: &dyn Fn(&mut Command)) -> Result<()> {
-        eprintln!("xtask: running {}", self.name);
-        self.execute(configure)
+    pub(crate) fn run(&self, run: Run) {
+        run.report.record(self.execute(&self.target.label, run, None));
     }
 
-    /// Runs it and returns its output too.
-    pub(crate) fn run_captured(&self, configure: &dyn Fn(&mut Command)) -> (String, Result<()>) {
-        // A pipe would stay open as long as any daemon that a test left behind.
-        let log = self.executable.with_extension("log");
-        let result = File::create(&log).and_then(|file| Ok((file.try_clone()?, file))).context("create the test's log");
-        let result = result.and_then(|(out, err)| self.execute(|command: &mut Command| configure(command.stdout(out).stderr(err))));
-        (format!("xtask: output of {}\n{}", self.name, String::from_utf8_lossy(&std::fs::read(&log).unwrap_or_default())), result)
+    /// Runs it and returns its output, which is also in a file below target/logs. A pipe would stay open as long as any daemon
+    /// that a test left behind.
+    pub(crate) fn run_captured(&self, title: &str, run: Run) -> String {
+        let log = PathBuf::from(format!("target/logs/{}.log", title.replace(['/', ' '], "-")));
+        let _ = fs::remove_file(&log);
+        run.report.record(self.execute(title, run, Some(&log)));
+        fs::read(&log).map(|output| format!("xtask: output of {title}\n{}", String::from_utf8_lossy(&output))).unwrap_or_default()
     }
 
-    fn execute(&self, configure: impl FnOnce(&mut Command)) -> Result<()> {
-        let mut command = Command::new(&self.executable);
-        if self.is_simulator() {
-            command = Command::new("chrt");
-            command.args(["--idle", "0"]).arg(&self.executable);
+    fn execute(&self, title: &str, run: Run, log: Option<&Path>) -> Result<()> {
+        let tests = self.select(run)?;
+        if tests.is_empty() {
+            return Ok(());
         }
-        configure(command.current_dir(&self.dir).env("CARGO_MANIFEST_DIR", &self.dir));
-        let began = Instant::now();
-        let status = command.status().with_context(|| format!("run {}", self.executable.display()))?;
-        eprintln!("xtask: {}: {} s", self.name, began.elapsed().as_secs());
-        ensure!(status.success(), "tests of {} failed ({status})", self.name);
+        run.report.count(tests.len());
+        let mut command = nice(run.nice);
+        command.arg(&self.executable).args(["--include-ignored", "--exact"]).args(tests);
+        command.current_dir(&self.target.package_dir).env("CARGO_MANIFEST_DIR", &self.target.package_dir);
+        let threads = run.threads_per_core * std::thread::available_parallelism().map_or(1, usize::from);
+        let env = run.env.iter().cloned().chain([("RUST_TEST_THREADS", threads.to_string())]);
+        command.envs(env.filter(|(name, _)| std::env::var_os(name).is_none()));
+        if !self.target.is_system() {
+            // Unoptimized futures are large.
+            command.env("RUST_MIN_STACK", (8 << 20).to_string());
+        }
+        if let Some(log) = log {
+            let file = fs::create_dir_all("target/logs").and_then(|()| File::create(log)).context("create a file in target/logs")?;
+            command.stdout(file.try_clone()?).stderr(file);
+        }
+        eprintln!("xtask: running {title}{}", log.map(|log| format!(" > {}", log.display())).unwrap_or_default());
+        let status = timed(title, || status(&mut command))?;
+        ensure!(status.success(), "tests of {title} failed ({status})");
         Ok(())
+    }
+
+    /// Whether the filters select this test of it.
+    pub(crate) fn matches(&self, test: &str, filters: &[&str]) -> bool {
+        filters.is_empty() || filters.iter().any(|word| self.target.is_named(word) || test.contains(word))
+    }
+
+    /// The tests to run. Those whose prerequisites are missing go to the report instead.
+    fn select(&self, run: Run) -> Result<Vec<String>> {
+        let (mut tests, reasons) = (self.list(&[])?, self.ignored()?);
+        tests.retain(|test| self.matches(test, run.filters) && (run.only)(test));
+        tests.retain(|test| {
+            let unmet = reasons.get(test).filter(|reason| !prerequisites::are_met(reason));
+            unmet.inspect(|reason| run.report.leave_out(&self.target.label, test, reason)).is_none()
+        });
+        Ok(tests)
+    }
+
+    fn list(&self, options: &[&str]) -> Result<Vec<String>> {
+        let list = stdout(Command::new(&self.executable).arg("--list").args(options))?;
+        Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(String::from).collect())
+    }
+
+    /// The ignored tests with their reasons, which a program prints only when it is asked to run them.
+    fn ignored(&self) -> Result<BTreeMap<String, String>> {
+        // The empty name matches nothing. Without any name, all tests would run.
+        let output = stdout(Command::new(&self.executable).args(["--exact", ""]).args(self.list(&["--ignored"])?))?;
+        let lines = output.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"));
+        Ok(lines.map(|(test, reason)| (test.into(), reason.trim_start_matches(", ").into())).collect())
     }
 }

@@ -1,10 +1,10 @@
 //! Other people's test suites: fetched through cargo and pip, built under target/, never part of this repository.
 
-use crate::{cargo, run};
+use crate::process::{cargo, run, stdout};
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// Where they are put.
 const DIR: &str = "target/suites";
@@ -45,14 +45,8 @@ fn etcd_client() -> Result<()> {
         "[package]\nname = \"fetch\"\nversion = \"0.0.0\"\nedition = \"2024\"\n[workspace]\n[dependencies]\netcd-client = \"={ETCD_CLIENT_VERSION}\"\n"
     );
     fs::write(fetch.join("Cargo.toml"), manifest)?;
-    let metadata = cargo()
-        .args(["metadata", "--format-version=1", "--manifest-path"])
-        .arg(fetch.join("Cargo.toml"))
-        .stderr(Stdio::inherit())
-        .output()
-        .context("run cargo metadata")?;
-    ensure!(metadata.status.success(), "cargo metadata failed");
-    let metadata: serde_json::Value = serde_json::from_slice(&metadata.stdout).context("cargo metadata's JSON")?;
+    let metadata = stdout(cargo().args(["metadata", "--format-version=1", "--manifest-path"]).arg(fetch.join("Cargo.toml")))?;
+    let metadata: serde_json::Value = serde_json::from_str(&metadata).context("cargo metadata's JSON")?;
     let found = metadata["packages"].as_array().into_iter().flatten().find(|p| p["name"] == "etcd-client");
     let source = found.and_then(|p| p["manifest_path"].as_str()).map(PathBuf::from).context("etcd-client's source")?;
     let copy = dir.join("source");
@@ -61,17 +55,15 @@ fn etcd_client() -> Result<()> {
     // Not a member of the workspace around it.
     let manifest = fs::read_to_string(copy.join("Cargo.toml"))?;
     fs::write(copy.join("Cargo.toml"), format!("{manifest}\n[workspace]\n"))?;
-    let built = cargo()
-        .env("CARGO_PROFILE_DEV_DEBUG", "none")
-        .args(["test", "--no-run", "--test=*", "--message-format=json", "--quiet", "--manifest-path"])
-        .arg(copy.join("Cargo.toml"))
-        .arg("--target-dir")
-        .arg(dir.join("target"))
-        .stderr(Stdio::inherit())
-        .output()
-        .context("build its tests")?;
-    ensure!(built.status.success(), "its tests cannot be built");
-    let messages = String::from_utf8_lossy(&built.stdout).into_owned();
+    let messages = stdout(
+        cargo()
+            .env("CARGO_INCREMENTAL", "0")
+            .env("CARGO_PROFILE_DEV_DEBUG", "none")
+            .args(["test", "--no-run", "--test=*", "--message-format=json", "--quiet", "--manifest-path"])
+            .arg(copy.join("Cargo.toml"))
+            .arg("--target-dir")
+            .arg(dir.join("target")),
+    )?;
     let binaries: Vec<String> = messages
         .lines()
         .filter_map(|l| serde_json::from_str::<serde_json::Value>(l).ok())
