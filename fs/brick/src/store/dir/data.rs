@@ -2,9 +2,8 @@
 
 use super::DirStore;
 use super::barrier::Barrier;
+use super::cache_policy::{self, CachePolicy, WINDOW_BYTES};
 use super::commit::{Action, Commit};
-use super::direct_io::DirectIo;
-use super::drop_behind;
 use super::handles::bucket_path;
 use super::new_names::NewNames;
 use super::prefetch::Prefetched;
@@ -26,11 +25,6 @@ use std::time::Instant;
 const RING_ENTRIES: u32 = 256;
 /// Writes of so many bytes do not go through the ring.
 const AT_ONCE_MAX: usize = 16 << 10;
-/// A stream is written to the disk in pieces of this size, so that the disk works while the next writes arrive and
-/// little is left for the fsync.
-const WRITEBACK_BYTES: u32 = 8 << 20;
-/// A shorter write counts as part of a stream only if it ends at EOF. Elsewhere its pages may soon be overwritten.
-const STREAM_BYTES_MIN: usize = 256 << 10;
 /// Pieces that are being handed to the disk. With more, the disk is the limit already.
 const WRITEBACKS_MAX: usize = 4;
 
@@ -124,10 +118,8 @@ pub(super) struct DataPath {
     /// A sync failed: what the kernel dropped will not be reported twice, so no later sync may succeed.
     latched: bool,
     writebacks: usize,
-    /// See [`drop_behind`]. At most one worker does that at a time.
-    pub(super) drops_behind: bool,
     is_dropping: bool,
-    direct_io: DirectIo,
+    pub(super) cache: CachePolicy,
     pub(super) commit: Commit,
     barrier: Option<Barrier>,
     pub(super) uses_barrier: bool,
@@ -152,9 +144,8 @@ impl DataPath {
             sync_fs_failed: Arc::default(),
             latched: false,
             writebacks: 0,
-            drops_behind: false,
             is_dropping: false,
-            direct_io: DirectIo::default(),
+            cache: CachePolicy::default(),
             commit: Commit::default(),
             barrier: Barrier::open(private),
             uses_barrier: false,
@@ -201,12 +192,11 @@ impl DataPath {
 
     /// Starts the writeback of the piece that a write has completed, if it has. `size` is the file size after the write.
     fn write_back(&mut self, file: Arc<File>, offset: u64, len: usize, size: u64) {
-        let piece = u64::from(WRITEBACK_BYTES);
-        let end = (offset + len as u64) / piece * piece;
-        let is_stream = len >= STREAM_BYTES_MIN || offset + len as u64 == size;
-        if is_stream && end > offset && self.writebacks < WRITEBACKS_MAX {
+        if let Some(end) = cache_policy::completed_window(offset, len, size)
+            && self.writebacks < WRITEBACKS_MAX
+        {
             self.next += 1;
-            if self.ring.start_writeback(self.next, Arc::clone(&file), end - piece, WRITEBACK_BYTES) {
+            if self.ring.start_writeback(self.next, Arc::clone(&file), end - WINDOW_BYTES, WINDOW_BYTES as u32) {
                 self.jobs.insert(self.next, Job::Writeback);
                 self.writebacks += 1;
                 self.drop_behind(file, end);
@@ -215,9 +205,9 @@ impl DataPath {
     }
 
     fn drop_behind(&mut self, file: Arc<File>, end: u64) {
-        if let Some(range) = drop_behind::range(end).filter(|_| self.drops_behind && !self.is_dropping) {
+        if let Some(range) = self.cache.eviction(end).filter(|_| !self.is_dropping) {
             let evict = move || {
-                drop_behind::evict(&file, &range);
+                cache_policy::evict(&file, &range);
                 Finished::DropBehind
             };
             self.is_dropping = self.start_on_worker(false, evict).is_ok();
@@ -436,7 +426,7 @@ impl DirStore {
     }
 
     fn write(&mut self, write: WriteOp) {
-        let Some(direct) = self.data.direct_io.open(&write.file, write.offset, &write.data) else { return self.write_buffered(write) };
+        let Some(direct) = self.data.cache.open_direct(&write.file, write.offset, &write.data) else { return self.write_buffered(write) };
         let op = FileOp::Write { file: Arc::new(direct), offset: write.offset, data: write.data.clone() };
         self.data.start(Job::DirectWrite(write, Instant::now()), op);
     }
@@ -444,7 +434,7 @@ impl DirStore {
     /// A direct write that failed is repeated through the page cache, so a full or failing disk is reported in one way only.
     fn direct_write_ended(&mut self, write: WriteOp, began: Instant, done: &FileDone) {
         let is_complete = matches!(done, FileDone::Write(Ok(len)) if *len == write.data.len());
-        self.data.direct_io.ended(began, Instant::now(), is_complete);
+        self.data.cache.direct_write_ended(began, Instant::now(), is_complete);
         if !is_complete {
             return self.write_buffered(write);
         }

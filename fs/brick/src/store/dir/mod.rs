@@ -7,14 +7,12 @@
 
 mod barrier;
 mod bitmap;
+mod cache_policy;
 mod change;
-mod cold_reads;
 mod commit;
 mod create;
 mod create_object;
 mod data;
-mod direct_io;
-mod drop_behind;
 mod foreign;
 mod handles;
 mod heal;
@@ -40,7 +38,7 @@ mod thread_usage;
 mod workers;
 mod xattr_at;
 
-pub use cold_reads::ColdReads;
+pub use cache_policy::ColdReads;
 pub use plain::{PlainBrick, gfid_of, pointer_of};
 
 use crate::store::watch::Watched;
@@ -249,7 +247,7 @@ impl BrickStore for DirStore {
     }
 
     fn set_drop_behind(&mut self, is_on: bool) {
-        self.data.drops_behind = is_on;
+        self.data.cache.set_drop_behind(is_on);
     }
 
     fn bare_entries(&mut self, dir: Gfid, entries: &[DirEntry]) -> Bytes {
