@@ -1,7 +1,7 @@
 //! The brick's identity (`.brickraft/brick`). FORMAT.md, "brick", is its specification.
 
-use super::DirStore;
-use crate::store::{BrickMeta, PRIVATE_DIR, StoreError};
+use super::sys::read_up_to;
+use crate::store::{BrickMeta, StoreError};
 use brickraft_vocabulary::level::FormatLevel;
 use rustix::fs::{self, Mode, OFlags, RenameFlags};
 use std::fs::File;
@@ -62,27 +62,6 @@ fn decode_meta(path: &Path, bytes: &[u8]) -> Result<(BrickMeta, u32), StoreError
 /// The identity that comes next, or else the one before: a brick whose disk is full must still be able to note things.
 const SPARE_FILE: &str = "brick.new";
 
-impl DirStore {
-    /// Raises the format level in the identity of the brick at `path`, durably. Returns the level that is there afterwards; `None`
-    /// stands for levels 1 to 3. If the brick is open, only the thread that owns it may call this.
-    ///
-    /// # Errors
-    /// The identity cannot be read or written, or has another volume or brick than `expected`.
-    pub fn raise_format_level(path: &Path, expected: BrickMeta, level: FormatLevel) -> Result<Option<FormatLevel>, StoreError> {
-        let dir = path.join(&*String::from_utf8_lossy(PRIVATE_DIR));
-        let private = File::open(&dir).map_err(|source| StoreError::Io { path: dir.clone(), doing: "open .brickraft", source })?;
-        let (meta, mut version) = read_versioned(&private, &dir)?.ok_or_else(|| StoreError::NotABrick { path: path.into() })?;
-        if (meta.volume, meta.brick) != (expected.volume, expected.brick) {
-            return Err(StoreError::AlreadyBrick { path: path.into(), volume: meta.volume, brick: meta.brick });
-        }
-        if level >= FormatLevel::V4 && level.number() > version {
-            version = level.number();
-            write_versioned(&private, &dir, &meta, version)?;
-        }
-        Ok((version != META_VERSION).then_some(FormatLevel::new(version)))
-    }
-}
-
 /// Replaces the identity, and keeps its format level.
 pub(super) fn write_meta(private: &File, path: &Path, meta: &BrickMeta) -> Result<(), StoreError> {
     write_versioned(private, path, meta, read_versioned(private, path)?.map_or(META_VERSION, |(_, version)| version))
@@ -90,7 +69,7 @@ pub(super) fn write_meta(private: &File, path: &Path, meta: &BrickMeta) -> Resul
 
 /// Replaces the identity: durable and whole, whenever the power fails. It and the spare change places, and the spare is
 /// written over in place, so that only the first two of a brick need room on the disk.
-fn write_versioned(private: &File, path: &Path, meta: &BrickMeta, version: u32) -> Result<(), StoreError> {
+pub(super) fn write_versioned(private: &File, path: &Path, meta: &BrickMeta, version: u32) -> Result<(), StoreError> {
     let fail = |doing| move |e: io::Error| StoreError::Io { path: path.join(META_FILE), doing, source: e };
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = fs::openat(private, SPARE_FILE, flags, Mode::from_raw_mode(0o600)).map(File::from);
@@ -111,7 +90,7 @@ pub(super) fn read_meta(private: &File, path: &Path) -> Result<Option<BrickMeta>
     Ok(read_versioned(private, path)?.map(|(meta, _)| meta))
 }
 
-fn read_versioned(private: &File, path: &Path) -> Result<Option<(BrickMeta, u32)>, StoreError> {
+pub(super) fn read_versioned(private: &File, path: &Path) -> Result<Option<(BrickMeta, u32)>, StoreError> {
     let path = path.join(META_FILE);
     let file = match fs::openat(private, META_FILE, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
         Ok(fd) => File::from(fd),
@@ -119,22 +98,8 @@ fn read_versioned(private: &File, path: &Path) -> Result<Option<(BrickMeta, u32)
         Err(e) => return Err(StoreError::Io { path, doing: "open the identity", source: e.into() }),
     };
     let bytes =
-        read_up_to(&file, META_BYTES + 1).map_err(|e| StoreError::Io { path: path.clone(), doing: "read the identity", source: e })?;
+        read_up_to(&file, 0, META_BYTES + 1).map_err(|e| StoreError::Io { path: path.clone(), doing: "read the identity", source: e })?;
     decode_meta(&path, &bytes).map(Some)
-}
-
-/// The file's bytes from its start, at most `bytes_max`.
-pub(super) fn read_up_to(file: &File, bytes_max: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; bytes_max];
-    let mut got = 0;
-    while got < bytes_max {
-        match file.read_at(&mut bytes[got..], got as u64)? {
-            0 => break,
-            n => got += n,
-        }
-    }
-    bytes.truncate(got);
-    Ok(bytes)
 }
 
 #[cfg(test)]

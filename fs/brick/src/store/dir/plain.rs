@@ -1,6 +1,6 @@
 //! A brick as it lies on the disk: read without a lock and without a change, so that its server may run meanwhile.
 
-use super::handles::{DirPlace, decode_places, leaf_path, place_path};
+use super::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
 use super::own;
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID};
 use brickraft_vocabulary::fop::{FileKind, Gfid};
@@ -78,7 +78,7 @@ impl PlainBrick {
     /// # Errors
     /// The file cannot be read.
     pub fn history(&self) -> std::io::Result<bytes::Bytes> {
-        super::history::HistoryFile::peek(&File::open(&self.private)?)
+        super::durability::history::HistoryFile::peek(&File::open(&self.private)?)
     }
 
     /// What its group says of its buckets; `None`: it was never told.

@@ -9,6 +9,7 @@ use crate::store::XATTR_GFID;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec, if_any};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use std::fs::File;
+use std::io;
 
 pub(super) type Res<T> = Result<T, Errno>;
 
@@ -277,6 +278,19 @@ impl At<'_> {
     }
 }
 
+/// Reads `bytes_max` bytes, or up to the end of the file.
+pub(super) fn read_up_to(file: &File, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let (mut bytes, mut got) = (vec![0; bytes_max], 0);
+    while got < bytes_max {
+        match rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut bytes[got..], offset + got as u64))? {
+            0 => break,
+            n => got += n,
+        }
+    }
+    bytes.truncate(got);
+    Ok(bytes)
+}
+
 pub(super) fn truncate(file: &File, size: u64) -> Res<()> {
     point();
     fs::ftruncate(file, size).map_err(errno)
@@ -301,6 +315,9 @@ pub(super) fn sync_fs(file: &File) -> Res<()> {
     fs::syncfs(file).map_err(errno)
 }
 
+/// How much of a directory one system call lists.
+pub(super) const LIST_BYTES_MAX: usize = 1 << 16;
+
 /// One entry as the kernel lists it.
 pub(super) struct RawEntry {
     pub(super) name: Vec<u8>,
@@ -315,7 +332,7 @@ pub(super) fn list(dir: &File, cookie: u64, bytes: usize) -> Res<Vec<RawEntry>> 
         return Ok(Vec::new());
     }
     fs::seek(dir, fs::SeekFrom::Start(cookie)).map_err(errno)?;
-    let mut buf = Vec::with_capacity(bytes.clamp(4096, 1 << 16));
+    let mut buf = Vec::with_capacity(bytes.clamp(4096, LIST_BYTES_MAX));
     let mut raw = fs::RawDir::new(dir, buf.spare_capacity_mut());
     let mut out = Vec::new();
     while let Some(entry) = raw.next() {
@@ -332,29 +349,28 @@ pub(super) fn list(dir: &File, cookie: u64, bytes: usize) -> Res<Vec<RawEntry>> 
     Ok(out)
 }
 
-/// All names of a directory, in no order.
-pub(super) fn list_all(dir: &File) -> Res<Vec<Vec<u8>>> {
-    let mut names = Vec::new();
-    let mut cookie = 0;
-    loop {
-        let batch = list(dir, cookie, 1 << 16)?;
-        let Some(last) = batch.last() else { return Ok(names) };
-        cookie = last.cookie;
-        names.extend(batch.into_iter().map(|e| e.name).filter(|n| !n.is_empty()));
-    }
+/// All entries after `cookie` except `.` and `..`, read in batches of `bytes`. An error is the last item.
+pub(super) fn entries(dir: &File, cookie: u64, bytes: usize) -> impl Iterator<Item = Res<RawEntry>> {
+    let mut next = Some(cookie);
+    let batches = std::iter::from_fn(move || Some(list(dir, next.take()?, bytes).inspect(|batch| next = batch.last().map(|e| e.cookie))));
+    batches.flat_map(|batch| {
+        let error = batch.as_ref().err().copied();
+        batch.into_iter().flatten().filter(|entry| !entry.name.is_empty()).map(Ok).chain(error.map(Err))
+    })
 }
 
-/// Whether a directory has no names.
-pub(super) fn is_empty(dir: &File) -> Res<bool> {
-    let mut cookie = 0;
-    loop {
-        let batch = list(dir, cookie, 1 << 10)?;
-        let Some(last) = batch.last() else { return Ok(true) };
-        cookie = last.cookie;
-        if batch.iter().any(|e| !e.name.is_empty()) {
-            return Ok(false);
-        }
-    }
+/// All names of a directory, in no order.
+pub(super) fn list_all(dir: &File) -> Res<Vec<Vec<u8>>> {
+    entries(dir, 0, LIST_BYTES_MAX).map(|entry| Ok(entry?.name)).collect()
+}
+
+/// Takes one error for an expected outcome, `None`.
+pub(super) fn except<T>(expected: Errno, result: Res<T>) -> Res<Option<T>> {
+    result.map(Some).or_else(|e| if e == expected { Ok(None) } else { Err(e) })
+}
+
+pub(super) fn is_same_inode(a: &Stat, b: &Stat) -> bool {
+    (a.st_dev, a.st_ino) == (b.st_dev, b.st_ino)
 }
 
 /// What a stat's mode says.

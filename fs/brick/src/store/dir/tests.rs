@@ -4,13 +4,14 @@ use super::sys::crash;
 use super::*;
 use crate::heal::{HealStore, STRANGER};
 use crate::store::conformance::{self, Subject};
-use crate::store::{DataDone, SimStore};
+use crate::store::{DataDone, PRIVATE_DIR, SimStore};
 use brickraft_vocabulary::fop::{Attr, FileKind, RENAME_EXCHANGE, RENAME_KEEP_PARENT, RENAME_OVER_POINTER, SetAttr, TimeSpec};
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use tempfile::TempDir;
 
 mod cold;

@@ -3,9 +3,9 @@
 //! It changes nothing and returns nothing, so a race with a change can only make a prefetch useless.
 
 use super::Need;
-use crate::store::dir::handles::{DirPlace, decode_places, leaf_path, place_path};
-use crate::store::dir::listing::Listing;
-use crate::store::dir::pointer::pointer_at;
+use crate::store::dir::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
+use crate::store::dir::namespace::listing::Listing;
+use crate::store::dir::namespace::pointer::pointer_at;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{PRIVATE_DIR, check};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
@@ -94,18 +94,11 @@ impl Loader {
         }
     }
 
-    fn listing(&self, (gfid, dir): (Gfid, File), mut cookie: u64, mut left: usize, for_heal: bool) -> Res<()> {
+    fn listing(&self, (gfid, dir): (Gfid, File), cookie: u64, max: usize, for_heal: bool) -> Res<()> {
         // The listing itself decides about the access time.
         fcntl_setfl(&dir, OFlags::NOATIME).map_err(std::io::Error::from)?;
-        while left > 0 {
-            let batch = sys::list(&dir, cookie, LIST_BYTES)?;
-            let Some(last) = batch.last() else { break };
-            cookie = last.cookie;
-            for raw in batch.iter().filter(|raw| !raw.name.is_empty() && !check::is_private(gfid, &raw.name)).take(left) {
-                self.entry(&dir, &raw.name, for_heal).unwrap_or_default();
-                left -= 1;
-            }
-        }
+        let entries = sys::entries(&dir, cookie, LIST_BYTES).map_while(Result::ok).filter(|raw| !check::is_private(gfid, &raw.name));
+        entries.take(max).for_each(|raw| self.entry(&dir, &raw.name, for_heal).unwrap_or_default());
         Ok(())
     }
 }

@@ -10,8 +10,8 @@ mod budget;
 mod load;
 mod probe;
 
-use super::DirStore;
-use super::data::Finished;
+use super::namespace::{index::Index, listing::Listings, query::entries_within};
+use super::queue::{IoQueue, Job};
 use super::sys;
 use super::thread_usage::disk_wait;
 use crate::heal::{ENTRIES_MAX, HealCall, OBJECTS_MAX, SUM_BYTES_MAX};
@@ -71,22 +71,21 @@ impl Prefetcher {
             self.budget.was_idle(work);
         }
     }
-}
 
-impl DirStore {
-    pub(super) fn start_prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
-        self.prefetcher.is_idle = false;
+    /// False: the operation can run at once.
+    pub(super) fn start(&mut self, queue: &mut IoQueue, index: &mut Index, listings: &Listings, token: u64, access: Access<'_>) -> bool {
+        self.is_idle = false;
         let (mut needs, for_heal) = match access {
-            Access::Fop(Fop::GetAttr { gfid }) if self.handles.hint(*gfid).is_some() => return false,
+            Access::Fop(Fop::GetAttr { gfid }) if index.hint(*gfid).is_some() => return false,
             Access::Fop(fop @ (Fop::Lookup { .. } | Fop::ReadDir { .. })) => {
-                (needs_of_fop(fop).into_iter().map(|need| self.without_index(need)).collect(), false)
+                (needs_of_fop(fop).into_iter().map(|need| without_index(index, need)).collect(), false)
             }
             Access::Fop(fop) => (needs_of_fop(fop), matches!(fop, Fop::Inspect { query: Inspection::Sums { .. }, .. })),
-            Access::Heal(call) => (self.needs_of_heal(call), true),
+            Access::Heal(call) => (needs_of_heal(listings, call), true),
         };
         let mut cached = Cached::Yes;
         for need in &needs {
-            cached = cached.max(self.probe(need));
+            cached = cached.max(probe::probe(index, need));
             if cached == Cached::No {
                 break;
             }
@@ -96,70 +95,70 @@ impl DirStore {
         }
         let work = Work { is_cold: cached == Cached::No, is_change: matches!(access, Access::Fop(fop) if is_change(fop)) };
         // A heal call reads many objects, and no user waits for it.
-        if self.prefetcher.budget.allows(work) && !(for_heal && work.is_cold) {
-            let ((), waited) = disk_wait(|| needs.iter().for_each(|need| self.load_here(need)));
-            self.prefetcher.budget.charge(work, waited);
+        if self.budget.allows(work) && !(for_heal && work.is_cold) {
+            let ((), waited) = disk_wait(|| needs.iter().for_each(|need| load_here(index, need)));
+            self.budget.charge(work, waited);
             return false;
         }
         for need in &mut needs {
             if let Need::Data { gfid, open, .. } = need {
-                *open = self.handles.open_file(*gfid);
+                *open = index.open_file(*gfid);
             }
         }
-        let loader = Arc::clone(&self.prefetcher.loader);
-        let is_started = self.data.start_prefetch(move || {
+        let loader = Arc::clone(&self.loader);
+        let is_started = queue.spawn_prefetch(move || {
             // The operation itself reports what is wrong.
             let ((), waited) = disk_wait(|| needs.iter().for_each(|need| loader.load(need, for_heal).unwrap_or_default()));
-            Finished::Prefetch { token, outcome: Prefetched { work, waited } }
+            Job::Prefetch { token, outcome: Prefetched { work, waited } }
         });
-        self.prefetcher.running += usize::from(is_started);
-        self.prefetcher.is_idle = is_started && self.prefetcher.running == 1;
+        self.running += usize::from(is_started);
+        self.is_idle = is_started && self.running == 1;
         is_started
     }
 
-    /// What a query needs instead, if its directory was just seen.
-    fn without_index(&mut self, mut need: Need) -> Need {
-        if let Need::Name { dir, open, .. } | Need::Listing { dir, open, .. } = &mut need {
-            *open = self.handles.hint(*dir);
-        }
-        need
-    }
-
-    /// Does the first steps of an operation on this thread, so that their wait can be measured whatever follows.
-    fn load_here(&mut self, need: &Need) {
-        match need {
-            Need::Object(gfid) | Need::Listing { dir: gfid, open: None, .. } => drop(self.find(*gfid)),
-            Need::Name { dir, name, open } => {
-                let _ = open.clone().map_or_else(|| self.handles.dir(*dir), Ok).and_then(|dir| sys::stat_opt(&dir, name));
-            }
-            Need::Listing { .. } | Need::Bucket(..) | Need::Data { .. } => {}
-        }
-    }
-
     /// Runs a listing, and charges its wait. One that was prefetched has none.
-    pub(super) fn measure_listing<T>(&mut self, list: impl FnOnce(&mut Self) -> T) -> T {
-        let (listing, waited) = disk_wait(|| list(self));
+    pub(super) fn measure_listing<T>(&mut self, list: impl FnOnce() -> T) -> T {
+        let (listing, waited) = disk_wait(list);
         if !waited.is_zero() {
-            self.prefetcher.budget.charge(Work { is_cold: false, is_change: false }, waited);
+            self.budget.charge(Work { is_cold: false, is_change: false }, waited);
         }
         listing
     }
+}
 
-    fn needs_of_heal(&self, call: &HealCall) -> Vec<Need> {
-        let objects = |gfids: &[Gfid]| gfids.iter().take(OBJECTS_MAX).copied().map(Need::Object).collect();
-        match *call {
-            HealCall::Objects { bucket, after: None, max } => vec![Need::Bucket(bucket, (max as usize).min(OBJECTS_MAX))],
-            HealCall::Objects { bucket, after: Some(after), max } => objects(self.listed_after(bucket, after, max as usize)),
-            HealCall::Stat { ref gfids } | HealCall::Lost { ref gfids, .. } => objects(gfids),
-            HealCall::Entries { dir, cookie, max } => {
-                vec![Need::Listing { dir, cookie, entries: (max as usize).min(ENTRIES_MAX), open: None }]
-            }
-            HealCall::Lookup { parent, ref name } => vec![name_in(parent, name)],
-            HealCall::Xattrs { gfid } | HealCall::Signature { gfid } | HealCall::Allocated { gfid, .. } => vec![Need::Object(gfid)],
-            HealCall::Sums { gfid, offset, end } => data(gfid, offset, end.saturating_sub(offset)),
-            HealCall::Read { gfid, offset, len } => data(gfid, offset, len.into()),
-            _ => Vec::new(),
+/// What a query needs instead, if its directory was just seen.
+fn without_index(index: &mut Index, mut need: Need) -> Need {
+    if let Need::Name { dir, open, .. } | Need::Listing { dir, open, .. } = &mut need {
+        *open = index.hint(*dir);
+    }
+    need
+}
+
+/// Does the first steps of an operation on this thread, so that their wait can be measured whatever follows.
+fn load_here(index: &mut Index, need: &Need) {
+    match need {
+        Need::Object(gfid) | Need::Listing { dir: gfid, open: None, .. } => drop(index.find(*gfid)),
+        Need::Name { dir, name, open } => {
+            let _ = open.clone().map_or_else(|| index.dir(*dir), Ok).and_then(|dir| sys::stat_opt(&dir, name));
         }
+        Need::Listing { .. } | Need::Bucket(..) | Need::Data { .. } => {}
+    }
+}
+
+fn needs_of_heal(listings: &Listings, call: &HealCall) -> Vec<Need> {
+    let objects = |gfids: &[Gfid]| gfids.iter().take(OBJECTS_MAX).copied().map(Need::Object).collect();
+    match *call {
+        HealCall::Objects { bucket, after: None, max } => vec![Need::Bucket(bucket, (max as usize).min(OBJECTS_MAX))],
+        HealCall::Objects { bucket, after: Some(after), max } => objects(listings.listed_after(bucket, after, max as usize)),
+        HealCall::Stat { ref gfids } | HealCall::Lost { ref gfids, .. } => objects(gfids),
+        HealCall::Entries { dir, cookie, max } => {
+            vec![Need::Listing { dir, cookie, entries: (max as usize).min(ENTRIES_MAX), open: None }]
+        }
+        HealCall::Lookup { parent, ref name } => vec![name_in(parent, name)],
+        HealCall::Xattrs { gfid } | HealCall::Signature { gfid } | HealCall::Allocated { gfid, .. } => vec![Need::Object(gfid)],
+        HealCall::Sums { gfid, offset, end } => data(gfid, offset, end.saturating_sub(offset)),
+        HealCall::Read { gfid, offset, len } => data(gfid, offset, len.into()),
+        _ => Vec::new(),
     }
 }
 
@@ -180,7 +179,7 @@ fn needs_of_fop(fop: &Fop) -> Vec<Need> {
         }
         Fop::Rename { parent, name, new_parent, .. } => vec![name_in(*parent, name), Need::Object(*new_parent)],
         Fop::ReadDir { gfid, cookie, bytes, plus } => {
-            vec![Need::Listing { dir: *gfid, cookie: *cookie, entries: super::query::entries_within(*bytes as usize, *plus), open: None }]
+            vec![Need::Listing { dir: *gfid, cookie: *cookie, entries: entries_within(*bytes as usize, *plus), open: None }]
         }
         &Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } => data(gfid, offset, end.saturating_sub(offset)),
         // A new name has no cached entry, so probing for it tells nothing. File data is read on the ring.

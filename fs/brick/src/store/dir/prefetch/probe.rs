@@ -1,8 +1,7 @@
 //! Asks the kernel what it has cached, without waiting for the disk.
 
 use super::Need;
-use crate::store::dir::DirStore;
-use crate::store::dir::handles::{DirPlace, leaf_path, place_path};
+use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path, place_path};
 use crate::store::dir::sys;
 use brickraft_vocabulary::fop::Gfid;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
@@ -52,56 +51,54 @@ impl From<Dentry> for Cached {
     }
 }
 
-impl DirStore {
-    pub(super) fn probe(&mut self, need: &Need) -> Cached {
-        match *need {
-            Need::Object(gfid) => self.probe_object(gfid),
-            Need::Name { dir: parent, ref name, open: None } => match self.probe_dir(parent) {
-                // A name that never existed has no dentry either.
-                Cached::Yes => self.handles.dir(parent).map_or(Cached::Yes, |dir| Cached::from(dentry(&dir, name)).min(Cached::Unsure)),
-                other => other,
-            },
-            Need::Listing { dir, open: None, .. } => self.probe_dir(dir).max(Cached::Unsure),
-            Need::Name { ref name, open: Some(ref dir), .. } => Cached::from(dentry(dir, name)).min(Cached::Unsure),
-            Need::Listing { .. } | Need::Bucket(..) => Cached::Unsure,
-            Need::Data { gfid, offset, len, .. } => match self.probe_object(gfid) {
-                Cached::Yes => self.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
-                _ => Cached::No,
-            },
-        }
+pub(super) fn probe(index: &mut Index, need: &Need) -> Cached {
+    match *need {
+        Need::Object(gfid) => probe_object(index, gfid),
+        Need::Name { dir: parent, ref name, open: None } => match probe_dir(index, parent) {
+            // A name that never existed has no dentry either.
+            Cached::Yes => index.dir(parent).map_or(Cached::Yes, |dir| Cached::from(dentry(&dir, name)).min(Cached::Unsure)),
+            other => other,
+        },
+        Need::Listing { dir, open: None, .. } => probe_dir(index, dir).max(Cached::Unsure),
+        Need::Name { ref name, open: Some(ref dir), .. } => Cached::from(dentry(dir, name)).min(Cached::Unsure),
+        Need::Listing { .. } | Need::Bucket(..) => Cached::Unsure,
+        Need::Data { gfid, offset, len, .. } => match probe_object(index, gfid) {
+            Cached::Yes => index.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
+            _ => Cached::No,
+        },
     }
+}
 
-    fn probe_object(&mut self, gfid: Gfid) -> Cached {
-        // An open descriptor keeps the inode in memory.
-        if self.handles.open_file(gfid).is_some() || self.handles.cached_dir(gfid).is_some() {
-            return Cached::Yes;
-        }
-        match dentry(&self.handles.private, &leaf_path(gfid)) {
-            Dentry::Present => Cached::Yes,
-            // The bucket's directory was read, and a removed file is the likeliest reason.
-            Dentry::Absent if dentry(&self.handles.private, &place_path(gfid)) == Dentry::Uncached => Cached::Unsure,
-            _ => self.probe_dir(gfid),
-        }
+fn probe_object(index: &mut Index, gfid: Gfid) -> Cached {
+    // An open descriptor keeps the inode in memory.
+    if index.open_file(gfid).is_some() || index.cached_dir(gfid).is_some() {
+        return Cached::Yes;
     }
+    match dentry(index.private(), &leaf_path(gfid)) {
+        Dentry::Present => Cached::Yes,
+        // The bucket's directory was read, and a removed file is the likeliest reason.
+        Dentry::Absent if dentry(index.private(), &place_path(gfid)) == Dentry::Uncached => Cached::Unsure,
+        _ => probe_dir(index, gfid),
+    }
+}
 
-    /// Follows the index up to an open directory, then asks for the path down from there.
-    fn probe_dir(&mut self, gfid: Gfid) -> Cached {
-        let (mut at, mut path) = (gfid, Vec::new());
-        for _ in 0..DEPTH_MAX {
-            if let Some(dir) = self.handles.cached_dir(at) {
-                return if path.is_empty() { Cached::Yes } else { dentry(&dir, &path).into() };
-            }
-            match dentry(&self.handles.private, &place_path(at)) {
-                Dentry::Present => {}
-                other => return other.into(),
-            }
-            let places = self.handles.places(at);
-            let Ok([DirPlace::At(parent, name)]) = places.as_deref() else { break };
-            path = if path.is_empty() { name.clone() } else { [name, &b"/"[..], &path].concat() };
-            at = *parent;
+/// Follows the index up to an open directory, then asks for the path down from there.
+fn probe_dir(index: &mut Index, gfid: Gfid) -> Cached {
+    let (mut at, mut path) = (gfid, Vec::new());
+    for _ in 0..DEPTH_MAX {
+        if let Some(dir) = index.cached_dir(at) {
+            return if path.is_empty() { Cached::Yes } else { dentry(&dir, &path).into() };
         }
-        Cached::Unsure
+        match dentry(index.private(), &place_path(at)) {
+            Dentry::Present => {}
+            other => return other.into(),
+        }
+        let places = index.places(at);
+        let Ok([DirPlace::At(parent, name)]) = places.as_deref() else { break };
+        path = if path.is_empty() { name.clone() } else { [name, &b"/"[..], &path].concat() };
+        at = *parent;
     }
+    Cached::Unsure
 }
 
 /// Samples the first and the last byte of a range.

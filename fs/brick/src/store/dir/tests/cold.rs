@@ -3,8 +3,7 @@
 use super::power::Disk;
 use super::*;
 use crate::heal::{HealCall, execute};
-use crate::store::dir::data::Finished;
-use crate::store::dir::handles::place_path;
+use crate::store::dir::namespace::index::place_path;
 use crate::store::dir::prefetch::Prefetcher;
 use crate::store::dir::sys;
 use std::sync::{Arc, mpsc};
@@ -84,7 +83,7 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
     ];
     for access in fops.iter().map(Access::Fop).chain(calls.iter().map(Access::Heal)) {
         // Forgets how fast the disk is.
-        store.prefetcher = Prefetcher::new(&store.handles.root).unwrap();
+        store.prefetcher = Prefetcher::new(store.index.root()).unwrap();
         let before = read_bytes();
         assert!(store.prefetch(1, access), "{access:?}");
         wait(&mut store, 1);
@@ -112,7 +111,7 @@ fn a_warm_brick_stops_prefetching() {
         prefetches += 1;
         assert!(prefetches < 10_000);
     }
-    store.measure_listing(|_| std::thread::sleep(std::time::Duration::from_millis(50)));
+    store.prefetcher.measure_listing(|| std::thread::sleep(std::time::Duration::from_millis(50)));
     assert!(store.prefetch(1, Access::Fop(&list)), "an operation had to sleep");
 }
 
@@ -121,9 +120,9 @@ fn a_hung_worker_holds_up_neither_other_prefetches_nor_closing_the_brick() {
     let mut b = new();
     let (_end, hang) = mpsc::channel::<()>();
     let (started, start) = mpsc::channel();
-    assert!(b.store().data.start_prefetch(move || {
+    assert!(b.store().queue.spawn_prefetch(move || {
         let _ = (started.send(()), hang.recv());
-        Finished::SyncAll { token: 1, generation: 0, result: Ok(()) }
+        Job::History { token: 1, counter: 0 }
     }));
     start.recv().unwrap();
     assert!(b.store().prefetch(2, Access::Fop(&Fop::GetAttr { gfid: file(1, 1) })));
@@ -157,10 +156,10 @@ fn a_walk_needs_no_index_but_a_heal_finds_it_damaged() {
     let mut b = new();
     fill(b.store(), 1);
     b.reopen();
-    let private = Arc::clone(&b.store().handles.private);
+    let private = Arc::clone(b.store().index.private());
     let store = b.store();
     let list = |gfid| Fop::ReadDir { gfid, cookie: 0, bytes: 1 << 16, plus: true };
-    store.handles.forget_all();
+    store.index.forget_all();
     sys::unlink(&private, &place_path(dir(1))).unwrap();
     assert_eq!(store.query(&list(dir(1))), Err(Errno::ENOENT));
     for shows_it in [list(dir(101)), Fop::Lookup { parent: dir(101), name: "in".into() }] {

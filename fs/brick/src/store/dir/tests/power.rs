@@ -150,7 +150,7 @@ fn no_power_cut_brings_back_the_signature_of_content_that_was_overwritten() {
     let disk = Disk::new();
     let mut store = brick_with_file(&disk);
     store.heal_set_signature(FILE, Some(b"signed")).unwrap();
-    sys::sync_fs(&store.handles.root).unwrap();
+    sys::sync_fs(store.index.root()).unwrap();
     store.submit(1, DataOp::Write { gfid: FILE, offset: 0, data: vec![2; 10].into(), time: Default::default() });
     let mut done = Vec::new();
     while done.is_empty() {

@@ -1,22 +1,22 @@
-//! Making a brick and opening it.
+//! Creates, opens, upgrades and releases a brick.
 
-use super::bitmap::{self, Bitmap};
-use super::handles::Handles;
-use super::{DirStore, data::DataPath, own, page_cache, probe, sys};
-use crate::store::watch::Watched;
+use super::durability::bitmap::{self, Bitmap};
+use super::durability::{Durability, history, page_cache};
+use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
+use super::{DirStore, IoQueue, Prefetcher, own, probe, redo, sys};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
-use brickraft_vocabulary::lru::Lru;
+use brickraft_vocabulary::level::FormatLevel;
 use rustix::fs::FlockOperation;
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The directories under `.brickraft`.
 const SUBDIRECTORIES: [&str; 7] = ["index", "tmp", "orphans", "limbo", "lost", "swept", "far"];
 
-fn private_name() -> &'static str {
+pub(super) fn private_name() -> &'static str {
     std::str::from_utf8(PRIVATE_DIR).expect("ASCII")
 }
 
@@ -57,36 +57,13 @@ impl DirStore {
             std::fs::rename(&private_path, &left).map_err(io_error(&private_path, "put aside what an interrupted creation left"))?;
         }
         std::fs::create_dir(&private_path).map_err(io_error(&private_path, "make .brickraft"))?;
-        let made = Self::fill(&path, &private_path, meta);
+        let made = fill(&path, &private_path, meta);
         if made.is_err() {
             let _ = std::fs::remove_dir_all(&private_path);
         } else if left.symlink_metadata().is_ok() {
             std::fs::rename(&left, private_path.join("lost/left")).map_err(io_error(&left, "put it into .brickraft/lost"))?;
         }
         made
-    }
-
-    fn fill(path: &Path, private_path: &Path, meta: BrickMeta) -> Result<(), StoreError> {
-        use std::os::unix::fs::PermissionsExt;
-        let root = File::open(path).map_err(io_error(path, "open the brick's directory"))?;
-        let private = File::open(private_path).map_err(io_error(private_path, "open .brickraft"))?;
-        private.set_permissions(PermissionsExt::from_mode(0o700)).map_err(io_error(private_path, "protect .brickraft"))?;
-        for name in SUBDIRECTORIES {
-            sys::mkdir(&private, name.as_bytes()).map_err(errno_error(private_path, "make a directory of .brickraft"))?;
-        }
-        try_out(&private).map_err(|(reason, e)| StoreError::Unsuitable { path: path.into(), reason: format!("{reason}: {e}") })?;
-        sys::At::Fd(&root).set_xattr(XATTR_GFID.as_bytes(), &Gfid::ROOT.0, 0).map_err(errno_error(path, "set the root's gfid"))?;
-        bitmap::create_bitmap(&private).map_err(io_error(private_path, "write the bitmap"))?;
-        super::history::allocate(&private).map_err(io_error(private_path, "write the history"))?;
-        // The identity last: with it, it is a brick.
-        own::write_meta(&private, private_path, &meta)?;
-        // Once more for the spare.
-        own::write_meta(&private, private_path, &meta)?;
-        root.sync_all().map_err(io_error(path, "sync the brick's directory"))?;
-        if let Some(Ok(parent)) = path.parent().map(File::open) {
-            parent.sync_all().map_err(io_error(path, "sync the directory above the brick"))?;
-        }
-        Ok(())
     }
 
     /// Opens a brick: takes its lock, reads its identity and bitmap, and puts away what an interrupted change
@@ -116,45 +93,108 @@ impl DirStore {
                 Err(e) => return Err(errno_error(&private_path, "make a directory of .brickraft")(e)),
             }
         }
-        let index = sys::open_dir(&private, b"index").map_err(errno_error(&private_path, "open the index"))?;
+        let index_dir = sys::open_dir(&private, b"index").map_err(errno_error(&private_path, "open the index"))?;
         let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open far"))?;
         page_cache::drop_files_in(&private).map_err(errno_error(&private_path, "drop cached pages"))?;
         let bitmap = Bitmap::open(&private, &private_path)?;
         page_cache::drop_unsynced(&root, &private, bitmap.set()).map_err(errno_error(&path, "drop cached pages"))?;
-        let history = super::history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
-        let data = DataPath::new(&private).map_err(io_error(&path, "make the ring for data"))?;
-        let prefetcher = super::prefetch::Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
-        let handles = Handles::new(root, private, far);
+        let history = history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
+        let queue = IoQueue::new().map_err(io_error(&path, "make the ring for data"))?;
+        let prefetcher = Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
+        let durability = Durability::new(&private, bitmap);
+        let mut index = Index::new(path.clone(), root, private, far);
+        let sweeper = Sweeper::sweep(&mut index, durability.bitmap().set())
+            .map_err(errno_error(&path, "put away what an interrupted change left"))?;
         let mut store = Self {
-            path: path.clone(),
-            index,
             meta,
-            bitmap,
-            history,
-            handles,
-            kept: BTreeSet::new(),
-            has_orphans: true,
-            has_swept: true,
-            was_repeated: false,
-            is_incomplete: false,
-            unswept: BTreeSet::new(),
-            data,
-            prefetcher,
-            listings: Vec::new(),
-            precedents: Lru::new(super::create_object::PRECEDENTS_MAX),
+            index_dir,
             limits: None,
-            unsigned: BTreeSet::new(),
-            watched: Watched::default(),
-            latched: false,
+            is_incomplete: false,
+            index,
+            creator: Creator::new(),
+            remover: Default::default(),
+            listings: Default::default(),
+            sweeper,
+            durability,
+            history,
+            data: Default::default(),
+            queue,
+            prefetcher,
         };
-        store.sweep().map_err(errno_error(&path, "put away what an interrupted change left"))?;
-        store.replay_redo_log().map_err(errno_error(&path, "replay .brickraft/tmp/redo, which holds synced changes"))?;
-        match probe::limits(&store.handles.private) {
+        store.is_incomplete =
+            redo::replay::replay(&mut store).map_err(errno_error(&path, "replay .brickraft/tmp/redo, which holds synced changes"))?;
+        match probe::limits(store.index.private()) {
             Ok(limits) => store.limits = Some(limits),
             Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot measure the limits of the brick's file system"),
         }
         Ok(store)
     }
+
+    /// Raises the format level in the identity of the brick at `path`, durably. Returns the level that is there afterwards; `None`
+    /// stands for levels 1 to 3. If the brick is open, only the thread that owns it may call this.
+    ///
+    /// # Errors
+    /// The identity cannot be read or written, or has another volume or brick than `expected`.
+    pub fn raise_format_level(path: &Path, expected: BrickMeta, level: FormatLevel) -> Result<Option<FormatLevel>, StoreError> {
+        let dir = path.join(private_name());
+        let private = File::open(&dir).map_err(|source| StoreError::Io { path: dir.clone(), doing: "open .brickraft", source })?;
+        let (meta, mut version) = own::read_versioned(&private, &dir)?.ok_or_else(|| StoreError::NotABrick { path: path.into() })?;
+        if (meta.volume, meta.brick) != (expected.volume, expected.brick) {
+            return Err(StoreError::AlreadyBrick { path: path.into(), volume: meta.volume, brick: meta.brick });
+        }
+        if level >= FormatLevel::V4 && level.number() > version {
+            version = level.number();
+            own::write_versioned(&private, &dir, &meta, version)?;
+        }
+        Ok((version != own::META_VERSION).then_some(FormatLevel::new(version)))
+    }
+
+    /// Turns the brick into a plain directory. Files that have their only name inside `.brickraft` move to `lost+found`: those that were
+    /// set aside, and those whose name is in another group.
+    ///
+    /// # Errors
+    /// The disk's. The directory is still a brick if those files could not be moved.
+    pub fn release(self) -> io::Result<()> {
+        let private = self.path().join(private_name());
+        for name in ["lost", "far", "limbo"] {
+            // The symbolic links in `far` are mostly our own records.
+            let is_content = |entry: std::fs::DirEntry| name != "far" || !entry.file_type().is_ok_and(|kind| kind.is_symlink());
+            if std::fs::read_dir(private.join(name))?.any(|entry| entry.map_or(true, is_content)) {
+                // A user of the volume may have made that name a symbolic link.
+                let is_usable = sys::stat_opt(self.index.root(), LOST_AND_FOUND.as_bytes())
+                    .is_ok_and(|found| found.is_none_or(|stat| sys::is_dir(&stat)));
+                let parent = if is_usable { self.path().join(LOST_AND_FOUND) } else { self.path().to_owned() };
+                std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&parent)?;
+                let to = parent.join(format!("brick-{:016x}-{name}", self.meta.brick));
+                std::fs::rename(private.join(name), &to)?;
+                tracing::warn!(to = %to.display(), "kept files that have no other name in the brick's directory");
+            }
+        }
+        std::fs::remove_dir_all(&private)
+    }
+}
+
+/// Writes the files of a new brick.
+fn fill(path: &Path, private_path: &Path, meta: BrickMeta) -> Result<(), StoreError> {
+    let root = File::open(path).map_err(io_error(path, "open the brick's directory"))?;
+    let private = File::open(private_path).map_err(io_error(private_path, "open .brickraft"))?;
+    private.set_permissions(PermissionsExt::from_mode(0o700)).map_err(io_error(private_path, "protect .brickraft"))?;
+    for name in SUBDIRECTORIES {
+        sys::mkdir(&private, name.as_bytes()).map_err(errno_error(private_path, "make a directory of .brickraft"))?;
+    }
+    try_out(&private).map_err(|(reason, e)| StoreError::Unsuitable { path: path.into(), reason: format!("{reason}: {e}") })?;
+    sys::At::Fd(&root).set_xattr(XATTR_GFID.as_bytes(), &Gfid::ROOT.0, 0).map_err(errno_error(path, "set the root's gfid"))?;
+    bitmap::create_bitmap(&private).map_err(io_error(private_path, "write the bitmap"))?;
+    history::allocate(&private).map_err(io_error(private_path, "write the history"))?;
+    // The identity last: with it, it is a brick.
+    own::write_meta(&private, private_path, &meta)?;
+    // Once more for the spare.
+    own::write_meta(&private, private_path, &meta)?;
+    root.sync_all().map_err(io_error(path, "sync the brick's directory"))?;
+    if let Some(Ok(parent)) = path.parent().map(File::open) {
+        parent.sync_all().map_err(io_error(path, "sync the directory above the brick"))?;
+    }
+    Ok(())
 }
 
 /// Refuses a directory that is a brick, lies in one, contains one, or has content.
@@ -172,7 +212,7 @@ fn check_free(path: &Path) -> Result<(), StoreError> {
     let mut content = None;
     for entry in std::fs::read_dir(path).map_err(io_error(path, "list the brick's directory"))? {
         let entry = entry.map_err(io_error(path, "list the brick's directory"))?;
-        if entry.file_name() != private_name() && entry.file_name() != super::foreign::LOST_AND_FOUND {
+        if entry.file_name() != private_name() && entry.file_name() != LOST_AND_FOUND {
             content = Some(entry.path());
             if let Some(other) = find_brick(&entry.path(), 0) {
                 return Err(StoreError::ContainsBrick { path: path.into(), other });

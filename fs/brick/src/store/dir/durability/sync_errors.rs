@@ -15,11 +15,13 @@ pub(super) struct Overlaps<T> {
     held: Vec<(Gfid, u64, T)>,
 }
 
-impl<T> Overlaps<T> {
-    pub(super) const fn new() -> Self {
+impl<T> Default for Overlaps<T> {
+    fn default() -> Self {
         Self { running: BTreeSet::new(), last: 0, held: Vec::new() }
     }
+}
 
+impl<T> Overlaps<T> {
     /// Returns the sync's number.
     pub(super) fn begin(&mut self, file: Gfid) -> u64 {
         self.last += 1;
@@ -42,7 +44,7 @@ mod tests {
 
     #[test]
     fn a_result_waits_only_for_the_syncs_of_its_file_that_overlapped_it() {
-        let (mut syncs, file, other) = (Overlaps::new(), Gfid([1; 16]), Gfid([2; 16]));
+        let (mut syncs, file, other) = (Overlaps::default(), Gfid([1; 16]), Gfid([2; 16]));
         let end = |syncs: &mut Overlaps<u64>, file, number| syncs.end(file, number, Some(number)).collect::<Vec<_>>();
         let [first, second, unrelated] = [file, file, other].map(|file| syncs.begin(file));
         assert!(end(&mut syncs, file, first).is_empty());

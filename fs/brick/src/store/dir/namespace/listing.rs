@@ -1,15 +1,12 @@
 //! The objects of a bucket in their order, of which a heal asks page by page.
 
-use super::DirStore;
-use super::handles::{bucket_path, leaf_path, part_path, place_path};
-use super::sys::{self, Res};
+use super::index::{Index, leaf_path, open_bucket, parse_name, part_path, place_path};
+use crate::store::dir::sys::{self, Res};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::{Mutex, MutexGuard};
 
-/// How much of a directory one system call lists.
-const LIST_BYTES: usize = 1 << 16;
 /// Most objects of a bucket that are remembered between two questions.
 const LISTING_MAX: usize = 1 << 18;
 /// Most buckets of which they are.
@@ -20,14 +17,14 @@ const ADDITIONS_MAX: usize = 1 << 16;
 
 /// The objects that have entered the index since their bucket's [`Listing`] was last used. Only such buckets are tracked.
 #[derive(Debug, Default)]
-pub(super) struct Additions(Mutex<BTreeMap<Bucket, Vec<Gfid>>>);
+pub struct Additions(Mutex<BTreeMap<Bucket, Vec<Gfid>>>);
 
 impl Additions {
     fn buckets(&self) -> MutexGuard<'_, BTreeMap<Bucket, Vec<Gfid>>> {
         self.0.lock().expect("no panic holds it")
     }
 
-    pub(super) fn note(&self, gfid: Gfid) {
+    pub fn note(&self, gfid: Gfid) {
         let mut buckets = self.buckets();
         match buckets.get_mut(&gfid.bucket()) {
             Some(added) if added.len() < ADDITIONS_MAX => added.push(gfid),
@@ -50,7 +47,7 @@ impl Additions {
 }
 
 /// Objects of one bucket in their order: those that come first after one of them.
-pub(super) struct Listing {
+pub struct Listing {
     bucket: Bucket,
     after: Option<Gfid>,
     gfids: Vec<Gfid>,
@@ -60,24 +57,13 @@ pub(super) struct Listing {
 
 impl Listing {
     /// `far`: whether [`Gfid::FAR`] has names in it. Only then it is listed: where there is one group nobody needs to know it.
-    pub(super) fn read(private: &File, bucket: Bucket, after: Option<Gfid>, far: bool) -> Res<Self> {
+    pub fn read(private: &File, bucket: Bucket, after: Option<Gfid>, far: bool) -> Res<Self> {
         let mut this = Self { bucket, after, gfids: Vec::new(), whole: true };
         let tops = [Some(Gfid::ROOT), far.then_some(Gfid::FAR)];
         this.gfids.extend(tops.into_iter().flatten().filter(|g| g.bucket() == bucket && after.is_none_or(|a| a < *g)));
-        let dir = match sys::open_dir(private, bucket_path(bucket).as_bytes()) {
-            Err(Errno::ENOENT) => return Ok(this),
-            other => other?,
-        };
-        let mut cookie = 0;
-        loop {
-            let batch = sys::list(&dir, cookie, LIST_BYTES)?;
-            let Some(last) = batch.last() else { break };
-            cookie = last.cookie;
-            let gfids = batch.iter().filter_map(|e| {
-                let name = e.name.strip_suffix(b".dir").unwrap_or(&e.name);
-                std::str::from_utf8(name).ok().and_then(Gfid::parse)
-            });
-            this.gfids.extend(gfids.filter(|g| g.bucket() == bucket && after.is_none_or(|a| *g > a)));
+        let Some(dir) = open_bucket(private, bucket)? else { return Ok(this) };
+        for entry in sys::entries(&dir, 0, sys::LIST_BYTES_MAX) {
+            this.gfids.extend(parse_name(&entry?.name).filter(|g| g.bucket() == bucket && after.is_none_or(|a| *g > a)));
             if this.gfids.len() >= 2 * LISTING_MAX {
                 this.cut();
             }
@@ -86,7 +72,7 @@ impl Listing {
         Ok(this)
     }
 
-    pub(super) fn gfids(&self) -> &[Gfid] {
+    pub fn gfids(&self) -> &[Gfid] {
         &self.gfids
     }
 
@@ -109,29 +95,17 @@ impl Listing {
     }
 }
 
-impl DirStore {
-    /// The buckets that have a directory in the index, of those whose number's upper byte is `part`, and the root's.
-    pub(super) fn filled(&self, part: u8) -> Res<Vec<Bucket>> {
-        let mut buckets = match sys::open_dir(&self.handles.private, part_path(part).as_bytes()) {
-            Err(Errno::ENOENT) => Vec::new(),
-            dir => {
-                let names = sys::list_all(&dir?)?;
-                let low = names.iter().filter_map(|name| u8::from_str_radix(std::str::from_utf8(name).ok()?, 16).ok());
-                low.map(|low| Bucket(u16::from_be_bytes([part, low]))).collect()
-            }
-        };
-        buckets.extend(Some(Gfid::ROOT.bucket()).filter(|root| root.0.to_be_bytes()[0] == part));
-        buckets.sort_unstable();
-        buckets.dedup();
-        Ok(buckets)
-    }
+/// The buckets that are being listed.
+#[derive(Default)]
+pub struct Listings(Vec<Listing>);
 
+impl Listings {
     /// At most `max` objects after `after`, also those whose directory is not there any more.
-    pub(super) fn objects(&mut self, bucket: Bucket, mut after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
+    pub fn objects(&mut self, index: &mut Index, bucket: Bucket, mut after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
         let mut found = Vec::new();
         loop {
-            let at = self.listed(bucket, after)?;
-            let (private, listing) = (&self.handles.private, &self.listings[at]);
+            let at = self.listed(index, bucket, after)?;
+            let (private, listing) = (index.private(), &self.0[at]);
             // What went since it was listed is not one that was lost.
             let is_there = |g: &&Gfid| {
                 let is = |path: Vec<u8>| !matches!(sys::stat_opt(private, &path), Ok(None));
@@ -147,31 +121,47 @@ impl DirStore {
     }
 
     /// Up to `max` objects after `after`, as far as a listing in memory has them.
-    pub(super) fn listed_after(&self, bucket: Bucket, after: Gfid, max: usize) -> &[Gfid] {
-        let gfids = self.listings.iter().find(|l| l.bucket == bucket).map_or(&[][..], Listing::gfids);
+    pub fn listed_after(&self, bucket: Bucket, after: Gfid, max: usize) -> &[Gfid] {
+        let gfids = self.0.iter().find(|l| l.bucket == bucket).map_or(&[][..], Listing::gfids);
         let rest = &gfids[gfids.partition_point(|g| *g <= after)..];
         &rest[..rest.len().min(max)]
     }
 
     /// The listing that goes on after `after`; one from the bucket's beginning is always made anew.
-    fn listed(&mut self, bucket: Bucket, after: Option<Gfid>) -> Res<usize> {
-        match (self.listings.iter_mut().find(|l| l.bucket == bucket), self.handles.additions.take(bucket)) {
+    fn listed(&mut self, index: &mut Index, bucket: Bucket, after: Option<Gfid>) -> Res<usize> {
+        match (self.0.iter_mut().find(|l| l.bucket == bucket), index.additions().take(bucket)) {
             (Some(listing), Some(added)) => listing.add(added),
-            _ => self.listings.retain(|l| l.bucket != bucket),
+            _ => self.0.retain(|l| l.bucket != bucket),
         }
         let goes_on =
             |l: &Listing| l.bucket == bucket && after.is_some_and(|a| l.after <= Some(a) && (l.whole || l.gfids.last() > Some(&a)));
-        if let Some(at) = self.listings.iter().position(goes_on) {
+        if let Some(at) = self.0.iter().position(goes_on) {
             return Ok(at);
         }
-        let far = bucket == Gfid::FAR.bucket() && !sys::is_empty(&*self.handles.dir(Gfid::FAR)?)?;
-        let listing = Listing::read(&self.handles.private, bucket, after, far)?;
-        self.listings.retain(|l| l.bucket != bucket);
-        if self.listings.len() >= LISTINGS_MAX {
-            self.listings.remove(0);
+        let far = bucket == Gfid::FAR.bucket() && sys::entries(&*index.dir(Gfid::FAR)?, 0, 0).next().transpose()?.is_some();
+        let listing = Listing::read(index.private(), bucket, after, far)?;
+        self.0.retain(|l| l.bucket != bucket);
+        if self.0.len() >= LISTINGS_MAX {
+            self.0.remove(0);
         }
-        self.listings.push(listing);
-        self.handles.additions.track(bucket, &self.listings);
-        Ok(self.listings.len() - 1)
+        self.0.push(listing);
+        index.additions().track(bucket, &self.0);
+        Ok(self.0.len() - 1)
     }
+}
+
+/// The buckets that have a directory in the index, of those whose number's upper byte is `part`, and the root's.
+pub fn filled(index: &Index, part: u8) -> Res<Vec<Bucket>> {
+    let mut buckets = match sys::open_dir(index.private(), part_path(part).as_bytes()) {
+        Err(Errno::ENOENT) => Vec::new(),
+        dir => {
+            let names = sys::list_all(&dir?)?;
+            let low = names.iter().filter_map(|name| u8::from_str_radix(std::str::from_utf8(name).ok()?, 16).ok());
+            low.map(|low| Bucket(u16::from_be_bytes([part, low]))).collect()
+        }
+    };
+    buckets.extend(Some(Gfid::ROOT.bucket()).filter(|root| root.0.to_be_bytes()[0] == part));
+    buckets.sort_unstable();
+    buckets.dedup();
+    Ok(buckets)
 }

@@ -10,7 +10,7 @@ const NAMED_MAX: usize = 65_536;
 
 /// See the module's text. Each sync of the whole brick begins a new generation.
 #[derive(Default)]
-pub(super) struct NewNames {
+pub struct NewNames {
     /// For each object: the generation of its latest name, and the directories of its new names.
     parents: BTreeMap<Gfid, (u64, BTreeSet<Gfid>)>,
     /// The last generation in which names were forgotten.

@@ -8,7 +8,7 @@
 //! commits or without a journal.
 
 use super::bitmap::DIRTY_FILE;
-use super::sys;
+use crate::store::dir::sys;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::SystemTime;

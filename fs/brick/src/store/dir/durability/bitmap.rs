@@ -6,8 +6,8 @@
 //! extended attribute of the bitmap, which the file system writes to its journal before the change that follows. Data does not go
 //! through the journal: before that is written over, and before an fsync, the bitmap itself is written and synced.
 
-use super::own::{META_VERSION, read_up_to};
-use super::sys::At;
+use crate::store::dir::own::META_VERSION;
+use crate::store::dir::sys::{At, read_up_to};
 use crate::store::{BUCKET_COUNT, BucketSet, StoreError};
 use brickraft_vocabulary::fop::{Bucket, Gfid};
 use rustix::fs::{self, Mode, OFlags};
@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(super) const DIRTY_FILE: &str = "dirty";
+pub const DIRTY_FILE: &str = "dirty";
 const DIRTY_MAGIC: [u8; 8] = *b"BRKDIRTY";
 /// The buckets that are noted, two bytes each.
 const XATTR_NOTED: &str = "trusted.brickraft.noted";
@@ -35,7 +35,7 @@ const SECTORS: usize = BUCKET_COUNT.div_ceil(SECTOR_BITS);
 
 /// See the module's text. One sector holds [`SECTOR_BITS`] bits and their CRC, so that a sector that tore or rotted counts as
 /// "all dirty": the safe side.
-pub(super) struct Bitmap {
+pub struct Bitmap {
     file: File,
     /// For syncs on the ring. Opened separately, because the kernel reports a failed write once to each open file.
     ring_file: Arc<File>,
@@ -94,7 +94,7 @@ fn encode_bitmap(set: &BucketSet) -> Vec<u8> {
 
 impl Bitmap {
     /// Opens the bitmap. A missing or damaged one is replaced by one with every doubtful bit set.
-    pub(super) fn open(private: &File, path: &Path) -> Result<Self, StoreError> {
+    pub fn open(private: &File, path: &Path) -> Result<Self, StoreError> {
         let path = path.join(DIRTY_FILE);
         let shown = path.clone();
         let fail = |doing| {
@@ -107,7 +107,7 @@ impl Bitmap {
             file.map_err(io::Error::from).map_err(fail("open the bitmap"))
         };
         let (file, ring_file) = (open()?, Arc::new(open()?));
-        let bytes = read_up_to(&file, SECTOR_BYTES * (1 + SECTORS)).map_err(fail("read the bitmap"))?;
+        let bytes = read_up_to(&file, 0, SECTOR_BYTES * (1 + SECTORS)).map_err(fail("read the bitmap"))?;
         let mut set = BucketSet::new();
         let mut whole = bytes.get(..SECTOR_BYTES) == Some(&header()[..]);
         if whole {
@@ -130,12 +130,16 @@ impl Bitmap {
         Ok(map)
     }
 
-    pub(super) const fn set(&self) -> &BucketSet {
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub const fn set(&self) -> &BucketSet {
         &self.set
     }
 
     /// Sets the bits before a change of names and attributes; costs no sync but now and then.
-    pub(super) fn note(&mut self, buckets: &[Bucket]) -> io::Result<()> {
+    pub fn note(&mut self, buckets: &[Bucket]) -> io::Result<()> {
         let new: BTreeSet<Bucket> = buckets.iter().copied().filter(|b| !self.set.contains(*b)).collect();
         if new.is_empty() {
             return Ok(());
@@ -154,7 +158,7 @@ impl Bitmap {
     }
 
     /// A file was made in a bucket that is dirty.
-    pub(super) fn made(&mut self, file: Gfid) {
+    pub fn made(&mut self, file: Gfid) {
         if self.noted.contains(&file.bucket()) && self.young.len() < YOUNG_MAX {
             self.young.insert(file);
         }
@@ -165,22 +169,22 @@ impl Bitmap {
     }
 
     /// Whether a file's data may be written without a sync of the bitmap.
-    pub(super) fn covers_data(&self, file: Gfid) -> bool {
+    pub fn covers_data(&self, file: Gfid) -> bool {
         self.young.contains(&file) || self.is_durable(file.bucket())
     }
 
     /// Whether some bits are only noted.
-    pub(super) fn has_notes(&self) -> bool {
+    pub fn has_notes(&self) -> bool {
         !self.noted.is_empty()
     }
 
     /// Sets the bit before a file's data is written.
-    pub(super) fn mark_for_data(&mut self, file: Gfid) -> io::Result<()> {
+    pub fn mark_for_data(&mut self, file: Gfid) -> io::Result<()> {
         if self.covers_data(file) { Ok(()) } else { self.mark(&[file.bucket()]) }
     }
 
     /// Sets the bits; durable on return. One sync for all of them, none when they are set already.
-    pub(super) fn mark(&mut self, buckets: &[Bucket]) -> io::Result<()> {
+    pub fn mark(&mut self, buckets: &[Bucket]) -> io::Result<()> {
         if buckets.iter().all(|b| self.is_durable(*b)) {
             return Ok(());
         }
@@ -192,7 +196,7 @@ impl Bitmap {
 
     /// Writes these bits and those that are only noted. The caller syncs the file that is returned, then calls [`Self::end_mark`];
     /// it has one such sync under way at most.
-    pub(super) fn begin_mark(&mut self, buckets: &[Bucket]) -> io::Result<Arc<File>> {
+    pub fn begin_mark(&mut self, buckets: &[Bucket]) -> io::Result<Arc<File>> {
         self.marking.extend(buckets.iter().chain(&self.noted));
         let mut set = self.set.clone();
         set.extend(self.marking.iter().copied());
@@ -203,7 +207,7 @@ impl Bitmap {
     }
 
     /// What [`Self::begin_mark`] wrote is durable.
-    pub(super) fn end_mark(&mut self) {
+    pub fn end_mark(&mut self) {
         let marked = std::mem::take(&mut self.marking);
         self.set.extend(marked.iter().copied());
         if self.noted.is_subset(&marked) {
@@ -214,7 +218,7 @@ impl Bitmap {
     }
 
     /// Makes `set` the content; durable on return.
-    pub(super) fn replace(&mut self, set: &BucketSet) -> io::Result<()> {
+    pub fn replace(&mut self, set: &BucketSet) -> io::Result<()> {
         self.marking.clear();
         self.file.write_all_at(&encode_bitmap(set), 0)?;
         self.file.sync_data()?;
@@ -242,7 +246,7 @@ fn read_noted(file: &File) -> BTreeSet<Bucket> {
 }
 
 /// Writes the bitmap of a new brick: nothing is dirty. (It was never in sync, so its first heal is a full one.)
-pub(super) fn create_bitmap(private: &File) -> io::Result<()> {
+pub fn create_bitmap(private: &File) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(fs::openat(private, DIRTY_FILE, flags, Mode::from_raw_mode(0o600))?);
     file.write_all_at(&encode_bitmap(&BucketSet::new()), 0)?;
@@ -326,7 +330,7 @@ mod tests {
 
     #[test]
     fn format_md_says_what_the_code_does() {
-        let page = include_str!("../../../../../FORMAT.md");
+        let page = include_str!("../../../../../../FORMAT.md");
         let bitmap = SECTOR_BYTES * (1 + SECTORS);
         for fact in [
             format!("### Bitmap: `dirty`, {},{} bytes", bitmap / 1000, bitmap % 1000),

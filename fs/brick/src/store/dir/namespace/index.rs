@@ -1,12 +1,13 @@
 //! From a gfid to the object: the index, the places of directories, and the descriptors kept open.
 
 use super::listing::Additions;
-use super::sys::{self, At, Res};
 use crate::hints::HintCache;
-use brickraft_vocabulary::fop::{Errno, Gfid};
+use crate::store::dir::sys::{self, At, Res};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, if_any};
 use brickraft_vocabulary::lru::Lru;
 use rustix::fs::Stat;
 use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const OPEN_DIRS_MAX: usize = 1024;
@@ -18,7 +19,7 @@ const LIMBO_TEXT: &[u8] = b"limbo";
 
 /// Where a directory stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum DirPlace {
+pub enum DirPlace {
     /// Under its name.
     At(Gfid, Vec<u8>),
     /// In `.brickraft/limbo`.
@@ -26,18 +27,21 @@ pub(super) enum DirPlace {
 }
 
 /// An object that was found.
-pub(super) enum Obj {
+pub enum Obj {
     /// By descriptor.
     Dir(Arc<File>),
     /// By its path under `.brickraft`.
     Leaf(Vec<u8>),
 }
 
-/// The descriptors of a brick.
-pub(super) struct Handles {
-    pub(super) additions: Additions,
-    pub(super) root: Arc<File>,
-    pub(super) private: Arc<File>,
+/// Finds a brick's objects, and caches their descriptors.
+pub struct Index {
+    path: PathBuf,
+    /// False if `.brickraft/orphans` is known to be empty.
+    may_have_orphans: bool,
+    additions: Additions,
+    root: Arc<File>,
+    private: Arc<File>,
     /// `.brickraft/far`, the directory [`Gfid::FAR`].
     far: Arc<File>,
     dirs: Lru<Gfid, Arc<File>>,
@@ -47,23 +51,33 @@ pub(super) struct Handles {
 }
 
 /// `index/ab`.
-pub(super) fn part_path(part: u8) -> String {
+pub fn part_path(part: u8) -> String {
     format!("index/{part:02x}")
 }
 
 /// `index/ab/cd`.
-pub(super) fn bucket_path(bucket: brickraft_vocabulary::fop::Bucket) -> String {
+pub fn bucket_path(bucket: Bucket) -> String {
     let [a, b] = bucket.0.to_be_bytes();
     format!("{}/{b:02x}", part_path(a))
 }
 
+/// A bucket's directory in the index, if it has one.
+pub fn open_bucket(private: &File, bucket: Bucket) -> Res<Option<File>> {
+    if_any(sys::open_dir(private, bucket_path(bucket).as_bytes()))
+}
+
+/// The gfid in the name of an index entry.
+pub fn parse_name(name: &[u8]) -> Option<Gfid> {
+    Gfid::parse(std::str::from_utf8(name.strip_suffix(b".dir").unwrap_or(name)).ok()?)
+}
+
 /// `index/ab/cd/<gfid>`.
-pub(super) fn leaf_path(gfid: Gfid) -> Vec<u8> {
+pub fn leaf_path(gfid: Gfid) -> Vec<u8> {
     index_path(gfid, b"")
 }
 
 /// `index/ab/cd/<gfid>.dir`.
-pub(super) fn place_path(gfid: Gfid) -> Vec<u8> {
+pub fn place_path(gfid: Gfid) -> Vec<u8> {
     index_path(gfid, b".dir")
 }
 
@@ -74,17 +88,17 @@ fn index_path(gfid: Gfid, suffix: &[u8]) -> Vec<u8> {
 }
 
 /// `orphans/<gfid>`.
-pub(super) fn orphan_path(gfid: Gfid) -> Vec<u8> {
+pub fn orphan_path(gfid: Gfid) -> Vec<u8> {
     format!("orphans/{gfid}").into_bytes()
 }
 
 /// `swept/<name>`; the name is one of a bucket's directory.
-pub(super) fn swept_path(name: &[u8]) -> Vec<u8> {
+pub fn swept_path(name: &[u8]) -> Vec<u8> {
     [b"swept/", name].concat()
 }
 
 /// `limbo/<gfid>`.
-pub(super) fn limbo_path(gfid: Gfid) -> Vec<u8> {
+pub fn limbo_path(gfid: Gfid) -> Vec<u8> {
     format!("limbo/{gfid}").into_bytes()
 }
 
@@ -100,7 +114,7 @@ fn encode_places(places: &[DirPlace]) -> Vec<u8> {
 }
 
 /// One place, or two while a directory moves; `None` when the text is not ours.
-pub(super) fn decode_places(text: &[u8]) -> Option<Vec<DirPlace>> {
+pub fn decode_places(text: &[u8]) -> Option<Vec<DirPlace>> {
     let mut places = Vec::new();
     let mut rest = text;
     loop {
@@ -126,9 +140,11 @@ pub(super) fn decode_places(text: &[u8]) -> Option<Vec<DirPlace>> {
     }
 }
 
-impl Handles {
-    pub(super) fn new(root: File, private: File, far: File) -> Self {
+impl Index {
+    pub fn new(path: PathBuf, root: File, private: File, far: File) -> Self {
         Self {
+            path,
+            may_have_orphans: true,
             root: Arc::new(root),
             private: Arc::new(private),
             far: Arc::new(far),
@@ -139,31 +155,48 @@ impl Handles {
         }
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub const fn root(&self) -> &Arc<File> {
+        &self.root
+    }
+
+    /// The directory `.brickraft`.
+    pub const fn private(&self) -> &Arc<File> {
+        &self.private
+    }
+
+    pub(super) const fn additions(&self) -> &Additions {
+        &self.additions
+    }
+
     /// Drops the descriptors of an object that is gone.
-    pub(super) fn forget(&mut self, gfid: Gfid) {
+    pub fn forget(&mut self, gfid: Gfid) {
         self.dirs.remove(gfid);
         self.files.remove(gfid);
         self.hints.remove(gfid);
     }
 
     /// Drops all of them.
-    pub(super) fn forget_all(&mut self) {
+    pub fn forget_all(&mut self) {
         self.dirs.clear();
         self.files.clear();
         self.hints = HintCache::default();
     }
 
-    pub(super) fn remember_dir(&mut self, gfid: Gfid, dir: Arc<File>) {
+    pub fn remember_dir(&mut self, gfid: Gfid, dir: Arc<File>) {
         self.hints.remove(gfid);
         self.dirs.put(gfid, dir);
     }
 
-    pub(super) fn remember_file(&mut self, gfid: Gfid, file: File) {
+    pub fn remember_file(&mut self, gfid: Gfid, file: File) {
         self.files.put(gfid, Arc::new(file));
     }
 
     /// Keeps the subdirectory `name` open, because a tree walk asks for it next.
-    pub(super) fn add_hint(&mut self, parent: &File, name: &[u8], gfid: Gfid) {
+    pub fn add_hint(&mut self, parent: &File, name: &[u8], gfid: Gfid) {
         if self.cached_dir(gfid).or_else(|| self.hints.get(gfid)).is_none()
             && let Ok(dir) = sys::open_dir(parent, name)
         {
@@ -171,12 +204,17 @@ impl Handles {
         }
     }
 
-    pub(super) fn hint(&mut self, gfid: Gfid) -> Option<Arc<File>> {
+    pub fn hint(&mut self, gfid: Gfid) -> Option<Arc<File>> {
         self.hints.get(gfid)
     }
 
+    /// A directory for a query.
+    pub fn hinted_dir(&mut self, gfid: Gfid) -> Res<Arc<File>> {
+        self.hint(gfid).map_or_else(|| self.dir(gfid), Ok)
+    }
+
     /// A hinted directory with its attributes, unless another process has removed it.
-    pub(super) fn find_hinted(&mut self, gfid: Gfid) -> Option<(Obj, Stat)> {
+    pub fn find_hinted(&mut self, gfid: Gfid) -> Option<(Obj, Stat)> {
         let dir = self.hints.get(gfid)?;
         let stat = sys::stat_fd(&dir).ok().filter(|stat| stat.st_nlink > 0);
         if stat.is_none() {
@@ -186,23 +224,20 @@ impl Handles {
     }
 
     /// A file's descriptor, if it is open.
-    pub(super) fn open_file(&mut self, gfid: Gfid) -> Option<Arc<File>> {
+    pub fn open_file(&mut self, gfid: Gfid) -> Option<Arc<File>> {
         self.files.get(gfid)
     }
 
     /// An open file that still has both its name and its link in the index. Its descriptor saves the lookup of its path.
-    pub(super) fn linked_file(&mut self, gfid: Gfid) -> Option<(Arc<File>, Stat)> {
+    pub fn linked_file(&mut self, gfid: Gfid) -> Option<(Arc<File>, Stat)> {
         let file = self.files.get(gfid)?;
         sys::stat_fd(&file).ok().filter(|stat| stat.st_nlink == 2).map(|stat| (file, stat))
     }
 
     /// Makes the index directory of a bucket; they appear when they are first needed. False: it existed.
-    pub(super) fn make_bucket(&self, gfid: Gfid) -> Res<bool> {
+    pub fn make_bucket(&self, gfid: Gfid) -> Res<bool> {
         let path = bucket_path(gfid.bucket());
-        let make = |path: &str| match sys::mkdir(&self.private, path.as_bytes()) {
-            Err(Errno::EEXIST) => Ok(false),
-            other => other.map(|()| true),
-        };
+        let make = |path: &str| sys::except(Errno::EEXIST, sys::mkdir(&self.private, path.as_bytes())).map(|made| made.is_some());
         match make(&path) {
             Err(Errno::ENOENT) => make(&path[..8]).and_then(|_| make(&path)),
             other => other,
@@ -210,7 +245,7 @@ impl Handles {
     }
 
     /// Adds an object to the index with `make`, which runs again if the bucket's directory had to be created.
-    pub(super) fn in_bucket<T>(&self, gfid: Gfid, make: impl Fn(&File) -> Res<T>) -> Res<T> {
+    pub fn in_bucket<T>(&self, gfid: Gfid, make: impl Fn(&File) -> Res<T>) -> Res<T> {
         self.additions.note(gfid);
         match make(&self.private) {
             Err(Errno::ENOENT) => {
@@ -222,7 +257,7 @@ impl Handles {
     }
 
     /// Writes where the directory stands (or, while it moves, both places). Atomic.
-    pub(super) fn set_place(&self, gfid: Gfid, places: &[DirPlace]) -> Res<()> {
+    pub fn set_place(&self, gfid: Gfid, places: &[DirPlace]) -> Res<()> {
         let text = encode_places(places);
         let path = place_path(gfid);
         match self.in_bucket(gfid, |private| sys::symlink(&text, private, &path)) {
@@ -240,20 +275,14 @@ impl Handles {
         sys::rename(&self.private, &tmp, &self.private, &path, 0)
     }
 
-    pub(super) fn remove_place(&self, gfid: Gfid) -> Res<()> {
-        match sys::unlink(&self.private, &place_path(gfid)) {
-            Err(Errno::ENOENT) => Ok(()),
-            other => other,
-        }
+    pub fn remove_place(&self, gfid: Gfid) -> Res<()> {
+        if_any(sys::unlink(&self.private, &place_path(gfid))).map(drop)
     }
 
     /// Where the index says the directory stands. `ENOENT` when it says nothing.
-    pub(super) fn places(&self, gfid: Gfid) -> Res<Vec<DirPlace>> {
-        let text = match sys::readlink(&self.private, &place_path(gfid)) {
-            // What lies there is no symbolic link.
-            Err(Errno::EINVAL) => return Err(Errno::EIO),
-            other => other?,
-        };
+    pub fn places(&self, gfid: Gfid) -> Res<Vec<DirPlace>> {
+        // `EINVAL`: the entry is not a symbolic link.
+        let text = sys::except(Errno::EINVAL, sys::readlink(&self.private, &place_path(gfid)))?.ok_or(Errno::EIO)?;
         decode_places(&text).ok_or(Errno::EIO)
     }
 
@@ -263,10 +292,7 @@ impl Handles {
             Some(parent) => sys::open_dir(parent, name),
             None => sys::open_dir(&self.private, &limbo_path(gfid)),
         };
-        let dir = match dir {
-            Err(Errno::ENOTDIR) => return Err(Errno::ENOENT),
-            other => other?,
-        };
+        let dir = sys::except(Errno::ENOTDIR, dir)?.ok_or(Errno::ENOENT)?;
         if At::Fd(&dir).gfid()? != Some(gfid) {
             return Err(Errno::ENOENT);
         }
@@ -275,7 +301,7 @@ impl Handles {
 
     /// A directory's descriptor. `ENOENT` when the index has no such directory, or when it is not where the
     /// index says.
-    pub(super) fn dir(&mut self, gfid: Gfid) -> Res<Arc<File>> {
+    pub fn dir(&mut self, gfid: Gfid) -> Res<Arc<File>> {
         let mut chain: Vec<(Gfid, Vec<u8>)> = Vec::new();
         let mut at = gfid;
         let mut dir = loop {
@@ -308,8 +334,13 @@ impl Handles {
         Ok(dir)
     }
 
+    /// As [`Self::dir`], but `ENOTDIR` for any other kind of object.
+    pub fn parent_dir(&mut self, gfid: Gfid) -> Res<Arc<File>> {
+        self.dir(gfid).map_err(|e| if e == Errno::ENOENT && self.leaf(gfid).is_ok() { Errno::ENOTDIR } else { e })
+    }
+
     /// One that is always open, or an open directory that still has a name.
-    pub(super) fn cached_dir(&mut self, gfid: Gfid) -> Option<Arc<File>> {
+    pub fn cached_dir(&mut self, gfid: Gfid) -> Option<Arc<File>> {
         match gfid {
             Gfid::ROOT => Some(Arc::clone(&self.root)),
             Gfid::FAR => Some(Arc::clone(&self.far)),
@@ -319,27 +350,23 @@ impl Handles {
 
     /// A move of a directory was cut off: finds out which of both places it is at, and says so in the index.
     /// (Only one directory moves at a time, so this does not go deep.)
-    pub(super) fn settle(&mut self, gfid: Gfid, places: Vec<DirPlace>) -> Res<(DirPlace, Arc<File>)> {
+    fn settle(&mut self, gfid: Gfid, places: Vec<DirPlace>) -> Res<(DirPlace, Arc<File>)> {
         for place in places {
             let found = match &place {
                 DirPlace::Limbo => self.open_place(gfid, None, b""),
                 DirPlace::At(parent, name) => self.dir(*parent).and_then(|p| self.open_place(gfid, Some(&p), name)),
             };
-            match found {
-                Ok(dir) => {
-                    self.set_place(gfid, std::slice::from_ref(&place))?;
-                    self.dirs.put(gfid, Arc::clone(&dir));
-                    return Ok((place, dir));
-                }
-                Err(Errno::ENOENT) => {}
-                Err(e) => return Err(e),
+            if let Some(dir) = if_any(found)? {
+                self.set_place(gfid, std::slice::from_ref(&place))?;
+                self.dirs.put(gfid, Arc::clone(&dir));
+                return Ok((place, dir));
             }
         }
         Err(Errno::ENOENT)
     }
 
     /// The directory's one place (not for those at the top).
-    pub(super) fn place(&mut self, gfid: Gfid) -> Res<DirPlace> {
+    pub fn place(&mut self, gfid: Gfid) -> Res<DirPlace> {
         self.hints.remove(gfid);
         let mut places = self.places(gfid)?;
         if places.len() == 1 {
@@ -349,7 +376,7 @@ impl Handles {
     }
 
     /// A directory's descriptor and attributes; notices that somebody removed it behind our back.
-    pub(super) fn live_dir(&mut self, gfid: Gfid) -> Res<(Arc<File>, Stat)> {
+    pub fn live_dir(&mut self, gfid: Gfid) -> Res<(Arc<File>, Stat)> {
         let dir = self.dir(gfid)?;
         let stat = sys::stat_fd(&dir)?;
         if stat.st_nlink == 0 {
@@ -361,11 +388,11 @@ impl Handles {
         Ok((dir, stat))
     }
 
-    /// A non-directory in the index. `ENOENT` for directories too.
-    pub(super) fn leaf(&self, gfid: Gfid, orphans: bool) -> Res<(Vec<u8>, Stat)> {
+    /// A non-directory, which may be an orphan. `ENOENT` for directories too.
+    pub fn leaf(&self, gfid: Gfid) -> Res<(Vec<u8>, Stat)> {
         let path = leaf_path(gfid);
         match sys::stat_at(&self.private, &path) {
-            Err(Errno::ENOENT) if orphans => {
+            Err(Errno::ENOENT) if self.may_have_orphans => {
                 let path = orphan_path(gfid);
                 sys::stat_at(&self.private, &path).map(|s| (path, s))
             }
@@ -373,10 +400,15 @@ impl Handles {
         }
     }
 
+    /// A non-directory that is not an orphan.
+    pub fn indexed_leaf(&self, gfid: Gfid) -> Res<Option<Stat>> {
+        sys::stat_opt(&self.private, &leaf_path(gfid))
+    }
+
     /// Any object.
-    pub(super) fn find(&mut self, gfid: Gfid, orphans: bool) -> Res<(Obj, Stat)> {
+    pub fn find(&mut self, gfid: Gfid) -> Res<(Obj, Stat)> {
         if self.cached_dir(gfid).is_none() {
-            match self.leaf(gfid, orphans) {
+            match self.leaf(gfid) {
                 Err(Errno::ENOENT) => {}
                 other => return other.map(|(path, stat)| (Obj::Leaf(path), stat)),
             }
@@ -385,14 +417,14 @@ impl Handles {
     }
 
     /// A regular file, open for reading and writing.
-    pub(super) fn file(&mut self, gfid: Gfid, orphans: bool) -> Res<Arc<File>> {
+    pub fn file(&mut self, gfid: Gfid) -> Res<Arc<File>> {
         if let Some(file) = self.files.get(gfid) {
             return Ok(file);
         }
-        match self.find(gfid, orphans)? {
+        match self.find(gfid)? {
             (Obj::Dir(_), _) => Err(Errno::EISDIR),
             // Opening a device or a FIFO would act on it.
-            (Obj::Leaf(_), stat) if sys::kind(&stat) != brickraft_vocabulary::fop::FileKind::File => Err(Errno::EINVAL),
+            (Obj::Leaf(_), stat) if sys::kind(&stat) != FileKind::File => Err(Errno::EINVAL),
             (Obj::Leaf(path), _) => {
                 let file = Arc::new(sys::open_file(&self.private, &path)?);
                 self.files.put(gfid, Arc::clone(&file));
@@ -400,11 +432,64 @@ impl Handles {
             }
         }
     }
+
+    pub fn attr(&mut self, gfid: Gfid) -> Res<Attr> {
+        let stat = self.linked_file(gfid).map_or_else(|| self.find(gfid).map(|(_, stat)| stat), |(_, stat)| Ok(stat))?;
+        Ok(sys::attr(gfid, &stat))
+    }
+
+    /// The object with this name; `None` if there is none, or a foreign one. A file whose link in the index
+    /// was lost gets it back.
+    pub fn entry(&self, dir: &File, name: &[u8]) -> Res<Option<(Gfid, Stat)>> {
+        self.identify(dir, name, sys::stat_opt(dir, name)?)
+    }
+
+    /// As [`Self::entry`], for a caller that has the name's `stat` already.
+    pub fn identify(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Gfid, Stat)>> {
+        let Some(stat) = stat else { return Ok(None) };
+        let Some(gfid) = if_any(At::Path(dir, name).gfid())?.flatten() else { return Ok(None) };
+        if stat.st_nlink == 1 && !sys::is_dir(&stat) {
+            let path = leaf_path(gfid);
+            return match self.in_bucket(gfid, |private| sys::link(dir, name, private, &path)) {
+                Ok(()) => Ok(Some((gfid, sys::stat_at(dir, name)?))),
+                // The index has another object under this gfid: this one is a copy that somebody made.
+                Err(Errno::EEXIST) => Ok(None),
+                Err(e) => Err(e),
+            };
+        }
+        Ok(Some((gfid, stat)))
+    }
+
+    pub const fn may_have_orphans(&self) -> bool {
+        self.may_have_orphans
+    }
+
+    pub fn orphans(&mut self) -> Res<Vec<Gfid>> {
+        self.gfids_in(b"orphans").inspect(|gfids| self.may_have_orphans = !gfids.is_empty())
+    }
+
+    pub fn make_orphan(&mut self, gfid: Gfid) -> Res<()> {
+        self.may_have_orphans = true;
+        sys::rename(&self.private, &leaf_path(gfid), &self.private, &orphan_path(gfid), 0)
+    }
+
+    /// Moves an orphan back into the index.
+    pub fn restore_orphan(&self, gfid: Gfid) -> Res<()> {
+        self.in_bucket(gfid, |private| sys::rename(private, &orphan_path(gfid), private, &leaf_path(gfid), 0))
+    }
+
+    /// The objects in a subdirectory of `.brickraft`, ascending.
+    pub fn gfids_in(&self, subdir: &[u8]) -> Res<Vec<Gfid>> {
+        let names = sys::list_all(&sys::open_dir(&self.private, subdir)?)?;
+        let mut gfids: Vec<_> = names.iter().filter_map(|name| Gfid::parse(std::str::from_utf8(name).ok()?)).collect();
+        gfids.sort_unstable();
+        Ok(gfids)
+    }
 }
 
 impl Obj {
     /// For system calls.
-    pub(super) fn at<'a>(&'a self, private: &'a File) -> At<'a> {
+    pub fn at<'a>(&'a self, private: &'a File) -> At<'a> {
         match self {
             Self::Dir(f) => At::Fd(f),
             Self::Leaf(path) => At::Path(private, path),

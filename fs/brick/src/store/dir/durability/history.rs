@@ -3,8 +3,8 @@
 //! It has two slots, which are overwritten in place: a save needs no space and no journal commit. A write always goes to the
 //! slot that does not hold the last durable record, so a power cut leaves one valid record.
 
-use super::own::read_up_to;
 use crate::store::HISTORY_BYTES_MAX;
+use crate::store::dir::sys::read_up_to;
 use bytes::Bytes;
 use rustix::fs::{self, Mode, OFlags};
 use std::fs::File;
@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 24;
 const _: () = assert!(HEADER_BYTES + HISTORY_BYTES_MAX <= SLOT_BYTES);
 
 /// See the module's text.
-pub(super) struct HistoryFile {
+pub struct HistoryFile {
     /// `None` until the first write, on a brick of an earlier release.
     file: Option<Arc<File>>,
     record: Bytes,
@@ -52,12 +52,12 @@ fn open_file(private: &File, flags: OFlags) -> io::Result<File> {
 
 impl HistoryFile {
     /// The newest valid record, without changing anything. Empty if there is none.
-    pub(super) fn peek(private: &File) -> io::Result<Bytes> {
+    pub fn peek(private: &File) -> io::Result<Bytes> {
         Self::load(private, OFlags::RDONLY).map(|history| history.record)
     }
 
     /// Opens it for writing.
-    pub(super) fn open(private: &File) -> io::Result<Self> {
+    pub fn open(private: &File) -> io::Result<Self> {
         let history = Self::load(private, OFlags::RDWR)?;
         // A killed process may have left its last record in the page cache only.
         history.file.as_ref().map_or(Ok(()), |file| file.sync_data())?;
@@ -70,7 +70,7 @@ impl HistoryFile {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(history),
             file => file?,
         };
-        let bytes = read_up_to(&file, 2 * SLOT_BYTES)?;
+        let bytes = read_up_to(&file, 0, 2 * SLOT_BYTES)?;
         let valid = bytes.chunks(SLOT_BYTES).enumerate().filter_map(|(slot, bytes)| Some((decode(bytes)?, slot)));
         if let Some(((counter, record), slot)) = valid.max() {
             (history.record, history.counter, history.spare) = (Bytes::copy_from_slice(record), counter, 1 - slot);
@@ -80,16 +80,16 @@ impl HistoryFile {
     }
 
     /// Whether the file in the directory holds an earlier record than the last one written.
-    pub(super) fn went_back(&self, private: &File) -> bool {
+    pub fn went_back(&self, private: &File) -> bool {
         Self::load(private, OFlags::RDONLY).is_ok_and(|found| found.file.is_some() && found.counter < self.counter)
     }
 
-    pub(super) fn record(&self) -> Bytes {
+    pub fn record(&self) -> Bytes {
         self.record.clone()
     }
 
     /// Writes a record. Returns the file to sync, and the counter to pass to [`Self::synced`] afterwards.
-    pub(super) fn write(&mut self, private: &File, record: &[u8]) -> io::Result<(Arc<File>, u64)> {
+    pub fn write(&mut self, private: &File, record: &[u8]) -> io::Result<(Arc<File>, u64)> {
         if record.len() > HISTORY_BYTES_MAX {
             return Err(rustix::io::Errno::TOOBIG.into());
         }
@@ -104,7 +104,7 @@ impl HistoryFile {
     }
 
     /// The write with this counter is durable. If a later one has overwritten its slot since, that one decides.
-    pub(super) const fn synced(&mut self, counter: u64) {
+    pub const fn synced(&mut self, counter: u64) {
         if counter == self.counter {
             self.spare = 1 - self.spare;
         }
@@ -112,7 +112,7 @@ impl HistoryFile {
 }
 
 /// Creates the file at its full size, or completes one whose creation was interrupted.
-pub(super) fn allocate(private: &File) -> io::Result<File> {
+pub fn allocate(private: &File) -> io::Result<File> {
     let file = open_file(private, OFlags::RDWR | OFlags::CREATE)?;
     let have = file.metadata()?.len().min(2 * SLOT_BYTES as u64);
     file.write_all_at(&vec![0; 2 * SLOT_BYTES - have as usize], have)?;
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn format_md_says_what_the_code_does() {
-        let page = include_str!("../../../../../FORMAT.md");
+        let page = include_str!("../../../../../../FORMAT.md");
         for fact in [format!("two slots of {SLOT_BYTES} bytes"), format!("magic `{}`", String::from_utf8_lossy(&MAGIC))] {
             assert!(page.contains(&fact), "FORMAT.md lacks {fact:?}");
         }

@@ -4,15 +4,15 @@
 //! that compared such pages would find the brick up to date. Every failed sync ends in a new opening of the brick, so this is the one
 //! place that drops them: the heal then reads the disk, and rewrites what is missing.
 
-use super::handles::bucket_path;
-use super::sys::{self, Res};
 use crate::store::BucketSet;
-use brickraft_vocabulary::fop::{Errno, FileKind, if_any};
+use crate::store::dir::namespace::index::bucket_path;
+use crate::store::dir::sys::{self, Res};
+use brickraft_vocabulary::fop::{FileKind, if_any};
 use rustix::fs::{Advice, Mode, OFlags};
 use std::fs::File;
 
 /// Drops the cached pages of all files that may have changed since the last checkpoint, which was a successful sync.
-pub(super) fn drop_unsynced(root: &File, private: &File, dirty: &BucketSet) -> Res<()> {
+pub fn drop_unsynced(root: &File, private: &File, dirty: &BucketSet) -> Res<()> {
     if dirty.is_empty() {
         return Ok(());
     }
@@ -29,13 +29,12 @@ pub(super) fn drop_unsynced(root: &File, private: &File, dirty: &BucketSet) -> R
 }
 
 /// Drops the clean pages of the regular files in a directory.
-pub(super) fn drop_files_in(dir: &File) -> Res<()> {
-    let errno = |e: rustix::io::Errno| Errno(e.raw_os_error());
+pub fn drop_files_in(dir: &File) -> Res<()> {
     for name in sys::list_all(dir)? {
         if sys::stat_opt(dir, &name)?.is_some_and(|stat| sys::kind(&stat) == FileKind::File && stat.st_size > 0) {
             let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            let file = rustix::fs::openat(dir, &name[..], flags, Mode::empty()).map_err(errno)?;
-            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).map_err(errno)?;
+            let file = rustix::fs::openat(dir, &name[..], flags, Mode::empty())?;
+            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
         }
     }
     Ok(())

@@ -21,7 +21,7 @@ const SLOW_SYNC: Duration = Duration::from_millis(6);
 const DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// The number of the request that it belongs to, a file or directory, and `data_only`.
-pub(super) type Fsync = (u64, Arc<File>, bool);
+pub type Fsync = (u64, Arc<File>, bool);
 
 /// What the caller has to start.
 #[derive(Debug)]

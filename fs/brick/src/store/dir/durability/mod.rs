@@ -1,0 +1,93 @@
+//! What must be on the disk before a change (`bitmap`, `content`), and how a change gets there afterwards (`sync`).
+
+mod barrier;
+pub mod bitmap;
+mod commit;
+pub mod content;
+pub mod history;
+mod new_names;
+pub mod page_cache;
+pub mod sync;
+mod sync_errors;
+
+pub use commit::Fsync;
+
+use super::sys::Res;
+use bitmap::Bitmap;
+use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
+use std::fs::File;
+use std::io;
+
+/// Every change of a brick passes through this first.
+pub struct Durability {
+    bitmap: Bitmap,
+    /// A write of the identity or the bitmap has failed, so all changes are refused.
+    is_latched: bool,
+    pub content: content::ContentTracker,
+    pub syncs: sync::Syncs,
+}
+
+impl Durability {
+    pub fn new(private: &File, bitmap: Bitmap) -> Self {
+        Self { bitmap, is_latched: false, content: content::ContentTracker::default(), syncs: sync::Syncs::new(private) }
+    }
+
+    pub const fn is_latched(&self) -> bool {
+        self.is_latched
+    }
+
+    pub const fn latch(&mut self) {
+        self.is_latched = true;
+    }
+
+    pub const fn bitmap(&self) -> &Bitmap {
+        &self.bitmap
+    }
+
+    /// A failure latches.
+    pub fn update_bitmap<T>(&mut self, update: impl FnOnce(&mut Bitmap) -> io::Result<T>) -> Res<T> {
+        if self.is_latched {
+            return Err(Errno::EIO);
+        }
+        update(&mut self.bitmap).map_err(|error| {
+            self.latch();
+            tracing::error!(path = %self.bitmap.path().display(), %error, "the dirty bitmap cannot be written: the brick stops changing");
+            Errno::EIO
+        })
+    }
+
+    /// Marks buckets dirty, durably.
+    pub fn mark(&mut self, buckets: &[Bucket]) -> Res<()> {
+        self.update_bitmap(|bitmap| bitmap.mark(buckets))
+    }
+
+    /// Marks buckets dirty before a change of only names and attributes.
+    pub fn note(&mut self, buckets: &[Bucket]) -> Res<()> {
+        self.update_bitmap(|bitmap| bitmap.note(buckets))
+    }
+
+    /// Marks a file's bucket dirty before a change of its data.
+    pub fn mark_for_data(&mut self, file: Gfid) -> Res<()> {
+        self.update_bitmap(|bitmap| bitmap.mark_for_data(file))
+    }
+
+    /// The sync after [`Bitmap::begin_mark`] has ended.
+    pub fn end_mark(&mut self, result: Res<()>) -> Res<()> {
+        self.update_bitmap(|bitmap| result.map(|()| bitmap.end_mark()).map_err(|e| io::Error::from_raw_os_error(e.0)))
+    }
+
+    /// Writes to a new file wait for no sync.
+    pub fn file_created(&mut self, file: Gfid) {
+        self.bitmap.made(file);
+        self.content.note_unsigned(file);
+    }
+
+    /// Removes a file's signature; durable on return.
+    pub fn unsign_file(&mut self, gfid: Gfid, file: &File) -> Res<()> {
+        if self.content.begin_unsign(gfid, file)? {
+            file.sync_all().inspect_err(|_| self.syncs.latch())?;
+            self.content.note_unsigned(gfid);
+        }
+        Ok(())
+    }
+}

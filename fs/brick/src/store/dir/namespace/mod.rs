@@ -1,0 +1,29 @@
+//! Names and attributes. The [`index`] finds objects by gfid, and the other modules are the operations on them.
+
+pub mod attributes;
+pub mod create;
+pub mod foreign;
+pub mod index;
+pub mod listing;
+pub mod pointer;
+pub mod query;
+pub mod remove;
+pub mod repair;
+pub mod sweep;
+
+use super::sys::At;
+use brickraft_vocabulary::fop::{Gfid, TimeSpec};
+use std::fs::File;
+
+/// A directory, and a name in it.
+type Name<'a> = (Gfid, &'a [u8]);
+/// The same with the directory's descriptor.
+type Entry<'a> = (Gfid, &'a File, &'a [u8]);
+
+/// Sets the mtime of a directory whose entries have changed.
+fn touch(dir: &File, time: TimeSpec) {
+    // Only a failing disk refuses this, and the next change notices that too.
+    if let Err(error) = At::Fd(dir).set_times(None, Some(time)) {
+        tracing::warn!(%error, "set a directory's mtime");
+    }
+}

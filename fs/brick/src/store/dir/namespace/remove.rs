@@ -1,0 +1,145 @@
+//! Unlink, rmdir and rename. The name is removed first, then the index entry. A crash in between leaves an object without a name,
+//! which the sweep finds at the next start.
+
+use super::foreign::displace;
+use super::index::{DirPlace, Index, leaf_path, orphan_path};
+use super::pointer::{end, pointer_at};
+use super::{Name, touch};
+use crate::store::check;
+use crate::store::dir::durability::Durability;
+use crate::store::dir::sys::{self, Res};
+use crate::store::pointer::{self, Way};
+use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, TimeSpec, if_any};
+use rustix::fs::Stat;
+use std::collections::BTreeSet;
+use std::fs::File;
+
+/// Executes the operations that remove a name. An open object outlives its last name, as an *orphan*.
+#[derive(Default)]
+pub struct Remover {
+    open: BTreeSet<Gfid>,
+}
+
+impl Remover {
+    /// See [`crate::store::BrickStore::keep_orphan`].
+    pub fn set_open(&mut self, index: &mut Index, durability: &mut Durability, gfid: Gfid, is_open: bool) -> Res<()> {
+        if is_open {
+            self.open.insert(gfid);
+            return Ok(());
+        }
+        self.open.remove(&gfid);
+        if index.may_have_orphans() && if_any(sys::unlink(index.private(), &orphan_path(gfid)))?.is_some() {
+            forget(index, durability, gfid);
+        }
+        Ok(())
+    }
+
+    /// `fop` is the `Unlink`, `RmDir` or `Leave` of this name.
+    pub fn remove(&self, index: &mut Index, durability: &mut Durability, fop: &Fop, (parent, name): Name<'_>, time: TimeSpec) -> Res<()> {
+        check::name(parent, name)?;
+        let dir = index.parent_dir(parent)?;
+        let (gfid, stat) = index.entry(&dir, name)?.ok_or(Errno::ENOENT)?;
+        let is_dir = sys::is_dir(&stat);
+        match fop {
+            Fop::Leave { gfid: expected, .. } if *expected != gfid => return Err(Errno::ENOENT),
+            Fop::Unlink { .. } | Fop::RmDir { .. } if pointer_at(&dir, name, &stat)?.is_some() => return Err(Errno::EREMOTE),
+            Fop::Unlink { .. } if is_dir => return Err(Errno::EISDIR),
+            Fop::RmDir { .. } if !is_dir => return Err(Errno::ENOTDIR),
+            _ => {}
+        }
+        durability.note(&[parent.bucket(), gfid.bucket()])?;
+        self.drop_link(index, durability, (gfid, stat), |_| if is_dir { sys::rmdir(&dir, name) } else { sys::unlink(&dir, name) })?;
+        touch(&dir, time);
+        Ok(())
+    }
+
+    /// Runs `unlink`, which removes a name of the object. With its last name, the object leaves the index.
+    fn drop_link(
+        &self,
+        index: &mut Index,
+        durability: &mut Durability,
+        (gfid, stat): (Gfid, Stat),
+        unlink: impl FnOnce(&Index) -> Res<()>,
+    ) -> Res<()> {
+        // The other link is the index's.
+        let (is_dir, is_last) = (sys::is_dir(&stat), stat.st_nlink == 2);
+        if !is_dir && is_last && self.open.contains(&gfid) {
+            index.make_orphan(gfid)?;
+            return unlink(index).inspect_err(|_| _ = index.restore_orphan(gfid));
+        }
+        unlink(index)?;
+        if is_dir || is_last {
+            if let Err(error) = if is_dir { index.remove_place(gfid) } else { sys::unlink(index.private(), &leaf_path(gfid)) } {
+                tracing::warn!(%gfid, %error, "remove a nameless object from the index");
+            }
+            forget(index, durability, gfid);
+        }
+        Ok(())
+    }
+
+    /// `names` are the old and the new one.
+    pub fn rename(&self, index: &mut Index, durability: &mut Durability, names: [Name<'_>; 2], flags: u32, time: TimeSpec) -> FopResult {
+        let [(parent, name), (new_parent, new_name)] = names;
+        check::name(parent, name)?;
+        check::name(new_parent, new_name)?;
+        let (dir, new_dir) = (&*index.parent_dir(parent)?, &*index.parent_dir(new_parent)?);
+        let (source, occupant) = (index.entry(dir, name)?, sys::stat_opt(new_dir, new_name)?);
+        let target = index.identify(new_dir, new_name, occupant)?;
+        let way = pointer::rename(flags, parent, new_parent, end(dir, name, source.as_ref())?, end(new_dir, new_name, target.as_ref())?)?;
+        let (Some(source), false) = (source, way == Way::Stay) else { return Ok(Reply::Done) };
+        let mut buckets = vec![parent.bucket(), new_parent.bucket(), source.0.bucket()];
+        buckets.extend(target.map(|(gfid, _)| gfid.bucket()));
+        durability.note(&buckets)?;
+        if occupant.is_some() && target.is_none() {
+            displace(index, new_dir, new_name)?;
+        }
+        let (flags, is_dir_over_pointer) = (pointer::plain_flags(flags), matches!(way, Way::Over { .. }) && sys::is_dir(&source.1));
+        let (exchanged, replaced) = if flags == RENAME_EXCHANGE && !is_dir_over_pointer { (target, None) } else { (None, target) };
+        let rename = |index: &Index| {
+            move_dirs(index, [Some(source), exchanged], names, || {
+                if is_dir_over_pointer {
+                    return replace_pointer((dir, name), (new_dir, new_name));
+                }
+                sys::rename(dir, name, new_dir, new_name, flags)
+                    .map_err(|e| if e == Errno::EEXIST && flags == 0 { Errno::ENOTEMPTY } else { e })
+            })
+        };
+        match replaced {
+            Some(replaced) => self.drop_link(index, durability, replaced, rename)?,
+            None => rename(index)?,
+        }
+        touch(dir, time);
+        if new_parent != parent {
+            touch(new_dir, time);
+        }
+        durability.syncs.new_names().add(source.0, new_parent);
+        Ok(way.reply())
+    }
+}
+
+/// Drops what is cached of a deleted object.
+pub(super) fn forget(index: &mut Index, durability: &mut Durability, gfid: Gfid) {
+    index.forget(gfid);
+    durability.syncs.new_names().forget(gfid);
+}
+
+/// Runs `rename`, which moves each object from its own name to the other one. Meanwhile the index has both places of each directory,
+/// so that it is found after a crash.
+fn move_dirs(index: &Index, objects: [Option<(Gfid, Stat)>; 2], names: [Name<'_>; 2], rename: impl FnOnce() -> Res<()>) -> Res<()> {
+    let place = |side: usize| DirPlace::At(names[side].0, names[side].1.to_vec());
+    let dirs = (0..2).filter_map(|from| objects[from].filter(|(_, stat)| sys::is_dir(stat)).map(|(gfid, _)| (gfid, from, 1 - from)));
+    let result = dirs.clone().try_for_each(|(gfid, from, to)| index.set_place(gfid, &[place(to), place(from)])).and_then(|()| rename());
+    for (gfid, from, to) in dirs {
+        // If this fails, the next use of the directory finds out which place is right.
+        let _ = index.set_place(gfid, &[place(if result.is_ok() { to } else { from })]);
+    }
+    result
+}
+
+/// Replaces a pointer with a directory, which takes the kernel two steps. A crash in between leaves the pointer, whose directory is
+/// gone, under the old name.
+fn replace_pointer(from: (&File, &[u8]), to: (&File, &[u8])) -> Res<()> {
+    let exchange = || sys::rename(from.0, from.1, to.0, to.1, RENAME_EXCHANGE);
+    exchange()?;
+    sys::unlink(from.0, from.1).inspect_err(|_| _ = exchange())
+}

@@ -1,0 +1,241 @@
+//! The namespace as a heal sees and changes it: every name is checked against the index. [`crate::heal::HealStore`] specifies the calls.
+
+use super::create::NewNode;
+use super::foreign::{LOST_AND_FOUND, displace};
+use super::index::{DirPlace, Index, Obj, leaf_path, limbo_path, orphan_path};
+use super::{query, remove};
+use crate::heal::{NameEntry, Place, STRANGER};
+use crate::store::check;
+use crate::store::dir::durability::Durability;
+use crate::store::dir::sys::{self, At, LIST_BYTES_MAX, Res, is_same_inode};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, RENAME_NOREPLACE, if_any};
+use bytes::Bytes;
+use std::fs::File;
+use std::sync::Arc;
+
+impl From<DirPlace> for Place {
+    fn from(place: DirPlace) -> Self {
+        match place {
+            DirPlace::At(parent, name) => Self::At { parent, name: name.into() },
+            DirPlace::Limbo => Self::Limbo,
+        }
+    }
+}
+
+/// The entry's gfid is [`STRANGER`] unless the index has this very object.
+pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, name: &[u8]) -> Res<Option<NameEntry>> {
+    let Some(stat) = sys::stat_opt(dir, name)? else { return Ok(None) };
+    let is_dir = sys::is_dir(&stat);
+    let gfid = match index.identify(dir, name, Some(stat))? {
+        Some((gfid, _)) if is_dir && if_any(index.place(gfid))? == Some(DirPlace::At(parent, name.to_vec())) => gfid,
+        Some((gfid, _)) if !is_dir && index.indexed_leaf(gfid)?.is_some_and(|indexed| is_same_inode(&indexed, &stat)) => gfid,
+        _ => STRANGER,
+    };
+    Ok(Some(NameEntry { name: Bytes::copy_from_slice(name), gfid, is_dir }))
+}
+
+pub fn entries(index: &mut Index, gfid: Gfid, mut cookie: u64, max: usize) -> Res<(Vec<NameEntry>, u64)> {
+    let (dir, mut entries) = (index.parent_dir(gfid)?, Vec::new());
+    for raw in sys::entries(&dir, cookie, LIST_BYTES_MAX) {
+        let raw = raw?;
+        if entries.len() >= max.max(1) {
+            return Ok((entries, cookie));
+        }
+        cookie = raw.cookie;
+        if !check::is_private(gfid, &raw.name) {
+            let may_be_foreign = gfid == Gfid::ROOT && raw.name == LOST_AND_FOUND.as_bytes();
+            entries.extend(lookup(index, gfid, &dir, &raw.name)?.filter(|entry| !may_be_foreign || entry.gfid != STRANGER));
+        }
+    }
+    Ok((entries, 0))
+}
+
+pub fn stat(index: &mut Index, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
+    let (obj, stat) = index.find(gfid)?;
+    let place = match obj {
+        Obj::Leaf(_) => None,
+        Obj::Dir(_) if gfid.is_top() => Some(Place::At { parent: gfid, name: Bytes::new() }),
+        Obj::Dir(_) => {
+            let place = index.place(gfid)?;
+            let (dir, name) = resolve(index, gfid, &place)?;
+            // A cached descriptor stays valid when another process moves the directory.
+            if !sys::stat_opt(&dir, &name)?.is_some_and(|found| is_same_inode(&found, &stat)) {
+                index.forget(gfid);
+                return Err(Errno::ENOENT);
+            }
+            Some(place.into())
+        }
+    };
+    Ok((sys::attr(gfid, &stat), place))
+}
+
+pub fn is_lost(index: &mut Index, gfid: Gfid, named: bool) -> Res<bool> {
+    match index.indexed_leaf(gfid)? {
+        Some(stat) => Ok(named || stat.st_nlink == 1),
+        None => Ok(if_any(index.places(gfid))?.is_some() && if_any(stat(index, gfid))?.is_none()),
+    }
+}
+
+pub fn create(index: &mut Index, durability: &mut Durability, gfid: Gfid, kind: FileKind, rdev: u64, target: &[u8]) -> Res<()> {
+    let Some((_, stat)) = if_any(index.find(gfid))? else {
+        durability.mark(&[gfid.bucket()])?;
+        return NewNode::for_heal(gfid, kind, rdev, target).create_in_index(index, durability, None).map(drop);
+    };
+    let is_same = match kind {
+        _ if sys::kind(&stat) != kind => false,
+        FileKind::Symlink => query::read_link(index, gfid)? == target,
+        FileKind::CharDevice | FileKind::BlockDevice => sys::attr(gfid, &stat).rdev == rdev,
+        _ => true,
+    };
+    if is_same { Ok(()) } else { Err(Errno::EEXIST) }
+}
+
+pub fn place_dir(index: &mut Index, durability: &mut Durability, gfid: Gfid, parent: Gfid, name: &[u8]) -> Res<Option<Place>> {
+    check::name(parent, name)?;
+    check::new_node(gfid, FileKind::Dir, b"")?;
+    let dir = index.parent_dir(parent)?;
+    let (from, to) = (live_place(index, gfid)?, DirPlace::At(parent, name.to_vec()));
+    if from.as_ref() == Some(&to) {
+        return Ok(Some(to.into()));
+    }
+    match (sys::stat_opt(&dir, name)?, &from) {
+        // The directory is there already, and only the index lacks it.
+        (Some(stat), None) if At::Path(&dir, name).gfid()? == Some(gfid) && sys::is_dir(&stat) => {
+            durability.mark(&[gfid.bucket(), parent.bucket()])?;
+            index.forget(gfid);
+            index.set_place(gfid, &[to])?;
+        }
+        (Some(_), _) => return Err(Errno::EEXIST),
+        (None, Some(from)) => move_dir(index, durability, gfid, from, &to)?,
+        (None, None) => {
+            durability.mark(&[gfid.bucket(), parent.bucket()])?;
+            index.forget(gfid);
+            NewNode::for_heal(gfid, FileKind::Dir, 0, b"").create_dir(index, (parent, &dir, name))?;
+            durability.syncs.new_names().add(gfid, parent);
+        }
+    }
+    Ok(from.map(Place::from))
+}
+
+pub fn move_to_limbo(index: &mut Index, durability: &mut Durability, gfid: Gfid) -> Res<Place> {
+    if gfid.is_top() {
+        return Err(Errno::EINVAL);
+    }
+    let from = live_place(index, gfid)?.ok_or(Errno::ENOENT)?;
+    if from != DirPlace::Limbo {
+        move_dir(index, durability, gfid, &from, &DirPlace::Limbo)?;
+    }
+    Ok(from.into())
+}
+
+pub fn link(index: &mut Index, durability: &mut Durability, parent: Gfid, name: &[u8], gfid: Gfid) -> Res<()> {
+    check::name(parent, name)?;
+    let dir = index.parent_dir(parent)?;
+    let (path, stat) = index.leaf(gfid)?;
+    if let Some(existing) = sys::stat_opt(&dir, name)? {
+        return if is_same_inode(&existing, &stat) { Ok(()) } else { Err(Errno::EEXIST) };
+    }
+    durability.mark(&[parent.bucket(), gfid.bucket()])?;
+    if path == orphan_path(gfid) {
+        index.restore_orphan(gfid)?;
+    }
+    sys::link(index.private(), &leaf_path(gfid), &dir, name)?;
+    durability.syncs.new_names().add(gfid, parent);
+    Ok(())
+}
+
+pub fn unlink(index: &mut Index, durability: &mut Durability, parent: Gfid, name: &[u8]) -> Res<()> {
+    check::name(parent, name)?;
+    let dir = index.parent_dir(parent)?;
+    let Some(entry) = lookup(index, parent, &dir, name)? else { return Ok(()) };
+    if entry.is_dir && entry.gfid != STRANGER {
+        return Err(Errno::EISDIR);
+    }
+    durability.mark(&[parent.bucket(), entry.gfid.bucket()])?;
+    if entry.gfid != STRANGER {
+        return sys::unlink(&dir, name);
+    }
+    rescue(index, durability, &dir, name, 0)?;
+    // An interrupted mkdir leaves an empty directory.
+    sys::rmdir(&dir, name).or_else(|_| displace(index, &dir, name))
+}
+
+pub fn remove(index: &mut Index, durability: &mut Durability, gfid: Gfid) -> Res<()> {
+    if gfid.is_top() {
+        return Err(Errno::ENOTEMPTY);
+    }
+    if let Some((path, stat)) = if_any(index.leaf(gfid))? {
+        if stat.st_nlink > 1 {
+            return Err(Errno::ENOTEMPTY);
+        }
+        durability.mark(&[gfid.bucket()])?;
+        sys::unlink(index.private(), &path)?;
+    } else {
+        if let Some(place) = live_place(index, gfid)? {
+            durability.mark(&[gfid.bucket(), bucket_of(&place, gfid)])?;
+            let (dir, name) = resolve(index, gfid, &place)?;
+            sys::rmdir(&dir, &name)?;
+        }
+        durability.mark(&[gfid.bucket()])?;
+        index.remove_place(gfid)?;
+    }
+    remove::forget(index, durability, gfid);
+    Ok(())
+}
+
+/// A directory's place; `None` if the index lacks it or the directory is gone.
+fn live_place(index: &mut Index, gfid: Gfid) -> Res<Option<DirPlace>> {
+    if_any(index.place(gfid).and_then(|place| index.live_dir(gfid).map(|_| place)))
+}
+
+/// A descriptor and a relative path for a directory's place.
+fn resolve(index: &mut Index, gfid: Gfid, place: &DirPlace) -> Res<(Arc<File>, Vec<u8>)> {
+    match place {
+        DirPlace::Limbo => Ok((Arc::clone(index.private()), limbo_path(gfid))),
+        DirPlace::At(parent, name) => Ok((index.dir(*parent)?, name.clone())),
+    }
+}
+
+fn bucket_of(place: &DirPlace, gfid: Gfid) -> Bucket {
+    if let DirPlace::At(parent, _) = place { parent.bucket() } else { gfid.bucket() }
+}
+
+fn move_dir(index: &mut Index, durability: &mut Durability, gfid: Gfid, from: &DirPlace, to: &DirPlace) -> Res<()> {
+    let (from_dir, from_name) = resolve(index, gfid, from)?;
+    let (to_dir, to_name) = resolve(index, gfid, to)?;
+    durability.mark(&[gfid.bucket(), bucket_of(from, gfid), bucket_of(to, gfid)])?;
+    index.set_place(gfid, &[to.clone(), from.clone()])?;
+    let moved = sys::rename(&from_dir, &from_name, &to_dir, &to_name, RENAME_NOREPLACE);
+    index.set_place(gfid, std::slice::from_ref(if moved.is_ok() { to } else { from }))?;
+    if let DirPlace::At(parent, _) = to {
+        durability.syncs.new_names().add(gfid, *parent);
+    }
+    moved
+}
+
+/// Moves the volume's directories from below a foreign one to limbo. The volume's files lose their links there, which would count as
+/// names; the index keeps them.
+fn rescue(index: &mut Index, durability: &mut Durability, dir: &File, name: &[u8], depth: u32) -> Res<()> {
+    const DEPTH_MAX: u32 = 256;
+    if depth == DEPTH_MAX || !sys::is_dir(&sys::stat_at(dir, name)?) {
+        return Ok(());
+    }
+    let inner = sys::open_dir(dir, name)?;
+    for child in sys::list_all(&inner)? {
+        if !sys::is_dir(&sys::stat_at(&inner, &child)?) {
+            if lookup(index, STRANGER, &inner, &child)?.is_some_and(|entry| entry.gfid != STRANGER) {
+                sys::unlink(&inner, &child)?;
+            }
+        } else if let Some(gfid) = At::Path(&inner, &child).gfid()?
+            && live_place(index, gfid)?.is_none()
+            && index.places(gfid).is_ok()
+        {
+            durability.mark(&[gfid.bucket()])?;
+            index.set_place(gfid, &[DirPlace::Limbo])?;
+            sys::rename(&inner, &child, index.private(), &limbo_path(gfid), RENAME_NOREPLACE)?;
+        } else {
+            rescue(index, durability, &inner, &child, depth + 1)?;
+        }
+    }
+    Ok(())
+}
