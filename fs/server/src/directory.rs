@@ -19,7 +19,7 @@ impl Replica {
     /// # Errors
     /// The ring cannot be watched.
     pub fn in_directory(store: DirStore, now: Time) -> io::Result<Self> {
-        let ring = Readiness::new(&store).map_err(|e| io::Error::new(e.kind(), format!("watch the brick's ring: {e}")))?;
+        let ring = Readiness::new(&store).map_err(|e| io::Error::new(e.kind(), format!("cannot poll the brick's io_uring: {e}")))?;
         let core = ReplicaCore::new(store.meta().brick, store, now, brickraft_driver::random()).map_err(io::Error::other)?;
         Ok(Self::new(core, ring))
     }

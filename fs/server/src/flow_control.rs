@@ -122,7 +122,7 @@ impl Window {
                 return Ok(());
             }
             let waited = task::timeout(RESPONSE_TIMEOUT, room).await;
-            waited.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "none of the mount's pending requests was answered"))?;
+            waited.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the mount's pending requests timed out on this brick"))?;
         }
     }
 
@@ -141,7 +141,7 @@ impl Window {
         let bytes = request.wire_bytes();
         self.session.read.fetch_add(bytes as u64, Relaxed);
         match self.in_flight.borrow_mut().entry(request.id) {
-            Entry::Occupied(_) => return Err(invalid("request", format_args!("{} was repeated before its reply", request.id))),
+            Entry::Occupied(_) => return Err(invalid("request", format_args!("id {} is already in use", request.id))),
             Entry::Vacant(new) => new.insert(bytes),
         };
         self.acquire(1, bytes);

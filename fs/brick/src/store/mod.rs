@@ -177,7 +177,7 @@ pub enum StoreError {
     },
     #[error("{path} is already brick {brick:016x} of volume {volume:032x}")]
     AlreadyBrick { path: PathBuf, volume: u128, brick: u64 },
-    #[error("{path} lies inside the brick {other}")]
+    #[error("{path} is inside the brick {other}; choose a directory outside it")]
     InsideBrick { path: PathBuf, other: PathBuf },
     #[error("{path} contains the brick {other}")]
     ContainsBrick { path: PathBuf, other: PathBuf },
@@ -187,13 +187,13 @@ pub enum StoreError {
     NotABrick { path: PathBuf },
     #[error("{path}: the file system cannot hold a brick: {reason}")]
     Unsuitable { path: PathBuf, reason: String },
-    #[error("{path} lies on {mount}, which is a mount of a volume or a union of ours: a brick must lie on a disk")]
+    #[error("{path} is on {mount}, which is a mounted volume or union: a brick must lie on a disk")]
     OwnMount { path: PathBuf, mount: PathBuf },
     #[error("{path} is in use by another process")]
     Locked { path: PathBuf },
     #[error("{path}: damaged at offset {offset}: expected {expected}, found {found}")]
     Damaged { path: PathBuf, offset: u64, expected: String, found: String },
-    #[error("an earlier write of the brick's own files failed; reopen the brick")]
+    #[error("an earlier write of the brick's metadata failed; check the disk, then reopen the brick")]
     Latched,
 }
 

@@ -45,7 +45,7 @@ impl DirStore {
     pub fn create(path: &Path, meta: BrickMeta) -> Result<(), StoreError> {
         locate(path)?;
         match std::fs::create_dir(path) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(io_error(path, "make the brick's directory")(e)),
+            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(io_error(path, "create the brick's directory")(e)),
             _ => {}
         }
         let path = path.canonicalize().map_err(io_error(path, "resolve the path"))?;
@@ -54,14 +54,14 @@ impl DirStore {
         // What is there has no identity: a creation that did not end, or somebody else's. It is kept.
         let left = path.join(".brickraft.left");
         if private_path.symlink_metadata().is_ok() {
-            std::fs::rename(&private_path, &left).map_err(io_error(&private_path, "put aside what an interrupted creation left"))?;
+            std::fs::rename(&private_path, &left).map_err(io_error(&private_path, "rename the leftover .brickraft"))?;
         }
-        std::fs::create_dir(&private_path).map_err(io_error(&private_path, "make .brickraft"))?;
+        std::fs::create_dir(&private_path).map_err(io_error(&private_path, "create .brickraft"))?;
         let made = fill(&path, &private_path, meta);
         if made.is_err() {
             let _ = std::fs::remove_dir_all(&private_path);
         } else if left.symlink_metadata().is_ok() {
-            std::fs::rename(&left, private_path.join("lost/left")).map_err(io_error(&left, "put it into .brickraft/lost"))?;
+            std::fs::rename(&left, private_path.join("lost/left")).map_err(io_error(&left, "move it to .brickraft/lost"))?;
         }
         made
     }
@@ -90,21 +90,20 @@ impl DirStore {
         for name in SUBDIRECTORIES {
             match sys::mkdir(&private, name.as_bytes()) {
                 Ok(()) | Err(Errno::EEXIST) => {}
-                Err(e) => return Err(errno_error(&private_path, "make a directory of .brickraft")(e)),
+                Err(e) => return Err(errno_error(&private_path, "create a subdirectory")(e)),
             }
         }
         let index_dir = sys::open_dir(&private, b"index").map_err(errno_error(&private_path, "open the index"))?;
-        let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open far"))?;
+        let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open .brickraft/far"))?;
         page_cache::drop_files_in(&private).map_err(errno_error(&private_path, "drop cached pages"))?;
         let bitmap = Bitmap::open(&private, &private_path)?;
         page_cache::drop_unsynced(&root, &private, bitmap.set()).map_err(errno_error(&path, "drop cached pages"))?;
         let history = history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
-        let queue = IoQueue::new().map_err(io_error(&path, "make the ring for data"))?;
+        let queue = IoQueue::new().map_err(io_error(&path, "set up io_uring"))?;
         let prefetcher = Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
         let durability = Durability::new(&private, bitmap);
         let mut index = Index::new(path.clone(), root, private, far);
-        let sweeper = Sweeper::sweep(&mut index, durability.bitmap().set())
-            .map_err(errno_error(&path, "put away what an interrupted change left"))?;
+        let sweeper = Sweeper::sweep(&mut index, durability.bitmap().set()).map_err(errno_error(&path, "clean up interrupted changes"))?;
         let mut store = Self {
             meta,
             index_dir,
@@ -178,9 +177,9 @@ impl DirStore {
 fn fill(path: &Path, private_path: &Path, meta: BrickMeta) -> Result<(), StoreError> {
     let root = File::open(path).map_err(io_error(path, "open the brick's directory"))?;
     let private = File::open(private_path).map_err(io_error(private_path, "open .brickraft"))?;
-    private.set_permissions(PermissionsExt::from_mode(0o700)).map_err(io_error(private_path, "protect .brickraft"))?;
+    private.set_permissions(PermissionsExt::from_mode(0o700)).map_err(io_error(private_path, "set permissions"))?;
     for name in SUBDIRECTORIES {
-        sys::mkdir(&private, name.as_bytes()).map_err(errno_error(private_path, "make a directory of .brickraft"))?;
+        sys::mkdir(&private, name.as_bytes()).map_err(errno_error(private_path, "create a subdirectory"))?;
     }
     try_out(&private).map_err(|(reason, e)| StoreError::Unsuitable { path: path.into(), reason: format!("{reason}: {e}") })?;
     sys::At::Fd(&root).set_xattr(XATTR_GFID.as_bytes(), &Gfid::ROOT.0, 0).map_err(errno_error(path, "set the root's gfid"))?;
@@ -241,8 +240,8 @@ fn find_brick(path: &Path, depth: u32) -> Option<PathBuf> {
 fn try_out(private: &File) -> Result<(), (&'static str, Errno)> {
     let tmp = sys::open_dir(private, b"tmp").map_err(|e| ("open a directory", e))?;
     let file = sys::create_file(&tmp, b"try", 0o600).map_err(|e| ("create a file", e))?;
-    sys::At::Fd(&file).set_xattr(XATTR_GFID.as_bytes(), &[0; 16], 0).map_err(|e| ("extended attributes in the namespace trusted.", e))?;
-    sys::At::Path(&tmp, b"try").gfid().ok().flatten().ok_or(("extended attributes by /proc/self/fd", Errno::ENOSYS))?;
+    sys::At::Fd(&file).set_xattr(XATTR_GFID.as_bytes(), &[0; 16], 0).map_err(|e| ("trusted.* extended attributes (need root)", e))?;
+    sys::At::Path(&tmp, b"try").gfid().ok().flatten().ok_or(("extended attributes via /proc/self/fd", Errno::ENOSYS))?;
     sys::link(&tmp, b"try", &tmp, b"try2").map_err(|e| ("hard links", e))?;
     match sys::rename(&tmp, b"try", &tmp, b"try2", brickraft_vocabulary::fop::RENAME_NOREPLACE) {
         Err(Errno::EEXIST) => {}

@@ -180,7 +180,7 @@ impl BrickStore for DirStore {
     fn reset_dirty(&mut self, keep: &BucketSet) -> Result<(), Errno> {
         // All bricks are the same: nobody will ask for it.
         if let Err(e) = self.heal_swept(false).and_then(|()| self.sweeper.drop_unclaimed(&mut self.index, &mut self.durability)) {
-            tracing::warn!(path = %self.path().display(), error = %e, "cannot remove what was put away in .brickraft/swept");
+            tracing::warn!(path = %self.path().display(), error = %e, "cannot remove the nameless files in .brickraft/swept");
         }
         self.durability.update_bitmap(|bitmap| bitmap.replace(keep))
     }

@@ -81,7 +81,7 @@ pub(super) fn write_versioned(private: &File, path: &Path, meta: &BrickMeta, ver
         Err(rustix::io::Errno::NOENT) => fs::renameat(private, SPARE_FILE, private, META_FILE),
         other => other,
     };
-    placed.map_err(io::Error::from).map_err(fail("put the new identity in place"))?;
+    placed.map_err(io::Error::from).map_err(fail("rename the new identity file"))?;
     private.sync_all().map_err(fail("sync the directory of the identity"))
 }
 

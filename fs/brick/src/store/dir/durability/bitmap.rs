@@ -122,7 +122,7 @@ impl Bitmap {
         set.extend(noted.iter().copied());
         let mut map = Self { file, ring_file, path, set, noted, young: BTreeSet::new(), marking: BTreeSet::new() };
         if !whole {
-            tracing::warn!(path = %map.path.display(), dirty = map.set.len(), "the dirty bitmap is missing or damaged: what is in doubt counts as dirty");
+            tracing::warn!(path = %map.path.display(), dirty = map.set.len(), "the dirty bitmap is missing or damaged; the next heal checks all affected buckets");
             let set = map.set.clone();
             map.replace(&set).map_err(fail("rewrite the bitmap"))?;
             private.sync_all().map_err(fail("sync the directory of the bitmap"))?;
@@ -234,7 +234,7 @@ impl Bitmap {
             && let Err(e) = At::Fd(&self.file).remove_xattr(XATTR_NOTED.as_bytes())
         {
             // What it names counts as dirty for longer than it needs to.
-            tracing::warn!(path = %self.path.display(), error = %e, "the notes of the dirty bitmap cannot be removed");
+            tracing::warn!(path = %self.path.display(), error = %e, "cannot remove the dirty bitmap's extended attribute");
         }
     }
 }

@@ -51,7 +51,7 @@ impl Durability {
         }
         update(&mut self.bitmap).map_err(|error| {
             self.latch();
-            tracing::error!(path = %self.bitmap.path().display(), %error, "the dirty bitmap cannot be written: the brick stops changing");
+            tracing::error!(path = %self.bitmap.path().display(), %error, "cannot write the dirty bitmap, so the brick is read-only");
             Errno::EIO
         })
     }

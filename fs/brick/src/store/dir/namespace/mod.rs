@@ -24,6 +24,6 @@ type Entry<'a> = (Gfid, &'a File, &'a [u8]);
 fn touch(dir: &File, time: TimeSpec) {
     // Only a failing disk refuses this, and the next change notices that too.
     if let Err(error) = At::Fd(dir).set_times(None, Some(time)) {
-        tracing::warn!(%error, "set a directory's mtime");
+        tracing::warn!(%error, "cannot set a directory's mtime; check the brick's disk");
     }
 }

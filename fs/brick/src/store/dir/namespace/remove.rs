@@ -70,7 +70,7 @@ impl Remover {
         unlink(index)?;
         if is_dir || is_last {
             if let Err(error) = if is_dir { index.remove_place(gfid) } else { sys::unlink(index.private(), &leaf_path(gfid)) } {
-                tracing::warn!(%gfid, %error, "remove a nameless object from the index");
+                tracing::warn!(%gfid, %error, "cannot remove a deleted object from the index");
             }
             forget(index, durability, gfid);
         }

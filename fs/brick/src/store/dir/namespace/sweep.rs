@@ -84,11 +84,11 @@ fn sweep_buckets(index: &mut Index, dirty: &BucketSet) -> Res<()> {
         }
     }
     if let Some((bucket, name)) = first {
-        tracing::debug!(object = %String::from_utf8_lossy(&name), "removed what an interrupted change left");
+        tracing::debug!(object = %String::from_utf8_lossy(&name), "removed a file left by an interrupted change");
         return sys::unlink(&private, &index_path(bucket, &name));
     }
     if count > 0 {
-        tracing::warn!(path = %index.path().display(), count, "objects without a name were put away in .brickraft/swept");
+        tracing::warn!(path = %index.path().display(), count, "moved files without a name to .brickraft/swept");
     }
     Ok(())
 }
