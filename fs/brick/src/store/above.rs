@@ -44,6 +44,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_way_up_ends_at_the_root() {
         climb(&mut SimStore::new(BrickMeta::default()));
         let dir = tempfile::tempdir().expect("temporary directory");

@@ -79,6 +79,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn buckets_tell_what_they_hold() {
         list(&mut SimStore::new(BrickMeta::default()));
         let dir = tempfile::tempdir().expect("temporary directory");

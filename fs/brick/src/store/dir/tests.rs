@@ -61,11 +61,13 @@ impl Subject for InDir {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn conforms() {
     conformance::run(&mut new);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn creation_refuses_what_belongs_to_a_volume() {
     let mut b = new();
     let path = b.path();
@@ -90,6 +92,7 @@ fn creation_refuses_what_belongs_to_a_volume() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_emptied_or_replaced_directory_is_noticed() {
     let mut b = new();
     assert!(b.store().intact());
@@ -128,6 +131,7 @@ fn rename(parent: Gfid, from: &str, new_parent: Gfid, to: &str, flags: u32) -> F
 const CTX: OpCtx = OpCtx { time: TimeSpec { sec: 9, nsec: 9 } };
 
 #[test]
+#[ignore = "needs root"]
 fn what_others_put_into_a_brick_stays_outside() {
     let mut b = new();
     let path = b.path();
@@ -257,8 +261,10 @@ fn shown(result: brickraft_vocabulary::fop::FopResult) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn directory_and_memory_agree() {
-    for seed in 0..40 {
+    let seeds = if std::env::var_os("BRICKRAFT_SOAK").is_some_and(|on| on == "1") { 40 } else { 10 };
+    for seed in 0..seeds {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut b, mut sim, mut fresh) = (new(), SimStore::new(conformance::meta()), 0);
         // The roots were born differently.
@@ -311,6 +317,7 @@ fn check_index(b: &mut InDir) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_change_that_is_cut_happened_wholly_or_not_at_all() {
     std::panic::set_hook(Box::new(|info| {
         if !info.payload().is::<crash::Killed>() {

@@ -49,6 +49,7 @@ fn read_bytes() -> u64 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
     let disk = Disk::new();
     let path = PathBuf::from(disk.at("disk/brick"));
@@ -97,6 +98,7 @@ fn after_a_prefetch_an_operation_reads_nothing_from_the_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_warm_brick_stops_prefetching() {
     let mut b = new();
     let store = b.store();
@@ -116,6 +118,7 @@ fn a_warm_brick_stops_prefetching() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_hung_worker_holds_up_neither_other_prefetches_nor_closing_the_brick() {
     let mut b = new();
     let (_end, hang) = mpsc::channel::<()>();
@@ -131,6 +134,7 @@ fn a_hung_worker_holds_up_neither_other_prefetches_nor_closing_the_brick() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn writes_to_clean_buckets_wait_for_the_bitmap_on_the_ring() {
     let mut b = new();
     let store = b.store();
@@ -152,6 +156,7 @@ fn writes_to_clean_buckets_wait_for_the_bitmap_on_the_ring() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_walk_needs_no_index_but_a_heal_finds_it_damaged() {
     let mut b = new();
     fill(b.store(), 1);

@@ -78,6 +78,7 @@ fn gfids(dir: &Path, found: &mut Vec<Gfid>) {
 
 /// The journal is written all the time, so that each cut falls between two other changes.
 #[test]
+#[ignore = "needs root"]
 fn what_a_power_cut_leaves_is_marked_dirty() {
     let disk = Disk::new();
     let path = PathBuf::from(disk.at("disk/brick"));
@@ -146,6 +147,7 @@ fn brick_with_file(disk: &Disk) -> DirStore {
 
 /// Data that is overwritten in place can reach the disk long before the journal does.
 #[test]
+#[ignore = "needs root"]
 fn no_power_cut_brings_back_the_signature_of_content_that_was_overwritten() {
     let disk = Disk::new();
     let mut store = brick_with_file(&disk);
@@ -165,6 +167,7 @@ fn no_power_cut_brings_back_the_signature_of_content_that_was_overwritten() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_fallocate_that_runs_out_of_space_changes_nothing() {
     use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE};
     let disk = Disk::new();

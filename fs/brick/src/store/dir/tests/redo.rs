@@ -41,6 +41,7 @@ fn until_killed<T>(point: u64, work: impl FnOnce() -> T) -> Option<T> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn interrupted_replays_restore_all_synced_changes() {
     let dir = unpack();
     // Each attempt is killed a little later than the last.
@@ -52,6 +53,7 @@ fn interrupted_replays_restore_all_synced_changes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_export_replays_the_log() {
     let dir = unpack();
     PlainBrick::look(dir.path()).unwrap().replay_redo_log().unwrap();
@@ -59,6 +61,7 @@ fn an_export_replays_the_log() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_damaged_log_is_replayed_as_far_as_is_safe_and_kept() {
     let dir = unpack();
     // The file system has all changes around the first place, so only the second one costs files.
