@@ -18,9 +18,14 @@ fn field(writer: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> std::fmt:
     }
 }
 
+/// A filter may name the modules of `brickraft_net` by their public paths, although they are defined in two other crates.
+fn parse_filter(text: &str) -> Option<EnvFilter> {
+    text.replace("brickraft_net::etcd", "brickraft_net_etcd").replace("brickraft_net::", "brickraft_net_transport::").parse().ok()
+}
+
 /// Starts the log. `BRICKRAFT_LOG` overrides `level`.
 pub(super) fn start(level: &str, writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static) {
-    let filter = EnvFilter::try_from_env("BRICKRAFT_LOG").unwrap_or_else(|_| level.into());
+    let filter = std::env::var("BRICKRAFT_LOG").ok().and_then(|text| parse_filter(&text)).unwrap_or_else(|| level.into());
     let lines = tracing_subscriber::fmt().with_env_filter(filter).fmt_fields(debug_fn(field).delimited(" "));
     lines.with_writer(writer).with_ansi(false).init();
 }
@@ -41,6 +46,20 @@ mod tests {
 
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
+        }
+    }
+
+    #[test]
+    fn filters_match_the_public_paths_of_net() {
+        for (text, lines) in [("brickraft_net=debug", 2), ("brickraft_net::link=debug", 1), ("brickraft_net::etcd::serve=debug", 1)] {
+            let page = Page::default();
+            let to = page.clone();
+            let log = tracing_subscriber::fmt().with_env_filter(parse_filter(text).expect(text)).with_writer(move || to.clone());
+            tracing::subscriber::with_default(log.finish(), || {
+                tracing::debug!(target: "brickraft_net_transport::link", "one");
+                tracing::debug!(target: "brickraft_net_etcd::serve", "two");
+            });
+            assert_eq!(String::from_utf8_lossy(&page.0.lock().expect("the log")).lines().count(), lines, "{text}");
         }
     }
 

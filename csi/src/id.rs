@@ -57,7 +57,7 @@ pub(crate) fn provisioned_name(id: &str) -> Option<&str> {
 
 /// A file name that stands for `bytes`.
 pub(crate) fn digest(bytes: &[u8]) -> String {
-    brickraft_net::hex::encode(&Sha256::digest(bytes)[..20])
+    brickraft_net_transport::hex::encode(&Sha256::digest(bytes)[..20])
 }
 
 /// Checks that the pools' names can be part of ids.

@@ -1,4 +1,4 @@
-//! The web page: its files (`page/`, served as they are), and the reports that it draws. `net/src/etcd/web` serves both, and decides who
+//! The web page: its files (`page/`, served as they are), and the reports that it draws. `net/etcd/src/web` serves both, and decides who
 //! sees them.
 //!
 //! One task on the member's thread answers all viewers in turn, from reports that it keeps for a second. So a server makes one survey

@@ -1,0 +1,90 @@
+//! Which path of the JSON gateway stands for which method.
+
+/// Path behind `/v3/`, and the method's path. Some have a second, older path.
+const ROUTES: &[(&str, &str)] = &[
+    ("kv/range", "/etcdserverpb.KV/Range"),
+    ("kv/put", "/etcdserverpb.KV/Put"),
+    ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
+    ("kv/txn", "/etcdserverpb.KV/Txn"),
+    ("kv/compaction", "/etcdserverpb.KV/Compact"),
+    ("watch", "/etcdserverpb.Watch/Watch"),
+    ("lease/grant", "/etcdserverpb.Lease/LeaseGrant"),
+    ("lease/revoke", "/etcdserverpb.Lease/LeaseRevoke"),
+    ("kv/lease/revoke", "/etcdserverpb.Lease/LeaseRevoke"),
+    ("lease/keepalive", "/etcdserverpb.Lease/LeaseKeepAlive"),
+    ("lease/timetolive", "/etcdserverpb.Lease/LeaseTimeToLive"),
+    ("kv/lease/timetolive", "/etcdserverpb.Lease/LeaseTimeToLive"),
+    ("lease/leases", "/etcdserverpb.Lease/LeaseLeases"),
+    ("kv/lease/leases", "/etcdserverpb.Lease/LeaseLeases"),
+    ("cluster/member/add", "/etcdserverpb.Cluster/MemberAdd"),
+    ("cluster/member/remove", "/etcdserverpb.Cluster/MemberRemove"),
+    ("cluster/member/update", "/etcdserverpb.Cluster/MemberUpdate"),
+    ("cluster/member/list", "/etcdserverpb.Cluster/MemberList"),
+    ("cluster/member/promote", "/etcdserverpb.Cluster/MemberPromote"),
+    ("maintenance/alarm", "/etcdserverpb.Maintenance/Alarm"),
+    ("maintenance/status", "/etcdserverpb.Maintenance/Status"),
+    ("maintenance/defragment", "/etcdserverpb.Maintenance/Defragment"),
+    ("maintenance/hash", "/etcdserverpb.Maintenance/Hash"),
+    ("maintenance/hashkv", "/etcdserverpb.Maintenance/HashKV"),
+    ("maintenance/snapshot", "/etcdserverpb.Maintenance/Snapshot"),
+    ("maintenance/transfer-leadership", "/etcdserverpb.Maintenance/MoveLeader"),
+    ("maintenance/downgrade", "/etcdserverpb.Maintenance/Downgrade"),
+    ("auth/enable", "/etcdserverpb.Auth/AuthEnable"),
+    ("auth/disable", "/etcdserverpb.Auth/AuthDisable"),
+    ("auth/status", "/etcdserverpb.Auth/AuthStatus"),
+    ("auth/authenticate", "/etcdserverpb.Auth/Authenticate"),
+    ("auth/user/add", "/etcdserverpb.Auth/UserAdd"),
+    ("auth/user/get", "/etcdserverpb.Auth/UserGet"),
+    ("auth/user/list", "/etcdserverpb.Auth/UserList"),
+    ("auth/user/delete", "/etcdserverpb.Auth/UserDelete"),
+    ("auth/user/changepw", "/etcdserverpb.Auth/UserChangePassword"),
+    ("auth/user/grant", "/etcdserverpb.Auth/UserGrantRole"),
+    ("auth/user/revoke", "/etcdserverpb.Auth/UserRevokeRole"),
+    ("auth/role/add", "/etcdserverpb.Auth/RoleAdd"),
+    ("auth/role/get", "/etcdserverpb.Auth/RoleGet"),
+    ("auth/role/list", "/etcdserverpb.Auth/RoleList"),
+    ("auth/role/delete", "/etcdserverpb.Auth/RoleDelete"),
+    ("auth/role/grant", "/etcdserverpb.Auth/RoleGrantPermission"),
+    ("auth/role/revoke", "/etcdserverpb.Auth/RoleRevokePermission"),
+    ("lock/lock", "/v3lockpb.Lock/Lock"),
+    ("lock/unlock", "/v3lockpb.Lock/Unlock"),
+    ("election/campaign", "/v3electionpb.Election/Campaign"),
+    ("election/proclaim", "/v3electionpb.Election/Proclaim"),
+    ("election/leader", "/v3electionpb.Election/Leader"),
+    ("election/observe", "/v3electionpb.Election/Observe"),
+    ("election/resign", "/v3electionpb.Election/Resign"),
+];
+
+/// What stands behind the prefix of a gateway path. The older prefix is good for as long as etcd keeps it.
+pub(super) fn behind_prefix(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+}
+
+/// The method that a gateway path, `/v3/...`, stands for.
+pub(super) fn method_path(path: &str) -> Option<&'static str> {
+    let rest = behind_prefix(path)?;
+    ROUTES.iter().find(|(from, _)| *from == rest).map(|(_, to)| *to)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pb;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn every_method_has_a_path_and_every_path_a_method() {
+        let known: BTreeSet<String> = pb::descriptors()
+            .services()
+            .filter(|s| s.full_name() != "grpc.health.v1.Health")
+            .flat_map(|s| s.methods().map(|m| format!("/{}/{}", s.full_name(), m.name())).collect::<Vec<_>>())
+            // In etcd it is gRPC's alone too.
+            .filter(|method| method != "/etcdserverpb.KV/RangeStream")
+            .collect();
+        let mapped: BTreeSet<String> = ROUTES.iter().map(|(_, to)| (*to).to_owned()).collect();
+        assert_eq!(known, mapped);
+        assert_eq!(method_path("/v3/kv/put"), Some("/etcdserverpb.KV/Put"));
+        assert_eq!(method_path("/v3beta/kv/put"), Some("/etcdserverpb.KV/Put"));
+        assert_eq!(method_path("/v3/kv/nonsense"), None);
+    }
+}
