@@ -2,7 +2,6 @@
 
 mod descriptors;
 mod handover;
-pub(super) mod heap;
 pub(super) mod lingering;
 mod process;
 pub(super) mod remount;
@@ -262,7 +261,6 @@ fn mount(args: &MountArgs, print: Printer) -> Result<()> {
     if let Some(version) = args.can_resume {
         return process::can_resume(version, &parsed);
     }
-    heap::use_one_arena();
     let inherited = if args.inherit { process::inherit(&parsed)? } else { descriptors::Descriptors::default() };
     // Before anything touches the mount point, which nobody serves at this moment.
     if inherited.get(descriptors::Role::Device).is_some() {

@@ -252,9 +252,6 @@ fn check_dir(volume: &dyn Volume, sub: &Path) -> Result<()> {
 
 fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Result<()> {
     let local = options.branches.iter().all(|b| matches!(b.place, Place::Local(_)));
-    if !local {
-        crate::mount::heap::use_one_arena();
-    }
     let stop = crate::signals::Stop::install()?;
     open_many();
     // When memory runs short while a request is served, the kernel must not wait for pages of this very mount.
