@@ -15,6 +15,7 @@ use brickraft_management::node::ServerConfig;
 use brickraft_management::node::config::{AutoCompaction, DEFAULT_TOKEN, REQUEST_BYTES_LIMIT, initial_cluster, url_address};
 use brickraft_management::node::join::is_member;
 use brickraft_management::node::url::Url;
+use brickraft_net::congestion;
 use brickraft_net::duration::go_duration;
 use brickraft_net::etcd::{Access, WATCH_PROGRESS_INTERVAL};
 use clap::Args;
@@ -117,6 +118,9 @@ pub(crate) struct ServerFlags {
     /// HOST:PORT to listen on for brick, mount and management traffic
     #[arg(long, env = "BRICKRAFT_LISTEN_BRICK_ADDR", default_value = "0.0.0.0:24007")]
     listen_brick_addr: String,
+    /// TCP congestion control for what bricks send to mounts and to each other; "system" keeps the host's default
+    #[arg(long, env = "BRICKRAFT_TCP_CONGESTION", default_value = congestion::DEFAULT)]
+    tcp_congestion: String,
     /// Started as `etcd`: a member of the coordination store and nothing else.
     #[arg(skip)]
     pub(super) store_only: bool,
@@ -212,6 +216,13 @@ impl ServerFlags {
         })
     }
 
+    fn select_congestion_control(&self) -> Result<()> {
+        let name = &self.tcp_congestion;
+        congestion::select(name).ok().with_context(|| {
+            format!("--tcp-congestion={name}: not available; use cubic, system, or one of `sysctl net.ipv4.tcp_allowed_congestion_control`")
+        })
+    }
+
     fn watch_progress_interval(&self) -> Result<Duration> {
         let read = |flag: &str, text: &str| go_duration(text).with_context(|| format!("--{flag}={text}: expected a duration such as 10m"));
         let new = read("watch-progress-notify-interval", &self.watch_progress_notify_interval)?;
@@ -240,7 +251,7 @@ pub(crate) fn run(args: &ServerFlags, launcher: &dyn Launcher) -> Result<()> {
     for note in &args.notes {
         tracing::warn!("{note}");
     }
-    let config = args.config().map_err(|e| match &args.source {
+    let config = args.select_congestion_control().and_then(|()| args.config()).map_err(|e| match &args.source {
         Some(source) => source.place(e),
         None => e,
     })?;

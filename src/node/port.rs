@@ -22,8 +22,7 @@ const TELL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Serves the port until the listener fails for good.
 pub async fn serve(listener: TcpListener, admin: Rc<Admin>) {
-    // A mount reads ahead on several connections, and waits for the slowest. Under BBR that one keeps its low rate on an idle link.
-    let _ = rustix::net::sockopt::set_tcp_congestion(&listener, "cubic");
+    brickraft_net::congestion::apply(&listener);
     let local = listen_locally(&listener);
     let mut told: Option<Instant> = None;
     loop {

@@ -1,6 +1,7 @@
 //! Frames, connections, TLS and the links between servers. No gRPC, no files.
 
 pub mod client;
+pub mod congestion;
 pub mod duration;
 pub mod etcd_version;
 pub mod frame;

@@ -133,8 +133,7 @@ async fn connect(far: &Far) -> io::Result<Stream> {
         let stream = TcpStream::connect(&far.address).await?;
         stream.set_nodelay(true)?;
         if far.preface == Preface::Brick {
-            // Acknowledgements queue behind the mounts' data on the way back. BBR takes that for congestion, and the copy falls behind.
-            let _ = rustix::net::sockopt::set_tcp_congestion(&stream, "cubic");
+            crate::congestion::apply(&stream);
         }
         let mut stream = Stream::Tcp(stream);
         if let Some(tls) = &far.tls {
@@ -176,5 +175,35 @@ async fn pump(stream: Stream, frames: &mut mpsc::Receiver<Parts>, traffic: &Peer
                 write.flush().await?;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::congestion;
+    use rustix::net::sockopt::tcp_congestion;
+    use tokio::net::TcpListener;
+
+    /// The algorithms of a new link and of its other end, which a brick port has accepted.
+    async fn algorithms(preface: Preface) -> [String; 2] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        congestion::apply(&listener);
+        let address = listener.local_addr().unwrap().to_string();
+        let far = Far { address, tls: None, preface, hello: Bytes::new(), traffic: Arc::default() };
+        let Ok(Stream::Tcp(link)) = connect(&far).await else { panic!("no TCP connection") };
+        [link, listener.accept().await.unwrap().0].map(|end| tcp_congestion(end).unwrap())
+    }
+
+    #[tokio::test]
+    async fn bricks_use_the_selected_congestion_control() {
+        let host = tcp_congestion(TcpListener::bind("127.0.0.1:0").await.unwrap()).unwrap();
+        // Every kernel allows Reno to every user.
+        congestion::select("reno").unwrap();
+        assert!(congestion::select("unknown").is_err() && congestion::select("").is_err());
+        assert_eq!(algorithms(Preface::Brick).await, ["reno"; 2]);
+        assert_eq!(algorithms(Preface::Member).await[0], host);
+        congestion::select("system").unwrap();
+        assert_eq!(algorithms(Preface::Brick).await, [host.as_str(); 2]);
     }
 }
