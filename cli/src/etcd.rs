@@ -223,7 +223,10 @@ pub(super) fn flags_from_file(path: &Path) -> Result<ServerFlags> {
 fn help() {
     println!("{USAGE}");
     for arg in command().get_arguments().filter(|a| !a.is_hide_set()) {
-        let Some(name) = arg.get_long().filter(|n| !matches!(*n, "listen-brick-addr" | "tcp-congestion" | "version" | "config-file")) else { continue };
+        let Some(name) = arg.get_long().filter(|n| !matches!(*n, "listen-brick-addr" | "tcp-congestion" | "version" | "config-file"))
+        else {
+            continue;
+        };
         let default = arg.get_default_values().first().map(|d| format!(" '{}'", d.to_string_lossy())).unwrap_or_default();
         println!("  --{name}{default}\n    {}", arg.get_help().map(ToString::to_string).unwrap_or_default());
     }

@@ -3,12 +3,12 @@
 //! Counting is a relaxed addition; everything else is done when somebody asks for the page.
 
 use super::{Api, pb};
-use brickraft_net_transport::prometheus::{Labels, Page, labels};
-use brickraft_net_transport::traffic::{PeerTraffic, Traffic};
 use brickraft_engine::histogram::Histogram;
 use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::member::stats::SharedStats;
 use brickraft_engine::types::NodeId;
+use brickraft_net_transport::prometheus::{Labels, Page, labels};
+use brickraft_net_transport::traffic::{PeerTraffic, Traffic};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -12,4 +12,3 @@ pub fn versions(version: &str) -> String {
 pub fn cluster_version(version: &str) -> String {
     format!("{}.0", version.rsplit_once('.').map_or(version, |(minor, _)| minor))
 }
-

@@ -7,8 +7,8 @@
 //! forgets that when it restarts. A change of the user's password, its deletion, or switching authentication off voids it.
 
 use super::jwt::JwtKeys;
-use brickraft_net_transport::hex;
 use brickraft_engine::kv::auth::{AuthError, AuthState, Identity};
+use brickraft_net_transport::hex;
 use ring::hmac;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};

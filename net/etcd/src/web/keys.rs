@@ -6,10 +6,10 @@
 use crate::ApiError;
 use crate::auth::Caller;
 use crate::pb::etcdserverpb as pb;
-use brickraft_net_transport::hex;
 use brickraft_engine::kv::auth::{Permission, PermissionKind};
 use brickraft_engine::kv::types::{KeyValue, RangeRequest};
 use brickraft_engine::member::MemberError;
+use brickraft_net_transport::hex;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 //! A login yields a ticket, which is none of the store's tokens: it opens the page of this port and nothing else. So what a browser holds
 //! cannot change a key, and a member without a majority, which may not have heard of a new password, can give one out.
 
-use brickraft_net_transport::hex;
 use brickraft_engine::kv::auth::AuthState;
+use brickraft_net_transport::hex;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
