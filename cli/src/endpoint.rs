@@ -11,6 +11,7 @@ use clap::{ArgMatches, Args, FromArgMatches};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use unit_prefix::NumberPrefix;
 
 const ENDPOINT: &str = "127.0.0.1:2379";
 
@@ -288,18 +289,9 @@ pub(crate) fn grid(head: &[&str], rows: &[Vec<String>]) -> String {
 
 /// A size as etcdctl writes it: powers of 1000, two digits.
 pub(crate) fn human_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    if bytes < 10 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64;
-    let mut unit = 0;
-    while value >= 1000.0 && unit < UNITS.len() - 1 {
-        value /= 1000.0;
-        unit += 1;
-    }
+    let NumberPrefix::Prefixed(prefix, value) = NumberPrefix::decimal(bytes as f64) else { return format!("{bytes} B") };
     let value = (value * 10.0 + 0.5).floor() / 10.0;
-    if value < 10.0 { format!("{value:.1} {}", UNITS[unit]) } else { format!("{value:.0} {}", UNITS[unit]) }
+    if value < 10.0 { format!("{value:.1} {prefix}B") } else { format!("{value:.0} {prefix}B") }
 }
 
 #[cfg(test)]

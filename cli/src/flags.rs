@@ -94,25 +94,11 @@ fn words() -> impl Iterator<Item = &'static str> {
 /// What to say of an option that nobody knows: the one that is most like it, here or among `others`, is perhaps what was meant.
 pub(super) fn unknown(option: &str, others: &[&'static str]) -> String {
     let name = option.split(['=', ':']).next().unwrap_or_default();
-    let all = others.iter().copied().chain(words()).map(|word| (distance(name, word), word));
+    let all = others.iter().copied().chain(words()).map(|word| (strsim::levenshtein(name, word), word));
     match all.min_by_key(|(distance, _)| *distance) {
         Some((distance, word)) if distance <= name.len() / 3 => format!("unknown option {option}: did you mean {word}?"),
         _ => format!("unknown option {option}"),
     }
-}
-
-/// How many letters have to be put in, left out or exchanged to make one word of another (Levenshtein's distance).
-fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.bytes().enumerate() {
-        let mut corner = std::mem::replace(&mut row[0], i + 1);
-        for (j, y) in b.bytes().enumerate() {
-            let exchanged = corner + usize::from(x != y);
-            corner = row[j + 1];
-            row[j + 1] = exchanged.min(corner + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ mod progress;
 mod secure;
 mod server;
 pub mod signals;
+mod size;
 mod snapshot;
 mod status;
 mod tls_flags;

@@ -39,24 +39,6 @@ const ELSEWHERE: &[(&str, &[&str], &str)] = &[
     ("", &["version"], "use `brickraft --version`"),
 ];
 
-/// How many single mistakes (a letter too many, too few, another one, or two exchanged) lie between two words.
-fn mistakes(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut rows = vec![(0..=b.len()).collect::<Vec<usize>>()];
-    for i in 1..=a.len() {
-        let mut row = vec![i];
-        for j in 1..=b.len() {
-            let mut least = (rows[i - 1][j] + 1).min(row[j - 1] + 1).min(rows[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]));
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                least = least.min(rows[i - 2][j - 2] + 1);
-            }
-            row.push(least);
-        }
-        rows.push(row);
-    }
-    rows[a.len()][b.len()]
-}
-
 /// `ls` for `list`, `vol` for `volume`: the first letter, and others in their order.
 fn shortens(word: &str, full: &str) -> bool {
     let mut letters = full.chars();
@@ -67,7 +49,7 @@ fn shortens(word: &str, full: &str) -> bool {
 pub(super) fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let most = word.chars().count().div_ceil(3);
-    let far = |candidate: &str| match mistakes(&word, candidate) {
+    let far = |candidate: &str| match strsim::osa_distance(&word, candidate) {
         _ if shortens(&word, candidate) => 1,
         n => n,
     };

@@ -112,13 +112,9 @@ pub fn exec(pid: u32, program: &Path, args: &[OsString]) -> io::Result<Infallibl
 /// `line` is `ID:CONTROLLERS:PATH`, without controllers in cgroup v2. A hierarchy that the host has not mounted is skipped.
 fn join_cgroup(line: &str) -> io::Result<()> {
     let [_, controllers, path] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { return Err(io::ErrorKind::InvalidData.into()) };
-    let table = fs::read_to_string("/proc/self/mounts")?;
-    let root = table.lines().find_map(|mount| match mount.split(' ').collect::<Vec<_>>()[..] {
-        [_, root, "cgroup2", ..] if controllers.is_empty() => Some(root),
-        [_, root, "cgroup", options, ..] if controllers.split(',').all(|name| options.split(',').any(|option| option == name)) => {
-            Some(root)
-        }
-        _ => None,
+    let root = brickraft_engine::mountinfo::read("self")?.into_iter().find(|mount| match controllers {
+        "" => mount.kind == "cgroup2",
+        _ => mount.kind == "cgroup" && controllers.split(',').all(|name| mount.super_options.contains(name)),
     });
-    root.map_or(Ok(()), |root| fs::write(format!("{root}{path}/cgroup.procs"), "0"))
+    root.map_or(Ok(()), |root| fs::write(root.point.join(path.trim_start_matches('/')).join("cgroup.procs"), "0"))
 }

@@ -4,6 +4,7 @@ pub mod histogram;
 pub mod io;
 pub mod kv;
 pub mod member;
+pub mod mountinfo;
 pub mod raft;
 mod shared;
 pub mod types;

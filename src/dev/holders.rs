@@ -1,5 +1,6 @@
 //! Who keeps a mount from going away.
 
+use brickraft_engine::mountinfo;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -9,20 +10,13 @@ const NAMED_MAX: usize = 5;
 /// A mount, as it is found again in /proc by other processes.
 pub(super) struct Held {
     dir: PathBuf,
-    /// `major:minor` of its file system.
-    device: Option<String>,
-}
-
-/// A line of /proc/PID/mountinfo: the file system's device and the mount point.
-fn mounts(pid: &str) -> Vec<(String, String)> {
-    let text = fs::read_to_string(Path::new("/proc").join(pid).join("mountinfo")).unwrap_or_default();
-    let fields = text.lines().map(|l| l.split(' ').collect::<Vec<_>>()).filter(|f| f.len() > 4);
-    fields.map(|f| (f[2].to_owned(), f[4].replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\"))).collect()
+    /// The device number of its file system.
+    device: Option<u64>,
 }
 
 /// The device of what is mounted on `dir`, `None` where nothing is.
-pub(super) fn mounted(dir: &Path) -> Option<String> {
-    mounts("self").into_iter().rfind(|(_, at)| Path::new(at) == dir).map(|(device, _)| device)
+pub(super) fn mounted(dir: &Path) -> Option<u64> {
+    mountinfo::read("self").ok()?.iter().rfind(|mount| mount.point == dir).map(|mount| mount.device)
 }
 
 impl Held {
@@ -40,7 +34,7 @@ impl Held {
         let held = others.filter(|pid| {
             let dir = Path::new("/proc").join(pid);
             if fs::read_link(dir.join("ns/mnt")).ok() != own {
-                return mounts(pid).iter().any(|(device, _)| Some(device) == self.device.as_ref());
+                return mountinfo::read(pid).is_ok_and(|all| all.iter().any(|mount| Some(mount.device) == self.device));
             }
             let files = fs::read_dir(dir.join("fd")).into_iter().flatten().flatten().map(|e| e.path());
             let mut links = ["cwd", "root", "exe"].map(|name| dir.join(name)).into_iter().chain(files);

@@ -40,25 +40,6 @@ static NUMBERS: [Number; 9] = [
     Number { flag: "self-signed-cert-validity", counts: Counts::Years, allowed: 1..=100 },
 ];
 
-/// `2GB`, `1.5 MiB`: a unit is a power of 1024, as in etcd's pages.
-fn bytes(text: &str) -> Option<i128> {
-    let text = text.to_lowercase();
-    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic())?);
-    let power = match unit {
-        "b" => 0,
-        "k" | "kb" | "kib" => 1,
-        "m" | "mb" | "mib" => 2,
-        "g" | "gb" | "gib" => 3,
-        "t" | "tb" | "tib" => 4,
-        _ => return None,
-    };
-    let one = 1_i128 << (10 * power);
-    let (whole, fraction) = number.trim().split_once('.').unwrap_or((number.trim(), "0"));
-    let scale = 10_i128.checked_pow(u32::try_from(fraction.len()).ok().filter(|digits| *digits <= 9)?)?;
-    let fraction: u32 = fraction.parse().ok()?;
-    whole.parse::<u32>().ok().map(|whole| i128::from(whole) * one + i128::from(fraction) * one / scale)
-}
-
 /// `30s`, `1m30s`, in units of `one`; `None` where that is no whole number.
 fn time(text: &str, one: Duration) -> Option<i128> {
     let time = go_duration(&text.to_lowercase().replace(' ', ""))?;
@@ -80,7 +61,7 @@ impl Number {
         let text = text.trim();
         text.parse().ok().or_else(|| match self.counts {
             Counts::Things | Counts::Years => None,
-            Counts::Bytes => bytes(text),
+            Counts::Bytes => crate::size::parse(text.strip_prefix('+').unwrap_or(text)).map(i128::from),
             Counts::Milliseconds => time(text, Duration::from_millis(1)),
             Counts::Seconds => time(text, Duration::from_secs(1)),
         })

@@ -1,5 +1,6 @@
 //! What the store's log and the bricks lie on, and how fast an fsync is there.
 
+use brickraft_engine::mountinfo::{self, Mount};
 use brickraft_management::survey::{Host, Survey, plain};
 use rustix::fs::{Mode, OFlags};
 use std::fs::{File, OpenOptions};
@@ -51,31 +52,25 @@ pub(super) fn look(survey: Option<&Survey>, server: Option<&Host>, data_dir: &Pa
 }
 
 fn place(brick: Option<(String, String)>, dir: &Path, measured_in: &Path) -> Place {
-    let info = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let found = mount_id(dir).and_then(|id| info.lines().find_map(|line| mounted(line, id)));
-    let (file_system, mount, barriers, source) = found.unwrap_or_default();
+    let found = mount_id(dir).and_then(|id| mountinfo::read("self").ok()?.into_iter().find(|mount| mount.id == id));
+    let barriers = found.as_ref().is_some_and(has_barriers);
+    let Mount { kind: file_system, point: mount, source, .. } = found.unwrap_or_default();
     // Btrfs reports an anonymous device number for its files; the disk is the mount's source.
-    let disk = source.metadata().ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev());
+    let disk = std::fs::metadata(source).ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev());
     let device = disk.or_else(|| Some(dir.metadata().ok()?.dev())).map(|dev| (rustix::fs::major(dev), rustix::fs::minor(dev)));
     let fsync = fsync(measured_in).map_err(|e| plain(&e.to_string()));
     Place { brick, dir: dir.to_owned(), file_system, mount, barriers, volatile_cache: device.and_then(volatile_cache), fsync }
 }
 
 /// The id of the mount that contains `dir`. Unlike a device number or a path prefix, it is right for subvolumes and symbolic links.
-fn mount_id(dir: &Path) -> Option<u64> {
+fn mount_id(dir: &Path) -> Option<i32> {
     let opened = rustix::fs::open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", opened.as_raw_fd())).ok()?;
     info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok())
 }
 
-/// Type, mount point, barriers and source, if this line of mountinfo describes the mount `id`.
-fn mounted(line: &str, id: u64) -> Option<(String, PathBuf, bool, PathBuf)> {
-    let (point, system) = line.split_once(" - ")?;
-    let (mut point, mut system) = (point.split(' '), system.split(' '));
-    point.next().filter(|first| first.parse() == Ok(id))?;
-    let (kind, source, options) = (system.next()?, system.next()?, system.next()?);
-    let barriers = !options.split(',').any(|o| matches!(o, "nobarrier" | "barrier=0"));
-    Some((kind.to_owned(), point.nth(3)?.replace("\\040", " ").into(), barriers, source.into()))
+fn has_barriers(mount: &Mount) -> bool {
+    !mount.super_options.contains("nobarrier") && !mount.super_options.contains("barrier=0")
 }
 
 /// Whether the disk has a cache that must be emptied. A partition has its disk's.
@@ -121,8 +116,7 @@ mod tests {
     #[test]
     fn barriers_are_read_from_the_table_of_mounts() {
         let line = |options: &str| format!("6 28 8:1 / /data rw,relatime shared:1 - ext4 /dev/sda1 {options}");
-        let read = |options: &str| mounted(&line(options), 6).map(|(_, _, barriers, _)| barriers);
+        let read = |options: &str| mountinfo::parse(line(options).as_bytes()).first().map(has_barriers);
         assert_eq!([read("rw"), read("rw,barrier=0"), read("rw,nobarrier,discard")], [Some(true), Some(false), Some(false)]);
-        assert_eq!(mounted(&line("rw"), 28), None);
     }
 }

@@ -41,12 +41,7 @@ fn findings(state: &str, findings: &[Finding]) -> String {
 }
 
 fn size(bytes: u64) -> String {
-    let (unit, name) = match bytes {
-        0..1_000_000_000 => (1e6, "MB"),
-        1_000_000_000..1_000_000_000_000 => (1e9, "GB"),
-        _ => (1e12, "TB"),
-    };
-    format!("{:.1} {name}", bytes as f64 / unit)
+    crate::size::print(bytes, &[(1_000_000, " MB"), (1_000_000_000, " GB"), (1_000_000_000_000, " TB")])
 }
 
 fn room(room: Option<(u64, u64)>) -> String {

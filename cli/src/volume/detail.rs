@@ -84,9 +84,8 @@ fn brick_text(brick: &BrickDetail) -> String {
 
 /// As GlusterFS writes sizes.
 pub(super) fn bytes(n: u64) -> String {
-    let units = [(40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];
-    let unit = units.iter().find(|(shift, _)| n >> shift != 0);
-    unit.map_or_else(|| format!("{n}Bytes"), |(shift, unit)| format!("{:.1}{unit}", n as f64 / (1_u64 << shift) as f64))
+    let units = [(1 << 10, "KB"), (1 << 20, "MB"), (1 << 30, "GB"), (1 << 40, "TB")];
+    if n < 1024 { format!("{n}Bytes") } else { crate::size::print(n, &units) }
 }
 
 #[cfg(test)]

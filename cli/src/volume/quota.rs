@@ -5,7 +5,7 @@ use crate::Context_;
 use crate::print::{note, table};
 use anyhow::{Context, Error, Result, bail, ensure};
 use brickraft_fs::project::normalize;
-use brickraft_fs::volume::options::{SOFT_LIMIT, size};
+use brickraft_fs::volume::options::SOFT_LIMIT;
 use brickraft_management::protocol::Ask;
 use brickraft_management::quota::{LIMIT_MAX, Limit, Quota, QuotaCommand, Resource};
 use serde_json::{Value, json};
@@ -67,12 +67,8 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String]) -> Result<()> {
 }
 
 fn hard_limit(text: &str, resource: Resource) -> Result<u64> {
-    let fractional = || {
-        let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        Some((number.parse::<f64>().ok()? * size(&format!("1{unit}"))? as f64) as u64)
-    };
     let (limit, expected) = match resource {
-        Resource::Bytes => (size(text).or_else(fractional), "a size from 1 byte to 4096PB, such as 500MB or 1.5TB"),
+        Resource::Bytes => (crate::size::parse(text), "a size from 1 byte to 4096PB, such as 500MB or 1.5TB"),
         Resource::Objects => (text.parse().ok(), "a positive number of objects, such as 10000"),
     };
     limit.filter(|limit| (1..=LIMIT_MAX).contains(limit)).with_context(|| format!("{text:?} is not {expected}"))

@@ -73,11 +73,7 @@ fn unfinished(r: &Rebalance) -> Option<Reading> {
 }
 
 fn size(bytes: u64) -> String {
-    match bytes {
-        0..1_000_000 => format!("{:.1} KB", bytes as f64 / 1e3),
-        1_000_000..1_000_000_000 => format!("{:.1} MB", bytes as f64 / 1e6),
-        _ => format!("{:.1} GB", bytes as f64 / 1e9),
-    }
+    crate::size::print(bytes, &[(1_000, " KB"), (1_000_000, " MB"), (1_000_000_000, " GB")])
 }
 
 fn text(name: &str, report: &RebalanceReport) -> String {

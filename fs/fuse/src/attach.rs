@@ -2,13 +2,14 @@
 
 use super::farewell::Farewell;
 use brickraft_engine::io::uring::bare;
+use brickraft_engine::mountinfo::{self, Mount};
 use fuser::MountOption;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, major, makedev, minor};
 use rustix::mount::{FsPickFlags, MountFlags as Kernel, UnmountFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
-use std::ffi::{CString, OsString};
+use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// What the kernel reads ahead of a sequential reader, KiB: its default for FUSE is 128. Over loopback that does as well, and 4 MiB does
@@ -202,39 +203,14 @@ pub struct Mounted {
 }
 
 impl Mounted {
-    /// `36 35 98:0 /root /mount\040point rw,noatime shared:1 - type source rw,sync`.
-    fn read(line: &str) -> Option<Self> {
-        let (point, system) = line.split_once(" - ")?;
-        let (point, system): (Vec<_>, Vec<_>) = (point.split(' ').collect(), system.split(' ').collect());
-        let [_, _, device, _, path, options, ..] = point.as_slice() else { return None };
-        let [kind, source, own, ..] = system.as_slice() else { return None };
-        let (major, minor) = device.split_once(':')?;
+    fn new(Mount { device, point, kind, source, options, super_options, .. }: Mount) -> Self {
         // Without a word for it, strictatime is meant.
         let mut flags = MountFlags { strict_atime: true, ..MountFlags::default() };
         // Whichever of both says `ro` is right.
-        let words = options.split(',').chain(own.split(',')).filter(|word| *word != "rw");
+        let words = options.iter().chain(&super_options).map(String::as_str).filter(|word| *word != "rw");
         words.filter_map(MountFlags::word).for_each(|set| set(&mut flags));
-        Some(Self {
-            device: makedev(major.parse().ok()?, minor.parse().ok()?),
-            point: unescaped(path),
-            kind: (*kind).to_owned(),
-            source: unescaped(source).to_string_lossy().into_owned(),
-            flags,
-            read_only: own.split(',').any(|word| word == "ro"),
-        })
+        Self { device, point, kind, source: source.to_string_lossy().into_owned(), flags, read_only: super_options.contains("ro") }
     }
-}
-
-/// A name of /proc/self/mountinfo, in which blanks and backslashes are octal numbers.
-fn unescaped(text: &str) -> PathBuf {
-    let mut parts = text.split('\\');
-    let mut out = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let byte = part.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        out.extend(byte);
-        out.extend(&part.as_bytes()[if byte.is_some() { 3 } else { 0 }..]);
-    }
-    OsString::from_vec(out).into()
 }
 
 /// All that is mounted where this process sees it; of several on one directory the topmost comes last.
@@ -242,8 +218,7 @@ fn unescaped(text: &str) -> PathBuf {
 /// # Errors
 /// Where there is no /proc.
 pub fn mounts() -> io::Result<Vec<Mounted>> {
-    let text = std::fs::read("/proc/self/mountinfo").map_err(|e| io::Error::new(e.kind(), format!("/proc/self/mountinfo: {e}")))?;
-    Ok(String::from_utf8_lossy(&text).lines().filter_map(Mounted::read).collect())
+    Ok(mountinfo::read("self")?.into_iter().map(Mounted::new).collect())
 }
 
 /// A mounted file system of ours.
@@ -327,15 +302,16 @@ mod tests {
 
     #[test]
     fn the_table_of_mounts_is_read() {
+        let read = |line: &str| mountinfo::parse(line.as_bytes()).pop().map(Mounted::new);
         let line = r"36 35 0:300 / /a\040b\134c ro,nosuid,relatime,nosymfollow shared:1 master:2 - fuse.aufs none rw,user_id=0,dirsync";
         let flags = MountFlags { read_only: true, no_suid: true, no_sym_follow: true, dir_sync: true, ..MountFlags::default() };
         let (kind, source) = ("fuse.aufs".to_owned(), "none".to_owned());
         let wanted = Mounted { device: makedev(0, 300), point: r"/a b\c".into(), kind, source, flags, read_only: false };
-        assert_eq!(Mounted::read(line), Some(wanted));
-        let plain = Mounted::read("1 2 8:1 / / rw - ext4 /dev/sda1 ro").expect("reads");
+        assert_eq!(read(line), Some(wanted));
+        let plain = read("1 2 8:1 / / rw - ext4 /dev/sda1 ro").expect("reads");
         assert!(plain.flags.strict_atime && plain.flags.read_only && plain.read_only);
         for bad in ["", "1 2 8:1 / /", "1 2 8 / / rw - ext4 x rw"] {
-            assert_eq!(Mounted::read(bad), None, "{bad}");
+            assert_eq!(read(bad), None, "{bad}");
         }
         assert!(mounts().expect("read").iter().any(|m| m.point == Path::new("/")));
     }

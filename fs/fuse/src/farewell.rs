@@ -19,8 +19,8 @@
 use super::attach::mounts;
 use super::union::processes;
 use brickraft_engine::io::uring::bare::Asker;
+use brickraft_engine::mountinfo;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{major, minor};
 use std::collections::HashSet;
 use std::fs::{File, read_link, read_to_string};
 use std::io;
@@ -377,11 +377,9 @@ fn is_mounted(device: u64) -> bool {
     if mounts().is_ok_and(|all| all.iter().any(|m| m.device == device)) {
         return true;
     }
-    let number = format!("{}:{}", major(device), minor(device));
     let mut seen = HashSet::from([read_link("/proc/self/ns/mnt").ok()]);
-    let has = |table: String| table.lines().any(|line| line.split(' ').nth(2) == Some(&number));
     processes().any(|pid| {
         let table = read_link(format!("/proc/{pid}/ns/mnt")).ok();
-        table.is_some() && seen.insert(table) && read_to_string(format!("/proc/{pid}/mountinfo")).is_ok_and(has)
+        table.is_some() && seen.insert(table) && mountinfo::read(pid).is_ok_and(|all| all.iter().any(|m| m.device == device))
     })
 }

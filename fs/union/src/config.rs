@@ -278,16 +278,8 @@ pub enum CreatePolicy {
 /// A number of bytes, as `4096`, `512M` or `4G`; units are powers of 1024, up to `T`.
 #[must_use]
 pub fn bytes(text: &str) -> Option<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let shift = match text[end..].to_ascii_uppercase().as_str() {
-        "" => 0,
-        "K" => 10,
-        "M" => 20,
-        "G" => 30,
-        "T" => 40,
-        _ => return None,
-    };
-    text[..end].parse::<u64>().ok()?.checked_mul(1 << shift)
+    let is_whole = text.trim_end_matches(|unit| "KMGTkmgt".contains(unit)).parse::<u64>().is_ok();
+    is_whole.then(|| parse_size::Config::new().with_binary().parse_size(text).ok())?
 }
 
 impl FromStr for CreatePolicy {

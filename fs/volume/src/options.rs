@@ -378,18 +378,11 @@ pub fn switch(value: &str) -> Option<bool> {
 /// Reads `64MB`, `64 MiB`, `64m`, `65536`: all units are of 1,024.
 #[must_use]
 pub fn size(value: &str) -> Option<u64> {
-    let digits = value.bytes().take_while(u8::is_ascii_digit).count();
-    let unit = value[digits..].trim_start().to_ascii_lowercase();
-    let shift = match unit.trim_end_matches('b').trim_end_matches('i') {
-        "" if unit != "i" && unit != "ib" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        "t" => 40,
-        "p" => 50,
-        _ => return None,
-    };
-    value[..digits].parse::<u64>().ok()?.checked_mul(1 << shift)
+    let (number, unit) = value.split_at(value.bytes().take_while(u8::is_ascii_digit).count());
+    let (number, unit) = (number.parse::<u64>().ok()?, unit.trim_start());
+    // The parser would also take fractions, exponents and `64ib`.
+    let is_unit = unit.chars().next().is_none_or(|first| "bkmgtp".contains(first.to_ascii_lowercase()));
+    is_unit.then(|| parse_size::Config::new().with_binary().parse_size(format!("{number}{unit}")).ok())?
 }
 
 /// Writes bytes in the largest unit that fits.

@@ -2,9 +2,10 @@
 //! one that would have to answer, and would wait for itself for ever.
 
 use super::StoreError;
+use brickraft_engine::mountinfo::{self, Mount};
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 /// What the kernel calls mounts of volumes (plain `fuse` in earlier releases) and of unions.
@@ -13,15 +14,6 @@ const OWN_KINDS: [&str; 3] = ["fuse.brickraft", "fuse.aufs", "fuse"];
 const OTHER_KINDS: [&str; 4] = ["vfat", "squashfs", "iso9660", "erofs"];
 /// As the kernel's bound.
 const LINKS_MAX: u32 = 40;
-
-/// A mounted file system.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Mount {
-    point: PathBuf,
-    kind: String,
-    source: OsString,
-    writable: bool,
-}
 
 /// A path as the kernel would walk it, and the mount that it lies on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,33 +24,6 @@ pub struct Place {
     pub mount: PathBuf,
 }
 
-/// The text of /proc/self/mountinfo: octal escapes stand for blanks in names.
-fn unescape(field: &[u8]) -> OsString {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let [first, tail @ ..] = rest {
-        let digits = tail.get(..3).filter(|d| *first == b'\\' && d.iter().all(|b| (b'0'..=b'7').contains(b)));
-        let byte = digits.and_then(|d| u8::from_str_radix(std::str::from_utf8(d).ok()?, 8).ok());
-        out.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &tail[3..] } else { tail };
-    }
-    OsString::from_vec(out)
-}
-
-fn parse(info: &[u8]) -> Vec<Mount> {
-    let mount = |line: &[u8]| {
-        let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
-        let end = fields.iter().position(|f| *f == b"-")?;
-        Some(Mount {
-            point: unescape(fields.get(4)?).into(),
-            kind: String::from_utf8_lossy(fields.get(end + 1)?).into_owned(),
-            source: unescape(fields.get(end + 2)?),
-            writable: fields.get(5)?.starts_with(b"rw"),
-        })
-    };
-    info.split(|b| *b == b'\n').filter_map(mount).collect()
-}
-
 /// The mount that holds `path`: the deepest, and of several at one place the last.
 fn mount_of<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     mounts.iter().filter(|m| path.starts_with(&m.point)).max_by_key(|m| m.point.components().count())
@@ -67,12 +32,12 @@ fn mount_of<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
 /// Whether a disk is mounted besides the one of `/` that could hold a brick.
 #[must_use]
 pub fn has_data_disk() -> bool {
-    std::fs::read("/proc/self/mountinfo").is_ok_and(|info| data_disks(&parse(&info)).any(|m| m.point.is_dir()))
+    mountinfo::read("self").is_ok_and(|mounts| data_disks(&mounts).any(|m| m.point.is_dir()))
 }
 
 fn data_disks(mounts: &[Mount]) -> impl Iterator<Item = &Mount> {
     let root = mount_of(mounts, Path::new("/")).map(|m| &m.source);
-    let is_disk = move |m: &&Mount| m.writable && m.source.as_bytes().starts_with(b"/dev/") && Some(&m.source) != root;
+    let is_disk = move |m: &&Mount| m.options.contains("rw") && m.source.as_bytes().starts_with(b"/dev/") && Some(&m.source) != root;
     let for_data =
         |m: &&Mount| !OTHER_KINDS.contains(&m.kind.as_str()) && !OWN_KINDS.contains(&m.kind.as_str()) && !m.point.starts_with("/boot");
     mounts.iter().filter(is_disk).filter(for_data)
@@ -84,7 +49,7 @@ fn data_disks(mounts: &[Mount]) -> impl Iterator<Item = &Mount> {
 /// It lies on a mount of a volume or of a union, or cannot be looked at.
 pub fn locate(path: &Path) -> Result<Place, StoreError> {
     let fail = |doing| move |source: io::Error| StoreError::Io { path: path.into(), doing, source };
-    let mounts = parse(&std::fs::read("/proc/self/mountinfo").map_err(fail("read the list of mounts"))?);
+    let mounts = mountinfo::read("self").map_err(fail("read the list of mounts"))?;
     let mut at = PathBuf::from("/");
     let mut rest: Vec<OsString> = names(&std::path::absolute(path).map_err(fail("resolve the path"))?);
     let mut links = 0;
@@ -126,7 +91,7 @@ pub fn locate(path: &Path) -> Result<Place, StoreError> {
 /// # Errors
 /// The kernel does not tell.
 pub fn file_system(place: &Place) -> io::Result<(String, String)> {
-    let mounts = parse(&std::fs::read("/proc/self/mountinfo")?);
+    let mounts = mountinfo::read("self")?;
     let mount = mounts.into_iter().rfind(|m| m.point == place.mount).ok_or(io::ErrorKind::NotFound)?;
     Ok((mount.kind, mount.source.to_string_lossy().into_owned()))
 }
@@ -152,7 +117,7 @@ mod tests {
             3 1 0:50 / /mnt rw,nosuid shared:7 master:2 - fuse.brickraft host:rep rw\n\
             4 1 0:51 / /mnt rw - tmpfs none rw\nnonsense\n\
             5 1 8:3 / /boot rw - ext4 /dev/sda3 rw\n6 1 8:1 /home /home rw - ext4 /dev/sda1 rw\n7 1 7:0 / /snap ro - ext4 /dev/loop0 ro\n";
-        let mounts = parse(info);
+        let mounts = mountinfo::parse(info);
         let kind = |path: &str| mount_of(&mounts, Path::new(path)).map(|m| m.kind.as_str());
         assert_eq!(mounts.len(), 7);
         assert_eq!(data_disks(&mounts).map(|m| m.point.to_str().unwrap()).collect::<Vec<_>>(), ["/my disk"]);
