@@ -10,6 +10,7 @@
 //! Code that runs under a driver must also avoid the two other sources of randomness: `tokio::select!` without `biased`, and the
 //! iteration order of a hash map with random keys.
 
+pub mod buffer;
 pub mod collections;
 pub mod mutation;
 pub mod sync;

@@ -6,6 +6,7 @@
 use crate::frame::{HEADER_BYTES, Header, Preface, encode};
 use crate::identity::explain;
 use crate::tls::Connector;
+use brickraft_driver::buffer::Buffer;
 use bytes::{Bytes, BytesMut};
 use rustls::ClientConnection;
 use std::io::{self, BufReader, IoSlice, Read, Write};
@@ -260,6 +261,9 @@ impl Connection {
     }
 
     fn receive(&mut self, len: usize, wait: Wait<'_>) -> io::Result<Bytes> {
+        if let Some(mut buffer) = Buffer::take(len) {
+            return self.read_exact(buffer.as_mut(), wait).map(|()| Bytes::from_owner(buffer));
+        }
         let mut bytes = BytesMut::zeroed(len);
         self.read_exact(&mut bytes, wait)?;
         Ok(bytes.freeze())

@@ -3,7 +3,7 @@
 //! A connection begins with a [`Preface`] by the side that opened it; then both sides send frames: a fixed
 //! header, a head (the message) and a payload (file content), which travels without a copy in user space.
 
-use crate::payload_pool::Buffer;
+use brickraft_driver::buffer::Buffer;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::io::{self, IoSlice};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -417,5 +417,17 @@ mod tests {
             assert_eq!(Preface::parse(kind.bytes()).expect("ours"), kind);
         }
         assert!(Preface::parse(*b"GET / HT").is_err());
+    }
+
+    #[tokio::test]
+    async fn payloads_show_no_old_content_and_arrive_when_the_pool_is_empty() {
+        let (payload, mut held) = (|n: usize| vec![n as u8; (1 << 20) - n], Vec::new());
+        // The pool has 128 buffers.
+        for n in 0..130 {
+            let sent = [&encode(1, b"head", payload(n).len())[..], &payload(n)].concat();
+            assert!(FrameReader::new(&sent[..sent.len() - 1]).next().await.is_err());
+            held.push(FrameReader::new(&sent[..]).next().await.expect("read").expect("a frame").payload);
+        }
+        assert!(held.iter().enumerate().all(|(n, received)| *received == payload(n)));
     }
 }

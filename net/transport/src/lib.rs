@@ -8,7 +8,6 @@ pub mod frame;
 pub mod hex;
 pub mod identity;
 pub mod link;
-mod payload_pool;
 mod peer_pages;
 pub mod peers;
 pub mod places;
