@@ -110,7 +110,7 @@ fn tell_service_manager() {
     };
     let sent = address.and_then(|a| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &a));
     if let Err(e) = sent {
-        tracing::warn!(%e, "notify systemd (NOTIFY_SOCKET={name})");
+        tracing::warn!(%e, "cannot notify systemd (NOTIFY_SOCKET={name})");
     }
 }
 

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Brick {
     /// Write a volume's files as a plain tree, out of its bricks' directories; no server is needed
-    #[command(after_help = "One brick of each replica group; for a volume of one group any brick that is in sync.\n\
-                            Owners, modes, times, ACLs, extended attributes, hard links, holes and reserved space are kept.\n\
-                            If a group is missing, the rest is exported, files without a name go to lost+found, and the exit status is 1.")]
+    #[command(after_help = "Give one in-sync brick of each replica group.\nOwners, modes, times, ACLs, extended attributes, hard links, holes and \
+        reserved space are kept.\nIf a group is missing, the rest is exported, files without a name go to lost+found, and the exit \
+        status is 1.")]
     Export {
         /// An empty directory, or one that is to be made
         #[arg(long, value_name = "DIRECTORY")]
@@ -27,7 +27,7 @@ pub(crate) enum Brick {
 
 pub(crate) fn run(c: &Context_, command: &Brick) -> Result<()> {
     let Brick::Export { to, bricks } = command;
-    ensure!(rustix::process::geteuid().is_root(), "brick export: bricks can be read by root only (sudo)");
+    ensure!(rustix::process::geteuid().is_root(), "brick export: must be run as root (sudo)");
     if let Some(named) = bricks.iter().find(|b| !b.exists() && b.to_string_lossy().contains(":/")) {
         bail!("brick export: {}: name a directory on this machine, without a host", named.display());
     }

@@ -225,7 +225,7 @@ pub(super) fn dead(dir: &Path) -> anyhow::Error {
     if !is_disconnected(dir) {
         return anyhow!("{} is on a mounted volume that is stopped, deleted or unreachable: see `brickraft status`", dir.display());
     }
-    anyhow!("the process that served what is mounted on {0} is gone: unmount it first (umount {0})", dir.display())
+    anyhow!("the process of the mount on {0} is gone: unmount it first (umount {0})", dir.display())
 }
 
 /// The directory to mount on, or that something is mounted on, by its real name.

@@ -46,7 +46,7 @@ pub async fn serve(listener: TcpListener, admin: Rc<Admin>) {
                 });
             }
             Err(e) => {
-                tracing::warn!(%e, "accept on the brick port");
+                tracing::warn!(%e, "cannot accept a connection on the brick port");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

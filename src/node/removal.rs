@@ -96,7 +96,7 @@ pub async fn watch(member: MemberHandle, who: Who, data_dir: PathBuf, tls: Optio
     );
     tracing::error!("{text}");
     if let Err(e) = std::fs::write(marker(&data_dir), &text) {
-        tracing::warn!(%e, "note the removal");
+        tracing::warn!(%e, "cannot record the member's removal");
     }
     Removed(text).into()
 }

@@ -229,7 +229,7 @@ fn tls_lets_in_whom_it_should() {
     assert!(!output(&mut with("ca.crt", "elsewhere", &["get", "a"])).status.success(), "a certificate for another host was taken");
     for told in [
         "ignoring weak cipher suites: TLS_RSA_WITH_AES_256_CBC_SHA",
-        "\"elsewhere\" is for none of those that are allowed: a.example, localhost",
+        "\"elsewhere\" matches none of the allowed names: a.example, localhost",
     ] {
         assert!(daemon.log().contains(told), "{told}: {}", daemon.log());
     }
@@ -462,7 +462,7 @@ fn members_check_each_others_certificates() {
     ours.sign(host.dir.path(), "stranger");
     let mut stranger = enter(&host.netns, ["curl", "-sSk", "--max-time", "5", "--cert", "stranger.crt", "--key", "stranger.key"]);
     assert!(!output(stranger.arg("https://127.0.0.1:2380/version").current_dir(host.dir.path())).status.success());
-    let refusal = "\"stranger\" is for none of those that are allowed: member, other";
+    let refusal = "\"stranger\" matches none of the allowed names: member, other";
     wait_for("the refusal is in the log", Duration::from_secs(10), || members[0].log().contains(refusal).then_some(()));
 }
 

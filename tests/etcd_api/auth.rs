@@ -112,7 +112,7 @@ fn web_tokens_and_flags_that_are_refused() {
         ("--auth-token=other".to_owned(), "it must be simple, or jwt with its options"),
         ("--auth-token=jwt,priv-key=x".to_owned(), "needs sign-method"),
         (format!("--auth-token=jwt,sign-method=HS256,priv-key={}", path("missing")), "No such file"),
-        (format!("--auth-token=jwt,sign-method=RS256,priv-key={}", path("nonsense.pem")), "does not fit the sign-method"),
+        (format!("--auth-token=jwt,sign-method=RS256,priv-key={}", path("nonsense.pem")), "does not match the sign-method"),
         ("--auth-token-ttl=0".to_owned(), "must be at least 1"),
     ] {
         let ended = output(&mut server(&[&flag]));

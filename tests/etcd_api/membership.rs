@@ -174,7 +174,7 @@ fn members_of_both_kinds_do_not_mix() {
     s.start(2, &founders);
     let why = "runs as `etcd`, and this member was started as `brickraft server`";
     wait_end(&mut s, 2, why);
-    assert!([0, 1].iter().any(|i| s.daemons[i].log().contains("a member that was started as `brickraft server` is not let in")));
+    assert!([0, 1].iter().any(|i| s.daemons[i].log().contains("rejected a member that was started as `brickraft server`")));
     s.ctl(0, &["put", "a", "1"]);
     s.start_etcd(2, &founders);
     s.wait_keys(2, "a", 1);

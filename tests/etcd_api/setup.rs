@@ -110,7 +110,7 @@ fn clients_leave_files_for_the_peers() {
     let hold = "for i in $(seq 300); do exec {fd}<>/dev/tcp/127.0.0.1/2379 || exit 1; done; echo held; sleep 60";
     let mut idle = Daemon::spawn(enter(&s.netns, ["bash", "-c", &format!("ulimit -n 1000; {hold}")]), &s.dir.path().join("idle"));
     idle.wait_line("held", PATIENCE);
-    wait_for("a word about it", PATIENCE, || daemon.log().contains("clients are sent away").then_some(()));
+    wait_for("a word about it", PATIENCE, || daemon.log().contains("refusing clients").then_some(()));
     // The peers' port still answers.
     let version = run(&mut enter(&s.netns, ["curl", "-sS", "--max-time", "10", "http://127.0.0.1:2380/version"]));
     assert!(version.contains("etcdserver"), "{version}");

@@ -103,7 +103,7 @@ fn a_backup_restores_to_clusters_of_one_and_of_three() {
         s.brickraft_refused(&["snapshot", "restore", bad_text, "--data-dir", target.to_str().expect("plain path")], expect);
         assert!(!target.exists());
     };
-    refused(&good[..good.len() / 2], &format!("bad.db: backup refused at byte {}: the file breaks off here", good.len() / 2));
+    refused(&good[..good.len() / 2], &format!("bad.db: backup refused at byte {}: the file is truncated", good.len() / 2));
     let mut altered = good.clone();
     altered[3 * 4096 + 2000] ^= 1;
     refused(&altered, &format!("backup refused at byte {}: expected sha256", good.len() - 32));

@@ -75,7 +75,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_no_renewed_lease_is_lost() {
         s.wait_keys(0, "during", 1);
     }
     let log = s.daemons[&0].log();
-    assert!(log.contains("has stalled") && log.contains("takes writes again"), "{log}");
+    assert!(log.contains("has stalled") && log.contains("accepts writes again"), "{log}");
     s.daemons.clear();
 }
 

@@ -66,7 +66,7 @@ fn a_remount_that_cannot_work_is_refused_and_harms_nothing() {
     fs::create_dir(&dir).expect("mkdir");
     refused(&dir, "nothing is mounted");
     refused(Path::new("/proc"), "not a volume");
-    refused(&dev.mnt(), "takes no handover");
+    refused(&dev.mnt(), "does not support a handover");
 
     let _unmount = Unmount(dir.clone());
     let mount = |source, options| output(dev.command([BRICKRAFT, "mount", source, "-o", options]).arg(&dir));

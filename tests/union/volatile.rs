@@ -40,7 +40,7 @@ fn it_ends_in_order_or_is_refused() {
         let refused = output(&mut stack.command(options));
         let said = text(&refused.stderr);
         assert!(
-            !refused.status.success() && said.contains("did not end in order") && said.contains(&format!("rmdir {}", mark.display())),
+            !refused.status.success() && said.contains("not unmounted cleanly") && said.contains(&format!("rmdir {}", mark.display())),
             "{said}"
         );
     }

@@ -82,7 +82,7 @@ fn greets_as_a_member(lab: &Lab) -> usize {
     fs::write(&file, [&Preface::Member.bytes()[..], &encode(0, &hello, 0), &encode(0, b"x", 0)].concat()).expect("write the recording");
     let script = format!("exec 3<>/dev/tcp/h1/2380; cat {} >&3; timeout 5 cat <&3", file.display());
     let _ = output(&mut lab.hosts[2].command(["bash", "-c", &script]));
-    log().matches("a member without its certificate is not let in").count()
+    log().matches("rejected a member without its certificate").count()
 }
 
 #[test]

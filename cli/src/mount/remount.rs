@@ -25,7 +25,8 @@ const RETRY: Duration = Duration::from_millis(20);
 /// A filler that was answered tries again after this, for the next attempt to pause.
 const REFILL: Duration = Duration::from_millis(300);
 const FILLER_STACK_BYTES: usize = 64 << 10;
-const UNSUPPORTED: &str = "its process takes no handover (it is from a release before 0.3.0, of `brickraft dev` or of another user, or has another /run): unmount it and mount it again";
+const UNSUPPORTED: &str = "its process does not support a handover (it is older than 0.3.0, belongs to `brickraft dev` or to another user, or sees a \
+    different /run): unmount it and mount it again";
 
 #[derive(Debug, Args)]
 pub(crate) struct RemountArgs {

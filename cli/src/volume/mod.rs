@@ -229,7 +229,7 @@ pub(crate) enum Volume {
     },
     /// Check that every name has its object and every object a name, while the volume is in use
     #[command(
-        after_help = "It waits for the result; Ctrl-C leaves the check running. The exit status is 1 if faults remain that --repair mends."
+        after_help = "It waits for the result; Ctrl-C leaves the check running. The exit status is 1 if faults remain that --repair can fix."
     )]
     Check {
         /// The volume's name

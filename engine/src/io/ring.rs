@@ -106,7 +106,7 @@ impl FileRing {
                 // The driver keeps the work queued; a broken ring is reported by its descriptor never
                 // getting ready, so say it loudly here.
                 if let Err(e) = driver.submit(token, work) {
-                    tracing::error!(error = %e, "io_uring_enter");
+                    tracing::error!(error = %e, "io_uring_enter failed");
                 }
             }
             Inner::Sync(ring) => {
@@ -132,7 +132,7 @@ impl FileRing {
     fn submit_optional(&mut self, token: u64, work: Work) -> bool {
         let Inner::Uring(driver) = &mut self.inner else { return false };
         if let Err(e) = driver.submit(token, work) {
-            tracing::error!(error = %e, "io_uring_enter");
+            tracing::error!(error = %e, "io_uring_enter failed");
         }
         true
     }
@@ -142,7 +142,7 @@ impl FileRing {
         match &mut self.inner {
             Inner::Uring(driver) => {
                 if let Err(e) = driver.reap(&mut self.scratch) {
-                    tracing::error!(error = %e, "io_uring_enter");
+                    tracing::error!(error = %e, "io_uring_enter failed");
                 }
                 out.extend(self.scratch.drain(..).map(|(token, result, work)| (token, file_done(result, work))));
             }

@@ -51,7 +51,7 @@ impl UringIo {
         io.direct = match io.probe_direct() {
             Ok(()) => true,
             Err(e) => {
-                tracing::info!(error = %e, dir = %dir.display(), "no O_DIRECT with RWF_DSYNC here: buffered writes and fdatasync");
+                tracing::info!(error = %e, dir = %dir.display(), "O_DIRECT with RWF_DSYNC is not supported here; using buffered writes and fdatasync");
                 false
             }
         };

@@ -127,7 +127,7 @@ pub(super) fn open_backend(
     match opened {
         Ok(Ok(db)) => Ok(Engine { db, len, figures }),
         Ok(Err(error)) => Err(open_error(path, &error)),
-        Err(_) => Err(open_failed(path, "the storage engine gave up on its content".into(), REJOIN)),
+        Err(_) => Err(open_failed(path, "the storage engine cannot read the file".into(), REJOIN)),
     }
 }
 

@@ -203,12 +203,12 @@ impl<R: Read + Seek> BackupReader<R> {
         }
         let version = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
         if version != VERSION {
-            return damaged(8, format!("format version {version}, this program knows {VERSION}"));
+            return damaged(8, format!("format version {version}, but this program reads version {VERSION}"));
         }
         let stream = number(&header, 16);
         let expected = padded_bytes(stream.min(u64::MAX / 2)).saturating_add(if skip_hash { 0 } else { HASH_BYTES });
         if bytes < expected {
-            return damaged(bytes, format!("the file breaks off here; {expected} bytes were written"));
+            return damaged(bytes, format!("the file is truncated; expected {expected} bytes"));
         }
         if !skip_hash && bytes > expected {
             return damaged(expected, format!("{} bytes follow the end", bytes - expected));
@@ -281,7 +281,7 @@ impl<R: Read + Seek> BackupReader<R> {
             let [a, b, c, d, e, f, g, h] = head;
             let (length, told) = (u32::from_le_bytes([a, b, c, d]) as usize, u32::from_le_bytes([e, f, g, h]));
             if length != wanted {
-                return damaged(at, format!("a block of {length} bytes where one of {wanted} belongs"));
+                return damaged(at, format!("a block has {length} bytes; expected {wanted}"));
             }
             buffer.resize(length, 0);
             self.file.read_exact(&mut buffer)?;

@@ -96,7 +96,7 @@ impl Rev {
 
 pub(super) fn damaged(table: &'static str, part: &str, bytes: &[u8]) -> StoreError {
     let shown = &bytes[..bytes.len().min(64)];
-    StoreError::Damaged { table, what: format!("{part} of {} bytes does not decode: {shown:02x?}", bytes.len()) }
+    StoreError::Damaged { table, what: format!("{part} of {} bytes cannot be decoded: {shown:02x?}", bytes.len()) }
 }
 
 /// Takes fixed-size integers off the front.
@@ -336,7 +336,7 @@ impl State {
         match f.u32() {
             Some(FORMAT_VERSION_MIN..=FORMAT_VERSION) => {}
             Some(other) => {
-                let what = format!("format version {other}, this program knows {FORMAT_VERSION}");
+                let what = format!("format version {other}, but this program reads version {FORMAT_VERSION}");
                 return Err(StoreError::Damaged { table: "meta", what });
             }
             None => return Err(damaged("meta", "state", bytes)),

@@ -287,7 +287,7 @@ impl Ledger {
     /// Gives back the space that nobody reads any more. What cannot be given back now is tried again next time: whatever is wrong, nothing is lost.
     pub(super) fn sweep(&mut self, storage: &dyn Storage) {
         if let Err(e) = self.try_sweep(storage) {
-            tracing::warn!("cannot give back space of the store's history, it stays in use: {e}");
+            tracing::warn!("cannot free disk space of the store's history: {e}");
         }
     }
 
@@ -376,7 +376,7 @@ impl Appender {
     /// Gives up what was appended.
     pub(super) fn abandon(self) {
         if let Err(e) = self.history.storage.cut(self.before.end, &self.before.live) {
-            tracing::warn!("cannot give back space of a snapshot that was given up, it stays in use until the next start: {e}");
+            tracing::warn!("cannot free the disk space of an aborted snapshot until the next start: {e}");
         }
     }
 

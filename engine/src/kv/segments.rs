@@ -143,7 +143,7 @@ impl Storage for SegmentFiles {
     fn write(&self, at: u64, data: &[u8]) -> io::Result<()> {
         let segment = segment_of(at);
         if at % SEGMENT_BYTES + data.len() as u64 > SEGMENT_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a write reaches over a file's end"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a write extends past the end of a history file"));
         }
         self.unsynced.lock().unwrap_or_else(PoisonError::into_inner).insert(segment);
         self.file(segment, true)?.write_all_at(data, at % SEGMENT_BYTES)
@@ -166,7 +166,8 @@ impl Storage for SegmentFiles {
             Err(rustix::io::Errno::OPNOTSUPP) => {
                 if !self.told.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
-                        "{}: this file system knows no holes in files: compacted history takes up space until all of a file's 1 GiB is",
+                        "{}: this file system cannot punch holes, so space is freed only when a whole 1 GiB history file has been \
+                         compacted",
                         self.dir.display()
                     );
                 }

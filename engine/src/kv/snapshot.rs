@@ -218,7 +218,7 @@ impl StreamParser {
         fields.advance(8);
         let version = fields.get_u32_le();
         if version != STREAM_VERSION {
-            return self.refuse(format!("format version {version}, this program knows {STREAM_VERSION}"));
+            return self.refuse(format!("format version {version}, but this program reads version {STREAM_VERSION}"));
         }
         let state = match State::decode(&fields[..State::LEN]) {
             Ok(state) => state,
@@ -227,7 +227,7 @@ impl StreamParser {
         fields.advance(State::LEN);
         let len = fields.get_u32_le() as usize;
         if len > MEMBERSHIP_BYTES_MAX {
-            return self.refuse(format!("membership of {len} bytes, at most {MEMBERSHIP_BYTES_MAX} make sense"));
+            return self.refuse(format!("membership of {len} bytes; the limit is {MEMBERSHIP_BYTES_MAX}"));
         }
         if self.pending.len() < HEADER_LEN + len.saturating_sub(1) {
             return Ok(false);
@@ -275,7 +275,7 @@ impl StreamParser {
         }
         let records = self.take(TRAILER_LEN - 16).slice(1..).get_u64_le();
         if records != self.records {
-            return self.refuse(format!("it tells of {records} records, {} arrived", self.records));
+            return self.refuse(format!("expected {records} records, received {}", self.records));
         }
         let (told, found) = (self.pending.get_u128_le(), self.hash.digest128());
         if told != found {
@@ -289,7 +289,7 @@ impl StreamParser {
     pub(super) fn finish(mut self) -> Result<(State, Option<Bytes>), StoreError> {
         if !self.ended {
             self.offset += self.pending.len() as u64;
-            return self.refuse("the stream breaks off");
+            return self.refuse("the stream is truncated");
         }
         match self.header.take() {
             Some(header) => Ok(header),

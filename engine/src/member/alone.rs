@@ -53,7 +53,7 @@ pub(super) fn force<I: Io>(me: NodeId, wal: &mut Wal<I>, mut initial: Initial, a
 pub fn refound<I: Io>(io: I, wal: WalConfig, store: &Store, founders: &Membership, options: Refound) -> Result<Index, OpenError> {
     let (mut wal, recovered) = Wal::recover(io, wal)?;
     if !recovered.groups.is_empty() {
-        return Err(OpenError::Mismatch("the log of the member to be made is not empty".into()));
+        return Err(OpenError::Mismatch("the new member's log is not empty".into()));
     }
     let membership = postcard::to_allocvec(founders).map_err(|e| OpenError::Mismatch(format!("encode membership: {e}")))?;
     let (index, term) = store.refound(&Refound { membership: membership.into(), ..options })?;

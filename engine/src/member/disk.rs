@@ -163,7 +163,7 @@ impl<I: Io> MemberCore<I> {
             self.disk.asked.clear();
             self.disk.handover_at = Time(0);
         } else {
-            tracing::info!("the disk of the data directory takes writes again");
+            tracing::info!("the disk of the data directory accepts writes again");
         }
     }
 

@@ -259,7 +259,7 @@ impl<I: Io> Driver<I> {
                 if let Err(TrySendError::Full(_)) = self.transport.outgoing.try_send((to, msg)) {
                     self.dropped += 1;
                     if self.dropped.is_power_of_two() {
-                        tracing::warn!(dropped = self.dropped, "member: the way to the peers is congested");
+                        tracing::warn!(dropped = self.dropped, "the send queue to the peers is full");
                     }
                 }
             }
@@ -270,10 +270,10 @@ impl<I: Io> Driver<I> {
             }
             MemberOutput::RoleChanged(change) => {
                 let leader = change.leader.map(|l| format!("{:016x}", l.0));
-                tracing::info!(role = ?change.role, term = change.term.0, leader, "member: role");
+                tracing::info!(role = ?change.role, term = change.term.0, leader, "member: role changed");
             }
             MemberOutput::MembershipChanged(members) => {
-                tracing::info!(voters = members.voters.len(), learners = members.learners.len(), "member: membership");
+                tracing::info!(voters = members.voters.len(), learners = members.learners.len(), "member: membership changed");
                 self.shown = None;
             }
             MemberOutput::Job(job) => self.spawn(job),
@@ -536,7 +536,7 @@ impl<I: Io> Driver<I> {
         if result.is_ok() {
             let store = self.core.store().clone();
             if let Ok(Err(e)) = task::blocking(move || store.checkpoint()).await {
-                tracing::warn!(error = %e, "member: last checkpoint; the next start replays the log");
+                tracing::warn!(error = %e, "the final checkpoint failed; the next start replays the log");
             }
         }
         self.inbox.status.send_modify(|s| {

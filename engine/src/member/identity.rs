@@ -147,7 +147,7 @@ impl Identity {
         if found != expected {
             return Err(format!("checksum {found:08x}, expected {expected:08x}"));
         }
-        let body = head.strip_prefix(MAGIC).ok_or("no identity file (magic)")?;
+        let body = head.strip_prefix(MAGIC).ok_or("not an identity file (wrong magic number)")?;
         let (length, body) = body.split_first_chunk::<4>().ok_or("no length")?;
         if u32::from_le_bytes(*length) as usize != body.len() {
             return Err(format!("length {}, found {}", u32::from_le_bytes(*length), body.len()));

@@ -43,13 +43,13 @@ pub enum OpenError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Log and store do not fit together.
-    #[error("log and store do not fit together: {0}; remove this member's data and let it join again")]
+    #[error("the log and the store are inconsistent: {0}; remove this member's data and let it join again")]
     Mismatch(String),
     /// Only a member can go on alone.
-    #[error("the member has been permanently removed from the cluster, as its own log says; it cannot start a new one")]
+    #[error("the member has been permanently removed from the cluster, according to its log; it cannot start a new cluster")]
     NotAMember,
     /// Consensus refuses what was found.
-    #[error("log and store do not fit together: {0}; remove this member's data and let it join again")]
+    #[error("the log and the store are inconsistent: {0}; remove this member's data and let it join again")]
     Raft(#[from] InitialError),
 }
 
@@ -109,7 +109,7 @@ fn classify(group: Option<&RecoveredGroup>, store: SnapshotMark) -> Case {
 pub(super) fn open<I: Io>(config: &MemberConfig, start: Start, io: I, store: &Store) -> Result<Opened<I>, OpenError> {
     let (mut wal, mut recovered) = Wal::recover(io, config.wal.clone())?;
     if let Some(torn) = &recovered.torn_tail {
-        tracing::info!(file = torn.file, offset = torn.offset, "log: cut off a write that a crash interrupted");
+        tracing::info!(file = torn.file, offset = torn.offset, "discarded a log write that a crash had interrupted");
     }
     let group = recovered.groups.remove(&GROUP);
     let (index, term) = store.applied();

@@ -134,7 +134,7 @@ impl<I: Io> MemberCore<I> {
         let source = Some(Box::new(ChunkSource { reader, ahead: None }));
         let transfer = self.transfers.next_transfer;
         self.transfers.next_transfer = transfer.wrapping_add(1);
-        tracing::info!(to = %format_args!("{:016x}", to.0), index = meta.index.0, "snapshot: start to send");
+        tracing::info!(to = %format_args!("{:016x}", to.0), index = meta.index.0, "snapshot: sending");
         let window = VecDeque::new();
         let term = self.raft.term();
         let sending = Sending { transfer, term, source, meta, window, next: 0, progress_at: now, sent_at: now };
@@ -276,7 +276,7 @@ impl<I: Io> MemberCore<I> {
                 self.acknowledge(from, transfer, SnapshotProgress::Received(spooled));
             }
             (Some(_), Err(e)) => {
-                tracing::warn!(error = %e, "snapshot: spool");
+                tracing::warn!(error = %e, "cannot save the received snapshot");
                 self.transfers.receiving = None;
                 self.acknowledge(from, transfer, SnapshotProgress::Refused);
             }
@@ -308,7 +308,7 @@ impl<I: Io> MemberCore<I> {
                 return Err(format!("snapshot of entry {} in term {} restored entry {index} in term {term}", meta.index, meta.term));
             }
             Err(e @ (StoreError::SnapshotRefused { .. } | StoreError::Restoring)) => {
-                tracing::warn!(error = %e, "snapshot: restore");
+                tracing::warn!(error = %e, "cannot restore the received snapshot");
                 self.acknowledge(from, transfer, SnapshotProgress::Refused);
                 return Ok(());
             }

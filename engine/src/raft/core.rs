@@ -169,7 +169,7 @@ impl RaftCore {
     /// # Errors
     /// The parts of `initial` do not fit together.
     pub fn new(config: RaftConfig, initial: Initial, now: Time, seed: u64) -> Result<Self, InitialError> {
-        assert!(config.id != NodeId(0), "0 is nobody's id");
+        assert!(config.id != NodeId(0), "0 is not a valid member ID");
         let hard = initial.hard_state;
         // A snapshot may have become durable before the term that it came in.
         let term = hard.term.max(initial.snapshot.term);
@@ -252,7 +252,7 @@ impl RaftCore {
 
     /// The write number `seq`, and all before it, are durable.
     pub fn on_persisted(&mut self, now: Time, seq: u64) {
-        assert!(seq <= self.writes.issued, "write {seq} was never given out");
+        assert!(seq <= self.writes.issued, "write {seq} was never issued");
         self.now = now;
         self.writes.persisted = self.writes.persisted.max(seq);
         self.log.persisted(self.writes.persisted);

@@ -62,7 +62,7 @@ pub enum ConfError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum InitialError {
     /// The entries do not follow each other or the snapshot.
-    #[error("log entry {found} stands where {expected} belongs")]
+    #[error("found log entry {found}, expected {expected}")]
     Gap {
         /// The index that should come next.
         expected: Index,

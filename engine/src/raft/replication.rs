@@ -97,7 +97,7 @@ fn check_append(term: Term, prev: Index, prev_term: Term, entries: &[Entry]) -> 
 impl RaftCore {
     pub(super) fn on_append_ok(&mut self, from: NodeId, matched: Index) {
         if matched > self.log.last() {
-            return self.ignore("acknowledgement of what was never sent");
+            return self.ignore("acknowledgement of entries that were never sent");
         }
         let (base, now) = (self.log.base(), self.now);
         let Some(peer) = self.peer(from) else { return };
@@ -113,7 +113,7 @@ impl RaftCore {
 
     pub(super) fn on_append_refused(&mut self, from: NodeId, prev: Index, hint: Index, hint_term: Term) {
         if prev == Index(0) {
-            return self.ignore("refusal of the empty log");
+            return self.ignore("rejection of an append at index 0");
         }
         let agreed = self.log.find(hint.min(Index(prev.0 - 1)), hint_term);
         let now = self.now;

@@ -15,7 +15,7 @@ impl RaftCore {
             return self.ignore("impossible sender or term");
         }
         if self.is_stranger(from, &msg.body) {
-            return self.ignore("answer from a stranger");
+            return self.ignore("response from an unknown member");
         }
         if self.is_unwanted_campaign(now, &msg) {
             return self.ignore("campaign while the leader is alive");

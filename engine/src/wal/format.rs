@@ -215,7 +215,7 @@ pub fn decode_records(payload: &[u8]) -> Result<Vec<(GroupId, Record)>, (usize, 
     let mut records = Vec::new();
     let mut at = 0;
     while at < payload.len() {
-        let header = payload.get(at..at + RECORD_HEADER_BYTES).ok_or((at, "a cut record header"))?;
+        let header = payload.get(at..at + RECORD_HEADER_BYTES).ok_or((at, "a truncated record header"))?;
         let from = at + RECORD_HEADER_BYTES;
         let data = payload.get(from..from + u32_at(header, 4) as usize).ok_or((at, "a record longer than its batch"))?;
         let (group, term, index) = (GroupId(u64_at(header, 8)), Term(u64_at(header, 16)), Index(u64_at(header, 24)));

@@ -162,7 +162,7 @@ impl<I: Io> Wal<I> {
         let mut bytes = self.queued_bytes();
         for entry in batch.entries {
             if entry_bytes(&entry.data) as u64 > record_bytes_max {
-                let what = format!("entry {} has {} bytes; a segment takes {record_bytes_max}", entry.index, entry.data.len());
+                let what = format!("entry {} has {} bytes; the limit is {record_bytes_max}", entry.index, entry.data.len());
                 return Err(WalError::Rejected { group, what });
             }
             bytes += entry_bytes(&entry.data);
@@ -253,7 +253,7 @@ impl<I: Io> Wal<I> {
             return Err(e.clone());
         }
         self.run().inspect_err(|e| {
-            tracing::error!(error = %e, "the log stops here");
+            tracing::error!(error = %e, "the log has failed and accepts no more writes");
             self.latched = Some(e.clone());
         })?;
         Ok(self.durable)
@@ -327,7 +327,7 @@ impl<I: Io> Wal<I> {
         let Batch { segment, offset, mut buf, last, floor, .. } = batch;
         let payload = &buf.as_slice()[BATCH_HEADER_BYTES..];
         let header = BatchHeader {
-            payload_bytes: u32::try_from(payload.len()).map_err(|_| WalError::Config("a batch beyond 4 GiB".into()))?,
+            payload_bytes: u32::try_from(payload.len()).map_err(|_| WalError::Config("a batch is larger than 4 GiB".into()))?,
             segment,
             number: self.next_number,
             previous: self.chain,

@@ -41,7 +41,7 @@ impl<I: Io> Wal<I> {
 fn check(config: &WalConfig) -> Result<(), WalError> {
     let WalConfig { segment_bytes, batches_in_flight_max, .. } = config;
     if *segment_bytes < SEGMENT_BYTES_MIN || segment_bytes % BLOCK_BYTES as u64 != 0 {
-        return Err(WalError::Config(format!("segment_bytes {segment_bytes}: a multiple of {BLOCK_BYTES}, at least {SEGMENT_BYTES_MIN}")));
+        return Err(WalError::Config(format!("segment_bytes {segment_bytes}: must be a multiple of {BLOCK_BYTES}, at least {SEGMENT_BYTES_MIN}")));
     }
     if !(1..=IN_FLIGHT_MAX).contains(batches_in_flight_max) {
         return Err(WalError::Config(format!("batches_in_flight_max {batches_in_flight_max}: 1 to {IN_FLIGHT_MAX}")));
@@ -177,7 +177,7 @@ impl Scan {
         if !later.is_empty() {
             // The chain cannot go on behind a segment that it does not enter.
             let name = segment_name(segment.number);
-            return Err(damaged(&name, SEGMENT_HEADER_BYTES, "nothing behind the end of the log", "batches that follow"));
+            return Err(damaged(&name, SEGMENT_HEADER_BYTES, "no data after the end of the log", "more batches"));
         }
         self.end = Some(segment);
         self.end_offset = at;
@@ -223,7 +223,7 @@ impl Scan {
             EndCase::Torn => self.torn = true,
             EndCase::Broken => {
                 let expected = format!("batch {n}, following hash {:016x}", self.chain);
-                return Err(damaged(&name, self.end_offset, &expected, "a batch that does not follow"));
+                return Err(damaged(&name, self.end_offset, &expected, "a batch out of sequence"));
             }
             EndCase::Damaged => {
                 let found = format!("{here:?}, although the batch in {} at byte {} says that it was durable", segment_name(at.0), at.1);
@@ -282,7 +282,7 @@ impl Scan {
                 file = name,
                 offset = self.end_offset,
                 batch = self.last_number + 1,
-                "cut a torn tail off; nothing in it was acknowledged, unless something else than a crash has damaged it"
+                "truncated the log's torn tail; if a crash caused it, no acknowledged write is lost"
             );
             torn_tail = Some(TornTail { file: name, offset: self.end_offset as u64, batch: self.last_number + 1 });
         }

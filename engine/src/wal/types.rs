@@ -98,10 +98,10 @@ pub struct TornTail {
 /// What to do about a segment file that is not as long as it was made.
 const fn length_advice(longer: bool) -> &'static str {
     if longer {
-        "something was added to it. Take that away (truncate -s, to the second number) and start again"
+        "data was appended to it. Restore its original size (truncate -s) and start again"
     } else {
-        "its end is missing, and acknowledged entries may be with it. Bring the whole file back, or remove this member's data and rebuild this \
-         node from its peers, or from a snapshot if it has none"
+        "its end is missing, so acknowledged entries may be lost. Restore the whole file, or remove this member's data and rebuild \
+         this node from its peers, or from a snapshot if it has none"
     }
 }
 
@@ -132,7 +132,7 @@ pub enum WalError {
         found: String,
     },
     /// A segment file is longer or shorter than it was made.
-    #[error("log segment {file} has {bytes} bytes, and was made with {made}: {}", length_advice(*.bytes > *.made))]
+    #[error("log segment {file} has {bytes} bytes, but was created with {made}: {}", length_advice(*.bytes > *.made))]
     Length {
         /// The segment file.
         file: String,

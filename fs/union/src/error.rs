@@ -23,17 +23,18 @@ pub enum UnionError {
     #[error("branch {branch} is in use by {user}: close it first")]
     Busy { branch: String, user: String },
     #[error(
-        "branch {branch} is needed: of {files} files not all was copied up from it, {example} among them; complete them first \
+        "branch {branch} is needed: {files} files are only partly copied up from it, including {example}; complete them first \
          (brickraft union complete DIR), or remove them"
     )]
     Needed { branch: String, files: usize, example: String },
-    #[error("lazy-cpup and layout=overlay exclude each other: overlayfs would take the sparse copies for whole files")]
+    #[error("lazy-cpup and layout=overlay exclude each other: overlayfs would treat partial copies as complete files")]
     LazyOverlay,
-    #[error("lazy-cpup and volatile exclude each other: what a copy has already must be known after a crash")]
+    #[error("lazy-cpup and volatile exclude each other: the record of copied blocks must survive a crash")]
     LazyVolatile,
     #[error(
-        "branch {branch} was written to with the option volatile by a union that did not end in order, or still runs: files in it may be half \
-         there. Begin with an empty branch, or, if the machine has not crashed since, take it as it is: rmdir {branch}/.wh..wh.volatile"
+        "branch {branch} was written to with the option volatile by a union that is still running or was not unmounted cleanly, so its \
+         files may be incomplete. Use an empty branch or, if the machine has not crashed since, remove the marker: rmdir \
+         {branch}/.wh..wh.volatile"
     )]
     Volatile { branch: String },
     #[error("{0} is not supported yet")]

@@ -189,7 +189,7 @@ impl Union {
             && stat.kind == FileKind::File
             && slot.branch.list_xattr(at)?.iter().any(|n| self.overlay_word(n) == Some(b"metacopy"))
         {
-            tracing::error!(branch = slot.source.label(), name = %String::from_utf8_lossy(name), "an overlayfs metacopy file: its data lies elsewhere, which is not supported yet");
+            tracing::error!(branch = slot.source.label(), name = %String::from_utf8_lossy(name), "overlayfs metacopy files are not supported yet");
             return Err(Errno::EOPNOTSUPP);
         }
         let carried = if layer.marks.impure { self.numbers.carried(&*slot.branch, at, stat.ino, stat.id)? } else { None };
@@ -265,7 +265,7 @@ fn redirect(slot: &Slot, path: Vec<u8>) -> Vec<u8> {
     if is_place && (path.starts_with(b"/") || !names.contains(&b'/')) {
         return path;
     }
-    tracing::warn!(branch = slot.source.label(), redirect = %String::from_utf8_lossy(&path), "a directory is redirected to what is no directory of the branches");
+    tracing::warn!(branch = slot.source.label(), redirect = %String::from_utf8_lossy(&path), "a directory has an invalid redirect target");
     b"/".to_vec()
 }
 

@@ -112,7 +112,7 @@ impl Slot {
     pub(super) fn watch(&self, dir: &Handle, id: ObjectId) -> (Option<Arc<Watched>>, bool) {
         let Some(watcher) = self.watcher.get() else { return (None, false) };
         let Some(open) = self.branch.descriptor(dir) else {
-            watcher.cannot(&format_args!("{} is no directory of this machine", self.source.label()));
+            watcher.cannot(&format_args!("{} is not a local directory", self.source.label()));
             return (None, false);
         };
         watcher.add(&open, id).map_or((None, false), |(watched, fresh)| (Some(watched), fresh))
@@ -146,7 +146,7 @@ impl Slot {
 
     /// From now on all files are made by name.
     pub(super) fn make_by_name(&self, why: Errno) {
-        tracing::info!(branch = self.source.label(), %why, "a file that was made without a name could not be given one; copies are made by name from now on");
+        tracing::info!(branch = self.source.label(), %why, "cannot link an O_TMPFILE file; copy-up uses named temporary files from now on");
         self.named_only.store(true, Ordering::Relaxed);
     }
 
@@ -194,10 +194,10 @@ impl Slot {
     /// Why the branch cannot be written to, and what to do.
     fn unwritable(&self, why: Errno) -> UnionError {
         let advice = match why {
-            Errno::EPERM | Errno::EACCES if !rustix::process::geteuid().is_root() => ". Only root can mount it so",
+            Errno::EPERM | Errno::EACCES if !rustix::process::geteuid().is_root() => ". Only root can mount it writable",
             // Another union does.
-            Errno::EPERM => ". Its file system takes no new names, or none that begin with .wh.: give it as =ro",
-            Errno::EROFS => ": give it as =ro",
+            Errno::EPERM => ". Its file system refuses new files, or names that begin with .wh.: add it with =ro",
+            Errno::EROFS => ": add it with =ro",
             _ => "",
         };
         UnionError::Unwritable { branch: self.source.label(), why, advice }
@@ -208,7 +208,7 @@ impl Slot {
         match self.branch.stat(At::Name(&self.root, VOLATILE)) {
             Ok(_) => Err(UnionError::Volatile { branch: self.source.label() }),
             Err(Errno::ENOENT) => Ok(()),
-            Err(e) => Err(self.failed("look for the mark of volatile")(e)),
+            Err(e) => Err(self.failed("look up the volatile marker")(e)),
         }
     }
 
@@ -221,7 +221,7 @@ impl Slot {
             let synced = self.branch.fsync(&self.root, false);
             synced.inspect_err(|_| leftovers(self.branch.rmdir(&self.root, VOLATILE)))
         });
-        marked.map_err(self.failed("leave the mark of volatile"))
+        marked.map_err(self.failed("create the volatile marker"))
     }
 
     /// Makes what was written durable, and takes the mark away.
@@ -232,7 +232,7 @@ impl Slot {
             .and_then(|()| self.branch.rmdir(&self.root, VOLATILE))
             .and_then(|()| self.branch.fsync(&self.root, false));
         if let Err(e) = ended {
-            tracing::error!(branch = self.source.label(), %e, "what was written with volatile is not certain to be on the disk; the branch keeps its mark");
+            tracing::error!(branch = self.source.label(), %e, "cannot sync the volatile branch; its files may be incomplete, so it keeps its marker");
         }
     }
 

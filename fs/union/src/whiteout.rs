@@ -155,7 +155,7 @@ pub(super) fn keeping_times<T>(slot: &Slot, dir: &Handle, change: impl FnOnce() 
     let done = change()?;
     let set = SetAttr { atime: Some(before.atime), mtime: Some(before.mtime), ..SetAttr::default() };
     if let Err(e) = slot.branch.set_attr(At::Open(dir), &set) {
-        tracing::debug!(error = %e, "the times of a directory could not be put back");
+        tracing::debug!(error = %e, "cannot restore a directory's timestamps");
     }
     Ok(done)
 }
@@ -163,6 +163,6 @@ pub(super) fn keeping_times<T>(slot: &Slot, dir: &Handle, change: impl FnOnce() 
 /// What could not be swept now is swept at the next mount.
 pub(super) fn leftovers(swept: Res<()>) {
     if let Err(e) = swept {
-        tracing::warn!(error = %e, "something stays in the work directory until the next mount");
+        tracing::warn!(error = %e, "cannot clean the work directory; the next mount will retry");
     }
 }

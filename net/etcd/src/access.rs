@@ -105,8 +105,7 @@ where
             }
             Self::Refused(host) => {
                 let text = format!(
-                    "The server was asked for as {host:?}, which is none of the names that it goes by.\n\
-                     Add the name to its --host-whitelist, or use TLS.\n"
+                    "The host name {host:?} is not allowed on this server.\nAdd the name to its --host-whitelist, or use TLS.\n"
                 );
                 let page = pages::response(StatusCode::MISDIRECTED_REQUEST, "text/plain; charset=utf-8", text);
                 Poll::Ready(Ok(page.map(Reply::Other)))

@@ -302,7 +302,7 @@ impl Client {
         match left {
             Some(0) => Ok(bytes),
             left => {
-                let why = format!("the snapshot breaks off after {bytes} bytes, {} are missing", left.unwrap_or(0));
+                let why = format!("the snapshot is truncated after {bytes} bytes; {} are missing", left.unwrap_or(0));
                 Err(io::Error::new(io::ErrorKind::UnexpectedEof, why).into())
             }
         }

@@ -75,7 +75,7 @@ impl Caller {
     pub(super) async fn run_txn(&self, txn: TxnRequest) -> Result<(bool, Vec<OpResponse>, Revision), ApiError> {
         match self.propose(Command::Txn(Keyspace::User, txn)).await? {
             (CommandResponse::Op(OpResponse::Txn { succeeded, responses }), revision) => Ok((succeeded, responses, revision)),
-            _ => Err(ApiError::Internal("no transaction's answer")),
+            _ => Err(ApiError::Internal("unexpected response to a transaction")),
         }
     }
 
@@ -104,7 +104,7 @@ impl Caller {
         let mut contender = Contender { key, prefix, created: revision, lease, value, new };
         if !new {
             let Some(OpResponse::Range(mut range)) = responses.pop() else {
-                return Err(ApiError::Internal("no range's answer"));
+                return Err(ApiError::Internal("unexpected response to a range request"));
             };
             let known = range.kvs.pop().ok_or(ApiError::Internal("a key that exists was not found"))?;
             contender.created = known.create_revision;
@@ -189,7 +189,7 @@ impl Caller {
             && (failed || unheard)
             && let Err(e) = self.withdraw(&key, created).await
         {
-            tracing::warn!(key = ?key, error = %e, "take back the key of a contender that is gone; its lease will");
+            tracing::warn!(key = ?key, error = %e, "cannot delete the key of a disconnected waiter; it will expire with its lease");
         }
     }
 

@@ -18,7 +18,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-const MISMATCH: ApiError = ApiError::Internal("the answer does not fit the request");
+const MISMATCH: ApiError = ApiError::Internal("the response does not match the request");
 
 impl Caller {
     pub(super) async fn kv_range(self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
@@ -109,7 +109,7 @@ impl Caller {
                 (pages, page)
             });
             let Ok((next, page)) = read.await else {
-                return answers.send(Err(ApiError::Internal("a read was given up").into())).await;
+                return answers.send(Err(ApiError::Internal("the read was cancelled").into())).await;
             };
             pages = next;
             let RangePage { kvs, end } = match page.map_err(MemberError::from) {

@@ -102,7 +102,7 @@ impl Caller {
         let alarm = Alarm { member: NodeId(member), kind };
         match self.propose(Command::Alarm { activate, alarm }).await? {
             (CommandResponse::Alarms(alarms), _) => Ok(alarms.into_iter().map(alarm_member).collect()),
-            _ => Err(ApiError::Internal("an answer that does not fit the request")),
+            _ => Err(ApiError::Internal("the response does not match the request")),
         }
     }
 }
@@ -204,7 +204,7 @@ impl Maintenance for Api {
         }
         let store = self.handle().store().clone();
         let done = tokio::task::spawn_blocking(move || store.defragment()).await;
-        let done = done.map_err(|_| ApiError::Internal("defragmentation was given up"))?;
+        let done = done.map_err(|_| ApiError::Internal("defragmentation was cancelled"))?;
         done.map_err(MemberError::from).map_err(ApiError::from)?;
         // etcd's answer has no header, and clients' tests know that.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
@@ -215,7 +215,7 @@ impl Maintenance for Api {
         // etcd hashes its file, which differs between members. Here it is what they agree on.
         let store = self.handle().store().clone();
         let hashed = tokio::task::spawn_blocking(move || store.hash_all()).await;
-        let hashed = hashed.map_err(|_| ApiError::Internal("hashing was given up"))?;
+        let hashed = hashed.map_err(|_| ApiError::Internal("hashing was cancelled"))?;
         let hash = hashed.map_err(MemberError::from).map_err(ApiError::from)?;
         Ok(Response::new(pb::HashResponse { header: Some(self.header_now()), hash }))
     }
@@ -225,7 +225,7 @@ impl Maintenance for Api {
         let revision = convert::revision(request.into_inner().revision);
         let store = self.handle().store().clone();
         let hashed = tokio::task::spawn_blocking(move || store.hash_kv(Keyspace::User, revision)).await;
-        let hashed = hashed.map_err(|_| ApiError::Internal("hashing was given up"))?;
+        let hashed = hashed.map_err(|_| ApiError::Internal("hashing was cancelled"))?;
         let (hash, compact_revision, hash_revision) = hashed.map_err(MemberError::from).map_err(ApiError::from)?;
         Ok(Response::new(pb::HashKvResponse {
             header: Some(self.header_now()),

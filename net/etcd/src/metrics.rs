@@ -256,15 +256,15 @@ pub(super) fn page(api: &Api) -> String {
     watches(&mut page, metrics);
     page.histogram(
         "etcd_disk_wal_fsync_duration_seconds",
-        "From handing a batch to the log until it is durable.",
+        "Time to make a batch of log entries durable.",
         metrics.member.log_write.view(),
     );
     page.histogram(
         "etcd_disk_backend_commit_duration_seconds",
-        "Until the disk has some MiB of a checkpoint of the store; it holds no request up.",
+        "Time to sync one part of a store checkpoint. Requests do not wait for it.",
         api.handle().store().syncs(),
     );
-    page.histogram("brickraft_checkpoint_duration_seconds", "Whole checkpoints of the store.", metrics.member.checkpoint.view());
+    page.histogram("brickraft_checkpoint_duration_seconds", "Duration of store checkpoints.", metrics.member.checkpoint.view());
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     // A gauge in etcd as well.
     page.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log.", load(&metrics.member.log_bytes));
@@ -287,14 +287,14 @@ fn server(page: &mut Page, api: &Api, metrics: &Metrics) {
     // The status is shown when something else changes in it.
     let committed = load(&metrics.member.committed).max(status.committed.0);
     let applied = load(&metrics.member.applied).max(status.applied.0);
-    page.gauge("etcd_server_proposals_committed_total", "The log's index up to which it is committed.", committed);
-    page.gauge("etcd_server_proposals_applied_total", "The log's index up to which it is applied.", applied);
-    page.gauge("etcd_server_proposals_pending", "Proposals of this member's clients without an outcome.", load(&metrics.proposals_pending));
-    page.counter("etcd_server_proposals_failed_total", "Proposals that failed or ran out of time.", load(&metrics.proposals_failed));
+    page.gauge("etcd_server_proposals_committed_total", "Index of the last committed log entry.", committed);
+    page.gauge("etcd_server_proposals_applied_total", "Index of the last applied log entry.", applied);
+    page.gauge("etcd_server_proposals_pending", "Pending proposals of this member's clients.", load(&metrics.proposals_pending));
+    page.counter("etcd_server_proposals_failed_total", "Proposals that failed or timed out.", load(&metrics.proposals_failed));
     let figures = &metrics.member;
     page.counter(
         "etcd_server_learner_promote_successes",
-        "Learners made voters while this member leads.",
+        "Learners promoted while this member leads.",
         load(&figures.learners_promoted),
     );
     page.counter(
@@ -302,19 +302,19 @@ fn server(page: &mut Page, api: &Api, metrics: &Metrics) {
         "Heartbeats that were sent more than an interval late, as the leader.",
         load(&figures.late_heartbeats),
     );
-    page.counter("etcd_server_slow_apply_total", "Entries applied in a turn of more than 100 ms.", load(&figures.slow_applies));
-    page.counter("etcd_server_slow_read_indexes_total", "Linearizable reads that ran out of time.", load(&figures.reads_late));
+    page.counter("etcd_server_slow_apply_total", "Entries applied in a batch that took more than 100 ms.", load(&figures.slow_applies));
+    page.counter("etcd_server_slow_read_indexes_total", "Linearizable reads that timed out.", load(&figures.reads_late));
     page.counter("etcd_server_read_indexes_failed_total", "Linearizable reads that failed otherwise.", load(&figures.reads_failed));
-    page.counter("etcd_server_health_success", "Looks at /health that found it well.", load(&metrics.health_successes));
-    page.counter("etcd_server_health_failures", "Looks at /health that did not.", load(&metrics.health_failures));
+    page.counter("etcd_server_health_success", "Successful /health checks.", load(&metrics.health_successes));
+    page.counter("etcd_server_health_failures", "Failed /health checks.", load(&metrics.health_failures));
     checks(page, metrics);
     // 0 would be a quota that is always exceeded, for those who compare.
     let quota = Some(api.settings().quota_bytes).filter(|quota| *quota > 0).map_or(f64::INFINITY, |quota| quota as f64);
-    page.gauge("etcd_server_quota_backend_bytes", "What the store may use; +Inf without a limit.", quota);
+    page.gauge("etcd_server_quota_backend_bytes", "The store's quota in bytes; +Inf without a limit.", quota);
     let mut info = |name, help, label, value: &str| page.gauges(name, help, [(labels(&[(label, value)]), 1)]);
     info("etcd_server_id", "This member's id, in hexadecimal.", "server_id", &hex(status.id));
-    info("etcd_server_version", "The version of etcd that the API is equal to.", "server_version", &api.settings().version);
-    info("etcd_cluster_version", "The same, without the patch level.", "cluster_version", api.settings().minor_version());
+    info("etcd_server_version", "The etcd version whose API is implemented.", "server_version", &api.settings().version);
+    info("etcd_cluster_version", "The etcd version without its patch level.", "cluster_version", api.settings().minor_version());
 }
 
 fn hex(id: NodeId) -> String {
@@ -327,7 +327,7 @@ fn checks(page: &mut Page, metrics: &Metrics) {
         return;
     }
     let last = checks.iter().map(|((page, name), counts)| (labels(&[("name", name), ("type", page)]), counts.well));
-    page.gauges("etcd_server_healthcheck", "The last outcome of each check of /livez and /readyz. 1 is well, 0 is not.", last);
+    page.gauges("etcd_server_healthcheck", "The last outcome of each check of /livez and /readyz. 1 is success, 0 is failure.", last);
     let all = checks.iter().flat_map(|((page, name), counts)| {
         let with = |status| labels(&[("name", name), ("status", status), ("type", page)]);
         [(with("success"), counts.successes), (with("error"), counts.errors)]
@@ -338,14 +338,14 @@ fn checks(page: &mut Page, metrics: &Metrics) {
 fn store(page: &mut Page, api: &Api) {
     let store = api.handle().store();
     let sizes = store.sizes();
-    page.gauge("etcd_mvcc_db_total_size_in_bytes", "The store's file.", sizes.file_bytes);
-    page.gauge("etcd_debugging_mvcc_db_total_size_in_bytes", "The store's file.", sizes.file_bytes);
-    page.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The part of the store's file that is in use.", sizes.in_use_bytes);
+    page.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store in bytes.", sizes.file_bytes);
+    page.gauge("etcd_debugging_mvcc_db_total_size_in_bytes", "Size of the store in bytes.", sizes.file_bytes);
+    page.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the store that are in use.", sizes.in_use_bytes);
     let tally = store.tally();
     for (what, help, count) in [
         ("put", "Puts applied.", tally.puts),
-        ("delete", "Requests to delete applied, and keys that went with their lease.", tally.deletes),
-        ("range", "Ranges read, comparisons of transactions among them.", tally.ranges),
+        ("delete", "Delete requests applied, and keys deleted with their lease.", tally.deletes),
+        ("range", "Ranges read, including comparisons in transactions.", tally.ranges),
         ("txn", "Transactions of more than one operation.", tally.txns),
     ] {
         page.counter(&format!("etcd_mvcc_{what}_total"), help, count);
@@ -355,12 +355,12 @@ fn store(page: &mut Page, api: &Api) {
     page.gauge("etcd_mvcc_db_open_read_transactions", "Checkpoints of the store that are open for reading.", store.open_reads());
     page.gauge("etcd_debugging_auth_revision", "The revision of users and roles.", store.auth().revision());
     page.counter("etcd_debugging_lease_granted_total", "Leases granted.", tally.leases_granted);
-    page.counter("etcd_debugging_lease_revoked_total", "Leases revoked, or run out.", tally.leases_revoked);
+    page.counter("etcd_debugging_lease_revoked_total", "Leases revoked or expired.", tally.leases_revoked);
     let member = &api.settings().metrics.member;
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     page.counter("etcd_debugging_lease_renewed_total", "Leases renewed while this member leads.", load(&member.leases_renewed));
-    page.counter("etcd_debugging_server_lease_expired_total", "Leases that ran out while this member leads.", load(&member.leases_expired));
-    page.histogram("etcd_debugging_lease_ttl_total", "What leases were granted for, in seconds.", member.lease_ttls.0.view());
+    page.counter("etcd_debugging_server_lease_expired_total", "Leases that expired while this member leads.", load(&member.leases_expired));
+    page.histogram("etcd_debugging_lease_ttl_total", "TTLs of granted leases, in seconds.", member.lease_ttls.0.view());
     page.gauge("etcd_debugging_mvcc_current_revision", "The current revision.", store.revision(Keyspace::User).0);
     page.gauge("etcd_debugging_mvcc_keys_total", "Keys.", store.user_keys());
     page.gauge("etcd_debugging_mvcc_compact_revision", "The revision of the last compaction.", store.compact_revision(Keyspace::User).0);
@@ -372,8 +372,8 @@ fn watches(page: &mut Page, metrics: &Metrics) {
     page.gauge("etcd_debugging_mvcc_watch_stream_total", "Open Watch streams.", load(&metrics.watch_streams));
     page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", load(&member.watchers));
     page.gauge("etcd_debugging_mvcc_slow_watcher_total", "Watchers that lag behind.", load(&member.slow_watchers));
-    page.gauge("etcd_debugging_mvcc_pending_events_total", "Events that wait for room on their streams.", load(&member.pending_events));
-    page.counter("etcd_debugging_mvcc_events_total", "Events given to Watch streams.", load(&metrics.watch_events));
+    page.gauge("etcd_debugging_mvcc_pending_events_total", "Events waiting to be sent.", load(&member.pending_events));
+    page.counter("etcd_debugging_mvcc_events_total", "Events sent to Watch streams.", load(&metrics.watch_events));
 }
 
 fn peers(page: &mut Page, api: &Api, metrics: &Metrics) {
@@ -393,13 +393,13 @@ fn peers(page: &mut Page, api: &Api, metrics: &Metrics) {
     let lost = peers.iter().map(|(id, peer)| (pair(id), load(&peer.disconnections)));
     page.counters("etcd_network_disconnected_peers_total", "Connections to peers that were lost.", lost);
     let active = peers.iter().map(|(id, peer)| (pair(id), peer.connected.load(Ordering::Relaxed)));
-    page.gauges("etcd_network_active_peers", "Whether the connection to a peer stands.", active);
+    page.gauges("etcd_network_active_peers", "Whether the connection to a peer is open.", active);
     let mut round_trips = metrics.member.round_trips.views();
     round_trips.retain(|(id, _)| peers.iter().any(|(peer, _)| peer == id));
     if !round_trips.is_empty() {
         page.histograms(
             "etcd_network_peer_round_trip_time_seconds",
-            "From a heartbeat to its answer, measured while this member leads.",
+            "Round-trip time of heartbeats, measured while this member leads.",
             round_trips.into_iter().map(|(id, view)| (vec![("To", hex(id))], view)),
         );
     }
@@ -410,12 +410,12 @@ fn calls(page: &mut Page, metrics: &Metrics) {
     let mut methods: Vec<&Arc<Method>> = metrics.methods.values().collect();
     methods.sort_by_key(|m| (m.service, m.name));
     let of = |m: &Method| labels(&[("grpc_method", m.name), ("grpc_service", m.service), ("grpc_type", m.kind)]);
-    page.counters("grpc_server_started_total", "Calls begun on the server.", methods.iter().map(|m| (of(m), load(&m.started))));
+    page.counters("grpc_server_started_total", "Calls started on the server.", methods.iter().map(|m| (of(m), load(&m.started))));
     let times = methods.iter().map(|m| (of(m), m.handling.view())).filter(|(_, view)| view.count > 0);
-    page.histograms("grpc_server_handling_seconds", "From a call's beginning to its end. What was never called is left out.", times);
+    page.histograms("grpc_server_handling_seconds", "Duration of calls. Methods that were never called are omitted.", times);
     let failures = [(StreamApi::Watch, "watch"), (StreamApi::LeaseKeepAlive, "lease-keepalive")]
         .map(|(api, name)| (labels(&[("API", name), ("Type", "receive")]), load(&metrics.stream_failures[api as usize])));
-    page.counters("etcd_network_server_stream_failures_total", "Streams that clients broke off.", failures);
+    page.counters("etcd_network_server_stream_failures_total", "Streams that clients aborted.", failures);
     page.counters("grpc_server_msg_received_total", "Messages received from clients.", methods.iter().map(|m| (of(m), m.messages().0)));
     page.counters("grpc_server_msg_sent_total", "Messages sent to clients.", methods.iter().map(|m| (of(m), m.messages().1)));
     let handled = methods.iter().flat_map(|m| {
@@ -423,5 +423,5 @@ fn calls(page: &mut Page, metrics: &Metrics) {
         let shown = CODES.into_iter().zip(m.handled.iter().map(load)).filter(|(code, count)| *count > 0 || *code == "OK");
         shown.map(move |(code, count)| ([labels(&[("grpc_code", code)]), of(m)].concat(), count))
     });
-    page.counters("grpc_server_handled_total", "Calls completed on the server, whatever came of them.", handled);
+    page.counters("grpc_server_handled_total", "Calls completed on the server, successfully or not.", handled);
 }

@@ -104,7 +104,7 @@ pub async fn serve_with(port: impl Into<Port>, handle: MemberHandle, settings: S
                 tokio::spawn(async move {
                     let _place = place;
                     if let Err(e) = streams.run(connection).await {
-                        tracing::debug!(%e, "client connection");
+                        tracing::debug!(%e, "client connection failed");
                     }
                 });
             }
@@ -154,7 +154,7 @@ async fn accept(listener: Listener, tls: Option<Acceptor>, api: Api, accepted: m
             Ok(stream) => stream,
             // Too many open files, or a connection that was given up meanwhile.
             Err(e) => {
-                tracing::debug!(%e, "accept on the client port");
+                tracing::debug!(%e, "cannot accept a connection on the client port");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -164,7 +164,7 @@ async fn accept(listener: Listener, tls: Option<Acceptor>, api: Api, accepted: m
             if told.is_none_or(|at| at.elapsed() >= TELL_INTERVAL) {
                 told = Some(Instant::now());
                 tracing::warn!(
-                    "clients are sent away: the limit of open files leaves no room for more (ulimit -n; LimitNOFILE= in a systemd unit)"
+                    "refusing clients: the open file limit is reached (ulimit -n; LimitNOFILE= in a systemd unit)"
                 );
             }
             continue;

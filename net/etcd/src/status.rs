@@ -49,7 +49,7 @@ pub enum ApiError {
     #[error("etcdserver: no inflight downgrade job")]
     NoDowngrade,
     /// A downgrade that etcd would begin.
-    #[error("brickraft: there is no older version of this server to go back to")]
+    #[error("brickraft: downgrades are not supported")]
     NothingOlder,
     /// An answer that does not fit the request: a defect.
     #[error("etcdserver: internal: {0}")]

@@ -185,7 +185,7 @@ impl Connection {
     pub fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)> {
         self.write_request(head, &[], &mut patiently(&mut *go_on))?;
         let (head, len) = self.read_answer_head(&mut patiently(&mut *go_on))?;
-        let too_long = || io::Error::new(io::ErrorKind::InvalidData, format!("an answer of {len} bytes is more than was asked for"));
+        let too_long = || io::Error::new(io::ErrorKind::InvalidData, format!("a response of {len} bytes is larger than requested"));
         let mut rest = into.get_mut(..len).ok_or_else(too_long)?;
         while !rest.is_empty() {
             let read = self.read_some(rest, &mut patiently(&mut *go_on))?;

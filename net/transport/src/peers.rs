@@ -60,8 +60,8 @@ impl fmt::Display for Kind {
 #[must_use]
 pub fn mixed(cluster_id: u64, theirs: Kind, ours: Kind) -> String {
     format!(
-        "cluster {cluster_id:016x} runs as {theirs}, and this member was started as {ours}: members of both kinds in one cluster are \
-         refused, because a leader without bricks could not look after those of the others"
+        "cluster {cluster_id:016x} runs as {theirs}, and this member was started as {ours}: start all members the same way, because a \
+         leader that runs as etcd cannot manage bricks"
     )
 }
 
@@ -178,7 +178,7 @@ async fn connect(address: &PeerAddress, tls: Option<&PeerTls>) -> io::Result<Str
     match tls {
         _ if !address.tls => Ok(Stream::Tcp(stream)),
         Some(tls) => tls.connector.connect(&address.address, Stream::Tcp(stream)).await,
-        None => Err(io::Error::new(io::ErrorKind::InvalidInput, "the URL is https, and there is no certificate to speak TLS with")),
+        None => Err(io::Error::new(io::ErrorKind::InvalidInput, "the URL is https, but no TLS certificate is configured")),
     }
 }
 
@@ -377,7 +377,7 @@ fn update_links(me: &Rc<Me>, links: &mut Links, lost: &mpsc::Sender<NodeId>) {
         if address.tls && connector.is_none() {
             tracing::error!(
                 peer = format_args!("{:016x}", peer.0),
-                "the peer's URL is https, and there is no certificate to speak TLS with (--peer-cert-file)"
+                "the peer's URL is https, but no TLS certificate is configured (--peer-cert-file)"
             );
             continue;
         }
@@ -408,7 +408,7 @@ async fn accept(me: Rc<Me>, port: PeerPort, received: mpsc::Sender<(NodeId, Peer
                 });
             }
             Err(e) => {
-                tracing::warn!(%e, "accept on the peer port");
+                tracing::warn!(%e, "cannot accept a connection on the peer port");
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             }
         }
@@ -423,7 +423,7 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
     stream.set_nodelay(true)?;
     let mut stream = match (&me.tls.told, tls) {
         (Some(ours), true) => me.shake(ours, stream).await?,
-        (None, true) => return refuse("there is no certificate to speak TLS with".into()),
+        (None, true) => return refuse("no TLS certificate is configured".into()),
         (_, false) => meet(Stream::Tcp(stream), me.tls.pool.as_ref().map(|pool| &pool.acceptor)).await?,
     };
     let shown = stream.peer_certificate().and_then(Shown::read);
@@ -439,11 +439,11 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
     }
     let hello: MemberHello = match postcard::from_bytes(&hello.head) {
         Ok(hello) if preface == Preface::Member => hello,
-        _ => return refuse("no member's greeting".into()),
+        _ => return refuse("the greeting is not from a member".into()),
     };
     if hello.cluster_id != me.who.cluster_id && me.others.borrow_mut().insert(hello.from) {
         let (peer, theirs, ours) = (hello.from.0, hello.cluster_id, me.who.cluster_id);
-        tracing::error!("a member is not let in (cluster ID mismatch: peer[{peer:x}]={theirs:x}, local={ours:x})");
+        tracing::error!("rejected a member (cluster ID mismatch: peer[{peer:x}]={theirs:x}, local={ours:x})");
     }
     if hello.cluster_id != me.who.cluster_id || hello.to != me.who.id {
         return refuse(format!("greeting of member {:016x} of cluster {:016x} to {:016x}", hello.from.0, hello.cluster_id, hello.to.0));
@@ -451,7 +451,7 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
     if hello.kind != me.who.kind {
         if me.others.borrow_mut().insert(hello.from) {
             let (peer, theirs, ours) = (format_args!("{:016x}", hello.from.0), hello.kind, me.who.kind);
-            tracing::error!(%peer, "a member that was started as {theirs} is not let in, because this one was started as {ours}");
+            tracing::error!(%peer, "rejected a member that was started as {theirs}, because this one was started as {ours}");
         }
         return refuse(format!("{:016x} was started as {}", hello.from.0, hello.kind));
     }
@@ -469,10 +469,10 @@ async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<
             if me.others.borrow_mut().insert(hello.from) {
                 tracing::error!(
                     peer = format_args!("{:016x}", hello.from.0),
-                    "a member without its certificate is not let in: the cluster is secure"
+                    "rejected a member without its certificate, because the cluster is secured"
                 );
             }
-            return refuse(format!("{:016x} has not proved who it is", hello.from.0));
+            return refuse(format!("{:016x} is not authenticated", hello.from.0));
         }
         let traffic = traffic.get_or_insert_with(|| me.traffic.of(hello.from));
         traffic.received(HEADER_BYTES + frame.head.len() + frame.payload.len());

@@ -42,7 +42,7 @@ pub async fn meet(stream: Stream, tls: Option<&Acceptor>) -> io::Result<Stream> 
     match tls {
         _ if first[0] != TLS_HANDSHAKE => Ok(stream),
         Some(tls) => tls.accept(stream).await,
-        None => Err(io::Error::new(io::ErrorKind::InvalidData, "TLS is spoken, and there is no certificate to answer with")),
+        None => Err(io::Error::new(io::ErrorKind::InvalidData, "the client uses TLS, but no certificate is configured")),
     }
 }
 
@@ -161,7 +161,7 @@ pub async fn send(write: &mut WriteHalf, parts: &mut [Bytes], patience: Duration
 }
 
 fn not_taken(patience: Duration) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, format!("the other side has taken no answer for {patience:?}"))
+    io::Error::new(io::ErrorKind::TimedOut, format!("the client has not read any response for {patience:?}"))
 }
 
 /// The asking side's counterpart: waits for the one answer on a connection.

@@ -90,7 +90,7 @@ impl Rules {
             return Ok(());
         }
         Err(Error::General(format!(
-            "the certificate of {name:?} is for none of those that are allowed: {}",
+            "the certificate of {name:?} matches none of the allowed names: {}",
             [&common_names[..], hosts].concat().join(", ")
         )))
     }

@@ -341,13 +341,13 @@ impl FuseRing {
                         _ if left == 1 => return Err(error),
                         _ => {
                             left -= 1;
-                            tracing::warn!(%error, "the kernel takes not all entries of a FUSE ring; requests may come by the device");
+                            tracing::warn!(%error, "the kernel rejected some entries of a FUSE ring; requests may arrive through /dev/fuse");
                         }
                     }
                     continue;
                 }
                 used[id] = true;
-                let entry = self.entries.get_mut(id).and_then(Option::take).ok_or_else(|| io::Error::other("an entry of nobody's"))?;
+                let entry = self.entries.get_mut(id).and_then(Option::take).ok_or_else(|| io::Error::other("the kernel completed an unknown entry of a FUSE ring"))?;
                 let awaited = entry.is_awaited();
                 match take(entry, turn.len()) {
                     Some(entry) => self.commit(entry)?,
@@ -496,7 +496,7 @@ impl Drop for FuseBacking {
         let closed = unsafe { ioctl::ioctl(&*self.device, ioctl::Setter::<BACKING_CLOSE, i32>::new(self.id)) };
         if let Err(e) = closed {
             // The connection has ended, and its files with it.
-            tracing::debug!(%e, id = self.id, "FUSE_DEV_IOC_BACKING_CLOSE");
+            tracing::debug!(%e, id = self.id, "cannot close a FUSE backing file");
         }
     }
 }

@@ -115,7 +115,7 @@ fn segment_headers() {
     copy.set_content(&first, [&whole[..], b"more"].concat());
     let error = open(&copy).unwrap_err();
     assert!(
-        matches!(&error, WalError::Length { bytes, .. } if *bytes == made + 4) && error.to_string().contains("something was added"),
+        matches!(&error, WalError::Length { bytes, .. } if *bytes == made + 4) && error.to_string().contains("data was appended"),
         "{error}"
     );
     copy.set_content(&first, whole);

@@ -68,7 +68,7 @@ impl LocalBranch {
         let fd = match private_mount(path) {
             Ok(mount) => open(mount.as_fd(), Path::new("."))?,
             Err(e) => {
-                tracing::warn!(branch = %path.display(), %e, "what is mounted inside the branch shows");
+                tracing::warn!(branch = %path.display(), %e, "cannot hide the file systems that are mounted inside the branch");
                 open(CWD, path)?
             }
         };
@@ -88,7 +88,7 @@ fn private_mount(path: &Path) -> rustix::io::Result<OwnedFd> {
     let mount = open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
     // None comes to it later either. (Some kernels refuse this to what is attached nowhere; to those nothing comes anyway.)
     if let Err(e) = mount_change(format!("/proc/self/fd/{}", mount.as_raw_fd()), MountPropagationFlags::PRIVATE) {
-        tracing::debug!(branch = %path.display(), %e, "make the branch's own mount private");
+        tracing::debug!(branch = %path.display(), %e, "cannot make the branch's mount private");
     }
     Ok(mount)
 }

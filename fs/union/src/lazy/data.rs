@@ -68,7 +68,7 @@ impl Lazy {
         match read {
             Ok(n) if n == bytes.len() => {}
             Ok(_) => return Ok(Err("is too short")),
-            Err(Errno::ENOENT) => return Ok(Err("is gone")),
+            Err(Errno::ENOENT) => return Ok(Err("is missing")),
             Err(e) => return Err(e),
         }
         let ours = Bits::new(bytes);

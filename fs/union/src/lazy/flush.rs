@@ -128,7 +128,7 @@ impl Lazy {
             && self.broken.is_none()
             && let Err(e) = self.write_mark(copy, 0)
         {
-            tracing::warn!(error = %e, "a file that is whole keeps its mark of being copied up lazily");
+            tracing::warn!(error = %e, "cannot remove the lazy copy-up marker of a completely copied file");
             return;
         }
         (state.limit, state.marked, state.maps, state.copy) = (0, 0, None, None);
@@ -159,7 +159,7 @@ pub(super) fn tidy(slot: &Slot, copy: At<'_>, mark: &Mark, own: u64) {
         numbers::carry_plainly(&*slot.branch, copy, own)
     };
     if let Err(e) = drop_all() {
-        tracing::warn!(error = %e, "the bitmap of a file that is whole stays");
+        tracing::warn!(error = %e, "cannot remove the bitmap of a completely copied file");
     }
 }
 
@@ -188,15 +188,13 @@ impl LazyFiles {
                 }
                 Ok(true) => {}
                 Err(Unflushed::YetTo(e)) => {
-                    tracing::warn!(error = %e, branch = lazy.slot.source.label(), inode = lazy.id.1, "what was written to a file of which not \
-                        all was copied up is not safe yet; it is tried again");
+                    tracing::warn!(error = %e, branch = lazy.slot.source.label(), inode = lazy.id.1, "cannot sync a partly copied file; will retry");
                     lock(&self.dirty).files.insert(lazy.id, Arc::clone(lazy));
                     return Err(e);
                 }
                 Err(Unflushed::ForGood(e)) => {
                     lazy.failed.store(true, Ordering::Release);
-                    tracing::error!(error = %e, branch = lazy.slot.source.label(), inode = lazy.id.1, "what was written to a file of which \
-                        not all was copied up could not be synced; the next mount will not show it");
+                    tracing::error!(error = %e, branch = lazy.slot.source.label(), inode = lazy.id.1, "cannot sync a partly copied file; its unsynced writes will be missing at the next mount");
                     return Err(e);
                 }
             }

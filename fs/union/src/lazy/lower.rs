@@ -63,7 +63,7 @@ impl Union {
             return Ok(known);
         }
         let Some((slot, dir, name)) = self.lower_slot(&lazy.slot, &lazy.mark)? else {
-            return Err(complain(node, lazy, "is not there, or was changed"));
+            return Err(complain(node, lazy, "is missing or was changed"));
         };
         let handle = slot.branch.open(At::Name(&dir, &name), Open::ReadQuietly)?;
         if !lazy.mark.is_of(&slot.branch.stat(At::Open(&handle))?) {
@@ -117,7 +117,7 @@ impl Union {
                     let copy = shown(node, lazy);
                     tracing::error!(
                         copy,
-                        "the mark of a file of which not all was copied up cannot be used: {why}; its data cannot be told"
+                        "cannot read a partly copied file, because its lazy copy-up marker {why}"
                     );
                 }
                 Err(Errno::EIO)
@@ -146,8 +146,8 @@ fn complain(node: &Node, lazy: &Lazy, what: &str) -> Errno {
         tracing::error!(
             copy,
             lower,
-            "the lower file {what}, and of the copy not all was copied up: what is missing cannot be read (EIO). It has to be {} bytes, \
-             inode {}, last changed {}.{:09}",
+            "the lower file {what}, so blocks that were not yet copied up cannot be read (EIO). Restore the original: {} bytes, inode \
+             {}, last changed {}.{:09}",
             mark.size,
             mark.ino,
             mark.mtime.sec,
@@ -162,7 +162,7 @@ pub(super) fn lost_bitmap(node: &Node, lazy: &Lazy, why: &str) -> Errno {
     if !lazy.told.swap(true, Ordering::Relaxed) {
         let copy = shown(node, lazy);
         let bitmap = format!(".wh..wh.lazy/{:016x}", lazy.mark.id);
-        tracing::error!(copy, bitmap, "the bitmap of a file of which not all was copied up {why}: its data cannot be told (EIO)");
+        tracing::error!(copy, bitmap, "cannot read a partly copied file (EIO), because its bitmap {why}; restore the bitmap or remove the file");
     }
     Errno::EIO
 }

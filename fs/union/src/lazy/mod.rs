@@ -361,8 +361,8 @@ impl Union {
                 return Ok(None);
             }
             Some(mark) if mark.own == stat.ino => (mark, None),
-            Some(mark) => (mark, Some("it is another file's mark: somebody copied the file, and not through a union")),
-            None => (Mark { block: 1, ..Mark::default() }, Some("it is not readable by this version")),
+            Some(mark) => (mark, Some("belongs to another file; copy the original again through the union")),
+            None => (Mark { block: 1, ..Mark::default() }, Some("is damaged or was written by a newer version")),
         };
         // Its size counts too, and may be another one by now.
         let now = slot.branch.stat(at)?;

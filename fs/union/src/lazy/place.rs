@@ -130,7 +130,7 @@ impl Union {
         let only = branch.stat(At::Name(dir, name))?.nlink == 1;
         // Who has it open goes on, and who does not is not kept from removing it by a bitmap that cannot be read.
         if only && let Err(e) = lazy.remember() {
-            tracing::warn!(error = %e, "the bitmap of a file of which not all was copied up cannot be read, and the file is removed");
+            tracing::warn!(error = %e, "cannot read the bitmap of a partly copied file; removing the file anyway");
         }
         let kept = own.temp_name();
         let held = match branch.link(At::Name(dir, name), &own.work, &kept) {

@@ -178,11 +178,11 @@ impl Watcher {
         if self.complained.swap(true, Ordering::Relaxed) {
             return;
         }
-        let text = "directories that cannot be watched: what others change there shows after a second";
+        let text = "some directories cannot be watched; changes made outside the union appear after a second";
         if self.loud {
-            tracing::warn!(%why, text);
+            tracing::warn!(%why, "{text}");
         } else {
-            tracing::info!(%why, text);
+            tracing::info!(%why, "{text}");
         }
     }
 

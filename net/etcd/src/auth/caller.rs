@@ -284,7 +284,7 @@ impl Caller {
         } else {
             let store = store.clone();
             let read = tokio::task::spawn_blocking(move || store.range(Keyspace::User, &request));
-            read.await.map_err(|_| ApiError::Internal("a read was given up"))?
+            read.await.map_err(|_| ApiError::Internal("the read was cancelled"))?
         };
         // What was read may be newer than what was asked.
         if let Some((key, end)) = named.filter(|_| store.auth_mark() != mark) {
@@ -308,7 +308,7 @@ impl Caller {
             let (store, txn) = (store.clone(), txn.clone());
             move || store.read_txn(Keyspace::User, &txn)
         });
-        let answer = read.await.map_err(|_| ApiError::Internal("a read was given up"))?;
+        let answer = read.await.map_err(|_| ApiError::Internal("the read was cancelled"))?;
         // What was read may be newer than what was asked.
         if store.auth_mark() != mark {
             self.grants().await?.reads(&txn)?;

@@ -26,7 +26,7 @@ pub enum TokenSpecError {
     #[error("--auth-token {0:?}: it must be simple, or jwt with its options")]
     Kind(String),
     /// Not `name=value`, or twice.
-    #[error("--auth-token: {0:?} is no option, or is given twice")]
+    #[error("--auth-token: {0:?} is an unknown or repeated option")]
     Option(String),
     /// An option with a value that means nothing.
     #[error("--auth-token: {option} {value:?} {why}")]
@@ -42,7 +42,7 @@ pub enum TokenSpecError {
     #[error("--auth-token jwt needs {0}")]
     Missing(&'static str),
     /// A key that cannot be used.
-    #[error("--auth-token: the {0} key does not fit the sign-method: {1}")]
+    #[error("--auth-token: the {0} key does not match the sign-method: {1}")]
     Key(&'static str, String),
 }
 
@@ -116,7 +116,7 @@ impl TokenSpec {
         if public.is_none() && private.is_none() {
             return Err(TokenSpecError::Missing("pub-key or priv-key"));
         }
-        let wrong = |value: &String| TokenSpecError::Value { option: "ttl", value: value.clone(), why: "is no duration, as 5m is" };
+        let wrong = |value: &String| TokenSpecError::Value { option: "ttl", value: value.clone(), why: "is not a duration such as 5m" };
         let ttl = ttl.map_or(Ok(TTL_DEFAULT), |text| go_duration(&text).filter(|ttl| !ttl.is_zero()).ok_or_else(|| wrong(&text)))?;
         Ok(Self::Jwt { method, public, private, ttl })
     }

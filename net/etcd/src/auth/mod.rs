@@ -128,7 +128,7 @@ impl Api {
             let user = auth.user(name).ok_or(AuthError::AuthFailed)?;
             let hash = user.password_hash.clone().ok_or(AuthError::NoPasswordUser)?;
             if !self.0.passwords.matches(password.to_owned(), hash).await? {
-                tracing::warn!(user = name, "a wrong password");
+                tracing::warn!(user = name, "authentication failed: wrong password");
                 return Err(AuthError::AuthFailed.into());
             }
             let now = self.handle().store().auth();

@@ -35,7 +35,7 @@ impl Passwords {
             drop(turn);
             result
         });
-        done.await.map_err(|_| ApiError::Internal("hashing a password was given up"))
+        done.await.map_err(|_| ApiError::Internal("hashing a password was cancelled"))
     }
 
     /// What is kept of a password.
@@ -45,7 +45,7 @@ impl Passwords {
         }
         let cost = self.cost;
         let hashed = self.run(move || bcrypt::hash(password, cost)).await?;
-        hashed.map_err(|_| ApiError::Internal("hash a password"))
+        hashed.map_err(|_| ApiError::Internal("cannot hash the password"))
     }
 
     /// Whether a password is the one that was hashed.

@@ -75,7 +75,7 @@ pub(super) fn open(gateway: Gateway, mut request: Request<Body>, streams: bool) 
 async fn talk(gateway: Gateway, parts: Parts, upgrade: OnUpgrade, streams: bool) {
     let upgraded = match upgrade.await {
         Ok(upgraded) => upgraded,
-        Err(e) => return tracing::debug!(%e, "open a WebSocket"),
+        Err(e) => return tracing::debug!(%e, "cannot open a WebSocket"),
     };
     let mut config = WebSocketConfig::default();
     config.max_message_size = Some(gateway.bytes_max);

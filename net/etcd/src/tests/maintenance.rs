@@ -135,7 +135,7 @@ fn hashes_and_downgrades() {
                 DowngradeAction::Enable,
                 "3.4.0",
                 Code::FailedPrecondition,
-                "brickraft: there is no older version of this server to go back to",
+                "brickraft: downgrades are not supported",
             ),
             (DowngradeAction::Cancel, "", Code::FailedPrecondition, "etcdserver: no inflight downgrade job"),
         ] {

@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
         let meta = Meta::newest(file, length)?;
         let expected = meta.pages.saturating_mul(meta.page_bytes);
         if length < expected {
-            return damaged(length, format!("the file breaks off here; {expected} bytes were written"));
+            return damaged(length, format!("the file is truncated; expected {expected} bytes"));
         }
         let mut reader = Self { file, meta, buckets: BTreeMap::new(), budget: meta.pages };
         let mut buckets = BTreeMap::new();
