@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn merges_are_what_a_map_would_be() {
-        for seed in 0..40 {
+        for seed in crate::seeds(0..40) {
             let mut rng = SmallRng::seed_from_u64(seed);
             let db = Database::builder().create_with_backend(InMemoryBackend::new()).unwrap();
             let (mut model, mut used) = (Model::new(), 0);

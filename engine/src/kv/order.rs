@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn it_is_what_a_tree_would_be() {
-        for seed in 0..20 {
+        for seed in crate::seeds(0..20) {
             let mut rng = SmallRng::seed_from_u64(seed);
             let (mut order, mut tree, mut keys): (Order, BTreeSet<Bytes>, Vec<Bytes>) = Default::default();
             // Few letters and a common beginning, so that many heads are equal, also by what is missing.

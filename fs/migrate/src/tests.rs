@@ -105,14 +105,14 @@ impl Lab {
 
 const PAIR: &[Role] = &[Role::Data, Role::Data];
 
-/// Each phase is interrupted after `changes`, for every number of them, and must end as if it never was.
+/// Each phase is interrupted after `changes`, for every seventh number (every one with `BRICKRAFT_SOAK=1`), and must end as if it never was.
 fn crash_everywhere(make: impl Fn() -> Lab) {
     let mut undisturbed = make();
     let before = undisturbed.state();
     assert!(!undisturbed.crashes(0, |bricks| bricks.survey(&|_| {})), "the survey has changed something");
     undisturbed.convert();
     let after = undisturbed.state();
-    for changes in 0.. {
+    for changes in (0..).step_by(if std::env::var_os("BRICKRAFT_SOAK").is_some() { 1 } else { 7 }) {
         let lab = make();
         let (root, stage) = (lab.root().unwrap(), |bricks: &Migration<'_>| bricks.stage(&|_| {}));
         let mut has_crashed = lab.crashes(changes, stage) | lab.crashes(changes / 2, |bricks| bricks.discard());
@@ -137,21 +137,25 @@ fn migrated() -> Lab {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_migration_survives_a_crash_at_each_change() {
     crash_everywhere(|| Lab::new(Format::Gluster, &[PAIR, PAIR], GLUSTER));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_undo_survives_a_crash_at_each_change() {
     crash_everywhere(migrated);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_adoption_survives_a_crash_at_each_change() {
     crash_everywhere(|| Lab::new(Format::Plain, &[&[Role::Empty, Role::Data]], "cd 1; mkdir -p a/b; echo 1 > f; ln f a/b/g; ln -s f l"));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_round_trip_keeps_the_right_copies_in_their_groups() {
     let mut lab = migrated();
     assert_eq!(lab.sh("cat 0/.brickraft/.brickraft-migration/old/d/*"), "stale0\ndeleted\n");
@@ -164,6 +168,7 @@ fn a_round_trip_keeps_the_right_copies_in_their_groups() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pending_marks_decide_between_copies() {
     for (marks, expected) in [
         ("mark c1 0/f 1 0 0", "a 644"),
@@ -195,6 +200,7 @@ fn pending_marks_decide_between_copies() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn damaged_shards_and_hard_links_are_replaced_and_reported() {
     let damage = "for f in 0/a 1/big 2/.shard/*; do printf ROT | dd of=$f conv=notrunc; bad $f; done";
     let mut lab = Lab::new(Format::Gluster, &[PAIR, PAIR], &format!("{GLUSTER}{damage}"));
@@ -205,6 +211,7 @@ fn damaged_shards_and_hard_links_are_replaced_and_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_undo_replaces_a_copy_that_our_scrub_has_marked() {
     let mut lab = migrated();
     lab.sh("printf ROT | dd of=0/a conv=notrunc; setfattr -n trusted.brickraft.sum -v 0x03$(printf %072d 0) 0/a");
@@ -213,6 +220,7 @@ fn an_undo_replaces_a_copy_that_our_scrub_has_marked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_adoption_drops_the_signatures_of_a_former_brick() {
     let mut lab =
         Lab::new(Format::Plain, &[&[Role::Data]], "echo edited > 0/f; setfattr -n trusted.brickraft.sum -v 0x02$(printf %072d 0) 0/f");
@@ -221,6 +229,7 @@ fn an_adoption_drops_the_signatures_of_a_former_brick() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn files_without_a_good_current_copy_are_named_and_refused() {
     for (damage, expected) in [
         ("bad ?/a", &["/a (", "/d/b ("][..]),
@@ -236,6 +245,7 @@ fn files_without_a_good_current_copy_are_named_and_refused() {
 
 /// Bricks 2 and 3 are a group that was added later.
 #[test]
+#[ignore = "needs root"]
 fn directories_keep_their_permissions_where_bricks_disagree() {
     let (private, plain) = ("user::rwx user:77:rwx group::--- mask::rwx other::---", "user::rwx group::r-x other::r-x");
     for (dir, script, expected, notes) in [
@@ -260,6 +270,7 @@ fn directories_keep_their_permissions_where_bricks_disagree() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hard_links_stay_one_file_where_a_brick_lacks_a_name_and_the_handle() {
     let mut lab = Lab::new(Format::Gluster, &[PAIR], "touch {0,1}/a; object 01 ?/a; ln 1/a 1/b; rm -r 0/.glusterfs");
     lab.convert();
@@ -267,6 +278,7 @@ fn hard_links_stay_one_file_where_a_brick_lacks_a_name_and_the_handle() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn wide_and_deep_trees_move_whole() {
     let script = "mkdir {0,1}/d{1..30}; touch 0/d{1..30}/f{1..9} 0/e{1..200} 1/e{1..50}x; cd 1; for n in {1..25}; do d=$(printf %0200d $n); mkdir $d; cd $d; done; : > f";
     let mut lab = Lab::new(Format::Gluster, &[&[Role::Data], &[Role::Data]], script);
@@ -278,6 +290,7 @@ fn wide_and_deep_trees_move_whole() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn trees_that_cannot_be_bricks_are_refused() {
     for (script, expected) in [
         (": > 0/f; ln 0/f outside", "hard links outside"),
@@ -290,6 +303,7 @@ fn trees_that_cannot_be_bricks_are_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_earlier_attempt_is_fenced() {
     let mut lab = Lab::new(Format::Gluster, &[PAIR], "");
     lab.run(i64::MAX, |bricks| bricks.stage(&|_| {})).unwrap();
@@ -298,6 +312,7 @@ fn an_earlier_attempt_is_fenced() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn other_servers_reach_nothing_outside_of_bricks() {
     let lab = Lab::new(Format::Plain, &[&[Role::Data, Role::Empty]], "umask 77; echo secret > 0/f; ln -s 0 link");
     let mut session = Session::default();
@@ -324,6 +339,7 @@ fn other_servers_reach_nothing_outside_of_bricks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn progress_advances_while_a_file_is_copied() {
     let (lab, seen) = (Lab::new(Format::Gluster, &[PAIR], "head -c 80K /dev/urandom > 0/f; object 01 0/f"), Mutex::new(Vec::new()));
     let report = lab.run(i64::MAX, |bricks| bricks.stage(&|steps| seen.lock().unwrap().push(steps))).unwrap();

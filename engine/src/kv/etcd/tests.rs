@@ -70,7 +70,8 @@ fn add_users(store: &Store) {
 
 #[test]
 fn a_restored_store_behaves_like_the_original() {
-    for seed in 0..25 {
+    // The store grows with the seed, so few seeds are spread over the whole range.
+    for seed in (0..25).step_by(25 / crate::seeds(0..25).count()) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let store = random_store(rng, seed * seed);
         let restored = restore(&snapshot(&store), false).unwrap();
@@ -152,7 +153,7 @@ fn fuzzed_files_are_refused_or_give_a_working_store() {
     let original = random_store(&mut SmallRng::seed_from_u64(2), 150);
     add_users(&original);
     let original = snapshot(&original);
-    let seeds = std::env::var("BRICKRAFT_FUZZ_SEEDS").map_or(1000, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("BRICKRAFT_FUZZ_SEEDS").map_or(crate::seeds(0..1000).end, |seeds| seeds.parse().unwrap());
     let mut refused = 0;
     for seed in 0..seeds {
         let (rng, mut file) = (&mut SmallRng::seed_from_u64(seed), original.clone());

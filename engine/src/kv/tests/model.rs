@@ -235,7 +235,7 @@ pub(super) fn compare_events(store: &Store, model: &Model) {
 
 #[test]
 fn the_store_answers_as_the_model_does() {
-    for seed in 0..40 {
+    for seed in crate::seeds(0..40) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let store = memory();
         let twin = memory();

@@ -29,7 +29,7 @@ fn force(c: &mut Cluster, survivor: NodeId) {
 
 #[test]
 fn nothing_that_the_survivor_had_is_lost() {
-    for seed in 0..20 {
+    for seed in crate::seeds(0..20) {
         let mut c = Cluster::new(3, 500 + seed);
         let leader = c.wait_leader();
         let survivor = *c.ids().iter().find(|id| **id != leader).expect("a follower");

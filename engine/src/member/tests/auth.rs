@@ -166,7 +166,7 @@ fn run(seed: u64) -> [usize; 4] {
 
 #[test]
 fn auth_changes_under_load_and_crashes_leave_all_members_equal() {
-    let seeds = std::env::var("BRICKRAFT_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(15);
+    let seeds = std::env::var("BRICKRAFT_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(crate::seeds(0..15).end);
     let first: u64 = std::env::var("BRICKRAFT_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(3000);
     let mut total = [0; 4];
     for seed in first..first + seeds {

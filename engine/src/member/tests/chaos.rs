@@ -128,7 +128,7 @@ fn run(seed: u64) -> (u64, usize, usize) {
 
 #[test]
 fn acknowledged_writes_survive_whatever_happens() {
-    let seeds = std::env::var("BRICKRAFT_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(100);
+    let seeds = std::env::var("BRICKRAFT_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(crate::seeds(0..100).end);
     let first: u64 = std::env::var("BRICKRAFT_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(1000);
     let mut total = (0, 0);
     for seed in first..first + seeds {

@@ -13,7 +13,8 @@ fn hang(c: &mut Cluster, id: NodeId) {
 
 #[test]
 fn a_leader_that_cannot_write_hands_over_and_comes_back() {
-    for seed in 0..18 {
+    // Six seeds cover each kind of stall in both sizes of cluster.
+    for seed in 0..6 * crate::seeds(0..3).end {
         // The whole disk under load, the log alone, and the store's disk with nothing to write.
         let (log, store) = [(true, true), (true, false), (false, true)][seed as usize % 3];
         let mut c = Cluster::new(if seed % 2 == 0 { 3 } else { 5 }, seed);
@@ -50,7 +51,7 @@ fn a_leader_that_cannot_write_hands_over_and_comes_back() {
 
 #[test]
 fn a_stalled_follower_neither_campaigns_nor_takes_over() {
-    for seed in 0..10 {
+    for seed in crate::seeds(0..10) {
         let mut c = Cluster::new(3, seed);
         let leader = c.wait_leader();
         let others = c.others(leader);

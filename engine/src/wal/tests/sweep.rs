@@ -45,7 +45,7 @@ fn run(seed: u64, appends: usize, cut: u64) -> bool {
 
 #[test]
 fn power_cut_at_every_operation() {
-    for seed in 1..=4 {
+    for seed in crate::seeds(1..5) {
         let mut cut = 0;
         while run(seed, 500, cut) {
             cut += 1;
@@ -56,7 +56,7 @@ fn power_cut_at_every_operation() {
 
 #[test]
 fn power_cuts_in_a_longer_life() {
-    for seed in 10..40 {
+    for seed in crate::seeds(10..40) {
         run(seed, 600, 40 + seed * 37 % 900);
     }
 }

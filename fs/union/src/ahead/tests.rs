@@ -207,6 +207,7 @@ fn of_a_volume_nothing_is_fetched() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn access_times_stay_and_local_files_in_memory_are_left_alone() {
     let base = tempfile::tempdir().expect("directory");
     let [upper, lower] = ["upper", "lower"].map(|n| base.path().join(n));

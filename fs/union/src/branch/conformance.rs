@@ -186,6 +186,7 @@ mod tests {
     use super::run;
 
     #[test]
+    #[ignore = "needs root"]
     fn local_branches_conform() {
         rustix::process::umask(rustix::fs::Mode::empty());
         let mut dirs = Vec::new();

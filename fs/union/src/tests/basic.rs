@@ -36,6 +36,7 @@ fn text(union: &Union, ino: u64) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_reader_sees_what_is_written_after_the_copy_up() {
     let d = dirs();
     let union = d.union();
@@ -51,6 +52,7 @@ fn a_reader_sees_what_is_written_after_the_copy_up() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_unlinked_stays_usable_until_it_is_forgotten() {
     let d = dirs();
     let union = d.union();
@@ -72,6 +74,7 @@ fn what_is_unlinked_stays_usable_until_it_is_forgotten() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_without_a_name_gets_one_or_leaves_nothing() {
     let d = dirs();
     let union = d.union();
@@ -105,6 +108,7 @@ fn a_file_without_a_name_gets_one_or_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_without_a_name_moves_up_and_is_named_there() {
     for data in [&b""[..], b"written"] {
         let d = dirs();
@@ -127,6 +131,7 @@ fn a_file_without_a_name_moves_up_and_is_named_there() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whiteouts_are_aufs_s() {
     let d = dirs();
     let union = d.union();
@@ -153,6 +158,7 @@ fn whiteouts_are_aufs_s() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_aufs_left_is_read() {
     let d = dirs();
     fs::create_dir_all(d.upper.join("d")).unwrap();
@@ -163,6 +169,7 @@ fn what_aufs_left_is_read() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_overlayfs_left_is_read() {
     let d = dirs();
     fs::create_dir_all(d.upper.join("d")).unwrap();
@@ -178,6 +185,7 @@ fn what_overlayfs_left_is_read() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn listings_go_on_where_they_stopped_while_names_change() {
     let d = dirs();
     for i in 0..50 {
@@ -215,6 +223,7 @@ fn listings_go_on_where_they_stopped_while_names_change() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn branches_change_while_it_lives() {
     let d = dirs();
     let union = union_of(vec![dir_branch(&d.upper, Perm::RW)]);
@@ -233,6 +242,7 @@ fn branches_change_while_it_lives() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn directories_of_lower_branches_are_renamed() {
     let d = dirs();
     let union = d.union();
@@ -246,6 +256,7 @@ fn directories_of_lower_branches_are_renamed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_dead_unions_work_directories_are_swept() {
     let d = dirs();
     let instances = || fs::read_dir(d.upper.join(".wh..wh.orph")).unwrap().count();
@@ -261,6 +272,7 @@ fn only_dead_unions_work_directories_are_swept() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_name_that_vanished_does_not_take_the_file_with_it() {
     let d = dirs();
     fs::write(d.upper.join("x"), "text").unwrap();
@@ -287,6 +299,7 @@ fn branches_must_be_apart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn holes_and_links_survive_a_copy_up() {
     let d = dirs();
     let file = fs::File::create(d.lower.join("sparse")).unwrap();
@@ -312,6 +325,7 @@ fn holes_and_links_survive_a_copy_up() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_copy_that_hard_links_share_is_found_by_other_unions() {
     let d = dirs();
     fs::hard_link(d.lower.join("g"), d.lower.join("g2")).unwrap();

@@ -143,7 +143,7 @@ fn a_directory_that_cannot_be_moved_away_is_removed_in_place() {
 
 #[test]
 fn random_changes_survive_a_cut_at_every_step() {
-    for seed in 0..60 {
+    for seed in crate::tests::seeds(0..60) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let world = world(if seed % 3 == 2 { Layout::Overlay } else { Layout::Aufs });
         for (branch, count) in [(&world.lower, 12), (&world.middle, 6), (&world.upper, 4)] {

@@ -53,6 +53,7 @@ fn set_xattr(branch: &Arc<dyn Branch>, path: &str, name: &[u8], value: &[u8]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_redirect_leads_to_directories_of_the_branches_alone() {
     for pair in pairs() {
         let outside = pair.base.as_ref().map_or("/nowhere".into(), |base| base.path().join("outside").display().to_string());
@@ -89,6 +90,7 @@ fn a_redirect_leads_to_directories_of_the_branches_alone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn users_attributes_steer_nothing_unless_the_mount_says_so() {
     for pair in pairs() {
         put(&*pair.lower, "closed/in/f", FileKind::File, b"secret");
@@ -150,6 +152,7 @@ fn told_of(union: &Union, Told(told): &Told, ino: u64, change: impl FnOnce()) ->
 }
 
 #[test]
+#[ignore = "needs root"]
 fn set_id_bits_fall_with_every_change_of_data_and_the_front_end_is_told() {
     for pair in pairs() {
         put(&*pair.lower, "f", FileKind::File, b"below");
@@ -170,6 +173,7 @@ fn set_id_bits_fall_with_every_change_of_data_and_the_front_end_is_told() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_copy_up_tells_of_the_directories_that_it_changed() {
     for pair in pairs() {
         put(&*pair.lower, "d/e/f", FileKind::File, b"below");
@@ -184,6 +188,7 @@ fn a_copy_up_tells_of_the_directories_that_it_changed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn objects_are_found_by_number_when_the_front_end_has_forgotten_them() {
     for pair in pairs() {
         put(&*pair.lower, "d/e/f", FileKind::File, b"below");
@@ -216,6 +221,7 @@ fn objects_are_found_by_number_when_the_front_end_has_forgotten_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn copies_of_hard_links_are_found_in_branches_that_became_read_only() {
     for pair in pairs() {
         put(&*pair.lower, "a", FileKind::File, b"old");
@@ -241,6 +247,7 @@ fn copies_of_hard_links_are_found_in_branches_that_became_read_only() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_aufs_left_in_the_work_directory_stays() {
     for pair in pairs() {
         put(&*pair.upper, ".wh..wh.orph/.wh.i123", FileKind::File, b"of AUFS");

@@ -36,6 +36,11 @@ pub(super) struct Seen {
     pub(super) first: String,
 }
 
+/// All of these seeds with `BRICKRAFT_SOAK=1`, and otherwise the first tenth.
+fn seeds(all: std::ops::Range<u64>) -> std::ops::Range<u64> {
+    if std::env::var_os("BRICKRAFT_SOAK").is_some() { all } else { all.start..all.start + (all.end - all.start).div_ceil(10) }
+}
+
 pub(super) fn sim_branch(label: &str, branch: &Arc<SimBranch>, perm: Perm) -> BranchConfig {
     BranchConfig { source: BranchSource::Other { label: label.into(), branch: Arc::clone(branch) as Arc<dyn Branch> }, perm }
 }

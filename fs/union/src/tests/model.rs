@@ -176,25 +176,28 @@ fn run(seed: u64, variant: Variant) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_union_behaves_as_a_plain_directory() {
     rustix::process::umask(Mode::empty());
-    for seed in 0..80 {
+    for seed in crate::tests::seeds(0..80) {
         run(seed, Variant::default());
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn in_overlays_layout_too() {
     rustix::process::umask(Mode::empty());
-    for seed in 1000..1040 {
+    for seed in crate::tests::seeds(1000..1040) {
         run(seed, Variant { layout: Layout::Overlay, ..Variant::default() });
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_two_writable_branches_too() {
     rustix::process::umask(Mode::empty());
-    for seed in 2000..2060 {
+    for seed in crate::tests::seeds(2000..2060) {
         let create =
             [CreatePolicy::TopDownParent, CreatePolicy::RoundRobin, CreatePolicy::MostFree(FREE_SPACE_GOOD_FOR)][seed as usize % 3];
         run(seed, Variant { two_writable: true, create, ..Variant::default() });

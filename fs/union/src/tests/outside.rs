@@ -32,6 +32,7 @@ fn heard(union: &Union, watcher: &Watcher) -> (Vec<Stale>, bool) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn others_are_heard_and_own_changes_are_not() {
     let (upper, lower) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     fs::create_dir(lower.path().join("dir")).expect("mkdir");
@@ -67,6 +68,7 @@ fn others_are_heard_and_own_changes_are_not() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_forgotten_is_not_watched() {
     let (upper, lower) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     for i in 0..50 {
@@ -91,6 +93,7 @@ fn what_is_forgotten_is_not_watched() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn where_a_layer_is_not_watched_nothing_lasts() {
     let upper = tempfile::tempdir().expect("a directory");
     fs::create_dir(upper.path().join("dir")).expect("mkdir");

@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 #[test]
+#[ignore = "needs root"]
 fn threads_do_not_hinder_each_other() {
     let base = tempfile::tempdir().unwrap();
     let [upper, lower] = ["upper", "lower"].map(|n| base.path().join(n));

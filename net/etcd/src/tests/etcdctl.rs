@@ -3,14 +3,6 @@
 use super::*;
 use std::process::{Command, Stdio};
 
-fn installed() -> bool {
-    let found = Command::new("etcdctl").env("ETCDCTL_API", "3").arg("version").stdout(Stdio::null()).status().is_ok();
-    if !found {
-        eprintln!("skipped: there is no etcdctl");
-    }
-    found
-}
-
 /// Runs etcdctl with blank-separated arguments; its output and whether it succeeded.
 async fn ctl(s: &Server, arguments: &str, input: &'static str) -> (bool, String) {
     let mut command = Command::new("etcdctl");
@@ -33,10 +25,8 @@ async fn ok(s: &Server, arguments: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs etcdctl"]
 fn keys() {
-    if !installed() {
-        return;
-    }
     with_server(|s| async move {
         assert_eq!(ok(&s, "put k1 v1").await, "OK\n");
         assert_eq!(ok(&s, "put k2 v2").await, "OK\n");
@@ -55,10 +45,8 @@ fn keys() {
 }
 
 #[test]
+#[ignore = "needs etcdctl"]
 fn leases_locks_and_elections() {
-    if !installed() {
-        return;
-    }
     with_server(|s| async move {
         let granted = ok(&s, "lease grant 60").await;
         let id = granted.split(' ').nth(1).expect("an id").to_owned();
@@ -74,10 +62,8 @@ fn leases_locks_and_elections() {
 }
 
 #[test]
+#[ignore = "needs etcdctl"]
 fn cluster() {
-    if !installed() {
-        return;
-    }
     with_server(|s| async move {
         assert!(ok(&s, "endpoint health").await.contains("is healthy"));
         assert!(ok(&s, "endpoint status").await.contains("3.5."));
@@ -89,10 +75,8 @@ fn cluster() {
 }
 
 #[test]
+#[ignore = "needs etcdctl"]
 fn watch_and_elect() {
-    if !installed() {
-        return;
-    }
     with_server(|s| async move {
         s.put("w", "1").await;
         s.put("w", "2").await;
@@ -115,10 +99,8 @@ fn watch_and_elect() {
 }
 
 #[test]
+#[ignore = "needs etcdctl"]
 fn users_and_roles() {
-    if !installed() {
-        return;
-    }
     with_server(|s| async move {
         let refused = |arguments: &'static str, with: &'static str| {
             let s = &s;

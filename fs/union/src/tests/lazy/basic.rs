@@ -47,6 +47,7 @@ fn has_mark(path: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_block_is_written_and_no_more_is_copied() {
     let d = dirs();
     let file = fs::OpenOptions::new().write(true).open(d.lower.join("d/f")).unwrap();
@@ -82,6 +83,7 @@ impl Shown for brickraft_vocabulary::fop::Attr {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_union_without_the_option_reads_and_writes_it() {
     let d = dirs();
     let union = d.union();
@@ -120,6 +122,7 @@ fn a_union_without_the_option_reads_and_writes_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn it_becomes_an_ordinary_file_when_nothing_is_missing() {
     let d = dirs();
     let union = d.union();
@@ -156,6 +159,7 @@ fn it_becomes_an_ordinary_file_when_nothing_is_missing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_was_cut_off_does_not_come_back() {
     let d = dirs();
     let union = d.union();
@@ -174,6 +178,7 @@ fn what_was_cut_off_does_not_come_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_lower_file_that_changed_or_vanished_gives_eio() {
     let changes: [fn(&Path); 4] = [
         |f| fs::remove_file(f).unwrap(),
@@ -220,6 +225,7 @@ fn a_lower_file_that_changed_or_vanished_gives_eio() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_copy_made_behind_its_back_gives_eio_and_does_no_harm() {
     let d = dirs();
     let union = d.union();
@@ -252,6 +258,7 @@ fn a_copy_made_behind_its_back_gives_eio_and_does_no_harm() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn branches_that_are_needed_stay() {
     let d = dirs();
     let other = tempfile::tempdir().unwrap();
@@ -284,6 +291,7 @@ fn branches_that_are_needed_stay() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn it_can_be_switched_while_it_lives_and_not_with_overlays_layout() {
     let d = dirs();
     let plain = d.plain();
@@ -302,6 +310,7 @@ fn it_can_be_switched_while_it_lives_and_not_with_overlays_layout() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_was_written_reaches_the_disk_by_itself() {
     let d = dirs();
     let mut config = d.config();
@@ -321,6 +330,7 @@ fn what_was_written_reaches_the_disk_by_itself() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn completion_keeps_capabilities_and_attributes() {
     let d = dirs();
     let flags = rustix::fs::XattrFlags::empty();
@@ -337,6 +347,7 @@ fn completion_keeps_capabilities_and_attributes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn it_is_found_below_renamed_directories_and_in_a_branch_that_moved() {
     let d = dirs();
     let union = d.union();
@@ -367,6 +378,7 @@ fn it_is_found_below_renamed_directories_and_in_a_branch_that_moved() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hard_linked_lower_files_are_copied_whole_and_links_of_copies_share_it() {
     let d = dirs();
     fs::hard_link(d.lower.join("d/f"), d.lower.join("d/g")).unwrap();

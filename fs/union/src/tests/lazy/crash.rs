@@ -175,7 +175,7 @@ fn every_step_shows_what_was_synced_and_no_more_than_was_written() {
 
 #[test]
 fn random_changes_of_lazy_copies_survive_a_cut_at_every_step() {
-    for seed in 0..120 {
+    for seed in crate::tests::seeds(0..120) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let changes: Vec<Change> = (0..14)
             .map(|_| {

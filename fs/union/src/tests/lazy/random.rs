@@ -255,7 +255,7 @@ fn put(model: &mut Vec<u8>, at: usize, data: &[u8]) {
 }
 
 fn run(kinds: (Kind, Kind), seeds: std::ops::Range<u64>) {
-    for seed in seeds {
+    for seed in crate::tests::seeds(seeds) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut w = world(kinds, &mut rng);
         for _ in 0..120 {
@@ -273,12 +273,14 @@ fn run(kinds: (Kind, Kind), seeds: std::ops::Range<u64>) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn lazy_copies_behave_as_plain_files() {
     run((Kind::Local, Kind::Local), 0..60);
     run((Kind::Simulated, Kind::Simulated), 100..160);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn on_volumes_too() {
     run((Kind::Volume, Kind::Local), 200..230);
     run((Kind::Local, Kind::Volume), 300..330);
