@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Brick {
     /// Write a volume's files as a plain tree, out of its bricks' directories; no server is needed
-    #[command(after_help = "Give one in-sync brick of each replica group.\nOwners, modes, times, ACLs, extended attributes, hard links, holes and \
+    #[command(
+        after_help = "Give one in-sync brick of each replica group.\nOwners, modes, times, ACLs, extended attributes, hard links, holes and \
         reserved space are kept.\nIf a group is missing, the rest is exported, files without a name go to lost+found, and the exit \
-        status is 1.")]
+        status is 1."
+    )]
     Export {
         /// An empty directory, or one that is to be made
         #[arg(long, value_name = "DIRECTORY")]

@@ -41,7 +41,9 @@ impl<I: Io> Wal<I> {
 fn check(config: &WalConfig) -> Result<(), WalError> {
     let WalConfig { segment_bytes, batches_in_flight_max, .. } = config;
     if *segment_bytes < SEGMENT_BYTES_MIN || segment_bytes % BLOCK_BYTES as u64 != 0 {
-        return Err(WalError::Config(format!("segment_bytes {segment_bytes}: must be a multiple of {BLOCK_BYTES}, at least {SEGMENT_BYTES_MIN}")));
+        return Err(WalError::Config(format!(
+            "segment_bytes {segment_bytes}: must be a multiple of {BLOCK_BYTES}, at least {SEGMENT_BYTES_MIN}"
+        )));
     }
     if !(1..=IN_FLIGHT_MAX).contains(batches_in_flight_max) {
         return Err(WalError::Config(format!("batches_in_flight_max {batches_in_flight_max}: 1 to {IN_FLIGHT_MAX}")));

@@ -104,9 +104,8 @@ where
                 Poll::Ready(Ok(answer))
             }
             Self::Refused(host) => {
-                let text = format!(
-                    "The host name {host:?} is not allowed on this server.\nAdd the name to its --host-whitelist, or use TLS.\n"
-                );
+                let text =
+                    format!("The host name {host:?} is not allowed on this server.\nAdd the name to its --host-whitelist, or use TLS.\n");
                 let page = pages::response(StatusCode::MISDIRECTED_REQUEST, "text/plain; charset=utf-8", text);
                 Poll::Ready(Ok(page.map(Reply::Other)))
             }

@@ -254,11 +254,7 @@ pub(super) fn page(api: &Api) -> String {
     server(&mut page, api, metrics);
     store(&mut page, api);
     watches(&mut page, metrics);
-    page.histogram(
-        "etcd_disk_wal_fsync_duration_seconds",
-        "Time to make a batch of log entries durable.",
-        metrics.member.log_write.view(),
-    );
+    page.histogram("etcd_disk_wal_fsync_duration_seconds", "Time to make a batch of log entries durable.", metrics.member.log_write.view());
     page.histogram(
         "etcd_disk_backend_commit_duration_seconds",
         "Time to sync one part of a store checkpoint. Requests do not wait for it.",
@@ -292,11 +288,7 @@ fn server(page: &mut Page, api: &Api, metrics: &Metrics) {
     page.gauge("etcd_server_proposals_pending", "Pending proposals of this member's clients.", load(&metrics.proposals_pending));
     page.counter("etcd_server_proposals_failed_total", "Proposals that failed or timed out.", load(&metrics.proposals_failed));
     let figures = &metrics.member;
-    page.counter(
-        "etcd_server_learner_promote_successes",
-        "Learners promoted while this member leads.",
-        load(&figures.learners_promoted),
-    );
+    page.counter("etcd_server_learner_promote_successes", "Learners promoted while this member leads.", load(&figures.learners_promoted));
     page.counter(
         "etcd_server_heartbeat_send_failures_total",
         "Heartbeats that were sent more than an interval late, as the leader.",

@@ -163,9 +163,7 @@ async fn accept(listener: Listener, tls: Option<Acceptor>, api: Api, accepted: m
             // Closed, it goes to another member.
             if told.is_none_or(|at| at.elapsed() >= TELL_INTERVAL) {
                 told = Some(Instant::now());
-                tracing::warn!(
-                    "refusing clients: the open file limit is reached (ulimit -n; LimitNOFILE= in a systemd unit)"
-                );
+                tracing::warn!("refusing clients: the open file limit is reached (ulimit -n; LimitNOFILE= in a systemd unit)");
             }
             continue;
         };

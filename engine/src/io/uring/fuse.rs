@@ -347,7 +347,11 @@ impl FuseRing {
                     continue;
                 }
                 used[id] = true;
-                let entry = self.entries.get_mut(id).and_then(Option::take).ok_or_else(|| io::Error::other("the kernel completed an unknown entry of a FUSE ring"))?;
+                let entry = self
+                    .entries
+                    .get_mut(id)
+                    .and_then(Option::take)
+                    .ok_or_else(|| io::Error::other("the kernel completed an unknown entry of a FUSE ring"))?;
                 let awaited = entry.is_awaited();
                 match take(entry, turn.len()) {
                     Some(entry) => self.commit(entry)?,

@@ -45,10 +45,12 @@ fn run(seed: u64, appends: usize, cut: u64) -> bool {
 
 #[test]
 fn power_cut_at_every_operation() {
-    for seed in crate::seeds(1..5) {
+    // The seed selects the disk's mode, so a short run keeps all seeds and takes fewer cuts.
+    let step = if std::env::var_os("BRICKRAFT_SOAK").is_some() { 1 } else { 13 };
+    for seed in 1..=4 {
         let mut cut = 0;
         while run(seed, 500, cut) {
-            cut += 1;
+            cut += step;
         }
         assert!(cut > 200, "the workload is long enough: {cut} operations");
     }

@@ -115,10 +115,7 @@ impl Union {
             Some(why) => {
                 if !lazy.told.swap(true, Ordering::Relaxed) {
                     let copy = shown(node, lazy);
-                    tracing::error!(
-                        copy,
-                        "cannot read a partly copied file, because its lazy copy-up marker {why}"
-                    );
+                    tracing::error!(copy, "cannot read a partly copied file, because its lazy copy-up marker {why}");
                 }
                 Err(Errno::EIO)
             }
@@ -162,7 +159,11 @@ pub(super) fn lost_bitmap(node: &Node, lazy: &Lazy, why: &str) -> Errno {
     if !lazy.told.swap(true, Ordering::Relaxed) {
         let copy = shown(node, lazy);
         let bitmap = format!(".wh..wh.lazy/{:016x}", lazy.mark.id);
-        tracing::error!(copy, bitmap, "cannot read a partly copied file (EIO), because its bitmap {why}; restore the bitmap or remove the file");
+        tracing::error!(
+            copy,
+            bitmap,
+            "cannot read a partly copied file (EIO), because its bitmap {why}; restore the bitmap or remove the file"
+        );
     }
     Errno::EIO
 }

@@ -131,12 +131,7 @@ fn hashes_and_downgrades() {
         for (action, version, code, text) in [
             (DowngradeAction::Validate, "x", Code::InvalidArgument, "etcdserver: wrong downgrade target version format"),
             (DowngradeAction::Validate, "3.3.0", Code::InvalidArgument, "etcdserver: invalid downgrade target version"),
-            (
-                DowngradeAction::Enable,
-                "3.4.0",
-                Code::FailedPrecondition,
-                "brickraft: downgrades are not supported",
-            ),
+            (DowngradeAction::Enable, "3.4.0", Code::FailedPrecondition, "brickraft: downgrades are not supported"),
             (DowngradeAction::Cancel, "", Code::FailedPrecondition, "etcdserver: no inflight downgrade job"),
         ] {
             assert_refused(m.downgrade(ask(action, version)).await, code, text);
