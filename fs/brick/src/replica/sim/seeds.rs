@@ -16,7 +16,8 @@ enum Faults {
     Power,
 }
 
-fn seeds(default: u64) -> u64 {
+fn seeds(in_soak: u64) -> u64 {
+    let default = if std::env::var_os("BRICKRAFT_SOAK").is_some_and(|on| on == "1") { in_soak } else { in_soak.div_ceil(10) };
     std::env::var("BRICKRAFT_SIM_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(default)
 }
 
@@ -112,10 +113,10 @@ fn run(seed: u64, bricks: u64, faults: Faults) -> (u64, u64) {
     (w.trace, w.clients.iter().map(|c| c.done).sum())
 }
 
-/// Runs `default` seeds, or those that the environment names, and says which one fails.
-pub(super) fn each_seed(default: u64, mut run: impl FnMut(u64)) {
+/// Runs a tenth of `in_soak` seeds, all with `BRICKRAFT_SOAK=1`, or those that the environment names. Prints the one that fails.
+pub(super) fn each_seed(in_soak: u64, mut run: impl FnMut(u64)) {
     let first = first_seed();
-    for seed in first..first + seeds(default) {
+    for seed in first..first + seeds(in_soak) {
         if let Err(e) = std::panic::catch_unwind(AssertUnwindSafe(|| run(seed))) {
             println!("seed {seed} failed: BRICKRAFT_SIM_SEED={seed} BRICKRAFT_SIM_SEEDS=1");
             std::panic::resume_unwind(e);
@@ -123,9 +124,9 @@ pub(super) fn each_seed(default: u64, mut run: impl FnMut(u64)) {
     }
 }
 
-fn sweep(bricks: u64, faults: Faults, default: u64) {
+fn sweep(bricks: u64, faults: Faults, in_soak: u64) {
     let mut ops = 0;
-    each_seed(default, |seed| ops += run(seed, bricks, faults).1);
+    each_seed(in_soak, |seed| ops += run(seed, bricks, faults).1);
     println!("{ops} operations");
 }
 
@@ -151,7 +152,5 @@ fn three_bricks_survive_power_cuts() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    for seed in 1..4 {
-        assert_eq!(run(seed, 3, Faults::Processes), run(seed, 3, Faults::Processes));
-    }
+    each_seed(3, |seed| assert_eq!(run(seed, 3, Faults::Processes), run(seed, 3, Faults::Processes)));
 }
