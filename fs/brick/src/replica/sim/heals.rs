@@ -65,7 +65,7 @@ fn bits_that_rot_are_found_and_mended_without_a_command() {
 fn told(w: &mut World, brick: BrickId) -> Option<(HealInfo, Vec<String>)> {
     let primary = w.config.primary;
     let core = w.nodes.get_mut(&primary).unwrap().core.as_mut().unwrap();
-    let files = core.list_missed(brick);
+    let files = core.parts.as_primary(|p| p.joins.missed_paths(&mut core.cx, brick));
     core.info().heals.into_iter().find(|h| h.brick == brick).map(|info| (info, files))
 }
 

@@ -1,0 +1,301 @@
+//! What all parts of a replica share: the clock, the configuration, the outputs and the store.
+
+use super::guards::migration::read_gate;
+use super::protocol::order::{Order, Ticket};
+use super::protocol::sessions::Sessions;
+use super::protocol::tasks::{DataTask, Tasks, Waiter};
+use super::{BrickId, ClientRequest, Disk, GroupConfig, Identity, PeerMsg, ReplicaError, ReplicaOutput, ReplicaTiming, Role};
+use crate::store::{Access, BrickMeta, DataOp, Limits};
+use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::gate::{GATE, Gate, Passage};
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::project::ProjectConfig;
+use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Damage reports that are kept for `volume status`.
+const DAMAGE_MAX: usize = 64;
+
+/// The context as the parts take it, so that none of them is generic over the store.
+pub type Cx<'a> = Context<dyn Disk + 'a>;
+
+/// The connection to another brick.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Peer {
+    pub heard: Time,
+    pub hello: Option<(Identity, Time)>,
+    pub down: bool,
+    pub dead: bool,
+    /// The feature bits that it has announced on this connection.
+    pub features: u64,
+}
+
+impl Peer {
+    pub const fn on_heard(&mut self, now: Time) {
+        (self.heard, self.down, self.dead) = (now, false, false);
+    }
+}
+
+pub struct Context<S: ?Sized> {
+    pub brick: BrickId,
+    pub timing: ReplicaTiming,
+    pub now: Time,
+    pub wall: TimeSpec,
+    last_time: TimeSpec,
+    pub rng: SmallRng,
+    pub group: GroupConfig,
+    pub role: Role,
+    pub lease: Time,
+    pub format_level: FormatLevel,
+    /// What the file systems of all members can hold.
+    pub limits: Limits,
+    /// `None`: the volume has neither projects nor quotas.
+    pub projects: Option<ProjectConfig>,
+    pub peers: BTreeMap<BrickId, Peer>,
+    pub meta: BrickMeta,
+    /// This process's incarnation. `meta.incarnation` is the last one that was offered to the group.
+    pub incarnation: u64,
+    pub leaving: bool,
+    pub wiped: bool,
+    pub dead: bool,
+    pub sessions: Sessions,
+    pub order: Order,
+    pub tasks: Tasks,
+    out: VecDeque<ReplicaOutput>,
+    damage: VecDeque<String>,
+    gate: Option<Gate>,
+    pub store: S,
+}
+
+impl<S: Disk> Context<S> {
+    pub fn new(brick: BrickId, store: S, now: Time, seed: u64, timing: ReplicaTiming) -> Self {
+        let (mut rng, meta) = (SmallRng::seed_from_u64(seed), store.meta());
+        Self {
+            brick,
+            timing,
+            now,
+            wall: TimeSpec::default(),
+            last_time: TimeSpec::default(),
+            incarnation: next_incarnation(meta.incarnation, &mut rng),
+            rng,
+            group: GroupConfig::default(),
+            role: Role::Outsider,
+            lease: Time(0),
+            // A core that is never told a level writes only what 0.3.0 reads.
+            format_level: FormatLevel::V3,
+            limits: Limits::NONE,
+            projects: None,
+            peers: BTreeMap::new(),
+            meta,
+            leaving: false,
+            wiped: false,
+            dead: false,
+            sessions: Sessions::default(),
+            order: Order::default(),
+            tasks: Tasks::default(),
+            out: VecDeque::new(),
+            damage: VecDeque::new(),
+            gate: None,
+            store,
+        }
+    }
+}
+
+impl<S: Disk + ?Sized> Context<S> {
+    pub fn emit(&mut self, output: ReplicaOutput) {
+        self.out.push_back(output);
+    }
+
+    pub fn poll_output(&mut self) -> Option<ReplicaOutput> {
+        self.out.pop_front()
+    }
+
+    pub fn send(&mut self, to: BrickId, msg: PeerMsg) {
+        self.send_with(to, msg, Bytes::new());
+    }
+
+    pub fn send_with(&mut self, to: BrickId, msg: PeerMsg, payload: Bytes) {
+        self.emit(ReplicaOutput::ToPeer { to, msg, payload });
+    }
+
+    /// Sends a message to the other in-sync bricks.
+    pub fn broadcast(&mut self, msg: &PeerMsg) {
+        self.others().into_iter().for_each(|brick| self.send(brick, msg.clone()));
+    }
+
+    pub fn send_config(&mut self, to: BrickId) {
+        self.send(to, PeerMsg::Config(self.group.clone()));
+    }
+
+    pub fn reply(&mut self, conn: u64, request: u64, result: Result<Reply, ReplicaError>, payload: Bytes) {
+        self.emit(ReplicaOutput::Reply { conn, request, result, payload });
+    }
+
+    pub fn refuse(&mut self, r: &ClientRequest, error: ReplicaError) {
+        self.reply(r.conn, r.request, Err(error), Bytes::new());
+    }
+
+    pub fn fatal(&mut self, why: String) {
+        self.dead = true;
+        self.emit(ReplicaOutput::Fatal(why));
+    }
+
+    pub fn note_damage(&mut self, what: String) {
+        if self.damage.back() == Some(&what) {
+            return;
+        }
+        tracing::warn!(brick = self.brick, "{what}");
+        if self.damage.len() >= DAMAGE_MAX {
+            self.damage.pop_front();
+        }
+        self.damage.push_back(what);
+    }
+
+    pub const fn damage(&self) -> &VecDeque<String> {
+        &self.damage
+    }
+
+    /// The other in-sync bricks.
+    pub fn others(&self) -> Vec<BrickId> {
+        self.group.in_sync.iter().copied().filter(|&b| b != self.brick).collect()
+    }
+
+    /// The other bricks of the group, in sync or not.
+    pub fn other_members(&self) -> Vec<BrickId> {
+        self.group.members.iter().copied().filter(|&b| b != self.brick).collect()
+    }
+
+    /// The incarnation that the configuration records for a brick, or 0.
+    pub fn recorded(&self, brick: BrickId) -> u64 {
+        self.group.incarnations.get(&brick).copied().unwrap_or(0)
+    }
+
+    /// A timestamp for a change. It increases even if the wall clock stands still or goes back a little.
+    pub fn op_time(&mut self) -> TimeSpec {
+        let (wall, last) = (self.wall, self.last_time);
+        let close = wall <= last && last.sec - wall.sec < 2;
+        self.last_time = match (close, last.nsec) {
+            (false, _) => wall,
+            (true, 999_999_999) => TimeSpec { sec: last.sec + 1, nsec: 0 },
+            (true, n) => TimeSpec { sec: last.sec, nsec: n + 1 },
+        };
+        self.last_time
+    }
+
+    /// The timestamp of a client's change: the client's own, unless its clock is wrong.
+    pub fn time_of(&mut self, r: &ClientRequest) -> TimeSpec {
+        // Applications have seen a deferred change's time, and slow disks can delay the change for long.
+        const PLAUSIBLE_SECONDS: std::ops::Range<i64> = -60..3;
+        let time = match r.time.filter(|time| PLAUSIBLE_SECONDS.contains(&time.sec.saturating_sub(self.wall.sec))) {
+            Some(time) => {
+                self.last_time = self.last_time.max(time);
+                time
+            }
+            None => self.op_time(),
+        };
+        self.limits.clamp_time(time)
+    }
+
+    pub fn submit(&mut self, task: DataTask, op: DataOp) {
+        self.store.set_drop_behind(self.role != Role::Primary);
+        self.store.submit(self.tasks.begin(task), op);
+    }
+
+    /// The token of the prefetch, if one is needed.
+    pub fn start_prefetch(&mut self, access: Access<'_>, waiter: impl FnOnce() -> Waiter) -> Option<u64> {
+        self.tasks.prefetch(&mut self.store, access, waiter)
+    }
+
+    /// Holds an operation that was just admitted until the store has what it needs.
+    pub fn hold_if_cold(&mut self, ticket: Ticket, fop: &Fop) {
+        if self.start_prefetch(Access::Fop(fop), || Waiter::Task(ticket)).is_some() {
+            self.order.hold(ticket);
+        }
+    }
+
+    pub fn attr(&mut self, gfid: Gfid) -> Result<Attr, Errno> {
+        if let Reply::Attr(attr) = self.store.query(&Fop::GetAttr { gfid })? { Ok(attr) } else { Err(Errno::EINVAL) }
+    }
+
+    /// The group's gate, cached. Only the primary may ask.
+    pub fn gate(&mut self) -> &Gate {
+        self.gate.get_or_insert_with(|| read_gate(&mut self.store, Bytes::from_static(GATE)).unwrap_or_default())
+    }
+
+    /// Drops the cached gate, and returns it.
+    pub fn invalidate_gate(&mut self) -> Gate {
+        self.gate.take().unwrap_or_default()
+    }
+
+    pub fn is_mover(&mut self, r: &ClientRequest) -> bool {
+        r.session != 0 && r.session == self.gate().mover
+    }
+
+    /// Whether the object's bucket is another group's.
+    pub fn has_left(&mut self, gfid: Gfid) -> bool {
+        self.gate().passage(0, gfid.bucket()) == Passage::Gone
+    }
+
+    /// False when somebody emptied the brick's directory; the brick then leaves the group's in-sync set.
+    pub fn check_intact(&mut self) -> bool {
+        if !self.wiped && !self.store.intact() {
+            self.wiped = true;
+            self.note_damage("the brick's directory is not ours any more: emptied, or replaced".to_owned());
+            if self.role == Role::Outsider {
+                self.emit(ReplicaOutput::Recreate);
+                self.dead = true;
+            }
+        }
+        !self.wiped
+    }
+
+    pub fn identity(&self) -> Identity {
+        Identity {
+            incarnation: self.incarnation,
+            epoch: self.group.epoch,
+            synced_epoch: self.meta.synced_epoch,
+            in_sync: self.role != Role::Outsider,
+            held: self.held(),
+            dirty: u32::try_from(self.store.dirty().len()).unwrap_or(u32::MAX),
+        }
+    }
+
+    /// The incarnation under which this disk was last in sync, as far as it can know: the group's, if it is the one
+    /// that was offered last (the process may have died before it heard that it was taken).
+    ///
+    /// An incomplete disk counts as an empty one unless it is the last in sync, so it leaves the group and is healed in full.
+    fn held(&self) -> u64 {
+        if self.store.is_incomplete() && self.group.in_sync != [self.brick] {
+            return 0;
+        }
+        let recorded = self.recorded(self.brick);
+        if recorded == self.meta.incarnation { recorded } else { self.meta.held }
+    }
+
+    /// Whether this disk is the one that the group recorded, and not an empty one or an earlier copy.
+    pub fn is_recorded_copy(&self) -> bool {
+        self.held() == self.recorded(self.brick)
+    }
+
+    /// Makes an incarnation durable, which must precede its proposal to the group. Returns false on failure.
+    pub fn offer_incarnation(&mut self, incarnation: u64) -> bool {
+        if self.meta.incarnation == incarnation {
+            return true;
+        }
+        let meta = BrickMeta { held: self.held(), incarnation, ..self.meta };
+        if let Err(e) = self.store.set_meta(meta) {
+            self.fatal(format!("cannot note the incarnation: {e}"));
+            return false;
+        }
+        self.meta = meta;
+        true
+    }
+}
+
+/// The upper half counts, for readable logs. The lower half is random, so that a restored brick never reuses an incarnation.
+pub fn next_incarnation(last: u64, rng: &mut SmallRng) -> u64 {
+    (((last >> 32) + 1) << 32) | u64::from(rng.random::<u32>())
+}

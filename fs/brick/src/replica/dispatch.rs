@@ -1,0 +1,452 @@
+//! Routes events to the present role, and changes the role with the epoch.
+
+use super::guards::{Event, stripes::check_in_head};
+use super::protocol::limits::{CARRIER_EPOCH, MemberLimits};
+use super::protocol::membership::{Proposer, enter_epoch, epoch_of, wanted_by_restarted, wanted_by_secondary};
+use super::protocol::secondary::{Secondary, record_reply};
+use super::protocol::tasks::{DataTask, Waiter};
+use super::protocol::{flight::Op, periodic_sync::PeriodicSync, primary::Primary};
+use super::recovery::{heal_server::HealServer, lineage::Lineage, outsider::Outsider};
+use super::verify::integrity::Integrity;
+use super::{AdminRequest, BrickId, Cx, GroupConfig, GroupInfo, Identity, PeerMsg, ReplicaError, ReplicaEvent, ReplicaOutput, Role};
+use crate::store::{Access, DataDone, DataOp};
+use brickraft_driver::mutation::Mutation;
+use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::wire::DirectRead;
+use bytes::Bytes;
+use rand::Rng;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The role with its state, which is dropped when the role ends.
+pub enum RoleState {
+    Outsider(Outsider),
+    Secondary(Secondary),
+    Primary(Box<Primary>),
+}
+
+/// What a brick knows about its own data in any role.
+pub struct LocalCopy {
+    pub lineage: Lineage,
+    pub integrity: Integrity,
+    pub sync: PeriodicSync,
+}
+
+impl LocalCopy {
+    /// An operation of the present primary is being applied here.
+    pub fn record_change(&mut self, cx: &mut Cx, op: &Op) {
+        if op.fop().is_some() && !op.is_sync() {
+            self.sync.note_change(cx.now);
+            self.lineage.record_change(cx, op);
+        }
+    }
+}
+
+pub struct Dispatcher {
+    pub role: RoleState,
+    pub local: LocalCopy,
+    heal_server: HealServer,
+    limits: MemberLimits,
+    proposer: Proposer,
+    ticked: Time,
+    /// When the brick's directory was last checked.
+    checked: Time,
+}
+
+impl Dispatcher {
+    pub fn new(cx: &mut Cx, seed: u64) -> Self {
+        Self {
+            role: RoleState::Outsider(Outsider::new(cx.rng.random())),
+            limits: MemberLimits::load(cx.brick, &mut cx.store),
+            local: LocalCopy { lineage: Lineage::new(&cx.store.history()), integrity: Integrity::new(seed), sync: PeriodicSync::default() },
+            heal_server: HealServer::default(),
+            proposer: Proposer::default(),
+            ticked: Time(0),
+            checked: cx.now,
+        }
+    }
+
+    pub fn primary(&self) -> Option<&Primary> {
+        if let RoleState::Primary(primary) = &self.role { Some(primary) } else { None }
+    }
+
+    /// Calls the primary, if this brick is the primary.
+    pub fn as_primary<T: Default>(&mut self, call: impl FnOnce(&mut Primary) -> T) -> T {
+        if let RoleState::Primary(primary) = &mut self.role { call(primary) } else { T::default() }
+    }
+
+    fn in_flight(&self) -> usize {
+        self.primary().map_or(0, |primary| primary.pipeline.ops().len())
+    }
+
+    pub fn handle(&mut self, cx: &mut Cx, event: ReplicaEvent) {
+        let is_reply = matches!(event, ReplicaEvent::Peer { msg: PeerMsg::Ack { .. } | PeerMsg::QueryReply { .. }, .. });
+        self.as_primary(|p| p.pipeline.heals.yields = is_reply || matches!(event, ReplicaEvent::Client(_) | ReplicaEvent::StoreReady));
+        match event {
+            ReplicaEvent::Client(r) => match &mut self.role {
+                _ if cx.group.epoch == 0 || r.epoch > cx.group.epoch || cx.wiped => cx.refuse(&r, ReplicaError::Busy),
+                RoleState::Primary(primary) => primary.on_request(cx, &self.local.lineage, r),
+                _ => cx.refuse(&r, ReplicaError::NotPrimary { config: cx.group.clone() }),
+            },
+            ReplicaEvent::DirectRead { conn, request, read, .. } => {
+                if cx.start_prefetch(Access::Fop(&read.fop()), || Waiter::DirectRead { conn, request, read }).is_none() {
+                    self.start_direct_read(cx, conn, request, &read);
+                }
+            }
+            // Thousands of these arrive each second, and nothing waits for them.
+            ReplicaEvent::SessionAlive(session) => return self.as_primary(|p| p.observe(cx, Event::SessionAlive(session))),
+            ReplicaEvent::SessionGone(session) => match &mut self.role {
+                RoleState::Primary(primary) => primary.on_session_gone(cx, session),
+                // The mount has moved on to another primary. Its replies are needed here in case that one fails.
+                RoleState::Secondary(_) => {}
+                RoleState::Outsider(_) => drop(cx.sessions.gone(session)),
+            },
+            ReplicaEvent::Peer { from, msg: PeerMsg::NeedConfig { epoch: CARRIER_EPOCH }, payload } => {
+                self.limits.on_announcement(cx, from, &payload)
+            }
+            ReplicaEvent::Peer { from, msg, payload } => self.on_message(cx, from, msg, payload),
+            ReplicaEvent::PeerUp(brick) => {
+                cx.peers.entry(brick).or_default().on_heard(cx.now);
+                self.limits.announce(cx, brick, true);
+                self.local.lineage.send_hello(cx, brick);
+                self.as_primary(|p| p.on_peer_up(cx, brick));
+            }
+            ReplicaEvent::PeerDown(brick) | ReplicaEvent::PeerDead(brick) => {
+                let (peer, is_dead) = (cx.peers.entry(brick).or_default(), matches!(event, ReplicaEvent::PeerDead(_)));
+                (peer.down, peer.dead) = (true, is_dead);
+                self.limits.on_peer_down(cx, brick);
+                self.as_primary(|p| p.on_peer_down(cx, brick, is_dead));
+            }
+            ReplicaEvent::Config(config) => self.on_config(cx, config),
+            ReplicaEvent::Lease(until) => cx.lease = until,
+            ReplicaEvent::Timer => self.tick(cx),
+            ReplicaEvent::ProposalDone { expect_epoch, committed: None } if expect_epoch == cx.group.epoch => {
+                self.proposer.retry_later(cx.now)
+            }
+            // After success and failure alike, a new configuration is on its way.
+            ReplicaEvent::ProposalDone { .. } | ReplicaEvent::StoreReady => {}
+            ReplicaEvent::Admin { id, request } => self.on_admin(cx, id, request),
+            ReplicaEvent::Leave => cx.leaving = true,
+        }
+        self.run(cx);
+    }
+
+    pub fn next_timeout(&self) -> Time {
+        self.ticked.after(Duration::from_millis(match &self.role {
+            RoleState::Primary(primary) if primary.pipeline.heals.has_more => 1,
+            RoleState::Primary(primary) if primary.is_idle() && !self.proposer.is_waiting() => 100,
+            RoleState::Secondary(_) if !self.proposer.is_waiting() => 100,
+            _ => 20,
+        }))
+    }
+
+    /// Runs until nothing makes progress.
+    fn run(&mut self, cx: &mut Cx) {
+        let mut moved = true;
+        while std::mem::take(&mut moved) {
+            self.reap(cx);
+            while let Some(ticket) = cx.order.next_ready() {
+                moved = true;
+                match &mut self.role {
+                    RoleState::Primary(primary) => primary.start(cx, &mut self.local, ticket),
+                    RoleState::Secondary(secondary) => secondary.start(cx, &mut self.local.integrity, ticket),
+                    RoleState::Outsider(_) => cx.order.done(ticket),
+                }
+            }
+            match &mut self.role {
+                RoleState::Primary(primary) => moved |= primary.advance(cx, &mut self.local),
+                RoleState::Secondary(secondary) if moved => secondary.answer_queries(cx),
+                _ => {}
+            }
+            moved |= self.local.lineage.save_if_due(cx);
+            if cx.dead {
+                return;
+            }
+        }
+        self.finish_leaving(cx);
+        let wanted = match &self.role {
+            RoleState::Primary(primary) => primary.wanted(cx),
+            RoleState::Secondary(_) => wanted_by_secondary(cx),
+            RoleState::Outsider(_) => wanted_by_restarted(cx, &self.local.lineage),
+        };
+        if let Some(new) = wanted {
+            self.proposer.propose(cx, new);
+        }
+    }
+
+    fn reap(&mut self, cx: &mut Cx) {
+        let mut done = Vec::new();
+        loop {
+            cx.store.reap(&mut done);
+            if done.is_empty() {
+                return;
+            }
+            for (token, outcome) in done.drain(..) {
+                if let Some(task) = cx.tasks.finish(token) {
+                    self.on_data(cx, task, outcome);
+                } else if let Some(waiter) = cx.tasks.finish_prefetch(token) {
+                    self.on_prefetched(cx, waiter);
+                }
+            }
+        }
+    }
+
+    /// A call of the store has ended. The role may have changed since it began.
+    fn on_data(&mut self, cx: &mut Cx, task: DataTask, done: DataDone) {
+        match task {
+            DataTask::Query(ticket) | DataTask::Flight(_, ticket) | DataTask::Replicated(_, ticket) => cx.order.done(ticket),
+            DataTask::PeriodicSync => self.local.sync.on_done(),
+            _ => {}
+        }
+        let me = cx.brick;
+        let sync_error = match done {
+            DataDone::Synced(result) => result.err(),
+            _ => Some(Errno::EIO),
+        };
+        match (task, &mut self.role, sync_error) {
+            (DataTask::Query(ticket), RoleState::Primary(primary), _) => primary.on_read(cx, ticket, done),
+            (DataTask::Flight(seq, _), RoleState::Primary(primary), _) => primary.on_data(cx, seq, done),
+            (DataTask::Replicated(op, _), RoleState::Secondary(secondary), _) => secondary.on_data(cx, &op, op.result(done)),
+            // The operation is done, so its retry must not run again.
+            (DataTask::Replicated(op, _), RoleState::Primary(_), _) => _ = record_reply(cx, &op, op.result(done)),
+            (DataTask::DirectRead(conn, request), ..) => match done {
+                DataDone::Read(Ok(data)) => cx.reply(conn, request, Ok(Reply::Payload), data),
+                _ => cx.reply(conn, request, Err(ReplicaError::Errno(Errno::EIO)), Bytes::new()),
+            },
+            (DataTask::PeriodicSync, ..) if cx.wiped => {}
+            (DataTask::PeriodicSync | DataTask::Checkpoint(_), RoleState::Primary(primary), Some(e)) => {
+                cx.note_damage(format!("cannot sync the brick: {e}"));
+                primary.checkpoints.cancel();
+                primary.pipeline.health.step_down(cx.others());
+            }
+            // It may have lost data, and the failure latches until it is opened again. So it must neither stay in sync nor join.
+            (DataTask::PeriodicSync | DataTask::Checkpoint(_) | DataTask::JoinSync(_), _, Some(e)) => {
+                cx.fatal(format!("cannot sync the brick: {e}"))
+            }
+            (DataTask::Checkpoint(mark), RoleState::Primary(p), _) => p.checkpoints.on_synced(cx, &mut self.local.integrity, me, mark),
+            (DataTask::Checkpoint(mark), RoleState::Secondary(secondary), _) => secondary.on_checkpoint_synced(cx, mark),
+            (DataTask::JoinSync(seq), RoleState::Outsider(outsider), _) => outsider.on_final_sync(cx, &mut self.local.lineage, seq),
+            (DataTask::EarlySync, RoleState::Outsider(outsider), _) => outsider.on_early_sync(),
+            (DataTask::History, ..) => self.local.lineage.on_saved(cx, &done),
+            (DataTask::LeaveSync, ..) => cx.emit(ReplicaOutput::Left { last: true }),
+            _ => {}
+        }
+    }
+
+    fn on_prefetched(&mut self, cx: &mut Cx, waiter: Waiter) {
+        match (waiter, &mut self.role) {
+            (Waiter::Task(ticket), _) => cx.order.release(ticket),
+            (Waiter::DirectRead { conn, request, read }, _) => self.start_direct_read(cx, conn, request, &read),
+            (Waiter::PeerQuery, RoleState::Secondary(secondary)) => secondary.answer_queries(cx),
+            (Waiter::LocalHeal, RoleState::Primary(primary)) => primary.pipeline.heals.yields = false,
+            (Waiter::PeerHeal(tag, call), role) if tag.epoch == cx.group.epoch => {
+                self.heal_server.serve(cx, &mut self.local, role, tag, &call, true)
+            }
+            _ => {}
+        }
+    }
+
+    fn on_message(&mut self, cx: &mut Cx, from: BrickId, msg: PeerMsg, payload: Bytes) {
+        if from == cx.brick || (cx.group.epoch != 0 && !cx.group.members.contains(&from)) {
+            return;
+        }
+        cx.peers.entry(from).or_default().on_heard(cx.now);
+        self.as_primary(|p| p.pipeline.health.on_heard(from));
+        if epoch_of(&msg).is_some_and(|epoch| !reconcile_epochs(cx, from, epoch)) {
+            return;
+        }
+        let is_forwarded = cx.group.in_sync.contains(&from) && matches!(msg, PeerMsg::Op { .. } | PeerMsg::Forward { .. });
+        match (msg, &mut self.role) {
+            (PeerMsg::Hello(identity), _) => self.on_hello(cx, from, identity, &payload),
+            (PeerMsg::Config(config), _) => self.on_config(cx, config),
+            (PeerMsg::NeedConfig { epoch }, _) if epoch < cx.group.epoch => cx.send_config(from),
+            (msg, RoleState::Primary(primary)) => {
+                if primary.on_message(cx, &mut self.local, from, msg, &payload) {
+                    self.proposer = Proposer::default();
+                }
+            }
+            _ if from != cx.group.primary && !is_forwarded => {}
+            (PeerMsg::Heal(tag), _) if cx.tasks.has_heal_call(tag) => {}
+            (PeerMsg::Heal(tag), role) => self.heal_server.serve(cx, &mut self.local, role, tag, &payload, false),
+            (PeerMsg::JoinReady { attempt, seq, orphans, replies, .. }, RoleState::Outsider(outsider)) => {
+                outsider.on_ready(cx, attempt, seq, &orphans, replies, payload)
+            }
+            (msg, RoleState::Secondary(secondary)) => {
+                if let PeerMsg::Op { epoch, heal_floor, .. } = msg {
+                    self.heal_server.over((epoch, heal_floor));
+                }
+                secondary.on_message(cx, &mut self.local, msg, payload);
+            }
+            (_, RoleState::Outsider(_)) => {}
+        }
+    }
+
+    fn on_hello(&mut self, cx: &mut Cx, from: BrickId, identity: Identity, history: &[u8]) {
+        let is_news = cx.peers.entry(from).or_default().hello.replace((identity, cx.now)).is_none_or(|(known, _)| known != identity);
+        reconcile_epochs(cx, from, identity.epoch);
+        let lineage = &mut self.local.lineage;
+        let could_join = matches!(&self.role, RoleState::Outsider(outsider) if outsider.may_be_healed(cx, lineage));
+        // A brick that is out of sync gets an answer from those in sync. Others only do if something has changed.
+        if lineage.on_history(cx, from, identity.epoch, history) || is_news || (!identity.in_sync && cx.role != Role::Outsider) {
+            lineage.send_hello(cx, from);
+        }
+        let RoleState::Outsider(outsider) = &mut self.role else { return };
+        if !cx.group.in_sync.contains(&cx.brick) && !could_join && outsider.may_be_healed(cx, lineage) {
+            outsider.ask_for_heal(cx, &mut self.local);
+        }
+    }
+
+    fn on_config(&mut self, cx: &mut Cx, config: GroupConfig) {
+        let ignores = Mutation::IgnoreEpoch.is_on() && self.primary().is_some_and(Primary::is_serving) && config.primary != cx.brick;
+        // The store's answer may be older than an epoch in which an earlier process has acted.
+        if config.epoch <= cx.group.epoch || config.epoch < cx.meta.epoch || ignores {
+            return;
+        }
+        self.local.lineage.save(cx);
+        let transferred =
+            self.as_primary(|p| p.incarnation_after_transfer()).filter(|next| config.incarnations.get(&cx.brick) == Some(next));
+        cx.incarnation = transferred.unwrap_or(cx.incarnation);
+        let Some(last) = enter_epoch(cx, config) else { return };
+        cx.limits = self.limits.of_group(cx);
+        self.proposer = Proposer::default();
+        self.local.integrity.on_new_epoch();
+        self.change_role(cx, &last);
+        if transferred.is_some() {
+            cx.others().into_iter().for_each(|brick| self.local.lineage.send_hello(cx, brick));
+        }
+        if cx.role == Role::Primary {
+            cx.other_members().into_iter().for_each(|brick| cx.send_config(brick));
+        }
+    }
+
+    fn change_role(&mut self, cx: &mut Cx, last: &GroupConfig) {
+        // After a transfer the role may have come back before this brick heard of either change. The incarnation shows that.
+        let same_primary =
+            last.primary == cx.group.primary && last.incarnations.get(&last.primary) == cx.group.incarnations.get(&last.primary);
+        match (&mut self.role, cx.role, same_primary) {
+            (RoleState::Primary(primary), Role::Primary, true) => return primary.on_new_epoch(cx, last),
+            (RoleState::Secondary(_), Role::Secondary, true) | (RoleState::Outsider(_), Role::Outsider, _) => return,
+            _ => {}
+        }
+        let (next, recent) = match std::mem::replace(&mut self.role, RoleState::Outsider(Outsider::default())) {
+            RoleState::Primary(primary) => (None, primary.stop(cx)),
+            RoleState::Secondary(secondary) => (None, secondary.stop(cx)),
+            RoleState::Outsider(outsider) => (outsider.enter_group(cx), BTreeMap::new()),
+        };
+        self.role = match cx.role {
+            Role::Primary => RoleState::Primary(Box::new(Primary::new(cx, last, &recent))),
+            Role::Secondary => RoleState::Secondary(Secondary::new(next, recent)),
+            Role::Outsider => {
+                cx.sessions = Default::default();
+                RoleState::Outsider(Outsider::new(cx.rng.random::<u64>() | 1))
+            }
+        };
+    }
+
+    fn tick(&mut self, cx: &mut Cx) {
+        self.limits.tick(cx);
+        self.ticked = cx.now;
+        if cx.now.since(self.checked) >= cx.timing.intact {
+            self.checked = cx.now;
+            if cx.check_intact() && cx.store.history_went_back() {
+                // It is opened again, and then compared like any restored copy.
+                return cx.fatal("an earlier copy was written over the brick while it was running".to_owned());
+            }
+            self.local.integrity.refresh(cx);
+        }
+        self.local.sync.tick(cx, self.in_flight() > 0);
+        match &mut self.role {
+            RoleState::Primary(primary) => primary.tick(cx, &mut self.local.lineage),
+            RoleState::Secondary(_) => {}
+            RoleState::Outsider(outsider) => outsider.tick(cx, &mut self.local),
+        }
+    }
+
+    /// `Leave`: once out of sync (or the last one, and synced), the brick may stop.
+    fn finish_leaving(&mut self, cx: &mut Cx) {
+        if cx.wiped && cx.role == Role::Outsider && !cx.dead {
+            cx.emit(ReplicaOutput::Recreate);
+            cx.dead = true;
+        }
+        if !cx.leaving {
+            return;
+        }
+        if cx.role == Role::Outsider {
+            cx.emit(ReplicaOutput::Left { last: false });
+            cx.leaving = false;
+        } else if cx.others().is_empty() && self.in_flight() == 0 && !cx.tasks.on_disk().any(|task| matches!(task, DataTask::LeaveSync)) {
+            cx.leaving = false;
+            self.local.lineage.save(cx);
+            cx.submit(DataTask::LeaveSync, DataOp::SyncAll);
+        }
+    }
+
+    /// Any in-sync brick serves direct reads, outside the order: the client knows that the file has not changed since the primary answered.
+    pub fn may_read(&mut self, cx: &mut Cx, read: &DirectRead) -> bool {
+        let DirectRead { epoch, gfid, size, mtime, .. } = *read;
+        self.as_primary(|p| p.guards.migration.note_use(cx.now));
+        let is_sound = !cx.wiped && !cx.dead && self.primary().is_none_or(Primary::is_sound);
+        let in_sync = cx.role != Role::Outsider && cx.group.epoch == epoch;
+        is_sound
+            && in_sync
+            && self.local.integrity.damaged_file(cx, &read.fop()).is_none()
+            && check_in_head(cx, gfid, read.offset, read.len.into()).is_ok()
+            && matches!(cx.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if (a.size, a.mtime) == (size, mtime))
+    }
+
+    fn start_direct_read(&mut self, cx: &mut Cx, conn: u64, request: u64, read: &DirectRead) {
+        if self.may_read(cx, read) {
+            let DirectRead { gfid, offset, len, .. } = *read;
+            return cx.submit(DataTask::DirectRead(conn, request), DataOp::Read { gfid, offset, len });
+        }
+        cx.reply(conn, request, Err(ReplicaError::Busy), Bytes::new());
+    }
+
+    fn on_admin(&mut self, cx: &mut Cx, id: u64, request: AdminRequest) {
+        self.as_primary(|p| p.on_admin(cx, request));
+        if request == AdminRequest::Heal {
+            cx.other_members().into_iter().for_each(|brick| cx.send_config(brick));
+        }
+        let mut info = self.info(cx);
+        for heal in info.heals.iter_mut().filter(|h| h.entries > 0) {
+            heal.files = self.as_primary(|p| p.joins.missed_paths(cx, heal.brick));
+        }
+        cx.emit(ReplicaOutput::Admin { id, info });
+    }
+
+    pub fn info(&self, cx: &Cx) -> GroupInfo {
+        let role = match cx.role {
+            _ if cx.wiped => "wiped",
+            Role::Outsider => "outsider",
+            Role::Secondary => "secondary",
+            Role::Primary if self.primary().is_some_and(Primary::is_serving) => "primary",
+            Role::Primary => "taking over",
+        };
+        let mut config = cx.group.clone();
+        // The bricks of a new group are in sync because they are empty. Only those that have run are shown so.
+        config.in_sync.retain(|b| cx.group.incarnations.get(b).is_none_or(|&i| i != 0));
+        let (rotten, set_aside) = self.local.integrity.status();
+        GroupInfo {
+            brick: cx.brick,
+            role: role.to_owned(),
+            config,
+            in_flight: self.in_flight() as u64,
+            dirty_buckets: cx.store.dirty().len() as u64,
+            heals: self.primary().map(|p| p.heal_infos(cx, &self.local.lineage)).unwrap_or_default(),
+            damage: set_aside.into_iter().chain(cx.damage()).cloned().collect(),
+            away: cx.peers.iter().filter(|(_, p)| p.down || p.dead).map(|(b, _)| *b).collect(),
+            rotten,
+        }
+    }
+}
+
+/// Sends or requests the newer configuration. Returns whether the peer is in the same epoch.
+fn reconcile_epochs(cx: &mut Cx, peer: BrickId, epoch: u64) -> bool {
+    if epoch < cx.group.epoch {
+        cx.send_config(peer);
+    } else if epoch > cx.group.epoch {
+        cx.send(peer, PeerMsg::NeedConfig { epoch: cx.group.epoch });
+    }
+    epoch == cx.group.epoch
+}

@@ -1,0 +1,306 @@
+//! What each object is charged, and the sums for each project. None of it is stored: a new primary counts again, so no crash leaves an error.
+//!
+//! A change is charged the difference between the object's [`Entry`] before and after it. Block counts change by themselves (delayed
+//! allocation, extent trees, XFS's preallocation), so differences between them would drift. Therefore a *dense* file is charged by its
+//! size, and its entry is only a cache. Entries of sparse, preallocated and unlinked files stay in memory.
+
+use super::count::Count;
+use super::quotas::Quotas;
+use super::read_label;
+use crate::replica::Cx;
+use crate::replica::protocol::{flight::Flight, pipeline::Pipeline};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply};
+use brickraft_vocabulary::gate::Passage;
+use brickraft_vocabulary::pointer::POINTER_ID;
+use brickraft_vocabulary::project::{ProjectId, Projects, XATTR_LABEL};
+use brickraft_vocabulary::quota::{Usage, growth};
+use brickraft_vocabulary::stripe::is_chunk;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The end of the space that a user has reserved beyond the end of a file. Without it that could not be told from XFS's own preallocation.
+pub const XATTR_RESERVED: &[u8] = b"trusted.brickraft-reserved";
+/// Sizes are rounded up to this.
+const BLOCK_BYTES: u64 = 4096;
+/// Entries that are cached.
+const CACHED_MAX: usize = 16_384;
+
+pub fn optional<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    result.map(Some).or_else(|e| if e == Errno::ENOENT { Ok(None) } else { Err(e) })
+}
+
+const fn rounded(size: u64) -> u64 {
+    size.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
+}
+
+/// What an object is charged.
+#[derive(Clone, Copy, Debug)]
+pub struct Entry {
+    pub label: ProjectId,
+    pub charge: Usage,
+    /// Of a file; 0 for others.
+    pub size: u64,
+    /// The charge follows from the size.
+    pub is_dense: bool,
+    /// It is a pointer or an intent.
+    pub is_internal: bool,
+    is_unlinked: bool,
+}
+
+impl Entry {
+    fn dense(attr: &Attr, label: ProjectId) -> Self {
+        let is_internal = attr.kind == FileKind::Symlink && attr.uid == POINTER_ID && label == ProjectId::ROOT;
+        let size = if attr.kind == FileKind::File { attr.size } else { 0 };
+        let objects = i64::from(!is_internal && !is_chunk(attr.gfid) && !attr.gfid.is_per_group());
+        Self {
+            label,
+            charge: Usage { objects, ..Usage::bytes(rounded(size)) },
+            size,
+            is_dense: true,
+            is_internal,
+            is_unlinked: attr.nlink == 0,
+        }
+    }
+
+    /// The bytes that a write or an fallocate of this range is expected to add.
+    pub fn growth(&self, offset: u64, len: u64) -> Usage {
+        let (end, backed) = (rounded(offset.saturating_add(len)), self.charge.bytes.unsigned_abs());
+        let start = offset - offset % BLOCK_BYTES;
+        Usage::bytes(end.saturating_sub(if backed >= self.size { start.max(backed) } else { start }))
+    }
+
+    pub const fn is_cache_only(&self) -> bool {
+        self.is_dense && !self.is_unlinked
+    }
+}
+
+pub fn add_to<K: Ord + Copy>(sums: &mut BTreeMap<K, Usage>, key: K, amount: Usage) {
+    let sum = sums.entry(key).or_default();
+    *sum = *sum + amount;
+    if *sum == Usage::ZERO {
+        sums.remove(&key);
+    }
+}
+
+/// The usage in the buckets that the group serves.
+#[derive(Default)]
+pub struct Totals {
+    pub by_label: BTreeMap<ProjectId, Usage>,
+    /// Each includes the projects below it.
+    pub by_project: BTreeMap<ProjectId, Usage>,
+    /// Since the last report.
+    pub changed: BTreeSet<ProjectId>,
+    /// False: the first count has not ended, and these are only the changes since it began.
+    pub is_counted: bool,
+}
+
+impl Totals {
+    pub fn of(&self, project: ProjectId) -> Usage {
+        self.by_project.get(&project).copied().unwrap_or_default()
+    }
+
+    fn add(&mut self, projects: &Projects, label: ProjectId, amount: Usage) {
+        add_to(&mut self.by_label, label, amount);
+        for project in projects.ancestry(label) {
+            add_to(&mut self.by_project, project, amount);
+            self.changed.insert(project);
+        }
+    }
+
+    /// Sums up the labels anew.
+    pub fn roll_up(&mut self, projects: &Projects) {
+        let mut old = std::mem::take(&mut self.by_project);
+        for (label, amount) in &self.by_label {
+            projects.ancestry(*label).for_each(|project| add_to(&mut self.by_project, project, *amount));
+        }
+        self.changed.extend(self.by_project.iter().filter(|(id, sum)| old.remove(*id) != Some(**sum)).map(|(id, _)| *id));
+        self.changed.extend(old.keys());
+    }
+}
+
+/// See the module's text.
+#[derive(Default)]
+pub struct Accounts {
+    pub(super) entries: BTreeMap<Gfid, Entry>,
+    /// Entries that may be evicted, oldest first.
+    cached: VecDeque<Gfid>,
+    /// The objects that the count has passed, in all buckets.
+    pub(super) by_bucket: BTreeMap<(Bucket, ProjectId), Usage>,
+    pub(super) count: Count,
+    pub(super) totals: Totals,
+    pub(super) quotas: Quotas,
+}
+
+impl Accounts {
+    /// Begins a new count. The totals stay in use until it ends.
+    pub fn recount(&mut self) {
+        (self.entries, self.cached, self.by_bucket, self.count) = Default::default();
+    }
+
+    pub fn insert(&mut self, gfid: Gfid, entry: Entry) -> Option<Entry> {
+        let old = self.entries.insert(gfid, entry);
+        if entry.is_cache_only() && !old.is_some_and(|old| old.is_cache_only()) {
+            self.cached.push_back(gfid);
+        }
+        old
+    }
+
+    pub fn entry(&mut self, cx: &mut Cx, gfid: Gfid) -> Result<Entry, Errno> {
+        match self.entries.get(&gfid) {
+            Some(entry) => Ok(*entry),
+            None => cx.attr(gfid).and_then(|attr| self.entry_with(cx, &attr)),
+        }
+    }
+
+    pub fn entry_with(&mut self, cx: &mut Cx, attr: &Attr) -> Result<Entry, Errno> {
+        if let Some(entry) = self.entries.get(&attr.gfid) {
+            return Ok(*entry);
+        }
+        let label = read_label(cx, attr.gfid)?;
+        // An object that was counted and has no entry was charged as dense.
+        let entry = if self.count.has_passed(attr.gfid) { Entry::dense(attr, label) } else { measure(cx, attr, label) };
+        if cx.projects.is_some() {
+            self.insert(attr.gfid, entry);
+        }
+        Ok(entry)
+    }
+
+    /// Raises [`XATTR_RESERVED`] if `fop` needs that.
+    pub fn record_reservation(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, fop: &Fop) -> Result<(), Errno> {
+        match reservation(fop) {
+            Some((gfid, end)) if end > self.entry(cx, gfid)?.size.max(reserved_end(cx, gfid)) => pipeline.replicate(
+                cx,
+                gfid,
+                Fop::SetXattr { gfid, name: XATTR_RESERVED.into(), value: end.to_be_bytes().to_vec().into(), flags: 0 },
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// Replaces or removes an entry, and charges the difference.
+    fn update(&mut self, cx: &mut Cx, gfid: Gfid, new: Option<Entry>) {
+        let is_open = cx.gate().passage(0, gfid.bucket()) == Passage::Open;
+        let Some(config) = &cx.projects else { return };
+        let old = if let Some(new) = new { self.insert(gfid, new) } else { self.entries.remove(&gfid) };
+        let changes = match (old, new) {
+            (Some(old), Some(new)) if old.label == new.label => [Some((new.label, new.charge - old.charge)), None],
+            _ => [old.map(|old| (old.label, Usage::ZERO - old.charge)), new.map(|new| (new.label, new.charge))],
+        };
+        for (label, amount) in changes.into_iter().flatten().filter(|(_, amount)| *amount != Usage::ZERO) {
+            if self.count.has_passed(gfid) {
+                add_to(&mut self.by_bucket, (gfid.bucket(), label), amount);
+            }
+            if is_open {
+                self.totals.add(&config.projects, label, amount);
+            }
+        }
+    }
+
+    /// Charges a change when it starts, so that those behind it see its effect.
+    pub fn charge_estimate(&mut self, cx: &mut Cx, flight: &Flight) {
+        let Some(fop) = flight.op.fop() else { return };
+        let Some((payer, most)) = growth(fop, flight.op.payload.len()) else { return };
+        if let Fop::Write { offset, .. } | Fop::Fallocate { offset, .. } = *fop {
+            let (Some(mut entry), len @ 1..) = (self.entries.get(&payer).copied(), most.bytes.unsigned_abs()) else { return };
+            entry.charge = entry.charge + entry.growth(offset, len);
+            if reservation(fop).is_none() {
+                entry.size = entry.size.max(offset.saturating_add(len));
+            }
+            entry.is_dense &= entry.charge.bytes.unsigned_abs() == rounded(entry.size);
+            self.update(cx, payer, Some(entry));
+        } else if let Some(Ok(Reply::Attr(new))) = &flight.local
+            && !self.entries.contains_key(&new.gfid)
+            && !cx.store.was_repeated()
+        {
+            self.update(cx, new.gfid, Some(Entry::dense(new, ProjectId::from_label(&flight.op.payload))));
+        }
+    }
+
+    /// Releases the charge of an object that `fop` has just deleted, which saves [`Self::charge_result`] the search for it.
+    pub fn charge_removal(&mut self, cx: &mut Cx, fop: &Fop, behind: &[Attr], keep: &[Gfid]) {
+        if let (Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. }, [object], []) = (fop, behind, keep)
+            && (object.kind == FileKind::Dir || object.nlink == 1)
+        {
+            self.update(cx, object.gfid, None);
+        }
+    }
+
+    /// Measures what a completed change has touched, unless the estimate was exact.
+    pub fn charge_result(&mut self, cx: &mut Cx, pipeline: &Pipeline, flight: &Flight) {
+        let fop = flight.op.fop();
+        let is_exact = match fop {
+            // With a second object, one is replaced.
+            Some(Fop::Rename { parent, new_parent, .. }) => {
+                flight.op.touches.iter().filter(|gfid| ![parent, new_parent].contains(gfid)).count() == 1
+            }
+            Some(Fop::SetAttr { set, .. }) => set.size.is_none(),
+            _ => matches!(flight.local, Some(Ok(Reply::Written { len, .. })) if len as usize == flight.op.payload.len()),
+        };
+        for &gfid in &flight.op.touches {
+            let Some(old) = self.entries.get(&gfid).copied() else { continue };
+            if (is_exact && old.is_dense) || fop.is_some_and(|fop| fop.creates().is_some() || fop.names().any(|(dir, _)| dir == gfid)) {
+                continue;
+            }
+            let relabels = matches!(fop, Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) if name == XATTR_LABEL);
+            let measured = cx.attr(gfid).and_then(|attr| {
+                let label = if relabels { read_label(cx, gfid)? } else { old.label };
+                let mut entry = measure(cx, &attr, label);
+                // This drops the estimates of writes that are still in flight, so those are measured too.
+                entry.is_dense &= attr.kind != FileKind::File || !pipeline.is_changing(gfid);
+                Ok(entry)
+            });
+            match optional(measured) {
+                Ok(new) => self.update(cx, gfid, new),
+                Err(_) => self.recount(),
+            }
+        }
+    }
+
+    /// Takes the totals from a finished count. A bucket that is moving counts at neither group, rather than at both.
+    pub fn sum_open_buckets(&mut self, cx: &mut Cx) {
+        let gate = cx.gate().clone();
+        let (Some(config), Count::Done) = (&cx.projects, &self.count) else { return };
+        self.totals.by_label.clear();
+        for ((_, label), amount) in self.by_bucket.iter().filter(|((bucket, _), _)| gate.passage(0, *bucket) == Passage::Open) {
+            add_to(&mut self.totals.by_label, *label, *amount);
+        }
+        self.totals.roll_up(&config.projects);
+        self.totals.is_counted = true;
+        self.quotas.drop_grants();
+    }
+
+    /// Evicts old entries.
+    pub fn evict(&mut self, pipeline: &Pipeline) {
+        for _ in brickraft_driver::Limit::CachedAccounts.or(CACHED_MAX)..self.cached.len() {
+            let Some(gfid) = self.cached.pop_front() else { break };
+            if pipeline.is_changing(gfid) || self.count.may_overlook(gfid) {
+                self.cached.push_back(gfid);
+            } else if self.entries.get(&gfid).is_some_and(Entry::is_cache_only) {
+                self.entries.remove(&gfid);
+            }
+        }
+    }
+}
+
+fn measure(cx: &mut Cx, attr: &Attr, label: ProjectId) -> Entry {
+    let entry = Entry::dense(attr, label);
+    let (size, allocated) = (rounded(entry.size), if attr.kind == FileKind::File { attr.blocks.saturating_mul(512) } else { 0 });
+    let charged = if allocated > size { rounded(reserved_end(cx, attr.gfid)).clamp(size, allocated) } else { allocated };
+    Entry { is_dense: charged == size, charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge }, ..entry }
+}
+
+fn reserved_end(cx: &mut Cx, gfid: Gfid) -> u64 {
+    match cx.store.query(&Fop::GetXattr { gfid, name: XATTR_RESERVED.into() }) {
+        Ok(Reply::Data(end)) => end[..].try_into().map_or(0, u64::from_be_bytes),
+        _ => 0,
+    }
+}
+
+/// The file in which it may allocate blocks beyond the end, and up to where.
+const fn reservation(fop: &Fop) -> Option<(Gfid, u64)> {
+    match *fop {
+        Fop::Fallocate { gfid, offset, len, mode } if mode & (FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE) == FALLOC_KEEP_SIZE => {
+            Some((gfid, offset.saturating_add(len)))
+        }
+        _ => None,
+    }
+}

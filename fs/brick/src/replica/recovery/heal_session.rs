@@ -1,0 +1,133 @@
+//! Runs a heal or a comparison between the primary and one other brick, and retransmits its calls.
+
+use crate::heal::repair_call::{Action, RepairCall};
+use crate::heal::{HealCall, HealResult, Step, Work};
+use crate::replica::protocol::tasks::Waiter;
+use crate::replica::{BrickId, Cx, HealTag, LocalCopy, PeerMsg};
+use crate::store::Access;
+use brickraft_engine::types::Time;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+
+/// Whether a call changes anything that a mount could see.
+fn changes_content(call: &HealCall) -> bool {
+    if let Some(repair) = RepairCall::decode(call) {
+        return repair.action == Action::Rewrite;
+    }
+    match call {
+        HealCall::Batch(calls) => calls.iter().any(changes_content),
+        _ => !call.is_query() && !matches!(call, HealCall::Sign { .. }),
+    }
+}
+
+/// Numbers and paces the sessions of one primary.
+#[derive(Default)]
+pub struct Heals {
+    last: u64,
+    /// The numbers of sessions, oldest first. Dropping a session ends it.
+    open: Vec<Weak<u64>>,
+    /// The present event belongs to a request, which must not wait for a slice of a heal.
+    pub yields: bool,
+    /// A session has more local work, so the timer should fire soon.
+    pub has_more: bool,
+    changed_disk: bool,
+}
+
+impl Heals {
+    /// `attempt` is 0 between in-sync bricks.
+    pub fn open<W>(&mut self, peer: BrickId, attempt: u64, work: W) -> HealSession<W> {
+        self.last += 1;
+        let number = Arc::new(self.last);
+        self.open.retain(|session| session.strong_count() > 0);
+        self.open.push(Arc::downgrade(&number));
+        HealSession { peer, attempt, number, calls: BTreeMap::new(), deferred: BTreeMap::new(), prefetched: BTreeSet::new(), work }
+    }
+
+    /// All sessions below this number have ended.
+    pub fn floor(&self) -> u64 {
+        self.open.iter().find_map(Weak::upgrade).map_or(self.last + 1, |number| *number)
+    }
+
+    /// Whether a session has changed this brick since the last call.
+    pub fn take_changed_disk(&mut self) -> bool {
+        std::mem::take(&mut self.changed_disk)
+    }
+}
+
+/// Another brick's answer to a call.
+pub struct HealReply {
+    pub from: BrickId,
+    pub tag: HealTag,
+    pub result: HealResult,
+}
+
+pub struct HealSession<W: ?Sized> {
+    pub peer: BrickId,
+    attempt: u64,
+    number: Arc<u64>,
+    /// Calls under way: what was sent, and when last. The work bounds their number.
+    calls: BTreeMap<u64, (Bytes, Time)>,
+    /// Calls to this brick that wait for a prefetch, with their ids, by its token.
+    deferred: BTreeMap<u64, (u64, HealCall)>,
+    /// Ids of the calls whose prefetch has ended.
+    prefetched: BTreeSet<u64>,
+    pub work: W,
+}
+
+impl<W: Work + ?Sized> HealSession<W> {
+    /// Whether the other brick owes an answer.
+    pub fn waits(&self) -> bool {
+        !self.calls.is_empty()
+    }
+
+    /// Does a slice of local work, and sends the calls for the other brick.
+    pub fn step(&mut self, cx: &mut Cx, local: &mut LocalCopy, heals: &mut Heals) -> Step {
+        for (token, (id, call)) in std::mem::take(&mut self.deferred) {
+            if cx.tasks.is_prefetching(token) {
+                self.deferred.insert(token, (id, call));
+            } else {
+                self.prefetched.insert(id);
+                self.work.retry_call(id, call);
+            }
+        }
+        let step = self.work.step_or_defer(cx.now, &mut |id, call| {
+            if !self.prefetched.remove(&id)
+                && call.is_query()
+                && let Some(token) = cx.start_prefetch(Access::Heal(call), || Waiter::LocalHeal)
+            {
+                self.deferred.insert(token, (id, call.clone()));
+                return None;
+            }
+            heals.changed_disk |= changes_content(call);
+            Some(local.integrity.execute_heal_call(cx, call))
+        });
+        while let Some((id, call)) = self.work.poll_call() {
+            let payload = Bytes::from(postcard::to_allocvec(&call).unwrap_or_default());
+            self.calls.insert(id, (payload.clone(), cx.now));
+            cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..self.tag(cx, heals) }), payload);
+        }
+        step
+    }
+
+    fn tag(&self, cx: &Cx, heals: &Heals) -> HealTag {
+        HealTag { epoch: cx.group.epoch, attempt: self.attempt, heal: *self.number, floor: heals.floor(), id: 0 }
+    }
+
+    pub fn resend(&mut self, cx: &mut Cx, heals: &Heals) {
+        let (tag, now, timeout) = (self.tag(cx, heals), cx.now, cx.timing.retransmit);
+        for (&id, (call, sent)) in self.calls.iter_mut().filter(|(_, (_, sent))| now.since(*sent) >= timeout) {
+            *sent = now;
+            cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..tag }), call.clone());
+        }
+    }
+
+    /// Returns whether the reply belongs to this session.
+    pub fn on_reply(&mut self, HealReply { from, tag, result }: &HealReply) -> bool {
+        let is_ours = (*from, tag.attempt, tag.heal) == (self.peer, self.attempt, *self.number);
+        if is_ours && self.calls.remove(&tag.id).is_some() {
+            self.work.on_return(tag.id, result.clone());
+        }
+        is_ours
+    }
+}

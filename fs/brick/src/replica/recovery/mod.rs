@@ -1,0 +1,12 @@
+//! Makes copies equal again after a failover, an outage or a restore.
+
+pub mod checkpoint;
+pub mod heal_server;
+pub mod heal_session;
+pub mod history;
+pub mod join;
+pub mod lineage;
+mod missed;
+pub mod outsider;
+pub mod recent;
+pub mod takeover;

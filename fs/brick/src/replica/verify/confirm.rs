@@ -1,0 +1,219 @@
+//! Checks the primary's answers with a second brick, in case somebody has altered a brick's directory.
+//!
+//! This covers negative answers, the mtime of a listed directory, and the size and mtime of an opened file. A mismatch is
+//! [repaired](super::repair) before the request runs again.
+
+use super::listed_dirs::ListedDirs;
+use super::repair::Repairs;
+use super::used_names::UsedNames;
+use crate::replica::protocol::pipeline::Pipeline;
+use crate::replica::{BrickId, ClientRequest, Cx, PeerMsg};
+use crate::touches::named_objects;
+use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, PAYLOAD_BYTES_MAX, Reply, StatFs};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// An unanswered query to another brick.
+struct Probe {
+    peer: BrickId,
+    began: Time,
+    sent: Time,
+    after: u64,
+    fop: Fop,
+    purpose: Purpose,
+}
+
+#[allow(clippy::large_enum_variant, reason = "nearly all are of the large kind")]
+pub enum Purpose {
+    /// Compare with the local answer. `by_name`: the other brick looks the directory up in its parent.
+    Confirm { request: ClientRequest, mine: FopResult, by_name: bool },
+    /// Find the brick with the least free space. Those in `left` are still to be asked.
+    FreeSpace { request: ClientRequest, least: StatFs, left: Vec<BrickId> },
+    /// The running repair needs an object's attributes, or its parent's.
+    Repair { of_parent: bool },
+}
+
+/// How a request continues after its probe.
+pub enum Resume {
+    /// It runs without another probe.
+    Confirmed(ClientRequest),
+    /// The probe by name was inconclusive, so it starts over.
+    Unconfirmed(ClientRequest),
+}
+
+/// The query whose answer two bricks must agree on; `None`: this fop needs none.
+fn probe_of(fop: &Fop) -> Option<Fop> {
+    Some(match fop {
+        Fop::Lookup { .. } | Fop::GetAttr { .. } => fop.clone(),
+        Fop::Unlink { parent, name } | Fop::RmDir { parent, name } | Fop::Leave { parent, name, .. } | Fop::Rename { parent, name, .. } => {
+            Fop::Lookup { parent: *parent, name: name.clone() }
+        }
+        Fop::Create { parent, .. }
+        | Fop::MkNod { parent, .. }
+        | Fop::MkDir { parent, .. }
+        | Fop::Symlink { parent, .. }
+        | Fop::Point { parent, .. } => Fop::GetAttr { gfid: *parent },
+        Fop::ReadLink { gfid }
+        | Fop::Read { gfid, .. }
+        | Fop::ReadDir { gfid, .. }
+        | Fop::GetXattr { gfid, .. }
+        | Fop::ListXattr { gfid }
+        | Fop::Lseek { gfid, .. }
+        | Fop::Inspect { gfid, .. }
+        | Fop::Stripe { gfid, .. }
+        | Fop::Project { gfid, .. }
+        | Fop::Open { gfid, .. }
+        | Fop::Link { gfid, .. }
+        | Fop::SetAttr { gfid, .. }
+        | Fop::Write { gfid, .. }
+        | Fop::Append { gfid }
+        | Fop::Fallocate { gfid, .. }
+        | Fop::SetXattr { gfid, .. }
+        | Fop::RemoveXattr { gfid, .. }
+        | Fop::Fsync { gfid, .. } => Fop::GetAttr { gfid: *gfid },
+        Fop::StatFs | Fop::Release { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. } => return None,
+        Fop::Objects { .. } | Fop::Changes { .. } => return None,
+    })
+}
+
+/// Whether two bricks' answers to a probe tell of the same object.
+pub fn agree(mine: &FopResult, theirs: &FopResult) -> bool {
+    match (mine, theirs) {
+        (Ok(Reply::Attr(a)), Ok(Reply::Attr(b))) => {
+            let same = a.gfid == b.gfid && a.kind == b.kind && a.mtime == b.mtime;
+            same && (a.kind != FileKind::File || a.size == b.size)
+        }
+        (Err(Errno::ENOENT), Ok(_)) | (Ok(_), Err(Errno::ENOENT)) => false,
+        (Ok(Reply::Pointer { .. }), Ok(_)) | (Ok(_), Ok(Reply::Pointer { .. })) => mine == theirs,
+        _ => true,
+    }
+}
+
+#[derive(Default)]
+pub struct Confirmer {
+    probes: BTreeMap<u64, Probe>,
+    /// The last answer to `StatFs`, and the bytes that were free on this brick then.
+    last_statfs: Option<(StatFs, u64)>,
+    pub used_names: UsedNames,
+    pub listed_dirs: ListedDirs,
+}
+
+impl Confirmer {
+    pub fn pending(&self) -> usize {
+        self.probes.len()
+    }
+
+    /// Since when `brick` owes an answer.
+    pub fn waits_for(&self, brick: BrickId) -> Option<Time> {
+        self.probes.values().filter(|probe| probe.peer == brick).map(|probe| probe.began).min()
+    }
+
+    /// Asks a second brick, if there is one. Returns whether it has taken charge of the request.
+    pub fn confirm(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, r: &ClientRequest) -> bool {
+        let second = cx.others().first().copied();
+        // The probe covers the whole answer of these, so if both bricks agree it is right even if this brick was emptied.
+        // A listing cannot have changed without the mtime that is compared.
+        let shows_all = second.is_some()
+            && matches!(r.fop, Fop::ReadDir { .. } | Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Open { .. } | Fop::Inspect { .. });
+        if !shows_all && !cx.check_intact() {
+            pipeline.busy(cx, r);
+            return true;
+        }
+        let (Some(of), Some(probe)) = (second, probe_of(&r.fop)) else { return false };
+        let mine = cx.store.query(&probe);
+        let lookup = self.listed_dirs.take(&r.fop);
+        let purpose = Purpose::Confirm { request: r.clone(), mine, by_name: lookup.is_some() };
+        self.probe(cx, pipeline, of, lookup.unwrap_or(probe), purpose);
+        true
+    }
+
+    pub fn probe(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, peer: BrickId, fop: Fop, purpose: Purpose) {
+        let (id, after) = (pipeline.next_id(), pipeline.last_seq());
+        cx.send(peer, PeerMsg::Query { epoch: cx.group.epoch, id, after, fop: fop.clone() });
+        self.probes.insert(id, Probe { peer, began: cx.now, sent: cx.now, after, fop, purpose });
+    }
+
+    pub fn resend(&mut self, cx: &mut Cx) {
+        for (&id, probe) in &mut self.probes {
+            if cx.now.since(probe.sent) >= cx.timing.retransmit {
+                probe.sent = cx.now;
+                cx.send(probe.peer, PeerMsg::Query { epoch: cx.group.epoch, id, after: probe.after, fop: probe.fop.clone() });
+            }
+        }
+    }
+
+    pub fn expects(&self, from: BrickId, id: u64) -> bool {
+        self.probes.get(&id).is_some_and(|probe| probe.peer == from)
+    }
+
+    pub fn on_reply(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, id: u64, theirs: FopResult) -> Option<Resume> {
+        let probe = self.probes.remove(&id)?;
+        match probe.purpose {
+            Purpose::Repair { of_parent } => repairs.on_probe_reply(of_parent, theirs),
+            Purpose::FreeSpace { request, least, left } => {
+                let bytes = |s: &StatFs| u128::from(s.bavail) * u128::from(s.frsize);
+                let least = match theirs {
+                    Ok(Reply::StatFs(theirs)) if bytes(&theirs) < bytes(&least) => theirs,
+                    _ => least,
+                };
+                self.ask_free_space(cx, pipeline, request, least, left);
+            }
+            Purpose::Confirm { request, mine, by_name: true } => {
+                let is_unchanged = probe_of(&request.fop).is_some_and(|probe| cx.store.query(&probe) == mine);
+                let agrees = is_unchanged && mine.is_ok() && theirs.is_ok() && agree(&mine, &theirs);
+                return Some(if agrees { Resume::Confirmed(request) } else { Resume::Unconfirmed(request) });
+            }
+            Purpose::Confirm { request, mine, by_name: false } => {
+                let (has_changed, agrees) = (cx.store.query(&probe.fop) != mine, agree(&mine, &theirs));
+                if (has_changed || !agrees || matches!(theirs, Err(e) if e != Errno::ENOENT)) && !cx.check_intact() {
+                    pipeline.busy(cx, &request);
+                } else if agrees || has_changed || named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid)) {
+                    // An object that is being changed differs for a moment, which is no damage.
+                    return Some(Resume::Confirmed(request));
+                } else {
+                    repairs.queue_mismatch(cx, pipeline, probe.peer, probe.fop, Some(request));
+                }
+            }
+        }
+        None
+    }
+
+    /// Asks the next brick, or answers with the free space of the fullest one.
+    fn ask_free_space(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, request: ClientRequest, least: StatFs, mut left: Vec<BrickId>) {
+        match left.pop() {
+            Some(of) => self.probe(cx, pipeline, of, Fop::StatFs, Purpose::FreeSpace { request, least, left }),
+            None => {
+                if let Ok(Reply::StatFs(mine)) = cx.store.query(&Fop::StatFs) {
+                    self.last_statfs = Some((least, mine.bavail.saturating_mul(mine.frsize.into())));
+                }
+                pipeline.show(cx, &request, Ok(Reply::StatFs(least)), Bytes::new());
+            }
+        }
+    }
+
+    /// Mounts renew their leases with this request, so it must not queue behind data on the way to the other bricks. It then gets the
+    /// last answer less what has been written since, and the others are asked for the next one.
+    pub fn answer_statfs(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, mut request: ClientRequest, mine: StatFs) {
+        if let Some((last, free_then)) = self.last_statfs.filter(|_| pipeline.bytes() >= PAYLOAD_BYTES_MAX) {
+            let used = free_then.saturating_sub(mine.bavail.saturating_mul(mine.frsize.into())) / u64::from(last.frsize.max(1));
+            let estimate = StatFs { bavail: last.bavail.saturating_sub(used), bfree: last.bfree.saturating_sub(used), ..last };
+            pipeline.show(cx, &request, Ok(Reply::StatFs(estimate)), Bytes::new());
+            if self.probes.values().any(|probe| matches!(probe.purpose, Purpose::FreeSpace { .. })) {
+                return;
+            }
+            // No connection has this number.
+            request.conn = 0;
+        }
+        let others = cx.others();
+        self.ask_free_space(cx, pipeline, request, mine, others);
+    }
+
+    /// Cancels all probes, and returns the requests that waited for them.
+    pub fn cancel(&mut self) -> impl Iterator<Item = ClientRequest> {
+        std::mem::take(&mut self.probes).into_values().filter_map(|probe| match probe.purpose {
+            Purpose::Confirm { request, .. } | Purpose::FreeSpace { request, .. } => Some(request),
+            Purpose::Repair { .. } => None,
+        })
+    }
+}

@@ -1,0 +1,8 @@
+//! Finds and repairs differences between copies that are supposed to be in sync.
+
+pub mod confirm;
+pub mod integrity;
+mod listed_dirs;
+pub mod repair;
+pub mod scrub;
+mod used_names;

@@ -1,0 +1,235 @@
+//! Compares this brick with each other in-sync brick while the volume is in use. Suspect objects are compared again, in batches,
+//! while changes are frozen, and are then healed.
+//!
+//! A command scrubs all objects. A single file is scrubbed when a copy does not match its checksum ([`super::integrity`]).
+
+use super::repair::Repairs;
+use crate::heal::scrub::{Doubt, Finding, ScrubReport, Scrubber, Verdict};
+use crate::heal::{Direction, HealPlan, Healer, Step, Work, heal_objects};
+use crate::replica::paths::{note_about, paths};
+use crate::replica::protocol::pipeline::Pipeline;
+use crate::replica::recovery::heal_session::{HealSession, Heals};
+use crate::replica::recovery::{checkpoint::Checkpoints, join::FREEZE_MAX};
+use crate::replica::{BrickId, Cx, HealInfo, LocalCopy};
+use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::{Fop, Gfid};
+use std::collections::{BTreeSet, VecDeque};
+
+/// Failed scrubs after which a heal no longer waits for one.
+const FAILED_MAX: u32 = 3;
+/// Suspect objects that are compared in one freeze.
+const PORTION: usize = 64;
+/// Most damaged files that wait for a scrub. Others are found again later.
+const ROTTEN_MAX: usize = 1024;
+
+enum Stage {
+    Scanning(HealSession<Scrubber>),
+    /// Changes have been frozen since then, and stay so in the following stages.
+    Draining(Time),
+    Rechecking(HealSession<Scrubber>),
+    Healing(Option<HealSession<Healer>>),
+}
+
+struct Scrub {
+    peer: BrickId,
+    /// The bricks that are compared afterwards, by the same plan.
+    left: Vec<BrickId>,
+    plan: HealPlan,
+    stage: Stage,
+    healers: VecDeque<Healer>,
+    suspects: VecDeque<Finding>,
+    began: Time,
+    healed: u64,
+    /// There were more findings than a report lists.
+    left_out: bool,
+    /// The brick whose heal found names missing here, and waits for this scrub.
+    precedes: Option<BrickId>,
+}
+
+#[derive(Default)]
+pub struct Scrubs {
+    running: Option<Scrub>,
+    /// Files of which a copy does not match its checksum.
+    rotten: BTreeSet<Gfid>,
+    /// The brick whose heal may go on, because the scrub that preceded it has ended.
+    compared: Option<BrickId>,
+    /// This brick has lost or regained names. A full scrub is due, and no checkpoint may come before it.
+    has_loss: bool,
+    /// Consecutive scrubs that were given up.
+    failures: u32,
+}
+
+impl Scrubs {
+    pub const fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub fn is_frozen(&self) -> bool {
+        self.running.as_ref().is_some_and(|s| !matches!(s.stage, Stage::Scanning(_)))
+    }
+
+    pub fn is_due(&self) -> bool {
+        self.has_loss || !self.rotten.is_empty()
+    }
+
+    pub const fn has_loss(&self) -> bool {
+        self.has_loss
+    }
+
+    pub const fn note_loss(&mut self) {
+        self.has_loss = true;
+    }
+
+    pub fn blocks_joins(&self) -> bool {
+        self.running.as_ref().is_some_and(|s| s.precedes.is_some())
+    }
+
+    /// Whether a scrub has just been run for the heal of `brick`.
+    pub fn take_compared(&mut self, brick: BrickId) -> bool {
+        self.compared.take_if(|b| *b == brick).is_some()
+    }
+
+    pub fn cancel(&mut self) {
+        self.running = None;
+    }
+
+    pub fn on_new_epoch(&mut self) {
+        (self.running, self.compared) = (None, None);
+    }
+
+    /// Returns false if a scrub is running, or no other brick is in sync. The caller ensures that no brick is joining.
+    pub fn begin(&mut self, cx: &Cx, heals: &mut Heals, plan: HealPlan, precedes: Option<BrickId>) -> bool {
+        let mut left = cx.others();
+        let (None, Some(peer)) = (&self.running, left.pop()) else { return false };
+        let stage = Stage::Scanning(heals.open(peer, 0, Scrubber::repairing(plan.clone())));
+        let (healers, suspects) = Default::default();
+        self.running = Some(Scrub { peer, left, plan, stage, healers, suspects, began: cx.now, healed: 0, left_out: false, precedes });
+        true
+    }
+
+    pub fn begin_if_due(&mut self, cx: &Cx, heals: &mut Heals) {
+        if self.has_loss {
+            // Others in sync may have what was lost, or lack what came back.
+            self.begin(cx, heals, HealPlan::full(), None);
+        } else if !self.rotten.is_empty() && self.begin(cx, heals, HealPlan::objects(self.rotten.iter().copied()), None) {
+            self.rotten.clear();
+        }
+    }
+
+    /// Schedules the scrub of a file of which a copy does not match its checksum.
+    pub fn note_rotten(&mut self, cx: &mut Cx, gfid: Gfid) {
+        if cx.others().is_empty() {
+            return note_about(cx, gfid, "does not match its checksum, and no other copy is in sync");
+        }
+        if self.rotten.len() < ROTTEN_MAX {
+            self.rotten.insert(gfid);
+        }
+    }
+
+    /// Works on the present stage. Returns true when it has ended, and [`Self::next_stage`] is to be called.
+    pub fn step(&mut self, cx: &mut Cx, local: &mut LocalCopy, heals: &mut Heals, is_drained: bool) -> bool {
+        let Some(s) = &mut self.running else { return false };
+        let (step, outcome) = match &mut s.stage {
+            Stage::Draining(since) if cx.now.since(*since) > FREEZE_MAX => return self.give_up(),
+            Stage::Draining(_) => return is_drained,
+            Stage::Healing(None) => return true,
+            _ if heals.yields => return false,
+            Stage::Scanning(session) | Stage::Rechecking(session) => (session.step(cx, local, heals), session.work.finished()),
+            Stage::Healing(Some(session)) => (session.step(cx, local, heals), session.work.finished()),
+        };
+        if let Some(Err(e)) = outcome {
+            cx.note_damage(format!("scrub with brick {:016x} failed: {e}", s.peer));
+            return self.give_up();
+        }
+        heals.has_more |= step == Step::More;
+        step == Step::Finished
+    }
+
+    fn give_up(&mut self) -> bool {
+        let precedes = self.running.take().and_then(|s| s.precedes);
+        self.failures += 1;
+        // A failing scrub must not keep a brick out for ever.
+        if self.failures >= FAILED_MAX {
+            (self.compared, self.has_loss) = (precedes, false);
+        }
+        true
+    }
+
+    /// Returns false if the scrub is complete.
+    pub fn next_stage(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, checkpoints: &mut Checkpoints) -> bool {
+        let Some(s) = self.running.take_if(|s| !s.next_stage(cx, pipeline, repairs, checkpoints)) else { return true };
+        (self.failures, self.has_loss) = (0, self.has_loss && s.plan.buckets.is_empty());
+        self.compared = s.precedes.filter(|_| !s.left_out || s.healed == 0);
+        false
+    }
+
+    pub fn session(&mut self) -> Option<&mut HealSession<dyn Work>> {
+        match &mut self.running.as_mut()?.stage {
+            Stage::Scanning(session) | Stage::Rechecking(session) => Some(session),
+            Stage::Healing(Some(session)) => Some(session),
+            Stage::Draining(_) | Stage::Healing(None) => None,
+        }
+    }
+
+    pub fn info(&self, now: Time) -> Option<HealInfo> {
+        let s = self.running.as_ref()?;
+        let (buckets_done, buckets_left) = if let Stage::Scanning(t) | Stage::Rechecking(t) = &s.stage { t.work.units() } else { (0, 0) };
+        let (state, elapsed_us) = ("scrub".to_owned(), u64::try_from(now.since(s.began).as_micros()).unwrap_or(u64::MAX));
+        Some(HealInfo { brick: s.peer, state, buckets_done, buckets_left, objects: s.healed, elapsed_us, ..HealInfo::default() })
+    }
+}
+
+impl Scrub {
+    fn next_stage(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, checkpoints: &mut Checkpoints) -> bool {
+        match &self.stage {
+            Stage::Scanning(session) => {
+                if let repaired @ 1.. = session.work.repaired() {
+                    self.healed += repaired;
+                    cx.note_damage(format!("scrub: {repaired} objects differ from brick {:016x}; the signed version is taken", self.peer));
+                }
+                let report = session.work.report();
+                self.left_out |= report.findings_left_out > 0;
+                self.suspects = report.findings.into();
+            }
+            Stage::Draining(_) => {
+                let batch: Vec<_> = self.suspects.drain(..self.suspects.len().min(PORTION)).collect();
+                self.stage = Stage::Rechecking(pipeline.heals.open(self.peer, 0, Scrubber::again(batch, true)));
+                return true;
+            }
+            Stage::Rechecking(session) => {
+                checkpoints.cancel();
+                self.plan_repairs(cx, pipeline, repairs, &session.work.report());
+            }
+            Stage::Healing(_) => {}
+        }
+        self.stage = if matches!(self.stage, Stage::Rechecking(_)) || !self.healers.is_empty() {
+            Stage::Healing(self.healers.pop_front().map(|healer| pipeline.heals.open(self.peer, 0, healer)))
+        } else if !self.suspects.is_empty() {
+            Stage::Draining(cx.now)
+        } else {
+            let Some(peer) = self.left.pop() else { return false };
+            self.peer = peer;
+            Stage::Scanning(pipeline.heals.open(peer, 0, Scrubber::repairing(self.plan.clone())))
+        };
+        true
+    }
+
+    fn plan_repairs(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, report: &ScrubReport) {
+        for f in report.undecided() {
+            if f.verdict == Verdict::Undecidable(Doubt::NoWitness) {
+                repairs.queue_mismatch(cx, pipeline, self.peer, Fop::GetAttr { gfid: f.gfid }, None);
+            }
+            let path = paths(cx, &[f.gfid]).concat();
+            cx.note_damage(format!(
+                "{path} differs from brick {:016x} ({:?}), and no signature says who is right",
+                self.peer, f.difference
+            ));
+        }
+        for (direction, items) in report.repairs().into_iter().filter(|(_, items)| !items.is_empty()) {
+            let whose = if direction == Direction::Push { "this brick's" } else { "the other brick's" };
+            cx.note_damage(format!("scrub: {} objects differ from brick {:016x}; {whose} version is taken", items.len(), self.peer));
+            self.healed += items.len() as u64;
+            self.healers.push_back(heal_objects(direction, items));
+        }
+    }
+}
