@@ -3,9 +3,8 @@
 //! This covers negative answers, the mtime of a listed directory, and the size and mtime of an opened file. A mismatch is
 //! [repaired](super::repair) before the request runs again.
 
-use super::listed_dirs::ListedDirs;
 use super::repair::Repairs;
-use super::used_names::UsedNames;
+use crate::hints::HintCache;
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{BrickId, ClientRequest, Cx, PeerMsg};
 use crate::touches::named_objects;
@@ -95,8 +94,7 @@ pub struct Confirmer {
     probes: BTreeMap<u64, Probe>,
     /// The last answer to `StatFs`, and the bytes that were free on this brick then.
     last_statfs: Option<(StatFs, u64)>,
-    pub used_names: UsedNames,
-    pub listed_dirs: ListedDirs,
+    pub hints: HintCache,
 }
 
 impl Confirmer {
@@ -122,7 +120,7 @@ impl Confirmer {
         }
         let (Some(of), Some(probe)) = (second, probe_of(&r.fop)) else { return false };
         let mine = cx.store.query(&probe);
-        let lookup = self.listed_dirs.take(&r.fop);
+        let lookup = self.hints.take_lookup(&r.fop);
         let purpose = Purpose::Confirm { request: r.clone(), mine, by_name: lookup.is_some() };
         self.probe(cx, pipeline, of, lookup.unwrap_or(probe), purpose);
         true

@@ -2,7 +2,5 @@
 
 pub mod confirm;
 pub mod integrity;
-mod listed_dirs;
 pub mod repair;
 pub mod scrub;
-mod used_names;

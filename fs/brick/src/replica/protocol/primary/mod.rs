@@ -144,7 +144,7 @@ impl Primary {
             cx.invalidate_gate();
             self.observe(cx, Event::Healed);
             self.joins.forget_changes();
-            self.confirmer.used_names = Default::default();
+            self.confirmer.hints = Default::default();
         }
         self.transfer.take_if(|transfer| is_drained && !transfer.prepare(cx, &self.pipeline, self.repairs.jobs_left()));
         if self.is_serving() && !self.holds_changes(cx.now) {

@@ -192,7 +192,7 @@ impl Primary {
             let _ = keep.filter(|_| !is_open).map(|gfid| cx.store.keep_orphan(gfid, false));
         })?;
         self.observe(cx, Event::Applied { request: r, behind, keep: keep.as_slice() });
-        self.confirmer.used_names.note(&r.fop, new_directory(r, &reply, time));
+        self.confirmer.hints.note_change(&r.fop, new_directory(r, &reply, time));
         // It is kept only for its chunks, so no close will follow.
         if let Some(gfid) = keep.filter(|_| !may_be_open) {
             self.pipeline.drop_orphan(gfid);
@@ -318,7 +318,7 @@ impl Primary {
         if let Ok(Reply::Objects(objects)) = &mut result {
             objects.iter_mut().for_each(|(gfid, _, open)| *open = cx.sessions.is_open(*gfid));
         }
-        self.confirmer.listed_dirs.note(&r.fop, &result);
+        self.confirmer.hints.note_listing(&r.fop, &result);
         let beside = match (&r.fop, &result) {
             (Fop::ReadDir { gfid, plus: true, .. }, Ok(Reply::Entries { entries, .. })) => cx.store.bare_entries(*gfid, entries),
             _ => Bytes::new(),
@@ -350,7 +350,7 @@ impl Primary {
         if let Ok(Reply::StatFs(mine)) = result {
             return self.confirmer.answer_statfs(cx, &mut self.pipeline, r, mine);
         }
-        let may_be_lost = result == Err(Errno::ENOENT) && !self.confirmer.used_names.never_existed(&r.fop);
+        let may_be_lost = result == Err(Errno::ENOENT) && !self.confirmer.hints.never_existed(&r.fop);
         if !confirmed && may_be_lost && self.confirmer.confirm(cx, &mut self.pipeline, &r) {
             return;
         }
