@@ -243,7 +243,7 @@ impl<S: Disk + ?Sized> Context<S> {
     pub fn check_intact(&mut self) -> bool {
         if !self.wiped && !self.store.intact() {
             self.wiped = true;
-            self.note_damage("the brick's directory is not ours any more: emptied, or replaced".to_owned());
+            self.note_damage("the brick's directory was emptied or replaced while the brick was running".to_owned());
             if self.role == Role::Outsider {
                 self.emit(ReplicaOutput::Recreate);
                 self.dead = true;
@@ -287,7 +287,7 @@ impl<S: Disk + ?Sized> Context<S> {
         }
         let meta = BrickMeta { held: self.held(), incarnation, ..self.meta };
         if let Err(e) = self.store.set_meta(meta) {
-            self.fatal(format!("cannot note the incarnation: {e}"));
+            self.fatal(format!("cannot save the brick's incarnation: {e}"));
             return false;
         }
         self.meta = meta;

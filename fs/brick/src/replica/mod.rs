@@ -403,7 +403,7 @@ impl<S: Disk> ProjectControl for ReplicaCore<S> {
 
     fn count_step(&mut self, is_loaded: bool) -> CountStep {
         let step = self.with_accounts(|accounts, cx| accounts.count_next(cx, is_loaded)).unwrap_or(Ok(CountStep::Idle));
-        step.inspect_err(|e| tracing::debug!(%e, "counting for quotas failed, and is retried")).unwrap_or(CountStep::Idle)
+        step.inspect_err(|e| tracing::debug!(%e, "cannot count the usage for quotas; retrying")).unwrap_or(CountStep::Idle)
     }
 
     fn lacks_grant(&mut self, session: u64, operation: &Growth<'_>) -> bool {

@@ -51,7 +51,7 @@ impl Hasher {
     /// # Errors
     /// The disk's.
     pub async fn hash(&self, file: File, reading: Reading) -> io::Result<(u128, u64)> {
-        let gone = || io::Error::other("the thread that reads files is gone");
+        let gone = || io::Error::other("the scrub's reader thread has stopped");
         let (answer, answered) = oneshot::channel();
         self.0.send(Job { file, reading, answer }).await.map_err(|_| gone())?;
         answered.await.map_err(|_| gone())?
@@ -64,7 +64,7 @@ fn serve(mut queue: mpsc::Receiver<Job>) {
         Ok(runtime) => runtime,
         Err(e) => {
             while let Some(job) = queue.blocking_recv() {
-                let _ = job.answer.send(Err(io::Error::new(e.kind(), format!("start the ring of the thread that reads files: {e}"))));
+                let _ = job.answer.send(Err(io::Error::new(e.kind(), format!("cannot set up io_uring for the scrub: {e}"))));
             }
             return;
         }

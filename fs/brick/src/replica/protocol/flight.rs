@@ -194,7 +194,7 @@ impl Flight {
                 if good.is_empty() {
                     return Some(Outcome::Failed);
                 }
-                cx.note_damage(format!("operation {seq} failed here ({e}), but not on bricks {good:?}"));
+                cx.note_damage(format!("operation {seq} failed on this brick ({e}) but succeeded on bricks {good:016x?}"));
                 health.step_down(good);
                 None
             }

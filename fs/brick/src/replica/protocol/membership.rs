@@ -122,7 +122,7 @@ pub fn enter_epoch(cx: &mut Cx, config: GroupConfig) -> Option<GroupConfig> {
         if let Err(e) = cx.store.set_meta(meta)
             && !cx.wiped
         {
-            cx.fatal(format!("cannot note epoch {}: {e}", config.epoch));
+            cx.fatal(format!("cannot save epoch {}: {e}", config.epoch));
             return None;
         }
         cx.meta = meta;

@@ -97,7 +97,7 @@ pub fn commit_checkpoint(cx: &mut Cx, integrity: &mut Integrity, mark: u64, keep
     let meta = BrickMeta { synced_epoch: mark, ..cx.meta };
     if let Err(e) = cx.store.set_meta(meta) {
         if !cx.wiped {
-            cx.fatal(format!("cannot note checkpoint {mark}: {e}"));
+            cx.fatal(format!("cannot save checkpoint {mark}: {e}"));
         }
         return false;
     }

@@ -163,10 +163,10 @@ impl Joins {
         let loss = if cx.others().is_empty() || compared { Loss::Restore } else { Loss::Refuse };
         if let Err(e) = cx.store.heal_swept(true) {
             // Without the sweep a lost object would look deleted.
-            cx.note_damage(format!("cannot put back what has no name, so brick {from:016x} is not healed: {e}"));
+            cx.note_damage(format!("cannot heal brick {from:016x}: restoring this brick's objects that lost their names failed: {e}"));
             return false;
         }
-        tracing::info!(brick = from, partial, mark = cx.meta.synced_epoch, buckets = plan.buckets.len(), "heal begins");
+        tracing::info!(brick = from, partial, mark = cx.meta.synced_epoch, buckets = plan.buckets.len(), "heal started");
         // A brick that comes back goes before a scrub.
         scrubs.cancel();
         let round = pipeline.heals.open(from, attempt, Healer::guarded(Direction::Push, plan, loss));
@@ -271,7 +271,7 @@ impl Joins {
     pub fn on_new_epoch(&mut self, group: &GroupConfig) -> bool {
         let Some(j) = self.running.take() else { return false };
         let taken = group.holds(j.brick, j.incarnation);
-        tracing::info!(brick = j.brick, taken, "heal ends with the epoch");
+        tracing::info!(brick = j.brick, taken, "heal ended by a configuration change");
         if taken {
             self.unhealed.remove(&j.brick);
             self.heal_full = false;
@@ -365,11 +365,11 @@ impl Join {
             scrubs.note_loss();
         }
         if let n @ 1.. = progress.objects_restored {
-            cx.note_damage(format!("{n} names were gone from this brick's directory, and came back from brick {brick:016x}"));
+            cx.note_damage(format!("{n} entries were missing from this brick and were restored from brick {brick:016x}"));
         }
         if let Some(Err(e)) = healer.finished() {
             if progress.refused {
-                cx.note_damage(format!("names are gone from this brick's directory; it is compared before brick {brick:016x} is healed"));
+                cx.note_damage(format!("entries are missing from this brick; scrubbing it before healing brick {brick:016x}"));
                 scrubs.begin(cx, heals, HealPlan::full(), Some(brick));
             } else {
                 cx.note_damage(format!("heal of brick {brick:016x} failed: {e}"));
@@ -379,7 +379,7 @@ impl Join {
         if !refused.is_empty() {
             let new = Unhealed::new(cx, self.began, &refused);
             if unhealed.get(&brick).is_none_or(|old| old.what != new.what) {
-                tracing::warn!(brick, "{}; all else is healed, and this is tried again", new.what);
+                tracing::warn!(brick, "{}; everything else was healed, and the heal will be retried", new.what);
             }
             unhealed.insert(brick, new);
             return false;
@@ -388,7 +388,7 @@ impl Join {
             // Objects that should be removed have names outside the plan, so everything has to be compared.
             self.stage = Stage::CatchUp;
             self.changes.note_plan(HealPlan::full());
-            tracing::info!(brick = self.brick, unresolved = progress.unresolved, "heal goes over everything");
+            tracing::info!(brick = self.brick, unresolved = progress.unresolved, "switching to a full heal");
         }
         true
     }

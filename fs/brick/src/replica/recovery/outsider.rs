@@ -146,14 +146,14 @@ fn primary_process(cx: &Cx) -> (BrickId, Option<u64>) {
 pub fn drop_other_orphans(cx: &mut Cx, keep: &[Gfid]) {
     for &gfid in keep {
         if let Err(e) = cx.store.heal_orphan(gfid) {
-            cx.note_damage(format!("cannot keep the nameless file {gfid}: {e}"));
+            cx.note_damage(format!("cannot keep the unlinked open file {gfid}: {e}"));
         }
     }
     for gfid in cx.store.orphans().unwrap_or_default() {
         if !keep.contains(&gfid)
             && let Err(e) = cx.store.keep_orphan(gfid, false)
         {
-            cx.note_damage(format!("cannot drop the nameless file {gfid}: {e}"));
+            cx.note_damage(format!("cannot remove the unlinked file {gfid}: {e}"));
         }
     }
 }

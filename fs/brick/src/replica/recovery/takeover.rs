@@ -84,7 +84,7 @@ impl TakeOver {
             self.session = (!plan.is_empty()).then(|| pipeline.heals.open(peer, 0, Healer::new(Direction::Push, plan)));
             self.session.is_none().then_some(peer)
         } else if self.unconfirmed.is_empty() {
-            tracing::info!(brick = cx.brick, epoch = cx.group.epoch, objects = self.objects.objects().len(), "serves as primary");
+            tracing::info!(brick = cx.brick, epoch = cx.group.epoch, objects = self.objects.objects().len(), "serving as primary");
             return Step::Finished;
         } else {
             return Step::Waiting;

@@ -282,7 +282,7 @@ fn report(cx: &mut Cx, health: &mut Health, job: &RepairJob, healer: &Healer, di
     let progress = healer.progress(cx.now);
     if job.judge && progress.objects_healed + progress.objects_removed > 0 {
         let right = if direction == Direction::Push { "this brick's" } else { "the other brick's" };
-        cx.note_damage(format!("{:?} differs from brick {:016x}: {right} version is taken", job.probe, job.peer));
+        cx.note_damage(format!("{:?} differs from brick {:016x}; using {right} copy", job.probe, job.peer));
     }
     let Some(e) = healer.finished().and_then(Result::err).or_else(|| healer.refused().first().map(|r| r.1)) else { return };
     cx.note_damage(format!("repair with brick {:016x} failed: {e}", job.peer));

@@ -185,7 +185,10 @@ impl Scrub {
             Stage::Scanning(session) => {
                 if let repaired @ 1.. = session.work.repaired() {
                     self.healed += repaired;
-                    cx.note_damage(format!("scrub: {repaired} objects differ from brick {:016x}; the signed version is taken", self.peer));
+                    cx.note_damage(format!(
+                        "scrub: {repaired} objects differ from brick {:016x}; using the copies that match their checksums",
+                        self.peer
+                    ));
                 }
                 let report = session.work.report();
                 self.left_out |= report.findings_left_out > 0;
@@ -221,13 +224,13 @@ impl Scrub {
             }
             let path = paths(cx, &[f.gfid]).concat();
             cx.note_damage(format!(
-                "{path} differs from brick {:016x} ({:?}), and no signature says who is right",
+                "{path} differs from brick {:016x} ({:?}), and no checksum shows which copy is correct",
                 self.peer, f.difference
             ));
         }
         for (direction, items) in report.repairs().into_iter().filter(|(_, items)| !items.is_empty()) {
             let whose = if direction == Direction::Push { "this brick's" } else { "the other brick's" };
-            cx.note_damage(format!("scrub: {} objects differ from brick {:016x}; {whose} version is taken", items.len(), self.peer));
+            cx.note_damage(format!("scrub: {} objects differ from brick {:016x}; using {whose} copies", items.len(), self.peer));
             self.healed += items.len() as u64;
             self.healers.push_back(heal_objects(direction, items));
         }

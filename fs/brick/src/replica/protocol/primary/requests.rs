@@ -243,7 +243,7 @@ impl Primary {
                     return;
                 }
                 if let Err(e) = cx.store.keep_orphan(gfid, false) {
-                    return cx.note_damage(format!("cannot drop the nameless file {gfid}: {e}"));
+                    return cx.note_damage(format!("cannot remove the unlinked file {gfid}: {e}"));
                 }
                 vec![gfid]
             }
@@ -339,7 +339,7 @@ impl Primary {
 
     fn answer_query(&mut self, cx: &mut Cx, r: ClientRequest, confirmed: bool, result: FopResult, payload: Bytes) {
         if matches!(result, Err(Errno::EIO)) && !cx.others().is_empty() {
-            cx.note_damage(format!("the disk cannot answer {:?}", r.fop));
+            cx.note_damage(format!("the disk returned an I/O error for {:?}", r.fop));
             // The heal that takes this brick back in then compares the file, and rewrites what cannot be read.
             if let Fop::Read { gfid, .. } = r.fop {
                 let _ = cx.store.mark_dirty(gfid.bucket());
