@@ -64,7 +64,7 @@ pub mod scrub;
 mod store;
 mod task;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tree;
 mod work;
 

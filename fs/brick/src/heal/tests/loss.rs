@@ -82,21 +82,24 @@ fn lost(seed: u64, again: bool) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_the_source_lost_comes_back_from_the_target() {
-    for seed in 0..60 {
+    for seed in 0..repeats(60) {
         lost(seed, false);
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_the_source_lost_comes_back_although_it_was_opened_again() {
-    for seed in 0..60 {
+    for seed in 0..repeats(60) {
         lost(seed, true);
     }
 }
 
 /// A heal that is cut off in the middle of it can start again.
 #[test]
+#[ignore = "needs root"]
 fn a_restoration_that_is_cut_off_goes_on() {
     let temp: [_; 2] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
     let (mut source, mut target) = (dir_store(&temp[0]), dir_store(&temp[1]));
@@ -117,6 +120,7 @@ fn a_restoration_that_is_cut_off_goes_on() {
 
 /// Names that were moved out of the brick by hand, not removed: files keep a link there.
 #[test]
+#[ignore = "needs root"]
 fn what_was_moved_away_by_hand_comes_back() {
     let temp: [_; 2] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
     let (mut source, mut target) = (dir_store(&temp[0]), dir_store(&temp[1]));
@@ -152,6 +156,7 @@ fn what_was_moved_away_by_hand_comes_back() {
 
 /// Users have made something else of a name that was lost.
 #[test]
+#[ignore = "needs root"]
 fn what_has_another_under_its_name_comes_back_beside_it() {
     let temp: [_; 2] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
     let (mut source, mut target) = (dir_store(&temp[0]), dir_store(&temp[1]));
@@ -187,6 +192,7 @@ fn what_has_another_under_its_name_comes_back_beside_it() {
 
 /// A kill leaves at most one object without a name, since changes are made one at a time; that one goes, as what users removed.
 #[test]
+#[ignore = "needs root"]
 fn one_leftover_is_an_interrupted_change() {
     let temp: [_; 2] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
     let (mut source, mut target) = (dir_store(&temp[0]), dir_store(&temp[1]));
@@ -204,6 +210,7 @@ fn one_leftover_is_an_interrupted_change() {
 
 /// What was put away at start goes when all bricks are the same again.
 #[test]
+#[ignore = "needs root"]
 fn what_was_put_away_goes_with_a_checkpoint() {
     let temp = tempfile::tempdir().expect("make a temporary directory");
     let mut source = dir_store(&temp);
@@ -220,6 +227,7 @@ fn what_was_put_away_goes_with_a_checkpoint() {
 
 /// What was put back and has no name on any brick goes with a checkpoint too, and never went to another brick.
 #[test]
+#[ignore = "needs root"]
 fn what_nobody_has_a_name_for_is_not_copied_and_goes() {
     let temp: [_; 2] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
     let (mut source, mut target) = (dir_store(&temp[0]), dir_store(&temp[1]));

@@ -18,6 +18,11 @@ use world::World;
 
 const NOW: Time = Time(1);
 
+/// How often a random test is repeated: `in_soak` times with `BRICKRAFT_SOAK=1`, and otherwise a fifteenth of that.
+pub(crate) fn repeats(in_soak: u64) -> u64 {
+    if std::env::var_os("BRICKRAFT_SOAK").is_some_and(|on| on == "1") { in_soak } else { in_soak.div_ceil(15) }
+}
+
 /// Runs a heal to its end, or until `calls` went to the target; `meanwhile` is called between steps.
 fn drive(
     healer: &mut Healer,
@@ -80,7 +85,7 @@ fn world(seed: u64, changes: usize) -> World {
 
 #[test]
 fn a_wiped_target_becomes_equal() {
-    for seed in 0..30 {
+    for seed in 0..repeats(30) {
         let mut source = world(seed, 120).model;
         let mut target = Model::new();
         let p = heal_all(&mut source, &mut target);
@@ -92,7 +97,7 @@ fn a_wiped_target_becomes_equal() {
 
 #[test]
 fn an_old_target_becomes_equal_and_again_needs_nothing() {
-    for seed in 0..80 {
+    for seed in 0..repeats(80) {
         let mut w = world(seed, 80);
         let mut target = w.model.clone();
         for _ in 0..(seed % 50) {
@@ -108,7 +113,7 @@ fn an_old_target_becomes_equal_and_again_needs_nothing() {
 
 #[test]
 fn a_target_that_went_its_own_way_becomes_equal() {
-    for seed in 0..60 {
+    for seed in 0..repeats(60) {
         let mut w = world(seed, 60);
         let mut other = World { model: w.model.clone(), rng: world(seed + 1000, 0).rng };
         for _ in 0..40 {
@@ -123,7 +128,7 @@ fn a_target_that_went_its_own_way_becomes_equal() {
 
 #[test]
 fn a_pull_is_a_push_the_other_way() {
-    for seed in 0..30 {
+    for seed in 0..repeats(30) {
         let mut source = world(seed, 80).model;
         let mut target = world(seed + 1, 40).model;
         let mut healer = Healer::new(Direction::Pull, buckets());

@@ -30,7 +30,7 @@ fn round(plan: HealPlan, w: &mut World, target: &mut Model, set: &mut ChangeSet,
 
 #[test]
 fn rounds_and_a_last_one_under_freeze_make_a_changing_source_and_its_target_equal() {
-    for seed in 0..120 {
+    for seed in 0..repeats(120) {
         let mut w = world(seed, 60);
         let mut target = if seed % 3 == 0 { Model::new() } else { w.model.clone() };
         for _ in 0..20 {

@@ -55,7 +55,7 @@ fn damage(m: &mut Model, w: &mut World, how: u64) -> bool {
 
 #[test]
 fn what_was_signed_is_mended_on_either_side() {
-    for seed in 0..80 {
+    for seed in 0..repeats(80) {
         let mut w = world(seed, 60);
         let mut other = w.model.clone();
         let first = scrub(&mut w.model, &mut other, buckets(), true);

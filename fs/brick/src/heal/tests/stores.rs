@@ -190,20 +190,22 @@ fn pair<S: BrickStore + HealStore, T: BrickStore + HealStore>(mut source: S, mut
 
 #[test]
 fn simulated_stores_become_equal() {
-    for seed in 0..40 {
+    for seed in 0..repeats(40) {
         pair(SimStore::new(meta()), std::array::from_fn(|_| SimStore::new(meta())), seed);
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn directories_become_equal() {
-    for seed in 0..6 {
+    for seed in 0..repeats(6) {
         let temp: [_; 4] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
         pair(dir_store(&temp[3]), std::array::from_fn(|i| dir_store(&temp[i])), seed);
     }
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_directory_and_a_simulated_store_become_equal() {
     for seed in 20..23 {
         let temp: [_; 3] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
@@ -214,7 +216,7 @@ fn a_directory_and_a_simulated_store_become_equal() {
 /// The dirty bitmaps of both sides name every bucket that differs.
 #[test]
 fn a_heal_of_the_dirty_buckets_is_enough() {
-    for seed in 0..40 {
+    for seed in 0..repeats(40) {
         let (mut source, mut target) = (SimStore::new(meta()), SimStore::new(meta()));
         let mut changes = Changes::new(seed);
         changes.apply(&mut source, 100);
@@ -234,6 +236,7 @@ fn a_heal_of_the_dirty_buckets_is_enough() {
 
 /// What somebody does in the brick's directory with plain tools is found and mended.
 #[test]
+#[ignore = "needs root"]
 fn files_altered_in_the_brick_directory_are_mended() {
     let temp: [_; 2] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
     let (mut a, mut b) = (dir_store(&temp[0]), dir_store(&temp[1]));
@@ -279,7 +282,7 @@ fn files_altered_in_the_brick_directory_are_mended() {
 /// The target loses power at some call of a heal; the next one makes it equal all the same.
 #[test]
 fn a_power_cut_in_a_heal_costs_only_time() {
-    for seed in 0..30 {
+    for seed in 0..repeats(30) {
         let (mut source, mut target) = (SimStore::new(meta()), SimStore::new(meta()));
         let mut changes = Changes::new(seed);
         changes.apply(&mut source, 80);

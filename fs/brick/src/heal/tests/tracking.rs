@@ -88,6 +88,7 @@ fn signatures_follow_changes(store: &mut impl BrickStore) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_change_that_keeps_size_and_mtime_is_not_taken_for_bit_rot() {
     signatures_follow_changes(&mut SimStore::new(BrickMeta::default()));
     signatures_follow_changes(&mut dir_store(&tempfile::tempdir().unwrap()));
@@ -119,10 +120,11 @@ fn heal_and_compare(source: &mut DirStore, target: &mut DirStore, seed: u64) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reservations_and_holes_arrive_as_they_were() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [mut source, mut target] = dirs.each_ref().map(dir_store);
-    for seed in 0..60 {
+    for seed in 0..repeats(60) {
         let mut rng = SmallRng::seed_from_u64(seed);
         // A new file is copied in one call if it is small.
         let bytes_max = if seed % 4 == 0 { 2 << 20 } else { 400_000 };

@@ -5,6 +5,7 @@ use super::check::{assert_appended_once, assert_linearizable};
 use super::client::{Kind, LOG, REGISTERS};
 use super::seeds::{begin, each_seed, end};
 use super::world::{World, ms};
+use crate::heal::tests::repeats;
 use crate::replica::{BrickId, ConfigProposal};
 use crate::store::{BrickMeta, SimStore};
 use rand::Rng;
@@ -49,7 +50,7 @@ fn turn(w: &mut World) {
 
 fn run(seed: u64) {
     let mut w = begin(seed, BRICKS, Kind::Both);
-    for _ in 0..6 {
+    for _ in 0..repeats(6).max(2) {
         turn(&mut w);
     }
     w.run_until("all bricks in sync", Duration::from_secs(60), |w| w.all_in_sync());

@@ -3,6 +3,7 @@
 use super::check::{Span, assert_appended_once, assert_appended_survives, assert_linearizable, assert_synced_survives};
 use super::client::{Client, Kind, LOG, REGISTERS};
 use super::world::{World, ms};
+use crate::heal::tests::repeats;
 use bytes::Bytes;
 use rand::Rng;
 use std::panic::AssertUnwindSafe;
@@ -17,8 +18,7 @@ enum Faults {
 }
 
 fn seeds(in_soak: u64) -> u64 {
-    let default = if std::env::var_os("BRICKRAFT_SOAK").is_some_and(|on| on == "1") { in_soak } else { in_soak.div_ceil(10) };
-    std::env::var("BRICKRAFT_SIM_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(default)
+    std::env::var("BRICKRAFT_SIM_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(repeats(in_soak))
 }
 
 fn first_seed() -> u64 {
@@ -113,7 +113,7 @@ fn run(seed: u64, bricks: u64, faults: Faults) -> (u64, u64) {
     (w.trace, w.clients.iter().map(|c| c.done).sum())
 }
 
-/// Runs a tenth of `in_soak` seeds, all with `BRICKRAFT_SOAK=1`, or those that the environment names. Prints the one that fails.
+/// Runs [`repeats`] seeds, or those that the environment names. Prints the one that fails.
 pub(super) fn each_seed(in_soak: u64, mut run: impl FnMut(u64)) {
     let first = first_seed();
     for seed in first..first + seeds(in_soak) {

@@ -276,7 +276,10 @@ impl World {
             let delay = node.ticking.since(now);
             self.post(delay, Event::Tick { brick, life });
         }
-        if pending {
+        // Each poll of a disk that hangs schedules another one, so their number needs a bound.
+        let soon = self.queue.range(..(now.after(ms(1)), 0));
+        if pending && soon.filter(|(_, event)| matches!(event, Event::Reap { brick: b, life: l } if (*b, *l) == (brick, life))).count() < 8
+        {
             let delay = Duration::from_micros(self.rng.random_range(20..500));
             self.post(delay, Event::Reap { brick, life });
         }
