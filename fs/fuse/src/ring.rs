@@ -17,7 +17,6 @@
 //!   and has it done together with that one's next request, in one switch. (With an entry for each thread, OPEN and RELEASE
 //!   took 7.1 us instead of 6.2.) The price: with a loop bound to each processor, grep took 1.6 s instead of 1.5 s
 //!   (overlayfs 1.2 s).
-//! - It has a lower nice value, which keeps callers on their CPU ([`priority`]).
 //! - What may copy a file, lists a directory, or waits for the disk goes to helper threads of the queue, and comes back to
 //!   be answered by the ring, which belongs to its thread (`FuseReturns`).
 //! - So does what would wait for a lock of the union's (`Union::standing`) or for a descriptor (`relief.rs`); other
@@ -32,14 +31,13 @@
 //! by helpers ([`ELSEWHERE`]). Who waits for a lock keeps an entry, so a queue has many of them.
 
 mod helpers;
-mod priority;
 
 use super::convert::errno;
 use super::farewell::ASKERS;
 use super::pause::{Parked, Pause};
 use super::serve::{Call, Dispatcher};
 use super::wire::Out;
-use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing};
+use brickraft_engine::io::uring::fuse::{FuseEntry, FuseRequest, FuseReturns, FuseRing, never_preempt, save_policy};
 use brickraft_engine::io::uring::fuse_memory::FuseMemory;
 use brickraft_vocabulary::caller::{self, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
@@ -143,7 +141,7 @@ pub(super) struct Plan {
     /// About as many requests are worked on at once.
     pub(super) threads: usize,
     /// A thread for each queue, which takes all of its requests, does the short ones, and lets others go on first when it is woken
-    /// ([`priority`]): who opens and closes files in turn then has a RELEASE, which nobody waits for, and the next OPEN served in one go.
+    /// (`SCHED_BATCH`): who opens and closes files in turn then has a RELEASE, which nobody waits for, and the next OPEN served in one go.
     /// For connections on which most requests are short.
     pub(super) gathers: bool,
     /// So many requests of a queue may wait for something without end, beside the others. Only where it gathers them.
@@ -212,7 +210,9 @@ impl Ring {
                 let mut entries = 1;
                 if helpers.is_some() {
                     entries = plan.entries();
-                    priority::set_for_ring();
+                    brickraft_vocabulary::roam::reset_in_children(save_policy());
+                    // This is only an optimization, so a refusal is no error.
+                    let _ = never_preempt();
                 }
                 let queue = u16::try_from(queue).expect("the kernel counts queues in 16 bits");
                 let private = || FuseRing::new(&device, queue, entries, PAYLOAD_BYTES_MAX);
