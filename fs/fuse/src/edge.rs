@@ -2,7 +2,6 @@
 
 use super::MountOptions;
 use super::attach::has_selinux;
-use super::bucket_pool::BucketPool;
 use super::dirs::Dirs;
 use super::filesystem::{Asker, Entry, File, FileLock, LockRequest, Open, Stat};
 use super::handles::{Handle, Handles};
@@ -24,7 +23,7 @@ use fuser::{FileHandle, FopenFlags, INodeNo};
 use rustix::fs::OFlags;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 const SET_UID: u32 = 0o4000;
@@ -43,7 +42,6 @@ pub(super) struct Edge {
     /// The connection, for notifications.
     pub(super) device: OnceLock<Arc<OwnedFd>>,
     pub(super) has_selinux: bool,
-    bucket_pool: Mutex<BucketPool>,
 }
 
 impl std::fmt::Debug for Edge {
@@ -62,11 +60,11 @@ impl Edge {
     ) -> Self {
         let locks = Arc::new(Locks::new(Arc::clone(&volume), waiters_max).resumable(journal, pause));
         let (nodes, dirs, handles) = (Nodes::new(journal), Dirs::new(journal), Handles::new(journal));
-        let (maps_direct, device, bucket_pool) = Default::default();
+        let (maps_direct, device) = Default::default();
         let files = options.flags.no_atime || options.flags.read_only;
         volume.set_no_atime(NoAtime { files, dirs: files || options.flags.no_dir_atime });
         let retries = Retries::new(Arc::clone(&volume));
-        Self { volume, options, nodes, dirs, handles, retries, locks, maps_direct, device, has_selinux: has_selinux(), bucket_pool }
+        Self { volume, options, nodes, dirs, handles, retries, locks, maps_direct, device, has_selinux: has_selinux() }
     }
 
     /// Has something done to an object that the kernel names by its number.
@@ -195,19 +193,6 @@ impl Edge {
     pub(super) fn new_gfid(parent: Gfid, name: &[u8], kind: FileKind) -> Gfid {
         let bucket = if kind == FileKind::Dir { Gfid::directory_bucket(parent, name) } else { parent.bucket() };
         Gfid::in_bucket(bucket, rand::random())
-    }
-
-    /// Runs `mkdir` with the gfid for a new directory in `parent`. Below the top level it may share a bucket with others ([`BucketPool`]).
-    pub(super) fn with_pooled_gfid(
-        &self,
-        parent: Gfid,
-        proposed: Gfid,
-        mkdir: impl FnOnce(Gfid) -> Result<Attr, Errno>,
-    ) -> Result<Attr, Errno> {
-        let Some(lease) = self.volume.undisturbed().filter(|_| parent != Gfid::ROOT) else { return mkdir(proposed) };
-        let pool = || self.bucket_pool.lock().expect("no panic holds it");
-        let bucket = pool().choose(lease, proposed.bucket());
-        mkdir(proposed.moved_to(bucket)).inspect_err(|_| pool().cancel(bucket))
     }
 
     /// Makes what `fop` says, with what it inherits from its directory.

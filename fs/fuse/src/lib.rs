@@ -7,7 +7,6 @@
 //! `filesystem`, which volumes (`operations`) and unions (`union::operations`) implement.
 
 mod attach;
-mod bucket_pool;
 mod convert;
 mod credentials;
 mod device;

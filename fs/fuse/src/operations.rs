@@ -107,12 +107,11 @@ impl FileSystem for Edge {
         let caller = &asker.caller();
         let (parent, given, name) = (self.dir_to_change(parent)?, name, Bytes::copy_from_slice(name));
         let (gfid, mode, User { uid, gid }) = (Self::new_gfid(parent, &name, kind), mode & 0o7777, asker.user);
-        let make = |fop| self.make(caller, fop, umask);
-        let made = match kind {
-            FileKind::Dir => self.with_pooled_gfid(parent, gfid, |gfid| make(Fop::MkDir { parent, name, gfid, mode, uid, gid })),
-            _ => make(Fop::MkNod { parent, name, gfid, kind, mode, rdev, uid, gid }),
+        let fop = match kind {
+            FileKind::Dir => Fop::MkDir { parent, name, gfid, mode, uid, gid },
+            _ => Fop::MkNod { parent, name, gfid, kind, mode, rdev, uid, gid },
         };
-        made.map(|attr| self.entry_at(caller, parent, given, attr))
+        self.make(caller, fop, umask).map(|attr| self.entry_at(caller, parent, given, attr))
     }
 
     fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
