@@ -71,7 +71,7 @@ impl State {
         if through != Through::default() {
             return None;
         }
-        let can_defer = self.queue.has_room_for(fop, payload.len());
+        let can_defer = self.queue.has_room(payload.len());
         let room = can_defer && self.room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
@@ -214,26 +214,12 @@ impl State {
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
         self.misses_extents(attr, offset, payload.len()).filter(|misses| *misses)?;
         let time = self.clock.now()?;
-        let beyond_end = offset.filter(|offset| *offset >= attr.size);
         let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
         let changed = self.cache.foresee(attr.clone(), Sure::Roughly);
-        match beyond_end {
-            Some(offset) => self.defer_in_pieces(caller, (gfid, offset), payload, time, changed),
-            None => self.defer(caller, fop.clone(), payload, time, changed),
-        }
+        self.defer(caller, fop.clone(), payload, time, changed);
         self.queue.set_end(end);
         caller.answered_under(None);
         Some(plain(Reply::Written { len, attr }))
-    }
-
-    /// Splits a write to fit the batches. It overwrites nothing, so if the mount dies halfway, the result is that of a short write.
-    fn defer_in_pieces(&mut self, caller: &Caller, (gfid, mut offset): (Gfid, u64), payload: &[u8], time: TimeSpec, changed: u64) {
-        let mut pieces = payload.chunks(self.queue.batch_size.bytes());
-        while let Some(piece) = pieces.next() {
-            // Only the response to the last piece has attributes that may be cached.
-            self.defer(caller, Fop::Write { gfid, offset }, piece, time, if pieces.len() == 0 { changed } else { 0 });
-            offset += piece.len() as u64;
-        }
     }
 
     /// Only of files and directories that are new here: others may have access lists.

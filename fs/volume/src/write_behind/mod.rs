@@ -17,7 +17,6 @@
 //! - **Loss.** If the mount's host crashes, the changes of the last moments ([`LINGER`] plus the time in transit) are lost, as on a local
 //!   file system without fsync. An fsync waits for all changes that it covers.
 
-mod batch_size;
 mod cache;
 mod clock;
 mod direct_reads;
@@ -317,10 +316,12 @@ impl<V: LeaseClient> Shared<V> {
     fn wait_for_room(&self, caller: &Caller, steps: &[Step], bytes: usize) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let looks = |fop: &Fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Read { .. } | Fop::ReadDir { .. });
-        let Some(change) = steps.last().and_then(Step::fop).filter(|fop| !looks(fop)) else { return state };
+        if steps.last().and_then(Step::fop).is_none_or(looks) {
+            return state;
+        }
         // Without a lease a large write has to wait for the earlier ones anyway. If a late renewal arrives first, the stream goes on.
         let must_wait = |state: &State| match self.lasting() {
-            Some(_) if !state.queue.has_room_for(change, bytes) => true,
+            Some(_) if !state.queue.has_room(bytes) => true,
             Some(_) if state.room.is_ample() => false,
             _ => state.queue.is_full() && caller.limit(|| false).is_none() && state.queue.holds_up(&Needs::of(steps)),
         };

@@ -1,6 +1,5 @@
 //! What was deferred, in order, and what waits for it.
 
-use super::batch_size::BatchSize;
 use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
 use brickraft_driver::collections::HashMap;
@@ -13,17 +12,12 @@ use bytes::Bytes;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hash;
-use std::time::Duration;
 
 /// Operations, and bytes of their data, that are deferred at most.
 const WAITING_MAX: usize = 4 * LATE_MAX;
 const BYTES_MAX: usize = 8 << 20;
 /// Operations of a batch without fsyncs. Two such batches are in flight, so the bricks work on one while the other is confirmed.
 const PIPELINED_MAX: usize = LATE_MAX / 2;
-/// So many removals may wait besides. They need no space and hold no data, so only the time to deliver them after a recall limits them.
-const REMOVALS_MAX: usize = WAITING_MAX;
-/// They get this room while the group confirms so many operations a second, and so delivers a full queue in less than a second.
-const FAST: f64 = 2500.0;
 /// Objects whose last change is remembered, more than all that waits can touch.
 const CHANGED_MAX: usize = 16 * WAITING_MAX;
 /// So many of the last ones are looked through for the opening of a file.
@@ -63,11 +57,14 @@ pub(super) struct Batch {
     pub(super) operations: Vec<Deferred>,
     pub(super) request: Request,
     pub(super) user: User,
-    /// It is full of data, so more is likely to follow.
-    pub(super) is_bulk: bool,
 }
 
 impl Batch {
+    /// Whether it is full of data, so that more is likely to follow.
+    pub(super) const fn is_bulk(&self) -> bool {
+        self.request.payload.len() >= PAYLOAD_BYTES_MAX
+    }
+
     pub(super) fn fsyncs(&self) -> usize {
         self.operations.iter().filter(|deferred| is_fsync(deferred)).count()
     }
@@ -75,10 +72,6 @@ impl Batch {
 
 const fn is_fsync(deferred: &Deferred) -> bool {
     matches!(deferred.fop, Fop::Fsync { .. })
-}
-
-const fn is_removal(fop: &Fop) -> bool {
-    matches!(fop, Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. })
 }
 
 /// What must have been done before something else is asked for.
@@ -191,9 +184,6 @@ impl Needs {
 pub(super) struct Queue {
     waiting: VecDeque<Deferred>,
     bytes: usize,
-    /// How many of the waiting ones are removals, and how many of those do not count towards [`WAITING_MAX`].
-    removals: usize,
-    removals_max: usize,
     /// Operations that are under way.
     sent: usize,
     sent_bytes: usize,
@@ -210,23 +200,11 @@ pub(super) struct Queue {
     /// Callers that a stream of later changes would hold up for ever. While there are any, the queue counts as full.
     pub(super) starving: usize,
     pub(super) dirty: Dirty,
-    pub(super) batch_size: BatchSize,
 }
 
 impl Queue {
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.starving == 0 && self.waiting.len() < WAITING_MAX + self.removals.min(self.removals_max) && self.bytes + bytes <= BYTES_MAX
-    }
-
-    pub(super) fn has_room_for(&self, fop: &Fop, bytes: usize) -> bool {
-        self.has_room(bytes) || (self.starving == 0 && is_removal(fop) && self.removals < self.removals_max)
-    }
-
-    /// The group has confirmed a batch of so many `operations` in `time`. Small batches only show the latency.
-    pub(super) fn measure(&mut self, operations: usize, time: Duration) {
-        if operations >= STEPS_MAX {
-            self.removals_max = if operations as f64 >= FAST * time.as_secs_f64() { REMOVALS_MAX } else { 0 };
-        }
+        self.starving == 0 && self.waiting.len() < WAITING_MAX && self.bytes + bytes <= BYTES_MAX
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -310,7 +288,6 @@ impl Queue {
             *self.names.entry(name).or_default() += 1;
         }
         self.bytes += deferred.data.len();
-        self.removals += usize::from(is_removal(&deferred.fop));
         self.waiting.push_back(deferred);
     }
 
@@ -326,7 +303,7 @@ impl Queue {
             (Fop::SetAttr { gfid, .. }, Fop::SetAttr { gfid: before, .. }) => gfid == before,
             _ => false,
         };
-        if !goes_on || last.user != user || last.data.len() + payload.len() > self.batch_size.bytes() {
+        if !goes_on || last.user != user || last.data.len() + payload.len() > PAYLOAD_BYTES_MAX {
             return false;
         }
         if let (Fop::SetAttr { set: new, .. }, Fop::SetAttr { set, .. }) = (fop, &mut last.fop) {
@@ -387,7 +364,7 @@ impl Queue {
     fn next_batch(&self) -> impl Iterator<Item = &Deferred> {
         let (user, mut bytes) = (self.waiting.front().map(|deferred| deferred.user), 0);
         let fits = move |(number, deferred): &(usize, &Deferred)| {
-            bytes += self.batch_size.weight(deferred.data.len());
+            bytes += deferred.data.len();
             // Where all bricks died together, a rename that is said again is only taken for done among the first ones.
             let is_sure = *number < STEPS_MAX || !matches!(deferred.fop, Fop::Rename { .. });
             Some(deferred.user) == user && bytes <= PAYLOAD_BYTES_MAX && is_sure
@@ -406,15 +383,13 @@ impl Queue {
         let count = self.next_batch().take(operations_max).count();
         let mut operations: Vec<Deferred> = self.waiting.drain(..count).collect();
         let user = operations.first()?.user;
-        self.removals -= operations.iter().filter(|deferred| is_removal(&deferred.fop)).count();
-        let is_bulk = operations.iter().map(|deferred| self.batch_size.weight(deferred.data.len())).sum::<usize>() >= PAYLOAD_BYTES_MAX;
         let step = |deferred: &Deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time };
         let steps = operations.iter().map(step).collect();
         let mut parts: Vec<_> =
             operations.iter_mut().map(|deferred| std::mem::take(&mut deferred.data)).filter(|data| !data.is_empty()).collect();
         let payload = Bytes::from(if parts.len() == 1 { parts.remove(0) } else { parts.concat() });
         (self.sent, self.sent_bytes, self.bytes) = (self.sent + count, self.sent_bytes + payload.len(), self.bytes - payload.len());
-        Some(Batch { operations, request: Request { steps, payload }, user, is_bulk })
+        Some(Batch { operations, request: Request { steps, payload }, user })
     }
 
     /// The oldest batch in flight, with `bytes` of data, was answered.
@@ -446,12 +421,11 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn fill(queue: &mut Queue, fop: &Fop) -> usize {
-        let (user, time, before) = (User::default(), TimeSpec::default(), queue.waiting.len());
-        while queue.has_room_for(fop, 0) {
+    fn fill(queue: &mut Queue, fop: &Fop) {
+        let (user, time) = (User::default(), TimeSpec::default());
+        while queue.has_room(0) {
             queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user, time, changed: 0, also: Vec::new(), end: 0 });
         }
-        queue.waiting.len() - before
     }
 
     #[test]
@@ -459,18 +433,6 @@ mod tests {
         let (mut queue, gfid) = (Queue::default(), Gfid([7; 16]));
         fill(&mut queue, &Fop::Leave { parent: Gfid::FAR, name: "d".into(), gfid });
         assert_eq!(queue.unconfirmed(), [gfid.bucket()]);
-    }
-
-    #[test]
-    fn removals_get_more_room_only_in_a_fast_group_and_starve_nothing() {
-        let (mut queue, gfid) = (Queue::default(), Gfid([7; 16]));
-        let (removal, other) = (Fop::Leave { parent: Gfid::ROOT, name: "f".into(), gfid }, Fop::Release { gfid });
-        queue.measure(LATE_MAX, Duration::from_secs(1));
-        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [WAITING_MAX, 0]);
-        queue.measure(LATE_MAX, Duration::from_millis(10));
-        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [0, REMOVALS_MAX]);
-        queue.take().unwrap();
-        assert_eq!([&other, &removal].map(|fop| fill(&mut queue, fop)), [PIPELINED_MAX, 0]);
     }
 
     #[test]

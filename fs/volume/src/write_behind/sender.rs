@@ -88,7 +88,7 @@ impl<V: LeaseClient> Shared<V> {
         }
         state.is_lingering = false;
         let Some(batch) = self.take_batch(&mut state) else { return true };
-        let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk) && batch.fsyncs() == 0;
+        let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk()) && batch.fsyncs() == 0;
         drop(state);
         if has_backlog {
             self.stream(batch)
@@ -115,7 +115,6 @@ impl<V: LeaseClient> Shared<V> {
             return self.redeliver(user, vec![sent]);
         }
         let mut state = self.state();
-        state.queue.measure(sent.operations.len(), driver::since(began));
         state.ended(&sent.operations, &sent.request, &sent.outcomes);
         self.done.notify_all();
         // Group commit: the writers that were just released will sync again soon. Without a wait for them the writers would stay
@@ -131,31 +130,24 @@ impl<V: LeaseClient> Shared<V> {
     fn stream(&self, first: Batch) {
         let user = first.user;
         let (mut pipeline, tracker) = (self.volume.pipeline(Caller::new(0, user)), self.unsynced.track_stream());
-        let (mut next, mut in_flight) = (Some(first), VecDeque::new());
-        let (began, mut confirmed) = (driver::now(), 0);
-        let (mut last_response, mut undelivered) = (began, Vec::new());
+        let (mut next, mut in_flight, mut undelivered) = (Some(first), VecDeque::new(), Vec::new());
         loop {
-            let expects_more = next.as_ref().is_some_and(|batch| batch.is_bulk);
+            let expects_more = next.as_ref().is_some_and(Batch::is_bulk);
             if let Some(Batch { operations, request, .. }) = next.take() {
-                in_flight.push_back((operations, self.volume.verifier(), driver::now()));
+                in_flight.push_back((operations, self.volume.verifier()));
                 pipeline.send(request);
             } else {
-                let Some(((operations, verifier, sent), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else {
+                let Some(((operations, verifier), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else {
                     break;
                 };
                 let Request { steps, payload } = &request;
                 tracker.note((user, verifier), steps, payload, &outcomes);
-                confirmed += payload.len();
                 let batch = Sent { operations, request, outcomes };
                 if batch.needs_replay() || !undelivered.is_empty() {
                     undelivered.push(batch);
                     continue;
                 }
                 let mut state = self.state();
-                state.queue.batch_size.measure(confirmed, driver::since(began));
-                // The wait behind the previous batch does not count.
-                state.queue.measure(batch.operations.len(), driver::since(sent.max(last_response)));
-                last_response = driver::now();
                 state.ended(&batch.operations, &batch.request, &batch.outcomes);
                 self.done.notify_all();
             }

@@ -502,28 +502,3 @@ fn a_stream_of_deferred_writes_does_not_starve_a_caller_that_waits_for_all() {
         assert!(writer.join().unwrap(), "it waited until the writer had ended");
     });
 }
-
-#[test]
-fn a_slow_group_gets_new_data_in_pieces_and_stat_never_shows_a_part() {
-    let servers = Servers::new(1);
-    let (volume, says) = mount(&servers, true);
-    act(&volume, &Op::Create("/f".into())).unwrap();
-    let (gfid, data) = (walk(&volume, "/f").unwrap().gfid, (0..1 << 20).map(|n| (n % 251) as u8).collect::<Vec<_>>());
-    *says.latency.lock().unwrap() = Duration::from_millis(5);
-    let pieces = |mib: u64| {
-        volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
-        volume.0.look_for_room();
-        let before = says.late.load(Ordering::Relaxed);
-        volume.call(&Fop::Write { gfid, offset: mib << 20 }, &data).unwrap();
-        while volume.0.state().queue.has_changes() {
-            assert_eq!(volume.0.state().cache.attr(gfid, Sure::Roughly).unwrap().size, (mib + 1) << 20);
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        assert!(servers.single().call(&Fop::Read { gfid, offset: mib << 20, len: 1 << 20 }, &[]).unwrap().1 == data);
-        says.late.load(Ordering::Relaxed) - before
-    };
-    volume.0.state().queue.batch_size.measure(8 << 20, Duration::from_millis(700));
-    assert_eq!([pieces(0), pieces(0)], [4, 1], "an overwrite stays whole");
-    volume.0.state().queue.batch_size.measure(8 << 20, Duration::from_millis(70));
-    assert_eq!(pieces(1), 1);
-}
