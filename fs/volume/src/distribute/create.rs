@@ -37,9 +37,6 @@ impl<V: Translator> Distribute<V> {
     pub(super) fn create(&self, caller: &Caller, at: At<'_>, fop: &Fop, handle: Through) -> Outcome {
         let elsewhere = |bucket| self.create_in(caller, at, in_bucket(fop.clone(), bucket)).map(|attr| (Reply::Attr(attr), Bytes::new()));
         if let Some(bucket) = self.place(caller, fop)? {
-            if matches!(fop, Fop::Create { .. }) && caller.may_wait() {
-                self.heads.advance();
-            }
             match elsewhere(bucket) {
                 Err(HOME_DOWN) => self.rooms.is_down(self.map.known().table.group_of(bucket)),
                 Err(e) if self.is_out_of_space(e) => self.rooms.is_out(self.map.known().table.group_of(bucket)),
@@ -76,7 +73,7 @@ impl<V: Translator> Distribute<V> {
         let (attr, _) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &acls))?;
         if kind == FileKind::Dir {
             self.subtrees.begin(gfid.bucket());
-        }
+        } else if matches!(fop, Fop::Create { open: true, .. }) { self.writers().created(gfid, at.parent, self.home(gfid)); }
         Ok(attr)
     }
 

@@ -25,7 +25,6 @@ mod check;
 mod check_stripes;
 mod chunks;
 mod create;
-mod heads;
 mod listing;
 mod locks;
 mod look;
@@ -46,6 +45,7 @@ mod subtrees;
 pub(crate) mod tests;
 mod transaction;
 pub(crate) mod wide;
+mod writers;
 
 use crate::about::about;
 use crate::clients::Clients;
@@ -60,6 +60,9 @@ use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
+use writers::Writers;
+use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_vocabulary::stripe::StripeOp;
 use locks::LockedFiles;
 use look::At;
 pub(crate) use map::Known;
@@ -95,7 +98,7 @@ pub(super) struct Distribute<V> {
     /// Those of the whole mount.
     errors: Arc<WriteErrors>,
     wide: Wide,
-    heads: heads::Heads,
+    writers: Mutex<Writers>,
     /// Counts the locks that were asked for.
     lockers: AtomicU64,
 }
@@ -118,7 +121,7 @@ impl<V: Translator> Distribute<V> {
             rooms: Rooms::default(),
             errors: Arc::default(),
             wide: Wide::default(),
-            heads: heads::Heads::default(),
+            writers: Mutex::new(Writers::new()),
             lockers: AtomicU64::default(),
         }
     }
@@ -213,18 +216,25 @@ impl<V: Translator> Distribute<V> {
         group.call_through_as(caller, fop, payload, handle).inspect(|_| self.note(fop, payload.len(), number))
     }
 
+fn writers(&self) -> MutexGuard<'_, Writers> { self.writers.lock().expect("no panic holds it") }
+
     fn note(&self, fop: &Fop, bytes: usize, group: usize) {
         self.opened.note(fop, group);
         // One group alone has nobody to share with.
         if !self.is_plain() {
             self.wide.note(fop, bytes);
-            self.heads.note(fop, bytes);
             self.subtrees.note(fop, bytes);
+match *fop {
+Fop::Create { parent, gfid, open: true, .. } if parent != Gfid::FAR => self.writers().created(gfid, parent, group),
+Fop::Stripe { gfid, op: StripeOp::Add { .. } } => self.writers().striped(gfid),
+_ => {}
+}
         }
     }
 
     /// Tells the group of a file that was closed where it is open.
     fn release(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Outcome {
+self.writers().closed(gfid);
         self.group(self.opened.close(gfid).unwrap_or_else(|| self.home(gfid)))?.call_as(caller, fop, &[])
     }
 }
@@ -374,11 +384,6 @@ impl<V: Translator> Translator for Distribute<V> {
 
     fn order_of(&self, dir: Gfid) -> Order {
         self.group(self.home(dir)).map(|group| group.order_of(dir)).unwrap_or_default()
-    }
-
-    /// With several groups no lease covers the whole volume.
-    fn undisturbed(&self) -> Option<Alone> {
-        self.is_plain().then(|| self.undisturbed_in(Gfid::ROOT))?
     }
 
     fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {

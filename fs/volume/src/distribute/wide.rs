@@ -183,24 +183,25 @@ impl<V: Translator> Distribute<V> {
 
     /// The bucket of what `fop` creates, if that is another than its directory's.
     pub(super) fn place(&self, caller: &Caller, fop: &Fop) -> Result<Option<Bucket>, Errno> {
-        let (dir, first, leaves) = match fop {
-            Fop::Create { parent, name, .. } => {
-                let (hashed, is_wide) = (Gfid::directory_bucket(*parent, name), self.is_wide(caller, *parent)?);
-                let head = self.next_head_bucket(*parent, hashed);
-                (*parent, head.unwrap_or(hashed), is_wide.unwrap_or(head.is_some()))
-            }
-            Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.subtrees.keeps(*parent)),
-            _ => return Ok(None),
-        };
-        if !leaves && !self.is_full(caller, self.home(dir))? {
-            return Ok(None);
-        }
-        for bucket in (0..BUCKETS_TRIED).map(|n| Bucket(first.0.wrapping_add(n.wrapping_mul(STRIDE)))) {
-            let group = self.map.known().table.group_of(bucket);
-            if self.has_room(caller, group)? {
-                return Ok(Some(bucket).filter(|bucket| *bucket != dir.bucket()));
-            }
-        }
+let (dir, first, leaves, loads) = match fop {
+Fop::Create { parent, name, .. } => {
+let is_wide = self.is_wide(caller, *parent)?;
+let loads = self.stripes_from().filter(|_| is_wide != Some(false)).and_then(|_| self.writers().loads(*parent));
+(*parent, Gfid::directory_bucket(*parent, name), is_wide == Some(true), loads)
+}
+Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.subtrees.keeps(*parent), None),
+_ => return Ok(None),
+};
+if !leaves && loads.is_none() && !self.is_full(caller, self.home(dir))? { return Ok(None); }
+let group_of = |bucket| self.map.known().table.group_of(bucket);
+let mut buckets: Vec<_> = (0..BUCKETS_TRIED).map(|n| Bucket(first.0.wrapping_add(n.wrapping_mul(STRIDE)))).collect();
+if let Some(loads) = loads { buckets.sort_by_cached_key(|bucket| loads.get(&group_of(*bucket))); }
+for bucket in buckets {
+if self.has_room(caller, group_of(bucket))? {
+let stays = if leaves { bucket == dir.bucket() } else { group_of(bucket) == self.home(dir) };
+return Ok((!stays).then_some(bucket));
+}
+}
         Ok(None)
     }
 

@@ -256,7 +256,7 @@ impl Servers {
         let source = move |_| {
             let record = record.lock().unwrap();
             let groups = record.group_numbers().collect();
-            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: None }
+            Known { table: record.buckets.clone(), groups, is_plain: record.is_plain(), keep_free: 10, stripes_from: Some(8 << 20) }
         };
         Distribute::new(Box::new(source), client)
     }

@@ -114,3 +114,31 @@ fn a_full_group_gets_no_new_files() {
     let root = mount.volume.call(&Fop::GetAttr { gfid: Gfid::ROOT }, &[]);
     assert!(root.is_ok());
 }
+
+/// Creates a file in /d, and leaves it open.
+fn open_new(mount: &Mount, number: u8) -> Gfid {
+    let parent = walk(&mount.volume, "/d").expect("there").gfid;
+    let (name, gfid) = (number.to_string().into(), Gfid::in_bucket(parent.bucket(), [number; 14]));
+    match mount.volume.call(&Fop::Create { parent, name, gfid, mode: 0o644, uid: 0, gid: 0, open: true }, &[]) {
+        Ok((Reply::Attr(attr), _)) => attr.gfid,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn files_that_are_open_together_are_balanced_unless_their_neighbours_are_small() {
+    let (servers, _, mount) = with_dir();
+    let close = |gfid| drop(mount.volume.call(&Fop::Release { gfid }, &[]).expect("closed"));
+    let mut expected = [0; 4];
+    // The small files of the first round have no effect on the second.
+    for first in [1, 101] {
+        let open: Vec<Gfid> = (first..first + 20).map(|number| open_new(&mount, number)).collect();
+        expected = expected.map(|files| files + 5);
+        assert_eq!(files(&servers), expected);
+        close(open[0]);
+        (first + 20..first + 50).for_each(|number| close(open_new(&mount, number)));
+        expected[mount.volume.home(open[0])] += 30;
+        assert_eq!(files(&servers), expected);
+        open[1..].iter().copied().for_each(close);
+    }
+}
