@@ -118,7 +118,7 @@ pub(super) fn has_selinux() -> bool {
 }
 
 fn c_string(bytes: &[u8]) -> io::Result<CString> {
-    CString::new(bytes).map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "a NUL byte"))
+    CString::new(bytes).map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "a path or mount option contains a NUL byte"))
 }
 
 /// Opens /dev/fuse and mounts it on `dir`; the kernel's first request waits on the device.
@@ -255,7 +255,7 @@ impl Place {
                 return Ok(root);
             }
         }
-        Err(io::Error::other("it is mounted nowhere any more that its process sees, or other file systems lie over it"))
+        Err(io::Error::other("the mount point is no longer visible to the mount's process, or another file system is mounted over it"))
     }
 }
 
@@ -292,7 +292,7 @@ pub(super) fn remount(place: &Place, read_only: Option<bool>) -> io::Result<()> 
 pub(super) fn read_ahead(device: u64) {
     let file = format!("/sys/class/bdi/{}:{}/read_ahead_kb", major(device), minor(device));
     if let Err(e) = std::fs::write(file, READ_AHEAD_KB.to_string()) {
-        tracing::info!(%e, "the kernel's read-ahead stays as it is");
+        tracing::info!(%e, "cannot set the kernel's read-ahead size");
     }
 }
 

@@ -64,7 +64,7 @@ fn work(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, _worker: Worker) ->
     loop {
         match rustix::io::read(device, &mut buffer[..]) {
             Ok(len) if len >= IN_BYTES => dispatch(device, dispatcher, &mut buffer, len),
-            Ok(len) => return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a FUSE request of {len} bytes"))),
+            Ok(len) => return Err(io::Error::new(io::ErrorKind::InvalidData, format!("malformed FUSE request of {len} bytes"))),
             // ENOENT: the request was withdrawn.
             Err(Os::INTR | Os::AGAIN | Os::NOENT) => {}
             Err(Os::NODEV | Os::CONNABORTED) => {

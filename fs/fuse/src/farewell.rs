@@ -277,7 +277,7 @@ impl Shared {
                 looks += 1;
             }
         }
-        Err(io::Error::other("the kernel does not tell where a process waits"))
+        Err(io::Error::other("the kernel does not report where a process is blocked"))
     }
 
     /// Asks again and again until the end comes. True when umount(2) waits for what is to be done then.

@@ -231,7 +231,7 @@ impl Locks {
         };
         if let Err(e) = brickraft_vocabulary::roam::spawn("lock", wait) {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
-            tracing::warn!(%e, "no thread to wait for a lock");
+            tracing::warn!(%e, "cannot start a thread to wait for a lock");
         }
     }
 
@@ -352,7 +352,7 @@ impl Locks {
     fn end(&self, caller: &Caller, gfid: Gfid, owner: u64, flock: bool) {
         let whole = Lock { owner, flock, exclusive: false, start: 0, end: WHOLE_FILE, pid: 0 };
         if let Err(e) = self.give_up(caller, gfid, whole) {
-            tracing::warn!(%gfid, %e, "the locks of a closed file were not given up");
+            tracing::warn!(%gfid, %e, "cannot release the locks of a closed file");
         }
     }
 }

@@ -107,7 +107,7 @@ impl Retries {
             }
         };
         if let Err(e) = brickraft_vocabulary::roam::spawn("retries", close) {
-            tracing::warn!(%e, "no thread to hold files: one that is replaced again and again may be called stale");
+            tracing::warn!(%e, "cannot start the thread that keeps files open; opening a frequently replaced file may fail with ESTALE");
         }
         closer
     }

@@ -223,7 +223,7 @@ impl Ring {
                 let _ = tell.send(Ok(()));
                 drop(tell);
                 if let Err(e) = serve(ring, &dispatcher, helpers.as_ref()) {
-                    tracing::warn!(%e, "the kernel takes no entry of a FUSE ring; requests come by the device");
+                    tracing::warn!(%e, "the kernel rejected the FUSE ring; using /dev/fuse instead");
                 }
             };
             threads.push(Builder::new().name(format!("fuse-ring-{queue}")).spawn(run)?);

@@ -114,7 +114,7 @@ impl fmt::Display for Gate {
 
 /// It is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no gate")]
+#[error("the group's record of its buckets is malformed")]
 pub struct NoGate;
 
 impl FromStr for Gate {

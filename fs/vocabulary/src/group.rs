@@ -108,7 +108,7 @@ pub enum ReplicaError {
     Forgotten,
     /// The brick was primary and had begun the operation, but is primary no more: others may carry it out or may have. Retry by
     /// this configuration, with `retry` set.
-    #[error("the group went on to epoch {} before the operation's end", config.epoch)]
+    #[error("the group advanced to epoch {} before the operation finished", config.epoch)]
     Abandoned {
         /// The configuration that the brick acts in.
         config: GroupConfig,

@@ -123,7 +123,7 @@ impl Client {
                 Some(response)
             }
             Err(e) => {
-                tracing::debug!(%e, %address, "no direct read");
+                tracing::debug!(%e, %address, "a direct read failed");
                 // A full link loses packets of single connections. That is no reason to put its load on the other copies.
                 let is_busy =
                     e.kind() == io::ErrorKind::TimedOut && replica.served.is_some_and(|at| driver::since(at) < self.options.patience);

@@ -34,7 +34,7 @@ impl Client {
         self.session.introduced(route.life(), features);
         *progress = Default::default();
         if let Err(e) = self.listen() {
-            tracing::warn!(%e, "no thread to listen to the servers");
+            tracing::warn!(%e, "cannot start the thread that receives the servers' notices");
         }
         Ok(features)
     }
@@ -68,7 +68,7 @@ impl Client {
                 }
             }
             Err(e) => {
-                tracing::debug!(%e, brick = route.primary, "no answer to what this mount speaks");
+                tracing::debug!(%e, brick = route.primary, "the primary did not answer the feature negotiation");
                 let hung_up = matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
                 if hung_up && self.session.hung_up(route.life()) { Ok(Some(0)) } else { Err(Again::Rerouted) }
             }

@@ -272,7 +272,7 @@ impl Client {
                     tracing::error!(
                         request = format_args!("{:016x}/{op}", self.session.id),
                         ?what,
-                        "no server carried out the operation in time"
+                        "the operation timed out: no server completed it"
                     );
                 }
                 break;
@@ -351,7 +351,7 @@ impl Client {
             Again::Broken
         })?;
         let answer: Result<T, ReplicaError> = postcard::from_bytes(&head).map_err(|e| {
-            tracing::error!(%e, brick = route.primary, "answer cannot be read");
+            tracing::error!(%e, brick = route.primary, "cannot decode the server's reply");
             Again::Broken
         })?;
         self.keep(route.primary, connection);

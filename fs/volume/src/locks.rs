@@ -102,7 +102,7 @@ impl Locks {
             if lost > 0 {
                 tracing::error!(
                     lost,
-                    "the servers did not hear of this mount for too long, and gave its locks away: writes to the files that were locked fail until these are opened again"
+                    "this mount's locks expired because it was out of contact with the servers; writes to the locked files fail until they are reopened"
                 );
             }
         }
@@ -161,7 +161,7 @@ impl Client {
             match self.carry_out(caller, &Fop::Lock { gfid, hold, lock, how: LockHow::GiveUp }, &[], Through::default()) {
                 Ok(_) => {}
                 Err(Errno::ESTALE) => self.locks.lose(hold),
-                Err(e) => tracing::warn!(%gfid, %e, "no server could be told that a lock was given up"),
+                Err(e) => tracing::warn!(%gfid, %e, "cannot reach a server to release a lock"),
             }
         }
         if rest { Locked::In(hold) } else { Locked::None }
@@ -190,7 +190,7 @@ impl Client {
         let again = locks.into_iter().map(|(gfid, lock)| Fop::Lock { gfid, hold, lock, how: LockHow::Again });
         let all: Vec<Fop> = again.chain([Fop::KeepLocks { hold }]).collect();
         if let Some((number, e)) = self.tell(caller, route, features, &all, deadline)? {
-            tracing::debug!(fop = ?all[number], %e, "a lock was not given again");
+            tracing::debug!(fop = ?all[number], %e, "cannot reclaim a lock");
             self.locks.lose(hold);
         }
         Ok(())

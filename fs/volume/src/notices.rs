@@ -169,7 +169,7 @@ fn serve(here: &impl Fn() -> Option<Arc<Client>>, route: &Route, notices: &mut d
             return None;
         }
         if let Err(e) = answer.and_then(|answer| notices.answer(&answer)) {
-            tracing::debug!(%e, address = %route.address, "the primary says nothing any more");
+            tracing::debug!(%e, address = %route.address, "lost the notice connection to the primary");
             return Some(has_heard);
         }
         has_heard = true;

@@ -65,7 +65,8 @@ impl Client {
             let ticket = self.session.begin(files.len());
             progress.unanswered = Some((ticket.op(), files.to_vec()));
             let refused = self.tell_numbered(caller, route, (ticket.op(), false), &opens(files), deadline)?;
-            let warn = |&(index, e): &(usize, Errno)| tracing::warn!(gfid = %files[index], %e, "an open file is gone at the new primary");
+            let warn =
+                |&(index, e): &(usize, Errno)| tracing::warn!(gfid = %files[index], %e, "cannot reopen an open file on the new primary");
             let count = refused.inspect(warn).map_or(files.len(), |(index, _)| index + 1);
             progress.note_answered(&files[..count]);
             rest = &rest[count..];

@@ -36,7 +36,7 @@ impl TroubleLog {
             request = format_args!("{session:016x}/{op}"),
             what,
             ms = took.as_millis() as u64,
-            "an operation had trouble: {how}"
+            "an operation was delayed or failed: {how}"
         );
     }
 }

@@ -121,7 +121,7 @@ const STRAGGLERS: Duration = Duration::from_millis(100);
 impl View {
     /// The view of the first group.
     pub(super) fn open(network: Arc<dyn Network>, servers: &[String], name: &str) -> Result<Self, OpenError> {
-        let mut last = Unanswered::Refused("no server named".into());
+        let mut last = Unanswered::Refused("no server was specified".into());
         for server in servers {
             match network.view(server, name, Duration::from_secs(10)) {
                 Ok(mut view) => {
@@ -375,7 +375,7 @@ impl Shared {
                     until = until.min(driver::now() + STRAGGLERS);
                 }
                 Err(e) => {
-                    tracing::debug!(%server, %e, "no view from this server");
+                    tracing::debug!(%server, %e, "cannot get the volume's configuration from this server");
                     if let Unanswered::Refused(why) = e {
                         (unknown, refusal) = (unknown + 1, why);
                     }

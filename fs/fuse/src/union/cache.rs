@@ -159,7 +159,7 @@ impl Invalidator {
     pub(super) fn after_a_change(&self, writable: bool) {
         let read_only = !writable || self.read_only.load(Ordering::Relaxed);
         if let Err(e) = self.remount(Some(read_only)) {
-            tracing::warn!(%e, read_only, "the mount stays as it is: writes that no branch takes are refused one by one");
+            tracing::warn!(%e, read_only, "cannot change the mount's read-only flag; writes still fail if no branch is writable");
         }
     }
 
@@ -212,7 +212,7 @@ impl Invalidator {
     /// Drops all names that nobody uses: the kernel does that at a remount, which changes nothing else.
     pub fn unused(&self) {
         if let Err(e) = self.remount(None) {
-            tracing::warn!(%e, "the kernel keeps the names that it knows");
+            tracing::warn!(%e, "cannot invalidate the kernel's cached names");
         }
     }
 

@@ -255,7 +255,7 @@ impl UnionMount {
 fn watch(union: &Union) -> Option<Arc<Watcher>> {
     let loud = union.config().udba == Udba::Notify;
     let watcher = union.watch(loud);
-    let text = "the branches cannot be watched: what others change there shows after a second";
+    let text = "the branches cannot be watched; changes made directly in them appear after a second";
     watcher.inspect_err(|e| if loud { tracing::warn!(%e, text) } else { tracing::info!(%e, text) }).ok()
 }
 

@@ -103,7 +103,7 @@ impl Listener {
         let mut buf = vec![0; READ_BYTES];
         while !self.watcher.is_stopped() {
             if let Err(e) = self.turn(&mut buf) {
-                tracing::error!(%e, "changes that others make in the branches are not seen any more");
+                tracing::error!(%e, "stopped watching the branches; changes made directly in them are no longer detected");
                 // What is cached must not be believed, and what comes is not to be: nothing is.
                 self.watcher.give_up();
                 self.everything();

@@ -291,7 +291,7 @@ impl<B> Opens<B> {
             Ok(backing) => Some(Arc::new(backing)),
             Err(e) => {
                 if !self.refused.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(%e, "the kernel passes a file of a branch not through; such files are read through the union");
+                    tracing::warn!(%e, "the kernel refused passthrough for a file of a branch; such files are read through the union");
                 }
                 None
             }

@@ -63,7 +63,7 @@ impl FileSystem for Edge {
                 // OPEN sees O_TRUNC, so a file that is truncated need not be copied up.
                 wanted |= InitFlags::FUSE_PASSTHROUGH | InitFlags::FUSE_ATOMIC_O_TRUNC;
             } else {
-                tracing::warn!("this kernel passes no files through (FUSE_PASSTHROUGH, Linux 6.9): all are read through the union");
+                tracing::warn!("this kernel does not support FUSE_PASSTHROUGH (Linux 6.9); all files are read through the union");
             }
             let _ = self.passes.set(passes);
         }

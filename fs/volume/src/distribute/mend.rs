@@ -33,7 +33,7 @@ struct TreeLock<'a, V: Translator> {
 impl<V: Translator> Drop for TreeLock<'_, V> {
     fn drop(&mut self) {
         if let Err(e) = self.distribute.lock_as(self.caller, Gfid::FAR, self.lock, LockHow::GiveUp) {
-            tracing::warn!(%e, "the lock for renames of directories was not given up");
+            tracing::warn!(%e, "cannot release the directory rename lock");
         }
     }
 }

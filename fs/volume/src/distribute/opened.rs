@@ -76,7 +76,7 @@ impl<V: Translator> Distribute<V> {
                     Ok(_) => self.opened.note(&open, new),
                     // The table changes a moment before the new group's gate does. The next look tries again.
                     Err(e) if e == Errno::EREMCHG || is_unanswered(e) || !caller.may_wait() => return,
-                    Err(e) => tracing::warn!(%gfid, %e, "a file that is open here was not found in the group that has it now"),
+                    Err(e) => tracing::warn!(%gfid, %e, "cannot reopen an open file in the group that it has moved to"),
                 }
                 // It may have been closed meanwhile: then it is open once too often there.
                 let spare = if self.opened.take(gfid, old) { Some(old) } else { self.opened.take(gfid, new).then_some(new) };

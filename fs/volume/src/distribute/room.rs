@@ -114,7 +114,7 @@ impl<V: Translator> Distribute<V> {
             }
             Err(Errno::EINTR) => {}
             Err(e) => {
-                tracing::debug!(group, %e, "a group does not say how full it is");
+                tracing::debug!(group, %e, "cannot get the free space of a group");
                 self.rooms.is_down(group);
             }
         }

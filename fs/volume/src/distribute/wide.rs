@@ -142,7 +142,7 @@ impl<V: Translator> Distribute<V> {
             match self.weigh(caller, bucket) {
                 Ok(weight) if weight >= room / HEAVY => dirs.into_iter().for_each(|dir| self.widen(caller, dir)),
                 Ok(_) => {}
-                Err(e) => tracing::debug!(?bucket, %e, "a bucket that has grown cannot be weighed"),
+                Err(e) => tracing::debug!(?bucket, %e, "cannot measure the disk usage of a bucket"),
             }
         }
     }
@@ -163,7 +163,7 @@ impl<V: Translator> Distribute<V> {
             }
             // Somebody has decided it already.
             Err(Errno::EEXIST | Errno::ENOENT) => {}
-            Err(e) => tracing::warn!(%dir, %e, "the new files of a large directory are not spread"),
+            Err(e) => tracing::warn!(%dir, %e, "cannot enable spreading for the new files of a large directory"),
         }
     }
 
@@ -183,25 +183,29 @@ impl<V: Translator> Distribute<V> {
 
     /// The bucket of what `fop` creates, if that is another than its directory's.
     pub(super) fn place(&self, caller: &Caller, fop: &Fop) -> Result<Option<Bucket>, Errno> {
-let (dir, first, leaves, loads) = match fop {
-Fop::Create { parent, name, .. } => {
-let is_wide = self.is_wide(caller, *parent)?;
-let loads = self.stripes_from().filter(|_| is_wide != Some(false)).and_then(|_| self.writers().loads(*parent));
-(*parent, Gfid::directory_bucket(*parent, name), is_wide == Some(true), loads)
-}
-Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.subtrees.keeps(*parent), None),
-_ => return Ok(None),
-};
-if !leaves && loads.is_none() && !self.is_full(caller, self.home(dir))? { return Ok(None); }
-let group_of = |bucket| self.map.known().table.group_of(bucket);
-let mut buckets: Vec<_> = (0..BUCKETS_TRIED).map(|n| Bucket(first.0.wrapping_add(n.wrapping_mul(STRIDE)))).collect();
-if let Some(loads) = loads { buckets.sort_by_cached_key(|bucket| loads.get(&group_of(*bucket))); }
-for bucket in buckets {
-if self.has_room(caller, group_of(bucket))? {
-let stays = if leaves { bucket == dir.bucket() } else { group_of(bucket) == self.home(dir) };
-return Ok((!stays).then_some(bucket));
-}
-}
+        let (dir, first, leaves, loads) = match fop {
+            Fop::Create { parent, name, .. } => {
+                let is_wide = self.is_wide(caller, *parent)?;
+                let loads = self.stripes_from().filter(|_| is_wide != Some(false)).and_then(|_| self.writers().loads(*parent));
+                (*parent, Gfid::directory_bucket(*parent, name), is_wide == Some(true), loads)
+            }
+            Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.subtrees.keeps(*parent), None),
+            _ => return Ok(None),
+        };
+        if !leaves && loads.is_none() && !self.is_full(caller, self.home(dir))? {
+            return Ok(None);
+        }
+        let group_of = |bucket| self.map.known().table.group_of(bucket);
+        let mut buckets: Vec<_> = (0..BUCKETS_TRIED).map(|n| Bucket(first.0.wrapping_add(n.wrapping_mul(STRIDE)))).collect();
+        if let Some(loads) = loads {
+            buckets.sort_by_cached_key(|bucket| loads.get(&group_of(*bucket)));
+        }
+        for bucket in buckets {
+            if self.has_room(caller, group_of(bucket))? {
+                let stays = if leaves { bucket == dir.bucket() } else { group_of(bucket) == self.home(dir) };
+                return Ok((!stays).then_some(bucket));
+            }
+        }
         Ok(None)
     }
 

@@ -220,7 +220,7 @@ impl Client {
                 && !state.delegations.asked.contains(&gfid)
                 && let Err(e) = self.return_delegation(caller, state, gfid)
             {
-                tracing::debug!(%gfid, %e, "a delegation is not returned yet");
+                tracing::debug!(%gfid, %e, "cannot return a lock delegation yet");
             }
         }
         let delegations = &mut self.locks.state().delegations;

@@ -27,7 +27,7 @@ pub enum TableError {
     #[error("group {0} still holds buckets")]
     InUse(usize),
     /// All weights are 0.
-    #[error("no group of the volume may hold anything")]
+    #[error("no group of the volume is available to hold data")]
     NoRoom,
 }
 

@@ -116,7 +116,7 @@ pub(super) fn results(steps: &[Step], outcomes: Vec<Outcome>) -> Vec<Outcome> {
             Ok((Reply::Written { len, .. }, _)) if (len as usize) < step.bytes() => Err(Errno::ENOSPC),
             outcome => outcome,
         };
-        result.inspect_err(|e| tracing::debug!(?step, %e, "an operation was refused while a bucket moves"))
+        result.inspect_err(|e| tracing::debug!(?step, %e, "an operation failed during the move of a bucket"))
     };
     steps.iter().map(result).collect()
 }

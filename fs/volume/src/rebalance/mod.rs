@@ -73,7 +73,7 @@ const AGAIN: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 3000 })
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
     /// Another one is at work, or nobody wants it any more.
-    #[error("another mover is at work, or the rebalance was stopped")]
+    #[error("the rebalance was stopped, or another server has taken it over")]
     Over,
     /// A group refused something.
     #[error("{0}")]

@@ -32,9 +32,9 @@ const CATCH_UP: Duration = Duration::from_millis(500);
 /// Most objects of one bucket: some hundred bytes of memory for each.
 const OBJECTS_MAX: usize = 1 << 20;
 const TOO_MANY: &str = "a directory has more than a million files; divide it";
-const IN_USE: &str = "files that a mount of an earlier release has locked keep their directories where they are";
-const RESTARTED: &str = "a group failed over, or changes came faster than they could be followed; these buckets are copied again";
-const UNNAMED: &str = "an object has a name that cannot be found; `brickraft volume check` may tell more";
+const IN_USE: &str = "some directories cannot move while a mount of an earlier release holds locks on their files";
+const RESTARTED: &str = "a group failed over, or files changed faster than they could be copied; these buckets are copied again";
+const UNNAMED: &str = "cannot find all names of an object; run `brickraft volume check`";
 
 /// What one piece came to.
 enum Piece<T = Copied> {
@@ -124,7 +124,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             Err(Trouble::Refused(Errno::EBUSY)) => IN_USE,
             Err(Trouble::Refused(Errno::EXDEV)) => self.settle(from, span, &table).map(|()| RESTARTED)?,
             Err(Trouble::Refused(e @ (Errno::ESTALE | Errno::ENOENT | Errno::EEXIST | Errno::ENOTEMPTY))) => {
-                tracing::info!(%e, ?moving, "the copy of some buckets starts again later");
+                tracing::info!(%e, ?moving, "copying some buckets failed and will be retried");
                 RESTARTED
             }
             Err(Trouble::Refused(Errno::ENOSYS)) => {

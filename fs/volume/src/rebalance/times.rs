@@ -51,7 +51,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             match outcome {
                 Ok(_) => {}
                 Err(Errno::ENOTCONN) => return Err(Trouble::Record(format!("group {group} cannot be reached"))),
-                Err(e) => tracing::warn!(%e, group, "a directory has not kept its mtime"),
+                Err(e) => tracing::warn!(%e, group, "cannot restore the mtime of a directory"),
             }
         }
         self.note(|_, rebalance| rebalance.mtimes.clear()).map(drop)

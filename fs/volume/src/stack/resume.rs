@@ -114,7 +114,7 @@ impl VolumeClient {
         for &number in &used {
             client.group(number)?.take_dirty(&saved.of_group(number), |gfid| {
                 if handover.is_none() && !Mutation::HideCrashLoss.is_on() {
-                    tracing::error!(%gfid, "deferred changes may have died with the mount's process; fsync will report EIO");
+                    tracing::error!(%gfid, "deferred changes may have been lost when the mount's process died; fsync will report EIO");
                     client.errors.record(gfid, Errno::EIO);
                 }
             })?;
