@@ -46,6 +46,8 @@ pub mod record;
 mod reopen;
 mod server_sessions;
 mod session;
+#[cfg(test)]
+mod soak;
 mod stack;
 mod stripe;
 mod subdirectory;

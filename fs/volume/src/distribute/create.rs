@@ -73,7 +73,9 @@ impl<V: Translator> Distribute<V> {
         let (attr, _) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &acls))?;
         if kind == FileKind::Dir {
             self.subtrees.begin(gfid.bucket());
-        } else if matches!(fop, Fop::Create { open: true, .. }) { self.writers().created(gfid, at.parent, self.home(gfid)); }
+        } else if matches!(fop, Fop::Create { open: true, .. }) {
+            self.writers().created(gfid, at.parent, self.home(gfid));
+        }
         Ok(attr)
     }
 

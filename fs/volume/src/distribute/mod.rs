@@ -49,6 +49,7 @@ mod writers;
 
 use crate::about::about;
 use crate::clients::Clients;
+use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
@@ -57,12 +58,10 @@ use brickraft_vocabulary::intent::{Part, UNCACHED};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
+use brickraft_vocabulary::stripe::StripeOp;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
-use writers::Writers;
-use brickraft_driver::sync::{Mutex, MutexGuard};
-use brickraft_vocabulary::stripe::StripeOp;
 use locks::LockedFiles;
 use look::At;
 pub(crate) use map::Known;
@@ -78,6 +77,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use subtrees::Subtrees;
 use wide::Wide;
+use writers::Writers;
 
 /// Within this layer: a name has changed since it was looked at, so begin anew.
 const CHANGED: Errno = Errno::EREMOTE;
@@ -216,7 +216,9 @@ impl<V: Translator> Distribute<V> {
         group.call_through_as(caller, fop, payload, handle).inspect(|_| self.note(fop, payload.len(), number))
     }
 
-fn writers(&self) -> MutexGuard<'_, Writers> { self.writers.lock().expect("no panic holds it") }
+    fn writers(&self) -> MutexGuard<'_, Writers> {
+        self.writers.lock().expect("no panic holds it")
+    }
 
     fn note(&self, fop: &Fop, bytes: usize, group: usize) {
         self.opened.note(fop, group);
@@ -224,17 +226,17 @@ fn writers(&self) -> MutexGuard<'_, Writers> { self.writers.lock().expect("no pa
         if !self.is_plain() {
             self.wide.note(fop, bytes);
             self.subtrees.note(fop, bytes);
-match *fop {
-Fop::Create { parent, gfid, open: true, .. } if parent != Gfid::FAR => self.writers().created(gfid, parent, group),
-Fop::Stripe { gfid, op: StripeOp::Add { .. } } => self.writers().striped(gfid),
-_ => {}
-}
+            match *fop {
+                Fop::Create { parent, gfid, open: true, .. } if parent != Gfid::FAR => self.writers().created(gfid, parent, group),
+                Fop::Stripe { gfid, op: StripeOp::Add { .. } } => self.writers().striped(gfid),
+                _ => {}
+            }
         }
     }
 
     /// Tells the group of a file that was closed where it is open.
     fn release(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Outcome {
-self.writers().closed(gfid);
+        self.writers().closed(gfid);
         self.group(self.opened.close(gfid).unwrap_or_else(|| self.home(gfid)))?.call_as(caller, fop, &[])
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::record::{BucketRange, BucketTable};
+use crate::soak::scaled;
 use brickraft_vocabulary::fop::Bucket;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -79,7 +80,7 @@ fn used(weights: &[u64], loads: &Loads) -> BucketTable {
 #[test]
 fn a_first_table_follows_the_weights() {
     let even = Loads::even();
-    for seed in 0..SEEDS {
+    for seed in 0..scaled(SEEDS) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let groups = rng.random_range(1..5000);
         let weights = weights(rng, groups);
@@ -98,7 +99,7 @@ fn a_first_table_follows_the_weights() {
 
 #[test]
 fn groups_that_come_get_their_share_and_little_else_moves() {
-    for seed in 0..SEEDS {
+    for seed in 0..scaled(SEEDS) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let (loads, groups) = (loads(rng), rng.random_range(1..400));
         let mut weights = weights(rng, groups);
@@ -118,7 +119,7 @@ fn groups_that_come_get_their_share_and_little_else_moves() {
 
 #[test]
 fn a_group_that_leaves_gives_all_and_little_else_moves() {
-    for seed in 0..SEEDS {
+    for seed in 0..scaled(SEEDS) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let (loads, groups) = (loads(rng), rng.random_range(2..400));
         let mut weights = weights(rng, groups);
@@ -172,7 +173,7 @@ fn a_table_stays_small_however_a_volume_grew() {
 
 #[test]
 fn moves_lead_from_one_table_to_the_other_and_overfill_nobody() {
-    for seed in 0..SEEDS {
+    for seed in 0..scaled(SEEDS) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let (loads, groups) = (loads(rng), rng.random_range(2..60));
         // Two tables that have nothing to do with each other, so that groups both give and take.
@@ -199,7 +200,7 @@ fn moves_lead_from_one_table_to_the_other_and_overfill_nobody() {
 
 #[test]
 fn a_bucket_that_moves_changes_nothing_else() {
-    for seed in 0..SEEDS {
+    for seed in 0..scaled(SEEDS) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let mut table = BucketTable::for_weights(&[1, 2, 3]).expect("weights");
         let mut owners = table.owners(3).expect("a sound table");

@@ -6,6 +6,7 @@ use crate::distribute::tests::groups::{Client, Life, Mount, Servers};
 use crate::distribute::tests::model::check_far;
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
 use crate::record::VolumeRecord;
+use crate::soak::{scaled, stride};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate};
@@ -124,7 +125,7 @@ fn filled(seed: u64, groups: usize, changes: usize) -> (Servers, Servers) {
 
 #[test]
 fn what_is_there_stays_while_groups_come_and_go() {
-    for seed in 0..40 {
+    for seed in 0..scaled(40) {
         let (servers, model) = filled(seed, [1, 2][seed as usize % 2], 150);
         let mount = servers.mount();
         let expected = dump(&model.single());
@@ -163,7 +164,7 @@ fn reachable(volume: &dyn Volume) -> BTreeSet<Gfid> {
 #[test]
 fn what_survives_a_lost_group_gets_a_name_even_if_movers_die() {
     let mut adopted = 0;
-    for seed in 0..30 {
+    for seed in 0..scaled(30) {
         let (servers, _) = filled(seed, 3, 200);
         let (lost, table) = (seed as usize % 3, servers.record.lock().unwrap().buckets.clone());
         let mut surviving = reachable(&servers.mount().volume);
@@ -188,12 +189,12 @@ fn what_survives_a_lost_group_gets_a_name_even_if_movers_die() {
         found.retain(|gfid| gfid.bucket() != Gfid::ROOT.bucket() || lost != 0 || !names(volume, *gfid).is_empty());
         assert_eq!(found, surviving, "seed {seed}");
     }
-    assert!(adopted > 10, "only {adopted} objects lost their names");
+    assert!(adopted > scaled(10) as usize, "only {adopted} objects lost their names");
 }
 
 #[test]
 fn mounts_see_nothing_of_it_while_they_work() {
-    for seed in 0..40 {
+    for seed in 0..scaled(40) {
         let (servers, model) = filled(seed, 1 + seed as usize % 2, 100);
         // Nobody but the mover changes these.
         let dirs = (0..10).map(|n| format!("/still{n}"));
@@ -250,12 +251,12 @@ fn mounts_see_nothing_of_it_while_they_work() {
 
 #[test]
 fn a_mover_may_die_at_any_request_and_the_next_one_ends_it() {
-    for seed in 0..4 {
+    for seed in 0..scaled(4).max(2) {
         let (servers, model) = filled(seed, 1 + seed as usize % 2, 80);
         servers.grow();
         begin(&servers, Vec::new());
         let (expected, mut cuts) = (dump(&model.single()), 0);
-        for requests in 0.. {
+        for requests in (0..).step_by(stride()) {
             let cut = servers.copy();
             let died = go_on(&cut, requests).is_err();
             if died {
@@ -263,7 +264,7 @@ fn a_mover_may_die_at_any_request_and_the_next_one_ends_it() {
             }
             assert_eq!(dump(&cut.mount().volume), expected, "seed {seed}, after {requests} requests");
             assert_eq!(mtimes(&cut), mtimes(&servers), "seed {seed}, after {requests} requests");
-            cuts += 1;
+            cuts += stride();
             if !died {
                 break;
             }
@@ -274,7 +275,7 @@ fn a_mover_may_die_at_any_request_and_the_next_one_ends_it() {
 
 #[test]
 fn lanes_run_in_parallel_and_are_taken_over_when_their_servers_die() {
-    for seed in 0..10 {
+    for seed in 0..scaled(10) {
         let (servers, model) = filled(seed, 4, 200);
         begin(&servers, vec![0, 1]);
         let lanes = || servers.record.lock().unwrap().rebalance.as_ref().map(|r| r.lanes.clone()).unwrap_or_default();
@@ -320,7 +321,7 @@ fn with_heavy(seed: u64, groups: usize) -> (Servers, Servers) {
 
 #[test]
 fn a_heavy_directory_is_spread() {
-    for seed in 0..10 {
+    for seed in 0..scaled(10) {
         let (servers, model) = with_heavy(seed, 1 + seed as usize % 2);
         let mount = servers.mount();
         let expected = dump(&model.single());
@@ -350,7 +351,7 @@ fn a_directory_may_be_half_spread_when_its_mover_dies() {
     servers.grow();
     begin(&servers, Vec::new());
     let (expected, mut cuts) = (dump(&model.single()), 0);
-    for requests in 0.. {
+    for requests in (0..).step_by(stride()) {
         let cut = servers.copy();
         if go_on(&cut, requests).is_ok() {
             break;
@@ -360,7 +361,7 @@ fn a_directory_may_be_half_spread_when_its_mover_dies() {
         assert_eq!(dump(&mount.volume), expected, "after {requests} requests, and another mover");
         assert_eq!(mtimes(&cut), mtimes(&servers), "after {requests} requests");
         check_far(&cut, &mount.volume);
-        cuts += 1;
+        cuts += stride();
     }
     assert!(cuts > 50, "{cuts}");
 }

@@ -5,6 +5,7 @@ use super::*;
 use crate::distribute::tests::groups::{Client, Servers};
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
 use crate::leases::LeaseHolder;
+use crate::soak::scaled;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, RENAME_EXCHANGE, SetAttr};
@@ -100,7 +101,7 @@ fn random_change(gfid: Gfid, rng: &mut SmallRng) -> (Fop, Vec<u8>) {
 #[test]
 fn fsync_succeeds_only_with_all_content_there_and_always_if_nothing_was_lost() {
     let mut reported = 0;
-    for seed in 0..1500 {
+    for seed in 0..scaled(1500) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let ((mount, gfid), model, cuts) = (Mount::with_file(), Servers::new(1).single(), seed % 3 != 0);
         model.call(&Fop::Create { parent: Gfid::ROOT, name: "f".into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false }, &[]).unwrap();
@@ -121,13 +122,13 @@ fn fsync_succeeds_only_with_all_content_there_and_always_if_nothing_was_lost() {
         }
         assert_eq!(mount.fsync(gfid), Ok(()), "seed {seed}: a loss is reported once");
     }
-    assert!(reported > 100, "only {reported} losses");
+    assert!(reported > scaled(100) as usize, "only {reported} losses");
 }
 
 #[test]
 fn lost_names_and_modes_are_reported() {
     let mut reported = 0;
-    for seed in 0..400 {
+    for seed in 0..scaled(400) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mount, cuts) = (Mount::new(), seed % 3 != 0);
         for n in 0..60 {
@@ -145,7 +146,7 @@ fn lost_names_and_modes_are_reported() {
         assert!(if mount.has_errors() { cuts } else { dump(&mount) == before }, "seed {seed}");
         reported += usize::from(mount.has_errors());
     }
-    assert!(reported > 50, "only {reported} losses");
+    assert!(reported > scaled(50) as usize, "only {reported} losses");
 }
 
 #[test]

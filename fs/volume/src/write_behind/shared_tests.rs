@@ -5,6 +5,7 @@ use super::tests::{act_as_kernel, list, small_op};
 use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, dump};
+use crate::soak::scaled;
 use brickraft_brick::replica::touched;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::StatFs;
@@ -210,12 +211,12 @@ fn compare<V: Volume>(seed: u64, mounts: &[V], settle: impl Fn(&V) -> bool) {
 #[test]
 fn what_one_mount_has_changed_all_others_see_at_once() {
     let mut late = 0;
-    for seed in 0..300 {
+    for seed in 0..scaled(300) {
         let (primary, mounts) = mounts(3);
         compare(seed, &mounts, |_| true);
         late += primary.late.load(Ordering::Relaxed);
     }
-    assert!(late > 1000, "{late} changes were deferred");
+    assert!(late > scaled(1000) as usize, "{late} changes were deferred");
 }
 
 fn mounts_of_groups(count: u64, groups: usize) -> Vec<crate::distribute::Distribute<WriteBehind<Guest>>> {
@@ -230,7 +231,7 @@ fn mounts_of_groups(count: u64, groups: usize) -> Vec<crate::distribute::Distrib
 
 #[test]
 fn so_they_do_on_a_volume_of_several_groups() {
-    (0..200).for_each(|seed| compare(seed, &mounts_of_groups(3, 3), |mount| mount.settle_all(crate::distribute::BACKGROUND)));
+    (0..scaled(200)).for_each(|seed| compare(seed, &mounts_of_groups(3, 3), |mount| mount.settle_all(crate::distribute::BACKGROUND)));
 }
 
 /// Their attributes are asked for in full requests, and from the second time on a lease would be worth it.

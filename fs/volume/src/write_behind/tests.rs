@@ -4,6 +4,7 @@ use super::foresee::plain;
 use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
+use crate::soak::scaled;
 use brickraft_vocabulary::fop::{Attr, StatFs};
 use brickraft_vocabulary::steps::{fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
@@ -153,7 +154,7 @@ fn nothing_is_deferred_after_the_unmount() {
 #[test]
 fn nobody_sees_whether_changes_are_put_off() {
     let mut late = 0;
-    for seed in 0..300 {
+    for seed in 0..scaled(300) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let servers = Servers::new(1);
         let ((volume, says), other, model) = (mount(&servers, true), servers.single(), Servers::new(1).single());
@@ -179,12 +180,12 @@ fn nobody_sees_whether_changes_are_put_off() {
         assert_eq!(dump(&servers.single()), dump(&model), "seed {seed}, at the servers: {done:#?}");
         late += says.late.load(Ordering::Relaxed);
     }
-    assert!(late > 500, "{late} changes were deferred");
+    assert!(late > scaled(500) as usize, "{late} changes were deferred");
 }
 
 #[test]
 fn nor_on_a_volume_of_several_groups() {
-    for seed in 0..200 {
+    for seed in 0..scaled(200) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (servers, model, life) = (Servers::new(3), Servers::new(1).single(), Life::new());
         let groups = servers.clone();

@@ -5,6 +5,7 @@ use super::groups::{Life, Servers};
 use super::model::check_far;
 use super::tree::{Dump, Op, act, dump, random_op, walk};
 use crate::check::Findings;
+use crate::soak::scaled;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
@@ -95,6 +96,6 @@ fn a_directory_whose_removal_a_power_cut_undoes_has_its_name_back() {
 
 #[test]
 fn an_operation_that_is_cut_off_is_atomic() {
-    let finished: usize = (0..40).map(|seed| run(seed, [2, 5][seed as usize % 2])).sum();
+    let finished: usize = (0..scaled(40)).map(|seed| run(seed, [2, 5][seed as usize % 2])).sum();
     assert!(finished > 0, "no operation was cut off after its commit point");
 }

@@ -3,6 +3,7 @@
 use super::groups::{Client, Life, Mount, Servers};
 use super::tree::{act, dump, random_op};
 use crate::distribute::Distribute;
+use crate::soak::scaled;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::volume::Volume;
@@ -57,7 +58,7 @@ fn run(seed: u64, groups: usize) {
 
 #[test]
 fn a_volume_of_many_groups_behaves_as_one_of_a_single_group() {
-    for seed in 0..150 {
+    for seed in 0..scaled(150) {
         run(seed, [1, 2, 5][seed as usize % 3]);
     }
 }
