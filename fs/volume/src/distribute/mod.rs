@@ -58,7 +58,7 @@ use brickraft_vocabulary::intent::{Part, UNCACHED};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
-use brickraft_vocabulary::stripe::StripeOp;
+use brickraft_vocabulary::stripe::{StripeOp, UNIT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
@@ -228,7 +228,8 @@ impl<V: Translator> Distribute<V> {
             self.subtrees.note(fop, bytes);
             match *fop {
                 Fop::Create { parent, gfid, open: true, .. } if parent != Gfid::FAR => self.writers().created(gfid, parent, group),
-                Fop::Stripe { gfid, op: StripeOp::Add { .. } } => self.writers().striped(gfid),
+                Fop::Stripe { gfid, op: StripeOp::Add { .. } } => self.writers().grown(gfid, true),
+                Fop::Write { gfid, offset } if offset < UNIT && offset + bytes as u64 >= UNIT => self.writers().grown(gfid, false),
                 _ => {}
             }
         }

@@ -2,8 +2,8 @@
 //!
 //! The head of a striped file lies where the file was created, so writers of many large files would all wait for their directory's group.
 //! But a file in another group costs three more round trips, and its size is unknown when it is created. So a new file leaves its
-//! directory's group only if [`CROWD`] other new files are still open there, or if the file before it was striped. It then goes to the group
-//! with the fewest of these open files. What the mount does in other directories has no effect.
+//! directory's group only if [`CROWD`] other new files are still open there, if one of them is growing large, or if the file before it was
+//! striped. It then goes to the group with the fewest of these open files. What the mount does in other directories has no effect.
 
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::fop::Gfid;
@@ -30,6 +30,7 @@ enum Sizes {
     Unknown,
     /// One file of a crowd was closed without being striped. This holds until all are closed.
     Small,
+    /// One has grown large. This holds until a file is closed without being striped.
     Large,
 }
 
@@ -72,9 +73,10 @@ impl Writers {
         self.dirs.put(parent, dir);
     }
 
-    pub(super) fn striped(&mut self, file: Gfid) {
+    /// A file has reached the size of a stripe unit, or has got an extent.
+    pub(super) fn grown(&mut self, file: Gfid, is_striped: bool) {
         let Some(file) = self.files.get_mut(&file) else { return };
-        file.is_striped = true;
+        file.is_striped |= is_striped;
         let dir = self.dirs.get(file.parent).unwrap_or_default();
         self.dirs.put(file.parent, Dir { sizes: Sizes::Large, ..dir });
     }

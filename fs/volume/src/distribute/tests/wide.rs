@@ -142,3 +142,16 @@ fn files_that_are_open_together_are_balanced_unless_their_neighbours_are_small()
         open[1..].iter().copied().for_each(close);
     }
 }
+
+#[test]
+fn a_file_of_middle_size_displaces_the_next_one_only_while_it_is_open() {
+    let (_, _, mount) = with_dir();
+    let write = |number| {
+        let gfid = open_new(&mount, number);
+        mount.volume.call(&Fop::Write { gfid, offset: (1 << 20) - 1 }, b"x").expect("written");
+        gfid
+    };
+    let first = write(1);
+    mount.volume.call(&Fop::Release { gfid: first }, &[]).expect("closed");
+    assert_eq!([2, 3].map(|number| mount.volume.home(write(number)) == mount.volume.home(first)), [true, false]);
+}
