@@ -15,7 +15,7 @@ use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::stripe::UNIT;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -46,14 +46,6 @@ struct Block {
     _counted: Arc<()>,
 }
 
-impl Block {
-    /// Its buffer, if that has the full size and nobody else uses it. A new one would have to be zeroed.
-    fn into_buffer(self: Arc<Self>) -> Option<BytesMut> {
-        let (data, _) = Arc::into_inner(self)?.fetched.into_inner()?;
-        data?.try_into_mut().ok().filter(|buffer| buffer.len() as u64 == UNIT)
-    }
-}
-
 #[derive(Debug)]
 struct Stream {
     /// The end of the furthest read.
@@ -69,12 +61,6 @@ struct Stream {
 impl Stream {
     fn at(position: u64) -> Self {
         Self { position, used: driver::now(), slow_reads: 0, window: 0, generation: None, blocks: BTreeMap::new() }
-    }
-
-    /// Removes the blocks that the reader has passed, and returns the buffer of one.
-    fn release(&mut self) -> Option<BytesMut> {
-        let ahead = self.blocks.split_off(&(self.position.saturating_sub(REORDER_BYTES) / UNIT));
-        std::mem::replace(&mut self.blocks, ahead).into_values().find_map(Block::into_buffer)
     }
 }
 
@@ -170,13 +156,13 @@ impl ReadAhead {
             return None;
         }
         let (next, end) = (stream.position.div_ceil(UNIT), head.attr.size.min(offset + into.len() as u64));
-        let mut buffer = stream.release();
+        // Frees the blocks that the reader has passed.
+        stream.blocks = stream.blocks.split_off(&(stream.position.saturating_sub(REORDER_BYTES) / UNIT));
         for index in next..(next + stream.window).min(head.attr.size.div_ceil(UNIT)) {
             if !stream.blocks.contains_key(&index) && Arc::strong_count(&self.blocks) <= BLOCKS_MAX {
-                stream.blocks.insert(index, self.fetch(source, caller, (file, index), buffer.take())?);
+                stream.blocks.insert(index, self.fetch(source, caller, (file, index))?);
             }
         }
-        drop(buffer);
         let blocks = (offset / UNIT..end.div_ceil(UNIT)).map(|index| stream.blocks.get(&index).cloned()).collect::<Option<Vec<_>>>()?;
         let is_pending = || blocks.iter().any(|block| block.fetched.get().is_none());
         let had_to_wait = is_pending();
@@ -192,20 +178,12 @@ impl ReadAhead {
         })
     }
 
-    fn fetch<V: Translator>(
-        self: &Arc<Self>,
-        source: &Arc<Stripe<V>>,
-        caller: &Caller,
-        (gfid, index): (Gfid, u64),
-        buffer: Option<BytesMut>,
-    ) -> Option<Arc<Block>> {
+    fn fetch<V: Translator>(self: &Arc<Self>, source: &Arc<Stripe<V>>, caller: &Caller, (gfid, index): (Gfid, u64)) -> Option<Arc<Block>> {
         let block = Arc::new(Block { fetched: OnceLock::new(), _counted: Arc::clone(&self.blocks) });
         let (this, source, target, caller) = (Arc::clone(self), Arc::clone(source), Arc::clone(&block), Caller::new(0, caller.user()));
         let fetch = move || {
             let (began, read) = (driver::now(), Fop::Read { gfid, offset: index * UNIT, len: UNIT as u32 });
-            let direct =
-                |mut into: BytesMut| source.read_direct(&caller, gfid, index * UNIT, &mut into).map(|len| into.freeze().slice(..len));
-            let data = buffer.and_then(direct).or_else(|| source.call(&caller, &read, &[], Through::default()).ok().map(|(_, data)| data));
+            let data = source.call(&caller, &read, &[], Through::default()).ok().map(|(_, data)| data);
             let _streams = this.streams();
             target.fetched.get_or_init(|| (data, driver::since(began)));
             this.arrived.notify_all();

@@ -5,6 +5,7 @@ mod resume;
 use super::SYNC_GROUP;
 use crate::about::{Names, names_of};
 use brickraft_driver as driver;
+use brickraft_driver::buffer::Buffer;
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr};
@@ -88,7 +89,7 @@ pub(super) struct Claim {
 }
 
 /// A copy of written data, counted until its last slice is dropped.
-struct Counted(Vec<u8>, Arc<AtomicUsize>);
+struct Counted(Buffer, Arc<AtomicUsize>);
 
 impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
@@ -223,7 +224,7 @@ impl Claims {
             return;
         } else if self.data_bytes.load(Ordering::Relaxed) + data.len() <= DATA_BYTES_MAX {
             self.data_bytes.fetch_add(data.len(), Ordering::Relaxed);
-            Expect::Data(Bytes::from_owner(Counted(data.to_vec(), Arc::clone(&self.data_bytes))))
+            Expect::Data(Bytes::from_owner(Counted(Buffer::concat(&[data]), Arc::clone(&self.data_bytes))))
         } else {
             Expect::Checksum { len: data.len() as u32, sum: xxh3_64(data) }
         };

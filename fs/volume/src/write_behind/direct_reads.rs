@@ -15,6 +15,7 @@ use super::queue::count_down;
 use super::{Shared, State};
 use crate::direct::ReadSources;
 use crate::leases::LeaseClient;
+use brickraft_driver::buffer::Buffer;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
@@ -90,9 +91,9 @@ impl<V: LeaseClient> Shared<V> {
             self.in_flight((brick, gfid), || self.first_read(caller, &sources, brick, (gfid, size, 1)))?;
         }
         if is_vouched() {
-            let mut data = vec![0; len as usize];
-            if let Some(len) = self.read_direct(caller, gfid, offset, &mut data) {
-                return Ok((Reply::Payload, Bytes::from(data).slice(..len)));
+            let mut data = Buffer::for_overwrite(len as usize);
+            if let Some(len) = self.read_direct(caller, gfid, offset, data.as_mut()) {
+                return Ok((Reply::Payload, Bytes::from_owner(data).slice(..len)));
             }
         }
         self.in_flight((sources.primary, gfid), || self.first_read(caller, &sources, brick, range))

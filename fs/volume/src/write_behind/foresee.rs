@@ -6,6 +6,7 @@ use super::queue::{Deferred, Needs};
 use super::scope::Basis;
 use super::{DISTRUST, State};
 use brickraft_driver as driver;
+use brickraft_driver::buffer::Buffer;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
@@ -55,7 +56,7 @@ impl State {
         let user = caller.user();
         self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
-            self.queue.push(Deferred { fop, data: payload.to_vec(), user, time, changed, also: Vec::new(), end: 0 });
+            self.queue.push(Deferred { fop, data: Buffer::concat(&[payload]), user, time, changed, also: Vec::new(), end: 0 });
         }
     }
 
@@ -307,7 +308,7 @@ impl State {
             None => self.cache.touch(moved.gfid),
         };
         let also = [Some(moved), replaced].into_iter().flatten().map(|name| name.gfid).collect();
-        self.queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user: caller.user(), time, changed: 0, also, end: 0 });
+        self.queue.push(Deferred { fop: fop.clone(), data: Buffer::default(), user: caller.user(), time, changed: 0, also, end: 0 });
         Some(plain(Reply::Done))
     }
 

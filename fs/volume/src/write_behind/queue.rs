@@ -2,6 +2,7 @@
 
 use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
+use brickraft_driver::buffer::Buffer;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
@@ -29,7 +30,7 @@ const DESCRIBED_MAX: usize = 20;
 #[derive(Debug)]
 pub(super) struct Deferred {
     pub(super) fop: Fop,
-    pub(super) data: Vec<u8>,
+    pub(super) data: Buffer,
     pub(super) user: User,
     pub(super) time: TimeSpec,
     /// When its object was last changed: with it, or before.
@@ -387,7 +388,8 @@ impl Queue {
         let steps = operations.iter().map(step).collect();
         let mut parts: Vec<_> =
             operations.iter_mut().map(|deferred| std::mem::take(&mut deferred.data)).filter(|data| !data.is_empty()).collect();
-        let payload = Bytes::from(if parts.len() == 1 { parts.remove(0) } else { parts.concat() });
+        let join = |parts: &[Buffer]| Buffer::concat(&parts.iter().map(Buffer::as_ref).collect::<Vec<_>>());
+        let payload = Bytes::from_owner(if parts.len() == 1 { parts.remove(0) } else { join(&parts) });
         (self.sent, self.sent_bytes, self.bytes) = (self.sent + count, self.sent_bytes + payload.len(), self.bytes - payload.len());
         Some(Batch { operations, request: Request { steps, payload }, user })
     }
@@ -424,7 +426,7 @@ mod tests {
     fn fill(queue: &mut Queue, fop: &Fop) {
         let (user, time) = (User::default(), TimeSpec::default());
         while queue.has_room(0) {
-            queue.push(Deferred { fop: fop.clone(), data: Vec::new(), user, time, changed: 0, also: Vec::new(), end: 0 });
+            queue.push(Deferred { fop: fop.clone(), data: Buffer::default(), user, time, changed: 0, also: Vec::new(), end: 0 });
         }
     }
 
