@@ -2,6 +2,7 @@
 
 use crate::lab::Host;
 use crate::stripes;
+use crate::support::{BRICKRAFT, run};
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::thread;
@@ -45,7 +46,13 @@ fn assert_bounded(host: &Host, heap_mib_max: usize, stream: impl Fn(usize) + Syn
 
 #[test]
 fn the_bounds_hold_when_idle_and_while_64_files_stream() {
-    let (lab, [writer, reader]) = stripes::start();
+    let lab = stripes::start_volume();
+    // The bounds do not cover the freed memory that malloc keeps in further arenas.
+    let [writer, reader] = [&lab.hosts[0], &lab.hosts[2]].map(|host| {
+        let dir = host.dir.join("mnt");
+        run(host.command([BRICKRAFT, "mount", "-o", &host.log_option("mnt"), "h1,h2,h3:rep"]).arg(&dir).env("MALLOC_ARENA_MAX", "1"));
+        host.path(dir)
+    });
     // The FUSE rings map hundreds of 1 MiB buffers, which must not be resident until they are used.
     fs::write(writer.join("small"), "content").expect("write");
     let idle = ["RssAnon:", "RssShmem:"].map(|field| resident_mib(&lab.hosts[0].others(), field));

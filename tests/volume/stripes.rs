@@ -22,14 +22,20 @@ fn brick(lab: &Lab, n: usize, copy: usize) -> PathBuf {
     host.path(host.brick(&format!("g{n}")))
 }
 
-/// The volume, and two mounts of it.
-pub fn start() -> (Lab, [PathBuf; 2]) {
+/// A volume of three groups with small stripes.
+pub fn start_volume() -> Lab {
     let lab = Lab::with_cluster();
     let bricks: Vec<String> = (0..3).flat_map(|n| group(&lab, n)).collect();
     lab.hosts[0].ok(&["volume", "create", "rep", "replica", "2"].into_iter().chain(bricks.iter().map(String::as_str)).collect::<Vec<_>>());
     lab.hosts[0].ok(&["volume", "set", "rep", "features.shard-block-size", "4MB"]);
     lab.hosts[0].ok(&["volume", "start", "rep"]);
     lab.whole_with(6);
+    lab
+}
+
+/// The volume, and two mounts of it.
+pub fn start() -> (Lab, [PathBuf; 2]) {
+    let lab = start_volume();
     let mounts = [0, 2].map(|host| lab.hosts[host].mount("h1,h2,h3", "rep", "mnt"));
     (lab, mounts)
 }

@@ -49,6 +49,11 @@ impl Tester {
         layout.file_systems.shuffle(&mut rng);
         eprintln!("seed {seed}: {layout:?}");
         let cluster = Cluster::start(variable("BINARY").as_deref().unwrap_or(BRICKRAFT), layout, rng.random());
+        if seed.is_multiple_of(2) {
+            let is_set = cluster.client().output(&["volume", "set", "rep", "storage.xfs-batch-fsync", "on"]).status.success();
+            assert!(is_set || variable("BINARY").is_some(), "only earlier releases lack storage.xfs-batch-fsync");
+            eprintln!("  storage.xfs-batch-fsync: {is_set}");
+        }
         let (mut workers, mount) = (DIRECTORIES.map(|dir| Worker::new(dir, rng.random())), cluster.mount_point());
         for worker in &mut workers {
             std::fs::create_dir(mount.join(worker.dir)).and_then(|()| sync_path(&mount)).expect("create a directory");
