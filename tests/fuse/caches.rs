@@ -144,10 +144,11 @@ fn a_prefetched_tree_shows_later_changes_and_survives_a_power_cut_of_the_primary
 }
 
 #[test]
+#[ignore = "needs FUSE over io_uring"]
 fn background_threads_do_not_inherit_the_cpu_and_policy_of_a_fuse_ring() {
     let cluster = Cluster::start();
     cluster.create("v", 1, &[0]);
-    let mount = cluster.mount("v", "a", "rw");
+    let mount = cluster.mount("v", "a", "io_uring");
     let process = std::path::PathBuf::from(format!("/proc/{}", mount.process.pid()));
     let scheduling = |task: &std::path::Path| {
         let [status, stat] = ["status", "stat"].map(|file| fs::read_to_string(task.join(file)).expect("read"));

@@ -15,7 +15,7 @@ import grpc
 import manifests
 from machine import BRICKRAFT, IS_SOAK, PATIENCE, REPOSITORY, WORK, brickraft, end, equal, main, refused, run, spawn, wait_for
 
-run("protoc", f"--proto_path={REPOSITORY}/net/proto", f"--python_out={WORK}", "rpc.proto", "mvcc.proto", "auth.proto")
+run("protoc", f"--proto_path={REPOSITORY}/net/etcd/proto", f"--python_out={WORK}", "rpc.proto", "mvcc.proto", "auth.proto")
 sys.path.append(str(WORK))
 PB = importlib.import_module("rpc_pb2")
 KEYS = 102_000 if IS_SOAK else 12_000

@@ -228,3 +228,22 @@ fn fsx_passes_while_servers_are_killed_and_a_group_is_added_and_removed() {
     assert_content(&lab.hosts[1].mount("h2", "rep", "mnt").join("big"), &content);
     assert!(lab.hosts[0].ok(&["volume", "check", "rep"]).contains("no faults"));
 }
+
+#[test]
+fn the_large_files_of_one_directory_fill_all_groups_equally() {
+    let (lab, [mount, _]) = start();
+    // Each file has 4 MiB in its head, and 1 MiB in a chunk.
+    let heads = |n| sh(&brick(&lab, n, 0), "find . -ignore_readdir_race -type f -size 5120k -printf '%i\\n' | sort -u").lines().count();
+    let in_chunks = |n| chunks(&brick(&lab, n, 0)).iter().map(|chunk| chunk.metadata().expect("stat").len()).sum::<u64>();
+    let stored_mib = || [0, 1, 2].map(|n| 4 * heads(n) as u64 + in_chunks(n) / MIB);
+    // The mount's first files, all created before any has data.
+    let files: Vec<File> = (0..12).map(|n| File::create(mount.join(n.to_string())).expect("create")).collect();
+    for mut file in files {
+        file.write_all(&vec![1; 5 << 20]).and_then(|()| file.sync_all()).expect("write");
+    }
+    assert_eq!(stored_mib(), [20; 3]);
+    let dir = mount.join("one-by-one");
+    fs::create_dir(&dir).expect("mkdir");
+    (0..3).for_each(|n| drop(fill(&dir.join(n.to_string()), 5)));
+    assert_eq!(stored_mib(), [25; 3]);
+}
