@@ -13,32 +13,19 @@ use brickraft_net::stream::Stream;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::spawn_local;
-
-/// What happens to many is told so often.
-const TELL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Serves the port until the listener fails for good.
 pub async fn serve(listener: TcpListener, admin: Rc<Admin>) {
     brickraft_net::congestion::apply(&listener);
     let local = listen_locally(&listener);
-    let mut told: Option<Instant> = None;
     loop {
         match accept(&listener, local.as_ref()).await {
             Ok((stream, caller)) => {
                 let admin = admin.clone();
-                let Some(place) = Place::take() else {
-                    if told.is_none_or(|at| at.elapsed() >= TELL_INTERVAL) {
-                        told = Some(Instant::now());
-                        tracing::warn!(
-                            %caller,
-                            "refusing connections: the open file limit is reached (ulimit -n; LimitNOFILE= in a systemd unit)"
-                        );
-                    }
-                    continue;
-                };
+                let Some(place) = Place::take() else { continue };
                 spawn_local(async move {
                     if let Err(e) = connection(stream, place, caller.clone(), &admin).await {
                         tracing::debug!(%caller, %e, "connection ended");

@@ -3,13 +3,13 @@
 use super::front::{Front, FrontFuture, is_for_grpc};
 use super::pages;
 use super::unary::Reply;
+use hyper::body::Incoming;
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
-use tonic::codegen::{Body as HttpBody, Bytes, Service, StdError};
 
 /// The headers by which a browser lets a page of another origin read the answer.
 const CORS: [header::HeaderName; 3] =
@@ -50,49 +50,24 @@ impl Access {
     }
 }
 
-/// A connection's service behind these rules.
-#[derive(Clone)]
-pub(super) struct Guarded {
-    pub(super) front: Front,
-    /// `None` where there are none.
-    pub(super) access: Option<Arc<Access>>,
-}
-
 /// The answer, or a refusal.
-pub(super) enum GuardedFuture<B> {
-    Open(FrontFuture<B>),
-    Checked(FrontFuture<B>, Arc<Access>, Option<HeaderValue>),
+pub(super) enum GuardedFuture {
+    Open(FrontFuture),
+    Checked(FrontFuture, Arc<Access>, Option<HeaderValue>),
     Refused(String),
 }
 
-impl<B> Service<Request<B>> for Guarded
-where
-    B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    type Response = Response<Reply>;
-    type Error = Infallible;
-    type Future = GuardedFuture<B>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Service::<Request<B>>::poll_ready(&mut self.front, cx)
+/// Passes a request to `front`, under the rules of `access` if there are any.
+pub(super) fn guard(front: &Front, access: Option<&Arc<Access>>, request: Request<Incoming>) -> GuardedFuture {
+    let Some(access) = access else { return GuardedFuture::Open(front.call(request)) };
+    if let Some(host) = access.stranger(&request) {
+        return GuardedFuture::Refused(host);
     }
-
-    fn call(&mut self, request: Request<B>) -> GuardedFuture<B> {
-        let Some(access) = &self.access else { return GuardedFuture::Open(self.front.call(request)) };
-        if let Some(host) = access.stranger(&request) {
-            return GuardedFuture::Refused(host);
-        }
-        let origin = request.headers().get(header::ORIGIN).cloned();
-        GuardedFuture::Checked(self.front.call(request), access.clone(), origin)
-    }
+    let origin = request.headers().get(header::ORIGIN).cloned();
+    GuardedFuture::Checked(front.call(request), access.clone(), origin)
 }
 
-impl<B> Future for GuardedFuture<B>
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-    B::Error: Into<StdError>,
-{
+impl Future for GuardedFuture {
     type Output = Result<Response<Reply>, Infallible>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

@@ -6,6 +6,7 @@ use super::unary::{self, Call, Reply, Unary};
 use super::web::Web;
 use super::{Api, ClientCertName, pages};
 use http_body::Frame;
+use hyper::body::Incoming;
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
@@ -22,8 +23,7 @@ use tonic::{Code, Status};
 /// How long a client waits.
 pub(super) const TIMEOUT: header::HeaderName = header::HeaderName::from_static("grpc-timeout");
 
-/// One connection's service. Made anew for each request, so that this must cost little.
-#[derive(Clone)]
+/// One connection's service.
 pub(super) struct Front {
     port: Arc<Port>,
     /// Whom the connection's certificate names, if anybody.
@@ -51,71 +51,8 @@ impl Front {
     pub(super) fn of(&self, name: ClientCertName) -> Self {
         Self { port: self.port.clone(), name: Some(name).filter(|name| !name.0.is_empty()) }
     }
-}
 
-type Answer = BoxFuture<Response<Body>, Infallible>;
-
-/// When a client has waited for as long as it wanted to.
-type Deadline = Pin<Box<Sleep>>;
-
-/// By tonic's services.
-fn call<B>(services: &Routes, request: Request<B>) -> Answer
-where
-    B: HttpBody<Data = Bytes> + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    let most = time_left(request.headers());
-    let answer = services.clone().call(request.map(Body::new));
-    Box::pin(within(most, answer, || Ok(unary::timed_out().into_http())))
-}
-
-/// An answer, or what `late` gives to whoever has waited for as long as he wanted to.
-pub(super) async fn within<T>(most: Option<Duration>, answer: impl Future<Output = T>, late: impl FnOnce() -> T) -> T {
-    match most {
-        None => answer.await,
-        Some(most) => tokio::time::timeout(most, answer).await.unwrap_or_else(|_| late()),
-    }
-}
-
-/// How long the client waits, where it says so and says it well: up to eight digits and a unit.
-pub(super) fn time_left(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get(TIMEOUT)?.to_str().ok()?;
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let number: u64 = number.parse().ok().filter(|_| number.len() <= 8 && number.bytes().all(|b| b.is_ascii_digit()))?;
-    match unit {
-        "H" => Some(Duration::from_secs(number * 3600)),
-        "M" => Some(Duration::from_secs(number * 60)),
-        "S" => Some(Duration::from_secs(number)),
-        "m" => Some(Duration::from_millis(number)),
-        "u" => Some(Duration::from_micros(number)),
-        "n" => Some(Duration::from_nanos(number)),
-        _ => None,
-    }
-}
-
-/// Whose answer is waited for.
-pub(super) enum FrontFuture<B> {
-    Kv(Unary<B>, Option<Handling>),
-    Grpc(Answer, Option<Handling>, Option<Deadline>),
-    Plain(Pin<Box<dyn Future<Output = Response<Body>> + Send>>),
-    Lost,
-}
-
-impl<B> Service<Request<B>> for Front
-where
-    B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    type Response = Response<Reply>;
-    type Error = Infallible;
-    type Future = FrontFuture<B>;
-
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        // The services are always ready.
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, mut request: Request<B>) -> FrontFuture<B> {
+    pub(super) fn call(&self, mut request: Request<Incoming>) -> FrontFuture {
         let Port { api, services, gateway, web } = &*self.port;
         let method = services.as_ref().and_then(|_| api.settings().metrics.method(request.uri().path()));
         let mut handling = method.map(Method::start);
@@ -161,6 +98,54 @@ where
     }
 }
 
+type Answer = BoxFuture<Response<Body>, Infallible>;
+
+/// When a client has waited for as long as it wanted to.
+type Deadline = Pin<Box<Sleep>>;
+
+/// By tonic's services.
+fn call<B>(services: &Routes, request: Request<B>) -> Answer
+where
+    B: HttpBody<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send + 'static,
+{
+    let most = time_left(request.headers());
+    let answer = services.clone().call(request.map(Body::new));
+    Box::pin(within(most, answer, || Ok(unary::timed_out().into_http())))
+}
+
+/// An answer, or what `late` gives to whoever has waited for as long as he wanted to.
+pub(super) async fn within<T>(most: Option<Duration>, answer: impl Future<Output = T>, late: impl FnOnce() -> T) -> T {
+    match most {
+        None => answer.await,
+        Some(most) => tokio::time::timeout(most, answer).await.unwrap_or_else(|_| late()),
+    }
+}
+
+/// How long the client waits, where it says so and says it well: up to eight digits and a unit.
+pub(super) fn time_left(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(TIMEOUT)?.to_str().ok()?;
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let number: u64 = number.parse().ok().filter(|_| number.len() <= 8 && number.bytes().all(|b| b.is_ascii_digit()))?;
+    match unit {
+        "H" => Some(Duration::from_secs(number * 3600)),
+        "M" => Some(Duration::from_secs(number * 60)),
+        "S" => Some(Duration::from_secs(number)),
+        "m" => Some(Duration::from_millis(number)),
+        "u" => Some(Duration::from_micros(number)),
+        "n" => Some(Duration::from_nanos(number)),
+        _ => None,
+    }
+}
+
+/// Whose answer is waited for.
+pub(super) enum FrontFuture {
+    Kv(Unary<Incoming>, Option<Handling>),
+    Grpc(Answer, Option<Handling>, Option<Deadline>),
+    Plain(Pin<Box<dyn Future<Output = Response<Body>> + Send>>),
+    Lost,
+}
+
 /// Whether a request goes to gRPC's services. Its type alone does not tell: a browser's script may say any.
 pub(super) fn is_for_grpc<B>(request: &Request<B>) -> bool {
     let path = request.uri().path();
@@ -184,11 +169,7 @@ fn code(headers: &HeaderMap) -> Option<Code> {
     Status::from_header_map(headers).map(|s| s.code())
 }
 
-impl<B> Future for FrontFuture<B>
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-    B::Error: Into<StdError>,
-{
+impl Future for FrontFuture {
     type Output = Result<Response<Reply>, Infallible>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

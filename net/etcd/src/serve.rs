@@ -1,6 +1,6 @@
 //! The client port: gRPC, the plain pages and the JSON gateway on the same socket.
 
-use super::access::{Access, Guarded};
+use super::access::{self, Access};
 use super::authority::ClientStream;
 use super::front::Front;
 use super::offload::Offloading;
@@ -17,13 +17,13 @@ use brickraft_engine::member::MemberHandle;
 use brickraft_net_transport::places::Place;
 use brickraft_net_transport::stream::Listener;
 use brickraft_net_transport::tls::Acceptor;
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulShutdown;
-use hyper_util::service::TowerToHyperService;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::service::Routes;
@@ -52,8 +52,6 @@ const ACCEPTED_MAX: usize = 64;
 const HANDSHAKES_MAX: usize = 1024;
 /// After a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
-/// Clients that are sent away are told of so often.
-const TELL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where to serve, and what.
 #[derive(Debug)]
@@ -88,7 +86,8 @@ pub async fn serve_with(port: impl Into<Port>, handle: MemberHandle, settings: S
     let api = Api::new(handle, settings, closing_rx);
     let front = Front::new(api.clone(), (!pages_only).then(|| services(&api)));
     let (accepted, mut incoming) = mpsc::channel(ACCEPTED_MAX);
-    let accept = AbortOnDrop(tokio::spawn(accept(listener, tls, api, accepted)));
+    // Dropping the set aborts its task.
+    let accept = tokio::task::JoinSet::from_iter([accept(listener, tls, api, accepted)]);
     let connections = GracefulShutdown::new();
     tokio::pin!(shutdown);
     loop {
@@ -97,7 +96,8 @@ pub async fn serve_with(port: impl Into<Port>, handle: MemberHandle, settings: S
             stream = incoming.recv() => {
                 let Some((stream, place)) = stream else { break };
                 // Straight on hyper: tonic's own server puts half a dozen layers between it and us, all of them for each request.
-                let service = TowerToHyperService::new(Guarded { front: front.of(stream.name()), access: access.clone() });
+                let (front, access) = (front.of(stream.name()), access.clone());
+                let service = service_fn(move |request| access::guard(&front, access.as_ref(), request));
                 let streams = Streams::default();
                 let connection = http(streams.clone()).serve_connection_with_upgrades(TokioIo::new(stream), service).into_owned();
                 let connection = connections.watch(connection);
@@ -136,19 +136,10 @@ fn http(streams: Streams) -> auto::Builder<Streams> {
     http
 }
 
-struct AbortOnDrop(tokio::task::JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// Takes connections in until nobody wants them any more. Handshakes go on side by side: a client that does not shake
 /// hands holds up nobody else.
 async fn accept(listener: Listener, tls: Option<Acceptor>, api: Api, accepted: mpsc::Sender<(ClientStream, Place)>) {
     let hands = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let mut told: Option<Instant> = None;
     loop {
         let stream = match listener.accept().await {
             Ok(stream) => stream,
@@ -159,14 +150,8 @@ async fn accept(listener: Listener, tls: Option<Acceptor>, api: Api, accepted: m
                 continue;
             }
         };
-        let Some(place) = Place::take() else {
-            // Closed, it goes to another member.
-            if told.is_none_or(|at| at.elapsed() >= TELL_INTERVAL) {
-                told = Some(Instant::now());
-                tracing::warn!("refusing clients: the open file limit is reached (ulimit -n; LimitNOFILE= in a systemd unit)");
-            }
-            continue;
-        };
+        // A refused client goes to another member.
+        let Some(place) = Place::take() else { continue };
         let Some(tls) = tls.clone() else {
             if accepted.send((ClientStream::new(stream, &api), place)).await.is_err() {
                 return;

@@ -4,7 +4,8 @@
 //! trusted. Certificates of servers are for [`ANY_SERVER`] and [`server_name`]; whoever connects says which of the two he expects, so
 //! that addresses and host names prove nothing and may change.
 
-use crate::tls::{Acceptor, Anybody, Connector, TlsError, certificates, chain, roots, setup};
+use crate::tls::{Acceptor, Connector, TlsError, certificates, chain, roots, setup};
+use crate::trust::Anybody;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
@@ -131,9 +132,8 @@ impl Pool {
 /// None that is known of.
 pub fn first_contact() -> Result<Connector, TlsError> {
     let provider = Arc::new(ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&rustls::version::TLS13]).map_err(setup)?;
-    let config = builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody(provider))).with_no_client_auth();
+    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]).map_err(setup)?;
+    let config = builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody)).with_no_client_auth();
     Ok(Connector::new(config).expecting(ANY_SERVER))
 }
 

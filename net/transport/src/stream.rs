@@ -76,9 +76,7 @@ impl Stream {
             Self::Tcp(_) | Self::Unix(_) => None,
         }
     }
-}
 
-impl Stream {
     /// Registers the socket with this thread's runtime. Otherwise the thread that accepted it would have to relay every wake-up.
     pub(crate) fn register_here(&mut self) -> io::Result<()> {
         match self {

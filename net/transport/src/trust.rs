@@ -3,6 +3,7 @@
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
+use rustls::crypto::{ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -97,7 +98,7 @@ impl Rules {
 }
 
 /// What a handshake is signed with is the library's affair, for servers and clients alike.
-macro_rules! signatures_as_signed {
+macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -105,7 +106,7 @@ macro_rules! signatures_as_signed {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.signed.verify_tls12_signature(message, cert, dss)
+            verify_tls12_signature(message, cert, dss, &ring::default_provider().signature_verification_algorithms)
         }
 
         fn verify_tls13_signature(
@@ -114,11 +115,11 @@ macro_rules! signatures_as_signed {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.signed.verify_tls13_signature(message, cert, dss)
+            verify_tls13_signature(message, cert, dss, &ring::default_provider().signature_verification_algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.signed.supported_verify_schemes()
+            ring::default_provider().signature_verification_algorithms.supported_schemes()
         }
     };
 }
@@ -148,7 +149,7 @@ impl ClientCertVerifier for Clients {
         Ok(ClientCertVerified::assertion())
     }
 
-    signatures_as_signed!();
+    verify_signatures!();
 }
 
 /// Looks at servers' certificates.
@@ -176,5 +177,25 @@ impl ServerCertVerifier for Servers {
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures_as_signed!();
+    verify_signatures!();
+}
+
+/// Takes any server's certificate: for certificates that each member makes for itself (`--peer-auto-tls`), which nobody
+/// could check. The connection is encrypted; whom it goes to is not proven.
+#[derive(Debug)]
+pub(crate) struct Anybody;
+
+impl ServerCertVerifier for Anybody {
+    fn verify_server_cert(
+        &self,
+        _end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    verify_signatures!();
 }

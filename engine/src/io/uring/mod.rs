@@ -5,7 +5,7 @@
 //!
 //! Ring flags: `COOP_TASKRUN | TASKRUN_FLAG`, not `DEFER_TASKRUN`: with the latter a completion shows
 //! only after `io_uring_enter(GETEVENTS)`, and `SINGLE_ISSUER` would tie a ring to the thread that made
-//! it; measured, all of them are within noise of each other here (peers.md), and with these the ring's
+//! it; measured, all of them are within noise of each other, and with these the ring's
 //! own descriptor can be polled.
 #![allow(unsafe_code, reason = "submission queue entries carry raw pointers to buffers that Driver owns")]
 
