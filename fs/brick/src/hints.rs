@@ -44,7 +44,6 @@ impl<T: Clone> HintCache<T> {
     }
 }
 
-#[allow(dead_code, reason = "the replication core switches to it next")]
 impl HintCache {
     /// Records the subdirectories in the answer to a query, if that is a listing.
     pub fn note_listing(&mut self, query: &Fop, result: &FopResult) {

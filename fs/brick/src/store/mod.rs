@@ -72,9 +72,6 @@ pub const PRIVATE_DIR: &[u8] = b".brickraft";
 pub const PRIVATE_XATTR_PREFIX: &[u8] = b"trusted.brickraft.";
 /// Every object carries its gfid here, 16 raw bytes.
 pub const XATTR_GFID: &str = "trusted.brickraft.gfid";
-/// The most subdirectories of one listing that are cached for a tree walk.
-#[allow(dead_code, reason = "the replication core switches to the hint cache next")]
-pub(crate) const SUBDIRS_AHEAD_MAX: usize = 256;
 /// The content signature (see [`crate::heal::scrub`]).
 pub const XATTR_SUM: &str = "trusted.brickraft.sum";
 
