@@ -13,16 +13,9 @@
 //!
 //! It knows neither FUSE nor the command line.
 
-pub mod address;
-pub mod client;
 pub mod export;
-pub mod level;
 pub mod migrate;
 pub mod node;
-pub mod profile;
-pub mod protocol;
-pub mod quota;
-pub mod records;
 pub mod recovery;
-pub mod speaker;
-pub mod survey;
+
+pub use brickraft_management_protocol::{address, client, level, profile, protocol, quota, records, speaker, survey};

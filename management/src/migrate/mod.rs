@@ -1,11 +1,10 @@
 //! Takes over other systems' data (docs/migration.md). All of this runs in the command's process; `node/migration.rs` is the servers' part.
 
-pub mod agent_call;
 pub mod etcd;
 mod gluster;
-pub mod record;
 pub mod volume;
 
+pub use brickraft_management_protocol::{agent_call, migration as record};
 use std::time::Duration;
 
 /// Hears of a phase, of how much of it is done, and of the total if that is known. An empty phase says only that the last one goes on.

@@ -13,9 +13,10 @@ use super::platform::{Disks, Network};
 use super::redact::disclose;
 use super::url::Url;
 use super::{keeper, mover};
-use crate::migrate::agent_call::{AgentCall, detach, encode_answer};
+use crate::migrate::agent_call::encode_answer;
+use crate::node::platform::ask_over;
 use crate::profile::What;
-use crate::protocol::{Ask, AskError, Whoami, ask_over};
+use crate::protocol::{Ask, AskError, Whoami};
 use crate::records::ClusterView;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo};
@@ -24,6 +25,7 @@ use brickraft_driver::task;
 use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::NodeId;
+use brickraft_management_protocol::request::Request;
 use brickraft_vocabulary::project::split_source;
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -154,25 +156,18 @@ impl Admin {
         join_all(view.servers_of(bricks).into_iter().map(async |node| (node, self.ask_node(view, node, ask.clone(), timeout).await))).await
     }
 
-    /// Answers a request as it comes over the network: both are JSON, with attachments for an [`AgentCall`].
+    /// Answers a request as it comes over the network: both are JSON, with attachments for the calls of migration agents.
     pub async fn answer_json(&self, request: &[u8], caller: &Caller, seen_by: SocketAddr) -> Vec<u8> {
         crate::protocol::within_frame("answer", self.encoded_answer(request, caller, seen_by).await)
             .unwrap_or_else(|refusal| serde_json::to_vec(&Err::<(), _>(refusal)).expect("plain data"))
     }
 
     async fn encoded_answer(&self, request: &[u8], caller: &Caller, seen_by: SocketAddr) -> Vec<u8> {
-        let (json, attachment) = detach(request);
-        let result = match serde_json::from_slice(json) {
-            Ok(Ask::MigrationAgent { call }) => {
-                return encode_answer(
-                    Box::pin(self.route_agent_call(AgentCall { request: attachment.to_vec().into(), ..call }, caller)).await,
-                );
-            }
-            Ok(ask) => self.answer(ask, caller, seen_by).await,
-            Err(e) => match serde_json::from_slice(json) {
-                Ok(request) => Box::pin(self.answer_level_request(request, caller)).await.map_err(|e| format!("{e:#}")),
-                Err(_) => Err(format!("invalid request (is it from another version of brickraft?): {e}")),
-            },
+        let result = match Request::decode(request) {
+            Ok(Request::Agent(call)) => return encode_answer(Box::pin(self.route_agent_call(call, caller)).await),
+            Ok(Request::Ask(ask)) => self.answer(ask, caller, seen_by).await,
+            Ok(Request::Level(request)) => Box::pin(self.answer_level_request(request, caller)).await.map_err(|e| format!("{e:#}")),
+            Err(invalid) => Err(invalid),
         };
         serde_json::to_vec(&result).expect("plain data")
     }

@@ -2,6 +2,7 @@
 
 use super::tls::TlsFiles;
 use super::url::Url;
+pub use crate::address::{is_wildcard, port_of};
 use crate::protocol::BRICK_PORT;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_engine::member::identity::InitialMember;
@@ -255,18 +256,6 @@ pub fn url_address(url: &str) -> Result<String> {
     let parsed: Url = url.parse()?;
     ensure!(!parsed.scheme.is_unix(), "{url}: other hosts cannot reach a Unix socket");
     Ok(parsed.address)
-}
-
-/// The port of `host:port`.
-#[must_use]
-pub fn port_of(address: &str) -> u16 {
-    address.rsplit_once(':').and_then(|(_, p)| p.parse().ok()).unwrap_or(0)
-}
-
-/// True when others cannot use `address` to reach us.
-#[must_use]
-pub fn is_wildcard(address: &str) -> bool {
-    matches!(address.rsplit_once(':').map(|(h, _)| h), Some("0.0.0.0" | "[::]" | "" | "*"))
 }
 
 /// Parses `--initial-cluster`: `name=url,name=url`.

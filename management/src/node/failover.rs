@@ -5,7 +5,8 @@
 
 use super::admin::PEER_ALIVE;
 use super::bricks::Bricks;
-use crate::protocol::{Ask, AskError, RunningBrick, ask_over};
+use crate::node::platform::ask_over;
+use crate::protocol::{Ask, AskError, RunningBrick};
 use brickraft_brick::replica::{BrickId, ConfigProposal};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

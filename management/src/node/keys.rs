@@ -7,6 +7,7 @@ use super::authority;
 use super::cluster::{Change, Cluster};
 use super::data_dir::{make_private, replace_file};
 use super::secure::tidy;
+pub use crate::protocol::{Handover, Secret};
 use crate::records::{AuthorityRecord, ClusterView, IdentityRecord, identity_key};
 use anyhow::{Context, Result};
 use brickraft_driver::task;
@@ -15,7 +16,6 @@ use brickraft_net::hex;
 use brickraft_net::identity::{Guard, Identity, Pool, ends, validity};
 use brickraft_net::seal::KEY_BYTES;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
@@ -30,17 +30,6 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// A certificate is renewed when less than this is left of it.
 const LEFT_MIN: Duration = Duration::from_secs(24 * 3600 * authority::SERVER_DAYS as u64 / 3);
 
-/// A text that is never shown.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Secret(pub String);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("(secret)")
-    }
-}
-
 /// The file's content.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Held {
@@ -52,19 +41,6 @@ struct Held {
     identity: Secret,
     /// Only certificates are believed.
     secure: bool,
-}
-
-/// What another server must know to be one of the cluster's.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Handover {
-    /// The cluster.
-    pub cluster_id: u64,
-    /// The id that the server has there, or gets.
-    pub member_id: NodeId,
-    /// What opens the authority's key.
-    pub sealing_key: Secret,
-    /// The authority.
-    pub authority: AuthorityRecord,
 }
 
 /// See the module's text. Clones are one, in all of the server's threads.

@@ -11,7 +11,8 @@ use super::options::TRIES_MAX;
 use super::platform::Network;
 use super::volumes::exists;
 use crate::level::LevelRequest;
-use crate::protocol::{Ask, AskError, ClientStatus, UNKNOWN_REQUEST, ask_over};
+use crate::node::platform::ask_over;
+use crate::protocol::{Ask, AskError, ClientStatus, UNKNOWN_REQUEST};
 use crate::records::{BrickRecord, ClusterView, NodeRecord, VolumeRecord, encoding, project_key, volume_key};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_driver::task;
@@ -87,6 +88,7 @@ impl Admin {
             LevelRequest::VolumeUpgrade { name, level, force, dry_run } => {
                 self.volume_upgrade(&name, level.unwrap_or(FormatLevel::NEWEST).supported()?, force, dry_run).await
             }
+            _ => bail!("this request is not supported yet"),
         }
     }
 

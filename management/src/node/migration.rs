@@ -11,7 +11,7 @@ use super::primaries::first_configs;
 use super::volumes::{GROUPS_MAX, REPLICA_MAX, SAME_SERVER, apart, check_name, exists};
 use crate::migrate::agent_call::{AgentCall, Route, decode_answer};
 use crate::migrate::record::{MigrationRecord, Phase, Step, migration_key};
-use crate::protocol::{Ask, call_over};
+use crate::protocol::{Ask, answer_within};
 use crate::records::{BrickRecord, BucketRange, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, volume_key};
 use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_driver::task;
@@ -99,7 +99,7 @@ impl Admin {
                 let address = &view.nodes.get(&node).with_context(|| format!("{host} has left the pool"))?.address;
                 let route = Route::From(self.node, *self.migrations.ticket.get_or_init(rand::random));
                 let ask = Ask::MigrationAgent { call: AgentCall { route, ..call } };
-                Ok(decode_answer(address, &call_over(&*self.network, address, &ask, PEER_ANSWER).await?)?)
+                Ok(decode_answer(address, &answer_within(address, PEER_ANSWER, self.network.ask(address, &ask)).await?)?)
             }
         }
     }

@@ -1,6 +1,6 @@
 //! What management needs of its machine. [`super::local`] implements it for a real one, and the simulator for its own.
 
-use crate::protocol::{Ask, DiskDetail, Taken};
+use crate::protocol::{Ask, AskError, DiskDetail, Taken, answer_within, decode};
 use crate::records::{BrickRecord, ClusterView};
 use crate::recovery::{Examined, Label};
 use anyhow::Result;
@@ -13,8 +13,10 @@ use brickraft_server::{Message, Replica};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::BrickHello;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 /// The directories of bricks. Every method may block for as long as a disk hangs, so none is called on the management thread.
 /// Error texts are for the operator.
@@ -103,4 +105,9 @@ pub trait Network: Send + Sync {
 
     /// The network for a volume client that acts as this server.
     fn for_volumes(&self) -> Box<dyn brickraft_volume::network::Network>;
+}
+
+/// Sends a request over `network`, and decodes the answer.
+pub(crate) async fn ask_over<T: DeserializeOwned>(network: &dyn Network, to: &str, ask: &Ask, timeout: Duration) -> Result<T, AskError> {
+    decode(to, &answer_within(to, timeout, network.ask(to, ask)).await?)
 }

@@ -60,13 +60,13 @@ impl Url {
     /// The port; 0 for a Unix socket.
     #[must_use]
     pub fn port(&self) -> u16 {
-        if self.scheme.is_unix() { 0 } else { super::config::port_of(&self.address) }
+        if self.scheme.is_unix() { 0 } else { crate::address::port_of(&self.address) }
     }
 
     /// True when others cannot use it to reach us: any address, or a socket of this host.
     #[must_use]
     pub fn is_wildcard(&self) -> bool {
-        super::config::is_wildcard(&self.address)
+        crate::address::is_wildcard(&self.address)
     }
 }
 

@@ -4,7 +4,8 @@
 use super::handle::Shared;
 use super::worker::Environment;
 use crate::node::admin::PEER_ANSWER;
-use crate::protocol::{Ask, ask_over};
+use crate::node::platform::ask_over;
+use crate::protocol::Ask;
 use crate::records::ClusterView;
 use brickraft_brick::heal::scrub::{Hasher, Next, Pace, Reading};
 use brickraft_brick::replica::{AdminRequest, BrickId};

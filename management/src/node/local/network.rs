@@ -2,7 +2,7 @@
 
 use crate::node::platform::{LinkEvent, Network, PeerLink};
 use crate::protocol::{Ask, exchange};
-use crate::speaker::{Speaker, connect_as};
+use crate::speaker::Speaker;
 use brickraft_driver::LocalFuture;
 use brickraft_engine::types::NodeId;
 use brickraft_net::frame::{Frame, Preface};
@@ -19,7 +19,7 @@ pub struct Tcp(pub Option<Pool>);
 
 impl Network for Tcp {
     fn ask<'a>(&'a self, address: &'a str, ask: &'a Ask) -> LocalFuture<'a, io::Result<Bytes>> {
-        Box::pin(async move { exchange(connect_as(self.0.as_ref(), address, ask).await?, ask).await })
+        exchange(self.0.clone(), address, ask)
     }
 
     fn link(&self, address: &str, node: NodeId, hello: BrickHello, on_event: Box<dyn Fn(LinkEvent)>) -> Box<dyn PeerLink> {

@@ -31,12 +31,16 @@ pub fn speak_for(pool: Pool) {
     SERVER.set(Some(pool));
 }
 
+pub(crate) fn current() -> Option<Pool> {
+    SERVER.with_borrow(Clone::clone)
+}
+
 /// Connects a task to `address`, as the server whose thread this is.
 ///
 /// # Errors
 /// The connection's own; `PermissionDenied` when a certificate is refused.
 pub async fn connect(address: &str, ask: &Ask) -> io::Result<Stream> {
-    connect_as(SERVER.with_borrow(Clone::clone).as_ref(), address, ask).await
+    connect_as(current().as_ref(), address, ask).await
 }
 
 /// The same as the server that `pool` belongs to, or as anybody.

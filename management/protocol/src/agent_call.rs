@@ -50,7 +50,8 @@ pub(crate) fn detach(message: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// The JSON has the progress of a call that is pending.
-pub(crate) fn encode_answer(answer: anyhow::Result<Poll>) -> Vec<u8> {
+#[doc(hidden)]
+pub fn encode_answer(answer: anyhow::Result<Poll>) -> Vec<u8> {
     let (result, attachment) = match answer {
         Ok(Poll::Pending(done)) => (Ok(Some(done)), Bytes::new()),
         Ok(Poll::Ready(answer)) => (Ok(None), answer),
@@ -59,7 +60,8 @@ pub(crate) fn encode_answer(answer: anyhow::Result<Poll>) -> Vec<u8> {
     attach(&serde_json::to_vec(&result).expect("plain data"), &attachment)
 }
 
-pub(crate) fn decode_answer(address: &str, message: &Bytes) -> Result<Poll, AskError> {
+#[doc(hidden)]
+pub fn decode_answer(address: &str, message: &Bytes) -> Result<Poll, AskError> {
     let (json, attachment) = detach(message);
     Ok(decode::<Option<u64>>(address, json)?.map_or_else(|| Poll::Ready(message.slice_ref(attachment)), Poll::Pending))
 }

@@ -43,6 +43,18 @@ pub fn split_hosts(list: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// The port of `host:port`.
+#[must_use]
+pub fn port_of(address: &str) -> u16 {
+    address.rsplit_once(':').and_then(|(_, p)| p.parse().ok()).unwrap_or(0)
+}
+
+/// True when others cannot use `address` to reach us.
+#[must_use]
+pub fn is_wildcard(address: &str) -> bool {
+    matches!(address.rsplit_once(':').map(|(h, _)| h), Some("0.0.0.0" | "[::]" | "" | "*"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,12 +21,12 @@ struct Envelope<T> {
 }
 
 /// The stored form of a record that belongs to a volume of `level`.
-pub(crate) fn at_level(level: FormatLevel, record: &impl Serialize) -> Value {
+pub fn at_level(level: FormatLevel, record: &impl Serialize) -> Value {
     if level >= FormatLevel::V4 { json!(Envelope { format_level: level, record }) } else { json!(record) }
 }
 
 /// The stored form of a volume's own record.
-pub(crate) fn volume(volume: &VolumeRecord) -> Value {
+pub fn volume(volume: &VolumeRecord) -> Value {
     let level = volume.format_level();
     let mut stored = at_level(level, volume);
     if level >= FormatLevel::V4 {

@@ -22,9 +22,10 @@
 //!
 //! A volume has 65,536 buckets, and its record a table that says which replica group has which (`fs/volume/src/placement.rs`).
 
-pub(crate) mod encoding;
+#[doc(hidden)]
+pub mod encoding;
 
-use crate::migrate::record::MigrationRecord;
+use crate::migration::MigrationRecord;
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
@@ -219,11 +220,13 @@ pub struct ClusterView {
     /// The projects by volume id. No entry is empty.
     pub projects: BTreeMap<String, Arc<Projects>>,
     /// The volumes whose format level is too new for this program, by name. They are not in `volumes`.
-    pub(crate) unsupported: BTreeMap<String, UnsupportedLevel>,
+    #[doc(hidden)]
+    pub unsupported: BTreeMap<String, UnsupportedLevel>,
     /// When each record that could be read was last changed, by key.
     revisions: SharedMap<String, u64>,
     /// When a record other than a group's configuration or a project was last written.
-    pub(crate) layout_revision: u64,
+    #[doc(hidden)]
+    pub layout_revision: u64,
 }
 
 impl ClusterView {
@@ -268,7 +271,8 @@ impl ClusterView {
     }
 
     /// Fails if the volume exists with a format level that is too new for this program.
-    pub(crate) fn check_supported(&self, name: &str) -> anyhow::Result<()> {
+    #[doc(hidden)]
+    pub fn check_supported(&self, name: &str) -> anyhow::Result<()> {
         self.unsupported.get(name).map_or(Ok(()), |too_new| Err(anyhow::anyhow!("Volume {name}: {too_new}")))
     }
 

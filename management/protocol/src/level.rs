@@ -29,7 +29,8 @@ impl LevelRequest {
     }
 
     /// A request that is permitted exactly when this one is.
-    pub(crate) fn checked_as(&self) -> Ask {
+    #[doc(hidden)]
+    pub fn checked_as(&self) -> Ask {
         match self.clone() {
             Self::VolumeCreateAtLevel { name, replica, bricks, force, .. } => Ask::VolumeCreate { name, replica, bricks, force },
             Self::VolumeUpgrade { name, .. } => Ask::VolumeSet { name, options: Vec::new() },

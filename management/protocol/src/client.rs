@@ -1,6 +1,6 @@
 //! The client of a volume on TCP.
 
-use crate::node::config::is_wildcard;
+use crate::address::is_wildcard;
 use crate::protocol::{ANSWER_TIMEOUT, Ask, AskError, VolumeView, ask_as};
 use crate::speaker::{Credential, Speaker, connector};
 use brickraft_net::client::Connection;

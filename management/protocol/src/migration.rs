@@ -39,7 +39,8 @@ pub struct MigrationRecord {
 
 impl MigrationRecord {
     /// Says how to go on with the volume `name`.
-    pub(crate) fn advice(&self, name: &str) -> String {
+    #[doc(hidden)]
+    pub fn advice(&self, name: &str) -> String {
         let command = format!("brickraft migrate gluster {name}");
         match (self.plan.job.from, self.phase) {
             (_, Phase::Uncommitted) => format!("volume {name} can still be given back to GlusterFS; first run `{command} --commit`"),

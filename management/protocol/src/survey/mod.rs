@@ -16,7 +16,8 @@ mod verdict;
 pub use finding::{Finding, Kind, Remedy, Severity, Verdict};
 pub use load::{History, Load};
 pub use look::look;
-pub(crate) use verdict::colocation::colocated;
+#[doc(hidden)]
+pub use verdict::colocation::colocated;
 pub use verdict::{judge, judge_etcd};
 
 use crate::protocol::{ClientStatus, DiskDetail};
@@ -357,7 +358,8 @@ pub const fn start_line(packaged: bool) -> &'static str {
 }
 
 /// What is the matter with a brick, to follow its name.
-pub(crate) const fn describe(conflict: Conflict) -> &'static str {
+#[doc(hidden)]
+pub const fn describe(conflict: Conflict) -> &'static str {
     match conflict {
         Conflict::AheadOfRecords => "is newer than the store's records, which were restored or taken from a server that was behind",
         Conflict::Outdated => "is recorded as current but has older data than another copy",

@@ -4,7 +4,7 @@ use super::{count, list};
 use crate::survey::{Finding, Kind, Remedy, Severity, Survey};
 
 /// A sentence about the groups that have several copies on one server, if there are any. A copy is its server's host and its name.
-pub(crate) fn colocated<'a>(volume: &str, groups: impl Iterator<Item = Vec<(&'a str, String)>>) -> Option<String> {
+pub fn colocated<'a>(volume: &str, groups: impl Iterator<Item = Vec<(&'a str, String)>>) -> Option<String> {
     let mut shared = groups.filter_map(|mut copies| {
         copies.sort();
         let together = copies.chunk_by(|a, b| a.0 == b.0).find(|copies| copies.len() > 1)?;

@@ -1,22 +1,22 @@
 //! The management protocol: JSON questions and answers over one connection each (FORMAT.md, "management").
 
-use crate::migrate::agent_call::{AgentCall, attach};
-use crate::node::keys::Handover;
-use crate::node::platform::Network;
-use crate::records::{NodeRecord, VolumeRecord};
+use crate::agent_call::{AgentCall, attach};
+use crate::records::{AuthorityRecord, NodeRecord, VolumeRecord};
 use crate::speaker::{self, Speaker};
 use brickraft_brick::replica::{AdminRequest, BrickId, Conflict, GroupInfo};
-use brickraft_driver::task::Elapsed;
+use brickraft_driver::LocalFuture;
+use brickraft_driver::task::{self, Elapsed};
 use brickraft_engine::types::NodeId;
 use brickraft_net::frame::{HEAD_BYTES_MAX, Preface, encode};
+use brickraft_net::identity::Pool;
 use brickraft_net::server::greet_back;
-use brickraft_net::stream::Stream;
 use brickraft_volume::rebalance::Rebalance;
 pub use brickraft_volume::record::VolumeView;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::fmt;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -70,7 +70,7 @@ pub enum Ask {
     },
     /// For `migrate gluster` and `volume create ... adopt`.
     Migration {
-        step: crate::migrate::record::Step,
+        step: crate::migration::Step,
     },
     /// A call of a brick's agent, whose answer is not JSON alone.
     MigrationAgent {
@@ -264,7 +264,7 @@ pub enum Ask {
     BrickLeave {
         brick: BrickId,
     },
-    /// What does this directory say about itself? Answered by [`crate::recovery::Examined`].
+    /// What does this directory say about itself? Answered by `Examined`.
     BrickExamine {
         path: String,
     },
@@ -332,6 +332,30 @@ pub struct JoinRequest {
     pub client_urls: Vec<String>,
     /// The members so far and their peer URLs. No map: inside a tagged enum serde reads no map with numbers for keys.
     pub members: Vec<(NodeId, Vec<String>)>,
+}
+
+/// What another server must know to be one of the cluster's.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Handover {
+    /// The cluster.
+    pub cluster_id: u64,
+    /// The id that the server has there, or gets.
+    pub member_id: NodeId,
+    /// What opens the authority's key.
+    pub sealing_key: Secret,
+    /// The authority.
+    pub authority: AuthorityRecord,
+}
+
+/// A text that is never shown.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
 }
 
 /// The answer to [`Ask::Whoami`].
@@ -487,7 +511,8 @@ pub struct ClientStatus {
 
 impl ClientStatus {
     /// What another server knows of the same mount.
-    pub(crate) fn add(&mut self, other: &Self) {
+    #[doc(hidden)]
+    pub fn add(&mut self, other: &Self) {
         self.since = self.since.max(other.since);
         self.read += other.read;
         self.written += other.written;
@@ -585,9 +610,11 @@ fn unreachable(address: &str) -> impl Fn(std::io::Error) -> AskError + '_ {
 }
 
 /// The end of the refusal of a request that a server does not know.
-pub(crate) const UNKNOWN_REQUEST: &str = "runs an older release that does not support this command; upgrade it";
+#[doc(hidden)]
+pub const UNKNOWN_REQUEST: &str = "runs an older release that does not support this command; upgrade it";
 
-pub(crate) fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
+#[doc(hidden)]
+pub fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
     let result: Result<Result<T, String>, _> = serde_json::from_slice(answer);
     result.map_err(|e| AskError::Unreachable { address: address.into(), what: format!("invalid response: {e}") })?.map_err(|why| {
         match why.contains("unknown variant `") {
@@ -631,7 +658,8 @@ fn encode_ask(ask: &Ask) -> Result<Vec<u8>, String> {
 }
 
 /// Refuses a message that no frame can hold. A request grows when it is forwarded, and an answer may quote its request.
-pub(crate) fn within_frame(what: &str, message: Vec<u8>) -> Result<Vec<u8>, String> {
+#[doc(hidden)]
+pub fn within_frame(what: &str, message: Vec<u8>) -> Result<Vec<u8>, String> {
     match message.len() {
         ..=HEAD_BYTES_MAX => Ok(message),
         bytes => Err(format!("the {what} has {bytes} bytes, and the limit is {HEAD_BYTES_MAX}; ask for less at a time")),
@@ -643,36 +671,26 @@ pub(crate) fn within_frame(what: &str, message: Vec<u8>) -> Result<Vec<u8>, Stri
 /// # Errors
 /// The server's refusal, or that it cannot be reached.
 pub async fn ask_async<T: DeserializeOwned>(address: &str, ask: &Ask, timeout: Duration) -> Result<T, AskError> {
-    let answer = brickraft_driver::task::timeout(timeout, async { exchange(speaker::connect(address, ask).await?, ask).await }).await;
-    decode(address, &interpret(address, answer)?)
+    decode(address, &answer_within(address, timeout, exchange(speaker::current(), address, ask)).await?)
 }
 
-/// Asks from a task, over `network`.
-pub(crate) async fn ask_over<T: DeserializeOwned>(
-    network: &dyn Network,
-    address: &str,
-    ask: &Ask,
-    timeout: Duration,
-) -> Result<T, AskError> {
-    decode(address, &call_over(network, address, ask, timeout).await?)
+/// Sends `ask` on a new connection, as the server that `pool` belongs to, and reads the answer.
+#[doc(hidden)]
+pub fn exchange<'a>(pool: Option<Pool>, address: &'a str, ask: &'a Ask) -> LocalFuture<'a, std::io::Result<Bytes>> {
+    Box::pin(async move {
+        let mut stream = speaker::connect_as(pool.as_ref(), address, ask).await?;
+        stream.write_all(&Preface::Management.bytes()).await?;
+        stream.write_all(&encode(0, &[], 0)).await?;
+        stream.write_all(&encode(1, &encode_ask(ask).map_err(std::io::Error::other)?, 0)).await?;
+        stream.flush().await?;
+        Ok(greet_back(stream).await?.head)
+    })
 }
 
-/// The same without decoding the answer.
-pub(crate) async fn call_over(network: &dyn Network, address: &str, ask: &Ask, timeout: Duration) -> Result<Bytes, AskError> {
-    interpret(address, brickraft_driver::task::timeout(timeout, network.ask(address, ask)).await)
-}
-
-/// Sends `ask` on a new connection, and reads the answer.
-pub(crate) async fn exchange(mut stream: Stream, ask: &Ask) -> std::io::Result<Bytes> {
-    stream.write_all(&Preface::Management.bytes()).await?;
-    stream.write_all(&encode(0, &[], 0)).await?;
-    stream.write_all(&encode(1, &encode_ask(ask).map_err(std::io::Error::other)?, 0)).await?;
-    stream.flush().await?;
-    Ok(greet_back(stream).await?.head)
-}
-
-fn interpret(address: &str, answer: Result<std::io::Result<Bytes>, Elapsed>) -> Result<Bytes, AskError> {
-    match answer {
+/// Waits for the answer of the server at `address`.
+#[doc(hidden)]
+pub async fn answer_within(address: &str, timeout: Duration, answer: LocalFuture<'_, std::io::Result<Bytes>>) -> Result<Bytes, AskError> {
+    match task::timeout(timeout, answer).await {
         Ok(Ok(answer)) => Ok(answer),
         // With TLS 1.3, a rejected client certificate shows only at the first read.
         Ok(Err(e)) => Err(unreachable(address)(brickraft_net::identity::explain(e))),

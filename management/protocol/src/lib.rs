@@ -1,0 +1,19 @@
+//! The cluster's [`records`], the management [`protocol`] with its answers, and the clients that speak it.
+//!
+//! `brickraft_management` re-exports these modules. Hidden items exist for that crate only, and may change.
+//! The codecs of requests and records are behind non-generic functions, so that they are compiled here, once.
+
+pub mod address;
+pub mod agent_call;
+pub mod client;
+pub mod level;
+pub mod migration;
+pub mod profile;
+pub mod protocol;
+pub mod quota;
+pub mod records;
+pub mod recovery;
+#[doc(hidden)]
+pub mod request;
+pub mod speaker;
+pub mod survey;

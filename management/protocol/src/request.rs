@@ -1,0 +1,26 @@
+//! Decodes the requests that a server receives.
+
+use crate::agent_call::{AgentCall, detach};
+use crate::level::LevelRequest;
+use crate::protocol::Ask;
+
+/// A request of any kind.
+pub enum Request {
+    Ask(Ask),
+    Agent(AgentCall),
+    Level(LevelRequest),
+}
+
+impl Request {
+    /// The error is the text of the refusal.
+    pub fn decode(message: &[u8]) -> Result<Self, String> {
+        let (json, attachment) = detach(message);
+        match serde_json::from_slice(json) {
+            Ok(Ask::MigrationAgent { call }) => Ok(Self::Agent(AgentCall { request: attachment.to_vec().into(), ..call })),
+            Ok(ask) => Ok(Self::Ask(ask)),
+            Err(e) => serde_json::from_slice(json)
+                .map(Self::Level)
+                .map_err(|_| format!("invalid request (is it from another version of brickraft?): {e}")),
+        }
+    }
+}
