@@ -14,7 +14,9 @@
 //! It knows neither FUSE nor the command line.
 
 pub mod export;
+mod files;
 pub mod migrate;
+mod names;
 pub mod node;
 pub mod recovery;
 

@@ -82,7 +82,7 @@ impl fmt::Display for BrickRecord {
     }
 }
 
-/// The cluster's own authority, by which its servers and credentials prove who they are (`node/authority.rs`).
+/// The cluster's own authority, by which its servers and credentials prove who they are (`node/security/authority.rs`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityRecord {
     /// Counts the authorities that there have been.

@@ -3,7 +3,7 @@
 //! `.brickraft/group` is there only on bricks of volumes with several replica groups. It is written when the brick starts.
 
 use crate::records::{BrickRecord, ClusterView};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use brickraft_vocabulary::fop::Gfid;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -40,12 +40,7 @@ impl Share {
 
     /// `None`: the brick holds all of its volume.
     pub(crate) fn read(brick: &Path) -> Result<Option<Self>> {
-        let file = file(brick);
-        match std::fs::read(&file) {
-            Ok(text) => serde_json::from_slice(&text).with_context(|| format!("{}: it cannot be read", file.display())).map(Some),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(e).with_context(|| file.display().to_string()),
-        }
+        crate::files::read_json(&file(brick), "cannot be read")
     }
 
     /// Writes it down, unless it stands there already.
@@ -53,6 +48,6 @@ impl Share {
         if matches!(Self::read(brick), Ok(Some(known)) if known == *self) {
             return Ok(());
         }
-        crate::node::data_dir::replace_file(&file(brick), &serde_json::to_vec_pretty(self)?, 0o600)
+        crate::files::replace_file(&file(brick), &serde_json::to_vec_pretty(self)?, 0o600)
     }
 }

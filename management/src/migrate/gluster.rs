@@ -1,6 +1,6 @@
 //! Reads a volume's definition from glusterd's directory: `vols/NAME/info`, and a file for each brick. Their lines are `KEY=VALUE`.
 
-use crate::node::admin::check_brick_path;
+use crate::names::check_brick_path;
 use anyhow::{Context, Result, ensure};
 use brickraft_migrate::{Brick, Role};
 use brickraft_vocabulary::fop::Gfid;

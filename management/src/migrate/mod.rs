@@ -1,4 +1,4 @@
-//! Takes over other systems' data (docs/migration.md). All of this runs in the command's process; `node/migration.rs` is the servers' part.
+//! Takes over other systems' data (docs/migration.md). All of it runs in the command's process, except `node/commands/migration.rs`.
 
 pub mod etcd;
 mod gluster;

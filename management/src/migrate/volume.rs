@@ -5,7 +5,7 @@ use super::agent_call::{AgentCall, Route};
 use super::gluster::Definition;
 use super::record::{MigrationRecord, Phase, Step};
 use super::{Progress, estimated_seconds};
-use crate::node::volumes::{check_name, split_brick};
+use crate::names::{check_name, split_brick};
 use crate::protocol::{Ask, ClientStatus, VolumeStatusReport};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_migrate::{Brick, Format, Job, Migration, Plan, Poll, Report, Role};

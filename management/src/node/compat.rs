@@ -5,7 +5,7 @@ pub use super::local::on_root_file_system;
 
 use super::bricks::{self, Brick};
 use super::cluster::Cluster;
-use super::disk_calls::DiskCalls;
+use super::context::DiskCalls;
 use super::local::{Homes, LocalDisks, Tcp};
 use super::{ServerConfig, keeper};
 use crate::records::ClusterView;
@@ -27,9 +27,9 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// Starts the bricks in the server's data directory, renews its lease, and fails groups over while it leads. Runs until it is dropped.
-pub async fn run(config: ServerConfig, node: NodeId, cluster: Cluster, bricks: Rc<Bricks>) {
+pub async fn run(config: ServerConfig, node: NodeId, _cluster: Cluster, bricks: Rc<Bricks>) {
     let running = bricks.start_in(&config.data_dir).clone();
-    keeper::run(config, node, cluster, running).await;
+    keeper::run(config, node, running).await;
 }
 
 /// The bricks of one server. Each runs on a thread of its own, so it opens, and handles an event, shortly after the call that asks for it.

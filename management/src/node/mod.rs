@@ -1,10 +1,12 @@
 //! One server's part in the management of its cluster.
 //!
+//! Each part imports only those before it: `context`, `security`, [`bricks`], `controllers`, `commands`, [`admin`], [`figures`].
+//!
 //! # How a server joins
 //!
 //! - **`peer probe HOST`**: the prober asks HOST who it is (`Ask::Whoami`), adds a learner with a fresh id to the
 //!   membership, tells HOST (`Ask::Join`), and promotes it once it has caught up, unless there are enough voters
-//!   (`voters.rs`). HOST must be a lone server that holds
+//!   (`controllers/voters.rs`). HOST must be a lone server that holds
 //!   nothing. It writes `join.json`, and starts the process anew (exec) as that member. A lone server does not know its own
 //!   address until the first probe shows it. The learner is added without an address, which the members learn once HOST has
 //!   started anew.
@@ -16,7 +18,7 @@
 //! asks the question of etcd's recipe, and believes an answer only from who has applied at least what it has itself. It
 //! notes the removal, so that it does not start again.
 //!
-//! Greetings and that answer also say whether the member is `etcd` or `brickraft server` (`Kind` in `net/src/peers.rs`).
+//! Greetings and that answer also say whether the member is `etcd` or `brickraft server` (`Kind` in `net/transport/src/peers.rs`).
 //! The bricks' keeper and controller run in the server that leads, so the two kinds must not mix, and do not let each other
 //! in. One that has had no leader since its start ends when it hears that the others have one. So the odd one ends,
 //! whichever kind it is, and never one of those that work.
@@ -35,52 +37,24 @@
 //! Management (`protocol.rs`) is JSON over the frames that all our protocols use: one question, one answer. The
 //! command line, mounts and servers use it.
 
-pub mod access;
 pub mod admin;
-mod authority;
 pub mod bricks;
-mod clients;
-pub mod cluster;
-mod colocation;
+mod commands;
 pub mod compat;
-pub mod config;
-pub mod connections;
-pub mod data_dir;
-mod detail;
-mod disk_calls;
-mod failover;
+mod context;
+mod controllers;
 pub mod figures;
-mod groups;
-mod health;
-pub mod join;
-pub mod keeper;
-pub mod keys;
-mod levels;
 pub mod local;
-pub mod lookup;
-mod maintenance;
-mod migration;
-mod mover;
-mod names;
-mod options;
-mod peers;
-pub mod platform;
-mod primaries;
-mod profile;
-mod projects;
-mod recover;
-pub mod redact;
-mod replace;
 pub mod restore;
-mod secure;
-mod sessions;
-mod store_access;
-mod successor;
-pub mod survey;
-pub mod tls;
-pub mod url;
-mod usage;
-pub(crate) mod volumes;
-mod voters;
+mod security;
 
+pub use commands::survey;
 pub use config::ServerConfig;
+pub use context::{cluster, config, data_dir, join, lookup, platform, tls, url};
+pub use controllers::keeper;
+pub use security::{access, keys, redact};
+
+/// What [`Admin::accept`](admin::Admin::accept) takes.
+pub mod connections {
+    pub use super::bricks::connections::Adopt;
+}

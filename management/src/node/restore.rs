@@ -1,10 +1,9 @@
 //! `snapshot restore`: the data directory of a new cluster's member, out of a backup.
 
-use super::cluster::{all_records, build};
-use super::data_dir::{free_name, make_private};
-use super::join;
+use super::context::{all_records, build, join, sorted};
+use crate::files::{free_name, make_private};
 use crate::records::ClusterView;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use brickraft_engine::io::disk::DiskIo;
 use brickraft_engine::kv::types::Keyspace;
 use brickraft_engine::kv::{BackupReader, Refound, Store};
@@ -135,12 +134,6 @@ fn check_empty(dir: &Path) -> Result<bool> {
     Ok(true)
 }
 
-fn sorted(urls: &[String]) -> Vec<&str> {
-    let mut urls: Vec<&str> = urls.iter().map(|u| u.trim_end_matches('/')).collect();
-    urls.sort_unstable();
-    urls
-}
-
 fn founders(plan: &Restore<'_>, old: &Membership, old_cluster: u64) -> Membership {
     let mut founders = Membership::default();
     for m in plan.members {
@@ -160,9 +153,9 @@ fn make(
     founders: &Membership,
     identify: &dyn Fn(u32) -> Identity,
 ) -> Result<(Identity, ClusterView)> {
-    let log = member.join(super::join::LOG);
+    let log = member.join(join::LOG);
     make_private(&log).with_context(|| format!("create {}", log.display()))?;
-    let store = Store::open(&member.join(super::join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
+    let store = Store::open(&member.join(join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
     let identity = identify(fill(&store, member)?);
     let (all, _) = store.range(Keyspace::System, &all_records()).map_err(|e| anyhow!("{e}"))?;
     let io = DiskIo::open(&log).with_context(|| format!("open the log's directory {}", log.display()))?;

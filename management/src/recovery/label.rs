@@ -47,7 +47,7 @@ impl Label {
         if Self::read(brick).is_some_and(|stored| Self { written: self.written, ..stored } == *self) {
             return Ok(());
         }
-        crate::node::data_dir::replace_file(&file(brick), &serde_json::to_vec(&Self { written: now, ..self.clone() })?, 0o600)
+        crate::files::replace_file(&file(brick), &serde_json::to_vec(&Self { written: now, ..self.clone() })?, 0o600)
     }
 
     /// The group that lists a brick.

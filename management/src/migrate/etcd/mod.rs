@@ -6,8 +6,8 @@ mod members;
 mod wal;
 
 use super::{Progress, estimated_seconds};
+use crate::files::replace_file;
 use crate::node::config::DEFAULT_TOKEN;
-use crate::node::data_dir::replace_file;
 use crate::node::join::member_dir;
 use crate::node::restore::{Restore, check, create_member};
 use anyhow::{Context, Result, anyhow, ensure};

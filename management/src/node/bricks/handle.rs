@@ -1,7 +1,7 @@
 //! One brick as the management thread sees it. Nothing here waits for a brick that hangs.
 
+use super::meter::Meter;
 use super::threads::BrickThread;
-use crate::node::figures::Meter;
 use crate::recovery::Examined;
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::LocalFuture;

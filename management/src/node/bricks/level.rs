@@ -3,8 +3,8 @@
 //! The record is ahead after an upgrade. The brick is ahead after a restore of the store, and if it has striped files of 0.3.0,
 //! which recorded no level.
 
+use super::environment::{Environment, Raise};
 use super::handle::Shared;
-use super::worker::Environment;
 use crate::records::{BrickRecord, VolumeRecord};
 use anyhow::Result;
 use brickraft_brick::store::BrickMeta;
@@ -14,12 +14,6 @@ use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// Asks the management thread to raise a volume's record.
-pub(super) struct Raise {
-    pub volume_id: String,
-    pub level: FormatLevel,
-}
 
 /// Runs on the brick's thread.
 pub(super) struct LevelKeeper {
@@ -51,7 +45,7 @@ impl LevelKeeper {
     pub fn report_if_ahead(&self, volume: &VolumeRecord) -> bool {
         let level = self.shared.format_level();
         if level > volume.recorded_level().unwrap_or(FormatLevel::V1) {
-            // If the queue is full or the commit fails, the worker's next round asks again.
+            // If the queue is full or the commit fails, the runner's next round asks again.
             let _ = self.env.raises.try_send(Raise { volume_id: volume.id.clone(), level });
         }
         level > volume.mount_level()

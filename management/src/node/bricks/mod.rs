@@ -5,28 +5,36 @@
 //! |---|---|---|
 //! | `mod.rs`, `threads.rs` | the management thread | start and end a thread for each brick that the records place here |
 //! | `handle.rs` | the management thread | reaches one brick, and reads what it has published |
+//! | `service.rs`, `connections.rs` | the management thread | answer requests about bricks, and hand connections to them |
 //! | `watchdog.rs` | the management thread | takes a brick out of its group when it hangs or has failed |
-//! | `worker.rs`, `scrub.rs` | the brick's thread | open the brick, link it to its group, and scrub it |
+//! | `runner.rs`, `scrub.rs` | the brick's thread | open the brick, link it to its group, and scrub it |
 //! | `level.rs` | the brick's thread | keeps the brick's format level and the record's equal |
 
+pub(super) mod connections;
+mod environment;
+pub(super) mod failover;
 mod handle;
 mod level;
+pub(super) mod meter;
+mod profile;
+mod runner;
 mod scrub;
+pub(super) mod service;
 mod threads;
 mod watchdog;
-mod worker;
 
 pub(super) use handle::Brick;
 
-use super::cluster::Cluster;
-use super::disk_calls::DiskCalls;
-use super::platform::Network;
+use super::context::{Cluster, DiskCalls, Network, Progress, Worker};
+use crate::protocol::RunningBrick;
 use crate::records::{BrickRecord, ClusterView};
+use anyhow::Result;
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::types::{NodeId, Time};
 use brickraft_net::identity::Pool;
-use brickraft_server::FlowControl;
+use brickraft_server::{BrickServer, FlowControl};
+use environment::{Environment, commit_proposals, commit_raises};
 use futures_util::future::join_all;
 use handle::{JOBS_MAX, Shared};
 use std::cell::{Cell, RefCell};
@@ -38,10 +46,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use threads::Threads;
 use tokio::sync::{mpsc, watch};
-use worker::{Environment, Proposal};
 
-/// How often a brick that got no thread is tried again.
-const RETRY: Duration = Duration::from_secs(5);
 /// How long a report waits for a brick's current status, before it uses the last one.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a stop waits for the bricks to leave their groups and close.
@@ -91,20 +96,8 @@ impl Bricks {
             lease: Cell::new(Time(0)),
             is_stopping: Cell::new(false),
         });
-        task::spawn(this.clone().follow());
+        task::spawn(Reconciler { bricks: this.clone(), before: Arc::default() }.run_watching(Some(this.cluster.changes())));
         this
-    }
-
-    async fn follow(self: Rc<Self>) {
-        let (mut changes, mut before) = (self.cluster.changes(), Arc::default());
-        while !self.is_stopping.get() {
-            let view = changes.borrow_and_update().clone();
-            self.reconcile(&view, &before);
-            before = view;
-            if let Ok(Err(_)) = task::timeout(RETRY, changes.changed()).await {
-                return;
-            }
-        }
     }
 
     fn reconcile(self: &Rc<Self>, view: &ClusterView, before: &ClusterView) {
@@ -138,7 +131,7 @@ impl Bricks {
         let brick = Rc::new(Brick { id: record.id, shared: Arc::<Shared>::default(), jobs, stalled: watch::Sender::default(), thread });
         self.share_lease(&brick, view);
         let (env, id, shared) = (self.env.clone(), brick.id, brick.shared.clone());
-        brick.thread.spawn(move || Box::pin(worker::run(env, id, shared, quiet_since, queue)));
+        brick.thread.spawn(move || Box::pin(runner::run(env, id, shared, quiet_since, queue)));
         Ok(brick)
     }
 
@@ -174,6 +167,35 @@ impl Bricks {
         let _ = task::timeout(REFRESH_TIMEOUT, join_all(responsive.map(|brick| brick.refresh()))).await;
     }
 
+    /// The answer to [`Ask::BrickStatus`]: the bricks that should run. `port` is the server's.
+    pub(super) async fn report(&self, port: u16) -> Vec<RunningBrick> {
+        self.refresh().await;
+        let report = |brick: &Brick| {
+            let (status, error) = brick.status()?.map_or_else(|why| (None, Some(why)), |status| (Some(status), None));
+            let heals = status.iter().flat_map(|status| &status.info.heals);
+            Some(RunningBrick {
+                id: brick.id,
+                incarnation: status.as_ref().map_or(0, |status| status.incarnation),
+                error,
+                pid: std::process::id(),
+                port,
+                entries: heals.filter(|heal| heal.entries > 0).map(|heal| (heal.brick, heal.entries)).collect(),
+                conflict: status.as_ref().and_then(|status| status.conflict),
+                stalled_ms: u64::try_from(brick.stalled().as_millis()).unwrap_or(u64::MAX),
+            })
+        };
+        self.all().iter().filter_map(|brick| report(brick)).collect()
+    }
+
+    /// Runs `work` on a brick's thread; `None` if the brick is not open here, or hangs.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        id: BrickId,
+        work: impl AsyncFnOnce(Rc<BrickServer>) -> T + Send + 'static,
+    ) -> Option<T> {
+        self.get(id)?.run(work).await
+    }
+
     /// `HOST:/DIR`, for the log.
     pub(super) fn name(&self, id: BrickId) -> String {
         self.view().bricks.get(&id).map_or_else(|| format!("{id:016x}"), ToString::to_string)
@@ -203,8 +225,8 @@ impl Bricks {
         self.cluster.view()
     }
 
-    pub(super) fn network(&self) -> &dyn Network {
-        &*self.env.network
+    pub(super) fn disks(&self) -> &DiskCalls {
+        &self.env.disks
     }
 
     pub(super) fn flow_control(&self) -> &Arc<FlowControl> {
@@ -212,20 +234,22 @@ impl Bricks {
     }
 }
 
-async fn commit_proposals(cluster: Cluster, mut proposed: mpsc::Receiver<Proposal>) {
-    while let Some(Proposal { group, config, outcome }) = proposed.recv().await {
-        let cluster = cluster.clone();
-        task::spawn(async move { outcome.send(cluster.commit_config(&group, &config).await) });
-    }
+/// Starts and removes bricks as the records change.
+struct Reconciler {
+    bricks: Rc<Bricks>,
+    before: Arc<ClusterView>,
 }
 
-async fn commit_raises(cluster: Cluster, mut requested: mpsc::Receiver<level::Raise>) {
-    while let Some(level::Raise { volume_id, level }) = requested.recv().await {
-        if cluster.view().volumes.values().any(|volume| volume.id == volume_id && volume.recorded_level() < Some(level)) {
-            match super::levels::commit_level(&cluster, &volume_id, level).await {
-                Ok(()) => tracing::info!(volume_id, %level, "recorded the format level that the volume's bricks have"),
-                Err(e) => tracing::warn!(volume_id, %level, "cannot record the format level of the volume's bricks: {e:#}"),
-            }
+impl Worker for Reconciler {
+    /// How often a brick that got no thread is tried again.
+    const INTERVAL: Duration = Duration::from_secs(5);
+
+    async fn work(&mut self) -> Result<Progress> {
+        if self.bricks.is_stopping() {
+            return Ok(Progress::Done);
         }
+        let before = std::mem::replace(&mut self.before, self.bricks.view());
+        self.bricks.reconcile(&self.before, &before);
+        Ok(Progress::Idle)
     }
 }

@@ -1,20 +1,19 @@
 //! Reads a brick's files again in the background, so that bit rot is found while there is another copy. The brick decides what is read
 //! and what a checksum means (`fs/brick/src/heal/scrub/patrol.rs`).
 
+use super::environment::Environment;
 use super::handle::Shared;
-use super::worker::Environment;
-use crate::node::admin::PEER_ANSWER;
-use crate::node::platform::ask_over;
+use crate::node::context::{PEER_ANSWER, Progress, Worker, ask_over};
 use crate::protocol::Ask;
 use crate::records::ClusterView;
+use anyhow::Result;
 use brickraft_brick::heal::scrub::{Hasher, Next, Pace, Reading};
 use brickraft_brick::replica::{AdminRequest, BrickId};
-use brickraft_driver::task::sleep;
 use brickraft_server::BrickServer;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use serde_json::Value;
 use std::rc::Rc;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Finding and opening the next file costs about as much as reading this many bytes.
@@ -24,9 +23,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The shortest pause, so that the brick's thread has time for mounts.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// The thread that reads files for all bricks of a server. It starts with the first file.
-pub(super) type SharedHasher = Arc<OnceLock<std::io::Result<Hasher>>>;
-
 /// The schedule of the brick's volume, and its rate in bytes per second; `None` if scrubbing is off.
 fn pace(view: &ClusterView, id: BrickId) -> Option<(Pace, u64)> {
     let scrub = view.volumes.get(&view.bricks.get(&id)?.volume)?.options().scrub()?;
@@ -34,23 +30,30 @@ fn pace(view: &ClusterView, id: BrickId) -> Option<(Pace, u64)> {
 }
 
 /// Scrubs a brick for as long as it is open.
-pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, server: Rc<BrickServer>) {
-    loop {
-        let Some((pace, rate)) = pace(&env.view(), id) else {
-            sleep(PAUSE_MAX).await;
-            continue;
-        };
+pub(super) struct Scrubber {
+    pub env: Environment,
+    pub id: BrickId,
+    pub shared: Arc<Shared>,
+    pub server: Rc<BrickServer>,
+}
+
+impl Worker for Scrubber {
+    const INTERVAL: Duration = PAUSE_MAX;
+
+    async fn work(&mut self) -> Result<Progress> {
+        let Self { env, id, shared, server } = self;
+        let Some((pace, rate)) = pace(&env.view(), *id) else { return Ok(Progress::Idle) };
         let job = match server.with_core(|core, now, wall| (core.next_to_read(now, wall, pace), now)) {
-            None => return,
+            None => return Ok(Progress::Done),
             Some((Next::File(job), _)) => job,
-            Some((Next::At(at), now)) => {
-                sleep(at.since(now).clamp(PAUSE_MIN, PAUSE_MAX)).await;
-                continue;
-            }
+            Some((Next::At(at), now)) => return Ok(Progress::Throttled(at.since(now).clamp(PAUSE_MIN, PAUSE_MAX))),
         };
-        let Some(file) = server.with_core(|core, _, _| core.files().file_to_scrub(job.gfid)).flatten() else { return };
+        let Some(file) = server.with_core(|core, _, _| core.files().file_to_scrub(job.gfid)).flatten() else { return Ok(Progress::Done) };
         let read = match (file, env.hasher.get_or_init(Hasher::start)) {
-            (_, Err(e)) => return tracing::error!(%e, "cannot start the scrubber thread; file contents will not be verified"),
+            (_, Err(e)) => {
+                tracing::error!(%e, "cannot start the scrubber thread; file contents will not be verified");
+                return Ok(Progress::Done);
+            }
             (Err(e), _) => Err(e),
             // Only an error of the disk counts against the file.
             (Ok(file), Ok(hasher)) => {
@@ -61,9 +64,9 @@ pub(super) async fn run(env: Environment, id: BrickId, shared: Arc<Shared>, serv
             meter.counts.scrub_bytes += bytes;
         }
         if server.with_core(|core, now, _| core.was_read(now, &job, read)) == Some(true) {
-            report_damage(&env, id, job.gfid).await;
+            report_damage(env, *id, job.gfid).await;
         }
-        sleep(Duration::from_secs_f64(FILE_BYTES as f64 / rate as f64)).await;
+        Ok(Progress::Throttled(Duration::from_secs_f64(FILE_BYTES as f64 / rate as f64)))
     }
 }
 

@@ -5,8 +5,8 @@
 //! the thread is idle.
 
 use super::Bricks;
+use super::failover::{any_can_serve, shrink};
 use super::handle::{Brick, HUNG, State};
-use crate::node::failover::{any_can_serve, shrink};
 use crate::records::group_key;
 use brickraft_brick::replica::{ConfigProposal, GroupConfig};
 use brickraft_driver::task;

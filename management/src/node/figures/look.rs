@@ -3,15 +3,17 @@
 //! Each thing is told by one server alone, so that sums over all of them are right: of a brick that is its own server, of a group, and of
 //! the volume as a whole, the one with the (first) group's primary.
 
-use super::counts::Counts;
 use super::disks::{Disks, Room};
 use super::hosts::{Host, Hosts, Passed};
 use crate::node::admin::Admin;
 use crate::node::bricks::Bricks;
+use crate::node::bricks::meter::counts::Counts;
+use crate::node::security::is_secure;
 use crate::records::{BrickRecord, ClusterView, VolumeStatus};
 use brickraft_brick::replica::{BrickId, GroupInfo};
+use brickraft_driver::LocalFuture;
 use brickraft_engine::types::NodeId;
-use brickraft_volume::rebalance::{Rebalance, RebalanceState};
+use brickraft_volume::rebalance::Rebalance;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -35,29 +37,17 @@ pub(super) struct Look {
     pub(super) groups: BTreeMap<(String, usize), u64>,
     /// How many of them are in sync, of those whose primary is here.
     pub(super) in_sync: BTreeMap<(String, usize), u64>,
-    pub(super) moves: Vec<Move>,
+    /// The last rebalance of each volume.
+    pub(super) moves: Vec<(String, Rebalance)>,
     pub(super) quotas: Vec<crate::quota::NearLimit>,
     /// Volume, host and session.
     pub(super) mounts: BTreeSet<(String, IpAddr, u64)>,
     pub(super) passed: BTreeMap<Host, Passed>,
 }
 
-/// A brick.
-pub(super) struct Name {
-    pub(super) volume: String,
-    /// `HOST:/DIR`.
-    pub(super) brick: String,
-}
-
-impl Name {
-    fn of(record: &BrickRecord) -> Self {
-        Self { volume: record.volume.clone(), brick: record.to_string() }
-    }
-}
-
 /// A brick of this server.
 pub(super) struct Own {
-    pub(super) name: Name,
+    pub(super) record: BrickRecord,
     /// `None`: it does not run, though it should.
     pub(super) running: Option<Running>,
 }
@@ -72,24 +62,17 @@ pub(super) struct Running {
 
 /// A brick of a group whose primary is here: nobody else knows this.
 pub(super) struct Member {
-    pub(super) name: Name,
+    pub(super) record: BrickRecord,
     pub(super) in_sync: bool,
     /// Objects that are to be healed.
     pub(super) entries: u64,
 }
 
-/// How far the last rebalance of a volume is.
-pub(super) struct Move {
-    pub(super) volume: String,
-    pub(super) is_running: bool,
-    pub(super) rebalance: Rebalance,
-}
-
 fn look(admin: &Admin, disks: &Disks) -> Look {
-    let (bricks, view, mut look) = (&admin.bricks, admin.cluster.view(), Look::default());
-    look.quotas = admin.near_limits();
+    let (bricks, view, mut look) = (&admin.bricks, admin.cluster().view(), Look::default());
+    look.quotas = admin.ledgers.near_limits(&admin.cx);
     // The metrics are public.
-    if crate::node::access::is_secure(&view, &admin.keys) {
+    if is_secure(&view, admin.keys()) {
         look.quotas.iter_mut().flat_map(|near| &mut near.fullest).for_each(|quota| quota.path = format!("{:016x}", quota.id));
     }
     // Every server reports every group, so that an alert can fire for a group whose own servers are all down.
@@ -107,7 +90,7 @@ fn look(admin: &Admin, disks: &Disks) -> Look {
                 counts: brick.with_meter(|meter| Box::new(meter.counts.clone()))?,
             })
         });
-        look.own.push(Own { name: Name::of(record), running });
+        look.own.push(Own { record: record.clone(), running });
         if let Some(info) = status.ok().map(|status| status.info).filter(|info| info.role == "primary") {
             look_as_primary(&mut look, &view, record, &info);
         }
@@ -120,15 +103,12 @@ fn look_as_primary(look: &mut Look, view: &ClusterView, own: &BrickRecord, info:
     let entries = |brick: BrickId| info.heals.iter().filter(|h| h.brick == brick).map(|h| h.entries).sum::<u64>();
     let members = info.config.members.iter().filter_map(|id| Some((id, view.bricks.get(id)?)));
     look.members.extend(members.map(|(id, record)| Member {
-        name: Name::of(record),
+        record: record.clone(),
         in_sync: info.config.in_sync.contains(id),
         entries: entries(*id),
     }));
     let Some(volume) = view.volumes.get(&own.volume).filter(|volume| volume.group_numbers().next() == Some(own.group)) else { return };
-    if let Some(rebalance) = &volume.rebalance {
-        let is_running = rebalance.state == RebalanceState::Running;
-        look.moves.push(Move { volume: own.volume.clone(), is_running, rebalance: rebalance.clone() });
-    }
+    look.moves.extend(volume.rebalance.clone().map(|rebalance| (own.volume.clone(), rebalance)));
 }
 
 /// By server, since `brickraft dev` has several in one process.
@@ -140,30 +120,36 @@ pub(super) fn looks() -> MutexGuard<'static, BTreeMap<NodeId, Look>> {
 
 /// Looks at a server's bricks for as long as it has any.
 pub async fn follow(admin: Weak<Admin>) {
-    let Some(node) = admin.upgrade().map(|admin| admin.node) else { return };
-    let (disks, mut hosts, mut skipped) = (Rc::<Disks>::default(), Hosts::default(), 0);
-    let mut looked_at_disks: Option<(Instant, usize)> = None;
-    while let Some(here) = admin.upgrade() {
-        here.bricks.refresh().await;
-        let mut found = look(&here, &disks);
-        if let Some(last) = looks().get_mut(&node).filter(|last| skipped < last.mounts.len() / MOUNTS_PER_LOOK) {
-            (found.mounts, found.passed) = (std::mem::take(&mut last.mounts), std::mem::take(&mut last.passed));
-            (*last, skipped) = (found, skipped + 1);
-        } else {
-            (found.mounts, skipped) = (here.clients.mounts(), 0);
-            found.passed = hosts.look(&found.mounts, |session| here.bricks.flow_control().account(session));
-            looks().insert(node, found);
+    publish(admin).await;
+}
+
+fn publish(admin: Weak<Admin>) -> LocalFuture<'static> {
+    Box::pin(async move {
+        let Some(node) = admin.upgrade().map(|admin| admin.cx.node) else { return };
+        let (disks, mut hosts, mut skipped) = (Rc::<Disks>::default(), Hosts::default(), 0);
+        let mut looked_at_disks: Option<(Instant, usize)> = None;
+        while let Some(here) = admin.upgrade() {
+            here.bricks.refresh().await;
+            let mut found = look(&here, &disks);
+            if let Some(last) = looks().get_mut(&node).filter(|last| skipped < last.mounts.len() / MOUNTS_PER_LOOK) {
+                (found.mounts, found.passed) = (std::mem::take(&mut last.mounts), std::mem::take(&mut last.passed));
+                (*last, skipped) = (found, skipped + 1);
+            } else {
+                (found.mounts, skipped) = (here.clients.mounts(), 0);
+                found.passed = hosts.look(&found.mounts, |session| here.bricks.flow_control().account(session));
+                looks().insert(node, found);
+            }
+            let running = paths(&here.bricks);
+            // A new brick's disk is looked at at once.
+            if looked_at_disks.is_none_or(|(at, count)| at.elapsed() >= LOOK_AT_DISKS || count != running.len()) {
+                looked_at_disks = Some((Instant::now(), running.len()));
+                disks.ask(running);
+            }
+            drop(here);
+            tokio::time::sleep(LOOK).await;
         }
-        let running = paths(&here.bricks);
-        // A new brick's disk is looked at at once.
-        if looked_at_disks.is_none_or(|(at, count)| at.elapsed() >= LOOK_AT_DISKS || count != running.len()) {
-            looked_at_disks = Some((Instant::now(), running.len()));
-            disks.ask(running);
-        }
-        drop(here);
-        tokio::time::sleep(LOOK).await;
-    }
-    looks().remove(&node);
+        looks().remove(&node);
+    })
 }
 
 /// Where the bricks lie that run.

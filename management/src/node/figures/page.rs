@@ -1,57 +1,31 @@
 //! `/metrics`: the bricks' part of it, in Prometheus' text format. docs/metrics.md is the table of it, and a test compares them.
 
-use super::counts::{Asker, KINDS, Times};
 use super::hosts::Passed;
-use super::kind::Kind;
-use super::look::{Look, Member, Move, Name, Own, Running, looks};
+use super::look::{Look, Member, Own, Running, looks};
+use crate::node::bricks::meter::counts::{Asker, KINDS, Times};
+use crate::node::bricks::meter::kind::Kind;
 use crate::quota::{Gauge, Resource};
+use crate::records::BrickRecord;
 use brickraft_engine::histogram::HistogramView;
 use brickraft_net::prometheus::{Labels, Page, labels};
 use brickraft_vocabulary::fop::Errno;
+use brickraft_volume::rebalance::{Rebalance, RebalanceState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Names of errors, as errno(3) has them.
-const ERRORS: [(Errno, &str); 32] = [
-    (Errno::EPERM, "EPERM"),
-    (Errno::ENOENT, "ENOENT"),
-    (Errno::EINTR, "EINTR"),
-    (Errno::EIO, "EIO"),
-    (Errno::ENXIO, "ENXIO"),
-    (Errno::E2BIG, "E2BIG"),
-    (Errno::EBADF, "EBADF"),
-    (Errno::EAGAIN, "EAGAIN"),
-    (Errno::EACCES, "EACCES"),
-    (Errno::EBUSY, "EBUSY"),
-    (Errno::EEXIST, "EEXIST"),
-    (Errno::EXDEV, "EXDEV"),
-    (Errno::ENOTDIR, "ENOTDIR"),
-    (Errno::EISDIR, "EISDIR"),
-    (Errno::EINVAL, "EINVAL"),
-    (Errno::ENFILE, "ENFILE"),
-    (Errno::EMFILE, "EMFILE"),
-    (Errno::ETXTBSY, "ETXTBSY"),
-    (Errno::EFBIG, "EFBIG"),
-    (Errno::ENOSPC, "ENOSPC"),
-    (Errno::EROFS, "EROFS"),
-    (Errno::EMLINK, "EMLINK"),
-    (Errno::ERANGE, "ERANGE"),
-    (Errno::ENAMETOOLONG, "ENAMETOOLONG"),
-    (Errno::ENOLCK, "ENOLCK"),
-    (Errno::ENOTEMPTY, "ENOTEMPTY"),
-    (Errno::ENODATA, "ENODATA"),
-    (Errno::EREMOTE, "EREMOTE"),
-    (Errno::EREMCHG, "EREMCHG"),
-    (Errno::EOPNOTSUPP, "EOPNOTSUPP"),
-    (Errno::ESTALE, "ESTALE"),
-    (Errno::EDQUOT, "EDQUOT"),
-];
-
+/// The name of an error in errno(3), or its number.
 fn error_name(errno: i32) -> String {
-    ERRORS.iter().find(|(e, _)| e.0 == errno).map_or_else(|| errno.to_string(), |(_, name)| (*name).to_owned())
+    macro_rules! name_among {
+        ($($name:ident)*) => { [$((Errno::$name.0, stringify!($name))),*].into_iter().find(|(number, _)| *number == errno) };
+    }
+    let found = name_among!(
+        EPERM ENOENT EINTR EIO ENXIO E2BIG EBADF EAGAIN EACCES EBUSY EEXIST EXDEV ENOTDIR EISDIR EINVAL ENFILE EMFILE ETXTBSY
+        EFBIG ENOSPC EROFS EMLINK ERANGE ENAMETOOLONG ENOLCK ENOTEMPTY ENODATA EREMOTE EREMCHG EOPNOTSUPP ESTALE EDQUOT
+    );
+    found.map_or_else(|| errno.to_string(), |(_, name)| name.to_owned())
 }
 
-fn brick(name: &Name) -> Labels {
-    labels(&[("volume", &name.volume), ("brick", &name.brick)])
+fn brick(record: &BrickRecord) -> Labels {
+    labels(&[("volume", &record.volume), ("brick", &record.to_string())])
 }
 
 fn with(brick: &Labels, more: &[(&'static str, &str)]) -> Labels {
@@ -76,17 +50,17 @@ pub fn page() -> String {
 }
 
 fn each<'a, V>(all: &[&'a Look], value: impl Fn(&'a Running) -> Option<V>) -> impl Iterator<Item = (Labels, V)> {
-    all.iter().flat_map(|look| &look.own).filter_map(move |own| Some((brick(&own.name), value(own.running.as_ref()?)?)))
+    all.iter().flat_map(|look| &look.own).filter_map(move |own| Some((brick(&own.record), value(own.running.as_ref()?)?)))
 }
 
 fn states(page: &mut Page, all: &[&Look]) {
     let own = || all.iter().flat_map(|look| &look.own);
-    let up = |own: &Own| (brick(&own.name), own.running.is_some());
+    let up = |own: &Own| (brick(&own.record), own.running.is_some());
     page.gauges("brickraft_brick_up", "Whether the brick is running (1) or not (0).", own().map(up));
-    let primary = |own: &Own| (brick(&own.name), own.running.as_ref().is_some_and(|r| r.is_primary));
+    let primary = |own: &Own| (brick(&own.record), own.running.as_ref().is_some_and(|r| r.is_primary));
     let help = "Whether the brick is the primary of its replica group (1) or not (0).";
     page.gauges("brickraft_brick_primary", help, own().map(primary));
-    let in_sync = |member: &Member| (brick(&member.name), member.in_sync);
+    let in_sync = |member: &Member| (brick(&member.record), member.in_sync);
     let help = "Whether the brick has every acknowledged change (1) or not (0). Reported by the primary's server.";
     page.gauges("brickraft_brick_in_sync", help, all.iter().flat_map(|look| &look.members).map(in_sync));
     let group = |((volume, group), count): (&(String, usize), &u64)| (labels(&[("volume", volume), ("group", &group.to_string())]), *count);
@@ -163,7 +137,7 @@ fn in_seconds(times: &Times) -> HistogramView {
 }
 
 fn heals(page: &mut Page, all: &[&Look]) {
-    let members = all.iter().flat_map(|look| &look.members).map(|member| (brick(&member.name), member.entries));
+    let members = all.iter().flat_map(|look| &look.members).map(|member| (brick(&member.record), member.entries));
     page.gauges("brickraft_heal_entries", "Entries waiting to be healed on the brick. Reported by the primary's server.", members);
     let spliced = each(all, |running| Some(running.counts.spliced_bytes));
     page.counters("brickraft_brick_spliced_bytes_total", "File data sent by zero-copy reads, in bytes.", spliced);
@@ -194,12 +168,12 @@ fn volumes(page: &mut Page, all: &[&Look]) {
     passed("brickraft_mount_sent_bytes_total", "Bytes sent to the mounts of a client host.", |passed| passed.sent);
     let leases = each(all, |running| Some(running.leases));
     page.gauges("brickraft_brick_leases", "Directory leases that the brick has granted to mounts.", leases);
-    let mut moves = |name, help, value: fn(&Move) -> u64| {
-        let each = all.iter().flat_map(|look| &look.moves).map(|m| (labels(&[("volume", &m.volume)]), value(m)));
+    let mut moves = |name, help, value: fn(&Rebalance) -> u64| {
+        let each = all.iter().flat_map(|look| &look.moves).map(|(volume, m)| (labels(&[("volume", volume)]), value(m)));
         page.gauges(name, help, each);
     };
-    moves("brickraft_rebalance_running", "Whether a rebalance is running (1) or not (0).", |m| m.is_running.into());
-    moves("brickraft_rebalance_moved_files", "Files moved by the current or last rebalance.", |m| m.rebalance.files);
-    moves("brickraft_rebalance_moved_bytes", "Bytes moved by the current or last rebalance.", |m| m.rebalance.bytes);
-    moves("brickraft_rebalance_left_buckets", "Buckets left to move, out of 65,536.", |m| m.rebalance.left);
+    moves("brickraft_rebalance_running", "Whether a rebalance is running (1) or not (0).", |m| (m.state == RebalanceState::Running).into());
+    moves("brickraft_rebalance_moved_files", "Files moved by the current or last rebalance.", |m| m.files);
+    moves("brickraft_rebalance_moved_bytes", "Bytes moved by the current or last rebalance.", |m| m.bytes);
+    moves("brickraft_rebalance_left_buckets", "Buckets left to move, out of 65,536.", |m| m.left);
 }

@@ -2,11 +2,11 @@
 
 use super::homes::Homes;
 use crate::export::Share;
-use crate::node::platform::Disks;
+use crate::node::context::{Disks, clock_s};
 use crate::protocol::{DiskDetail, Taken};
 use crate::records::{BrickRecord, ClusterView};
 use crate::recovery::{Examined, Label};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::BrickId;
 use brickraft_brick::store::{BrickMeta, BrickStore, DirStore, StoreError, file_system, has_data_disk, locate};
 use brickraft_engine::types::Time;
@@ -18,7 +18,7 @@ use rustix::fs::{Mode, OFlags};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 /// How long a brick that was told to stop may take to close; less than the time that other servers wait for an answer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -131,7 +131,7 @@ impl Disks for LocalDisks {
     }
 
     fn write_label(&self, dir: &Path, label: &Label) -> Result<()> {
-        label.write(dir, unix_seconds())
+        label.write(dir, clock_s())
     }
 
     fn write_share(&self, brick: &BrickRecord, view: &ClusterView) -> Result<()> {
@@ -185,10 +185,6 @@ impl Disks for LocalDisks {
     }
 }
 
-fn unix_seconds() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 /// Whether `path` is on the root file system although another disk could hold a brick. Then the path is a mistake, or the disk that
 /// belongs there is not mounted.
 #[must_use]
@@ -227,7 +223,7 @@ fn create_again(dir: &Path, meta: BrickMeta) -> Result<(), String> {
     let left: Vec<_> = entries.filter_map(Result::ok).filter(|entry| entry.file_name() != "lost+found").collect();
     if !left.is_empty() {
         let name = dir.file_name().unwrap_or_default().to_string_lossy();
-        let aside = dir.with_file_name(format!(".{name}.left-{}", unix_seconds()));
+        let aside = dir.with_file_name(format!(".{name}.left-{}", clock_s()));
         std::fs::create_dir(&aside).map_err(|e| format!("make {}: {e}", aside.display()))?;
         tracing::warn!(aside = %aside.display(), entries = left.len(), "what was left in the brick's directory is put aside");
         for entry in left {

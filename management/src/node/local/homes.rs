@@ -4,7 +4,7 @@
 //! in that directory it would be healed onto the wrong disk, and be hidden once the right one is back. So it starts anew only
 //! where it lay before.
 
-use crate::node::join::member_dir;
+use crate::node::context::member_dir;
 use brickraft_brick::replica::BrickId;
 use brickraft_brick::store::Place;
 use serde::{Deserialize, Serialize};

@@ -103,25 +103,13 @@ pub(super) fn spare(voters: usize, answering: usize, needed: usize, add: &str) -
     if answering > needed {
         return None;
     }
-    let probe = vec![Remedy::anywhere(add)];
-    Some(match voters {
-        1 => finding(
-            Severity::Note,
-            Kind::NoSpare,
-            "There is one server: while it is down, the store and all volumes are unavailable".into(),
-            probe,
-        ),
-        2 => finding(
-            Severity::Note,
-            Kind::NoSpare,
-            "A cluster of two servers stops when either is down; a third server prevents that, and needs no bricks".into(),
-            probe,
-        ),
-        _ => finding(
-            Severity::Degraded,
-            Kind::NoSpare,
-            format!("No other member may fail now: {answering} of {voters} are available, and {needed} are needed"),
-            Vec::new(),
-        ),
-    })
+    let note = |what: &str| Some(finding(Severity::Note, Kind::NoSpare, what.into(), vec![Remedy::anywhere(add)]));
+    match voters {
+        1 => note("There is one server: while it is down, the store and all volumes are unavailable"),
+        2 => note("A cluster of two servers stops when either is down; a third server prevents that, and needs no bricks"),
+        _ => {
+            let what = format!("No other member may fail now: {answering} of {voters} are available, and {needed} are needed");
+            Some(finding(Severity::Degraded, Kind::NoSpare, what, Vec::new()))
+        }
+    }
 }

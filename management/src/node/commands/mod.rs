@@ -1,0 +1,18 @@
+//! The answers to management requests. A command keeps no state, unless it has a type of its own; its parameters name the parts it uses.
+
+pub mod dispatch;
+mod groups;
+mod health;
+mod levels;
+mod migration;
+mod options;
+mod peers;
+mod placement;
+mod quota;
+mod recover;
+mod replace;
+mod secure;
+mod successor;
+pub mod survey;
+mod usage;
+mod volumes;

@@ -1,0 +1,186 @@
+//! `volume create`, `start`, `stop`, `delete`, `info`, and what a mount asks.
+
+use super::health::{volume_clients, volume_status};
+use super::levels::initial_level;
+use super::options::{apply_root_owner, note};
+use super::placement::{REPLICA_MAX, SAME_SERVER, apart, new_volume, place_bricks, prepare_bricks, release_bricks};
+use crate::names::check_name;
+use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exists, is_refusal, select, unchanged};
+use crate::node::controllers::primaries::first_configs;
+use crate::node::security::who_may_mount;
+use crate::protocol::{BrickStatus, ClientStatus, VolumeInfo, VolumeView};
+use crate::records::{BrickRecord, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
+use anyhow::{Context as _, Result, bail, ensure};
+use brickraft_brick::replica::GroupConfig;
+use brickraft_driver::task;
+use brickraft_engine::types::NodeId;
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_volume::options::SHARD;
+use brickraft_volume::record::GROUPS_MAX;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long `volume start` waits for bricks that are on their way.
+const START: Duration = Duration::from_secs(8);
+/// How many of those that do not come up it names.
+const LATE_NAMED_MAX: usize = 10;
+
+pub async fn volume_create(
+    cx: &Context,
+    name: &str,
+    replica: usize,
+    bricks: &[String],
+    force: bool,
+    level: Option<FormatLevel>,
+) -> Result<Value> {
+    check_name(name)?;
+    ensure!(!bricks.is_empty(), "volume create: {name}: no bricks named");
+    ensure!((1..=REPLICA_MAX).contains(&replica), "replica count should be from 1 to {REPLICA_MAX}");
+    ensure!(
+        bricks.len().is_multiple_of(replica),
+        "number of bricks is not a multiple of replica count ({} bricks, replica {replica})",
+        bricks.len()
+    );
+    let groups = bricks.len() / replica;
+    ensure!(groups <= GROUPS_MAX, "{groups} replica groups are too many for a volume: at most {GROUPS_MAX}");
+    let view = cx.cluster.read().await?;
+    ensure!(!view.volumes.contains_key(name), "Volume {name} already exists (brickraft volume info {name})");
+    view.check_supported(name)?;
+    let volume_id = format!("{:032x}", brickraft_driver::random::<u128>());
+    let mut records = place_bricks(cx, &view, name, bricks).await?;
+    // As GlusterFS has it: neighbours are copies of each other.
+    records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = at / replica);
+    ensure!(force || apart(&records, groups), SAME_SERVER);
+    let nodes: BTreeSet<NodeId> = records.iter().map(|b| b.node).collect();
+    let (level, why_lower) = initial_level(cx, &view, level).await?;
+    let reason = why_lower.as_ref().map(|why| format!(", but {why}")).unwrap_or_default();
+    ensure!(groups == 1 || level >= FormatLevel::V2, "several replica groups need format level 2{reason}");
+    let prepared = prepare_bricks(cx, &view, &volume_id, records, force, level).await?;
+    let mut volume = new_volume(volume_id.clone(), name, &prepared);
+    volume.options.extend((groups > 1 && level >= FormatLevel::V3).then(|| (SHARD.to_owned(), "on".to_owned())));
+    volume.raise_format_level(level);
+    let mut changes = vec![Change::put_volume(&volume)];
+    changes.extend(first_configs(&view, &volume, &prepared).iter().map(|(group, config)| Change::put(group_key(name, *group), config)));
+    changes.extend(prepared.iter().map(|b| Change::put(brick_key(b.id), b)));
+    // Its servers may have been detached meanwhile.
+    let known = nodes.iter().map(|&node| node_key(node)).filter(|key| view.revision(key) != 0);
+    let mut expect: Vec<Expect> = known.map(|key| unchanged(&view, &key)).collect();
+    expect.push(Expect::Absent(volume_key(name)));
+    let committed = cx.cluster.commit(&expect, changes).await;
+    if is_refusal(&committed) || matches!(committed, Ok(false)) {
+        release_bricks(cx, &view, &volume_id, &prepared).await;
+    }
+    if !committed? {
+        let other = cx.cluster.read().await?.volumes.contains_key(name);
+        ensure!(!other, "Volume {name} already exists (brickraft volume info {name})");
+        bail!("the pool has changed meanwhile; look at `brickraft peer status`, and try again");
+    }
+    let warning = (replica == 2 && view.nodes.len() == 2).then_some(
+        "with two servers, losing either stops writes; probe a third server (it needs no bricks) before you rely on this volume",
+    );
+    let notes: Vec<String> = [warning.map(String::from), why_lower].into_iter().flatten().collect();
+    Ok(json!({ "warning": note(&notes), "mounts": who_may_mount(volume.options()) }))
+}
+
+pub async fn volume_start(cx: &Context, name: &str, force: bool) -> Result<Value> {
+    let start = |volume: &mut VolumeRecord| {
+        ensure!(volume.status != VolumeStatus::Started || force, "Volume {name} already started");
+        volume.status = VolumeStatus::Started;
+        Ok(volume.clone())
+    };
+    let volume = cx.cluster.change_volume(name, start).await?;
+    let warning = match late_bricks(cx, name).await {
+        None => apply_root_owner(cx, &volume).await,
+        late => late,
+    };
+    Ok(json!({ "warning": warning }))
+}
+
+/// Waits until the bricks of a volume that was just started have every copy in sync. Returns a warning about the others.
+async fn late_bricks(cx: &Context, name: &str) -> Option<String> {
+    let asked = brickraft_driver::now();
+    loop {
+        let status = volume_status(cx, Some(name)).await.unwrap_or_default();
+        let bricks = status.first().map_or(&[][..], |v| v.bricks.as_slice());
+        let is_late = |b: &&BrickStatus| !b.online || !matches!(b.state.as_str(), "primary" | "in sync");
+        let late: Vec<&BrickStatus> = bricks.iter().filter(is_late).collect();
+        if late.is_empty() && !bricks.is_empty() {
+            return None;
+        }
+        // One that failed is tried again, but not soon.
+        if brickraft_driver::since(asked) >= START || (!late.is_empty() && late.iter().all(|b| b.error.is_some())) {
+            let state = |b: &&BrickStatus| match &b.error {
+                Some(why) => format!("{} is not up: {why}", b.name),
+                None => format!("{} is {}", b.name, if b.online { &b.state } else { "not up" }),
+            };
+            let rest = (late.len() > LATE_NAMED_MAX).then(|| format!("and {} more", late.len() - LATE_NAMED_MAX));
+            let states: Vec<String> = late.iter().take(LATE_NAMED_MAX).map(state).chain(rest).collect();
+            return Some(format!("{} (brickraft volume status {name})", states.join("; ")));
+        }
+        task::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+pub async fn volume_stop(cx: &Context, name: &str) -> Result<Value> {
+    let clients = volume_clients(cx, name).await.unwrap_or_default();
+    let stop = |volume: &mut VolumeRecord| {
+        ensure!(volume.status == VolumeStatus::Started, "Volume {name} is not in the started state");
+        volume.status = VolumeStatus::Stopped;
+        Ok(())
+    };
+    cx.cluster.change_volume(name, stop).await?;
+    let hosts = ClientStatus::hosts(&clients);
+    let warning = hosts.map(|hosts| format!("it is mounted on {hosts}: calls fail there until it is started again"));
+    Ok(json!({ "warning": warning }))
+}
+
+pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {
+    // Another administrator may start it meanwhile, or set an option.
+    for _ in 0..TRIES_MAX {
+        let view = cx.cluster.read().await?;
+        let volume = exists(&view, name)?;
+        ensure!(
+            volume.status != VolumeStatus::Started,
+            "Volume {name} has been started. Volume needs to be stopped before deletion (brickraft volume stop {name})"
+        );
+        let bricks: Vec<BrickRecord> = view.bricks.values().filter(|b| b.volume == name).cloned().collect();
+        let keys = (0..volume.groups.len()).map(|g| group_key(name, g)).chain(bricks.iter().map(|b| brick_key(b.id)));
+        let changes = [volume_key(name)].into_iter().chain(keys).map(Change::Delete).collect();
+        if cx.cluster.commit(&[unchanged(&view, &volume_key(name))], changes).await? {
+            release_bricks(cx, &view, &volume.id, &bricks).await;
+            return Ok(json!({}));
+        }
+    }
+    bail!("Volume {name} is being changed by others all the time; try again")
+}
+
+pub async fn volume_info(cx: &Context, name: Option<&str>) -> Result<Vec<VolumeInfo>> {
+    let view = cx.cluster.read().await?;
+    let volumes = select(&view, name)?.into_iter();
+    Ok(volumes.map(|volume| VolumeInfo { bricks: brick_names(&view, volume.groups.concat()), volume }).collect())
+}
+
+/// Waits until a mount that knows `epoch` of `group` has something to learn, or its watch ends.
+pub async fn wait_for_epoch(cx: &Context, name: &str, group: usize, epoch: u64) {
+    let mut views = cx.cluster.changes();
+    let changed = views.wait_for(|view| {
+        let is_started = view.volumes.get(name).is_some_and(|volume| volume.status == VolumeStatus::Started);
+        !is_started || view.group(name, group).is_none_or(|config| config.epoch > epoch)
+    });
+    let _ = brickraft_driver::task::timeout(brickraft_volume::network::WATCH, changed).await;
+}
+
+/// From what this server last saw: a mount asks exactly when the majority may be away, and bricks refuse old epochs.
+pub fn volume_view(cx: &Context, name: &str) -> Result<VolumeView> {
+    let view = cx.cluster.view();
+    let volume = exists(&view, name)?.clone();
+    let group = |g: usize| match &volume.groups[g][..] {
+        // It was taken away.
+        [] => Ok(GroupConfig::default()),
+        _ => view.group(name, g).cloned().with_context(|| format!("volume {name}: its group {g} is not known yet; try again")),
+    };
+    let groups = (0..volume.groups.len()).map(group).collect::<Result<_>>()?;
+    let bricks = volume.groups.iter().flatten().filter_map(|&b| view.brick_address(b).map(|a| (b, a.to_owned()))).collect();
+    Ok(VolumeView { volume, groups, bricks, servers: cx.pool(&view).map(|n| n.address.clone()).collect() })
+}

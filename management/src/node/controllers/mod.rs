@@ -1,0 +1,10 @@
+//! Background jobs that move the cluster towards its records. Each is a [`Worker`](super::context::Worker) that owns its state.
+
+pub mod history;
+pub mod keeper;
+pub mod maintenance;
+pub mod mover;
+pub mod primaries;
+pub mod projects;
+pub mod threads;
+pub mod voters;

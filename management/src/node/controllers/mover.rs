@@ -1,0 +1,67 @@
+//! Moves the volumes' data between their groups: a thread for each volume with a rebalance under way on the server that
+//! leads, which plans, and one for each lane on the server of its source's primary, which copies.
+//!
+//! A new leader goes on where the earlier one was: the volume's record tells what was on its way.
+
+use super::threads::{Assignment, REST_MAX, Threads, assign};
+use crate::node::context::{Context, Progress, Worker, is_rebalancing};
+use crate::records::VolumeStatus;
+use anyhow::Result;
+use brickraft_driver::thread;
+use brickraft_volume::network::Network;
+use brickraft_volume::rebalance::{Ledger, Trouble, rebalance, run_lane};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Between two checks for new lanes while a rebalance runs.
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after a group has refused data, for example because its disk is full.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
+
+/// The source and target groups of a lane; `None` for the thread that plans.
+type Lane = Option<(usize, usize)>;
+
+pub struct Rebalancer(pub Rc<Context>, pub Threads<Lane, ()>);
+
+impl Worker for Rebalancer {
+    const INTERVAL: Duration = Duration::from_secs(1);
+    const STARTS_IDLE: bool = true;
+
+    async fn work(&mut self) -> Result<Progress> {
+        let Self(cx, threads) = self;
+        let (view, mut wanted, mut progress) = (cx.cluster.view(), BTreeMap::new(), Progress::Idle);
+        for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started && is_rebalancing(volume)) {
+            let server_of = |group| Some(view.bricks.get(&view.group(&volume.name, group)?.primary)?.node);
+            let unfinished = volume.rebalance.iter().flat_map(|r| &r.lanes).filter(|lane| lane.result.is_none());
+            let own = unfinished.filter(|lane| server_of(lane.from) == Some(cx.node)).map(|lane| Some((lane.from, lane.to)));
+            wanted.extend(own.chain(cx.cluster.is_leader().then_some(None)).map(|lane| ((volume.name.clone(), lane), ())));
+            progress = Progress::Throttled(ACTIVE_INTERVAL);
+        }
+        // A lane's thread outlives the lane while it holds files open, and the next lane does not wait for that.
+        assign(cx, "mover", threads, wanted, move_data);
+        Ok(progress)
+    }
+}
+
+fn move_data(network: Box<dyn Network>, assignment: &Assignment<()>, lane: Lane) {
+    let Assignment { volume, servers, .. } = assignment;
+    let result = match lane {
+        Some((from, _)) => run_lane(network, servers, volume, assignment, from),
+        None => {
+            tracing::info!(volume, "rebalance started");
+            rebalance(network, servers, volume, assignment).inspect(|()| tracing::info!(volume, "rebalance completed"))
+        }
+    };
+    let Some(why) = result.err().filter(|e| !matches!(e, Trouble::Over)) else { return };
+    tracing::warn!(volume, %why, "data migration failed; will retry");
+    let recorded = assignment.change(&mut |volume| {
+        volume.rebalance.iter_mut().for_each(|rebalance| rebalance.why = Some(why.to_string()));
+        Ok(())
+    });
+    let pause = if recorded.is_ok() && matches!(why, Trouble::Refused(_)) { REFUSAL_PAUSE } else { Rebalancer::INTERVAL };
+    let began = brickraft_driver::now();
+    while brickraft_driver::since(began) < pause && assignment.job().is_some() {
+        thread::sleep(REST_MAX);
+    }
+}

@@ -1,0 +1,192 @@
+//! The leader's background jobs, which make labels and records agree. They follow from the records, so a new leader resumes them.
+
+use super::records::ProjectRecords;
+use crate::node::context::{Context, Progress, Worker};
+use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
+use anyhow::{Context as _, Result};
+use brickraft_driver::task;
+use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects};
+use brickraft_vocabulary::wire::ALONE;
+use brickraft_volume::maintenance::Walked;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The first pause after a failure. Often a brick has just not heard of a new record yet.
+const RETRY_MIN: Duration = Duration::from_millis(5);
+
+/// A job runs for as long as [`due`] returns it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Job {
+    /// Labels the objects of a new project.
+    Label(ProjectId),
+    /// Verifies all labels and paths for the `volume check` with this number.
+    Check(u64),
+    /// Marks the projects that nothing needs any more as dissolving.
+    Retire,
+    /// Returns a project's objects to its parent, and deletes its record.
+    Dissolve(ProjectId),
+    /// Deletes the records of a volume that was deleted.
+    Forget,
+}
+
+/// For each volume ID, the number of the last `volume check` whose labels were verified.
+#[derive(Default)]
+pub struct LabelChecks(RefCell<BTreeMap<String, u64>>);
+
+impl LabelChecks {
+    /// Whether a `volume check` is under way, and has not verified the labels yet.
+    pub fn owes_check(&self, view: &ClusterView, volume: &VolumeRecord) -> bool {
+        let running = volume.check.as_ref().filter(|check| check.findings.is_none() && view.projects.contains_key(&volume.id));
+        running.is_some_and(|check| self.0.borrow().get(&volume.id) != Some(&check.number))
+    }
+}
+
+/// The projects that have neither a limit nor a confined client.
+fn unneeded<'a>(
+    view: &ClusterView,
+    volume: &VolumeRecord,
+    projects: &'a Projects,
+) -> impl Iterator<Item = (ProjectId, &'a Project)> + use<'a> {
+    let confined = confined_paths(view, volume);
+    let is_needed = move |project: &Project| project.limits().is_some() || (!project.is_displaced && confined.contains(&project.path));
+    projects.unsettled().filter(move |(_, project)| project.phase != Phase::Dissolving && !is_needed(project))
+}
+
+/// The jobs with their volumes' ids, the most urgent first.
+pub fn due(checks: &LabelChecks, view: &ClusterView) -> Vec<(Job, String)> {
+    let mut jobs = Vec::new();
+    for (id, projects) in &view.projects {
+        let mut add = |job: Option<Job>| jobs.extend(job.map(|job| (job, id.clone())));
+        match view.volumes.values().find(|volume| volume.id == *id) {
+            // They may belong to a volume that this release cannot read.
+            None => add(view.unsupported.is_empty().then_some(Job::Forget)),
+            Some(volume) if volume.status == VolumeStatus::Started => {
+                add(volume.check.as_ref().filter(|_| checks.owes_check(view, volume)).map(|check| Job::Check(check.number)));
+                add(unneeded(view, volume, projects).next().map(|_| Job::Retire));
+                projects.unsettled().for_each(|(id, project)| match project.phase {
+                    Phase::Labelling => add(Some(Job::Label(id))),
+                    Phase::Dissolving => add(Some(Job::Dissolve(id))),
+                    Phase::Ready => {}
+                });
+            }
+            Some(_) => {}
+        }
+    }
+    jobs.sort();
+    jobs
+}
+
+/// What the jobs work with.
+pub struct Labeller {
+    pub cx: Rc<Context>,
+    pub records: Rc<ProjectRecords>,
+    pub checks: Rc<LabelChecks>,
+}
+
+impl Labeller {
+    pub fn worker(self: Rc<Self>, job: Job, volume_id: String) -> impl Worker {
+        JobWorker { labeller: self, job, volume_id, pause: RETRY_MIN }
+    }
+}
+
+struct JobWorker {
+    labeller: Rc<Labeller>,
+    job: Job,
+    volume_id: String,
+    pause: Duration,
+}
+
+impl Worker for JobWorker {
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    async fn work(&mut self) -> Result<Progress> {
+        let result = run_job(&self.labeller, self.job, &self.volume_id).await;
+        let result = result.inspect_err(|e| tracing::debug!(job = ?self.job, self.volume_id, "labelling failed; retrying: {e:#}"));
+        self.pause = if result.is_ok() { Self::INTERVAL } else { 2 * self.pause.min(Self::INTERVAL) };
+        Ok(Progress::Throttled(self.pause))
+    }
+}
+
+async fn run_job(Labeller { cx, records, checks }: &Labeller, job: Job, id: &str) -> Result<()> {
+    let Some(volume) = &cx.cluster.view().volumes.values().find(|volume| volume.id == id).cloned() else {
+        anyhow::ensure!(cx.cluster.view().unsupported.is_empty(), "the volume may have been upgraded");
+        return records.edit_projects(cx, id, |projects| Ok(projects.iter().map(|(project, _)| (project, None)).collect())).await;
+    };
+    match job {
+        Job::Forget => Ok(()),
+        Job::Retire => {
+            // No object has the root's label.
+            let retire = |(id, old): (ProjectId, &Project)| {
+                (id, (id != ProjectId::ROOT).then(|| Project { phase: Phase::Dissolving, ..old.clone() }))
+            };
+            records.edit_projects(cx, id, |projects| Ok(unneeded(&cx.cluster.view(), volume, projects).map(retire).collect())).await
+        }
+        Job::Label(project) => {
+            // Mounts hear of a volume's first project when they renew their leases. `volume quota enable` has waited for that.
+            if !volume.options().has_quotas() && cx.cluster.view().projects_of(id).iter().all(|(_, other)| other.phase != Phase::Ready) {
+                task::sleep(ALONE).await;
+            }
+            end_phase(cx, records, volume, project, Phase::Labelling).await
+        }
+        Job::Dissolve(project) => end_phase(cx, records, volume, project, Phase::Dissolving).await,
+        Job::Check(number) => {
+            check_projects(cx, records, volume).await?;
+            checks.0.borrow_mut().insert(id.to_owned(), number);
+            Ok(())
+        }
+    }
+}
+
+/// Walks a project's tree until all labels are right.
+async fn walk(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, top: ProjectId) -> Result<Walked> {
+    loop {
+        let projects = cx.cluster.view().projects_of(&volume.id);
+        (projects.resolve(top) == top).then_some(()).context("the project is gone")?;
+        let walked = records.sessions.with_client(cx, volume, move |client, go_on| client.relabel(&projects, top, go_on)).await??;
+        // Until a nested project knows its new parent, its usage is missing there.
+        records
+            .edit_projects(cx, &volume.id, |projects| {
+                let adopt = |(id, (parent, _)): (&ProjectId, &(ProjectId, String))| {
+                    Some((*id, Some(Project { parent: *parent, ..projects.get(*id)?.clone() })))
+                };
+                Ok(walked.projects.iter().filter_map(adopt).collect())
+            })
+            .await?;
+        if walked.changed == 0 {
+            return Ok(walked);
+        }
+    }
+}
+
+async fn end_phase(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, id: ProjectId, phase: Phase) -> Result<()> {
+    walk(cx, records, volume, id).await?;
+    let next = |old: &Project| (id, (phase == Phase::Labelling).then(|| Project { phase: Phase::Ready, ..old.clone() }));
+    records
+        .edit_projects(cx, &volume.id, |projects| Ok(projects.get(id).filter(|old| old.phase == phase).map(next).into_iter().collect()))
+        .await
+}
+
+/// Also updates the paths of renamed directories, and deletes the records of removed ones.
+async fn check_projects(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord) -> Result<()> {
+    let found = walk(cx, records, volume, ProjectId::ROOT).await?.projects;
+    let missed: Vec<_> =
+        cx.cluster.view().projects_of(&volume.id).iter().filter(|(id, _)| !found.contains_key(id)).map(|(_, p)| p.dir).collect();
+    let gone: Vec<_> =
+        records.sessions.with_client(cx, volume, |client, _| missed.into_iter().filter(|dir| client.is_gone(*dir)).collect()).await?;
+    records
+        .edit_projects(cx, &volume.id, |projects| {
+            let rename = |(id, (_, path)): (&ProjectId, &(ProjectId, String))| {
+                Some((*id, Some(Project { path: path.clone(), is_displaced: false, ..projects.get(*id)?.clone() })))
+            };
+            Ok(gone.iter().map(|dir| (ProjectId::of(*dir), None)).chain(found.iter().filter_map(rename)).collect())
+        })
+        .await
+}
+
+/// The paths to which some client of the volume is confined.
+fn confined_paths(view: &ClusterView, volume: &VolumeRecord) -> BTreeSet<String> {
+    let credentials = view.confinements.values().filter(|only| only.volume == volume.name).map(|only| only.path.as_str());
+    volume.options().allow().directories().map(|(path, _)| path).chain(credentials).map(str::to_owned).collect()
+}
