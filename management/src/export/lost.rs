@@ -80,7 +80,7 @@ fn lost_and_found(to: &Path) -> Result<PathBuf> {
         let is_empty =
             |dir: &Path| dir.symlink_metadata().is_ok_and(|m| m.is_dir()) && dir.read_dir().is_ok_and(|mut names| names.next().is_none());
         match DirBuilder::new().mode(0o700).create(&dir) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e).with_context(|| format!("make {}", dir.display())),
+            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e).with_context(|| format!("create {}", dir.display())),
             Err(_) if !is_empty(&dir) => dir = to.join(format!("lost+found.{number}")),
             _ => break,
         }

@@ -121,7 +121,7 @@ pub fn prepare(to: &Path) -> Result<()> {
     }
     match std::fs::create_dir(to) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-        made => made.with_context(|| format!("make {}", to.display()))?,
+        made => made.with_context(|| format!("create {}", to.display()))?,
     }
     let mut names = std::fs::read_dir(to).with_context(|| format!("list {}", to.display()))?;
     ensure!(
@@ -243,7 +243,7 @@ impl Export<'_> {
             gfid = pointer.to;
             let Some(found) = self.bricks.find(gfid) else {
                 self.missing.push(to.to_owned());
-                return Err(io::Error::other("none of the bricks has it"));
+                return Err(io::Error::other("not found on any of the given bricks"));
             };
             from = found;
             meta = from.symlink_metadata()?;

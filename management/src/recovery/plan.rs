@@ -120,7 +120,9 @@ impl<'a> Evidence<'a> {
             disks.push((at, disk));
         }
         if !disks.iter().any(|(_, disk)| disk.has_data()) {
-            let why = |found: &Found| format!("\n  {}: {}", found.name, found.disk.as_ref().err().map_or("holds no data of it", |why| why));
+            let why = |found: &Found| {
+                format!("\n  {}: {}", found.name, found.disk.as_ref().err().map_or("holds no data of this volume", |why| why))
+            };
             bail!(
                 "no copy of volume {name} was found. Name a brick on a server of this cluster: brickraft volume recover {name} HOST:/DIR{}",
                 found.iter().map(why).collect::<String>()

@@ -99,7 +99,7 @@ impl Wal {
             let (file, mut offset) = (File::open(path).with_context(|| format!("open {}", path.display()))?, 0);
             if let Err(e) = wal.read_file(&file, number + 1 == files.len(), &mut offset) {
                 bail!(
-                    "{}: at byte {offset}: {e:#}; after a power cut let etcd repair it by a start, else migrate another member",
+                    "{}: at byte {offset}: {e:#}; after a power cut, start etcd once to repair it; otherwise migrate another member",
                     path.display()
                 );
             }

@@ -152,9 +152,10 @@ impl Acceptor {
 
     /// Queues a task for the brick's thread.
     fn run_on_brick(&self, id: BrickId, task: impl AsyncFnOnce(Rc<BrickServer>) + Send + 'static) -> io::Result<()> {
-        let brick = self.bricks.get(id).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("brick {id:016x} is not here")))?;
+        let brick =
+            self.bricks.get(id).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("brick {id:016x} is not on this server")))?;
         let is_queued = brick.spawn(move |server| Box::pin(async move { task(server).await }));
-        if is_queued { Ok(()) } else { Err(io::Error::other("too many connections wait for the brick")) }
+        if is_queued { Ok(()) } else { Err(io::Error::other("too many connections are waiting for the brick")) }
     }
 }
 

@@ -143,7 +143,7 @@ impl Runner {
         self.failed_at.set(None);
         *self.shared.state() = match view.bricks.get(&self.id).filter(|record| record.reset) {
             Some(reset) => {
-                State::Failed(format!("it stands still until `brickraft volume reset-brick {} {reset} commit force`", reset.volume))
+                State::Failed(format!("it is offline until you run `brickraft volume reset-brick {} {reset} commit force`", reset.volume))
             }
             None => match view.bricks.get(&self.id).map(|record| view.check_supported(&record.volume)) {
                 Some(Err(too_new)) => State::Failed(too_new.to_string()),

@@ -67,11 +67,11 @@ async fn withdraw(bricks: &Bricks, brick: &Brick) {
     let has_failed = matches!(*brick.shared.state(), State::Failed(_));
     if let Some(new) = config.without(&[brick.id]) {
         if has_failed {
-            shrink(bricks, &group, &proposal(new), "a brick cannot run here; it leaves its group").await;
+            shrink(bricks, &group, &proposal(new), "a brick of this server has failed; marking it as out of sync").await;
         } else if brick.is_hung() && any_can_serve(bricks, &new.in_sync, SUCCESSOR_STALL_MAX).await {
             // From here on a hung primary answers no request that it reads later, so another one may serve at once.
             lease.revoke(config.epoch);
-            tracing::warn!(group, in_sync = ?new.in_sync, "a brick's disk hangs; it leaves its group");
+            tracing::warn!(group, in_sync = ?new.in_sync, "a brick's disk hangs; marking the brick as out of sync");
             bricks.cluster.commit_config(&group, &proposal(new)).await;
             return;
         }

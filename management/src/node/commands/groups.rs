@@ -21,7 +21,7 @@ fn check_idle(volume: &VolumeRecord) -> Result<()> {
     let name = &volume.name;
     ensure!(
         !is_rebalancing(volume),
-        "data of volume {name} is being moved (`brickraft volume rebalance {name} status`); wait for its end, or stop it"
+        "data of volume {name} is being moved (`brickraft volume rebalance {name} status`); wait until that finishes, or stop it"
     );
     Ok(())
 }
@@ -32,9 +32,13 @@ fn whole_groups(view: &ClusterView, volume: &VolumeRecord, bricks: &BTreeSet<Bri
     for group in &touched {
         let missing = volume.groups[*group].iter().copied().filter(|b| !bricks.contains(b));
         let missing: Vec<String> = brick_names(view, missing).into_iter().map(|b| b.name).collect();
-        ensure!(missing.is_empty(), "{} hold the same as a brick that you named: name them too", missing.join(", "));
+        ensure!(
+            missing.is_empty(),
+            "{} must be removed together with the other bricks of the same replica group: name them too",
+            missing.join(", ")
+        );
     }
-    ensure!(touched.len() < volume.group_numbers().count(), "these are all bricks of volume {}", volume.name);
+    ensure!(touched.len() < volume.group_numbers().count(), "cannot remove all bricks of volume {}", volume.name);
     Ok(touched)
 }
 
@@ -53,7 +57,7 @@ pub async fn add_groups(cx: &Context, name: &str, bricks: &[String], force: bool
         check_recorded(volume, FormatLevel::V2, "a second replica group")?;
         let older: Vec<ClientStatus> = volume_clients(cx, name).await?.into_iter().filter(|c| c.older).collect();
         if let Some(hosts) = ClientStatus::hosts(&older) {
-            bail!("it is mounted on {hosts} by a release that knows volumes of one replica group only: unmount it there first");
+            bail!("it is mounted on {hosts} by an older release that supports only one replica group: unmount it there first");
         }
     }
     // The numbers of groups that were taken away are used again.
@@ -106,7 +110,7 @@ async fn commit_planned(cx: &Context, view: &ClusterView, next: &VolumeRecord, e
             return Ok(());
         }
     }
-    bail!("volume {name} or the pool has been changed by somebody else; try again")
+    bail!("volume {name} or the pool was changed by another command; try again")
 }
 
 /// Starts moving data to where it belongs, and away from the `leaving` bricks.
@@ -147,7 +151,7 @@ pub async fn rebalance_status(cx: &Context, name: &str) -> Result<RebalanceRepor
     let rebalance = volume
         .rebalance
         .clone()
-        .with_context(|| format!("no data of volume {name} was moved yet (`brickraft volume rebalance {name} start`)"))?;
+        .with_context(|| format!("no rebalance has run on volume {name} yet (`brickraft volume rebalance {name} start`)"))?;
     let bricks = rebalance.emptied.iter().filter_map(|g| volume.groups.get(*g)).flatten().copied();
     Ok(RebalanceReport { bricks: brick_names(&view, bricks), rebalance })
 }
@@ -161,7 +165,7 @@ pub async fn remove_commit(cx: &Context, name: &str, bricks: &[String]) -> Resul
     check_idle(volume)?;
     let holds = volume.buckets.ranges.iter().any(|range| groups.contains(&range.group));
     let named = bricks.join(" ");
-    ensure!(!holds, "they still hold data: `brickraft volume remove-brick {name} {named} start` moves it to the others first");
+    ensure!(!holds, "these bricks still hold data: `brickraft volume remove-brick {name} {named} start` moves it to the others first");
     examine_volume(cx, &view, volume).await?;
     commit_removal(cx, &view, volume.clone(), &groups).await?;
     let records: Vec<BrickRecord> = gone.iter().filter_map(|brick| view.bricks.get(brick)).cloned().collect();
@@ -204,7 +208,7 @@ pub async fn drop_groups(cx: &Context, view: &ClusterView, volume: &VolumeRecord
     }
     commit_removal(cx, view, next, &groups).await?;
     tracing::warn!(volume = name, ?groups, "dropped replica groups that are lost");
-    let warning = "the files of these bricks are gone from the volume. What was in their directories and survives on other bricks \
+    let warning = "the files of these bricks are gone from the volume. Anything below their directories that other bricks hold \
                    appears in lost+found";
     Ok(json!({ "dropped": groups.len(), "warning": (!lost.is_empty()).then_some(warning) }))
 }

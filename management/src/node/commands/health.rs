@@ -69,7 +69,7 @@ pub async fn ask_primaries(cx: &Context, name: &str, request: AdminRequest) -> R
     let volume = started(&view, name)?;
     let mut groups: Vec<GroupInfo> = Vec::new();
     for g in volume.group_numbers() {
-        let config = view.group(name, g).context("the volume has no group")?;
+        let config = view.group(name, g).context("the record of a replica group is missing")?;
         let brick = view.bricks.get(&config.primary).context("the group's primary is not known")?;
         let ask = Ask::BrickAdmin { brick: brick.id, request };
         groups.push(cx.ask_node(&view, brick.node, ask, PEER_ANSWER).await.with_context(|| format!("{brick} (primary)"))?);

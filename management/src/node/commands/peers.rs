@@ -248,7 +248,7 @@ pub async fn peer_replace(cx: &Context, keys: &Keys, old: &str, new: &str) -> Re
     if cx.is_up(&view, lost.id).await {
         for brick in view.bricks.values().filter(|b| b.node == lost.id) {
             let anew = BrickRecord { id: random_id(), node: heir, host: host.clone(), reset: false, ..brick.clone() };
-            put_in_place(cx, brick, anew, brick.on_root).await.with_context(|| format!("{old} keeps {brick}"))?;
+            put_in_place(cx, brick, anew, brick.on_root).await.with_context(|| format!("cannot move {brick} away from {old}"))?;
         }
         forget(cx, lost.id).await?;
         return Ok(json!({}));

@@ -96,7 +96,7 @@ pub async fn release_bricks(cx: &Context, view: &ClusterView, volume: &str, bric
     for b in bricks {
         let ask = Ask::BrickRelease { volume: volume.to_owned(), brick: b.id, path: b.path.clone() };
         if let Err(e) = cx.ask_node::<Value>(view, b.node, ask, PEER_ANSWER).await {
-            tracing::warn!(brick = %b, %e, "the brick's directory still carries the volume's mark");
+            tracing::warn!(brick = %b, %e, "cannot release the brick's directory; it is still marked as part of the volume");
         }
     }
 }

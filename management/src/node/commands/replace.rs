@@ -49,7 +49,7 @@ struct Step<'a> {
 fn steps<'a>(view: &'a ClusterView, volume: &VolumeRecord, wanted: &Regroup<'_>) -> Result<Vec<Step<'a>>> {
     let (mut steps, mut found) = (Vec::new(), 0);
     for group in volume.group_numbers() {
-        let config = view.group(&volume.name, group).context("the volume has no group")?;
+        let config = view.group(&volume.name, group).context("the record of a replica group is missing")?;
         let gone: Vec<BrickId> = wanted.gone.iter().copied().filter(|b| config.members.contains(b)).collect();
         let come: Vec<BrickId> = wanted.come.iter().filter(|b| b.group == group).map(|b| b.id).collect();
         found += gone.len();
@@ -63,14 +63,14 @@ fn steps<'a>(view: &'a ClusterView, volume: &VolumeRecord, wanted: &Regroup<'_>)
         };
         steps.push(Step { group, config, next });
     }
-    ensure!(found == wanted.gone.len(), "somebody else has changed the bricks of volume {} meanwhile", volume.name);
+    ensure!(found == wanted.gone.len(), "another command has changed the bricks of volume {}; try again", volume.name);
     Ok(steps)
 }
 
 fn last_copy(view: &ClusterView, volume: &str, gone: &[BrickId]) -> String {
     let names: Vec<String> = gone.iter().filter_map(|b| view.bricks.get(b)).map(ToString::to_string).collect();
     format!(
-        "the last good copy would be lost: no other brick than {} is in sync. Keep its server up (or start it) until \
+        "the last good copy would be lost: only {} is in sync. Keep its server up (or start it) until \
          `brickraft volume heal {volume} info` shows another one in sync, and try again; \
          `brickraft volume add-brick {volume} replica N HOST:/DIR` adds one. If its disk is lost, `brickraft volume recover {volume}` \
          shows what is left",
@@ -88,7 +88,7 @@ pub async fn regroup(cx: &Context, wanted: &Regroup<'_>) -> Result<()> {
         let held_up = match blocker(cx, &view, volume, wanted.gone, &steps).await? {
             Some(why) => why,
             None if commit_regroup(cx, &view, volume, wanted, &steps).await? => return Ok(()),
-            None => format!("volume {} is being changed by somebody else; try again", wanted.volume),
+            None => format!("volume {} is being changed by another command; try again", wanted.volume),
         };
         ensure!(brickraft_driver::since(asked) < STEP_DOWN, held_up);
         task::sleep(PAUSE).await;
@@ -105,7 +105,7 @@ async fn blocker(cx: &Context, view: &ClusterView, volume: &VolumeRecord, gone: 
         if gone.contains(&config.primary) {
             let primary = view.bricks.get(&config.primary).context("the group's primary is not known")?;
             let _ = cx.ask_node::<Value>(view, primary.node, Ask::BrickLeave { brick: primary.id }, LEAVES).await;
-            return Ok(Some(format!("{primary} is primary, and does not step down")));
+            return Ok(Some(format!("{primary} is the primary and has not stepped down; try again")));
         }
         let running = running_bricks(cx, view, next.in_sync.clone()).await;
         if !running.values().any(|b| b.error.is_none() && next.holds(b.id, b.incarnation)) {
@@ -142,7 +142,7 @@ async fn commit_regroup(cx: &Context, view: &ClusterView, volume: &VolumeRecord,
 pub async fn put_in_place(cx: &Context, old: &BrickRecord, mut new: BrickRecord, force: bool) -> Result<()> {
     let view = cx.cluster.read().await?;
     let volume = exists(&view, &old.volume)?;
-    let config = view.group(&old.volume, old.group).context("the volume has no group")?;
+    let config = view.group(&old.volume, old.group).context("the record of a replica group is missing")?;
     let is_last = config.in_sync == [old.id];
     let is_lost = is_last && !cx.is_up(&view, old.node).await;
     ensure!(!is_last || is_lost, last_copy(&view, &old.volume, &[old.id]));
@@ -165,7 +165,7 @@ pub async fn replace_brick(cx: &Context, name: &str, old: &str, new: &str) -> Re
     let view = cx.cluster.read().await?;
     let old = find_brick(cx, &view, exists(&view, name)?, old).await?;
     let mut new = place_bricks(cx, &view, name, &[new.to_owned()]).await?;
-    let new = new.pop().context("no new brick is named")?;
+    let new = new.pop().context("no new brick given")?;
     put_in_place(cx, &old, new, true).await?;
     Ok(json!({}))
 }
@@ -203,7 +203,7 @@ pub async fn add_brick(cx: &Context, name: &str, replica: Option<usize>, bricks:
     let each = replica - have;
     ensure!(
         bricks.len() == each * groups,
-        "replica {replica} needs {} more bricks than the {} that there are; {} are named",
+        "replica {replica} needs {} more bricks in addition to the existing {}, but {} were given",
         each * groups,
         have * groups,
         bricks.len()
@@ -246,14 +246,14 @@ pub async fn remove_brick(cx: &Context, name: &str, replica: Option<usize>, bric
     let first = each.next().unwrap_or_default();
     ensure!(
         each.all(|n| n == first),
-        "volume {name} has {} replica groups: name as many bricks of each (`brickraft volume info {name}`; neighbours hold the same), or move \
+        "volume {name} has {} replica groups: name the same number of bricks from each (`brickraft volume info {name}`), or move \
          whole groups away: `brickraft volume remove-brick {name} HOST:/DIR... start`",
         volume.group_numbers().count()
     );
     let left = have - first;
-    ensure!(left > 0, "these are all bricks of volume {name}; `brickraft volume delete {name}` forgets a volume");
-    let said = format!("`replica {left}` is what is left of {have} copies without these; type it to say so");
-    ensure!(replica == Some(left), "{}", replica.map_or_else(|| said.clone(), |n| format!("replica {n} does not fit: {said}")));
+    ensure!(left > 0, "cannot remove all bricks of volume {name}; `brickraft volume delete {name}` deletes the volume");
+    let said = format!("removing these bricks leaves {left} of {have} copies; specify `replica {left}` to confirm");
+    ensure!(replica == Some(left), "{}", replica.map_or_else(|| said.clone(), |n| format!("replica {n} is wrong: {said}")));
     let gone: Vec<BrickId> = gone.into_iter().collect();
     regroup(cx, &Regroup { volume: name, gone: &gone, come: &[], last: false }).await?;
     Ok(json!({}))

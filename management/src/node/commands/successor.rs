@@ -74,7 +74,7 @@ async fn inherit(cx: &Context, brick: &BrickRecord, heir: NodeId, host: Option<&
     let moved = BrickRecord { node: heir, host, reset: false, ..brick.clone() };
     let view = cx.cluster.read().await?;
     let volume = exists(&view, &brick.volume)?;
-    let config = view.group(&brick.volume, brick.group).context("the volume has no group")?;
+    let config = view.group(&brick.volume, brick.group).context("the record of a replica group is missing")?;
     let others: Vec<BrickId> = config.in_sync.iter().copied().filter(|other| *other != brick.id).collect();
     let running = running_bricks(cx, &view, others.clone()).await;
     let serves = others.iter().filter_map(|other| running.get(other)).any(|b| b.error.is_none() && config.holds(b.id, b.incarnation));
@@ -95,7 +95,7 @@ async fn inherit(cx: &Context, brick: &BrickRecord, heir: NodeId, host: Option<&
     ensure!(committed, "{brick} was changed by another command; try again");
     let Err(why) = placed else { return Ok(None) };
     tracing::warn!(brick = %moved, "could not recreate the brick: {why:#}");
-    Ok(Some(format!("brick {moved} of volume {} is not there yet: {why:#}", brick.volume)))
+    Ok(Some(format!("brick {moved} of volume {} could not be created yet: {why:#}", brick.volume)))
 }
 
 /// Takes a server out of the store's members, then out of the records: what breaks off in between can be repeated.

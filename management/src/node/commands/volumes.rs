@@ -152,7 +152,7 @@ pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {
             return Ok(json!({}));
         }
     }
-    bail!("Volume {name} is being changed by others all the time; try again")
+    bail!("Volume {name} keeps being changed concurrently; try again")
 }
 
 pub async fn volume_info(cx: &Context, name: Option<&str>) -> Result<Vec<VolumeInfo>> {

@@ -43,7 +43,7 @@ pub async fn find_self(config: &ServerConfig, tls: Option<&PeerTls>) -> Result<J
             match peers::ask_members(address, tls).await {
                 Ok(answer) => known = Some(answer),
                 Err(e) => {
-                    tracing::debug!(address = %address.address, %e, "request the member list");
+                    tracing::debug!(address = %address.address, %e, "cannot get the member list");
                     continue;
                 }
             }

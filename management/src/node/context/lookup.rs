@@ -32,7 +32,7 @@ pub(crate) async fn find_node(cx: &Context, view: &ClusterView, host: &str) -> R
     }
     ensure!(!resolve(host).await.is_empty(), "Host {host} is not known: its name cannot be resolved");
     if let Some(own) = view.nodes.get(&cx.node).filter(|own| is_loopback(host) && !is_loopback(&own.host)) {
-        bail!("Host {host} is a loopback address, which means another machine on each server; this server is {}", own.host);
+        bail!("Host {host} is a loopback address, which refers to a different machine on each server; this server is {}", own.host);
     }
     bail!("Host {host} is not in 'Peer in Cluster' state (brickraft peer probe {host})")
 }

@@ -93,7 +93,7 @@ impl Worker for Failover<'_> {
             let now = leases.as_ref().map_or_else(|| cluster.member().clock().now(), |l| l.now);
             let input = controller_input(&cluster.view(), leases);
             for (group, proposal) in controller.poll(now, &input) {
-                let (bricks, why) = (bricks.clone(), "a server's lease has run out; its bricks leave their groups");
+                let (bricks, why) = (bricks.clone(), "a server's lease has expired; marking its bricks as out of sync");
                 task::spawn(async move { shrink(&bricks, &group, &proposal, why).await });
             }
         }

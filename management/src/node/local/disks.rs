@@ -69,20 +69,20 @@ impl Disks for LocalDisks {
     fn take(&self, dir: &Path, wanted: BrickMeta, only: Option<BrickId>, force: bool) -> Result<Taken> {
         let path = dir.display();
         if let Some(mount) = self.homes.elsewhere(wanted.brick, &locate(dir)?) {
-            bail!("the brick's disk is missing: mount it, or the one in its place, at {}", mount.display());
+            bail!("the brick's disk is missing: mount it or its replacement at {}", mount.display());
         }
         let create = || Ok(Taken { brick: wanted.brick, was_there: false, on_root: self.create(dir, wanted, force)?, groups: true });
         let mut store = match open_when_closed(dir) {
             Ok(store) => store,
-            Err(StoreError::Locked { .. }) => bail!("{path} is in use by a brick that runs"),
-            Err(e) if only.is_some() => bail!("the disk of the brick that was lost is not at {path}: {e}"),
+            Err(StoreError::Locked { .. }) => bail!("{path} is in use by a running brick"),
+            Err(e) if only.is_some() => bail!("the lost brick's disk is not at {path}: {e}"),
             Err(StoreError::NotABrick { .. }) => return create(),
             Err(StoreError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => return create(),
             Err(e) => bail!("{e}"),
         };
         let meta = store.meta();
-        ensure!(meta.volume == wanted.volume, "{path} is already part of a volume, another one; name another directory");
-        ensure!(only.is_none_or(|id| id == meta.brick), "{path} has another brick than the one that was lost");
+        ensure!(meta.volume == wanted.volume, "{path} is already part of a volume other than this one; name another directory");
+        ensure!(only.is_none_or(|id| id == meta.brick), "{path} holds a different brick from the one that was lost");
         let brick = only.unwrap_or(wanted.brick);
         if meta.brick != brick {
             store.set_meta(BrickMeta { brick, ..meta })?;
@@ -218,17 +218,17 @@ fn create_again(dir: &Path, meta: BrickMeta) -> Result<(), String> {
     if [".brickraft-migration", ".glusterfs/.brickraft-migration"].iter().any(|work| dir.join(work).exists()) {
         return Err(format!("{} was given back to GlusterFS, and is left as it is", dir.display()));
     }
-    tracing::warn!(path = %dir.display(), "the brick's identity is gone; it starts anew, empty, and is healed");
+    tracing::warn!(path = %dir.display(), "the brick's identity is missing; it starts empty and will be healed");
     let entries = std::fs::read_dir(dir).map_err(|e| format!("read {}: {e}", dir.display()))?;
     let left: Vec<_> = entries.filter_map(Result::ok).filter(|entry| entry.file_name() != "lost+found").collect();
     if !left.is_empty() {
         let name = dir.file_name().unwrap_or_default().to_string_lossy();
         let aside = dir.with_file_name(format!(".{name}.left-{}", clock_s()));
-        std::fs::create_dir(&aside).map_err(|e| format!("make {}: {e}", aside.display()))?;
-        tracing::warn!(aside = %aside.display(), entries = left.len(), "what was left in the brick's directory is put aside");
+        std::fs::create_dir(&aside).map_err(|e| format!("create {}: {e}", aside.display()))?;
+        tracing::warn!(aside = %aside.display(), entries = left.len(), "moving the remaining files out of the brick's directory");
         for entry in left {
             std::fs::rename(entry.path(), aside.join(entry.file_name()))
-                .map_err(|e| format!("put {} aside: {e}; empty {} by hand", entry.path().display(), dir.display()))?;
+                .map_err(|e| format!("move {} out of the brick: {e}; empty {} by hand", entry.path().display(), dir.display()))?;
         }
     }
     DirStore::create(dir, meta).map_err(|e| e.to_string())

@@ -242,6 +242,6 @@ async fn remove_unused_authorities(cluster: &Cluster, view: &ClusterView, record
     match cluster.commit(&[unchanged(view, AUTHORITY_KEY)], vec![Change::put(AUTHORITY_KEY.into(), &left)]).await {
         Ok(true) => tracing::info!("removed an old certificate authority that is no longer in use"),
         Ok(false) => {}
-        Err(e) => tracing::debug!(%e, "remove an old certificate authority"),
+        Err(e) => tracing::debug!(%e, "cannot remove an old certificate authority"),
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
     found.extend(spare(voters.len(), answering - cut_off.iter().filter(|s| s.voter).count(), needed, "brickraft peer probe HOST"));
     if leader.is_none() {
         let what = "The coordination store has no leader: changes wait for the election, which takes a second or two";
-        let remedies = vec![Remedy::anywhere("brickraft status"), Remedy::anywhere("brickraft doctor").when("it stays so")];
+        let remedies = vec![Remedy::anywhere("brickraft status"), Remedy::anywhere("brickraft doctor").when("this persists")];
         found.push(finding(Severity::Degraded, Kind::NoLeader, what.into(), remedies));
     }
     found
@@ -75,7 +75,7 @@ fn server(server: &Server, decides: bool, voters: usize) -> Option<Finding> {
     }
     (!server.voter && voters < POOL_VOTERS_MAX).then(|| {
         let what = format!("{host} is catching up, and does not vote yet");
-        let again = Remedy::anywhere(format!("brickraft peer probe {host}")).when("it stays so");
+        let again = Remedy::anywhere(format!("brickraft peer probe {host}")).when("this persists");
         finding(Severity::Note, Kind::CatchingUp, what, vec![again])
     })
 }

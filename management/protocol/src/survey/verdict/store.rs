@@ -54,7 +54,7 @@ fn member(server: &Server, decides: bool) -> Option<Finding> {
             Some(finding(Severity::Degraded, Kind::ServerAway, format!("{host} does not answer at {}{why}", server.address), remedies))
         }
         (Some(why), true) => decides.then(|| {
-            let look = Remedy::anywhere("etcdctl endpoint status --cluster").when("it stays so");
+            let look = Remedy::anywhere("etcdctl endpoint status --cluster").when("this persists");
             finding(Severity::Degraded, Kind::NoLeader, format!("{host} answers, but {why}"), vec![look])
         }),
         (None, true) => (!server.voter).then(|| {
