@@ -215,6 +215,7 @@ impl Runner {
         }
         if let Some(volume) = view.volumes.get(&record.volume) {
             self.server.with_core(|core, _, _| core.set_format_level(volume.format_level()));
+            self.server.with_core(|core, _, _| core.files().set_xfs_batch_fsync(volume.options().xfs_batch_fsync()));
         }
         self.server.set_projects(view.project_config(&record.volume));
         let sync_interval = view.volumes.get(&record.volume).and_then(|volume| volume.options().sync_interval());
