@@ -71,8 +71,8 @@ impl Admin {
         task::spawn(Rebalancer(cx.clone(), BTreeMap::new()).run());
         task::spawn(keeper::run(cx.config.clone(), node, bricks.clone()));
         let (load, records, ledgers) = (Recorder::of_bricks(bricks.clone()), Rc::default(), Rc::<Ledgers>::default());
-        let labeller = Labeller { cx: cx.clone(), records: Rc::clone(&records), checks: Rc::default() };
-        let maintainer = Maintainer { cx: cx.clone(), bricks: bricks.clone(), checks: labeller.checks.clone(), threads: BTreeMap::new() };
+        let labeller = Rc::new(Labeller { cx: cx.clone(), records: Rc::clone(&records), checked: Default::default() });
+        let maintainer = Maintainer { cx: cx.clone(), bricks: bricks.clone(), labeller: labeller.clone(), threads: BTreeMap::new() };
         let _jobs = [
             task::spawn(maintainer.run()).guard(),
             task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run()).guard(),

@@ -59,11 +59,7 @@ impl Acceptor {
                         _ => server.serve_direct_reads(session, &admission, connection).await,
                     })
                 }
-                Preface::Session => {
-                    let level = greeting_level::<SessionHello>(hello);
-                    let hello = postcard::from_bytes(hello).map_err(|e| invalid(format!("client's greeting: {e}")))?;
-                    self.accept_session(hello, level, caller, adopt).await
-                }
+                Preface::Session => self.accept_session(hello, caller, adopt).await,
                 Preface::Brick => self.accept_peer(hello, caller, adopt),
                 Preface::Management | Preface::Member | Preface::Members => Err(invalid("members must connect to the peer port".into())),
             }
@@ -98,13 +94,9 @@ impl Acceptor {
     }
 
     /// Registers the session at each of its bricks, and serves the connection in a task of its own.
-    async fn accept_session(
-        &self,
-        SessionHello { key, bricks }: SessionHello,
-        level: FormatLevel,
-        caller: &Caller,
-        adopt: Adopt,
-    ) -> io::Result<()> {
+    async fn accept_session(&self, hello: &[u8], caller: &Caller, adopt: Adopt) -> io::Result<()> {
+        let level = greeting_level::<SessionHello>(hello);
+        let SessionHello { key, bricks } = postcard::from_bytes(hello).map_err(|e| invalid(format!("client's greeting: {e}")))?;
         let (session, (dropped, mut any_dropped)) = (key.session(), mpsc::channel(1));
         for &id in bricks.keys() {
             self.check_responsive(id)?;

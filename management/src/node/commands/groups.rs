@@ -17,6 +17,10 @@ use brickraft_volume::record::GROUPS_MAX;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
+fn brick_list(view: &ClusterView, ids: impl IntoIterator<Item = BrickId>, separator: &str) -> String {
+    brick_names(view, ids).into_iter().map(|b| b.name).collect::<Vec<_>>().join(separator)
+}
+
 fn check_idle(volume: &VolumeRecord) -> Result<()> {
     let name = &volume.name;
     ensure!(
@@ -31,12 +35,8 @@ fn whole_groups(view: &ClusterView, volume: &VolumeRecord, bricks: &BTreeSet<Bri
     let touched: Vec<usize> = volume.group_numbers().filter(|g| volume.groups[*g].iter().any(|b| bricks.contains(b))).collect();
     for group in &touched {
         let missing = volume.groups[*group].iter().copied().filter(|b| !bricks.contains(b));
-        let missing: Vec<String> = brick_names(view, missing).into_iter().map(|b| b.name).collect();
-        ensure!(
-            missing.is_empty(),
-            "{} must be removed together with the other bricks of the same replica group: name them too",
-            missing.join(", ")
-        );
+        let missing = brick_list(view, missing, ", ");
+        ensure!(missing.is_empty(), "all bricks of a replica group must be removed together; missing: {missing}");
     }
     ensure!(touched.len() < volume.group_numbers().count(), "cannot remove all bricks of volume {}", volume.name);
     Ok(touched)
@@ -180,9 +180,7 @@ pub async fn drop_groups(cx: &Context, view: &ClusterView, volume: &VolumeRecord
     let mut lost: Vec<_> = volume.buckets.ranges.iter().filter(|r| groups.contains(&r.group)).map(|r| (r.first, r.last)).collect();
     let disks = examine_volume(cx, view, volume).await?;
     if let Some(whole) = gone.iter().find(|brick| disks.get(brick).is_some_and(Examined::has_data)) {
-        let names =
-            |ids: &mut dyn Iterator<Item = BrickId>| brick_names(view, ids).into_iter().map(|b| b.name).collect::<Vec<_>>().join(" ");
-        let (whole, all) = (names(&mut std::iter::once(*whole)), names(&mut gone.iter().copied()));
+        let (whole, all) = (brick_list(view, [*whole], " "), brick_list(view, gone.iter().copied(), " "));
         let next = if lost.is_empty() { "commit` removes these bricks" } else { "start` moves the data to the other groups" };
         bail!(
             "{whole} still has a copy, and `force` only drops groups that are lost. `brickraft volume remove-brick {name} {all} {next}; \

@@ -6,7 +6,7 @@ use crate::profile::{BrickProfile, Profile, What};
 use crate::protocol::{Ask, BrickDetail, BrickStatus, ClientStatus, HealReport, RunningBrick, VolumeStatusReport};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context as _, Result, ensure};
-use brickraft_brick::replica::{AdminRequest, BrickId, GroupConfig, GroupInfo};
+use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo};
 use brickraft_volume::check::{Check, Findings};
 use std::collections::BTreeMap;
 
@@ -28,10 +28,13 @@ pub async fn volume_status(cx: &Context, name: Option<&str>) -> Result<Vec<Volum
                 let here = running.get(&name.id);
                 let online = here.is_some_and(|b| b.error.is_none());
                 let conflict = here.and_then(|b| b.conflict);
-                let state = match brick_state(&config, name.id, here.map(|b| b.incarnation)) {
-                    "healing" if !online || !has_primary => "out of sync",
-                    _ if conflict.is_some() => "out of sync",
-                    state => state,
+                // An incarnation that the group does not know is not in sync, whatever its predecessor was.
+                let in_sync = here.map_or(config.in_sync.contains(&name.id), |b| config.holds(b.id, b.incarnation));
+                let state = match (conflict, in_sync) {
+                    (None, true) if config.primary == name.id => "primary",
+                    (None, true) => "in sync",
+                    (None, false) if online && has_primary => "healing",
+                    _ => "out of sync",
                 };
                 let advice = |conflict| format!("it {} (brickraft volume recover {})", crate::survey::describe(conflict), v.name);
                 let error = here.and_then(|b| b.error.clone()).or_else(|| conflict.map(advice));
@@ -98,26 +101,10 @@ pub async fn volume_check(cx: &Context, name: &str, repair: bool) -> Result<Chec
     cx.cluster.change_volume(name, edit).await
 }
 
-/// `running` is the incarnation under which the brick runs, if it does: one that the group does not know is not in
-/// sync, whatever its predecessor was.
-fn brick_state(config: &GroupConfig, brick: BrickId, running: Option<u64>) -> &'static str {
-    let in_sync = match running {
-        Some(incarnation) => config.holds(brick, incarnation),
-        None => config.in_sync.contains(&brick),
-    };
-    match (config.primary == brick, in_sync, running.is_some()) {
-        (true, true, _) => "primary",
-        (false, true, _) => "in sync",
-        (_, false, true) => "healing",
-        (_, false, false) => "out of sync",
-    }
-}
-
 /// The mounts of a volume, as far as its servers can be reached.
 pub async fn volume_clients(cx: &Context, name: &str) -> Result<Vec<ClientStatus>> {
     let view = cx.cluster.view();
     let volume = started(&view, name)?;
-
     let ask = Ask::BrickClients { volume: name.to_owned() };
     let answers = cx.ask_servers::<Vec<ClientStatus>>(&view, volume.groups.concat(), &ask, PEER_ALIVE).await;
     Ok(by_session(answers.iter().flat_map(|(_, mounts)| mounts).flatten()))

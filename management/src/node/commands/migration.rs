@@ -55,7 +55,6 @@ impl Migrations {
 
     pub async fn route_agent_call(&self, cx: &Context, call: AgentCall, caller: &Caller) -> Result<Poll> {
         let view = cx.cluster.view();
-
         let is_administrator = caller.proof(&view).is_administrator();
         match &call.route {
             &Route::From(sender, ticket) => {
@@ -171,8 +170,7 @@ async fn replace_migration(cx: &Context, name: &str, old: Option<&MigrationRecor
     let expect: Vec<Expect> = keys.iter().map(|key| unchanged(&view, key)).collect();
     ensure!(cx.cluster.commit(&expect, changes).await?, "volume {name} has changed meanwhile; run the command again");
     // The next command is checked against this server's view.
-    let mut views = cx.cluster.changes();
-    let _ = task::timeout(PEER_ANSWER, views.wait_for(|view| view.migrations.get(name) == new)).await;
+    cx.cluster.wait_for(PEER_ANSWER, &|view| view.migrations.get(name) == new).await;
     Ok(())
 }
 

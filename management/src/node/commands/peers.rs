@@ -36,10 +36,8 @@ pub async fn peer_probe(cx: &Context, keys: &Keys, host: &str) -> Result<Value> 
     if let Err(e) = task::blocking(move || name.to_socket_addrs()).await? {
         bail!("Probe returned with unknown host {host}: {e}");
     }
-    let them: Whoami = match cx.ask(&address, &Ask::Whoami, PEER_ANSWER).await {
-        Ok(them) => them,
-        Err(e) => bail!("Probe returned with Transport endpoint is not connected: {e}"),
-    };
+    let them = cx.ask::<Whoami>(&address, &Ask::Whoami, PEER_ANSWER).await;
+    let them = them.map_err(|e| anyhow!("Probe returned with Transport endpoint is not connected: {e}"))?;
     if them.member_id == cx.node {
         return Ok(json!({ "note": "Probe on localhost not needed" }));
     }

@@ -28,13 +28,7 @@ fn set_limit(project: &mut Project, resource: Resource, limit: Option<Limit>) {
     }
 }
 
-pub async fn volume_quota(
-    cx: &Context,
-    records: &ProjectRecords,
-    ledgers: &Ledgers,
-    name: &str,
-    command: QuotaCommand,
-) -> Result<Vec<Quota>> {
+async fn volume_quota(cx: &Context, records: &ProjectRecords, ledgers: &Ledgers, name: &str, command: QuotaCommand) -> Result<Vec<Quota>> {
     let volume = &exists(&cx.cluster.view(), name)?.clone();
     match command {
         QuotaCommand::Enable if volume.options().has_quotas() => {}
@@ -46,7 +40,7 @@ pub async fn volume_quota(
         }
         QuotaCommand::Disable => {
             let unlimited = |(id, project): (ProjectId, &Project)| (id, Some(Project { bytes: None, objects: None, ..project.clone() }));
-            records.edit_projects(cx, &volume.id, |projects| Ok(projects.iter().map(unlimited).collect())).await?;
+            records.edit(cx, &volume.id, |projects| Ok(projects.iter().map(unlimited).collect())).await?;
             cx.cluster.change_volume(name, |volume| Ok(volume.options.remove(QUOTA))).await?;
         }
         _ if !volume.options().has_quotas() => bail!("Quota is disabled on volume {name} (brickraft volume quota {name} enable)"),
@@ -57,7 +51,16 @@ pub async fn volume_quota(
             let (dir, _) = records.make_project(cx, volume, &path, |project| set_limit(project, resource, Some(limit))).await?;
             return Ok(ledgers.quotas(cx, volume, Some(&[ProjectId::of(dir)].into())));
         }
-        QuotaCommand::Remove { path, resource } => return remove_limit(cx, records, ledgers, volume, &path, resource).await,
+        QuotaCommand::Remove { path, resource } => {
+            let Some(id) = find_project(cx, records, volume, &path).await? else { return Ok(Vec::new()) };
+            let before = ledgers.quotas(cx, volume, Some(&[id].into()));
+            let unlimited = |mut project| {
+                set_limit(&mut project, resource, None);
+                project
+            };
+            records.edit(cx, &volume.id, |projects| Ok(vec![(id, projects.get(id).cloned().map(unlimited))])).await?;
+            return Ok(before.into_iter().filter(|quota| quota.gauge(resource).is_some()).collect());
+        }
         QuotaCommand::List { paths } => {
             let mut listed = BTreeSet::new();
             for path in &paths {
@@ -67,26 +70,6 @@ pub async fn volume_quota(
         }
     }
     Ok(Vec::new())
-}
-
-async fn remove_limit(
-    cx: &Context,
-    records: &ProjectRecords,
-    ledgers: &Ledgers,
-    volume: &VolumeRecord,
-    path: &str,
-    resource: Resource,
-) -> Result<Vec<Quota>> {
-    let Some(id) = find_project(cx, records, volume, path).await? else { return Ok(Vec::new()) };
-    let before = ledgers.quotas(cx, volume, Some(&[id].into()));
-    records
-        .edit_projects(cx, &volume.id, |projects| {
-            let mut project = projects.get(id).cloned();
-            project.iter_mut().for_each(|project| set_limit(project, resource, None));
-            Ok(vec![(id, project)])
-        })
-        .await?;
-    Ok(before.into_iter().filter(|quota| quota.gauge(resource).is_some()).collect())
 }
 
 /// The project that is recorded with this path, or whose directory was renamed to it.
@@ -100,9 +83,7 @@ async fn find_project(cx: &Context, records: &ProjectRecords, volume: &VolumeRec
         Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(None),
         Err(e) => bail!(path_error(&volume.name, &path, e)),
     };
-    records
-        .edit_projects(cx, &volume.id, |projects| projects.on(found.dir).map_or(Ok(Vec::new()), |_| found.edits(projects, |_| {})))
-        .await?;
+    records.edit(cx, &volume.id, |projects| projects.on(found.dir).map_or(Ok(Vec::new()), |_| found.edits(projects, |_| {}))).await?;
     Ok(cx.cluster.view().projects_of(&volume.id).on(found.dir))
 }
 
@@ -117,7 +98,7 @@ pub async fn ask_leader(cx: &Context, records: &ProjectRecords, ledgers: &Ledger
     }
 }
 
-pub async fn prepare_confinement(cx: &Context, records: &ProjectRecords, name: &str, path: &str) -> Result<Gfid> {
+async fn prepare_confinement(cx: &Context, records: &ProjectRecords, name: &str, path: &str) -> Result<Gfid> {
     let volume = exists(&cx.cluster.view(), name)?.clone();
     let (dir, is_ready) = records.make_project(cx, &volume, &normalize(path).map_err(Error::msg)?, |_| {}).await?;
     ensure!(is_ready, "the files in {path} of volume {name} are still being labelled for its first confined mount; try again later");

@@ -9,7 +9,7 @@ use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exis
 use crate::node::controllers::primaries::first_configs;
 use crate::node::security::who_may_mount;
 use crate::protocol::{BrickStatus, ClientStatus, VolumeInfo, VolumeView};
-use crate::records::{BrickRecord, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
+use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_brick::replica::GroupConfig;
 use brickraft_driver::task;
@@ -163,12 +163,11 @@ pub async fn volume_info(cx: &Context, name: Option<&str>) -> Result<Vec<VolumeI
 
 /// Waits until a mount that knows `epoch` of `group` has something to learn, or its watch ends.
 pub async fn wait_for_epoch(cx: &Context, name: &str, group: usize, epoch: u64) {
-    let mut views = cx.cluster.changes();
-    let changed = views.wait_for(|view| {
+    let changed = |view: &ClusterView| {
         let is_started = view.volumes.get(name).is_some_and(|volume| volume.status == VolumeStatus::Started);
         !is_started || view.group(name, group).is_none_or(|config| config.epoch > epoch)
-    });
-    let _ = brickraft_driver::task::timeout(brickraft_volume::network::WATCH, changed).await;
+    };
+    cx.cluster.wait_for(brickraft_volume::network::WATCH, &changed).await;
 }
 
 /// From what this server last saw: a mount asks exactly when the majority may be away, and bricks refuse old epochs.

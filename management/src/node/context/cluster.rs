@@ -120,6 +120,11 @@ impl Cluster {
         succeeded(applied)
     }
 
+    /// Whether this server's view meets `condition` within `limit`.
+    pub(crate) async fn wait_for(&self, limit: Duration, condition: &dyn Fn(&ClusterView) -> bool) -> bool {
+        task::timeout(limit, self.changes().wait_for(|view| condition(view))).await.is_ok_and(|met| met.is_ok())
+    }
+
     pub(crate) fn is_leader(&self) -> bool {
         self.member.last_status().is_leader()
     }
@@ -184,30 +189,19 @@ impl Cluster {
 /// The command that makes `changes` if all of `expect` holds.
 #[must_use]
 pub fn transaction(expect: &[Expect], changes: Vec<Change>) -> Command {
-    let compare = expect
-        .iter()
-        .map(|e| {
-            let (key, revision) = match e {
-                Expect::Absent(key) => (key, 0),
-                Expect::At(key, revision) => (key, *revision),
-            };
-            Compare {
-                key: Bytes::copy_from_slice(key.as_bytes()),
-                range_end: Bytes::new(),
-                op: CompareOp::Equal,
-                target: CompareTarget::Mod(Revision(revision)),
-            }
-        })
-        .collect();
-    let success = changes
-        .into_iter()
-        .map(|c| match c {
-            Change::Put(key, value) => TxnOp::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }),
-            Change::Delete(key) => TxnOp::DeleteRange(DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }),
-        })
-        .collect();
-    let txn = TxnRequest { compare, success, failure: Vec::new() };
-    Command::Txn(Keyspace::System, txn)
+    let compare = |expect: &Expect| {
+        let (key, revision) = match expect.clone() {
+            Expect::Absent(key) => (key, 0),
+            Expect::At(key, revision) => (key, revision),
+        };
+        Compare { key: key.into(), range_end: Bytes::new(), op: CompareOp::Equal, target: CompareTarget::Mod(Revision(revision)) }
+    };
+    let operation = |change| match change {
+        Change::Put(key, value) => TxnOp::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }),
+        Change::Delete(key) => TxnOp::DeleteRange(DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }),
+    };
+    let (compare, success) = (expect.iter().map(compare).collect(), changes.into_iter().map(operation).collect());
+    Command::Txn(Keyspace::System, TxnRequest { compare, success, failure: Vec::new() })
 }
 
 /// What became of a [`transaction`]: false when an expectation did not hold.

@@ -201,11 +201,8 @@ fn own_certificate(dir: &Path, urls: &[Url], years: u32) -> Result<(Vec<u8>, Vec
     let (certificate_pem, key_pem) = (made.pem(), pair.serialize_pem());
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     std::fs::write(&certificate, &certificate_pem).with_context(|| format!("write {}", certificate.display()))?;
-    let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&key);
-    file.as_mut()
-        .map_err(|e| std::io::Error::new(e.kind(), e.to_string()))
-        .and_then(|f| std::io::Write::write_all(f, key_pem.as_bytes()))
-        .with_context(|| format!("write {}", key.display()))?;
+    let file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&key);
+    file.and_then(|mut f| std::io::Write::write_all(&mut f, key_pem.as_bytes())).with_context(|| format!("write {}", key.display()))?;
     Ok((certificate_pem.into_bytes(), key_pem.into_bytes()))
 }
 

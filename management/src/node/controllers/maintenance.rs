@@ -3,7 +3,7 @@
 //! A server resolves the intents that its primaries report as abandoned, and removes the chunks of their deleted files.
 //! The one that leads also runs `volume check`.
 
-use super::projects::labelling::LabelChecks;
+use super::projects::labelling::Labeller;
 use super::threads::{Assignment, Threads, assign};
 use crate::node::bricks::Bricks;
 use crate::node::context::{Context, Progress, Worker};
@@ -33,7 +33,7 @@ pub enum Job {
 pub struct Maintainer {
     pub cx: Rc<Context>,
     pub bricks: Rc<Bricks>,
-    pub checks: Rc<LabelChecks>,
+    pub labeller: Rc<Labeller>,
     /// By the name under which the volume's record lists the thread's session.
     pub threads: Threads<String, Job>,
 }
@@ -56,7 +56,7 @@ impl Worker for Maintainer {
                 jobs.insert((volume.name.clone(), self.cx.node.to_string()), Job::Resolve(intents));
             }
             if let Some(check) =
-                volume.check.as_ref().filter(|check| leads && check.findings.is_none() && !self.checks.owes_check(view, volume))
+                volume.check.as_ref().filter(|check| leads && check.findings.is_none() && !self.labeller.owes_check(view, volume))
             {
                 jobs.insert((volume.name.clone(), "check".into()), Job::Check { number: check.number, repair: check.repair });
             }

@@ -3,7 +3,7 @@
 //! Each thing is told by one server alone, so that sums over all of them are right: of a brick that is its own server, of a group, and of
 //! the volume as a whole, the one with the (first) group's primary.
 
-use super::disks::{Disks, Room};
+use super::disks::Disks;
 use super::hosts::{Host, Hosts, Passed};
 use crate::node::admin::Admin;
 use crate::node::bricks::Bricks;
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::rc::{Rc, Weak};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Between two looks at the bricks.
@@ -56,7 +56,7 @@ pub(super) struct Running {
     pub(super) is_primary: bool,
     pub(super) rotten: u64,
     pub(super) leases: u64,
-    pub(super) room: Option<Room>,
+    pub(super) room: Option<Arc<rustix::fs::StatVfs>>,
     pub(super) counts: Box<Counts>,
 }
 

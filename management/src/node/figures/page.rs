@@ -92,13 +92,13 @@ fn quotas(page: &mut Page, all: &[&Look]) {
 }
 
 fn rooms(page: &mut Page, all: &[&Look]) {
-    let mut room = |name, help, value: fn(super::disks::Room) -> u64| {
-        page.gauges(name, help, each(all, |running| running.room.map(value)));
+    let mut room = |name, help, value: fn(&rustix::fs::StatVfs) -> u64| {
+        page.gauges(name, help, each(all, |running| running.room.as_deref().map(value)));
     };
-    room("brickraft_brick_size_bytes", "Size of the brick's file system in bytes.", |room| room.bytes);
-    room("brickraft_brick_free_bytes", "Bytes available on the brick's file system.", |room| room.free_bytes);
-    room("brickraft_brick_inodes", "Total inodes of the brick's file system; 0 if it does not count them.", |room| room.inodes);
-    room("brickraft_brick_free_inodes", "Free inodes of the brick's file system.", |room| room.free_inodes);
+    room("brickraft_brick_size_bytes", "Size of the brick's file system in bytes.", |room| room.f_blocks * room.f_frsize);
+    room("brickraft_brick_free_bytes", "Bytes available on the brick's file system.", |room| room.f_bavail * room.f_frsize);
+    room("brickraft_brick_inodes", "Total inodes of the brick's file system; 0 if it does not count them.", |room| room.f_files);
+    room("brickraft_brick_free_inodes", "Free inodes of the brick's file system.", |room| room.f_favail);
 }
 
 /// Who asked, as the label says it.

@@ -1,6 +1,6 @@
 //! Which host names lead to an address: looked up beside the thread's work, and remembered for a while.
 
-use brickraft_driver::task::{self, timeout};
+use brickraft_driver::task::timeout;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,19 +40,11 @@ impl Names {
             return;
         }
         let _turn = self.one_at_a_time.lock().await;
-        let asked: Vec<_> = names
-            .iter()
-            .filter(|name| !self.is_fresh(name))
-            .map(|&name| {
-                let asked = name.to_owned();
-                let look = async move { timeout(ANSWER, tokio::net::lookup_host((asked, 0))).await.ok()?.ok().map(Vec::from_iter) };
-                (name, task::spawn(look))
-            })
-            .collect();
-        for (name, look) in asked {
-            let found = look.await.ok().flatten().map(|all| all.into_iter().map(|a| a.ip().to_canonical()).collect());
-            self.note(name, found);
-        }
+        let resolve = async |name: &&str| {
+            let found = timeout(ANSWER, tokio::net::lookup_host((*name, 0))).await.ok().and_then(Result::ok);
+            self.note(name, found.map(|all| all.map(|a| a.ip().to_canonical()).collect()));
+        };
+        futures_util::future::join_all(names.iter().filter(|name| !self.is_fresh(name)).map(resolve)).await;
         self.known.borrow_mut().retain(|_, known| brickraft_driver::since(known.at) < KEPT);
     }
 

@@ -24,15 +24,13 @@ pub enum Asker {
 }
 
 /// How often one kind of operation took how long.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Times {
     buckets: [u64; BUCKETS],
     pub sum_us: u64,
 }
 
 impl Times {
-    const NONE: Self = Self { buckets: [0; BUCKETS], sum_us: 0 };
-
     const fn add(&mut self, us: u64) {
         let bucket = if us <= FIRST_BOUND_US { 0 } else { ((us - 1).ilog2() - FIRST_BOUND_US.ilog2() + 1) as usize };
         self.buckets[if bucket < BUCKETS { bucket } else { BUCKETS - 1 }] += 1;
@@ -76,7 +74,7 @@ pub struct Counts {
 impl Default for Counts {
     fn default() -> Self {
         Self {
-            times: [[Times::NONE; KINDS]; 2],
+            times: [[Times::default(); KINDS]; 2],
             read_bytes: 0,
             written_bytes: [0; 2],
             reads: [0; SIZES],
@@ -89,18 +87,13 @@ impl Default for Counts {
     }
 }
 
-const fn power(bytes: u64) -> usize {
-    let power = bytes.checked_ilog2();
-    match power {
-        Some(power) if (power as usize) < SIZES => power as usize,
-        Some(_) => SIZES - 1,
-        None => 0,
-    }
+fn power(bytes: u64) -> usize {
+    (bytes.max(1).ilog2() as usize).min(SIZES - 1)
 }
 
 impl Counts {
     /// An operation was carried out.
-    pub const fn add(&mut self, from: Asker, kind: Kind, us: u64, bytes: u64) {
+    pub fn add(&mut self, from: Asker, kind: Kind, us: u64, bytes: u64) {
         self.times[from as usize][kind as usize].add(us);
         match kind {
             Kind::Read => {

@@ -102,11 +102,9 @@ impl HostSurveyor {
 
     /// The file system below a directory.
     async fn disk(&self, path: PathBuf) -> Disk {
-        match self.bricks.disks().query(&path, DISK, |disks, path| disks.detail(path)).await {
-            Some(Ok(room)) => Disk { path, room: Some(room), why: None },
-            Some(Err(why)) => Disk { path, room: None, why: Some(why) },
-            None => Disk { path, room: None, why: Some(format!("its disk has not responded for {} ms", DISK.as_millis())) },
-        }
+        let found = self.bricks.disks().query(&path, DISK, |disks, path| disks.detail(path)).await;
+        let found = found.unwrap_or_else(|| Err(format!("its disk has not responded for {} ms", DISK.as_millis())));
+        Disk { path, why: found.as_ref().err().cloned(), room: found.ok() }
     }
 
     fn certificates(&self) -> Vec<Certificate> {

@@ -1,6 +1,6 @@
 //! The leader's background jobs, which make labels and records agree. They follow from the records, so a new leader resumes them.
 
-use super::records::ProjectRecords;
+use super::records::{Edits, ProjectRecords};
 use crate::node::context::{Context, Progress, Worker};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context as _, Result};
@@ -31,31 +31,17 @@ pub enum Job {
     Forget,
 }
 
-/// For each volume ID, the number of the last `volume check` whose labels were verified.
-#[derive(Default)]
-pub struct LabelChecks(RefCell<BTreeMap<String, u64>>);
-
-impl LabelChecks {
-    /// Whether a `volume check` is under way, and has not verified the labels yet.
-    pub fn owes_check(&self, view: &ClusterView, volume: &VolumeRecord) -> bool {
-        let running = volume.check.as_ref().filter(|check| check.findings.is_none() && view.projects.contains_key(&volume.id));
-        running.is_some_and(|check| self.0.borrow().get(&volume.id) != Some(&check.number))
-    }
-}
-
-/// The projects that have neither a limit nor a confined client.
-fn unneeded<'a>(
-    view: &ClusterView,
-    volume: &VolumeRecord,
-    projects: &'a Projects,
-) -> impl Iterator<Item = (ProjectId, &'a Project)> + use<'a> {
+/// The edits that dissolve the projects with neither a limit nor a confined client.
+fn retirements(view: &ClusterView, volume: &VolumeRecord, projects: &Projects) -> Edits {
     let confined = confined_paths(view, volume);
-    let is_needed = move |project: &Project| project.limits().is_some() || (!project.is_displaced && confined.contains(&project.path));
-    projects.unsettled().filter(move |(_, project)| project.phase != Phase::Dissolving && !is_needed(project))
+    let is_needed = |project: &Project| project.limits().is_some() || (!project.is_displaced && confined.contains(&project.path));
+    let unneeded = projects.unsettled().filter(|(_, project)| project.phase != Phase::Dissolving && !is_needed(project));
+    // No object has the root's label.
+    unneeded.map(|(id, old)| (id, (id != ProjectId::ROOT).then(|| Project { phase: Phase::Dissolving, ..old.clone() }))).collect()
 }
 
 /// The jobs with their volumes' ids, the most urgent first.
-pub fn due(checks: &LabelChecks, view: &ClusterView) -> Vec<(Job, String)> {
+pub fn due(labeller: &Labeller, view: &ClusterView) -> Vec<(Job, String)> {
     let mut jobs = Vec::new();
     for (id, projects) in &view.projects {
         let mut add = |job: Option<Job>| jobs.extend(job.map(|job| (job, id.clone())));
@@ -63,8 +49,8 @@ pub fn due(checks: &LabelChecks, view: &ClusterView) -> Vec<(Job, String)> {
             // They may belong to a volume that this release cannot read.
             None => add(view.unsupported.is_empty().then_some(Job::Forget)),
             Some(volume) if volume.status == VolumeStatus::Started => {
-                add(volume.check.as_ref().filter(|_| checks.owes_check(view, volume)).map(|check| Job::Check(check.number)));
-                add(unneeded(view, volume, projects).next().map(|_| Job::Retire));
+                add(volume.check.as_ref().filter(|_| labeller.owes_check(view, volume)).map(|check| Job::Check(check.number)));
+                add(retirements(view, volume, projects).first().map(|_| Job::Retire));
                 projects.unsettled().for_each(|(id, project)| match project.phase {
                     Phase::Labelling => add(Some(Job::Label(id))),
                     Phase::Dissolving => add(Some(Job::Dissolve(id))),
@@ -82,10 +68,17 @@ pub fn due(checks: &LabelChecks, view: &ClusterView) -> Vec<(Job, String)> {
 pub struct Labeller {
     pub cx: Rc<Context>,
     pub records: Rc<ProjectRecords>,
-    pub checks: Rc<LabelChecks>,
+    /// For each volume ID, the number of the last `volume check` whose labels were verified.
+    pub checked: RefCell<BTreeMap<String, u64>>,
 }
 
 impl Labeller {
+    /// Whether a `volume check` is under way, and has not verified the labels yet.
+    pub fn owes_check(&self, view: &ClusterView, volume: &VolumeRecord) -> bool {
+        let running = volume.check.as_ref().filter(|check| check.findings.is_none() && view.projects.contains_key(&volume.id));
+        running.is_some_and(|check| self.checked.borrow().get(&volume.id) != Some(&check.number))
+    }
+
     pub fn worker(self: Rc<Self>, job: Job, volume_id: String) -> impl Worker {
         JobWorker { labeller: self, job, volume_id, pause: RETRY_MIN }
     }
@@ -109,20 +102,14 @@ impl Worker for JobWorker {
     }
 }
 
-async fn run_job(Labeller { cx, records, checks }: &Labeller, job: Job, id: &str) -> Result<()> {
+async fn run_job(Labeller { cx, records, checked }: &Labeller, job: Job, id: &str) -> Result<()> {
     let Some(volume) = &cx.cluster.view().volumes.values().find(|volume| volume.id == id).cloned() else {
         anyhow::ensure!(cx.cluster.view().unsupported.is_empty(), "the volume may have been upgraded");
-        return records.edit_projects(cx, id, |projects| Ok(projects.iter().map(|(project, _)| (project, None)).collect())).await;
+        return records.edit(cx, id, |projects| Ok(projects.iter().map(|(project, _)| (project, None)).collect())).await;
     };
     match job {
         Job::Forget => Ok(()),
-        Job::Retire => {
-            // No object has the root's label.
-            let retire = |(id, old): (ProjectId, &Project)| {
-                (id, (id != ProjectId::ROOT).then(|| Project { phase: Phase::Dissolving, ..old.clone() }))
-            };
-            records.edit_projects(cx, id, |projects| Ok(unneeded(&cx.cluster.view(), volume, projects).map(retire).collect())).await
-        }
+        Job::Retire => records.edit(cx, id, |projects| Ok(retirements(&cx.cluster.view(), volume, projects))).await,
         Job::Label(project) => {
             // Mounts hear of a volume's first project when they renew their leases. `volume quota enable` has waited for that.
             if !volume.options().has_quotas() && cx.cluster.view().projects_of(id).iter().all(|(_, other)| other.phase != Phase::Ready) {
@@ -133,7 +120,7 @@ async fn run_job(Labeller { cx, records, checks }: &Labeller, job: Job, id: &str
         Job::Dissolve(project) => end_phase(cx, records, volume, project, Phase::Dissolving).await,
         Job::Check(number) => {
             check_projects(cx, records, volume).await?;
-            checks.0.borrow_mut().insert(id.to_owned(), number);
+            checked.borrow_mut().insert(id.to_owned(), number);
             Ok(())
         }
     }
@@ -146,14 +133,9 @@ async fn walk(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, top
         (projects.resolve(top) == top).then_some(()).context("the project is gone")?;
         let walked = records.sessions.with_client(cx, volume, move |client, go_on| client.relabel(&projects, top, go_on)).await??;
         // Until a nested project knows its new parent, its usage is missing there.
-        records
-            .edit_projects(cx, &volume.id, |projects| {
-                let adopt = |(id, (parent, _)): (&ProjectId, &(ProjectId, String))| {
-                    Some((*id, Some(Project { parent: *parent, ..projects.get(*id)?.clone() })))
-                };
-                Ok(walked.projects.iter().filter_map(adopt).collect())
-            })
-            .await?;
+        let adopt = |all: &Projects, id, parent| Some((id, Some(Project { parent, ..all.get(id)?.clone() })));
+        let edits = |all: &Projects| Ok(walked.projects.iter().filter_map(|(id, (parent, _))| adopt(all, *id, *parent)).collect());
+        records.edit(cx, &volume.id, edits).await?;
         if walked.changed == 0 {
             return Ok(walked);
         }
@@ -163,9 +145,7 @@ async fn walk(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, top
 async fn end_phase(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, id: ProjectId, phase: Phase) -> Result<()> {
     walk(cx, records, volume, id).await?;
     let next = |old: &Project| (id, (phase == Phase::Labelling).then(|| Project { phase: Phase::Ready, ..old.clone() }));
-    records
-        .edit_projects(cx, &volume.id, |projects| Ok(projects.get(id).filter(|old| old.phase == phase).map(next).into_iter().collect()))
-        .await
+    records.edit(cx, &volume.id, |projects| Ok(projects.get(id).filter(|old| old.phase == phase).map(next).into_iter().collect())).await
 }
 
 /// Also updates the paths of renamed directories, and deletes the records of removed ones.
@@ -175,14 +155,12 @@ async fn check_projects(cx: &Context, records: &ProjectRecords, volume: &VolumeR
         cx.cluster.view().projects_of(&volume.id).iter().filter(|(id, _)| !found.contains_key(id)).map(|(_, p)| p.dir).collect();
     let gone: Vec<_> =
         records.sessions.with_client(cx, volume, |client, _| missed.into_iter().filter(|dir| client.is_gone(*dir)).collect()).await?;
-    records
-        .edit_projects(cx, &volume.id, |projects| {
-            let rename = |(id, (_, path)): (&ProjectId, &(ProjectId, String))| {
-                Some((*id, Some(Project { path: path.clone(), is_displaced: false, ..projects.get(*id)?.clone() })))
-            };
-            Ok(gone.iter().map(|dir| (ProjectId::of(*dir), None)).chain(found.iter().filter_map(rename)).collect())
-        })
-        .await
+    let edits = |all: &Projects| {
+        let rename = |id, path| Some((id, Some(Project { path, is_displaced: false, ..all.get(id)?.clone() })));
+        let renamed = found.iter().filter_map(|(id, (_, path))| rename(*id, path.clone()));
+        Ok(gone.iter().map(|dir| (ProjectId::of(*dir), None)).chain(renamed).collect())
+    };
+    records.edit(cx, &volume.id, edits).await
 }
 
 /// The paths to which some client of the volume is confined.

@@ -9,7 +9,6 @@ pub mod records;
 pub mod reports;
 mod sessions;
 
-use crate::node::admin::Admin;
 use crate::node::bricks::Bricks;
 use crate::node::context::{Progress, Worker};
 use anyhow::Result;
@@ -32,8 +31,8 @@ pub struct ProjectSupervisor {
 }
 
 impl ProjectSupervisor {
-    pub fn new(labeller: Labeller, bricks: Rc<Bricks>, ledgers: Rc<Ledgers>) -> Self {
-        Self { labeller: Rc::new(labeller), bricks, ledgers, reporters: BTreeMap::new(), jobs: BTreeMap::new() }
+    pub fn new(labeller: Rc<Labeller>, bricks: Rc<Bricks>, ledgers: Rc<Ledgers>) -> Self {
+        Self { labeller, bricks, ledgers, reporters: BTreeMap::new(), jobs: BTreeMap::new() }
     }
 }
 
@@ -42,13 +41,13 @@ impl Worker for ProjectSupervisor {
     const INTERVAL: Duration = Duration::from_millis(500);
 
     async fn work(&mut self) -> Result<Progress> {
-        let Labeller { cx, records, checks } = &*self.labeller;
+        let Labeller { cx, records, .. } = &*self.labeller;
         let view = cx.cluster.view();
         let reports = |brick: &u64| view.bricks.get(brick).is_some_and(|record| view.project_config(&record.volume).is_some());
         let bricks = self.bricks.all().iter().map(|brick| brick.id).filter(reports).collect();
         let reporter = |brick| Reporter { cx: cx.clone(), bricks: self.bricks.clone(), ledgers: self.ledgers.clone(), brick, synced: None };
         keep_running(&mut self.reporters, bricks, usize::MAX, reporter);
-        let due = if cx.cluster.is_leader() { labelling::due(checks, &view) } else { Vec::new() };
+        let due = if cx.cluster.is_leader() { labelling::due(&self.labeller, &view) } else { Vec::new() };
         keep_running(&mut self.jobs, due, JOBS_MAX, |(job, volume_id)| self.labeller.clone().worker(job, volume_id));
         records.sessions.expire();
         self.ledgers.expire(cx);
@@ -56,19 +55,12 @@ impl Worker for ProjectSupervisor {
     }
 }
 
-/// Keeps a task running for up to `tasks_max` of the `wanted` keys, and ends the other tasks.
-fn keep_running<K: Ord + Clone, W: Worker + 'static>(
-    tasks: &mut BTreeMap<K, Guard>,
-    wanted: Vec<K>,
-    tasks_max: usize,
-    start: impl Fn(K) -> W,
-) {
+/// Keeps a task running for up to `limit` of the `wanted` keys, and ends the other tasks.
+fn keep_running<K: Ord + Clone, W: Worker + 'static>(tasks: &mut BTreeMap<K, Guard>, wanted: Vec<K>, limit: usize, start: impl Fn(K) -> W) {
     tasks.retain(|key, _| wanted.contains(key));
     for key in wanted {
-        if tasks.len() < tasks_max {
+        if tasks.len() < limit {
             tasks.entry(key).or_insert_with_key(|key| task::spawn(start(key.clone()).run()).guard());
         }
     }
 }
-
-impl Admin {}

@@ -5,7 +5,6 @@ use crate::node::context::{BATCH_MAX, Change, Context, Expect, PEER_ALIVE};
 use crate::protocol::{Ask, AskError};
 use crate::records::{ClusterView, VolumeRecord, encoding, project_key};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::{PROJECTS_MAX, Phase, Project, ProjectId, Projects};
@@ -51,11 +50,6 @@ impl Located {
     }
 }
 
-/// Whether this server's view has come to meet `condition` in time.
-pub async fn view_shows(cx: &Context, condition: impl Fn(&ClusterView) -> bool) -> bool {
-    task::timeout(WAIT_MAX, cx.cluster.changes().wait_for(|view| condition(view))).await.is_ok_and(|met| met.is_ok())
-}
-
 /// An older server would neither label objects nor confine clients.
 pub async fn check_upgraded(cx: &Context) -> Result<()> {
     let view = cx.cluster.view();
@@ -77,7 +71,7 @@ pub struct ProjectRecords {
 
 impl ProjectRecords {
     /// Commits what `plan` returns, in order. It is asked again until the records are as it wants them.
-    pub async fn edit_projects(&self, cx: &Context, volume_id: &str, plan: impl Fn(&Projects) -> Result<Edits>) -> Result<()> {
+    pub async fn edit(&self, cx: &Context, volume_id: &str, plan: impl Fn(&Projects) -> Result<Edits>) -> Result<()> {
         let _editing = self.editing.lock().await;
         loop {
             let view = cx.cluster.view();
@@ -95,7 +89,8 @@ impl ProjectRecords {
             drop((view, projects));
             let expect: Vec<Expect> = keys.iter().map(|(revision, key)| Expect::At(key.clone(), *revision)).collect();
             cx.cluster.commit(&expect, changes).await?;
-            let has_changed = view_shows(cx, |view| keys.iter().any(|(revision, key)| view.revision(key) != *revision)).await;
+            let has_changed =
+                cx.cluster.wait_for(WAIT_MAX, &|view| keys.iter().any(|(revision, key)| view.revision(key) != *revision)).await;
             ensure!(has_changed, "this server's records are out of date; try again");
         }
     }
@@ -126,9 +121,9 @@ impl ProjectRecords {
             check_upgraded(cx).await?;
         }
         let located = self.locate(cx, volume, path).await?.map_err(|e| anyhow!(path_error(&volume.name, path, e)))?;
-        self.edit_projects(cx, &volume.id, |projects| located.edits(projects, &change)).await?;
+        self.edit(cx, &volume.id, |projects| located.edits(projects, &change)).await?;
         let phase = |view: &ClusterView| view.projects_of(&volume.id).get(ProjectId::of(located.dir)).map(|project| project.phase);
-        view_shows(cx, |view| phase(view) != Some(Phase::Labelling)).await;
+        cx.cluster.wait_for(WAIT_MAX, &|view| phase(view) != Some(Phase::Labelling)).await;
         Ok((located.dir, phase(&cx.cluster.view()).context("the directory's record was removed meanwhile; try again")? == Phase::Ready))
     }
 }
