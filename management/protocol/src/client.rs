@@ -3,8 +3,8 @@
 use crate::address::is_wildcard;
 use crate::protocol::{ANSWER_TIMEOUT, Ask, AskError, VolumeView, ask_as};
 use crate::speaker::{Credential, Speaker, connector};
-use brickraft_net::client::Connection;
-use brickraft_net::frame::Preface;
+use brickraft_net_transport::client::Connection;
+use brickraft_net_transport::frame::Preface;
 use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello, SessionHello};
 use brickraft_volume::network::{self, Network, Unanswered};

@@ -7,9 +7,9 @@ use brickraft_brick::replica::{AdminRequest, BrickId, Conflict, GroupInfo};
 use brickraft_driver::LocalFuture;
 use brickraft_driver::task::{self, Elapsed};
 use brickraft_engine::types::NodeId;
-use brickraft_net::frame::{HEAD_BYTES_MAX, Preface, encode};
-use brickraft_net::identity::Pool;
-use brickraft_net::server::greet_back;
+use brickraft_net_transport::frame::{HEAD_BYTES_MAX, Preface, encode};
+use brickraft_net_transport::identity::Pool;
+use brickraft_net_transport::server::greet_back;
 use brickraft_volume::rebalance::Rebalance;
 pub use brickraft_volume::record::VolumeView;
 use bytes::Bytes;
@@ -693,7 +693,7 @@ pub async fn answer_within(address: &str, timeout: Duration, answer: LocalFuture
     match task::timeout(timeout, answer).await {
         Ok(Ok(answer)) => Ok(answer),
         // With TLS 1.3, a rejected client certificate shows only at the first read.
-        Ok(Err(e)) => Err(unreachable(address)(brickraft_net::identity::explain(e))),
+        Ok(Err(e)) => Err(unreachable(address)(brickraft_net_transport::identity::explain(e))),
         Err(Elapsed) => Err(unreachable(address)(ErrorKind::TimedOut.into())),
     }
 }

@@ -2,11 +2,11 @@
 
 use crate::protocol::Ask;
 use anyhow::{Context, Result, anyhow};
-use brickraft_net::client::Connection;
-use brickraft_net::frame::Preface;
-use brickraft_net::identity::{Guard, Identity, Pool, explain, first_contact};
-use brickraft_net::stream::Stream;
-use brickraft_net::tls::Connector;
+use brickraft_net_transport::client::Connection;
+use brickraft_net_transport::frame::Preface;
+use brickraft_net_transport::identity::{Guard, Identity, Pool, explain, first_contact};
+use brickraft_net_transport::stream::Stream;
+use brickraft_net_transport::tls::Connector;
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};

@@ -20,7 +20,7 @@ pub(super) use config::{ServerConfig, host_of_url};
 pub(super) use disk_calls::DiskCalls;
 pub(super) use join::{JoinFile, member_dir};
 pub(super) use lookup::{check_reachable, find_node, own_address_towards, own_name, servers_on};
-pub(super) use platform::{Disks, Network, PeerLink, ask_over};
+pub(super) use platform::{Disks, LinkEvent, Network, PeerLink, ask_over};
 pub(super) use server::{Context, LocalService, PEER_ALIVE, PEER_ANSWER, random_id, value};
 pub(super) use tls::TlsFiles;
 pub(super) use url::{peer_address, sorted};

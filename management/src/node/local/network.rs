@@ -1,7 +1,6 @@
 //! Other servers over TCP, with TLS once the cluster is secure.
 
-use crate::node::context::{Network, PeerLink};
-use crate::node::platform::LinkEvent;
+use crate::node::context::{LinkEvent, Network, PeerLink};
 use crate::protocol::{Ask, exchange};
 use crate::speaker::Speaker;
 use brickraft_driver::LocalFuture;
