@@ -36,7 +36,7 @@
 //!
 //! # Connections
 //!
-//! - The transport's `stream.rs` makes TCP, Unix sockets and TLS one type. `tls.rs` takes certificates as bytes (`management/src/node/tls.rs` reads
+//! - The transport's `stream.rs` makes TCP, Unix sockets and TLS one type. `tls.rs` takes certificates as bytes (`management/src/node/context/tls.rs` reads
 //!   the files), so that `net` still knows none. Handshakes run beside the accept loop.
 //! - tonic's layers (a box for each, a buffer to copy the message into, a stream to hold it) cost each put some 2 us. So
 //!   `unary.rs` decodes a message where it was read, and does the one thing of theirs that clients rely on, `grpc-timeout`.
