@@ -1,13 +1,13 @@
 //! What fsync and close report after bricks have restarted, lost power or run full.
 
 use crate::cluster::{Cluster, Mount};
-use crate::support::{command, run};
+use crate::support::{command, run, wait_for};
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 const ALL: &[usize] = &[0, 1, 2];
 const DATA: &[u8] = &[7; 100_000];
@@ -139,18 +139,47 @@ fn a_mount_that_was_idle_while_the_volume_ran_full_does_not_defer_writes() {
 /// Their fsyncs share commits.
 #[test]
 fn files_of_concurrent_writers_survive_a_power_cut_after_their_fsync() {
-    new_files_survive_a_power_cut(8);
+    new_files_survive_a_power_cut(8, "off");
+}
+
+#[test]
+fn files_of_a_lone_writer_survive_a_power_cut_after_their_fsync() {
+    new_files_survive_a_power_cut(1, "off");
 }
 
 /// On XFS neither these files nor their directories get an fsync of their own.
 #[test]
-fn files_of_a_lone_writer_survive_a_power_cut_after_their_fsync() {
-    new_files_survive_a_power_cut(1);
+fn files_survive_a_power_cut_after_a_batched_fsync() {
+    new_files_survive_a_power_cut(4, "on");
 }
 
-fn new_files_survive_a_power_cut(writers: usize) {
+#[test]
+fn a_running_brick_batches_fsyncs_only_while_the_option_is_on() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0]);
+    let mount = cluster.mount("v", "a", "rw");
+    // A batch ends with a change and an fsync of this file. Otherwise only a new dirty bucket or a checkpoint changes it.
+    let (bitmap, mut files) = (File::open(cluster.disk(0).join("v/.brickraft/dirty")).expect("open"), 0);
+    fs::create_dir(mount.dir.join("dir")).expect("mkdir");
+    let mut is_batched = || {
+        files += 1;
+        bitmap.set_modified(UNIX_EPOCH).expect("set the mtime");
+        let mut file = File::create(mount.dir.join(format!("dir/{files}"))).expect("create");
+        file.write_all(b"data").and_then(|()| file.sync_all()).expect("write and sync");
+        bitmap.metadata().expect("stat").mtime() != 0
+    };
+    let mut expect = |what, is_on| wait_for(what, Duration::from_secs(60), || (0..10).all(|_| is_batched() == is_on).then_some(()));
+    expect("separate fsyncs by default", false);
+    cluster.brickraft(&["volume", "set", "v", "storage.xfs-batch-fsync", "on"]);
+    expect("batched fsyncs", true);
+    cluster.brickraft(&["volume", "reset", "v", "storage.xfs-batch-fsync"]);
+    expect("separate fsyncs again", false);
+}
+
+fn new_files_survive_a_power_cut(writers: usize, xfs_batch_fsync: &str) {
     let mut cluster = Cluster::start_on(["xfs", "ext4", "xfs"]);
     cluster.create("v", 3, ALL);
+    cluster.brickraft(&["volume", "set", "v", "storage.xfs-batch-fsync", xfs_batch_fsync]);
     let mount = cluster.mount("v", "a", "rw");
     let names = |writer: usize| (0..40).map(move |number| format!("{writer}/{number}"));
     std::thread::scope(|scope| {
