@@ -220,7 +220,7 @@ fn a_branch_that_cannot_be_written_to_says_what_to_do() {
     run(command(["mount", "-o", "remount,ro,bind"]).arg(&u));
     let answer = output(command([BRICKRAFT, "union", "-o", &format!("br={}=rw:{}=ro", u.display(), l.display())]).arg(stack.mnt()));
     let why = text(&answer.stderr);
-    let wanted = format!("branch {} cannot be written to: Read-only file system (os error 30): give it as =ro\n", u.display());
+    let wanted = format!("branch {} cannot be written to: Read-only file system (os error 30): add it with =ro\n", u.display());
     assert!(!answer.status.success() && why.ends_with(&wanted), "{why}");
     let answer = output(command([BRICKRAFT, "union", "list"]).arg(&l));
     assert!(text(&answer.stderr).ends_with(&format!("no union is mounted on {}\n", l.display())), "{}", text(&answer.stderr));

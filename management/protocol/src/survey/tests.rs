@@ -122,7 +122,7 @@ const MEMBERS: &[Case] = &[
         Note,
         &[CatchingUp],
         "h4 is catching up",
-        "if it stays so: brickraft peer probe h4",
+        "if this persists: brickraft peer probe h4",
     ),
     (
         "one does not tell how it is",

@@ -1,4 +1,4 @@
-// Draws a survey and its verdict; management/src/survey has their fields. Nothing is judged here.
+// Draws a survey and its verdict; management/protocol/src/survey has their fields. Nothing is judged here.
 
 import { byId, el, set, show, svg } from "./dom.js";
 import { count, duration, size } from "./units.js";

@@ -1,4 +1,4 @@
-// Throughput and latency, out of the histories that the servers keep (management/src/survey/load.rs).
+// Throughput and latency, out of the histories that the servers keep (management/protocol/src/survey/load.rs).
 
 import { byId } from "./dom.js";
 import { Plot } from "./plot.js";
