@@ -9,7 +9,9 @@ use brickraft_driver as driver;
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::{Alone, Caller};
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::fop::{
+    Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec,
+};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::project::ProjectOp;
 use brickraft_vocabulary::steps::{ExpectedOwner, Outcome, Step};
@@ -72,7 +74,7 @@ impl State {
         if through != Through::default() {
             return None;
         }
-        let can_defer = self.queue.has_room(payload.len());
+        let can_defer = payload.len() <= PAYLOAD_BYTES_MAX && self.queue.has_room(payload.len());
         let room = can_defer && self.room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
