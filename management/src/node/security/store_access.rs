@@ -19,7 +19,12 @@ fn store_authenticates(cx: &Context) -> bool {
 pub fn check_store_access(cx: &Context, ask: &Ask, caller: &Caller) -> Result<()> {
     let is_restricted = matches!(
         ask,
-        Ask::PeerProbe { .. } | Ask::PeerDetach { .. } | Ask::PeerReplace { .. } | Ask::ClusterSecure { .. } | Ask::CredentialCreate { .. }
+        Ask::PeerProbe { .. }
+            | Ask::PeerDetach { .. }
+            | Ask::PeerReplace { .. }
+            | Ask::ClusterSecure { .. }
+            | Ask::CredentialCreate { .. }
+            | Ask::CredentialCreateConfined { .. }
     );
     ensure!(
         !is_restricted || !store_authenticates(cx) || caller.proof(&cx.cluster.view()).is_administrator(),
