@@ -22,7 +22,7 @@
 //! - A file that was small when it was last opened, and that nobody has opened for writing since, is not looked at again.
 //!
 //! It is an option, since each open and close then costs a request, and large reads are all that it makes faster. OPEN and
-//! RELEASE together take 18 us by the device, and 6.2 us by rings in a loop of open and close (perf/README.md).
+//! RELEASE together take 18 us by the device, and 6.2 us by rings in a loop of open and close.
 
 use super::losses::Losses;
 use crate::filesystem::Open;
