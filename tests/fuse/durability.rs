@@ -96,6 +96,20 @@ fn fsync_fails_when_all_bricks_lost_power_and_not_when_they_only_restarted() {
     assert_eq!(read_uncached(&mounts[0].dir.join("log")), b"synced by its flags");
 }
 
+#[test]
+fn fsync_of_a_directory_fails_when_another_group_lost_a_new_subdirectory() {
+    let mut cluster = Cluster::start();
+    cluster.create("groups", 1, ALL);
+    let mount = cluster.mount("groups", "mnt", "rw");
+    let root = File::open(&mount.dir).expect("open");
+    let dirs: Vec<_> = (0..9).map(|n| mount.dir.join(n.to_string())).collect();
+    dirs.iter().for_each(|dir| fs::create_dir(dir).expect("mkdir"));
+    // The root's own group keeps running.
+    cluster.cut_power(&ALL[1..]);
+    cluster.boot(&ALL[1..]);
+    assert_eq!(fsync(&root).is_ok(), dirs.iter().all(|dir| dir.exists()));
+}
+
 const O_SYNC: i32 = rustix::fs::OFlags::SYNC.bits().cast_signed();
 
 #[test]

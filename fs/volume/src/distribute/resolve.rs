@@ -6,6 +6,7 @@ use super::requests::{Fenced, OPTIONAL, erase, if_any, sync};
 use super::{CHANGED, Distribute};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::intent::{Intent, Link, Part, UNCACHED, intent_name, primary_of, token};
 use brickraft_vocabulary::translator::Translator;
@@ -83,7 +84,11 @@ impl<V: Translator> Distribute<V> {
                 // The other intents of a rename are resolved by themselves, and need this one until then.
                 Some(Ok(false)) if is_rename => Err(Errno::EAGAIN),
                 Some(Err(e)) => Err(e),
-                Some(Ok(false)) | None => self.resolve(caller, intent, *stage),
+                Some(Ok(false)) => {
+                    self.report_lost_creation(intent);
+                    self.resolve(caller, intent, *stage)
+                }
+                None => self.resolve(caller, intent, *stage),
             };
             if let (Part::Create(Link { kind: FileKind::Dir, object, .. }), Err(e)) = (&intent.part, result) {
                 unnamed_trees.insert(object.bucket(), e);
@@ -93,6 +98,16 @@ impl<V: Translator> Distribute<V> {
         let answers = self.send_each(caller, erased.iter().map(|(_, gfid, done)| (*gfid, erase(*gfid, *done))).collect());
         erased.into_iter().zip(answers).for_each(|((index, ..), answer)| results[index] = if_any(answer).map(drop));
         results
+    }
+
+    /// An acknowledged name is gone. If that is because the object's group lost it, the sync of that group has recorded an error for the
+    /// object. The fsync of its directory must fail too, although the directory's own group may have lost nothing.
+    fn report_lost_creation(&self, intent: &Intent) {
+        if let Part::Create(link) = &intent.part
+            && self.errors.at_close(link.object, Cursor::default()).is_err()
+        {
+            self.errors.record(link.parent, Errno::EIO);
+        }
     }
 
     /// Syncs the groups of the intents' evidence, and tells of each whether it holds afterwards.

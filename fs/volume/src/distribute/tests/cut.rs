@@ -6,7 +6,7 @@ use super::model::check_far;
 use super::tree::{Dump, Op, act, dump, random_op, walk};
 use crate::check::Findings;
 use crate::soak::scaled;
-use brickraft_vocabulary::fop::{FileKind, Fop, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -92,6 +92,31 @@ fn a_directory_whose_removal_a_power_cut_undoes_has_its_name_back() {
         }
     }
     assert!(undone > 0, "no power cut has undone an rmdir");
+}
+
+#[test]
+fn the_loss_of_a_new_directory_in_another_group_is_reported_to_its_parent() {
+    let mut losses = 0;
+    for seed in 0..30 {
+        let (servers, path) = (Servers::new(4), format!("/{seed}"));
+        let mount = servers.mount();
+        act(&mount.volume, &Op::Mkdir(path.clone())).expect("made");
+        let gfid = walk(&mount.volume, &path).expect("there").gfid;
+        let home = mount.volume.home(gfid);
+        if home == mount.volume.home(Gfid::ROOT) {
+            continue;
+        }
+        servers.power_cut(home, &mut SmallRng::seed_from_u64(seed));
+        let is_lost = servers.client(home, &Life::new()).call(&Fop::GetAttr { gfid }, &[]).is_err();
+        if is_lost {
+            // As `unsynced` does, which these mounts lack.
+            mount.volume.errors.record(gfid, Errno::EIO);
+            losses += 1;
+        }
+        assert!(mount.volume.settle_all(Duration::ZERO), "seed {seed}");
+        assert_eq!(mount.volume.errors.take(Gfid::ROOT).is_err(), is_lost, "seed {seed}");
+    }
+    assert!(losses > 0, "no power cut has undone a mkdir");
 }
 
 #[test]
