@@ -77,10 +77,7 @@ pub(crate) fn test(filters: &[&str]) -> Result<()> {
             (units, simulator.first().map(|program| program.run_captured(SIMULATOR, Run { nice: 19, ..each })))
         });
         let (concurrent, serial): (Vec<_>, Vec<_>) = system.iter().partition(|program| CONCURRENT.contains(&&*program.target.label));
-        for program in serial {
-            // The tests of volumes spend even more of their time waiting for leases and heals.
-            program.run(if program.target.label == "tests/volume" { Run { threads_per_core: 3, ..each } } else { each });
-        }
+        serial.iter().for_each(|program| program.run(each));
         for program in concurrent {
             scope.spawn(move || print_after(program, each));
         }
