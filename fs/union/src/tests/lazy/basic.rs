@@ -271,7 +271,7 @@ fn branches_that_are_needed_stay() {
     let write = || union.change(BranchChange::Modify { label: label.clone(), perm: Perm::RW }).map_err(|e| e.to_string());
     for refused in [delete(), write()] {
         let why = refused.unwrap_err();
-        assert!(why.contains("of 1 files") && why.contains("d/f") && why.contains("union complete"), "{why}");
+        assert!(why.contains(": 1 files") && why.contains("d/f") && why.contains("union complete"), "{why}");
     }
     union.change(BranchChange::Delete { label: other.path().display().to_string() }).unwrap();
     // Without a name it still needs it.

@@ -412,7 +412,7 @@ fn a_bitmap_whose_file_somebody_removed_keeps_no_branch() {
     let label = lower.display().to_string();
     let delete = || union.change(BranchChange::Delete { label: label.clone() }).map_err(|e| e.to_string());
     let why = delete().unwrap_err();
-    assert!(why.contains("of 1 files") && why.contains("g among"), "{why}");
+    assert!(why.contains(": 1 files") && why.contains("including g;"), "{why}");
     // It is found wherever it lies.
     fs::rename(upper.join("g"), upper.join("elsewhere/moved")).unwrap();
     assert!(delete().is_err());
