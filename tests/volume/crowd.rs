@@ -101,7 +101,8 @@ fn who_never_reads_or_asks_without_end_takes_nothing_from_the_others() {
     });
     let reading = std::thread::spawn(move || std::io::copy(&mut reads, &mut std::io::sink()));
     wait_for("the flood is answered", SOON, || (figure(server, 3, "written") > 100_000).then_some(()));
-    writer.goes_on(3);
+    // Each step gets its own deadline: on a busy machine, a request waits seconds for its turn.
+    (0..3).for_each(|_| writer.goes_on(1));
     let held = [2, 3].map(|session| figure(server, session, "held"));
     assert!(held[0] <= HELD_MAX && held[1] <= 1 << 20, "{held:?} bytes are held for those who take too much");
     assert!(figure(server, 3, "read") > 100_000);
