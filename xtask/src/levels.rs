@@ -74,6 +74,9 @@ pub(crate) fn test(filters: &[&str]) -> Result<()> {
         let background = scope.spawn(|| {
             let built = timed("build of the unit tests", || Build { nice: 19, ..build }.compile(&workspace, &others, &report));
             let (simulator, units): (Vec<_>, Vec<_>) = report.record(built).into_iter().flatten().partition(is_simulator);
+            if filters.is_empty() {
+                report.record(timed("clippy of benches", lint_benches));
+            }
             (units, simulator.first().map(|program| program.run_captured(SIMULATOR, Run { nice: 19, ..each })))
         });
         let (concurrent, serial): (Vec<_>, Vec<_>) = system.iter().partition(|program| CONCURRENT.contains(&&*program.target.label));
@@ -113,9 +116,6 @@ pub(crate) fn soak(filters: &[&str]) -> Result<()> {
         scope.spawn(|| {
             let units = programs.iter().filter(|program| !program.target.is_system() && !is_simulator(program));
             units.for_each(|program| print_after(program, Run { nice: 2, ..each }));
-            if filters.is_empty() {
-                report.record(timed("clippy of benches", lint_benches));
-            }
         });
         let only = |name: &str| {
             TESTERS.iter().all(|(_, tester)| name != *tester)
@@ -167,7 +167,7 @@ fn check_format() -> Result<()> {
 /// The benchmarks are a workspace of their own, with many other dependencies.
 fn lint_benches() -> Result<()> {
     let args = ["clippy", "--manifest-path=benches/Cargo.toml", "--quiet", "--all-targets", "--target-dir=target", "--", "-Dwarnings"];
-    run(cargo_with_nice(5).args(args))
+    run(cargo_with_nice(19).args(args))
 }
 
 fn is_simulator(program: &Program) -> bool {
