@@ -151,6 +151,10 @@ impl Translator for VolumeClient {
         self.groups.order_of(self.top.inward(dir))
     }
 
+    fn undisturbed(&self) -> Option<Alone> {
+        self.groups.undisturbed()
+    }
+
     fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {
         self.groups.undisturbed_in(self.top.inward(dir))
     }

@@ -389,6 +389,11 @@ impl<V: Translator> Translator for Distribute<V> {
         self.group(self.home(dir)).map(|group| group.order_of(dir)).unwrap_or_default()
     }
 
+    /// With several groups no lease covers the whole volume.
+    fn undisturbed(&self) -> Option<Alone> {
+        self.is_plain().then(|| self.undisturbed_in(Gfid::ROOT))?
+    }
+
     fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {
         self.group(self.home(dir)).ok()?.undisturbed()
     }
