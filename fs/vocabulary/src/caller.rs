@@ -4,7 +4,6 @@
 //! do the same through a thread-local, for users and implementations of [`Volume`](crate::volume::Volume).
 
 mod implicit;
-mod system_call;
 
 pub(crate) use implicit::with_current;
 pub use implicit::{
@@ -80,8 +79,9 @@ pub struct Caller {
 enum Purpose {
     Attributes,
     PathWalk,
-    /// One of the two, depending on the thread's system call.
-    Unknown,
+    Reading,
+    /// Only the layout, and a lower bound of the size.
+    Layout,
     /// Only the owner, group and mode.
     Permissions,
 }
@@ -90,6 +90,8 @@ enum Purpose {
 struct Validity {
     /// When the first of the answers so far may become stale; `None`: the caller has no cache.
     until: Option<Instant>,
+    /// Only the name in an answer is valid, and not the attributes.
+    is_name_only: bool,
     /// The exclusive lease that covered the last answer.
     lease: Option<Alone>,
 }
@@ -99,14 +101,14 @@ impl Caller {
     #[must_use]
     pub fn new(thread: u32, user: User) -> Self {
         let now = driver::now();
-        let validity = Cell::new(Validity { until: Some(now + LONG), lease: None });
+        let validity = Cell::new(Validity { until: Some(now + LONG), is_name_only: false, lease: None });
         Self { thread, user: Some(user), began: Some(now), validity, ..Self::process() }
     }
 
     /// This process itself, for background work. It may wait, is never interrupted and caches nothing.
     #[must_use]
     pub const fn process() -> Self {
-        let validity = Cell::new(Validity { until: None, lease: None });
+        let validity = Cell::new(Validity { until: None, is_name_only: false, lease: None });
         Self {
             thread: 0,
             user: None,
@@ -133,18 +135,42 @@ impl Caller {
         Self { is_closing: true, ..self }
     }
 
-    /// A caller that resolves a path, and asks again for attributes that it may not cache. For a directory it may get old times,
+    /// A caller that resolves a path, and asks again for attributes that it may not cache. It may get old times,
     /// sizes and link counts, with no validity. The mode and owner are current.
     #[must_use]
     pub const fn walking_a_path(self) -> Self {
         Self { purpose: Purpose::PathWalk, ..self }
     }
 
-    /// A caller that may be [walking a path](Caller::walking_a_path): the kernel sends the same request for a permission check and for
-    /// stat(2).
+    /// Does nothing: a caller that may need exact attributes gets them.
     #[must_use]
     pub const fn perhaps_walking_a_path(self) -> Self {
-        Self { purpose: Purpose::Unknown, ..self }
+        self
+    }
+
+    /// A caller that revalidates its cached pages before a read. It gets the current size. The mtime may be made up, and then has no
+    /// validity: it only differs from earlier ones if data that this mount has read or written may have changed.
+    #[must_use]
+    pub const fn reading(self) -> Self {
+        Self { purpose: Purpose::Reading, ..self }
+    }
+
+    /// See [`Caller::reading`].
+    #[must_use]
+    pub const fn is_reading(&self) -> bool {
+        matches!(self.purpose, Purpose::Reading)
+    }
+
+    /// A caller that needs a file's layout. Its size and times may lack the writes of other mounts.
+    #[must_use]
+    pub const fn locating_data(self) -> Self {
+        Self { purpose: Purpose::Layout, ..self }
+    }
+
+    /// See [`Caller::locating_data`].
+    #[must_use]
+    pub const fn locates_data(&self) -> bool {
+        matches!(self.purpose, Purpose::Layout)
     }
 
     /// A caller that needs only the owner, group and mode of an object. Its `GetAttr` need not wait for deferred writes.
@@ -159,14 +185,10 @@ impl Caller {
         matches!(self.purpose, Purpose::Permissions)
     }
 
-    /// See [`Caller::walking_a_path`]. It may read /proc, so ask only if that saves a request.
+    /// See [`Caller::walking_a_path`].
     #[must_use]
     pub fn is_path_walk(&self) -> bool {
-        match self.purpose {
-            Purpose::Attributes => false,
-            Purpose::PathWalk | Purpose::Permissions => true,
-            Purpose::Unknown => system_call::only_checks_permissions(self.thread),
-        }
+        matches!(self.purpose, Purpose::PathWalk | Purpose::Permissions)
     }
 
     /// A copy with the rights of `user`, for example the one who opened the file. It collects its own validity.
@@ -230,12 +252,12 @@ impl Caller {
     /// Records that an answer is valid for as long as `lease`; `None`: another client may change the object at any moment.
     pub fn answered_under(&self, lease: Option<Alone>) {
         let until = self.validity.get().until.map(|until| until.min(lease.map_or_else(driver::now, |lease| lease.until)));
-        self.validity.set(Validity { until, lease });
+        self.validity.set(Validity { until, lease, ..self.validity.get() });
     }
 
     /// Records that an answer is valid until then, without the exclusive lease.
     pub fn valid_until(&self, end: Instant) {
-        self.validity.set(Validity { until: self.validity.get().until.map(|until| until.min(end)), lease: None });
+        self.validity.set(Validity { until: self.validity.get().until.map(|until| until.min(end)), lease: None, ..self.validity.get() });
     }
 
     /// The exclusive lease that covered the last answer.
@@ -247,6 +269,17 @@ impl Caller {
     /// How long all answers so far may be cached, and at most `limit`.
     #[must_use]
     pub fn cache_timeout(&self, limit: Duration) -> Duration {
+        if self.validity.get().is_name_only { Duration::ZERO } else { self.name_timeout(limit) }
+    }
+
+    /// Records that the attributes in an answer must not be cached. The name may be.
+    pub fn expire_attributes(&self) {
+        self.validity.set(Validity { is_name_only: true, ..self.validity.get() });
+    }
+
+    /// How long the name that was looked up or created may be cached, and at most `limit`.
+    #[must_use]
+    pub fn name_timeout(&self, limit: Duration) -> Duration {
         self.validity.get().until.map_or(Duration::ZERO, |until| until.saturating_duration_since(driver::now())).min(limit)
     }
 

@@ -7,7 +7,7 @@
 //! - [`project`] and [`quota`]: directory trees with a boundary or a limit;
 //! - [`intent`]: what a group records of an operation that spans several buckets;
 //! - [`gate`] and [`changes`]: which buckets a group keeps from its clients, and what changes in them while they are copied;
-//! - [`leases`]: which buckets a mount may rely on while others are there;
+//! - [`leases`] and [`invalidation`]: what a mount and its kernel may cache while others use the volume;
 //! - [`caller`], [`killed`] and [`roam`]: what a thread that serves the kernel knows beside the operation;
 //! - [`listing`]: a directory page by page, whichever brick answers;
 //! - [`errseq`]: which descriptor gets the error of a change that was already acknowledged;
@@ -26,6 +26,7 @@ pub mod gate;
 pub mod group;
 pub mod inspection;
 pub mod intent;
+pub mod invalidation;
 pub mod journal;
 pub mod key;
 pub mod killed;

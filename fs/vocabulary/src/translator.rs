@@ -3,6 +3,7 @@
 use crate::caller::{Alone, Caller, with_current};
 use crate::errseq::WriteErrors;
 use crate::fop::{Errno, Fop, Gfid, LockHow};
+use crate::invalidation::UpperCache;
 use crate::listing::Order;
 use crate::locks::Lock;
 use crate::pipeline::{Pipeline, Serial};
@@ -10,7 +11,7 @@ use crate::steps::{Outcome, Step, one_by_one};
 use crate::volume::{Locked, Through, Volume};
 use crate::wire::NoAtime;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// Carries out file operations for a [`Caller`] that is given as an argument. Calls come from several threads at once and may block.
 ///
@@ -123,6 +124,9 @@ pub trait Translator: Send + Sync + 'static {
 
     /// See [`Volume::set_no_atime`].
     fn set_no_atime(&self, _no_atime: NoAtime) {}
+
+    /// Registers the cache that holds this translator's answers. Only the first call counts.
+    fn set_upper_cache(&self, _cache: Weak<dyn UpperCache>) {}
 
     /// See [`Volume::sync_fs`].
     ///

@@ -1,0 +1,41 @@
+//! How a cache above the volume's client, such as the kernel's, follows the client's [leases](crate::leases).
+//!
+//! An answer may be cached for as long as its [`Caller`](crate::caller::Caller) says, which is never longer than the lease. If the lease is
+//! recalled before that, the cache is told before the lease is returned. Without such a cache, answers are valid only under the lease on the
+//! whole group, which is never recalled.
+
+use crate::fop::{Bucket, Gfid};
+use std::time::Duration;
+
+/// What another mount is about to change of one object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Invalidation {
+    /// The object. Its attributes are always affected.
+    pub gfid: Gfid,
+    /// One of the names that lead to it may be removed or renamed.
+    pub names: bool,
+    /// The data of a file, or the listing of a directory.
+    pub content: bool,
+}
+
+impl Invalidation {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(gfid: Gfid, names: bool, content: bool) -> Self {
+        Self { gfid, names, content }
+    }
+}
+
+/// A cache of answers.
+///
+/// Calls come from the threads that receive recalls, with no lock held, after the client has stopped answering under these leases. An
+/// earlier answer may still be on its way to the cache. They must not wait for a request to the volume, which may itself wait for the recall.
+/// Each returns how long stale entries may remain in use. The other mount's change waits for that.
+pub trait UpperCache: Send + Sync {
+    /// Drops what is cached of these objects.
+    fn invalidate(&self, objects: &[Invalidation]) -> Duration;
+
+    /// Drops all objects of these buckets, and the names in their directories.
+    fn invalidate_buckets(&self, buckets: &[Bucket]) -> Duration;
+}
