@@ -60,6 +60,8 @@ pub enum Limit {
     CachedAccounts,
     /// Directories in one read-ahead request, from which a mount continues in the background.
     ForegroundListings,
+    /// Leased objects in one bucket, above which readers get a lease on the whole bucket.
+    ObjectsPerBucket,
 }
 
 impl Limit {

@@ -4,21 +4,45 @@
 //! belongs to one real thread. In a release build the answer is the constant `false`, so the compiler removes the bug.
 
 macro_rules! mutations {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A deliberate bug.
+    ($(#[$attribute:meta])* enum $kind:ident in $enabled:ident; $($(#[$doc:meta])* $name:ident,)*) => {
+        $(#[$attribute])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Mutation {
+        pub enum $kind {
             $($(#[$doc])* $name,)*
         }
 
-        impl Mutation {
+        #[cfg(debug_assertions)]
+        thread_local! {
+            static $enabled: std::cell::Cell<Option<$kind>> = const { std::cell::Cell::new(None) };
+        }
+
+        impl $kind {
             /// All of them.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// Whether this thread runs with this bug.
+            #[inline]
+            #[must_use]
+            pub fn is_on(self) -> bool {
+                #[cfg(debug_assertions)]
+                return $enabled.get() == Some(self);
+                #[cfg(not(debug_assertions))]
+                false
+            }
+
+            /// Switches this bug on for the rest of this thread's life.
+            #[cfg(debug_assertions)]
+            pub fn enable(self) {
+                $enabled.set(Some(self));
+            }
         }
     };
 }
 
 mutations! {
+    /// A deliberate bug.
+    enum Mutation in ENABLED;
+
     /// The leader of the store commits an entry that only it has.
     CommitWithoutMajority,
     /// A member answers a linearizable read without asking the leader.
@@ -85,31 +109,27 @@ mutations! {
     IgnoreBoundary,
     /// A mount serves a file that it prefetched in the background, although the file has changed since.
     TrustBackgroundPrefetch,
-    /// A change of one object does not recall the object leases on it.
+    /// A server does not recall the read rights on single objects.
     KeepObjectLease,
-    /// A mount serves the content that came with a lookup, although the file has changed since.
+    /// A mount serves prefetched content after its recall.
     TrustLookupContent,
 }
 
-#[cfg(debug_assertions)]
-thread_local! {
-    static ENABLED: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
-}
+mutations! {
+    /// A deliberate bug in the leases on objects.
+    #[non_exhaustive]
+    enum LeaseMutation in ENABLED_IN_LEASES;
 
-impl Mutation {
-    /// Whether this thread runs with this bug.
-    #[inline]
-    #[must_use]
-    pub fn is_on(self) -> bool {
-        #[cfg(debug_assertions)]
-        return ENABLED.get() == Some(self);
-        #[cfg(not(debug_assertions))]
-        false
-    }
-
-    /// Switches this bug on for the rest of this thread's life.
-    #[cfg(debug_assertions)]
-    pub fn enable(self) {
-        ENABLED.set(Some(self));
-    }
+    /// Splitting an object out of a bucket lease forgets the bucket's readers.
+    SplitDropsReaders,
+    /// A mount keeps a byte range that was recalled.
+    KeepRecalledRange,
+    /// A server grants a byte range that another mount holds.
+    GrantOverlappingRange,
+    /// A lease comes with a reply although another mount changed the object while the request ran.
+    GrantAfterChange,
+    /// A mount accepts a grant that its recall has overtaken.
+    AcceptRecalledGrant,
+    /// A removal does not recall the right to cache the object's names.
+    KeepRemovedName,
 }
