@@ -13,6 +13,18 @@ use crate::wire::NoAtime;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
+/// The destination and the completion of a read that was submitted with [`Translator::submit_read`].
+pub trait PendingRead: Send {
+    /// Where the data goes. Its length is the length of the read.
+    fn buffer(&mut self) -> &mut [u8];
+
+    /// Ends the read with the number of bytes, which is short only at the end of the file. `None`: the buffer has no valid data, and the
+    /// read must be repeated as a blocking [`Fop::Read`], which also reports any error.
+    ///
+    /// It must not block, because its thread receives other responses too.
+    fn complete(self: Box<Self>, len: Option<usize>);
+}
+
 /// Carries out file operations for a [`Caller`] that is given as an argument. Calls come from several threads at once and may block.
 ///
 /// Every translator is also a [`Volume`], which takes the caller from the thread; [`Volume::into_translator`] goes the other way. Import
@@ -53,6 +65,11 @@ pub trait Translator: Send + Sync + 'static {
     /// See [`Volume::read_direct`].
     fn read_direct_as(&self, _caller: &Caller, _gfid: Gfid, _offset: u64, _into: &mut [u8]) -> Option<usize> {
         None
+    }
+
+    /// Starts a read without waiting for a server. `read` is completed exactly once: by another thread, or before this returns.
+    fn submit_read(&self, _caller: &Caller, _gfid: Gfid, _offset: u64, read: Box<dyn PendingRead>) {
+        read.complete(None);
     }
 
     /// See [`Volume::lock`].
