@@ -27,7 +27,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 fn sources() -> Vec<PathBuf> {
-    ["driver", "engine", "net", "fs", "management", "csi", "sim", "cli", "src", "tests", "xtask"]
+    ["driver", "engine", "net", "fs", "client", "management", "csi", "sim", "cli", "src", "tests", "xtask"]
         .iter()
         .flat_map(|dir| files(&root().join(dir), "rs"))
         .collect()

@@ -3,7 +3,8 @@
 //! `brickraft_management` re-exports these modules. Hidden items exist for that crate only, and may change.
 //! The codecs of requests and records are behind non-generic functions, so that they are compiled here, once.
 
-pub mod address;
+pub use brickraft_client::net::address;
+
 pub mod agent_call;
 pub mod client;
 pub mod level;

@@ -4,10 +4,15 @@ use crate::agent_call::{AgentCall, attach};
 use crate::records::{AuthorityRecord, NodeRecord, VolumeRecord};
 use crate::speaker::{self, Speaker};
 use brickraft_brick::replica::{AdminRequest, BrickId, Conflict, GroupInfo};
+pub(crate) use brickraft_client::net::request::call_encoded;
+use brickraft_client::net::request::unreachable;
+pub use brickraft_client::net::request::{ANSWER_TIMEOUT, AskError, BRICK_PORT, CONNECT_TIMEOUT, with_port};
+#[doc(hidden)]
+pub use brickraft_client::net::request::{UNKNOWN_REQUEST, decode, within_frame};
 use brickraft_driver::LocalFuture;
 use brickraft_driver::task::{self, Elapsed};
 use brickraft_engine::types::NodeId;
-use brickraft_net_transport::frame::{HEAD_BYTES_MAX, Preface, encode};
+use brickraft_net_transport::frame::{Preface, encode};
 use brickraft_net_transport::identity::Pool;
 use brickraft_net_transport::server::greet_back;
 use brickraft_volume::rebalance::Rebalance;
@@ -22,13 +27,6 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-
-/// The port for management, bricks and mounts; GlusterFS's own management port.
-pub const BRICK_PORT: u16 = 24007;
-/// How long connecting to a server may take.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a question may go unanswered.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A question to a server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -572,59 +570,6 @@ pub struct HealReport {
     pub groups: Vec<GroupInfo>,
 }
 
-/// Why a question got no answer.
-#[derive(Debug, thiserror::Error)]
-pub enum AskError {
-    /// The server says no; its text is for the user.
-    #[error("{0}")]
-    Refused(String),
-    /// The server cannot be reached.
-    #[error("{address}: {what} (is `brickraft server` running there? Use --server to choose another server)")]
-    Unreachable {
-        /// The server.
-        address: String,
-        /// What happened.
-        what: String,
-    },
-    /// Somebody listens there who does not understand the question.
-    #[error(
-        "{address}: the service on that port is not a brickraft server. Use port {BRICK_PORT}, or the server's --listen-brick-addr; \
-         2379 is for etcd clients"
-    )]
-    WrongPort {
-        /// The server.
-        address: String,
-    },
-}
-
-fn unreachable(address: &str) -> impl Fn(std::io::Error) -> AskError + '_ {
-    move |e| match e.kind() {
-        ErrorKind::PermissionDenied => AskError::Refused(format!("{address}: {e}")),
-        ErrorKind::InvalidData => AskError::WrongPort { address: address.into() },
-        // Other protocols' servers hang up on us.
-        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe if !address.ends_with(&format!(":{BRICK_PORT}")) => {
-            AskError::WrongPort { address: address.into() }
-        }
-        _ => AskError::Unreachable { address: address.into(), what: e.to_string() },
-    }
-}
-
-/// The end of the refusal of a request that a server does not know.
-#[doc(hidden)]
-pub const UNKNOWN_REQUEST: &str = "runs an older release that does not support this command; upgrade it";
-
-#[doc(hidden)]
-pub fn decode<T: DeserializeOwned>(address: &str, answer: &[u8]) -> Result<T, AskError> {
-    let result: Result<Result<T, String>, _> = serde_json::from_slice(answer);
-    result.map_err(|e| AskError::Unreachable { address: address.into(), what: format!("invalid response: {e}") })?.map_err(|why| {
-        match why.contains("unknown variant `") {
-            // The JSON parser's message lists every request that the server knows.
-            true => AskError::Refused(format!("{address} {UNKNOWN_REQUEST}")),
-            false => AskError::Refused(why),
-        }
-    })
-}
-
 /// Asks from a thread that may block, as anybody.
 ///
 /// # Errors
@@ -646,24 +591,9 @@ pub(crate) fn call_as(speaker: &Speaker, address: &str, ask: &Ask, timeout: Dura
     call_encoded(speaker, address, &encode_ask(ask).map_err(AskError::Refused)?, timeout)
 }
 
-/// The same for a request that is already encoded.
-pub(crate) fn call_encoded(speaker: &Speaker, address: &str, request: &[u8], timeout: Duration) -> Result<Bytes, AskError> {
-    let mut c = speaker.connect(address, CONNECT_TIMEOUT.min(timeout)).map_err(unreachable(address))?;
-    Ok(c.call(request, &[], &mut |waited| waited < timeout).map_err(unreachable(address))?.0)
-}
-
 fn encode_ask(ask: &Ask) -> Result<Vec<u8>, String> {
     let json = serde_json::to_vec(ask).expect("plain data");
     within_frame("request", if let Ask::MigrationAgent { call } = ask { attach(&json, &call.request) } else { json })
-}
-
-/// Refuses a message that no frame can hold. A request grows when it is forwarded, and an answer may quote its request.
-#[doc(hidden)]
-pub fn within_frame(what: &str, message: Vec<u8>) -> Result<Vec<u8>, String> {
-    match message.len() {
-        ..=HEAD_BYTES_MAX => Ok(message),
-        bytes => Err(format!("the {what} has {bytes} bytes, and the limit is {HEAD_BYTES_MAX}; ask for less at a time")),
-    }
 }
 
 /// Asks from a task, as the server whose thread runs it.
@@ -698,17 +628,6 @@ pub async fn answer_within(address: &str, timeout: Duration, answer: LocalFuture
     }
 }
 
-/// The same to the same address, which adds the port where it is missing.
-#[must_use]
-pub fn with_port(address: &str) -> String {
-    let address = &crate::address::bracketed(address);
-    let has_port = match address.rsplit_once(':') {
-        Some((host, port)) => port.parse::<u16>().is_ok() && (!host.contains(':') || host.starts_with('[')),
-        None => false,
-    };
-    if has_port { address.to_owned() } else { format!("{address}:{BRICK_PORT}") }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -726,6 +645,20 @@ mod tests {
         let text = serde_json::to_vec(&Ask::Join(request.clone())).expect("encode");
         let Ok(Ask::Join(back)) = serde_json::from_slice(&text) else { panic!("{}", String::from_utf8_lossy(&text)) };
         assert_eq!(back.members, request.members);
+    }
+
+    #[test]
+    fn servers_decode_the_requests_of_clients() {
+        use brickraft_client::net::request::Ask::{EntryPoint, VolumeUsage, VolumeView, WatchView};
+        for request in [
+            VolumeView { name: "v".into(), features: 1 },
+            WatchView { name: "v".into(), features: 1, group: 2, epoch: 3 },
+            VolumeUsage { name: "v".into() },
+            EntryPoint { source: "v/d".into() },
+        ] {
+            let sent = serde_json::to_vec(&request).expect("encode");
+            assert_eq!(encode_ask(&serde_json::from_slice(&sent).expect("decode")), Ok(sent));
+        }
     }
 
     #[test]

@@ -1,0 +1,4 @@
+//! The client of a volume.
+
+#[doc(hidden)]
+pub mod net;
