@@ -9,6 +9,7 @@ mod durability;
 mod fencing;
 mod fsx;
 mod groups;
+mod kernel_cache;
 mod mixed_disks;
 mod model;
 mod mounting;

@@ -7,7 +7,8 @@
 
 use super::edge::Edge;
 use super::filesystem::{File, Open, Res};
-use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
+use super::kernel_cache::Ticket;
+use brickraft_vocabulary::caller::{Alone, Caller, ELSEWHERE};
 use brickraft_vocabulary::errseq;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Gfid};
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
@@ -38,6 +39,10 @@ pub(super) struct DirStream {
     ahead: VecDeque<DirEntry>,
     /// Until when no other mount can change those, and the count of this mount's changes before they were fetched.
     validity: Option<(Instant, u64)>,
+    /// From before they were fetched: a recall ends an entry's validity early.
+    ticket: Ticket,
+    /// The exclusive lease that covered them.
+    exclusive: Option<Alone>,
     /// Behind those.
     cursor: Cursor,
     end: bool,
@@ -63,7 +68,10 @@ impl DirStream {
     fn revalidate(&mut self, caller: &Caller, changes: u64) {
         match self.validity {
             _ if self.ahead.is_empty() => {}
-            Some((until, before)) if before == changes && Instant::now() < until => caller.valid_until(until),
+            Some((until, before)) if before == changes && Instant::now() < until => match self.exclusive {
+                Some(lease) => caller.answered_under(Some(Alone { until, ..lease })),
+                None => caller.valid_until(until),
+            },
             _ => self.ahead.iter_mut().for_each(|entry| entry.attr = None),
         }
     }
@@ -203,7 +211,7 @@ impl Edge {
         ((dir, fh), gfid): (File, Gfid),
         offset: u64,
         plus: bool,
-        mut add: impl FnMut(&DirEntry, u64) -> bool,
+        mut add: impl FnMut(&DirEntry, u64, Ticket) -> bool,
     ) -> Res<()> {
         let stream = self.dirs.get(fh.0).ok_or(Errno::EBADF)?;
         let mut stream = stream.lock().expect("no panic holds it");
@@ -212,7 +220,7 @@ impl Edge {
         }
         let dots = self.dots(caller, (dir, gfid), offset)?;
         for dot in &dots {
-            if add(dot, dot.cookie) {
+            if add(dot, dot.cookie, stream.ticket) {
                 return Ok(());
             }
             stream.count(&dot.name);
@@ -229,17 +237,18 @@ impl Edge {
         let changes = self.dirs.changes();
         stream.revalidate(caller, changes);
         if stream.ahead.is_empty() && !stream.end {
+            stream.ticket = self.ticket();
             let (entries, end) = match stream.cursor.page_as(&*self.volume, caller, gfid, plus) {
                 // The kernel asks for the rest.
                 Err(ELSEWHERE) if !dots.is_empty() => return Ok(()),
                 page => page?,
             };
-            (stream.ahead, stream.end) = (entries.into(), end);
+            (stream.ahead, stream.end, stream.exclusive) = (entries.into(), end, caller.exclusive_lease());
             stream.validity = Some((Instant::now() + caller.cache_timeout(Duration::MAX), changes));
         }
         while let Some(entry) = stream.ahead.pop_front() {
             let next = stream.cursor.offset(entry.cookie);
-            if add(&entry, next) {
+            if add(&entry, next, stream.ticket) {
                 stream.ahead.push_front(entry);
                 return Ok(());
             }

@@ -5,6 +5,7 @@ use super::attach::has_selinux;
 use super::dirs::Dirs;
 use super::filesystem::{Asker, Entry, File, FileLock, LockRequest, Open, Stat};
 use super::handles::{Handle, Handles};
+use super::kernel_cache::{KernelCache, Ticket, Ttl};
 use super::locks::{Locks, Wanted};
 use super::nodes::{Nodes, generation, inode_number};
 use super::pause::Pause;
@@ -21,26 +22,27 @@ use brickraft_vocabulary::wire::NoAtime;
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo};
 use rustix::fs::OFlags;
-use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 const SET_UID: u32 = 0o4000;
+
+/// The caller that got an answer, and the ticket from before it asked.
+pub(super) type Answer<'a> = (&'a Caller, Ticket);
 
 /// A volume at its mount.
 pub(super) struct Edge {
     pub(super) volume: Arc<dyn Translator>,
     options: MountOptions,
-    pub(super) nodes: Nodes,
+    pub(super) nodes: Arc<Nodes>,
+    pub(super) cache: Arc<KernelCache>,
     pub(super) dirs: Dirs,
     pub(super) handles: Handles,
     pub(super) retries: Retries,
     pub(super) locks: Arc<Locks>,
     /// The kernel maps what it reads and writes past its cache.
     pub(super) maps_direct: AtomicBool,
-    /// The connection, for notifications.
-    pub(super) device: OnceLock<Arc<OwnedFd>>,
     pub(super) has_selinux: bool,
 }
 
@@ -59,12 +61,12 @@ impl Edge {
         pause: &Arc<Pause>,
     ) -> Self {
         let locks = Arc::new(Locks::new(Arc::clone(&volume), waiters_max).resumable(journal, pause));
-        let (nodes, dirs, handles) = (Nodes::new(journal), Dirs::new(journal), Handles::new(journal));
-        let (maps_direct, device) = Default::default();
+        let (nodes, dirs, handles) = (Arc::new(Nodes::new(journal)), Dirs::new(journal), Handles::new(journal));
+        let (maps_direct, cache) = (AtomicBool::default(), KernelCache::new(&volume, &nodes, pause));
         let files = options.flags.no_atime || options.flags.read_only;
         volume.set_no_atime(NoAtime { files, dirs: files || options.flags.no_dir_atime });
         let retries = Retries::new(Arc::clone(&volume));
-        Self { volume, options, nodes, dirs, handles, retries, locks, maps_direct, device, has_selinux: has_selinux() }
+        Self { volume, options, nodes, cache, dirs, handles, retries, locks, maps_direct, has_selinux: has_selinux() }
     }
 
     /// Has something done to an object that the kernel names by its number.
@@ -91,7 +93,12 @@ impl Edge {
     /// it asks for each time: a write takes the right away, at the servers.
     fn attr_ttl(&self, caller: &Caller, attr: &Attr) -> Duration {
         let set_id = attr.kind == FileKind::File && attr.mode & (SET_UID | SET_GID) != 0;
-        if set_id { Duration::ZERO } else { caller.cache_timeout(self.options.attribute_timeout) }
+        // A recall could void a reply that the kernel needs: see `kernel_cache`.
+        if set_id || (caller.exclusive_lease().is_none() && self.nodes.is_changed(attr)) {
+            Duration::ZERO
+        } else {
+            caller.cache_timeout(self.options.attribute_timeout)
+        }
     }
 
     pub(super) fn stat(&self, attr: Attr, ttl: Duration) -> Stat {
@@ -99,37 +106,51 @@ impl Edge {
     }
 
     /// The attributes, and for how long the kernel may keep them.
-    pub(super) fn told(&self, caller: &Caller, attr: Attr) -> Stat {
+    pub(super) fn told(&self, (caller, ticket): Answer<'_>, attr: Attr) -> Stat {
+        let wanted = Ttl { name: Duration::ZERO, attributes: self.attr_ttl(caller, &attr) };
         self.nodes.seen(&attr);
-        let ttl = self.attr_ttl(caller, &attr);
-        self.stat(attr, ttl)
+        let ttl = self.cache.timeouts.grant(ticket, attr.gfid, None, wanted, caller.exclusive_lease().is_some());
+        self.stat(attr, ttl.attributes)
     }
 
     /// The same for the reply to a SETATTR. The kernel takes a new mtime from that without dropping the file's pages, and would then never
     /// notice another mount's earlier write. So it gets an mtime that is off by a nanosecond and already expired: the next read or stat
     /// fetches the right one, and drops the pages.
-    pub(super) fn told_after_setattr(&self, caller: &Caller, ino: INodeNo, mut attr: Attr) -> Stat {
+    pub(super) fn told_after_setattr(&self, (caller, ticket): Answer<'_>, ino: INodeNo, mut attr: Attr) -> Stat {
         self.nodes.reset_owner(ino, &attr);
         if attr.kind == FileKind::File && attr.size > 0 && !self.nodes.has_mtime(ino, attr.mtime) {
             attr.mtime.nsec ^= 1;
             caller.answered_under(None);
         }
-        self.told(caller, attr)
+        forgo_recallable(caller);
+        self.told((caller, ticket), attr)
     }
 
-    pub(super) fn entry(&self, caller: &Caller, attr: Attr) -> Entry {
-        let (ino, name_ttl) = (self.nodes.looked_up(&attr), caller.cache_timeout(self.options.entry_timeout));
-        let ttl = self.attr_ttl(caller, &attr);
-        Entry { ino, generation: generation(attr.gfid), name_ttl, stat: self.stat(attr, ttl) }
+    /// To be taken before the volume is asked for anything that the kernel may cache.
+    pub(super) fn ticket(&self) -> Ticket {
+        self.cache.timeouts.ticket()
+    }
+
+    /// Without a `parent` the name is cached only under the exclusive lease. That suits new files, which other mounts often take away.
+    pub(super) fn entry(&self, (caller, ticket): Answer<'_>, parent: Option<Gfid>, attr: Attr) -> Entry {
+        let wanted = Ttl { name: caller.name_timeout(self.options.entry_timeout), attributes: self.attr_ttl(caller, &attr) };
+        let (ino, place) = (self.nodes.looked_up(&attr), parent.map(|parent| (parent, attr.kind == FileKind::Dir)));
+        let ttl = self.cache.timeouts.grant(ticket, attr.gfid, place, wanted, caller.exclusive_lease().is_some());
+        Entry { ino, generation: generation(attr.gfid), name_ttl: ttl.name, stat: self.stat(attr, ttl.attributes) }
     }
 
     /// The same for an object that has this name.
-    pub(super) fn entry_at(&self, caller: &Caller, parent: Gfid, name: &[u8], attr: Attr) -> Entry {
-        let entry = self.entry(caller, attr);
-        if entry.stat.attr.kind == FileKind::Dir {
-            self.nodes.found_at(entry.ino, (parent, Bytes::copy_from_slice(name)));
-        }
+    pub(super) fn entry_at(&self, answer: Answer<'_>, parent: Gfid, name: &[u8], attr: Attr) -> Entry {
+        let entry = self.entry(answer, Some(parent), attr);
+        self.nodes.found_at(entry.ino, parent, name);
         entry
+    }
+
+    /// A directory that the kernel asks for may be, or become, a working directory.
+    pub(super) fn note_use(&self, asker: Asker, ino: INodeNo, attr: &Attr) {
+        if attr.kind == FileKind::Dir {
+            self.cache.dirs.used(ino, asker.user);
+        }
     }
 
     /// An object's `st_ino`.
@@ -216,7 +237,16 @@ impl Edge {
         let past_cache = flags.contains(OFlags::APPEND) && (maps || flags & OFlags::RWMODE == OFlags::WRONLY);
         let (writes, maps) = (flags.intersects(OFlags::RWMODE | OFlags::CREATE), flags & OFlags::RWMODE == OFlags::RDWR);
         let handle = Handle { ino, opener: asker.user, token: 0, writes, maps, is_direct: past_cache, errors };
+        self.cache.files.opened(ino, (flags & OFlags::RWMODE != OFlags::WRONLY).then_some(asker.user));
         Open::new(FileHandle(self.handles.open(handle)), if past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() })
+    }
+
+    /// The kernel's pages and size of a file that was just opened match `attr`.
+    pub(super) fn confirm_pages(&self, (caller, ticket): Answer<'_>, ino: INodeNo, attr: &Attr) {
+        if self.cache.timeouts.is_overtaken(ticket, attr.gfid, None) {
+            caller.answered_under(None);
+        }
+        self.cache.files.confirm(ino, caller, attr);
     }
 
     pub(super) fn sync_file(&self, caller: &Caller, (ino, fh): File, data_only: bool) -> Result<(), Errno> {
@@ -248,6 +278,11 @@ impl Edge {
         self.handles.save_one(fh.0);
         Ok(())
     }
+}
+
+/// The kernel applies the replies to SETATTR and LINK even after an invalidation, so it may cache them only under the exclusive lease.
+pub(super) fn forgo_recallable(caller: &Caller) {
+    caller.answered_under(caller.exclusive_lease());
 }
 
 /// The attributes in the reply to `fop`.

@@ -30,8 +30,6 @@ use std::time::{Duration, Instant};
 
 /// Between two questions, as a rule: what a remount that we are not told of may have to wait for.
 const TICK: Duration = Duration::from_millis(200);
-/// After a change of the table of mounts: an unmount wants the lock just after it has made one.
-const HURRY: Duration = Duration::from_millis(2);
 /// Between two looks at where a process waits.
 const LOOK: Duration = Duration::from_millis(1);
 /// After so many that found it at the same place it is not on its way, nor held up by something else.
@@ -287,7 +285,8 @@ impl Shared {
         loop {
             wait = (wait * 4).min(TICK);
             if changes(table.as_ref(), wait) {
-                wait = HURRY;
+                // An unmount wants the lock just after it has changed the table.
+                wait = LOOK;
                 std::thread::sleep(wait);
             }
             match self.second(answers) {

@@ -90,6 +90,10 @@ impl Handles {
         self.open.read().unwrap_or_else(PoisonError::into_inner).get(&number).copied()
     }
 
+    pub(super) fn all(&self) -> Vec<Handle> {
+        self.open.read().unwrap_or_else(PoisonError::into_inner).values().copied().collect()
+    }
+
     pub(super) fn opener(&self, number: u64) -> Option<User> {
         self.get(number).map(|handle| handle.opener)
     }

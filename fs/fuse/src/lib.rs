@@ -18,6 +18,7 @@ mod filesystem;
 mod handles;
 mod handshake;
 mod journal_file;
+mod kernel_cache;
 mod locks;
 mod nodes;
 mod operations;
@@ -73,7 +74,7 @@ pub struct MountOptions {
     pub flags: MountFlags,
     /// SELinux's options, `context=` and the like.
     pub labels: Vec<String>,
-    /// How long the kernel may at most use attributes without asking; it asks each time while others use the volume too.
+    /// How long the kernel may at most use attributes without asking. The lease limits that too.
     pub attribute_timeout: Duration,
     /// The same for names.
     pub entry_timeout: Duration,
@@ -157,6 +158,7 @@ impl Mount {
         }
         let (unmounter, number) = (session.unmount_callable(), attach::device_of(dir).inspect_err(detached)?);
         attach::read_ahead(number);
+        edge.cache.start(&*edge.volume, &raw, number).inspect_err(detached)?;
         let buffers = (by_ring && journal.is_some()).then(|| resume::new_buffers(plan(options))).flatten();
         let (journal, threads) = (journal.cloned().unwrap_or_default(), options.threads);
         let connection = Connection { edge, dispatcher, device: raw, number, by_ring, buffers, threads, journal };
@@ -167,7 +169,6 @@ impl Mount {
     /// Starts the threads.
     fn serve(connection: Connection, session: Option<Session<Handshake>>, dir: &Path, options: &MountOptions) -> io::Result<Self> {
         let Connection { edge, dispatcher, device, by_ring, buffers, .. } = &connection;
-        edge.device.get_or_init(|| Arc::clone(device));
         // Beside rings the device has only FORGETs to tell.
         let threads = if *by_ring { 1 } else { options.threads };
         let session = device::serve(session, Arc::clone(device), Arc::clone(dispatcher), threads)?;

@@ -15,6 +15,9 @@ use brickraft_vocabulary::listing::Order;
 use bytes::Bytes;
 use fuser::INodeNo;
 use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -25,6 +28,9 @@ pub(super) struct Nodes {
     index: Mutex<Index>,
     journal: Journal,
 }
+
+/// The components of a path.
+pub(super) const DEPTH_MAX: usize = 2048;
 
 /// A name in a directory.
 type Place = (Gfid, Bytes);
@@ -48,10 +54,18 @@ struct Node {
     content: Content,
     /// Of a directory: where the kernel has it.
     place: Option<Place>,
+    /// Of other objects: the name that they were last found under, for reports.
+    label: Option<(Gfid, Box<[u8]>)>,
     /// Its group, if it has the set-group-id bit.
     set_gid_group: Option<u32>,
     /// What the kernel has. `None` if that is uncertain: it was told different values, and may have discarded a reply or be using an older one.
     owner: Option<Ownership>,
+    /// The mode, owner and group in the last reply.
+    access: Option<[u32; 3]>,
+    /// The ctime in that reply.
+    ctime: Option<TimeSpec>,
+    /// What `ctime` was when the kernel read the access ACL.
+    acl: Option<TimeSpec>,
     /// Of a directory: since when this mount had been alone as the kernel began to keep its listing, and whose cookies that has.
     listed: Option<(Instant, Order)>,
 }
@@ -112,10 +126,26 @@ impl Nodes {
         }
     }
 
-    /// The kernel is told that a directory has this name.
-    pub(super) fn found_at(&self, ino: INodeNo, place: Place) {
+    /// The kernel is told that an object has this name.
+    pub(super) fn found_at(&self, ino: INodeNo, parent: Gfid, name: &[u8]) {
         let mut live = self.live.lock().expect("no panic holds it");
-        self.index().place(&mut live, ino.0, Some(place));
+        let Some(node) = live.get_mut(&ino.0).filter(|node| node.name() != Some((parent, name))) else { return };
+        if node.dir.is_some() {
+            self.index().place(&mut live, ino.0, Some((parent, Bytes::copy_from_slice(name))));
+        } else {
+            node.label = Some((parent, name.into()));
+        }
+    }
+
+    /// The last known path of an object, from the root of the mount.
+    pub(super) fn path_of(&self, mut gfid: Gfid) -> Option<PathBuf> {
+        let (live, mut names) = (self.live.lock().expect("no panic holds it"), Vec::new());
+        while gfid != Gfid::ROOT {
+            let (parent, name) = live.get(&self.id_of(gfid)?.0)?.name().filter(|_| names.len() < DEPTH_MAX)?;
+            names.push(OsStr::from_bytes(name));
+            gfid = parent;
+        }
+        Some(names.into_iter().rev().collect())
     }
 
     /// A rename through this mount has succeeded.
@@ -147,6 +177,45 @@ impl Nodes {
     /// The directory in which the kernel has a directory.
     pub(super) fn parent(&self, ino: INodeNo) -> Option<Gfid> {
         self.live.lock().expect("no panic holds it").get(&ino.0)?.place.as_ref().map(|(parent, _)| *parent)
+    }
+
+    /// The same with its name there.
+    pub(super) fn place(&self, ino: INodeNo) -> Option<Place> {
+        self.live.lock().expect("no panic holds it").get(&ino.0)?.place.clone()
+    }
+
+    /// The node of an object that the kernel has.
+    pub(super) fn id_of(&self, gfid: Gfid) -> Option<INodeNo> {
+        if identity(gfid) == identity(Gfid::ROOT) {
+            Some(INodeNo::ROOT)
+        } else {
+            self.index().ids.get(&identity(gfid)).copied().map(INodeNo)
+        }
+    }
+
+    /// Whether the kernel has the object, and would check permissions or read differently with these attributes.
+    pub(super) fn is_changed(&self, attr: &Attr) -> bool {
+        let Some(ino) = self.id_of(attr.gfid) else { return false };
+        self.live.lock().expect("no panic holds it").get(&ino.0).is_none_or(|node| {
+            node.access != Some([attr.mode, attr.uid, attr.gid])
+                || (node.dir.is_none() && (node.content.mtime, node.content.size) != (Some(attr.mtime), attr.size))
+        })
+    }
+
+    /// Whether this is the ctime that the kernel was last told.
+    pub(super) fn has_ctime(&self, ino: INodeNo, ctime: TimeSpec) -> bool {
+        self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.ctime == Some(ctime))
+    }
+
+    /// The kernel reads an object's access ACL, and caches it.
+    pub(super) fn reads_acl(&self, ino: INodeNo) {
+        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.acl = node.acl.or(node.ctime));
+    }
+
+    /// Whether the object has changed since then. If so, the caller must invalidate the ACL.
+    pub(super) fn take_stale_acl(&self, ino: INodeNo) -> bool {
+        let mut live = self.live.lock().expect("no panic holds it");
+        live.get_mut(&ino.0).is_some_and(|node| node.acl.take_if(|ctime| Some(*ctime) != node.ctime).is_some())
     }
 
     /// The group of an object that had the set-group-id bit when it was last seen.
@@ -333,12 +402,21 @@ impl Node {
             place: None,
             set_gid_group: None,
             owner: Some(Ownership::of(attr)),
+            access: None,
+            ctime: None,
+            acl: None,
+            label: None,
             listed: None,
         }
     }
 
+    fn name(&self) -> Option<(Gfid, &[u8])> {
+        let label = self.label.as_ref().map(|(parent, name)| (*parent, &name[..]));
+        self.place.as_ref().map(|(parent, name)| (*parent, &name[..])).or(label)
+    }
+
     fn note(&mut self, attr: &Attr) {
-        self.gfid = attr.gfid;
+        (self.gfid, self.access, self.ctime) = (attr.gfid, Some([attr.mode, attr.uid, attr.gid]), Some(attr.ctime));
         self.owner.take_if(|owner| *owner != Ownership::of(attr));
         self.set_gid_group = (attr.mode & SET_GID != 0).then_some(attr.gid);
         if attr.kind == FileKind::Dir {
@@ -352,7 +430,8 @@ impl Node {
     }
 }
 
-const fn identity(gfid: Gfid) -> Gfid {
+/// What stays of a gfid when its file goes to another bucket.
+pub(super) const fn identity(gfid: Gfid) -> Gfid {
     gfid.moved_to(Bucket(0))
 }
 

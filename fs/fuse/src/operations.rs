@@ -1,7 +1,6 @@
 //! A volume's side of the dispatcher: requests of the kernel become operations of its top translator.
 
-use super::device::invalidate_attributes;
-use super::edge::{Edge, attr_of, unexpected};
+use super::edge::{Edge, attr_of, forgo_recallable, unexpected};
 use super::filesystem::{Asker, Change, Data, Entry, File, FileLock, FileSystem, Later, LockRequest, Lookup, Name, Open, Res, Stat, Write};
 use super::handles::FENCE_IOCTL;
 use super::locks::F_UNLCK;
@@ -83,20 +82,22 @@ impl FileSystem for Edge {
     }
 
     fn lookup(&self, asker: Asker, (parent, name): Name<'_>) -> Res<Lookup> {
-        let caller = &asker.caller().walking_a_path();
+        let (caller, ticket) = (&asker.caller().walking_a_path(), self.ticket());
         let (ino, parent) = (parent, self.nodes.gfid(parent));
         let found = match name {
-            b"." => self.find(caller, ino).map(|attr| self.entry(caller, attr)),
-            b".." => {
-                self.call_attr(caller, &Fop::GetAttr { gfid: self.parent(caller, ino, parent?)? }).map(|attr| self.entry(caller, attr))
-            }
+            b"." => self.find(caller, ino).map(|attr| self.entry((caller, ticket), None, attr)),
+            b".." => self
+                .call_attr(caller, &Fop::GetAttr { gfid: self.parent(caller, ino, parent?)? })
+                .map(|attr| self.entry((caller, ticket), None, attr)),
             _ => {
                 let parent = parent?;
                 let fop = Fop::Lookup { parent, name: Bytes::copy_from_slice(name) };
-                self.retries.look_up(caller, || self.call_attr(caller, &fop)).map(|attr| self.entry_at(caller, parent, name, attr))
+                self.retries
+                    .look_up(caller, || self.call_attr(caller, &fop))
+                    .map(|attr| self.entry_at((caller, ticket), parent, name, attr))
             }
         };
-        found.map(Lookup::Found)
+        found.inspect(|entry| self.note_use(asker, entry.ino, &entry.stat.attr)).map(Lookup::Found)
     }
 
     fn forget(&self, ino: INodeNo, count: u64) {
@@ -104,29 +105,33 @@ impl FileSystem for Edge {
     }
 
     fn make_node(&self, asker: Asker, (parent, name): Name<'_>, kind: FileKind, (mode, umask): (u32, u32), rdev: u64) -> Res<Entry> {
-        let caller = &asker.caller();
+        let (caller, ticket) = (&asker.caller(), self.ticket());
         let (parent, given, name) = (self.dir_to_change(parent)?, name, Bytes::copy_from_slice(name));
         let (gfid, mode, User { uid, gid }) = (Self::new_gfid(parent, &name, kind), mode & 0o7777, asker.user);
         let fop = match kind {
             FileKind::Dir => Fop::MkDir { parent, name, gfid, mode, uid, gid },
             _ => Fop::MkNod { parent, name, gfid, kind, mode, rdev, uid, gid },
         };
-        self.make(caller, fop, umask).map(|attr| self.entry_at(caller, parent, given, attr))
+        self.make(caller, fop, umask)
+            .map(|attr| self.entry_at((caller, ticket), parent, given, attr))
+            .inspect(|entry| self.note_use(asker, entry.ino, &entry.stat.attr))
     }
 
     fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
-        let caller = &asker.caller();
+        let (caller, ticket) = (&asker.caller(), self.ticket());
         let (parent, name) = (self.dir_to_change(parent)?, Bytes::copy_from_slice(name));
         let (gfid, User { uid, gid }) = (Self::new_gfid(parent, &name, FileKind::Symlink), asker.user);
         self.make(caller, Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0)
-            .map(|attr| self.entry(caller, attr))
+            .map(|attr| self.entry((caller, ticket), None, attr))
     }
 
     fn link(&self, asker: Asker, ino: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
-        let caller = &asker.caller();
+        let (caller, ticket) = (&asker.caller(), self.ticket());
         let (gfid, parent) = (self.nodes.gfid(ino)?, self.dir_to_change(parent)?);
         let fop = Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) };
-        attr_of(&fop, self.apply(caller, &fop, &[])?).map(|attr| self.entry(caller, attr))
+        let attr = attr_of(&fop, self.apply(caller, &fop, &[])?)?;
+        forgo_recallable(caller);
+        Ok(self.entry((caller, ticket), None, attr))
     }
 
     fn unlink(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
@@ -154,7 +159,7 @@ impl FileSystem for Edge {
     /// Makes a file and opens it. `ESTALE` where somebody else has just made one of that name and `flags` allow that: only the
     /// kernel can say whether the caller may open it. It looks the name up anew on this answer, checks, opens and truncates.
     fn create(&self, asker: Asker, (parent, name): Name<'_>, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
-        let caller = &asker.caller();
+        let (caller, ticket) = (&asker.caller(), self.ticket());
         let parent = self.dir_to_change(parent)?;
         let (name, mode, User { uid, gid }) = (Bytes::copy_from_slice(name), mode & 0o7777, asker.user);
         for _ in 0..CREATE_TRIES {
@@ -162,8 +167,10 @@ impl FileSystem for Edge {
             let errors = self.errors(gfid);
             let made = self.make(caller, Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask);
             if made != Err(Errno::EEXIST) || flags.contains(OFlags::EXCL) {
-                let entry = self.entry(caller, made?);
+                let entry = self.entry((caller, ticket), None, made?);
+                self.nodes.found_at(entry.ino, parent, &name);
                 let open = self.open_file(asker, entry.ino, flags | OFlags::CREATE, errors);
+                self.confirm_pages((caller, ticket), entry.ino, &entry.stat.attr);
                 return Ok((entry, open));
             }
             // It may be gone again, and the kernel asks only twice.
@@ -179,7 +186,7 @@ impl FileSystem for Edge {
 
     /// O_TMPFILE. Bricks make files only with a name, so it has a hidden one for a moment; they keep it while it is open, and can link it.
     fn tmpfile(&self, asker: Asker, parent: INodeNo, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
-        let caller = &asker.caller();
+        let (caller, ticket) = (&asker.caller(), self.ticket());
         caller.waits()?;
         let (parent, mode, User { uid, gid }) = (self.dir_to_change(parent)?, mode & 0o7777, asker.user);
         let gfid = Self::new_gfid(parent, &[], FileKind::File);
@@ -189,8 +196,9 @@ impl FileSystem for Edge {
             let _ = self.done(caller, &Fop::Release { gfid: attr.gfid });
             return Err(e);
         }
-        let entry = self.entry(caller, Attr { nlink: 0, ..attr });
+        let entry = self.entry((caller, ticket), None, Attr { nlink: 0, ..attr });
         let open = self.open_file(asker, entry.ino, flags, errors);
+        self.confirm_pages((caller, ticket), entry.ino, &entry.stat.attr);
         Ok((entry, open))
     }
 
@@ -201,11 +209,12 @@ impl FileSystem for Edge {
     fn read_dir(&self, asker: Asker, dir: File, offset: u64, listing: &mut Listing<'_>) -> Res<()> {
         let caller = &asker.caller();
         let (parent, plus) = (self.nodes.gfid(dir.0)?, listing.is_plus());
-        self.list(caller, (dir, parent), offset, plus, |e, next| {
+        self.list(caller, (dir, parent), offset, plus, |e, next, ticket| {
             let entry = match &e.attr {
                 // The kernel resolves `.` and `..` by itself.
                 _ if !plus || matches!(&e.name[..], b"." | b"..") => None,
-                Some(attr) => Some(self.entry_at(caller, parent, &e.name, attr.clone())),
+                Some(attr) if self.cache.timeouts.is_overtaken(ticket, attr.gfid, Some(parent)) => None,
+                Some(attr) => Some(self.entry_at((caller, ticket), parent, &e.name, attr.clone())),
                 // Its group is down, or its attributes may be outdated. The kernel looks it up when it needs to.
                 None => None,
             };
@@ -232,7 +241,8 @@ impl FileSystem for Edge {
         if let Some(attr) = reads.then(|| self.nodes.unchanged(ino)).flatten() {
             return Ok(self.stat(attr, Duration::ZERO));
         }
-        let caller = &asker.caller().perhaps_walking_a_path();
+        let (caller, ticket) = (&if reads { asker.caller().reading() } else { asker.caller() }, self.ticket());
+        let _serving = self.cache.files.getattr(caller, ino)?;
         let changes = self.nodes.changes_of(ino);
         let attr = match self.on_object(caller, ino, |gfid| self.call_attr(caller, &Fop::GetAttr { gfid })) {
             Err(Errno::ENOENT) => return self.nodes.removed_dir(ino).map(|attr| self.stat(attr, Duration::ZERO)).ok_or(Errno::ENOENT),
@@ -241,13 +251,23 @@ impl FileSystem for Edge {
         if let Some(before) = reads.then(|| self.nodes.as_before(caller.exclusive_lease(), ino, changes, &attr)).flatten() {
             return Ok(self.stat(before, Duration::ZERO));
         }
-        let told = self.told(caller, attr);
+        self.note_use(asker, ino, &attr);
+        // A rename changes only the ctime. The kernel checks a directory's permissions just before it resolves `..` there.
+        if attr.kind == FileKind::Dir && attr.ctime != attr.mtime && !self.nodes.has_ctime(ino, attr.ctime) {
+            self.cache.dirs.follow(caller, ino)?;
+        }
+        let told = self.told((caller, ticket), attr);
         self.nodes.told(caller.exclusive_lease(), ino, changes, told.attr.mtime);
+        // The kernel trusts its ACL for as long as the attributes, but stat(2) renews only those.
+        if !told.ttl.is_zero() && caller.exclusive_lease().is_none() && self.nodes.take_stale_acl(ino) {
+            let _ = self.cache.notifier.expire_attributes(ino);
+        }
         Ok(told)
     }
 
     fn setattr(&self, asker: Asker, ino: INodeNo, change: Change) -> Res<Stat> {
         let Change { ref set, handle, kill_priv, .. } = change;
+        let ticket = self.ticket();
         // With FUSE_HANDLE_KILLPRIV_V2 the kernel says it of a new size alone.
         let sheds = set.size.is_some().then_some(kill_priv).filter(|_| set.uid.is_none() && set.gid.is_none());
         // Only a file's size is a matter of how it was opened.
@@ -265,7 +285,7 @@ impl FileSystem for Edge {
             })
         });
         self.nodes.changes(ino);
-        result.map(|attr| self.told_after_setattr(caller, ino, attr)).map_err(|e| self.refusal(caller, ino, e))
+        result.map(|attr| self.told_after_setattr((caller, ticket), ino, attr)).map_err(|e| self.refusal(caller, ino, e))
     }
 
     fn readlink(&self, asker: Asker, ino: INodeNo) -> Res<Data> {
@@ -297,6 +317,9 @@ impl FileSystem for Edge {
 
     fn get_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<Data> {
         let caller = &asker.caller();
+        if name == XATTR_ACCESS {
+            self.nodes.reads_acl(ino);
+        }
         let value = self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
         // `ls -l` asks each file for its label, unless it hears that the file system has none.
         let has_none = name == XATTR_SELINUX && !self.has_selinux;
@@ -329,7 +352,7 @@ impl FileSystem for Edge {
     }
 
     fn open(&self, asker: Asker, ino: INodeNo, flags: OFlags, _: bool) -> Res<Open> {
-        let caller = &asker.caller();
+        let (caller, ticket) = (&asker.caller(), self.ticket());
         let (attr, errors) = self.on_object(caller, ino, |gfid| {
             let steps = [Step::plain(Fop::Open { gfid, flags: flags.bits() }), Step::plain(Fop::GetAttr { gfid })];
             let mut outcomes = self.volume.compound_as(caller, &steps, &[]).into_iter();
@@ -341,9 +364,11 @@ impl FileSystem for Edge {
         if self.nodes.has_pages_of(ino, attr) {
             open.flags |= FopenFlags::FOPEN_KEEP_CACHE;
         }
-        // The open may have repaired a copy that had lost its end, and the kernel reads only up to the size that it has.
-        if let Some(device) = self.device.get().filter(|_| !flags.contains(OFlags::WRONLY) && !self.nodes.has_size(ino, attr.size)) {
-            let _ = invalidate_attributes(device, ino);
+        if self.nodes.has_size(ino, attr.size) {
+            self.confirm_pages((caller, ticket), ino, attr);
+        } else if !flags.contains(OFlags::WRONLY) {
+            // The open may have repaired a copy that had lost its end, and the kernel reads only up to the size that it has.
+            let _ = self.cache.notifier.expire_attributes(ino);
         }
         Ok(open)
     }
@@ -351,6 +376,7 @@ impl FileSystem for Edge {
     fn read(&self, asker: Asker, (ino, fh): File, offset: u64, into: &mut [u8]) -> Res<usize> {
         let caller = &self.opener(asker, fh);
         let gfid = self.nodes.gfid(ino)?;
+        let _serving = self.cache.files.transfer(ino, 0);
         if let Some(len) = self.volume.read_direct_as(caller, gfid, offset, into) {
             return Ok(len);
         }
@@ -372,6 +398,7 @@ impl FileSystem for Edge {
             // Only the primary knows where the end is. What comes from mapped pages has its place.
             let appends = write.flags.contains(OFlags::APPEND) && !write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
             let fop = if appends { Fop::Append { gfid } } else { Fop::Write { gfid, offset: write.offset } };
+            let _serving = self.cache.files.transfer(ino, write.offset.saturating_add(data.len() as u64));
             let begun = self.nodes.writes(ino);
             let sheds = write.how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID).then(|| (gfid, self.keeps_set_gid(asker, ino)));
             match self.change(caller, &fop, data, self.through(Some(write.handle)), sheds)? {
@@ -419,6 +446,7 @@ impl FileSystem for Edge {
         let released = object.and_then(|gfid| self.done(caller, &Fop::Release { gfid }));
         if released != Err(ELSEWHERE) {
             self.handles.close(fh.0);
+            self.cache.files.closed(ino);
         }
         released
     }
@@ -457,7 +485,7 @@ impl FileSystem for Edge {
     /// The kernel sends one at a time for a file, which bounds the threads.
     fn lseek_later(&self, asker: Asker, (ino, fh): File, offset: u64, whence: u32, reply: Later<u64>) {
         let (gfid, caller) = (self.nodes.gfid(ino), self.opener(asker, fh).non_blocking(false));
-        let (volume, device) = (Arc::clone(&self.volume), self.device.get().cloned().ok_or(Errno::EIO));
+        let (volume, device) = (Arc::clone(&self.volume), self.cache.notifier.device().cloned());
         let seek = move || {
             reply(device.and_then(|device| seek::with_dirty_pages((&*volume, &device), &caller, (ino, gfid?), offset, whence)));
         };

@@ -18,7 +18,7 @@ use rustix::process::{Pid, WaitOptions, waitpid};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -105,11 +105,13 @@ impl Mount {
         let (edge, dispatcher) = assemble(volume, options, by_ring, journal);
         dispatcher.extended_setxattr.store(settings.extended_setxattr, Relaxed);
         edge.maps_direct.store(settings.maps_direct, Relaxed);
-        edge.device.get_or_init(|| Arc::clone(&device));
         edge.nodes.restore(saved)?;
         edge.handles.restore(saved)?;
         edge.dirs.restore(saved)?;
         edge.locks.restore(saved)?;
+        edge.handles.all().iter().for_each(|handle| edge.cache.files.opened(handle.ino, Some(handle.opener)));
+        edge.cache.timeouts.inherit(std::time::Instant::now());
+        edge.cache.start(&*edge.volume, &device, settings.number)?;
         let handover = saved.single(PARKED)?;
         journal.set(PARKED, (), || None);
         // It fails if the volume was unmounted meanwhile. The threads then find that out, and close the sessions.
@@ -160,6 +162,12 @@ impl Connection {
         self.number
     }
 
+    /// The path below the mount's root under which the kernel last found an object. `None` once the kernel has forgotten it.
+    #[must_use]
+    pub fn path_of(&self, gfid: Gfid) -> Option<PathBuf> {
+        self.edge.nodes.path_of(gfid)
+    }
+
     pub(super) fn save(&self) {
         let Self { edge, dispatcher, number, buffers, .. } = self;
         let (extended_setxattr, maps_direct) = (dispatcher.extended_setxattr.load(Relaxed), edge.maps_direct.load(Relaxed));
@@ -206,7 +214,8 @@ impl Paused<'_> {
         let (parked, workers) = self.connection.dispatcher.pause.parked();
         let in_queue =
             |cpu| parked.iter().filter(|request| matches!(request, Parked::Ring(queue, _) if usize::from(*queue) == cpu)).count();
-        fillers.cpus.iter().all(|cpu| cpu.map_or(parked.len() == workers, |cpu| in_queue(cpu) == fillers.each))
+        self.connection.edge.cache.notifier.is_idle()
+            && fillers.cpus.iter().all(|cpu| cpu.map_or(parked.len() == workers, |cpu| in_queue(cpu) == fillers.each))
     }
 
     /// Writes all state to the journal. The pause must be complete.

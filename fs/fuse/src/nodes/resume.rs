@@ -28,7 +28,23 @@ impl Nodes {
             index.ids.insert(identity(gfid), number);
             index.dirs.extend(place.clone().map(|place| (place, number)));
             let content = Content { is_inherited: true, ..Content::default() };
-            live.insert(number, Node { gfid, dir, lookups, content, place, set_gid_group, owner: None, listed: None });
+            live.insert(
+                number,
+                Node {
+                    gfid,
+                    dir,
+                    lookups,
+                    content,
+                    place,
+                    set_gid_group,
+                    owner: None,
+                    access: None,
+                    ctime: None,
+                    acl: None,
+                    label: None,
+                    listed: None,
+                },
+            );
         }
         Ok(())
     }

@@ -1,0 +1,21 @@
+//! The kernel's caches follow the changes of another mount. The scenarios are in `kernel_cache.py`.
+
+use crate::cluster::Cluster;
+use crate::support::{command, run};
+
+fn check(scenarios: &[&str]) {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0, 1]);
+    let [ours, theirs] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    run(command(["python3", "-c", include_str!("kernel_cache.py")]).args([&ours.dir, &theirs.dir]).args(scenarios));
+}
+
+#[test]
+fn open_files_and_working_directories_follow_another_mount() {
+    check(&["open_files", "working_directory"]);
+}
+
+#[test]
+fn cached_names_attributes_and_acls_are_never_stale() {
+    check(&["names_and_attributes", "acls", "racing_appends"]);
+}
