@@ -102,6 +102,7 @@ impl Rights {
 /// A connection's rights, for as long as it is served.
 pub struct Admission {
     rights: Arc<Rights>,
+    host: String,
     is_mover: Box<dyn Fn() -> bool + Send>,
     on_features: Box<dyn Fn(u64) + Send>,
 }
@@ -109,13 +110,24 @@ pub struct Admission {
 impl Admission {
     /// `is_mover` tells whether the session is the volume's rebalance at this moment.
     pub fn new(rights: Arc<Rights>, is_mover: impl Fn() -> bool + Send + 'static) -> Self {
-        Self { rights, is_mover: Box::new(is_mover), on_features: Box::new(drop) }
+        Self { rights, host: String::new(), is_mover: Box::new(is_mover), on_features: Box::new(drop) }
     }
 
     /// Calls `observer` with the features that the mount states, before its next request is read.
     #[must_use]
     pub fn on_features(self, observer: impl Fn(u64) + Send + 'static) -> Self {
         Self { on_features: Box::new(observer), ..self }
+    }
+
+    /// Sets the client's address. Mounts whose leases conflict with this connection are told it.
+    #[must_use]
+    pub fn with_host(self, host: String) -> Self {
+        Self { host, ..self }
+    }
+
+    /// The client's address; empty if it is not known.
+    pub(crate) fn host(&self) -> &str {
+        &self.host
     }
 
     pub(crate) fn report_features(&self, features: u64) {

@@ -49,6 +49,7 @@ mod session;
 #[cfg(test)]
 mod soak;
 mod stack;
+pub mod stats;
 mod stripe;
 mod subdirectory;
 mod trouble;

@@ -86,6 +86,15 @@ impl VolumeClient {
     pub fn volume(&self) -> VolumeView {
         self.view.current()
     }
+
+    /// What the client has counted since it was opened. It asks no server.
+    #[must_use]
+    pub fn stats(&self) -> crate::stats::Snapshot {
+        let mut stats = self.view.stats().snapshot();
+        let outward = |gfid| if gfid == self.top.0 { Gfid::ROOT } else { gfid };
+        stats.objects = stats.objects.into_iter().map(|((gfid, host), conflicts)| ((gfid.map(outward), host), conflicts)).collect();
+        stats
+    }
 }
 
 impl Translator for VolumeClient {

@@ -7,6 +7,7 @@ use crate::distribute::{Known, SMALL_VOLUME_GROUPS_MAX};
 use crate::network::{Network, Unanswered};
 use crate::polling::{Backoff, sample};
 use crate::record::{VolumeStatus, VolumeView};
+use crate::stats::Stats;
 use crate::trouble::TroubleLog;
 use crate::write_behind::Behind;
 use brickraft_driver::sync::{Condvar, Mutex, RwLock, mpsc};
@@ -72,6 +73,7 @@ struct Shared {
     /// What the log was told last of a server's refusal.
     refusal: Mutex<String>,
     troubles: TroubleLog,
+    stats: Arc<Stats>,
     /// Notified when a [`watch`] has ended.
     watched: (Mutex<()>, Condvar),
     /// See [`View::note_activity`].
@@ -159,6 +161,7 @@ impl View {
             asking: Mutex::new(driver::now()),
             refusal: Mutex::default(),
             troubles: TroubleLog::default(),
+            stats: Arc::default(),
             watched: Default::default(),
             activity: Arc::default(),
             journal: Journal::default(),
@@ -182,6 +185,10 @@ impl View {
 
     pub(super) fn troubles(&self) -> &TroubleLog {
         &self.shared.troubles
+    }
+
+    pub(super) fn stats(&self) -> &Arc<Stats> {
+        &self.shared.stats
     }
 
     /// The mount is in use, or its servers change. Otherwise it seldom asks for a newer view.

@@ -162,7 +162,7 @@ impl Clients {
         }
         let (records, check) = (self.cluster.changes(), self.features_check(brick, session, rights.clone()));
         let is_mover = move || volume_of(&records.borrow(), brick).is_some_and(|volume| is_mover(volume, session));
-        Ok(Admission::new(rights, is_mover).on_features(check))
+        Ok(Admission::new(rights, is_mover).on_features(check).with_host(caller.address.to_string()))
     }
 
     /// Whether `caller` may mount `VOLUME[/DIRECTORY]` with a program that has these features: the directory that allows it, and the
