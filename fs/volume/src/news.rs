@@ -6,9 +6,10 @@
 use crate::GroupClient;
 use crate::distribute::{BACKGROUND, Distribute};
 use crate::read_ahead::ReadAhead;
-use crate::view::View;
+use crate::view::{STRAGGLERS, View};
 use crate::write_behind::WriteBehind;
 use brickraft_driver::thread::{self, Parker};
+use brickraft_vocabulary::wire::NOTICE;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,11 +17,6 @@ use std::time::Duration;
 const LOOK: Duration = Duration::from_secs(5);
 /// The same while the mount is idle and hears of no change.
 const IDLE_LOOK: Duration = Duration::from_secs(300);
-/// Between two looks at the unsynced changes.
-const UNSYNCED_INTERVAL: Duration = Duration::from_secs(1);
-
-/// New intents wait so long for others, with which they share their syncs.
-const SETTLE_DELAY: Duration = Duration::from_millis(100);
 
 /// Follows the volume's servers for as long as there is a view of it.
 pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>, read_ahead: &Arc<ReadAhead>) {
@@ -43,17 +39,17 @@ pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<Group
 fn settle(groups: &Weak<Distribute<WriteBehind<GroupClient>>>, parker: &Parker) {
     let mut is_idle = true;
     loop {
-        parker.park_timeout(if is_idle { LOOK } else { SETTLE_DELAY });
-        thread::sleep(SETTLE_DELAY);
+        parker.park_timeout(if is_idle { LOOK } else { STRAGGLERS });
+        thread::sleep(STRAGGLERS);
         let Some(groups) = groups.upgrade() else { return };
         is_idle = groups.settle_all(BACKGROUND);
     }
 }
 
-/// A thread of its own, because a sync can take long.
+/// A thread of its own, because a sync can take long. It runs at the rate of the notices that report restarts.
 fn tend_unsynced(groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
     loop {
-        thread::sleep(UNSYNCED_INTERVAL);
+        thread::sleep(NOTICE);
         let Some(groups) = groups.upgrade() else { return };
         groups.clients().for_each(WriteBehind::tend_unsynced);
     }

@@ -1,14 +1,13 @@
 //! Bounds the load that mounts put on the servers while they look for a newer view of their volume.
 
 use brickraft_driver as driver;
+use brickraft_vocabulary::wire::NOTICE;
 use std::time::{Duration, Instant};
 
 /// Servers that are asked at once.
 const SERVERS_MAX: usize = 5;
-/// A failover ends within this time, so there is no backoff before it.
-const EAGER: Duration = Duration::from_secs(3);
-/// The longest pause between two polls for one group.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// An election and a failover end within this time. What lasts longer is an outage.
+pub(crate) const FAILOVER: Duration = Duration::from_millis(3500);
 
 /// The servers to ask: the one that answered last, since this host may not reach all, and others at random.
 pub(crate) fn sample(servers: &[String], responsive: &str) -> Vec<String> {
@@ -24,10 +23,10 @@ pub(crate) fn sample(servers: &[String], responsive: &str) -> Vec<String> {
 pub(crate) struct Backoff(Option<(u64, Instant, Instant)>);
 
 impl Backoff {
-    /// Whether to poll now for a route that is newer than `version`.
+    /// Whether to poll now for a route that is newer than `version`. In an outage, polls slow down to the rate of heartbeats.
     pub(crate) fn is_due(&mut self, now: Instant, version: u64) -> bool {
-        let (_, first, last) = self.0.filter(|&(known, _, last)| known == version && now < last + EAGER).unwrap_or((version, now, now));
-        let is_due = now >= last + (now.saturating_duration_since(first + EAGER) / 8).min(PAUSE_MAX);
+        let (_, first, last) = self.0.filter(|&(known, _, last)| known == version && now < last + FAILOVER).unwrap_or((version, now, now));
+        let is_due = now >= last + (now.saturating_duration_since(first + FAILOVER) / 8).min(NOTICE);
         if is_due {
             self.0 = Some((version, first, now));
         }

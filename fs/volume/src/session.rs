@@ -2,6 +2,7 @@
 
 mod resume;
 
+use crate::polling::FAILOVER;
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Fop, Gfid};
@@ -12,8 +13,6 @@ use std::time::{Duration, Instant};
 
 /// A primary that hung up so often is one of the last release: it does not know the question.
 const HUNG_UP_MAX: u32 = 3;
-/// A group that shows no sign of serving for so long is not just failing over.
-const STALL: Duration = Duration::from_millis(3500);
 /// Longer than a mount keeps renewing its leases, and than its intents take to finish.
 const IDLE_AFTER: Duration = Duration::from_secs(15);
 
@@ -116,12 +115,12 @@ impl Session {
     /// The primary has sent a notice.
     pub(super) fn heard(&self) {
         let mut state = self.state.lock().expect("no panic holds it");
-        state.alive = state.failed.is_none_or(|failed| driver::since(failed) >= STALL).then(driver::now).or(state.alive);
+        state.alive = state.failed.is_none_or(|failed| driver::since(failed) >= FAILOVER).then(driver::now).or(state.alive);
     }
 
     /// See [`crate::leases::LeaseClient::is_stalled`].
     pub(super) fn is_stalled(&self) -> bool {
-        self.state.lock().expect("no panic holds it").alive.is_some_and(|alive| driver::since(alive) >= STALL)
+        self.state.lock().expect("no panic holds it").alive.is_some_and(|alive| driver::since(alive) >= FAILOVER)
     }
 
     /// Counts opens that have succeeded, and releases, which the kernel does not repeat. `reached`: a server has answered.

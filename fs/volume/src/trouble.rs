@@ -7,10 +7,8 @@ use std::fmt::Debug;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-/// What takes longer is told.
+/// Operations that take longer are logged, at most one in this time.
 const SLOW: Duration = Duration::from_secs(2);
-/// One line in so long: what is slow for one is slow for all.
-const TELL_INTERVAL: Duration = Duration::from_secs(1);
 /// Characters that tell what it was; many changes may go in one request.
 const WHAT_MAX: usize = 300;
 
@@ -26,7 +24,7 @@ impl TroubleLog {
     pub(super) fn tell(&self, session: u64, told: Option<Told<'_>>, took: Duration, error: Option<Errno>) {
         let Some((op, what)) = told.filter(|_| took >= SLOW || error.is_some_and(Errno::is_trouble)) else { return };
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.is_some_and(|at| driver::since(at) < TELL_INTERVAL) {
+        if last.is_some_and(|at| driver::since(at) < SLOW) {
             return;
         }
         *last = Some(driver::now());

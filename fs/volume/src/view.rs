@@ -3,9 +3,10 @@
 mod resume;
 mod watch;
 
+use crate::ASK_AGAIN;
 use crate::distribute::{Known, SMALL_VOLUME_GROUPS_MAX};
 use crate::network::{Network, Unanswered};
-use crate::polling::{Backoff, sample};
+use crate::polling::{Backoff, FAILOVER, sample};
 use crate::record::{VolumeStatus, VolumeView};
 use crate::stats::Stats;
 use crate::trouble::TroubleLog;
@@ -16,7 +17,7 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::fop::StatFs;
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::journal::Journal;
-use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime};
+use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime, SILENCE_MAX};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -109,16 +110,10 @@ enum Service {
     Deleted,
 }
 
-/// Pause between two questions that are asked only to be on the safe side.
-const SLOW_REFRESH: Duration = Duration::from_millis(250);
 /// How long one server may take to answer while a caller waits.
 const ASK_TIMEOUT: Duration = Duration::from_millis(700);
-/// The same for the usage of a volume, for which it asks the others.
-const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a volume must be unknown to most servers to count as deleted.
-const UNKNOWN_MAX: Duration = Duration::from_secs(2);
-/// How long the others have to answer after one that knew nothing new.
-const STRAGGLERS: Duration = Duration::from_millis(100);
+/// How long the first of a batch waits for the rest: a server's answer with nothing new, or an intent that needs a sync.
+pub(super) const STRAGGLERS: Duration = Duration::from_millis(100);
 
 impl View {
     /// The view of the first group.
@@ -324,7 +319,7 @@ impl View {
             let state = self.shared.state.read().expect("no panic holds it");
             state.view.volume.group_numbers().nth(SMALL_VOLUME_GROUPS_MAX).map(|_| sample(&state.view.servers, &state.responsive))?
         };
-        servers.iter().filter(|_| self.is_in_service()).find_map(|server| self.network().usage(server, &self.shared.name, USAGE_TIMEOUT))
+        servers.iter().filter(|_| self.is_in_service()).find_map(|server| self.network().usage(server, &self.shared.name, SILENCE_MAX))
     }
 
     /// Asks the servers, unless `known` or somebody else has asked since this was called.
@@ -337,9 +332,9 @@ impl View {
         }
     }
 
-    /// As [`View::refresh`], but not more often than four times a second.
+    /// As [`View::refresh`], but at most once in [`ASK_AGAIN`].
     pub(super) fn refresh_slowly(&self, version: u64) {
-        let due = self.shared.asking.try_lock().is_ok_and(|asked| driver::since(*asked) >= SLOW_REFRESH);
+        let due = self.shared.asking.try_lock().is_ok_and(|asked| driver::since(*asked) >= ASK_AGAIN);
         if due {
             self.refresh(version);
         }
@@ -410,7 +405,7 @@ impl Shared {
     fn is_unknown(&self, refusal: &str) {
         let mut state = self.state.write().expect("no panic holds it");
         match state.service {
-            Service::Unknown(since) if driver::since(since) >= UNKNOWN_MAX => self.turns(&mut state, Service::Deleted),
+            Service::Unknown(since) if driver::since(since) >= FAILOVER => self.turns(&mut state, Service::Deleted),
             Service::Unknown(_) | Service::Deleted => {}
             Service::Open | Service::Stopped => {
                 self.is_refused(refusal);

@@ -7,6 +7,7 @@ use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
+use brickraft_vocabulary::wire::LEASE;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
@@ -17,8 +18,6 @@ const SESSION: Table<(), (SessionKey, u64, Option<Order>)> = Table::new("session
 const OPEN: Table<Gfid, u32> = Table::new("open");
 /// Operation numbers that one write of the journal reserves.
 const RESERVATION: u64 = 1 << 20;
-/// How long the kernel may still use what the previous process answered under a bucket lease.
-const KERNEL_CACHE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Journaled {
@@ -129,6 +128,6 @@ impl Session {
 
     /// How long the kernel may still cache answers of the previous process.
     pub(crate) fn inherited_cache(&self) -> Duration {
-        self.locked().journaled.resumed.map_or(Duration::ZERO, |resumed| KERNEL_CACHE.saturating_sub(driver::since(resumed)))
+        self.locked().journaled.resumed.map_or(Duration::ZERO, |resumed| LEASE.saturating_sub(driver::since(resumed)))
     }
 }
