@@ -20,6 +20,7 @@
 pub mod acl;
 pub mod caller;
 pub mod changes;
+pub mod copy;
 pub mod errseq;
 pub mod fop;
 pub mod gate;

@@ -1,6 +1,7 @@
 //! One layer of a volume's client: distribute, write-behind, the client of a replica group.
 
 use crate::caller::{Alone, Caller, with_current};
+use crate::copy::{CopyRange, copy_range};
 use crate::errseq::WriteErrors;
 use crate::fop::{Errno, Fop, Gfid, LockHow};
 use crate::invalidation::UpperCache;
@@ -70,6 +71,15 @@ pub trait Translator: Send + Sync + 'static {
     /// Starts a read without waiting for a server. `read` is completed exactly once: by another thread, or before this returns.
     fn submit_read(&self, _caller: &Caller, _gfid: Gfid, _offset: u64, read: Box<dyn PendingRead>) {
         read.complete(None);
+    }
+
+    /// copy_file_range(2). Returns the bytes copied, which may be fewer than asked for, and 0 at the end of the source. Holes stay holes.
+    /// Like [`Fop::Write`], it leaves set-id bits to a [`Step::DropSetId`] before it.
+    ///
+    /// # Errors
+    /// `EINVAL` if the ranges overlap, or the error of a read or write if nothing was copied.
+    fn copy_range_as(&self, caller: &Caller, range: CopyRange) -> Result<u64, Errno> {
+        copy_range(self, caller, range, None)
     }
 
     /// See [`Volume::lock`].

@@ -1,0 +1,193 @@
+//! copy_file_range(2): the loop that a client runs, and the request that has a primary copy within its group.
+//!
+//! On the wire a copy is a pair of steps ([`Piece::steps`]): a marked `Read`, and a `Write` without payload. The primary executes both as
+//! ordinary operations of the mount, and passes the data from one to the other. So replication, permissions, quotas, leases and retries
+//! need not know of copies.
+
+use crate::caller::Caller;
+use crate::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE};
+use crate::steps::Step;
+use crate::stripe::UNIT;
+use crate::translator::Translator;
+use crate::volume::Through;
+use brickraft_driver::buffer::Buffer;
+use bytes::Bytes;
+
+/// The feature bit of a primary that executes [`Piece::steps`].
+pub const COPIES: u64 = 1 << 18;
+/// A shorter range is copied by the client, which can defer its writes.
+pub const OFFLOAD_BYTES_MIN: u64 = 4 << 20;
+/// The most data that one call copies. The kernel keeps the destination locked meanwhile.
+const CALL_BYTES_MAX: u64 = 256 << 20;
+/// Marks a `Read` whose data goes to the next step.
+const PIPED: Through = Through { fence: u64::from_be_bytes(*b"\xffcopysrc"), hold: 0 };
+
+/// The arguments of [`Translator::copy_range_as`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CopyRange {
+    /// The source, and the offset in it.
+    pub from: (Gfid, u64),
+    /// The destination, and the offset in it.
+    pub to: (Gfid, u64),
+    /// The most bytes to copy.
+    pub len: u64,
+    /// The conditions of the destination's handle.
+    pub through: Through,
+}
+
+impl CopyRange {
+    /// A copy without conditions.
+    #[must_use]
+    pub fn new(from: (Gfid, u64), to: (Gfid, u64), len: u64) -> Self {
+        Self { from, to, len, through: Through::default() }
+    }
+
+    const fn slice(self, start: u64, end: u64) -> Self {
+        Self { from: (self.from.0, self.from.1 + start), to: (self.to.0, self.to.1 + start), len: end - start, ..self }
+    }
+}
+
+/// One read and one write between two objects of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Piece {
+    /// The file or chunk that is read, and the offset in it.
+    pub from: (Gfid, u64),
+    /// The file or chunk that is written, and the offset in it.
+    pub to: (Gfid, u64),
+    /// At most [`PAYLOAD_BYTES_MAX`](crate::fop::PAYLOAD_BYTES_MAX).
+    pub len: u32,
+}
+
+impl Piece {
+    /// Only for servers with [`COPIES`]. The read returns no data, and fails with `ENODATA` if it is short. The write returns a
+    /// [`checksum`] as its data. Nothing is executed after a short write.
+    #[must_use]
+    pub const fn steps(self, through: Through) -> [Step; 2] {
+        [
+            Step::Do { fop: Fop::Read { gfid: self.from.0, offset: self.from.1, len: self.len }, through: PIPED, bytes: 0 },
+            Step::Do { fop: Fop::Write { gfid: self.to.0, offset: self.to.1 }, through, bytes: 0 },
+        ]
+    }
+}
+
+/// Whether a step is the read of a [`Piece`].
+#[must_use]
+pub const fn is_source(step: &Step) -> bool {
+    matches!(step, Step::Do { fop: Fop::Read { .. }, through: PIPED, .. })
+}
+
+/// The XXH3 of the data that a copy has written, big-endian. A mount needs it to detect the loss of unsynced data.
+#[must_use]
+pub fn checksum(written: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&xxhash_rust::xxh3::xxh3_64(written).to_be_bytes())
+}
+
+/// Implements [`Translator::copy_range_as`]. `offload` has the bricks copy the start of a range, and returns how much that was. After 0
+/// one piece goes through `volume`. After a refusal the whole rest does, so errors and repairs are those of ordinary reads and writes.
+///
+/// # Errors
+/// See [`Translator::copy_range_as`].
+pub fn copy_range<T: Translator + ?Sized>(
+    volume: &T,
+    caller: &Caller,
+    range: CopyRange,
+    offload: Option<&dyn Fn(CopyRange) -> Result<u64, Errno>>,
+) -> Result<u64, Errno> {
+    caller.waits()?;
+    let mut copier = Copier { volume, caller, offload, done: 0 };
+    match copier.run(range) {
+        Err(e) if copier.done == 0 => Err(e),
+        _ => Ok(copier.done),
+    }
+}
+
+struct Copier<'a, T: ?Sized> {
+    volume: &'a T,
+    caller: &'a Caller,
+    offload: Option<&'a dyn Fn(CopyRange) -> Result<u64, Errno>>,
+    /// The end of the last write, from the start of the range.
+    done: u64,
+}
+
+impl<T: Translator + ?Sized> Copier<'_, T> {
+    fn run(&mut self, range: CopyRange) -> Result<(), Errno> {
+        let (CopyRange { from, to, .. }, source) = (range, self.stat(range.from.0)?);
+        let len = range.len.min(source.size.saturating_sub(from.1));
+        if from.0 == to.0 && from.1.abs_diff(to.1) < len {
+            return Err(Errno::EINVAL);
+        }
+        i64::try_from(to.1.saturating_add(len)).map_err(|_| Errno::EFBIG)?;
+        self.offload.take_if(|_| len < OFFLOAD_BYTES_MIN);
+        let (is_sparse, mut budget) = (source.blocks.saturating_mul(512) < source.size, CALL_BYTES_MAX);
+        while self.done < len && budget > 0 {
+            let rest = range.slice(self.done, len);
+            let (hole, data) = if is_sparse { self.skip_hole(rest)? } else { (0, rest.len) };
+            let mut at = self.done + hole;
+            let end = at + data.min(budget);
+            budget -= end - at;
+            while at < end {
+                match self.copy_some(range.slice(at, end))? {
+                    0 => return Ok(()),
+                    copied => at += copied,
+                }
+                self.done = at;
+                if at < len && self.caller.is_killed() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn stat(&self, gfid: Gfid) -> Result<Attr, Errno> {
+        match self.volume.call_as(self.caller, &Fop::GetAttr { gfid }, &[])?.0 {
+            Reply::Attr(attr) if attr.kind == FileKind::File => Ok(attr),
+            Reply::Attr(attr) if attr.kind == FileKind::Dir => Err(Errno::EISDIR),
+            _ => Err(Errno::EINVAL),
+        }
+    }
+
+    /// Reproduces the hole at the start of a range. Returns its length, and that of the data after it. The last byte of the range counts
+    /// as data: writing it extends the destination, whereas a truncation could cut off what another writer has just added.
+    fn skip_hole(&self, CopyRange { from: (source, start), to: (gfid, offset), len, through }: CopyRange) -> Result<(u64, u64), Errno> {
+        let seek = |at, whence| match self.volume.call_as(self.caller, &Fop::Lseek { gfid: source, offset: start + at, whence }, &[]) {
+            Ok((Reply::Offset(found), _)) => Ok(found.saturating_sub(start)),
+            Ok(_) => Err(Errno::EIO),
+            Err(Errno::ENXIO) => Ok(len),
+            Err(e) => Err(e),
+        };
+        let hole = seek(0, SEEK_DATA)?.min(len - 1);
+        let end = seek(hole, SEEK_HOLE)?.clamp(hole + 1, len);
+        if hole > 0 && offset < self.stat(gfid)?.size {
+            let punch = Fop::Fallocate { gfid, offset, len: hole, mode: FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE };
+            match self.volume.call_through_as(self.caller, &punch, &[], through) {
+                Err(Errno::EOPNOTSUPP) => return Ok((0, end)),
+                punched => drop(punched?),
+            }
+        }
+        Ok((hole, end - hole))
+    }
+
+    /// Copies the start of a range. Returns 0 only at the end of the source.
+    fn copy_some(&mut self, range @ CopyRange { from, to, .. }: CopyRange) -> Result<u64, Errno> {
+        match self.offload.map(|offload| offload(range)) {
+            None | Some(Ok(0)) => {}
+            Some(result @ (Ok(_) | Err(Errno::ENOTCONN | Errno::EINTR))) => return result,
+            Some(Err(_)) => self.offload = None,
+        }
+        let len = range.len.min(UNIT - to.1 % UNIT) as u32;
+        let mut buffer = Buffer::for_overwrite(len as usize);
+        let data = match self.volume.read_direct_as(self.caller, from.0, from.1, buffer.as_mut()) {
+            Some(read) => Bytes::from_owner(buffer).slice(..read),
+            None => self.volume.call_as(self.caller, &Fop::Read { gfid: from.0, offset: from.1, len }, &[])?.1,
+        };
+        if data.is_empty() {
+            return Ok(0);
+        }
+        match self.volume.call_through_as(self.caller, &Fop::Write { gfid: to.0, offset: to.1 }, &data, range.through)?.0 {
+            Reply::Written { len, .. } if len > 0 => Ok(len.into()),
+            _ => Err(Errno::EIO),
+        }
+    }
+}
