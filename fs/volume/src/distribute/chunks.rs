@@ -3,17 +3,21 @@
 //! A chunk is a plain file in its group's `FAR`, named after itself and its head. So heal and rebalance need not know of striping.
 //! Chunks are trimmed or removed only on the evidence of their head, and after that evidence is durable.
 
-use super::requests::{Fenced, if_any, is_unanswered, sync};
-use super::{Distribute, unexpected};
+use super::locks::Locks;
+use super::placement::Placement;
+use super::placement::capacity::Capacity;
+use super::routing::Router;
+use super::routing::requests::{Fenced, is_unanswered, sync};
+use super::unexpected;
 use crate::parallel::in_parallel;
-use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::{POINTER_ID, far_name};
+use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::stripe::{Column, Head, StripeOp, UNIT, chunk_gfid};
 use brickraft_vocabulary::translator::Translator;
-use std::collections::BTreeMap;
+use brickraft_vocabulary::volume::Through;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,17 +37,28 @@ fn least_free_bytes(mut free: Vec<u64>, bytes: u64) -> u64 {
     (1..=free.len() as u64).rev().zip(&free).find(fits).map_or(0, |(_, free)| *free)
 }
 
-impl<V: Translator> Distribute<V> {
-    /// The offset from which on new data is striped; `None`: it is not.
-    pub(crate) fn stripes_from(&self) -> Option<u64> {
-        let known = self.map.known();
-        known.stripes_from.filter(|_| known.table.ranges.len() > 1)
+/// Creates, measures, syncs and removes chunks.
+pub(crate) struct Chunks<V> {
+    router: Arc<Router<V>>,
+    locks: Arc<Locks<V>>,
+    capacity: Arc<Capacity<V>>,
+    placement: Arc<Placement<V>>,
+}
+
+impl<V: Translator> Chunks<V> {
+    pub(crate) fn new(router: Arc<Router<V>>, locks: Arc<Locks<V>>, capacity: Arc<Capacity<V>>, placement: Arc<Placement<V>>) -> Self {
+        Self { router, locks, capacity, placement }
+    }
+
+    /// An operation on a head, under the conditions of a handle.
+    pub(crate) fn call(&self, caller: &Caller, file: Gfid, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+        self.locks.call(caller, file, fop, payload, handle)
     }
 
     /// A file's attributes and layout, from the cache if there is a lease.
     pub(crate) fn head(&self, caller: &Caller, gfid: Gfid) -> Result<Box<Head>, Errno> {
         let get = StripeOp::Get.on(gfid);
-        match self.ask(caller, gfid, &get)? {
+        match self.router.ask(caller, gfid, &get)? {
             Reply::Head(head) => Ok(head),
             other => Err(unexpected(&get, &other)),
         }
@@ -51,7 +66,7 @@ impl<V: Translator> Distribute<V> {
 
     /// The same in a state that no power cut takes back.
     pub(crate) fn durable_head(&self, caller: &Caller, gfid: Gfid) -> Result<Box<Head>, Errno> {
-        match self.send_all(caller, gfid, &[(StripeOp::Get.on(gfid), UNCACHED), fsync(gfid)])?.into_iter().next() {
+        match self.router.send_all(caller, gfid, &[(StripeOp::Get.on(gfid), UNCACHED), fsync(gfid)])?.into_iter().next() {
             Some(Reply::Head(head)) => Ok(head),
             _ => Err(Errno::EIO),
         }
@@ -59,16 +74,16 @@ impl<V: Translator> Distribute<V> {
 
     /// The size of a chunk or head after its bricks have compared their copies and repaired a short one, which an open makes them do.
     pub(crate) fn repaired_size(&self, caller: &Caller, gfid: Gfid) -> Result<u64, Errno> {
-        self.send(caller, gfid, (Fop::Open { gfid, flags: 0 }, UNCACHED))?;
-        let attr = self.send(caller, gfid, (Fop::GetAttr { gfid }, UNCACHED));
+        self.router.send(caller, gfid, (Fop::Open { gfid, flags: 0 }, UNCACHED))?;
+        let attr = self.router.send(caller, gfid, (Fop::GetAttr { gfid }, UNCACHED));
         // A primary that does not hear of it closes the file with the session.
-        let _ = self.call_as(caller, &Fop::Release { gfid }, &[]);
+        let _ = self.router.release(caller, gfid, &Fop::Release { gfid });
         if let Reply::Attr(attr) = attr? { Ok(attr.size) } else { Err(Errno::EIO) }
     }
 
     /// The size of a chunk. It is below `required` only if no other copy can make up for that.
     pub(crate) fn chunk_size(&self, caller: &Caller, gfid: Gfid, required: u64) -> Result<u64, Errno> {
-        let size = self.ask_attr(caller, gfid, &Fop::GetAttr { gfid })?.size;
+        let size = self.router.ask_attr(caller, gfid, &Fop::GetAttr { gfid })?.size;
         if size < required { self.repaired_size(caller, gfid) } else { Ok(size) }
     }
 
@@ -76,7 +91,7 @@ impl<V: Translator> Distribute<V> {
     pub(crate) fn sync_chunk(&self, caller: &Caller, gfid: Gfid, required: u64) -> Result<u64, Errno> {
         let stat = (Fop::GetAttr { gfid }, UNCACHED);
         // A concurrent write may be undone for lack of space, so the first size alone is no lower bound.
-        let sync = || match &self.send_all(caller, gfid, &[stat.clone(), fsync(gfid), stat.clone()])?[..] {
+        let sync = || match &self.router.send_all(caller, gfid, &[stat.clone(), fsync(gfid), stat.clone()])?[..] {
             [Reply::Attr(before), _, Reply::Attr(after)] => Ok(before.size.min(after.size)),
             _ => Err(Errno::EIO),
         };
@@ -86,32 +101,33 @@ impl<V: Translator> Distribute<V> {
 
     /// The group of this chunk has refused a write for lack of space.
     pub(crate) fn avoid_group_of(&self, chunk: Gfid) {
-        self.rooms.is_out(self.home(chunk));
+        self.capacity.is_out(self.router.home(chunk));
     }
 
     /// Creates durable, empty chunks for the extent `id` in up to `width` groups that have room. Returns their buckets. The file is known
     /// to need `expected` more bytes, so groups without room for their share of those are left out if the others can do without them.
     pub(crate) fn create_chunks(self: &Arc<Self>, caller: &Caller, file: Gfid, id: u64, width: usize, expected: u64) -> Vec<Bucket> {
-        let Ok(project) = self.project_of(caller, file) else { return Vec::new() };
-        let mut places = self.random_places();
-        places.sort_by_cached_key(|(group, _)| self.has_room(&caller.clone().non_blocking(true), *group) == Ok(false));
+        let Ok(project) = self.router.project_of(caller, file) else { return Vec::new() };
+        let mut places = self.placement.random_places();
+        places.sort_by_cached_key(|(group, _)| self.capacity.has_room(&caller.clone().non_blocking(true), *group) == Ok(false));
         places.truncate(width);
         if expected > UNIT {
             let this = Arc::clone(self);
             // The first question skips a group that is known to be down.
             in_parallel(caller, places.clone(), move |caller, &(group, _)| {
-                this.has_room(caller, group) == Ok(true) && this.measure(caller, group).is_ok()
+                this.capacity.has_room(caller, group) == Ok(true) && this.capacity.measure(caller, group).is_ok()
             });
-            let least = least_free_bytes(places.iter().map(|(group, _)| self.rooms.free_bytes(*group)).collect(), expected);
-            places.retain(|(group, _)| self.rooms.free_bytes(*group) >= least);
+            let least = least_free_bytes(places.iter().map(|(group, _)| self.capacity.free_bytes(*group)).collect(), expected);
+            places.retain(|(group, _)| self.capacity.free_bytes(*group) >= least);
         }
         // The head's group is still busy with the start of the file, so it comes last. The first chunks get a unit more than the
         // others; in a cyclic order that evens out over files whose heads are spread.
-        places.sort_by_cached_key(|(group, _)| (*group <= self.home(file), *group));
+        places.sort_by_cached_key(|(group, _)| (*group <= self.router.home(file), *group));
         let create = |use_reserve: bool| {
             let this = Arc::clone(self);
             let created = in_parallel(caller, places.clone(), move |caller, &(group, bucket)| {
-                let fits = this.has_room(caller, group) == Ok(true) || (use_reserve && this.rooms.free_bytes(group) >= FREE_BYTES_MIN);
+                let fits =
+                    this.capacity.has_room(caller, group) == Ok(true) || (use_reserve && this.capacity.free_bytes(group) >= FREE_BYTES_MIN);
                 (fits && this.create_chunk(caller, file, chunk_gfid(id, bucket), &project.label())).then_some(bucket)
             });
             Some(created.into_iter().flatten().collect::<Vec<_>>()).filter(|buckets| !buckets.is_empty())
@@ -121,40 +137,26 @@ impl<V: Translator> Distribute<V> {
 
     /// How many bytes an extent in these buckets can take before one of its groups is full, and how many the groups can take in all.
     pub(crate) fn extent_capacity(&self, buckets: &[Bucket]) -> (u64, u64) {
-        let free = |bucket: &Bucket| self.rooms.free_bytes(self.home(chunk_gfid(0, *bucket))).saturating_sub(FREE_BYTES_MIN / 2);
+        let free = |bucket: &Bucket| self.capacity.free_bytes(self.router.home(chunk_gfid(0, *bucket))).saturating_sub(FREE_BYTES_MIN / 2);
         let least = buckets.iter().map(free).min().unwrap_or(0) / UNIT * UNIT;
         (least.saturating_mul(buckets.len() as u64), buckets.iter().map(free).fold(0, u64::saturating_add))
-    }
-
-    /// A random bucket of each group, in a random order in which groups with more buckets tend to come first.
-    fn random_places(&self) -> Vec<(usize, Bucket)> {
-        let mut best: BTreeMap<usize, (f64, Bucket)> = BTreeMap::new();
-        for range in &self.map.known().table.ranges {
-            let count = u32::from(range.last - range.first) + 1;
-            let drawn = (-driver::random::<f64>().ln() / f64::from(count), Bucket(range.first + (driver::random::<u32>() % count) as u16));
-            let known = best.entry(range.group).or_insert(drawn);
-            *known = if drawn.0 < known.0 { drawn } else { *known };
-        }
-        let mut places: Vec<_> = best.into_iter().collect();
-        places.sort_by(|a, b| a.1.0.total_cmp(&b.1.0));
-        places.into_iter().map(|(group, (_, bucket))| (group, bucket)).collect()
     }
 
     fn create_chunk(&self, caller: &Caller, file: Gfid, gfid: Gfid, label: &[u8]) -> bool {
         // Permissions are checked at the head, which tells the gfids of its chunks only to those who may open it.
         let (parent, name, mode) = (Gfid::FAR, far_name(gfid, file), 0o666);
         let create = Fop::Create { parent, name, gfid, mode, uid: POINTER_ID, gid: POINTER_ID, open: false };
-        let created = caller.within(CREATE_TIMEOUT, || self.send_labelled(caller, gfid, &[(create, UNCACHED), fsync(gfid)], label));
+        let created = caller.within(CREATE_TIMEOUT, || self.router.send_labelled(caller, gfid, &[(create, UNCACHED), fsync(gfid)], label));
         if created.as_ref().is_err_and(|e| is_unanswered(*e)) {
-            self.rooms.is_down(self.home(gfid));
+            self.capacity.is_down(self.router.home(gfid));
         }
         created.is_ok()
     }
 
     /// Removes a chunk durably, if it exists.
     pub(crate) fn remove_chunk(&self, caller: &Caller, file: Gfid, chunk: Gfid) -> Result<(), Errno> {
-        if_any(self.send(caller, chunk, (Fop::Unlink { parent: Gfid::FAR, name: far_name(chunk, file) }, UNCACHED)))?;
-        self.send(caller, chunk, sync(Gfid::FAR)).map(drop)
+        if_any(self.router.send(caller, chunk, (Fop::Unlink { parent: Gfid::FAR, name: far_name(chunk, file) }, UNCACHED)))?;
+        self.router.send(caller, chunk, sync(Gfid::FAR)).map(drop)
     }
 
     /// Ends a chunk where its extent ends. That also frees reserved space, but may extend the chunk, so a short one is left as it is.
@@ -165,7 +167,7 @@ impl<V: Translator> Distribute<V> {
             return Ok(());
         }
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
-        self.send_all(caller, gfid, &[(Fop::SetAttr { gfid, set }, UNCACHED), fsync(gfid)]).map(drop)
+        self.router.send_all(caller, gfid, &[(Fop::SetAttr { gfid, set }, UNCACHED), fsync(gfid)]).map(drop)
     }
 
     /// Frees the space that a truncated or deleted file no longer needs in its chunks. It can be repeated, by anybody.
@@ -184,6 +186,6 @@ impl<V: Translator> Distribute<V> {
         }
         result?;
         let last = if head.is_deleted { StripeOp::Destroy } else { StripeOp::Trimmed { version: head.layout.version } };
-        if_any(self.send(caller, file, (last.on(file), UNCACHED))).map(drop)
+        if_any(self.router.send(caller, file, (last.on(file), UNCACHED))).map(drop)
     }
 }

@@ -8,20 +8,21 @@
 
 mod resume;
 
-use super::Distribute;
-use super::requests::OPTIONAL;
+use super::routing::Router;
+use super::routing::requests::OPTIONAL;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
 use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
-use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A file is remembered for so long after its last lock: it may have a delegation or a reservation.
@@ -51,16 +52,6 @@ struct State {
     table: LockTable,
     last_number: u64,
     journal: Journal,
-}
-
-/// See the module's text.
-#[derive(Debug, Default)]
-pub(super) struct LockedFiles(Mutex<State>);
-
-impl LockedFiles {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no panic holds it")
-    }
 }
 
 impl State {
@@ -106,15 +97,36 @@ impl State {
     }
 }
 
-impl<V: Translator> Distribute<V> {
+/// This mount's locks, and the group that has each.
+pub(crate) struct Locks<V> {
+    router: Arc<Router<V>>,
+    state: Mutex<State>,
+}
+
+impl<V: Translator> Locks<V> {
+    pub(crate) fn new(router: Arc<Router<V>>) -> Self {
+        Self { state: Mutex::default(), router }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic holds it")
+    }
+
+    /// Has the home of `of` execute an operation under the locks of a handle.
+    pub(super) fn call(&self, caller: &Caller, of: Gfid, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
+        self.router.at_home(caller, of, |number, group| {
+            self.router.carry_out(caller, (number, group), fop, payload, self.through_at(caller, handle, number)?)
+        })
+    }
+
     pub(super) fn lock_at_home(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.at_home(caller, gfid, |number, group| {
+        self.router.at_home(caller, gfid, |number, group| {
             let mut state = self.locks_at(caller, gfid, number)?;
             state.file(gfid, number).requests += 1;
             state.save_before(gfid, lock, how);
             drop(state);
             let answer = group.lock_as(caller, gfid, lock, how);
-            let mut state = self.locked.state();
+            let mut state = self.state();
             let file = state.file(gfid, number);
             (file.requests, file.used) = (file.requests - 1, driver::now());
             let answer = state.note((gfid, number), lock, how, answer?);
@@ -125,12 +137,12 @@ impl<V: Translator> Distribute<V> {
 
     /// Whether the locks that were answered with this number still hold.
     pub(super) fn keeps_locks(&self, number: u64) -> bool {
-        let found = self.locked.state().numbered(number);
+        let found = self.state().numbered(number);
         found.is_some_and(|(_, file)| self.is_kept(file))
     }
 
     fn is_kept(&self, file: File) -> bool {
-        file.hold == 0 || self.group(file.group).is_ok_and(|group| group.keeps(file.hold))
+        file.hold == 0 || self.router.group(file.group).is_ok_and(|group| group.keeps(file.hold))
     }
 
     /// The conditions of a handle as the `group` knows them. `EIO`: its locks are lost.
@@ -138,7 +150,7 @@ impl<V: Translator> Distribute<V> {
         if handle.hold == 0 {
             return Ok(handle);
         }
-        let (gfid, _) = self.locked.state().numbered(handle.hold).ok_or(Errno::EIO)?;
+        let (gfid, _) = self.state().numbered(handle.hold).ok_or(Errno::EIO)?;
         let (_, file) = self.locks_at(caller, gfid, group)?.numbered(handle.hold).ok_or(Errno::EIO)?;
         Ok(Through { hold: file.hold, ..handle })
     }
@@ -156,12 +168,12 @@ impl<V: Translator> Distribute<V> {
 
     /// Moves the locks of all files that have moved, and forgets the files that have been without locks for long.
     pub(super) fn follow_locks(&self, caller: &Caller) {
-        let files: Vec<(Gfid, usize)> = self.locked.state().files.iter().map(|(gfid, file)| (*gfid, file.group)).collect();
-        for (gfid, _) in files.into_iter().filter(|(gfid, group)| self.home(*gfid) != *group) {
+        let files: Vec<(Gfid, usize)> = self.state().files.iter().map(|(gfid, file)| (*gfid, file.group)).collect();
+        for (gfid, _) in files.into_iter().filter(|(gfid, group)| self.router.home(*gfid) != *group) {
             // Otherwise the next request for the file does it.
-            drop(self.locks_at(caller, gfid, self.home(gfid)));
+            drop(self.locks_at(caller, gfid, self.router.home(gfid)));
         }
-        let State { files, by_number, table, journal, .. } = &mut *self.locked.state();
+        let State { files, by_number, table, journal, .. } = &mut *self.state();
         let is_unused = |file: &File| file.requests == 0 && !file.is_moving && driver::since(file.used) >= REMEMBERED;
         files.retain(|gfid, file| !is_unused(file) || !table.on(*gfid).is_empty());
         by_number.values().filter(|gfid| !files.contains_key(gfid)).for_each(|gfid| resume::forget(journal, *gfid));
@@ -171,13 +183,13 @@ impl<V: Translator> Distribute<V> {
     /// Returns once the file's locks are at `group`. `EREMCHG`: that is not its home.
     fn locks_at(&self, caller: &Caller, gfid: Gfid, group: usize) -> Result<MutexGuard<'_, State>, Errno> {
         loop {
-            let mut state = self.locked.state();
+            let mut state = self.state();
             let file = state.file(gfid, group);
             if file.group == group && !file.is_moving {
                 return Ok(state);
             }
             caller.waits()?;
-            if self.home(gfid) != group {
+            if self.router.home(gfid) != group {
                 return Err(Errno::EREMCHG);
             }
             if file.is_moving || file.requests > 0 {
@@ -200,7 +212,7 @@ impl<V: Translator> Distribute<V> {
         if let (Err(e), [_, ..]) = (claimed, locks) {
             tracing::error!(%gfid, %e, "a file has moved, and its locks have expired: writes to it fail until it is opened again");
         }
-        let mut state = self.locked.state();
+        let mut state = self.state();
         if !is_kept || (claimed.is_err() && !locks.is_empty()) {
             state.lose(gfid);
         }
@@ -208,7 +220,7 @@ impl<V: Translator> Distribute<V> {
         (file.group, file.hold, file.is_moving) = (to, claimed.unwrap_or(0), false);
         state.save(gfid);
         drop(state);
-        if let Ok(group) = self.group(old.group) {
+        if let Ok(group) = self.router.group(old.group) {
             let _ =
                 caller.within(OPTIONAL, || locks.iter().try_for_each(|lock| group.lock_as(caller, gfid, *lock, LockHow::GiveUp).map(drop)));
         }
@@ -216,8 +228,8 @@ impl<V: Translator> Distribute<V> {
 
     /// Takes `locks` in the group `to`, under the reservation for `old_hold`. Their hold there.
     fn claim(&self, caller: &Caller, gfid: Gfid, (old_hold, to): (u64, usize), locks: &[Lock]) -> Result<u64, Errno> {
-        let (group, reservation) = (self.group(to)?, Lock::reservation(old_hold));
-        let take = |lock| match self.on_arrival(gfid, to, |group| group.lock_as(caller, gfid, lock, LockHow::Try))? {
+        let (group, reservation) = (self.router.group(to)?, Lock::reservation(old_hold));
+        let take = |lock| match self.router.on_arrival(gfid, to, |group| group.lock_as(caller, gfid, lock, LockHow::Try))? {
             Locked::In(hold) => Ok(hold),
             _ => Err(Errno::EIO),
         };

@@ -2,178 +2,104 @@
 //! different ones.
 //!
 //! A gfid's bucket says which group is the object's *home*, and buckets move between groups. A directory's names lie in its home,
-//! and so do its new files and most of its new subdirectories ([`subtrees`]), so that most operations ask one group, however many there
+//! and so do its new files and most of its new subdirectories ([`placement`]), so that most operations ask one group, however many there
 //! are. Whatever is in another bucket may be in another group one day, so its name is a *pointer*. At its home such an object stands
 //! in [`Gfid::FAR`]: a directory under its own gfid and that of its parent, a file under its own gfid and that of the pointer, once
 //! for each. (A volume that began with one group has plain names across buckets until its first rebalance.)
 //!
-//! Where a bucket has moved, its old home says so (`EREMCHG`), and the mount looks for a newer table ([`map`]). As long as the volume
+//! Where a bucket has moved, its old home says so (`EREMCHG`), and the mount looks for a newer table ([`routing`]). As long as the volume
 //! has never had more than one group, its client is asked for everything as it is.
 //!
-//! # Operations on several buckets
-//!
-//! Groups lose power independently, and a mount may die at any step. So each of these operations ([`create`], [`remove`], [`rename`])
-//! follows three rules:
-//!
-//! - It has one commit point, a conditional step in one group.
-//! - It records an intent ([`brickraft_vocabulary::intent`]) before it changes anything. From that, anybody can finish it or undo it
-//!   ([`resolve`]). The mount does so in the background ([`pending`]), and a server if the mount falls silent.
-//! - A step that destroys a name or a link waits until the step that makes it safe is durable. This relies on the bricks' file systems
-//!   keeping changes of names in order, as their journals do.
+//! [`Distribute`] dispatches to parts, each of which uses only earlier ones: [`Router`], [`Locks`], [`Capacity`], [`Placement`],
+//! [`Chunks`], [`Pointers`], [`Transactions`] and [`Namespace`]. The exception is that resolving an intent may look up or create a name.
 
 mod check;
-mod check_stripes;
 mod chunks;
-mod create;
-mod listing;
+mod forward;
 mod locks;
-mod look;
-mod map;
-mod mend;
-mod opened;
-mod pending;
-mod projects;
+mod namespace;
+mod placement;
+mod pointers;
 pub(crate) mod relabel;
-mod remove;
-mod rename;
 pub(crate) mod replay;
-mod requests;
-mod resolve;
-mod room;
-mod subtrees;
+mod routing;
 #[cfg(test)]
 pub(crate) mod tests;
-mod transaction;
-pub(crate) mod wide;
-mod writers;
+mod transactions;
 
 use crate::about::about;
 use crate::clients::Clients;
-use brickraft_driver::sync::{Mutex, MutexGuard};
-use brickraft_driver::{self as driver, thread};
+use brickraft_driver::thread;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply};
-use brickraft_vocabulary::intent::{Part, UNCACHED};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
+use brickraft_vocabulary::project::components;
 use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
-use brickraft_vocabulary::stripe::{StripeOp, UNIT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
-use locks::LockedFiles;
-use look::At;
-pub(crate) use map::Known;
-use map::{Map, Source};
-use opened::Opened;
-pub(crate) use pending::BACKGROUND;
-use pending::Pending;
-pub(crate) use requests::{OPTIONAL, intents_directory};
-use room::Rooms;
-pub(crate) use room::{SMALL_VOLUME_GROUPS_MAX, add_space};
+pub(crate) use chunks::Chunks;
+use locks::Locks;
+use namespace::Namespace;
+use namespace::create::in_bucket;
+use placement::Placement;
+use placement::capacity::Capacity;
+pub(crate) use placement::capacity::add_space;
+pub(crate) use placement::wide;
+use pointers::{At, Pointers};
+use routing::Router;
+pub(crate) use routing::SMALL_VOLUME_GROUPS_MAX;
+pub(crate) use routing::map::Known;
+use routing::map::Source;
+pub(crate) use routing::requests::{OPTIONAL, intents_directory};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::time::Duration;
-use subtrees::Subtrees;
-use wide::Wide;
-use writers::Writers;
+use transactions::Transactions;
+pub(crate) use transactions::pending::BACKGROUND;
 
 /// Within this layer: a name has changed since it was looked at, so begin anew.
 const CHANGED: Errno = Errno::EREMOTE;
-/// For so long an operation begins anew because others change or lock its names.
-const CONTENTION_MAX: Duration = Duration::from_secs(60);
-/// The longest pause between two such attempts.
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 /// See the module's text. `V` is the client of one group.
 pub(super) struct Distribute<V> {
-    groups: Arc<Clients<'static, V>>,
-    map: Map,
-    opened: Opened,
-    locked: LockedFiles,
-    pending: Pending,
-    subtrees: Subtrees,
-    rooms: Rooms,
-    /// Those of the whole mount.
-    errors: Arc<WriteErrors>,
-    wide: Wide,
-    writers: Mutex<Writers>,
-    /// Counts the locks that were asked for.
-    lockers: AtomicU64,
+    pub(crate) router: Arc<Router<V>>,
+    pub(crate) locks: Arc<Locks<V>>,
+    capacity: Arc<Capacity<V>>,
+    pub(crate) placement: Arc<Placement<V>>,
+    pub(crate) chunks: Arc<Chunks<V>>,
+    pointers: Arc<Pointers<V>>,
+    pub(crate) transactions: Arc<Transactions<V>>,
+    namespace: Arc<Namespace<V>>,
 }
 
 impl<V> std::fmt::Debug for Distribute<V> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Distribute").field("known", &*self.map.known()).finish_non_exhaustive()
+        f.debug_struct("Distribute").field("known", &*self.router.known()).finish_non_exhaustive()
     }
 }
 
 impl<V: Translator> Distribute<V> {
     pub(super) fn new(source: Source, open: impl Fn(usize) -> V + Send + Sync + 'static) -> Self {
-        Self {
-            groups: Arc::new(Clients::new(open)),
-            map: Map::new(source),
-            opened: Opened::default(),
-            locked: LockedFiles::default(),
-            pending: Pending::default(),
-            subtrees: Subtrees::default(),
-            rooms: Rooms::default(),
-            errors: Arc::default(),
-            wide: Wide::default(),
-            writers: Mutex::new(Writers::new()),
-            lockers: AtomicU64::default(),
-        }
+        Self::assemble(Arc::new(Router::new(source, Clients::new(open))), Arc::default())
     }
 
+    /// Shares the errors of the whole mount. To be called before the first operation.
     pub(super) fn with_errors(self, errors: Arc<WriteErrors>) -> Self {
-        Self { errors, ..self }
+        Self::assemble(self.router, errors)
     }
 
-    /// The group that has an object, and the names in it if it is a directory.
-    fn home(&self, gfid: Gfid) -> usize {
-        self.map.known().table.group_of(gfid.bucket())
-    }
-
-    pub(crate) fn group(&self, number: usize) -> Result<&V, Errno> {
-        self.groups.get(number)
-    }
-
-    /// The clients of the groups that have been used.
-    pub(crate) fn clients(&self) -> impl Iterator<Item = &V> {
-        self.groups.opened()
-    }
-
-    /// The same, with the number of each group.
-    pub(crate) fn numbered(&self) -> impl Iterator<Item = (usize, &V)> {
-        self.groups.numbered()
-    }
-
-    /// Repeats `attempt` while it fails with [`CHANGED`], or with `EBUSY` because of another operation's intent.
-    fn retry<T>(&self, caller: &Caller, mut attempt: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
-        let (mut first_failure, mut pause) = (None, Duration::from_micros(500));
-        loop {
-            let e = match attempt() {
-                Err(e @ (CHANGED | Errno::EBUSY)) => e,
-                other => return other,
-            };
-            let is_first = first_failure.is_none();
-            if driver::since(*first_failure.get_or_insert_with(driver::now)) >= caller.limit(|| false).unwrap_or(CONTENTION_MAX) {
-                return Err(Errno::EBUSY);
-            }
-            if caller.is_killed() {
-                return Err(Errno::EINTR);
-            }
-            if e == Errno::EBUSY && caller.limit(|| false).is_none() {
-                // The intent may be this mount's own.
-                let _ = caller.within(OPTIONAL, || self.settle(caller, |intent| matches!(intent.part, Part::Create(_))));
-            }
-            if !is_first {
-                caller.waits()?;
-                thread::sleep(pause.mul_f64(driver::random()));
-                pause = (pause * 2).min(BACKOFF_MAX);
-            }
-        }
+    fn assemble(router: Arc<Router<V>>, errors: Arc<WriteErrors>) -> Self {
+        let locks = Arc::new(Locks::new(router.clone()));
+        let capacity = Arc::new(Capacity::new(router.clone()));
+        let placement = Arc::new(Placement::new(router.clone(), capacity.clone()));
+        let chunks = Arc::new(Chunks::new(router.clone(), locks.clone(), capacity.clone(), placement.clone()));
+        let pointers = Arc::new(Pointers::new(router.clone(), locks.clone()));
+        let namespace = Arc::new_cyclic(|namespace| {
+            let transactions = Arc::new(Transactions::new(router.clone(), pointers.clone(), chunks.clone(), namespace.clone(), errors));
+            Namespace::new(router.clone(), locks.clone(), capacity.clone(), placement.clone(), pointers.clone(), transactions)
+        });
+        Self { router, locks, capacity, placement, chunks, pointers, transactions: namespace.transactions.clone(), namespace }
     }
 
     /// The object whose home can carry out all steps by itself, if there is one.
@@ -189,56 +115,23 @@ impl<V: Translator> Distribute<V> {
         steps.iter().all(|step| of(step).is_some_and(|gfid| gfid.bucket() == first.bucket())).then_some(first)
     }
 
-    /// Whether the volume has one group that knows nothing of others: then that group is asked for everything.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.map.known().is_plain
+    /// Takes note of changes that were heard of, and follows the files that are open or locked here. To be called now and then.
+    pub(crate) fn follow(&self) {
+        self.router.refresh();
+        self.locks.follow_locks(&Caller::process());
     }
 
-    /// Takes in what is known by now: whether there are other groups.
-    fn hears_of_others(&self, caller: &Caller) -> bool {
-        self.follow_as(caller);
-        !self.is_plain()
-    }
-
-    /// The same for an operation's refusal: whether it holds. A group that learns of others refuses what it took before.
-    fn is_final(&self, caller: &Caller, e: Errno) -> bool {
-        if !matches!(e, Errno::EREMOTE | Errno::EREMCHG) {
-            return true;
-        }
-        self.search(caller, &mut Duration::from_millis(20), || !self.is_plain());
-        self.is_plain() && e != Errno::EREMCHG
-    }
-
-    /// Has a group carry out an operation, and notes what is open, and what grows.
-    fn carry_out(&self, caller: &Caller, (number, group): (usize, &V), fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
-        let handle = self.through_at(caller, handle, number)?;
-        let handle = if self.pending.may_lock(fop) { Through { fence: UNCACHED, ..handle } } else { handle };
-        group.call_through_as(caller, fop, payload, handle).inspect(|_| self.note(fop, payload.len(), number))
-    }
-
-    fn writers(&self) -> MutexGuard<'_, Writers> {
-        self.writers.lock().expect("no panic holds it")
-    }
-
-    fn note(&self, fop: &Fop, bytes: usize, group: usize) {
-        self.opened.note(fop, group);
-        // One group alone has nobody to share with.
-        if !self.is_plain() {
-            self.wide.note(fop, bytes);
-            self.subtrees.note(fop, bytes);
-            match *fop {
-                Fop::Create { parent, gfid, open: true, .. } if parent != Gfid::FAR => self.writers().created(gfid, parent, group),
-                Fop::Stripe { gfid, op: StripeOp::Add { .. } } => self.writers().grown(gfid, true),
-                Fop::Write { gfid, offset } if offset < UNIT && offset + bytes as u64 >= UNIT => self.writers().grown(gfid, false),
-                _ => {}
+    /// The directories along `path`, beginning with `start`. Symbolic links are not followed.
+    pub(crate) fn walk_path(&self, caller: &Caller, start: Gfid, path: &str) -> Result<Vec<Gfid>, Errno> {
+        let mut dirs = vec![start];
+        for name in components(path) {
+            let lookup = Fop::Lookup { parent: dirs[dirs.len() - 1], name: Bytes::copy_from_slice(name.as_bytes()) };
+            match self.call_as(caller, &lookup, &[])?.0 {
+                Reply::Attr(attr) if attr.kind == FileKind::Dir => dirs.push(attr.gfid),
+                _ => return Err(Errno::ENOTDIR),
             }
         }
-    }
-
-    /// Tells the group of a file that was closed where it is open.
-    fn release(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Outcome {
-        self.writers().closed(gfid);
-        self.group(self.opened.close(gfid).unwrap_or_else(|| self.home(gfid)))?.call_as(caller, fop, &[])
+        Ok(dirs)
     }
 }
 
@@ -283,49 +176,47 @@ fn subject(fop: &Fop) -> Result<Gfid, Errno> {
 
 impl<V: Translator> Translator for Distribute<V> {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
-        if self.is_plain() && !matches!(fop, Fop::Release { .. }) {
-            let only = self.home(Gfid::ROOT);
-            match self.carry_out(caller, (only, self.group(only)?), fop, payload, handle) {
-                Err(e) if !self.is_final(caller, e) => {}
+        if self.router.is_plain() && !matches!(fop, Fop::Release { .. }) {
+            let only = self.router.home(Gfid::ROOT);
+            let send = |handle| self.router.carry_out(caller, (only, self.router.group(only)?), fop, payload, handle);
+            match self.locks.through_at(caller, handle, only).and_then(send) {
+                Err(e) if !self.router.is_final(caller, e) => {}
                 // Others have prepared it for several groups, of which this mount has not heard.
-                Ok((reply, _)) if points_elsewhere(fop, &reply) && self.hears_of_others(caller) => {}
-                Ok((Reply::Pointer { .. }, _)) if !is_parent_lookup(fop) && !self.is_final(caller, Errno::EREMOTE) => {}
+                Ok((reply, _)) if points_elsewhere(fop, &reply) && self.router.hears_of_others(caller) => {}
+                Ok((Reply::Pointer { .. }, _)) if !is_parent_lookup(fop) && !self.router.is_final(caller, Errno::EREMOTE) => {}
                 outcome => return outcome,
             }
         }
         let reply = match fop {
-            Fop::Release { gfid } => return self.release(caller, *gfid, fop),
-            Fop::Lookup { parent, .. } if is_parent_lookup(fop) => self.ask(caller, *parent, fop),
-            Fop::Objects { first, last, after: Some(after) } if first == last => self.ask(caller, *after, fop),
-            Fop::Lookup { parent, name } => self.look(caller, At { parent: *parent, name }).map(|named| Reply::Attr(named.attr)),
-            Fop::ReadDir { gfid, cookie, bytes, plus } => self.list(caller, *gfid, (*cookie, *bytes), *plus),
-            Fop::StatFs => self.statfs(caller).map(Reply::StatFs),
+            Fop::Release { gfid } => return self.router.release(caller, *gfid, fop),
+            Fop::Lookup { parent, .. } if is_parent_lookup(fop) => self.router.ask(caller, *parent, fop),
+            Fop::Objects { first, last, after: Some(after) } if first == last => self.router.ask(caller, *after, fop),
+            Fop::Lookup { parent, name } => self.namespace.look(caller, At { parent: *parent, name }).map(|named| Reply::Attr(named.attr)),
+            Fop::ReadDir { gfid, cookie, bytes, plus } => self.namespace.list(caller, *gfid, (*cookie, *bytes), *plus),
+            Fop::StatFs => self.capacity.statfs(caller).map(Reply::StatFs),
             Fop::RmDir { parent, name } | Fop::Unlink { parent, name } => {
-                self.remove(caller, At { parent: *parent, name }, fop).map(|()| Reply::Done)
+                self.namespace.remove(caller, At { parent: *parent, name }, fop).map(|()| Reply::Done)
             }
-            Fop::Link { gfid, parent, name } => self.link(caller, *gfid, At { parent: *parent, name }).map(Reply::Attr),
-            Fop::Rename { parent, name, new_parent, new_name, flags } => {
-                self.rename(caller, At { parent: *parent, name }, At { parent: *new_parent, name: new_name }, *flags).map(|()| Reply::Done)
-            }
+            Fop::Link { gfid, parent, name } => self.namespace.link(caller, *gfid, At { parent: *parent, name }).map(Reply::Attr),
+            Fop::Rename { parent, name, new_parent, new_name, flags } => self
+                .namespace
+                .rename(caller, At { parent: *parent, name }, At { parent: *new_parent, name: new_name }, *flags)
+                .map(|()| Reply::Done),
             Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } => {
-                return self.create(caller, At { parent: *parent, name }, fop, handle);
+                return self.namespace.create(caller, At { parent: *parent, name }, fop, handle);
             }
-            Fop::Fsync { gfid, .. } => self.settle_for_fsync(caller, *gfid).and_then(|()| self.ask(caller, *gfid, fop)),
-            _ => {
-                return shown(
-                    self.at_home(caller, subject(fop)?, |number, group| self.carry_out(caller, (number, group), fop, payload, handle)),
-                );
-            }
+            Fop::Fsync { gfid, .. } => self.transactions.settle_for_fsync(caller, *gfid).and_then(|()| self.router.ask(caller, *gfid, fop)),
+            _ => return shown(self.locks.call(caller, subject(fop)?, fop, payload, handle)),
         };
         shown(reply.map(|reply| (reply, Bytes::new())))
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        let is_plain = self.is_plain();
+        let is_plain = self.router.is_plain();
         let staying;
         let steps = match steps {
-            [Step::Make { fop: fop @ Fop::MkDir { parent, .. }, umask }] if !is_plain && self.place(caller, fop) == Ok(None) => {
-                staying = [Step::Make { fop: create::in_bucket(fop.clone(), parent.bucket()), umask: *umask }];
+            [Step::Make { fop: fop @ Fop::MkDir { parent, .. }, umask }] if !is_plain && self.placement.place(caller, fop) == Ok(None) => {
+                staying = [Step::Make { fop: in_bucket(fop.clone(), parent.bucket()), umask: *umask }];
                 &staying
             }
             steps => steps,
@@ -337,24 +228,24 @@ impl<V: Translator> Translator for Distribute<V> {
         let apart = |step: &Step| match step.fop() {
             Some(Fop::Release { .. }) => true,
             Some(fop) if !is_plain => {
-                self.pending.may_lock(fop) || (matches!(fop, Fop::Create { .. }) && self.place(caller, fop) != Ok(None))
+                self.router.pending.may_lock(fop) || (matches!(fop, Fop::Create { .. }) && self.placement.place(caller, fop) != Ok(None))
             }
             _ => false,
         };
         let Some(of) = of.filter(|_| !steps.iter().any(apart)) else { return one_by_one(steps, payload) };
-        let home = self.home(of);
-        let Ok(group) = self.group(home) else { return one_by_one(steps, payload) };
-        let Ok(sent) = self.steps_at(caller, steps, home) else { return one_by_one(steps, payload) };
+        let home = self.router.home(of);
+        let Ok(group) = self.router.group(home) else { return one_by_one(steps, payload) };
+        let Ok(sent) = self.locks.steps_at(caller, steps, home) else { return one_by_one(steps, payload) };
         let mut outcomes = group.compound_as(caller, &sent, payload);
         for (step, outcome) in steps.iter().zip(&outcomes) {
             if let (Some(fop), Ok(_)) = (step.fop(), outcome) {
-                self.note(fop, step.bytes(), home);
+                self.router.note(fop, step.bytes(), home);
             }
         }
         // What the group does not have any more is done where it is, and what it has no room for elsewhere.
         let is_elsewhere = |e: Errno| match &steps[outcomes.len() - 1] {
             _ if matches!(e, Errno::EREMOTE | Errno::EREMCHG) => true,
-            step => !is_plain && step.fop().is_some_and(|fop| self.find_room(caller, fop, e).is_some()),
+            step => !is_plain && step.fop().is_some_and(|fop| self.placement.find_room(caller, fop, e).is_some()),
         };
         if outcomes.last().is_some_and(|last| last.as_ref().is_err_and(|e| is_elsewhere(*e))) {
             outcomes.pop();
@@ -366,11 +257,11 @@ impl<V: Translator> Translator for Distribute<V> {
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.group(self.home(gfid)).ok()?.read_direct_as(caller, gfid, offset, into)
+        self.router.group(self.router.home(gfid)).ok()?.read_direct_as(caller, gfid, offset, into)
     }
 
     fn has_projects(&self) -> bool {
-        self.clients().next().is_some_and(V::has_projects)
+        self.router.has_projects()
     }
 
     fn has_locks(&self) -> bool {
@@ -378,38 +269,38 @@ impl<V: Translator> Translator for Distribute<V> {
     }
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.lock_at_home(caller, gfid, lock, how)
+        self.locks.lock_at_home(caller, gfid, lock, how)
     }
 
     fn keeps(&self, hold: u64) -> bool {
-        self.keeps_locks(hold)
+        self.locks.keeps_locks(hold)
     }
 
     fn order_of(&self, dir: Gfid) -> Order {
-        self.group(self.home(dir)).map(|group| group.order_of(dir)).unwrap_or_default()
+        self.router.order_of(dir)
     }
 
     /// With several groups no lease covers the whole volume.
     fn undisturbed(&self) -> Option<Alone> {
-        self.is_plain().then(|| self.undisturbed_in(Gfid::ROOT))?
+        self.router.is_plain().then(|| self.undisturbed_in(Gfid::ROOT))?
     }
 
     fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {
-        self.group(self.home(dir)).ok()?.undisturbed()
+        self.router.group(self.router.home(dir)).ok()?.undisturbed()
     }
 
     fn flush_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
-        self.group(self.home(gfid))?.flush_as(caller, gfid)
+        self.router.group(self.router.home(gfid))?.flush_as(caller, gfid)
     }
 
     fn close(&self) {
-        self.settle_all(OPTIONAL);
+        self.transactions.settle_all(OPTIONAL);
         // All at once, so that the waits for unreachable groups do not add up.
         let start = |(number, group): (usize, &V)| {
-            let groups = Arc::clone(&self.groups);
-            thread::spawn("close", move || groups.get(number).map(V::close)).inspect_err(|_| group.close()).ok()
+            let router = Arc::clone(&self.router);
+            thread::spawn("close", move || router.group(number).map(V::close)).inspect_err(|_| group.close()).ok()
         };
-        let closing: Vec<_> = self.groups.numbered().filter_map(start).collect();
+        let closing: Vec<_> = self.router.numbered().filter_map(start).collect();
         closing.into_iter().for_each(|thread| drop(thread.join()));
     }
 }

@@ -4,10 +4,9 @@
 //! walk, so the caller repeats until a walk changes nothing. Labels of projects that are newer than the walk are left alone.
 
 use super::Distribute;
-use super::look::At;
-use super::requests::if_any;
+use super::pointers::At;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::far_name;
@@ -54,7 +53,7 @@ impl<V: Translator> Distribute<V> {
         }
         // The journal keeps changes of attributes in order, so syncing the last one is enough if it still exists.
         for gfid in walk.unsynced.into_values() {
-            let sync = |what, data_only| self.send(caller, gfid, (Fop::Fsync { gfid: what, data_only }, UNCACHED));
+            let sync = |what, data_only| self.router.send(caller, gfid, (Fop::Fsync { gfid: what, data_only }, UNCACHED));
             sync(gfid, false).or_else(|_| sync(Gfid::FAR, true))?;
         }
         Ok(walk.found)
@@ -68,7 +67,7 @@ fn is_dissolving(projects: &Projects, id: ProjectId) -> bool {
 impl<V: Translator> Walk<'_, V> {
     /// The project of each object; `None` if it is gone, or its project is newer than this walk.
     fn labels(&self, objects: impl Iterator<Item = Gfid>) -> Result<Vec<Option<ProjectId>>, Errno> {
-        let answers = self.groups.send_each(self.caller, objects.map(|gfid| (gfid, (ProjectOp::Get.on(gfid), UNCACHED))).collect());
+        let answers = self.groups.router.send_each(self.caller, objects.map(|gfid| (gfid, (ProjectOp::Get.on(gfid), UNCACHED))).collect());
         let known = |reply| if let Reply::Project(id) = reply { (self.projects.resolve(id) == id).then_some(id) } else { None };
         answers.into_iter().map(|answer| Ok(if_any(answer)?.and_then(known))).collect()
     }
@@ -80,9 +79,9 @@ impl<V: Translator> Walk<'_, V> {
         changes.sort_unstable();
         changes.dedup();
         self.found.changed += changes.len() as u64;
-        self.unsynced.extend(changes.iter().map(|(gfid, ..)| (self.groups.home(*gfid), *gfid)));
+        self.unsynced.extend(changes.iter().map(|(gfid, ..)| (self.groups.router.home(*gfid), *gfid)));
         let requests = changes.into_iter().map(|(gfid, from, to)| (gfid, (ProjectOp::Relabel { from, to }.on(gfid), UNCACHED))).collect();
-        self.groups.send_each(self.caller, requests).into_iter().try_for_each(|answer| if_any(answer).map(drop))
+        self.groups.router.send_each(self.caller, requests).into_iter().try_for_each(|answer| if_any(answer).map(drop))
     }
 
     fn set_all(&mut self, objects: &[Gfid], to: ProjectId) -> Result<(), Errno> {
@@ -118,16 +117,16 @@ impl<V: Translator> Walk<'_, V> {
             return Ok(false);
         }
         // A listing believes any pointer to a file, and a confined client can create one. A lookup checks it at the file's home.
-        let look = || self.groups.look_for(self.caller, At { parent: dir, name: &entry.name });
+        let look = || self.groups.namespace.look_for(self.caller, At { parent: dir, name: &entry.name });
         Ok(entry.gfid.bucket() == dir.bucket() || look()?.is_some_and(|named| named.attr.gfid == entry.gfid))
     }
 
     fn chunks(&mut self, file: Gfid, project: ProjectId) -> Result<(), Errno> {
-        let head = self.groups.head(self.caller, file)?;
+        let head = self.groups.chunks.head(self.caller, file)?;
         // A chunk's name proves that it is this file's.
         let lookup = |chunk| (chunk, (Fop::Lookup { parent: Gfid::FAR, name: far_name(chunk, file) }, UNCACHED));
         let mut chunks = Vec::new();
-        for answer in self.groups.send_each(self.caller, head.layout.extents.iter().flat_map(Extent::chunks).map(lookup).collect()) {
+        for answer in self.groups.router.send_each(self.caller, head.layout.extents.iter().flat_map(Extent::chunks).map(lookup).collect()) {
             chunks.extend(if_any(answer)?.and_then(|reply| reply.object()));
         }
         self.set_all(&chunks, project)

@@ -4,12 +4,12 @@
 //! the servers' reply cache does not survive a long outage or a move. So operations that are not idempotent are checked first.
 
 use super::Distribute;
-use super::look::{At, Entry};
-use super::requests::{OPTIONAL, if_any};
+use super::pointers::{At, Entry};
+use super::routing::requests::OPTIONAL;
 use crate::about::about;
 use brickraft_driver::collections::HashSet;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, Reply, TimeSpec, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::Translator;
@@ -77,7 +77,7 @@ impl<V: Translator> Replay<'_, V> {
             result.or_else(|e| if e == Errno::ENOENT && op.object().is_some_and(|gfid| unlinked.contains(&gfid)) { Ok(()) } else { Err(e) })
         };
         let results = all.iter().zip(executed).map(replay).collect();
-        self.groups.settle_all(OPTIONAL);
+        self.groups.transactions.settle_all(OPTIONAL);
         results
     }
 
@@ -85,8 +85,8 @@ impl<V: Translator> Replay<'_, V> {
     fn persist<T>(&self, attempt: impl Fn(bool) -> Result<T, Errno>) -> Result<T, Errno> {
         let mut is_retry = false;
         loop {
-            let was_plain = self.groups.is_plain();
-            let settled = if is_retry { self.groups.settle(self.caller, |_| true) } else { Ok(()) };
+            let was_plain = self.groups.router.is_plain();
+            let settled = if is_retry { self.groups.transactions.settle(self.caller, |_| true) } else { Ok(()) };
             match settled.and_then(|()| attempt(is_retry)) {
                 Err(Errno::ENOTCONN) => is_retry = true,
                 Err(Errno::EREMCHG | Errno::EBUSY) => {}
@@ -96,7 +96,7 @@ impl<V: Translator> Replay<'_, V> {
             if !(self.should_retry)() {
                 return Err(Errno::ENOTCONN);
             }
-            self.groups.follow_as(self.caller);
+            self.groups.router.follow_as(self.caller);
         }
     }
 
@@ -111,7 +111,7 @@ impl<V: Translator> Replay<'_, V> {
             };
             executed[index] = match op.fop.creates() {
                 _ if dirs().any(|dir| proven.contains(&dir)) => true,
-                Some((_, new)) => self.groups.exists(self.caller, new)?,
+                Some((_, new)) => self.groups.router.exists(self.caller, new)?,
                 None => !all[..index].iter().any(is_undone) && self.has_new_name(op)?,
             };
             if executed[index] {
@@ -123,12 +123,12 @@ impl<V: Translator> Replay<'_, V> {
 
     /// A change whose response was lost is not tracked as unsynced, so it is made durable instead.
     fn sync(&self, gfid: Gfid) -> Result<(), Errno> {
-        if_any(self.groups.send(self.caller, gfid, (Fop::Fsync { gfid, data_only: false }, UNCACHED))).map(drop)
+        if_any(self.groups.router.send(self.caller, gfid, (Fop::Fsync { gfid, data_only: false }, UNCACHED))).map(drop)
     }
 
     /// The kind of the operation's object, if that has the name `at`.
     fn find(&self, op: &Undelivered<'_>, at: At<'_>) -> Result<Option<FileKind>, Errno> {
-        let found = if_any(self.groups.entry(self.caller, at))?.map(|entry| match entry {
+        let found = if_any(self.groups.pointers.entry(self.caller, at))?.map(|entry| match entry {
             Entry::Here(attr) => (attr.gfid, attr.kind),
             Entry::Elsewhere(pointer) => (pointer.to, pointer.kind),
         });
@@ -146,14 +146,14 @@ impl<V: Translator> Replay<'_, V> {
 
     /// Opens and releases stay with the origin, where the mount counts them. It reopens moved files when it adopts the new table.
     fn count_open(&self, fop: &Fop) -> Result<(), Errno> {
-        match self.groups.group(self.origin)?.compound_as(self.caller, &[late(fop.clone(), 0, TimeSpec::default())], &[]).pop() {
+        match self.groups.router.group(self.origin)?.compound_as(self.caller, &[late(fop.clone(), 0, TimeSpec::default())], &[]).pop() {
             Some(Err(Errno::ENOTCONN)) => Err(Errno::ENOTCONN),
             _ => Ok(()),
         }
     }
 
     fn apply(&self, op: &Undelivered<'_>, is_retry: bool) -> Result<(), Errno> {
-        let (groups, caller, has_pointers) = (&self.groups, self.caller, !self.groups.is_plain());
+        let (groups, caller, has_pointers) = (&self.groups, self.caller, !self.groups.router.is_plain());
         let at = op.fop.names().next().map(|(parent, name)| At { parent, name }).filter(|at| !at.parent.is_per_group());
         match (op.fop, at) {
             (Fop::Open { .. } | Fop::Release { .. }, _) => self.count_open(op.fop),
@@ -161,15 +161,15 @@ impl<V: Translator> Replay<'_, V> {
             (_, Some(at)) if is_retry && self.has_new_name(op)? => self.sync(at.parent),
             (Fop::Rename { .. }, Some(at)) if self.find(op, at)?.is_none() => self.has_new_name(op)?.then_some(()).ok_or(Errno::ENOENT),
             (Fop::Rename { new_parent, new_name, flags, .. }, Some(at)) if has_pointers => {
-                groups.rename(caller, at, At { parent: *new_parent, name: new_name }, flags & !RENAME_KEEP_PARENT)
+                groups.namespace.rename(caller, at, At { parent: *new_parent, name: new_name }, flags & !RENAME_KEEP_PARENT)
             }
             // It was deferred while the volume had one group.
             (Fop::MkDir { gfid, .. }, Some(at)) if has_pointers && gfid.bucket() != at.parent.bucket() => {
-                groups.create_with_gfid(caller, at, op.fop.clone())
+                groups.namespace.create_with_gfid(caller, at, op.fop.clone())
             }
             (Fop::Leave { .. }, Some(at)) => {
                 let (parent, name, is_dir) = (at.parent, Bytes::clone(at.name), self.find(op, at)?.ok_or(Errno::ENOENT)? == FileKind::Dir);
-                groups.remove(caller, at, &if is_dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } })
+                groups.namespace.remove(caller, at, &if is_dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } })
             }
             _ => self.send(at.map(|at| at.parent).or(op.object()).ok_or(Errno::EINVAL)?, op),
         }
@@ -181,7 +181,13 @@ impl<V: Translator> Replay<'_, V> {
         if let Fop::Create { open, .. } = &mut fop {
             *open = false;
         }
-        match self.groups.group(self.groups.home(subject))?.in_order_as(self.caller, &[late(fop, op.data.len(), op.time)], op.data)?.0 {
+        match self
+            .groups
+            .router
+            .group(self.groups.router.home(subject))?
+            .in_order_as(self.caller, &[late(fop, op.data.len(), op.time)], op.data)?
+            .0
+        {
             Reply::Written { len, .. } if (len as usize) < op.data.len() => Err(Errno::ENOSPC),
             _ => Ok(()),
         }

@@ -27,7 +27,7 @@ use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
-pub(crate) use sizes::DIRECT;
+pub(crate) use sizes::{DIRECT, SizedHead};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,6 +1,6 @@
 //! Compares the chunks of a striped file with the sizes that its head requires ([`ChunkSizes`]).
 
-use crate::distribute::Distribute;
+use crate::distribute::Chunks;
 use crate::parallel::in_parallel;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid, Reply};
@@ -43,7 +43,7 @@ impl SizedHead {
 /// Bypasses the mount's cache and its write-behind.
 pub(crate) const DIRECT: Through = Through { fence: UNCACHED, hold: 0 };
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Chunks<V> {
     /// From the cache if there is a lease.
     pub(crate) fn sized_head(&self, caller: &Caller, file: Gfid) -> Result<SizedHead, Errno> {
         self.get_head(caller, file, Through::default())
@@ -55,7 +55,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     fn get_head(&self, caller: &Caller, file: Gfid, through: Through) -> Result<SizedHead, Errno> {
-        match self.call_through_as(caller, &StripeOp::Get.on(file), &[], through)? {
+        match self.call(caller, file, &StripeOp::Get.on(file), &[], through)? {
             (Reply::Head(head), sizes) => Ok(SizedHead { head, sizes: ChunkSizes::decode(&sizes)?, has_sizes: !sizes.is_empty() }),
             _ => Err(Errno::EIO),
         }
@@ -69,7 +69,7 @@ impl<V: Translator> Distribute<V> {
 
     pub(crate) fn send_size_op(&self, caller: &Caller, file: Gfid, op: &SizeOp, through: Through) -> Result<(), Errno> {
         let (fop, payload) = op.on(file);
-        self.call_through_as(caller, &fop, &payload, through).map(drop)
+        self.call(caller, file, &fop, &payload, through).map(drop)
     }
 
     /// Measures the chunks that are growing. See [`ChunkSizes::intact_size`] for the result.

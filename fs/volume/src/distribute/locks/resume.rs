@@ -1,7 +1,7 @@
 //! The mount's locks in the journal. It never lists a lock that the primary may have given to somebody else: reclaiming that would fail,
 //! and lose all locks in the group.
 
-use super::{Distribute, File, State};
+use super::{File, Locks, State};
 use brickraft_driver as driver;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
@@ -39,9 +39,9 @@ impl State {
     }
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Locks<V> {
     pub(crate) fn save_locks(&self, journal: &Journal) {
-        let mut state = self.locked.state();
+        let mut state = self.state();
         state.journal = journal.clone();
         journal.set(LAST_NUMBER, (), || Some(state.last_number));
         state.files.keys().for_each(|gfid| state.save(*gfid));
@@ -49,13 +49,13 @@ impl<V: Translator> Distribute<V> {
 
     /// `inherit` gives a group's client a file, its hold and its locks.
     pub(crate) fn restore_locks(&self, saved: &Saved, inherit: impl Fn(&V, Gfid, u64, &[Lock]) -> Result<(), Errno>) -> io::Result<()> {
-        let mut state = self.locked.state();
+        let mut state = self.state();
         state.last_number = saved.single(LAST_NUMBER)?.unwrap_or(0);
         for (gfid, (number, group, hold, locks)) in saved.rows(FILES)?.into_iter().filter(|_| !Mutation::DropResumedLocks.is_on()) {
             state.files.insert(gfid, File { number, group, hold, requests: 0, is_moving: false, used: driver::now() });
             state.by_number.insert(number, gfid);
             let taken = locks.iter().try_for_each(|&lock| state.table.take(gfid, Held { hold: number, lock }));
-            taken.and_then(|()| inherit(self.group(group)?, gfid, hold, &locks)).map_err(io::Error::other)?;
+            taken.and_then(|()| inherit(self.router.group(group)?, gfid, hold, &locks)).map_err(io::Error::other)?;
         }
         Ok(())
     }

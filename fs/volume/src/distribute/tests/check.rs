@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 /// Removes a name in the group that has `of`, and nothing else.
 fn lose(servers: &Servers, mount: &Mount, of: Gfid, parent: Gfid, name: Bytes) {
-    let group = servers.client(mount.volume.home(of), &Life::new());
+    let group = servers.client(mount.volume.router.home(of), &Life::new());
     let found = group.call(&Fop::Lookup { parent, name: name.clone() }, &[]).map(|(reply, _)| Reply::object(&reply));
     group.call(&Fop::Leave { parent, name, gfid: found.expect("a name").expect("an object") }, &[]).expect("removed");
 }

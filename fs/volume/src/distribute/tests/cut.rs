@@ -76,16 +76,16 @@ fn a_directory_whose_removal_a_power_cut_undoes_has_its_name_back() {
         [Op::Mkdir(dir.clone()), Op::Create(file.clone())].iter().for_each(|op| act(&servers.mount().volume, op).expect("made"));
         sync_all(&servers);
         let (mount, before) = (servers.mount(), dump(&servers.mount().volume));
-        let home = mount.volume.home(walk(&mount.volume, &dir).expect("there").gfid);
+        let home = mount.volume.router.home(walk(&mount.volume, &dir).expect("there").gfid);
         [Op::Unlink(file), Op::Rmdir(dir)].iter().for_each(|op| act(&mount.volume, op).expect("removed"));
         mount.dies_after(if seed % 2 == 0 { 0 } else { u64::MAX });
         servers.power_cut(home, &mut SmallRng::seed_from_u64(seed));
-        let is_told = mount.volume.settle_all(Duration::ZERO) && mount.volume.errors.take(Gfid::ROOT).is_err();
+        let is_told = mount.volume.settle_all(Duration::ZERO) && mount.volume.transactions.errors.take(Gfid::ROOT).is_err();
         servers.resolve_intents();
         let next = servers.mount();
         let found = dump(&next.volume);
         assert_eq!(next.volume.check(false, &|| true), Ok(Findings::default()), "seed {seed}");
-        if home != next.volume.home(Gfid::ROOT) {
+        if home != next.volume.router.home(Gfid::ROOT) {
             assert!(found.is_empty() || found == before, "seed {seed}: {found:#?}");
             assert_eq!(is_told, seed % 2 == 1 && !found.is_empty(), "seed {seed}");
             undone += usize::from(is_told);
@@ -102,19 +102,19 @@ fn the_loss_of_a_new_directory_in_another_group_is_reported_to_its_parent() {
         let mount = servers.mount();
         act(&mount.volume, &Op::Mkdir(path.clone())).expect("made");
         let gfid = walk(&mount.volume, &path).expect("there").gfid;
-        let home = mount.volume.home(gfid);
-        if home == mount.volume.home(Gfid::ROOT) {
+        let home = mount.volume.router.home(gfid);
+        if home == mount.volume.router.home(Gfid::ROOT) {
             continue;
         }
         servers.power_cut(home, &mut SmallRng::seed_from_u64(seed));
         let is_lost = servers.client(home, &Life::new()).call(&Fop::GetAttr { gfid }, &[]).is_err();
         if is_lost {
             // As `unsynced` does, which these mounts lack.
-            mount.volume.errors.record(gfid, Errno::EIO);
+            mount.volume.transactions.errors.record(gfid, Errno::EIO);
             losses += 1;
         }
         assert!(mount.volume.settle_all(Duration::ZERO), "seed {seed}");
-        assert_eq!(mount.volume.errors.take(Gfid::ROOT).is_err(), is_lost, "seed {seed}");
+        assert_eq!(mount.volume.transactions.errors.take(Gfid::ROOT).is_err(), is_lost, "seed {seed}");
     }
     assert!(losses > 0, "no power cut has undone a mkdir");
 }

@@ -23,7 +23,7 @@ pub fn check_far(servers: &Servers, volume: &Distribute<Client>) {
     let mut pointers = 0;
     let mut dirs = vec![Gfid::ROOT];
     while let Some(dir) = dirs.pop() {
-        for entry in list(volume.home(dir), dir) {
+        for entry in list(volume.router.home(dir), dir) {
             pointers += usize::from(entry.attr.is_none());
             if entry.kind == FileKind::Dir {
                 dirs.push(entry.gfid);

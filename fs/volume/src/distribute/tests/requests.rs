@@ -12,8 +12,8 @@ use std::time::Duration;
 /// one that it goes to.
 fn name_elsewhere(mount: &Mount, parent: &str, start: &str, not: &[usize]) -> String {
     let dir = walk(&mount.volume, parent).expect("it is there").gfid;
-    let few = not.len().min(mount.volume.map.known().groups.len() - 1);
-    let home = |name: &String| mount.volume.home(Gfid::in_bucket(Gfid::directory_bucket(dir, name.as_bytes()), [0; 14]));
+    let few = not.len().min(mount.volume.router.known().groups.len() - 1);
+    let home = |name: &String| mount.volume.router.home(Gfid::in_bucket(Gfid::directory_bucket(dir, name.as_bytes()), [0; 14]));
     (0..).map(|n| format!("{start}{n}")).find(|name| !not[..few].contains(&home(name))).expect("there are many")
 }
 
@@ -32,11 +32,11 @@ fn an_operation_asks_as_few_groups_however_many_there_are() {
         let mount = Servers::new(groups).mount();
         let name = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         let (uid, gid, mode) = (0, 0, 0o755);
-        let a = name_elsewhere(&mount, "/", "a", &[mount.volume.home(Gfid::ROOT)]);
+        let a = name_elsewhere(&mount, "/", "a", &[mount.volume.router.home(Gfid::ROOT)]);
         act(&mount.volume, &Op::Mkdir(format!("/{a}"))).expect("mkdir");
         let dir = walk(&mount.volume, &format!("/{a}")).expect("made").gfid;
-        let home = mount.volume.home(dir);
-        let b = name_elsewhere(&mount, "/", "b", &[home, mount.volume.home(Gfid::ROOT)]);
+        let home = mount.volume.router.home(dir);
+        let b = name_elsewhere(&mount, "/", "b", &[home, mount.volume.router.home(Gfid::ROOT)]);
         act(&mount.volume, &Op::Mkdir(format!("/{b}"))).expect("mkdir");
         let other = walk(&mount.volume, &format!("/{b}")).expect("made").gfid;
         let file = Gfid::in_bucket(dir.bucket(), [7; 14]);

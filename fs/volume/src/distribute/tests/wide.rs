@@ -44,7 +44,7 @@ fn files(servers: &Servers) -> Vec<usize> {
 fn a_directory_that_outgrows_its_group_gives_new_files_to_all() {
     let (servers, model, mount) = with_dir();
     fill(&mount, &model, 0..8);
-    let home = mount.volume.home(walk(&mount.volume, "/d").expect("there").gfid);
+    let home = mount.volume.router.home(walk(&mount.volume, "/d").expect("there").gfid);
     let own = |all: &[usize]| (all[home], all.iter().sum::<usize>());
     assert_eq!(own(&files(&servers)), (8, 8), "all with their directory");
     mount.volume.tend();
@@ -94,21 +94,21 @@ fn who_forbids_it_is_heard() {
     fill(&mount, &model, 0..8);
     mount.volume.tend();
     fill(&mount, &model, 8..20);
-    assert_eq!(files(&servers)[mount.volume.home(gfid)], 20);
+    assert_eq!(files(&servers)[mount.volume.router.home(gfid)], 20);
 }
 
 #[test]
 fn a_full_group_gets_no_new_files() {
     let (servers, model, mount) = with_dir();
-    let home = mount.volume.home(walk(&mount.volume, "/d").expect("there").gfid);
+    let home = mount.volume.router.home(walk(&mount.volume, "/d").expect("there").gfid);
     fill(&mount, &model, 0..2);
-    mount.volume.rooms.is_out(home);
+    mount.volume.capacity.is_out(home);
     fill(&mount, &model, 2..40);
     let all = files(&servers);
     assert_eq!((all[home], all.iter().sum::<usize>()), (2, 40), "{all:?}");
     assert_eq!(dump(&mount.volume), dump(&model.single()));
     // Nobody has room: each keeps its own.
-    (0..4).for_each(|group| mount.volume.rooms.is_out(group));
+    (0..4).for_each(|group| mount.volume.capacity.is_out(group));
     fill(&mount, &model, 40..42);
     assert_eq!(files(&servers)[home], 4);
     let root = mount.volume.call(&Fop::GetAttr { gfid: Gfid::ROOT }, &[]);
@@ -137,7 +137,7 @@ fn files_that_are_open_together_are_balanced_unless_their_neighbours_are_small()
         assert_eq!(files(&servers), expected);
         close(open[0]);
         (first + 20..first + 50).for_each(|number| close(open_new(&mount, number)));
-        expected[mount.volume.home(open[0])] += 30;
+        expected[mount.volume.router.home(open[0])] += 30;
         assert_eq!(files(&servers), expected);
         open[1..].iter().copied().for_each(close);
     }
@@ -153,5 +153,5 @@ fn a_file_of_middle_size_displaces_the_next_one_only_while_it_is_open() {
     };
     let first = write(1);
     mount.volume.call(&Fop::Release { gfid: first }, &[]).expect("closed");
-    assert_eq!([2, 3].map(|number| mount.volume.home(write(number)) == mount.volume.home(first)), [true, false]);
+    assert_eq!([2, 3].map(|number| mount.volume.router.home(write(number)) == mount.volume.router.home(first)), [true, false]);
 }

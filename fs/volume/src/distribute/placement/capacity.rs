@@ -1,8 +1,8 @@
 //! How full the groups are, as far as this mount has looked, and which of them do not answer.
 
-use super::requests::OPTIONAL;
-use super::{Distribute, unexpected};
-use crate::parallel::in_parallel;
+use crate::distribute::routing::Router;
+use crate::distribute::routing::requests::OPTIONAL;
+use crate::distribute::unexpected;
 use brickraft_driver as driver;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
@@ -15,9 +15,6 @@ use std::time::{Duration, Instant};
 /// So long an answer is good enough to place a new object by.
 const FRESH: Duration = Duration::from_secs(12);
 
-/// In a larger volume a mount opens its session with a group only when it needs it, and `df` asks one server.
-pub(crate) const SMALL_VOLUME_GROUPS_MAX: usize = 16;
-
 /// What is known of a group.
 #[derive(Clone, Copy, Debug)]
 struct Room {
@@ -29,13 +26,19 @@ struct Room {
     seen: Instant,
 }
 
-/// See the module's text.
-#[derive(Debug, Default)]
-pub(super) struct Rooms(Mutex<BTreeMap<usize, Room>>);
+/// The last known free space of each group.
+pub(crate) struct Capacity<V> {
+    router: Arc<Router<V>>,
+    rooms: Mutex<BTreeMap<usize, Room>>,
+}
 
-impl Rooms {
+impl<V: Translator> Capacity<V> {
+    pub(crate) fn new(router: Arc<Router<V>>) -> Self {
+        Self { rooms: Mutex::default(), router }
+    }
+
     fn all(&self) -> MutexGuard<'_, BTreeMap<usize, Room>> {
-        self.0.lock().expect("no panic holds it")
+        self.rooms.lock().expect("no panic holds it")
     }
 
     fn figures(&self, group: usize) -> Option<StatFs> {
@@ -43,46 +46,31 @@ impl Rooms {
     }
 
     /// All that fits into a group, if this mount has looked.
-    pub(super) fn bytes(&self, group: usize) -> Option<u64> {
+    pub(crate) fn bytes(&self, group: usize) -> Option<u64> {
         self.figures(group).map(|figures| figures.blocks.saturating_mul(figures.frsize.into()))
     }
 
     /// What a group can still take, as far as this mount knows.
-    pub(super) fn free_bytes(&self, group: usize) -> u64 {
+    pub(crate) fn free_bytes(&self, group: usize) -> u64 {
         let figures = self.all().get(&group).filter(|room| !room.is_out && !room.is_down).and_then(|room| room.figures);
         figures.map_or(0, |figures| figures.bavail.saturating_mul(figures.frsize.into()))
     }
 
     /// A group has refused something for want of room, whatever it says.
-    pub(super) fn is_out(&self, group: usize) {
+    pub(crate) fn is_out(&self, group: usize) {
         let room = Room { figures: self.figures(group), is_out: true, is_down: false, seen: driver::now() };
         self.all().insert(group, room);
     }
 
     /// A group has not answered.
-    pub(super) fn is_down(&self, group: usize) {
+    pub(crate) fn is_down(&self, group: usize) {
         let room = Room { figures: self.figures(group), is_out: false, is_down: true, seen: driver::now() };
         self.all().insert(group, room);
-    }
-}
-
-impl<V: Translator> Distribute<V> {
-    /// The groups of [`Distribute::greet`].
-    pub(crate) fn greeted(&self) -> Vec<usize> {
-        Some(self.map.known().groups.clone()).filter(|groups| (2..=SMALL_VOLUME_GROUPS_MAX).contains(&groups.len())).unwrap_or_default()
-    }
-
-    /// Opens the sessions of a new mount. A group's first request waits up to a second for another mount's exclusive lease.
-    pub(crate) fn greet(self: &Arc<Self>) {
-        let this = Arc::clone(self);
-        let greet =
-            move |caller: &Caller, group: &usize| caller.within(OPTIONAL, || this.group(*group)?.call_as(caller, &Fop::StatFs, &[]));
-        in_parallel(&Caller::process(), self.greeted(), greet);
     }
 
     /// What is known of a group, which is asked if that is old.
     fn room(&self, caller: &Caller, group: usize) -> Result<Room, Errno> {
-        let fresh = || self.rooms.all().get(&group).copied().filter(|room| driver::since(room.seen) < FRESH);
+        let fresh = || self.all().get(&group).copied().filter(|room| driver::since(room.seen) < FRESH);
         if let Some(room) = fresh() {
             return Ok(room);
         }
@@ -93,46 +81,46 @@ impl<V: Translator> Distribute<V> {
 
     /// Whether new files and directories are to go elsewhere.
     pub(super) fn is_full(&self, caller: &Caller, group: usize) -> Result<bool, Errno> {
-        let (room, keep) = (self.room(caller, group)?, u128::from(self.map.known().keep_free));
+        let (room, keep) = (self.room(caller, group)?, u128::from(self.router.known().keep_free));
         Ok(room.is_out || room.figures.is_some_and(|s| u128::from(s.bavail) * 100 < u128::from(s.blocks) * keep || s.bavail == 0))
     }
 
     /// Whether a group can take what is not to lie with its directory.
-    pub(super) fn has_room(&self, caller: &Caller, group: usize) -> Result<bool, Errno> {
+    pub(crate) fn has_room(&self, caller: &Caller, group: usize) -> Result<bool, Errno> {
         Ok(!self.room(caller, group)?.is_down && !self.is_full(caller, group)?)
     }
 
     /// Asks a group, without waiting for long.
-    pub(super) fn measure(&self, caller: &Caller, group: usize) -> Result<StatFs, Errno> {
-        let asked = caller.within(OPTIONAL, || match self.group(group)?.call_as(caller, &Fop::StatFs, &[])? {
+    pub(crate) fn measure(&self, caller: &Caller, group: usize) -> Result<StatFs, Errno> {
+        let asked = caller.within(OPTIONAL, || match self.router.group(group)?.call_as(caller, &Fop::StatFs, &[])? {
             (Reply::StatFs(figures), _) => Ok(figures),
             (other, _) => Err(unexpected(&Fop::StatFs, &other)),
         });
         match asked {
             Ok(figures) => {
-                self.rooms.all().insert(group, Room { figures: Some(figures), is_out: false, is_down: false, seen: driver::now() });
+                self.all().insert(group, Room { figures: Some(figures), is_out: false, is_down: false, seen: driver::now() });
             }
             Err(Errno::EINTR) => {}
             Err(e) => {
                 tracing::debug!(group, %e, "cannot get the free space of a group");
-                self.rooms.is_down(group);
+                self.is_down(group);
             }
         }
         asked
     }
 
     /// The sum over all groups. One that is down counts as this mount last saw it, or else not at all.
-    pub(super) fn statfs(&self, caller: &Caller) -> Result<StatFs, Errno> {
+    pub(crate) fn statfs(&self, caller: &Caller) -> Result<StatFs, Errno> {
         caller.waits()?;
         let sum = || {
-            let (mut all, mut is_answered, groups) = (Vec::new(), false, self.map.known().groups.clone());
+            let (mut all, mut is_answered, groups) = (Vec::new(), false, self.router.known().groups.clone());
             for group in groups {
                 match self.measure(caller, group) {
                     Ok(figures) => {
                         is_answered = true;
                         all.push(figures);
                     }
-                    Err(Errno::ENOTCONN) => all.extend(self.rooms.figures(group)),
+                    Err(Errno::ENOTCONN) => all.extend(self.figures(group)),
                     // It was removed.
                     Err(Errno::EREMCHG) => {}
                     Err(e) => return Err(e),
@@ -141,7 +129,7 @@ impl<V: Translator> Distribute<V> {
             all.into_iter().reduce(add_space).filter(|_| is_answered).ok_or(Errno::ENOTCONN)
         };
         // If no group answers, wait for one as any other call does.
-        sum().or_else(|e| if e == Errno::ENOTCONN { self.ask(caller, Gfid::ROOT, &Fop::StatFs).and_then(|_| sum()) } else { Err(e) })
+        sum().or_else(|e| if e == Errno::ENOTCONN { self.router.ask(caller, Gfid::ROOT, &Fop::StatFs).and_then(|_| sum()) } else { Err(e) })
     }
 }
 

@@ -1,12 +1,13 @@
 //! Names whose object has no link for them. A power cut leaves one where a creation or a removal was not durable in both groups, and
 //! mounts of 0.2.0 leave them in the middle of a rename. Whoever looks such a name up mends it.
 
-use super::look::{At, Pointer};
-use super::requests::{if_any, sync};
-use super::{Distribute, unexpected};
+use super::{At, Pointer, Pointers};
+use crate::distribute::locks::Locks;
+use crate::distribute::routing::requests::sync;
+use crate::distribute::unexpected;
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, LockHow, Reply, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
@@ -25,34 +26,34 @@ struct Standing {
 
 /// The lock that mounts of 0.2.0 hold while they move a directory; given up when it is dropped.
 struct TreeLock<'a, V: Translator> {
-    distribute: &'a Distribute<V>,
+    locks: &'a Locks<V>,
     caller: &'a Caller,
     lock: Lock,
 }
 
 impl<V: Translator> Drop for TreeLock<'_, V> {
     fn drop(&mut self) {
-        if let Err(e) = self.distribute.lock_as(self.caller, Gfid::FAR, self.lock, LockHow::GiveUp) {
+        if let Err(e) = self.locks.lock_at_home(self.caller, Gfid::FAR, self.lock, LockHow::GiveUp) {
             tracing::warn!(%e, "cannot release the directory rename lock");
         }
     }
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Pointers<V> {
     fn tree_lock(&self) -> Lock {
         let owner = self.lockers.fetch_add(1, Ordering::Relaxed);
         Lock { owner, flock: true, exclusive: true, start: 0, end: WHOLE_FILE, pid: thread::process_id() }
     }
 
-    pub(super) fn is_tree_locked(&self, caller: &Caller) -> Result<bool, Errno> {
-        Ok(matches!(self.lock_as(caller, Gfid::FAR, self.tree_lock(), LockHow::Test)?, Locked::BarredBy(Some(_))))
+    pub(crate) fn is_tree_locked(&self, caller: &Caller) -> Result<bool, Errno> {
+        Ok(matches!(self.locks.lock_at_home(caller, Gfid::FAR, self.tree_lock(), LockHow::Test)?, Locked::BarredBy(Some(_))))
     }
 
     fn lock_tree<'a>(&'a self, caller: &'a Caller) -> Result<TreeLock<'a, V>, Errno> {
         let lock = self.tree_lock();
         loop {
-            match self.lock_as(caller, Gfid::FAR, lock, LockHow::Wait) {
-                Ok(Locked::In(_)) => return Ok(TreeLock { distribute: self, caller, lock }),
+            match self.locks.lock_at_home(caller, Gfid::FAR, lock, LockHow::Wait) {
+                Ok(Locked::In(_)) => return Ok(TreeLock { locks: &self.locks, caller, lock }),
                 Ok(_) => return Err(Errno::EIO),
                 Err(Errno::EAGAIN) if caller.is_killed() => return Err(Errno::EINTR),
                 Err(Errno::EAGAIN) => {}
@@ -63,18 +64,18 @@ impl<V: Translator> Distribute<V> {
 
     fn standing(&self, caller: &Caller, dir: Gfid) -> Result<Standing, Errno> {
         let fop = Fop::Lookup { parent: dir, name: Bytes::from_static(b"..") };
-        match self.ask(caller, dir, &fop)? {
+        match self.router.ask(caller, dir, &fop)? {
             Reply::Pointer { pointer, to, .. } => Ok(Standing { parent: to, plainly: pointer != Gfid::FAR }),
             other => Err(unexpected(&fop, &other)),
         }
     }
 
     /// Whether the name still is this pointer. It waits for a rename that has locked the name.
-    pub(super) fn still_points(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<bool, Errno> {
-        Ok(self.holder(caller, at.parent, (at.parent, at.name.clone()), UNCACHED)? == Some(pointer.own))
+    pub(crate) fn still_points(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<bool, Errno> {
+        Ok(self.router.holder(caller, at.parent, (at.parent, at.name.clone()), UNCACHED)? == Some(pointer.own))
     }
 
-    pub(super) fn mend(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
+    pub(crate) fn mend(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
         caller.waits()?;
         if !self.still_points(caller, at, pointer)? {
             return Ok(());
@@ -84,9 +85,9 @@ impl<V: Translator> Distribute<V> {
 
     /// Removes a name once the object's home cannot bring back the link for it.
     fn remove_dangling(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
-        self.send(caller, pointer.to, sync(Gfid::FAR))?;
-        if self.holder(caller, pointer.to, (Gfid::FAR, pointer.stand(at.parent)), UNCACHED)?.is_none() {
-            if_any(self.send(caller, at.parent, (at.leave(pointer.own), UNCACHED)))?;
+        self.router.send(caller, pointer.to, sync(Gfid::FAR))?;
+        if self.router.holder(caller, pointer.to, (Gfid::FAR, pointer.stand(at.parent)), UNCACHED)?.is_none() {
+            if_any(self.router.send(caller, at.parent, (at.leave(pointer.own), UNCACHED)))?;
         }
         Ok(())
     }
@@ -95,14 +96,14 @@ impl<V: Translator> Distribute<V> {
     fn mend_link(&self, caller: &Caller, at: At<'_>, pointer: Pointer) -> Result<(), Errno> {
         let (file, name) = (pointer.to, pointer.stand(at.parent));
         // One that is only open was removed, and must not come back.
-        let has_links = if_any(self.ask_attr(caller, file, &Fop::GetAttr { gfid: file }))?.is_some_and(|attr| attr.nlink > 0);
+        let has_links = if_any(self.router.ask_attr(caller, file, &Fop::GetAttr { gfid: file }))?.is_some_and(|attr| attr.nlink > 0);
         let link = Fop::Link { gfid: file, parent: Gfid::FAR, name: name.clone() };
-        if !has_links || if_any(self.send(caller, file, (link, UNCACHED)))?.is_none() {
+        if !has_links || if_any(self.router.send(caller, file, (link, UNCACHED)))?.is_none() {
             return self.remove_dangling(caller, at, pointer);
         }
         // Whoever has just removed the name has looked for the link already.
-        if !self.exists(caller, pointer.own)? {
-            if_any(self.send(caller, file, (Fop::Unlink { parent: Gfid::FAR, name }, UNCACHED)))?;
+        if !self.router.exists(caller, pointer.own)? {
+            if_any(self.router.send(caller, file, (Fop::Unlink { parent: Gfid::FAR, name }, UNCACHED)))?;
         }
         Ok(())
     }
@@ -123,7 +124,7 @@ impl<V: Translator> Distribute<V> {
                 // Its home has lost the end of the rename with its power, and this is its only name.
                 let (old, new) = (far_name(pointer.to, parent), pointer.stand(at.parent));
                 let rename = At { parent: Gfid::FAR, name: &old }.rename(At { parent: Gfid::FAR, name: &new }, 0);
-                self.send(caller, pointer.to, (rename, UNCACHED)).map(drop)
+                self.router.send(caller, pointer.to, (rename, UNCACHED)).map(drop)
             }
             _ => self.remove_dangling(caller, at, pointer),
         }
@@ -131,7 +132,7 @@ impl<V: Translator> Distribute<V> {
 
     /// Whether `dir` has a name that points to `object`.
     fn has_name_of(&self, caller: &Caller, dir: Gfid, object: Gfid) -> Result<bool, Errno> {
-        for page in pages_as(self, caller, dir, false) {
+        for page in pages_as(&*self.router, caller, dir, false) {
             match if_any(page)? {
                 None => return Ok(false),
                 Some(entries) if entries.iter().any(|e| e.gfid == object) => return Ok(true),

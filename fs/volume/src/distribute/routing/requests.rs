@@ -1,10 +1,10 @@
 //! Requests to the group that has an object: one operation, several in order, or many that are independent.
 
-use super::{Distribute, unexpected};
+use super::Router;
+use crate::distribute::unexpected;
 use brickraft_vocabulary::caller::Caller;
-pub(super) use brickraft_vocabulary::fop::if_any;
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
-use brickraft_vocabulary::intent::{DIRECTORY, Intent, UNCACHED, intent_name};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, FopResult, Gfid, Reply, if_any};
+use brickraft_vocabulary::intent::{DIRECTORY, UNCACHED, intent_name};
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
@@ -16,19 +16,19 @@ use std::time::Duration;
 pub(crate) const OPTIONAL: Duration = Duration::from_secs(2);
 
 /// An operation and the token of the intent that it is done under, or [`UNCACHED`].
-pub(super) type Fenced = (Fop, u64);
+pub(crate) type Fenced = (Fop, u64);
 
 /// Whether the servers may have carried out a request that failed like this, or still may.
-pub(super) const fn is_unanswered(e: Errno) -> bool {
+pub(crate) const fn is_unanswered(e: Errno) -> bool {
     matches!(e, Errno::ENOTCONN | Errno::EINTR)
 }
 
 /// Makes the last change in `FAR` or `INTENTS` durable, and with it all earlier changes of names in that group.
-pub(super) const fn sync(dir: Gfid) -> Fenced {
+pub(crate) const fn sync(dir: Gfid) -> Fenced {
     (Fop::Fsync { gfid: dir, data_only: false }, UNCACHED)
 }
 
-pub(super) fn erase(intent: Gfid, done: bool) -> Fenced {
+pub(crate) fn erase(intent: Gfid, done: bool) -> Fenced {
     (Fop::Unlink { parent: Gfid::INTENTS, name: intent_name(intent, done) }, UNCACHED)
 }
 
@@ -37,14 +37,14 @@ fn step((fop, fence): &Fenced, label: &[u8]) -> Step {
     Step::Do { fop: fop.clone(), through: Through { fence: *fence, hold: 0 }, bytes }
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Router<V> {
     /// An operation of the group that has `of`. The mount may answer it from its cache, or defer it.
-    pub(super) fn ask(&self, caller: &Caller, of: Gfid, fop: &Fop) -> FopResult {
+    pub(crate) fn ask(&self, caller: &Caller, of: Gfid, fop: &Fop) -> FopResult {
         self.at_home(caller, of, |number, group| self.carry_out(caller, (number, group), fop, &[], Through::default()))
             .map(|(reply, _)| reply)
     }
 
-    pub(super) fn ask_attr(&self, caller: &Caller, of: Gfid, fop: &Fop) -> Result<Attr, Errno> {
+    pub(crate) fn ask_attr(&self, caller: &Caller, of: Gfid, fop: &Fop) -> Result<Attr, Errno> {
         match self.ask(caller, of, fop)? {
             Reply::Attr(attr) => Ok(attr),
             other => Err(unexpected(fop, &other)),
@@ -52,17 +52,17 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// An operation that the group itself answers.
-    pub(super) fn send(&self, caller: &Caller, of: Gfid, fenced: Fenced) -> FopResult {
+    pub(crate) fn send(&self, caller: &Caller, of: Gfid, fenced: Fenced) -> FopResult {
         self.send_all(caller, of, &[fenced])?.pop().ok_or(Errno::EIO)
     }
 
     /// Several in one request, up to the first that fails.
-    pub(super) fn send_all(&self, caller: &Caller, of: Gfid, all: &[Fenced]) -> Result<Vec<Reply>, Errno> {
+    pub(crate) fn send_all(&self, caller: &Caller, of: Gfid, all: &[Fenced]) -> Result<Vec<Reply>, Errno> {
         self.send_labelled(caller, of, all, &[])
     }
 
     /// The same, where one of them creates an object in `FAR` with this project `label`.
-    pub(super) fn send_labelled(&self, caller: &Caller, of: Gfid, all: &[Fenced], label: &[u8]) -> Result<Vec<Reply>, Errno> {
+    pub(crate) fn send_labelled(&self, caller: &Caller, of: Gfid, all: &[Fenced], label: &[u8]) -> Result<Vec<Reply>, Errno> {
         let mut replies = Vec::new();
         self.send_rest(caller, of, all, label, &mut replies).map(|()| replies)
     }
@@ -73,7 +73,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Sends those that have no reply yet.
-    fn send_rest(&self, caller: &Caller, of: Gfid, all: &[Fenced], label: &[u8], replies: &mut Vec<Reply>) -> Result<(), Errno> {
+    pub(crate) fn send_rest(&self, caller: &Caller, of: Gfid, all: &[Fenced], label: &[u8], replies: &mut Vec<Reply>) -> Result<(), Errno> {
         self.at_home(caller, of, |number, group| {
             let rest = &all[replies.len()..];
             let steps: Vec<Step> = rest.iter().map(|fenced| step(fenced, label)).collect();
@@ -86,35 +86,8 @@ impl<V: Translator> Distribute<V> {
         })
     }
 
-    /// Records an intent, and sends `then` in the same request. The replies to those.
-    pub(super) fn record(&self, caller: &Caller, intent: &Intent, then: impl IntoIterator<Item = Fenced>) -> Result<Vec<Reply>, Errno> {
-        self.record_labelled(caller, intent, then, &[])
-    }
-
-    /// The same with a `label` as in [`Self::send_labelled`].
-    pub(super) fn record_labelled(
-        &self,
-        caller: &Caller,
-        intent: &Intent,
-        then: impl IntoIterator<Item = Fenced>,
-        label: &[u8],
-    ) -> Result<Vec<Reply>, Errno> {
-        let all: Vec<Fenced> = std::iter::once((intent.record(), UNCACHED)).chain(then).collect();
-        let mut replies = Vec::new();
-        // A group may have no directory for intents yet, and the bucket may move on to another such group meanwhile.
-        let mut prepared = None;
-        while let Err(e) = self.send_rest(caller, intent.gfid, &all, label, &mut replies) {
-            let home = self.home(intent.gfid);
-            if e != Errno::ENOENT || !replies.is_empty() || prepared.replace(home) == Some(home) {
-                return Err(e);
-            }
-            self.send(caller, intent.gfid, (intents_directory(), UNCACHED))?;
-        }
-        Ok(replies.split_off(1))
-    }
-
     /// Sends each operation to the group that has its gfid, many in a request, whatever becomes of the others.
-    pub(super) fn send_each(&self, caller: &Caller, all: Vec<(Gfid, Fenced)>) -> Vec<FopResult> {
+    pub(crate) fn send_each(&self, caller: &Caller, all: Vec<(Gfid, Fenced)>) -> Vec<FopResult> {
         let mut results = vec![Err(Errno::EIO); all.len()];
         let mut by_group: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         all.iter().enumerate().for_each(|(index, (of, _))| by_group.entry(self.home(*of)).or_default().push(index));
@@ -140,13 +113,33 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Whether an object or a pointer is on the bricks.
-    pub(super) fn exists(&self, caller: &Caller, gfid: Gfid) -> Result<bool, Errno> {
+    pub(crate) fn exists(&self, caller: &Caller, gfid: Gfid) -> Result<bool, Errno> {
         if_any(self.send(caller, gfid, (Fop::GetAttr { gfid }, UNCACHED))).map(|found| found.is_some())
     }
 
     /// The object or pointer with this name in the group that has `of`.
-    pub(super) fn holder(&self, caller: &Caller, of: Gfid, (parent, name): (Gfid, Bytes), token: u64) -> Result<Option<Gfid>, Errno> {
+    pub(crate) fn holder(&self, caller: &Caller, of: Gfid, (parent, name): (Gfid, Bytes), token: u64) -> Result<Option<Gfid>, Errno> {
         if_any(self.send(caller, of, (Fop::Lookup { parent, name }, token))).map(|found| found?.object())
+    }
+
+    /// All objects of a bucket.
+    pub(crate) fn objects_of(&self, caller: &Caller, bucket: Bucket) -> Result<Vec<(Gfid, FileKind, bool)>, Errno> {
+        let (mut all, of): (Vec<(Gfid, FileKind, bool)>, _) = (Vec::new(), Gfid::in_bucket(bucket, [0xff; 14]));
+        loop {
+            let list = Fop::Objects { first: bucket.0, last: bucket.0, after: all.last().map(|(gfid, ..)| *gfid) };
+            // The listing passes any gate. The second step fails in a group that the bucket has left.
+            let steps = [list.clone(), Fop::GetAttr { gfid: of }].map(Step::plain);
+            let page = self.at_home(caller, of, |_, group| match &mut group.compound_as(caller, &steps, &[])[..] {
+                [_, Err(Errno::EREMCHG)] => Err(Errno::EREMCHG),
+                [first, ..] => std::mem::replace(first, Err(Errno::EIO)),
+                [] => Err(Errno::EIO),
+            })?;
+            match page.0 {
+                Reply::Objects(some) if some.is_empty() => return Ok(all),
+                Reply::Objects(some) => all.extend(some),
+                other => return Err(unexpected(&list, &other)),
+            }
+        }
     }
 }
 

@@ -7,10 +7,11 @@
 //!
 //! Whoever gives up on the operation removes the permit first, so the pointer cannot appear later.
 
-use super::look::{At, Pointer};
-use super::pending::Stage;
-use super::requests::{OPTIONAL, erase, is_unanswered, sync};
-use super::{CHANGED, Distribute, shown, unexpected};
+use super::Namespace;
+use crate::distribute::pointers::{At, Pointer};
+use crate::distribute::routing::requests::{OPTIONAL, erase, is_unanswered, sync};
+use crate::distribute::transactions::pending::Stage;
+use crate::distribute::{CHANGED, shown, unexpected};
 use brickraft_driver as driver;
 use brickraft_vocabulary::acl;
 use brickraft_vocabulary::caller::Caller;
@@ -25,33 +26,35 @@ use bytes::Bytes;
 const HOME_DOWN: Errno = Errno(i32::MAX - 1);
 
 /// The same creation with another gfid.
-pub(super) fn in_bucket(mut fop: Fop, bucket: Bucket) -> Fop {
+pub(crate) fn in_bucket(mut fop: Fop, bucket: Bucket) -> Fop {
     if let Fop::Create { gfid, .. } | Fop::MkDir { gfid, .. } = &mut fop {
         *gfid = gfid.moved_to(bucket);
     }
     fop
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Namespace<V> {
     /// `Create` and `MkDir`.
-    pub(super) fn create(&self, caller: &Caller, at: At<'_>, fop: &Fop, handle: Through) -> Outcome {
+    pub(crate) fn create(&self, caller: &Caller, at: At<'_>, fop: &Fop, handle: Through) -> Outcome {
         let elsewhere = |bucket| self.create_in(caller, at, in_bucket(fop.clone(), bucket)).map(|attr| (Reply::Attr(attr), Bytes::new()));
-        if let Some(bucket) = self.place(caller, fop)? {
+        if let Some(bucket) = self.placement.place(caller, fop)? {
             match elsewhere(bucket) {
-                Err(HOME_DOWN) => self.rooms.is_down(self.map.known().table.group_of(bucket)),
-                Err(e) if self.is_out_of_space(e) => self.rooms.is_out(self.map.known().table.group_of(bucket)),
+                Err(HOME_DOWN) => self.capacity.is_down(self.router.known().table.group_of(bucket)),
+                Err(e) if self.router.is_out_of_space(e) => self.capacity.is_out(self.router.known().table.group_of(bucket)),
                 made => return shown(made),
             }
         }
         let here = if matches!(fop, Fop::MkDir { .. }) { in_bucket(fop.clone(), at.parent.bucket()) } else { fop.clone() };
-        match self.at_home(caller, at.parent, |number, group| self.carry_out(caller, (number, group), &here, &[], handle)) {
-            Err(e) => elsewhere(self.find_room(caller, fop, e).ok_or(e)?).map_err(|other| if other == HOME_DOWN { e } else { other }),
+        match self.locks.call(caller, at.parent, &here, &[], handle) {
+            Err(e) => {
+                elsewhere(self.placement.find_room(caller, fop, e).ok_or(e)?).map_err(|other| if other == HOME_DOWN { e } else { other })
+            }
             made => shown(made),
         }
     }
 
     /// Creates an object in the bucket of its gfid, which is not that of its parent.
-    pub(super) fn create_with_gfid(&self, caller: &Caller, at: At<'_>, fop: Fop) -> Result<(), Errno> {
+    pub(crate) fn create_with_gfid(&self, caller: &Caller, at: At<'_>, fop: Fop) -> Result<(), Errno> {
         self.create_in(caller, at, fop).map(drop).map_err(|e| if e == HOME_DOWN { Errno::ENOTCONN } else { e })
     }
 
@@ -70,18 +73,14 @@ impl<V: Translator> Distribute<V> {
             );
         }
         let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
-        let (attr, _) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &acls))?;
-        if kind == FileKind::Dir {
-            self.subtrees.begin(gfid.bucket());
-        } else if matches!(fop, Fop::Create { open: true, .. }) {
-            self.writers().created(gfid, at.parent, self.home(gfid));
-        }
+        let (attr, _) = self.transactions.retry(caller, || self.name_object(caller, &link, fop.clone(), &acls))?;
+        self.router.history.created_elsewhere(&fop, self.router.home(gfid));
         Ok(attr)
     }
 
     fn default_acl(&self, caller: &Caller, dir: Gfid) -> Result<Option<Bytes>, Errno> {
         let fop = Fop::GetXattr { gfid: dir, name: Bytes::from_static(acl::XATTR_DEFAULT) };
-        match self.ask(caller, dir, &fop) {
+        match self.router.ask(caller, dir, &fop) {
             Ok(Reply::Data(default)) => Ok(Some(default)),
             Ok(other) => Err(unexpected(&fop, &other)),
             Err(Errno::ENODATA | Errno::EOPNOTSUPP) => Ok(None),
@@ -89,21 +88,21 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
-    pub(super) fn link(&self, caller: &Caller, gfid: Gfid, at: At<'_>) -> Result<Attr, Errno> {
+    pub(crate) fn link(&self, caller: &Caller, gfid: Gfid, at: At<'_>) -> Result<Attr, Errno> {
         let fop = Fop::Link { gfid, parent: at.parent, name: at.name.clone() };
         if gfid.bucket() == at.parent.bucket() {
-            return self.ask_attr(caller, gfid, &fop);
+            return self.router.ask_attr(caller, gfid, &fop);
         }
         caller.waits()?;
-        let kind = self.ask_attr(caller, gfid, &Fop::GetAttr { gfid })?.kind;
+        let kind = self.router.ask_attr(caller, gfid, &Fop::GetAttr { gfid })?.kind;
         if kind == FileKind::Dir {
             return Err(Errno::EPERM);
         }
-        self.check_same_project(caller, gfid, at.parent)?;
+        self.router.check_same_project(caller, gfid, at.parent)?;
         let link = Link { parent: at.parent, name: at.name.clone(), object: gfid, kind };
-        let (attr, intent) = self.retry(caller, || self.name_object(caller, &link, fop.clone(), &[]))?;
+        let (attr, intent) = self.transactions.retry(caller, || self.name_object(caller, &link, fop.clone(), &[]))?;
         // The caller may remove the other name next.
-        self.settle(caller, |pending| pending.gfid == intent).map(|()| attr)
+        self.transactions.settle(caller, |pending| pending.gfid == intent).map(|()| attr)
     }
 
     /// One attempt. `make` creates the object or links it; its name is replaced by the one in `FAR`. The attributes, and the intent.
@@ -116,28 +115,28 @@ impl<V: Translator> Distribute<V> {
             (*parent, *name) = (Gfid::FAR, link.far_name(pointer.own));
         }
         let (opens, is_new) = (matches!(make, Fop::Create { open: true, .. }), !matches!(make, Fop::Link { .. }));
-        let label = self.project_of(caller, link.parent)?.label();
-        self.record(caller, &permit, []).inspect_err(|e| self.abandon(caller, &permit, *e))?;
+        let label = self.router.project_of(caller, link.parent)?.label();
+        self.transactions.record(caller, &permit, []).inspect_err(|e| self.transactions.abandon(caller, &permit, *e))?;
         let steps = std::iter::once((make, token(intent.gfid))).chain(acls.iter().map(|fop| (fop.clone(), UNCACHED)));
         // A pointer that survives a power cut must have its link, unless the whole file is gone.
         let steps = steps.chain((!is_new).then(|| sync(Gfid::FAR)));
         // A new object can go to another group instead.
         let made = if is_new {
-            caller.within(OPTIONAL, || self.record_labelled(caller, &intent, steps, &label))
+            caller.within(OPTIONAL, || self.transactions.record_labelled(caller, &intent, steps, &label))
         } else {
-            self.record(caller, &intent, steps)
+            self.transactions.record(caller, &intent, steps)
         };
         let named = match made.as_deref() {
             Ok([Reply::Attr(attr), ..]) => self.commit_name(caller, link, pointer, [&permit, &intent]).map(|()| attr.clone()),
             _ => {
                 let e = made.err().unwrap_or(Errno::EIO);
-                self.abandon(caller, &permit, Errno::EIO);
-                self.abandon(caller, &intent, e);
+                self.transactions.abandon(caller, &permit, Errno::EIO);
+                self.transactions.abandon(caller, &intent, e);
                 Err(if is_new && e == Errno::ENOTCONN { HOME_DOWN } else { e })
             }
         };
-        if named.is_err() && opens && self.opened.has(link.object) {
-            let _ = self.release(caller, link.object, &Fop::Release { gfid: link.object });
+        if named.is_err() && opens && self.router.opens_of(link.object).0 > 0 {
+            let _ = self.router.release(caller, link.object, &Fop::Release { gfid: link.object });
         }
         // The servers took this mount for dead.
         named.map(|attr| (attr, intent.gfid)).map_err(|e| if e == Errno::ESTALE { CHANGED } else { e })
@@ -145,12 +144,12 @@ impl<V: Translator> Distribute<V> {
 
     fn commit_name(&self, caller: &Caller, link: &Link, pointer: Pointer, [permit, intent]: [&Intent; 2]) -> Result<(), Errno> {
         let point = pointer.create(At { parent: link.parent, name: &link.name });
-        let Err(e) = self.send_all(caller, link.parent, &[(point, token(permit.gfid)), erase(permit.gfid, false)]) else {
-            self.hand_over(caller, intent, Stage::Applied);
+        let Err(e) = self.router.send_all(caller, link.parent, &[(point, token(permit.gfid)), erase(permit.gfid, false)]) else {
+            self.transactions.hand_over(caller, intent, Stage::Applied);
             return Ok(());
         };
-        self.abandon(caller, intent, e);
+        self.transactions.abandon(caller, intent, e);
         // A request that was repeated after a restart of the bricks fails although it took effect.
-        if !is_unanswered(e) && self.exists(caller, pointer.own)? { Ok(()) } else { Err(e) }
+        if !is_unanswered(e) && self.router.exists(caller, pointer.own)? { Ok(()) } else { Err(e) }
     }
 }

@@ -4,25 +4,26 @@
 //! home, because only that group knows whether it is empty. The intent goes when both halves are durable. So rmdir waits for no disk:
 //! if the home loses its half, the intent has the directory removed again, or gives it its name back if it is not empty any more.
 
-use super::look::{At, Entry, Pointer};
-use super::pending::Stage;
-use super::requests::{Fenced, OPTIONAL, if_any, sync};
-use super::{CHANGED, Distribute};
+use super::Namespace;
+use crate::distribute::CHANGED;
+use crate::distribute::pointers::{At, Entry, Pointer};
+use crate::distribute::routing::requests::{Fenced, OPTIONAL, sync};
+use crate::distribute::transactions::pending::Stage;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, if_any};
 use brickraft_vocabulary::intent::{Intent, Link, Part, Transaction, UNCACHED, token};
 use brickraft_vocabulary::translator::Translator;
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Namespace<V> {
     /// `Unlink` and `RmDir`.
-    pub(super) fn remove(&self, caller: &Caller, at: At<'_>, fop: &Fop) -> Result<(), Errno> {
-        self.retry(caller, || {
-            match self.ask(caller, at.parent, fop) {
+    pub(crate) fn remove(&self, caller: &Caller, at: At<'_>, fop: &Fop) -> Result<(), Errno> {
+        self.transactions.retry(caller, || {
+            match self.router.ask(caller, at.parent, fop) {
                 Err(Errno::EREMOTE) => caller.waits()?,
                 other => return other.map(drop),
             }
-            let Entry::Elsewhere(pointer) = self.entry(caller, at)? else { return Err(CHANGED) };
+            let Entry::Elsewhere(pointer) = self.pointers.entry(caller, at)? else { return Err(CHANGED) };
             let link = Link { parent: at.parent, name: at.name.clone(), object: pointer.to, kind: pointer.kind };
             let gfid = Transaction(driver::random()).gfid(at.parent.bucket(), 0);
             let intent = Intent { gfid, pointer: pointer.own, part: Part::Remove(link) };
@@ -37,11 +38,11 @@ impl<V: Translator> Distribute<V> {
 
     /// Removing is what frees a full disk, so it goes ahead without an intent there. Whether it was recorded.
     fn record_removal(&self, caller: &Caller, intent: &Intent) -> Result<bool, Errno> {
-        match self.record(caller, intent, []) {
+        match self.transactions.record(caller, intent, []) {
             Ok(_) => Ok(true),
             Err(Errno::ENOSPC | Errno::EDQUOT | Errno::EBUSY) => Ok(false),
             Err(e) => {
-                self.abandon(caller, intent, e);
+                self.transactions.abandon(caller, intent, e);
                 Err(e)
             }
         }
@@ -50,21 +51,21 @@ impl<V: Translator> Distribute<V> {
     fn remove_file(&self, caller: &Caller, at: At<'_>, pointer: Pointer, intent: &Intent) -> Result<(), Errno> {
         let (file, mut has_others) = (pointer.to, false);
         let home_is_up = caller.within(OPTIONAL, || {
-            has_others = self.ask_attr(caller, file, &Fop::GetAttr { gfid: file })?.nlink > 1;
+            has_others = self.router.ask_attr(caller, file, &Fop::GetAttr { gfid: file })?.nlink > 1;
             // The name that remains may be new, and must not be lost with its group's power.
-            has_others.then(|| self.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED))).transpose()
+            has_others.then(|| self.router.send(caller, file, (Fop::Fsync { gfid: file, data_only: false }, UNCACHED))).transpose()
         }) != Err(Errno::ENOTCONN);
         // A pointer that a power cut brings back without its link needs the intent, unless the whole file is gone: listings ask only
         // for the file.
         let durable = (self.record_removal(caller, intent)? && has_others).then(|| sync(Gfid::INTENTS));
         let commit: Vec<Fenced> = [(at.leave(pointer.own), UNCACHED)].into_iter().chain(durable).collect();
-        if let Err(e) = self.send_all(caller, at.parent, &commit) {
-            self.abandon(caller, intent, e);
+        if let Err(e) = self.router.send_all(caller, at.parent, &commit) {
+            self.transactions.abandon(caller, intent, e);
             return Err(if e == Errno::ENOENT { CHANGED } else { e });
         }
         let unlink = (Fop::Unlink { parent: Gfid::FAR, name: pointer.stand(at.parent) }, UNCACHED);
-        let is_unlinked = home_is_up && if_any(caller.within(OPTIONAL, || self.send(caller, file, unlink))).is_ok();
-        self.hand_over(caller, intent, if is_unlinked { Stage::Applied } else { Stage::InDoubt });
+        let is_unlinked = home_is_up && if_any(caller.within(OPTIONAL, || self.router.send(caller, file, unlink))).is_ok();
+        self.transactions.hand_over(caller, intent, if is_unlinked { Stage::Applied } else { Stage::InDoubt });
         Ok(())
     }
 
@@ -72,19 +73,19 @@ impl<V: Translator> Distribute<V> {
         let is_recorded = self.record_removal(caller, intent)?;
         let remove = Fop::RmDir { parent: Gfid::FAR, name: pointer.stand(at.parent) };
         let removed = if is_recorded {
-            self.ask(caller, pointer.to, &remove).map(drop)
+            self.router.ask(caller, pointer.to, &remove).map(drop)
         } else {
-            self.send_all(caller, pointer.to, &[(remove, UNCACHED), sync(Gfid::FAR)]).map(drop)
+            self.router.send_all(caller, pointer.to, &[(remove, UNCACHED), sync(Gfid::FAR)]).map(drop)
         };
         if let Err(e) = removed {
             // With `ENOENT` this also removes the name, if it points to nothing.
-            self.abandon(caller, intent, e);
+            self.transactions.abandon(caller, intent, e);
             return Err(if e == Errno::ENOENT { CHANGED } else { e });
         }
         // With the token, a pointer goes only while the intent is there.
-        match self.send(caller, at.parent, (at.leave(pointer.own), if is_recorded { token(intent.gfid) } else { UNCACHED })) {
-            Ok(_) => self.hand_over(caller, intent, Stage::Applied),
-            Err(e) => self.abandon(caller, intent, e),
+        match self.router.send(caller, at.parent, (at.leave(pointer.own), if is_recorded { token(intent.gfid) } else { UNCACHED })) {
+            Ok(_) => self.transactions.hand_over(caller, intent, Stage::Applied),
+            Err(e) => self.transactions.abandon(caller, intent, e),
         }
         Ok(())
     }

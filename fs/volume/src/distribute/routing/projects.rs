@@ -1,15 +1,16 @@
 //! What operations on several groups, and `df`, need to know of [projects](brickraft_vocabulary::project).
 
-use super::{Distribute, OPTIONAL, unexpected};
+use super::Router;
+use super::requests::OPTIONAL;
+use crate::distribute::unexpected;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, StatFs};
-use brickraft_vocabulary::project::{ProjectId, ProjectOp, components};
+use brickraft_vocabulary::fop::{Errno, Gfid, Reply, StatFs};
+use brickraft_vocabulary::project::{ProjectId, ProjectOp};
 use brickraft_vocabulary::quota::Status;
 use brickraft_vocabulary::translator::Translator;
-use bytes::Bytes;
 
-impl<V: Translator> Distribute<V> {
-    pub(super) fn project_of(&self, caller: &Caller, gfid: Gfid) -> Result<ProjectId, Errno> {
+impl<V: Translator> Router<V> {
+    pub(crate) fn project_of(&self, caller: &Caller, gfid: Gfid) -> Result<ProjectId, Errno> {
         let get = ProjectOp::Get.on(gfid);
         match self.has_projects().then(|| self.ask(caller, gfid, &get)) {
             None | Some(Err(Errno::ENOSYS)) => Ok(ProjectId::ROOT),
@@ -18,7 +19,7 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
-    pub(super) fn check_same_project(&self, caller: &Caller, a: Gfid, b: Gfid) -> Result<(), Errno> {
+    pub(crate) fn check_same_project(&self, caller: &Caller, a: Gfid, b: Gfid) -> Result<(), Errno> {
         if a == b || self.project_of(caller, a)? == self.project_of(caller, b)? { Ok(()) } else { Err(Errno::EXDEV) }
     }
 
@@ -37,19 +38,6 @@ impl<V: Translator> Distribute<V> {
             Ok(Reply::Quota(status)) => Ok(limited(figures, status)),
             _ => Ok(figures),
         }
-    }
-
-    /// The directories along `path`, beginning with `start`. Symbolic links are not followed.
-    pub(crate) fn walk_path(&self, caller: &Caller, start: Gfid, path: &str) -> Result<Vec<Gfid>, Errno> {
-        let mut dirs = vec![start];
-        for name in components(path) {
-            let lookup = Fop::Lookup { parent: dirs[dirs.len() - 1], name: Bytes::copy_from_slice(name.as_bytes()) };
-            match self.call_as(caller, &lookup, &[])?.0 {
-                Reply::Attr(attr) if attr.kind == FileKind::Dir => dirs.push(attr.gfid),
-                _ => return Err(Errno::ENOTDIR),
-            }
-        }
-        Ok(dirs)
     }
 }
 

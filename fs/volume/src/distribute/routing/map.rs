@@ -1,6 +1,6 @@
 //! What a mount knows of where things are, and how it learns more.
 
-use super::Distribute;
+use super::Router;
 use crate::record::BucketTable;
 use brickraft_driver::sync::{RwLock, RwLockReadGuard};
 use brickraft_driver::{self as driver, thread};
@@ -25,7 +25,7 @@ pub(crate) struct Known {
 }
 
 /// Whoever knows more than the mount: what is known by now, or, given a version, after a search for a newer table.
-pub(super) type Source = Box<dyn Fn(Option<u64>) -> Known + Send + Sync>;
+pub(crate) type Source = Box<dyn Fn(Option<u64>) -> Known + Send + Sync>;
 
 /// For so long an operation looks for the group that has its object.
 const SEARCH_MAX: Duration = Duration::from_secs(60);
@@ -33,17 +33,17 @@ const SEARCH_MAX: Duration = Duration::from_secs(60);
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 /// See the module's text.
-pub(super) struct Map {
+pub(crate) struct Map {
     known: RwLock<Known>,
     source: Source,
 }
 
 impl Map {
-    pub(super) fn new(source: Source) -> Self {
+    pub(crate) fn new(source: Source) -> Self {
         Self { known: RwLock::new(source(None)), source }
     }
 
-    pub(super) fn known(&self) -> RwLockReadGuard<'_, Known> {
+    pub(crate) fn known(&self) -> RwLockReadGuard<'_, Known> {
         self.known.read().expect("no panic holds it")
     }
 
@@ -59,22 +59,21 @@ impl Map {
     }
 }
 
-impl<V: Translator> Distribute<V> {
-    /// Takes note of changes that were heard of, and follows the files that are open or locked here. To be called now and then.
-    pub(crate) fn follow(&self) {
+impl<V: Translator> Router<V> {
+    /// Takes in the newest known table, and reopens the files that have moved.
+    pub(crate) fn refresh(&self) {
         self.map.learn(false);
         self.follow_files(&Caller::process());
-        self.follow_locks(&Caller::process());
     }
 
-    pub(super) fn follow_as(&self, caller: &Caller) {
+    pub(crate) fn follow_as(&self, caller: &Caller) {
         if self.map.learn(false) {
             self.follow_files(caller);
         }
     }
 
     /// Has an object's home do something, wherever that is by then.
-    pub(super) fn at_home<T>(&self, caller: &Caller, of: Gfid, mut ask: impl FnMut(usize, &V) -> Result<T, Errno>) -> Result<T, Errno> {
+    pub(crate) fn at_home<T>(&self, caller: &Caller, of: Gfid, mut ask: impl FnMut(usize, &V) -> Result<T, Errno>) -> Result<T, Errno> {
         let (began, mut pause) = (driver::now(), PAUSES.0);
         loop {
             let home = self.home(of);
@@ -87,7 +86,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Has a group do something in a bucket that it has just got. The table changes a moment before its gate does.
-    pub(super) fn on_arrival<T>(&self, of: Gfid, group: usize, ask: impl Fn(&V) -> Result<T, Errno>) -> Result<T, Errno> {
+    pub(crate) fn on_arrival<T>(&self, of: Gfid, group: usize, ask: impl Fn(&V) -> Result<T, Errno>) -> Result<T, Errno> {
         let (began, mut pause) = (driver::now(), PAUSES.0);
         loop {
             match ask(self.group(group)?) {

@@ -9,7 +9,7 @@
 //! themselves stay together: to look one up in a divided directory one has to know into how many parts, at each moment, and a listing,
 //! a stat and an rmdir would ask all groups. What fills disks is not names. The price is a second request for each such file.
 
-use super::Distribute;
+use super::Placement;
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
@@ -32,11 +32,6 @@ const KNOWN_MAX: usize = 4096;
 const FRESH: Duration = Duration::from_secs(60);
 /// Directories of one bucket that are made wide at a time.
 const DIRS_MAX: usize = 256;
-/// Buckets that are tried for a file, so that it finds a group with room.
-const BUCKETS_TRIED: u16 = 256;
-/// From one to the next: odd, so that all come in turn, and far, since neighbours are mostly in one group.
-const STRIDE: u16 = 40_503;
-
 /// What this mount has written to the files of a bucket since their directory was weighed.
 #[derive(Clone, Debug, Default)]
 struct Grown {
@@ -48,7 +43,7 @@ struct Grown {
 }
 
 /// See the module's text.
-pub(super) struct Wide {
+pub(crate) struct Wide {
     known: Mutex<Lru<Gfid, (Instant, Option<bool>)>>,
     grown: Mutex<BTreeMap<Bucket, Grown>>,
 }
@@ -61,7 +56,7 @@ impl Default for Wide {
 
 impl Wide {
     /// Notes whether a directory is wide; `None`: nobody has decided it.
-    pub(super) fn learn(&self, dir: Gfid, is_wide: Option<bool>) {
+    pub(crate) fn learn(&self, dir: Gfid, is_wide: Option<bool>) {
         self.known.lock().expect("no panic holds it").put(dir, (driver::now(), is_wide));
     }
 
@@ -75,7 +70,7 @@ impl Wide {
     }
 
     /// An operation was carried out, with so many bytes.
-    pub(super) fn note(&self, fop: &Fop, bytes: usize) {
+    pub(crate) fn note(&self, fop: &Fop, bytes: usize) {
         match fop {
             Fop::Create { parent, gfid, .. } if *parent != Gfid::FAR => {
                 let mut grown = self.grown.lock().expect("no panic holds it");
@@ -114,29 +109,29 @@ pub(crate) fn weight(home: &impl Translator, caller: &Caller, dir: Gfid) -> Resu
     Ok(bytes)
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Placement<V> {
     /// Looks at the groups in which this mount makes files, and weighs the directories that have grown. To be called now and then.
     pub(crate) fn tend(&self) {
         let caller = &Caller::process();
-        if self.is_plain() {
+        if self.router.is_plain() {
             return;
         }
-        let grown = self.wide.take_changed();
-        let home = |bucket| self.map.known().table.group_of(bucket);
+        let grown = self.history.wide.take_changed();
+        let home = |bucket| self.router.known().table.group_of(bucket);
         for group in grown.iter().map(|(bucket, _)| home(*bucket)).collect::<BTreeSet<_>>() {
-            let _ = self.measure(caller, group);
+            let _ = self.capacity.measure(caller, group);
         }
         for (bucket, Grown { dirs, bytes, .. }) in grown {
-            let room = self.rooms.bytes(home(bucket)).unwrap_or(u64::MAX);
+            let room = self.capacity.bytes(home(bucket)).unwrap_or(u64::MAX);
             if bytes < room / WEIGH {
                 // Who makes no more files there need not be followed.
-                let mut all = self.wide.grown.lock().expect("no panic holds it");
+                let mut all = self.history.wide.grown.lock().expect("no panic holds it");
                 if bytes == 0 && all.get(&bucket).is_some_and(|now| now.bytes == 0) {
                     all.remove(&bucket);
                 }
                 continue;
             }
-            if let Some(grown) = self.wide.grown.lock().expect("no panic holds it").get_mut(&bucket) {
+            if let Some(grown) = self.history.wide.grown.lock().expect("no panic holds it").get_mut(&bucket) {
                 (grown.bytes, grown.checked) = (0, None);
             }
             match self.weigh(caller, bucket) {
@@ -149,17 +144,17 @@ impl<V: Translator> Distribute<V> {
 
     /// The bytes that the files of a bucket take up.
     fn weigh(&self, caller: &Caller, bucket: Bucket) -> Result<u64, Errno> {
-        let files = self.objects_of(caller, bucket)?.into_iter().filter(|(_, kind, _)| *kind == FileKind::File);
-        let answers = self.send_each(caller, files.map(|(gfid, ..)| (gfid, (Fop::GetAttr { gfid }, UNCACHED))).collect());
+        let files = self.router.objects_of(caller, bucket)?.into_iter().filter(|(_, kind, _)| *kind == FileKind::File);
+        let answers = self.router.send_each(caller, files.map(|(gfid, ..)| (gfid, (Fop::GetAttr { gfid }, UNCACHED))).collect());
         Ok(answers.into_iter().map(|answer| if let Ok(Reply::Attr(attr)) = answer { attr.blocks * 512 } else { 0 }).sum())
     }
 
     fn widen(&self, caller: &Caller, dir: Gfid) {
         let (name, value) = (Bytes::from_static(XATTR_SPREAD), Bytes::from_static(b"1"));
-        match self.ask(caller, dir, &Fop::SetXattr { gfid: dir, name, value, flags: XATTR_CREATE }) {
+        match self.router.ask(caller, dir, &Fop::SetXattr { gfid: dir, name, value, flags: XATTR_CREATE }) {
             Ok(_) => {
                 tracing::info!(%dir, "the new files of a large directory are spread over all groups from now on");
-                self.wide.learn(dir, Some(true));
+                self.history.wide.learn(dir, Some(true));
             }
             // Somebody has decided it already.
             Err(Errno::EEXIST | Errno::ENOENT) => {}
@@ -167,52 +162,17 @@ impl<V: Translator> Distribute<V> {
         }
     }
 
-    fn is_wide(&self, caller: &Caller, dir: Gfid) -> Result<Option<bool>, Errno> {
-        let known = self.wide.known.lock().expect("no panic holds it").get(dir);
+    pub(super) fn is_wide(&self, caller: &Caller, dir: Gfid) -> Result<Option<bool>, Errno> {
+        let known = self.history.wide.known.lock().expect("no panic holds it").get(dir);
         if let Some((_, is_wide)) = known.filter(|(seen, _)| driver::since(*seen) < FRESH) {
             return Ok(is_wide);
         }
-        let asked = self.ask(caller, dir, &Fop::GetXattr { gfid: dir, name: Bytes::from_static(XATTR_SPREAD) });
+        let asked = self.router.ask(caller, dir, &Fop::GetXattr { gfid: dir, name: Bytes::from_static(XATTR_SPREAD) });
         if asked == Err(ELSEWHERE) {
             return Err(ELSEWHERE);
         }
         let is_wide = if let Ok(Reply::Data(value)) = asked { Some(value == "1") } else { None };
-        self.wide.learn(dir, is_wide);
+        self.history.wide.learn(dir, is_wide);
         Ok(is_wide)
-    }
-
-    /// The bucket of what `fop` creates, if that is another than its directory's.
-    pub(super) fn place(&self, caller: &Caller, fop: &Fop) -> Result<Option<Bucket>, Errno> {
-        let (dir, first, leaves, loads) = match fop {
-            Fop::Create { parent, name, .. } => {
-                let is_wide = self.is_wide(caller, *parent)?;
-                let loads = self.stripes_from().filter(|_| is_wide != Some(false)).and_then(|_| self.writers().loads(*parent));
-                (*parent, Gfid::directory_bucket(*parent, name), is_wide == Some(true), loads)
-            }
-            Fop::MkDir { parent, gfid, .. } => (*parent, gfid.bucket(), !self.subtrees.keeps(*parent), None),
-            _ => return Ok(None),
-        };
-        if !leaves && loads.is_none() && !self.is_full(caller, self.home(dir))? {
-            return Ok(None);
-        }
-        let group_of = |bucket| self.map.known().table.group_of(bucket);
-        let mut buckets: Vec<_> = (0..BUCKETS_TRIED).map(|n| Bucket(first.0.wrapping_add(n.wrapping_mul(STRIDE)))).collect();
-        if let Some(loads) = loads {
-            buckets.sort_by_cached_key(|bucket| loads.get(&group_of(*bucket)));
-        }
-        for bucket in buckets {
-            if self.has_room(caller, group_of(bucket))? {
-                let stays = if leaves { bucket == dir.bucket() } else { group_of(bucket) == self.home(dir) };
-                return Ok((!stays).then_some(bucket));
-            }
-        }
-        Ok(None)
-    }
-
-    /// After a refusal: the bucket of another group that may take what was to be made.
-    pub(super) fn find_room(&self, caller: &Caller, fop: &Fop, e: Errno) -> Option<Bucket> {
-        let (Fop::Create { parent, .. } | Fop::MkDir { parent, .. }, true) = (fop, self.is_out_of_space(e)) else { return None };
-        self.rooms.is_out(self.home(*parent));
-        self.place(caller, fop).ok()?
     }
 }

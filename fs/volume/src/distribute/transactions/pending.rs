@@ -1,7 +1,7 @@
 //! The intents of this mount that are not resolved yet. A background thread resolves them in batches; an fsync does not wait for that.
 
-use super::Distribute;
-use super::requests::{OPTIONAL, is_unanswered};
+use super::Transactions;
+use crate::distribute::routing::requests::{OPTIONAL, is_unanswered};
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::thread::Parker;
 use brickraft_vocabulary::caller::Caller;
@@ -25,7 +25,7 @@ const INTENTS: Table<Gfid, (u64, Intent, Stage)> = Table::new("intent");
 
 /// How far an intent is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// A thread of this mount is in the middle of the operation.
     Active,
     /// All steps were acknowledged, but are not durable yet.
@@ -61,7 +61,7 @@ struct State {
 
 /// See the module's text.
 #[derive(Default)]
-pub(super) struct Pending {
+pub(crate) struct Pending {
     state: Mutex<State>,
     count: AtomicUsize,
     /// Wakes the background thread.
@@ -78,7 +78,7 @@ impl Pending {
     }
 
     /// To be called before an intent that locks a name is recorded.
-    pub(super) fn begin(&self, intent: &Intent) {
+    pub(crate) fn begin(&self, intent: &Intent) {
         self.put(intent, Stage::Active);
     }
 
@@ -93,7 +93,7 @@ impl Pending {
         self.count.store(state.items.len(), Ordering::Relaxed);
     }
 
-    pub(super) fn end(&self, intent: Gfid) {
+    pub(crate) fn end(&self, intent: Gfid) {
         let mut state = self.state();
         state.remove(intent);
         state.save(intent);
@@ -101,7 +101,7 @@ impl Pending {
     }
 
     /// Whether `fop` must bypass the cache, which does not know this mount's locks.
-    pub(super) fn may_lock(&self, fop: &Fop) -> bool {
+    pub(crate) fn may_lock(&self, fop: &Fop) -> bool {
         let is_locked = |bucket| self.state().locked.range((bucket, Gfid([0; 16]))..=(bucket, Gfid([0xff; 16]))).next().is_some();
         self.len() > 0 && fop.names().filter_map(|(parent, name)| bucket_of_name(parent, name)).any(is_locked)
     }
@@ -139,7 +139,7 @@ impl State {
     }
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Transactions<V> {
     pub(crate) fn save_intents(&self, journal: &Journal) {
         let mut state = self.pending.state();
         state.journal = journal.clone();
@@ -157,7 +157,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Leaves the rest of an operation to the background.
-    pub(super) fn hand_over(&self, caller: &Caller, intent: &Intent, stage: Stage) {
+    pub(crate) fn hand_over(&self, caller: &Caller, intent: &Intent, stage: Stage) {
         if self.pending.len() >= PENDING_MAX / 2 && caller.may_wait() {
             self.settle_all(OPTIONAL);
         }
@@ -169,7 +169,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// A step has failed with `e`: resolves the intent at once if the groups answer, and else in the background.
-    pub(super) fn abandon(&self, caller: &Caller, intent: &Intent, e: Errno) {
+    pub(crate) fn abandon(&self, caller: &Caller, intent: &Intent, e: Errno) {
         if is_unanswered(e) || caller.within(OPTIONAL, || self.resolve(caller, intent, Stage::InDoubt)).is_err() {
             self.hand_over(caller, intent, Stage::InDoubt);
         } else {
@@ -178,7 +178,7 @@ impl<V: Translator> Distribute<V> {
     }
 
     /// Resolves the `wanted` intents now.
-    pub(super) fn settle(&self, caller: &Caller, wanted: impl Fn(&Intent) -> bool) -> Result<(), Errno> {
+    pub(crate) fn settle(&self, caller: &Caller, wanted: impl Fn(&Intent) -> bool) -> Result<(), Errno> {
         let intents = if self.pending.len() == 0 { Vec::new() } else { self.pending.select(wanted) };
         if intents.is_empty() {
             return Ok(());
@@ -191,7 +191,7 @@ impl<V: Translator> Distribute<V> {
 
     /// Makes durable what an fsync of `gfid` covers in other groups: the pointers on its path, what its own names point to, and the
     /// removal of its subdirectories.
-    pub(super) fn settle_for_fsync(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+    pub(crate) fn settle_for_fsync(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
         self.settle(caller, |intent| match &intent.part {
             Part::Create(link) => {
                 link.parent == gfid || link.object == gfid || (link.kind == FileKind::Dir && link.object.bucket() == gfid.bucket())

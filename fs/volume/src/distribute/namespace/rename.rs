@@ -1,18 +1,15 @@
-//! Renames that one group cannot do in one step: what is to be locked and checked. [`super::transaction`] carries them out.
+//! Renames that one group cannot do in one step: what is to be locked and checked. [`Plan`] says what is then committed.
 
-use super::look::{At, Named, Pointer};
-use super::requests::{Fenced, erase};
-use super::transaction::Plan;
-use super::{CHANGED, Distribute, unexpected};
+use super::Namespace;
+use crate::distribute::CHANGED;
+use crate::distribute::pointers::{At, Named, Pointer};
+use crate::distribute::routing::requests::{Fenced, erase};
+use crate::distribute::transactions::commit::Plan;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, RENAME_EXCHANGE, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply};
 use brickraft_vocabulary::intent::{Holder, Intent, Part, Slot, Transaction, UNCACHED, token};
 use brickraft_vocabulary::translator::Translator;
-use bytes::Bytes;
-
-/// The deepest directory that another one can be moved into.
-const DEPTH_MAX: usize = 65_536;
 
 impl Named {
     /// The locked names of this object. `staged` takes its name; `next` is that of [`Holder`].
@@ -31,21 +28,22 @@ impl Named {
     }
 }
 
-impl<V: Translator> Distribute<V> {
-    pub(super) fn rename(&self, caller: &Caller, from: At<'_>, to: At<'_>, flags: u32) -> Result<(), Errno> {
+impl<V: Translator> Namespace<V> {
+    pub(crate) fn rename(&self, caller: &Caller, from: At<'_>, to: At<'_>, flags: u32) -> Result<(), Errno> {
         let within = from.parent.bucket() == to.parent.bucket();
         // It may replace something that is durable.
-        self.settle(caller, |new| matches!(&new.part, Part::Create(link) if (link.parent, &link.name) == (from.parent, from.name)))?;
-        self.retry(caller, || {
+        self.transactions
+            .settle(caller, |new| matches!(&new.part, Part::Create(link) if (link.parent, &link.name) == (from.parent, from.name)))?;
+        self.transactions.retry(caller, || {
             if within {
-                match self.ask(caller, from.parent, &from.rename(to, flags | RENAME_KEEP_PARENT)) {
+                match self.router.ask(caller, from.parent, &from.rename(to, flags | RENAME_KEEP_PARENT)) {
                     Err(Errno::EREMOTE) => {}
                     other => return other.map(drop),
                 }
             }
             caller.waits()?;
             let (source, target) = (self.look(caller, from)?, self.look_for(caller, to)?);
-            self.check_same_project(caller, from.parent, to.parent)?;
+            self.router.check_same_project(caller, from.parent, to.parent)?;
             match (&target, flags) {
                 (_, 3..) => Err(Errno::EINVAL),
                 (Some(_), RENAME_NOREPLACE) => Err(Errno::EEXIST),
@@ -54,7 +52,7 @@ impl<V: Translator> Distribute<V> {
                 (Some(target), _) if target.attr.gfid == source.attr.gfid => Ok(()),
                 (Some(target), 0) if target.is_dir() && !source.is_dir() => Err(Errno::EISDIR),
                 (Some(target), 0) if source.is_dir() && !target.is_dir() => {
-                    self.check_outside(caller, source.attr.gfid, to.parent, UNCACHED).and(Err(Errno::ENOTDIR))
+                    self.pointers.check_outside(caller, source.attr.gfid, to.parent, UNCACHED).and(Err(Errno::ENOTDIR))
                 }
                 _ if within
                     && flags != RENAME_EXCHANGE
@@ -88,7 +86,7 @@ impl<V: Translator> Distribute<V> {
             let dirs = moved.iter().filter_map(|(named, parent)| Some((named.filter(|named| named.is_dir())?.attr.gfid, *parent)));
             dirs.filter(|_| from.parent != to.parent).try_for_each(|(dir, parent)| self.check_move(caller, dir, parent, token))
         };
-        self.transact(caller, Plan { id, slots, staged: [Some(new), back].into_iter().flatten().collect() }, check)
+        self.transactions.transact(caller, Plan { id, slots, staged: [Some(new), back].into_iter().flatten().collect() }, check)
     }
 
     /// One step of the group does it. The intent only keeps other renames from making a cycle meanwhile.
@@ -98,17 +96,17 @@ impl<V: Translator> Distribute<V> {
         let gfid = Transaction(driver::random()).gfid(from.parent.bucket(), 0);
         let (intent, token) = (Intent { gfid, pointer: gfid, part: Part::Lock(slot) }, token(gfid));
         let look: Fenced = (Fop::Lookup { parent: from.parent, name: from.name.clone() }, token);
-        self.pending.begin(&intent);
-        let moved = self.record(caller, &intent, [look]).and_then(|found| {
+        self.router.pending.begin(&intent);
+        let moved = self.transactions.record(caller, &intent, [look]).and_then(|found| {
             if !matches!(&found[..], [Reply::Attr(attr)] if attr.gfid == dir) {
                 return Err(CHANGED);
             }
             self.check_move(caller, dir, to.parent, token)?;
-            self.send(caller, gfid, (from.rename(to, flags), token))
+            self.router.send(caller, gfid, (from.rename(to, flags), token))
         });
-        match moved.as_ref().map_err(|e| *e).and_then(|_| self.send(caller, gfid, erase(gfid, false))) {
-            Ok(_) => self.pending.end(gfid),
-            Err(e) => self.abandon(caller, &intent, e),
+        match moved.as_ref().map_err(|e| *e).and_then(|_| self.router.send(caller, gfid, erase(gfid, false))) {
+            Ok(_) => self.router.pending.end(gfid),
+            Err(e) => self.transactions.abandon(caller, &intent, e),
         }
         moved.map(drop).map_err(|e| if e == Errno::ESTALE { CHANGED } else { e })
     }
@@ -119,27 +117,6 @@ impl<V: Translator> Distribute<V> {
     /// locked. So of renames that would make a cycle together, the last one to lock sees the others.
     fn check_move(&self, caller: &Caller, dir: Gfid, parent: Gfid, token: u64) -> Result<(), Errno> {
         // Mounts of 0.2.0 lock the whole tree instead.
-        if self.is_tree_locked(caller)? { Err(Errno::EBUSY) } else { self.check_outside(caller, dir, parent, token) }
-    }
-
-    /// Refuses a new parent that lies in `dir` or is it.
-    pub(super) fn check_outside(&self, caller: &Caller, dir: Gfid, parent: Gfid, token: u64) -> Result<(), Errno> {
-        let mut at = parent;
-        for _ in 0..DEPTH_MAX {
-            if at == dir {
-                return Err(Errno::EINVAL);
-            }
-            if at == Gfid::ROOT {
-                return Ok(());
-            }
-            let fop = Fop::Lookup { parent: at, name: Bytes::from_static(b"..") };
-            at = match self.send(caller, at, (fop.clone(), token)) {
-                Ok(Reply::Pointer { to, .. }) => to,
-                // The top of what a confined mount may use.
-                Err(Errno::EXDEV) => return Ok(()),
-                other => return Err(unexpected(&fop, &other?)),
-            };
-        }
-        Err(Errno::EMLINK)
+        if self.pointers.is_tree_locked(caller)? { Err(Errno::EBUSY) } else { self.pointers.check_outside(caller, dir, parent, token) }
     }
 }

@@ -1,6 +1,6 @@
 //! The files that are open in this mount: a group that gets one must hear of it, or it would go with its last name.
 
-use super::Distribute;
+use super::Router;
 use super::requests::is_unanswered;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// How often each file is open at each group.
 #[derive(Debug, Default)]
-pub(super) struct Opened {
+pub(crate) struct Opened {
     files: Mutex<BTreeMap<(Gfid, usize), u32>>,
     /// Held by the one thread that tells groups of files.
     following: Mutex<()>,
@@ -23,19 +23,14 @@ impl Opened {
     }
 
     /// An operation was carried out by a group.
-    pub(super) fn note(&self, fop: &Fop, group: usize) {
+    pub(crate) fn note(&self, fop: &Fop, group: usize) {
         if let Fop::Open { gfid, .. } | Fop::Create { gfid, open: true, .. } = fop {
             *self.files().entry((*gfid, group)).or_default() += 1;
         }
     }
 
-    /// Whether the file is open.
-    pub(super) fn has(&self, gfid: Gfid) -> bool {
-        self.files().range((gfid, 0)..=(gfid, usize::MAX)).next().is_some()
-    }
-
     /// It is closed once: the group to tell of it.
-    pub(super) fn close(&self, gfid: Gfid) -> Option<usize> {
+    pub(crate) fn close(&self, gfid: Gfid) -> Option<usize> {
         let group = self.files().range((gfid, 0)..=(gfid, usize::MAX)).next()?.0.1;
         self.take(gfid, group).then_some(group)
     }
@@ -52,7 +47,7 @@ impl Opened {
     }
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Router<V> {
     /// Counts an open of the mount's previous process.
     pub(crate) fn inherit_open(&self, gfid: Gfid, group: usize) {
         self.opened.note(&Fop::Open { gfid, flags: 0 }, group);

@@ -2,9 +2,10 @@
 //!
 //! An entry whose home does not answer is listed without attributes. One whose object is gone is left out.
 
-use super::look::At;
-use super::requests::OPTIONAL;
-use super::{Distribute, seen, unexpected};
+use super::Namespace;
+use crate::distribute::pointers::At;
+use crate::distribute::routing::requests::OPTIONAL;
+use crate::distribute::{seen, unexpected};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
@@ -12,11 +13,11 @@ use brickraft_vocabulary::steps::{STEPS_MAX, Step};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
 
-impl<V: Translator> Distribute<V> {
-    pub(super) fn list(&self, caller: &Caller, gfid: Gfid, (mut cookie, bytes): (u64, u32), plus: bool) -> Result<Reply, Errno> {
+impl<V: Translator> Namespace<V> {
+    pub(crate) fn list(&self, caller: &Caller, gfid: Gfid, (mut cookie, bytes): (u64, u32), plus: bool) -> Result<Reply, Errno> {
         loop {
             let fop = Fop::ReadDir { gfid, cookie, bytes, plus };
-            let (mut entries, end) = match self.ask(caller, gfid, &fop)? {
+            let (mut entries, end) = match self.router.ask(caller, gfid, &fop)? {
                 Reply::Entries { entries, end } => (entries, end),
                 other => return Err(unexpected(&fop, &other)),
             };
@@ -24,7 +25,7 @@ impl<V: Translator> Distribute<V> {
             cookie = last.cookie;
             let (mut missing, mut gone) = (BTreeMap::<usize, Vec<&mut DirEntry>>::new(), BTreeSet::new());
             for entry in entries.iter_mut().filter(|e| e.attr.is_none()) {
-                missing.entry(self.home(entry.gfid)).or_default().push(entry);
+                missing.entry(self.router.home(entry.gfid)).or_default().push(entry);
             }
             for (home, mut of_group) in missing {
                 match caller.within(OPTIONAL, || self.fill(caller, gfid, home, &mut of_group, &mut gone)) {
@@ -52,7 +53,7 @@ impl<V: Translator> Distribute<V> {
     ) -> Result<(), Errno> {
         while !entries.is_empty() {
             let steps: Vec<Step> = entries.iter().take(STEPS_MAX).map(|entry| Step::plain(question(dir, entry))).collect();
-            let outcomes = self.group(home)?.compound_as(caller, &steps, &[]);
+            let outcomes = self.router.group(home)?.compound_as(caller, &steps, &[]);
             let (answered, rest) = std::mem::take(&mut entries).split_at_mut(outcomes.len().clamp(1, steps.len()));
             for (entry, outcome) in answered.iter_mut().zip(outcomes) {
                 entry.attr = match outcome {

@@ -9,24 +9,25 @@
 //! An intent has all that its group needs for step 3, so [`super::resolve`] can go on from any point. Percolator (Peng and Dabek, OSDI
 //! 2010) uses a primary lock in the same way.
 
-use super::look::{At, Pointer};
+use super::Transactions;
 use super::pending::Stage;
-use super::requests::{Fenced, OPTIONAL, erase, if_any, is_unanswered, sync};
-use super::{CHANGED, Distribute};
+use crate::distribute::CHANGED;
+use crate::distribute::pointers::{At, Pointer};
+use crate::distribute::routing::requests::{Fenced, OPTIONAL, erase, is_unanswered, sync};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, RENAME_EXCHANGE, RENAME_NOREPLACE, Reply};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, RENAME_EXCHANGE, RENAME_NOREPLACE, Reply, if_any};
 use brickraft_vocabulary::intent::{Intent, Part, Slot, Transaction, intent_name, primary_of, token};
 use brickraft_vocabulary::pointer::{bucket_of_name, far_name, passing_name};
 use brickraft_vocabulary::translator::Translator;
 
 /// What a transaction changes.
-pub(super) struct Plan {
-    pub(super) id: Transaction,
+pub(crate) struct Plan {
+    pub(crate) id: Transaction,
     /// The new name first.
-    pub(super) slots: Vec<Slot>,
+    pub(crate) slots: Vec<Slot>,
     /// The pointers that the slots name; the new name's first.
-    pub(super) staged: Vec<Pointer>,
+    pub(crate) staged: Vec<Pointer>,
 }
 
 impl Plan {
@@ -68,9 +69,9 @@ fn steps(intent: &Intent, slot: &Slot, committed: bool) -> Vec<Fenced> {
     steps.into_iter().map(|fop| (fop, token(intent.gfid))).collect()
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Transactions<V> {
     /// `check` runs with a token of the transaction while all names are locked, and may still refuse it.
-    pub(super) fn transact(&self, caller: &Caller, plan: Plan, check: impl Fn(u64) -> Result<(), Errno>) -> Result<(), Errno> {
+    pub(crate) fn transact(&self, caller: &Caller, plan: Plan, check: impl Fn(u64) -> Result<(), Errno>) -> Result<(), Errno> {
         let intents = plan.intents();
         let (primary, mut recorded, mut is_empty) = (&intents[0], 0, true);
         let prepared = intents.iter().try_for_each(|intent| {
@@ -86,7 +87,7 @@ impl<V: Translator> Distribute<V> {
         let spans_buckets = intents.iter().any(|intent| intent.gfid.bucket() != primary.gfid.bucket());
         let durable = (spans_buckets && !Mutation::RemoveBeforeDurable.is_on()).then(|| sync(Gfid::FAR));
         let commit: Vec<Fenced> = [(install(&plan.slots[0], plan.staged[0].own), token(primary.gfid))].into_iter().chain(durable).collect();
-        let failure = self.send_all(caller, primary.gfid, &commit).err();
+        let failure = self.router.send_all(caller, primary.gfid, &commit).err();
         let outcome = match failure {
             None => Ok(true),
             Some(e) if is_unanswered(e) => Err(e),
@@ -98,7 +99,7 @@ impl<V: Translator> Distribute<V> {
             None => Ok(()),
             // The next attempt finds out whether that is the caller's answer. Servers abort by removing the staged pointer.
             Some(Errno::ESTALE | Errno::EEXIST) => Err(CHANGED),
-            Some(Errno::ENOENT) if self.exists(caller, plan.slots[0].parent)? => Err(CHANGED),
+            Some(Errno::ENOENT) if self.router.exists(caller, plan.slots[0].parent)? => Err(CHANGED),
             Some(e) => Err(e),
         }
     }
@@ -130,7 +131,7 @@ impl<V: Translator> Distribute<V> {
     fn finish(&self, caller: &Caller, intents: &[Intent], committed: bool) {
         for intent in intents.iter().rev() {
             let all = intent.slot().map(|slot| steps(intent, slot, committed)).unwrap_or_default();
-            let applied = caller.within(OPTIONAL, || match self.send_all(caller, intent.gfid, &all) {
+            let applied = caller.within(OPTIONAL, || match self.router.send_all(caller, intent.gfid, &all) {
                 Err(e) if !is_unanswered(e) => self.apply(caller, intent, committed),
                 sent => sent.map(drop),
             });
@@ -148,11 +149,11 @@ impl<V: Translator> Distribute<V> {
         for (fop, token) in steps(intent, slot, committed) {
             // A server of an earlier release may have let somebody else take the name.
             if let Fop::Rename { parent, name, flags: RENAME_NOREPLACE, .. } = &fop
-                && self.holder(caller, intent.gfid, (*parent, name.clone()), token)? != slot.holder.map(|holder| holder.gfid)
+                && self.router.holder(caller, intent.gfid, (*parent, name.clone()), token)? != slot.holder.map(|holder| holder.gfid)
             {
                 continue;
             }
-            match if_any(self.send(caller, intent.gfid, (fop, token))) {
+            match if_any(self.router.send(caller, intent.gfid, (fop, token))) {
                 Err(Errno::ESTALE) => break,
                 other => drop(other?),
             }
@@ -164,11 +165,11 @@ impl<V: Translator> Distribute<V> {
     pub(super) fn decide(&self, caller: &Caller, pointer: Gfid) -> Result<bool, Errno> {
         let (primary, token) = (primary_of(pointer), token(primary_of(pointer)));
         let Some((intent, _)) = self.read_intent(caller, primary)? else {
-            if_any(self.send(caller, primary, sync(Gfid::INTENTS)))?;
-            return if self.exists(caller, primary)? { self.decide(caller, pointer) } else { Ok(false) };
+            if_any(self.router.send(caller, primary, sync(Gfid::INTENTS)))?;
+            return if self.router.exists(caller, primary)? { self.decide(caller, pointer) } else { Ok(false) };
         };
         let Some(Slot { parent, name, staged: Some(staged), .. }) = intent.slot() else { return Err(Errno::EIO) };
-        let has = |name, gfid| self.holder(caller, primary, name, token).map(|found| found == Some(gfid));
+        let has = |name, gfid| self.router.holder(caller, primary, name, token).map(|found| found == Some(gfid));
         let outcome = || {
             // The name counts only if the intent still locks it afterwards.
             let has_arrived = match has((*parent, name.clone()), *staged) {
@@ -183,14 +184,14 @@ impl<V: Translator> Distribute<V> {
         self.retry(caller, || {
             let Some(before) = outcome()? else {
                 for (fop, token) in steps(&intent, intent.slot().ok_or(Errno::EIO)?, false) {
-                    match self.send(caller, primary, (fop, token)) {
+                    match self.router.send(caller, primary, (fop, token)) {
                         Ok(_) | Err(Errno::ENOENT | Errno::EEXIST | Errno::ESTALE) => {}
                         Err(e) => return Err(e),
                     }
                 }
                 return Err(CHANGED);
             };
-            if_any(self.send_all(caller, pointer, &[sync(Gfid::FAR), sync(Gfid::INTENTS)]))?;
+            if_any(self.router.send_all(caller, pointer, &[sync(Gfid::FAR), sync(Gfid::INTENTS)]))?;
             if outcome()? == Some(before) { Ok(before) } else { Err(CHANGED) }
         })
     }

@@ -1,13 +1,14 @@
 //! Brings intents to their end. A mount does that with its own, and a server with those that were abandoned; both may at once.
 
-use super::look::{At, Pointer};
+use super::Transactions;
 use super::pending::Stage;
-use super::requests::{Fenced, OPTIONAL, erase, if_any, sync};
-use super::{CHANGED, Distribute};
+use crate::distribute::CHANGED;
+use crate::distribute::pointers::{At, Pointer};
+use crate::distribute::routing::requests::{Fenced, OPTIONAL, erase, sync};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::Cursor;
-use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, FopResult, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::{Intent, Link, Part, UNCACHED, intent_name, primary_of, token};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,16 +38,18 @@ fn evidence(intent: &Intent) -> Vec<Evidence> {
     }
 }
 
-impl<V: Translator> Distribute<V> {
+impl<V: Translator> Transactions<V> {
     /// Resolves intents that their mounts have abandoned. How many are left for another attempt.
     pub(crate) fn resolve_abandoned(&self, caller: &Caller, abandoned: &[Gfid]) -> usize {
         let (mut intents, mut left) = (Vec::new(), 0);
         for &gfid in abandoned {
             match self.read_intent(caller, gfid) {
-                Ok(Some((_, stage))) if Mutation::DropIntent.is_on() => drop(self.send(caller, gfid, erase(gfid, stage == Stage::Applied))),
+                Ok(Some((_, stage))) if Mutation::DropIntent.is_on() => {
+                    drop(self.router.send(caller, gfid, erase(gfid, stage == Stage::Applied)))
+                }
                 Ok(found) => intents.extend(found),
                 // It is no symbolic link, but the head of a deleted file.
-                Err(Errno::EINVAL) => left += usize::from(self.reclaim(caller, gfid).is_err()),
+                Err(Errno::EINVAL) => left += usize::from(self.chunks.reclaim(caller, gfid).is_err()),
                 Err(_) => left += 1,
             }
         }
@@ -56,7 +59,7 @@ impl<V: Translator> Distribute<V> {
         let named: BTreeSet<Gfid> = named.map(|(intent, _)| intent.gfid).collect();
         for (intent, stage) in intents.iter_mut().filter(|(intent, _)| named.contains(&intent.gfid)) {
             // The sync of the pointer relies on this change after it.
-            if if_any(self.send(caller, intent.pointer, erase(primary_of(intent.pointer), false))).is_ok() {
+            if if_any(self.router.send(caller, intent.pointer, erase(primary_of(intent.pointer), false))).is_ok() {
                 *stage = Stage::Applied;
             }
         }
@@ -64,10 +67,10 @@ impl<V: Translator> Distribute<V> {
     }
 
     pub(super) fn read_intent(&self, caller: &Caller, gfid: Gfid) -> Result<Option<(Intent, Stage)>, Errno> {
-        let Some(Reply::Data(text)) = if_any(self.send(caller, gfid, (Fop::ReadLink { gfid }, UNCACHED)))? else { return Ok(None) };
+        let Some(Reply::Data(text)) = if_any(self.router.send(caller, gfid, (Fop::ReadLink { gfid }, UNCACHED)))? else { return Ok(None) };
         let intent = Intent::parse(&text).filter(|intent| intent.gfid == gfid).ok_or(Errno::EIO)?;
         let may_be_done = matches!(intent.part, Part::Rename { .. }) && gfid == primary_of(intent.pointer);
-        let is_done = may_be_done && self.holder(caller, gfid, (Gfid::INTENTS, intent_name(gfid, true)), UNCACHED)?.is_some();
+        let is_done = may_be_done && self.router.holder(caller, gfid, (Gfid::INTENTS, intent_name(gfid, true)), UNCACHED)?.is_some();
         Ok(Some((intent, if is_done { Stage::Applied } else { Stage::InDoubt })))
     }
 
@@ -95,7 +98,7 @@ impl<V: Translator> Distribute<V> {
             }
             results.push(result);
         }
-        let answers = self.send_each(caller, erased.iter().map(|(_, gfid, done)| (*gfid, erase(*gfid, *done))).collect());
+        let answers = self.router.send_each(caller, erased.iter().map(|(_, gfid, done)| (*gfid, erase(*gfid, *done))).collect());
         erased.into_iter().zip(answers).for_each(|((index, ..), answer)| results[index] = if_any(answer).map(drop));
         results
     }
@@ -121,7 +124,9 @@ impl<V: Translator> Distribute<V> {
                 return *early;
             }
             let mut synced = |e: &Evidence| {
-                *syncs.entry((self.home(e.of), e.dir)).or_insert_with(|| if_any(self.send(caller, e.of, sync(e.dir))).map(drop))
+                *syncs
+                    .entry((self.router.home(e.of), e.dir))
+                    .or_insert_with(|| if_any(self.router.send(caller, e.of, sync(e.dir))).map(drop))
             };
             evidence(intent).iter().try_for_each(&mut synced).map(|()| true)
         };
@@ -135,7 +140,7 @@ impl<V: Translator> Distribute<V> {
     fn evidence_holds(&self, caller: &Caller, intents: &[&Intent]) -> Vec<Result<bool, Errno>> {
         let all: Vec<Vec<Evidence>> = intents.iter().map(|intent| evidence(intent)).collect();
         let queries = all.iter().flatten().map(|e| (e.of, (e.query.clone(), UNCACHED))).collect();
-        let mut answers = self.send_each(caller, queries).into_iter();
+        let mut answers = self.router.send_each(caller, queries).into_iter();
         let holds = |(e, answer): (&Evidence, FopResult)| if_any(answer).map(|reply| reply.is_some() == e.found);
         let each = |evidence: &Vec<Evidence>| {
             let checked: Vec<_> = evidence.iter().zip(&mut answers).map(holds).collect();
@@ -163,22 +168,26 @@ impl<V: Translator> Distribute<V> {
                 return self.resolve_all(caller, &[(intent.clone(), Stage::Applied)]).remove(0);
             }
         }
-        if_any(self.send(caller, intent.gfid, erase(intent.gfid, false)))?;
+        if_any(self.router.send(caller, intent.gfid, erase(intent.gfid, false)))?;
         if let Some(link) = named {
             // The lookup removes the name if a power cut has taken the object. Any later lookup would do the same.
-            let _ = caller.within(OPTIONAL, || self.look_for(caller, At { parent: link.parent, name: &link.name }));
+            let _ = caller.within(OPTIONAL, || self.namespace()?.look_for(caller, At { parent: link.parent, name: &link.name }));
         }
-        orphan.map_or(Ok(()), |link| self.adopt(caller, link.object, link.kind, &link.far_name(intent.pointer)).map(drop))
+        orphan.map_or(Ok(()), |link| self.namespace()?.adopt(caller, link.object, link.kind, &link.far_name(intent.pointer)).map(drop))
     }
 
     /// Whether the pointer of a creation exists. If not, it never will. The answer is durable.
     fn is_named(&self, caller: &Caller, pointer: Gfid) -> Result<bool, Errno> {
         self.retry(caller, || {
-            if_any(self.send(caller, pointer, erase(primary_of(pointer), false)))?;
-            let before = self.exists(caller, pointer)?;
-            if_any(self.send(caller, pointer, sync(Gfid::INTENTS)))?;
+            if_any(self.router.send(caller, pointer, erase(primary_of(pointer), false)))?;
+            let before = self.router.exists(caller, pointer)?;
+            if_any(self.router.send(caller, pointer, sync(Gfid::INTENTS)))?;
             // A power cut before the sync may have brought the permit back.
-            if self.exists(caller, primary_of(pointer))? || self.exists(caller, pointer)? != before { Err(CHANGED) } else { Ok(before) }
+            if self.router.exists(caller, primary_of(pointer))? || self.router.exists(caller, pointer)? != before {
+                Err(CHANGED)
+            } else {
+                Ok(before)
+            }
         })
     }
 
@@ -187,7 +196,7 @@ impl<V: Translator> Distribute<V> {
     fn undo_creation<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link) -> Result<Option<&'a Link>, Errno> {
         let (parent, name, own) = (Gfid::FAR, link.far_name(intent.pointer), token(intent.gfid));
         let remove = if link.kind == FileKind::Dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } };
-        match self.send(caller, link.object, (remove, own)) {
+        match self.router.send(caller, link.object, (remove, own)) {
             Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(None),
             Err(Errno::ENOTEMPTY) => self.restore_name(caller, intent, link),
             Err(e) => Err(e),
@@ -198,18 +207,18 @@ impl<V: Translator> Distribute<V> {
     fn restore_name<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link) -> Result<Option<&'a Link>, Errno> {
         // The group that accepted the intent could not check that its mount may use the parent.
         if matches!(intent.part, Part::Create(_)) {
-            match self.check_same_project(caller, link.object, link.parent) {
+            match self.router.check_same_project(caller, link.object, link.parent) {
                 Err(Errno::EXDEV) => return Ok(Some(link)),
                 same => if_any(same)?,
             };
         }
-        match self.check_outside(caller, link.object, link.parent, UNCACHED) {
+        match self.pointers.check_outside(caller, link.object, link.parent, UNCACHED) {
             Err(Errno::EINVAL | Errno::EMLINK) => return Ok(Some(link)),
             outside => if_any(outside)?,
         };
         let point = Pointer { own: intent.pointer, to: link.object, kind: link.kind }.create(At { parent: link.parent, name: &link.name });
         let steps: [Fenced; 2] = [(point, UNCACHED), (Fop::Fsync { gfid: link.parent, data_only: false }, token(intent.gfid))];
-        match self.send_all(caller, link.parent, &steps) {
+        match self.router.send_all(caller, link.parent, &steps) {
             Ok(_) => Ok(None),
             Err(Errno::EEXIST | Errno::ENOENT) => Ok(Some(link)),
             Err(e) => Err(e),
@@ -218,8 +227,8 @@ impl<V: Translator> Distribute<V> {
 
     /// Whether a removal has not taken its pointer yet. The lookup does so if the object is gone.
     fn keeps_pointer(&self, caller: &Caller, intent: &Intent, link: &Link) -> Result<bool, Errno> {
-        let exists = self.exists(caller, intent.pointer)?;
-        exists.then(|| self.look_for(caller, At { parent: link.parent, name: &link.name })).transpose().map(|_| exists)
+        let exists = self.router.exists(caller, intent.pointer)?;
+        exists.then(|| self.namespace()?.look_for(caller, At { parent: link.parent, name: &link.name })).transpose().map(|_| exists)
     }
 
     fn finish_unlink(&self, caller: &Caller, intent: &Intent, link: &Link) -> Result<(), Errno> {
@@ -227,31 +236,31 @@ impl<V: Translator> Distribute<V> {
             return Ok(());
         }
         let stand = (Gfid::FAR, link.far_name(intent.pointer));
-        if_any(self.send(caller, intent.pointer, sync(Gfid::INTENTS)))?;
+        if_any(self.router.send(caller, intent.pointer, sync(Gfid::INTENTS)))?;
         self.retry(caller, || {
-            if_any(self.send(caller, link.object, (Fop::Unlink { parent: stand.0, name: stand.1.clone() }, UNCACHED)))?;
-            self.send(caller, link.object, sync(Gfid::FAR))?;
-            self.holder(caller, link.object, stand.clone(), UNCACHED)?.map_or(Ok(()), |_| Err(CHANGED))
+            if_any(self.router.send(caller, link.object, (Fop::Unlink { parent: stand.0, name: stand.1.clone() }, UNCACHED)))?;
+            self.router.send(caller, link.object, sync(Gfid::FAR))?;
+            self.router.holder(caller, link.object, stand.clone(), UNCACHED)?.map_or(Ok(()), |_| Err(CHANGED))
         })
     }
 
     /// The directory is returned if it has to go to `lost+found`.
     fn finish_rmdir<'a>(&self, caller: &Caller, intent: &Intent, link: &'a Link, stage: Stage) -> Result<Option<&'a Link>, Errno> {
         let name = link.far_name(intent.pointer);
-        let is_there = || self.holder(caller, link.object, (Gfid::FAR, name.clone()), UNCACHED).map(|found| found.is_some());
+        let is_there = || self.router.holder(caller, link.object, (Gfid::FAR, name.clone()), UNCACHED).map(|found| found.is_some());
         let orphan = self.retry(caller, || {
             if self.keeps_pointer(caller, intent, link)? {
                 return Ok(None);
             }
             if !is_there()? {
-                self.send(caller, link.object, sync(Gfid::FAR))?;
+                self.router.send(caller, link.object, sync(Gfid::FAR))?;
                 return if is_there()? { Err(CHANGED) } else { Ok(None) };
             }
             // The rmdir may have failed, and a rename may have given the directory another pointer since.
-            if self.has_pointer(caller, &name, FileKind::Dir)? {
+            if self.pointers.has_pointer(caller, &name, FileKind::Dir)? {
                 return Ok(None);
             }
-            match self.send(caller, link.object, (Fop::RmDir { parent: Gfid::FAR, name: name.clone() }, UNCACHED)) {
+            match self.router.send(caller, link.object, (Fop::RmDir { parent: Gfid::FAR, name: name.clone() }, UNCACHED)) {
                 Ok(_) | Err(Errno::ENOENT) => Err(CHANGED),
                 Err(Errno::ENOTEMPTY) => self.restore_name(caller, intent, link),
                 Err(e) => Err(e),
