@@ -3,6 +3,7 @@
 //! A chunk is a plain file in its group's `FAR`, named after itself and its head. So heal and rebalance need not know of striping.
 //! Chunks are trimmed or removed only on the evidence of their head, and after that evidence is durable.
 
+use super::BACKGROUND;
 use super::locks::Locks;
 use super::placement::Placement;
 use super::placement::capacity::Capacity;
@@ -19,10 +20,7 @@ use brickraft_vocabulary::stripe::{Column, Head, StripeOp, UNIT, chunk_gfid};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// A group that takes longer to create a chunk is left out of the extent.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// When all groups are past `cluster.min-free-disk`, those with this much space still get chunks.
 const FREE_BYTES_MIN: u64 = 8 * UNIT;
 
@@ -146,7 +144,7 @@ impl<V: Translator> Chunks<V> {
         // Permissions are checked at the head, which tells the gfids of its chunks only to those who may open it.
         let (parent, name, mode) = (Gfid::FAR, far_name(gfid, file), 0o666);
         let create = Fop::Create { parent, name, gfid, mode, uid: POINTER_ID, gid: POINTER_ID, open: false };
-        let created = caller.within(CREATE_TIMEOUT, || self.router.send_labelled(caller, gfid, &[(create, UNCACHED), fsync(gfid)], label));
+        let created = caller.within(BACKGROUND, || self.router.send_labelled(caller, gfid, &[(create, UNCACHED), fsync(gfid)], label));
         if created.as_ref().is_err_and(|e| is_unanswered(*e)) {
             self.capacity.is_down(self.router.home(gfid));
         }

@@ -8,11 +8,13 @@
 
 mod resume;
 
+use super::backoff::Backoff;
 use super::routing::Router;
 use super::routing::requests::OPTIONAL;
+use crate::rebalance::TABLE_DELAY_MAX;
+use brickraft_driver as driver;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Mutex, MutexGuard};
-use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
 use brickraft_vocabulary::journal::Journal;
@@ -23,12 +25,7 @@ use brickraft_vocabulary::volume::{Locked, Through};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// A file is remembered for so long after its last lock: it may have a delegation or a reservation.
-const REMEMBERED: Duration = Duration::from_secs(5);
-/// Between two looks at a file that another thread works on.
-const POLL: Duration = Duration::from_millis(1);
+use std::time::Instant;
 
 /// A file that this mount has locked lately.
 #[derive(Clone, Copy, Debug)]
@@ -174,7 +171,8 @@ impl<V: Translator> Locks<V> {
             drop(self.locks_at(caller, gfid, self.router.home(gfid)));
         }
         let State { files, by_number, table, journal, .. } = &mut *self.state();
-        let is_unused = |file: &File| file.requests == 0 && !file.is_moving && driver::since(file.used) >= REMEMBERED;
+        // After its last lock a file may still have a delegation, or a reservation that this mount has not heard of.
+        let is_unused = |file: &File| file.requests == 0 && !file.is_moving && driver::since(file.used) >= TABLE_DELAY_MAX;
         files.retain(|gfid, file| !is_unused(file) || !table.on(*gfid).is_empty());
         by_number.values().filter(|gfid| !files.contains_key(gfid)).for_each(|gfid| resume::forget(journal, *gfid));
         by_number.retain(|_, gfid| files.contains_key(gfid));
@@ -182,6 +180,7 @@ impl<V: Translator> Locks<V> {
 
     /// Returns once the file's locks are at `group`. `EREMCHG`: that is not its home.
     fn locks_at(&self, caller: &Caller, gfid: Gfid, group: usize) -> Result<MutexGuard<'_, State>, Errno> {
+        let mut backoff = Backoff::default();
         loop {
             let mut state = self.state();
             let file = state.file(gfid, group);
@@ -194,7 +193,7 @@ impl<V: Translator> Locks<V> {
             }
             if file.is_moving || file.requests > 0 {
                 drop(state);
-                thread::sleep(POLL);
+                backoff.sleep();
                 continue;
             }
             file.is_moving = true;

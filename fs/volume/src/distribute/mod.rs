@@ -13,6 +13,7 @@
 //! [`Distribute`] dispatches to parts, each of which uses only earlier ones: [`Router`], [`Locks`], [`Capacity`], [`Placement`],
 //! [`Chunks`], [`Pointers`], [`Transactions`] and [`Namespace`]. The exception is that resolving an intent may look up or create a name.
 
+mod backoff;
 mod check;
 mod chunks;
 mod forward;

@@ -2,7 +2,7 @@
 
 use super::each::each;
 use super::mirror::stand_in;
-use super::{Ledger, Mover, Moving, Trouble};
+use super::{Ledger, Mover, Moving, TABLE_DELAY_MAX, Trouble};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::changes::InUse;
@@ -10,10 +10,7 @@ use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::translator::Translator;
 use rustix::fs::OFlags;
-use std::time::{Duration, Instant};
-
-/// A mount learns of a new table within this time.
-pub(super) const HEARD: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
+use std::time::Instant;
 
 /// What the mover holds for the mounts after one move.
 pub(super) struct Handover {
@@ -46,14 +43,18 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             client.lock_as(&Caller::process(), gfid, Lock::reservation(hold), LockHow::Try)?;
         }
         if !open.is_empty() || !in_use.locked.is_empty() {
-            self.handovers.push(Handover { until: driver::now() + HEARD, moving, open, locked: in_use.locked.clone() });
+            self.handovers.push(Handover { until: driver::now() + TABLE_DELAY_MAX, moving, open, locked: in_use.locked.clone() });
         }
         Ok(())
     }
 
     /// The move is complete, so the mounts' time begins now.
     pub(super) fn renew_handover(&mut self, moving: Moving) {
-        self.handovers.last_mut().into_iter().filter(|last| last.moving == moving).for_each(|last| last.until = driver::now() + HEARD);
+        self.handovers
+            .last_mut()
+            .into_iter()
+            .filter(|last| last.moving == moving)
+            .for_each(|last| last.until = driver::now() + TABLE_DELAY_MAX);
     }
 
     /// Releases what was held for long enough. `all`: waits until everything was.

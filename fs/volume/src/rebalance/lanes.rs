@@ -3,18 +3,13 @@
 //! The volume's mover only plans lanes. The server of each source's primary claims its lane with a new term and runs it, so data goes
 //! straight from the source to the target. When that primary changes, the next one claims the lane.
 
-use super::handover::HEARD;
 use super::record::{Lane, LaneResult};
-use super::{Ledger, Mover, Moving, RebalanceState, Trouble};
+use super::{Ledger, Mover, Moving, POLL, RebalanceState, TABLE_DELAY_MAX, Trouble};
+use crate::distribute::BACKGROUND;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::translator::Translator;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// Between two looks at the lanes.
-const POLL: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 100 });
-/// After so long the record says that a lane waits for its server.
-const UNCLAIMED: Duration = Duration::from_secs(10);
 
 fn plan(moves: Vec<Moving>) -> Vec<Lane> {
     let mut spans: BTreeMap<(usize, usize), Vec<(u16, u16)>> = BTreeMap::new();
@@ -28,7 +23,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let (mut planned, mut waits, mut changed) = (plan(moves), 0, driver::now());
         loop {
             let (mut ended, mut rest) = (Vec::new(), Vec::new());
-            let is_overdue = driver::since(changed) >= UNCLAIMED;
+            let is_overdue = driver::since(changed) >= BACKGROUND;
             let delay_ms = self.first_commit.saturating_duration_since(driver::now()).as_millis() as u64;
             let volume = self.note(|_, rebalance| {
                 ended = rebalance.lanes.extract_if(.., |lane| lane.result.is_some()).filter_map(|lane| lane.result).collect();
@@ -46,7 +41,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             for result in ended {
                 (waits, changed) = (waits + result.waits, driver::now());
                 if result.holds_files {
-                    self.lanes_let_go = driver::now() + HEARD;
+                    self.lanes_let_go = driver::now() + TABLE_DELAY_MAX;
                 }
             }
             if volume.rebalance.is_none_or(|rebalance| rebalance.lanes.is_empty()) {

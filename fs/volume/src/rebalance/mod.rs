@@ -66,8 +66,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Between two attempts at buckets that are in use.
-const AGAIN: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 3000 });
+/// A mount learns of a new bucket table, or of new groups, within this time.
+pub(crate) const TABLE_DELAY_MAX: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 15 });
+/// Between two looks at what others change: the lanes, the change log, and buckets that are in use.
+const POLL: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 200 });
+/// The pause between attempts at buckets that are in use doubles up to so many polls.
+const BUSY_POLLS_MAX: u32 = 16;
 
 /// Why a mover stops before its end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,7 +122,7 @@ pub struct Mover<'a, V, L> {
     handovers: Vec<Handover>,
     /// Those of the lanes end by then.
     lanes_let_go: Instant,
-    /// No bucket changes its group before: see [`prepare::FIRST_COMMIT`].
+    /// No bucket changes its group before. A mount that still knows of only one group may defer a mkdir in any bucket.
     first_commit: Instant,
     /// It has looked for plain names across buckets a second time.
     has_prepared: bool,
@@ -174,11 +178,12 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
             return self.note(end).map(drop);
         }
         if !volume.apart {
-            self.first_commit = driver::now() + prepare::FIRST_COMMIT;
+            self.first_commit = driver::now() + TABLE_DELAY_MAX;
             volume.group_numbers().try_for_each(|group| self.prepare(group, &volume.buckets))?;
             volume = self.note(|volume, _| volume.apart = true)?;
         }
         let (target, mut heavy) = self.target(&volume)?;
+        let mut polls = 1;
         loop {
             let spans = moves(&volume.buckets, &target);
             let left: u64 = spans.iter().map(|m| u64::from(m.last - m.first) + 1).sum();
@@ -201,7 +206,8 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
                 break;
             }
             self.let_go(false);
-            thread::sleep(AGAIN);
+            polls = BUSY_POLLS_MAX.min(polls * 2);
+            thread::sleep(POLL * polls);
             self.ledger.rest(Duration::ZERO)?;
             volume = self.note(|_, _| {})?;
         }

@@ -3,7 +3,7 @@
 use super::each::{Batch, attributes};
 use super::listing::{FarNames, Key, Listing, has_intents};
 use super::tail::Tail;
-use super::{Ledger, Mover, Trouble};
+use super::{Ledger, Mover, POLL, Trouble};
 use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
@@ -16,11 +16,6 @@ use std::time::Duration;
 
 /// Objects of the buckets that are closed at once, if they are in more than one.
 const OBJECTS: usize = 2000;
-/// Between two attempts, while operations on several buckets are under way.
-const AGAIN: Duration = Duration::from_millis(200);
-/// Mounts that know the volume as one of a single group learn of the others within this time. Until then they may defer the creation of a
-/// directory in any bucket, so none may leave.
-pub(super) const FIRST_COMMIT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 12 });
 
 impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// Makes all names in a group such that each bucket can move by itself.
@@ -57,7 +52,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             };
             is_done = self.reopen(group, table, settle())?;
             if !is_done {
-                thread::sleep(AGAIN);
+                thread::sleep(POLL);
                 self.ledger.rest(Duration::ZERO)?;
             }
         }

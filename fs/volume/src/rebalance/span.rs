@@ -5,7 +5,7 @@ use super::each::Batch;
 use super::listing::{Key, Listing, names_in, objects, with_other_names};
 use super::mirror::{Mirror, stand_in};
 use super::pace::Pace;
-use super::{Ledger, Mover, Moving, Trouble};
+use super::{Ledger, Mover, Moving, POLL, Trouble};
 use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
@@ -27,8 +27,6 @@ const BACKLOG: (usize, u64) = (200, 4 << 20);
 /// The gate stays closed for about so long at a time. If that is not enough, it opens for half as long as before, down to a twentieth
 /// of it, so the copy overtakes any writer.
 const CLOSED_MAX: Duration = Duration::from_secs(2);
-/// Between two reads of the change log during a round.
-const CATCH_UP: Duration = Duration::from_millis(500);
 /// Most objects of one bucket: some hundred bytes of memory for each.
 const OBJECTS_MAX: usize = 1 << 20;
 const TOO_MANY: &str = "a directory has more than a million files; divide it";
@@ -185,7 +183,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             // So little is left to sync while clients wait.
             sync(mirror)?;
             while driver::now() < self.first_commit {
-                thread::sleep(CATCH_UP.min(self.first_commit.saturating_duration_since(driver::now())));
+                thread::sleep(POLL.min(self.first_commit.saturating_duration_since(driver::now())));
                 self.ledger.rest(Duration::ZERO)?;
                 mirror.catch_up()?;
             }
@@ -242,7 +240,7 @@ fn run_round<V: Translator, L: Ledger>(mirror: &mut Mirror<'_, V>, pace: &Pace<'
     let mut caught_up = driver::now();
     while mirror.step()? {
         pace.rest(mirror.has_users)?;
-        if driver::since(caught_up) >= CATCH_UP {
+        if driver::since(caught_up) >= POLL {
             mirror.catch_up()?;
             caught_up = driver::now();
         }

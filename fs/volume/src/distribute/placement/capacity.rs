@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// So long an answer is good enough to place a new object by.
-const FRESH: Duration = Duration::from_secs(12);
+pub(super) const FRESH: Duration = Duration::from_secs(12);
 
 /// What is known of a group.
 #[derive(Clone, Copy, Debug)]

@@ -10,6 +10,7 @@
 //! a stat and an rmdir would ask all groups. What fills disks is not names. The price is a second request for each such file.
 
 use super::Placement;
+use super::capacity::FRESH;
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
@@ -20,7 +21,7 @@ use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// A bucket is heavy when its files take up more than this part of what fits into their group.
 pub(crate) const HEAVY: u64 = if cfg!(test) { 1 << 16 } else { 16 };
@@ -28,8 +29,6 @@ pub(crate) const HEAVY: u64 = if cfg!(test) { 1 << 16 } else { 16 };
 const WEIGH: u64 = 4 * HEAVY;
 /// Directories of which a mount knows whether they are wide.
 const KNOWN_MAX: usize = 4096;
-/// So long it believes that.
-const FRESH: Duration = Duration::from_secs(60);
 /// Directories of one bucket that are made wide at a time.
 const DIRS_MAX: usize = 256;
 /// What this mount has written to the files of a bucket since their directory was weighed.

@@ -1,13 +1,13 @@
 //! What a mount knows of where things are, and how it learns more.
 
 use super::Router;
+use crate::distribute::backoff::{Backoff, RETRY_MAX};
 use crate::record::BucketTable;
+use brickraft_driver as driver;
 use brickraft_driver::sync::{RwLock, RwLockReadGuard};
-use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::translator::Translator;
-use std::time::Duration;
 
 /// The groups of a volume, as somebody knows them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,11 +26,6 @@ pub(crate) struct Known {
 
 /// Whoever knows more than the mount: what is known by now, or, given a version, after a search for a newer table.
 pub(crate) type Source = Box<dyn Fn(Option<u64>) -> Known + Send + Sync>;
-
-/// For so long an operation looks for the group that has its object.
-const SEARCH_MAX: Duration = Duration::from_secs(60);
-/// Pauses between two searches: the first, and the longest.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 /// See the module's text.
 pub(crate) struct Map {
@@ -74,11 +69,11 @@ impl<V: Translator> Router<V> {
 
     /// Has an object's home do something, wherever that is by then.
     pub(crate) fn at_home<T>(&self, caller: &Caller, of: Gfid, mut ask: impl FnMut(usize, &V) -> Result<T, Errno>) -> Result<T, Errno> {
-        let (began, mut pause) = (driver::now(), PAUSES.0);
+        let (began, mut backoff) = (driver::now(), Backoff::default());
         loop {
             let home = self.home(of);
             match ask(home, self.group(home)?) {
-                Err(Errno::EREMCHG) if driver::since(began) < SEARCH_MAX => self.search(caller, &mut pause, || self.home(of) != home),
+                Err(Errno::EREMCHG) if driver::since(began) < RETRY_MAX => self.search(caller, &mut backoff, || self.home(of) != home),
                 Err(Errno::EREMCHG) => return Err(Errno::ENOTCONN),
                 other => return other,
             }
@@ -87,12 +82,11 @@ impl<V: Translator> Router<V> {
 
     /// Has a group do something in a bucket that it has just got. The table changes a moment before its gate does.
     pub(crate) fn on_arrival<T>(&self, of: Gfid, group: usize, ask: impl Fn(&V) -> Result<T, Errno>) -> Result<T, Errno> {
-        let (began, mut pause) = (driver::now(), PAUSES.0);
+        let (began, mut backoff) = (driver::now(), Backoff::default());
         loop {
             match ask(self.group(group)?) {
-                Err(Errno::EREMCHG) if self.home(of) == group && driver::since(began) < SEARCH_MAX => {
-                    thread::sleep(pause);
-                    pause = (pause * 2).min(PAUSES.1);
+                Err(Errno::EREMCHG) if self.home(of) == group && driver::since(began) < RETRY_MAX => {
+                    backoff.sleep();
                     self.map.learn(true);
                 }
                 other => return other,
@@ -101,13 +95,12 @@ impl<V: Translator> Router<V> {
     }
 
     /// Asks for a newer table, and rests if `found` says that it was in vain.
-    pub(super) fn search(&self, caller: &Caller, pause: &mut Duration, found: impl Fn() -> bool) {
+    pub(super) fn search(&self, caller: &Caller, backoff: &mut Backoff, found: impl Fn() -> bool) {
         if self.map.learn(true) {
             self.follow_files(caller);
         }
         if !found() {
-            thread::sleep(*pause);
-            *pause = (*pause * 2).min(PAUSES.1);
+            backoff.sleep();
         }
     }
 }

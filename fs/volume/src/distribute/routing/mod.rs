@@ -5,6 +5,7 @@ mod opened;
 mod projects;
 pub(super) mod requests;
 
+use super::backoff::Backoff;
 use super::placement::History;
 use super::subject;
 use super::transactions::pending::Pending;
@@ -22,7 +23,6 @@ use map::{Known, Map, Source};
 use opened::Opened;
 use requests::OPTIONAL;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// In a larger volume a mount opens its session with a group only when it needs it, and `df` asks one server.
 pub(crate) const SMALL_VOLUME_GROUPS_MAX: usize = 16;
@@ -84,7 +84,7 @@ impl<V: Translator> Router<V> {
         if !matches!(e, Errno::EREMOTE | Errno::EREMCHG) {
             return true;
         }
-        self.search(caller, &mut Duration::from_millis(20), || !self.is_plain());
+        self.search(caller, &mut Backoff::default(), || !self.is_plain());
         self.is_plain() && e != Errno::EREMCHG
     }
 

@@ -14,12 +14,13 @@ pub(super) mod pending;
 mod resolve;
 
 use super::CHANGED;
+use super::backoff::{Backoff, RETRY_MAX};
 use super::chunks::Chunks;
 use super::namespace::Namespace;
 use super::pointers::Pointers;
 use super::routing::Router;
 use super::routing::requests::{Fenced, OPTIONAL, intents_directory};
-use brickraft_driver::{self as driver, thread};
+use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Reply};
@@ -27,12 +28,6 @@ use brickraft_vocabulary::intent::{Intent, Part, UNCACHED};
 use brickraft_vocabulary::translator::Translator;
 use pending::Pending;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
-
-/// For so long an operation begins anew because others change or lock its names.
-const CONTENTION_MAX: Duration = Duration::from_secs(60);
-/// The longest pause between two such attempts.
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 /// Records, commits and resolves intents.
 pub(crate) struct Transactions<V> {
@@ -63,14 +58,14 @@ impl<V: Translator> Transactions<V> {
 
     /// Repeats `attempt` while it fails with [`CHANGED`], or with `EBUSY` because of another operation's intent.
     pub(super) fn retry<T>(&self, caller: &Caller, mut attempt: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
-        let (mut first_failure, mut pause) = (None, Duration::from_micros(500));
+        let (mut first_failure, mut backoff) = (None, Backoff::default());
         loop {
             let e = match attempt() {
                 Err(e @ (CHANGED | Errno::EBUSY)) => e,
                 other => return other,
             };
             let is_first = first_failure.is_none();
-            if driver::since(*first_failure.get_or_insert_with(driver::now)) >= caller.limit(|| false).unwrap_or(CONTENTION_MAX) {
+            if driver::since(*first_failure.get_or_insert_with(driver::now)) >= caller.limit(|| false).unwrap_or(RETRY_MAX) {
                 return Err(Errno::EBUSY);
             }
             if caller.is_killed() {
@@ -82,8 +77,7 @@ impl<V: Translator> Transactions<V> {
             }
             if !is_first {
                 caller.waits()?;
-                thread::sleep(pause.mul_f64(driver::random()));
-                pause = (pause * 2).min(BACKOFF_MAX);
+                backoff.sleep();
             }
         }
     }

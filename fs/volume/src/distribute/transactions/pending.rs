@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// Intents that are remembered. At half as many, callers help to resolve them; further ones are left to the servers.
 const PENDING_MAX: usize = 4096;
-/// How long background work waits for a group.
+/// How long background work waits for a group, and so does the creation of a chunk, which includes a sync.
 pub(crate) const BACKGROUND: Duration = Duration::from_secs(10);
 
 /// The servers leave the intents of a live session alone for a minute, so the mount's next process has to resolve them.
