@@ -340,7 +340,8 @@ async fn for_a_while(switch: impl Fn(bool)) {
     switch(false);
 }
 
-async fn pause(process: Option<os::Process>) {
+/// Stops a process for a while.
+pub async fn pause(process: Option<os::Process>) {
     for_a_while(|paused| process.into_iter().filter(|process| process.is_alive()).for_each(|process| os::set_paused(process, paused)))
         .await;
 }

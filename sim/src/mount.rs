@@ -3,7 +3,6 @@
 use crate::checks::every_task_ends;
 use crate::os::trace::event;
 use crate::os::{self, Host, Process, block_on, chance, ms, random};
-use crate::promises::Since;
 use crate::server::network::Network;
 use crate::server::{SERVERS, address};
 use crate::workload::syscalls::Mount;
@@ -28,7 +27,7 @@ pub fn open(write_behind: bool) -> Option<Mount> {
         servers.rotate_left(random(0..SERVERS));
         let options = ClientOptions { write_behind, ..ClientOptions::default() };
         match VolumeClient::open(Box::new(Network), &servers, &format!("{VOLUME}{}", DIRECTORY.get()), options) {
-            Ok(client) => return Some(Mount { client, dentries: Default::default(), since: Since::now() }),
+            Ok(client) => return Some(Mount::new(client)),
             Err(_) => sleep(ms(200)),
         }
     }

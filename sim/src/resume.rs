@@ -6,7 +6,6 @@ use crate::mount::{open, visit};
 use crate::operator;
 use crate::os::trace::event;
 use crate::os::{self, Host, Process, block_on, chance, ms, pick, random, random_ms};
-use crate::promises::Since;
 use crate::scenario::wait_for_bricks;
 use crate::server::network::Network;
 use crate::server::{Server, server_of};
@@ -179,7 +178,7 @@ impl Survivors {
         let files = self.application.borrow().descriptors().map(|file| file.attr.gfid);
         let client =
             move || VolumeClient::resume(Box::new(Network), ClientOptions::default(), &saved, store, &files).expect("a valid journal");
-        Life::begin(host, move || Mount { client: client(), dentries: Default::default(), since: Since::now() }).await
+        Life::begin(host, move || Mount::new(client())).await
     }
 }
 

@@ -4,7 +4,7 @@ use crate::checks::{Violation, first_violation};
 use crate::faults::Fault;
 use crate::os::{self, Scheduler, net, trace};
 use crate::scenario::{self, Scenario};
-use brickraft_driver::mutation::Mutation;
+use brickraft_driver::mutation::{LeaseMutation, Mutation};
 use std::cell::Cell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,12 +17,42 @@ const STEPS_MAX: u64 = 20_000_000;
 /// Steps in which killed processes may free their memory after a run.
 const CLEANUP_STEPS_MAX: usize = 200_000;
 
+/// A mutation of either kind.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    General(Mutation),
+    Lease(LeaseMutation),
+}
+
+impl Bug {
+    pub fn all() -> Vec<Self> {
+        Mutation::ALL.iter().copied().map(Self::General).chain(LeaseMutation::ALL.iter().copied().map(Self::Lease)).collect()
+    }
+
+    #[cfg(debug_assertions)]
+    fn enable(self) {
+        match self {
+            Self::General(mutation) => mutation.enable(),
+            Self::Lease(mutation) => mutation.enable(),
+        }
+    }
+}
+
+impl fmt::Debug for Bug {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::General(mutation) => mutation.fmt(f),
+            Self::Lease(mutation) => mutation.fmt(f),
+        }
+    }
+}
+
 /// All that decides a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
     pub scenario: Scenario,
     pub seed: u64,
-    pub mutation: Option<Mutation>,
+    pub mutation: Option<Bug>,
 }
 
 /// How a run ended.
@@ -57,7 +87,7 @@ impl Run {
 
     fn execute_here(self) -> Outcome {
         #[cfg(debug_assertions)]
-        self.mutation.into_iter().for_each(Mutation::enable);
+        self.mutation.into_iter().for_each(Bug::enable);
         let _log = std::env::var("SIM_TRACE").ok().map(|filter| log_to_stderr(&filter));
         let (scheduler, done) = (Scheduler::install(self.seed), Rc::new(Cell::new(false)));
         let (process, finished) = (os::spawn_process(os::add_host(), "operator"), done.clone());
@@ -98,8 +128,9 @@ impl Run {
 }
 
 /// The faults that are likely to reveal a mutation; none: any run may. Skipping the seeds without them only saves time.
-const fn revealing_faults(mutation: Mutation) -> &'static [Fault] {
+const fn revealing_faults(bug: Bug) -> &'static [Fault] {
     use Fault::{Checkpoint, Crash, FullDisk, Isolate, OldBrickAllDown, PowerCut, PowerCutAll, Reset, Split};
+    let Bug::General(mutation) = bug else { return &[] };
     match mutation {
         Mutation::CommitWithoutMajority => &[Isolate, Split],
         Mutation::AckBeforeSecondary => &[Crash, PowerCut, Isolate, Split],

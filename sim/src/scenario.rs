@@ -9,6 +9,7 @@ use crate::os::trace::event;
 use crate::os::{self, elapsed, ms, net, pick, random, random_ms};
 use crate::promises::Since;
 use crate::server::server_of;
+use crate::sharing;
 use crate::workload::Workload;
 use crate::world::World;
 use brickraft_brick::store::SimStore;
@@ -64,6 +65,12 @@ pub enum Scenario {
     LargePool,
     /// One striped file, two mounts and one fault: see [`crate::striping`].
     Striping,
+    /// Several mounts in one directory, and one fault: see [`crate::sharing`].
+    SharedDirectory,
+    /// The same in one file.
+    SharedFile,
+    /// Two distant mounts and no fault: see [`crate::round_trips`].
+    RoundTrips,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -125,6 +132,9 @@ impl Scenario {
         Self::Quotas,
         Self::LargePool,
         Self::Striping,
+        Self::SharedDirectory,
+        Self::SharedFile,
+        Self::RoundTrips,
     ];
 
     fn groups(self) -> usize {
@@ -164,6 +174,9 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
         Scenario::Striping => return crate::striping::play().await,
+        Scenario::SharedDirectory => return sharing::play::<sharing::directory::Directory>().await,
+        Scenario::SharedFile => return sharing::play::<sharing::file::File>().await,
+        Scenario::RoundTrips => return crate::round_trips::play().await,
         Scenario::OneGroup | Scenario::SeveralGroups | Scenario::Renames | Scenario::Failback | Scenario::Tenant => {}
         Scenario::Quotas => return crate::tenants::play().await,
     }

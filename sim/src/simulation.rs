@@ -11,7 +11,7 @@
 //! | [`checks`] | the properties |
 //! | [`scenario`] | the course of one run |
 //!
-//! Not simulated: the kernel's page cache and FUSE, TLS, gRPC, `DirStore`, and servers that join.
+//! Not simulated: FUSE, TLS, gRPC, `DirStore`, and servers that join.
 
 mod absent_mount;
 mod bit_rot;
@@ -27,10 +27,12 @@ mod os;
 mod promises;
 mod rename_race;
 mod resume;
+mod round_trips;
 mod runner;
 mod scenario;
 mod server;
 mod shared_names;
+mod sharing;
 mod split_brain;
 mod stale_copy;
 mod streaming;

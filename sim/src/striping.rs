@@ -13,7 +13,7 @@ use crate::workload::Workload;
 use crate::workload::syscalls::{Descriptor, Mount, Result, caller};
 use crate::world::World;
 use brickraft_driver::{task, thread};
-use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE, SetAttr, XATTR_FENCE};
+use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, Fop, Gfid, Reply, SEEK_DATA, SEEK_HOLE, XATTR_FENCE};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use futures_util::future::join;
@@ -40,7 +40,7 @@ fn some_offset() -> usize {
 
 fn truncate((mount, file): &User<'_>, model: &mut Vec<u8>, size: usize) -> Result<()> {
     model.resize(size, 0);
-    mount.call(&Fop::SetAttr { gfid: file.attr.gfid, set: SetAttr { size: Some(size as u64), ..SetAttr::default() } }, &[]).map(drop)
+    mount.truncate(file, size as u64)
 }
 
 /// Without an offset it appends.
@@ -66,13 +66,8 @@ fn change(user @ (mount, file): &User<'_>, model: &mut Vec<u8>) -> Result<()> {
     }
 }
 
-/// Reads as the FUSE dispatcher does.
 fn compare((mount, file): &User<'_>, model: &[u8], at: usize, len: usize) -> Result<()> {
-    let mut found = vec![0; len];
-    match mount.client.read_direct_as(&caller(), file.attr.gfid, at as u64, &mut found) {
-        Some(len) => found.truncate(len),
-        None => found = mount.read_at(file, at as u64, len as u32)?.to_vec(),
-    }
+    let found = mount.read_uncached(file, at as u64, len)?;
     require!(found == model[at.min(model.len())..(at + len).min(model.len())], "the {len} bytes at {at} differ from what was written");
     Ok(())
 }

@@ -1,8 +1,9 @@
 //! The tests, and the environment variables that steer them (tests/README.md).
 
-use crate::runner::{Outcome, Run, in_parallel};
+use crate::runner::{Bug, Outcome, Run, in_parallel};
 use crate::scenario::Scenario;
-use brickraft_driver::mutation::Mutation;
+#[cfg(debug_assertions)]
+use brickraft_driver::mutation::{LeaseMutation, Mutation};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -29,6 +30,9 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::Quotas, 12),
     (Scenario::LargePool, 2),
     (Scenario::Striping, 100),
+    (Scenario::SharedDirectory, 100),
+    (Scenario::SharedFile, 100),
+    (Scenario::RoundTrips, 4),
 ];
 
 fn is_soak() -> bool {
@@ -47,7 +51,7 @@ fn choice<T: Copy + Debug>(variable: &str, all: &[T]) -> Option<T> {
 
 /// The runs that the environment asks for.
 fn requested() -> Box<dyn Iterator<Item = Run> + Send> {
-    let (scenario, mutation) = (choice("SIM_SCENARIO", Scenario::ALL), choice("SIM_MUTATION", Mutation::ALL));
+    let (scenario, mutation) = (choice("SIM_SCENARIO", Scenario::ALL), choice("SIM_MUTATION", &Bug::all()));
     assert!(mutation.is_none() || cfg!(debug_assertions), "only builds with debug assertions have mutations");
     let (first, count, seconds) = (number("SIM_SEED"), number("SIM_SEEDS"), number("SIM_SECONDS"));
     if (scenario, first, count, seconds) == (None, None, None, None) {
@@ -96,7 +100,12 @@ fn a_seed_replays_a_run_exactly() {
 }
 
 #[cfg(debug_assertions)]
-const fn revealing_scenario(mutation: Mutation) -> Scenario {
+const fn revealing_scenario(bug: Bug) -> Scenario {
+    let mutation = match bug {
+        Bug::General(mutation) => mutation,
+        Bug::Lease(LeaseMutation::KeepRecalledRange | LeaseMutation::GrantOverlappingRange) => return Scenario::SharedFile,
+        Bug::Lease(_) => return Scenario::SharedDirectory,
+    };
     match mutation {
         Mutation::ServeAfterLease | Mutation::CacheAfterLease => Scenario::SplitBrain,
         Mutation::AnswerRecallEarly | Mutation::TrustOvertakenReply => Scenario::SharedNames,
@@ -108,8 +117,8 @@ const fn revealing_scenario(mutation: Mutation) -> Scenario {
         Mutation::LoseRange | Mutation::DropMovedLocks | Mutation::SkipChunkSync => Scenario::SeveralGroups,
         Mutation::RenumberPipelinedRetry => Scenario::Streaming,
         Mutation::TrustBackgroundPrefetch => Scenario::TreeScan,
-        Mutation::KeepObjectLease | Mutation::TrustLookupContent => Scenario::BusyDirectory,
-        Mutation::KeepTruncatedStripes | Mutation::IgnoreKernelCache => Scenario::Striping,
+        Mutation::KeepObjectLease | Mutation::TrustLookupContent | Mutation::IgnoreKernelCache => Scenario::SharedDirectory,
+        Mutation::KeepTruncatedStripes => Scenario::Striping,
         _ => Scenario::OneGroup,
     }
 }
@@ -126,8 +135,8 @@ const QUICK_MUTATIONS: &[Mutation] =
 #[test]
 fn each_mutation_is_caught() {
     let catches = number("SIM_CATCHES").unwrap_or(1);
-    let mutations = if is_soak() { Mutation::ALL } else { QUICK_MUTATIONS };
-    let mutations = choice("SIM_MUTATION", Mutation::ALL).map_or(mutations.to_vec(), |chosen| vec![chosen]);
+    let mutations = if is_soak() { Bug::all() } else { QUICK_MUTATIONS.iter().copied().map(Bug::General).collect() };
+    let mutations = choice("SIM_MUTATION", &Bug::all()).map_or(mutations, |chosen| vec![chosen]);
     let missed = in_parallel(mutations.into_iter(), |mutation| {
         let scenario = choice("SIM_SCENARIO", Scenario::ALL).unwrap_or(revealing_scenario(mutation));
         let limit = if scenario == Scenario::OneGroup { 2_000 } else { 300 };

@@ -2,6 +2,7 @@
 
 pub mod acknowledged_or_error;
 pub mod appends_happen_once;
+pub mod changes_are_visible;
 pub mod copies_are_equal;
 pub mod every_task_ends;
 pub mod failover_is_quick;

@@ -13,11 +13,12 @@ const START: Duration = Duration::from_secs(1_800_000_000);
 pub(super) struct SimDriver {
     /// Where all monotonic clocks count from. It differs between runs, but an `Instant` shows only differences.
     origin: Instant,
+    objects_per_bucket: Option<usize>,
 }
 
 impl SimDriver {
-    pub fn new() -> Self {
-        Self { origin: Instant::now() }
+    pub fn new(seed: u64) -> Self {
+        Self { origin: Instant::now(), objects_per_bucket: [Some(0), None, Some(3), None][seed as usize % 4] }
     }
 }
 
@@ -34,6 +35,7 @@ impl Driver for SimDriver {
         match limit {
             Limit::CachedAccounts => Some(4),
             Limit::ForegroundListings => Some(2),
+            Limit::ObjectsPerBucket => self.objects_per_bucket,
             _ => None,
         }
     }

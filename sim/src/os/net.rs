@@ -19,6 +19,8 @@ use tokio::sync::mpsc;
 const UNREAD_MAX: usize = 8192;
 /// Linux's first time-out for a SYN.
 const SYN_RETRY: Duration = Duration::from_secs(1);
+/// See [`set_distant`]. It is long beside the time that servers and disks take.
+pub const DISTANCE: Duration = Duration::from_millis(15);
 
 /// A message.
 #[derive(Clone, Debug, Default)]
@@ -56,6 +58,7 @@ struct Network {
     cut: BTreeSet<(Host, Host)>,
     off: BTreeSet<Host>,
     slow: BTreeSet<Host>,
+    distant: BTreeSet<Host>,
 }
 
 thread_local! {
@@ -66,6 +69,8 @@ impl Network {
     fn latency(&self, from: Host, to: Host) -> Duration {
         if from == to {
             Duration::from_micros(random(5..30))
+        } else if self.distant.contains(&from) || self.distant.contains(&to) {
+            DISTANCE
         } else if self.slow.contains(&from) || self.slow.contains(&to) {
             random_ms(5, 120)
         } else if chance(0.01) {
@@ -270,6 +275,11 @@ pub fn mend(from: Host, to: Host) {
 /// Makes the links of a host slow, or fast again.
 pub fn set_slow(host: Host, slow: bool) {
     NETWORK.with_borrow_mut(|net| if slow { net.slow.insert(host) } else { net.slow.remove(&host) });
+}
+
+/// From now on, each message to or from this host takes exactly [`DISTANCE`].
+pub fn set_distant(host: Host) {
+    NETWORK.with_borrow_mut(|net| net.distant.insert(host));
 }
 
 /// How many connections `process` has open with other hosts than `except`.

@@ -205,7 +205,7 @@ impl Scheduler {
             next_timer: 0,
             stacks: Vec::new(),
         }));
-        brickraft_driver::install(Some(Rc::new(super::driver::SimDriver::new())));
+        brickraft_driver::install(Some(Rc::new(super::driver::SimDriver::new(seed))));
         Self(())
     }
 

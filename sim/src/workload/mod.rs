@@ -3,9 +3,9 @@
 //! Each run draws its own mix of actions, and leaves some out altogether. That reaches states which an even mix would not: long-lived
 //! leases, deep write-behind queues, much unsynced data.
 
-pub mod dentries;
 pub mod files;
 mod kept_open;
+pub mod kernel_cache;
 pub mod keys;
 pub mod races;
 pub mod register;

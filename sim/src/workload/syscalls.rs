@@ -1,5 +1,7 @@
-//! System calls on a mount, as the operations that the FUSE dispatcher makes of them. Of the kernel's caches only lookups are modelled.
+//! System calls on a mount, as the operations that the FUSE dispatcher makes of them.
 
+use super::kernel_cache::KernelCache;
+use crate::os::chance;
 use crate::os::trace::note;
 use crate::promises::Since;
 use brickraft_vocabulary::caller::{Caller, User};
@@ -11,6 +13,7 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use brickraft_volume::VolumeClient;
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// The largest file that the workload reads.
 const READ_BYTES_MAX: usize = 256 << 10;
@@ -20,7 +23,7 @@ pub type Result<T> = std::result::Result<T, Errno>;
 /// A mounted volume.
 pub struct Mount {
     pub client: VolumeClient,
-    pub dentries: super::dentries::Dentries,
+    pub kernel: Arc<KernelCache>,
     pub since: Since,
 }
 
@@ -52,12 +55,21 @@ fn attr(outcome: Outcome) -> Result<Attr> {
 }
 
 impl Mount {
+    pub fn new(client: VolumeClient) -> Self {
+        let kernel = Arc::<KernelCache>::default();
+        client.set_upper_cache(Arc::<KernelCache>::downgrade(&kernel));
+        Self { client, kernel, since: Since::now() }
+    }
+
     pub fn call(&self, fop: &Fop, payload: &[u8]) -> Outcome {
-        let call = || self.client.call_as(&caller(), fop, payload);
-        let outcome = if brickraft_brick::replica::is_change(fop) { self.dentries.change(call) } else { call() };
-        if tracing::enabled!(target: "sim", tracing::Level::TRACE) {
-            tracing::trace!(target: "sim", "{fop:?} -> {:?}", outcome.as_ref().map(|(reply, _)| reply));
-        }
+        self.call_as(&caller(), fop, payload)
+    }
+
+    fn call_as(&self, caller: &Caller, fop: &Fop, payload: &[u8]) -> Outcome {
+        let (began, call) = (crate::os::elapsed(), || self.client.call_as(caller, fop, payload));
+        let outcome = if brickraft_brick::replica::is_change(fop) { self.kernel.change(fop, call) } else { call() };
+        let reply = outcome.as_ref().map(|(reply, data)| (data.first(), reply));
+        tracing::trace!(target: "sim", "from {began:.6?}: {fop:?} {:?} -> {reply:?}", payload.first());
         outcome
     }
 
@@ -66,7 +78,29 @@ impl Mount {
     }
 
     pub fn lookup(&self, parent: Gfid, entry: &str) -> Result<Attr> {
-        self.dentries.lookup(parent, entry, |caller| attr(self.client.call_as(caller, &Fop::Lookup { parent, name: name(entry) }, &[])))
+        let cached = self.kernel.name(&(parent, name(entry))).and_then(|gfid| self.kernel.attr(gfid));
+        cached.map_or_else(|| self.fetch_name(&caller(), parent, entry), Ok)
+    }
+
+    /// One step of a path, for which the kernel needs only the name.
+    pub fn follow(&self, parent: Gfid, entry: &str) -> Result<Gfid> {
+        let cached = self.kernel.name(&(parent, name(entry)));
+        cached.map_or_else(|| Ok(self.fetch_name(&caller().walking_a_path(), parent, entry)?.gfid), Ok)
+    }
+
+    fn fetch_name(&self, caller: &Caller, parent: Gfid, entry: &str) -> Result<Attr> {
+        let fop = Fop::Lookup { parent, name: name(entry) };
+        self.kernel.fetch(caller, Some((parent, name(entry))), |caller| attr(self.call_as(caller, &fop, &[])))
+    }
+
+    /// As [`Mount::fstat`], through the kernel's cache.
+    pub fn stat(&self, gfid: Gfid) -> Result<Attr> {
+        self.stat_as(&caller(), gfid)
+    }
+
+    fn stat_as(&self, caller: &Caller, gfid: Gfid) -> Result<Attr> {
+        let ask = |caller: &Caller| attr(self.call_as(caller, &Fop::GetAttr { gfid }, &[]));
+        self.kernel.attr(gfid).map_or_else(|| self.kernel.fetch(caller, None, ask), Ok)
     }
 
     /// A lookup as part of a path, which the kernel does not cache.
@@ -97,7 +131,7 @@ impl Mount {
     }
 
     fn make(&self, fop: Fop) -> Result<Attr> {
-        attr(self.client.in_order_as(&caller(), &[Step::Make { fop, umask: 0 }], &[]))
+        attr(self.kernel.change(&fop.clone(), || self.client.in_order_as(&caller(), &[Step::Make { fop, umask: 0 }], &[])))
     }
 
     pub fn mkdir(&self, parent: Gfid, entry: &str) -> Result<Gfid> {
@@ -129,18 +163,36 @@ impl Mount {
 
     /// Errors are left to fsync.
     pub fn close(&self, file: Descriptor) {
+        if file.attr.kind == FileKind::Dir {
+            return;
+        }
         let _ = self.client.prepare_close_as(&caller(), file.attr.gfid);
         let _ = self.call(&Fop::Release { gfid: file.attr.gfid }, &[]);
     }
 
     /// All of a file, in one read.
     pub fn read(&self, file: &Descriptor) -> Result<Bytes> {
-        let gfid = file.attr.gfid;
-        let mut buffer = vec![0; usize::try_from(file.attr.size).unwrap_or(0).next_multiple_of(4096).clamp(4096, READ_BYTES_MAX)];
-        match self.client.read_direct_as(&caller(), gfid, 0, &mut buffer) {
-            Some(len) => Ok(Bytes::from(buffer).slice(..len)),
-            None => Ok(self.call(&Fop::Read { gfid, offset: 0, len: buffer.len() as u32 }, &[])?.1),
+        self.read_uncached(file, 0, usize::try_from(file.attr.size).unwrap_or(0).next_multiple_of(4096).clamp(4096, READ_BYTES_MAX))
+    }
+
+    /// Through the kernel's page cache, or at random past it.
+    pub fn pread(&self, file: &Descriptor, offset: u64, len: usize) -> Result<Bytes> {
+        let (gfid, read) = (file.attr.gfid, || self.read_uncached(file, offset, len));
+        if chance(0.4) {
+            return read();
         }
+        let left = self.stat_as(&caller().reading(), gfid)?.size.saturating_sub(offset);
+        self.kernel.pages(gfid, (offset, len), read).map(|data| data.slice(..data.len().min(left as usize)))
+    }
+
+    /// A read that reaches the FUSE dispatcher.
+    pub fn read_uncached(&self, file: &Descriptor, offset: u64, len: usize) -> Result<Bytes> {
+        let mut buffer = vec![0; len];
+        let Some(len) = self.client.read_direct_as(&caller(), file.attr.gfid, offset, &mut buffer) else {
+            return self.read_at(file, offset, len as u32);
+        };
+        tracing::trace!(target: "sim", "direct read of {} at {offset} -> {len} bytes, {:?}", file.attr.gfid, buffer.first());
+        Ok(Bytes::from(buffer).slice(..len))
     }
 
     /// Past the mount's caches, as with `O_DIRECT`.
@@ -178,6 +230,10 @@ impl Mount {
 
     pub fn chmod(&self, file: &Descriptor, mode: u32) -> Result<()> {
         self.call(&Fop::SetAttr { gfid: file.attr.gfid, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }, &[]).map(drop)
+    }
+
+    pub fn truncate(&self, file: &Descriptor, size: u64) -> Result<()> {
+        self.call(&Fop::SetAttr { gfid: file.attr.gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } }, &[]).map(drop)
     }
 
     pub fn set_mtime(&self, file: &Descriptor, mtime: TimeSpec) -> Result<()> {
