@@ -7,6 +7,9 @@ mod bricks_api;
 #[path = "../volume/lab.rs"]
 #[allow(dead_code, reason = "not all of it is used here")]
 mod lab;
+mod mixed_mounts;
+#[path = "../volume/coherence/names.rs"]
+mod names;
 mod outputs;
 #[path = "../support/mod.rs"]
 mod support;

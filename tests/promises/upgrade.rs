@@ -11,7 +11,7 @@ use std::time::Duration;
 const RELEASED: &str = "BRICKRAFT_RELEASED";
 
 /// Unpacks the program of the release `commit` into `dir`.
-fn unpack(commit: &str, dir: &Path) -> String {
+pub fn unpack(commit: &str, dir: &Path) -> String {
     let released = std::env::var_os(RELEASED).unwrap_or_else(|| panic!("set {RELEASED} to the directory of the released programs"));
     let packed = Path::new(&released).join(format!("brickraft-{commit}.zst"));
     let program = dir.join(format!("brickraft-{commit}")).to_str().expect("plain path").to_owned();
