@@ -212,7 +212,7 @@ impl BrickServer {
     pub fn set_config(&self, config: &GroupConfig) {
         let was_deposed = self.sessions.borrow_mut().set_primary(brickraft_driver::now(), config.primary == self.id);
         if was_deposed {
-            self.leases.void();
+            self.leases.release(|table| table.void());
         }
         if *self.config.borrow() != *config {
             self.config.send_replace(config.clone());
@@ -320,7 +320,7 @@ impl BrickServer {
     /// `None` if the brick is closed.
     #[must_use]
     pub fn status(&self) -> Option<Status> {
-        let leases = self.leases.count();
+        let leases = self.leases.table().count();
         self.core(|core| Status {
             incarnation: core.incarnation(),
             info: core.info(),

@@ -6,14 +6,15 @@
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
+use crate::leases::Operations;
 use crate::root_group::{Credentials, GroupCheck};
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
-use brickraft_driver::task;
+use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::{Outcome, Step, fits};
 use brickraft_vocabulary::volume::Through;
-use brickraft_vocabulary::wire::{NoAtime, SeveralAnswer};
+use brickraft_vocabulary::wire::SeveralAnswer;
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -58,12 +59,23 @@ pub(crate) struct CompoundExecutor<'a> {
     last_request: u64,
     /// The supplementary groups that came with the current request.
     pub groups: Option<Vec<u32>>,
+    /// The core has not answered the last operation, which may still be in flight.
+    pub has_timed_out: bool,
 }
 
 impl<'a> CompoundExecutor<'a> {
     pub(crate) fn new(server: &'a Rc<BrickServer>, session: u64, admission: &'a Admission) -> Self {
         let (sink, responses) = mpsc::unbounded_channel();
-        Self { route: server.route(Sink::Local(sink)), server, session, admission, responses, last_request: 0, groups: None }
+        Self {
+            route: server.route(Sink::Local(sink)),
+            server,
+            session,
+            admission,
+            responses,
+            last_request: 0,
+            groups: None,
+            has_timed_out: false,
+        }
     }
 
     /// Has the core execute an operation of `session`. Session 0 is the server itself.
@@ -74,9 +86,9 @@ impl<'a> CompoundExecutor<'a> {
             return Err(ReplicaError::Busy);
         }
         loop {
-            let Ok(Some(Response { request, result, payload })) = task::timeout(RESPONSE_TIMEOUT, self.responses.recv()).await else {
-                return Err(ReplicaError::Busy);
-            };
+            let response = task::timeout(RESPONSE_TIMEOUT, self.responses.recv()).await;
+            self.has_timed_out = response.is_err();
+            let Ok(Some(Response { request, result, payload })) = response else { return Err(ReplicaError::Busy) };
             // Other responses belong to requests that were given up.
             if request == self.last_request {
                 return result.map(|reply| (reply, payload));
@@ -166,8 +178,8 @@ impl<'a> CompoundExecutor<'a> {
     async fn step(&mut self, user: Option<User>, position: Position, step: &Step, payload: Bytes) -> Answer {
         if let Step::Lease { bucket, writes } = step {
             let is_granted = self.server.may_lease(self.admission, self.session, Some(*bucket))
-                && self.server.leases.grant(self.session, *bucket, *writes);
-            return lease_answer(is_granted);
+                && self.server.leases.update(|table| table.grant_bucket(now(), self.session, *bucket, *writes));
+            return Ok((if is_granted { Reply::Leased } else { Reply::Done }, Bytes::new()));
         }
         // For a squashed user the permission check of the change itself drops these bits.
         if matches!(step, Step::DropSetId { .. }) && self.admission.anonymous(user)?.is_some() {
@@ -178,31 +190,20 @@ impl<'a> CompoundExecutor<'a> {
             answers.push(self.query(position.epoch, query).await?);
         }
         match step.settle(answers).map_err(ReplicaError::Errno)? {
+            // The request's own permit does not cover this change of the mode, since it is rarely needed.
+            Some(fop) if step.fop().is_none() => {
+                let permit = Box::pin(self.server.permit(self.admission, self.session, &Operations::one(&fop, 0))).await;
+                self.operation(user, position, step.through(), fop, payload).await.inspect(|_| permit.finish())
+            }
             Some(fop) => self.operation(user, position, step.through(), fop, payload).await,
             None => Ok((Reply::Done, Bytes::new())),
         }
-    }
-
-    /// See [`Step::ReadLeased`]. Squashed users get no leases, so there are no permissions to check.
-    async fn read_leased(&mut self, no_atime: NoAtime, position: Position, file: &Attr, bytes_max: u32) -> Option<Bytes> {
-        let len = u32::try_from(file.size).ok().filter(|len| file.kind == FileKind::File && (1..=bytes_max).contains(len))?;
-        let read = Fop::Read { gfid: file.gfid, offset: 0, len };
-        self.server.check_boundary(self.admission, &read, &[]).ok()?;
-        // An open compares the copies. If it has repaired this one, the leased attributes are wrong.
-        let (opened, _) = self.execute_own(position.epoch, Fop::Open { gfid: file.gfid, flags: 0 }).await.ok()?;
-        if !matches!(opened, Reply::Attr(now) if (now.size, now.mtime) == (file.size, file.mtime)) {
-            return None;
-        }
-        self.server.core(|core| core.files().prepare_atime(&read, no_atime));
-        let (_, content) = self.execute(self.session, position, Through::default(), read, Bytes::new()).await.ok()?;
-        (content.len() == len as usize).then_some(content)
     }
 
     /// Executes `steps` in order, up to the first failure of a step that is not deferred.
     pub(crate) async fn compound(
         &mut self,
         user: Option<User>,
-        no_atime: NoAtime,
         position: Position,
         steps: &[Step],
         mut payload: Bytes,
@@ -216,22 +217,9 @@ impl<'a> CompoundExecutor<'a> {
             if listings.is_empty() && !self.admission.squashes() {
                 listings = self.list_together(position.step(index), &steps[index..]).await;
             }
-            let answer = match (listings.pop_front(), step) {
-                (Some(listing), _) => listing,
-                (None, Step::LeaseObject) => lease_answer(match (steps[..index].last().and_then(Step::fop), outcomes.last()) {
-                    (Some(fop), Some((Ok(Reply::Attr(attr)), _))) => self.server.lease_object(self.admission, self.session, fop, attr),
-                    _ => false,
-                }),
-                (None, Step::ReadLeased { bytes_max }) => {
-                    let content = match (&steps[..index], &outcomes[..]) {
-                        ([.., Step::LeaseObject], [.., (Ok(Reply::Attr(file)), _), (Ok(Reply::Leased), _)]) => {
-                            self.read_leased(no_atime, position.step(index), file, *bytes_max).await
-                        }
-                        _ => None,
-                    };
-                    Ok(content.map_or((Reply::Done, Bytes::new()), |content| (Reply::Payload, content)))
-                }
-                (None, _) => self.step(user, position.step(index), step, payload.split_to(step.bytes())).await,
+            let answer = match listings.pop_front() {
+                Some(listing) => listing,
+                None => self.step(user, position.step(index), step, payload.split_to(step.bytes())).await,
             };
             match answer {
                 Ok(done) => outcomes.push(split_payload(Ok(done), &mut data)),
@@ -246,10 +234,6 @@ impl<'a> CompoundExecutor<'a> {
         }
         (Ok(outcomes), data.freeze())
     }
-}
-
-fn lease_answer(is_granted: bool) -> Answer {
-    Ok((if is_granted { Reply::Leased } else { Reply::Done }, Bytes::new()))
 }
 
 /// An outcome as a response carries it: the data that was read is appended to `payload`, and its length stays with the outcome.

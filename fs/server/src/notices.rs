@@ -6,7 +6,8 @@ use crate::brick::{BrickServer, wall};
 use crate::transport::{Connection, Message};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
-use brickraft_vocabulary::wire::{IDLE, NOT_YET, NOTICE, Notice, SILENCE_MAX, STILL_CACHED};
+use brickraft_vocabulary::leases::Recall;
+use brickraft_vocabulary::wire::{IDLE, NOT_YET, NOTICE, Notice, SILENCE_MAX};
 use bytes::Bytes;
 use std::io;
 use std::time::Duration;
@@ -28,30 +29,29 @@ impl BrickServer {
         if admission.is_denied() {
             return Ok(());
         }
-        admission.until_disconnected(self.send_notices(session, connection)).await
+        admission.until_disconnected(self.send_notices(session, admission.host(), connection)).await
     }
 
-    async fn send_notices(&self, session: u64, mut connection: Connection) -> io::Result<()> {
+    async fn send_notices(&self, session: u64, host: &str, mut connection: Connection) -> io::Result<()> {
         let (mut config, mut stopping) = (self.config.subscribe(), self.stopping.subscribe());
-        let recalls = self.leases.open_recall_channel(session);
+        let recalls = self.leases.open_recall_channel(session, host);
         let mut known_epoch = 0;
         for id in 1.. {
             let is_last = *stopping.borrow_and_update();
             let newer = (config.borrow().epoch > known_epoch).then(|| config.borrow().clone());
-            let recalled = if is_last || newer.is_some() { Vec::new() } else { recalls.pending() };
+            let recalled = if is_last || newer.is_some() { None } else { recalls.pending() };
             known_epoch = newer.as_ref().map_or(known_epoch, |config| config.epoch);
-            let notice = match newer {
-                Some(config) => Notice::Group(config),
-                None if recalled.is_empty() => Notice::Alive,
-                None => Notice::GiveBack(recalled.clone()),
+            let encode = |notice| Message::encode(id, &notice, Bytes::new());
+            let notice = match (newer, &recalled) {
+                (Some(config), _) => encode(Notice::Group(config)),
+                (None, None) => encode(Notice::Alive),
+                (None, Some(recalled)) if recalled.objects.is_empty() => encode(Notice::GiveBack(recalled.buckets.clone())),
+                (None, Some(recalled)) => Message { id, head: Recall::encode(&recalled.objects).into(), payload: Bytes::new() },
             };
-            connection.outgoing.send(&[Message::encode(id, &notice, Bytes::new())]).await?;
+            connection.outgoing.send(&[notice]).await?;
             let Some(answer) = task::timeout(SILENCE_MAX, connection.incoming.next()).await?? else { break };
-            if let [STILL_CACHED, ms] = answer.head[..] {
-                recalls.still_cached(&recalled, Duration::from_millis(ms.into()));
-            }
-            if answer.head != NOT_YET {
-                recalls.returned(&recalled);
+            if let Some(recalled) = recalled.filter(|_| answer.head != NOT_YET) {
+                recalls.answered(&recalled, Recall::decode_answer(&answer.head));
             }
             if answer.head == IDLE {
                 recalls.suspend();
@@ -61,7 +61,7 @@ impl BrickServer {
                 break;
             }
             self.deliver(ReplicaEvent::SessionAlive(session));
-            if recalls.pending().is_empty() {
+            if recalls.pending().is_none() {
                 tokio::select! {
                     biased;
                     _ = config.wait_for(|config| config.epoch > known_epoch) => {}

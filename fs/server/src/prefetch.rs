@@ -5,7 +5,7 @@
 //! would block the brick's thread, and with it every other request.
 
 use crate::brick::BrickServer;
-use brickraft_brick::replica::{changes, touched};
+use crate::leases::Operations;
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::Fop;
 use std::cell::RefCell;
@@ -21,21 +21,10 @@ impl BrickServer {
         wait(self.start_prefetch(query)).await;
     }
 
-    /// Waits until the server can prepare `fops` of `session` from the cache. All loads are in flight at once.
-    pub(crate) async fn prefetch_for<'a>(&self, session: u64, fops: impl Iterator<Item = &'a Fop>) {
+    /// Waits until the server can prepare `operations` of `session` from the cache. All loads are in flight at once.
+    pub(crate) async fn prefetch_for(&self, session: u64, operations: &Operations<'_>) {
         let loads = RefCell::new(Vec::new());
-        let load = |query: &Fop| loads.borrow_mut().extend(self.start_prefetch(query));
-        for fop in fops {
-            if let Fop::Read { gfid, .. } | Fop::ReadDir { gfid, .. } = *fop {
-                load(&Fop::GetAttr { gfid });
-            }
-            if self.leases.may_conflict(session, changes(fop)) {
-                touched(fop, |query| {
-                    load(query);
-                    None
-                });
-            }
-        }
+        self.plan_queries(session, operations, |query| loads.borrow_mut().extend(self.start_prefetch(query)));
         wait(loads.into_inner()).await;
     }
 }

@@ -7,16 +7,17 @@ use crate::admission::Admission;
 use crate::brick::{BrickServer, Sink};
 use crate::compound::{CompoundExecutor, Position};
 use crate::flow_control::Window;
-use crate::leases::Permit;
+use crate::leases::{Operations, Permit};
 use crate::outbox::Outbox;
 use crate::pipeline::Pipeline;
 use crate::projects::operations;
-use crate::sessions::{LastServed, RECENT_WRITE, Use};
+use crate::sessions::{BUCKET_LEASE, LastServed, RECENT_WRITE, Use};
 use crate::transport::{Connection, Incoming, Message, Outgoing, invalid};
 use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::leases::LeaseRequest;
 use brickraft_vocabulary::steps::{Step, fits};
 use brickraft_vocabulary::user_groups;
 use brickraft_vocabulary::volume::Through;
@@ -99,7 +100,7 @@ impl BrickServer {
     /// Counts a connection, and waits until serving it breaks no lease of another mount.
     async fn admit(&self, hello: &ClientHello) {
         if let Some(buckets) = &hello.reclaims {
-            self.leases.reclaim(hello.session, buckets);
+            self.leases.update(|table| table.reclaim(now(), hello.session, buckets));
         }
         let was_exclusive = hello.was_alone == Some(true);
         let served = hello.silence_ms.map(|ms| LastServed { ago: Duration::from_millis(ms.into()), was_exclusive });
@@ -147,6 +148,7 @@ struct Request {
     user: Option<User>,
     no_atime: NoAtime,
     payload: Bytes,
+    leases: Option<LeaseRequest>,
 }
 
 /// Reads and dispatches the requests of one connection.
@@ -178,10 +180,11 @@ impl<'a> Reader<'a> {
 
     /// Breaks when the mount ends its session.
     async fn dispatch(&mut self, Message { id, head, payload }: Message) -> io::Result<ControlFlow<()>> {
-        let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(&head).map_err(|e| invalid("request", e))?;
-        let request = Request { id, user, no_atime, payload };
+        let (leases, head) = LeaseRequest::decode(&head).map_err(|e| invalid("lease request", e))?;
+        let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(head).map_err(|e| invalid("request", e))?;
+        let request = Request { id, user, no_atime, payload, leases };
         if self.admission.squashes() {
-            self.executor().groups = user_groups::decode(&head);
+            self.executor().groups = user_groups::decode(head);
         }
         match message {
             ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
@@ -203,7 +206,7 @@ impl<'a> Reader<'a> {
             ClientMessage::Here => self.renew_leases(id),
             ClientMessage::Goodbye => {
                 self.server.sessions.borrow_mut().goodbye(self.session);
-                self.server.leases.end_session(self.session);
+                self.server.leases.release(|table| table.leave(self.session));
                 self.server.end_session(self.session);
                 return Ok(ControlFlow::Break(()));
             }
@@ -239,21 +242,22 @@ impl<'a> Reader<'a> {
     fn renew_leases(&self, id: u64) {
         // Squashing may have been turned on. Only the server knows then who owns new files, so the mount may not defer them.
         if self.admission.squashes() {
-            self.server.leases.recall_all(self.session);
+            self.server.leases.update(|table| table.recall_all(self.session));
         }
-        let term = self.server.leases.renew(self.session);
+        let term = self.server.leases.update(|table| table.renew(self.session, now() + BUCKET_LEASE));
         self.reply_with_projects(id, if self.grant_exclusive() { Reply::Done } else { Reply::Term(term) });
     }
 
     async fn operation(&mut self, request: Request, position: Position, through: Through, fop: Fop) {
-        let Request { id, user, no_atime, payload } = request;
+        let Request { id, user, no_atime, payload, .. } = request;
         self.window.reserve(id, fop.answer_bytes());
         if let Some(refusal) = self.admission.refusal(&fop) {
             return self.reply(id, Err(refusal));
         }
-        self.server.prefetch_for(self.session, std::iter::once(&fop)).await;
+        let planned = Operations::one(&fop, payload.len());
+        self.server.prefetch_for(self.session, &planned).await;
         self.server.prepare_projects(self.admission, self.session, [(&fop, &payload[..], false)].into_iter()).await;
-        let permit = self.server.permit(self.admission, self.session, std::iter::once(&fop)).await;
+        let permit = self.server.permit(self.admission, self.session, &planned).await;
         self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
         if self.admission.checks(user, &fop) || self.admission.scope().is_some() {
             match Box::pin(self.executor().operation(user, position, through, fop, payload)).await {
@@ -272,12 +276,14 @@ impl<'a> Reader<'a> {
     }
 
     async fn compound(&mut self, request: Request, position: Position, steps: &[Step]) {
-        let Request { id, user, no_atime, payload } = request;
+        let Request { id, user, no_atime, payload, mut leases } = request;
+        leases.iter_mut().for_each(|leases| self.server.restrict_leases(self.admission, self.session, leases));
+        let planned = Operations::compound(steps, leases.as_ref().filter(|_| !position.retry));
         let fops = steps.iter().filter_map(Step::fop);
         steps.iter().for_each(|step| self.window.reserve(id, step.answer_bytes()));
-        self.server.prefetch_for(self.session, fops.clone()).await;
+        self.server.prefetch_for(self.session, &planned).await;
         self.server.prepare_projects(self.admission, self.session, operations(steps, &payload)).await;
-        let permit = self.server.permit(self.admission, self.session, fops.clone()).await;
+        let mut permit = self.server.permit(self.admission, self.session, &planned).await;
         self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
         let is_deferred = !steps.is_empty() && steps.iter().all(Step::is_late) && fits(steps, payload.len());
         // The executor filters lists of objects for a confined client.
@@ -288,13 +294,20 @@ impl<'a> Reader<'a> {
         self.pipeline().drain().await;
         let (outcomes, data) = match self.pipeline().failure() {
             Some(error) => (Err(error), Bytes::new()),
-            None => Box::pin(self.executor().compound(user, no_atime, position, steps, payload)).await,
+            None => Box::pin(self.executor().compound(user, position, steps, payload)).await,
         };
-        match &outcomes {
-            Ok(_) => permit.finish(),
-            // A step may still be in flight, so the permit is not finished.
-            Err(error) => self.pipeline().fail(error.clone()),
+        if let Err(error) = &outcomes {
+            self.pipeline().fail(error.clone());
         }
-        self.respond(id, &outcomes, data);
+        match (outcomes, &leases) {
+            (Ok(outcomes), Some(request)) => {
+                let granted = self.server.grant_leases((self.admission, self.session), (&mut permit, request), steps, &outcomes);
+                self.respond(id, &Ok::<_, ReplicaError>((outcomes, granted)), data);
+            }
+            (outcomes, _) => self.respond(id, &outcomes, data),
+        }
+        if !self.executor().has_timed_out {
+            permit.finish();
+        }
     }
 }

@@ -5,17 +5,18 @@
 //!
 //! A new primary does not know which leases the old one granted, so it admits nobody until they have expired. Mounts that were served
 //! until just before the failover wait less. The holder of the exclusive lease does not wait at all: a lost session blocks other
-//! exclusive leases for [`LOST`]. The others wait for leases on buckets only, and meanwhile reclaim the buckets where they have
-//! deferred changes ([`brickraft_vocabulary::leases::Leases::reclaim`]). The primary waits a little longer for recent writers.
+//! exclusive leases for [`LOST`]. The others wait for the shorter leases only, and meanwhile reclaim the buckets where they have
+//! deferred changes ([`brickraft_vocabulary::leases::LeaseTable::reclaim`]). The primary waits a little longer for recent writers.
 
+use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::wire::{ALONE, LEASE};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The server's exclusive lease outlasts the client's by 200 ms: its kernel counts in ticks, and its process may be delayed.
-const EXCLUSIVE_LEASE: Duration = ALONE.saturating_add(Duration::from_millis(200));
-/// The server's leases on buckets outlast the client's by 100 ms.
-pub(crate) const BUCKET_LEASE: Duration = LEASE.saturating_add(Duration::from_millis(100));
+const EXCLUSIVE_LEASE: Duration = ALONE.saturating_add(MARGIN.saturating_mul(2));
+/// How long the server honours all other leases.
+pub(crate) const BUCKET_LEASE: Duration = LEASE.saturating_add(MARGIN);
 
 /// No exclusive lease is granted for this long after another session was lost, or another brick was the primary.
 const LOST: Duration = Duration::from_secs(4);

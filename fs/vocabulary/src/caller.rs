@@ -15,6 +15,7 @@ use crate::killed;
 use brickraft_driver as driver;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Longer than any time-out of the kernel's caches.
@@ -80,8 +81,8 @@ enum Purpose {
     Attributes,
     PathWalk,
     Reading,
-    /// Only the layout, and a lower bound of the size.
-    Layout,
+    /// The start and the end of a range.
+    Range(u64, u64),
     /// Only the owner, group and mode.
     Permissions,
 }
@@ -161,16 +162,21 @@ impl Caller {
         matches!(self.purpose, Purpose::Reading)
     }
 
-    /// A caller that needs a file's layout. Its size and times may lack the writes of other mounts.
+    /// A caller that reads or writes only this range of a striped file. The size and times that it gets may lack other mounts' writes
+    /// outside of it.
     #[must_use]
-    pub const fn locating_data(self) -> Self {
-        Self { purpose: Purpose::Layout, ..self }
+    pub const fn using_range(self, range: Range<u64>) -> Self {
+        Self { purpose: Purpose::Range(range.start, range.end), ..self }
     }
 
-    /// See [`Caller::locating_data`].
+    /// See [`Caller::using_range`].
     #[must_use]
-    pub const fn locates_data(&self) -> bool {
-        matches!(self.purpose, Purpose::Layout)
+    pub const fn range(&self) -> Option<Range<u64>> {
+        match self.purpose {
+            Purpose::Range(start, end) => Some(start..end),
+            Purpose::Reading => Some(0..0),
+            _ => None,
+        }
     }
 
     /// A caller that needs only the owner, group and mode of an object. Its `GetAttr` need not wait for deferred writes.

@@ -202,6 +202,7 @@ pub const FEATURES: u64 = FormatLevel::NEWEST.as_features()
     | KERNEL_CACHES
     | PROJECTS
     | OBJECT_LEASES
+    | crate::leases::SPLIT_LEASES
     | SERVER_SESSIONS;
 
 impl ClientMessage {

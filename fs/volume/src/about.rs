@@ -25,6 +25,20 @@ pub(crate) const fn about(fop: &Fop) -> Option<Gfid> {
     }
 }
 
+/// The object that a change is about, where it changes no names.
+pub(crate) fn changed(fop: &Fop) -> Option<Gfid> {
+    about(fop).filter(|_| match fop {
+        Fop::Stripe { op, .. } => !op.is_query(),
+        Fop::Write { .. } | Fop::Append { .. } | Fop::Fallocate { .. } => true,
+        _ => matches!(fop, Fop::SetAttr { .. } | Fop::SetXattr { .. } | Fop::RemoveXattr { .. }),
+    })
+}
+
+/// Whether it changes an object or names.
+pub(crate) fn is_change(fop: &Fop) -> bool {
+    changed(fop).is_some() || names_of(fop).is_some()
+}
+
 /// Where a change touches names.
 pub(crate) enum Names<'a> {
     Makes(Gfid, &'a Bytes, Gfid),

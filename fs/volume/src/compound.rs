@@ -1,10 +1,12 @@
 //! Compound requests: several operations in one request. A primary of an older release gets them one by one under the same numbers,
 //! because its predecessor may have carried out some of them.
 
+use crate::leases::LeaseExchange;
 use crate::view::Route;
 use crate::{Again, Asked, Client, ClientOptions};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::leases::SPLIT_LEASES;
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step, one_by_one};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::{ClientMessage, LATE, LATE_READS, OBJECT_LEASES, SEVERAL, STRIPES};
@@ -27,14 +29,14 @@ pub(super) const fn steps_per_request(features: u64) -> usize {
 
 impl Client {
     /// See [`brickraft_vocabulary::translator::Translator::compound_as`].
-    pub(super) fn compound(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+    pub(super) fn compound(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: Option<LeaseExchange<'_>>) -> Vec<Outcome> {
         let hold = steps.iter().map(|step| step.through().hold).find(|&hold| hold != 0).unwrap_or(0);
         if hold != 0 && !self.locks.keeps(hold) {
             return vec![Err(Errno::EIO)];
         }
         let ticket = self.session.begin(steps.len()).opening(steps.iter().filter_map(Step::fop));
         let timeout = if steps.iter().all(Step::is_late) { self.deferred_timeout() } else { self.options.op_timeout };
-        let mut outcomes = self.compound_numbered(caller, (ticket.op(), false), timeout, steps, payload);
+        let mut outcomes = self.compound_numbered(caller, (ticket.op(), false), timeout, steps, payload, leases);
         drop(ticket);
         if let Some(refusal @ Err(Errno::ESTALE)) = outcomes.last_mut()
             && hold != 0
@@ -58,6 +60,7 @@ impl Client {
         timeout: Duration,
         steps: &[Step],
         payload: &[u8],
+        mut leases: Option<LeaseExchange<'_>>,
     ) -> Vec<Outcome> {
         let needs = steps.iter().fold(SEVERAL, |needs, step| match step {
             _ if matches!(step.fop(), Some(Fop::Stripe { .. })) => needs | STRIPES,
@@ -72,7 +75,8 @@ impl Client {
             }
             // Some may have been carried out before another one was deferred.
             let retry = std::mem::replace(&mut tried, true);
-            Ok(self.ask_compound(caller, route, (first, retry), steps, payload, deadline)?.map(Some))
+            let leases = leases.as_mut().filter(|_| features & SPLIT_LEASES != 0);
+            Ok(self.ask_compound(caller, route, (first, retry), (steps, payload), leases, deadline)?.map(Some))
         });
         let outcomes = match answer {
             Ok(Some(outcomes)) => outcomes,
@@ -106,13 +110,18 @@ impl Client {
         caller: &Caller,
         route: &Route,
         (first, retry): (u64, bool),
-        steps: &[Step],
-        payload: &[u8],
+        (steps, payload): (&[Step], &[u8]),
+        leases: Option<&mut LeaseExchange<'_>>,
         deadline: Instant,
     ) -> Result<Result<Vec<Outcome>, Errno>, Again> {
         let message = ClientMessage::Several { first, acked: self.session.acked(), retry, epoch: route.epoch, steps: steps.to_vec() };
-        let answer = self.exchange::<Vec<(Result<Reply, Errno>, u32)>>(caller, route, &message, 0, payload, deadline)?;
-        Ok(answer.map(|(answer, data)| outcomes(answer, data)))
+        let Some((request, reply)) = leases else {
+            return Ok(self.exchange(caller, route, (None, &message), 0, payload, deadline)?.map(|(answer, data)| outcomes(answer, data)));
+        };
+        Ok(self.exchange(caller, route, (Some(request), &message), 0, payload, deadline)?.map(|((answer, granted), data)| {
+            **reply = granted;
+            outcomes(answer, data)
+        }))
     }
 
     /// Tells a primary these things in order, in as few requests as it allows: the first that it refuses, and why.
@@ -148,7 +157,7 @@ impl Client {
             vec![self.attempt(caller, route, Asked { op, retry, handle: Through::default(), fop }, &[], deadline)?]
         } else {
             let steps: Vec<Step> = fops.iter().map(step).collect();
-            self.ask_compound(caller, route, (op, retry), &steps, &[], deadline)?.unwrap_or_else(|e| vec![Err(e)])
+            self.ask_compound(caller, route, (op, retry), (&steps, &[]), None, deadline)?.unwrap_or_else(|e| vec![Err(e)])
         };
         Ok(outcomes.pop().and_then(Result::err).map(|e| (outcomes.len(), e)))
     }

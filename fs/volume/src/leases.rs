@@ -1,43 +1,54 @@
 //! The interface between a group's client, which receives recalls, and write-behind, which relies on the leases.
 
 use crate::direct::ReadSources;
+use crate::stats::Stats;
 use crate::write_behind::Behind;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, LockHow};
 use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest, Recall};
 use brickraft_vocabulary::locks::Lock;
+use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::sync::Weak;
 use std::time::Duration;
 
+/// A request for leases, and the place for its reply.
+pub(crate) type LeaseExchange<'a> = (&'a LeaseRequest, &'a mut Option<LeaseReply>);
+
 /// The layer that caches and defers under leases.
 pub(crate) trait LeaseHolder: Send + Sync {
-    /// Gives up these leases, and waits a while for their deferred changes. False: some changes are still unconfirmed.
-    fn recall(&self, buckets: &[Bucket]) -> bool;
-
-    /// After a recall: how long the kernel may still use what it has cached of these buckets.
-    fn still_cached(&self, buckets: &[Bucket]) -> Duration;
+    /// Gives up buckets, or else rights on objects, and waits a while for their deferred changes. False: some changes are still unconfirmed.
+    fn recall(&self, buckets: &[Bucket], objects: &[Recall]) -> bool;
 
     /// The buckets with deferred changes that no primary has confirmed.
     fn unconfirmed(&self) -> Vec<Bucket>;
 }
 
-/// A client whose servers give leases ([`brickraft_vocabulary::steps::Step::Lease`]).
+/// A client whose servers give leases.
 pub(crate) trait LeaseClient: Translator {
     /// The time in which leases hold that were given since it began.
     fn leases(&self) -> Option<Alone>;
 
-    /// Whether the primary heeds [`LeaseHolder::still_cached`].
-    fn waits_for_kernel_caches(&self) -> bool {
+    /// Whether recalls reach the callers' cache, so that it may keep answers under leases on objects.
+    fn has_upper_cache(&self) -> bool {
         false
     }
 
-    /// Whether the primary knows [object leases](brickraft_vocabulary::leases::objects).
-    fn has_object_leases(&self) -> bool {
+    /// Whether the primary grants leases on objects. An earlier release grants this mount only the whole group.
+    fn has_split_leases(&self) -> bool {
         false
     }
+
+    /// As [`Translator::compound_as`], with a request for leases.
+    fn compound_with_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], _leases: LeaseExchange<'_>) -> Vec<Outcome> {
+        self.compound_as(caller, steps, payload)
+    }
+
+    /// The mount's counters.
+    fn stats(&self) -> &Stats;
 
     /// Registers the receiver of recalls.
     fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>);

@@ -62,6 +62,7 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::group::{BrickId, ReplicaError};
+use brickraft_vocabulary::leases::{LeaseRequest, SPLIT_LEASES};
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::pipeline::Pipeline;
@@ -73,12 +74,11 @@ use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
 pub use brickraft_vocabulary::volume::Volume;
 use brickraft_vocabulary::wire::{
-    Behind, CHANGES, ClientHello, ClientMessage, DirectRead, KERNEL_CACHES, LEASES, LOCKS, NoAtime, OBJECT_LEASES, PROJECTS, STRIPES,
-    ServerMessage,
+    Behind, CHANGES, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, PROJECTS, STRIPES, ServerMessage,
 };
 use bytes::Bytes;
 use exclusive::{Answer, ExclusiveLease};
-use leases::{LeaseClient, LeaseHolder};
+use leases::{LeaseClient, LeaseExchange, LeaseHolder};
 use locks::Locks;
 use network::Connection;
 use serde::de::DeserializeOwned;
@@ -322,7 +322,7 @@ impl Client {
         let Asked { op, retry, handle: Through { fence, hold }, fop } = asked_for;
         let hold = fop.hold().unwrap_or(hold);
         let message = ClientMessage::Op { op, acked: self.session.acked(), retry, epoch: route.epoch, fence, fop: fop.clone() };
-        self.exchange(caller, route, &message, hold, payload, deadline)
+        self.exchange(caller, route, (None, &message), hold, payload, deadline)
     }
 
     /// One exchange with the primary.
@@ -330,7 +330,7 @@ impl Client {
         &self,
         caller: &Caller,
         route: &Route,
-        message: &ClientMessage,
+        (leases, message): (Option<&LeaseRequest>, &ClientMessage),
         hold: u64,
         payload: &[u8],
         deadline: Instant,
@@ -349,6 +349,7 @@ impl Client {
             Some(groups) => user_groups::encode(message, hold, user, no_atime, &groups),
             None => message.encode_with(hold, user, no_atime),
         };
+        let head = if let Some(leases) = leases { [leases.encode(), head].concat() } else { head };
         let (head, data) = connection.call(&head, payload, &mut self.patience(caller, route, deadline)).map_err(|e| {
             tracing::debug!(%e, brick = route.primary, "connection lost");
             Again::Broken
@@ -358,6 +359,7 @@ impl Client {
             Again::Broken
         })?;
         self.keep(route.primary, connection);
+        self.view.stats().round_trip(driver::since(sent));
         if matches!(answer, Ok(_) | Err(ReplicaError::Errno(_))) {
             self.exclusive.served(route.life(), sent, answered);
         }
@@ -501,7 +503,7 @@ impl Translator for GroupClient {
         if let Err(e) = caller.waits() {
             return vec![Err(e)];
         }
-        self.0.compound(caller, steps, payload)
+        self.0.compound(caller, steps, payload, None)
     }
 
     fn pipeline(&self, caller: Caller) -> Box<dyn Pipeline + '_> {
@@ -547,12 +549,20 @@ impl LeaseClient for GroupClient {
         self.0.lock(caller, gfid, lock, how, true)
     }
 
-    fn waits_for_kernel_caches(&self) -> bool {
-        self.0.primary_has(KERNEL_CACHES)
+    fn has_upper_cache(&self) -> bool {
+        self.0.view.upper_cache().get().is_some()
     }
 
-    fn has_object_leases(&self) -> bool {
-        self.0.primary_has(OBJECT_LEASES)
+    fn has_split_leases(&self) -> bool {
+        self.0.primary_has(SPLIT_LEASES)
+    }
+
+    fn compound_with_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: LeaseExchange<'_>) -> Vec<Outcome> {
+        self.0.compound(caller, steps, payload, Some(leases))
+    }
+
+    fn stats(&self) -> &stats::Stats {
+        self.0.view.stats()
     }
 
     fn verifier(&self) -> u64 {

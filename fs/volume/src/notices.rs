@@ -7,11 +7,15 @@
 use crate::Client;
 use crate::network::Notices;
 use crate::view::Route;
+use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::MutexGuard;
 use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::wire::{IDLE, NOT_YET, Notice, NoticeHello, SERVER_SESSIONS, SILENCE_MAX, STILL_CACHED};
+use brickraft_vocabulary::fop::{Bucket, Gfid};
+use brickraft_vocabulary::invalidation::Invalidation;
+use brickraft_vocabulary::leases::{Parts, Recall};
+use brickraft_vocabulary::wire::{IDLE, NOT_YET, Notice, NoticeHello, SERVER_SESSIONS, SILENCE_MAX};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -130,23 +134,42 @@ impl Client {
         }
     }
 
+    /// Returns leases, and the answer that says so.
+    fn recall(&self, buckets: &[Bucket], objects: &[Recall]) -> Vec<u8> {
+        if self.lease_holder().is_some_and(|lease_holder| !lease_holder.recall(buckets, objects)) {
+            return NOT_YET.to_vec();
+        }
+        let awaited = objects.iter().filter_map(|recall| Some((Some(recall.gfid), recall.host.as_deref()?)));
+        awaited.chain(buckets.iter().map(|_| (None, ""))).for_each(|(gfid, host)| self.view.stats().recalled(gfid, host));
+        Recall::encode_answer(self.invalidate(buckets, objects).unwrap_or_default().max(self.session.inherited_cache()))
+    }
+
+    /// Passes a recall on to the kernel's cache, and returns how long stale entries may remain there.
+    fn invalidate(&self, buckets: &[Bucket], objects: &[Recall]) -> Option<Duration> {
+        let (cache, top) = self.view.upper_cache().get().filter(|_| !Mutation::IgnoreKernelCache.is_on())?;
+        if objects.is_empty() {
+            let root = buckets.contains(&top.bucket()).then_some(Gfid::ROOT.bucket());
+            return Some(cache.upgrade()?.invalidate_buckets(&[buckets, root.as_slice()].concat()));
+        }
+        let invalidation = |Recall { gfid, rights, .. }: &Recall| {
+            let gfid = if gfid == top { Gfid::ROOT } else { *gfid };
+            (!rights.read.is_empty()).then(|| Invalidation::new(gfid, rights.read.contains(&Parts::LINKS), rights.read.span().is_some()))
+        };
+        Some(cache.upgrade()?.invalidate(&objects.iter().filter_map(invalidation).collect::<Vec<_>>()))
+    }
+
     /// Does as a notice says. The answer.
     pub(super) fn notice(&self, head: &[u8]) -> Vec<u8> {
         self.session.heard();
+        if let Some(objects) = Recall::decode(head) {
+            return self.recall(&[], &objects);
+        }
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => {
                 self.view.learn(config);
                 self.view.note_activity();
             }
-            Ok(Notice::GiveBack(buckets)) => {
-                if self.lease_holder().is_some_and(|lease_holder| !lease_holder.recall(&buckets)) {
-                    return NOT_YET.to_vec();
-                }
-                let cached = self.lease_holder().map(|holder| holder.still_cached(&buckets).max(self.session.inherited_cache()));
-                if let Some(time) = cached.filter(|time| !time.is_zero()) {
-                    return vec![STILL_CACHED, u8::try_from(time.as_millis() + 1).unwrap_or(u8::MAX)];
-                }
-            }
+            Ok(Notice::GiveBack(buckets)) => return self.recall(&buckets, &[]),
             // One that a later version sends is a sign of life at least.
             Ok(Notice::Alive) | Err(_) => {}
         }

@@ -81,6 +81,7 @@ impl<'a> Window<'a> {
         let (head, data) = connection.receive(&mut client.patience(&self.caller, route, deadline)).ok()?;
         let answer = postcard::from_bytes::<SeveralAnswer>(&head).ok()?.ok()?;
         client.exclusive.served(route.life(), sent, None);
+        client.view.stats().round_trip(driver::since(sent));
         client.session.attempted(true);
         client.view.troubles().tell(client.session.id, Some((oldest.ticket.op(), &oldest.request.steps)), driver::since(sent), None);
         let outcomes = crate::compound::outcomes(answer, data);
@@ -120,9 +121,9 @@ impl Pipeline for Window<'_> {
                 return vec![Err(Errno::ENOTCONN)];
             }
             if Mutation::RenumberPipelinedRetry.is_on() {
-                return self.client.compound(&self.caller, steps, payload);
+                return self.client.compound(&self.caller, steps, payload, None);
             }
-            self.client.compound_numbered(&self.caller, (oldest.ticket.op(), oldest.sent.is_some()), timeout, steps, payload)
+            self.client.compound_numbered(&self.caller, (oldest.ticket.op(), oldest.sent.is_some()), timeout, steps, payload, None)
         });
         self.has_timed_out |= outcomes == [Err(Errno::ENOTCONN)];
         if let Some((route, connection)) = self.link.take_if(|_| self.requests.is_empty()) {

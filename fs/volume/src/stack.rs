@@ -18,6 +18,7 @@ use brickraft_driver::sync::Once;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
@@ -150,6 +151,10 @@ impl Translator for VolumeClient {
 
     fn prepare_close_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
         self.stripe.flush(caller, gfid)
+    }
+
+    fn set_upper_cache(&self, cache: Weak<dyn UpperCache>) {
+        self.view.upper_cache().get_or_init(|| (cache, self.top.0));
     }
 
     fn set_no_atime(&self, no_atime: NoAtime) {

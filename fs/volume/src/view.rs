@@ -14,12 +14,13 @@ use crate::write_behind::Behind;
 use brickraft_driver::sync::{Condvar, Mutex, RwLock, mpsc};
 use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::fop::StatFs;
+use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
+use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime, SILENCE_MAX};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// Why a volume cannot be mounted.
@@ -73,6 +74,7 @@ struct Shared {
     asking: Mutex<Instant>,
     /// What the log was told last of a server's refusal.
     refusal: Mutex<String>,
+    upper_cache: OnceLock<(Weak<dyn UpperCache>, Gfid)>,
     troubles: TroubleLog,
     stats: Arc<Stats>,
     /// Notified when a [`watch`] has ended.
@@ -116,6 +118,11 @@ const ASK_TIMEOUT: Duration = Duration::from_millis(700);
 pub(super) const STRAGGLERS: Duration = Duration::from_millis(100);
 
 impl View {
+    /// The cache above the client, and the directory that it knows as the root.
+    pub(crate) fn upper_cache(&self) -> &OnceLock<(Weak<dyn UpperCache>, Gfid)> {
+        &self.shared.upper_cache
+    }
+
     /// The view of the first group.
     pub(super) fn open(network: Arc<dyn Network>, servers: &[String], name: &str) -> Result<Self, OpenError> {
         let mut last = Unanswered::Refused("no server was specified".into());
@@ -155,6 +162,7 @@ impl View {
             }),
             asking: Mutex::new(driver::now()),
             refusal: Mutex::default(),
+            upper_cache: OnceLock::new(),
             troubles: TroubleLog::default(),
             stats: Arc::default(),
             watched: Default::default(),

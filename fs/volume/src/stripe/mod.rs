@@ -148,7 +148,9 @@ impl<V: Translator> Stripe<V> {
     fn step(self: &Arc<Self>, caller: &Caller, step: &Step, data: &[u8]) -> Outcome {
         match (step, step.fop()) {
             // The cached attributes tell this without waiting for deferred writes.
-            (&Step::DropSetId { gfid, by_root }, _) if without_set_id(&self.groups.head(caller, gfid)?.attr, by_root).is_none() => {
+            (&Step::DropSetId { gfid, by_root }, _)
+                if without_set_id(&self.groups.head(&caller.clone().using_range(0..0), gfid)?.attr, by_root).is_none() =>
+            {
                 Ok((Reply::Done, Bytes::new()))
             }
             (_, Some(fop)) if needs_layout(fop, data.len()) => self.with_layout(caller, fop, data, step.through()),

@@ -43,11 +43,15 @@ impl<V: Translator> Stripe<V> {
         })
     }
 
+    fn head_for_read(&self, caller: &Caller, file: Gfid, offset: u64, len: u64) -> Result<SizedHead, Errno> {
+        self.groups.sized_head(&caller.clone().using_range(offset..offset.saturating_add(len)), file)
+    }
+
     pub(super) fn read(&self, caller: &Caller, file: Gfid, offset: u64, len: u32) -> Result<Bytes, Errno> {
         if len as usize > PAYLOAD_BYTES_MAX {
             return Err(Errno::EINVAL);
         }
-        let head = check_head_size(self.groups.sized_head(caller, file)?).or_else(|_| {
+        let head = check_head_size(self.head_for_read(caller, file, offset, len.into())?).or_else(|_| {
             self.groups.repaired_size(caller, file)?;
             check_head_size(self.groups.fresh_head(caller, file)?)
         })?;

@@ -44,7 +44,8 @@ impl<V: Translator> Stripe<V> {
 
     /// Writes as much of `data` as goes to one object.
     fn write_piece(&self, caller: &Caller, handle @ (file, through): Handle, at: u64, data: &[u8]) -> Result<(u32, Attr), Errno> {
-        let head = self.head_for_change(caller, file)?;
+        let using = |len: u64| caller.clone().using_range(at..at + len);
+        let head = self.head_for_change(&using(data.len() as u64), file)?;
         let (extent, end) = self.place(caller, (&head, through), at..at, true)?;
         let up_to = |end: u64| &data[..(end - at).min(data.len() as u64) as usize];
         let (len, mut attr) = if let Some(extent) = extent {
@@ -65,7 +66,8 @@ impl<V: Translator> Stripe<V> {
                 result => result?,
             };
             let (end, extends) = (at + u64::from(len), self.note_chunk_size(&head, column, offset + u64::from(len)));
-            let attr = self.commit(caller, handle, StripeOp::Commit { id: extent.id, end, grows: true })?;
+            caller.answered_under(None);
+            let attr = self.commit(&using(len.into()), handle, StripeOp::Commit { id: extent.id, end, grows: true })?;
             if extends || end > head.attr.size {
                 self.schedule_checkpoint(caller, &head);
             }

@@ -27,6 +27,10 @@ impl Translator for Group {
 }
 
 impl LeaseClient for Group {
+    fn stats(&self) -> &crate::stats::Stats {
+        unreachable!("only write-behind counts")
+    }
+
     fn leases(&self) -> Option<Alone> {
         None
     }

@@ -4,19 +4,20 @@
 //! objects that it touches ([`MetadataCache::touch`]), and of an answer only what was not touched since its question is believed. While a
 //! change is under way, no answer about its objects is.
 
-mod contended;
+mod leased;
 mod requests;
 mod tree_order;
 
 use super::clock::next_ctime;
 use super::direct_reads::Vouched;
+use super::holdings::{Basis, Holdings};
 use super::readdir_ahead::Walk;
-use super::scope::{Basis, Scope};
 use super::shown::Shown;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
-use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, FileKind, Fop, Gfid, NAME_BYTES_MAX, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, DirEntry, FileKind, Fop, Gfid, NAME_BYTES_MAX, Reply, TimeSpec};
+use brickraft_vocabulary::leases::Parts;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::pointer::parse_far_name;
 use brickraft_vocabulary::project::ProjectId;
@@ -41,17 +42,15 @@ const ENTRY_BYTES: usize = 128;
 /// See the module's text.
 #[derive(Debug, Default)]
 pub(super) struct MetadataCache {
-    scope: Scope,
+    leases: Holdings,
     /// Counts changes that begin or end.
     time: u64,
-    /// All that was learnt until then is forgotten.
-    forgotten: u64,
     objects: HashMap<Gfid, Object>,
     /// How many requests that change an object are under way.
     changing: HashMap<Gfid, usize>,
     /// Whose cookies the listings have.
     order: Order,
-    /// Where it goes what cannot be believed.
+    /// Scratch entry for results that must not be cached.
     scrap: Object,
     names: usize,
     /// What names stood for, if anything, that were looked up where there is no lease: it changes with them.
@@ -67,8 +66,10 @@ pub(super) struct MetadataCache {
 /// How far an object's attributes are as the servers have them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Sure {
-    /// But for its blocks and the time of the last change (ctime).
+    /// Only the mode and the owner. Other mounts may have written it, so the size is a lower bound.
     #[default]
+    Permissions,
+    /// But for its blocks and the time of the last change (ctime).
     Roughly,
     /// But for that time, and the size of a directory.
     Nearly,
@@ -84,6 +85,10 @@ pub(super) struct Object {
     changed: u64,
     attr: Option<Attr>,
     sure: Sure,
+    /// The size is current whatever `sure` says, because the lease has covered the content past the end since it was learned.
+    has_size: bool,
+    /// The mtime under which the kernel's pages are valid. All of them are leased.
+    page_mtime: Option<TimeSpec>,
     /// When the servers told them last.
     seen: Option<Instant>,
     /// It has no extended attributes at all.
@@ -107,6 +112,8 @@ pub(super) struct Object {
     pub(super) layout: Option<(Layout, u64)>,
     /// The encoded chunk sizes that came with the layout.
     pub(super) chunk_sizes: Bytes,
+    /// No other mount has written the file since then.
+    pub(super) is_head_current: bool,
     /// A change of the label recalls the lease, like any other change.
     pub(super) project: Option<ProjectId>,
 }
@@ -144,6 +151,8 @@ pub(super) struct Name {
     pub(super) gfid: Gfid,
     pub(super) kind: FileKind,
     stands: Stands,
+    /// When it was last known to be right.
+    learned: u64,
 }
 
 /// How a name stands for its object.
@@ -163,35 +172,26 @@ pub(super) fn far_object(name: &[u8]) -> Option<Gfid> {
 }
 
 impl MetadataCache {
-    /// From now on this is what counts; what is known from before that may be wrong.
+    /// From now on this is what counts; what is known from before that may be wrong. It precedes each use, and also empties a full cache.
     pub(super) fn keep(&mut self, basis: Basis, order: Order) {
-        if self.scope.turns(basis) || self.order != order {
+        let is_full = self.objects.len().max(self.leases.len()) >= OBJECTS_MAX || self.names >= NAMES_MAX;
+        if self.leases.set_basis(basis) || self.order != order || is_full {
             self.order = order;
             self.forget();
         }
     }
 
-    pub(super) const fn scope(&mut self) -> &mut Scope {
-        &mut self.scope
+    pub(super) const fn leases(&self) -> &Holdings {
+        &self.leases
     }
 
     pub(super) const fn walk(&mut self) -> &mut Walk {
         &mut self.walk
     }
 
-    /// Whether nobody else looks at any of these objects.
-    pub(super) fn writes(&self, gfids: &[Gfid]) -> bool {
-        gfids.iter().all(|gfid| self.scope.writes(*gfid))
-    }
-
-    pub(super) fn recall(&mut self, buckets: &[Bucket]) {
-        self.time += 1;
-        self.scope.recall(buckets, self.time);
-    }
-
     /// Since when what is learnt of an object can be believed; `None`: it cannot.
     fn since(&self, gfid: Gfid) -> Option<u64> {
-        self.scope.since(gfid).map(|since| since.max(self.forgotten))
+        self.leases.since(gfid)
     }
 
     pub(super) fn forget(&mut self) {
@@ -199,8 +199,7 @@ impl MetadataCache {
         self.passing.clear();
         self.names = 0;
         self.time += 1;
-        self.forgotten = self.time;
-        self.scope.objects.clear(self.time);
+        self.leases.clear(self.time);
     }
 
     pub(super) fn object(&self, gfid: Gfid) -> Option<&Object> {
@@ -215,10 +214,12 @@ impl MetadataCache {
         object.attr.as_ref().filter(|_| object.seen.is_some_and(|seen| driver::since(seen) < fresh))
     }
 
+    /// How far the cached attributes are right.
+    pub(super) fn sure(&self, gfid: Gfid) -> Sure {
+        self.object(gfid).map(|object| object.sure).unwrap_or_default()
+    }
+
     fn entry(&mut self, gfid: Gfid) -> &mut Object {
-        if self.objects.len() >= OBJECTS_MAX && !self.objects.contains_key(&gfid) || self.names >= NAMES_MAX {
-            self.forget();
-        }
         let Some(since) = self.since(gfid) else {
             self.scrap = Object::default();
             return &mut self.scrap;
@@ -232,12 +233,15 @@ impl MetadataCache {
         object
     }
 
+    /// The entry, if these parts of it may be cached.
+    fn leased_entry(&mut self, gfid: Gfid, parts: &Parts) -> Option<&mut Object> {
+        self.leases.reads(gfid, parts).then(|| self.entry(gfid))
+    }
+
     /// A change of an object begins or ends. Its number.
     pub(super) fn touch(&mut self, gfid: Gfid) -> u64 {
-        self.entry(gfid);
         self.time += 1;
         let time = self.time;
-        self.scope.changes(gfid, time);
         self.shown.changes(gfid);
         let object = self.entry(gfid);
         (object.changed, object.attr) = (time, None);
@@ -258,11 +262,11 @@ impl MetadataCache {
 
     /// Names in a directory come and go, `dirs` of them those of directories.
     pub(super) fn foresee_names(&mut self, dir: Gfid, time: TimeSpec, dirs: i32) {
-        match self.attr(dir, Sure::Nearly).cloned() {
+        match self.attr(dir, Sure::Permissions).cloned() {
             Some(attr) => {
                 // Not every file system counts them.
                 let nlink = if attr.nlink > 1 { attr.nlink.saturating_add_signed(dirs) } else { attr.nlink };
-                self.foresee(Attr { mtime: time, ctime: next_ctime(&attr, time), nlink, ..attr }, Sure::Nearly)
+                self.foresee(Attr { mtime: time, ctime: next_ctime(&attr, time), nlink, ..attr }, self.sure(dir).min(Sure::Nearly))
             }
             None => self.touch(dir),
         };
@@ -270,7 +274,13 @@ impl MetadataCache {
 
     /// Whether an answer to a question that was asked at `asked` still holds for an object.
     pub(super) fn holds(&self, gfid: Gfid, asked: u64) -> bool {
-        !self.changing.contains_key(&gfid)
+        self.holds_for(gfid, &Parts::STAT.with(&Parts::CONTENT), asked)
+    }
+
+    /// The same for some of its parts.
+    pub(super) fn holds_for(&self, gfid: Gfid, parts: &Parts, asked: u64) -> bool {
+        self.leases.covers(gfid, parts, asked)
+            && !self.changing.contains_key(&gfid)
             && self.since(gfid).is_some_and(|since| self.object(gfid).map_or(since, |object| object.changed) <= asked)
     }
 
@@ -286,16 +296,22 @@ impl MetadataCache {
 
     /// The servers told an object's attributes.
     pub(super) fn learn_attr(&mut self, attr: &Attr, asked: u64) {
-        if !self.holds(attr.gfid, asked) {
-            return self.scope.objects.refresh_dir(attr);
+        if !self.holds_for(attr.gfid, &Parts::PERMISSIONS, asked) {
+            return;
         }
         self.shown.confirm(attr);
+        let sure = if self.leases.reads(attr.gfid, &Parts::ATTRIBUTES) { Sure::Exactly } else { Sure::Permissions };
+        let has_size = [Parts::CONTENT, Parts::bytes(attr.size..u64::MAX)].iter().any(|tail| self.leases.reads(attr.gfid, tail));
         let object = self.entry(attr.gfid);
-        (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(driver::now()));
+        // Its chunk sizes would lack the growth by other mounts.
+        object.layout.take_if(|_| !object.is_head_current && object.attr.as_ref().is_some_and(|known| known.size != attr.size));
+        (object.attr, object.sure, object.has_size, object.seen) = (Some(attr.clone()), sure, has_size, Some(driver::now()));
     }
 
     pub(super) fn learn_project(&mut self, gfid: Gfid, project: ProjectId) {
-        self.entry(gfid).project = Some(project);
+        if let Some(object) = self.leased_entry(gfid, &Parts::PERMISSIONS) {
+            object.project = Some(project);
+        }
     }
 
     pub(super) fn learn_chunk_sizes(&mut self, gfid: Gfid, sizes: &[u8]) {
@@ -306,7 +322,10 @@ impl MetadataCache {
         self.time += 1;
         // The file may come from another group, whose cache counts its own time.
         let generation = self.time.wrapping_add(self.order.0);
-        self.entry(gfid).layout = Some((layout, generation));
+        let is_current = self.leases.reads(gfid, &Parts::ATTRIBUTES);
+        if let Some(object) = self.leased_entry(gfid, &Parts::LAYOUT) {
+            (object.layout, object.is_head_current) = (Some((layout, generation)), is_current);
+        }
     }
 
     /// Attributes as applications see them ([`Shown`]).
@@ -340,14 +359,18 @@ impl MetadataCache {
     // ---- names ----
 
     pub(super) fn name(&self, dir: Gfid, name: &Bytes) -> Option<Name> {
-        self.object(dir)?.dir.names.get(name).copied()
+        self.object(dir)?.dir.names.get(name).copied().filter(|name| self.is_valid(dir, name))
+    }
+
+    fn is_valid(&self, dir: Gfid, name: &Name) -> bool {
+        self.leases.keeps_name(dir, name.gfid, name.learned)
     }
 
     /// Whether it is certain that there is no such name. (Of some only the servers know what they stand for.)
     pub(super) fn lacks_name(&self, dir: Gfid, name: &Bytes) -> bool {
         let is_ordinary = !name.starts_with(b".") || !matches!(&name[..], b"." | b".." | b".brickraft");
         let is_ordinary = is_ordinary && !name.is_empty() && name.len() <= NAME_BYTES_MAX && !dir.is_per_group();
-        is_ordinary && self.whole(dir).is_some_and(|dir| !dir.names.contains_key(name))
+        is_ordinary && self.whole(dir).is_some() && self.name(dir, name).is_none()
     }
 
     /// A directory of which all names are known. Those that a request is changing are not.
@@ -362,32 +385,33 @@ impl MetadataCache {
 
     /// Another file is made in a directory: whether it is worth to get to know that.
     pub(super) fn is_busy(&mut self, dir: Gfid) -> bool {
+        // Under shared leases the first change has earned the lease.
+        let threshold = 1 + u32::from(self.leases.is_exclusive());
         let dir = &mut self.entry(dir).dir;
-        dir.made += 1;
-        dir.made == 2
+        dir.made = dir.made.saturating_add(1);
+        dir.made == threshold && !(dir.is_whole && dir.plain.is_some())
     }
 
+    /// The name must be right at this moment.
     pub(super) fn add_name(&mut self, dir: Gfid, name: &Bytes, mut to: Name) {
         if self.since(dir).is_none() {
             return;
         }
-        let dir = &mut self.entry(dir).dir;
-        if let Some(known) = dir.names.get(name).filter(|known| known.gfid == to.gfid)
-            && matches!(to.stands, Stands::Somehow | Stands::Pointing(None))
-        {
+        let known = self.name(dir, name);
+        if let Some(known) = known.filter(|known| known.gfid == to.gfid && matches!(to.stands, Stands::Somehow | Stands::Pointing(None))) {
             to.stands = known.stands;
         }
-        if dir.names.insert(name.clone(), to).is_none() {
-            dir.order = None;
-            self.names += 1;
-        }
+        to.learned = self.time;
+        let dir = &mut self.entry(dir).dir;
+        dir.order.take_if(|_| known.is_none());
+        self.names += usize::from(dir.names.insert(name.clone(), to).is_none());
     }
 
     pub(super) fn take_name(&mut self, dir: Gfid, name: &Bytes) -> Option<Name> {
         self.object(dir)?;
         let taken = self.objects.get_mut(&dir)?.dir.names.remove(name);
         self.names -= usize::from(taken.is_some());
-        taken
+        taken.filter(|name| self.is_valid(dir, name))
     }
 
     fn doubt(&mut self, dir: Gfid) {
@@ -408,7 +432,7 @@ impl MetadataCache {
         let start = if cookie == 0 { 0 } else { order.iter().position(|(known, _)| *known == cookie)? + 1 };
         let (mut entries, mut used) = (Vec::new(), 0);
         for (cookie, name) in &order[start..] {
-            let Some(&Name { gfid, kind, stands }) = dir.names.get(name) else { continue };
+            let Some(&Name { gfid, kind, stands, .. }) = dir.names.get(name) else { continue };
             used += name.len() + ENTRY_BYTES;
             if !entries.is_empty() && used > bytes as usize {
                 return Some(Reply::Entries { entries, end: false });
@@ -438,9 +462,10 @@ impl MetadataCache {
     /// Who looks at an extended attribute of one object that was listed will look at it in the next ones too.
     pub(super) fn questions_ahead(&self, gfid: Gfid, name: &Bytes) -> Vec<Step> {
         // Without a lease the answers could not be remembered, and would be asked for again and again.
-        let listed = self.listed.iter().position(|listed| *listed == gfid).filter(|_| self.since(gfid).is_some());
+        let listed = self.listed.iter().position(|listed| *listed == gfid).filter(|_| self.leases.reads(gfid, &Parts::PERMISSIONS));
         let Some(at) = listed else { return Vec::new() };
-        let unknown = |gfid: &&Gfid| !self.object(**gfid).is_some_and(|object| object.lacks(name));
+        let unknown =
+            |gfid: &&Gfid| self.leases.reads(**gfid, &Parts::PERMISSIONS) && !self.object(**gfid).is_some_and(|object| object.lacks(name));
         let ask = |gfid: &Gfid| Step::Late { fop: Fop::GetXattr { gfid: *gfid, name: name.clone() }, bytes: 0, time: TimeSpec::default() };
         self.listed[at..].iter().filter(unknown).take(LATE_MAX).map(ask).collect()
     }
@@ -465,8 +490,8 @@ impl MetadataCache {
     /// An object was made here, in a directory that hands nothing down.
     pub(super) fn is_new(&mut self, attr: &Attr) {
         self.learn_layout(attr.gfid, Layout::default());
-        let object = self.entry(attr.gfid);
-        (object.is_bare, object.is_new, object.seen) = (true, true, Some(driver::now()));
+        let Some(object) = self.leased_entry(attr.gfid, &Parts::ALL) else { return };
+        (object.is_bare, object.is_new, object.has_size, object.seen) = (true, true, true, Some(driver::now()));
         if attr.kind == FileKind::Dir {
             (object.dir.is_whole, object.dir.order, object.dir.plain) = (true, Some(Vec::new()), Some(attr.clone()));
         }
@@ -478,13 +503,13 @@ impl MetadataCache {
     }
 
     pub(super) fn is_empty_dir(&self, dir: Gfid) -> bool {
-        self.whole(dir).is_some_and(|dir| dir.names.is_empty())
+        self.whole(dir).is_some_and(|known| !known.names.values().any(|name| self.is_valid(dir, name)))
     }
 
     /// A name was looked up that is not cached: where to go on with a listing, if that is worth it by now.
     pub(super) fn next_page(&mut self, dir: Gfid) -> Option<u64> {
-        let dir = &mut self.entry(dir).dir;
-        dir.misses += 1;
+        let dir = &mut self.leased_entry(dir, &Parts::CONTENT)?.dir;
+        dir.misses = dir.misses.saturating_add(1);
         let is_time = dir.misses == MISSES || dir.misses.is_multiple_of(MISSES_MORE);
         (is_time && !dir.is_whole && dir.misses < MISSES_MAX).then(|| dir.next.unwrap_or(0))
     }
@@ -504,7 +529,7 @@ impl Object {
 
 impl Name {
     pub(super) const fn of(gfid: Gfid, kind: FileKind) -> Self {
-        Self { gfid, kind, stands: Stands::Plainly }
+        Self { gfid, kind, stands: Stands::Plainly, learned: 0 }
     }
 
     pub(super) const fn is_plain(&self) -> bool {

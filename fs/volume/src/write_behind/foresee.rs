@@ -2,9 +2,11 @@
 
 use super::cache::{Name, Sure};
 use super::clock::next_ctime;
+use super::holdings::Basis;
 use super::queue::{Deferred, Needs};
-use super::scope::Basis;
+use super::spare::placeholder;
 use super::{DISTRUST, State};
+use crate::about::is_change;
 use brickraft_driver as driver;
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::mutation::Mutation;
@@ -12,6 +14,7 @@ use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{
     Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec,
 };
+use brickraft_vocabulary::leases::Parts;
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::project::ProjectOp;
 use brickraft_vocabulary::steps::{ExpectedOwner, Outcome, Step};
@@ -64,7 +67,7 @@ impl State {
 
     /// Answers a request that the servers need not be asked for, or not yet. `None`: they must be.
     pub(super) fn answer(&mut self, caller: &Caller, steps: &[Step], payload: &[u8], basis: Basis) -> Option<Vec<Outcome>> {
-        let alone = basis.kernels();
+        let alone = basis.exclusive();
         if let [Step::Do { fop: Fop::Open { gfid, .. }, .. }, Step::Do { fop: Fop::GetAttr { gfid: same }, .. }] = steps
             && gfid == same
         {
@@ -74,13 +77,16 @@ impl State {
         if through != Through::default() {
             return None;
         }
+        if is_change(fop) && !self.cache.missing_rights(caller, fop, payload.len()).is_empty() {
+            return None;
+        }
         let can_defer = payload.len() <= PAYLOAD_BYTES_MAX && self.queue.has_room(payload.len());
         let room = can_defer && self.room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
-            Fop::GetAttr { gfid } if caller.checks_permissions() => plain(Reply::Attr(self.cache.attr(*gfid, Sure::Roughly)?.clone())),
+            Fop::GetAttr { gfid } if caller.checks_permissions() => plain(Reply::Attr(self.cache.attr(*gfid, Sure::Permissions)?.clone())),
             Fop::GetAttr { gfid } => {
-                let attr = self.certain(*gfid)?;
+                let attr = caller.is_reading().then(|| self.cache.attr_for_reading(*gfid)).flatten().or_else(|| self.certain(*gfid))?;
                 caller.answered_under(alone);
                 plain(Reply::Attr(attr))
             }
@@ -127,8 +133,12 @@ impl State {
     }
 
     fn look(&self, caller: &Caller, parent: Gfid, name: &Bytes, alone: Option<Alone>) -> Option<Outcome> {
+        // A path walk needs only the permissions of a directory that other mounts change.
+        let is_enough =
+            |attr: &&Attr| attr.kind == FileKind::Dir && caller.is_path_walk() && self.cache.sure(attr.gfid) == Sure::Permissions;
+        let attr_of = |gfid| self.certain(gfid).or_else(|| self.cache.attr(gfid, Sure::Permissions).filter(is_enough).cloned());
         if parent == Gfid::FAR
-            && let Some(attr) = self.cache.far(name).and_then(|gfid| self.certain(gfid))
+            && let Some(attr) = self.cache.far(name).and_then(attr_of)
         {
             caller.answered_under(alone);
             return Some(plain(Reply::Attr(attr)));
@@ -140,7 +150,7 @@ impl State {
             caller.answered_under(alone);
             return Some(plain(pointer));
         }
-        let attr = self.certain(known.gfid).filter(|_| known.is_plain())?;
+        let attr = attr_of(known.gfid).filter(|_| known.is_plain())?;
         caller.answered_under(alone);
         Some(plain(Reply::Attr(attr)))
     }
@@ -160,7 +170,7 @@ impl State {
     /// Whether only the lease on its bucket is missing to defer the creation of the directory `new`. In a volume of several groups the
     /// bucket is the parent's, or else the directory is created in [`Gfid::FAR`].
     pub(super) fn needs_spare_bucket(&self, parent: Gfid, new: Gfid) -> bool {
-        !parent.is_per_group() && self.cache.writes(&[parent]) && !self.cache.writes(&[new]) && self.cache.plain_dir(parent).is_some()
+        !self.cache.leases().is_exclusive() && new.bucket() != parent.bucket() && self.cache.plain_dir(parent).is_some()
     }
 
     fn make(
@@ -177,7 +187,7 @@ impl State {
         if let Fop::MkDir { gfid, .. } = &mut settled
             && self.needs_spare_bucket(parent, *gfid)
         {
-            *gfid = gfid.moved_to(self.cache.scope().take_spare()?);
+            *gfid = gfid.moved_to(self.spare.take(|bucket| self.cache.leases().reads(placeholder(bucket), &Parts::PERMISSIONS))?);
         }
         let (gfid, mode, uid, gid, kind, size) = match &settled {
             Fop::Create { gfid, mode, uid, gid, .. } => (*gfid, *mode, *uid, *gid, FileKind::File, 0),
@@ -189,18 +199,14 @@ impl State {
             _ => return None,
         };
         let is_dir = kind == FileKind::Dir;
-        if !self.cache.writes(&[parent, gfid])
-            || (!is_dir && gfid.bucket() != parent.bucket())
-            || mode & SET_ID != 0
-            || uid == u32::MAX
-            || gid == u32::MAX
-        {
+        if (!is_dir && gfid.bucket() != parent.bucket()) || mode & SET_ID != 0 || uid == u32::MAX || gid == u32::MAX {
             return None;
         }
         let (size, blocks, nlink) = if is_dir { self.cache.size_of_new_dirs()? } else { (size, 0, 1) };
         let time = self.clock.now()?;
         let (atime, mtime, ctime) = (time, time, time);
         let attr = Attr { gfid, kind, mode, nlink, uid, gid, rdev: 0, size, blocks, atime, mtime, ctime };
+        self.cache.lease_new(gfid);
         self.cache.foresee_names(parent, time, i32::from(is_dir));
         self.cache.add_name(parent, name, Name::of(gfid, kind));
         let changed = self.cache.foresee(attr.clone(), Sure::Nearly);
@@ -212,13 +218,17 @@ impl State {
 
     /// Without an offset: at the end.
     fn write(&mut self, caller: &Caller, (gfid, offset): (Gfid, Option<u64>), fop: &Fop, payload: &[u8]) -> Option<Outcome> {
-        let attr = self.cache.attr(gfid, Sure::Roughly).filter(|attr| attr.kind == FileKind::File && attr.mode & SET_ID == 0)?;
-        let len = u32::try_from(payload.len()).ok().filter(|len| *len > 0 && self.cache.writes(&[gfid]))?;
+        let needed = if offset.is_some() { Sure::Permissions } else { Sure::Roughly };
+        let attr = self.cache.attr(gfid, needed).filter(|attr| attr.kind == FileKind::File && attr.mode & SET_ID == 0)?;
+        let len = u32::try_from(payload.len()).ok().filter(|len| *len > 0)?;
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
         self.misses_extents(attr, offset, payload.len()).filter(|misses| *misses)?;
         let time = self.clock.now()?;
         let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
-        let changed = self.cache.foresee(attr.clone(), Sure::Roughly);
+        let changed = self.cache.foresee(attr.clone(), self.cache.sure(gfid).min(Sure::Roughly));
+        if offset.is_none() {
+            self.cache.expire_pages(gfid);
+        }
         self.defer(caller, fop.clone(), payload, time, changed);
         self.queue.set_end(end);
         caller.answered_under(None);
@@ -233,8 +243,7 @@ impl State {
             .filter(|attr| matches!(attr.kind, FileKind::File | FileKind::Dir) && attr.mode & SET_ID == 0)
             .filter(|attr| ExpectedOwner::decode(payload).is_none_or(|owner| owner.matches(attr)))?;
         let strange = |id: Option<u32>| id == Some(u32::MAX);
-        if !self.cache.writes(&[gfid]) || !self.cache.object(gfid)?.is_plain() || set.size.is_some() || strange(set.uid) || strange(set.gid)
-        {
+        if !self.cache.object(gfid)?.is_plain() || set.size.is_some() || strange(set.uid) || strange(set.gid) {
             return None;
         }
         let SetAttr { mode, uid, gid: group, size: _, atime, mtime } = *set;
@@ -260,9 +269,7 @@ impl State {
             Gfid::FAR => (self.cache.far(name).filter(|_| is_dir)?, FileKind::Dir),
             _ => self.cache.name(parent, name).filter(Name::is_plain).map(|found| (found.gfid, found.kind))?,
         };
-        // A name in `FAR` belongs to its object's bucket.
-        let is_leased = self.cache.writes(&[gfid]) && (parent == Gfid::FAR || self.cache.writes(&[parent]));
-        if !is_leased || (kind == FileKind::Dir) != is_dir || (is_dir && !self.cache.is_empty_dir(gfid)) {
+        if (kind == FileKind::Dir) != is_dir || (is_dir && !self.cache.is_empty_dir(gfid)) {
             return None;
         }
         let time = self.clock.now()?;
@@ -293,8 +300,7 @@ impl State {
             FileKind::Dir => is_free && from == to,
             _ => is_free || (flags == 0 && replaced.as_ref().is_some_and(is_file)),
         };
-        let touched: Vec<Gfid> = [from, to, moved.gfid].into_iter().chain(replaced.map(|name| name.gfid)).collect();
-        if !may || flags & !RENAME_NOREPLACE != 0 || !self.cache.writes(&touched) {
+        if !may || flags & !RENAME_NOREPLACE != 0 {
             return None;
         }
         let time = self.clock.now()?;

@@ -30,16 +30,17 @@ impl State {
         payload: &[u8],
         alone: Option<Alone>,
     ) -> Option<Outcome> {
-        let (attr, (layout, generation)) = (self.cache.attr(gfid, Sure::Roughly)?, self.layout(gfid)?);
-        let sure = if self.cache.attr(gfid, Sure::Nearly).is_some() { Sure::Nearly } else { Sure::Roughly };
+        let (attr, (layout, generation)) = (self.cache.attr(gfid, Sure::Permissions)?, self.layout(gfid)?);
+        let (sure, is_current) = (self.cache.sure(gfid).min(Sure::Nearly), self.cache.object(gfid)?.is_head_current);
         match *op {
-            StripeOp::Get => {
+            StripeOp::Get if caller.range().map_or(is_current, |range| self.cache.leases_content(gfid, range)) => {
                 caller.answered_under(alone);
-                let head = Head { attr: attr.clone(), layout: layout.clone(), is_deleted: false, generation: Some(*generation) };
+                let head =
+                    Head { attr: attr.clone(), layout: layout.clone(), is_deleted: false, generation: is_current.then_some(*generation) };
                 Some(Ok((Reply::Head(Box::new(head)), self.cache.object(gfid)?.chunk_sizes.clone())))
             }
             // It can then share a request with the fsync that follows, and the layout stays cached.
-            StripeOp::SetHoles { .. } if self.cache.writes(&[gfid]) && self.queue.has_room(payload.len()) => {
+            StripeOp::SetHoles { .. } if is_current && self.queue.has_room(payload.len()) => {
                 let SizeOp::Checkpoint(report) = SizeOp::decode(op, payload)? else { return None };
                 let mut sizes = ChunkSizes::decode(&self.cache.object(gfid)?.chunk_sizes).ok()?;
                 sizes.record_checkpoint(layout, attr.size, &report);
@@ -50,9 +51,7 @@ impl State {
                 self.defer(caller, op.clone().on(gfid), payload, time, changed);
                 Some(plain(Reply::Attr(attr)))
             }
-            StripeOp::Commit { id, end, grows: true }
-                if layout.reaches(id, end) && self.cache.writes(&[gfid]) && self.queue.has_room(0) =>
-            {
+            StripeOp::Commit { id, end, grows: true } if layout.reaches(id, end) && self.queue.has_room(0) => {
                 let (attr, time) = (attr.clone(), self.clock.now()?);
                 // The primary learns from a commit which chunk has grown, so each new unit needs its own.
                 let starts_unit = end.div_ceil(UNIT) > attr.size.div_ceil(UNIT);

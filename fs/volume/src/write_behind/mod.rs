@@ -4,12 +4,12 @@
 //! whether a change has reached them. So creates, writes, renames and removals are *deferred*: the caller gets its answer at once, and the
 //! servers get the changes a few milliseconds later in compound requests. Names and attributes come from the metadata cache ([`cache`]).
 //!
-//! With several mounts the same holds per bucket ([`scope`], [`brickraft_vocabulary::leases`]): a read lease allows caching, and a write
-//! lease allows deferring. In a contended bucket single files are leased instead ([`object_leases`]).
+//! With several mounts the same holds for each object ([`holdings`], [`brickraft_vocabulary::leases`]): a right to read allows caching, and a
+//! right to write allows deferring.
 //!
 //! - **Order.** The servers get deferred changes in order. Any other request waits for the deferred changes to the same objects.
 //! - **Other mounts.** A new mount is admitted when the exclusive lease has expired, and the holder stops deferring shortly before that. A
-//!   conflicting request waits until the bucket's lease is recalled ([`LeaseHolder::recall`]). A new primary is told which buckets have
+//!   conflicting request waits until the lease is recalled ([`LeaseHolder::recall`]). A new primary is told which buckets have
 //!   deferred changes, and keeps other mounts out of them until those have arrived.
 //! - **Errors.** A change is deferred only if the servers should not refuse it: the name is free, the disk has room, and the same kind of
 //!   change has succeeded in that directory. If it fails anyway, fsync and close report it ([`WriteErrors`]) and deferring pauses.
@@ -21,10 +21,9 @@ mod cache;
 mod clock;
 mod direct_reads;
 mod foresee;
-mod kernel_cache;
+mod holdings;
 mod layouts;
-mod lease_request;
-mod object_leases;
+mod lease_ahead;
 mod prefetch;
 mod queue;
 mod quick_read;
@@ -33,7 +32,6 @@ mod readdir_ahead;
 mod redelivery;
 mod resume;
 mod room;
-mod scope;
 mod sender;
 #[cfg(test)]
 mod shared_tests;
@@ -43,6 +41,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
+use crate::about::is_change;
 use crate::leases::{LeaseClient, LeaseHolder};
 use crate::unsynced::Unsynced;
 use brickraft_driver as driver;
@@ -53,20 +52,21 @@ use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::intent::UNCACHED;
+use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest, Parts, Recall, Rights};
 use brickraft_vocabulary::listing::{Order, PAGE_BYTES};
 use brickraft_vocabulary::locks::Lock;
-use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step};
+use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp, is_chunk};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
-use cache::{MetadataCache, Sure, far_object};
+use cache::{MetadataCache, Sure};
 use clock::Clock;
 use foresee::single;
-use lease_request::LeaseRequest;
+use holdings::Basis;
 use queue::{Needs, Queue};
 use room::Room;
-use scope::{Basis, OFTEN, Wanted};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -127,7 +127,8 @@ struct Shared<V> {
 #[derive(Debug, Default)]
 struct State {
     cache: MetadataCache,
-    kernel: kernel_cache::KernelCache,
+    ahead: lease_ahead::LeaseAhead,
+    spare: spare::SpareBuckets,
     queue: Queue,
     fetched: quick_read::Fetched,
     reads_in_flight: HashMap<(BrickId, Gfid), usize>,
@@ -212,14 +213,27 @@ impl<V> Shared<V> {
 }
 
 impl<V: LeaseClient> LeaseHolder for Shared<V> {
-    fn recall(&self, buckets: &[Bucket]) -> bool {
-        self.state().cache.recall(if Mutation::KeepCacheAfterRecall.is_on() { &[] } else { buckets });
-        let needs = Needs::buckets(if Mutation::AnswerRecallEarly.is_on() { &[] } else { buckets });
-        self.settled(&Caller::process(), &needs, Some(driver::now() + RECALL_WAIT_MAX)).is_ok_and(|state| !state.queue.holds_up(&needs))
-    }
-
-    fn still_cached(&self, buckets: &[Bucket]) -> Duration {
-        self.state().kernel.recalled(if Mutation::IgnoreKernelCache.is_on() { &[] } else { buckets })
+    fn recall(&self, buckets: &[Bucket], objects: &[Recall]) -> bool {
+        let mut state = self.state();
+        if !Mutation::KeepCacheAfterRecall.is_on() {
+            buckets.iter().for_each(|bucket| state.cache.recall_bucket(*bucket));
+            objects.iter().for_each(|recall| state.cache.recall(recall.gfid, &recall.rights));
+        }
+        let gfids = objects.iter().map(|recall| recall.gfid);
+        let needs = if objects.is_empty() { Needs::buckets(buckets) } else { Needs::objects(gfids.clone().collect()) };
+        if !state.queue.holds_up(&needs) || Mutation::AnswerRecallEarly.is_on() {
+            return true;
+        }
+        // Writes to the ranges that the mount keeps would prolong the wait, so they pause.
+        let pauses =
+            usize::from(gfids.into_iter().any(|gfid| state.cache.leases().has(gfid, &Rights::new(Parts::NONE, Parts::ATTRIBUTES))));
+        state.queue.starving += pauses;
+        drop(state);
+        let settled = self.settled(&Caller::process(), &needs, Some(driver::now() + RECALL_WAIT_MAX));
+        let mut state = settled.unwrap_or_else(|_| self.state());
+        state.queue.starving -= pauses;
+        self.done.notify_all();
+        !state.queue.holds_up(&needs)
     }
 
     fn unconfirmed(&self) -> Vec<Bucket> {
@@ -260,7 +274,13 @@ impl<V: LeaseClient> Shared<V> {
             self.answer_now(caller, steps, payload)
                 .or_else(|| self.fetch_credit(&caller.clone(), steps, payload.len()).then(|| self.answer_now(caller, steps, payload))?)
         };
-        attempt().or_else(|| self.explore(&caller.clone(), steps).then(attempt)?)
+        let (outcomes, stats) = (attempt(), self.volume.stats());
+        match (steps.iter().filter_map(Step::fop).any(is_change), &outcomes) {
+            (false, Some(_)) => stats.cache_hit(),
+            (false, None) if caller.may_wait() => stats.cache_miss(),
+            _ => {}
+        }
+        outcomes.or_else(|| self.explore(&caller.clone(), steps).then(attempt)?)
     }
 
     fn answer_now(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
@@ -271,27 +291,21 @@ impl<V: LeaseClient> Shared<V> {
         if state.is_bypassed() {
             return None;
         }
-        if matches!(basis, Basis::Leases(_))
-            && let Some(attr) = state.cache.leased_dir(steps)
-            && caller.is_path_walk()
-        {
-            caller.answered_under(None);
-            return Some(vec![foresee::plain(Reply::Attr(attr))]);
-        }
         let project = if self.volume.has_projects() { state.spend_credit(steps, payload.len()).ok()? } else { None };
         let was_empty = state.queue.is_empty();
         let outcomes = match basis {
-            Basis::Leases(leases) if self.volume.waits_for_kernel_caches() => {
-                // The copy collects the answer's validity without the kernel's cache, which is none.
+            Basis::Leases(_) => {
+                // The copy collects the answer's validity under the exclusive lease, which is none.
                 let outcomes = state.answer(&caller.clone(), steps, payload, basis)?;
-                if let Some((fop, outcome)) = steps.last().and_then(Step::fop).zip(outcomes.last()) {
-                    let State { kernel, cache, .. } = &mut *state;
-                    kernel.allow(caller, fop, outcome, cache.scope(), leases.until);
-                }
+                self.set_validity(caller, &mut state, Some(basis), steps, &outcomes);
                 outcomes
             }
-            _ => state.answer(caller, steps, payload, basis)?,
+            Basis::Alone(_) => state.answer(caller, steps, payload, basis)?,
         };
+        if let Some(change) = steps.last().and_then(Step::fop).filter(|fop| is_change(fop)) {
+            state.ahead.deferred(change);
+            self.volume.stats().deferred();
+        }
         if let (Some(project), Some(Ok((Reply::Attr(new), _)))) = (project, outcomes.last()) {
             state.cache.learn_project(new.gfid, project);
         }
@@ -306,6 +320,16 @@ impl<V: LeaseClient> Shared<V> {
             self.work.notify_one();
         }
         Some(outcomes)
+    }
+
+    /// Tells a caller how long it may keep answers that were given without the exclusive lease.
+    fn set_validity(&self, caller: &Caller, state: &mut State, basis: Option<Basis>, steps: &[Step], outcomes: &[Outcome]) {
+        let Some(Basis::Leases(leases)) = basis.filter(|_| self.volume.has_upper_cache() && !state.is_bypassed()) else {
+            return caller.answered_under(None);
+        };
+        for (fop, outcome) in steps.iter().zip(outcomes).filter_map(|(step, outcome)| Some((step.fop()?, outcome))) {
+            state.cache.set_validity(caller, fop, outcome, leases.until);
+        }
     }
 
     fn is_interrupted(&self, caller: &Caller) -> bool {
@@ -342,7 +366,7 @@ impl<V: LeaseClient> Shared<V> {
             return self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[]).is_ok();
         }
         match single(steps) {
-            Some((Fop::MkDir { parent, gfid, .. }, ..)) if self.lease_spare_buckets(caller, *parent, *gfid) => return true,
+            Some((fop @ Fop::MkDir { .. }, ..)) if self.lease_spare_buckets(caller, fop) => return true,
             Some((query @ (Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadDir { .. }), ..)) if self.list_ahead(caller, query) => {
                 return true;
             }
@@ -361,14 +385,7 @@ impl<V: LeaseClient> Shared<V> {
             Some((Fop::Read { gfid, .. }, ..)) if is_chunk(*gfid) => return self.lease_chunk(caller, *gfid),
             Some((Fop::Read { gfid, offset: 0, .. }, ..)) => return self.fetch_around(caller, *gfid),
             Some((fop @ (Fop::Write { gfid, .. } | Fop::Append { gfid }), through, _)) if through == Through::default() => {
-                let offset = if let Fop::Write { offset, .. } = fop { Some(*offset) } else { None };
-                let len: usize = steps.iter().map(Step::bytes).sum();
-                // A stream will need the layout. Later the question would have to wait for its deferred writes.
-                let (weight, ahead) = if len >= STREAM_WRITE_BYTES_MIN { (OFTEN, HEAD_BYTES_MIN as usize) } else { (1, 0) };
-                return self.lease_file(caller, *gfid, weight) | self.fetch_layout(caller, *gfid, offset, len + ahead);
-            }
-            Some((Fop::Stripe { gfid, op: StripeOp::Commit { .. } }, through, _)) if through == Through::default() => {
-                return self.lease_file(caller, *gfid, 1);
+                return self.prepare_write(caller, *gfid, fop, steps.iter().map(Step::bytes).sum());
             }
             Some((Fop::GetXattr { gfid, name }, ..)) if self.lasting().is_some() => {
                 let questions = self.state().cache.questions_ahead(*gfid, name);
@@ -386,35 +403,35 @@ impl<V: LeaseClient> Shared<V> {
             }
             _ => return false,
         };
-        let Some(basis) = self.lasting() else { return false };
-        let lease = matches!(basis, Basis::Leases(_)) && self.state().cache.scope().wants(*parent, true, 1);
-        if !lease && !self.state().cache.is_busy(*parent) {
-            return false;
-        }
-        let lease = lease.then_some((parent.bucket(), true));
-        // After a refusal another one is likely, and without the lease the listing would only hold up the brick.
-        if self.state().cache.scope().is_contended(parent.bucket()) {
-            let _ = self.ask(caller, &[Step::plain(Fop::GetAttr { gfid: *parent })], &[], lease.as_slice());
-            if !self.state().cache.writes(&[*parent]) {
-                return false;
-            }
-        }
-        self.ask(caller, &MetadataCache::questions(*parent, PAGE_BYTES), &[], lease.as_slice()).is_ok()
+        let is_writable = |state: &State| state.cache.leases().has(*parent, &Rights::exclusive(Parts::CONTENT));
+        let is_due = self.believed().is_some_and(|mut state| is_writable(&state) && state.cache.is_busy(*parent));
+        is_due && self.ask(caller, &MetadataCache::questions(*parent, PAGE_BYTES), &[], &[]).is_ok()
     }
 
-    /// Asks for a lease to write a file's bucket, if that is worth it by now.
-    fn lease_file(&self, caller: &Caller, gfid: Gfid, weight: u32) -> bool {
-        let wants =
-            self.believed().is_some_and(|mut state| state.cache.scope().wants(gfid, true, if is_chunk(gfid) { OFTEN } else { weight }));
-        wants && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[(gfid.bucket(), true)]).is_ok()
+    /// Asks for a file's layout if only that is missing to defer a write. A small write earns its lease, but a stream asks for it first,
+    /// so that its start is deferred too.
+    fn prepare_write(&self, caller: &Caller, gfid: Gfid, fop: &Fop, len: usize) -> bool {
+        let Some(mut state) = self.believed() else { return false };
+        let (offset, is_stream) = (if let Fop::Write { offset, .. } = *fop { Some(offset) } else { None }, len >= STREAM_WRITE_BYTES_MIN);
+        let missing = state.cache.missing_rights(caller, fop, len);
+        // A stream will need the layout. Later the question would have to wait for its deferred writes.
+        let reach = len + if is_stream { HEAD_BYTES_MIN as usize } else { 0 };
+        let lacks_layout =
+            state.cache.attr(gfid, Sure::Permissions).is_some_and(|attr| state.misses_extents(attr, offset, reach).is_none());
+        let is_due = if missing.is_empty() { lacks_layout } else { is_stream && state.ahead.miss(gfid) };
+        drop(state);
+        is_due && self.ask(&caller.clone().using_range(0..0), &[Step::plain(StripeOp::Get.on(gfid))], &[], &missing).is_ok()
     }
 
-    /// Asks for a file's layout, if only that is missing to defer a write.
-    fn fetch_layout(&self, caller: &Caller, gfid: Gfid, offset: Option<u64>, len: usize) -> bool {
-        let lacks =
-            |state: &State| state.cache.attr(gfid, Sure::Roughly).is_some_and(|attr| state.misses_extents(attr, offset, len).is_none());
-        let wants = self.believed().is_some_and(|state| state.cache.writes(&[gfid]) && lacks(&state));
-        wants && self.ask(caller, &[Step::plain(StripeOp::Get.on(gfid))], &[], &[]).is_ok()
+    /// Asks for the rights that a lock delegation needs, if no other mount uses the file.
+    fn lease_for_locks(&self, caller: &Caller, gfid: Gfid) {
+        let Some(mut state) = self.believed().filter(|state| !gfid.is_per_group() && !state.cache.leases().has(gfid, &unshared())) else {
+            return;
+        };
+        if state.ahead.miss(gfid) {
+            drop(state);
+            let _ = self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[(gfid, unshared())]);
+        }
     }
 
     /// Direct reads need a lease and attributes. Other files get those when they are looked up and opened.
@@ -423,66 +440,76 @@ impl<V: LeaseClient> Shared<V> {
         if self.lasting().is_none() && (self.options)().writes {
             let _ = self.volume.call_as(caller, &Fop::StatFs, &[]);
         }
-        let Some(mut state) = self.believed().filter(|state| state.cache.attr(gfid, Sure::Roughly).is_none()) else { return false };
-        let (is_leased, wants) = (state.cache.scope().since(gfid).is_some(), state.cache.scope().wants(gfid, false, OFTEN));
-        drop(state);
-        let lease = wants.then_some((gfid.bucket(), false));
-        (is_leased || wants) && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], lease.as_slice()).is_ok()
+        let is_due = self.believed().is_some_and(|mut state| state.cache.attr(gfid, Sure::Roughly).is_none() && state.ahead.miss(gfid));
+        is_due && self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[]).is_ok()
     }
 
-    /// Asks for leases on buckets for new directories, if the directory `new` needs one.
-    fn lease_spare_buckets(&self, caller: &Caller, parent: Gfid, new: Gfid) -> bool {
-        let needy = self.believed().filter(|state| state.needs_spare_bucket(parent, new));
-        let buckets = needy.map(|mut state| state.cache.scope().spare.wanted()).unwrap_or_default();
-        let leases: Vec<Wanted> = buckets.iter().map(|bucket| (*bucket, true)).collect();
+    /// Asks for leases in buckets for new directories, if `mkdir` needs one.
+    fn lease_spare_buckets(&self, caller: &Caller, mkdir: &Fop) -> bool {
+        let needs_one = |state: &State| mkdir.creates().is_some_and(|(parent, new)| state.needs_spare_bucket(parent, new));
+        let needy = self.believed().filter(|state| needs_one(state) && state.cache.missing_rights(caller, mkdir, 0).is_empty());
+        let buckets = needy.map(|mut state| state.spare.wanted()).unwrap_or_default();
+        let wanted: Vec<_> = buckets.into_iter().map(|bucket| (spare::placeholder(bucket), Rights::read(Parts::PERMISSIONS))).collect();
         // The step is there because a request needs an operation. This one waits neither for deferred changes nor for another brick.
-        if leases.is_empty() || self.ask(caller, &[Step::plain(Fop::GetAttr { gfid: Gfid::FAR })], &[], &leases).is_err() {
+        if wanted.is_empty() || self.ask(caller, &[Step::plain(Fop::GetAttr { gfid: Gfid::FAR })], &[], &wanted).is_err() {
             return false;
         }
-        let mut state = self.state();
-        let scope = state.cache.scope();
-        let granted: Vec<Bucket> = buckets.into_iter().filter(|bucket| scope.writes_bucket(*bucket)).collect();
-        scope.spare.add(granted.into_iter());
+        let State { spare, cache, .. } = &mut *self.state();
+        spare.add(wanted.iter().filter(|(gfid, rights)| cache.leases().has(*gfid, rights)).map(|(gfid, _)| gfid.bucket()));
         true
     }
 
-    /// A lease that is worth asking for together with these steps.
-    fn wanted_lease(&self, steps: &[Step]) -> Option<Wanted> {
-        let (Some(Step::Do { fop, .. }), Some(Basis::Leases(_))) = (steps.first(), self.lasting()) else { return None };
-        let mut state = self.state();
-        let (gfid, writes, weight) = match fop {
-            Fop::ReadDir { gfid, .. } => (*gfid, false, OFTEN),
-            Fop::Lookup { parent: Gfid::FAR, name } => (far_object(name)?, false, 1),
-            Fop::Lookup { parent: gfid, .. } | Fop::GetAttr { gfid } | Fop::GetXattr { gfid, .. } | Fop::Open { gfid, .. } => {
-                (*gfid, false, 1)
+    /// The lease request to send with `steps`, unless they have no use for one.
+    fn lease_request(&self, caller: &Caller, state: &mut State, steps: &[Step], wanted: &[(Gfid, Rights)]) -> Option<LeaseRequest> {
+        let needs_none = |step: &Step| match step.fop() {
+            Some(&Fop::Read { gfid, offset, len }) if !step.is_late() => {
+                state.cache.leases().reads(gfid, &Parts::bytes(offset..offset.saturating_add(len.into())))
             }
-            Fop::Stripe { gfid, op: StripeOp::Get } => (*gfid, false, 1),
-            // A process that has listed a directory and removes a name may well remove them all. Only a change recalls others' leases.
-            Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } if state.cache.is_listed(*parent) => (*parent, true, OFTEN),
-            _ => return None,
+            Some(Fop::StatFs | Fop::Release { .. } | Fop::Fsync { .. } | Fop::Lock { .. } | Fop::KeepLocks { .. }) => true,
+            _ => step.is_late(),
         };
-        // It is a step itself.
-        (steps.len() < STEPS_MAX && state.cache.scope().wants(gfid, writes, weight)).then_some((gfid.bucket(), writes))
+        if !self.volume.has_split_leases()
+            || self.volume.undisturbed().is_some()
+            || !(self.options)().writes
+            || steps.iter().all(needs_none)
+        {
+            return None;
+        }
+        let mut request = LeaseRequest::wanting(wanted.to_vec());
+        match single(steps) {
+            Some((Fop::Stripe { .. }, through, _)) if through.fence != UNCACHED => request.range = caller.range(),
+            Some((fop, through, _)) if is_change(fop) && through == Through::default() && !state.is_bypassed() => {
+                request.wanted = state.ahead.wanted(&state.cache, fop, state.cache.missing_rights(caller, fop, 0));
+            }
+            // Only a change is a reason to take leases from other mounts.
+            _ => request.is_optional = true,
+        }
+        Some(request)
     }
 
     /// One request without leases.
     fn request(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        self.request_with(caller, &mut LeaseRequest::default(), steps, payload)
-    }
-
-    /// One request. `leases` gets its share of the outcomes.
-    fn request_with(&self, caller: &Caller, leases: &mut LeaseRequest<'_>, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
         self.unsynced.track(caller, &self.volume, steps, payload, || match steps {
-            _ if !leases.is_empty() => leases.send_with(steps, |all| self.volume.compound_as(caller, all, payload)),
             [Step::Do { fop, through, .. }] => vec![self.volume.call_through_as(caller, fop, payload, *through)],
             _ => self.volume.compound_as(caller, steps, payload),
         })
     }
 
-    /// Asks the servers, once they have done what was deferred before.
-    fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &[Wanted]) -> Result<Vec<Outcome>, Errno> {
+    /// One request with leases. It leaves the caller's validity alone.
+    fn request_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &LeaseRequest) -> (Vec<Outcome>, Option<LeaseReply>) {
+        let mut reply = None;
+        let send = || self.volume.compound_with_leases(&caller.clone(), steps, payload, (leases, &mut reply));
+        let outcomes = self.unsynced.track(caller, &self.volume, steps, payload, send);
+        if let Some((gfid, host, time)) = reply.as_ref().and_then(|reply| reply.waited.as_ref()) {
+            self.volume.stats().waited(*gfid, host, *time);
+        }
+        (outcomes, reply)
+    }
+
+    /// Asks the servers, once they have done what was deferred before. `wanted` are leases beyond those that come with the reply.
+    fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], wanted: &[(Gfid, Rights)]) -> Result<Vec<Outcome>, Errno> {
         caller.waits()?;
-        self.ask_now(caller, self.settled(caller, &Needs::of(steps), None)?, steps, payload, leases)
+        self.ask_now(caller, self.settled(caller, &Needs::of(steps), None)?, steps, payload, wanted)
     }
 
     /// The same for a request that need not wait. `state` is still locked, so nothing was deferred since that was found.
@@ -492,18 +519,17 @@ impl<V: LeaseClient> Shared<V> {
         mut state: MutexGuard<'_, State>,
         steps: &[Step],
         payload: &[u8],
-        leases: &[Wanted],
+        wanted: &[(Gfid, Rights)],
     ) -> Result<Vec<Outcome>, Errno> {
-        let before = self.basis().inspect(|basis| self.count_on(*basis, &mut state));
-        let (mut begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
-        let read = state.fetched.read_with_lookup().filter(|_| (self.options)().fetches);
-        let (sent, mut object) = (state.cache.now(), state.cache.object_lease_steps(steps, read));
+        self.basis().inspect(|basis| self.count_on(*basis, &mut state));
+        let leases = self.lease_request(caller, &mut state, steps, wanted);
+        let (begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
         drop(state);
-        if !object.is_empty() && !self.volume.has_object_leases() {
-            object.clear();
-        }
-        let (asked, mut leases) = (clock::here(), LeaseRequest::new(leases, object));
-        let mut outcomes = self.request_with(caller, &mut leases, steps, payload);
+        let asked = clock::here();
+        let (mut outcomes, reply) = match &leases {
+            Some(leases) => self.request_leases(caller, steps, payload, leases),
+            None => (self.request(caller, steps, payload), None),
+        };
         let mut state = self.state();
         state.clock.hear(steps, &outcomes, asked);
         steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).for_each(|(fop, bytes)| state.room.charge(fop, bytes));
@@ -515,30 +541,22 @@ impl<V: LeaseClient> Shared<V> {
             self.state().cache.show_all(&mut outcomes);
             return Ok(outcomes);
         }
-        match self.basis() {
+        let basis = self.basis();
+        match basis {
             Some(basis) => {
                 self.count_on(basis, &mut state);
-                let goes_on = before.is_some_and(|before| before.time().since == basis.time().since);
-                for ((bucket, writes), is_granted) in leases.buckets() {
-                    if is_granted && goes_on {
-                        state.cache.lent(bucket, writes, &mut begun);
-                    } else {
-                        state.cache.scope().refused(bucket);
-                    }
-                }
                 let now = (!self.volume.no_atime().files).then(|| state.clock.roughly());
-                let grant = state.cache.grant(steps, &outcomes, leases.object_outcomes(), sent);
+                state.cache.take_leases(steps, &begun, reply.as_ref());
+                state.cache.check_pages(steps, caller.range(), &begun);
                 state.cache.end(steps, &outcomes, begun, now);
-                state.fetched.note_lookup(leases.object_outcomes());
-                if let Some((gfid, content)) = grant.filter(|_| goes_on).and_then(|grant| state.cache.add_object_lease(grant, now)) {
-                    let current = if Mutation::TrustLookupContent.is_on() { u64::MAX } else { state.cache.now() };
-                    state.fetched.keep(gfid, current, &content);
-                }
             }
             // Whatever somebody else has learnt meanwhile may have been before this change.
             None => state.cache.abandon(&begun),
         }
         state.cache.show_all(&mut outcomes);
+        if leases.is_some() {
+            self.set_validity(caller, &mut state, basis, steps, &outcomes);
+        }
         // The volume's options may have changed: who may use it, and how.
         if outcomes.iter().any(|outcome| matches!(outcome, Err(Errno::EROFS | Errno::EACCES))) {
             state.distrust();
@@ -557,7 +575,7 @@ impl<V: LeaseClient> Shared<V> {
         {
             let Some(mut state) = self.believed() else { return Ok(false) };
             // What is deferred must not have to wait for another mount's lease: that one may wait for ours.
-            if !state.queue.holds_up(&needs) || !state.queue.has_room(0) || !state.cache.writes(&[gfid]) {
+            if !state.queue.holds_up(&needs) || !state.queue.has_room(0) || !state.cache.leases().has(gfid, &unshared()) {
                 return Ok(false);
             }
             // A batch with an fsync is sent alone, which would interrupt the streams of other files.
@@ -612,6 +630,11 @@ impl<V: LeaseClient> Shared<V> {
     }
 }
 
+/// A mount has these rights on a file only while no other mount reads, writes or locks it.
+const fn unshared() -> Rights {
+    Rights::new(Parts::STAT, Parts::ATTRIBUTES)
+}
+
 fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
     outcomes.pop().unwrap_or(Err(Errno::EIO))
 }
@@ -628,7 +651,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
         let outcome = match (self.0.answer(caller, &steps, payload), fop) {
             (Some(outcomes), _) => last_outcome(outcomes),
             (None, Fop::Read { gfid, offset, len }) if through == Through::default() => self.0.read(caller, (*gfid, *offset, *len)),
-            (None, _) => self.0.ask(caller, &steps, payload, self.0.wanted_lease(&steps).as_slice()).and_then(last_outcome),
+            (None, _) => self.0.ask(caller, &steps, payload, &[]).and_then(last_outcome),
         };
         // The object may be missing because its creation failed or was lost.
         if let (Fop::Fsync { gfid, .. }, Ok(_) | Err(Errno::ENOENT)) = (fop, &outcome) {
@@ -638,9 +661,7 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        self.0
-            .answer(caller, steps, payload)
-            .unwrap_or_else(|| self.0.ask(caller, steps, payload, self.0.wanted_lease(steps).as_slice()).unwrap_or_else(|e| vec![Err(e)]))
+        self.0.answer(caller, steps, payload).unwrap_or_else(|| self.0.ask(caller, steps, payload, &[]).unwrap_or_else(|e| vec![Err(e)]))
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
@@ -659,11 +680,11 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
         self.0.settle(caller, &Needs::all())?;
         // A non-blocking caller can use a delegation, but not ask for the lease that it needs.
         if caller.may_wait() {
-            self.0.lease_file(caller, gfid, 1);
+            self.0.lease_for_locks(caller, gfid);
         }
         let unshared = self.0.believed().is_some_and(|mut state| {
             self.0.note_use(&mut state);
-            state.cache.writes(&[gfid])
+            state.cache.leases().has(gfid, &unshared()).then(|| state.ahead.hit(gfid)).is_some()
         });
         if unshared { self.0.volume.lock_unshared(caller, gfid, lock, how) } else { self.0.volume.lock_as(caller, gfid, lock, how) }
     }

@@ -175,6 +175,10 @@ impl Needs {
         Self { objects: vec![gfid], ..Self::default() }
     }
 
+    pub(super) fn objects(objects: Vec<Gfid>) -> Self {
+        Self { objects, ..Self::default() }
+    }
+
     pub(super) fn buckets(buckets: &[Bucket]) -> Self {
         Self { buckets: buckets.to_vec(), ..Self::default() }
     }

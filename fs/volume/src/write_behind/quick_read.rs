@@ -5,8 +5,6 @@
 //! them, read, and closed. Each is kept until the kernel has asked for it once. While most of them are, as under `grep -r`, the next
 //! directory starts with the window that the last one has reached, and a thread fetches ahead of the reader, in the order of a
 //! depth-first walk.
-//!
-//! A contended directory has no cached listing. There a small file comes with its lookup, for as long as such files get read.
 
 use super::cache::{MetadataCache, Sure};
 use super::{Shared, State};
@@ -45,8 +43,6 @@ const SCAN_FROM: usize = 16;
 const SCAN_BYTES_MAX: usize = 4 << 20;
 /// The background thread exits after a pause of this length.
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The number of files that lookups may prefetch after each read.
-const LOOKUP_CREDIT: usize = 4;
 
 /// The state of the background thread.
 #[derive(Debug, Default)]
@@ -71,21 +67,9 @@ pub(super) struct Fetched {
     /// The last listing, by its first object, and how many of its files had to be asked for.
     misses: Option<(Gfid, usize)>,
     scan: Scan,
-    /// How many more files may come with their lookups.
-    lookup_credit: usize,
 }
 
 impl Fetched {
-    /// The step that fetches a file with its lookup, if that is likely to pay.
-    pub(super) fn read_with_lookup(&self) -> Option<Step> {
-        (self.lookup_credit > 0 && self.bytes < SCAN_BYTES_MAX).then_some(Step::ReadLeased { bytes_max: SMALL_BYTES_MAX as u32 })
-    }
-
-    /// Spends the credit for a file that came with a lookup.
-    pub(super) fn note_lookup(&mut self, appended: &[Outcome]) {
-        self.lookup_credit = self.lookup_credit.saturating_sub(usize::from(matches!(appended.last(), Some(Ok((Reply::Payload, _))))));
-    }
-
     pub(super) fn keep(&mut self, gfid: Gfid, asked: u64, content: &[u8]) {
         self.take(gfid);
         self.bytes += content.len().max(PAGE_BYTES);
@@ -128,18 +112,18 @@ impl Fetched {
 /// The size of a file that is small.
 fn small(cache: &MetadataCache, gfid: Gfid, bytes_max: u64) -> Option<u32> {
     let attr = cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File && (1..=bytes_max).contains(&attr.size))?;
-    u32::try_from(attr.size).ok()
+    u32::try_from(attr.size).ok().filter(|_| cache.holds(gfid, cache.now()))
 }
 
 impl State {
     /// Answers a read out of what was fetched.
     pub(super) fn read_fetched(&mut self, gfid: Gfid, offset: u64, len: u32) -> Option<Outcome> {
-        if offset == 0 && self.cache.scope().objects.file_since(gfid).is_some() && small(&self.cache, gfid, SMALL_BYTES_MAX).is_some() {
-            self.fetched.lookup_credit = LOOKUP_CREDIT;
-        }
         let (asked, content) = self.fetched.files.get(&gfid)?.clone();
         let within = |at: u64| usize::try_from(at).map_or(content.len(), |at| at.min(content.len()));
-        let (part, holds) = (within(offset)..within(offset.saturating_add(len.into())), self.cache.holds(gfid, asked));
+        let (part, holds) = (
+            within(offset)..within(offset.saturating_add(len.into())),
+            self.cache.holds(gfid, asked) || Mutation::TrustLookupContent.is_on(),
+        );
         if !holds || part.end == content.len() {
             self.fetched.take(gfid);
             self.fetched.hits = if holds { (self.fetched.hits + 1).min(HITS_MAX) } else { 0 };

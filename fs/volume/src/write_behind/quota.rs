@@ -7,6 +7,7 @@ use crate::leases::LeaseClient;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::leases::{Parts, Rights};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
 use brickraft_vocabulary::quota::{CREDIT, CREDIT_TERM, Usage, growth};
 use brickraft_vocabulary::steps::Step;
@@ -62,7 +63,7 @@ impl<V: LeaseClient> Shared<V> {
         let fetch = || {
             let Some(state) = self.believed() else { return false };
             match state.check_credit(steps, bytes) {
-                Err(Obstacle::Label(gfid)) if state.cache.writes(&[gfid]) => {
+                Err(Obstacle::Label(gfid)) if state.cache.leases().has(gfid, &Rights::new(Parts::PERMISSIONS, Parts::ATTRIBUTES)) => {
                     drop(state);
                     self.ask(caller, &[Step::plain(ProjectOp::Get.on(gfid))], &[], &[]).is_ok()
                 }

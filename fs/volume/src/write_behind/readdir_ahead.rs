@@ -1,11 +1,10 @@
 //! Prefetches directories for a process that walks a tree, as `find`, `du` and `rm -r` do (`performance.quick-read`).
 //!
 //! Each listing names subdirectories. Once a process has descended into some of them, the next ones are fetched with the one that it
-//! needs, in one request: a lease, the first page and the attributes of each. The longer the walk goes on, the more are fetched at a time.
+//! needs, in one request: the first page and the attributes of each. The longer the walk goes on, the more are fetched at a time.
 //! Once the requests are full, a thread goes on fetching while the process works.
 
 use super::cache::MetadataCache;
-use super::scope::{Basis, Wanted};
 use super::{Shared, State};
 use crate::leases::LeaseClient;
 use brickraft_driver as driver;
@@ -18,7 +17,7 @@ use brickraft_vocabulary::steps::{STEPS_MAX, Step};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Directories of one request: each takes three steps.
+/// Directories of one request: each takes two steps, and a share of the response.
 const DIRS_MAX: usize = STEPS_MAX / 3;
 /// The page of a directory that nobody has asked for yet: about 300 names.
 const AHEAD_BYTES: u32 = (PAYLOAD_BYTES_MAX as u32 - PAGE_BYTES) / DIRS_MAX as u32;
@@ -101,8 +100,7 @@ fn subject(cache: &MetadataCache, query: &Fop) -> Option<(Gfid, bool)> {
 impl<V: LeaseClient> Shared<V> {
     /// Fetches the directory that `query` needs together with the next ones; false if that is not worth it.
     pub(super) fn list_ahead(self: &Arc<Self>, caller: &Caller, query: &Fop) -> bool {
-        let (Some(basis), true) = (self.lasting(), (self.options)().fetches) else { return false };
-        let Some(mut state) = self.believed() else { return false };
+        let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };
         let cache = &mut state.cache;
         let Some((needed, lists)) = subject(cache, query) else { return false };
         if cache.walk().is_in_background(needed) {
@@ -114,7 +112,7 @@ impl<V: LeaseClient> Shared<V> {
         let dirs = walk.next(needed, lists, |dir| cache.is_listed(dir));
         *cache.walk() = walk;
         let Some(dirs) = dirs.filter(|dirs| dirs.len() > 1) else { return false };
-        let is_answered = self.fetch_listings(caller, (state, basis), &dirs);
+        let is_answered = self.fetch_listings(caller, state, &dirs);
         if is_answered && dirs.len() >= brickraft_driver::Limit::ForegroundListings.or(DIRS_MAX) {
             self.start_background(caller);
         }
@@ -133,31 +131,26 @@ impl<V: LeaseClient> Shared<V> {
 
     /// One turn of the background thread; false at its end.
     fn fetch_upcoming(&self, caller: &Caller) -> bool {
-        let Some((basis, mut state)) = self.lasting().zip(self.believed()) else { return false };
+        let Some(mut state) = self.believed() else { return false };
         let mut walk = std::mem::take(state.cache.walk());
         let count = if walk.budget > 0 && walk.descents > 0 { DIRS_MAX } else { 0 };
         let dirs: Vec<Gfid> = walk.upcoming(|dir| state.cache.is_listed(dir)).take(count).collect();
         *state.cache.walk() = Walk { in_background: Some(dirs.clone()), budget: walk.budget.saturating_sub(1), ..walk };
         self.prefetch.notify_all();
-        !dirs.is_empty() && self.fetch_listings(caller, (state, basis), &dirs)
+        !dirs.is_empty() && self.fetch_listings(caller, state, &dirs)
     }
 
-    /// One request for the leases, first pages and attributes of `dirs`, which is not empty.
-    fn fetch_listings(&self, caller: &Caller, (mut state, basis): (MutexGuard<'_, State>, Basis), dirs: &[Gfid]) -> bool {
-        let (cache, needed) = (&mut state.cache, dirs[0]);
-        let unleased = dirs.iter().filter(|dir| matches!(basis, Basis::Leases(_)) && cache.scope().since(**dir).is_none());
-        let mut leases: Vec<Wanted> = unleased.map(|dir| (dir.bucket(), false)).collect();
-        // The directories of a subtree share a bucket.
-        leases.sort_unstable();
-        leases.dedup();
+    /// One request for the first pages and attributes of `dirs`, which is not empty.
+    fn fetch_listings(&self, caller: &Caller, state: MutexGuard<'_, State>, dirs: &[Gfid]) -> bool {
+        let needed = dirs[0];
         drop(state);
         let list = |gfid| Fop::ReadDir { gfid, cookie: 0, bytes: if gfid == needed { PAGE_BYTES } else { AHEAD_BYTES }, plus: true };
         // The server runs consecutive listings concurrently. The attributes come last, because a listing may change the access time.
         let steps: Vec<Step> =
             dirs.iter().copied().map(list).chain(dirs.iter().map(|&gfid| Fop::GetAttr { gfid })).map(Step::plain).collect();
-        let is_answered = self.ask(caller, &steps, &[], &leases).is_ok();
+        let is_answered = self.ask(caller, &steps, &[], &[]).is_ok();
         let cache = &mut self.state().cache;
-        if cache.scope().since(needed).is_none() {
+        if !cache.holds(needed, cache.now()) {
             // Without leases nothing can be kept, so the walk has to prove itself again.
             cache.walk().descents = 0;
         }

@@ -5,13 +5,14 @@ use super::tests::{act_as_kernel, list, small_op};
 use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, dump};
+use crate::leases::LeaseExchange;
 use crate::soak::scaled;
-use brickraft_brick::replica::touched;
+use crate::stats::Stats;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::StatFs;
-use brickraft_vocabulary::leases::{Leases, Touched};
+use brickraft_vocabulary::leases::{Footprint, LeaseTable, Ticket};
 use brickraft_vocabulary::listing::pages;
-use brickraft_vocabulary::steps::{fits, one_by_one};
+use brickraft_vocabulary::steps::{STEPS_MAX, fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -22,7 +23,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// A group's primary, which gives leases.
 struct Primary {
     client: Client,
-    leases: Mutex<Leases>,
+    leases: Mutex<LeaseTable>,
     lease_holders: Mutex<HashMap<u64, Weak<dyn LeaseHolder>>>,
     /// Operations that were deferred, and looks that reached it.
     late: AtomicUsize,
@@ -39,30 +40,34 @@ struct Primary {
 }
 
 impl Primary {
-    /// Has everything given back that is in the way.
-    fn clear(&self, session: u64, fops: &[&Fop]) -> Vec<Touched> {
-        let look = |question: &Fop| Some(self.client.query_disk(question));
-        let mut all = Vec::new();
+    /// Recalls all that conflicts with a request, and starts it.
+    fn start(&self, session: u64, steps: &[Step], leases: Option<&LeaseRequest>) -> (Ticket, Footprint) {
+        let mut ticket = self.leases.lock().unwrap().ticket(session);
         loop {
-            let mut leases = self.leases.lock().unwrap();
-            let touched: Vec<Touched> = fops.iter().flat_map(|fop| touched(fop, look)).collect();
-            touched.iter().filter(|touched| touched.changes).for_each(|change| leases.changes(session, change.bucket));
-            all.extend(&touched);
-            if leases.clear(Instant::now(), session, &touched).is_none() {
-                return all;
+            let mut table = self.leases.lock().unwrap();
+            let mut footprint = Footprint::new(steps.iter().all(Step::is_late), leases.and_then(|leases| leases.range.clone()));
+            for (fop, len) in steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))) {
+                footprint.add(fop, len, &|query| Some(self.client.query_disk(query)));
             }
-            let holders = leases.news();
-            drop(leases);
-            holders.into_iter().for_each(|holder| self.ask_back(holder));
+            let wanted = leases.iter().filter(|leases| !leases.is_optional).flat_map(|leases| &leases.wanted);
+            wanted.for_each(|(gfid, rights)| footprint.insert(*gfid, rights));
+            if table.resolve(Instant::now(), &mut ticket, &footprint).is_none() {
+                table.start(Instant::now(), &mut ticket, &footprint, leases.is_some());
+                return (ticket, footprint);
+            }
+            assert!(!footprint.is_deferred || ticket.is_empty(), "deferred changes wait for a recall: {steps:?}");
+            let holders = table.news();
+            drop(table);
+            holders.into_iter().for_each(|holder| self.recall(holder));
         }
     }
 
     /// One notice at a time.
-    fn ask_back(&self, holder: u64) {
-        let lease_holders = self.lease_holders.lock().unwrap();
-        let buckets = self.leases.lock().unwrap().asked_back(holder);
-        while lease_holders[&holder].upgrade().is_some_and(|lease_holder| !lease_holder.recall(&buckets)) {}
-        self.leases.lock().unwrap().answered(holder, &buckets);
+    fn recall(&self, session: u64) {
+        let holders = self.lease_holders.lock().unwrap();
+        let Some(recalls) = self.leases.lock().unwrap().recalls(session) else { return };
+        while holders[&session].upgrade().is_some_and(|holder| !holder.recall(&recalls.buckets, &recalls.objects)) {}
+        self.leases.lock().unwrap().answered(session, &recalls, None);
     }
 }
 
@@ -72,6 +77,7 @@ struct Guest {
     primary: Arc<Primary>,
     client: Client,
     since: Instant,
+    stats: Stats,
 }
 
 impl Translator for Guest {
@@ -88,6 +94,12 @@ impl Translator for Guest {
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        self.execute(caller, steps, payload, None)
+    }
+}
+
+impl Guest {
+    fn execute(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: Option<LeaseExchange<'_>>) -> Vec<Outcome> {
         caller.answered_under(None);
         assert!(fits(steps, payload.len()), "a server would refuse these {} steps", steps.len());
         let fops: Vec<&Fop> = steps.iter().filter_map(Step::fop).collect();
@@ -103,13 +115,8 @@ impl Translator for Guest {
         }
         let opens = |fop: &&Fop| isize::from(matches!(fop, Fop::Open { .. })) - isize::from(matches!(fop, Fop::Release { .. }));
         *self.primary.open.lock().unwrap() += fops.iter().map(opens).sum::<isize>();
-        let touched = self.primary.clear(self.session, &fops);
-        let leases = steps.iter().map(|step| match step {
-            Step::Lease { bucket, writes } => self.primary.leases.lock().unwrap().ask(Instant::now(), self.session, *bucket, *writes),
-            _ => false,
-        });
-        let lent: Vec<bool> = leases.collect();
-        let mut outcomes = one_by_one(steps, payload, |number, fop, data, through| {
+        let (ticket, footprint) = self.primary.start(self.session, steps, leases.as_ref().map(|(request, _)| *request));
+        let outcomes = one_by_one(steps, payload, |number, fop, data, through| {
             let late = number.and_then(|number| if let Step::Late { time, .. } = steps[number] { Some(time) } else { None });
             match fop {
                 Fop::StatFs => plain(Reply::StatFs(StatFs { bavail: 1 << 30, frsize: 4096, ..StatFs::default() })),
@@ -119,10 +126,15 @@ impl Translator for Guest {
         let failed =
             steps.iter().zip(&outcomes).any(|(step, outcome)| matches!((step.fop(), outcome), (Some(Fop::ReadDir { .. }), Err(_))));
         self.primary.failed_listings.fetch_add(failed.into(), Ordering::Relaxed);
-        outcomes.iter_mut().zip(lent).filter(|(_, lent)| *lent).for_each(|(outcome, _)| *outcome = plain(Reply::Leased));
-        for change in touched.iter().filter(|touched| touched.changes) {
-            self.primary.leases.lock().unwrap().changed(self.session, change.bucket);
+        let mut table = self.primary.leases.lock().unwrap();
+        if let Some((request, reply)) = leases {
+            let results: Vec<_> = outcomes.iter().map(|outcome| outcome.clone().map(|(reply, _)| reply)).collect();
+            let executed = steps.iter().zip(&results).filter_map(|(step, result)| Some((step.fop()?, step.bytes(), result)));
+            let reply = reply.insert(LeaseReply::default());
+            (reply.granted, reply.unlinked) =
+                (table.grant(Instant::now(), (&ticket, request), executed, |_| true, true), footprint.unlinked);
         }
+        table.finish(ticket);
         outcomes
     }
 }
@@ -132,7 +144,19 @@ impl LeaseClient for Guest {
         Some(Alone { since: self.since, until: Instant::now() + Duration::from_secs(60) })
     }
 
-    fn waits_for_kernel_caches(&self) -> bool {
+    fn compound_with_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: LeaseExchange<'_>) -> Vec<Outcome> {
+        self.execute(caller, steps, payload, Some(leases))
+    }
+
+    fn stats(&self) -> &Stats {
+        &self.stats
+    }
+
+    fn has_split_leases(&self) -> bool {
+        true
+    }
+
+    fn has_upper_cache(&self) -> bool {
         true
     }
 
@@ -143,8 +167,7 @@ impl LeaseClient for Guest {
 
 impl Primary {
     fn new(client: Client) -> Arc<Self> {
-        let (leases, lease_holders, late, looks) =
-            (Mutex::new(Leases::with_pause(Duration::ZERO)), Mutex::default(), Default::default(), Default::default());
+        let (leases, lease_holders, late, looks) = (Mutex::default(), Mutex::default(), Default::default(), Default::default());
         Arc::new(Self {
             client,
             leases,
@@ -162,10 +185,10 @@ impl Primary {
     fn mount(self: &Arc<Self>, session: u64, client: Client) -> WriteBehind<Guest> {
         let since = Instant::now();
         let mut leases = self.leases.lock().unwrap();
-        leases.listens(session, true);
+        leases.connected(session, "");
         leases.renew(session, since + Duration::from_secs(3600));
         drop(leases);
-        let mount = WriteBehind::new(Guest { session, primary: Arc::clone(self), client, since }, || Behind {
+        let mount = WriteBehind::new(Guest { session, primary: Arc::clone(self), client, since, stats: Stats::default() }, || Behind {
             writes: true,
             flushes: true,
             fetches: true,
@@ -447,9 +470,9 @@ fn a_contended_directory_is_listed_only_once_its_lease_is_granted() {
         let (name, gfid) = (Bytes::from(n.to_string()), Gfid::in_bucket(bucket, [n; 14]));
         mounts[0].call(&Fop::Create { parent: Gfid::ROOT, name, gfid, mode: 0o644, uid: 0, gid: 0, open: false }, &[]).unwrap();
     };
-    primary.leases.lock().unwrap().changes(other, bucket);
+    let (ticket, _) = primary.start(other, &[Step::plain(Fop::Unlink { parent: Gfid::ROOT, name: "x".into() })], None);
     (1..50).for_each(create);
     assert!(primary.listings.load(Ordering::Relaxed) <= 1, "{:?} listings", primary.listings);
-    primary.leases.lock().unwrap().changed(other, bucket);
+    primary.leases.lock().unwrap().finish(ticket);
     assert!(requests_during(&primary, || (50..150).for_each(create)) < 50, "creates are deferred again");
 }

@@ -1,17 +1,21 @@
 //! Buckets that a mount leases in advance for the directories that it is about to create.
 //!
-//! In a volume of one group each directory has a bucket of its own, and a mkdir can be deferred only under a lease on that bucket. Any
+//! In a volume of one group each directory has a bucket of its own, and a mkdir can be deferred only if the mount would hear of a move of that bucket. Any
 //! bucket will do, so a mount that creates many directories leases random ones, many in one request.
 
 use brickraft_driver as driver;
-use brickraft_vocabulary::fop::Bucket;
-use brickraft_vocabulary::steps::STEPS_MAX;
+use brickraft_vocabulary::fop::{Bucket, Gfid};
 use std::collections::VecDeque;
 
-/// With so many, the buckets are used again in turn: a quarter of the leases that a server grants one mount.
+/// With so many, the buckets are used again in turn.
 const BUCKETS_MAX: usize = 4096;
 /// So many directories are created one by one.
 const ONE_BY_ONE: usize = 2;
+
+/// An object that does not exist. A lease on it ends only when the whole bucket is recalled.
+pub(super) fn placeholder(bucket: Bucket) -> Gfid {
+    Gfid::in_bucket(bucket, [0; 14])
+}
 
 /// See the module's text. Some of the leases may have been recalled.
 #[derive(Debug, Default)]
@@ -39,7 +43,7 @@ impl SpareBuckets {
             return Vec::new();
         }
         self.misses += 1;
-        let count = self.misses.checked_sub(ONE_BY_ONE + 1).map_or(0, |round| (4 << round.min(4)).min(STEPS_MAX - 1));
+        let count = self.misses.checked_sub(ONE_BY_ONE + 1).map_or(0, |round| 4 << round.min(6));
         (0..count).map(|_| Bucket(driver::random())).collect()
     }
 

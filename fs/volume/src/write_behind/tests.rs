@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 struct Lone {
     client: Client,
     says: Arc<Says>,
+    stats: crate::stats::Stats,
 }
 
 struct Says {
@@ -90,6 +91,10 @@ impl LeaseClient for Lone {
         None
     }
 
+    fn stats(&self) -> &crate::stats::Stats {
+        &self.stats
+    }
+
     fn set_holder(&self, _: Weak<dyn LeaseHolder>) {}
 }
 
@@ -101,7 +106,7 @@ fn mount(servers: &Servers, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
 fn mount_of(client: Client, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
     let (requests, late, listings, refusal, is_full, latency) = Default::default();
     let says = Arc::new(Says { since: Mutex::new(Some(Instant::now())), requests, late, listings, refusal, is_full, latency });
-    let volume = WriteBehind::new(Lone { client, says: says.clone() }, move || Behind {
+    let volume = WriteBehind::new(Lone { client, says: says.clone(), stats: Default::default() }, move || Behind {
         writes: may,
         flushes: may,
         fetches: may,

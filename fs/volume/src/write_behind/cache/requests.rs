@@ -1,15 +1,18 @@
 //! What a request does to what is known when it begins, and what is learnt from its answers.
 
-use super::{MetadataCache, Name, Stands, Sure, far_object};
-use crate::about::{Names, about, names_of};
+use super::{MetadataCache, Name, Stands, far_object};
+use crate::about::{Names, changed, names_of};
 use crate::write_behind::queue::count_down;
-use brickraft_driver as driver;
 use brickraft_vocabulary::acl::XATTR_DEFAULT;
-use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::leases::{LeaseReply, Parts};
 use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::stripe::StripeOp;
+use brickraft_vocabulary::stripe::{Layout, StripeOp};
 use bytes::Bytes;
+use std::ops::Range;
 
+/// The kernel asks for this attribute before a file's first write. It is never inherited.
+const XATTR_CAPABILITY: &[u8] = b"security.capability";
 const DAY: i64 = 24 * 60 * 60;
 /// Extended attributes of one object that are known not to be there.
 const LACKS_MAX: usize = 8;
@@ -18,54 +21,23 @@ const PASSING_MAX: usize = 4096;
 /// Objects of a listing whose order is remembered.
 const LISTED_MAX: usize = 10_000;
 
-/// When a request was sent.
-#[derive(Debug, Default)]
-struct Asked {
-    time: u64,
-    /// The leases that came with the answers, and their time in each bucket. A listing shows objects of others too.
-    lent: Vec<(Bucket, u64)>,
-}
-
-impl Asked {
-    fn of(&self, gfid: Gfid) -> u64 {
-        self.lent.iter().find(|(bucket, _)| *bucket == gfid.bucket()).map_or(self.time, |(_, time)| *time)
-    }
-}
-
 /// A request that is under way.
 #[derive(Debug, Default)]
 pub(in crate::write_behind) struct Begun {
-    asked: Asked,
+    /// When it was sent. No other event has the same time.
+    asked: u64,
     /// What it changes, as far as it names that.
     named: Vec<Gfid>,
     /// What stands behind the names that it takes or moves. `None`: it may be anything.
     behind: Vec<Option<Gfid>>,
     /// What its renames move.
     moved: Vec<Option<Name>>,
-    /// It removes or replaces a name that no lease covers, so `behind` may be wrong.
-    removes_unleased_name: bool,
 }
 
 impl Begun {
     fn changes(&self) -> impl Iterator<Item = Gfid> {
         self.named.iter().chain(self.behind.iter().flatten()).copied()
     }
-}
-
-/// The object that a change is about, where it changes no names.
-fn changed(fop: &Fop) -> Option<Gfid> {
-    let looks = matches!(
-        fop,
-        Fop::GetAttr { .. }
-            | Fop::ReadLink { .. }
-            | Fop::Read { .. }
-            | Fop::GetXattr { .. }
-            | Fop::ListXattr { .. }
-            | Fop::Lseek { .. }
-            | Fop::Project { .. }
-            | Fop::Open { .. }
-    );
-    about(fop).filter(|_| !looks && !matches!(fop, Fop::Stripe { op, .. } if op.is_query()))
 }
 
 impl MetadataCache {
@@ -78,16 +50,18 @@ impl MetadataCache {
             }
             let Some(fop) = step.fop() else { continue };
             begun.named.extend(changed(fop).or(if let Fop::Leave { gfid, .. } = fop { Some(*gfid) } else { None }));
-            if let Some(gfid) = changed(fop) {
-                self.scope.objects.remove_dir(gfid);
-            }
             match names_of(fop) {
                 Some(Names::Makes(dir, name, gfid)) => {
                     begun.named.extend([dir, gfid]);
                     self.take_name(dir, name);
                     self.passing.remove(&(dir, name.clone()));
                 }
-                Some(Names::Takes(dir, name)) => drop(self.disturb(dir, name, &mut begun)),
+                Some(Names::Takes(dir, name)) => {
+                    if let Fop::Leave { gfid, .. } = fop {
+                        self.passes(dir, name, *gfid);
+                    }
+                    self.disturb(dir, name, &mut begun);
+                }
                 Some(Names::Moves((from, name), (to, new), _)) => {
                     let moved = self.disturb(from, name, &mut begun);
                     begun.moved.push(moved);
@@ -103,15 +77,15 @@ impl MetadataCache {
             self.touch(gfid);
             *self.changing.entry(gfid).or_default() += 1;
         }
-        begun.asked.time = self.time;
+        (begun.asked, self.time) = (self.time + 1, self.time + 2);
         begun
     }
 
     /// What stands behind a name changes too.
     fn disturb(&mut self, dir: Gfid, name: &Bytes, begun: &mut Begun) -> Option<Name> {
         begun.named.push(dir);
-        let behind = self.take_name(dir, name);
-        let passing = self.passing.remove(&(dir, name.clone()));
+        let recalled = self.object(dir).and_then(|object| object.dir.names.get(name)).map(|name| name.gfid);
+        let (behind, passing) = (self.take_name(dir, name), self.passing.remove(&(dir, name.clone())).or(recalled));
         let far = if dir.is_per_group() { far_object(name).or(Some(dir)) } else { None };
         if let Some(object) = far.and_then(|gfid| self.objects.get_mut(&gfid)) {
             object.far = None;
@@ -119,23 +93,7 @@ impl MetadataCache {
         if behind.is_some() || !self.lacks_name(dir, name) {
             begun.behind.push(behind.map(|name| name.gfid).or(passing).or(far));
         }
-        if self.since(dir).is_none() || (behind.is_none() && passing.is_some()) {
-            begun.removes_unleased_name = true;
-            self.forget_object_leases();
-        }
         behind
-    }
-
-    fn forget_object_leases(&mut self) {
-        self.time += 1;
-        self.scope.objects.clear(self.time);
-    }
-
-    /// The servers gave a lease with the answers to a request.
-    pub(in crate::write_behind) fn lent(&mut self, bucket: Bucket, writes: bool, Begun { asked, .. }: &mut Begun) {
-        self.time += 1;
-        let time = self.scope.lent(bucket, writes, asked.time, self.time);
-        asked.lent.extend((self.forgotten <= asked.time).then_some((bucket, time)));
     }
 
     /// It has ended, and nothing can be believed.
@@ -144,12 +102,40 @@ impl MetadataCache {
         self.forget();
     }
 
+    /// Takes the leases that came with a request's reply. To be called before [`Self::end`].
+    ///
+    /// Another mount may have put other objects behind the names that it has removed, so only the primary can tell which have changed.
+    pub(in crate::write_behind) fn take_leases(&mut self, steps: &[Step], begun: &Begun, reply: Option<&LeaseReply>) {
+        let removes = |fop| matches!(names_of(fop), Some(Names::Takes(..) | Names::Moves(..)));
+        match reply {
+            Some(reply) => {
+                self.grant(&reply.granted, begun.asked);
+                reply.unlinked.iter().for_each(|gfid| _ = self.touch(*gfid));
+            }
+            None if !self.leases.is_exclusive() && steps.iter().filter_map(Step::fop).any(removes) => self.forget(),
+            None => {}
+        }
+    }
+
+    /// Notes data that reaches the kernel's pages without a lease. `range` is that of the caller.
+    pub(in crate::write_behind) fn check_pages(&mut self, steps: &[Step], range: Option<Range<u64>>, begun: &Begun) {
+        for step in steps {
+            let (gfid, range) = match (step.fop(), range.clone()) {
+                (Some(&Fop::Read { gfid, offset, len }), _) => (gfid, Some(offset..offset.saturating_add(len.into()))),
+                (Some(&Fop::Write { gfid, offset }), _) => (gfid, Some(offset..offset.saturating_add(step.bytes() as u64))),
+                (Some(&Fop::Stripe { gfid, .. }), range @ Some(_)) => (gfid, range),
+                (Some(&Fop::Append { gfid }), _) => (gfid, None),
+                _ => continue,
+            };
+            if !range.is_some_and(|range| self.leases.covers(gfid, &Parts::bytes(range), begun.asked)) {
+                self.expire_pages(gfid);
+            }
+        }
+    }
+
     /// It has ended; `now` is the servers' time, if reads update access times.
     pub(in crate::write_behind) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
         begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
-        if begun.removes_unleased_name {
-            self.forget_object_leases();
-        }
         for behind in begun.behind {
             match behind {
                 Some(gfid) => drop(self.touch(gfid)),
@@ -159,7 +145,7 @@ impl MetadataCache {
         if let [Step::Do { fop: Fop::GetAttr { gfid: dir }, .. }, _, Step::Do { fop: Fop::GetXattr { gfid, name }, .. }] = steps
             && (dir, &name[..]) == (gfid, XATTR_DEFAULT)
         {
-            self.learn_dir(*dir, outcomes, &begun.asked);
+            self.learn_dir(*dir, outcomes, begun.asked);
         }
         let mut moved = begun.moved.into_iter();
         // Steps without an outcome may have been carried out all the same.
@@ -167,38 +153,43 @@ impl MetadataCache {
         for (step, outcome) in steps.iter().zip(outcomes.iter().chain(std::iter::repeat(&unknown))) {
             let Some(fop) = step.fop() else { continue };
             if let Some(gfid) = changed(fop) {
-                self.end_change(fop, gfid, outcome, begun.asked.time);
+                self.end_change(fop, gfid, outcome, begun.asked);
             } else if let Some(names) = names_of(fop) {
                 let moved = if matches!(names, Names::Moves(..)) { moved.next().flatten() } else { None };
-                if !self.goes_on(&names, begun.asked.time) {
-                    continue;
-                }
-                self.end_names(fop, &names, outcome, moved, begun.asked.time);
+                self.end_names(fop, &names, outcome, moved, begun.asked);
             } else {
-                self.learn(fop, outcome, &begun.asked, now);
+                self.learn(fop, outcome, begun.asked, now);
             }
         }
     }
 
-    /// Whether what has to do with names can be believed now that the change has ended: there was no other lease when it began.
-    fn goes_on(&mut self, names: &Names<'_>, began: u64) -> bool {
-        let touched = match names {
-            Names::Makes(dir, _, gfid) => [*dir, *gfid],
-            Names::Takes(dir, _) => [*dir, *dir],
-            Names::Moves((from, _), (to, _), _) => [*from, *to],
-        };
-        let lent = touched.map(|gfid| self.scope.since(gfid).is_some_and(|since| since > began));
-        if !lent.contains(&true) {
-            return true;
+    /// Whether no other mount has changed a name since the request ran that has shown it.
+    fn covers_name(&self, dir: Gfid, target: Gfid, asked: u64) -> bool {
+        let covers = |gfid, parts| self.leases.covers(gfid, &parts, asked);
+        covers(dir, Parts::CONTENT) || (covers(dir, Parts::PERMISSIONS) && covers(target, Parts::LINKS))
+    }
+
+    /// A change has created a name.
+    fn end_name(&mut self, dir: Gfid, name: &Bytes, to: Name, asked: u64) {
+        if self.covers_name(dir, to.gfid, asked) {
+            self.add_name(dir, name, to);
+        } else {
+            self.doubt(dir);
+            self.passes(dir, name, to.gfid);
         }
-        self.time += 1;
-        touched.into_iter().for_each(|gfid| self.scope.doubt(gfid, self.time));
-        false
+    }
+
+    /// A query has shown a name. False if it cannot be cached.
+    fn learn_name(&mut self, dir: Gfid, name: &Bytes, to: Name, asked: u64) -> bool {
+        let is_current = self.holds_for(dir, &Parts::NONE, asked) && self.covers_name(dir, to.gfid, asked);
+        if is_current {
+            self.add_name(dir, name, to);
+        }
+        is_current
     }
 
     fn end_change(&mut self, fop: &Fop, gfid: Gfid, outcome: &Outcome, began: u64) {
-        let alone = self.holds(gfid, began);
-        self.touch(gfid);
+        let (alone, time) = (self.holds_for(gfid, &Parts::PERMISSIONS, began), self.touch(gfid));
         let object = self.entry(gfid);
         object.layout.take_if(|(layout, _)| match fop {
             _ if outcome.is_err() => true,
@@ -208,12 +199,13 @@ impl MetadataCache {
         });
         match (fop, outcome) {
             (Fop::SetAttr { .. } | Fop::Stripe { .. }, Ok((Reply::Attr(attr), _))) | (_, Ok((Reply::Written { attr, .. }, _))) if alone => {
-                (object.attr, object.sure, object.seen) = (Some(attr.clone()), Sure::Exactly, Some(driver::now()));
+                self.learn_attr(attr, time);
             }
             _ => {}
         }
         if matches!(fop, Fop::SetXattr { .. } | Fop::RemoveXattr { .. } | Fop::SetAttr { .. }) {
             // Modes and access lists are one thing.
+            let object = self.entry(gfid);
             object.lacks.clear();
             object.is_bare &= matches!(fop, Fop::SetAttr { .. });
             let attr = object.attr.clone().filter(|_| matches!(fop, Fop::SetAttr { .. }));
@@ -223,7 +215,7 @@ impl MetadataCache {
 
     fn end_names(&mut self, fop: &Fop, names: &Names<'_>, outcome: &Outcome, moved: Option<Name>, began: u64) {
         // A file that gets another name may have been written meanwhile.
-        let alone = matches!(names, Names::Makes(.., gfid) if self.holds(*gfid, began));
+        let alone = matches!(names, Names::Makes(.., gfid) if self.holds_for(*gfid, &Parts::PERMISSIONS, began));
         if let Names::Makes(.., gfid) = names {
             self.touch(*gfid);
         }
@@ -233,11 +225,18 @@ impl MetadataCache {
                 if alone {
                     self.learn_attr(attr, time);
                 }
-                self.add_name(*dir, name, Name::of(*gfid, attr.kind));
+                self.end_name(*dir, name, Name::of(*gfid, attr.kind), began);
+                if !alone || !self.leases.reads(*gfid, &Parts::ALL) {
+                    return;
+                }
                 self.learn_far(*dir, name, *gfid);
+                if matches!(fop, Fop::Create { .. }) && attr.size == 0 {
+                    self.learn_layout(*gfid, Layout::default());
+                    self.entry(*gfid).lacks.push(Bytes::from_static(XATTR_CAPABILITY));
+                }
                 if matches!(fop, Fop::MkDir { .. }) {
                     self.new_dirs = Some((attr.size, attr.blocks, attr.nlink));
-                    let is_plain = self.plain_dir(*dir).is_some();
+                    let is_plain = self.plain_dir(*dir).is_some() && self.leases.covers(*dir, &Parts::PERMISSIONS, began);
                     let new = &mut self.entry(*gfid).dir;
                     (new.is_whole, new.order, new.plain) = (true, Some(Vec::new()), is_plain.then(|| attr.clone()));
                 }
@@ -246,7 +245,7 @@ impl MetadataCache {
                 self.touch(*dir);
                 match *fop {
                     Fop::Point { gfid, to, kind, .. } => {
-                        self.add_name(*dir, name, Name { gfid: to, kind, stands: Stands::Pointing(Some(gfid)) })
+                        self.end_name(*dir, name, Name { stands: Stands::Pointing(Some(gfid)), ..Name::of(to, kind) }, began);
                     }
                     _ => self.doubt(*dir),
                 }
@@ -259,9 +258,8 @@ impl MetadataCache {
             (Names::Moves((from, _), (to, new), flags), outcome) => {
                 self.touch(*from);
                 self.touch(*to);
-                // Once the lease was given back, somebody may have put something else there.
-                match moved.filter(|_| outcome.is_ok() && self.since(*from).is_some() && flags & RENAME_EXCHANGE == 0) {
-                    Some(name) => self.add_name(*to, new, name),
+                match moved.filter(|name| outcome.is_ok() && self.is_valid(*from, name) && flags & RENAME_EXCHANGE == 0) {
+                    Some(name) => self.end_name(*to, new, name, began),
                     None => {
                         self.doubt(*from);
                         self.doubt(*to);
@@ -287,10 +285,6 @@ impl MetadataCache {
         }
     }
 
-    fn still_holds(&self, gfid: Gfid, asked: &Asked) -> bool {
-        self.holds(gfid, asked.of(gfid))
-    }
-
     /// A name was looked up of which no more can be believed than what it stood for; the directory itself, if for nothing.
     fn passes(&mut self, dir: Gfid, name: &Bytes, gfid: Gfid) {
         if self.passing.len() >= PASSING_MAX {
@@ -300,30 +294,30 @@ impl MetadataCache {
     }
 
     /// Takes in the answer to a question.
-    fn learn(&mut self, fop: &Fop, outcome: &Outcome, asked: &Asked, now: Option<TimeSpec>) {
+    fn learn(&mut self, fop: &Fop, outcome: &Outcome, asked: u64, now: Option<TimeSpec>) {
         match (fop, outcome) {
             (Fop::Lookup { parent, name }, Ok((Reply::Attr(attr), _))) => {
-                self.learn_attr(attr, asked.of(attr.gfid));
-                if self.still_holds(attr.gfid, asked) {
+                self.learn_attr(attr, asked);
+                if self.holds_for(attr.gfid, &Parts::LINKS, asked) {
                     self.learn_far(*parent, name, attr.gfid);
                 }
-                if self.still_holds(*parent, asked) {
-                    self.add_name(*parent, name, Name::of(attr.gfid, attr.kind));
-                } else {
+                if !self.learn_name(*parent, name, Name::of(attr.gfid, attr.kind), asked) {
                     self.passes(*parent, name, attr.gfid);
                 }
             }
             (Fop::Lookup { parent, name }, Err(Errno::ENOENT)) => self.passes(*parent, name, *parent),
-            (Fop::GetAttr { .. }, Ok((Reply::Attr(attr), _))) => self.learn_attr(attr, asked.of(attr.gfid)),
-            (_, Ok((Reply::Head(head), sizes))) if self.still_holds(head.attr.gfid, asked) => {
-                self.learn_attr(&head.attr, asked.of(head.attr.gfid));
+            (Fop::GetAttr { .. }, Ok((Reply::Attr(attr), _))) => self.learn_attr(attr, asked),
+            (_, Ok((Reply::Head(head), sizes))) if self.holds_for(head.attr.gfid, &Parts::PERMISSIONS, asked) => {
+                self.learn_attr(&head.attr, asked);
                 self.learn_layout(head.attr.gfid, head.layout.clone());
                 self.learn_chunk_sizes(head.attr.gfid, sizes);
             }
-            (Fop::Project { gfid, .. }, Ok((Reply::Project(id), _))) if self.still_holds(*gfid, asked) => self.learn_project(*gfid, *id),
+            (Fop::Project { gfid, .. }, Ok((Reply::Project(id), _))) if self.holds_for(*gfid, &Parts::PERMISSIONS, asked) => {
+                self.learn_project(*gfid, *id)
+            }
             (Fop::Open { gfid, .. }, Ok((reply, _))) => {
                 if let Reply::Attr(attr) = reply {
-                    self.learn_attr(attr, asked.of(*gfid));
+                    self.learn_attr(attr, asked);
                 }
                 self.objects.entry(*gfid).and_modify(|object| object.was_opened = true);
             }
@@ -333,13 +327,12 @@ impl MetadataCache {
                 self.learn_bare(entries, bare, asked);
             }
             (Fop::Lookup { parent, name }, Ok((Reply::Pointer { pointer, to, kind }, _))) if &name[..] != b".." => {
-                if self.still_holds(*parent, asked) {
-                    self.add_name(*parent, name, Name { gfid: *to, kind: *kind, stands: Stands::Pointing(Some(*pointer)) });
-                } else {
+                let found = Name { stands: Stands::Pointing(Some(*pointer)), ..Name::of(*to, *kind) };
+                if !self.learn_name(*parent, name, found, asked) {
                     self.passes(*parent, name, *to);
                 }
             }
-            (Fop::GetXattr { gfid, name }, Err(Errno::ENODATA)) if self.still_holds(*gfid, asked) => {
+            (Fop::GetXattr { gfid, name }, Err(Errno::ENODATA)) if self.holds_for(*gfid, &Parts::PERMISSIONS, asked) => {
                 let object = self.entry(*gfid);
                 if object.lacks.len() < LACKS_MAX {
                     object.lacks.push(name.clone());
@@ -350,9 +343,9 @@ impl MetadataCache {
     }
 
     /// The servers have answered the questions of [`MetadataCache::questions`].
-    fn learn_dir(&mut self, dir: Gfid, outcomes: &[Outcome], asked: &Asked) {
+    fn learn_dir(&mut self, dir: Gfid, outcomes: &[Outcome], asked: u64) {
         if let [Ok((Reply::Attr(attr), _)), Ok(_), Err(Errno::ENODATA | Errno::EOPNOTSUPP)] = outcomes
-            && self.still_holds(dir, asked)
+            && self.holds_for(dir, &Parts::PERMISSIONS, asked)
         {
             self.entry(dir).dir.plain = Some(attr.clone());
         }
@@ -373,15 +366,26 @@ impl MetadataCache {
     }
 
     /// A page of a listing.
-    fn learn_page(&mut self, dir: Gfid, (cookie, plus): (u64, bool), entries: &[DirEntry], end: bool, asked: &Asked) {
+    fn learn_page(&mut self, dir: Gfid, (cookie, plus): (u64, bool), entries: &[DirEntry], end: bool, asked: u64) {
         for entry in entries {
             if let Some(attr) = &entry.attr {
-                self.learn_attr(attr, asked.of(attr.gfid));
+                self.learn_attr(attr, asked);
             }
         }
         self.note_listed(dir, cookie, entries);
-        if !self.still_holds(dir, asked) {
-            return;
+        let learn_names = |cache: &mut Self| {
+            for entry in entries {
+                let stands = match &entry.attr {
+                    Some(_) => Stands::Plainly,
+                    None if plus => Stands::Pointing(None),
+                    None if entry.kind != FileKind::Dir && entry.gfid.bucket() == dir.bucket() => Stands::Plainly,
+                    None => Stands::Somehow,
+                };
+                cache.learn_name(dir, &entry.name, Name { stands, ..Name::of(entry.gfid, entry.kind) }, asked);
+            }
+        };
+        if !self.holds_for(dir, &Parts::CONTENT, asked) {
+            return learn_names(self);
         }
         let cache = &mut self.entry(dir).dir;
         // Who reads on may have taken a part of the last page only.
@@ -391,15 +395,7 @@ impl MetadataCache {
         if let (Some(order), Some(last)) = (&mut before, known_to) {
             order.truncate(last + 1);
         }
-        for entry in entries {
-            let stands = match &entry.attr {
-                Some(_) => Stands::Plainly,
-                None if plus => Stands::Pointing(None),
-                None if entry.kind != FileKind::Dir && entry.gfid.bucket() == dir.bucket() => Stands::Plainly,
-                None => Stands::Somehow,
-            };
-            self.add_name(dir, &entry.name, Name { gfid: entry.gfid, kind: entry.kind, stands });
-        }
+        learn_names(self);
         if let Some(order) = &before {
             self.note_positions(dir, order.len(), entries);
         }
@@ -415,10 +411,10 @@ impl MetadataCache {
     }
 
     /// Which objects of a listing have no extended attributes.
-    fn learn_bare(&mut self, entries: &[DirEntry], bits: &[u8], asked: &Asked) {
+    fn learn_bare(&mut self, entries: &[DirEntry], bits: &[u8], asked: u64) {
         for (number, entry) in entries.iter().enumerate() {
             let is_bare = bits.get(number / 8).is_some_and(|byte| byte >> (number % 8) & 1 == 1);
-            if is_bare && self.still_holds(entry.gfid, asked) {
+            if is_bare && self.holds_for(entry.gfid, &Parts::PERMISSIONS, asked) {
                 self.entry(entry.gfid).is_bare = true;
             }
         }
@@ -427,11 +423,13 @@ impl MetadataCache {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Sure;
     use super::*;
     use crate::write_behind::foresee::plain;
-    use crate::write_behind::scope::Basis;
+    use crate::write_behind::holdings::Basis;
     use brickraft_vocabulary::caller::Alone;
     use brickraft_vocabulary::fop::Attr;
+    use brickraft_vocabulary::leases::Rights;
     use std::time::Instant;
 
     const DIR: Gfid = Gfid([1; 16]);
@@ -457,29 +455,17 @@ mod tests {
     }
 
     #[test]
-    fn a_new_lease_vouches_for_its_own_bucket_alone() {
-        let mut cache = MetadataCache::default();
-        cache.keep(Basis::Leases(Alone { since: Instant::now(), until: Instant::now() }), (1, 1));
-        look_up(&mut cache, |cache, begun| cache.lent(FILE.bucket(), false, begun));
-        look_up(&mut cache, |cache, begun| {
-            ask(cache, Fop::Append { gfid: FILE }, Reply::Written { len: 5, attr: file(5) }, |_, _| {});
-            cache.lent(DIR.bucket(), false, begun);
-        });
-        assert_eq!(cache.attr(FILE, Sure::Exactly), Some(&file(5)));
-        assert!(cache.name(DIR, &NAME).is_some());
-    }
-
-    #[test]
-    fn content_that_comes_with_a_lookup_is_dropped_only_if_a_change_of_its_file_may_have_overtaken_it() {
-        let other = DIR.moved_to(FILE.bucket());
-        for (changed, is_kept) in [(vec![other], true), (vec![FILE], false), ([vec![FILE], vec![other; 1000]].concat(), false)] {
+    fn a_reply_is_cached_under_its_lease_unless_a_change_or_a_recall_has_overtaken_it() {
+        let append: fn(&mut MetadataCache) = |cache| ask(cache, Fop::Append { gfid: FILE }, Reply::Done, |_, _| {});
+        for (meanwhile, is_cached) in [(append, false), (|cache| cache.recall(FILE, &Rights::ALL), false), (|_| {}, true)] {
             let mut cache = MetadataCache::default();
             cache.keep(Basis::Leases(Alone { since: Instant::now(), until: Instant::now() }), (1, 1));
-            let (steps, asked) = ([Step::plain(Fop::Lookup { parent: DIR, name: NAME.clone() })], cache.now());
-            changed.into_iter().for_each(|gfid| ask(&mut cache, Fop::Append { gfid }, Reply::Done, |_, _| {}));
-            let appended = [plain(Reply::Leased), Ok((Reply::Payload, "old".into()))];
-            let grant = cache.grant(&steps, &[plain(Reply::Attr(file(3)))], &appended, asked).expect("a lease");
-            assert_eq!((cache.add_object_lease(grant, None).is_some(), cache.attr(FILE, Sure::Roughly).is_some()), (is_kept, is_kept));
+            look_up(&mut cache, |cache, begun| {
+                meanwhile(cache);
+                cache.grant(&[DIR, FILE].map(|gfid| (gfid, Rights::read(Parts::ALL))), begun.asked);
+            });
+            assert_eq!(cache.attr(FILE, Sure::Exactly).is_some(), is_cached);
+            assert!(cache.name(DIR, &NAME).is_some());
         }
     }
 

@@ -1,6 +1,6 @@
 //! The order in which a depth-first walk visits the cached listings.
 
-use super::MetadataCache;
+use super::{MetadataCache, Name};
 use brickraft_vocabulary::fop::{DirEntry, FileKind, Gfid};
 
 impl MetadataCache {
@@ -9,6 +9,13 @@ impl MetadataCache {
         for (index, entry) in (first..).zip(entries) {
             self.objects.entry(entry.gfid).and_modify(|object| object.position = Some((dir, index)));
         }
+    }
+
+    /// The objects of this group that the cached names of a directory have led to, in any order, from the one with the index `first` on.
+    pub(in crate::write_behind) fn children(&self, dir: Gfid, first: usize) -> impl Iterator<Item = Gfid> {
+        let names = self.object(dir).into_iter().map(|object| &object.dir.names);
+        let rotated = names.flat_map(move |names| names.values().cycle().skip(first % names.len().max(1)).take(names.len()));
+        rotated.filter(|name| name.is_plain()).map(|name| name.gfid)
     }
 
     /// The objects that a walk reaches after `start`, within `steps` steps. It skips directories whose listings are not cached.
@@ -21,7 +28,7 @@ impl MetadataCache {
                 path.extend(after(dir).filter(|_| path.is_empty()));
                 return Some(None);
             };
-            let entry = self.name(dir, name);
+            let entry = self.name(dir, name).filter(Name::is_plain);
             path.push((dir, index + 1));
             path.extend(entry.filter(|entry| entry.kind == FileKind::Dir).map(|entry| (entry.gfid, 0)));
             Some(entry.map(|entry| entry.gfid))

@@ -1,0 +1,200 @@
+//! A request's way through the lease table: it waits for conflicting leases before it runs, and gets its own afterwards.
+
+use super::LeaseManager;
+use crate::admission::Admission;
+use crate::brick::BrickServer;
+use brickraft_brick::replica::{changes, named_objects};
+use brickraft_driver::{now, since, task};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
+use brickraft_vocabulary::gate::Gate;
+use brickraft_vocabulary::leases::{DELIVERY, Footprint, LeaseReply, LeaseRequest, Parts, Rights, Ticket};
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::wire::LEASE;
+use bytes::Bytes;
+use std::rc::Rc;
+
+/// What a permit is for.
+pub(crate) struct Operations<'a> {
+    /// Each with the length of its data.
+    fops: Vec<(&'a Fop, usize)>,
+    is_deferred: bool,
+    leases: Option<&'a LeaseRequest>,
+}
+
+impl<'a> Operations<'a> {
+    pub(crate) fn one(fop: &'a Fop, len: usize) -> Self {
+        Self { fops: vec![(fop, len)], is_deferred: false, leases: None }
+    }
+
+    pub(crate) fn compound(steps: &'a [Step], leases: Option<&'a LeaseRequest>) -> Self {
+        let fops = steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).collect();
+        Self { fops, is_deferred: steps.iter().all(Step::is_late), leases }
+    }
+
+    /// The names that they change. Those of deferred operations are protected by a lease on their directory.
+    fn names(&self) -> impl Iterator<Item = (Gfid, Bytes)> {
+        let changes = self.fops.iter().filter(|(fop, _)| !self.is_deferred && changes(fop));
+        changes.flat_map(|(fop, _)| fop.names()).map(|(dir, name)| (dir, name.clone()))
+    }
+}
+
+/// Permission to execute a request. Until it is finished, no other session gets a lease on what it changes.
+pub(crate) struct Permit {
+    manager: Rc<LeaseManager>,
+    ticket: Ticket,
+    is_running: bool,
+    /// Its entries in [`LeaseManager::changing_names`].
+    names: Vec<(Gfid, Bytes)>,
+    /// `None`: the request has not asked for one, or its names could not be resolved.
+    reply: Option<Box<LeaseReply>>,
+}
+
+impl Permit {
+    /// False: it holds up nobody, and need not be finished.
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.ticket.is_empty() || !self.names.is_empty()
+    }
+
+    /// The request was executed, or never will be.
+    pub(crate) fn finish(mut self) {
+        self.is_running = false;
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        for name in &self.names {
+            self.manager.changing_names.borrow_mut().remove(name);
+            self.manager.names_released.notify_waiters();
+        }
+        match std::mem::take(&mut self.ticket) {
+            ticket if ticket.is_empty() => {}
+            ticket if self.is_running => self.manager.abandoned.borrow_mut().push((now() + DELIVERY, ticket)),
+            ticket => self.manager.table.borrow_mut().finish(ticket),
+        }
+    }
+}
+
+impl BrickServer {
+    /// False while another session has locked names there: a mount that cached them would miss how that ends.
+    pub(crate) fn may_lease(&self, admission: &Admission, session: u64, bucket: Option<Bucket>) -> bool {
+        !admission.squashes() && self.core(|core| core.may_lease(session, bucket)) != Some(false)
+    }
+
+    /// Waits until no other session holds a lease that conflicts with the operations.
+    pub(crate) async fn permit(&self, admission: &Admission, session: u64, operations: &Operations<'_>) -> Permit {
+        let (manager, began, mut names_deadline) = (&self.leases, now(), None);
+        let (ticket, reply) = (manager.update(|table| table.ticket(session)), operations.leases.map(|_| Box::default()));
+        let mut permit = Permit { manager: manager.clone(), ticket, is_running: false, names: Vec::new(), reply };
+        let footprint = loop {
+            // After a wait, other objects may be behind the names.
+            let footprint = self.footprint(admission, session, operations);
+            let wait = manager.update(|table| table.resolve(now(), &mut permit.ticket, &footprint));
+            let is_name_busy = operations.names().any(|name| manager.changing_names.borrow().contains(&name));
+            let (event, until) = match (wait, is_name_busy.then(|| *names_deadline.get_or_insert_with(|| now() + LEASE))) {
+                (Some(wait), _) => (&manager.released, wait.until),
+                // The other request may be stuck in the connection of a dead mount.
+                (None, Some(deadline)) if now() < deadline => (&manager.names_released, deadline),
+                _ => break footprint,
+            };
+            let _ = Box::pin(task::timeout(until.saturating_duration_since(now()), event.notified())).await;
+            if let (Some(reply), Some((gfid, holder))) = (&mut permit.reply, wait.and_then(|wait| wait.holder)) {
+                reply.waited = Some((gfid, manager.table().host(holder).into(), since(began)));
+            }
+        };
+        permit.names = operations.names().filter(|name| manager.changing_names.borrow_mut().insert(name.clone())).collect();
+        permit.reply.take_if(|_| footprint.uses.iter().any(|(scope, used)| scope.object.is_none() && used.writes()));
+        manager.update(|table| table.start(now(), &mut permit.ticket, &footprint, permit.reply.is_some()));
+        permit.is_running = true;
+        if let Some(reply) = &mut permit.reply {
+            reply.unlinked = footprint.unlinked;
+        }
+        permit
+    }
+
+    /// Whether the objects behind an operation's names matter: to other sessions, or to a mount that caches them.
+    fn resolves(&self, session: u64, fop: &Fop, operations: &Operations<'_>) -> bool {
+        self.leases.table().may_conflict(session, changes(fop)) || (changes(fop) && operations.leases.is_some())
+    }
+
+    /// Calls `load` with the queries that [`Self::permit`] will make.
+    pub(crate) fn plan_queries(&self, session: u64, operations: &Operations<'_>, load: impl Fn(&Fop)) {
+        for (fop, len) in &operations.fops {
+            if let Fop::Read { gfid, .. } | Fop::ReadDir { gfid, .. } | Fop::Stripe { gfid, .. } = **fop {
+                load(&Fop::GetAttr { gfid });
+            }
+            let has_names = matches!(fop, Fop::ReadDir { .. }) || (fop.names().next().is_some() && fop.creates().is_none());
+            if has_names && self.resolves(session, fop, operations) {
+                Footprint::default().add(fop, *len, &|query| {
+                    load(query);
+                    None
+                });
+            }
+        }
+    }
+
+    fn footprint(&self, admission: &Admission, session: u64, operations: &Operations<'_>) -> Footprint {
+        let look = |query: &Fop| self.core(|core| core.look(query))?.filter(|answer| !answer.as_ref().is_err_and(|e| e.is_trouble()));
+        let mut footprint = Footprint::new(operations.is_deferred, operations.leases.and_then(|leases| leases.range.clone()));
+        for (fop, len) in operations.fops.iter().filter(|(fop, _)| self.core(|core| core.is_reclaim_step(fop)) != Some(true)) {
+            footprint.add(fop, *len, &|query| self.resolves(session, fop, operations).then(|| look(query))?);
+            // The permission check of a squashed user clears set-id bits.
+            if changes(fop) && !operations.is_deferred && admission.squashes() {
+                named_objects(fop).for_each(|gfid| footprint.insert(gfid, &Rights::exclusive(Parts::PERMISSIONS)));
+            }
+        }
+        // Readers may know the object of a creation that is repeated.
+        let is_new = |gfid: Gfid| !self.leases.table().has_readers(gfid.bucket()) || !matches!(look(&Fop::GetAttr { gfid }), Some(Ok(_)));
+        footprint.created.retain(|(_, gfid)| is_new(*gfid));
+        for (gfid, rights) in operations.leases.iter().filter(|leases| !leases.is_optional).flat_map(|leases| &leases.wanted) {
+            if !self.leases.table().is_being_written(now(), session, *gfid) {
+                footprint.insert(*gfid, rights);
+            }
+        }
+        if self.leases.table().may_conflict(session, false) && admission.is_mover() {
+            // A rebalance learns of deferred changes from the change log, once its migration barrier has recalled the leases.
+            footprint.uses.retain(|_, used| used.writes());
+        }
+        if let Some(barrier) = operations.fops.iter().find_map(|(fop, _)| new_barrier(fop)).filter(|_| admission.is_mover()) {
+            let buckets = self.leases.update(|table| table.bar(barrier.closed.into_iter().chain(barrier.gone).collect()));
+            buckets.into_iter().for_each(|bucket| footprint.insert(bucket, &Rights::ALL));
+        }
+        footprint
+    }
+
+    /// Drops the wishes that a session has no right to, so that it cannot make others return their leases.
+    pub(crate) fn restrict_leases(&self, admission: &Admission, session: u64, request: &mut LeaseRequest) {
+        let may_write = |gfid| admission.refusal(&Fop::Append { gfid }).is_none() && self.may_see(admission, gfid);
+        let wanted = &mut request.wanted;
+        wanted.retain(|(gfid, rights)| self.may_lease(admission, session, Some(gfid.bucket())) && (!rights.writes() || may_write(*gfid)));
+        request.is_optional |= wanted.iter().any(|(_, rights)| !rights.writes());
+    }
+
+    /// The leases for a compound request that has run.
+    pub(crate) fn grant_leases(
+        &self,
+        (admission, session): (&Admission, u64),
+        (permit, request): (&mut Permit, &LeaseRequest),
+        steps: &[Step],
+        outcomes: &[(FopResult, u32)],
+    ) -> Option<Box<LeaseReply>> {
+        // A confined client must learn nothing of objects outside its directory.
+        let mut reply = permit.reply.take().filter(|_| !matches!(outcomes.last(), Some((Err(Errno::EACCES), _))))?;
+        let executed = steps.iter().zip(outcomes).filter_map(|(step, (result, _))| Some((step.fop()?, step.bytes(), result)));
+        let is_unlocked = self.may_lease(admission, session, None);
+        let may_lease = |bucket| is_unlocked || self.may_lease(admission, session, Some(bucket));
+        // After a failover, a primary of an earlier release would let only one mount reclaim a bucket.
+        let share_buckets = self.core(|core| core.format_level())? >= FormatLevel::V4;
+        reply.granted = self.leases.update(|table| table.grant(now(), (&permit.ticket, request), executed, may_lease, share_buckets));
+        Some(reply)
+    }
+}
+
+/// The migration barrier that `fop` installs, if any.
+fn new_barrier(fop: &Fop) -> Option<Gate> {
+    match fop {
+        Fop::Symlink { parent: Gfid::FAR, target, .. } => std::str::from_utf8(target).ok()?.parse().ok(),
+        _ => None,
+    }
+}

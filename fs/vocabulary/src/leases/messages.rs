@@ -1,0 +1,116 @@
+//! How leases travel (FORMAT.md, "brick protocol"). A request or notice begins with a tag that no released message has, and the
+//! [`LeaseReply`] follows the outcomes of a compound request.
+
+use super::{Parts, Rights};
+use crate::fop::Gfid;
+use crate::wire::STILL_CACHED;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::time::Duration;
+
+/// A feature: the server takes a [`LeaseRequest`].
+pub const SPLIT_LEASES: u64 = 1 << 16;
+/// Objects that one request may ask for in advance.
+pub const WANTED_MAX: usize = 1024;
+const TAG: u8 = 0x40;
+
+/// Precedes a compound request, and asks for leases on what it shows and changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LeaseRequest {
+    /// Further rights that the mount expects to need. They are not taken from a mount that is writing the object.
+    pub wanted: Vec<(Gfid, Rights)>,
+    /// They are not taken from any mount.
+    pub is_optional: bool,
+    /// The range of a striped file for which its layout is fetched, or which is committed. The file's size and times are not needed.
+    pub range: Option<Range<u64>>,
+}
+
+/// Follows the outcomes, as an `Option`. A retried request gets none, because its outcomes may be old.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LeaseReply {
+    /// No other mount has changed these parts since the request began to run.
+    pub granted: Vec<(Gfid, Rights)>,
+    /// See [`Footprint::unlinked`](super::Footprint::unlinked).
+    pub unlinked: Vec<Gfid>,
+    /// The object and the host for whose lease the request has waited, and for how long.
+    pub waited: Option<(Gfid, String, Duration)>,
+}
+
+/// One entry of a notice that recalls rights. Whole buckets are recalled by [`Notice::GiveBack`](crate::wire::Notice::GiveBack).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Recall {
+    /// The object.
+    pub gfid: Gfid,
+    /// The rights to give up.
+    pub rights: Rights,
+    /// The host that waits for them; `None`: they were unused.
+    pub host: Option<String>,
+}
+
+fn encode(message: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(message, vec![TAG]).expect("plain data")
+}
+
+fn decode<T: DeserializeOwned>(head: &[u8]) -> Result<(Option<T>, &[u8]), postcard::Error> {
+    let Some(tagged) = head.strip_prefix(&[TAG]) else { return Ok((None, head)) };
+    postcard::take_from_bytes(tagged).map(|(message, rest)| (Some(message), rest))
+}
+
+impl LeaseRequest {
+    /// A request for these rights in advance.
+    #[must_use]
+    pub fn wanting(wanted: Vec<(Gfid, Rights)>) -> Self {
+        Self { wanted, ..Self::default() }
+    }
+
+    /// The start of a request's head.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    /// Splits a request's head.
+    ///
+    /// # Errors
+    /// The lease request is malformed, or asks for too much.
+    pub fn decode(head: &[u8]) -> Result<(Option<Self>, &[u8]), postcard::Error> {
+        let (request, rest) = decode::<Self>(head)?;
+        let wanted = request.as_ref().map_or(&[][..], |request| &request.wanted);
+        let is_simple = |parts: &Parts| parts.is_valid() && parts.ranges().len() <= 1;
+        let is_valid = wanted.len() <= WANTED_MAX && wanted.iter().all(|(_, rights)| is_simple(&rights.read) && is_simple(&rights.write));
+        if is_valid { Ok((request, rest)) } else { Err(postcard::Error::DeserializeBadEncoding) }
+    }
+}
+
+impl Recall {
+    /// The head of a notice.
+    #[must_use]
+    pub fn encode(recalls: &[Self]) -> Vec<u8> {
+        encode(&recalls)
+    }
+
+    /// `None`: it is another notice.
+    #[must_use]
+    pub fn decode(head: &[u8]) -> Option<Vec<Self>> {
+        decode(head).ok()?.0
+    }
+
+    /// The answer that returns leases whose data the kernel may use for so much longer. Its bytes after the first add up to the
+    /// milliseconds.
+    #[must_use]
+    pub fn encode_answer(cached: Duration) -> Vec<u8> {
+        let ms = cached.as_micros().div_ceil(1000) as usize;
+        let shares = (0..ms).step_by(u8::MAX.into()).map(|done| u8::try_from(ms - done).unwrap_or(u8::MAX));
+        (ms > 0).then_some(STILL_CACHED).into_iter().chain(shares).collect()
+    }
+
+    /// Reads that time, up to about a second.
+    #[must_use]
+    pub fn decode_answer(head: &[u8]) -> Duration {
+        Duration::from_millis(head.strip_prefix(&[STILL_CACHED]).unwrap_or_default().iter().take(4).copied().map(u64::from).sum())
+    }
+}
