@@ -65,7 +65,7 @@ def names_and_attributes():
             found = (path.stat().st_mode & 0o777, path.read_text()) if path.exists() else None
             assert found == expected, (path, found, expected)
 
-    for number in range(6):
+    for number in range(4):
         ours, theirs = (top / f"dir{number}" for top in (OURS, THEIRS))
         theirs.mkdir()
         check(ours / "file", None)

@@ -109,7 +109,7 @@ impl Mount {
         edge.handles.restore(saved)?;
         edge.dirs.restore(saved)?;
         edge.locks.restore(saved)?;
-        edge.handles.all().iter().for_each(|handle| edge.cache.files.opened(handle.ino, Some(handle.opener)));
+        edge.handles.all().iter().for_each(|handle| edge.cache.files.opened(handle.ino, Some(handle.opener), handle.maps));
         edge.cache.timeouts.inherit(std::time::Instant::now());
         edge.cache.start(&*edge.volume, &device, settings.number)?;
         let handover = saved.single(PARKED)?;

@@ -83,14 +83,14 @@ impl Notifier {
         invalidate_attributes(self.device()?, ino)
     }
 
-    /// For jobs: drops a file's pages from `start` on, and raises its size. The kernel lowers a size by itself, after a short read.
-    pub(super) fn drop_pages(&self, ino: INodeNo, start: u64, size: Option<u64>) -> Res<()> {
+    /// For jobs: drops a file's pages from `start` on. Storing its `last` byte, at that offset, is the only way to raise its size. The
+    /// kernel lowers a size by itself, after a short read.
+    pub(super) fn drop_pages(&self, ino: INodeNo, start: u64, last: Option<(u64, u8)>) -> Res<()> {
         let device = self.device()?;
         write_back(device, ino, start, None)?;
-        let Some(size) = size else { return Ok(()) };
-        // Storing no bytes at an offset extends the file.
-        let mut message = [0; 40];
-        Out::new(&mut message).u32(40).u32(STORE).u64(0).u64(ino.0).u64(size);
+        let Some((offset, byte)) = last else { return Ok(()) };
+        let mut message = [0; 41];
+        Out::new(&mut message).u32(41).u32(STORE).u64(0).u64(ino.0).u64(offset).u32(1).u32(0).bytes(&[byte]);
         rustix::io::write(device, &message)?;
         // The old last page may have been read meanwhile, and padded with zeros.
         write_back(device, ino, start, None)

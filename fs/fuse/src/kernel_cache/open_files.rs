@@ -27,6 +27,8 @@ struct OpenFile {
     handles: usize,
     /// The user who last opened it for reading.
     reader: Option<User>,
+    /// It may have dirty mapped pages.
+    may_map: bool,
     /// The mtime and size that the kernel's pages and size are known to match.
     version: Option<(TimeSpec, u64)>,
     /// Until then only this mount can have changed that version.
@@ -123,11 +125,12 @@ impl OpenFiles {
     }
 
     /// Counts a handle. `reader` is its user, unless it is write-only.
-    pub(crate) fn opened(&self, ino: INodeNo, reader: Option<User>) {
+    pub(crate) fn opened(&self, ino: INodeNo, reader: Option<User>, may_map: bool) {
         let (mut files, now) = (self.lock(), Instant::now());
         let file = files.entry(ino).or_insert(OpenFile {
             handles: 0,
             reader,
+            may_map,
             version: None,
             leased: None,
             exclusive: None,
@@ -138,6 +141,7 @@ impl OpenFiles {
             settled: now,
         });
         (file.handles, file.reader) = (file.handles + 1, reader.or(file.reader));
+        file.may_map |= may_map;
     }
 
     /// The kernel's pages and size of a file that is being opened match `attr`, which `caller` was told.
@@ -222,15 +226,24 @@ impl OpenFiles {
             return Some(());
         }
         let (caller, fop, changes) = (&Caller::new(0, user).reading(), Fop::GetAttr { gfid }, self.nodes.changes_of(ino));
-        let attr = attr_of(&fop, caller.within(LEASE * 2, || self.volume.call_as(caller, &fop, &[])).ok()?.0).ok()?;
+        let ask = |caller: &Caller, fop: &Fop| caller.within(LEASE * 2, || self.volume.call_as(caller, fop, &[])).ok();
+        let attr = attr_of(&fop, ask(caller, &fop)?.0).ok()?;
+        let is_alone = exclusive.is_some() && exclusive == caller.exclusive_lease().map(|lease| lease.since);
+        let (stale_from, may_store) = self.update(ino, |file| {
+            // A byte within the kernel's size could replace a newer one in a dirty page.
+            let has_grown = file.version.is_some_and(|(_, size)| size < attr.size) && !self.nodes.has_size(ino, attr.size);
+            (file.stale_from(&attr, Instant::now()).filter(|_| !is_alone), has_grown || !file.may_map)
+        })?;
+        let last = match attr.size.checked_sub(1).filter(|_| stale_from.is_some() && may_store) {
+            Some(offset) => Some((offset, *ask(&Caller::new(0, user), &Fop::Read { gfid, offset, len: 1 })?.1.first()?)),
+            None => None,
+        };
         self.update(ino, |file| {
             let now = Instant::now();
-            let is_alone = exclusive.is_some() && exclusive == caller.exclusive_lease().map(|lease| lease.since);
-            if let Some(start) = file.stale_from(&attr, now).filter(|_| !is_alone) {
-                // A truncation through this mount may have outdated the size.
+            if let Some(start) = stale_from {
+                // A change through this mount may have outdated the last byte.
                 let is_quiet = file.requests == 0 && file.settled <= now && changes == self.nodes.changes_of(ino);
-                let size = Some(attr.size);
-                if !(is_quiet && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, start, size))) {
+                if !(is_quiet && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, start, last))) {
                     file.due = now + file.delay().max(MARGIN);
                     file.backoff = BACKOFF_MAX.min(file.backoff + 1);
                     return;
