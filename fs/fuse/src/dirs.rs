@@ -28,6 +28,8 @@ const DOTDOT: u64 = i64::MAX as u64 - 2;
 /// The kernel sends the position with each request. Only 0.3.0 saves an order, since its offsets are plain cookies. Without one, that
 /// release restarts the listing.
 const DIRS: Table<u64, (Order, errseq::Cursor)> = Table::new("dir");
+/// See [`DirStream::inherited`].
+const INHERITED: Table<u64, Order> = Table::new("inherited dir order");
 /// The handles that use the kernel's cache, with their node ids.
 const CACHING: Table<u64, u64> = Table::new("caching dir");
 
@@ -115,7 +117,8 @@ impl Dirs {
     pub(super) fn save(&self) {
         let open = self.lock();
         for (handle, stream) in &open.streams {
-            let errors = stream.lock().expect("no panic holds it").errors;
+            let DirStream { errors, inherited, .. } = *stream.lock().expect("no panic holds it");
+            self.journal.set(INHERITED, *handle, || inherited);
             self.journal.set(DIRS, *handle, || Some((Order::default(), errors)));
         }
         open.caching.iter().for_each(|(handle, node)| self.journal.set(CACHING, *handle, || Some(*node)));
@@ -124,8 +127,9 @@ impl Dirs {
     pub(super) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
         let mut open = self.lock();
         open.last_handle = super::handles::unused_number();
+        let orders: HashMap<u64, Order> = saved.rows(INHERITED)?.into_iter().collect();
         for (handle, (order, errors)) in saved.rows(DIRS)? {
-            let inherited = Some(order).filter(|order| *order != Order::default());
+            let inherited = Some(order).filter(|order| *order != Order::default()).or_else(|| orders.get(&handle).copied());
             open.streams.insert(handle, Arc::new(Mutex::new(DirStream { inherited, errors, ..DirStream::default() })));
         }
         open.caching = saved.rows(CACHING)?.into_iter().filter(|(handle, _)| open.streams.contains_key(handle)).collect();
