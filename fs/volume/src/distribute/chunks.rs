@@ -15,7 +15,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::{POINTER_ID, far_name};
-use brickraft_vocabulary::steps::Outcome;
+use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::{Column, Head, StripeOp, UNIT, chunk_gfid};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
@@ -95,6 +95,11 @@ impl<V: Translator> Chunks<V> {
         };
         let size = sync()?;
         if size < required && self.repaired_size(caller, gfid)? > size { sync() } else { Ok(size) }
+    }
+
+    /// Syncs a chunk that was only overwritten. Unlike a single fsync, a compound one leaves the errors of its writes to be forwarded.
+    pub(crate) fn sync_chunk_data(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        self.router.in_one_request(caller, gfid, &[Step::plain(Fop::Fsync { gfid, data_only: true })], &[]).map(drop)
     }
 
     /// The group of this chunk has refused a write for lack of space.

@@ -116,6 +116,10 @@ impl<V: Translator> Distribute<V> {
         self.chunks.sync_chunk(caller, gfid, required)
     }
 
+    pub(crate) fn sync_chunk_data(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
+        self.chunks.sync_chunk_data(caller, gfid)
+    }
+
     pub(crate) fn avoid_group_of(&self, chunk: Gfid) {
         self.chunks.avoid_group_of(chunk)
     }

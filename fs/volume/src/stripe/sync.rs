@@ -6,7 +6,7 @@ use super::sizes::{DIRECT, SizedHead};
 use super::{Stripe, lock, retry};
 use crate::parallel::in_parallel;
 use brickraft_driver::mutation::Mutation;
-use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::stripe::{Column, Measured, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
@@ -48,6 +48,11 @@ impl Unsynced {
         *changes = Changes { last: self.changes, size: changes.size.max(size) };
     }
 
+    /// Whether no other mount has changed a chunk since the last checkpoint.
+    fn knows_all(&self, head: &SizedHead) -> bool {
+        head.generation.is_some() && head.generation == self.generation
+    }
+
     pub(super) fn has_changes(&self) -> bool {
         !self.chunks.is_empty()
     }
@@ -71,9 +76,48 @@ impl Unsynced {
 
 impl<V: Translator> Stripe<V> {
     pub(super) fn fsync(&self, caller: &Caller, gfid: Gfid, data_only: bool) -> Result<Reply, Errno> {
+        if self.sync_overwrites(caller, gfid, data_only)? {
+            return Ok(Reply::Done);
+        }
         let is_striped = self.checkpoint(caller, gfid)?;
         // fdatasync would not cover the layout.
         self.groups.call_as(caller, &Fop::Fsync { gfid, data_only: data_only && !is_striped }, &[]).map(|(reply, _)| reply)
+    }
+
+    /// Syncs a striped file in one round trip if it was only overwritten, by this mount alone: the head then has no sizes to record, so
+    /// each fsync can travel with its writes. False: it needs a checkpoint.
+    fn sync_overwrites(&self, caller: &Caller, file: Gfid, data_only: bool) -> Result<bool, Errno> {
+        caller.waits()?;
+        let cached = &caller.clone().non_blocking(true);
+        let Some((state, Ok(head))) = self.known_state(file).map(|state| (state, self.groups.sized_head(cached, file))) else {
+            return Ok(false);
+        };
+        let before = lock(&state).unsynced.clone();
+        let has_grown = |column| head.sizes.is_growing(column) || before.expected(&head, column) > head.sizes.required(column);
+        if !before.knows_all(&head) || self.checkpoints.is_scheduled(file) || head.layout.columns().any(has_grown) {
+            return Ok(false);
+        }
+        let is_due = |chunk: &Gfid| before.chunks.contains_key(chunk) && !Mutation::SkipChunkSync.is_on();
+        let (chunks, groups): (Vec<Gfid>, _) = (head.layout.chunks().filter(is_due).collect(), Arc::clone(&self.groups));
+        let head_is_synced = match self.groups.call_as(cached, &Fop::Fsync { gfid: file, data_only }, &[]) {
+            Err(ELSEWHERE) => false,
+            outcome => outcome.map(|_| true)?,
+        };
+        let objects: Vec<Gfid> = chunks.iter().copied().chain((!head_is_synced).then_some(file)).collect();
+        let results = in_parallel(caller, objects, move |caller, &gfid| match gfid == file {
+            true => groups.call_as(caller, &Fop::Fsync { gfid, data_only: false }, &[]).map(drop),
+            false => groups.sync_chunk_data(caller, gfid),
+        });
+        self.forward_errors(file, &chunks);
+        // The checkpoint finds out why an object is missing.
+        results.iter().try_for_each(|result| if_any(*result).map(drop))?;
+        if results.iter().any(Result::is_err) {
+            return Ok(false);
+        }
+        if lock(&state).unsynced.finish(&before, &head) {
+            self.errors.record(file, Errno::EIO);
+        }
+        self.errors.take(file).map(|()| true)
     }
 
     /// Returns whether the file has ever been striped.
@@ -114,7 +158,7 @@ impl<V: Translator> Stripe<V> {
 
     fn sync_chunks(&self, caller: &Caller, head: &SizedHead, unsynced: &Unsynced) -> Result<Measured, Errno> {
         let (file, groups) = (head.attr.gfid, Arc::clone(&self.groups));
-        let knows_all = head.generation.is_some() && head.generation == unsynced.generation;
+        let knows_all = unsynced.knows_all(head);
         let is_due = |column: &Column<'_>| !knows_all || unsynced.chunks.contains_key(&column.gfid()) || head.sizes.is_growing(*column);
         let due = head.layout.columns().filter(|column| is_due(column) && !Mutation::SkipChunkSync.is_on());
         let due: Vec<(Gfid, u64)> = due.map(|column| (column.gfid(), unsynced.expected(head, column))).collect();

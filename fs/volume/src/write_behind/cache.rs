@@ -97,6 +97,10 @@ pub(super) struct Object {
     is_new: bool,
     /// It does not have these.
     lacks: Vec<Bytes>,
+    /// The target of a symbolic link, or the access ACL of any other object.
+    text: Option<Box<[u8]>>,
+    /// Nothing but its mtime has changed since an fsync.
+    pub(super) is_synced: bool,
     /// Its name in [`Gfid::FAR`], by which pointers find it. It goes with the object's bucket.
     far: Option<Bytes>,
     dir: Dir,
@@ -244,7 +248,7 @@ impl MetadataCache {
         let time = self.time;
         self.shown.changes(gfid);
         let object = self.entry(gfid);
-        (object.changed, object.attr) = (time, None);
+        (object.changed, object.attr, object.is_synced) = (time, None, false);
         time
     }
 
@@ -306,6 +310,23 @@ impl MetadataCache {
         // Its chunk sizes would lack the growth by other mounts.
         object.layout.take_if(|_| !object.is_head_current && object.attr.as_ref().is_some_and(|known| known.size != attr.size));
         (object.attr, object.sure, object.has_size, object.seen) = (Some(attr.clone()), sure, has_size, Some(driver::now()));
+    }
+
+    /// The target of an object that `is_link`, or else its access ACL.
+    pub(super) fn text(&self, gfid: Gfid, is_link: bool) -> Option<Bytes> {
+        self.attr(gfid, Sure::Permissions).filter(|attr| (attr.kind == FileKind::Symlink) == is_link)?;
+        self.object(gfid)?.text.as_deref().map(Bytes::copy_from_slice)
+    }
+
+    pub(super) fn forget_text(&mut self, gfid: Gfid) {
+        self.entry(gfid).text = None;
+    }
+
+    /// The object was durable as it was at `asked`.
+    pub(super) fn learn_synced(&mut self, gfid: Gfid, asked: u64) {
+        if self.holds(gfid, asked) {
+            self.entry(gfid).is_synced = true;
+        }
     }
 
     pub(super) fn learn_project(&mut self, gfid: Gfid, project: ProjectId) {
@@ -516,11 +537,6 @@ impl MetadataCache {
 }
 
 impl Object {
-    /// Whether it was made here, and has no access list.
-    pub(super) const fn is_plain(&self) -> bool {
-        self.is_bare && self.is_new
-    }
-
     /// Whether it is certain that the object does not have this extended attribute.
     pub(super) fn lacks(&self, name: &Bytes) -> bool {
         self.lacks.contains(name) || self.is_bare && (name.starts_with(b"security.") || name == XATTR_ACCESS || name == XATTR_DEFAULT)

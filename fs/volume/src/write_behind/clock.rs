@@ -11,6 +11,8 @@ use std::time::UNIX_EPOCH;
 const SECOND: i128 = 1_000_000_000;
 /// Later than this a directory's mtime may be that of somebody else's change.
 const SOON: i128 = SECOND / 4;
+/// A ctime lags behind the clock by up to one tick of the kernel.
+const TICK: i128 = SECOND / 100;
 
 /// See the module's text.
 #[derive(Debug, Default)]
@@ -52,7 +54,12 @@ impl Clock {
                 (Fop::Unlink { parent, .. } | Fop::RmDir { parent, .. } | Fop::Rename { parent, .. }, Ok(_)) => {
                     self.touched = Some((*parent, asked));
                 }
-                (Fop::SetAttr { .. }, _) => self.touched = None,
+                (Fop::SetAttr { set, .. }, outcome) => {
+                    self.touched = None;
+                    if let (None, Ok((Reply::Attr(attr), _)), true) = (self.ahead, outcome, *set != Default::default()) {
+                        self.sample(attr.ctime, asked - TICK, answered);
+                    }
+                }
                 (Fop::GetAttr { gfid }, _) => {
                     if let (Some((_, then)), Ok((Reply::Attr(attr), _))) = (self.touched.take_if(|(dir, _)| dir == gfid), outcome)
                         && answered - then < SOON

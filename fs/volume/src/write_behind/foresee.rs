@@ -10,12 +10,14 @@ use crate::about::is_change;
 use brickraft_driver as driver;
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::mutation::Mutation;
+use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{
     Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec,
 };
 use brickraft_vocabulary::leases::Parts;
 use brickraft_vocabulary::pipeline::Request;
+use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::project::ProjectOp;
 use brickraft_vocabulary::steps::{ExpectedOwner, Outcome, Step};
 use brickraft_vocabulary::volume::Through;
@@ -99,6 +101,9 @@ impl State {
                 plain(page)
             }
             Fop::GetXattr { gfid, name } if self.cache.object(*gfid)?.lacks(name) => Err(Errno::ENODATA),
+            Fop::GetXattr { gfid, name } if name == XATTR_ACCESS => plain(Reply::Data(self.cache.text(*gfid, false)?)),
+            Fop::ReadLink { gfid } => plain(Reply::Data(self.cache.text(*gfid, true)?)),
+            Fop::Fsync { gfid, data_only: true } if !caller.may_wait() && self.cache.object(*gfid)?.is_synced => plain(Reply::Done),
             Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Symlink { parent, name, .. } if room => {
                 self.make(caller, (*parent, name), fop, umask, alone)?
             }
@@ -157,7 +162,7 @@ impl State {
 
     /// The servers hear of it later, and look for damage then.
     fn open(&mut self, caller: &Caller, open: &Step, gfid: Gfid, alone: Option<Alone>) -> Option<Vec<Outcome>> {
-        let attr = self.cache.shown(self.cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File)?);
+        let attr = self.cache.shown(self.cache.attr(gfid, Sure::Nearly).filter(|attr| attr.kind == FileKind::File)?);
         let open = open.fop().filter(|_| self.queue.has_room(0))?;
         if self.first_open_to_read(open).is_some() {
             return None;
@@ -224,8 +229,11 @@ impl State {
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
         self.misses_extents(attr, offset, payload.len()).filter(|misses| *misses)?;
         let time = self.clock.now()?;
-        let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
-        let changed = self.cache.foresee(attr.clone(), self.cache.sure(gfid).min(Sure::Roughly));
+        // How much space a write takes in or beyond a hole depends on the brick's file system.
+        let is_dense = attr.blocks * 512 >= attr.size && offset.is_none_or(|offset| offset <= attr.size);
+        let (blocks, sure) = if is_dense { (attr.blocks.max(end.div_ceil(4096) * 8), Sure::Nearly) } else { (attr.blocks, Sure::Roughly) };
+        let attr = Attr { size: attr.size.max(end), blocks, mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
+        let changed = self.cache.foresee(attr.clone(), self.cache.sure(gfid).min(sure));
         if offset.is_none() {
             self.cache.expire_pages(gfid);
         }
@@ -235,29 +243,37 @@ impl State {
         Some(plain(Reply::Written { len, attr }))
     }
 
-    /// Only of files and directories that are new here: others may have access lists.
+    /// The only size that it sets is 0, of a file that was never striped.
     fn set_attr(&mut self, caller: &Caller, gfid: Gfid, set: &SetAttr, fop: &Fop, payload: &[u8]) -> Option<Outcome> {
-        let attr = self
-            .cache
-            .attr(gfid, Sure::Roughly)
-            .filter(|attr| matches!(attr.kind, FileKind::File | FileKind::Dir) && attr.mode & SET_ID == 0)
-            .filter(|attr| ExpectedOwner::decode(payload).is_none_or(|owner| owner.matches(attr)))?;
-        let strange = |id: Option<u32>| id == Some(u32::MAX);
-        if !self.cache.object(gfid)?.is_plain() || set.size.is_some() || strange(set.uid) || strange(set.gid) {
+        let SetAttr { mode, uid, gid: group, size, atime, mtime } = *set;
+        let attr =
+            self.cache.attr(gfid, Sure::Roughly).filter(|attr| ExpectedOwner::decode(payload).is_none_or(|owner| owner.matches(attr)))?;
+        let is_plain = self.cache.object(gfid)?.layout.as_ref().is_some_and(|(layout, _)| layout.version == 0);
+        let is_predictable = match attr.kind {
+            FileKind::File => attr.mode & SET_ID == 0 && size.is_none_or(|size| size == 0 && is_plain),
+            FileKind::Dir => size.is_none(),
+            _ => size.is_none() && mode.is_none() && attr.mode & SET_ID == 0,
+        };
+        // A brick's file system may have to clamp other times.
+        let has_usual_times =
+            [atime, mtime].iter().flatten().all(|time| i32::try_from(time.sec).is_ok_and(|sec| sec.unsigned_abs() < i32::MAX as u32));
+        if !is_predictable || !has_usual_times || [uid, group].iter().flatten().any(|id| [u32::MAX, POINTER_ID].contains(id)) {
             return None;
         }
-        let SetAttr { mode, uid, gid: group, size: _, atime, mtime } = *set;
-        let (time, sure) = (self.clock.now()?, if self.cache.attr(gfid, Sure::Nearly).is_some() { Sure::Nearly } else { Sure::Roughly });
+        let (time, sure) = (self.clock.now()?, self.cache.sure(gfid).min(Sure::Nearly));
         let attr = Attr {
             mode: mode.unwrap_or(attr.mode),
             uid: uid.unwrap_or(attr.uid),
             gid: group.unwrap_or(attr.gid),
             atime: atime.unwrap_or(attr.atime),
-            mtime: mtime.unwrap_or(attr.mtime),
+            mtime: mtime.or(size.map(|_| time)).unwrap_or(attr.mtime),
+            size: size.unwrap_or(attr.size),
+            blocks: size.map_or(attr.blocks, |_| 0),
             ctime: next_ctime(attr, time),
             ..attr.clone()
         };
         let changed = self.cache.foresee(attr.clone(), sure);
+        self.cache.forget_text(gfid);
         self.defer(caller, fop.clone(), payload, time, changed);
         caller.answered_under(None);
         Some(plain(Reply::Attr(attr)))

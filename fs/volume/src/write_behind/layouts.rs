@@ -55,8 +55,12 @@ impl State {
                 let (attr, time) = (attr.clone(), self.clock.now()?);
                 // The primary learns from a commit which chunk has grown, so each new unit needs its own.
                 let starts_unit = end.div_ceil(UNIT) > attr.size.div_ceil(UNIT);
+                let stays_synced = end <= attr.size && self.cache.object(gfid)?.is_synced;
                 let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(&attr, time), ..attr };
                 let changed = self.cache.foresee(attr.clone(), sure);
+                if stays_synced {
+                    self.cache.learn_synced(gfid, changed);
+                }
                 if starts_unit || !self.queue.merge_commit(gfid, (id, end), (caller.user(), time), changed) {
                     self.defer(caller, op.clone().on(gfid), &[], time, changed);
                 }

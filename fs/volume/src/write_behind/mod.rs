@@ -339,7 +339,9 @@ impl<V: LeaseClient> Shared<V> {
     /// Back-pressure: blocks a writer while the queue is full.
     fn wait_for_room(&self, caller: &Caller, steps: &[Step], bytes: usize) -> MutexGuard<'_, State> {
         let mut state = self.state();
-        let looks = |fop: &Fop| matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Read { .. } | Fop::ReadDir { .. });
+        let looks = |fop: &Fop| {
+            matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::Read { .. } | Fop::ReadDir { .. } | Fop::Fsync { .. })
+        };
         if steps.last().and_then(Step::fop).is_none_or(looks) {
             return state;
         }
@@ -569,8 +571,21 @@ impl<V: LeaseClient> Shared<V> {
         self.state().errors.take(gfid)
     }
 
+    /// Executes the fsync that `steps` consist of. It leaves the errors of earlier changes to be taken.
+    fn fsync(&self, caller: &Caller, (gfid, data_only): (Gfid, bool), steps: &[Step]) -> Outcome {
+        caller.waits()?;
+        let asked = self.state().cache.now();
+        if !self.sync_with_changes(caller, gfid, &Fop::Fsync { gfid, data_only })? {
+            self.ask(caller, steps, &[], &[]).and_then(last_outcome)?;
+        }
+        if let Some(mut state) = self.believed().filter(|_| !data_only) {
+            state.cache.learn_synced(gfid, asked);
+        }
+        Ok((Reply::Done, Bytes::new()))
+    }
+
     /// Syncs an object in the same request as what was deferred for it. False: the servers must be asked, or asked again.
-    fn sync(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Result<bool, Errno> {
+    fn sync_with_changes(&self, caller: &Caller, gfid: Gfid, fop: &Fop) -> Result<bool, Errno> {
         let needs = Needs::object(gfid);
         {
             let Some(mut state) = self.believed() else { return Ok(false) };
@@ -585,8 +600,7 @@ impl<V: LeaseClient> Shared<V> {
             state.defer(caller, fop.clone(), &[], TimeSpec::default(), 0);
         }
         self.settle(caller, &needs)?;
-        self.failure(gfid)?;
-        // Somebody else may have been told of this one's failure.
+        // A failure of any deferred operation has that effect.
         Ok(!self.state().is_bypassed())
     }
 
@@ -641,16 +655,11 @@ fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
 
 impl<V: LeaseClient> Translator for WriteBehind<V> {
     fn call_through_as(&self, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
-        if let Fop::Fsync { gfid, .. } = fop
-            && caller.may_wait()
-            && self.0.sync(caller, *gfid, fop)?
-        {
-            return Ok((Reply::Done, Bytes::new()));
-        }
         let steps = [Step::Do { fop: fop.clone(), through, bytes: u32::try_from(payload.len()).map_err(|_| Errno::EINVAL)? }];
         let outcome = match (self.0.answer(caller, &steps, payload), fop) {
             (Some(outcomes), _) => last_outcome(outcomes),
             (None, Fop::Read { gfid, offset, len }) if through == Through::default() => self.0.read(caller, (*gfid, *offset, *len)),
+            (None, &Fop::Fsync { gfid, data_only }) => self.0.fsync(caller, (gfid, data_only), &steps),
             (None, _) => self.0.ask(caller, &steps, payload, &[]).and_then(last_outcome),
         };
         // The object may be missing because its creation failed or was lost.
@@ -661,6 +670,11 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        if let [Step::Do { fop: Fop::Fsync { gfid, data_only }, through, .. }] = *steps
+            && through == Through::default()
+        {
+            return vec![self.0.fsync(caller, (gfid, data_only), steps)];
+        }
         self.0.answer(caller, steps, payload).unwrap_or_else(|| self.0.ask(caller, steps, payload, &[]).unwrap_or_else(|e| vec![Err(e)]))
     }
 

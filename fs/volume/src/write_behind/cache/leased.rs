@@ -37,10 +37,10 @@ impl MetadataCache {
         self.leases.recall(gfid, &rights, self.time);
         let (Some(object), lost) = (self.objects.get_mut(&gfid), rights.read) else { return };
         if lost.contains(&Parts::PERMISSIONS) {
-            (object.attr, object.project, object.dir.plain, object.is_bare, object.lacks) = Default::default();
+            (object.attr, object.project, object.dir.plain, object.is_bare, object.lacks, object.text) = Default::default();
         }
         if lost.contains(&Parts::ATTRIBUTES) {
-            (object.sure, object.is_head_current) = (Sure::Permissions, false);
+            (object.sure, object.is_head_current, object.is_synced) = (Sure::Permissions, false, false);
         }
         object.far.take_if(|_| lost.contains(&Parts::LINKS));
         object.layout.take_if(|_| lost.contains(&Parts::LAYOUT));

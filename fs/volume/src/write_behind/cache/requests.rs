@@ -3,7 +3,7 @@
 use super::{MetadataCache, Name, Stands, far_object};
 use crate::about::{Names, changed, names_of};
 use crate::write_behind::queue::count_down;
-use brickraft_vocabulary::acl::XATTR_DEFAULT;
+use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::leases::{LeaseReply, Parts};
 use brickraft_vocabulary::steps::{Outcome, Step};
@@ -16,6 +16,8 @@ const XATTR_CAPABILITY: &[u8] = b"security.capability";
 const DAY: i64 = 24 * 60 * 60;
 /// Extended attributes of one object that are known not to be there.
 const LACKS_MAX: usize = 8;
+/// The longest link target or ACL that is cached.
+const TEXT_BYTES_MAX: usize = 256;
 /// Names whose objects are remembered without a lease.
 const PASSING_MAX: usize = 4096;
 /// Objects of a listing whose order is remembered.
@@ -206,7 +208,7 @@ impl MetadataCache {
         if matches!(fop, Fop::SetXattr { .. } | Fop::RemoveXattr { .. } | Fop::SetAttr { .. }) {
             // Modes and access lists are one thing.
             let object = self.entry(gfid);
-            object.lacks.clear();
+            (object.lacks, object.text) = Default::default();
             object.is_bare &= matches!(fop, Fop::SetAttr { .. });
             let attr = object.attr.clone().filter(|_| matches!(fop, Fop::SetAttr { .. }));
             object.dir.plain = object.dir.plain.take().and(attr);
@@ -320,6 +322,12 @@ impl MetadataCache {
                     self.learn_attr(attr, asked);
                 }
                 self.objects.entry(*gfid).and_modify(|object| object.was_opened = true);
+            }
+            (Fop::GetXattr { name, .. }, Ok(_)) if name != XATTR_ACCESS => {}
+            (Fop::GetXattr { gfid, .. } | Fop::ReadLink { gfid }, Ok((Reply::Data(text), _)))
+                if text.len() <= TEXT_BYTES_MAX && self.holds_for(*gfid, &Parts::PERMISSIONS, asked) =>
+            {
+                self.entry(*gfid).text = Some(text[..].into());
             }
             (Fop::Read { gfid, .. }, _) => self.accessed(*gfid, now),
             (Fop::ReadDir { gfid, cookie, plus, .. }, Ok((Reply::Entries { entries, end }, bare))) => {
