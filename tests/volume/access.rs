@@ -163,9 +163,7 @@ fn the_table_of_who_may_do_what_holds() {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
         for ((host, flags), promised) in from.iter().zip(&cells[2..6]) {
             let words: Vec<&str> = flags.iter().copied().chain(cells[1].split(' ')).collect();
-            // Securing reconnects the servers, which can cost one its lease. `status` then fails until its brick has rejoined.
-            let attempt = || Some(host.output(&words)).filter(|answer| !answer.stdout.starts_with(b"DEGRADED"));
-            let answer = wait_for("the volume is in sync", AT_ONCE, attempt);
+            let answer = host.output(&words);
             assert_eq!(answer.status.success(), promised.starts_with("yes"), "{words:?}: {}{}", text(&answer.stdout), text(&answer.stderr));
             tried += 1;
         }

@@ -135,9 +135,9 @@ impl Bricks {
         Ok(brick)
     }
 
-    /// The server's lease with the store holds until `until`.
+    /// The server's lease with the store holds at least until `until`. Renewals may be answered out of order.
     pub(super) fn extend_lease(&self, until: Time) {
-        self.lease.set(until);
+        self.lease.set(self.lease.get().max(until));
         let view = self.view();
         self.all.borrow().values().for_each(|(brick, _)| self.share_lease(brick, &view));
     }

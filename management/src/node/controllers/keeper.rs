@@ -64,17 +64,20 @@ impl Worker for Registration<'_> {
     }
 }
 
-struct LeaseRenewal<'a>(&'a Bricks, NodeId);
+/// Renewals overlap: if the next one waited for one that was lost, the lease would expire.
+struct LeaseRenewal<'a>(&'a Rc<Bricks>, NodeId);
 
 impl Worker for LeaseRenewal<'_> {
     const INTERVAL: Duration = RENEW;
 
     async fn work(&mut self) -> Result<Progress> {
-        let (Self(bricks, node), started) = (self, brickraft_driver::now());
-        if let Ok(Ok(sent)) = timeout(LEASE, bricks.cluster.member().node_alive(*node)).await {
-            bricks.extend_lease(sent.after(LEASE));
-        }
-        Ok(Progress::Throttled(RENEW.saturating_sub(brickraft_driver::since(started))))
+        let (bricks, node) = (Rc::clone(self.0), self.1);
+        task::spawn(async move {
+            if let Ok(Ok(sent)) = timeout(LEASE, bricks.cluster.member().node_alive(node)).await {
+                bricks.extend_lease(sent.after(LEASE));
+            }
+        });
+        Ok(Progress::Idle)
     }
 }
 
