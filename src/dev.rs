@@ -234,6 +234,7 @@ fn serve(args: &Args, dir: &Path, mount_dir: Option<&Path>, stop: &Stop, running
         }
         None => None,
     };
+    let _stats = mount.as_ref().map(|(mount, client)| brickraft_cli::StatsSocket::listen(Arc::clone(client), mount.connection().clone()));
     let endpoints: Vec<String> = hosts.iter().map(|m| format!("http://{m}:{}", args.client_port)).collect();
     if json_output {
         println!("{}", json!({ "ready": true, "mount": mount_dir, "endpoints": endpoints, "server": server, "dir": dir }));

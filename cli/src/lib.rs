@@ -35,6 +35,7 @@ mod server;
 pub mod signals;
 mod size;
 mod snapshot;
+mod stats;
 mod status;
 mod tls_flags;
 mod union;
@@ -57,6 +58,7 @@ use std::process::ExitCode;
 pub use dev::DevArgs;
 pub use etcd::run as run_as_etcd;
 pub use mount::{helper as mount_helper, is_dead};
+pub use stats::StatsSocket;
 pub use union::{helper as union_helper, is_helper as is_union_helper};
 
 /// Starts servers in this process. The binary implements it.
@@ -143,6 +145,8 @@ enum Command {
     Mount(mount::MountArgs),
     /// Hand a mounted volume over to this program, with its open files and locks
     Remount(mount::remount::RemountArgs),
+    /// Show a mount's operations, latencies and cache hits, and the hosts and paths that contend
+    Stats(stats::StatsArgs),
     /// Mount a union of directories and volumes, AUFS style: -o br=TOP:BELOW DIRECTORY
     Union(union::UnionArgs),
 }
@@ -258,6 +262,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) ->
         Command::Migrate(command) => migrate::run(&context, command),
         Command::Mount(args) => mount::run(&args, print),
         Command::Remount(args) => mount::remount::run(&args, print),
+        Command::Stats(args) => stats::run(&args, print),
         Command::Union(args) => union::run(&args, print),
     };
     let result = result.and_then(|()| say::unsaid().map_or(Ok(()), |e| Err(anyhow!("write to standard output: {e}"))));

@@ -18,6 +18,7 @@ mod posix;
 mod quotas;
 mod remount;
 mod semantics;
+mod stats;
 mod streams;
 mod stripes;
 mod survival;

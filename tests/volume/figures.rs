@@ -195,7 +195,7 @@ fn alerts_dashboard_and_docs_name_metrics_that_there_are() {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_else(|e| panic!("{path}: {e}"));
     let mut lab = Lab::of(1);
     lab.hosts[0].start();
-    let page = page(&lab.hosts[0]) + &lab.hosts[0].ok(&["union", "metrics"]);
+    let page = page(&lab.hosts[0]) + &lab.hosts[0].ok(&["union", "metrics"]) + &lab.hosts[0].ok(&["stats", "--metrics"]);
     let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
     let types: Vec<(&str, &str)> = types.collect();
     let mut known: BTreeSet<String> = types.iter().map(|(name, _)| (*name).to_owned()).collect();

@@ -2,7 +2,7 @@
 //! new program. So its process id, namespaces, cgroup and log stay the same. After any failure before that, it goes on serving.
 
 use super::descriptors::{Descriptors, Role};
-use super::{lingering, process};
+use super::process;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_fs::fuse::{Connection, Fillers, JournalFile, Paused};
 use brickraft_fs::journal::VERSION;
@@ -10,10 +10,8 @@ use brickraft_fs::volume::VolumeClient;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder};
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -48,16 +46,6 @@ pub(super) fn send(mut stream: &UnixStream, message: &Message) -> Result<()> {
 
 pub(super) fn receive(stream: &UnixStream) -> serde_json::Result<Message> {
     Message::deserialize(&mut serde_json::Deserializer::from_reader(stream.take(MESSAGE_BYTES_MAX)))
-}
-
-/// Creates the control socket of the file system `number`, and removes those that killed processes have left.
-pub(super) fn bind(number: u64) -> Result<(UnixListener, PathBuf)> {
-    let path = lingering::socket_path(number).context("no runtime directory or no sysfs")?;
-    let dir = path.parent().expect("it is in the runtime directory");
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("create {}", dir.display()))?;
-    let is_stale = |entry: &fs::DirEntry| entry.path() == path || !lingering::is_mounted(&entry.file_name().to_string_lossy());
-    fs::read_dir(dir)?.flatten().filter(is_stale).for_each(|entry| drop(fs::remove_file(entry.path())));
-    Ok((UnixListener::bind(&path).with_context(|| format!("listen on {}", path.display()))?, path))
 }
 
 /// What a serving process passes on.

@@ -14,6 +14,7 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{Seek, SeekFrom, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -63,9 +64,32 @@ pub(super) fn unique_name(device: u64) -> Option<String> {
     record_name(&device_name(device)).ok()
 }
 
-/// Where the process of the file system `device` listens for `brickraft remount`.
-pub(super) fn socket_path(device: u64) -> Option<PathBuf> {
-    Some(directory()?.with_file_name("mounts").join(unique_name(device)?))
+/// The commands for which the process of a volume listens.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Socket {
+    Remount,
+    Stats,
+}
+
+/// Where the process of the file system `device` listens.
+pub(crate) fn socket_path(socket: Socket, device: u64) -> Option<PathBuf> {
+    let dir = match socket {
+        Socket::Remount => "mounts",
+        Socket::Stats => "stats",
+    };
+    Some(directory()?.with_file_name(dir).join(unique_name(device)?))
+}
+
+/// Creates a socket of the file system `number`, and removes those that killed processes have left.
+pub(crate) fn bind(socket: Socket, number: u64) -> Result<(UnixListener, PathBuf)> {
+    let path = socket_path(socket, number).context("no runtime directory or no sysfs")?;
+    let dir = path.parent().expect("it is in the runtime directory");
+    for (dir, mode) in [(dir.parent().unwrap_or(dir), 0o755), (dir, 0o700)] {
+        DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(|| format!("create {}", dir.display()))?;
+    }
+    let is_stale = |entry: &fs::DirEntry| entry.path() == path || !is_mounted(&entry.file_name().to_string_lossy());
+    fs::read_dir(dir)?.flatten().filter(is_stale).for_each(|entry| drop(fs::remove_file(entry.path())));
+    Ok((UnixListener::bind(&path).with_context(|| format!("listen on {}", path.display()))?, path))
 }
 
 /// Whether the file system that a record or a socket is named after still exists.

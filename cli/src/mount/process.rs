@@ -2,9 +2,10 @@
 
 use super::descriptors::{Descriptors, Role};
 use super::handover::{self, Handover, Message};
-use super::lingering::{self, Record, Resource};
+use super::lingering::{self, Record, Resource, Socket};
 use super::{MountArgs, Parsed, connect, is_live, mounted_on, tidy_log};
 use crate::signals::Stop;
+use crate::stats::StatsSocket;
 use anyhow::{Context, Result, ensure};
 use brickraft_fs::fuse::{Inherited, JournalFile, Mount, MountOptions, detach};
 use brickraft_fs::journal::{Store, VERSION};
@@ -127,7 +128,9 @@ fn serve(mount: Mount, handover: Handover, announce: impl FnOnce() -> Result<()>
         tracing::warn!("the mount has no supervisor any more: {e:#}");
     }
     let record = Record::new(handover.connection.number(), &[Resource::Volume(handover.client.volume().volume.id)]);
-    let socket = handover::bind(handover.connection.number()).inspect_err(|e| tracing::info!("brickraft remount will not work: {e:#}"));
+    let _stats = StatsSocket::listen(Arc::clone(&handover.client), handover.connection.clone());
+    let socket = lingering::bind(Socket::Remount, handover.connection.number())
+        .inspect_err(|e| tracing::info!("brickraft remount will not work: {e:#}"));
     announce()?;
     let client = Arc::clone(&handover.client);
     let path = socket.map(|(listener, path)| {

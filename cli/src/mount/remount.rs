@@ -1,7 +1,8 @@
 //! `brickraft remount`: asks the process of a mount to execute this program, and sends the filler requests that its pause needs.
 
 use super::handover::{Message, receive, send};
-use super::{dead, is_dead, lingering, mounted_on};
+use super::lingering::{Socket, socket_path};
+use super::{dead, is_dead, mounted_on};
 use crate::print::Printer;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_fs::fuse::{FILLER_XATTR, Fillers, Mount, Mounted, identity, mounts};
@@ -17,11 +18,11 @@ use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
 /// How long a process that has just started may take to listen.
-const LISTEN_WAIT_MAX: Duration = Duration::from_secs(2);
+pub(crate) const LISTEN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long the mount's process may take to answer. Its own limits are shorter.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Between two attempts to connect.
-const RETRY: Duration = Duration::from_millis(20);
+pub(crate) const RETRY: Duration = Duration::from_millis(20);
 /// A filler that was answered tries again after this, for the next attempt to pause.
 const REFILL: Duration = Duration::from_millis(300);
 const FILLER_STACK_BYTES: usize = 64 << 10;
@@ -70,7 +71,7 @@ fn remount_all(print: Printer) -> Result<()> {
     let (mut seen, mut done, mut failures) = (BTreeSet::new(), Vec::new(), Vec::new());
     let is_visible = |mounted: &Mounted| identity(&mounted.point).is_ok_and(|(device, _)| device == mounted.device);
     for mounted in mounts()?.iter().filter(|mounted| mounted.kind == Mount::TYPE && is_visible(mounted) && seen.insert(mounted.device)) {
-        match lingering::socket_path(mounted.device).filter(|path| path.exists()).map(|_| remount(mounted)) {
+        match socket_path(Socket::Remount, mounted.device).filter(|path| path.exists()).map(|_| remount(mounted)) {
             Some(Ok(remounted)) => done.push(remounted),
             Some(Err(e)) => failures.push(format!("{e:#}")),
             None => eprintln!("{} is skipped: {UNSUPPORTED}", mounted.point.display()),
@@ -108,7 +109,7 @@ fn request(mounted: &Mounted) -> Result<(UnixStream, Message)> {
     let is_on_mount = identity(&program).is_ok_and(|(device, _)| device == mounted.device);
     ensure!(!is_on_mount, "{} is on that mount: copy it to a local disk, and run it from there", program.display());
     let request = Message::Remount { program };
-    let path = lingering::socket_path(mounted.device).context(UNSUPPORTED)?;
+    let path = socket_path(Socket::Remount, mounted.device).context(UNSUPPORTED)?;
     for _ in 0..LISTEN_WAIT_MAX.as_millis() / RETRY.as_millis() {
         if let Ok(stream) = UnixStream::connect(&path) {
             stream.set_read_timeout(Some(ANSWER_WAIT_MAX))?;

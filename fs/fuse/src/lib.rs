@@ -8,6 +8,7 @@
 
 mod attach;
 mod convert;
+mod counters;
 mod credentials;
 mod device;
 mod dirs;

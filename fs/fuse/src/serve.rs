@@ -2,6 +2,7 @@
 //! and over io_uring (`ring`). An opcode that is not here gets ENOSYS.
 
 use super::convert::node_kind;
+use super::counters::Counters;
 use super::farewell::Farewell;
 use super::filesystem::{Asker, Change, File, FileLock, FileSystem, LockRequest, Lookup, Res, Write};
 use super::pause::{FILLER_XATTR, Pause};
@@ -12,6 +13,7 @@ use fuser::{FileHandle, INodeNo, WriteFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 const FSYNC_FDATASYNC: u32 = 1;
 const GETATTR_FH: u32 = 1;
@@ -96,6 +98,7 @@ pub(super) struct Dispatcher {
     /// The kernel sends the longer `fuse_setxattr_in`. Set by the handshake.
     pub(super) extended_setxattr: AtomicBool,
     pub(super) pause: Arc<Pause>,
+    pub(super) counters: Arc<Counters>,
 }
 
 impl Dispatcher {
@@ -104,7 +107,7 @@ impl Dispatcher {
     }
 
     pub(super) fn with_pause(fs: Arc<dyn FileSystem>, farewell: Farewell, pause: Arc<Pause>) -> Arc<Self> {
-        Arc::new(Self { fs, farewell, extended_setxattr: AtomicBool::new(false), pause })
+        Arc::new(Self { fs, farewell, extended_setxattr: AtomicBool::new(false), pause, counters: Arc::default() })
     }
 
     /// The size of the structure between a request's header and its names or data. Rings deliver the two apart; the device does not.
@@ -148,6 +151,11 @@ impl Dispatcher {
 
     /// Serves such a request. `reply` may be called by another thread, later. It gets `ELSEWHERE` if the request is to be parked.
     pub(super) fn answer_later(&self, call: Call<'_>, reply: impl FnOnce(Res<&[u8]>) + Send + 'static) {
+        let (counters, opcode, began) = (Arc::clone(&self.counters), call.opcode, Instant::now());
+        let reply = move |result: Res<&[u8]>| {
+            counters.record(opcode, began, &result);
+            reply(result);
+        };
         if call.opcode == opcode::SETLKW {
             return self.fs.wait_for_lock(call.asker, call.lock(), Box::new(move |taken| reply(taken.map(|()| &[][..]))));
         }
@@ -163,7 +171,8 @@ impl Dispatcher {
     /// Serves a request whose names or data are the first `len` bytes of `payload`. The reply replaces them; its length is returned.
     /// After an error they are unchanged.
     pub(super) fn answer(&self, call: Call<'_>, payload: &mut [u8], len: usize) -> Res<usize> {
-        self.fs.on_behalf_of(call.asker, &mut || match call.opcode {
+        let began = Instant::now();
+        let result = self.fs.on_behalf_of(call.asker, &mut || match call.opcode {
             opcode::READ | opcode::WRITE | opcode::READDIR | opcode::READDIRPLUS | opcode::IOCTL => self.transfer(call, payload, len),
             opcode::LOOKUP | opcode::SYMLINK | opcode::MKNOD | opcode::MKDIR | opcode::LINK | opcode::CREATE | opcode::TMPFILE => {
                 self.enter(call, payload, len)
@@ -171,7 +180,9 @@ impl Dispatcher {
             opcode::UNLINK | opcode::RMDIR | opcode::RENAME | opcode::RENAME2 => self.remove(call, &payload[..len]).map(|()| 0),
             opcode::SETXATTR | opcode::GETXATTR | opcode::LISTXATTR | opcode::REMOVEXATTR => self.xattr(call, payload, len),
             _ => self.plain(call, Out::new(payload)),
-        })
+        });
+        self.counters.record(call.opcode, began, &result);
+        result
     }
 
     /// Operations that carry data.

@@ -2,10 +2,11 @@
 //!
 //! Ordinary operations only add to atomics. A conflict, which has already cost a round trip, also takes a lock.
 
+use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::fop::Gfid;
 use std::collections::BTreeMap;
+use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The upper bound of the first latency bucket. Each further bound is twice the previous one, up to 17 s.
@@ -28,7 +29,6 @@ pub(crate) struct Stats {
     cache_hits: AtomicU64,
     cache_misses: AtomicU64,
     deferred: AtomicU64,
-    /// Nothing waits while it is held, so the simulator need not schedule it.
     contention: Mutex<Contention>,
 }
 
