@@ -2,7 +2,7 @@
 
 use super::splice::Pages;
 use brickraft_driver::{LocalFuture, task};
-use brickraft_fs::server::{Connection, FileRange, Incoming, Message, Outgoing};
+use brickraft_fs::server::{Connection, FileRange, Incoming, LoadedPages, Message, Outgoing, PageLoader};
 use brickraft_fs::store::ColdReads;
 use brickraft_net::frame::{Frame, FrameReader, HEADER_BYTES, encode};
 use brickraft_net::places::Place;
@@ -10,7 +10,7 @@ use brickraft_net::server::{Accepted, PATIENCE, send};
 use brickraft_net::stream::{ReadHalf, WriteHalf};
 use bytes::Bytes;
 use std::io;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 const _: () = assert!(HEADER_BYTES == brickraft_fs::server::HEADER_BYTES);
 
@@ -50,21 +50,40 @@ impl Outgoing for Writer {
         })
     }
 
-    fn is_zero_copy(&self, bytes: usize) -> bool {
-        bytes >= SPLICE_BYTES_MIN && matches!(self.socket, WriteHalf::Tcp(_))
+    fn page_loader(&self) -> Option<&'static dyn PageLoader> {
+        matches!(self.socket, WriteHalf::Tcp(_)).then_some(&Splicer)
     }
 
-    fn send_file<'a>(&'a mut self, message: &'a Message, payload: FileRange) -> LocalFuture<'a, io::Result<bool>> {
+    fn send_pages<'a>(&'a mut self, message: &'a Message, pages: LoadedPages) -> LocalFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let (WriteHalf::Tcp(_), Ok(_permit)) = (&self.socket, SPLICES.try_acquire()) else { return Ok(false) };
-            let FileRange { file, offset, len } = payload;
+            let Spliced { pages, len, _permit } = *pages.downcast().map_err(|_| io::ErrorKind::InvalidInput)?;
+            send(&mut self.socket, &mut [encode(message.id, &message.head, len)], PATIENCE).await?;
+            let WriteHalf::Tcp(socket) = &self.socket else { return Err(io::ErrorKind::Unsupported.into()) };
+            pages.send(socket.as_ref(), PATIENCE).await
+        })
+    }
+}
+
+struct Splicer;
+
+struct Spliced {
+    pages: Pages,
+    len: usize,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl PageLoader for Splicer {
+    fn bytes_min(&self) -> usize {
+        SPLICE_BYTES_MIN
+    }
+
+    fn load(&self, FileRange { file, offset, len }: FileRange) -> LocalFuture<'_, Option<LoadedPages>> {
+        Box::pin(async move {
+            let _permit = SPLICES.try_acquire().ok()?;
             // io_uring would hand a splice to a thread too.
             let read = move || COLD_READS.read(&file, offset, || Pages::of(&file, offset, len));
-            let pages = task::blocking(read).await.unwrap_or_else(|e| Err(io::Error::other(e)));
-            let Ok(pages) = pages.inspect_err(|e| tracing::debug!(%e, "a read cannot be spliced")) else { return Ok(false) };
-            send(&mut self.socket, &mut [encode(message.id, &message.head, len)], PATIENCE).await?;
-            let WriteHalf::Tcp(socket) = &self.socket else { unreachable!("checked above") };
-            pages.send(socket.as_ref(), PATIENCE).await.map(|()| true)
+            let pages = task::blocking(read).await.ok()?.inspect_err(|e| tracing::debug!(%e, "a read cannot be spliced")).ok()?;
+            Some(Box::new(Spliced { pages, len, _permit }) as LoadedPages)
         })
     }
 }

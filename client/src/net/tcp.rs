@@ -103,8 +103,16 @@ impl Network for Tcp {
 struct Stream(Connection);
 
 impl network::Connection for Stream {
-    fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)> {
-        self.0.call_into(head, into, go_on)
+    fn try_clone(&self) -> io::Result<Box<dyn network::Connection>> {
+        Ok(Box::new(Self(self.0.try_clone()?)))
+    }
+
+    fn receive_head(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(u64, Bytes, usize)> {
+        self.0.receive_head(go_on)
+    }
+
+    fn receive_payload(&mut self, into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        self.0.receive_payload(into, go_on)
     }
 
     fn call(&mut self, head: &[u8], payload: &[u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {

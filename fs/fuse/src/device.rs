@@ -6,14 +6,17 @@ use super::handshake::Handshake;
 use super::pause::{Parked, Worker};
 use super::serve::{Call, Dispatcher};
 use super::wire::{Head, Numbers, Out};
+use brickraft_driver::buffer::Buffer;
 use brickraft_vocabulary::caller::ELSEWHERE;
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
+use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
 use fuser::{INodeNo, Session};
 use rustix::io::Errno as Os;
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 
 /// `fuse_in_header` and `fuse_out_header`.
@@ -63,7 +66,7 @@ fn work(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, _worker: Worker) ->
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match rustix::io::read(device, &mut buffer[..]) {
-            Ok(len) if len >= IN_BYTES => dispatch(device, dispatcher, &mut buffer, len),
+            Ok(len) if len >= IN_BYTES => dispatch(device, dispatcher, &mut buffer, len, true),
             Ok(len) => return Err(io::Error::new(io::ErrorKind::InvalidData, format!("malformed FUSE request of {len} bytes"))),
             // ENOENT: the request was withdrawn.
             Err(Os::INTR | Os::AGAIN | Os::NOENT) => {}
@@ -76,14 +79,14 @@ fn work(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, _worker: Worker) ->
     }
 }
 
-/// Serves a parked request in a thread of its own.
+/// Serves a parked request, or a read that has to block after all, in a thread of its own.
 pub(super) fn replay(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, request: Bytes) {
     let (unique, worker) = (Numbers(&request).u64(8), dispatcher.pause.worker());
     let (own, dispatcher) = (Arc::clone(device), Arc::clone(dispatcher));
     let serve = move || {
         let mut buffer = vec![0; BUFFER_BYTES];
         buffer[..request.len()].copy_from_slice(&request);
-        dispatch(&own, &dispatcher, &mut buffer, request.len());
+        dispatch(&own, &dispatcher, &mut buffer, request.len(), false);
         drop(worker);
     };
     if let Err(e) = Builder::new().name("fuse-replay".into()).spawn(serve) {
@@ -112,7 +115,48 @@ fn answer_later(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, call: Call<
     });
 }
 
-fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, buffer: &mut [u8], len: usize) {
+/// A READ that is answered by its completion.
+struct DeviceRead {
+    device: Arc<OwnedFd>,
+    dispatcher: Arc<Dispatcher>,
+    request: Bytes,
+    data: Buffer,
+    /// Set by the submitter when it is done, and by a completion without data. The second of them serves the request.
+    handoff: Arc<AtomicBool>,
+    /// A pause waits for the read.
+    _worker: Worker,
+}
+
+impl PendingRead for DeviceRead {
+    fn buffer(&mut self) -> &mut [u8] {
+        self.data.as_mut()
+    }
+
+    fn complete(self: Box<Self>, len: Option<usize>) {
+        match len {
+            Some(len) => Reply(Some((self.device, Numbers(&self.request).u64(8)))).send(Ok(&self.data[..len])),
+            None if self.handoff.swap(true, Ordering::Relaxed) => replay(&self.device, &self.dispatcher, self.request),
+            None => {}
+        }
+    }
+}
+
+/// False: this thread has to serve the read.
+fn submit_read(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, call: Call<'_>, request: Bytes) -> bool {
+    let handoff = Arc::<AtomicBool>::default();
+    let read = DeviceRead {
+        device: Arc::clone(device),
+        dispatcher: Arc::clone(dispatcher),
+        request,
+        data: Buffer::for_overwrite(call.bytes()),
+        handoff: Arc::clone(&handoff),
+        _worker: dispatcher.pause.worker(),
+    };
+    dispatcher.submit_read(call, Box::new(read));
+    !handoff.swap(true, Ordering::Relaxed)
+}
+
+fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, buffer: &mut [u8], len: usize, may_submit: bool) {
     let (header, rest) = buffer.split_first_chunk_mut::<IN_BYTES>().expect("the buffer is larger");
     let op_bytes = dispatcher.op_bytes(Head::new(header).opcode).min(len - IN_BYTES);
     let ((op, payload), len) = (rest.split_at_mut(op_bytes), len - IN_BYTES - op_bytes);
@@ -125,6 +169,9 @@ fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, buffer: &mut [u
         let (wake, woken) = std::sync::mpsc::channel::<()>();
         dispatcher.pause.park(Parked::Device(request()), move || drop(wake));
         let _ = woken.recv();
+    }
+    if may_submit && dispatcher.can_submit(call) && submit_read(device, dispatcher, call, request()) {
+        return;
     }
     let reply = Reply(Some((Arc::clone(device), unique)));
     if unique & RESENT != 0 && !call.is_repeatable() {

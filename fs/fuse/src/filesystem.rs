@@ -7,6 +7,7 @@ use super::serve::Call;
 use super::wire::Listing;
 use brickraft_vocabulary::caller::{self, Caller, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs};
+use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, WriteFlags};
 use rustix::fs::OFlags;
@@ -241,6 +242,16 @@ pub(super) trait FileSystem: std::fmt::Debug + Send + Sync {
 
     /// `kill_priv`: the kernel asks that `O_TRUNC` clear the set-id bits.
     fn open(&self, asker: Asker, ino: INodeNo, flags: OFlags, kill_priv: bool) -> Res<Open>;
+
+    /// Whether [`Self::submit_read`] is worth trying.
+    fn submits_reads(&self) -> bool {
+        false
+    }
+
+    /// Starts a read without blocking. If it completes without data, [`Self::read`] is called instead.
+    fn submit_read(&self, _asker: Asker, _file: File, _offset: u64, read: Box<dyn PendingRead>) {
+        read.complete(None);
+    }
 
     /// Reads into the reply's buffer, and returns the number of bytes.
     fn read(&self, asker: Asker, file: File, offset: u64, into: &mut [u8]) -> Res<usize>;

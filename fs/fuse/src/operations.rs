@@ -13,6 +13,7 @@ use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, StatFs};
 use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, WriteFlags};
 use rustix::fs::OFlags;
@@ -371,6 +372,17 @@ impl FileSystem for Edge {
             let _ = self.cache.notifier.expire_attributes(ino);
         }
         Ok(open)
+    }
+
+    fn submits_reads(&self) -> bool {
+        true
+    }
+
+    fn submit_read(&self, asker: Asker, (ino, fh): File, offset: u64, read: Box<dyn PendingRead>) {
+        match self.nodes.gfid(ino) {
+            Ok(gfid) => self.volume.submit_read(&self.opener(asker, fh), gfid, offset, read),
+            Err(_) => read.complete(None),
+        }
     }
 
     fn read(&self, asker: Asker, (ino, fh): File, offset: u64, into: &mut [u8]) -> Res<usize> {

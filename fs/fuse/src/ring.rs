@@ -28,7 +28,8 @@
 //!   wait too.
 //!
 //! Volumes are served in the same way. What a mount knows, or may put off, is answered by the one thread; what the servers have to be asked for,
-//! by helpers ([`ELSEWHERE`]). Who waits for a lock keeps an entry, so a queue has many of them.
+//! by helpers ([`ELSEWHERE`]). Who waits for a lock keeps an entry, so a queue has many of them. Most reads need no helper: they are
+//! submitted with their entry as the buffer, and the completion gives it back.
 
 mod helpers;
 

@@ -8,7 +8,8 @@ use super::filesystem::{Asker, Change, File, FileLock, FileSystem, LockRequest, 
 use super::pause::{FILLER_XATTR, Pause};
 use super::wire::{Head, Listing, Numbers, Out, cut, handle_of, names, opcode, set_attr};
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
-use brickraft_vocabulary::fop::{Errno, FileKind};
+use brickraft_vocabulary::fop::{Errno, FileKind, PAYLOAD_BYTES_MAX};
+use brickraft_vocabulary::translator::PendingRead;
 use fuser::{FileHandle, INodeNo, WriteFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
@@ -142,6 +143,16 @@ impl Dispatcher {
     /// Whether this is the mount's own STATFS, which [`Farewell`] keeps unanswered.
     pub(super) fn is_farewell(&self, call: Call<'_>) -> bool {
         call.opcode == opcode::STATFS && self.farewell.is_own(call.asker.pid)
+    }
+
+    /// Whether a request is a READ for [`Self::submit_read`].
+    pub(super) fn can_submit(&self, call: Call<'_>) -> bool {
+        call.opcode == opcode::READ && call.bytes() <= PAYLOAD_BYTES_MAX && self.fs.submits_reads()
+    }
+
+    /// See [`FileSystem::submit_read`].
+    pub(super) fn submit_read(&self, call: Call<'_>, read: Box<dyn PendingRead>) {
+        self.fs.submit_read(call.asker, call.file(), call.op.u64(8), read);
     }
 
     /// Whether a request may wait for other requests of this mount, and must therefore not occupy a thread that serves the kernel.

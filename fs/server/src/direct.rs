@@ -3,74 +3,127 @@
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Sink};
+use crate::flow_control::{RESPONSE_TIMEOUT, Window};
 use crate::outbox::Outbox;
-use crate::transport::{Connection, FileRange, Message, Outgoing};
+use crate::transport::{Connection, FileRange, LoadedPages, Message, Outgoing, PageLoader};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::wire::{DirectRead, NoAtime, ServerMessage};
 use bytes::Bytes;
+use futures_util::future::{Either, select};
+use futures_util::{TryStreamExt, stream};
+use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use tokio::sync::{Mutex, Semaphore};
 
-/// A brick that was closed answers nothing; the connection is closed after this long.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Reads of one connection that are served at once. A mount's two connections leave a third of its session's budget for other requests.
+const READS_MAX: usize = 32;
 
 impl BrickServer {
-    /// Serves direct reads, one at a time, until the connection ends.
+    /// Serves direct reads until the connection ends. Each is answered as soon as its data is ready.
     ///
     /// # Errors
-    /// The connection's own, or the read cannot be served here. The mount then repeats it as an ordinary request, and learns why.
-    pub async fn serve_direct_reads(self: &Rc<Self>, session: u64, admission: &Admission, mut connection: Connection) -> io::Result<()> {
+    /// The connection's own, or a read cannot be served here. The mount then repeats it as an ordinary request, and learns why.
+    pub async fn serve_direct_reads(self: &Rc<Self>, session: u64, admission: &Admission, connection: Connection) -> io::Result<()> {
         let outbox = Rc::<Outbox>::default();
-        let (route, window) = (self.route(Sink::Remote(outbox.clone())), self.flow_control.connect((session, self.id)));
+        let route = self.route(Sink::Remote(outbox.clone()));
+        let reads = &Reads {
+            server: self,
+            session,
+            admission,
+            conn: route.conn,
+            window: self.flow_control.connect((session, self.id)),
+            slots: Semaphore::new(READS_MAX),
+            loader: connection.outgoing.page_loader(),
+            outgoing: Mutex::new(connection.outgoing),
+        };
+        let requests = stream::try_unfold(connection.incoming, |mut incoming| async move {
+            reads.wait_for_slot().await?;
+            Ok(reads.window.next(&mut *incoming).await?.map(|request| (request, incoming)))
+        });
         let serve = async {
-            while let Some(request) = window.next(&mut *connection.incoming).await? {
-                let read: DirectRead = request.decode("direct read")?;
-                // The permissions of single users are not checked here.
-                if admission.refusal(&read.fop()).is_some() || admission.squashes() {
-                    return Err(io::ErrorKind::PermissionDenied.into());
-                }
-                window.reserve(request.id, read.fop().answer_bytes());
-                self.prefetch(&Fop::GetAttr { gfid: read.gfid }).await;
-                if !self.may_see(admission, read.gfid) {
-                    return Err(io::ErrorKind::PermissionDenied.into());
-                }
-                // A file's first read went through the primary, which has updated the access time if the mount wants that.
-                self.core(|core| core.files().prepare_atime(&read.fop(), NoAtime { files: true, dirs: true }));
-                if let Some(sent) = self.read_zero_copy(session, request.id, &read, &mut *connection.outgoing).await? {
-                    window.responded(request.id, sent);
-                    continue;
-                }
-                if !self.deliver(ReplicaEvent::DirectRead { conn: route.conn, request: request.id, session, read }) {
-                    return Err(io::ErrorKind::NotFound.into());
-                }
-                let responses = task::timeout(READ_TIMEOUT, outbox.take()).await?;
-                connection.outgoing.send(&responses).await?;
-                responses.iter().for_each(|response| window.responded(request.id, response.wire_bytes()));
+            let receive = pin!(requests.try_for_each_concurrent(None, |request| reads.start(request)));
+            match select(receive, pin!(reads.send_copied(&outbox))).await {
+                Either::Left((ended, _)) => ended,
+                Either::Right((Err(e), _)) => Err(e),
             }
-            Ok(())
         };
         admission.until_disconnected(serve).await
     }
+}
 
-    /// Sends the response straight from the page cache, and returns its size. `None`, with nothing sent, if that is not possible.
-    async fn read_zero_copy(&self, session: u64, id: u64, read: &DirectRead, to: &mut dyn Outgoing) -> io::Result<Option<usize>> {
-        let (began, len) = (self.clock.now(), read.bytes());
-        if len > PAYLOAD_BYTES_MAX || !to.is_zero_copy(len) {
-            return Ok(None);
-        }
-        let Some(file) = self.core(|core| core.may_read(read).then(|| core.files().shared_file(read.gfid))?).flatten() else {
-            return Ok(None);
+/// The reads of one connection.
+struct Reads<'a> {
+    server: &'a Rc<BrickServer>,
+    session: u64,
+    admission: &'a Admission,
+    conn: u64,
+    window: Window,
+    slots: Semaphore,
+    loader: Option<&'static dyn PageLoader>,
+    outgoing: Mutex<Box<dyn Outgoing>>,
+}
+
+impl Reads<'_> {
+    /// A brick that was closed answers nothing, and the end of the connection cannot be seen meanwhile.
+    async fn wait_for_slot(&self) -> io::Result<()> {
+        let slot = match self.slots.try_acquire() {
+            Ok(slot) => slot,
+            Err(_) => task::timeout(RESPONSE_TIMEOUT, self.slots.acquire()).await?.map_err(io::Error::other)?,
         };
-        let response = Message::encode(id, &ServerMessage::Ok(Reply::Payload), Bytes::new());
-        if !to.send_file(&response, FileRange { file, offset: read.offset, len }).await? {
-            return Ok(None);
+        slot.forget();
+        Ok(())
+    }
+
+    fn responded(&self, id: u64, bytes: usize) {
+        self.window.responded(id, bytes);
+        self.slots.add_permits(1);
+    }
+
+    /// Answers a read from the page cache, or passes it to the core.
+    async fn start(&self, request: Message) -> io::Result<()> {
+        let Self { server, session, admission, conn, .. } = *self;
+        let read: DirectRead = request.decode("direct read")?;
+        // The permissions of single users are not checked here.
+        if admission.refusal(&read.fop()).is_some() || admission.squashes() {
+            return Err(io::ErrorKind::PermissionDenied.into());
         }
-        if let Some(host) = self.host() {
-            host.observe_zero_copy(began..self.clock.now(), session, read);
+        self.window.reserve(request.id, read.fop().answer_bytes());
+        server.prefetch(&Fop::GetAttr { gfid: read.gfid }).await;
+        if !server.may_see(admission, read.gfid) {
+            return Err(io::ErrorKind::PermissionDenied.into());
         }
-        Ok(Some(response.wire_bytes() + len))
+        // A file's first read went through the primary, which has updated the access time if the mount wants that.
+        server.core(|core| core.files().prepare_atime(&read.fop(), NoAtime { files: true, dirs: true }));
+        let began = server.clock.now();
+        let Some(pages) = self.load_pages(&read).await else {
+            let is_open = server.deliver(ReplicaEvent::DirectRead { conn, request: request.id, session, read });
+            return if is_open { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) };
+        };
+        let response = Message::encode(request.id, &ServerMessage::Ok(Reply::Payload), Bytes::new());
+        self.outgoing.lock().await.send_pages(&response, pages).await?;
+        self.responded(request.id, response.wire_bytes() + read.bytes());
+        if let Some(host) = server.host() {
+            host.observe_zero_copy(began..server.clock.now(), session, &read);
+        }
+        Ok(())
+    }
+
+    async fn load_pages(&self, read: &DirectRead) -> Option<LoadedPages> {
+        let loader = self.loader.filter(|loader| (loader.bytes_min()..=PAYLOAD_BYTES_MAX).contains(&read.bytes()))?;
+        let file = self.server.core(|core| core.may_read(read).then(|| core.files().shared_file(read.gfid))?)??;
+        loader.load(FileRange { file, offset: read.offset, len: read.bytes() }).await
+    }
+
+    /// Sends the core's responses.
+    async fn send_copied(&self, outbox: &Outbox) -> io::Result<Infallible> {
+        loop {
+            let responses = outbox.take().await;
+            self.outgoing.lock().await.send(&responses).await?;
+            responses.iter().for_each(|response| self.responded(response.id, response.wire_bytes()));
+        }
     }
 }

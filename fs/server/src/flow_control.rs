@@ -28,7 +28,7 @@ const SESSION_REQUESTS_MAX: usize = 96;
 /// Bytes of requests and responses that are held for all mounts.
 const BYTES_MAX: usize = 128 << 20;
 /// A session that waits for room and gets no response for this long is disconnected: its brick is gone.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A session's number, and the brick that it uses.
 type Key = (u64, BrickId);

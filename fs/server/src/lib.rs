@@ -51,4 +51,4 @@ pub use flow_control::{Account, FlowControl};
 pub use node_lease::NodeLease;
 pub use replica::{Completions, Core, Files, Replica};
 pub use session_keys::{KeyCheck, SessionKeys};
-pub use transport::{Connection, FileRange, HEADER_BYTES, Incoming, Message, Outgoing};
+pub use transport::{Connection, FileRange, HEADER_BYTES, Incoming, LoadedPages, Message, Outgoing, PageLoader};

@@ -66,17 +66,39 @@ pub struct FileRange {
     pub len: usize,
 }
 
+/// Pages of a file, in a form that only the transport knows.
+pub type LoadedPages = Box<dyn std::any::Any>;
+
+/// Prepares payloads that are sent without a copy. It does not use the connection, so many loads can wait for the disk at once.
+pub trait PageLoader {
+    /// Smaller payloads are cheaper to copy.
+    fn bytes_min(&self) -> usize;
+
+    /// `None`: the range must be copied.
+    fn load(&self, range: FileRange) -> LocalFuture<'_, Option<LoadedPages>>;
+}
+
 /// The sending half of a connection.
 pub trait Outgoing {
     /// Sends `messages` in order. Fails with `TimedOut` if the peer stops reading.
     fn send<'a>(&'a mut self, messages: &'a [Message]) -> LocalFuture<'a, io::Result<()>>;
 
-    /// Whether [`Outgoing::send_file`] is worth trying for a payload of this size.
+    /// `None` if this connection cannot send straight from the page cache.
+    fn page_loader(&self) -> Option<&'static dyn PageLoader> {
+        None
+    }
+
+    /// Sends `message` with a payload from [`Outgoing::page_loader`].
+    fn send_pages<'a>(&'a mut self, _message: &'a Message, _pages: LoadedPages) -> LocalFuture<'a, io::Result<()>> {
+        Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
+    }
+
+    /// Unused: replaced by [`Outgoing::page_loader`].
     fn is_zero_copy(&self, _bytes: usize) -> bool {
         false
     }
 
-    /// Sends `message` with `payload` straight from the page cache. False, with nothing sent, if that is not possible now.
+    /// Unused: replaced by [`Outgoing::send_pages`].
     fn send_file<'a>(&'a mut self, _message: &'a Message, _payload: FileRange) -> LocalFuture<'a, io::Result<bool>> {
         Box::pin(std::future::ready(Ok(false)))
     }

@@ -169,6 +169,8 @@ pub const COVERS: u64 = 64;
 pub const LATE_READS: u64 = 128;
 /// A feature: a primary takes a [`DirectRead`] too.
 pub const DIRECT_READS: u64 = 256;
+/// A feature: a primary takes [`DirectRead::ANY_MTIME`].
+pub const READS_BESIDE_WRITES: u64 = 1 << 17;
 /// A feature: the server enforces intents, and answers [`Fop::Changes`] and [`Fop::Inspect`].
 pub const CHANGES: u64 = 512;
 /// A feature: the server takes [`ClientMessage::Following`].
@@ -196,6 +198,7 @@ pub const FEATURES: u64 = FormatLevel::NEWEST.as_features()
     | COVERS
     | LATE_READS
     | DIRECT_READS
+    | READS_BESIDE_WRITES
     | CHANGES
     | PIPELINING
     | STRIPES
@@ -295,6 +298,9 @@ pub struct DirectRead {
 }
 
 impl DirectRead {
+    /// In place of the mtime: the reader writes other ranges of the file, so `size` is only a lower bound. Only the primary answers.
+    pub const ANY_MTIME: TimeSpec = TimeSpec { sec: 0, nsec: u32::MAX };
+
     /// How many bytes the answer has.
     #[must_use]
     pub fn bytes(&self) -> usize {

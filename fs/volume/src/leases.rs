@@ -9,7 +9,7 @@ use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest, Recall};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Locked;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
 use std::sync::Weak;
@@ -94,12 +94,12 @@ pub(crate) trait LeaseClient: Translator {
     }
 
     /// The bricks that may be read directly now, if there are any.
-    fn read_sources(&self, _options: Behind) -> Option<ReadSources> {
+    fn read_sources(&self, _caller: &Caller, _options: Behind) -> Option<ReadSources> {
         None
     }
 
-    /// Reads from one of them: how many bytes. `None`: the primary must be asked.
-    fn read_from_brick(&self, _caller: &Caller, _brick: BrickId, _read: &DirectRead, _into: &mut [u8]) -> Option<usize> {
-        None
+    /// Starts a read from one of them.
+    fn read_from_brick(&self, _brick: BrickId, _request: &DirectRead, read: Box<dyn PendingRead>) {
+        read.complete(None);
     }
 }

@@ -12,7 +12,7 @@
 //! files are counted, and said again to a new primary.
 //!
 //! A mount that is alone need not wait: what it changes is copied, and goes out many changes at once (`write_behind`),
-//! with several requests in flight (`pipeline`).
+//! with several requests in flight (`pipeline`). Reads under a lease do not block either: they are submitted with a completion (`direct`).
 //!
 //! # Time, randomness and threads
 //!
@@ -68,7 +68,7 @@ use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::pipeline::Pipeline;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::{Head, Layout, StripeOp, XATTR_LAYOUT};
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::user_groups;
 use brickraft_vocabulary::volume::Locked;
 pub use brickraft_vocabulary::volume::Through;
@@ -128,8 +128,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Waits between two attempts.
 const RETRY_WAIT: Duration = Duration::from_millis(20);
-/// The longest wait before an unreachable primary is tried again.
-const RECONNECT_WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// The client of one replica group.
 #[derive(Debug)]
@@ -312,7 +310,7 @@ impl Client {
             Again::Later => thread::sleep(pause),
             Again::Broken | Again::Unreachable => {
                 self.view.refresh(route.version);
-                self.view.wait_for_route(route.version, pause, waited.min(RECONNECT_WAIT_MAX));
+                self.view.wait_for_route(route.version, pause, waited.min(self.options.patience));
             }
         }
     }
@@ -593,12 +591,12 @@ impl LeaseClient for GroupClient {
         self.0.view.no_atime()
     }
 
-    fn read_sources(&self, options: write_behind::Behind) -> Option<direct::ReadSources> {
-        self.0.read_sources(options)
+    fn read_sources(&self, caller: &Caller, options: write_behind::Behind) -> Option<direct::ReadSources> {
+        self.0.read_sources(caller, options)
     }
 
-    fn read_from_brick(&self, caller: &Caller, brick: BrickId, read: &DirectRead, into: &mut [u8]) -> Option<usize> {
-        self.0.read_from_brick(caller, brick, read, into)
+    fn read_from_brick(&self, brick: BrickId, request: &DirectRead, read: Box<dyn PendingRead>) {
+        self.0.read_from_brick(brick, request, read);
     }
 
     fn set_holder(&self, lease_holder: Weak<dyn LeaseHolder>) {

@@ -122,9 +122,37 @@ pub trait Connection: Debug + Send {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// A second handle of a new connection, so that one thread can `send` while another receives. Requests get the ids 1, 2, 3 and so on.
+    ///
+    /// # Errors
+    /// The connection's own. With `Unsupported` the client makes no direct reads.
+    fn try_clone(&self) -> io::Result<Box<dyn Connection>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Waits for the next response to any request. Returns its id, its head, and the length of the payload that must be received next.
+    ///
+    /// # Errors
+    /// As `call`.
+    fn receive_head(&mut self, _go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(u64, Bytes, usize)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Receives that payload into a buffer of its length. `go_on` gets the time since the last byte.
+    ///
+    /// # Errors
+    /// As `call`.
+    fn receive_payload(&mut self, _into: &mut [u8], _go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// As `call`, for a request without a payload. The answer's goes to the start of `into`, and its length is told.
     ///
     /// # Errors
     /// As `call`; `InvalidData` when it does not fit.
-    fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)>;
+    fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)> {
+        let (head, payload) = self.call(head, &[], go_on)?;
+        into.get_mut(..payload.len()).ok_or(io::ErrorKind::InvalidData)?.copy_from_slice(&payload);
+        Ok((head, payload.len()))
+    }
 }

@@ -6,17 +6,19 @@
 //! Blocks are valid under the file's lease: a change by another mount shows in the cache generation of its head, and this mount's own
 //! changes drop them.
 
+use crate::direct::{map_result, read_into_new};
 use crate::stripe::Stripe;
 use brickraft_driver::collections::HashMap;
-use brickraft_driver::sync::{Condvar, Mutex, MutexGuard};
+use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid};
-use brickraft_vocabulary::stripe::UNIT;
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::stripe::{Head, UNIT};
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -34,16 +36,44 @@ const REORDER_BYTES: u64 = 2 * UNIT;
 /// So many slow reads in a row start the read-ahead.
 const SLOW_READS: u32 = 3;
 const SLOW: Duration = Duration::from_millis(5);
-/// A block that takes longer has waited in a queue.
-const CONGESTED: Duration = Duration::from_millis(800);
-/// A stream that nobody reads for so long is dropped, and a reader waits no longer for a block.
+/// A stream that nobody reads for so long is dropped, and a blocking request for a block waits no longer. The window shrinks once
+/// a block takes a quarter of this.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 struct Block {
     /// The data (`None`: the read failed), and how long it took.
     fetched: OnceLock<(Option<Bytes>, Duration)>,
+    waiters: Mutex<Vec<Waiter>>,
     _counted: Arc<()>,
+}
+
+/// A read that is answered from blocks.
+struct Waiter {
+    file: Gfid,
+    /// It ends within the file.
+    range: Range<u64>,
+    blocks: Vec<Arc<Block>>,
+    had_to_wait: bool,
+    read: Box<dyn PendingRead>,
+}
+
+impl std::fmt::Debug for Waiter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Waiter").field("range", &self.range).finish_non_exhaustive()
+    }
+}
+
+impl Waiter {
+    fn copy_blocks(&mut self) -> Option<usize> {
+        let into = self.read.buffer();
+        self.blocks.iter().try_fold(0, |done, block| {
+            let at = self.range.start + done as u64;
+            let (start, len) = ((at % UNIT) as usize, self.range.end.checked_sub(at)?.min(UNIT - at % UNIT) as usize);
+            into[done..done + len].copy_from_slice(block.fetched.get()?.0.as_ref()?.get(start..start + len)?);
+            Some(done + len)
+        })
+    }
 }
 
 #[derive(Debug)]
@@ -68,7 +98,6 @@ impl Stream {
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
     streams: Mutex<HashMap<Gfid, Stream>>,
-    arrived: Condvar,
     /// Each block holds a reference.
     blocks: Arc<()>,
 }
@@ -95,29 +124,39 @@ impl ReadAhead {
         self.streams().retain(|_, stream| driver::since(stream.used) < IDLE_MAX);
     }
 
-    /// See [`Translator::read_direct_as`].
-    pub(crate) fn read<V: Translator>(
+    /// See [`Translator::submit_read`]. The caller is non-blocking.
+    pub(crate) fn submit<V: Translator>(
         self: &Arc<Self>,
         source: &Arc<Stripe<V>>,
         caller: &Caller,
         (file, offset): (Gfid, u64),
-        into: &mut [u8],
-    ) -> Option<usize> {
-        if into.len() < STREAM_READ_BYTES_MIN || !caller.may_wait() || i64::try_from(offset).is_err() {
-            return source.read_direct(caller, file, offset, into);
+        mut read: Box<dyn PendingRead>,
+    ) {
+        let len = read.buffer().len();
+        if len < STREAM_READ_BYTES_MIN || i64::try_from(offset).is_err() {
+            return source.submit_read(caller, file, offset, read);
         }
-        if self.follow(file, offset, into.len() as u64)
-            && let Some(len) = self.read_blocks(source, caller, (file, offset), into)
-        {
-            return Some(len);
+        let head = self.follow(file, offset, len as u64).then(|| self.cached_head(source, caller, file)).flatten();
+        let range = offset..head.as_ref().map_or(offset, |head| head.attr.size.min(offset + len as u64));
+        let missing = head.and_then(|head| self.fill_window(file, &head)).unwrap_or_default();
+        // The reader's own request goes first, ahead of the window on the same connection.
+        match self.blocks_of(file, &range) {
+            Some(blocks) => self.serve(Waiter { file, range, blocks, had_to_wait: false, read }),
+            None => source.submit_read(caller, file, offset, self.timed(file, read)),
         }
-        let began = driver::now();
-        let len = source.read_direct(caller, file, offset, into)?;
-        if let Some(stream) = self.streams().get_mut(&file) {
-            stream.slow_reads = if driver::since(began) >= SLOW { stream.slow_reads.saturating_add(1) } else { 0 };
-            stream.window = stream.window.max(u64::from(stream.slow_reads >= SLOW_READS));
-        }
-        Some(len)
+        missing.into_iter().for_each(|(index, block)| self.fetch(source, caller, (file, index), block));
+    }
+
+    /// Makes a read count towards the start of the read-ahead.
+    fn timed(self: &Arc<Self>, file: Gfid, read: Box<dyn PendingRead>) -> Box<dyn PendingRead> {
+        let (this, began) = (Arc::clone(self), driver::now());
+        map_result(read, move |len| {
+            if let (Some(_), Some(stream)) = (len, this.streams().get_mut(&file)) {
+                stream.slow_reads = if driver::since(began) >= SLOW { stream.slow_reads.saturating_add(1) } else { 0 };
+                stream.window = stream.window.max(u64::from(stream.slow_reads >= SLOW_READS));
+            }
+            len
+        })
     }
 
     /// Notes a read; true if its file is being read ahead.
@@ -134,15 +173,18 @@ impl ReadAhead {
         stream.window > 0
     }
 
-    /// Fills the window, and answers from its blocks if they cover the read.
-    fn read_blocks<V: Translator>(
-        self: &Arc<Self>,
-        source: &Arc<Stripe<V>>,
-        caller: &Caller,
-        (file, offset): (Gfid, u64),
-        into: &mut [u8],
-    ) -> Option<usize> {
-        let head = source.groups.head(caller, file).ok()?;
+    /// If the head is not cached, it is fetched in the background, and the read-ahead stops until the next slow read.
+    fn cached_head<V: Translator>(&self, source: &Arc<Stripe<V>>, caller: &Caller, file: Gfid) -> Option<Box<Head>> {
+        let head = source.groups.head(caller, file).ok().filter(|head| head.generation.is_some());
+        if head.is_none() && std::mem::take(&mut self.streams().get_mut(&file)?.window) > 0 {
+            let (source, caller) = (Arc::clone(source), Caller::new(0, caller.user()));
+            thread::spawn("read-ahead", move || caller.within(IDLE_MAX, || source.groups.head(&caller, file))).ok()?;
+        }
+        head
+    }
+
+    /// Adds the blocks that the window lacks. The caller must fetch them.
+    fn fill_window(&self, file: Gfid, head: &Head) -> Option<Vec<(u64, Arc<Block>)>> {
         let mut streams = self.streams();
         let stream = streams.get_mut(&file)?;
         if std::mem::replace(&mut stream.generation, head.generation) != head.generation {
@@ -151,43 +193,62 @@ impl ReadAhead {
                 stream.window = STRIPED_WINDOW;
             }
         }
-        if head.generation.is_none() {
-            stream.window = 0;
-            return None;
-        }
-        let (next, end) = (stream.position.div_ceil(UNIT), head.attr.size.min(offset + into.len() as u64));
         // Frees the blocks that the reader has passed.
         stream.blocks = stream.blocks.split_off(&(stream.position.saturating_sub(REORDER_BYTES) / UNIT));
+        let (next, mut missing) = (stream.position.div_ceil(UNIT), Vec::new());
         for index in next..(next + stream.window).min(head.attr.size.div_ceil(UNIT)) {
             if !stream.blocks.contains_key(&index) && Arc::strong_count(&self.blocks) <= BLOCKS_MAX {
-                stream.blocks.insert(index, self.fetch(source, caller, (file, index))?);
+                let block = Arc::new(Block { fetched: OnceLock::new(), waiters: Mutex::default(), _counted: Arc::clone(&self.blocks) });
+                stream.blocks.insert(index, Arc::clone(&block));
+                missing.push((index, block));
             }
         }
-        let blocks = (offset / UNIT..end.div_ceil(UNIT)).map(|index| stream.blocks.get(&index).cloned()).collect::<Option<Vec<_>>>()?;
-        let is_pending = || blocks.iter().any(|block| block.fetched.get().is_none());
-        let had_to_wait = is_pending();
-        (streams, _) = self.arrived.wait_timeout_while(streams, IDLE_MAX, |_| is_pending()).expect("no panic holds it");
-        let (window, (_, took)) = (&mut streams.get_mut(&file)?.window, blocks.last()?.fetched.get()?);
-        *window = if *took >= CONGESTED { window.saturating_sub(1) } else { *window + 2 * u64::from(had_to_wait) }.clamp(1, WINDOW_MAX);
-        drop(streams);
-        blocks.iter().try_fold(0, |done, block| {
-            let at = offset + done as u64;
-            let (start, len) = ((at % UNIT) as usize, end.checked_sub(at)?.min(UNIT - at % UNIT) as usize);
-            into[done..done + len].copy_from_slice(block.fetched.get()?.0.as_ref()?.get(start..start + len)?);
-            Some(done + len)
-        })
+        Some(missing)
     }
 
-    fn fetch<V: Translator>(self: &Arc<Self>, source: &Arc<Stripe<V>>, caller: &Caller, (gfid, index): (Gfid, u64)) -> Option<Arc<Block>> {
-        let block = Arc::new(Block { fetched: OnceLock::new(), _counted: Arc::clone(&self.blocks) });
-        let (this, source, target, caller) = (Arc::clone(self), Arc::clone(source), Arc::clone(&block), Caller::new(0, caller.user()));
-        let fetch = move || {
-            let (began, read) = (driver::now(), Fop::Read { gfid, offset: index * UNIT, len: UNIT as u32 });
-            let data = source.call(&caller, &read, &[], Through::default()).ok().map(|(_, data)| data);
-            let _streams = this.streams();
-            target.fetched.get_or_init(|| (data, driver::since(began)));
-            this.arrived.notify_all();
+    /// The blocks of a range, if the stream has all of them.
+    fn blocks_of(&self, file: Gfid, range: &Range<u64>) -> Option<Vec<Arc<Block>>> {
+        let streams = (!range.is_empty()).then(|| self.streams())?;
+        let blocks = &streams.get(&file)?.blocks;
+        (range.start / UNIT..range.end.div_ceil(UNIT)).map(|index| blocks.get(&index).cloned()).collect()
+    }
+
+    /// Completes a read, or leaves it with the first of its blocks that has not arrived.
+    fn serve(&self, mut waiter: Waiter) {
+        let mut took = Duration::ZERO;
+        for block in waiter.blocks.clone() {
+            let mut waiters = block.waiters.lock().expect("no panic holds it");
+            match block.fetched.get() {
+                Some((_, time)) => took = *time,
+                None => return waiters.push(Waiter { had_to_wait: true, ..waiter }),
+            }
+        }
+        let is_followed = self.streams().get_mut(&waiter.file).map(|Stream { window, .. }| {
+            let wanted = if took >= IDLE_MAX / 4 { window.saturating_sub(1) } else { *window + 2 * u64::from(waiter.had_to_wait) };
+            *window = wanted.clamp(1, WINDOW_MAX);
+        });
+        let len = is_followed.and_then(|()| waiter.copy_blocks());
+        waiter.read.complete(len);
+    }
+
+    /// Only a block that cannot be read directly takes a thread, such as the first one of a chunk.
+    fn fetch<V: Translator>(self: &Arc<Self>, source: &Arc<Stripe<V>>, caller: &Caller, (gfid, index): (Gfid, u64), block: Arc<Block>) {
+        let (this, began, offset) = (Arc::clone(self), driver::now(), index * UNIT);
+        let arrive = move |data| {
+            block.fetched.get_or_init(|| (data, driver::since(began)));
+            let waiters = std::mem::take(&mut *block.waiters.lock().expect("no panic holds it"));
+            waiters.into_iter().for_each(|waiter| this.serve(waiter));
         };
-        thread::spawn("read-ahead", fetch).ok().map(|_| block)
+        let (stripe, background, arrive_later) = (Arc::clone(source), Caller::new(0, caller.user()), arrive.clone());
+        let read_blocking = move || {
+            let read = || stripe.call(&background, &Fop::Read { gfid, offset, len: UNIT as u32 }, &[], Through::default());
+            arrive_later(background.within(IDLE_MAX, read).ok().map(|(_, data)| data));
+        };
+        let read = read_into_new(UNIT as usize, move |data| {
+            if data.is_some() || thread::spawn("read-ahead", read_blocking).is_err() {
+                arrive(data);
+            }
+        });
+        source.submit_read(caller, gfid, offset, read);
     }
 }

@@ -23,7 +23,7 @@ use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::{Locked, Through};
 use brickraft_vocabulary::wire::NoAtime;
 use bytes::Bytes;
@@ -126,7 +126,13 @@ impl Translator for VolumeClient {
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.read_ahead.read(&self.stripe, caller, (gfid, offset), into)
+        let data = crate::direct::wait_for_read(caller, into.len(), |read| self.submit_read(caller, gfid, offset, read))?;
+        into[..data.len()].copy_from_slice(&data);
+        Some(data.len())
+    }
+
+    fn submit_read(&self, caller: &Caller, gfid: Gfid, offset: u64, read: Box<dyn PendingRead>) {
+        self.read_ahead.submit(&self.stripe, &caller.clone().non_blocking(true), (gfid, offset), read);
     }
 
     fn has_locks(&self) -> bool {

@@ -1,4 +1,5 @@
-//! The asking side, for threads that may block: answers are read in the order of the requests.
+//! The asking side, for threads that may block: answers are read in the order of the requests, or by id on a
+//! [shared](Connection::try_clone) connection.
 //!
 //! A FUSE worker sends straight from the kernel's request buffer and reads straight into the answer's, so
 //! that no other thread and no copy lies between. Over TLS there is the one copy that encryption makes.
@@ -12,6 +13,7 @@ use rustls::ClientConnection;
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How often a waiting call asks whether it shall go on waiting.
@@ -24,7 +26,39 @@ const READ_BYTES: usize = 8 << 10;
 enum Socket {
     Tcp(TcpStream),
     Unix(UnixStream),
-    Tls(Box<ClientConnection>, TcpStream),
+    Tls(Arc<Mutex<ClientConnection>>, TcpStream),
+}
+
+fn lock(tls: &Mutex<ClientConnection>) -> MutexGuard<'_, ClientConnection> {
+    tls.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Reads only what has already arrived.
+struct Arrived<'a>(&'a TcpStream);
+
+impl Read for Arrived<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        Ok(rustix::net::recv(self.0, into, rustix::net::RecvFlags::DONTWAIT)?.0)
+    }
+}
+
+/// Waits for the socket without the lock, which the sending thread needs.
+fn read_shared(shared: &Mutex<ClientConnection>, stream: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
+    loop {
+        let mut tls = lock(shared);
+        match tls.reader().read(into) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+            result => return result,
+        }
+        match tls.read_tls(&mut Arrived(stream)) {
+            Ok(_) => _ = tls.process_new_packets().map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?,
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                drop(tls);
+                stream.peek(&mut [0])?;
+            }
+            Err(e) => return Err(e),
+        }
+    }
 }
 
 impl Read for Socket {
@@ -32,7 +66,8 @@ impl Read for Socket {
         match self {
             Self::Tcp(stream) => stream.read(into),
             Self::Unix(stream) => stream.read(into),
-            Self::Tls(tls, stream) => rustls::Stream::new(&mut **tls, stream).read(into).map_err(explain),
+            Self::Tls(tls, stream) if Arc::strong_count(tls) > 1 => read_shared(tls, stream, into).map_err(explain),
+            Self::Tls(tls, stream) => rustls::Stream::new(&mut *lock(tls), stream).read(into).map_err(explain),
         }
     }
 }
@@ -46,7 +81,7 @@ impl Write for Socket {
         match self {
             Self::Tcp(stream) => stream.write_vectored(slices),
             Self::Unix(stream) => stream.write_vectored(slices),
-            Self::Tls(tls, stream) => rustls::Stream::new(&mut **tls, stream).write_vectored(slices).map_err(explain),
+            Self::Tls(tls, stream) => rustls::Stream::new(&mut *lock(tls), stream).write_vectored(slices).map_err(explain),
         }
     }
 
@@ -54,7 +89,7 @@ impl Write for Socket {
         match self {
             // The kernel keeps nothing back.
             Self::Tcp(_) | Self::Unix(_) => Ok(()),
-            Self::Tls(tls, stream) => rustls::Stream::new(&mut **tls, stream).flush().map_err(explain),
+            Self::Tls(tls, stream) => rustls::Stream::new(&mut *lock(tls), stream).flush().map_err(explain),
         }
     }
 }
@@ -69,7 +104,7 @@ fn shake(mut tls: ClientConnection, mut stream: TcpStream, timeout: Duration) ->
             result => drop(result.map_err(explain)?),
         }
     }
-    Ok(Socket::Tls(Box::new(tls), stream))
+    Ok(Socket::Tls(Arc::new(Mutex::new(tls)), stream))
 }
 
 /// Hears why a read or write has moved nothing, and ends the call by an error.
@@ -186,12 +221,41 @@ impl Connection {
         self.write_request(head, &[], &mut patiently(&mut *go_on))?;
         let (head, len) = self.read_answer_head(&mut patiently(&mut *go_on))?;
         let too_long = || io::Error::new(io::ErrorKind::InvalidData, format!("a response of {len} bytes is larger than requested"));
-        let mut rest = into.get_mut(..len).ok_or_else(too_long)?;
-        while !rest.is_empty() {
-            let read = self.read_some(rest, &mut patiently(&mut *go_on))?;
-            rest = &mut rest[read..];
-        }
+        self.receive_payload(into.get_mut(..len).ok_or_else(too_long)?, go_on)?;
         Ok((head, len))
+    }
+
+    /// A second handle, which only sends, while this one only receives.
+    ///
+    /// # Errors
+    /// dup(2)'s.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        let socket = match self.stream.get_ref() {
+            Socket::Tcp(stream) => Socket::Tcp(stream.try_clone()?),
+            Socket::Unix(stream) => Socket::Unix(stream.try_clone()?),
+            Socket::Tls(tls, stream) => Socket::Tls(Arc::clone(tls), stream.try_clone()?),
+        };
+        Ok(Self { stream: BufReader::with_capacity(0, socket), ..*self })
+    }
+
+    /// Waits for the next response to any request. Returns its id, its head, and the length of the payload that must be received next.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn receive_head(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(u64, Bytes, usize)> {
+        self.read_head(&mut patiently(go_on)).map(|(header, head)| (header.id, head, header.payload_len))
+    }
+
+    /// Receives that payload into a buffer of its length. `go_on` gets the time since the last byte.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn receive_payload(&mut self, mut into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        while !into.is_empty() {
+            let read = self.read_some(into, &mut patiently(&mut *go_on))?;
+            into = &mut into[read..];
+        }
+        Ok(())
     }
 
     fn write_request(&mut self, head: &[u8], payload: &[u8], wait: Wait<'_>) -> io::Result<()> {
@@ -208,7 +272,7 @@ impl Connection {
     fn read_answer_head(&mut self, wait: Wait<'_>) -> io::Result<(Bytes, usize)> {
         self.answered += 1;
         let id = self.answered;
-        let (header, head) = self.receive_head(wait)?;
+        let (header, head) = self.read_head(wait)?;
         if header.id != id {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("answer to request {}, expected {id}", header.id)));
         }
@@ -221,7 +285,7 @@ impl Connection {
     /// The connection's own, `TimedOut` after `patience`, `InvalidData` for nonsense.
     pub fn listen(&mut self, patience: Duration) -> io::Result<Bytes> {
         let mut wait = patiently(|waited| waited < patience);
-        let (header, head) = self.receive_head(&mut wait)?;
+        let (header, head) = self.read_head(&mut wait)?;
         self.receive(header.payload_len, &mut wait)?;
         self.heard = header.id;
         Ok(head)
@@ -251,7 +315,7 @@ impl Connection {
         Ok(())
     }
 
-    fn receive_head(&mut self, wait: Wait<'_>) -> io::Result<(Header, Bytes)> {
+    fn read_head(&mut self, wait: Wait<'_>) -> io::Result<(Header, Bytes)> {
         let mut header = [0; HEADER_BYTES];
         self.read_exact(&mut header, wait)?;
         let header = Header::parse(&header)?;

@@ -158,18 +158,20 @@ impl client::Network for Network {
 }
 
 /// A connection of a thread that blocks.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Stream {
     socket: Socket,
     /// Of the last request, or of the last notice.
     id: u64,
     /// Of the last request that was answered.
     answered: u64,
+    /// Of the response whose head was received last.
+    payload: Bytes,
 }
 
 impl Stream {
     fn open(address: &str, greeting: Packet, limit: Duration) -> io::Result<Box<Self>> {
-        Ok(Box::new(Self { socket: block_on(connect(address, greeting, limit))?, id: 0, answered: 0 }))
+        Ok(Box::new(Self { socket: block_on(connect(address, greeting, limit))?, id: 0, answered: 0, payload: Bytes::new() }))
     }
 
     fn next_packet(&self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<Packet> {
@@ -202,10 +204,19 @@ impl client::Connection for Stream {
         Ok((answer.head, answer.payload))
     }
 
-    fn call_into(&mut self, head: &[u8], into: &mut [u8], go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, usize)> {
-        let (head, payload) = self.call(head, &[], go_on)?;
-        into.get_mut(..payload.len()).ok_or(ErrorKind::InvalidData)?.copy_from_slice(&payload);
-        Ok((head, payload.len()))
+    fn try_clone(&self) -> io::Result<Box<dyn client::Connection>> {
+        Ok(Box::new(self.clone()))
+    }
+
+    fn receive_head(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(u64, Bytes, usize)> {
+        let Packet { id, head, payload } = self.next_packet(go_on)?;
+        self.payload = payload;
+        Ok((id, head, self.payload.len()))
+    }
+
+    fn receive_payload(&mut self, into: &mut [u8], _: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        into.copy_from_slice(&std::mem::take(&mut self.payload));
+        Ok(())
     }
 }
 

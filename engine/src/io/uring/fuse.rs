@@ -137,6 +137,11 @@ impl FuseEntry {
         &self.head().op
     }
 
+    /// The room for the answer's data.
+    pub fn payload(&mut self) -> &mut [u8] {
+        self.parts().1
+    }
+
     /// Whether somebody waits for the answer.
     #[must_use]
     pub fn is_awaited(&self) -> bool {

@@ -392,7 +392,11 @@ impl Dispatcher {
             && in_sync
             && self.local.integrity.damaged_file(cx, &read.fop()).is_none()
             && check_in_head(cx, gfid, read.offset, read.len.into()).is_ok()
-            && matches!(cx.store.query(&Fop::GetAttr { gfid }), Ok(Reply::Attr(a)) if (a.size, a.mtime) == (size, mtime))
+            && match cx.store.query(&Fop::GetAttr { gfid }) {
+                Ok(Reply::Attr(attr)) if mtime == DirectRead::ANY_MTIME => cx.role == Role::Primary && attr.size >= size,
+                Ok(Reply::Attr(attr)) => (attr.size, attr.mtime) == (size, mtime),
+                _ => false,
+            }
     }
 
     fn start_direct_read(&mut self, cx: &mut Cx, conn: u64, request: u64, read: &DirectRead) {

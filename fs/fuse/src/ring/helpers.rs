@@ -1,8 +1,9 @@
 //! The threads of a queue that work on those of its requests which may block. They start on demand, and end with the connection.
 
-use super::{Dispatcher, finish};
+use super::{Call, Dispatcher, finish};
 use brickraft_engine::io::uring::fuse::{FuseEntry, FuseReturns};
 use brickraft_vocabulary::roam::{self, JoinHandle};
+use brickraft_vocabulary::translator::PendingRead;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,6 +46,14 @@ impl Shared {
         state.handles.push(roam::spawn(&format!("fuse-help-{}", self.queue), move || this.work())?);
         (state.started, state.free) = (state.started + 1, state.free + 1);
         Ok(())
+    }
+
+    fn push(&self, job: Job) {
+        let mut state = self.state();
+        state.waiting.push_back(job);
+        let helper = state.idle.pop();
+        drop(state);
+        helper.iter().for_each(Thread::unpark);
     }
 
     fn work(self: &Arc<Self>) {
@@ -92,12 +101,33 @@ impl Helpers {
         state.free > state.waiting.len()
     }
 
+    /// Takes a request that the ring's thread cannot answer. A read gets a thread only if it cannot be served asynchronously.
     pub(super) fn take(&self, entry: FuseEntry, returns: &Arc<FuseReturns>) {
-        let mut state = self.0.state();
-        state.waiting.push_back((entry, Arc::clone(returns)));
-        let helper = state.idle.pop();
-        drop(state);
-        helper.iter().for_each(Thread::unpark);
+        let (header, op, returns) = (*entry.header(), *entry.op(), Arc::clone(returns));
+        let call = Call::new(&header, &op);
+        if self.0.dispatcher.can_submit(call) {
+            self.0.dispatcher.submit_read(call, Box::new(RingRead { entry, len: call.bytes(), returns, helpers: Arc::clone(&self.0) }));
+        } else {
+            self.0.push((entry, returns));
+        }
+    }
+}
+
+/// A READ whose data is received into its entry.
+struct RingRead {
+    entry: FuseEntry,
+    len: usize,
+    returns: Arc<FuseReturns>,
+    helpers: Arc<Shared>,
+}
+
+impl PendingRead for RingRead {
+    fn buffer(&mut self) -> &mut [u8] {
+        &mut self.entry.payload()[..self.len]
+    }
+
+    fn complete(mut self: Box<Self>, len: Option<usize>) {
+        if self.entry.answer(|_| Some((0, len?))) { self.returns.give(self.entry) } else { self.helpers.push((self.entry, self.returns)) }
     }
 }
 

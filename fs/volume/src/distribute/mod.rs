@@ -38,7 +38,7 @@ use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::project::components;
 use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 pub(crate) use chunks::Chunks;
@@ -257,8 +257,11 @@ impl<V: Translator> Translator for Distribute<V> {
         if is_plain { outcomes } else { outcomes.into_iter().map(shown).collect() }
     }
 
-    fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.router.group(self.router.home(gfid)).ok()?.read_direct_as(caller, gfid, offset, into)
+    fn submit_read(&self, caller: &Caller, gfid: Gfid, offset: u64, read: Box<dyn PendingRead>) {
+        match self.router.group(self.router.home(gfid)) {
+            Ok(group) => group.submit_read(caller, gfid, offset, read),
+            Err(_) => read.complete(None),
+        }
     }
 
     fn has_projects(&self) -> bool {

@@ -3,13 +3,15 @@
 use super::loss::damaged;
 use super::sizes::SizedHead;
 use super::{Stripe, lock};
+use crate::direct::read_into_part;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_HOLE};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::stripe::{BAD_LAYOUT, Column, HEAD_BYTES_MIN, Head, WRONG_LAYOUT};
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// A head or chunk, an offset in it, and a length.
 type Piece = (Gfid, u64, usize);
@@ -31,16 +33,27 @@ fn check_head_size(head: SizedHead) -> Result<SizedHead, Errno> {
 }
 
 impl<V: Translator> Stripe<V> {
-    /// See [`Translator::read_direct_as`].
-    pub(crate) fn read_direct(&self, caller: &Caller, file: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        if offset.saturating_add(into.len() as u64) <= HEAD_BYTES_MIN || !self.is_active() {
-            return self.groups.read_direct_as(caller, file, offset, into);
+    /// See [`Translator::submit_read`]. The caller is non-blocking.
+    pub(crate) fn submit_read(self: &Arc<Self>, caller: &Caller, file: Gfid, offset: u64, mut read: Box<dyn PendingRead>) {
+        let len = read.buffer().len() as u64;
+        if offset.saturating_add(len) <= HEAD_BYTES_MIN || !self.is_active() {
+            return self.groups.submit_read(caller, file, offset, read);
         }
         // Without a cached layout the ordinary read asks for it.
-        let head = self.groups.sized_head(&caller.clone().non_blocking(true), file).and_then(check_head_size).ok()?;
-        pieces(&head, offset, into.len() as u64).try_fold(0, |done, (gfid, offset, len)| {
-            (self.groups.read_direct_as(caller, gfid, offset, &mut into[done..done + len])? == len).then_some(done + len)
-        })
+        match self.groups.sized_head(caller, file).and_then(check_head_size) {
+            Ok(head) => self.submit_pieces(caller, pieces(&head, offset, len).collect::<Vec<_>>().into_iter(), 0, read),
+            Err(_) => read.complete(None),
+        }
+    }
+
+    /// Reads the pieces one after the other, into the buffer after its first `done` bytes.
+    fn submit_pieces(self: &Arc<Self>, caller: &Caller, mut rest: std::vec::IntoIter<Piece>, done: usize, read: Box<dyn PendingRead>) {
+        let Some((gfid, offset, len)) = rest.next() else { return read.complete(Some(done)) };
+        let (this, same_caller) = (Arc::clone(self), caller.clone());
+        let piece = read_into_part(read, done..done + len, move |read, received| {
+            if received == Some(len) { this.submit_pieces(&same_caller, rest, done + len, read) } else { read.complete(None) }
+        });
+        self.groups.submit_read(caller, gfid, offset, piece);
     }
 
     fn head_for_read(&self, caller: &Caller, file: Gfid, offset: u64, len: u64) -> Result<SizedHead, Errno> {

@@ -58,7 +58,7 @@ use brickraft_vocabulary::listing::{Order, PAGE_BYTES};
 use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp, is_chunk};
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 use cache::{MetadataCache, Sure};
@@ -678,8 +678,8 @@ impl<V: LeaseClient> Translator for WriteBehind<V> {
         self.0.answer(caller, steps, payload).unwrap_or_else(|| self.0.ask(caller, steps, payload, &[]).unwrap_or_else(|e| vec![Err(e)]))
     }
 
-    fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
-        self.0.read_direct(caller, gfid, offset, into)
+    fn submit_read(&self, caller: &Caller, gfid: Gfid, offset: u64, read: Box<dyn PendingRead>) {
+        self.0.submit_read(caller, gfid, offset, read);
     }
 
     fn has_projects(&self) -> bool {

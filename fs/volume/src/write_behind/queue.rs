@@ -1,5 +1,7 @@
 //! What was deferred, in order, and what waits for it.
 
+mod ranges;
+
 use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
 use brickraft_driver::buffer::Buffer;
@@ -10,9 +12,11 @@ use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
+use ranges::DirtyRanges;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hash;
+use std::ops::Range;
 
 /// Operations, and bytes of their data, that are deferred at most.
 const WAITING_MAX: usize = 4 * LATE_MAX;
@@ -82,6 +86,7 @@ pub(super) struct Needs {
     /// All changes of names.
     all_names: bool,
     objects: Vec<Gfid>,
+    range: Option<(Gfid, Range<u64>)>,
     names: Vec<(Gfid, Bytes)>,
     buckets: Vec<Bucket>,
 }
@@ -179,6 +184,11 @@ impl Needs {
         Self { objects, ..Self::default() }
     }
 
+    /// What affects these bytes of a file. Its size may still depend on other writes.
+    pub(super) fn range(gfid: Gfid, range: Range<u64>) -> Self {
+        Self { range: Some((gfid, range)), ..Self::default() }
+    }
+
     pub(super) fn buckets(buckets: &[Bucket]) -> Self {
         Self { buckets: buckets.to_vec(), ..Self::default() }
     }
@@ -205,6 +215,7 @@ pub(super) struct Queue {
     /// Callers that a stream of later changes would hold up for ever. While there are any, the queue counts as full.
     pub(super) starving: usize,
     pub(super) dirty: Dirty,
+    pub(super) ranges: DirtyRanges,
 }
 
 impl Queue {
@@ -236,6 +247,7 @@ impl Queue {
         (needs.all && self.sent + self.waiting.len() > 0)
             || (needs.all_names && !self.names.is_empty())
             || needs.objects.iter().any(|gfid| self.touched.contains_key(gfid))
+            || needs.range.as_ref().is_some_and(|(gfid, range)| self.ranges.overlaps(*gfid, range))
             || needs.names.iter().any(|name| self.names.contains_key(name))
             || (!needs.buckets.is_empty() && self.touched.keys().any(|gfid| needs.buckets.contains(&gfid.bucket())))
     }
@@ -256,6 +268,11 @@ impl Queue {
     /// Whether a change is unconfirmed. Opens and closes do not count.
     pub(super) const fn has_changes(&self) -> bool {
         self.changes > self.confirmed
+    }
+
+    /// The same for one object.
+    pub(super) fn has_changes_of(&self, gfid: Gfid) -> bool {
+        self.changed.get(&gfid).is_some_and(|change| *change > self.confirmed)
     }
 
     /// The unconfirmed changes, for the log.
@@ -292,6 +309,7 @@ impl Queue {
         for name in names(&deferred.fop) {
             *self.names.entry(name).or_default() += 1;
         }
+        self.ranges.add(&deferred);
         self.bytes += deferred.data.len();
         self.waiting.push_back(deferred);
     }
@@ -317,6 +335,9 @@ impl Queue {
             // Their order is of no matter: nothing is deferred for a file with set-id bits.
             (set.mode, set.uid, set.gid) = (new.mode.or(set.mode), new.uid.or(set.uid), new.gid.or(set.gid));
             (set.atime, set.mtime) = (new.atime.or(set.atime), new.mtime.or(set.mtime));
+        }
+        if let Fop::Write { gfid, .. } = fop {
+            self.ranges.extend_last_write(*gfid, payload.len());
         }
         last.data.extend_from_slice(payload);
         (last.time, last.changed) = (time, changed);
@@ -412,6 +433,7 @@ impl Queue {
     }
 
     fn leave(&mut self, deferred: &Deferred) {
+        self.ranges.remove(deferred);
         deferred.touches().for_each(|gfid| count_down(&mut self.touched, gfid));
         names(&deferred.fop).for_each(|name| count_down(&mut self.names, name));
     }
@@ -434,6 +456,24 @@ mod tests {
         while queue.has_room(0) {
             queue.push(Deferred { fop: fop.clone(), data: Buffer::default(), user, time, changed: 0, also: Vec::new(), end: 0 });
         }
+    }
+
+    #[test]
+    fn a_read_depends_only_on_the_writes_that_overlap_it() {
+        let (mut queue, gfid, user, time) = (Queue::default(), Gfid([7; 16]), User::default(), TimeSpec::default());
+        let reads = [0..10, 19..20, 29..40, 30..40];
+        let blocked = |queue: &Queue| reads.clone().map(|range| queue.holds_up(&Needs::range(gfid, range)));
+        let watches = reads.clone().map(|range| queue.ranges.watch(gfid, range));
+        let (fop, data) = (Fop::Write { gfid, offset: 10 }, Buffer::concat(&[&[0; 10]]));
+        queue.push(Deferred { fop, data, user, time, changed: 0, also: Vec::new(), end: 0 });
+        assert!(queue.extend(&Fop::Write { gfid, offset: 20 }, &[0; 10], user, time, 0));
+        let batch = queue.take().expect("one write");
+        assert_eq!(blocked(&queue), [false, true, true, false]);
+        queue.done(&batch.operations, 20);
+        assert_eq!(blocked(&queue), [false; 4]);
+        assert_eq!(watches.map(|watch| queue.ranges.unwatch(watch)), [true, false, false, true]);
+        fill(&mut queue, &Fop::Open { gfid, flags: 0 });
+        assert_eq!(blocked(&queue), [true; 4]);
     }
 
     #[test]

@@ -77,6 +77,8 @@ impl MetadataCache {
         }
         for gfid in begun.changes() {
             self.touch(gfid);
+            // Direct reads in flight may show a part of the change.
+            self.vouch(gfid, None);
             *self.changing.entry(gfid).or_default() += 1;
         }
         (begun.asked, self.time) = (self.time + 1, self.time + 2);
