@@ -3,10 +3,10 @@
 use crate::figures::{figure, page};
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::wait_for;
-use rustix::fs::{Advice, FlockOperation, fadvise, flock};
+use rustix::fs::{Advice, FlockOperation, OFlags, fadvise, flock};
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -148,6 +148,35 @@ fn large_reads_are_spliced_and_never_old() {
         lab.hosts[primary].kill();
     });
     spliced(&lab.hosts[1 - primary], 2);
+}
+
+#[test]
+fn reads_beside_writes_are_current_and_share_one_thread() {
+    const BLOCK: usize = 4096;
+    const THREADS: usize = 16;
+    let lab = Lab::with_volume();
+    for (host, options) in [(0, "rw"), (2, "noio_uring")] {
+        let path = lab.hosts[host].mount_with("h1,h2", "rep", "mnt", options).join(options);
+        fs::write(&path, vec![0; 2 * THREADS * BLOCK]).expect("write");
+        let file = &File::options().read(true).write(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(&path).expect("open");
+        // Each thread writes its two blocks in turns, and reads first the other one, then the one that it has just written.
+        let work = move |thread: usize| {
+            let (offset, mut block) = (|version: u8| ((2 * thread + usize::from(version % 2)) * BLOCK) as u64, [0; BLOCK]);
+            for version in 0..40_u8 {
+                file.write_all_at(&[version; BLOCK], offset(version)).expect("write");
+                for expected in [version.saturating_sub(1), version] {
+                    file.read_exact_at(&mut block, offset(expected)).expect("read");
+                    assert!(block == [expected; BLOCK], "version {} instead of {expected}", block[0]);
+                }
+            }
+        };
+        wait_for("direct reads with at most one thread for each brick", HEAL, || {
+            std::thread::scope(|scope| (0..THREADS).for_each(|thread| drop(scope.spawn(move || work(thread)))));
+            let tasks = lab.hosts[host].others().into_iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
+            let receivers = tasks.filter(|task| fs::read(task.path().join("comm")).is_ok_and(|name| name == b"direct-read\n"));
+            (1..=2).contains(&receivers.count()).then_some(())
+        });
+    }
 }
 
 #[test]

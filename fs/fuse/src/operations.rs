@@ -380,7 +380,7 @@ impl FileSystem for Edge {
 
     fn submit_read(&self, asker: Asker, (ino, fh): File, offset: u64, read: Box<dyn PendingRead>) {
         match self.nodes.gfid(ino) {
-            Ok(gfid) => self.volume.submit_read(&self.opener(asker, fh), gfid, offset, read),
+            Ok(gfid) => self.volume.submit_read(&self.opener(asker, fh), gfid, offset, self.cache.counted(ino, read)),
             Err(_) => read.complete(None),
         }
     }

@@ -131,8 +131,9 @@ impl Supervisor for Replica {
         })
     }
 
-    fn responded(&self, _latency: Duration, oldest: Duration) -> bool {
+    fn responded(&self, latency: Duration, oldest: Duration) -> bool {
         let Some(client) = self.client.upgrade() else { return false };
+        client.view.stats().round_trip(latency);
         lock(&self.health).served = Some(driver::now());
         oldest < client.options.op_timeout && !client.is_closed()
     }

@@ -4,14 +4,14 @@
 //! That drops the pages, and the next poll brings the new size. A poll recalls the writer's lease in turn, so polls back off while the
 //! file keeps changing.
 
-use super::MARGIN;
 use super::notifier::Notifier;
+use super::{KernelCache, MARGIN};
 use crate::edge::attr_of;
 use crate::filesystem::Res;
 use crate::nodes::Nodes;
 use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Attr, Bucket, Fop, TimeSpec};
-use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::wire::LEASE;
 use fuser::INodeNo;
 use std::collections::{HashMap, HashSet};
@@ -108,6 +108,34 @@ impl Drop for Serving<'_> {
                 file.settled = Instant::now() + MARGIN;
             }
         });
+    }
+}
+
+/// A submitted READ, which is being served until it completes.
+struct CountedRead {
+    cache: Arc<KernelCache>,
+    ino: INodeNo,
+    read: Box<dyn PendingRead>,
+}
+
+impl PendingRead for CountedRead {
+    fn buffer(&mut self) -> &mut [u8] {
+        self.read.buffer()
+    }
+
+    fn complete(self: Box<Self>, len: Option<usize>) {
+        drop(Serving { files: &self.cache.files, ino: self.ino, is_getattr: false });
+        self.read.complete(len);
+    }
+}
+
+impl KernelCache {
+    /// [`OpenFiles::transfer`] for a submitted READ.
+    pub(crate) fn counted(self: &Arc<Self>, ino: INodeNo, read: Box<dyn PendingRead>) -> Box<dyn PendingRead> {
+        match self.files.update(ino, |file| file.requests += 1) {
+            Some(()) => Box::new(CountedRead { cache: Arc::clone(self), ino, read }),
+            None => read,
+        }
     }
 }
 
