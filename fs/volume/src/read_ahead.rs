@@ -136,7 +136,8 @@ impl ReadAhead {
         if len < STREAM_READ_BYTES_MIN || i64::try_from(offset).is_err() {
             return source.submit_read(caller, file, offset, read);
         }
-        let head = self.follow(file, offset, len as u64).then(|| self.cached_head(source, caller, file)).flatten();
+        let head =
+            self.follow(file, offset, len as u64).then(|| self.cached_head(source, caller, file, offset..offset + len as u64)).flatten();
         let range = offset..head.as_ref().map_or(offset, |head| head.attr.size.min(offset + len as u64));
         let missing = head.and_then(|head| self.fill_window(file, &head)).unwrap_or_default();
         // The reader's own request goes first, ahead of the window on the same connection.
@@ -173,14 +174,22 @@ impl ReadAhead {
         stream.window > 0
     }
 
-    /// If the head is not cached, it is fetched in the background, and the read-ahead stops until the next slow read.
-    fn cached_head<V: Translator>(&self, source: &Arc<Stripe<V>>, caller: &Caller, file: Gfid) -> Option<Box<Head>> {
-        let head = source.groups.head(caller, file).ok().filter(|head| head.generation.is_some());
-        if head.is_none() && std::mem::take(&mut self.streams().get_mut(&file)?.window) > 0 {
-            let (source, caller) = (Arc::clone(source), Caller::new(0, caller.user()));
+    /// The head, if it is cached and no other mount writes the file. Otherwise the read-ahead stops until the next slow read, and a missing
+    /// head is fetched in the background. Naming the `range` keeps that from recalling the leases on other ranges.
+    fn cached_head<V: Translator>(&self, source: &Arc<Stripe<V>>, caller: &Caller, file: Gfid, range: Range<u64>) -> Option<Box<Head>> {
+        let is_missing = match source.groups.head(&caller.clone().using_range(range.clone()), file) {
+            Ok(head) if head.generation.is_some() => return Some(head),
+            other => other.is_err(),
+        };
+        let window = self.streams().get_mut(&file).map(|stream| {
+            stream.generation = None;
+            std::mem::take(&mut stream.window)
+        })?;
+        if is_missing && window > 0 {
+            let (source, caller) = (Arc::clone(source), Caller::new(0, caller.user()).using_range(range));
             thread::spawn("read-ahead", move || caller.within(IDLE_MAX, || source.groups.head(&caller, file))).ok()?;
         }
-        head
+        None
     }
 
     /// Adds the blocks that the window lacks. The caller must fetch them.

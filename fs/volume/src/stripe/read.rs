@@ -40,7 +40,7 @@ impl<V: Translator> Stripe<V> {
             return self.groups.submit_read(caller, file, offset, read);
         }
         // Without a cached layout the ordinary read asks for it.
-        match self.groups.sized_head(caller, file).and_then(check_head_size) {
+        match self.head_for_read(caller, file, offset, len).and_then(check_head_size) {
             Ok(head) => self.submit_pieces(caller, pieces(&head, offset, len).collect::<Vec<_>>().into_iter(), 0, read),
             Err(_) => read.complete(None),
         }

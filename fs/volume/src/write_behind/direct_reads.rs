@@ -10,7 +10,7 @@
 //! If the primary is busy, it is asked for a byte past the end of the file. That proves the same and updates
 //! the access time, but reads no data from its disk.
 //!
-//! Once this mount writes the file, only the primary is read: it may have confirmed a write in a later epoch, without some secondary.
+//! While other ranges are written, only the primary is read: it may have confirmed a write in a later epoch, without some secondary.
 //! When all writes are confirmed, the next read counts as a first read again.
 
 use super::cache::Sure;
@@ -21,6 +21,7 @@ use crate::leases::LeaseClient;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::leases::Parts;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::stripe::is_chunk;
 use brickraft_vocabulary::translator::PendingRead;
@@ -59,8 +60,8 @@ impl State {
     }
 
     /// Whether only deferred operations of this mount can change the range.
-    fn is_leased(&self, (gfid, ..): Range) -> bool {
-        self.cache.holds(gfid, self.cache.now())
+    fn is_leased(&self, range @ (gfid, ..): Range) -> bool {
+        self.cache.holds_for(gfid, &Parts::NONE, self.cache.now()) && self.cache.leases_content(gfid, bytes_of(range))
     }
 
     /// The brick and the request for a direct read, if one is safe.
@@ -70,12 +71,13 @@ impl State {
             let request = DirectRead { epoch, gfid, offset, len, size: attr.size, mtime: attr.mtime };
             return Some((self.choose_brick(sources, usual, gfid), request, vouched));
         }
-        let is_written = vouched.is_renewing || self.queue.has_changes_of(gfid);
-        if !is_written || !sources.reads_beside_writes || self.queue.holds_up(&Needs::range(gfid, bytes_of(range))) {
+        let is_whole = self.cache.holds(gfid, self.cache.now()) && self.cache.attr(gfid, Sure::Exactly).is_some();
+        let is_first_read = is_whole && !vouched.is_renewing && !self.queue.has_changes_of(gfid);
+        if is_first_read || !sources.reads_beside_writes || self.queue.holds_up(&Needs::range(gfid, bytes_of(range))) {
             return None;
         }
         // The primary refuses if the file reaches this size only by a write that it does not have yet.
-        let size = self.cache.attr(gfid, Sure::Roughly)?.size.min(bytes_of(range).end);
+        let size = self.cache.attr(gfid, Sure::Permissions)?.size.min(bytes_of(range).end);
         let len = size.saturating_sub(offset) as u32;
         Some((sources.primary, DirectRead { epoch, gfid, offset, len, size, mtime: DirectRead::ANY_MTIME }, vouched))
     }
