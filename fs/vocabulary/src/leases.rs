@@ -19,6 +19,8 @@ mod policy;
 mod registry;
 mod rights;
 mod table;
+#[cfg(test)]
+mod tests;
 
 pub use compat::{Leases, Touched, objects};
 pub use footprint::{Footprint, Resolver};
