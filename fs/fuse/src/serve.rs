@@ -152,7 +152,7 @@ impl Dispatcher {
 
     /// See [`FileSystem::submit_read`].
     pub(super) fn submit_read(&self, call: Call<'_>, read: Box<dyn PendingRead>) {
-        self.fs.submit_read(call.asker, call.file(), call.op.u64(8), read);
+        self.fs.submit_read(call.asker, call.file(), call.op.u64(8), self.counters.timed(read));
     }
 
     /// Whether a request may wait for other requests of this mount, and must therefore not occupy a thread that serves the kernel.
