@@ -1,7 +1,7 @@
 //! Compound requests: several operations in one request. A primary of an older release gets them one by one under the same numbers,
 //! because its predecessor may have carried out some of them.
 
-use crate::leases::LeaseExchange;
+use crate::lease::LeaseExchange;
 use crate::view::Route;
 use crate::{Again, Asked, Client, ClientOptions};
 use brickraft_vocabulary::caller::Caller;

@@ -140,7 +140,7 @@ impl Supervisor for Replica {
 }
 
 impl Client {
-    /// See [`crate::leases::LeaseClient::read_sources`].
+    /// See [`crate::lease::LeaseClient::read_sources`].
     pub(super) fn read_sources(&self, caller: &Caller, options: Behind) -> Option<ReadSources> {
         let mut state = lock(&self.direct.0);
         let route = self.view.route();
@@ -173,7 +173,7 @@ impl Client {
         (!bricks.is_empty()).then_some(ReadSources { epoch: state.epoch, primary: route.primary, bricks, reads_beside_writes })
     }
 
-    /// See [`crate::leases::LeaseClient::read_from_brick`].
+    /// See [`crate::lease::LeaseClient::read_from_brick`].
     pub(super) fn read_from_brick(&self, brick: BrickId, request: &DirectRead, read: Box<dyn PendingRead>) {
         let replica =
             lock(&self.direct.0).replicas.iter().find(|replica| (replica.brick, replica.epoch) == (brick, request.epoch)).cloned();

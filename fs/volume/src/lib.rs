@@ -11,7 +11,7 @@
 //! space, and fail-over is a loop that one can read. Sessions number their operations; retries carry the same number. Open
 //! files are counted, and said again to a new primary.
 //!
-//! A mount that is alone need not wait: what it changes is copied, and goes out many changes at once (`write_behind`),
+//! A mount that is alone need not wait: what it changes is copied, and goes out many changes at once (`writeback`),
 //! with several requests in flight (`pipeline`). Reads under a lease do not block either: they are submitted with a completion (`direct`).
 //!
 //! # Time, randomness and threads
@@ -22,24 +22,24 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "unit tests run on real threads"))]
 
 mod about;
+mod cache;
 pub mod check;
 mod clients;
 mod compound;
 mod direct;
 mod distribute;
-mod exclusive;
 mod introduction;
-mod leases;
+mod lease;
 mod locks;
 pub mod maintenance;
 pub mod network;
 mod news;
-mod notices;
 pub mod options;
 mod parallel;
 mod pipeline;
 pub mod placement;
 mod polling;
+mod prefetch;
 mod read_ahead;
 pub mod rebalance;
 pub mod record;
@@ -56,6 +56,7 @@ mod trouble;
 mod unsynced;
 mod view;
 mod write_behind;
+mod writeback;
 
 use brickraft_driver::sync::Mutex;
 use brickraft_driver::{self as driver, thread};
@@ -77,8 +78,7 @@ use brickraft_vocabulary::wire::{
     Behind, CHANGES, ClientHello, ClientMessage, DirectRead, LEASES, LOCKS, NoAtime, PROJECTS, STRIPES, ServerMessage,
 };
 use bytes::Bytes;
-use exclusive::{Answer, ExclusiveLease};
-use leases::{LeaseClient, LeaseExchange, LeaseHolder};
+use lease::{Answer, ExclusiveLease, LeaseClient, LeaseExchange, LeaseHolder};
 use locks::Locks;
 use network::Connection;
 use serde::de::DeserializeOwned;
@@ -144,7 +144,7 @@ struct Client {
     closed: AtomicBool,
     /// For the thread that listens; and that thread.
     me: Weak<Client>,
-    listener: Mutex<notices::Listener>,
+    listener: Mutex<lease::Listener>,
     server_sessions: Arc<ServerSessions>,
     exclusive: ExclusiveLease,
     /// Gives leases back.
@@ -176,7 +176,7 @@ enum Again {
 impl GroupClient {
     /// Whether the primary's server reports changes of the group.
     fn is_listening(&self) -> bool {
-        !matches!(*self.0.listener(), notices::Listener::NotStarted)
+        !matches!(*self.0.listener(), lease::Listener::NotStarted)
     }
 
     /// The clients of all groups of a mount share `server_sessions`.

@@ -18,8 +18,8 @@ use brickraft_vocabulary::volume::{Locked, Through};
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 
-/// How long who waits for a lock of this mount itself rests before it looks again.
-const TURN: Duration = Duration::from_millis(50);
+/// The poll interval for a lock that this mount holds itself, and for unused delegations.
+const POLL: Duration = Duration::from_millis(25);
 
 /// The locks themselves are saved by `distribute`.
 const HOLD: Table<(), u64> = Table::new("hold");
@@ -119,7 +119,7 @@ impl Locks {
             _ => {
                 drop(state);
                 if how == LockHow::Wait {
-                    thread::sleep(TURN);
+                    thread::sleep(POLL);
                 }
                 Err(Errno::EAGAIN)
             }

@@ -118,7 +118,7 @@ impl Session {
         state.alive = state.failed.is_none_or(|failed| driver::since(failed) >= FAILOVER).then(driver::now).or(state.alive);
     }
 
-    /// See [`crate::leases::LeaseClient::is_stalled`].
+    /// See [`crate::lease::LeaseClient::is_stalled`].
     pub(super) fn is_stalled(&self) -> bool {
         self.state.lock().expect("no panic holds it").alive.is_some_and(|alive| driver::since(alive) >= FAILOVER)
     }

@@ -221,7 +221,7 @@ impl View {
         self.shared.state.read().expect("no panic holds it").routes[self.group].life()
     }
 
-    /// See [`crate::leases::LeaseClient::verifier`].
+    /// See [`crate::lease::LeaseClient::verifier`].
     pub(super) fn verifier(&self) -> u64 {
         self.shared.state.read().expect("no panic holds it").routes[self.group].verifier
     }
@@ -290,7 +290,7 @@ impl View {
         self.shared.state.read().expect("no panic holds it").view.volume.buckets.version
     }
 
-    /// See [`crate::leases::LeaseClient::is_home_of`].
+    /// See [`crate::lease::LeaseClient::is_home_of`].
     pub(super) fn is_home_of(&self, gfid: brickraft_vocabulary::fop::Gfid) -> bool {
         self.shared.state.read().expect("no panic holds it").view.volume.buckets.group_of(gfid.bucket()) == self.group
     }

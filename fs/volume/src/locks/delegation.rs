@@ -7,23 +7,20 @@
 //!
 //! A delegation is an ordinary lock, so its safety depends on neither leases nor clocks.
 
-use super::State;
+use super::{POLL, State};
 use crate::Client;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::sync::MutexGuard;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
+use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::locks::{Held, Lock};
 use brickraft_vocabulary::volume::{Locked, Through};
 use brickraft_vocabulary::wire::COVERS;
 use std::time::{Duration, Instant};
 
-/// A delegation that is not used for so long is returned.
-const UNUSED: Duration = Duration::from_millis(100);
-/// Between two looks for such.
-const LOOK: Duration = Duration::from_millis(25);
-/// Between two looks at one that another thread takes or returns.
+/// The poll interval for a delegation that another thread takes or returns.
 const MOMENT: Duration = Duration::from_millis(1);
 /// Delegations of a mount in one group, and locks under each.
 const DELEGATIONS_MAX: usize = 64;
@@ -156,7 +153,7 @@ impl Client {
         let me = self.me.clone();
         let returner = move || {
             while me.upgrade().is_some_and(|client| client.return_unused()) {
-                thread::sleep(LOOK);
+                thread::sleep(POLL);
             }
         };
         state.delegations.has_returner = state.delegations.has_returner || thread::spawn("delegations", returner).is_ok();
@@ -212,7 +209,7 @@ impl Client {
         for gfid in files {
             let state = self.locks.state();
             let is_due = match state.delegations.files.get(&gfid) {
-                Some(Delegation::On(used)) => driver::since(*used) >= UNUSED,
+                Some(Delegation::On(used)) => driver::since(*used) >= MARGIN,
                 delegation => delegation == Some(&Delegation::Due),
             };
             if is_due

@@ -3,7 +3,7 @@
 use super::Groups;
 use crate::ASK_AGAIN;
 use crate::distribute::OPTIONAL;
-use crate::leases::LeaseClient;
+use crate::lease::LeaseClient;
 use crate::parallel::in_parallel;
 use brickraft_driver::sync::mpsc;
 use brickraft_driver::{self as driver, thread};

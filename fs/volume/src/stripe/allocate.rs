@@ -4,6 +4,7 @@
 //! is free of one cell. So a layout stays small however large or sparse the file is, and a growing file reaches new groups.
 
 use super::{Stripe, lock};
+use crate::distribute::BACKGROUND;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -11,15 +12,13 @@ use brickraft_vocabulary::stripe::{EXTENTS_MAX, Extent, Head, StripeOp, WIDTH_MA
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const FIRST_CELL_END: u64 = 1 << 30;
 /// Chunks of an extent in the first cell. Each costs a create and a sync, and most files end there.
 const FIRST_WIDTH_MAX: usize = 8;
 /// Each truncation or append ends an extent. After so many the rest of the cell stays in the head.
 const CELL_EXTENTS_MAX: usize = 8;
-/// A range that could not get an extent is not tried again for so long.
-const REFUSAL_LASTS: Duration = Duration::from_secs(10);
 
 /// What this mount has learned about the extents of one file.
 #[derive(Default)]
@@ -86,7 +85,8 @@ impl<V: Translator> Stripe<V> {
     /// False: the data at the start of `change` stays in the head.
     fn allocate(&self, caller: &Caller, (head, through): (&Head, Through), range: Range<u64>, change: Range<u64>) -> Result<bool, Errno> {
         let (state, size) = (self.state(head.attr.gfid), head.attr.size);
-        lock(&state).allocation.refused.retain(|(_, since)| driver::since(*since) < REFUSAL_LASTS);
+        // A range that got no extent is not tried again for as long as an attempt may take.
+        lock(&state).allocation.refused.retain(|(_, since)| driver::since(*since) < BACKGROUND);
         if lock(&state).allocation.refused.iter().any(|(refused, _)| refused.contains(&change.start)) {
             return Ok(false);
         }

@@ -3,6 +3,7 @@
 use super::loss::damaged;
 use super::sizes::SizedHead;
 use super::{Stripe, lock, retry};
+use crate::distribute::BACKGROUND;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
 use brickraft_vocabulary::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::Outcome;
@@ -10,15 +11,12 @@ use brickraft_vocabulary::stripe::{Column, Extent, HEAD_BYTES_MIN, SizeOp, Strip
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use std::ops::Range;
-use std::time::Duration;
 
 /// A file, and the conditions of the handle through which it is changed.
 pub(super) type Handle = (Gfid, Through);
 
 /// If a non-blocking caller has to wait halfway, the whole write is repeated. Larger writes therefore go to a blocking thread at once.
 const NON_BLOCKING_BYTES_MAX: usize = 64 << 10;
-/// How long a truncation waits for a group to free its space.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn written(outcome: Outcome) -> Result<(u32, Attr), Errno> {
     match outcome?.0 {
@@ -179,7 +177,7 @@ impl<V: Translator> Stripe<V> {
     pub(super) fn free_truncated(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
         // Later changes could hide the loss of this one from the next fsync.
         self.groups.durable_head(caller, file)?;
-        if let Err(e) = caller.within(RECLAIM_TIMEOUT, || retry(|| self.groups.reclaim(caller, file))) {
+        if let Err(e) = caller.within(BACKGROUND, || retry(|| self.groups.reclaim(caller, file))) {
             tracing::warn!(%file, %e, "a truncated file keeps some space until its next truncation, or volume check --repair");
         }
         Ok(())

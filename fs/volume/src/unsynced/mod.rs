@@ -15,7 +15,7 @@ mod claims;
 mod tests;
 mod verify;
 
-use crate::leases::LeaseClient;
+use crate::lease::LeaseClient;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use brickraft_vocabulary::caller::{Caller, User};

@@ -4,7 +4,7 @@ use super::claims::DATA_BYTES_MAX;
 use super::*;
 use crate::distribute::tests::groups::{Client, Servers};
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
-use crate::leases::LeaseHolder;
+use crate::lease::LeaseHolder;
 use crate::soak::scaled;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::errseq::Cursor;

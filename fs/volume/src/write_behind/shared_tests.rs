@@ -1,24 +1,30 @@
 //! Several mounts that have leases, beside one volume that has none.
 
-use super::foresee::plain;
 use super::tests::{act_as_kernel, list, small_op};
 use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, dump};
-use crate::leases::LeaseExchange;
+use crate::lease::{LeaseExchange, LeaseHolder};
 use crate::soak::scaled;
 use crate::stats::Stats;
+use crate::writeback::plain;
+use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::StatFs;
+use brickraft_vocabulary::fop::{Bucket, Reply};
 use brickraft_vocabulary::leases::{Footprint, LeaseTable, Ticket};
+use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest};
+use brickraft_vocabulary::listing::PAGE_BYTES;
 use brickraft_vocabulary::listing::pages;
 use brickraft_vocabulary::steps::{STEPS_MAX, fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
+use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::HashMap;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// A group's primary, which gives leases.
 struct Primary {
@@ -195,7 +201,7 @@ impl Primary {
             nearby: true,
             direct: true,
         });
-        mount.0.look_for_room();
+        mount.writeback.measure_room();
         mount
     }
 }
@@ -285,7 +291,7 @@ fn a_warm_look_costs_nothing_while_nobody_changes_what_it_shows() {
             mount.in_order(&[Step::Make { fop: make, umask: 0o022 }], &[]).unwrap();
         }
     }
-    mounts.iter().for_each(|mount| mount.0.settle(&Caller::process(), &Needs::all()).unwrap());
+    mounts.iter().for_each(|mount| mount.writeback.settle(&Caller::process(), &Needs::all()).unwrap());
     let late = primary.late.load(Ordering::Relaxed);
     assert!(late > 150, "{late} of 180 files were deferred");
     let look = |mount: &WriteBehind<Guest>, of: u8| {
@@ -380,7 +386,7 @@ fn the_kernel_may_cache_a_listing_that_starts_a_prefetch() {
     let (primary, mounts) = mounts_with_tree();
     let is_cacheable_miss = |gfid| {
         let (caller, list) = (Caller::new(0, User::default()), Fop::ReadDir { gfid, cookie: 0, bytes: PAGE_BYTES, plus: true });
-        let requests = requests_during(&primary, || drop(mounts[1].0.answer(&caller, &[Step::plain(list)], &[])));
+        let requests = requests_during(&primary, || drop(mounts[1].answer_locally(&caller, &[Step::plain(list)], &[])));
         requests > 0 && !caller.cache_timeout(Duration::MAX).is_zero()
     };
     assert!(children(&mounts[1], Gfid::ROOT).into_iter().any(is_cacheable_miss));
@@ -449,7 +455,7 @@ fn an_open_and_its_read_wait_for_one_request_and_leave_the_file_open_once() {
     let (primary, mounts) = mounts_with_tree();
     let files: Vec<Gfid> = children(&mounts[1], Gfid::ROOT).into_iter().flat_map(|dir| children(&mounts[1], dir)).collect();
     let counts = || {
-        mounts.iter().for_each(|mount| mount.0.settle(&Caller::process(), &Needs::all()).unwrap());
+        mounts.iter().for_each(|mount| mount.writeback.settle(&Caller::process(), &Needs::all()).unwrap());
         (*primary.open.lock().unwrap(), primary.requests.load(Ordering::Relaxed) + primary.reads.lock().unwrap().0)
     };
     let before = counts();

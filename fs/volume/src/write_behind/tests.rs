@@ -1,17 +1,22 @@
 //! A mount that defers changes, beside one that does not.
 
-use super::foresee::plain;
 use super::*;
 use crate::distribute::tests::groups::{Client, Life, Servers};
 use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
+use crate::lease::{LeaseHolder, RENEW_INTERVAL};
 use crate::soak::scaled;
+use crate::writeback::{AGE_MAX, Room, plain};
+use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::fop::{Attr, StatFs};
+use brickraft_vocabulary::fop::{Reply, TimeSpec};
 use brickraft_vocabulary::steps::{fits, one_by_one};
 use brickraft_vocabulary::volume::Volume;
+use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// A client that is told whether it is alone.
 struct Lone {
@@ -113,7 +118,7 @@ fn mount_of(client: Client, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
         nearby: may,
         direct: may,
     });
-    volume.0.look_for_room();
+    volume.writeback.measure_room();
     (volume, says)
 }
 
@@ -152,8 +157,8 @@ fn nothing_is_deferred_after_the_unmount() {
     let close = Fop::Release { gfid: Gfid([7; 16]) };
     let _ = volume.call_as(&Caller::process(), &close, &[]);
     let _ = act_as_kernel(&volume, &Op::Create("/late".into()));
-    volume.0.state().defer(&Caller::process(), close, &[], TimeSpec::default(), 0);
-    assert!(!volume.0.state().queue.holds_up(&Needs::all()), "the release of a lock would wait for ever");
+    volume.writeback.state().defer(&Caller::process(), close, &[], TimeSpec::default(), 0);
+    assert!(!volume.writeback.state().queue().blocks(&Needs::all()), "the release of a lock would wait for ever");
 }
 
 #[test]
@@ -169,7 +174,7 @@ fn nobody_sees_whether_changes_are_put_off() {
             let lone = says.since.lock().unwrap().is_some();
             if rng.random_bool(0.03) {
                 says.alone(!lone);
-                volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
+                volume.writeback.settle(&Caller::process(), &Needs::all()).unwrap();
             }
             let lone = says.since.lock().unwrap().is_some();
             let op = small_op(&mut rng);
@@ -252,7 +257,7 @@ fn a_new_directory_is_changed_without_waiting_and_hands_that_down() {
     (0..4).for_each(|n| act_as_kernel(&volume, &Op::Mkdir(format!("/d{n}"))).unwrap());
     let gfid = walk(&volume, "/d3").unwrap().gfid;
     let set = brickraft_vocabulary::fop::SetAttr { mode: Some(0o2770), gid: Some(77), ..Default::default() };
-    assert!(volume.0.answer_now(&Caller::process(), &[Step::plain(Fop::SetAttr { gfid, set })], &[]).is_some(), "it is deferred");
+    assert!(volume.writeback.answer(&Caller::process(), &[Step::plain(Fop::SetAttr { gfid, set })], &[]).is_some(), "it is deferred");
     act_as_kernel(&volume, &Op::Create("/d3/f".into())).unwrap();
     let seen = |volume: &dyn Volume| (walk(volume, "/d3/f").unwrap().gid, walk(volume, "/d3").unwrap().mode);
     assert_eq!(seen(&volume), (77, 0o2770));
@@ -373,8 +378,8 @@ fn a_refusal_is_told_once_by_fsync_or_close_and_nothing_is_put_off_after_it() {
     *says.refusal.lock().unwrap() = Some(Errno::ENOSPC);
     assert_eq!((write(a), write(b)), (Ok(()), Ok(())), "they are deferred");
     assert_eq!((fsync(a), fsync(a)), (Err(Errno::ENOSPC), Ok(())));
-    volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
-    let close = |gfid| volume.flush(gfid).and_then(|()| volume.0.failure(gfid));
+    volume.writeback.settle(&Caller::process(), &Needs::all()).unwrap();
+    let close = |gfid| volume.flush(gfid).and_then(|()| volume.writeback.failure(gfid));
     assert_eq!((close(b), close(b), close(c)), (Err(Errno::ENOSPC), Ok(()), Ok(())));
     assert_eq!(write(c), Err(Errno::ENOSPC), "now it waits for the answer");
 }
@@ -384,14 +389,14 @@ fn without_room_everything_waits_and_the_servers_are_not_asked_without_end() {
     let servers = Servers::new(1);
     let (volume, says) = mount(&servers, true);
     says.is_full.store(true, Ordering::Relaxed);
-    volume.0.look_for_room();
+    volume.writeback.measure_room();
     for n in 0..10 {
         let (gfid, create) = file(n);
         volume.in_order(&[create], &[]).unwrap();
         servers.single().call(&Fop::GetAttr { gfid }, &[]).expect("it is there at once");
     }
     let before = says.requests.load(Ordering::Relaxed);
-    std::thread::sleep(2 * RENEW);
+    std::thread::sleep(2 * RENEW_INTERVAL);
     let asked = says.requests.load(Ordering::Relaxed) - before;
     assert!(asked < 10, "{asked} requests of a mount that does nothing");
 }
@@ -400,18 +405,18 @@ fn without_room_everything_waits_and_the_servers_are_not_asked_without_end() {
 fn nothing_is_deferred_on_an_old_or_used_up_measurement_of_free_space() {
     let (volume, _) = mount(&Servers::new(1), true);
     (0..4).for_each(|n| drop(volume.in_order(&[file(n).1], &[]).unwrap()));
-    // With the state locked, the sender cannot measure again.
-    let (mut state, basis, gfid) = (volume.0.state(), volume.0.basis().unwrap(), file(3).0);
+    let room = Room::default();
+    let (mut state, scope, gfid) = (volume.writeback.state(), volume.writeback.scope().unwrap(), file(3).0);
     let write = [Step::Do { fop: Fop::Write { gfid, offset: 0 }, through: Through::default(), bytes: 1 }];
     let ample = StatFs { bavail: 1 << 20, frsize: 4096, files: 1 << 20, ffree: 1 << 20, ..StatFs::default() };
     let mut is_deferred = |free, age, allocated| {
-        let used = state.room.used();
-        state.room.measure(Some(free), Instant::now() - age, used);
-        state.room.charge(&Fop::Fallocate { gfid, offset: 0, len: allocated, mode: 0 }, 0);
-        state.answer(&Caller::process(), &write, b"x", basis).is_some()
+        let used = room.used();
+        room.measure(Some(free), Instant::now() - age, used);
+        room.charge(&Fop::Fallocate { gfid, offset: 0, len: allocated, mode: 0 }, 0);
+        state.answer(&Caller::process(), &write, b"x", None, scope, &room).is_some()
     };
     assert!(is_deferred(ample, Duration::ZERO, 1 << 30));
-    assert!(!is_deferred(ample, room::AGE_MAX, 0) && !is_deferred(ample, Duration::ZERO, 4 << 30));
+    assert!(!is_deferred(ample, AGE_MAX, 0) && !is_deferred(ample, Duration::ZERO, 4 << 30));
     assert!(!is_deferred(StatFs { ffree: 100, ..ample }, Duration::ZERO, 0));
 }
 
@@ -422,10 +427,10 @@ fn a_directory_keeps_the_attributes_that_were_predicted_for_it() {
     let dir = walk(&volume, "/d3").unwrap().gfid;
     let gfid = Gfid::in_bucket(dir.bucket(), [9; 14]);
     let create = Fop::Create { parent: dir, name: "f".into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
-    assert!(volume.0.answer_now(&Caller::process(), &[Step::plain(create)], &[]).is_some(), "it is deferred");
+    assert!(volume.writeback.answer(&Caller::process(), &[Step::plain(create)], &[]).is_some(), "it is deferred");
     let stat = || walk(&volume, "/d3").map(|attr| (attr.mtime, attr.ctime, attr.size)).unwrap();
     let predicted = stat();
-    volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
+    volume.writeback.settle(&Caller::process(), &Needs::all()).unwrap();
     says.alone(false);
     assert_eq!(stat(), predicted);
 }
@@ -447,7 +452,7 @@ fn a_write_that_was_put_off_and_cut_short_is_told() {
     let (gfid, create) = file(0);
     volume.in_order(&[create], &[]).unwrap();
     says.is_full.store(true, Ordering::Relaxed);
-    volume.0.state().defer(&Caller::process(), Fop::Write { gfid, offset: 0 }, b"abc", TimeSpec::default(), 0);
+    volume.writeback.state().defer(&Caller::process(), Fop::Write { gfid, offset: 0 }, b"abc", TimeSpec::default(), 0);
     assert_eq!(volume.call(&Fop::Fsync { gfid, data_only: false }, &[]), Err(Errno::ENOSPC));
 }
 
@@ -486,7 +491,7 @@ fn a_mount_that_has_made_nothing_puts_off_renames_and_removals() {
     list(&volume, Gfid::ROOT, true);
     let before = says.requests.load(Ordering::Relaxed);
     (0..100).for_each(|n| act(&volume, &Op::Rename(format!("/f{n}"), format!("/g{n}"), 0)).unwrap());
-    volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
+    volume.writeback.settle(&Caller::process(), &Needs::all()).unwrap();
     (0..100).for_each(|n| act_as_kernel(&volume, &Op::Unlink(format!("/g{n}"))).unwrap());
     Volume::close(&volume);
     let requests = says.requests.load(Ordering::Relaxed) - before;
@@ -503,7 +508,7 @@ fn a_stream_of_deferred_writes_does_not_starve_a_caller_that_waits_for_all() {
     (0..2000).for_each(|_| write());
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (0..50_000).inspect(|_| write()).any(|_| is_settled.load(Ordering::Relaxed)));
-        volume.0.settle(&Caller::process(), &Needs::all()).unwrap();
+        volume.writeback.settle(&Caller::process(), &Needs::all()).unwrap();
         is_settled.store(true, Ordering::Relaxed);
         assert!(writer.join().unwrap(), "it waited until the writer had ended");
     });

@@ -3,7 +3,7 @@
 //! A write earns the lease on its file. That does not help a process that changes each object once, as `chown -R` and `rm -r` do, and
 //! directories are granted only on request. The wishes go with the change that could not be deferred, and cost no round trip.
 
-use super::cache::MetadataCache;
+use crate::cache::MetadataCache;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::leases::{Parts, Rights, WANTED_MAX};
@@ -25,7 +25,7 @@ struct Demand {
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(super) struct LeaseAhead {
+pub(crate) struct LeaseAhead {
     demands: HashMap<Gfid, Demand>,
     /// How many neighbours may be asked for. Each change of an object adds to it, so wrong guesses stay in proportion to the work.
     credit: usize,
@@ -42,7 +42,7 @@ const fn is_one_off(fop: &Fop) -> bool {
 
 impl LeaseAhead {
     /// An operation could not use a lease on the object. True if it is time to ask for one.
-    pub(super) fn miss(&mut self, gfid: Gfid) -> bool {
+    pub(crate) fn miss(&mut self, gfid: Gfid) -> bool {
         if self.demands.len() >= OBJECTS_MAX {
             self.demands.clear();
         }
@@ -57,18 +57,18 @@ impl LeaseAhead {
     }
 
     /// An operation has used the lease on an object.
-    pub(super) fn hit(&mut self, gfid: Gfid) {
+    pub(crate) fn hit(&mut self, gfid: Gfid) {
         self.demands.entry(gfid).and_modify(|demand| demand.hits = demand.hits.saturating_add(1));
     }
 
     /// A change was deferred.
-    pub(super) fn deferred(&mut self, fop: &Fop) {
+    pub(crate) fn deferred(&mut self, fop: &Fop) {
         fop.names().map(|(dir, _)| dir).take(1).chain(crate::about::about(fop)).for_each(|gfid| self.hit(gfid));
         self.credit = (self.credit + 4 * usize::from(is_one_off(fop))).min(WANTED_MAX / 2);
     }
 
     /// The rights to ask for with a change that lacks the `missing` ones.
-    pub(super) fn wanted(&mut self, cache: &MetadataCache, fop: &Fop, missing: Vec<(Gfid, Rights)>) -> Vec<(Gfid, Rights)> {
+    pub(crate) fn wanted(&mut self, cache: &MetadataCache, fop: &Fop, missing: Vec<(Gfid, Rights)>) -> Vec<(Gfid, Rights)> {
         let (dirs, objects): (Vec<_>, Vec<_>) = missing.into_iter().partition(|(gfid, _)| fop.names().any(|(dir, _)| dir == *gfid));
         let names = Rights::exclusive(Parts::CONTENT.with(&Parts::ATTRIBUTES));
         let mut wanted: Vec<_> = dirs.iter().filter(|(dir, _)| self.miss(*dir)).map(|(dir, _)| (*dir, names.clone())).collect();

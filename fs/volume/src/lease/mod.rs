@@ -1,4 +1,20 @@
-//! The interface between a group's client, which receives recalls, and write-behind, which relies on the leases.
+//! A mount's leases in one group: which it holds, which it asks for in advance, their renewal and their recall.
+//!
+//! The group's client ([`LeaseClient`]) tracks their expiry and receives recalls. Write-back ([`LeaseHolder`]) relies on them.
+
+mod ahead;
+mod exclusive;
+mod holdings;
+mod notices;
+mod renewal;
+mod spare;
+
+pub(crate) use ahead::LeaseAhead;
+pub(crate) use exclusive::{Answer, ExclusiveLease};
+pub(crate) use holdings::{Holdings, LeaseScope};
+pub(crate) use notices::Listener;
+pub(crate) use renewal::{IDLE_AFTER, RENEW_INTERVAL, Renew, Renewal};
+pub(crate) use spare::{SpareBuckets, placeholder};
 
 use crate::direct::ReadSources;
 use crate::stats::Stats;

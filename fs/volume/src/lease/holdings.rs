@@ -7,30 +7,36 @@ use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::fop::{Bucket, Gfid};
-use brickraft_vocabulary::leases::{Parts, Rights};
+use brickraft_vocabulary::leases::{MARGIN, Parts, Rights};
 use std::time::Instant;
 
 /// The scope of a mount's leases, and how long they last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Basis {
+pub(crate) enum LeaseScope {
     /// It holds the whole group.
-    Alone(Alone),
+    Group(Alone),
     /// It holds single objects.
-    Leases(Alone),
+    Objects(Alone),
 }
 
-impl Basis {
-    pub(super) const fn time(self) -> Alone {
+impl LeaseScope {
+    pub(crate) const fn time(self) -> Alone {
         match self {
-            Self::Alone(time) | Self::Leases(time) => time,
+            Self::Group(time) | Self::Objects(time) => time,
         }
     }
 
+    /// Whether it expires too soon to be used. The lease on the group is not recalled, so deferred changes must arrive before it ends.
+    pub(crate) fn is_expiring(self, now: Instant) -> bool {
+        let margin = if self.exclusive().is_some() { 3 * MARGIN } else { MARGIN / 2 };
+        now + margin >= self.time().until
+    }
+
     /// The lease on the whole group.
-    pub(super) const fn exclusive(self) -> Option<Alone> {
+    pub(crate) const fn exclusive(self) -> Option<Alone> {
         match self {
-            Self::Alone(time) => Some(time),
-            Self::Leases(_) => None,
+            Self::Group(time) => Some(time),
+            Self::Objects(_) => None,
         }
     }
 }
@@ -56,36 +62,36 @@ struct InBucket {
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(super) struct Holdings {
-    /// When the present basis began, and whether it is the lease on the whole group.
-    basis: Option<(Instant, bool)>,
+pub(crate) struct Holdings {
+    /// When the present scope began, and whether it is the lease on the whole group.
+    scope: Option<(Instant, bool)>,
     buckets: HashMap<Bucket, InBucket>,
     objects: usize,
     cleared: u64,
 }
 
 impl Holdings {
-    /// True if the basis differs from the last one, whose leases are then gone.
-    pub(super) fn set_basis(&mut self, basis: Basis) -> bool {
-        let next = (basis.time().since, basis.exclusive().is_some());
-        self.basis.replace(next) != Some(next)
+    /// True if the scope differs from the last one, whose leases are then gone.
+    pub(crate) fn set_scope(&mut self, scope: LeaseScope) -> bool {
+        let next = (scope.time().since, scope.exclusive().is_some());
+        self.scope.replace(next) != Some(next)
     }
 
     /// Forgets all leases on objects, including those that are on their way.
-    pub(super) fn clear(&mut self, now: u64) {
-        *self = Self { basis: self.basis, cleared: now, ..Self::default() };
+    pub(crate) fn clear(&mut self, now: u64) {
+        *self = Self { scope: self.scope, cleared: now, ..Self::default() };
     }
 
-    pub(super) fn is_exclusive(&self) -> bool {
-        self.basis.is_none_or(|(_, is_exclusive)| is_exclusive)
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.scope.is_none_or(|(_, is_exclusive)| is_exclusive)
     }
 
-    pub(super) const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.objects
     }
 
     /// Nothing that was learned of an object before this time counts. `None`: it cannot be leased.
-    pub(super) fn since(&self, gfid: Gfid) -> Option<u64> {
+    pub(crate) fn since(&self, gfid: Gfid) -> Option<u64> {
         let recalled = self.buckets.get(&gfid.bucket()).map_or(0, |bucket| bucket.recalled);
         (self.is_exclusive() || !gfid.is_per_group()).then_some(recalled.max(self.cleared))
     }
@@ -94,22 +100,22 @@ impl Holdings {
         self.is_exclusive() || self.buckets.get(&gfid.bucket()).and_then(|bucket| bucket.objects.get(&gfid)).is_some_and(test)
     }
 
-    pub(super) fn has(&self, gfid: Gfid, rights: &Rights) -> bool {
+    pub(crate) fn has(&self, gfid: Gfid, rights: &Rights) -> bool {
         self.test(gfid, |held| held.rights.contains(rights))
     }
 
-    pub(super) fn reads(&self, gfid: Gfid, parts: &Parts) -> bool {
+    pub(crate) fn reads(&self, gfid: Gfid, parts: &Parts) -> bool {
         self.test(gfid, |held| held.rights.read.contains(parts))
     }
 
     /// Whether no other mount has changed these parts since the request ran that was sent at `asked`.
-    pub(super) fn covers(&self, gfid: Gfid, parts: &Parts, asked: u64) -> bool {
+    pub(crate) fn covers(&self, gfid: Gfid, parts: &Parts, asked: u64) -> bool {
         let is_covered = |held: &Held| held.rights.read.contains(parts) && (held.granted <= asked || held.granted_to == asked);
         self.cleared <= asked && self.test(gfid, is_covered)
     }
 
     /// Whether a name that led from `dir` to `target` at this `time` still does. Either lease is enough.
-    pub(super) fn keeps_name(&self, dir: Gfid, target: Gfid, time: u64) -> bool {
+    pub(crate) fn keeps_name(&self, dir: Gfid, target: Gfid, time: u64) -> bool {
         self.test(dir, |held| held.rights.read.contains(&Parts::CONTENT) && held.content_since <= time)
             || self.test(target, |held| held.rights.read.contains(&Parts::LINKS) && held.links_since <= time)
     }
@@ -122,7 +128,7 @@ impl Holdings {
     }
 
     /// Adds rights that came with the reply to the request that was sent at `asked`.
-    pub(super) fn grant(&mut self, gfid: Gfid, rights: &Rights, asked: u64, now: u64) {
+    pub(crate) fn grant(&mut self, gfid: Gfid, rights: &Rights, asked: u64, now: u64) {
         if self.is_exclusive() || self.since(gfid).is_none_or(|since| since > asked) {
             return;
         }
@@ -141,12 +147,12 @@ impl Holdings {
         held.rights.add(rights);
     }
 
-    pub(super) fn recall(&mut self, gfid: Gfid, rights: &Rights, now: u64) {
+    pub(crate) fn recall(&mut self, gfid: Gfid, rights: &Rights, now: u64) {
         let held = self.entry(gfid);
         (held.rights, held.recalled) = (held.rights.without(rights), now);
     }
 
-    pub(super) fn recall_bucket(&mut self, bucket: Bucket, now: u64) {
+    pub(crate) fn recall_bucket(&mut self, bucket: Bucket, now: u64) {
         let before = self.buckets.insert(bucket, InBucket { recalled: now, ..InBucket::default() });
         self.objects -= before.map_or(0, |before| before.objects.len());
     }

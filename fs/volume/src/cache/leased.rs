@@ -1,6 +1,6 @@
 //! The cache under leases on single objects: what a recall drops, which changes may be deferred, and what the kernel may keep.
 
-use super::{MetadataCache, Sure};
+use super::{Accuracy, MetadataCache};
 use brickraft_driver as driver;
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_vocabulary::caller::Caller;
@@ -20,17 +20,17 @@ impl MetadataCache {
     }
 
     /// The primary grants a deferred creation the new object when it arrives.
-    pub(in crate::write_behind) fn lease_new(&mut self, gfid: Gfid) {
+    pub(crate) fn lease_new(&mut self, gfid: Gfid) {
         self.grant(&[(gfid, Rights::ALL)], self.time);
     }
 
-    pub(in crate::write_behind) fn recall_bucket(&mut self, bucket: Bucket) {
+    pub(crate) fn recall_bucket(&mut self, bucket: Bucket) {
         self.time += 1;
         self.leases.recall_bucket(bucket, self.time);
     }
 
     /// Gives up rights, and drops what was cached under them. Names are checked when they are used.
-    pub(in crate::write_behind) fn recall(&mut self, gfid: Gfid, rights: &Rights) {
+    pub(crate) fn recall(&mut self, gfid: Gfid, rights: &Rights) {
         let keeps_range = LeaseMutation::KeepRecalledRange.is_on() && !rights.read.contains(&Parts::CONTENT);
         let rights = rights.without(&Rights::exclusive(if keeps_range { Parts::CONTENT } else { Parts::NONE }));
         self.time += 1;
@@ -40,7 +40,7 @@ impl MetadataCache {
             (object.attr, object.project, object.dir.plain, object.is_bare, object.lacks, object.text) = Default::default();
         }
         if lost.contains(&Parts::ATTRIBUTES) {
-            (object.sure, object.is_head_current, object.is_synced) = (Sure::Permissions, false, false);
+            (object.accuracy, object.is_head_current, object.is_synced) = (Accuracy::Permissions, false, false);
         }
         object.far.take_if(|_| lost.contains(&Parts::LINKS));
         object.layout.take_if(|_| lost.contains(&Parts::LAYOUT));
@@ -52,7 +52,7 @@ impl MetadataCache {
     }
 
     /// The rights that are missing to defer an operation with `len` bytes of data. Names that are not cached count as free.
-    pub(in crate::write_behind) fn missing_rights(&self, caller: &Caller, fop: &Fop, len: usize) -> Vec<(Gfid, Rights)> {
+    pub(crate) fn missing_rights(&self, caller: &Caller, fop: &Fop, len: usize) -> Vec<(Gfid, Rights)> {
         if self.leases.is_exclusive() {
             return Vec::new();
         }
@@ -72,34 +72,34 @@ impl MetadataCache {
     }
 
     /// Whether no other mount writes this range, or moves the end of the file into or past it.
-    pub(in crate::write_behind) fn leases_content(&self, gfid: Gfid, range: Range<u64>) -> bool {
+    pub(crate) fn leases_content(&self, gfid: Gfid, range: Range<u64>) -> bool {
         let knows_end = |attr: &Attr| range.end <= attr.size || self.has_size(gfid);
-        self.attr(gfid, Sure::Permissions).is_some_and(knows_end) && self.leases.reads(gfid, &Parts::bytes(range))
+        self.attr(gfid, Accuracy::Permissions).is_some_and(knows_end) && self.leases.reads(gfid, &Parts::bytes(range))
     }
 
     fn has_size(&self, gfid: Gfid) -> bool {
-        self.object(gfid).is_some_and(|object| object.sure >= Sure::Roughly || object.has_size)
+        self.object(gfid).is_some_and(|object| object.accuracy >= Accuracy::Approximate || object.has_size)
     }
 
     /// The kernel may have pages of a file that no lease covers, or that lack an append.
-    pub(in crate::write_behind) fn expire_pages(&mut self, gfid: Gfid) {
+    pub(crate) fn expire_pages(&mut self, gfid: Gfid) {
         self.objects.entry(gfid).and_modify(|object| object.page_mtime = None);
     }
 
     /// The answer for [`Caller::reading`], if it is not the exact attributes. It lets the kernel keep its pages while this mount writes
     /// the file, or others write other ranges.
-    pub(in crate::write_behind) fn attr_for_reading(&mut self, gfid: Gfid) -> Option<Attr> {
-        let attr = self.shown(self.attr(gfid, Sure::Permissions).filter(|_| !self.leases.is_exclusive() && self.has_size(gfid))?);
+    pub(crate) fn attr_for_reading(&mut self, gfid: Gfid) -> Option<Attr> {
+        let attr = self.shown(self.attr(gfid, Accuracy::Permissions).filter(|_| !self.leases.is_exclusive() && self.has_size(gfid))?);
         let object = self.objects.get_mut(&gfid)?;
         let is_settled = object.page_mtime.is_none() || object.seen.is_some_and(|seen| driver::since(seen) >= LEASE);
         self.time += 1;
         let unique = TimeSpec { sec: attr.mtime.sec.wrapping_sub(1), nsec: (self.time % 1_000_000_000) as u32 };
-        (object.sure < Sure::Nearly || !is_settled).then(|| Attr { mtime: *object.page_mtime.get_or_insert(unique), ..attr })
+        (object.accuracy < Accuracy::Predicted || !is_settled).then(|| Attr { mtime: *object.page_mtime.get_or_insert(unique), ..attr })
     }
 
     /// Lets `caller` keep an answer `until` the leases end, as far as the cache has the same. A recall then reaches both.
-    pub(in crate::write_behind) fn set_validity(&mut self, caller: &Caller, fop: &Fop, outcome: &Outcome, until: Instant) {
-        let has_attr = |attr: &Attr| self.attr(attr.gfid, Sure::Nearly).is_some_and(|cached| self.shown(cached) == *attr);
+    pub(crate) fn set_validity(&mut self, caller: &Caller, fop: &Fop, outcome: &Outcome, until: Instant) {
+        let has_attr = |attr: &Attr| self.attr(attr.gfid, Accuracy::Predicted).is_some_and(|cached| self.shown(cached) == *attr);
         let has_name = |dir, name, gfid| self.target(dir, name) == Some(gfid) && self.leases.reads(gfid, &Parts::LINKS);
         let is_named = |gfid| fop.names().all(|(dir, name)| has_name(dir, name, gfid));
         let (names, attributes) = match (fop, outcome) {

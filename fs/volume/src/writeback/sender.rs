@@ -1,68 +1,61 @@
-//! The background threads of write-behind: one sends what was deferred, the other renews the leases and measures the free space.
-//!
-//! They are two so that a long transfer does not let the leases expire, and a renewal does not leave the link idle. Both end
-//! when the group is not in use, and start again on demand.
+//! The thread that sends the deferred operations. It ends when the group is not in use, and starts again on demand.
 
 use super::queue::Batch;
 use super::redelivery::Sent;
-use super::{LINGER, RENEW, Shared, State, USED};
-use crate::leases::LeaseClient;
+use super::{LINGER, State, WriteBack};
+use crate::lease::{IDLE_AFTER, LeaseClient};
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::caller::{Caller, User};
-use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::PAYLOAD_BYTES_MAX;
 use brickraft_vocabulary::pipeline::Request;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The longest wait for more fsyncs to share a commit. It is never more than half of the last commit's time.
-const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How long the sender waits for the next batch of a large file before it waits for a response, during which it cannot send.
+/// A group commit waits for half of this, or of the last commit's time if that is less.
 const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
 /// A batch that only closes files waits this many times [`LINGER`]: nothing is lost with it.
 const CLOSE_LINGERS_MAX: usize = 8;
-
-/// Indices into [`State::running`].
-const SENDER: usize = 0;
-const RENEWER: usize = 1;
-
-fn is_in_use(state: &State) -> bool {
-    !state.is_closed && (state.used.is_some_and(|used| driver::since(used) < USED) || state.queue.has_changes())
-}
 
 /// Whether the next batch may wait for more operations.
 fn is_filling(state: &mut State) -> bool {
     !state.queue.is_full() && state.waiting == 0 && !state.is_closed
 }
 
-impl<V: LeaseClient> Shared<V> {
+impl State {
+    fn spawn_failed(&mut self, name: &str, e: &std::io::Error) {
+        if !self.is_bypassed() {
+            tracing::warn!(%e, "cannot start the {name} thread; changes are sent synchronously");
+        }
+        self.suspend();
+    }
+}
+
+impl<V: LeaseClient> WriteBack<V> {
     /// Keeps the leases renewed for a while. Afterwards the sender runs, or write-behind is bypassed.
-    pub(super) fn note_use(&self, state: &mut State) {
-        state.used = Some(driver::now());
-        self.start(state, SENDER);
-        self.start(state, RENEWER);
+    pub(crate) fn note_use(&self, state: &mut State) {
+        self.start_sender(state);
+        if let Err(e) = self.renewal.note_use() {
+            state.spawn_failed("lease-renewal", &e);
+        }
     }
 
     /// To be called when something was queued or is waited for, unless [`Self::note_use`] was called under the same lock.
     pub(super) fn wake_sender(&self, state: &mut State) {
         if !state.queue.is_empty() {
-            self.start(state, SENDER);
+            self.start_sender(state);
         }
         self.work.notify_one();
     }
 
-    fn start(&self, state: &mut State, which: usize) {
-        if state.running[which] || state.is_closed {
+    fn start_sender(&self, state: &mut State) {
+        if state.has_sender || state.is_closed {
             return;
         }
-        let threads: [(&str, fn(&Self) -> bool); 2] = [("write-behind", Self::send_next), ("lease-renewal", Self::renew_next)];
-        let ((name, turn), shared) = (threads[which], self.me.clone());
-        match thread::spawn(name, move || while shared.upgrade().is_some_and(|shared| turn(&shared)) {}) {
-            Ok(_) => state.running[which] = true,
-            Err(_) if state.is_bypassed() => state.distrust(),
-            Err(e) => {
-                tracing::warn!(%e, "cannot start the {name} thread; changes are sent synchronously");
-                state.distrust();
-            }
+        let this = self.me.clone();
+        match thread::spawn("write-behind", move || while this.upgrade().is_some_and(|this| this.send_next()) {}) {
+            Ok(_) => state.has_sender = true,
+            Err(e) => state.spawn_failed("write-behind", &e),
         }
     }
 
@@ -70,11 +63,11 @@ impl<V: LeaseClient> Shared<V> {
     fn send_next(&self) -> bool {
         let mut state = self.state();
         if state.queue.is_empty() {
-            if !is_in_use(&state) {
-                state.running[SENDER] = false;
+            if state.is_closed || !(self.renewal.is_in_use() || state.queue.has_changes()) {
+                state.has_sender = false;
                 return false;
             }
-            drop(self.work.wait_timeout(state, USED));
+            drop(self.work.wait_timeout(state, IDLE_AFTER));
             return true;
         }
         state.is_lingering = true;
@@ -107,7 +100,8 @@ impl<V: LeaseClient> Shared<V> {
     }
 
     fn send(&self, batch: Batch) {
-        let (began, fsyncs, Batch { operations, request, user, .. }) = (driver::now(), batch.fsyncs(), batch);
+        let (fsyncs, user, (operations, request)) = (batch.fsyncs(), batch.user, batch.into_request());
+        let began = driver::now();
         // No process waits for this request, so nothing interrupts it.
         let outcomes = self.request(&Caller::new(0, user), &request.steps, &request.payload);
         let sent = Sent { operations, request, outcomes };
@@ -122,7 +116,7 @@ impl<V: LeaseClient> Shared<V> {
         let writers = if fsyncs > 0 { fsyncs + state.queue.fsyncs() } else { 0 };
         if writers > 1 {
             let is_gathering = |state: &mut State| state.queue.fsyncs() < writers && !state.queue.is_full();
-            drop(self.work.wait_timeout_while(state, (driver::since(began) / 2).min(COMMIT_DELAY_MAX), is_gathering));
+            drop(self.work.wait_timeout_while(state, driver::since(began).min(STREAM_GAP_MAX) / 2, is_gathering));
         }
     }
 
@@ -133,7 +127,7 @@ impl<V: LeaseClient> Shared<V> {
         let (mut next, mut in_flight, mut undelivered) = (Some(first), VecDeque::new(), Vec::new());
         loop {
             let expects_more = next.as_ref().is_some_and(Batch::is_bulk);
-            if let Some(Batch { operations, request, .. }) = next.take() {
+            if let Some((operations, request)) = next.take().map(Batch::into_request) {
                 in_flight.push_back((operations, self.volume.verifier()));
                 pipeline.send(request);
             } else {
@@ -163,36 +157,5 @@ impl<V: LeaseClient> Shared<V> {
         if !undelivered.is_empty() {
             self.redeliver(user, undelivered);
         }
-    }
-
-    /// One turn of the thread that renews; false at the end.
-    fn renew_next(&self) -> bool {
-        let mut state = self.state();
-        state.fetched.tidy();
-        if !is_in_use(&state) {
-            state.fetched.clear();
-            state.running[RENEWER] = false;
-            return false;
-        }
-        let due = state.room.measured.map_or_else(driver::now, |measured| measured + RENEW);
-        match due.saturating_duration_since(driver::now()) {
-            wait if !wait.is_zero() => drop(self.renewal.wait_timeout(state, wait)),
-            _ => {
-                drop(state);
-                self.look_for_room();
-            }
-        }
-        true
-    }
-
-    /// The request also renews the leases.
-    pub(super) fn look_for_room(&self) {
-        let caller = &Caller::new(0, User::default());
-        let (asked, used) = (driver::now(), self.state().room.used());
-        let free = match self.volume.call_as(caller, &Fop::StatFs, &[]) {
-            Ok((Reply::StatFs(free), _)) => Some(free),
-            _ => None,
-        };
-        self.state().room.measure(free, asked, used);
     }
 }

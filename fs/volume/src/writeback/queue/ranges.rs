@@ -42,11 +42,11 @@ struct Unconfirmed {
 }
 
 /// Identifies a read in flight.
-pub(in crate::write_behind) type Watch = (Gfid, u64);
+pub(crate) type Watch = (Gfid, u64);
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(in crate::write_behind) struct DirtyRanges {
+pub(crate) struct DirtyRanges {
     files: HashMap<Gfid, Unconfirmed>,
     /// The reads in flight that no change has overlapped.
     watches: BTreeMap<Watch, Range<u64>>,
@@ -105,14 +105,14 @@ impl DirtyRanges {
     }
 
     /// Registers a read, until [`Self::unwatch`].
-    pub(in crate::write_behind) fn watch(&mut self, gfid: Gfid, range: Range<u64>) -> Watch {
+    pub(crate) fn watch(&mut self, gfid: Gfid, range: Range<u64>) -> Watch {
         self.last_watch += 1;
         self.watches.insert((gfid, self.last_watch), range);
         (gfid, self.last_watch)
     }
 
     /// False if a change of the range was deferred meanwhile, even one that is confirmed by now.
-    pub(in crate::write_behind) fn unwatch(&mut self, watch: Watch) -> bool {
+    pub(crate) fn unwatch(&mut self, watch: Watch) -> bool {
         self.watches.remove(&watch).is_some()
     }
 }

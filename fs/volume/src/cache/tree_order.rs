@@ -12,14 +12,14 @@ impl MetadataCache {
     }
 
     /// The objects of this group that the cached names of a directory have led to, in any order, from the one with the index `first` on.
-    pub(in crate::write_behind) fn children(&self, dir: Gfid, first: usize) -> impl Iterator<Item = Gfid> {
+    pub(crate) fn children(&self, dir: Gfid, first: usize) -> impl Iterator<Item = Gfid> {
         let names = self.object(dir).into_iter().map(|object| &object.dir.names);
         let rotated = names.flat_map(move |names| names.values().cycle().skip(first % names.len().max(1)).take(names.len()));
         rotated.filter(|name| name.is_plain()).map(|name| name.gfid)
     }
 
     /// The objects that a walk reaches after `start`, within `steps` steps. It skips directories whose listings are not cached.
-    pub(in crate::write_behind) fn successors(&self, start: Gfid, steps: usize) -> impl Iterator<Item = Gfid> {
+    pub(crate) fn successors(&self, start: Gfid, steps: usize) -> impl Iterator<Item = Gfid> {
         let after = |gfid| self.object(gfid)?.position.map(|(dir, index)| (dir, index + 1));
         let mut path: Vec<(Gfid, usize)> = after(start).into_iter().collect();
         let step = move || {

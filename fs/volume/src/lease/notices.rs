@@ -14,21 +14,19 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Gfid};
 use brickraft_vocabulary::invalidation::Invalidation;
-use brickraft_vocabulary::leases::{Parts, Recall};
-use brickraft_vocabulary::wire::{IDLE, NOT_YET, Notice, NoticeHello, SERVER_SESSIONS, SILENCE_MAX};
+use brickraft_vocabulary::leases::{DELIVERY, MARGIN, Parts, Recall};
+use brickraft_vocabulary::wire::{IDLE, LEASE, NOT_YET, Notice, NoticeHello, SERVER_SESSIONS, SILENCE_MAX};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Pause before the next attempt to reach a primary. It grows, but a new one does not wait for long for mounts with locks.
-const TRY_AGAIN: Duration = Duration::from_millis(500);
+/// The pause between attempts to reach a primary grows from a server's lease period to this. A new primary does not wait long for
+/// mounts with locks.
 const TRY_AGAIN_MAX: Duration = Duration::from_secs(2);
-/// How long a primary may take to learn what it must know of this mount.
-const INTRODUCTION: Duration = Duration::from_secs(5);
 
 /// The thread that receives a group's notices.
 #[derive(Debug, Default)]
-pub(super) enum Listener {
+pub(crate) enum Listener {
     #[default]
     NotStarted,
     Running(Arc<Parker>),
@@ -37,12 +35,12 @@ pub(super) enum Listener {
 }
 
 impl Client {
-    pub(super) fn listener(&self) -> MutexGuard<'_, Listener> {
+    pub(crate) fn listener(&self) -> MutexGuard<'_, Listener> {
         self.listener.lock().expect("no panic holds it")
     }
 
     /// Listens from now on, in a thread of its own.
-    pub(super) fn listen(&self) -> io::Result<()> {
+    pub(crate) fn listen(&self) -> io::Result<()> {
         match &mut *self.listener() {
             // There is a primary again, at which others may wait for this mount's leases.
             Listener::Running(parker) => parker.unpark(),
@@ -57,12 +55,12 @@ impl Client {
         thread::spawn("notices", move || listen(&client, &own, lost)).map(|_| Listener::Running(parker))
     }
 
-    pub(super) fn is_suspended(&self) -> bool {
+    pub(crate) fn is_suspended(&self) -> bool {
         matches!(*self.listener(), Listener::Suspended)
     }
 
     /// Ends a suspension, because the group is used again or its session on this route was `lost`.
-    pub(super) fn resume_listening(&self, lost: Option<Route>) {
+    pub(crate) fn resume_listening(&self, lost: Option<Route>) {
         let mut listener = self.listener();
         if matches!(*listener, Listener::Suspended) && !self.is_closed() {
             match self.start_listener(lost) {
@@ -116,7 +114,7 @@ impl Client {
         }
         let caller = &Caller::process();
         let route = self.view.route();
-        let features = self.introduce(caller, &route, driver::now() + INTRODUCTION);
+        let features = self.introduce(caller, &route, driver::now() + DELIVERY / 2);
         if features.is_err() {
             self.view.refresh_slowly(route.version);
         }
@@ -159,7 +157,7 @@ impl Client {
     }
 
     /// Does as a notice says. The answer.
-    pub(super) fn notice(&self, head: &[u8]) -> Vec<u8> {
+    pub(crate) fn notice(&self, head: &[u8]) -> Vec<u8> {
         self.session.heard();
         if let Some(objects) = Recall::decode(head) {
             return self.recall(&[], &objects);
@@ -204,14 +202,14 @@ fn serve(here: &impl Fn() -> Option<Arc<Client>>, route: &Route, notices: &mut d
 
 /// `lost` is the route of a connection that has just ended.
 fn listen(client: &Weak<Client>, parker: &Parker, mut lost: Option<Route>) -> Option<()> {
-    let mut pause = TRY_AGAIN;
+    let mut pause = LEASE + MARGIN;
     let here = || client.upgrade().filter(|client| !client.is_closed());
     while !here()?.stop_if_removed() {
         if lost.is_none() {
             here()?.view.note_activity();
             let opened = here()?.notices();
             if let Some((route, mut notices)) = opened {
-                pause = if serve(&here, &route, &mut *notices)? { TRY_AGAIN } else { pause };
+                pause = if serve(&here, &route, &mut *notices)? { LEASE + MARGIN } else { pause };
                 lost = Some(route);
             }
         }

@@ -4,18 +4,17 @@
 //! needs, in one request: the first page and the attributes of each. The longer the walk goes on, the more are fetched at a time.
 //! Once the requests are full, a thread goes on fetching while the process works.
 
-use super::cache::MetadataCache;
-use super::{Shared, State};
-use crate::leases::LeaseClient;
+use super::{IDLE_MAX, Prefetcher};
+use crate::cache::MetadataCache;
+use crate::lease::LeaseClient;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
-use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::listing::PAGE_BYTES;
 use brickraft_vocabulary::steps::{STEPS_MAX, Step};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Directories of one request: each takes two steps, and a share of the response.
 const DIRS_MAX: usize = STEPS_MAX / 3;
@@ -23,8 +22,6 @@ const DIRS_MAX: usize = STEPS_MAX / 3;
 const AHEAD_BYTES: u32 = (PAYLOAD_BYTES_MAX as u32 - PAGE_BYTES) / DIRS_MAX as u32;
 /// Subdirectories that are remembered.
 const KNOWN_MAX: usize = 65_536;
-/// A walk is over when nothing was listed for so long.
-const IDLE_MAX: Duration = Duration::from_secs(10);
 /// So many subdirectories are listed one by one. With each after them, four more are fetched than with the last.
 const ONE_BY_ONE: usize = 1;
 /// Requests in the background after the last wait of a process. This bounds what is fetched in vain when a walk ends early.
@@ -97,22 +94,22 @@ fn subject(cache: &MetadataCache, query: &Fop) -> Option<(Gfid, bool)> {
     }
 }
 
-impl<V: LeaseClient> Shared<V> {
+impl<V: LeaseClient> Prefetcher<V> {
     /// Fetches the directory that `query` needs together with the next ones; false if that is not worth it.
     pub(super) fn list_ahead(self: &Arc<Self>, caller: &Caller, query: &Fop) -> bool {
-        let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };
-        let cache = &mut state.cache;
+        let Some((leased, mut state)) = self.lock_both() else { return false };
+        let cache = leased.cache();
         let Some((needed, lists)) = subject(cache, query) else { return false };
-        if cache.walk().is_in_background(needed) {
-            cache.walk().budget = BACKGROUND_MAX;
-            self.await_prefetch(caller, state, |state| state.cache.walk().is_in_background(needed));
+        if state.walk.is_in_background(needed) {
+            state.walk.budget = BACKGROUND_MAX;
+            drop(leased);
+            self.await_prefetch(caller, state, |state| state.walk.is_in_background(needed));
             return true;
         }
-        let mut walk = std::mem::take(cache.walk());
-        let dirs = walk.next(needed, lists, |dir| cache.is_listed(dir));
-        *cache.walk() = walk;
+        let dirs = state.walk.next(needed, lists, |dir| cache.is_listed(dir));
+        drop((leased, state));
         let Some(dirs) = dirs.filter(|dirs| dirs.len() > 1) else { return false };
-        let is_answered = self.fetch_listings(caller, state, &dirs);
+        let is_answered = self.fetch_listings(caller, &dirs);
         if is_answered && dirs.len() >= brickraft_driver::Limit::ForegroundListings.or(DIRS_MAX) {
             self.start_background(caller);
         }
@@ -121,8 +118,8 @@ impl<V: LeaseClient> Shared<V> {
 
     fn start_background(self: &Arc<Self>, caller: &Caller) {
         let mut state = self.state();
-        let walk = state.cache.walk();
-        let start = || self.start_prefetch("readdir-ahead", caller, Self::fetch_upcoming, |state| state.cache.walk().in_background = None);
+        let walk = &mut state.walk;
+        let start = || self.start_prefetch("readdir-ahead", caller, Self::fetch_upcoming, |state| state.walk.in_background = None);
         walk.budget = BACKGROUND_MAX;
         if walk.in_background.is_none() && start() {
             walk.in_background = Some(Vec::new());
@@ -131,28 +128,28 @@ impl<V: LeaseClient> Shared<V> {
 
     /// One turn of the background thread; false at its end.
     fn fetch_upcoming(&self, caller: &Caller) -> bool {
-        let Some(mut state) = self.believed() else { return false };
-        let mut walk = std::mem::take(state.cache.walk());
+        let Some((leased, mut state)) = self.lock_both() else { return false };
+        let walk = &mut state.walk;
         let count = if walk.budget > 0 && walk.descents > 0 { DIRS_MAX } else { 0 };
-        let dirs: Vec<Gfid> = walk.upcoming(|dir| state.cache.is_listed(dir)).take(count).collect();
-        *state.cache.walk() = Walk { in_background: Some(dirs.clone()), budget: walk.budget.saturating_sub(1), ..walk };
-        self.prefetch.notify_all();
-        !dirs.is_empty() && self.fetch_listings(caller, state, &dirs)
+        let dirs: Vec<Gfid> = walk.upcoming(|dir| leased.cache().is_listed(dir)).take(count).collect();
+        (walk.in_background, walk.budget) = (Some(dirs.clone()), walk.budget.saturating_sub(1));
+        drop((leased, state));
+        self.progress.notify_all();
+        !dirs.is_empty() && self.fetch_listings(caller, &dirs)
     }
 
     /// One request for the first pages and attributes of `dirs`, which is not empty.
-    fn fetch_listings(&self, caller: &Caller, state: MutexGuard<'_, State>, dirs: &[Gfid]) -> bool {
+    fn fetch_listings(&self, caller: &Caller, dirs: &[Gfid]) -> bool {
         let needed = dirs[0];
-        drop(state);
         let list = |gfid| Fop::ReadDir { gfid, cookie: 0, bytes: if gfid == needed { PAGE_BYTES } else { AHEAD_BYTES }, plus: true };
         // The server runs consecutive listings concurrently. The attributes come last, because a listing may change the access time.
         let steps: Vec<Step> =
             dirs.iter().copied().map(list).chain(dirs.iter().map(|&gfid| Fop::GetAttr { gfid })).map(Step::plain).collect();
-        let is_answered = self.ask(caller, &steps, &[], &[]).is_ok();
-        let cache = &mut self.state().cache;
-        if !cache.holds(needed, cache.now()) {
+        let is_answered = self.ask(caller, &steps).is_ok();
+        let cached = self.writeback.state();
+        if !cached.cache().holds(needed, cached.cache().now()) {
             // Without leases nothing can be kept, so the walk has to prove itself again.
-            cache.walk().descents = 0;
+            self.state().walk.descents = 0;
         }
         is_answered
     }

@@ -1,11 +1,11 @@
 //! Keeps deferred operations in the queue when their group is unreachable or no longer has their buckets, until they have been
 //! [replayed](crate::distribute::replay). Meanwhile nothing more is deferred, and callers that depend on them wait up to their timeout.
 
+use super::WriteBack;
 use super::queue::Deferred;
-use super::{Shared, WriteBehind};
 use crate::ClientOptions;
 use crate::distribute::replay::Undelivered;
-use crate::leases::LeaseClient;
+use crate::lease::LeaseClient;
 use crate::unsynced::with_data;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::{Caller, User};
@@ -15,7 +15,7 @@ use brickraft_vocabulary::steps::{Outcome, Step};
 use bytes::Bytes;
 
 /// Replays operations, and returns the result of each.
-pub(super) type Replayer = Box<dyn Fn(&Caller, &[Undelivered<'_>]) -> Vec<Result<(), Errno>> + Send + Sync>;
+pub(crate) type Replayer = Box<dyn Fn(&Caller, &[Undelivered<'_>]) -> Vec<Result<(), Errno>> + Send + Sync>;
 
 /// A batch whose request has ended.
 pub(super) struct Sent {
@@ -36,13 +36,13 @@ impl Sent {
     }
 }
 
-impl<V: LeaseClient> Shared<V> {
+impl<V: LeaseClient> WriteBack<V> {
     /// Replays the first undelivered operation of `batches` and all later ones that failed, since they may depend on it.
     pub(super) fn redeliver(&self, user: User, mut batches: Vec<Sent>) {
         let is_removed = self.volume.is_removed();
         let was_removed = {
             let mut state = self.state();
-            if state.trusted.is_none_or(|from| from <= driver::now()) && state.queue.has_changes() {
+            if state.suspended_until.is_none_or(|from| from <= driver::now()) && state.queue.has_changes() {
                 tracing::warn!("a group is unreachable or its files have moved; retrying {}", state.queue.describe());
             }
             state.is_replaying = true;
@@ -65,22 +65,18 @@ impl<V: LeaseClient> Shared<V> {
         let mut state = self.state();
         batches.iter().for_each(|sent| state.ended(&sent.operations, &sent.request, &sent.outcomes));
         state.is_replaying = false;
-        state.distrust();
+        state.suspend();
         self.done.notify_all();
     }
-}
 
-impl<V: LeaseClient> WriteBehind<V> {
-    /// Without a replayer, undelivered changes fail.
-    pub(crate) fn with_replayer(self, replayer: Replayer) -> Self {
-        self.0.replayer.get_or_init(|| replayer);
-        self
+    pub(crate) fn set_replayer(&self, replayer: Replayer) {
+        self.replayer.get_or_init(|| replayer);
     }
 
     /// Whether a replay should end. Servers that start or are being recovered refuse a volume as if it were deleted, so a refusal counts
     /// only after the unmount, and once it has lasted for the default timeout.
     pub(crate) fn gives_up(&self, is_refused: bool) -> bool {
-        let mut state = self.0.state();
+        let mut state = self.state();
         state.refused_since = is_refused.then(|| state.refused_since.unwrap_or_else(driver::now));
         let is_final = state.refused_since.is_some_and(|since| driver::since(since) >= ClientOptions::default().op_timeout);
         state.is_closed || (state.is_draining && is_final)
@@ -88,13 +84,13 @@ impl<V: LeaseClient> WriteBehind<V> {
 
     /// Sends a request of a replay, past the queue and the cache.
     pub(crate) fn send_replayed(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        let outcomes = self.0.request(caller, steps, payload);
-        self.0.state().distrust();
+        let outcomes = self.request(caller, steps, payload);
+        self.state().suspend();
         outcomes
     }
 
     /// The buckets with unconfirmed changes.
     pub(crate) fn dirty_buckets(&self) -> Vec<Bucket> {
-        self.0.state().queue.unconfirmed()
+        self.state().queue.unconfirmed()
     }
 }

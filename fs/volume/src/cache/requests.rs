@@ -1,8 +1,8 @@
 //! What a request does to what is known when it begins, and what is learnt from its answers.
 
-use super::{MetadataCache, Name, Stands, far_object};
+use super::{Link, MetadataCache, Name, far_object};
 use crate::about::{Names, changed, names_of};
-use crate::write_behind::queue::count_down;
+use crate::writeback::count_down;
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::leases::{LeaseReply, Parts};
@@ -20,12 +20,10 @@ const LACKS_MAX: usize = 8;
 const TEXT_BYTES_MAX: usize = 256;
 /// Names whose objects are remembered without a lease.
 const PASSING_MAX: usize = 4096;
-/// Objects of a listing whose order is remembered.
-const LISTED_MAX: usize = 10_000;
 
 /// A request that is under way.
 #[derive(Debug, Default)]
-pub(in crate::write_behind) struct Begun {
+pub(crate) struct Begun {
     /// When it was sent. No other event has the same time.
     asked: u64,
     /// What it changes, as far as it names that.
@@ -44,7 +42,7 @@ impl Begun {
 
 impl MetadataCache {
     /// A request begins. Changes are noted when they begin and when they end.
-    pub(in crate::write_behind) fn begin(&mut self, steps: &[Step]) -> Begun {
+    pub(crate) fn begin(&mut self, steps: &[Step]) -> Begun {
         let mut begun = Begun::default();
         for step in steps {
             if let Step::DropSetId { gfid, .. } = step {
@@ -100,8 +98,8 @@ impl MetadataCache {
         behind
     }
 
-    /// It has ended, and nothing can be believed.
-    pub(in crate::write_behind) fn abandon(&mut self, begun: &Begun) {
+    /// A request has ended without a lease, so the cache is emptied.
+    pub(crate) fn abandon(&mut self, begun: &Begun) {
         begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
         self.forget();
     }
@@ -109,7 +107,7 @@ impl MetadataCache {
     /// Takes the leases that came with a request's reply. To be called before [`Self::end`].
     ///
     /// Another mount may have put other objects behind the names that it has removed, so only the primary can tell which have changed.
-    pub(in crate::write_behind) fn take_leases(&mut self, steps: &[Step], begun: &Begun, reply: Option<&LeaseReply>) {
+    pub(crate) fn take_leases(&mut self, steps: &[Step], begun: &Begun, reply: Option<&LeaseReply>) {
         let removes = |fop| matches!(names_of(fop), Some(Names::Takes(..) | Names::Moves(..)));
         match reply {
             Some(reply) => {
@@ -122,7 +120,7 @@ impl MetadataCache {
     }
 
     /// Notes data that reaches the kernel's pages without a lease. `range` is that of the caller.
-    pub(in crate::write_behind) fn check_pages(&mut self, steps: &[Step], range: Option<Range<u64>>, begun: &Begun) {
+    pub(crate) fn check_pages(&mut self, steps: &[Step], range: Option<Range<u64>>, begun: &Begun) {
         for step in steps {
             let (gfid, range) = match (step.fop(), range.clone()) {
                 (Some(&Fop::Read { gfid, offset, len }), _) => (gfid, Some(offset..offset.saturating_add(len.into()))),
@@ -138,7 +136,7 @@ impl MetadataCache {
     }
 
     /// It has ended; `now` is the servers' time, if reads update access times.
-    pub(in crate::write_behind) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
+    pub(crate) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
         begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
         for behind in begun.behind {
             match behind {
@@ -178,7 +176,7 @@ impl MetadataCache {
         if self.covers_name(dir, to.gfid, asked) {
             self.add_name(dir, name, to);
         } else {
-            self.doubt(dir);
+            self.mark_incomplete(dir);
             self.passes(dir, name, to.gfid);
         }
     }
@@ -249,15 +247,15 @@ impl MetadataCache {
                 self.touch(*dir);
                 match *fop {
                     Fop::Point { gfid, to, kind, .. } => {
-                        self.end_name(*dir, name, Name { stands: Stands::Pointing(Some(gfid)), ..Name::of(to, kind) }, began);
+                        self.end_name(*dir, name, Name { link: Link::Pointer(Some(gfid)), ..Name::of(to, kind) }, began);
                     }
-                    _ => self.doubt(*dir),
+                    _ => self.mark_incomplete(*dir),
                 }
             }
             (Names::Takes(dir, _), Ok(_)) => drop(self.touch(*dir)),
             (Names::Makes(dir, ..) | Names::Takes(dir, _), _) => {
                 self.touch(*dir);
-                self.doubt(*dir);
+                self.mark_incomplete(*dir);
             }
             (Names::Moves((from, _), (to, new), flags), outcome) => {
                 self.touch(*from);
@@ -265,8 +263,8 @@ impl MetadataCache {
                 match moved.filter(|name| outcome.is_ok() && self.is_valid(*from, name) && flags & RENAME_EXCHANGE == 0) {
                     Some(name) => self.end_name(*to, new, name, began),
                     None => {
-                        self.doubt(*from);
-                        self.doubt(*to);
+                        self.mark_incomplete(*from);
+                        self.mark_incomplete(*to);
                     }
                 }
             }
@@ -289,7 +287,7 @@ impl MetadataCache {
         }
     }
 
-    /// A name was looked up of which no more can be believed than what it stood for; the directory itself, if for nothing.
+    /// Remembers the target of a name that cannot be cached, or the directory if the name is missing.
     fn passes(&mut self, dir: Gfid, name: &Bytes, gfid: Gfid) {
         if self.passing.len() >= PASSING_MAX {
             self.passing.clear();
@@ -337,7 +335,7 @@ impl MetadataCache {
                 self.learn_bare(entries, bare, asked);
             }
             (Fop::Lookup { parent, name }, Ok((Reply::Pointer { pointer, to, kind }, _))) if &name[..] != b".." => {
-                let found = Name { stands: Stands::Pointing(Some(*pointer)), ..Name::of(*to, *kind) };
+                let found = Name { link: Link::Pointer(Some(*pointer)), ..Name::of(*to, *kind) };
                 if !self.learn_name(*parent, name, found, asked) {
                     self.passes(*parent, name, *to);
                 }
@@ -361,20 +359,6 @@ impl MetadataCache {
         }
     }
 
-    /// Notes what a page shows, because a process may need that next.
-    pub(in crate::write_behind) fn note_listed(&mut self, dir: Gfid, cookie: u64, entries: &[DirEntry]) {
-        self.walk.note_page(dir, entries);
-        // The process is still working on another directory.
-        if self.walk.is_in_background(dir) {
-            return;
-        }
-        if cookie == 0 {
-            self.listed.clear();
-        }
-        let room = LISTED_MAX.saturating_sub(self.listed.len());
-        self.listed.extend(entries.iter().filter(|entry| entry.attr.is_some()).take(room).map(|entry| entry.gfid));
-    }
-
     /// A page of a listing.
     fn learn_page(&mut self, dir: Gfid, (cookie, plus): (u64, bool), entries: &[DirEntry], end: bool, asked: u64) {
         for entry in entries {
@@ -382,16 +366,15 @@ impl MetadataCache {
                 self.learn_attr(attr, asked);
             }
         }
-        self.note_listed(dir, cookie, entries);
         let learn_names = |cache: &mut Self| {
             for entry in entries {
-                let stands = match &entry.attr {
-                    Some(_) => Stands::Plainly,
-                    None if plus => Stands::Pointing(None),
-                    None if entry.kind != FileKind::Dir && entry.gfid.bucket() == dir.bucket() => Stands::Plainly,
-                    None => Stands::Somehow,
+                let link = match &entry.attr {
+                    Some(_) => Link::Direct,
+                    None if plus => Link::Pointer(None),
+                    None if entry.kind != FileKind::Dir && entry.gfid.bucket() == dir.bucket() => Link::Direct,
+                    None => Link::Unknown,
                 };
-                cache.learn_name(dir, &entry.name, Name { stands, ..Name::of(entry.gfid, entry.kind) }, asked);
+                cache.learn_name(dir, &entry.name, Name { link, ..Name::of(entry.gfid, entry.kind) }, asked);
             }
         };
         if !self.holds_for(dir, &Parts::CONTENT, asked) {
@@ -433,10 +416,10 @@ impl MetadataCache {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Sure;
+    use super::super::Accuracy;
     use super::*;
-    use crate::write_behind::foresee::plain;
-    use crate::write_behind::holdings::Basis;
+    use crate::lease::LeaseScope;
+    use crate::writeback::plain;
     use brickraft_vocabulary::caller::Alone;
     use brickraft_vocabulary::fop::Attr;
     use brickraft_vocabulary::leases::Rights;
@@ -469,12 +452,12 @@ mod tests {
         let append: fn(&mut MetadataCache) = |cache| ask(cache, Fop::Append { gfid: FILE }, Reply::Done, |_, _| {});
         for (meanwhile, is_cached) in [(append, false), (|cache| cache.recall(FILE, &Rights::ALL), false), (|_| {}, true)] {
             let mut cache = MetadataCache::default();
-            cache.keep(Basis::Leases(Alone { since: Instant::now(), until: Instant::now() }), (1, 1));
+            cache.validate(LeaseScope::Objects(Alone { since: Instant::now(), until: Instant::now() }), (1, 1));
             look_up(&mut cache, |cache, begun| {
                 meanwhile(cache);
                 cache.grant(&[DIR, FILE].map(|gfid| (gfid, Rights::read(Parts::ALL))), begun.asked);
             });
-            assert_eq!(cache.attr(FILE, Sure::Exactly).is_some(), is_cached);
+            assert_eq!(cache.attr(FILE, Accuracy::Exact).is_some(), is_cached);
             assert!(cache.name(DIR, &NAME).is_some());
         }
     }
@@ -485,6 +468,6 @@ mod tests {
         look_up(&mut cache, |_, _| {});
         assert!(cache.name(DIR, &NAME).is_some());
         ask(&mut cache, Fop::Unlink { parent: DIR, name: NAME.clone() }, Reply::Done, |cache, _| look_up(cache, |_, _| {}));
-        assert!(cache.name(DIR, &NAME).is_none() && cache.attr(FILE, Sure::Roughly).is_none());
+        assert!(cache.name(DIR, &NAME).is_none() && cache.attr(FILE, Accuracy::Approximate).is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! The exclusive lease, which a mount holds while it is the group's only client, and the expiry of its bucket leases otherwise. Under the
+//! The exclusive lease, which a mount holds while it is the group's only client, and the expiry of its object leases otherwise. Under the
 //! exclusive lease the kernel may cache names and attributes.
 
 use brickraft_driver as driver;
@@ -6,22 +6,20 @@ use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::group::BrickId;
+use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::wire::{ALONE, LEASE};
-use std::time::{Duration, Instant};
-
-/// Pause between two questions while the mount is in use.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+use std::time::Instant;
 
 /// What a primary has answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Answer {
-    pub(super) alone: Option<Alone>,
+pub(crate) struct Answer {
+    pub(crate) alone: Option<Alone>,
     leases: Option<(Alone, u64)>,
 }
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(super) struct ExclusiveLease(Mutex<State>);
+pub(crate) struct ExclusiveLease(Mutex<State>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
@@ -42,7 +40,7 @@ impl ExclusiveLease {
     }
 
     /// This is the primary: leases of another one count no more.
-    pub(super) fn turn_to(&self, of: (BrickId, u64)) {
+    pub(crate) fn turn_to(&self, of: (BrickId, u64)) {
         let mut state = self.state();
         if state.of != of {
             *state = State { of, alone: state.alone, served: state.served, ..State::default() };
@@ -50,27 +48,27 @@ impl ExclusiveLease {
     }
 
     /// The time, when `of` is to be asked now.
-    pub(super) fn question(&self, of: (BrickId, u64)) -> Option<Instant> {
+    pub(crate) fn question(&self, of: (BrickId, u64)) -> Option<Instant> {
         self.turn_to(of);
         let mut state = self.state();
         let now = driver::now();
-        state.asked.is_none_or(|asked| now >= asked + ASK_AGAIN).then(|| *state.asked.insert(now))
+        state.asked.is_none_or(|asked| now >= asked + MARGIN).then(|| *state.asked.insert(now))
     }
 
     /// The last question may get no answer in time: ask again at once.
-    pub(super) fn unanswered(&self) {
+    pub(crate) fn unanswered(&self) {
         self.state().asked = None;
     }
 
     /// What it means to hear `now` that this mount was the only one at `asked`: it still is, if that was certain until now.
-    pub(super) fn still_alone(&self, asked: Instant, now: Instant) -> Answer {
+    pub(crate) fn still_alone(&self, asked: Instant, now: Instant) -> Answer {
         let before = self.state().alone;
         let since = before.filter(|before| now < before.until).map_or(asked, |before| before.since);
         Answer { alone: Some(Alone { since, until: asked + ALONE }), leases: None }
     }
 
     /// What it means that it was not, and the term of its leases at `asked`: in the same one they are all good.
-    pub(super) fn not_alone(&self, asked: Instant, term: Option<u64>) -> Answer {
+    pub(crate) fn not_alone(&self, asked: Instant, term: Option<u64>) -> Answer {
         let before = self.state().leases;
         let leases = term.map(|term| {
             let since = before.filter(|(_, known)| *known == term).map_or(asked, |(before, _)| before.since);
@@ -80,7 +78,7 @@ impl ExclusiveLease {
     }
 
     /// The primary has carried out what was sent at `sent`. So the answer that it gave before that, if it was asked, counts.
-    pub(super) fn served(&self, of: (BrickId, u64), sent: Instant, answer: Option<Answer>) {
+    pub(crate) fn served(&self, of: (BrickId, u64), sent: Instant, answer: Option<Answer>) {
         let mut state = self.state();
         state.served = state.served.max(Some(sent));
         let Some(Answer { alone, leases }) = answer.filter(|_| state.of == of) else { return };
@@ -95,12 +93,12 @@ impl ExclusiveLease {
     }
 
     /// Whether it was alone when it was last told.
-    pub(super) fn was_alone(&self) -> bool {
+    pub(crate) fn was_alone(&self) -> bool {
         self.state().alone.is_some()
     }
 
-    /// The time in which this mount may count on its leases.
-    pub(super) fn leases(&self) -> Option<Alone> {
+    /// The time in which this mount may use its leases.
+    pub(crate) fn leases(&self) -> Option<Alone> {
         let leases = self.state().leases?.0;
         if Mutation::CacheAfterLease.is_on() {
             return Some(Alone { until: driver::now() + LEASE, ..leases });
@@ -109,12 +107,12 @@ impl ExclusiveLease {
     }
 
     /// Milliseconds since then.
-    pub(super) fn silence_ms(&self) -> Option<u32> {
+    pub(crate) fn silence_ms(&self) -> Option<u32> {
         self.state().served.and_then(|sent| driver::since(sent).as_millis().try_into().ok())
     }
 
     /// The time in which this mount is the only one, if it is.
-    pub(super) fn alone(&self) -> Option<Alone> {
+    pub(crate) fn alone(&self) -> Option<Alone> {
         self.state().alone.filter(|alone| driver::now() < alone.until)
     }
 }

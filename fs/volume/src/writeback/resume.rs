@@ -1,9 +1,9 @@
 //! Write-behind and the mount's next process. A handover delivers the deferred changes first. A crash loses them, so the journal lists the
 //! objects that have any.
 
-use super::WriteBehind;
+use super::WriteBack;
 use super::queue::{Deferred, Needs};
-use crate::leases::LeaseClient;
+use crate::lease::LeaseClient;
 use crate::unsynced::Unsynced;
 use brickraft_driver::collections::HashMap;
 use brickraft_vocabulary::caller::Caller;
@@ -42,27 +42,27 @@ impl Dirty {
     }
 }
 
-impl<V: LeaseClient> WriteBehind<V> {
+impl<V: LeaseClient> WriteBack<V> {
     /// Journals the changes that are deferred from now on.
     pub(crate) fn track_dirty(&self, journal: &Journal) {
-        self.0.state().queue.dirty.journal = journal.clone();
+        self.state().queue.dirty.journal = journal.clone();
     }
 
     /// Passes the dirty objects of the previous process to `report`, and removes them from the journal.
     pub(crate) fn take_dirty(&self, saved: &Saved, mut report: impl FnMut(Gfid)) -> std::io::Result<()> {
         for (gfid, ()) in saved.rows(DIRTY)? {
             report(gfid);
-            self.0.state().queue.dirty.journal.set(DIRTY, gfid, || None);
+            self.state().queue.dirty.journal.set(DIRTY, gfid, || None);
         }
         Ok(())
     }
 
     /// Waits until the servers have answered everything that was deferred. False if they have not by `deadline`.
     pub(crate) fn deliver(&self, deadline: Instant) -> bool {
-        self.0.settled(&Caller::process(), &Needs::all(), Some(deadline)).is_ok_and(|state| !state.queue.holds_up(&Needs::all()))
+        self.settled(&Caller::process(), &Needs::all(), Some(deadline)).is_ok_and(|state| !state.queue.blocks(&Needs::all()))
     }
 
     pub(crate) fn unsynced(&self) -> &Unsynced {
-        &self.0.unsynced
+        &self.unsynced
     }
 }

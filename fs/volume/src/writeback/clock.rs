@@ -98,7 +98,7 @@ impl Clock {
 }
 
 /// The ctime that a change at `time` gives an object. It is after the last one, even if the estimate lags behind the brick's clock.
-pub(super) fn next_ctime(before: &Attr, time: TimeSpec) -> TimeSpec {
+pub(crate) fn next_ctime(before: &Attr, time: TimeSpec) -> TimeSpec {
     time_spec(nanoseconds(before.ctime) + 1).map_or(time, |next| next.max(time))
 }
 

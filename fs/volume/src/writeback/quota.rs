@@ -1,9 +1,9 @@
 //! Deferring on a volume with [projects](brickraft_vocabulary::project). A deferred change must not fail later. So one that takes space
 //! needs credit from the primary, and a rename must be known to stay within its project.
 
-use super::foresee::single;
-use super::{Shared, State};
-use crate::leases::LeaseClient;
+use super::predict::single;
+use super::{State, WriteBack};
+use crate::lease::LeaseClient;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Fop, Gfid};
@@ -57,11 +57,11 @@ impl State {
     }
 }
 
-impl<V: LeaseClient> Shared<V> {
+impl<V: LeaseClient> WriteBack<V> {
     /// Asks for the labels and the credit that `steps` lack; true if it has asked.
     pub(super) fn fetch_credit(&self, caller: &Caller, steps: &[Step], bytes: usize) -> bool {
         let fetch = || {
-            let Some(state) = self.believed() else { return false };
+            let Some(state) = self.leased_state() else { return false };
             match state.check_credit(steps, bytes) {
                 Err(Obstacle::Label(gfid)) if state.cache.leases().has(gfid, &Rights::new(Parts::PERMISSIONS, Parts::ATTRIBUTES)) => {
                     drop(state);

@@ -1,13 +1,12 @@
-//! What can be said of a request without the servers: the answer, and whether they have to hear of it.
+//! Predicts the servers' reply to a request from the cache, and queues the request if it is a change.
 
-use super::cache::{Name, Sure};
+use super::State;
 use super::clock::next_ctime;
-use super::holdings::Basis;
 use super::queue::{Deferred, Needs};
-use super::spare::placeholder;
-use super::{DISTRUST, State};
+use super::room::Room;
 use crate::about::is_change;
-use brickraft_driver as driver;
+use crate::cache::{Accuracy, Name};
+use crate::lease::{LeaseScope, placeholder};
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::acl::XATTR_ACCESS;
@@ -22,6 +21,7 @@ use brickraft_vocabulary::project::ProjectOp;
 use brickraft_vocabulary::steps::{ExpectedOwner, Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
+use rustix::fs::OFlags;
 
 const SET_ID: u32 = 0o6000;
 /// Bytes of a symbolic link that every file system keeps in its inode.
@@ -30,7 +30,7 @@ const SHORT: usize = 60;
 const FILE_BYTES: u64 = 1 << 40;
 
 /// A row of steps that is one change of one object, with what goes before it.
-pub(super) fn single(steps: &[Step]) -> Option<(&Fop, Through, Option<u32>)> {
+pub(crate) fn single(steps: &[Step]) -> Option<(&Fop, Through, Option<u32>)> {
     let (step, before) = steps.split_last()?;
     let sheds = |gfid: &Gfid| match before {
         [] => true,
@@ -49,27 +49,40 @@ pub(super) fn single(steps: &[Step]) -> Option<(&Fop, Through, Option<u32>)> {
     }
 }
 
-pub(super) fn plain(reply: Reply) -> Outcome {
+pub(crate) fn plain(reply: Reply) -> Outcome {
     Ok((reply, Bytes::new()))
 }
 
 impl State {
-    /// Puts an operation off.
-    pub(super) fn defer(&mut self, caller: &Caller, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
+    /// Queues an operation.
+    pub(crate) fn defer(&mut self, caller: &Caller, fop: Fop, payload: &[u8], time: TimeSpec, changed: u64) {
+        self.defer_copy(caller, fop, payload, None, time, changed);
+    }
+
+    /// The same if the caller may have a `copy` of the payload already.
+    fn defer_copy(&mut self, caller: &Caller, fop: Fop, payload: &[u8], copy: Option<Buffer>, time: TimeSpec, changed: u64) {
         // A read that was in flight at the unmount still closes its files. The servers do that at the end of the session.
         if self.is_closed && matches!(fop, Fop::Release { .. }) {
             return;
         }
         let user = caller.user();
-        self.room.charge(&fop, payload.len());
         if !self.queue.extend(&fop, payload, user, time, changed) {
-            self.queue.push(Deferred { fop, data: Buffer::concat(&[payload]), user, time, changed, also: Vec::new(), end: 0 });
+            let data = copy.unwrap_or_else(|| Buffer::concat(&[payload]));
+            self.queue.push(Deferred { fop, data, user, time, changed, also: Vec::new(), end: 0 });
         }
     }
 
     /// Answers a request that the servers need not be asked for, or not yet. `None`: they must be.
-    pub(super) fn answer(&mut self, caller: &Caller, steps: &[Step], payload: &[u8], basis: Basis) -> Option<Vec<Outcome>> {
-        let alone = basis.exclusive();
+    pub(crate) fn answer(
+        &mut self,
+        caller: &Caller,
+        steps: &[Step],
+        payload: &[u8],
+        copy: Option<Buffer>,
+        scope: LeaseScope,
+        room: &Room,
+    ) -> Option<Vec<Outcome>> {
+        let alone = scope.exclusive();
         if let [Step::Do { fop: Fop::Open { gfid, .. }, .. }, Step::Do { fop: Fop::GetAttr { gfid: same }, .. }] = steps
             && gfid == same
         {
@@ -83,20 +96,20 @@ impl State {
             return None;
         }
         let can_defer = payload.len() <= PAYLOAD_BYTES_MAX && self.queue.has_room(payload.len());
-        let room = can_defer && self.room.is_ample();
+        let has_room = || can_defer && room.is_ample();
         let outcome = match fop {
             Fop::Lookup { parent, name } => self.look(caller, *parent, name, alone)?,
-            Fop::GetAttr { gfid } if caller.checks_permissions() => plain(Reply::Attr(self.cache.attr(*gfid, Sure::Permissions)?.clone())),
+            Fop::GetAttr { gfid } if caller.checks_permissions() => {
+                plain(Reply::Attr(self.cache.attr(*gfid, Accuracy::Permissions)?.clone()))
+            }
             Fop::GetAttr { gfid } => {
-                let attr = caller.is_reading().then(|| self.cache.attr_for_reading(*gfid)).flatten().or_else(|| self.certain(*gfid))?;
+                let attr =
+                    caller.is_reading().then(|| self.cache.attr_for_reading(*gfid)).flatten().or_else(|| self.current_attr(*gfid))?;
                 caller.answered_under(alone);
                 plain(Reply::Attr(attr))
             }
             Fop::ReadDir { gfid, cookie, bytes, plus } => {
-                let page = self.cache.page(*gfid, (*cookie, *bytes), *plus, |gfid| self.certain(gfid))?;
-                if let Reply::Entries { entries, .. } = &page {
-                    self.cache.note_listed(*gfid, *cookie, entries);
-                }
+                let page = self.cache.page(*gfid, (*cookie, *bytes), *plus, |gfid| self.current_attr(gfid))?;
                 caller.answered_under(alone);
                 plain(page)
             }
@@ -104,18 +117,17 @@ impl State {
             Fop::GetXattr { gfid, name } if name == XATTR_ACCESS => plain(Reply::Data(self.cache.text(*gfid, false)?)),
             Fop::ReadLink { gfid } => plain(Reply::Data(self.cache.text(*gfid, true)?)),
             Fop::Fsync { gfid, data_only: true } if !caller.may_wait() && self.cache.object(*gfid)?.is_synced => plain(Reply::Done),
-            Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Symlink { parent, name, .. } if room => {
+            Fop::Create { parent, name, .. } | Fop::MkDir { parent, name, .. } | Fop::Symlink { parent, name, .. } if has_room() => {
                 self.make(caller, (*parent, name), fop, umask, alone)?
             }
-            Fop::Write { gfid, offset } if room => self.write(caller, (*gfid, Some(*offset)), fop, payload)?,
-            Fop::Append { gfid } if room => self.write(caller, (*gfid, None), fop, payload)?,
+            Fop::Write { gfid, offset } if has_room() => self.write(caller, (*gfid, Some(*offset)), fop, payload, copy)?,
+            Fop::Append { gfid } if has_room() => self.write(caller, (*gfid, None), fop, payload, copy)?,
             Fop::Project { gfid, op: ProjectOp::Get } => plain(Reply::Project(self.cache.object(*gfid)?.project?)),
             Fop::Stripe { gfid, op } => self.stripe_op(caller, *gfid, op, payload, alone)?,
-            Fop::Read { gfid, offset, len } => self.read_fetched(*gfid, *offset, *len)?,
-            Fop::SetAttr { gfid, set } if room => self.set_attr(caller, *gfid, set, fop, payload)?,
+            Fop::SetAttr { gfid, set } if has_room() => self.set_attr(caller, *gfid, set, fop, payload)?,
             Fop::Unlink { parent, name } if can_defer => self.remove(caller, *parent, name, false)?,
             Fop::RmDir { parent, name } if can_defer => self.remove(caller, *parent, name, true)?,
-            Fop::Rename { parent, name, new_parent, new_name, flags } if room => {
+            Fop::Rename { parent, name, new_parent, new_name, flags } if has_room() => {
                 self.rename(caller, (*parent, name), (*new_parent, new_name), fop, flags & !RENAME_KEEP_PARENT)?
             }
             Fop::Release { gfid } if self.queue.take_back_open(*gfid) => plain(Reply::Done),
@@ -125,23 +137,26 @@ impl State {
             }
             _ => return None,
         };
+        if !payload.is_empty() {
+            room.charge(fop, payload.len());
+        }
         // What goes before it had nothing to do.
         Some(steps[1..].iter().map(|_| plain(Reply::Done)).chain([outcome]).collect())
     }
 
     /// An object's attributes, where the servers would tell nothing else. (The kernel asks for a directory's mode each time that something
     /// was made there.)
-    fn certain(&self, gfid: Gfid) -> Option<Attr> {
-        let is_file = self.cache.attr(gfid, Sure::Nearly)?.kind == FileKind::File;
-        let is_enough = is_file || self.queue.holds_up(&Needs::object(gfid)) || self.cache.is_recent_dir(gfid);
-        self.cache.attr(gfid, if is_enough { Sure::Nearly } else { Sure::Exactly }).map(|attr| self.cache.shown(attr))
+    fn current_attr(&self, gfid: Gfid) -> Option<Attr> {
+        let is_file = self.cache.attr(gfid, Accuracy::Predicted)?.kind == FileKind::File;
+        let is_enough = is_file || self.queue.blocks(&Needs::object(gfid)) || self.cache.is_recent_dir(gfid);
+        self.cache.attr(gfid, if is_enough { Accuracy::Predicted } else { Accuracy::Exact }).map(|attr| self.cache.shown(attr))
     }
 
     fn look(&self, caller: &Caller, parent: Gfid, name: &Bytes, alone: Option<Alone>) -> Option<Outcome> {
         // A path walk needs only the permissions of a directory that other mounts change.
         let is_enough =
-            |attr: &&Attr| attr.kind == FileKind::Dir && caller.is_path_walk() && self.cache.sure(attr.gfid) == Sure::Permissions;
-        let attr_of = |gfid| self.certain(gfid).or_else(|| self.cache.attr(gfid, Sure::Permissions).filter(is_enough).cloned());
+            |attr: &&Attr| attr.kind == FileKind::Dir && caller.is_path_walk() && self.cache.accuracy(attr.gfid) == Accuracy::Permissions;
+        let attr_of = |gfid| self.current_attr(gfid).or_else(|| self.cache.attr(gfid, Accuracy::Permissions).filter(is_enough).cloned());
         if parent == Gfid::FAR
             && let Some(attr) = self.cache.far(name).and_then(attr_of)
         {
@@ -160,9 +175,16 @@ impl State {
         Some(plain(Reply::Attr(attr)))
     }
 
-    /// The servers hear of it later, and look for damage then.
+    /// The file, if `fop` opens it for reading before the bricks have compared their copies. That cannot be deferred: the kernel reads
+    /// only up to the size that it knows.
+    pub(crate) fn first_open_to_read(&self, fop: &Fop) -> Option<Gfid> {
+        let &Fop::Open { gfid, flags } = fop else { return None };
+        (flags & OFlags::WRONLY.bits() == 0 && !self.cache.object(gfid)?.is_compared()).then_some(gfid)
+    }
+
+    /// Defers an open. The bricks compare their copies when it arrives.
     fn open(&mut self, caller: &Caller, open: &Step, gfid: Gfid, alone: Option<Alone>) -> Option<Vec<Outcome>> {
-        let attr = self.cache.shown(self.cache.attr(gfid, Sure::Nearly).filter(|attr| attr.kind == FileKind::File)?);
+        let attr = self.cache.shown(self.cache.attr(gfid, Accuracy::Predicted).filter(|attr| attr.kind == FileKind::File)?);
         let open = open.fop().filter(|_| self.queue.has_room(0))?;
         if self.first_open_to_read(open).is_some() {
             return None;
@@ -212,18 +234,37 @@ impl State {
         let (atime, mtime, ctime) = (time, time, time);
         let attr = Attr { gfid, kind, mode, nlink, uid, gid, rdev: 0, size, blocks, atime, mtime, ctime };
         self.cache.lease_new(gfid);
-        self.cache.foresee_names(parent, time, i32::from(is_dir));
+        self.cache.predict_names(parent, time, i32::from(is_dir));
         self.cache.add_name(parent, name, Name::of(gfid, kind));
-        let changed = self.cache.foresee(attr.clone(), Sure::Nearly);
+        let changed = self.cache.predict(attr.clone(), Accuracy::Predicted);
         self.cache.is_new(&attr);
         self.defer(caller, settled, &[], time, changed);
         caller.answered_under(alone);
         Some(plain(Reply::Attr(attr)))
     }
 
+    /// Whether `fop` is a write that the leases, the layout and the queue allow to defer.
+    pub(super) fn may_defer_write(&self, caller: &Caller, fop: &Fop, len: usize) -> bool {
+        let (gfid, offset) = match *fop {
+            Fop::Write { gfid, offset } => (gfid, Some(offset)),
+            Fop::Append { gfid } => (gfid, None),
+            _ => return false,
+        };
+        (caller.may_wait() || self.queue.has_room(len))
+            && self.cache.attr(gfid, Accuracy::Permissions).and_then(|attr| self.misses_extents(attr, offset, len)) == Some(true)
+            && self.cache.missing_rights(caller, fop, len).is_empty()
+    }
+
     /// Without an offset: at the end.
-    fn write(&mut self, caller: &Caller, (gfid, offset): (Gfid, Option<u64>), fop: &Fop, payload: &[u8]) -> Option<Outcome> {
-        let needed = if offset.is_some() { Sure::Permissions } else { Sure::Roughly };
+    fn write(
+        &mut self,
+        caller: &Caller,
+        (gfid, offset): (Gfid, Option<u64>),
+        fop: &Fop,
+        payload: &[u8],
+        copy: Option<Buffer>,
+    ) -> Option<Outcome> {
+        let needed = if offset.is_some() { Accuracy::Permissions } else { Accuracy::Approximate };
         let attr = self.cache.attr(gfid, needed).filter(|attr| attr.kind == FileKind::File && attr.mode & SET_ID == 0)?;
         let len = u32::try_from(payload.len()).ok().filter(|len| *len > 0)?;
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
@@ -231,13 +272,14 @@ impl State {
         let time = self.clock.now()?;
         // How much space a write takes in or beyond a hole depends on the brick's file system.
         let is_dense = attr.blocks * 512 >= attr.size && offset.is_none_or(|offset| offset <= attr.size);
-        let (blocks, sure) = if is_dense { (attr.blocks.max(end.div_ceil(4096) * 8), Sure::Nearly) } else { (attr.blocks, Sure::Roughly) };
+        let (blocks, accuracy) =
+            if is_dense { (attr.blocks.max(end.div_ceil(4096) * 8), Accuracy::Predicted) } else { (attr.blocks, Accuracy::Approximate) };
         let attr = Attr { size: attr.size.max(end), blocks, mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
-        let changed = self.cache.foresee(attr.clone(), self.cache.sure(gfid).min(sure));
+        let changed = self.cache.predict(attr.clone(), self.cache.accuracy(gfid).min(accuracy));
         if offset.is_none() {
             self.cache.expire_pages(gfid);
         }
-        self.defer(caller, fop.clone(), payload, time, changed);
+        self.defer_copy(caller, fop.clone(), payload, copy, time, changed);
         self.queue.set_end(end);
         caller.answered_under(None);
         Some(plain(Reply::Written { len, attr }))
@@ -246,8 +288,10 @@ impl State {
     /// The only size that it sets is 0, of a file that was never striped.
     fn set_attr(&mut self, caller: &Caller, gfid: Gfid, set: &SetAttr, fop: &Fop, payload: &[u8]) -> Option<Outcome> {
         let SetAttr { mode, uid, gid: group, size, atime, mtime } = *set;
-        let attr =
-            self.cache.attr(gfid, Sure::Roughly).filter(|attr| ExpectedOwner::decode(payload).is_none_or(|owner| owner.matches(attr)))?;
+        let attr = self
+            .cache
+            .attr(gfid, Accuracy::Approximate)
+            .filter(|attr| ExpectedOwner::decode(payload).is_none_or(|owner| owner.matches(attr)))?;
         let is_plain = self.cache.object(gfid)?.layout.as_ref().is_some_and(|(layout, _)| layout.version == 0);
         let is_predictable = match attr.kind {
             FileKind::File => attr.mode & SET_ID == 0 && size.is_none_or(|size| size == 0 && is_plain),
@@ -260,7 +304,7 @@ impl State {
         if !is_predictable || !has_usual_times || [uid, group].iter().flatten().any(|id| [u32::MAX, POINTER_ID].contains(id)) {
             return None;
         }
-        let (time, sure) = (self.clock.now()?, self.cache.sure(gfid).min(Sure::Nearly));
+        let (time, accuracy) = (self.clock.now()?, self.cache.accuracy(gfid).min(Accuracy::Predicted));
         let attr = Attr {
             mode: mode.unwrap_or(attr.mode),
             uid: uid.unwrap_or(attr.uid),
@@ -272,7 +316,7 @@ impl State {
             ctime: next_ctime(attr, time),
             ..attr.clone()
         };
-        let changed = self.cache.foresee(attr.clone(), sure);
+        let changed = self.cache.predict(attr.clone(), accuracy);
         self.cache.forget_text(gfid);
         self.defer(caller, fop.clone(), payload, time, changed);
         caller.answered_under(None);
@@ -290,7 +334,7 @@ impl State {
         }
         let time = self.clock.now()?;
         self.cache.take_name(parent, name);
-        self.cache.foresee_names(parent, time, -i32::from(is_dir));
+        self.cache.predict_names(parent, time, -i32::from(is_dir));
         self.cache.touch(gfid);
         if parent == Gfid::FAR {
             self.cache.forget_far(gfid);
@@ -321,14 +365,14 @@ impl State {
         }
         let time = self.clock.now()?;
         self.cache.take_name(from, name);
-        self.cache.foresee_names(from, time, 0);
-        self.cache.foresee_names(to, time, 0);
+        self.cache.predict_names(from, time, 0);
+        self.cache.predict_names(to, time, 0);
         if let Some(replaced) = replaced {
             self.cache.touch(replaced.gfid);
         }
         self.cache.add_name(to, new, moved);
-        match self.cache.attr(moved.gfid, Sure::Nearly).filter(|attr| attr.kind == FileKind::File).cloned() {
-            Some(attr) => self.cache.foresee(Attr { ctime: next_ctime(&attr, time), ..attr }, Sure::Nearly),
+        match self.cache.attr(moved.gfid, Accuracy::Predicted).filter(|attr| attr.kind == FileKind::File).cloned() {
+            Some(attr) => self.cache.predict(Attr { ctime: next_ctime(&attr, time), ..attr }, Accuracy::Predicted),
             None => self.cache.touch(moved.gfid),
         };
         let also = [Some(moved), replaced].into_iter().flatten().map(|name| name.gfid).collect();
@@ -353,32 +397,21 @@ impl State {
     }
 
     fn refused(&mut self, deferred: &Deferred, e: Errno) {
-        let is_well = match deferred.fop {
+        let is_harmless = match deferred.fop {
             // Of a file that is gone nothing is left to be told, and who reads a damaged one hears of it.
             Fop::Release { .. } | Fop::Open { .. } => true,
             // It was removed before, and the answer was lost.
             Fop::Leave { .. } => e == Errno::ENOENT,
             _ => false,
         };
-        if is_well {
+        if is_harmless {
             return tracing::debug!(fop = ?deferred.fop, %e, "a deferred operation was refused");
         }
         tracing::error!(fop = ?deferred.fop, %e, "a deferred change failed");
-        // A failed fsync has lost nothing. Its caller asks again, because of the distrust.
+        // A failed fsync has lost nothing. Its caller asks again, because write-back is suspended.
         if deferred.is_change() {
             deferred.touches().filter(|_| !Mutation::HideDeferredErrors.is_on()).for_each(|gfid| self.errors.record(gfid, e));
         }
-        self.distrust();
-    }
-
-    /// Whether every request goes to the servers. Once the mount is closed there is no sender, and a wait for the queue would never end.
-    pub(super) fn is_bypassed(&self) -> bool {
-        self.is_closed || self.is_draining || self.is_replaying || self.trusted.is_some_and(|from| driver::now() < from)
-    }
-
-    /// For some time the servers are asked for everything.
-    pub(super) fn distrust(&mut self) {
-        self.cache.forget();
-        self.trusted = Some(driver::now() + DISTRUST);
+        self.suspend();
     }
 }

@@ -2,6 +2,8 @@
 
 mod ranges;
 
+pub(super) use ranges::DirtyRanges;
+
 use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
 use brickraft_driver::buffer::Buffer;
@@ -12,7 +14,6 @@ use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
 use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
-use ranges::DirtyRanges;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hash;
@@ -58,16 +59,27 @@ impl Deferred {
 /// Operations that are sent in one request.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// Their data has moved to the request.
-    pub(super) operations: Vec<Deferred>,
-    pub(super) request: Request,
+    operations: Vec<Deferred>,
+    bytes: usize,
     pub(super) user: User,
 }
 
 impl Batch {
+    /// Moves the operations' data into a request. That may copy it, so the state should not be locked.
+    pub(super) fn into_request(self) -> (Vec<Deferred>, Request) {
+        let mut operations = self.operations;
+        let step = |deferred: &Deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time };
+        let steps = operations.iter().map(step).collect();
+        let mut parts: Vec<_> =
+            operations.iter_mut().map(|deferred| std::mem::take(&mut deferred.data)).filter(|data| !data.is_empty()).collect();
+        let join = |parts: &[Buffer]| Buffer::concat(&parts.iter().map(Buffer::as_ref).collect::<Vec<_>>());
+        let payload = Bytes::from_owner(if parts.len() == 1 { parts.remove(0) } else { join(&parts) });
+        (operations, Request { steps, payload })
+    }
+
     /// Whether it is full of data, so that more is likely to follow.
     pub(super) const fn is_bulk(&self) -> bool {
-        self.request.payload.len() >= PAYLOAD_BYTES_MAX
+        self.bytes >= PAYLOAD_BYTES_MAX
     }
 
     pub(super) fn fsyncs(&self) -> usize {
@@ -79,9 +91,9 @@ const fn is_fsync(deferred: &Deferred) -> bool {
     matches!(deferred.fop, Fop::Fsync { .. })
 }
 
-/// What must have been done before something else is asked for.
+/// The deferred operations that a request must wait for.
 #[derive(Debug, Default)]
-pub(super) struct Needs {
+pub(crate) struct Needs {
     all: bool,
     /// All changes of names.
     all_names: bool,
@@ -119,7 +131,7 @@ fn names(fop: &Fop) -> impl Iterator<Item = (Gfid, Bytes)> + use<> {
     names.into_iter().flatten()
 }
 
-pub(super) fn count_down<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: K) {
+pub(crate) fn count_down<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: K) {
     if let Entry::Occupied(mut count) = counts.entry(key) {
         *count.get_mut() -= 1;
         if *count.get() == 0 {
@@ -172,11 +184,11 @@ impl Needs {
         shown
     }
 
-    pub(super) fn all() -> Self {
+    pub(crate) fn all() -> Self {
         Self { all: true, ..Self::default() }
     }
 
-    pub(super) fn object(gfid: Gfid) -> Self {
+    pub(crate) fn object(gfid: Gfid) -> Self {
         Self { objects: vec![gfid], ..Self::default() }
     }
 
@@ -185,7 +197,7 @@ impl Needs {
     }
 
     /// What affects these bytes of a file. Its size may still depend on other writes.
-    pub(super) fn range(gfid: Gfid, range: Range<u64>) -> Self {
+    pub(crate) fn range(gfid: Gfid, range: Range<u64>) -> Self {
         Self { range: Some((gfid, range)), ..Self::default() }
     }
 
@@ -196,7 +208,7 @@ impl Needs {
 
 /// See the module's text.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(crate) struct Queue {
     waiting: VecDeque<Deferred>,
     bytes: usize,
     /// Operations that are under way.
@@ -243,7 +255,7 @@ impl Queue {
     }
 
     /// Whether something has not been done that `needs` waits for.
-    pub(super) fn holds_up(&self, needs: &Needs) -> bool {
+    pub(crate) fn blocks(&self, needs: &Needs) -> bool {
         (needs.all && self.sent + self.waiting.len() > 0)
             || (needs.all_names && !self.names.is_empty())
             || needs.objects.iter().any(|gfid| self.touched.contains_key(gfid))
@@ -266,12 +278,12 @@ impl Queue {
     }
 
     /// Whether a change is unconfirmed. Opens and closes do not count.
-    pub(super) const fn has_changes(&self) -> bool {
+    pub(crate) const fn has_changes(&self) -> bool {
         self.changes > self.confirmed
     }
 
     /// The same for one object.
-    pub(super) fn has_changes_of(&self, gfid: Gfid) -> bool {
+    pub(crate) fn has_changes_of(&self, gfid: Gfid) -> bool {
         self.changed.get(&gfid).is_some_and(|change| *change > self.confirmed)
     }
 
@@ -365,7 +377,7 @@ impl Queue {
     }
 
     /// Whether all that is deferred for a file is one open, which has not been sent.
-    pub(super) fn has_only_open(&self, file: Gfid) -> bool {
+    pub(crate) fn has_only_open(&self, file: Gfid) -> bool {
         let opens = |deferred: &Deferred| matches!(deferred.fop, Fop::Open { gfid, .. } if gfid == file);
         self.touched.get(&file) == Some(&1) && self.waiting.iter().rev().take(LOOKS_BACK_MAX).any(opens)
     }
@@ -409,16 +421,11 @@ impl Queue {
     pub(super) fn take(&mut self) -> Option<Batch> {
         let operations_max = if self.next_batch().any(is_fsync) { LATE_MAX } else { PIPELINED_MAX };
         let count = self.next_batch().take(operations_max).count();
-        let mut operations: Vec<Deferred> = self.waiting.drain(..count).collect();
+        let operations: Vec<Deferred> = self.waiting.drain(..count).collect();
         let user = operations.first()?.user;
-        let step = |deferred: &Deferred| Step::Late { fop: deferred.fop.clone(), bytes: deferred.data.len() as u32, time: deferred.time };
-        let steps = operations.iter().map(step).collect();
-        let mut parts: Vec<_> =
-            operations.iter_mut().map(|deferred| std::mem::take(&mut deferred.data)).filter(|data| !data.is_empty()).collect();
-        let join = |parts: &[Buffer]| Buffer::concat(&parts.iter().map(Buffer::as_ref).collect::<Vec<_>>());
-        let payload = Bytes::from_owner(if parts.len() == 1 { parts.remove(0) } else { join(&parts) });
-        (self.sent, self.sent_bytes, self.bytes) = (self.sent + count, self.sent_bytes + payload.len(), self.bytes - payload.len());
-        Some(Batch { operations, request: Request { steps, payload }, user })
+        let bytes: usize = operations.iter().map(|deferred| deferred.data.len()).sum();
+        (self.sent, self.sent_bytes, self.bytes) = (self.sent + count, self.sent_bytes + bytes, self.bytes - bytes);
+        Some(Batch { operations, bytes, user })
     }
 
     /// The oldest batch in flight, with `bytes` of data, was answered.
@@ -462,7 +469,7 @@ mod tests {
     fn a_read_depends_only_on_the_writes_that_overlap_it() {
         let (mut queue, gfid, user, time) = (Queue::default(), Gfid([7; 16]), User::default(), TimeSpec::default());
         let reads = [0..10, 19..20, 29..40, 30..40];
-        let blocked = |queue: &Queue| reads.clone().map(|range| queue.holds_up(&Needs::range(gfid, range)));
+        let blocked = |queue: &Queue| reads.clone().map(|range| queue.blocks(&Needs::range(gfid, range)));
         let watches = reads.clone().map(|range| queue.ranges.watch(gfid, range));
         let (fop, data) = (Fop::Write { gfid, offset: 10 }, Buffer::concat(&[&[0; 10]]));
         queue.push(Deferred { fop, data, user, time, changed: 0, also: Vec::new(), end: 0 });

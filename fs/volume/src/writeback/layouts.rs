@@ -1,9 +1,9 @@
 //! Layouts of striped files under a lease: they are cached, and commits are deferred like the writes that they stand for.
 
 use super::State;
-use super::cache::Sure;
 use super::clock::next_ctime;
-use super::foresee::plain;
+use super::predict::plain;
+use crate::cache::Accuracy;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{Attr, Gfid, Reply};
 use brickraft_vocabulary::steps::Outcome;
@@ -30,8 +30,8 @@ impl State {
         payload: &[u8],
         alone: Option<Alone>,
     ) -> Option<Outcome> {
-        let (attr, (layout, generation)) = (self.cache.attr(gfid, Sure::Permissions)?, self.layout(gfid)?);
-        let (sure, is_current) = (self.cache.sure(gfid).min(Sure::Nearly), self.cache.object(gfid)?.is_head_current);
+        let (attr, (layout, generation)) = (self.cache.attr(gfid, Accuracy::Permissions)?, self.layout(gfid)?);
+        let (accuracy, is_current) = (self.cache.accuracy(gfid).min(Accuracy::Predicted), self.cache.object(gfid)?.is_head_current);
         match *op {
             StripeOp::Get if caller.range().map_or(is_current, |range| self.cache.leases_content(gfid, range)) => {
                 caller.answered_under(alone);
@@ -46,7 +46,7 @@ impl State {
                 sizes.record_checkpoint(layout, attr.size, &report);
                 // To applications it is no change, so they keep seeing the same ctime.
                 let (attr, time) = (self.cache.shown(attr), self.clock.now()?);
-                let changed = self.cache.foresee(attr.clone(), sure);
+                let changed = self.cache.predict(attr.clone(), accuracy);
                 self.cache.learn_chunk_sizes(gfid, &sizes.encode());
                 self.defer(caller, op.clone().on(gfid), payload, time, changed);
                 Some(plain(Reply::Attr(attr)))
@@ -57,7 +57,7 @@ impl State {
                 let starts_unit = end.div_ceil(UNIT) > attr.size.div_ceil(UNIT);
                 let stays_synced = end <= attr.size && self.cache.object(gfid)?.is_synced;
                 let attr = Attr { size: attr.size.max(end), mtime: time, ctime: next_ctime(&attr, time), ..attr };
-                let changed = self.cache.foresee(attr.clone(), sure);
+                let changed = self.cache.predict(attr.clone(), accuracy);
                 if stays_synced {
                     self.cache.learn_synced(gfid, changed);
                 }

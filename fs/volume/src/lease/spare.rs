@@ -13,13 +13,13 @@ const BUCKETS_MAX: usize = 4096;
 const ONE_BY_ONE: usize = 2;
 
 /// An object that does not exist. A lease on it ends only when the whole bucket is recalled.
-pub(super) fn placeholder(bucket: Bucket) -> Gfid {
+pub(crate) fn placeholder(bucket: Bucket) -> Gfid {
     Gfid::in_bucket(bucket, [0; 14])
 }
 
 /// See the module's text. Some of the leases may have been recalled.
 #[derive(Debug, Default)]
-pub(super) struct SpareBuckets {
+pub(crate) struct SpareBuckets {
     unused: VecDeque<Bucket>,
     used: Vec<Bucket>,
     /// Directories that found no bucket here.
@@ -28,7 +28,7 @@ pub(super) struct SpareBuckets {
 
 impl SpareBuckets {
     /// A bucket for a new directory, of those that are still leased.
-    pub(super) fn take(&mut self, is_leased: impl Fn(Bucket) -> bool) -> Option<Bucket> {
+    pub(crate) fn take(&mut self, is_leased: impl Fn(Bucket) -> bool) -> Option<Bucket> {
         if self.unused.is_empty() && self.used.len() >= BUCKETS_MAX {
             self.unused = std::mem::take(&mut self.used).into();
         }
@@ -38,7 +38,7 @@ impl SpareBuckets {
     }
 
     /// A directory has found no bucket. Those to lease now: twice as many each time.
-    pub(super) fn wanted(&mut self) -> Vec<Bucket> {
+    pub(crate) fn wanted(&mut self) -> Vec<Bucket> {
         if !self.unused.is_empty() {
             return Vec::new();
         }
@@ -48,7 +48,7 @@ impl SpareBuckets {
     }
 
     /// Takes the buckets whose leases were granted. If there are none, the next directories are created one by one again.
-    pub(super) fn add(&mut self, buckets: impl Iterator<Item = Bucket>) {
+    pub(crate) fn add(&mut self, buckets: impl Iterator<Item = Bucket>) {
         self.unused.extend(buckets);
         if self.unused.is_empty() {
             self.misses = 0;

@@ -6,9 +6,9 @@
 //! directory starts with the window that the last one has reached, and a thread fetches ahead of the reader, in the order of a
 //! depth-first walk.
 
-use super::cache::{MetadataCache, Sure};
-use super::{Shared, State};
-use crate::leases::LeaseClient;
+use super::{IDLE_MAX, Prefetcher, State, WAIT_MAX};
+use crate::cache::{Accuracy, MetadataCache};
+use crate::lease::LeaseClient;
 use brickraft_driver as driver;
 use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::Mutation;
@@ -16,19 +16,18 @@ use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, Step};
+use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
-use rustix::fs::OFlags;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// The largest file that is fetched before it is read.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// The same while most of what is fetched is read to its end.
 const SCANNED_BYTES_MAX: u64 = 256 << 10;
-/// All that waits to be read, each file counted as a page at least; and for how long it does.
+/// All that waits to be read, each file counted as a page at least.
 const FETCHED_BYTES_MAX: usize = 32 << 20;
 const PAGE_BYTES: usize = 4096;
-const KEPT: Duration = Duration::from_secs(10);
 /// So many files of a listing are read one by one. With each one after them four more are fetched than with the last.
 const ONE_BY_ONE: usize = 2;
 /// Files of one request: each takes two steps.
@@ -41,8 +40,6 @@ const HITS_MAX: usize = 2 * FILES_MAX;
 const SCAN_FROM: usize = 16;
 /// The background thread pauses while this many prefetched bytes are unread.
 const SCAN_BYTES_MAX: usize = 4 << 20;
-/// The background thread exits after a pause of this length.
-const SCAN_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The state of the background thread.
 #[derive(Debug, Default)]
@@ -70,7 +67,7 @@ pub(super) struct Fetched {
 }
 
 impl Fetched {
-    pub(super) fn keep(&mut self, gfid: Gfid, asked: u64, content: &[u8]) {
+    fn keep(&mut self, gfid: Gfid, asked: u64, content: &[u8]) {
         self.take(gfid);
         self.bytes += content.len().max(PAGE_BYTES);
         // A part of the answer would keep all of it in memory.
@@ -93,13 +90,13 @@ impl Fetched {
     }
 
     /// Whether the background thread is to be woken; true once for each pause.
-    pub(super) fn resumes_scan(&mut self) -> bool {
+    fn resumes_scan(&mut self) -> bool {
         self.scan_window() > 0 && std::mem::take(&mut self.scan.is_paused)
     }
 
     /// Drops what nobody has wanted.
     pub(super) fn tidy(&mut self) {
-        if self.came.is_some_and(|came| driver::since(came) >= KEPT) {
+        if self.came.is_some_and(|came| driver::since(came) >= IDLE_MAX) {
             self.clear();
         }
     }
@@ -111,19 +108,17 @@ impl Fetched {
 
 /// The size of a file that is small.
 fn small(cache: &MetadataCache, gfid: Gfid, bytes_max: u64) -> Option<u32> {
-    let attr = cache.attr(gfid, Sure::Exactly).filter(|attr| attr.kind == FileKind::File && (1..=bytes_max).contains(&attr.size))?;
+    let attr = cache.attr(gfid, Accuracy::Exact).filter(|attr| attr.kind == FileKind::File && (1..=bytes_max).contains(&attr.size))?;
     u32::try_from(attr.size).ok().filter(|_| cache.holds(gfid, cache.now()))
 }
 
 impl State {
     /// Answers a read out of what was fetched.
-    pub(super) fn read_fetched(&mut self, gfid: Gfid, offset: u64, len: u32) -> Option<Outcome> {
+    fn read_fetched(&mut self, cache: &MetadataCache, gfid: Gfid, offset: u64, len: u32) -> Option<Outcome> {
         let (asked, content) = self.fetched.files.get(&gfid)?.clone();
         let within = |at: u64| usize::try_from(at).map_or(content.len(), |at| at.min(content.len()));
-        let (part, holds) = (
-            within(offset)..within(offset.saturating_add(len.into())),
-            self.cache.holds(gfid, asked) || Mutation::TrustLookupContent.is_on(),
-        );
+        let (part, holds) =
+            (within(offset)..within(offset.saturating_add(len.into())), cache.holds(gfid, asked) || Mutation::TrustLookupContent.is_on());
         if !holds || part.end == content.len() {
             self.fetched.take(gfid);
             self.fetched.hits = if holds { (self.fetched.hits + 1).min(HITS_MAX) } else { 0 };
@@ -131,29 +126,22 @@ impl State {
         holds.then(|| Ok((Reply::Payload, content.slice(part))))
     }
 
-    /// The file, if `fop` opens it for reading before the bricks have compared their copies. That cannot be deferred: the kernel reads
-    /// only up to the size that it knows.
-    pub(super) fn first_open_to_read(&self, fop: &Fop) -> Option<Gfid> {
-        let &Fop::Open { gfid, flags } = fop else { return None };
-        (flags & OFlags::WRONLY.bits() == 0 && !self.cache.object(gfid)?.is_compared()).then_some(gfid)
-    }
-
     /// The files to fetch together with one that is read now, itself first; and their sizes.
-    fn neighbours(&mut self, gfid: Gfid) -> Option<Vec<(Gfid, u32)>> {
+    fn neighbours(&mut self, cache: &MetadataCache, gfid: Gfid) -> Option<Vec<(Gfid, u32)>> {
         let bytes_max = if self.fetched.pays() { SCANNED_BYTES_MAX } else { SMALL_BYTES_MAX };
-        let (size, listed) = (small(&self.cache, gfid, bytes_max)?, self.cache.listed());
+        let (size, listed) = (small(cache, gfid, bytes_max)?, &self.listed);
         let at = listed.iter().position(|other| *other == gfid)?;
         let goes_on = |(first, _): &(Gfid, usize)| *first == listed[0] || self.fetched.pays();
         let misses = self.fetched.misses.filter(goes_on).map_or(1, |(_, misses)| (misses + 1).min(FILES_MAX));
         self.fetched.misses = Some((listed[0], misses));
-        let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter_map(|other| self.unread(*other, bytes_max));
+        let others = listed[at + 1..].iter().chain(&listed[..at]).take(LOOKS_MAX).filter_map(|other| self.unread(cache, *other, bytes_max));
         Some(self.one_request(std::iter::once((gfid, size)).chain(others).take(4 * misses.saturating_sub(ONE_BY_ONE))))
     }
 
     /// A small file that nobody has asked the servers for, with its size.
-    fn unread(&self, gfid: Gfid, bytes_max: u64) -> Option<(Gfid, u32)> {
-        let is_unread = !self.cache.object(gfid)?.was_read && !self.fetched.scan.in_flight.contains(&gfid);
-        Some((gfid, is_unread.then(|| small(&self.cache, gfid, bytes_max))??))
+    fn unread(&self, cache: &MetadataCache, gfid: Gfid, bytes_max: u64) -> Option<(Gfid, u32)> {
+        let is_unread = !cache.object(gfid)?.was_read && !self.fetched.scan.in_flight.contains(&gfid);
+        Some((gfid, is_unread.then(|| small(cache, gfid, bytes_max))??))
     }
 
     /// As many of `files` as fit into a request, and into memory.
@@ -167,24 +155,43 @@ impl State {
     }
 }
 
-impl<V: LeaseClient> Shared<V> {
+impl<V: LeaseClient> Prefetcher<V> {
+    /// Answers `steps`, if they are a read of a prefetched file.
+    pub(crate) fn read(&self, caller: &Caller, steps: &[Step]) -> Option<Outcome> {
+        let [Step::Do { fop: Fop::Read { gfid, offset, len }, through, .. }] = *steps else { return None };
+        if through != Through::default() || !self.state().fetched.files.contains_key(&gfid) {
+            return None;
+        }
+        let mut leased = self.writeback.leased_state()?;
+        self.writeback.note_use(&mut leased);
+        let mut state = self.state();
+        let outcome = state.read_fetched(leased.cache(), gfid, offset, len)?;
+        if !leased.cache().leases().is_exclusive() {
+            caller.answered_under(None);
+        }
+        if state.fetched.resumes_scan() {
+            self.progress.notify_all();
+        }
+        Some(outcome)
+    }
+
     /// Fetches a small file that is opened for the first time, so that its open and its read take one round trip together.
     pub(super) fn fetch_at_open(self: &Arc<Self>, caller: &Caller, open: &Fop) -> bool {
-        let Some(gfid) = self.believed().filter(|_| (self.options)().fetches).and_then(|state| state.first_open_to_read(open)) else {
-            return false;
-        };
+        let Some(gfid) = self.lock_both().and_then(|(leased, _)| leased.first_open_to_read(open)) else { return false };
         self.fetch_around(caller, gfid)
-            || self.believed().is_some_and(|state| {
-                let files = state.one_request(state.unread(gfid, SMALL_BYTES_MAX).into_iter());
-                !files.is_empty() && self.fetch_files(caller, state, &files)
+            || self.lock_both().is_some_and(|(leased, state)| {
+                let files = state.one_request(state.unread(leased.cache(), gfid, SMALL_BYTES_MAX).into_iter());
+                drop(state);
+                !files.is_empty() && self.fetch_files(caller, leased, &files)
             })
     }
 
     /// Fetches a small file and its neighbours; false if that is not worth it.
     pub(super) fn fetch_around(self: &Arc<Self>, caller: &Caller, gfid: Gfid) -> bool {
-        let Some(mut state) = self.believed().filter(|_| (self.options)().fetches) else { return false };
+        let Some((leased, mut state)) = self.lock_both() else { return false };
         let is_in_flight = |state: &mut State| state.fetched.scan.in_flight.contains(&gfid);
         if is_in_flight(&mut state) {
+            drop(leased);
             self.await_prefetch(caller, state, is_in_flight);
             return true;
         }
@@ -192,13 +199,15 @@ impl<V: LeaseClient> Shared<V> {
         if state.fetched.files.contains_key(&gfid) {
             return true;
         }
-        if small(&state.cache, gfid, SCANNED_BYTES_MAX).is_none() {
+        if small(leased.cache(), gfid, SCANNED_BYTES_MAX).is_none() {
             return false;
         }
-        let is_fetched = if let Some(files) = state.neighbours(gfid).filter(|files| files.len() > 1) {
-            self.fetch_files(caller, state, &files)
+        let files = state.neighbours(leased.cache(), gfid);
+        drop(state);
+        let is_fetched = if let Some(files) = files.filter(|files| files.len() > 1) {
+            self.fetch_files(caller, leased, &files)
         } else {
-            drop(state);
+            drop(leased);
             false
         };
         self.scan_after(caller, gfid);
@@ -222,31 +231,35 @@ impl<V: LeaseClient> Shared<V> {
             state.fetched.scan.is_paused = state.fetched.scan_window() == 0 && !state.is_closed;
             state.fetched.scan.is_paused
         };
-        drop(self.prefetch.wait_timeout_while(self.state(), SCAN_PAUSE_MAX, pauses));
-        let mut state = self.believed().filter(|_| (self.options)().fetches)?;
-        let next = state.cache.successors(state.fetched.scan.cursor?, LOOKS_MAX).filter_map(|gfid| state.unread(gfid, SCANNED_BYTES_MAX));
+        drop(self.progress.wait_timeout_while(self.state(), WAIT_MAX, pauses));
+        let (leased, mut state) = self.lock_both()?;
+        let next = leased
+            .cache()
+            .successors(state.fetched.scan.cursor?, LOOKS_MAX)
+            .filter_map(|gfid| state.unread(leased.cache(), gfid, SCANNED_BYTES_MAX));
         let files = state.one_request(next.take(state.fetched.scan_window()));
         state.fetched.scan.cursor = Some(files.last()?.0);
         state.fetched.scan.in_flight = files.iter().map(|(gfid, _)| *gfid).collect();
-        let is_fetched = self.fetch_files(caller, state, &files);
+        drop(state);
+        let is_fetched = self.fetch_files(caller, leased, &files);
         self.state().fetched.scan.in_flight.clear();
-        self.prefetch.notify_all();
+        self.progress.notify_all();
         is_fetched.then_some(())
     }
 
     /// One request for the content of `files`; false if none of them came.
-    fn fetch_files(&self, caller: &Caller, state: MutexGuard<'_, State>, files: &[(Gfid, u32)]) -> bool {
-        let asked = state.cache.now();
-        drop(state);
+    fn fetch_files(&self, caller: &Caller, leased: MutexGuard<'_, crate::writeback::State>, files: &[(Gfid, u32)]) -> bool {
+        let asked = leased.cache().now();
+        drop(leased);
         let opens = files.iter().map(|&(gfid, _)| Fop::Open { gfid, flags: 0 });
         let reads = files.iter().map(|&(gfid, len)| Fop::Read { gfid, offset: 0, len });
         let late = |fop| Step::Late { fop, bytes: 0, time: TimeSpec::default() };
         let steps: Vec<Step> = opens.chain(reads).map(late).collect();
-        let Ok(outcomes) = self.ask(caller, &steps, &[], &[]) else { return false };
+        let Ok(outcomes) = self.ask(caller, &steps) else { return false };
+        self.writeback.release(caller, files.iter().zip(&outcomes).filter(|(_, open)| open.is_ok()).map(|((gfid, _), _)| *gfid));
         let mut state = self.state();
         for (number, &(gfid, size)) in files.iter().enumerate() {
             let Some(Ok((opened, _))) = outcomes.get(number) else { continue };
-            state.defer(caller, Fop::Release { gfid }, &[], TimeSpec::default(), 0);
             // One that was found damaged, and mended, may be longer than was thought.
             if let (Reply::Attr(attr), Some(Ok((_, content)))) = (opened, outcomes.get(files.len() + number))
                 && (attr.size, content.len()) == (size.into(), size as usize)
@@ -255,7 +268,6 @@ impl<V: LeaseClient> Shared<V> {
                 state.fetched.keep(gfid, if is_trusted { u64::MAX } else { asked }, content);
             }
         }
-        self.wake_sender(&mut state);
         files.iter().any(|(gfid, _)| state.fetched.files.contains_key(gfid))
     }
 }

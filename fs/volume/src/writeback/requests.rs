@@ -1,0 +1,94 @@
+//! Requests that cannot be deferred. They wait for the deferred changes that they depend on, and their replies fill the cache.
+
+use super::queue::Needs;
+use super::{State, WriteBack};
+use crate::lease::LeaseClient;
+use brickraft_driver::mutation::Mutation;
+use brickraft_driver::sync::MutexGuard;
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest, Rights};
+use brickraft_vocabulary::steps::{Outcome, Step};
+
+pub(crate) fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
+    outcomes.pop().unwrap_or(Err(Errno::EIO))
+}
+
+impl<V: LeaseClient> WriteBack<V> {
+    /// One request without leases.
+    pub(super) fn request(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        self.unsynced.track(caller, &self.volume, steps, payload, || match steps {
+            [Step::Do { fop, through, .. }] => vec![self.volume.call_through_as(caller, fop, payload, *through)],
+            _ => self.volume.compound_as(caller, steps, payload),
+        })
+    }
+
+    /// One request with leases. It leaves the caller's validity alone.
+    fn request_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &LeaseRequest) -> (Vec<Outcome>, Option<LeaseReply>) {
+        let mut reply = None;
+        let send = || self.volume.compound_with_leases(&caller.clone(), steps, payload, (leases, &mut reply));
+        let outcomes = self.unsynced.track(caller, &self.volume, steps, payload, send);
+        if let Some((gfid, host, time)) = reply.as_ref().and_then(|reply| reply.waited.as_ref()) {
+            self.volume.stats().waited(*gfid, host, *time);
+        }
+        (outcomes, reply)
+    }
+
+    /// Asks the servers, once they have done what was deferred before. `wanted` are leases beyond those that come with the reply.
+    pub(crate) fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], wanted: &[(Gfid, Rights)]) -> Result<Vec<Outcome>, Errno> {
+        caller.waits()?;
+        self.ask_now(caller, self.settled(caller, &Needs::of(steps), None)?, steps, payload, wanted)
+    }
+
+    /// The same for a request that need not wait. `state` is still locked, so nothing was deferred since that was found.
+    pub(crate) fn ask_now(
+        &self,
+        caller: &Caller,
+        mut state: MutexGuard<'_, State>,
+        steps: &[Step],
+        payload: &[u8],
+        wanted: &[(Gfid, Rights)],
+    ) -> Result<Vec<Outcome>, Errno> {
+        self.scope().inspect(|scope| self.validate_cache(*scope, &mut state));
+        let leases = self.lease_request(caller, &mut state, steps, wanted);
+        let (begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
+        drop(state);
+        let asked = super::clock::here();
+        let (mut outcomes, reply) = match &leases {
+            Some(leases) => self.request_leases(caller, steps, payload, leases),
+            None => (self.request(caller, steps, payload), None),
+        };
+        let mut state = self.state();
+        state.clock.hear(steps, &outcomes, asked);
+        steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).for_each(|(fop, bytes)| self.room.charge(fop, bytes));
+        let shown = Needs::shown(steps, &outcomes);
+        if state.queue.changed_since(confirmed, &shown) && !Mutation::TrustOvertakenReply.is_on() {
+            drop(state);
+            self.settle(caller, &shown)?;
+            let mut outcomes = self.request(caller, steps, payload);
+            self.state().cache.show_all(&mut outcomes);
+            return Ok(outcomes);
+        }
+        let scope = self.scope();
+        match scope {
+            Some(scope) => {
+                self.validate_cache(scope, &mut state);
+                let now = (!self.volume.no_atime().files).then(|| state.clock.roughly());
+                state.cache.take_leases(steps, &begun, reply.as_ref());
+                state.cache.check_pages(steps, caller.range(), &begun);
+                state.cache.end(steps, &outcomes, begun, now);
+            }
+            // Whatever somebody else has learnt meanwhile may have been before this change.
+            None => state.cache.abandon(&begun),
+        }
+        state.cache.show_all(&mut outcomes);
+        if leases.is_some() {
+            self.set_validity(caller, &mut state, scope, steps, &outcomes);
+        }
+        // The volume's options may have changed: who may use it, and how.
+        if outcomes.iter().any(|outcome| matches!(outcome, Err(Errno::EROFS | Errno::EACCES))) {
+            state.suspend();
+        }
+        Ok(outcomes)
+    }
+}
