@@ -43,7 +43,7 @@ enum Command {
     /// A part of `fs`
     #[command(hide = true)]
     FsTurn(fs::Inside),
-    /// The same on hosts with limited links and spinning disks
+    /// Volumes beside GlusterFS, MooseFS and CephFS on several hosts: applications, limited links and spinning disks
     Rack(rack::Options),
     /// A part of `rack`
     #[command(hide = true)]
@@ -69,7 +69,7 @@ impl Command {
             Self::Union(options) => union::run(&options, samples),
             Self::Fs(options) => fs::run(&options, samples),
             Self::FsTurn(inside) => fs::inside(&inside),
-            Self::Rack(options) => rack::run(&options, samples),
+            Self::Rack(options) => rack::run(&options, samples, |_| Ok(())),
             Self::RackTurn(turn) => rack::turn(&turn),
             Self::Path(options) => path::run(&options),
             Self::Placement(options) => placement::run(&options),

@@ -89,7 +89,7 @@ impl Options {
 }
 
 /// The systems of a round, in their order.
-fn turns(systems: &[System], round: u32) -> Vec<System> {
+pub(crate) fn turns(systems: &[System], round: u32) -> Vec<System> {
     let first = round as usize % systems.len();
     [&systems[first..], &systems[..first]].concat()
 }
@@ -101,6 +101,7 @@ pub(crate) fn run(options: &Options, samples: &mut Samples) -> Result<()> {
         return Ok(());
     }
     let works = options.works()?;
+    ensure!(!options.systems.contains(&System::Ceph), "--systems: only the `rack` command supports ceph");
     if options.paired {
         ensure!(options.against.is_some() || options.quota, "--paired needs --against PROGRAM or --quota");
         ensure!(options.rounds.is_multiple_of(2), "--paired needs an even number of --rounds, so that each side goes first equally often");

@@ -12,7 +12,7 @@ const LINE: f64 = 20.0;
 const COLOURS: [&str; 4] = ["#0072b2", "#d55e00", "#009e73", "#999999"];
 
 /// A line for each work, with a dot for each system; the scale is logarithmic.
-pub(crate) fn dots<const SYSTEMS: usize>(title: &str, works: &[(&str, [Option<f64>; SYSTEMS])]) -> String {
+pub(crate) fn dots(title: &str, systems: [System; 4], works: &[(&str, [Option<f64>; 4])]) -> String {
     let values = || works.iter().flat_map(|(_, values)| values.iter().flatten().copied()).filter(|v| *v > 0.0);
     let (low, high) = (values().fold(0.5, f64::min).log10().floor(), values().fold(1.0, f64::max).log10());
     let x = |value: f64| FRAME.0 + (FRAME.1 - FRAME.0) * (value.log10() - low) / (high - low);
@@ -22,7 +22,7 @@ pub(crate) fn dots<const SYSTEMS: usize>(title: &str, works: &[(&str, [Option<f6
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n<text x=\"10\" y=\"26\" font-size=\"16\">{title}</text>\n",
         bottom + 30.0
     );
-    for (n, (system, colour)) in System::ALL.iter().zip(COLOURS).take(SYSTEMS).enumerate() {
+    for (n, (system, colour)) in systems.iter().zip(COLOURS).enumerate() {
         let at = FRAME.0 + 120.0 * n as f64;
         let _ = writeln!(
             svg,

@@ -251,7 +251,11 @@ impl Table {
         if !self.systems.contains(&System::Gluster) {
             return Ok(());
         }
-        keep(dir, &format!("{name}.svg"), &plot::dots("Operations a second, as a multiple of GlusterFS's", &dots.collect::<Vec<_>>()))
+        keep(
+            dir,
+            &format!("{name}.svg"),
+            &plot::dots("Operations a second, as a multiple of GlusterFS's", System::ALL, &dots.collect::<Vec<_>>()),
+        )
     }
 }
 

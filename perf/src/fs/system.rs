@@ -19,6 +19,8 @@ pub(crate) enum System {
     Gluster,
     /// One master, two chunk servers in each group
     Moose,
+    /// One monitor, one metadata server, an OSD for each disk (rack only)
+    Ceph,
     /// A directory: one copy, no server
     Ext4,
     /// The build of brickraft that `--against` names
@@ -27,7 +29,7 @@ pub(crate) enum System {
 }
 
 /// Programs, and the packages of Debian that have them.
-type Packages = &'static [(&'static str, &'static str)];
+pub(crate) type Packages = &'static [(&'static str, &'static str)];
 
 /// What the works run.
 pub(super) const WORKS: Packages =
@@ -39,6 +41,7 @@ const POLICY: &str = "/usr/sbin/policy-rc.d";
 const FORBIDDEN: i32 = 101;
 
 impl System {
+    /// The systems of the `fs` command.
     pub(crate) const ALL: [Self; 4] = [Self::Brickraft, Self::Gluster, Self::Moose, Self::Ext4];
 
     pub(crate) fn name(self) -> &'static str {
@@ -46,6 +49,7 @@ impl System {
             Self::Brickraft => "brickraft",
             Self::Gluster => "GlusterFS",
             Self::Moose => "MooseFS",
+            Self::Ceph => "CephFS",
             Self::Ext4 => "ext4",
             Self::Before => "before",
         }
@@ -63,6 +67,12 @@ impl System {
                 ("/usr/sbin/mfsmaster", "moosefs-master"),
                 ("/usr/sbin/mfschunkserver", "moosefs-chunkserver"),
                 ("/usr/bin/mfsmount", "moosefs-client"),
+            ],
+            Self::Ceph => &[
+                ("/usr/bin/ceph-mon", "ceph-mon"),
+                ("/usr/bin/ceph-osd", "ceph-osd"),
+                ("/usr/bin/ceph-mds", "ceph-mds"),
+                ("/usr/bin/ceph-fuse", "ceph-fuse"),
             ],
             Self::Brickraft | Self::Ext4 | Self::Before => &[],
         }

@@ -67,6 +67,7 @@ impl Site {
             System::Brickraft | System::Before => Box::new(Brickraft::start((&job.brickraft, &job.size), &dir, &bricks)?),
             System::Gluster => Box::new(Gluster::start(&dir, &bricks)?),
             System::Moose => Box::new(Moose::start(&dir, &bricks)?),
+            System::Ceph => unreachable!("`fs` refuses it"),
             System::Ext4 => Box::new(Ext4(bricks[0].clone())),
         };
         volume.mount(&mnt).context("mount")?;

@@ -19,10 +19,10 @@ pub(super) fn bars(speeds: &[Comparison]) -> String {
          <path d='M{AXIS} 46V{}' stroke='#888'/>\n",
         height - 12
     );
-    for (line, Comparison { part, row, peer, ratio }) in (3..).zip(speeds) {
+    for (line, Comparison { part, label, peer, ratio }) in (3..).zip(speeds) {
         let (y, length) = (LINE * line, scale * ratio.ln());
         let (colour, x, anchor) = if *ratio < 1.0 { ("#d55e00", AXIS + 6.0, "start") } else { ("#0072b2", AXIS - 6.0, "end") };
-        let (part, label, ratio, middle) = (name(part), row.label, number(*ratio, 2), y - 4);
+        let (part, ratio, middle) = (name(part), number(*ratio, 2), y - 4);
         svg += &format!(
             "<text x='10' y='{y}' fill='#666'>{part}</text><text x='80' y='{y}'>{label}</text>\
              <path d='M{AXIS} {middle}h{length:.0}' stroke='{colour}' stroke-width='14'/>\

@@ -7,7 +7,7 @@ mod parts;
 use crate::circumstances::{load_average, output};
 use crate::fs::sources;
 use crate::kv::root;
-use crate::rack::name;
+use crate::rack::{self, name};
 use crate::samples::Samples;
 use crate::{Cli, command};
 use anyhow::{Context, Result, ensure};
@@ -47,6 +47,9 @@ struct Record {
     machine: String,
     load_average_before: String,
     seconds: u64,
+    /// The run was interrupted, or one of its turns failed.
+    #[serde(default)]
+    is_incomplete: bool,
     samples: Samples,
 }
 
@@ -101,12 +104,13 @@ fn prepare(part: Part, scratch: &Path, is_smoke: bool) -> Result<Vec<OsString>> 
             command::run(Command::new("tar").arg("-xf").arg(&tar).arg("-C").arg(&tree))?;
             arguments.extend(["--tree".into(), tree.into()]);
         }
-        Part::Rack => return Ok(vec!["--output".into(), scratch.join("rack").into()]),
+        Part::Rack | Part::Apps => return Ok(vec!["--output".into(), scratch.join("rack").into()]),
     }
     Ok(arguments)
 }
 
-fn measure(part: Part, program: &Path, is_smoke: bool) -> Result<Record> {
+/// Measures `part`, and saves its results below `top`.
+fn measure(part: Part, program: &Path, top: &Path, is_smoke: bool) -> Result<()> {
     let (began, scratch) = (Instant::now(), tempfile::tempdir()?);
     let mut record = Record {
         arguments: part.arguments(is_smoke),
@@ -118,12 +122,20 @@ fn measure(part: Part, program: &Path, is_smoke: bool) -> Result<Record> {
     };
     let words = ["brickraft-perf"].into_iter().chain(record.arguments.split(' ')).chain(["--brickraft"]).map(OsString::from);
     let words = words.chain([program.into()]).chain(prepare(part, scratch.path(), is_smoke)?);
-    Cli::try_parse_from(words)?.command.run(&mut record.samples)?;
+    let (command, mut samples) = (Cli::try_parse_from(words)?.command, Samples::default());
+    let mut save = |samples: &Samples, is_incomplete| {
+        (record.samples, record.is_incomplete, record.seconds) = (samples.clone(), is_incomplete, began.elapsed().as_secs());
+        write(&record_path(top, part), &(serde_json::to_string_pretty(&record)? + "\n"))?;
+        render(top)
+    };
+    match command {
+        crate::Command::Rack(options) if part == Part::Apps => rack::run(&options, &mut samples, |samples| save(samples, true)),
+        command => command.run(&mut samples),
+    }?;
     for row in part.rows().iter().filter(|row| !(is_smoke && row.is_cold())) {
-        ensure!(!record.samples.get(row.measurement, OURS).is_empty(), "{} was not measured", row.measurement);
+        ensure!(!samples.get(row.measurement, OURS).is_empty(), "{} was not measured", row.measurement);
     }
-    record.seconds = began.elapsed().as_secs();
-    Ok(record)
+    save(&samples, false)
 }
 
 fn write(path: &Path, content: &str) -> Result<()> {
@@ -134,7 +146,7 @@ fn render(top: &Path) -> Result<()> {
     pages::generate(&load(top)?)?.iter().try_for_each(|(path, content)| write(&top.join(path), content))
 }
 
-/// Saves each part as it ends. A part that fails keeps its previous results, and does not stop the others.
+/// Saves each part as it ends, and `apps` after each turn. A part that fails does not stop the others.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let top = if options.smoke { root().join("target/publish-smoke") } else { root().to_owned() };
     fs::create_dir_all(top.join(RESULTS))?;
@@ -145,12 +157,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let mut failed = Vec::new();
     for &part in if options.parts.is_empty() { Part::value_variants() } else { &options.parts } {
-        match measure(part, program, options.smoke) {
-            Ok(record) => {
-                write(&record_path(&top, part), &(serde_json::to_string_pretty(&record)? + "\n"))?;
-                render(&top)?;
-                eprintln!("{}: saved after {} s", name(&part), record.seconds);
-            }
+        match measure(part, program, &top, options.smoke) {
+            Ok(()) => eprintln!("{}: saved", name(&part)),
             Err(e) => {
                 eprintln!("{}: {e:#}", name(&part));
                 failed.push(name(&part));

@@ -5,10 +5,10 @@ use super::{OURS, Record, chart};
 use crate::fs::report::Spread;
 use crate::kv::root;
 use crate::rack::name;
-use crate::samples::Samples;
+use crate::samples::{Samples, geometric_mean};
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 pub(super) const README: &str = "README.md";
 pub(super) const DETAILS: &str = "perf/README.md";
@@ -18,19 +18,35 @@ const NO_RESULTS: &str = "No results are recorded yet; `perf/publish` measures t
 /// Our median against that of the best peer in one row.
 pub(super) struct Comparison {
     pub(super) part: Part,
-    pub(super) row: &'static Row,
+    pub(super) label: String,
     pub(super) peer: &'static str,
     /// Above 1 where brickraft is better.
     pub(super) ratio: f64,
 }
 
-fn compare(part: Part, row: &'static Row, samples: &Samples) -> Option<Comparison> {
-    let median = |system| Spread::of(samples.get(row.measurement, system)).map(|spread| spread.median).filter(|median| *median > 0.0);
+fn compare(part: Part, row: &Row, samples: &Samples) -> Option<Comparison> {
     let against = |&peer| {
-        let (ours, theirs) = (median(OURS)?, median(peer)?);
-        Some(Comparison { part, row, peer, ratio: if row.kind == Kind::Rate { ours / theirs } else { theirs / ours } })
+        let ratio = samples.ratio(row.measurement, peer)?;
+        Some(Comparison { part, label: row.label.into(), peer, ratio: if row.kind == Kind::Rate { ratio } else { ratio.recip() } })
     };
     part.peers().iter().filter_map(against).min_by(|a, b| a.ratio.total_cmp(&b.ratio))
+}
+
+/// Only the applications have a mean.
+fn mean(part: Part, samples: &Samples) -> Option<Comparison> {
+    let ratio = geometric_mean(part.rows().iter().map(|row| Some(compare(part, row, samples)?.ratio))).filter(|_| part == Part::Apps)?;
+    Some(Comparison { part, label: format!("geometric mean of {} workloads", part.rows().len()), peer: "the best in each", ratio })
+}
+
+/// What the main README shows of a part: its mean, its headline rows, and for volumes the worst row.
+fn headlines(part: Part, samples: &Samples) -> Vec<Comparison> {
+    let speeds = || part.rows().iter().filter(|row| row.kind != Kind::Cost).filter_map(|row| Some((row, compare(part, row, samples)?)));
+    let worst = speeds().min_by(|a, b| a.1.ratio.total_cmp(&b.1.ratio)).filter(|_| matches!(part, Part::Volumes | Part::Apps));
+    let mut shown = Vec::from_iter(mean(part, samples));
+    let is_worst = |row: &Row| worst.as_ref().is_some_and(|(worst, _)| worst.measurement == row.measurement);
+    shown.extend(speeds().filter(|(row, _)| row.is_headline && !is_worst(row)).map(|(_, speed)| speed));
+    shown.extend(worst.map(|(row, speed)| Comparison { label: format!("{} (the worst row)", row.label), ..speed }));
+    shown
 }
 
 /// Formats `value` with at least `digits` significant digits.
@@ -39,10 +55,14 @@ pub(super) fn number(value: f64, digits: u8) -> String {
     format!("{value:.decimals$}")
 }
 
-fn cell(values: &[f64]) -> String {
-    let Some(spread) = Spread::of(values) else { return "no result".into() };
-    let [median, lowest, highest] = [spread.median, spread.lowest, spread.highest].map(|value| number(value, 3));
-    if values.len() == 1 { median } else { format!("{median} ({lowest} to {highest})") }
+fn cell(samples: &Samples, row: &Row, system: &str) -> String {
+    let values = samples.get(row.measurement, system);
+    let spread = Spread::of(values).map(|spread| {
+        let [median, lowest, highest] = [spread.median, spread.lowest, spread.highest].map(|value| number(value, 3));
+        if values.len() == 1 { median } else { format!("{median} ({lowest} to {highest})") }
+    });
+    let text = samples.cell(row.measurement, system, spread);
+    if text.is_empty() { "no result".into() } else { text }
 }
 
 fn ratio_cell(ratio: f64) -> String {
@@ -55,29 +75,42 @@ fn table(part: Part, record: &Record) -> String {
     let systems = [&[OURS], part.peers()].concat();
     let mut text = format!("| workload | unit | {} | ratio |\n{}|\n", systems.join(" | "), "|---".repeat(systems.len() + 3));
     for row in part.rows() {
-        let cells: Vec<String> = systems.iter().map(|system| cell(samples.get(row.measurement, system))).collect();
+        let cells: Vec<String> = systems.iter().map(|system| cell(samples, row, system)).collect();
         let ratio = compare(part, row, samples).map(|comparison| ratio_cell(comparison.ratio)).unwrap_or_default();
         let indent = if row.kind == Kind::Cost { "... " } else { "" };
         text += &format!("| {indent}{} | {} | {} | {ratio} |\n", row.label, row.unit, cells.join(" | "));
+    }
+    if let Some(Comparison { label, ratio, .. }) = mean(part, samples) {
+        text += &format!("| {label} {}{} |\n", "| ".repeat(systems.len() + 2), ratio_cell(ratio));
+    }
+    if record.is_incomplete {
+        text += "\n**This run is incomplete**: some turns failed or did not run. The raw values show which.\n";
     }
     let (versions, file) = (samples.versions.join(", "), name(&part));
     format!("{text}\nCommit {commit}, {date}; {machine}; {versions}.\n[Raw values](results/{file}.json) of `brickraft-perf {arguments}`.\n")
 }
 
-/// The headline rows and the volumes' worst row, with the chart.
-fn summary(records: &[(Part, Record)], speeds: &[Comparison]) -> String {
-    let worst = speeds.iter().filter(|speed| speed.part == Part::Volumes).map(|speed| speed.ratio).reduce(f64::min);
+/// The main README's table and chart, with the origin of each part.
+fn summary(records: &[&(Part, Record)], speeds: &[Comparison]) -> String {
     let mut text = "| | workload | fastest peer measured | brickraft's speed, as a multiple of it |\n|---|---|---|---|\n".to_owned();
-    for Comparison { part, row, peer, ratio } in speeds {
-        let is_worst = *part == Part::Volumes && Some(*ratio) == worst;
-        if row.is_headline || is_worst {
-            let note = if is_worst { " (the worst row for volumes)" } else { "" };
-            text += &format!("| {} | {}{note} | {peer} | {} |\n", name(part), row.label, ratio_cell(*ratio));
-        }
+    for Comparison { part, label, peer, ratio } in speeds {
+        text += &format!("| {} | {label} | {peer} | {} |\n", name(part), ratio_cell(*ratio));
     }
-    let origins: BTreeSet<String> = records.iter().map(|(_, record)| format!("commit {} on {}", record.commit, record.machine)).collect();
-    let origins = Vec::from_iter(origins).join("; ");
-    format!("{text}\n![The speed of brickraft relative to its peers, in all workloads]({CHART})\n\nMeasured at {origins}.\n")
+    text += &format!("\n![The same figures as a chart]({CHART})\n\n");
+    let mut origins = BTreeMap::<_, Vec<String>>::new();
+    for (part, record) in records {
+        text += match part {
+            Part::Volumes => "The `volumes` rows are for one replica group and one mount, which is the best case.\n",
+            Part::Apps => "The `apps` rows are applications on a volume of four servers, against GlusterFS, MooseFS and CephFS.\n",
+            _ => "",
+        };
+        let note = if record.is_incomplete { " (an incomplete run)" } else { "" };
+        origins.entry((&record.commit, &record.machine)).or_default().push(name(part) + note);
+    }
+    text.extend(
+        origins.iter().map(|((commit, machine), parts)| format!("Measured at commit {commit} on {machine}: {}.\n", parts.join(", "))),
+    );
+    text
 }
 
 fn replace_block(page: &str, block: &str, content: Option<String>) -> Result<String> {
@@ -95,10 +128,12 @@ pub(super) fn generate(records: &[(Part, Record)]) -> Result<Vec<(&'static str, 
         let content = records.iter().find(|(recorded, _)| recorded == part).map(|(_, record)| table(*part, record));
         details = replace_block(&details, &name(part), content).context(DETAILS)?;
     }
-    let comparisons = records.iter().flat_map(|(part, record)| part.rows().iter().filter_map(|row| compare(*part, row, &record.samples)));
-    let speeds: Vec<Comparison> = comparisons.filter(|comparison| comparison.row.kind != Kind::Cost).collect();
+    // The applications say more about volumes than the best case does.
+    let has_apps = records.iter().any(|(part, _)| *part == Part::Apps);
+    let shown: Vec<_> = records.iter().filter(|(part, _)| !(has_apps && *part == Part::Volumes)).collect();
+    let speeds: Vec<Comparison> = shown.iter().flat_map(|(part, record)| headlines(*part, &record.samples)).collect();
     let has_results = !speeds.is_empty();
-    let readme = replace_block(&read(README)?, "summary", has_results.then(|| summary(records, &speeds))).context(README)?;
+    let readme = replace_block(&read(README)?, "summary", has_results.then(|| summary(&shown, &speeds))).context(README)?;
     Ok([(README, readme), (DETAILS, details)].into_iter().chain(has_results.then(|| (CHART, chart::bars(&speeds)))).collect())
 }
 
@@ -113,12 +148,31 @@ mod tests {
     }
 
     #[test]
+    fn the_readme_has_eight_figures_with_the_worst_application_and_the_commit_of_each_part() {
+        let measured = |&part: &Part| {
+            let mut record =
+                Record { commit: if part == Part::Apps { "new" } else { "old" }.into(), machine: "m".into(), ..Record::default() };
+            for row in part.rows() {
+                record.samples.add(row.measurement, OURS, [if row.measurement == "tree-chown" { 0.5 } else { 4.0 }]);
+                record.samples.add(row.measurement, part.peers()[0], [1.0]);
+            }
+            (part, record)
+        };
+        let files = generate(&Part::value_variants().iter().map(measured).collect::<Vec<_>>()).unwrap();
+        let (readme, chart) = (&files[0].1, &files[2].1);
+        assert_eq!(chart.matches(" × ").count(), 8, "{chart}");
+        for text in ["| the best in each | 3.5 |", "| chown -R (the worst row) | GlusterFS | **0.50** |", "commit new on m: apps."] {
+            assert!(readme.contains(text), "{text}: {readme}");
+        }
+    }
+
+    #[test]
     fn a_loss_to_the_best_peer_shows_in_both_pages_and_the_chart() {
         let volumes = record(&[("mkdir", OURS, &[900.0, 100.0, 200.0]), ("mkdir", "GlusterFS", &[50.0]), ("mkdir", "MooseFS", &[400.0])]);
         let unions = record(&[("untar", OURS, &[6.0]), ("untar", "overlayfs", &[0.5])]);
         let files = generate(&[(Part::Volumes, volumes), (Part::Unions, unions)]).unwrap();
         let expected = [
-            ["| mkdir (the worst row for volumes) | MooseFS | **0.50** |", "| tar x | overlayfs | **0.083** |"],
+            ["| mkdir (the worst row) | MooseFS | **0.50** |", "| tar x | overlayfs | **0.083** |"],
             ["| 200 (100 to 900) | 50.0 | 400 | **0.50** |", "| 6.00 | 0.500 | **0.083** |"],
             [">0.50 × MooseFS<", ">0.083 × overlayfs<"],
         ];

@@ -1,5 +1,6 @@
-//! What is published. The sizes are chosen so that all parts together take about ten minutes on two cores.
+//! What is published. The sizes are chosen so that `apps` takes about twenty minutes on two cores, and the rest ten.
 
+use crate::rack::apps;
 use clap::ValueEnum;
 
 /// A comparison that is run and recorded as a whole.
@@ -10,6 +11,7 @@ pub(super) enum Part {
     Volumes,
     Unions,
     Rack,
+    Apps,
 }
 
 /// What a row's values mean.
@@ -19,7 +21,7 @@ pub(super) enum Kind {
     Rate,
     /// Lower is faster.
     Time,
-    /// Lower is better. It details the row above it, and is not in the chart.
+    /// Lower is better. It details the row above it, and is not in the main README.
     Cost,
 }
 
@@ -101,6 +103,17 @@ const RACK: &[Row] = &[
     Row::rate("read one file, MiB/s", "read one file from six servers", "MiB/s").headline(),
 ];
 
+const APPS: &[Row] = &{
+    let mut rows = [Row::rate("", "", ""); apps::APPS.len()];
+    let mut index = 0;
+    while index < rows.len() {
+        let apps::App { name, label, unit, .. } = apps::APPS[index];
+        rows[index] = Row { is_headline: matches!(name.as_bytes(), b"tree-web-pages"), ..Row::rate(name, label, unit) };
+        index += 1;
+    }
+    rows
+};
+
 impl Part {
     pub(super) const fn rows(self) -> &'static [Row] {
         match self {
@@ -109,6 +122,7 @@ impl Part {
             Self::Volumes => VOLUMES,
             Self::Unions => UNIONS,
             Self::Rack => RACK,
+            Self::Apps => APPS,
         }
     }
 
@@ -118,6 +132,7 @@ impl Part {
             Self::Volumes => &["GlusterFS", "MooseFS"],
             Self::Unions => &["overlayfs"],
             Self::Rack => &["MooseFS"],
+            Self::Apps => &["GlusterFS", "MooseFS", "CephFS"],
         }
     }
 
@@ -133,6 +148,7 @@ impl Part {
             Self::Volumes => format!("fs --systems brickraft,gluster,moose --files {files} --large {large} --seconds 1 --limit 4 {common}"),
             Self::Unions => format!("union --systems brickraft,overlayfs --large {large} {common}"),
             Self::Rack => "rack --systems brickraft,moose --rounds 1 --only wide".into(),
+            Self::Apps => format!("rack --only apps --rounds {rounds} --size {}", if is_smoke { "tiny" } else { "short" }),
         }
     }
 }

@@ -3,6 +3,8 @@
 use clap::ValueEnum;
 use std::time::Duration;
 
+const MTU: f64 = 1500.0;
+
 /// All have two copies and two mounts, unless they say otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scene {
@@ -28,6 +30,8 @@ pub(crate) enum Scene {
     MetaIdle,
     /// The same with one mount
     MetaAlone,
+    /// Applications on four servers, with a round trip of 0.8 ms between mounts and servers
+    Apps,
 }
 
 /// What is measured.
@@ -37,6 +41,7 @@ pub(super) enum Workload {
     OneFileAndTwelve,
     SmallFiles,
     Metadata,
+    Apps,
 }
 
 /// The hardware of a scene.
@@ -87,20 +92,16 @@ impl Scene {
             Self::Meta => meta,
             Self::MetaIdle => Setup { reader: 0, ..meta },
             Self::MetaAlone => Setup { mounts: 1, reader: 0, ..meta },
+            Self::Apps => Setup { workload: Workload::Apps, servers: 4, round_trip: Duration::from_micros(800), ..meta },
         }
     }
 }
 
 impl Setup {
-    /// The delay is added in user space, frame by frame, so it gets jumbo frames.
-    pub(super) const fn mtu(&self) -> u32 {
-        if self.round_trip.is_zero() { 1500 } else { 9000 }
-    }
-
     /// The MiB/s that the links allow for writing, and for reading.
     pub(super) fn limits(&self) -> [Option<f64>; 2] {
         // A frame has 14 bytes of Ethernet's header, and 52 of IP and TCP.
-        let mib = |mbit: u32| f64::from(mbit) * 125_000.0 / f64::from(1 << 20) * f64::from(self.mtu() - 52) / f64::from(self.mtu() + 14);
+        let mib = |mbit: u32| f64::from(mbit) * 125_000.0 / f64::from(1 << 20) * (MTU - 52.0) / (MTU + 14.0);
         [self.servers / self.copies, self.servers - usize::from(self.one_down)]
             .map(|links| Some((mib(self.server_mbit?) * links as f64).min(self.client_mbit.map_or(f64::MAX, mib))))
     }

@@ -1,6 +1,7 @@
 //! Starts a system on the rack, with its default settings, and mounts its volume.
 
 use super::hosts::{CLIENTS, DIR, Rack, WITNESS, address, on, sh, stop};
+use super::scenes::Workload;
 use crate::fs::system::System;
 use crate::fs::volume::until;
 use anyhow::Result;
@@ -77,11 +78,53 @@ fn moose(rack: &Rack) -> Result<String> {
     Ok(format!("mfsmount -H {}", address(WITNESS)))
 }
 
+/// One monitor, one metadata server, and a BlueStore OSD on each disk.
+fn ceph(rack: &Rack) -> Result<String> {
+    let (witness, monitor, copies, osds) = (on(WITNESS), address(WITNESS), rack.setup.copies, rack.bricks.len());
+    let (network, medium) = (address(0), if rack.setup.spinning_disks > 0 { "hdd" } else { "ssd" });
+    sh(&format!(
+        "mount -t tmpfs none /etc/ceph; mount -t tmpfs none /var/lib/ceph; cd /var/lib/ceph; mkdir -p /run/ceph mon/ceph-a mds/ceph-a osd
+         id=$(cat /proc/sys/kernel/random/uuid)
+         printf '%s\\n' '[global]' fsid=$id mon_host={monitor} public_network={network}/24 \
+           auth_cluster_required=none auth_service_required=none auth_client_required=none osd_pool_default_size={copies} \
+           bluestore_block_size=6G osd_memory_target=1G bluestore_debug_enforce_settings={medium} \
+           'log_file={DIR}/$name.log' mon_cluster_log_file={DIR}/cluster.log >/etc/ceph/ceph.conf
+         monmaptool --create --addv a '[v2:{monitor}:3300,v1:{monitor}:6789]' --fsid $id monmap
+         {witness} ceph-mon --mkfs -i a --monmap monmap; {witness} ceph-mon -i a; {witness} ceph-mds -i a"
+    ))?;
+    let start_osd = |(host, dir): &(usize, String)| {
+        let on = on(*host);
+        format!(
+            "(id=$(cat /proc/sys/kernel/random/uuid); n=$({witness} ceph osd new $id); ln -s {dir} /var/lib/ceph/osd/ceph-$n
+              {on} ceph-osd -i $n --mkfs --osd-uuid $id; {on} ceph-osd -i $n --crush-location 'root=default host=h{host}') &
+             started=\"$started $!\"; "
+        )
+    };
+    sh(&(rack.bricks.iter().map(start_osd).collect::<String>() + "for pid in $started; do wait $pid; done"))?;
+    eventually(&format!("{witness} ceph osd stat | grep ' {osds} up'"))?;
+    sh(&format!("{witness} sh -ec 'ceph osd pool create data 64; ceph osd pool create meta 16; ceph fs new v meta data'"))?;
+    Ok("ceph-fuse".into())
+}
+
+/// A command that succeeds when the mount on `dir` can use all disks.
+fn readiness_check(rack: &Rack, system: System, dir: &str) -> String {
+    let disks = rack.bricks.len();
+    match system {
+        System::Gluster => format!("[ $(cat {dir}/.meta/graphs/active/v-client-*/private | grep -c '^connected *= *1') = {disks} ]"),
+        // Each disk has a little under 8 GiB.
+        System::Moose => format!("[ $(df -BG --output=size {dir} | tr -dc 0-9) -gt {} ]", 8 * (disks - 1)),
+        // A listing waits for each placement group.
+        System::Ceph => format!("{} sh -ec 'rados -p data ls; rados -p meta ls'", on(WITNESS)),
+        _ => format!("{} /run/bin-brickraft --server {} status", on(1), address(1)),
+    }
+}
+
 /// The directories of the mount that writes and of the one that reads.
 pub(super) fn start(rack: &Rack, system: System, program: &Path) -> Result<[String; 2]> {
     let mount = match system {
         System::Gluster => gluster(rack),
         System::Moose => moose(rack),
+        System::Ceph => ceph(rack),
         _ => brickraft(rack, program),
     }?;
     let dirs = [0, rack.setup.mounts - 1].map(|number| format!("/run/mount{number}"));
@@ -92,6 +135,10 @@ pub(super) fn start(rack: &Rack, system: System, program: &Path) -> Result<[Stri
         sh(&format!("{} mfssetgoal {} {}", on(CLIENTS[0]), rack.setup.copies, dirs[0]))?;
     }
     eventually(&format!("echo ready | dd of={}/ready conv=fsync", dirs[0]))?;
+    if rack.setup.workload == Workload::Apps {
+        dirs.iter().try_for_each(|dir| eventually(&readiness_check(rack, system, dir)))?;
+        return Ok(dirs);
+    }
     if rack.setup.one_down {
         std::thread::sleep(SETTLE);
         stop(rack.setup.servers)?;

@@ -1,9 +1,11 @@
 //! The workloads of the rack. What one mount writes, the other reads and compares.
 
+use super::apps::{self, Selection};
 use super::hosts::{DIR, Rack, sh};
 use super::scenes::Workload;
 use super::slow_disk::{SEEK_US, set_slow};
 use crate::fs::volume::pattern;
+use crate::samples::Failure;
 use anyhow::{Context, Result, ensure};
 use rand::{SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use serde::{Deserialize, Serialize};
@@ -21,17 +23,25 @@ const DISK_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Figure {
     pub(super) name: String,
-    pub(super) rate: f64,
+    pub(super) rate: Result<f64, Failure>,
     /// What the hardware allows.
     pub(super) limit: Option<f64>,
+}
+
+impl Figure {
+    /// Passes it to the process that started this turn.
+    pub(super) fn print(&self) -> Result<()> {
+        println!("{}", serde_json::to_string(self)?);
+        Ok(())
+    }
 }
 
 /// Times `work`, which returns how much it has done.
 fn measure(name: &str, limit: Option<f64>, work: impl FnOnce() -> Result<usize>) -> Result<()> {
     let began = Instant::now();
     let rate = work().context(name.to_owned())? as f64 / began.elapsed().as_secs_f64();
-    println!("{}", serde_json::to_string(&Figure { name: name.to_owned(), rate, limit })?);
-    Ok(())
+    eprintln!("  {name}: {rate:.1}");
+    Figure { name: name.to_owned(), rate: Ok(rate), limit }.print()
 }
 
 /// Does up to `count` steps in `threads` threads, for at most `time`. A step gets the numbers of its thread and of itself.
@@ -110,12 +120,13 @@ fn metadata([a, b]: &[String; 2]) -> Result<()> {
 }
 
 /// Runs the scene's workload.
-pub(super) fn run(rack: &Rack, mounts: &[String; 2]) -> Result<()> {
+pub(super) fn run(rack: &Rack, mounts: &[String; 2], selection: &Selection) -> Result<()> {
     let one_file = || large_files(rack, mounts, "one file", 1, 256);
     match rack.setup.workload {
         Workload::OneFile => one_file(),
         Workload::OneFileAndTwelve => large_files(rack, mounts, "12 files", 12, 24).and_then(|()| one_file()),
         Workload::SmallFiles => small_files(rack, mounts),
         Workload::Metadata => metadata(mounts),
+        Workload::Apps => apps::run(mounts, selection),
     }
 }
