@@ -14,6 +14,9 @@ const SIMULATOR: &str = "sim";
 /// Programs with a few long tests that mostly wait. They run together; the rest run alone, because many of their tests have deadlines.
 const CONCURRENT: [&str; 2] = ["tests/promises", "tests/suites"];
 
+/// The packages that have doctests.
+const DOCTESTED: &[&str] = &["brickraft-client", "brickraft-engine"];
+
 /// The seeded testers on real processes: program, and test.
 const TESTERS: [(&str, &str); 2] = [
     ("tests/fuse", "model::random_calls_give_the_same_results_as_on_ext4"),
@@ -87,6 +90,9 @@ pub(crate) fn test(filters: &[&str]) -> Result<()> {
         join(background)
     });
     units.iter().for_each(|program| program.run(each));
+    if filters.is_empty() {
+        report.record(timed("doctests", || build.run_doctests(&workspace, DOCTESTED)));
+    }
     let result = report.finish(filters);
     // CI expects a test program's result line at the end.
     print!("{}", simulation.unwrap_or_default());

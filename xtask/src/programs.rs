@@ -30,16 +30,30 @@ impl Build {
         Self { is_first: !caches.any(|entry| entry.file_name().to_string_lossy().starts_with("brickraft")), ..Self::default() }
     }
 
+    fn cargo_test(self) -> Result<Command> {
+        let mut cargo = cargo_with_nice(self.nice);
+        cargo.args(["test", "--quiet"]);
+        cargo.args((!self.optimizes_simulator).then_some("--config=profile.dev.package.brickraft-sim.opt-level=0"));
+        cargo.env("RUSTC_WORKSPACE_WRAPPER", std::path::absolute("xtask/rustc-wrapper")?);
+        cargo.envs(self.is_first.then_some(("BRICKRAFT_FIRST_BUILD", "1")));
+        Ok(cargo)
+    }
+
+    /// Builds and runs the doctests of these packages.
+    pub(crate) fn run_doctests(self, workspace: &Workspace, packages: &[&str]) -> Result<()> {
+        let mut libraries = workspace.matching(packages)?;
+        libraries.retain(|target| target.is_library());
+        let arguments = workspace.cargo_arguments(&libraries).into_iter().filter(|argument| argument != "--lib");
+        crate::process::run(self.cargo_test()?.arg("--doc").args(arguments))
+    }
+
     /// Returns one program for each target.
     pub(crate) fn compile<'a>(self, workspace: &Workspace, targets: &[&'a Target], report: &Report) -> Result<Vec<Program<'a>>> {
         if targets.is_empty() {
             return Ok(Vec::new());
         }
-        let mut cargo = cargo_with_nice(self.nice);
-        cargo.args(["test", "--quiet", "--no-run", "--message-format=json"]).args(workspace.cargo_arguments(targets));
-        cargo.args((!self.optimizes_simulator).then_some("--config=profile.dev.package.brickraft-sim.opt-level=0"));
-        cargo.env("RUSTC_WORKSPACE_WRAPPER", std::path::absolute("xtask/rustc-wrapper")?);
-        cargo.envs(self.is_first.then_some(("BRICKRAFT_FIRST_BUILD", "1")));
+        let mut cargo = self.cargo_test()?;
+        cargo.args(["--no-run", "--message-format=json"]).args(workspace.cargo_arguments(targets));
         let (mut executables, mut has_warnings) = (BTreeMap::new(), false);
         let status = read_lines(&mut cargo, |line| {
             let message: Value = serde_json::from_str(&line).unwrap_or_default();

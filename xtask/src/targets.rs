@@ -37,6 +37,10 @@ impl Target {
         })
     }
 
+    pub(crate) fn is_library(&self) -> bool {
+        self.kind == "lib"
+    }
+
     /// Whether it drives the real binary, as root.
     pub(crate) fn is_system(&self) -> bool {
         self.package == "brickraft" && self.kind == "test"
@@ -114,11 +118,11 @@ impl Workspace {
     /// With `--package`, dependencies would get fewer features and be compiled again. But `--lib` takes no name, so packages with
     /// other libraries must be excluded. xtask has no library, and its optional dependency on the product brings their features back.
     pub(crate) fn cargo_arguments(&self, targets: &[&Target]) -> Vec<String> {
-        let (libraries, others): (Vec<&Target>, Vec<_>) = targets.iter().partition(|target| target.kind == "lib");
+        let (libraries, others): (Vec<&Target>, Vec<_>) = targets.iter().partition(|target| target.is_library());
         let mut arguments = vec!["--workspace".to_owned()];
         arguments.extend(others.iter().map(|target| format!("--{}={}", target.kind, target.name)));
         if !libraries.is_empty() {
-            let is_unwanted = |other: &&Target| other.kind == "lib" && targets.iter().all(|target| target.package != other.package);
+            let is_unwanted = |other: &&Target| other.is_library() && targets.iter().all(|target| target.package != other.package);
             arguments.extend(self.0.iter().filter(is_unwanted).map(|other| format!("--exclude={}", other.package)));
             arguments.extend(["--lib", "--features=xtask/brickraft"].map(String::from));
         }
