@@ -7,11 +7,13 @@ use brickraft_brick::replica::{changes, named_objects};
 use brickraft_driver::{now, since, task};
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
 use brickraft_vocabulary::gate::Gate;
-use brickraft_vocabulary::leases::{DELIVERY, Footprint, LeaseReply, LeaseRequest, Parts, Rights, Ticket};
+use brickraft_vocabulary::leases::{DELIVERY, Footprint, LeaseReply, LeaseRequest, MARGIN, Parts, Rights, Ticket};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::stripe::StripeOp;
 use brickraft_vocabulary::wire::LEASE;
 use bytes::Bytes;
+use std::cell::Cell;
 use std::rc::Rc;
 
 /// What a permit is for.
@@ -89,19 +91,26 @@ impl BrickServer {
         let mut permit = Permit { manager: manager.clone(), ticket, is_running: false, names: Vec::new(), reply };
         let footprint = loop {
             // After a wait, other objects may be behind the names.
-            let footprint = self.footprint(admission, session, operations);
-            let wait = manager.update(|table| table.resolve(now(), &mut permit.ticket, &footprint));
-            let is_name_busy = operations.names().any(|name| manager.changing_names.borrow().contains(&name));
-            let (event, until) = match (wait, is_name_busy.then(|| *names_deadline.get_or_insert_with(|| now() + LEASE))) {
-                (Some(wait), _) => (&manager.released, wait.until),
-                // The other request may be stuck in the connection of a dead mount.
-                (None, Some(deadline)) if now() < deadline => (&manager.names_released, deadline),
-                _ => break footprint,
-            };
-            let _ = Box::pin(task::timeout(until.saturating_duration_since(now()), event.notified())).await;
-            if let (Some(reply), Some((gfid, holder))) = (&mut permit.reply, wait.and_then(|wait| wait.holder)) {
+            let (mut footprint, is_resolved) = self.footprint(admission, session, operations);
+            // During a takeover the request would wait in the core anyway.
+            if !is_resolved && !operations.is_deferred && self.config.borrow().primary == self.id && since(began) < DELIVERY {
+                task::sleep(MARGIN / 10).await;
+                continue;
+            }
+            let busy: Vec<_> = operations.names().filter(|name| manager.changing_names.borrow().contains(name)).collect();
+            if !busy.is_empty() && now() < *names_deadline.get_or_insert_with(|| now() + LEASE) {
+                let _ = Box::pin(task::timeout(MARGIN, manager.names_released.notified())).await;
+                continue;
+            }
+            // The other request is stuck, and may put any object there.
+            busy.iter().for_each(|(dir, _)| footprint.insert(dir.bucket(), &Rights::ALL));
+            let Some(wait) = manager.update(|table| table.resolve(now(), &mut permit.ticket, &footprint)) else { break footprint };
+            let released = || Box::pin(task::timeout(wait.until.saturating_duration_since(now()), manager.released.notified()));
+            while released().await.is_ok() && manager.table().still_waits(&wait) {}
+            if let (Some(reply), Some((gfid, holder))) = (&mut permit.reply, wait.holder) {
                 reply.waited = Some((gfid, manager.table().host(holder).into(), since(began)));
             }
+            names_deadline.take_if(|_| busy.is_empty());
         };
         permit.names = operations.names().filter(|name| manager.changing_names.borrow_mut().insert(name.clone())).collect();
         permit.reply.take_if(|_| footprint.uses.iter().any(|(scope, used)| scope.object.is_none() && used.writes()));
@@ -134,11 +143,24 @@ impl BrickServer {
         }
     }
 
-    fn footprint(&self, admission: &Admission, session: u64, operations: &Operations<'_>) -> Footprint {
-        let look = |query: &Fop| self.core(|core| core.look(query))?.filter(|answer| !answer.as_ref().is_err_and(|e| e.is_trouble()));
+    /// The footprint, and false if it is a guess because the brick does not serve.
+    fn footprint(&self, admission: &Admission, session: u64, operations: &Operations<'_>) -> (Footprint, bool) {
+        let is_resolved = Cell::new(true);
+        let look = |query: &Fop| {
+            let answer = self.core(|core| core.look(query))?;
+            is_resolved.set(answer.is_some());
+            answer.filter(|answer| !answer.as_ref().is_err_and(|e| e.is_trouble()))
+        };
         let mut footprint = Footprint::new(operations.is_deferred, operations.leases.and_then(|leases| leases.range.clone()));
         for (fop, len) in operations.fops.iter().filter(|(fop, _)| self.core(|core| core.is_reclaim_step(fop)) != Some(true)) {
             footprint.add(fop, *len, &|query| self.resolves(session, fop, operations).then(|| look(query))?);
+            // A commit that is replayed has lost the lease that covered the rest of its range.
+            if let Fop::Stripe { gfid, op: StripeOp::Commit { end, .. } } = **fop
+                && operations.is_deferred
+                && !self.leases.table().is_writer(session, gfid)
+            {
+                footprint.insert(gfid, &Rights::new(Parts::NONE, Parts::bytes(0..end)));
+            }
             // The permission check of a squashed user clears set-id bits.
             if changes(fop) && !operations.is_deferred && admission.squashes() {
                 named_objects(fop).for_each(|gfid| footprint.insert(gfid, &Rights::exclusive(Parts::PERMISSIONS)));
@@ -148,7 +170,7 @@ impl BrickServer {
         let is_new = |gfid: Gfid| !self.leases.table().has_readers(gfid.bucket()) || !matches!(look(&Fop::GetAttr { gfid }), Some(Ok(_)));
         footprint.created.retain(|(_, gfid)| is_new(*gfid));
         for (gfid, rights) in operations.leases.iter().filter(|leases| !leases.is_optional).flat_map(|leases| &leases.wanted) {
-            if !self.leases.table().is_being_written(now(), session, *gfid) {
+            if !self.leases.table().is_in_demand(now(), session, *gfid) {
                 footprint.insert(*gfid, rights);
             }
         }
@@ -160,7 +182,7 @@ impl BrickServer {
             let buckets = self.leases.update(|table| table.bar(barrier.closed.into_iter().chain(barrier.gone).collect()));
             buckets.into_iter().for_each(|bucket| footprint.insert(bucket, &Rights::ALL));
         }
-        footprint
+        (footprint, is_resolved.get())
     }
 
     /// Drops the wishes that a session has no right to, so that it cannot make others return their leases.

@@ -90,7 +90,7 @@ pub(super) fn grant(used: &Rights, others: &Rights) -> Rights {
 /// As with the byte-range tokens of GPFS, the holder keeps the side of the file that it is working in. It also keeps the right to read
 /// past the end, which tells it that the size is the same.
 pub(super) fn recall(lease: &Lease, conflict: &Rights, size: u64) -> Rights {
-    let mut recalled = conflict.clone();
+    let mut recalled = if lease.is_presumed { Rights::ALL } else { conflict.clone() };
     if let Some(needed) = conflict.span() {
         let side = match lease.position {
             Some(position) if position < needed.start => needed.start..u64::MAX,

@@ -55,6 +55,8 @@ pub(super) struct Lease {
     pub rights: Rights,
     /// Where in the file the session has last read or written.
     pub position: Option<u64>,
+    /// It was split off a lease on the bucket, so the session may never have seen the object.
+    pub is_presumed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +64,8 @@ pub(super) struct Object {
     pub leases: Vec<Lease>,
     /// The size that a reply has last shown. Only a hint.
     pub size: u64,
+    /// It was changed since the last escalation. Without its entry, the next change would recall it from all readers of the bucket.
+    pub is_hot: bool,
 }
 
 #[derive(Debug, Default)]
@@ -173,10 +177,11 @@ impl Registry {
         objects.entry(gfid).or_insert_with(|| {
             let is_known = !is_new && !LeaseMutation::SplitDropsReaders.is_on();
             let readers = members.iter().filter(|member| is_known && member.extent == Extent::Unlisted);
-            let lease = |reader: &Member| Lease { session: reader.session, rights: Rights::read(Parts::ALL), position: None };
+            let lease =
+                |reader: &Member| Lease { session: reader.session, rights: Rights::read(Parts::ALL), position: None, is_presumed: true };
             let leases: Vec<Lease> = readers.map(lease).collect();
             self.object_leases += leases.len();
-            Object { leases, size: 0 }
+            Object { leases, ..Object::default() }
         })
     }
 
@@ -185,9 +190,10 @@ impl Registry {
         let leases = &mut self.split(gfid, false).leases;
         if let Some(lease) = leases.iter_mut().find(|lease| lease.session == session) {
             lease.rights.add(rights);
+            lease.is_presumed = false;
         } else {
             leases.reserve_exact(1);
-            leases.push(Lease { session, rights: rights.clone(), position: None });
+            leases.push(Lease { session, rights: rights.clone(), position: None, is_presumed: false });
             self.object_leases += 1;
         }
         if rights.writes() {
@@ -244,7 +250,8 @@ impl Registry {
         let crowded: Vec<Bucket> = self.buckets().filter(|bucket| is_full || self.is_crowded(*bucket)).collect();
         for bucket in crowded {
             let Some(InBucket { members, objects }) = self.buckets.get_mut(&bucket) else { continue };
-            let only_read = objects.extract_if(|_, object| !object.leases.iter().any(|lease| lease.rights.writes()));
+            let only_read = objects
+                .extract_if(|_, object| !std::mem::take(&mut object.is_hot) && !object.leases.iter().any(|lease| lease.rights.writes()));
             let leases = only_read.flat_map(|(_, object)| object.leases).inspect(|_| self.object_leases -= 1);
             let readers: HashSet<u64> = leases.map(|lease| lease.session).collect();
             for member in members.iter_mut().filter(|member| readers.contains(&member.session)) {

@@ -154,8 +154,8 @@ impl Parts {
 pub struct Rights {
     /// No other mount changes these.
     pub read: Parts,
-    /// No other mount reads or changes these. Only [`Parts::ATTRIBUTES`] can have several writers: their writes move the size and the
-    /// times forward in any order. An operation that sets them also reads them.
+    /// No other mount reads or changes these. Only [`Parts::ATTRIBUTES`] can have several writers: the size only grows, and the mtime
+    /// is that of the write that arrives last. An operation that sets them also reads them.
     pub write: Parts,
 }
 

@@ -22,6 +22,8 @@ pub(super) const RECLAIM: Duration = LEASE.saturating_mul(10);
 pub(super) const RECONNECT: Duration = LEASE.saturating_mul(3);
 /// Leases that were not renewed for so long are dropped, even without a conflict.
 pub(super) const IDLE_MAX: Duration = LEASE.saturating_mul(1500);
+/// Sessions from which an object is recalled because a mount expects to need it.
+const GUESS_HOLDERS_MAX: usize = 8;
 /// Objects in one notice.
 const RECALLS_MAX: usize = 4096;
 
@@ -164,11 +166,27 @@ impl LeaseTable {
         self.registry.members_of(bucket).iter().any(|member| member.extent == Extent::Unlisted)
     }
 
-    /// Whether another session has used a right to write this object within a lease period.
+    /// Whether an object must not be recalled for a mere guess: many sessions hold it, or another has written it within a lease period.
     #[must_use]
-    pub fn is_being_written(&self, now: Instant, session: u64, gfid: Gfid) -> bool {
-        let mut writers = self.registry.leases_on(gfid).iter().filter(|lease| lease.session != session && lease.rights.writes());
-        writers.any(|lease| self.registry.last_write(lease.session, gfid).is_some_and(|used| now < used + LEASE))
+    pub fn is_in_demand(&self, now: Instant, session: u64, gfid: Gfid) -> bool {
+        let readers = || self.registry.members_of(gfid.bucket()).iter().filter(|member| member.extent != Extent::Listed).count();
+        let mut others = self.registry.leases_on(gfid).iter().filter(|lease| lease.session != session);
+        self.registry.object(gfid).map_or_else(readers, |object| object.leases.len()) > GUESS_HOLDERS_MAX
+            || others.any(|lease| self.registry.last_write(lease.session, gfid).is_some_and(|used| now < used + LEASE))
+    }
+
+    /// Whether a session has a lease on this object with a right to write.
+    #[must_use]
+    pub fn is_writer(&self, session: u64, gfid: Gfid) -> bool {
+        self.registry.last_write(session, gfid).is_some()
+    }
+
+    /// True if it is certain, at little cost, that a request has to go on waiting.
+    #[must_use]
+    pub fn still_waits(&self, wait: &Wait) -> bool {
+        wait.holder.is_some_and(|(gfid, session)| {
+            self.holders.all.get(&session).is_some_and(|holder| holder.listens && holder.pending.contains_key(&gfid.into()))
+        })
     }
 
     /// Begins a request.
@@ -186,6 +204,7 @@ impl LeaseTable {
         // The objects that deferred operations could not be resolved to are leased to their own mount.
         for (&scope, used) in footprint.uses.iter().filter(|(scope, _)| scope.object.is_some() || !footprint.is_deferred) {
             let cached = used.writes().then(|| self.cached_by_others(now, session, scope)).flatten();
+            let cached = cached.filter(|_| !(footprint.is_deferred && scope.object.is_some_and(|gfid| self.is_writer(session, gfid))));
             wait = wait.max(cached.map(|until| Wait { until, holder: None }));
             let conflicts = self.conflicts(session, scope, used, footprint);
             let is_new = |holder| self.holders.pending(holder, scope.bucket.into()).is_none();
@@ -208,7 +227,7 @@ impl LeaseTable {
         if let Some(gfid) = scope.object.filter(|_| used.writes() && self.has_readers(scope.bucket))
             && (is_new(gfid) || self.registry.object_leases < OBJECT_LEASES_MAX)
         {
-            self.registry.split(gfid, is_new(gfid));
+            self.registry.split(gfid, is_new(gfid)).is_hot = true;
         }
         let object = scope.object.and_then(|gfid| self.registry.object(gfid));
         // The changes that several mounts bring from an earlier primary do not conflict, and must not wait for each other.
@@ -255,7 +274,7 @@ impl LeaseTable {
     pub fn start(&mut self, now: Instant, ticket: &mut Ticket, footprint: &Footprint, asks_for_leases: bool) {
         let session = ticket.session;
         for &(dir, gfid) in footprint.created.iter().filter(|_| footprint.is_deferred) {
-            if self.registry.last_write(session, dir).is_some() {
+            if self.is_writer(session, dir) {
                 self.registry.split(gfid, true);
                 self.registry.add(now, session, gfid, &Rights::ALL);
             }

@@ -285,19 +285,15 @@ impl State {
         Some(plain(Reply::Written { len, attr }))
     }
 
-    /// The only size that it sets is 0, of a file that was never striped.
+    /// A truncation is never deferred: replayed after an outage, it could destroy what other mounts have written since.
     fn set_attr(&mut self, caller: &Caller, gfid: Gfid, set: &SetAttr, fop: &Fop, payload: &[u8]) -> Option<Outcome> {
         let SetAttr { mode, uid, gid: group, size, atime, mtime } = *set;
         let attr = self
             .cache
             .attr(gfid, Accuracy::Approximate)
             .filter(|attr| ExpectedOwner::decode(payload).is_none_or(|owner| owner.matches(attr)))?;
-        let is_plain = self.cache.object(gfid)?.layout.as_ref().is_some_and(|(layout, _)| layout.version == 0);
-        let is_predictable = match attr.kind {
-            FileKind::File => attr.mode & SET_ID == 0 && size.is_none_or(|size| size == 0 && is_plain),
-            FileKind::Dir => size.is_none(),
-            _ => size.is_none() && mode.is_none() && attr.mode & SET_ID == 0,
-        };
+        let is_predictable =
+            size.is_none() && (attr.kind == FileKind::Dir || attr.mode & SET_ID == 0) && (attr.kind != FileKind::Symlink || mode.is_none());
         // A brick's file system may have to clamp other times.
         let has_usual_times =
             [atime, mtime].iter().flatten().all(|time| i32::try_from(time.sec).is_ok_and(|sec| sec.unsigned_abs() < i32::MAX as u32));
@@ -310,9 +306,7 @@ impl State {
             uid: uid.unwrap_or(attr.uid),
             gid: group.unwrap_or(attr.gid),
             atime: atime.unwrap_or(attr.atime),
-            mtime: mtime.or(size.map(|_| time)).unwrap_or(attr.mtime),
-            size: size.unwrap_or(attr.size),
-            blocks: size.map_or(attr.blocks, |_| 0),
+            mtime: mtime.unwrap_or(attr.mtime),
             ctime: next_ctime(attr, time),
             ..attr.clone()
         };

@@ -335,16 +335,14 @@ impl Queue {
                 (gfid, *offset) == (before, start + last.data.len() as u64)
             }
             (Fop::Append { gfid }, Fop::Append { gfid: before }) => gfid == before,
-            (Fop::SetAttr { gfid, set }, Fop::SetAttr { gfid: before, set: earlier }) => {
-                gfid == before && set.size.or(earlier.size).is_none()
-            }
+            (Fop::SetAttr { gfid, .. }, Fop::SetAttr { gfid: before, .. }) => gfid == before,
             _ => false,
         };
         if !goes_on || last.user != user || last.data.len() + payload.len() > PAYLOAD_BYTES_MAX {
             return false;
         }
         if let (Fop::SetAttr { set: new, .. }, Fop::SetAttr { set, .. }) = (fop, &mut last.fop) {
-            // Their order is of no matter: nothing is deferred for a file with set-id bits.
+            // Their order is of no matter: no size is deferred, and nothing for a file with set-id bits.
             (set.mode, set.uid, set.gid) = (new.mode.or(set.mode), new.uid.or(set.uid), new.gid.or(set.gid));
             (set.atime, set.mtime) = (new.atime.or(set.atime), new.mtime.or(set.mtime));
         }
