@@ -32,6 +32,8 @@ use std::sync::{Arc, Weak};
 type Groups = Distribute<WriteBehind<GroupClient>>;
 
 /// The client of a volume: read-ahead over stripe over distribute over write-behind over the client of each replica group.
+///
+/// Dropping it delivers the deferred changes, and so can block for as long as [`Translator::close`].
 #[derive(Debug)]
 pub struct VolumeClient {
     view: Arc<View>,
@@ -40,6 +42,8 @@ pub struct VolumeClient {
     read_ahead: Arc<ReadAhead>,
     errors: Arc<WriteErrors>,
     closed: Once,
+    /// It has started its sessions itself. A failure to resume those of another process must not end them.
+    owns_sessions: bool,
     top: Top,
 }
 
@@ -49,10 +53,11 @@ impl VolumeClient {
     /// # Errors
     /// No server answers, or there is no such volume, or it is not started.
     pub fn open(network: Box<dyn Network>, servers: &[String], volume: &str, options: ClientOptions) -> Result<Self, OpenError> {
-        let client = Self::assemble(Arc::new(View::open(network.into(), servers, volume)?), options, Vec::new());
+        let mut client = Self::assemble(Arc::new(View::open(network.into(), servers, volume)?), options, Vec::new());
         news::follow(&client.view, &client.groups, &client.read_ahead);
-        let top = Top::find(&client.view, &client.groups, volume).inspect_err(|_| client.groups.close())?;
-        Ok(Self { top, ..client })
+        client.owns_sessions = true;
+        client.top = Top::find(&client.view, &client.groups, volume)?;
+        Ok(client)
     }
 
     /// Builds the stack, without sending anything. `sessions` has the keys of those that are continued, by group.
@@ -79,7 +84,21 @@ impl VolumeClient {
             Distribute::new(Box::new(source), move |group| client(group, groups.clone())).with_errors(Arc::clone(&errors))
         });
         let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
-        Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), top: Top(Gfid::ROOT) }
+        Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT) }
+    }
+
+    fn end_sessions(&self) {
+        match sync::close(&self.groups) {
+            Ok(()) => {}
+            // The request did not reach the disks, so it shows no loss.
+            Err(Errno::ENOTCONN | Errno::EACCES) => {
+                tracing::warn!("unmount: the bricks have received all changes, but did not confirm the sync");
+            }
+            Err(e) => {
+                tracing::error!(%e, "unmount: the sync failed");
+                self.errors.record_for_all(e);
+            }
+        }
     }
 
     /// What the client knows of the volume.
@@ -95,6 +114,24 @@ impl VolumeClient {
         let outward = |gfid| if gfid == self.top.0 { Gfid::ROOT } else { gfid };
         stats.objects = stats.objects.into_iter().map(|((gfid, host), conflicts)| ((gfid.map(outward), host), conflicts)).collect();
         stats
+    }
+}
+
+impl Drop for VolumeClient {
+    fn drop(&mut self) {
+        // Simulated threads share a real one, which cannot switch between them while it unwinds.
+        if std::thread::panicking() && brickraft_driver::thread::is_simulated() {
+            return;
+        }
+        self.closed.call_once(|| {
+            self.stripe.close();
+            if self.owns_sessions && !self.journal().is_on() {
+                self.end_sessions();
+            } else {
+                // Another process may resume the sessions, with their locks and open files.
+                self.groups.clients().for_each(|group| group.drain());
+            }
+        });
     }
 }
 
@@ -187,16 +224,6 @@ impl Translator for VolumeClient {
 
     fn close(&self) {
         self.stripe.close();
-        self.closed.call_once(|| match sync::close(&self.groups) {
-            Ok(()) => {}
-            // The request did not reach the disks, so it shows no loss.
-            Err(Errno::ENOTCONN | Errno::EACCES) => {
-                tracing::warn!("unmount: the bricks have received all changes, but did not confirm the sync");
-            }
-            Err(e) => {
-                tracing::error!(%e, "unmount: the sync failed");
-                self.errors.record_for_all(e);
-            }
-        });
+        self.closed.call_once(|| self.end_sessions());
     }
 }
