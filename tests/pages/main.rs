@@ -124,3 +124,18 @@ fn the_root_is_the_only_package_named_brickraft() {
     assert_eq!(found, [root().join("Cargo.toml")]);
     assert!(root().join("src/main.rs").exists() && !root().join("src/bin").exists(), "the package must have one program");
 }
+
+#[test]
+fn the_client_library_depends_on_nothing_of_the_servers_or_of_fuse() {
+    let arguments = ["tree", "--offline", "--package=brickraft-client", "--edges=no-dev", "--prefix=none"];
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    // This setting could add the features of the whole workspace.
+    cargo.env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION");
+    let tree = cargo.args(arguments).current_dir(root()).output().expect("run cargo tree");
+    let text = String::from_utf8_lossy(&tree.stdout);
+    let has = |name| text.lines().any(|line| line.split(' ').next() == Some(name));
+    assert!(has("brickraft-volume"), "{}", String::from_utf8_lossy(&tree.stderr));
+    for name in ["tonic", "redb", "fuser", "io-uring", "hyper"] {
+        assert!(!has(name), "see: cargo tree -p brickraft-client --invert {name}");
+    }
+}

@@ -1,5 +1,8 @@
 //! Host names and `HOST:PORT` addresses. An IPv6 address stands in brackets wherever a colon may follow it.
 
+use super::request::with_port;
+use anyhow::{Context, Result, anyhow, ensure};
+use brickraft_vocabulary::project::{normalize, split_source};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 
 /// This machine's host name, if it has one other than `localhost`.
@@ -53,6 +56,17 @@ pub fn port_of(address: &str) -> u16 {
 #[must_use]
 pub fn is_wildcard(address: &str) -> bool {
     matches!(address.rsplit_once(':').map(|(h, _)| h), Some("0.0.0.0" | "[::]" | "" | "*"))
+}
+
+/// Reads `HOST[:PORT][,HOST[:PORT]...]:VOLUME[/DIRECTORY]` into the servers and the rest. Slashes around the volume's name are ignored.
+pub fn parse_source(text: &str) -> Result<(Vec<String>, String)> {
+    let malformed = || format!("{text}: not HOST:VOLUME");
+    // The directory may contain colons.
+    let (hosts, _) = split_source(text).0.rsplit_once(':').with_context(malformed)?;
+    let (volume, directory) = split_source(text[hosts.len() + 1..].trim_matches('/'));
+    ensure!(!volume.is_empty() && !volume.contains(']') && !hosts.split(',').any(str::is_empty), malformed());
+    let directory = normalize(directory).map_err(|why| anyhow!("{text}: {why}"))?;
+    Ok((hosts.split(',').map(with_port).collect(), volume.to_owned() + directory.trim_end_matches('/')))
 }
 
 #[cfg(test)]
