@@ -1,20 +1,8 @@
 //! The names of servers and volumes in a mount's source and options.
 
-use anyhow::{Context, Result, anyhow, ensure};
-use brickraft_fs::project::{normalize, split_source};
+pub(crate) use brickraft_management::address::parse_source as read;
 use brickraft_management::address::split_hosts;
 use brickraft_management::protocol::with_port;
-
-/// Reads `HOST[:PORT][,HOST[:PORT]...]:VOLUME[/DIRECTORY]` into the servers and the rest. Slashes around the volume's name are ignored.
-pub(crate) fn read(text: &str) -> Result<(Vec<String>, String)> {
-    let malformed = || format!("{text}: not HOST:VOLUME");
-    // The directory may contain colons.
-    let (hosts, _) = split_source(text).0.rsplit_once(':').with_context(malformed)?;
-    let (volume, directory) = split_source(text[hosts.len() + 1..].trim_matches('/'));
-    ensure!(!volume.is_empty() && !volume.contains(']') && !hosts.split(',').any(str::is_empty), malformed());
-    let directory = normalize(directory).map_err(|why| anyhow!("{text}: {why}"))?;
-    Ok((hosts.split(',').map(with_port).collect(), volume.to_owned() + directory.trim_end_matches('/')))
-}
 
 /// Reads the value of `backup-volfile-servers`: hosts with colons between them, IPv6 addresses in brackets.
 pub(crate) fn backup_servers(value: &str) -> Vec<String> {
