@@ -55,8 +55,10 @@ pub(crate) fn hard_link(session: &Session, original: &Path, link: &Path) -> Resu
 
 /// Checks that the name may be removed or replaced, by an operation for directories or by one for other objects.
 pub(crate) fn removable(session: &Session, at: &Location, as_dir: bool) -> Result<(Gfid, Bytes)> {
-    let (name, object) = (at.name.clone().ok_or(if as_dir { Errno::EINVAL } else { Errno::EISDIR })?, at.existing()?);
-    may_remove(session, at.dir(), || at.existing())?;
+    let name = at.name.clone().ok_or(if as_dir { Errno::EINVAL } else { Errno::EISDIR })?;
+    let object = at.object.as_ref().ok_or(Errno::ENOENT)?;
+    ensure(as_dir || !at.ends_with_slash, if object.kind == FileKind::Dir { Errno::EISDIR } else { Errno::ENOTDIR })?;
+    may_remove(session, at.dir(), || Ok(object.clone()))?;
     ensure((object.kind == FileKind::Dir) == as_dir, if as_dir { Errno::ENOTDIR } else { Errno::EISDIR })?;
     Ok((at.dir().gfid, name))
 }
