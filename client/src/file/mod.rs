@@ -11,9 +11,10 @@ use crate::Metadata;
 use crate::attributes::Object;
 use crate::error::{Context, Result, ensure, retry_stale};
 use crate::session::{Session, attr_of};
+use brickraft_vocabulary::copy::CopyRange;
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, LockHow, PAYLOAD_BYTES_MAX, SetAttr};
-use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::steps::{Step, without_set_id};
 use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Through;
 use locks::Locks;
@@ -96,10 +97,17 @@ impl File {
             ensure(Arc::ptr_eq(&self.session, &target.session), Errno::EXDEV)?;
             ensure(target.options.writes() && !target.options.append, Errno::EBADF)?;
             self.check_read(offset, len).and(check_range(target_offset, len))?;
-            let (mut buffer, mut copied) = (vec![0; len.min(PAYLOAD_BYTES_MAX as u64) as usize], 0);
-            while let count @ 1.. = self.read_some(&mut buffer, offset + copied)? {
-                copied += target.write_some(&buffer[..count], &mut (target_offset + copied))? as u64;
-                buffer.truncate((len - copied) as usize);
+            let (volume, mut copied) = (&self.session.volume, 0);
+            if let Some(step) = target.before_write() {
+                volume.in_order_as(&self.session.caller(), &[step], &[])?;
+            }
+            while copied < len {
+                let mut range = CopyRange::new((self.attr.gfid, offset + copied), (target.attr.gfid, target_offset + copied), len - copied);
+                range.through = target.through();
+                match volume.copy_range_as(&self.session.caller(), range)? {
+                    0 => break,
+                    count => copied += count,
+                }
             }
             Ok(copied)
         };
@@ -217,8 +225,14 @@ impl File {
         Through { hold: self.locks.hold(), ..Through::default() }
     }
 
+    /// The step that clears set-id bits, unless the cache shows that there are none.
     fn before_write(&self) -> Option<Step> {
-        (!self.session.identity.is_root()).then(|| self.session.drop_set_id(&self.attr))
+        let has_none = || {
+            let caller = self.session.caller().checking_permissions().non_blocking(true);
+            let cached = attr_of(self.session.volume.call_as(&caller, &Fop::GetAttr { gfid: self.attr.gfid }, &[]));
+            cached.is_ok_and(|attr| without_set_id(&attr, false).is_none())
+        };
+        (!self.session.identity.is_root() && !has_none()).then(|| self.session.drop_set_id(&self.attr))
     }
 
     fn truncate(&self, size: u64) -> Result<()> {

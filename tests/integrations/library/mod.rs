@@ -123,6 +123,9 @@ fn a_tenant_stays_in_its_directory_and_has_only_its_users_rights() {
         assert_eq!((client.get_xattr("secret", "trusted.note")?, client.list_xattrs("secret")?), (None, Vec::new()));
         client.create_dir("tmp/own")?;
         assert_eq!(client.copy("secret", "tmp/own/copy")?, 6);
+        client.set_permissions("tmp/own/copy", Permissions::from_mode(0o6755))?;
+        client.write("tmp/own/copy", "changed")?;
+        assert_eq!(client.metadata("tmp/own/copy")?.permissions().mode(), 0o755);
         fails(client.set_xattr("tmp/own/copy", "security.note", "x"), Errno::PERM);
         client.set_permissions("tmp/own", Permissions::from_mode(0o500))?;
         assert!(client.remove_dir_all("tmp/own").expect_err("read-only").to_string().starts_with("remove \"tmp/own/copy\": Permission"));
