@@ -92,8 +92,8 @@ impl Client {
         ensure(original.is_file(), Errno::EINVAL).between("copy", from, to)?;
         let target = self.open_with(to, OpenOptions::new().write(true).create(true).mode(original.0.mode))?;
         ensure(target.metadata()?.id() != original.id(), Errno::EINVAL).between("copy", from, to)?;
-        target.set_permissions(original.permissions())?;
         target.set_len(0)?;
+        target.set_permissions(original.permissions())?;
         let copied = source.copy_range(0, &target, 0, original.len())?;
         target.close().map(|()| copied)
     }

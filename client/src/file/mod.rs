@@ -13,7 +13,7 @@ use crate::error::{Context, Result, ensure, retry_stale};
 use crate::session::{Session, attr_of};
 use brickraft_vocabulary::copy::CopyRange;
 use brickraft_vocabulary::errseq::Cursor;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, LockHow, PAYLOAD_BYTES_MAX, SetAttr};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, LockHow, PAYLOAD_BYTES_MAX, Reply, SetAttr};
 use brickraft_vocabulary::steps::{Step, without_set_id};
 use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Through;
@@ -245,12 +245,15 @@ impl File {
     fn write_some(&self, data: &[u8], offset: &mut u64) -> Result<usize> {
         let (gfid, data) = (self.attr.gfid, &data[..data.len().min(PAYLOAD_BYTES_MAX)]);
         ensure(self.options.writes(), Errno::EBADF).and(check_range(*offset, data.len() as u64))?;
-        if !data.is_empty() {
-            let fop = if self.options.append { Fop::Append { gfid } } else { Fop::Write { gfid, offset: *offset } };
-            let attr = attr_of(self.session.change(self.before_write(), fop, data, self.through()))?;
-            *offset = if self.options.append { attr.size } else { *offset + data.len() as u64 };
+        if data.is_empty() {
+            return Ok(0);
         }
-        Ok(data.len())
+        let fop = if self.options.append { Fop::Append { gfid } } else { Fop::Write { gfid, offset: *offset } };
+        let (Reply::Written { len, attr }, _) = self.session.change(self.before_write(), fop, data, self.through())? else {
+            return Err(Errno::EIO);
+        };
+        *offset = if self.options.append { attr.size } else { *offset + u64::from(len) };
+        Ok(len as usize)
     }
 }
 

@@ -135,7 +135,7 @@ impl Supervisor for Replica {
         let Some(client) = self.client.upgrade() else { return false };
         client.view.stats().round_trip(latency);
         lock(&self.health).served = Some(driver::now());
-        oldest < client.options.op_timeout && !client.is_closed()
+        oldest < client.options.op_timeout.min(PAUSE) && !client.is_closed()
     }
 }
 

@@ -37,6 +37,10 @@ struct OpenFile {
     exclusive: Option<Instant>,
     /// A recall has come since the last poll began.
     is_recalled: bool,
+    /// A recall could not drop the pages. The mtime cannot stand in for that, since the writer may restore it.
+    must_drop: bool,
+    /// The last poll failed. Such files come last, so that a hung group does not delay the others.
+    has_failed: bool,
     due: Instant,
     backoff: u32,
     /// READs, WRITEs and GETATTRs that are being served. Dropping pages would wait for the first two, and void the third.
@@ -78,6 +82,7 @@ impl OpenFile {
     /// The offset from which the kernel's pages may differ from a file with these attributes.
     fn stale_from(&self, attr: &Attr, now: Instant) -> Option<u64> {
         match self.version {
+            _ if self.must_drop => Some(0),
             _ if self.is_leased(now) => None,
             Some((mtime, size)) if mtime == attr.mtime => (size != attr.size).then_some(size.min(attr.size)),
             _ => Some(0),
@@ -163,6 +168,8 @@ impl OpenFiles {
             leased: None,
             exclusive: None,
             is_recalled: false,
+            must_drop: false,
+            has_failed: false,
             due: now + POLL / 2,
             backoff: 0,
             requests: 0,
@@ -210,7 +217,9 @@ impl OpenFiles {
         let recall = |file: &mut OpenFile| {
             let now = Instant::now();
             let drops = content && file.reader.is_some() && file.is_leased(now) && file.requests == 0;
-            (drops && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, 0, None)), file.recall(now))
+            let is_dropping = drops && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, 0, None));
+            file.must_drop |= content && !is_dropping;
+            (is_dropping, file.recall(now))
         };
         let (is_dropping, has_moved) = self.update(ino, recall).unwrap_or_default();
         if is_dropping {
@@ -230,11 +239,16 @@ impl OpenFiles {
         let began = Instant::now();
         // Files that are nearly due come along, which bounds the number of rounds.
         let is_due = |file: &OpenFile| file.due <= if file.is_recalled { began } else { began + POLL / 4 };
-        let mut due: Vec<_> =
-            self.lock().iter().filter(|(_, file)| is_due(file)).filter_map(|(ino, file)| Some((file.due, *ino, file.reader?))).collect();
+        let mut due: Vec<_> = self
+            .lock()
+            .iter()
+            .filter(|(_, file)| is_due(file))
+            .filter_map(|(ino, file)| Some(((file.has_failed, file.due), *ino, file.reader?)))
+            .collect();
         due.sort_unstable_by_key(|(due, ..)| *due);
         for (_, ino, user) in due {
-            self.revalidate(ino, user);
+            let has_failed = self.revalidate(ino, user).is_none();
+            self.update(ino, |file| file.has_failed = has_failed);
             if began.elapsed() > POLL / 4 {
                 return POLL;
             }
@@ -257,18 +271,17 @@ impl OpenFiles {
         let ask = |caller: &Caller, fop: &Fop| caller.within(LEASE * 2, || self.volume.call_as(caller, fop, &[])).ok();
         let attr = attr_of(&fop, ask(caller, &fop)?.0).ok()?;
         let is_alone = exclusive.is_some() && exclusive == caller.exclusive_lease().map(|lease| lease.since);
-        let (stale_from, may_store) = self.update(ino, |file| {
-            // A byte within the kernel's size could replace a newer one in a dirty page.
-            let has_grown = file.version.is_some_and(|(_, size)| size < attr.size) && !self.nodes.has_size(ino, attr.size);
-            (file.stale_from(&attr, Instant::now()).filter(|_| !is_alone), has_grown || !file.may_map)
-        })?;
-        let last = match attr.size.checked_sub(1).filter(|_| stale_from.is_some() && may_store) {
+        let (stale_from, may_map) =
+            self.update(ino, |file| (file.stale_from(&attr, Instant::now()).filter(|_| !is_alone), file.may_map))?;
+        let last = match attr.size.checked_sub(1).filter(|_| stale_from.is_some() && !may_map) {
             Some(offset) => Some((offset, *ask(&Caller::new(0, user), &Fop::Read { gfid, offset, len: 1 })?.1.first()?)),
             None => None,
         };
         self.update(ino, |file| {
             let now = Instant::now();
             if let Some(start) = stale_from {
+                // The stored byte could replace a newer one in a dirty page.
+                let last = last.filter(|_| !file.may_map);
                 // A change through this mount may have outdated the last byte.
                 let is_quiet = file.requests == 0 && file.settled <= now && changes == self.nodes.changes_of(ino);
                 if !(is_quiet && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, start, last))) {
@@ -276,6 +289,7 @@ impl OpenFiles {
                     file.backoff = BACKOFF_MAX.min(file.backoff + 1);
                     return;
                 }
+                file.must_drop &= start != 0;
             } else if !was_recalled && !file.is_recalled {
                 file.backoff /= 2;
             }
