@@ -25,12 +25,16 @@ fn brick(lab: &Lab, n: usize, copy: usize) -> PathBuf {
 /// A volume of three groups with small stripes.
 pub fn start_volume() -> Lab {
     let lab = Lab::with_cluster();
-    let bricks: Vec<String> = (0..3).flat_map(|n| group(&lab, n)).collect();
+    create_volume(&lab);
+    lab
+}
+
+fn create_volume(lab: &Lab) {
+    let bricks: Vec<String> = (0..3).flat_map(|n| group(lab, n)).collect();
     lab.hosts[0].ok(&["volume", "create", "rep", "replica", "2"].into_iter().chain(bricks.iter().map(String::as_str)).collect::<Vec<_>>());
     lab.hosts[0].ok(&["volume", "set", "rep", "features.shard-block-size", "4MB"]);
     lab.hosts[0].ok(&["volume", "start", "rep"]);
     lab.whole_with(6);
-    lab
 }
 
 /// The volume, and two mounts of it.
@@ -110,6 +114,47 @@ fn a_striped_file_behaves_like_any_other_and_its_space_is_freed() {
 }
 
 #[test]
+fn the_bricks_copy_large_files_and_keep_holes() {
+    let mut lab = Lab::of(4);
+    lab.start_cluster();
+    create_volume(&lab);
+    let [a, b] = [3, 2].map(|host| lab.hosts[host].mount("h1", "rep", "mnt"));
+    let sent_mib = || {
+        let table = run(&mut lab.hosts[3].command(["nstat", "-asz", "IpExtOutOctets"]));
+        table.split_whitespace().find_map(|word| word.parse::<u64>().ok()).expect("a count") / MIB
+    };
+    let copy = |from: &str, mut offset: u64, to: &str, mut at: u64| {
+        let [from, to] = [from, to].map(|name| OpenOptions::new().read(true).write(true).open(a.join(name)).expect("open"));
+        while rustix::fs::copy_file_range(&from, Some(&mut offset), &to, Some(&mut at), 1 << 30).expect("copy") > 0 {}
+        to.sync_all().expect("fsync");
+    };
+    let content = fill(&b.join("big"), 22);
+    sh(&a, "touch clone thin; cp big clone");
+    assert_content(&b.join("clone"), &content);
+    // The heads may be in different groups.
+    assert!(sent_mib() <= 5, "the mount has sent {} MiB", sent_mib());
+
+    // The units of this range lie in other groups than those that it overwrites.
+    copy("big", 15 * MIB + 5, "clone", 3 * MIB);
+    let mut shifted = content.clone();
+    shifted.copy_within((15 << 20) + 5.., 3 << 20);
+    [&a, &b].into_iter().for_each(|mount| assert_content(&mount.join("clone"), &shifted));
+
+    sh(&a, "dd if=big of=sparse bs=1M seek=9 count=2; truncate -s 23M sparse");
+    for name in ["thin", "clone"] {
+        copy("sparse", 0, name, 0);
+        assert_content(&b.join(name), &[&vec![0; 9 << 20], &content[..2 << 20], &vec![0; 12 << 20]].concat());
+        assert_eq!(b.join(name).metadata().expect("stat").blocks() * 512 / MIB, 2, "{name}");
+    }
+
+    sh(&a, "touch setuid; chmod 4777 setuid");
+    let [from, to] = ["big", "setuid"].map(|name| OpenOptions::new().read(true).write(true).open(a.join(name)).expect("open"));
+    assert!(command(["setpriv", "--reuid=1000", "cat"]).stdin(from).stdout(to).status().expect("cat").success());
+    assert_eq!(sh(&b, "stat -c %a setuid").trim(), "777");
+    assert!(lab.hosts[0].ok(&["volume", "check", "rep"]).contains("no faults"));
+}
+
+#[test]
 fn what_was_read_ahead_does_not_hide_a_later_write() {
     let (lab, [a, b]) = start();
     fill(&a.join("big"), 60);
@@ -177,6 +222,12 @@ fn a_short_chunk_is_repaired_from_its_other_copy_and_else_never_becomes_a_hole()
     let unreadable = || (0..13).filter(|mib| file.read_exact_at(&mut [0], mib * MIB).is_err()).collect::<Vec<_>>();
     let lost = unreadable();
     assert_eq!(lost.len(), 2, "{lost:?}");
+    let copy = path.with_file_name("copy");
+    assert_eq!(fs::copy(&path, &copy).map_err(|e| e.raw_os_error()), Err(Some(5)));
+    cut(&copy, 13 * MIB);
+    let mut expected = content.clone();
+    expected[(lost[0] * MIB) as usize..].fill(0);
+    assert_content(&copy, &expected);
     assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(0)), Ok(13 * MIB));
     assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(lost[0] * MIB)), Ok(lost[0] * MIB));
     assert_eq!(file.write_all_at(b"x", lost[1] * MIB).map_err(|e| e.raw_os_error()), Err(Some(5)));

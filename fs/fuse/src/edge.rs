@@ -236,7 +236,8 @@ impl Edge {
         let maps = self.maps_direct.load(Ordering::Relaxed);
         let past_cache = flags.contains(OFlags::APPEND) && (maps || flags & OFlags::RWMODE == OFlags::WRONLY);
         let (writes, maps) = (flags.intersects(OFlags::RWMODE | OFlags::CREATE), flags & OFlags::RWMODE == OFlags::RDWR);
-        let handle = Handle { ino, opener: asker.user, token: 0, writes, maps, is_direct: past_cache, errors };
+        let may_be_sync = flags.intersects(OFlags::SYNC) || self.options.flags.sync;
+        let handle = Handle { ino, opener: asker.user, token: 0, writes, maps, is_direct: past_cache, may_be_sync, errors };
         self.cache.files.opened(ino, (flags & OFlags::RWMODE != OFlags::WRONLY).then_some(asker.user), maps);
         Open::new(FileHandle(self.handles.open(handle)), if past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() })
     }

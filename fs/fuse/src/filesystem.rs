@@ -269,8 +269,8 @@ pub(super) trait FileSystem: std::fmt::Debug + Send + Sync {
 
     fn fallocate(&self, asker: Asker, file: File, offset_and_len: (u64, u64), mode: u32) -> Res<()>;
 
-    /// copy_file_range(2), from a node and offset to a node and offset. Returns at most `len`.
-    fn copy_range(&self, _asker: Asker, _from: (INodeNo, u64), _to: (INodeNo, u64), _len: u64) -> Res<u64> {
+    /// copy_file_range(2), from a file and offset to a file and offset. Returns at most `len`.
+    fn copy_range(&self, _asker: Asker, _from: (File, u64), _to: (File, u64), _len: u64) -> Res<u64> {
         Err(Errno::ENOSYS)
     }
 

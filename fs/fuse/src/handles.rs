@@ -33,6 +33,8 @@ pub(super) struct Handle {
     pub(super) maps: bool,
     /// Its writes bypass the kernel's cache.
     pub(super) is_direct: bool,
+    /// It was opened with `O_SYNC` or `O_DSYNC`, or under the previous program. The kernel does not sync after a COPY_FILE_RANGE.
+    pub(super) may_be_sync: bool,
     /// Which errors of deferred or lost changes it has been told.
     pub(super) errors: Cursor,
 }
@@ -68,7 +70,7 @@ impl Handles {
         self.last.store(unused_number(), Ordering::Relaxed);
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
         for (number, (ino, opener, token, [writes, maps, is_direct], errors)) in saved.rows(HANDLES)? {
-            open.insert(number, Handle { ino: INodeNo(ino), opener, token, writes, maps, is_direct, errors });
+            open.insert(number, Handle { ino: INodeNo(ino), opener, token, writes, maps, is_direct, may_be_sync: true, errors });
         }
         Ok(())
     }

@@ -8,6 +8,7 @@
 
 mod attach;
 mod convert;
+mod copy;
 mod counters;
 mod credentials;
 mod device;

@@ -479,6 +479,10 @@ impl FileSystem for Edge {
         result.map(drop)
     }
 
+    fn copy_range(&self, asker: Asker, from: (File, u64), to: (File, u64), len: u64) -> Res<u64> {
+        self.copy(asker, from, to, len)
+    }
+
     fn ioctl(&self, asker: Asker, file: File, command: u32, input: &[u8]) -> Res<()> {
         let caller = &asker.caller();
         if command == FENCE_IOCTL { self.fence(caller, file, input) } else { Err(ENOTTY) }

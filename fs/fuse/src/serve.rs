@@ -241,7 +241,8 @@ impl Dispatcher {
                 out.u64(fs.lseek(asker, call.file(), offset, whence)?);
             }
             opcode::COPY_FILE_RANGE => {
-                let copied = fs.copy_range(asker, (ino, op.u64(8)), (INodeNo(op.u64(16)), op.u64(32)), op.u64(40).min(COPY_BYTES_MAX))?;
+                let to = (INodeNo(op.u64(16)), FileHandle(op.u64(24)));
+                let copied = fs.copy_range(asker, (call.file(), op.u64(8)), (to, op.u64(32)), op.u64(40).min(COPY_BYTES_MAX))?;
                 out.written(u32::try_from(copied).expect("at most what was asked for"));
             }
             opcode::GETLK => _ = out.lock(fs.test_lock(asker, call.lock())?),

@@ -4,6 +4,8 @@
 //! compounds, and one that is repeated after a failover executes each of its operations once. Here they are executed one after the
 //! other, except for consecutive listings; [`crate::pipeline`] has deferred ones in flight together.
 
+mod copy;
+
 use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
 use crate::leases::Operations;
@@ -11,6 +13,7 @@ use crate::root_group::{Credentials, GroupCheck};
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::copy::is_source;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::{Outcome, Step, fits};
 use brickraft_vocabulary::volume::Through;
@@ -210,6 +213,9 @@ impl<'a> CompoundExecutor<'a> {
     ) -> (SeveralAnswer, Bytes) {
         if !fits(steps, payload.len()) {
             return (Err(ReplicaError::Errno(Errno::EINVAL)), Bytes::new());
+        }
+        if steps.iter().any(is_source) {
+            return self.copy(user, position, steps).await;
         }
         let (mut outcomes, mut data) = (Vec::with_capacity(steps.len()), BytesMut::new());
         let mut listings = VecDeque::new();

@@ -107,7 +107,12 @@ impl Step {
     /// The most data that its reply can carry.
     #[must_use]
     pub fn answer_bytes(&self) -> usize {
-        if let Self::ReadLeased { bytes_max } = self { *bytes_max as usize } else { self.fop().map_or(0, Fop::answer_bytes) }
+        match self {
+            Self::ReadLeased { bytes_max } => *bytes_max as usize,
+            // Only the checksum of the data is returned.
+            _ if crate::copy::is_source(self) => size_of::<u64>(),
+            _ => self.fop().map_or(0, Fop::answer_bytes),
+        }
     }
 
     /// Whether nobody waits for it.

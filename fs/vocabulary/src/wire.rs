@@ -189,6 +189,7 @@ pub const SERVER_SESSIONS: u64 = 32_768;
 pub const HAS_PROJECTS: &[u8] = &[1];
 /// All features of this version, and its newest format level.
 pub const FEATURES: u64 = FormatLevel::NEWEST.as_features()
+    | crate::copy::COPIES
     | LOCKS
     | SEVERAL
     | USERS

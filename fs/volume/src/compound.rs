@@ -5,6 +5,7 @@ use crate::lease::LeaseExchange;
 use crate::view::Route;
 use crate::{Again, Asked, Client, ClientOptions};
 use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::copy::{COPIES, is_source};
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::leases::SPLIT_LEASES;
 use brickraft_vocabulary::steps::{Outcome, STEPS_MAX, Step, one_by_one};
@@ -66,6 +67,7 @@ impl Client {
             _ if matches!(step.fop(), Some(Fop::Stripe { .. })) => needs | STRIPES,
             Step::Late { fop: Fop::Read { .. }, .. } => needs | LATE | LATE_READS,
             Step::Late { .. } => needs | LATE,
+            _ if is_source(step) => needs | COPIES,
             Step::LeaseObject | Step::ReadLeased { .. } => needs | OBJECT_LEASES,
             _ => needs,
         });
@@ -80,6 +82,7 @@ impl Client {
         });
         let outcomes = match answer {
             Ok(Some(outcomes)) => outcomes,
+            Ok(None) if needs & COPIES != 0 => vec![Err(Errno::ENOSYS)],
             Ok(None) => one_by_one(steps, payload, |number, fop, data, handle| match number {
                 Some(number) => self.carry_out_numbered(caller, first + number as u64, tried, fop, data, handle),
                 None => self.carry_out(caller, fop, data, handle),

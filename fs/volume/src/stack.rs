@@ -16,6 +16,7 @@ use crate::write_behind::WriteBehind;
 use crate::{ClientOptions, GroupClient, news};
 use brickraft_driver::sync::Once;
 use brickraft_vocabulary::caller::{Alone, Caller};
+use brickraft_vocabulary::copy::{CopyRange, copy_range};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::invalidation::UpperCache;
@@ -170,6 +171,12 @@ impl Translator for VolumeClient {
 
     fn submit_read(&self, caller: &Caller, gfid: Gfid, offset: u64, read: Box<dyn PendingRead>) {
         self.read_ahead.submit(&self.stripe, &caller.clone().non_blocking(true), (gfid, offset), read);
+    }
+
+    fn copy_range_as(&self, caller: &Caller, range: CopyRange) -> Result<u64, Errno> {
+        let copied = copy_range(self, caller, range, Some(&|part| self.stripe.copy_on_bricks(caller, part)));
+        self.read_ahead.invalidate(&Fop::Write { gfid: range.to.0, offset: range.to.1 });
+        copied
     }
 
     fn has_locks(&self) -> bool {

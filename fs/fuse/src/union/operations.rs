@@ -290,7 +290,7 @@ impl FileSystem for Edge {
         self.union.fallocate_by(self.ino(node.0), offset, len, mode, !asker.is_root())
     }
 
-    fn copy_range(&self, asker: Asker, (from, from_offset): (INodeNo, u64), (to, to_offset): (INodeNo, u64), len: u64) -> Res<u64> {
+    fn copy_range(&self, asker: Asker, ((from, _), from_offset): (File, u64), ((to, _), to_offset): (File, u64), len: u64) -> Res<u64> {
         self.union.copy_range_by((self.ino(from.0), from_offset), (self.ino(to.0), to_offset), len, !asker.is_root())
     }
 

@@ -109,10 +109,22 @@ impl<V: Translator> Chunks<V> {
 
     /// Creates durable, empty chunks for the extent `id` in up to `width` groups that have room. Returns their buckets. The file is known
     /// to need `expected` more bytes, so groups without room for their share of those are left out if the others can do without them.
-    pub(crate) fn create_chunks(self: &Arc<Self>, caller: &Caller, file: Gfid, id: u64, width: usize, expected: u64) -> Vec<Bucket> {
+    /// The groups of the objects `beside` are preferred, in that order.
+    pub(crate) fn create_chunks(
+        self: &Arc<Self>,
+        caller: &Caller,
+        file: Gfid,
+        id: u64,
+        width: usize,
+        expected: u64,
+        beside: &[Gfid],
+    ) -> Vec<Bucket> {
         let Ok(project) = self.router.project_of(caller, file) else { return Vec::new() };
         let mut places = self.placement.random_places();
-        places.sort_by_cached_key(|(group, _)| self.capacity.has_room(&caller.clone().non_blocking(true), *group) == Ok(false));
+        let rank = |group| beside.iter().position(|gfid| self.router.home(*gfid) == group).unwrap_or(usize::MAX);
+        places.sort_by_cached_key(|(group, _)| {
+            (self.capacity.has_room(&caller.clone().non_blocking(true), *group) == Ok(false), rank(*group))
+        });
         places.truncate(width);
         if expected > UNIT {
             let this = Arc::clone(self);
@@ -125,7 +137,7 @@ impl<V: Translator> Chunks<V> {
         }
         // The head's group is still busy with the start of the file, so it comes last. The first chunks get a unit more than the
         // others; in a cyclic order that evens out over files whose heads are spread.
-        places.sort_by_cached_key(|(group, _)| (*group <= self.router.home(file), *group));
+        places.sort_by_cached_key(|(group, _)| (rank(*group), *group <= self.router.home(file), *group));
         let create = |use_reserve: bool| {
             let this = Arc::clone(self);
             let created = in_parallel(caller, places.clone(), move |caller, &(group, bucket)| {

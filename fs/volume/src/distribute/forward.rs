@@ -124,10 +124,6 @@ impl<V: Translator> Distribute<V> {
         self.chunks.avoid_group_of(chunk)
     }
 
-    pub(crate) fn create_chunks(&self, caller: &Caller, file: Gfid, id: u64, width: usize, expected: u64) -> Vec<Bucket> {
-        self.chunks.create_chunks(caller, file, id, width, expected)
-    }
-
     pub(crate) fn extent_capacity(&self, buckets: &[Bucket]) -> (u64, u64) {
         self.chunks.extent_capacity(buckets)
     }

@@ -32,6 +32,7 @@ use crate::about::about;
 use crate::clients::Clients;
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::{Alone, Caller};
+use brickraft_vocabulary::copy::Piece;
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::listing::Order;
@@ -101,6 +102,29 @@ impl<V: Translator> Distribute<V> {
             Namespace::new(router.clone(), locks.clone(), capacity.clone(), placement.clone(), pointers.clone(), transactions)
         });
         Self { router, locks, capacity, placement, chunks, pointers, transactions: namespace.transactions.clone(), namespace }
+    }
+
+    /// Whether the source of each piece is in the group of its destination.
+    pub(crate) fn can_copy(&self, pieces: &[Piece]) -> bool {
+        pieces.iter().all(|piece| self.router.home(piece.from.0) == self.router.home(piece.to.0))
+    }
+
+    /// Has one group copy `pieces` in order, and returns the bytes written. It fails only if there are none, as when a bucket has moved.
+    pub(crate) fn copy(&self, caller: &Caller, pieces: &[Piece], handle: Through) -> Result<u64, Errno> {
+        let home = self.router.home(pieces.first().ok_or(Errno::EINVAL)?.to.0);
+        let handle = self.locks.through_at(caller, handle, home)?;
+        let (steps, mut copied) = (pieces.iter().flat_map(|piece| piece.steps(handle)).collect::<Vec<_>>(), 0);
+        for (fop, outcome) in steps.iter().filter_map(Step::fop).zip(self.router.group(home)?.compound_as(caller, &steps, &[])) {
+            match outcome {
+                Ok((Reply::Written { len, .. }, _)) => {
+                    self.router.note(fop, len as usize, home);
+                    copied += u64::from(len);
+                }
+                Err(e) if copied == 0 => return Err(e),
+                _ => {}
+            }
+        }
+        Ok(copied)
     }
 
     /// The object whose home can carry out all steps by itself, if there is one.

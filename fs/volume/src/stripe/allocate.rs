@@ -8,7 +8,7 @@ use crate::distribute::BACKGROUND;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid};
-use brickraft_vocabulary::stripe::{EXTENTS_MAX, Extent, Head, StripeOp, WIDTH_MAX, WRONG_LAYOUT};
+use brickraft_vocabulary::stripe::{EXTENTS_MAX, Extent, Head, StripeOp, UNIT, WIDTH_MAX, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use std::ops::Range;
@@ -52,21 +52,22 @@ fn missing_bytes(head: &Head, change: Range<u64>) -> u64 {
 }
 
 impl<V: Translator> Stripe<V> {
-    /// The extent in which the byte `at` is to be changed (`None`: the head), and the offset up to which that holds. With `allocates` an
+    /// The extent in which the byte `at` is to be changed (`None`: the head), and the offset up to which that holds. With `beside` an
     /// extent is added if possible, and the result is [`WRONG_LAYOUT`]. The file will need space up to `planned` at least.
+    /// The units from `at` on should go to the groups of the objects in `beside`, if it has any.
     pub(super) fn place<'a>(
         &self,
         caller: &Caller,
         (head, through): (&'a Head, Through),
         Range { start: at, end: planned }: Range<u64>,
-        allocates: bool,
+        beside: Option<&[Gfid]>,
     ) -> Result<(Option<&'a Extent>, u64), Errno> {
         let (extent, end) = head.layout.segment(at);
-        match (extent, self.groups.stripes_from().filter(|_| allocates)) {
+        match (extent, self.groups.stripes_from().zip(beside)) {
             (Some(extent), _) => self.make_durable(caller, head.attr.gfid, extent.id).map(|()| (Some(extent), end)),
             (None, None) => Ok((None, end)),
-            (None, Some(from)) => match free_range(head, from, at) {
-                Some(range) if self.allocate(caller, (head, through), range.clone(), at..planned)? => Err(WRONG_LAYOUT),
+            (None, Some((from, beside))) => match free_range(head, from, at) {
+                Some(range) if self.allocate(caller, (head, through), range.clone(), at..planned, beside)? => Err(WRONG_LAYOUT),
                 _ => Ok((None, end.min(if at < from { from } else { cell(at).end }))),
             },
         }
@@ -83,7 +84,14 @@ impl<V: Translator> Stripe<V> {
     }
 
     /// False: the data at the start of `change` stays in the head.
-    fn allocate(&self, caller: &Caller, (head, through): (&Head, Through), range: Range<u64>, change: Range<u64>) -> Result<bool, Errno> {
+    fn allocate(
+        &self,
+        caller: &Caller,
+        (head, through): (&Head, Through),
+        range: Range<u64>,
+        change: Range<u64>,
+        beside: &[Gfid],
+    ) -> Result<bool, Errno> {
         let (state, size) = (self.state(head.attr.gfid), head.attr.size);
         // A range that got no extent is not tried again for as long as an attempt may take.
         lock(&state).allocation.refused.retain(|(_, since)| driver::since(*since) < BACKGROUND);
@@ -91,7 +99,7 @@ impl<V: Translator> Stripe<V> {
             return Ok(false);
         }
         caller.waits()?;
-        let refused = match self.add_extent(caller, (head, through), range.clone(), change) {
+        let refused = match self.add_extent(caller, (head, through), range.clone(), change, beside) {
             Err(Errno::EEXIST) => range.start..range.end.min(size),
             Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::ENOSPC | Errno::EDQUOT) => range,
             result => {
@@ -109,6 +117,7 @@ impl<V: Translator> Stripe<V> {
         (head, through): (&Head, Through),
         Range { start, mut end }: Range<u64>,
         change: Range<u64>,
+        beside: &[Gfid],
     ) -> Result<(), Errno> {
         let (file, id) = (head.attr.gfid, driver::random::<u64>().max(1));
         // Past the end of the file a refusal is rare, and the question would wait for the deferred writes.
@@ -116,8 +125,10 @@ impl<V: Translator> Stripe<V> {
             self.groups.call_as(caller, &StripeOp::CanAdd { start, end }.on(file), &[])?;
         }
         let expected = missing_bytes(head, change.clone());
-        let buckets =
-            self.groups.create_chunks(caller, file, id, if start < FIRST_CELL_END { FIRST_WIDTH_MAX } else { WIDTH_MAX }, expected);
+        let mut by_column = beside.to_vec();
+        by_column.rotate_right((change.start / UNIT - start / UNIT) as usize % beside.len().max(1));
+        let width = if start < FIRST_CELL_END { FIRST_WIDTH_MAX } else { WIDTH_MAX };
+        let buckets = self.groups.chunks.create_chunks(caller, file, id, width, expected, &by_column);
         if buckets.is_empty() {
             return Err(Errno::ENOSPC);
         }

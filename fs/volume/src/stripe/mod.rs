@@ -8,6 +8,7 @@
 
 mod allocate;
 mod checkpoints;
+mod copy;
 mod fencing;
 mod loss;
 mod read;

@@ -44,7 +44,7 @@ impl<V: Translator> Stripe<V> {
     fn write_piece(&self, caller: &Caller, handle @ (file, through): Handle, at: u64, data: &[u8]) -> Result<(u32, Attr), Errno> {
         let using = |len: u64| caller.clone().using_range(at..at + len);
         let head = self.head_for_change(&using(data.len() as u64), file)?;
-        let (extent, end) = self.place(caller, (&head, through), at..at, true)?;
+        let (extent, end) = self.place(caller, (&head, through), at..at, Some(&[]))?;
         let up_to = |end: u64| &data[..(end - at).min(data.len() as u64) as usize];
         let (len, mut attr) = if let Some(extent) = extent {
             if data.len() > NON_BLOCKING_BYTES_MAX {
@@ -81,7 +81,7 @@ impl<V: Translator> Stripe<V> {
     }
 
     /// A change has given a chunk at least this `size`. Returns whether that is more than the head requires.
-    fn note_chunk_size(&self, head: &SizedHead, column: Column<'_>, size: u64) -> bool {
+    pub(super) fn note_chunk_size(&self, head: &SizedHead, column: Column<'_>, size: u64) -> bool {
         let state = self.state(head.attr.gfid);
         let unsynced = &mut lock(&state).unsynced;
         unsynced.begin(head);
@@ -90,7 +90,7 @@ impl<V: Translator> Stripe<V> {
     }
 
     /// Takes the bytes from `at` on out of an extent. False: its chunks have data there.
-    fn end_extent(&self, caller: &Caller, (file, through): Handle, extent: &Extent, at: u64) -> Result<bool, Errno> {
+    pub(super) fn end_extent(&self, caller: &Caller, (file, through): Handle, extent: &Extent, at: u64) -> Result<bool, Errno> {
         let head = self.groups.fresh_head(caller, file)?;
         if !head.layout.reaches(extent.id, at + 1) {
             return Ok(true);
@@ -110,7 +110,7 @@ impl<V: Translator> Stripe<V> {
         self.groups.durable_head(caller, file).map(|_| true)
     }
 
-    fn commit(&self, caller: &Caller, (file, through): Handle, commit: StripeOp) -> Result<Attr, Errno> {
+    pub(super) fn commit(&self, caller: &Caller, (file, through): Handle, commit: StripeOp) -> Result<Attr, Errno> {
         if let Reply::Attr(attr) = self.groups.call_through_as(caller, &commit.on(file), &[], through)?.0 {
             Ok(attr)
         } else {
@@ -133,7 +133,7 @@ impl<V: Translator> Stripe<V> {
     /// Returns the offset that it has reached.
     fn fallocate_segment(&self, caller: &Caller, handle @ (file, through): Handle, range: Range<u64>, mode: u32) -> Result<u64, Errno> {
         let head = self.head_for_change(caller, file)?;
-        let (extent, end) = self.place(caller, (&head, through), range.clone(), mode & FALLOC_PUNCH_HOLE == 0)?;
+        let (extent, end) = self.place(caller, (&head, through), range.clone(), (mode & FALLOC_PUNCH_HOLE == 0).then_some(&[]))?;
         let (start, end) = (range.start, end.min(range.end));
         let Some(extent) = extent else {
             let fop = Fop::Fallocate { gfid: file, offset: start, len: end - start, mode };

@@ -184,8 +184,14 @@ impl Claims {
     }
 
     /// Takes note of an operation that succeeded.
-    pub(super) fn note(&mut self, fop: &Fop, data: &[u8], reply: &Reply, stamp: Stamp) {
+    pub(super) fn note(&mut self, fop: &Fop, data: &[u8], (reply, returned): &(Reply, Bytes), stamp: Stamp) {
         match (fop, reply) {
+            // The primary has copied the data, and returns its checksum.
+            (&Fop::Write { gfid, offset }, &Reply::Written { len: len @ 1.., .. }) if data.is_empty() => {
+                let (end, sum) = (offset + u64::from(len), returned[..].try_into().map(u64::from_be_bytes));
+                self.grow(gfid, end);
+                self.range(gfid, offset, sum.map_or(Expect::UnknownData { end }, |sum| Expect::Checksum { len, sum }), stamp);
+            }
             (Fop::Write { gfid, offset }, Reply::Written { len, .. }) => {
                 self.write(*gfid, *offset, &data[..data.len().min(*len as usize)], stamp);
             }

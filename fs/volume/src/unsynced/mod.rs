@@ -55,8 +55,8 @@ impl StreamTracker<'_> {
         let mut claims = self.unsynced.claims();
         let stamp = Stamp { number: claims.next(), verifier, user };
         for ((step, data), outcome) in with_data(steps, payload).zip(outcomes) {
-            if let (Some(fop), Ok((reply, _))) = (step.fop(), outcome) {
-                claims.note(fop, data, reply, stamp);
+            if let (Some(fop), Ok(answer)) = (step.fop(), outcome) {
+                claims.note(fop, data, answer, stamp);
             }
         }
     }
@@ -109,7 +109,7 @@ impl Unsynced {
             match (step.fop(), outcome) {
                 (Some(fop @ Fop::Fsync { .. }), Ok(_) | Err(Errno::ENOENT)) if claims.is_stale(now) => unverified.push((at, fop)),
                 (Some(fop @ Fop::Fsync { .. }), Ok(_)) => claims.synced(fop, |number| number <= before || number == stamp.number),
-                (Some(fop), Ok((reply, _))) => claims.note(fop, data, reply, stamp),
+                (Some(fop), Ok(answer)) => claims.note(fop, data, answer, stamp),
                 _ => {}
             }
         }

@@ -7,6 +7,7 @@ use crate::distribute::tests::tree::{Op, act, dump, random_op, walk};
 use crate::lease::LeaseHolder;
 use crate::soak::scaled;
 use brickraft_vocabulary::caller::Alone;
+use brickraft_vocabulary::copy::{Piece, checksum};
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, RENAME_EXCHANGE, SetAttr};
 use brickraft_vocabulary::translator::Translator;
@@ -99,6 +100,18 @@ fn random_change(gfid: Gfid, rng: &mut SmallRng) -> (Fop, Vec<u8>) {
         7 => (Fop::SetAttr { gfid, set: SetAttr { size: Some(offset), ..SetAttr::default() } }, Vec::new()),
         8 => (Fop::Fallocate { gfid, offset, len, mode: FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE }, Vec::new()),
         _ => (Fop::Fsync { gfid, data_only: rng.random() }, Vec::new()),
+    }
+}
+
+#[test]
+fn fsync_reports_the_loss_of_data_that_the_bricks_copied() {
+    for (found, expected) in [(b"data", Ok(())), (b"lost", Err(Errno::EIO))] {
+        let (mount, gfid) = Mount::with_file();
+        let steps = Piece { from: (gfid, 4), to: (gfid, 0), len: 4 }.steps(Through::default());
+        let written = mount.group.call(&Fop::Write { gfid, offset: 0 }, found).map(|(reply, _)| (reply, checksum(b"data")));
+        mount.unsynced.track(&Caller::process(), &mount.group, &steps, &[], || vec![Ok((Reply::Done, Bytes::new())), written]);
+        mount.restart(None);
+        assert_eq!(mount.fsync(gfid), expected);
     }
 }
 

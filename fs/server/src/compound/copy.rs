@@ -1,0 +1,57 @@
+//! Executes copies within the group ([`brickraft_vocabulary::copy`]).
+
+use super::{CompoundExecutor, Position, split_payload};
+use brickraft_brick::replica::ReplicaError;
+use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::copy::{checksum, is_source};
+use brickraft_vocabulary::fop::{Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::volume::Through;
+use brickraft_vocabulary::wire::SeveralAnswer;
+use bytes::{Bytes, BytesMut};
+
+impl CompoundExecutor<'_> {
+    /// Copies one piece after the other, up to the first that fails or is short. So a file never has a gap before copied data.
+    pub(super) async fn copy(&mut self, user: Option<User>, position: Position, steps: &[Step]) -> (SeveralAnswer, Bytes) {
+        let (mut outcomes, mut checksums) = (Vec::new(), BytesMut::new());
+        for pair in steps.chunks(2) {
+            match self.copy_piece(user, position.step(outcomes.len()), pair, &mut outcomes).await {
+                Ok(true) => continue,
+                Ok(false) => {}
+                Err(ReplicaError::Errno(e)) => outcomes.push(Err(e)),
+                Err(e) => return (Err(e), Bytes::new()),
+            }
+            break;
+        }
+        (Ok(outcomes.into_iter().map(|outcome| split_payload(outcome, &mut checksums)).collect()), checksums.freeze())
+    }
+
+    /// Adds the outcomes of the steps that succeed, and returns whether the whole piece was written.
+    async fn copy_piece(
+        &mut self,
+        user: Option<User>,
+        position: Position,
+        pair: &[Step],
+        outcomes: &mut Vec<Outcome>,
+    ) -> Result<bool, ReplicaError> {
+        let [source @ Step::Do { fop: read @ Fop::Read { len, .. }, .. }, Step::Do { fop: write @ Fop::Write { .. }, through, bytes: 0 }] =
+            pair
+        else {
+            return Err(ReplicaError::Errno(Errno::EINVAL));
+        };
+        if !is_source(source) || *len as usize > PAYLOAD_BYTES_MAX {
+            return Err(ReplicaError::Errno(Errno::EINVAL));
+        }
+        let (_, data) = self.operation(user, position, Through::default(), read.clone(), Bytes::new()).await?;
+        // Only the mount can tell whether the end of a chunk is a hole or a loss.
+        if data.len() != *len as usize {
+            return Err(ReplicaError::Errno(Errno::ENODATA));
+        }
+        outcomes.push(Ok((Reply::Done, Bytes::new())));
+        self.server.prepare_projects(self.admission, self.session, std::iter::once((write, &data[..], false))).await;
+        let (reply, _) = self.operation(user, position.step(1), *through, write.clone(), data.clone()).await?;
+        let written = if let Reply::Written { len, .. } = reply { data.len().min(len as usize) } else { 0 };
+        outcomes.push(Ok((reply, checksum(&data[..written]))));
+        Ok(written == data.len())
+    }
+}
