@@ -61,7 +61,7 @@ pub struct Piece {
 
 impl Piece {
     /// Only for servers with [`COPIES`]. The read returns no data, and fails with `ENODATA` if it is short. The write returns a
-    /// [`checksum`] as its data. Nothing is executed after a short write.
+    /// [`checksum`] as its data, except in a retry. Nothing is executed after a short write.
     #[must_use]
     pub const fn steps(self, through: Through) -> [Step; 2] {
         [

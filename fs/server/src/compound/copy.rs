@@ -51,7 +51,8 @@ impl CompoundExecutor<'_> {
         self.server.prepare_projects(self.admission, self.session, std::iter::once((write, &data[..], false))).await;
         let (reply, _) = self.operation(user, position.step(1), *through, write.clone(), data.clone()).await?;
         let written = if let Reply::Written { len, .. } = reply { data.len().min(len as usize) } else { 0 };
-        outcomes.push(Ok((reply, checksum(&data[..written]))));
+        // A retry reads again, but its write may be answered from the reply cache.
+        outcomes.push(Ok((reply, if position.retry { Bytes::new() } else { checksum(&data[..written]) })));
         Ok(written == data.len())
     }
 }

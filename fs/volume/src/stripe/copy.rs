@@ -85,25 +85,45 @@ impl<V: Translator> Stripe<V> {
         let copied = in_parallel(caller, by_chunk.into_iter().collect(), move |caller, (chunk, pieces)| {
             (*chunk, groups.copy(caller, pieces, Through::default()))
         });
-        let (mut uncommitted, mut at, handle) = (BTreeMap::from_iter(copied), start, (head.attr.gfid, Through::default()));
+        let mut uncommitted = BTreeMap::from_iter(copied);
+        let committed = self.commit_pieces(caller, (head, extent), start, pieces, &mut uncommitted);
+        let grows = start + pieces.iter().map(|piece| u64::from(piece.len)).sum::<u64>() > head.attr.size;
+        // A request without an answer may have been executed.
+        if grows && uncommitted.values().any(|bytes| matches!(bytes, Ok(1..) | Err(Errno::EINTR | Errno::ENOTCONN))) {
+            self.discard_past_end(&caller.uninterruptible(), head.attr.gfid)?;
+        }
+        uncommitted.into_values().find(|result| committed == Ok(0) && result.is_err()).unwrap_or(committed)
+    }
+
+    /// Commits pieces up to the first gap, and subtracts them from the bytes that each chunk has got. Returns their sum.
+    fn commit_pieces(
+        &self,
+        caller: &Caller,
+        (head, extent): (&SizedHead, &Extent),
+        start: u64,
+        pieces: &[Piece],
+        uncommitted: &mut BTreeMap<Gfid, Result<u64, Errno>>,
+    ) -> Result<u64, Errno> {
+        let (mut at, handle) = (start, (head.attr.gfid, Through::default()));
         for &Piece { to: (chunk, offset), len, .. } in pieces {
             let Some(Ok(bytes @ 1..)) = uncommitted.get_mut(&chunk) else { break };
             let written = u64::from(len).min(*bytes);
-            let extends = self.note_chunk_size(head, extent.column_at(at), offset + written);
-            (*bytes, at) = (*bytes - written, at + written);
-            let writer = &caller.clone().using_range(at - written..at);
-            self.commit(writer, handle, StripeOp::Commit { id: extent.id, end: at, grows: true })?;
-            if extends || at > head.attr.size {
+            let (end, extends) = (at + written, self.note_chunk_size(head, extent.column_at(at), offset + written));
+            self.commit(&caller.clone().using_range(at..end), handle, StripeOp::Commit { id: extent.id, end, grows: true })?;
+            (*bytes, at) = (*bytes - written, end);
+            if extends || end > head.attr.size {
                 self.schedule_checkpoint(caller, head);
             }
             if written < len.into() {
                 break;
             }
         }
-        // What other chunks have got past the end of the file must not appear when the file is extended.
-        if uncommitted.values().any(|bytes| matches!(bytes, Ok(1..))) && self.end_extent(caller, handle, extent, at.max(head.attr.size))? {
-            self.free_truncated(caller, head.attr.gfid)?;
-        }
-        uncommitted.into_values().find(|result| at == start && result.is_err()).unwrap_or(Ok(at - start))
+        Ok(at - start)
+    }
+
+    /// Ends the extents at the end of the file. What their chunks have beyond it would appear when the file is extended.
+    fn discard_past_end(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
+        self.groups.call_as(caller, &StripeOp::Seal.on(file), &[])?;
+        self.free_truncated(caller, file)
     }
 }
