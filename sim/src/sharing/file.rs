@@ -1,4 +1,4 @@
-//! A file of blocks at fixed offsets, and a tail that grows and shrinks. On several groups, the largest layout is striped.
+//! A file of blocks at fixed offsets, and a tail that grows and shrinks. On several groups, the largest layouts are striped.
 
 use super::{Mtimes, O_RDWR, Shared, User};
 use crate::checks::changes_are_visible::{Change, Moment, Tracked};
@@ -12,7 +12,7 @@ const FILE: &str = "shared";
 const BLOCKS: usize = 9;
 const PAGE: usize = 4096;
 /// The offset of the first block, and the distance between blocks. Striping begins at 8 MiB.
-const LAYOUTS: &[(usize, usize)] = &[(0, 100), (0, PAGE), (0, 256 << 10), (7 << 20, 512 << 10), ((9 << 20) - 4 * PAGE, PAGE)];
+const LAYOUTS: &[(usize, usize)] = &[(0, 100), (0, PAGE), (0, 512 << 10), (7 << 20, 512 << 10), ((9 << 20) - 4 * PAGE, PAGE)];
 
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
@@ -23,6 +23,8 @@ pub enum Action {
     Truncate,
     /// Cuts blocks off, and extends the file again.
     Erase,
+    /// Copies all blocks to another file, changes one there, and copies them back.
+    Copy,
     Read,
     ReadTail,
     Stat,
@@ -49,8 +51,12 @@ impl File {
         start..BLOCKS.min(start + count)
     }
 
+    fn change(&self, blocks: Range<usize>) -> Option<Vec<Change<'_, Vec<u8>>>> {
+        self.blocks[blocks].iter().map(Tracked::change).collect()
+    }
+
     fn fill(&self, blocks: Range<usize>, byte: u8) -> Option<Vec<Change<'_, Vec<u8>>>> {
-        let mut changes: Vec<_> = self.blocks[blocks].iter().map(Tracked::change).collect::<Option<_>>()?;
+        let mut changes = self.change(blocks)?;
         changes.iter_mut().for_each(|block| **block = vec![byte; self.block_bytes]);
         Some(changes)
     }
@@ -88,6 +94,18 @@ impl File {
         user.mount.truncate(&user.open, self.offset(BLOCKS) + tail.len() as u64).and_then(|()| user.complete(&user.open))
     }
 
+    fn copy(&self, user @ User { mount, open, .. }: &User<'_>) -> Result<()> {
+        let Some(mut blocks) = self.change(0..BLOCKS).filter(|_| chance(0.3)) else { return Ok(()) };
+        let (other, changed) = (mount.create(Gfid::ROOT, "copy")?, random(0..BLOCKS));
+        mount.copy(open, &other, self.offset(0), self.offset(BLOCKS))?;
+        blocks[changed].fill(random(1..=255));
+        mount.write(&other, Some(self.offset(changed)), &blocks[changed])?;
+        mount.copy(&other, open, self.offset(0), self.offset(BLOCKS))?;
+        mount.close(other);
+        mount.unlink(Gfid::ROOT, "copy")?;
+        user.complete(&mount.open_dir("/")?).and(user.complete(open))
+    }
+
     fn read(&self, mount: &Mount, open: &Descriptor, blocks: Range<usize>) -> Result<()> {
         let (began, found) = (Moment::now(), mount.pread(open, self.offset(blocks.start), blocks.len() * self.block_bytes)?);
         let mut parts = found.chunks(self.block_bytes);
@@ -115,7 +133,7 @@ impl Shared for File {
     type Action = Action;
     const CHANGES: &[Action] = {
         use Action::*;
-        &[Write, Write, Write, Write, Write, Write, PunchHole, Append, Append, Truncate, Erase]
+        &[Write, Write, Write, Write, Write, Write, PunchHole, Append, Append, Truncate, Erase, Copy]
     };
     const READS: &[Action] = &[Action::Read, Action::Read, Action::Read, Action::Read, Action::ReadTail, Action::Stat];
 
@@ -141,6 +159,7 @@ impl Shared for File {
             Action::Append => self.append(user),
             Action::Truncate => self.truncate(user, BLOCKS),
             Action::Erase => self.truncate(user, random(0..BLOCKS)),
+            Action::Copy => self.copy(user),
             Action::Read => self.read(user.mount, &user.open, self.choose(user)),
             Action::ReadTail => self.read_tail(user.mount, &user.open),
             Action::Stat => self.stat(user.mount, &user.open),

@@ -1,5 +1,5 @@
 //! What the kernel would cache of a mount's answers: names and attributes, each for as long as its answer allows, and pages until the
-//! file's size or mtime differs. A recall drops no more than [`UpperCache`] demands.
+//! file's size or mtime differs. A recall drops no pages, because a real mount cannot wait for that.
 
 use super::syscalls::Result;
 use crate::os::{chance, ms, pick};
@@ -150,7 +150,7 @@ impl UpperCache for KernelCache {
         state.recalls += usize::from(!objects.is_empty());
         for object in objects {
             state.inode(object.gfid).recalled = state.recalls;
-            state.inode(object.gfid).invalidate(object.content);
+            state.inode(object.gfid).invalidate(false);
         }
         state.drop_names(|_, gfid| objects.iter().any(|object| object.names && object.gfid == gfid))
     }
@@ -160,7 +160,7 @@ impl UpperCache for KernelCache {
         tracing::trace!(target: "sim", "invalidation of {buckets:?}");
         state.recalls += usize::from(!buckets.is_empty());
         state.version += 1;
-        state.inodes.iter_mut().filter(|(gfid, _)| buckets.contains(&gfid.bucket())).for_each(|(_, inode)| inode.invalidate(true));
-        state.drop_names(|(parent, _), _| buckets.contains(&parent.bucket()))
+        state.inodes.iter_mut().filter(|(gfid, _)| buckets.contains(&gfid.bucket())).for_each(|(_, inode)| inode.invalidate(false));
+        state.drop_names(|(parent, _), gfid| buckets.contains(&parent.bucket()) || buckets.contains(&gfid.bucket()))
     }
 }

@@ -5,6 +5,7 @@ use crate::os::chance;
 use crate::os::trace::note;
 use crate::promises::Since;
 use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::copy::CopyRange;
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{Attr, DirEntry, Errno, FileKind, Fop, Gfid, LockHow, Reply, SetAttr, TimeSpec, XATTR_SPREAD};
 use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
@@ -207,6 +208,18 @@ impl Mount {
             Reply::Written { len, .. } if len as usize == data.len() => Ok(()),
             _ => Err(Errno::ENOSPC),
         }
+    }
+
+    /// copy_file_range(2) to the same offset. The source must reach to `end`.
+    pub fn copy(&self, from: &Descriptor, to: &Descriptor, mut offset: u64, end: u64) -> Result<()> {
+        let gfid = to.attr.gfid;
+        while offset < end {
+            let range = CopyRange::new((from.attr.gfid, offset), (gfid, offset), end - offset);
+            let copied = self.kernel.change(&Fop::Write { gfid, offset }, || self.client.copy_range_as(&caller(), range));
+            note!("copy to {gfid} at {offset} -> {copied:?}");
+            offset += Some(copied?).filter(|copied| *copied > 0).ok_or(Errno::ENODATA)?;
+        }
+        Ok(())
     }
 
     /// An exclusive flock(2) that does not wait. The hold that writes name.
