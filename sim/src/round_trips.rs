@@ -107,10 +107,18 @@ impl Hosts<'_> {
         let file = self.mounts[0].create(self.dir, "halves")?;
         self.mounts[0].truncate(&file, 2 * HALF_BYTES as u64)?;
         let second = self.mounts[1].open(self.mounts[1].follow(self.dir, "halves")?, O_RDWR)?;
-        let (mut files, offset) = ([file, second], |host, turn| Some((host * HALF_BYTES + turn * PAGE.len()) as u64));
-        self.measure("different ranges", &at_most(0.0, 0.0), |mount, host, turn| mount.write(&files[host], offset(host, turn), &PAGE))?;
-        self.measure("write and fsync", &at_most(1.0, 0.0), |mount, host, turn| {
-            mount.write(&files[host], offset(host, turn), &PAGE).and_then(|()| mount.fsync(&mut files[host]))
+        let (files, offset) = ([file, second], |host, turn| Some((host * HALF_BYTES + turn * PAGE.len()) as u64));
+        self.measure("different ranges", &at_most(0.0, 0.0), |mount, host, turn| mount.write(&files[host], offset(host, turn), &PAGE))
+    }
+
+    /// Each mount overwrites a page of its own file. On two groups, the second offset is striped.
+    fn write_and_fsync(&self) -> Result<()> {
+        let files = [self.mounts[0].create(self.dir, "log0")?, self.mounts[1].create(self.dir, "log1")?];
+        [0, 9 << 20].into_iter().try_for_each(|offset| {
+            self.measure(&format!("write at {offset} and fdatasync"), &at_most(1.0, 0.0), |mount, host, _| {
+                mount.write(&files[host], Some(offset), &PAGE)?;
+                mount.call(&Fop::Fsync { gfid: files[host].attr.gfid, data_only: true }, &[]).map(drop)
+            })
         })
     }
 
@@ -155,6 +163,7 @@ fn work(mounts: [&Mount; 2]) -> Result<()> {
     }
     hosts.different_files()?;
     hosts.different_ranges()?;
+    hosts.write_and_fsync()?;
     hosts.rsync()?;
     hosts.chown()?;
     require!(hosts.excesses.borrow().is_empty(), "{}", hosts.excesses.borrow().join("; "));
