@@ -61,10 +61,10 @@ pub struct User<'a> {
 }
 
 impl User<'_> {
-    /// One of so many names or blocks.
+    /// One of so many names or blocks. At any time, one of them is in demand on all hosts.
     fn choose(&self, count: usize) -> usize {
-        let share = count / MOUNTS_MAX;
-        if chance(self.affinity) { self.host * share + random(0..share) } else { random(0..count) }
+        let (share, hot) = (count / MOUNTS_MAX, elapsed().as_secs() as usize % count);
+        if chance(self.affinity) { self.host * share + random(0..share) } else { *pick(&[hot, hot, random(0..count)]) }
     }
 
     /// To be called after each change.
@@ -106,15 +106,16 @@ struct Plan<S: Shared> {
 
 impl<S: Shared> Plan<S> {
     fn draw(shared: S, syncs: bool) -> Self {
-        let some = |all: &[S::Action]| all[1..].iter().filter(|_| chance(0.6)).chain(&all[..1]).copied().collect::<Vec<_>>();
-        let (changes, reads, affinity) = (some(S::CHANGES), some(S::READS), *pick(&[0.0, 0.7, 0.95]));
+        let variety = *pick(&[0.15, 0.5, 0.8]);
+        let some = |all: &[S::Action]| all[1..].iter().filter(|_| chance(variety)).chain(&all[..1]).copied().collect::<Vec<_>>();
+        let (changes, reads, affinity) = (some(S::CHANGES), some(S::READS), *pick(&[0.0, 0.5, 0.9]));
         event!("{changes:?}, {reads:?}, affinity {affinity}, syncs: {syncs}");
         Self { shared, changes, reads, affinity, syncs, processes: RefCell::default(), is_over: Cell::new(false) }
     }
 
     fn work(&self, mount: &Mount, host: usize, thread: usize) -> Result<()> {
         let mut user = User { mount, open: self.shared.open(mount)?, host, thread, affinity: self.affinity, syncs: self.syncs };
-        let change_rate = *pick(&[0.02, 0.2, 0.5]);
+        let change_rate = *pick(&[0.05, 0.3, 0.5]);
         while !self.is_over.get() {
             thread::sleep(ms(TICK_MS * pick(&[1, 1, 1, 2, 5]) - elapsed().as_millis() as u64 % TICK_MS));
             for _ in 0..random(1..16) {
@@ -147,9 +148,8 @@ pub async fn play<S: Shared>() {
         })
     });
     let disturb = async {
-        // On a slow link, recalls overtake replies.
-        for is_slow in [false, chance(0.3), false] {
-            net::set_slow(first, is_slow);
+        for has_jitter in [chance(0.5), true, chance(0.5)] {
+            net::set_jitter(has_jitter);
             task::sleep(random_ms(1_000, 2_000)).await;
         }
         let victim = *pick(&plan.processes.borrow());

@@ -59,6 +59,7 @@ struct Network {
     off: BTreeSet<Host>,
     slow: BTreeSet<Host>,
     distant: BTreeSet<Host>,
+    has_jitter: bool,
 }
 
 thread_local! {
@@ -73,7 +74,7 @@ impl Network {
             DISTANCE
         } else if self.slow.contains(&from) || self.slow.contains(&to) {
             random_ms(5, 120)
-        } else if chance(0.01) {
+        } else if chance(if self.has_jitter { 0.2 } else { 0.01 }) {
             random_ms(1, 10)
         } else {
             Duration::from_micros(random(50..500))
@@ -275,6 +276,11 @@ pub fn mend(from: Host, to: Host) {
 /// Makes the links of a host slow, or fast again.
 pub fn set_slow(host: Host, slow: bool) {
     NETWORK.with_borrow_mut(|net| if slow { net.slow.insert(host) } else { net.slow.remove(&host) });
+}
+
+/// Delays many messages by some milliseconds, so that those on other connections overtake them.
+pub fn set_jitter(has_jitter: bool) {
+    NETWORK.with_borrow_mut(|net| net.has_jitter = has_jitter);
 }
 
 /// From now on, each message to or from this host takes exactly [`DISTANCE`].
