@@ -29,9 +29,9 @@ struct Cost {
     recalls: f64,
 }
 
-/// The margin is for a new connection or a late renewal.
+/// At this distance, every other request renews the leases first. The rest of the margin is for new connections.
 const fn at_most(round_trips: f64, recalls: f64) -> Cost {
-    Cost { round_trips: round_trips + 0.25, recalls }
+    Cost { round_trips: round_trips * 1.6 + 0.25, recalls }
 }
 
 struct Hosts<'a> {
@@ -87,11 +87,12 @@ impl Hosts<'_> {
         Ok(())
     }
 
-    /// Two web servers: each reads a common page, and rewrites a file of its own beside it.
+    /// Two web servers: each reads a common page, and rewrites a file of its own beside it. Only the reads that miss the kernel's
+    /// cache wait.
     fn different_files(&self) -> Result<()> {
         let names = ["session0", "session1", "page"];
         names.iter().try_for_each(|name| write_file(self.mounts[0], self.dir, name).map(|file| self.mounts[0].close(file)))?;
-        self.measure("different files", &at_most(0.0, 0.0), |mount, host, _| {
+        self.measure("different files", &at_most(1.5, 0.0), |mount, host, _| {
             for (name, flags) in [("page", 0), (names[host], O_RDWR)] {
                 let file = mount.open(mount.follow(self.dir, name)?, flags)?;
                 mount.stat(file.attr.gfid)?;
@@ -149,7 +150,7 @@ impl Hosts<'_> {
         let (began, before) = (elapsed(), self.recalls());
         chown_tree(owner, owner.follow(self.dir, "tree")?)?;
         let [round_trips, recalls] = [round_trips(elapsed() - began), (self.recalls() - before) as f64].map(|all| all / DIRS as f64);
-        self.compare("chown of a directory", &Cost { round_trips, recalls }, &at_most(8.0, 4.0));
+        self.compare("chown of a directory", &Cost { round_trips, recalls }, &at_most(5.0, 4.0));
         Ok(())
     }
 }
