@@ -52,7 +52,8 @@ impl ExclusiveLease {
         self.turn_to(of);
         let mut state = self.state();
         let now = driver::now();
-        state.asked.is_none_or(|asked| now >= asked + MARGIN).then(|| *state.asked.insert(now))
+        // The background renewal comes before that, so that callers rarely wait for one.
+        state.asked.is_none_or(|asked| now >= asked + 2 * MARGIN).then(|| *state.asked.insert(now))
     }
 
     /// The last question may get no answer in time: ask again at once.
