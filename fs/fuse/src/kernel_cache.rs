@@ -113,6 +113,7 @@ impl UpperCache for KernelCache {
         let recalled = self.timeouts.recall(objects, now);
         for (object, ino) in objects.iter().filter_map(|object| Some((object, self.nodes.id_of(object.gfid)?))) {
             if self.nodes.is_dir(ino) {
+                tracing::debug!(dir = %object.gfid, bucket = ?object.gfid.bucket(), "lease recalled");
                 if object.content {
                     self.timeouts.listing_recalled(object.gfid, now);
                 }
@@ -127,6 +128,7 @@ impl UpperCache for KernelCache {
     }
 
     fn invalidate_buckets(&self, buckets: &[Bucket]) -> Duration {
+        tracing::debug!(?buckets, "leases recalled");
         let (now, buckets) = (Instant::now(), buckets.iter().copied().collect());
         let recalled = self.timeouts.recall_buckets(&buckets, now);
         self.files.buckets_recalled(&buckets);
