@@ -41,7 +41,11 @@ fn two_mounts_name_the_file_and_the_host_that_they_contend_with() {
         (has(&reader, "recalls") && has(&writer, "waits")).then_some(())
     });
     for figure in ["/round_trips/count", "/cache_hits", "/cache_misses", "/deferred"] {
-        assert!([&reader, &writer].iter().any(|mount| json(&mount.dir, &[]).pointer(figure).expect(figure).as_u64() > Some(0)), "{figure}");
+        wait_for(figure, PATIENCE, || {
+            let own = writer.dir.join("own");
+            fs::write(&own, figure).and_then(|()| fs::read(&own)).expect("write and read");
+            (json(&writer.dir, &[]).pointer(figure).expect(figure).as_u64() > Some(0)).then_some(())
+        });
     }
     let (tables, metrics) = (stats(&reader.dir, &[]), stats(&reader.dir, &["--metrics"]));
     assert!(tables.lines().any(|line| line.starts_with("127.") && line.ends_with(shown)), "{tables}");
