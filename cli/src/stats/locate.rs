@@ -18,7 +18,7 @@ pub(super) fn volume_at(path: &Path) -> Result<Mounted> {
     let (mounts, name) = (mounts()?, path.display());
     let real = resolve(&mounts, path, &mut 0).with_context(|| format!("look up {name}"))?;
     let mounted = containing(&mounts, &real).with_context(|| format!("{name} is not in a mounted volume"))?;
-    let is_union = !is_volume(mounted) && [Mount::TYPE, UnionMount::TYPE].contains(&mounted.kind.as_str());
+    let is_union = !is_volume(mounted) && (mounted.kind == UnionMount::TYPE || mounted.kind.ends_with("brickraft"));
     ensure!(!is_union, "{name} is in a union: statistics of unions are not supported yet; see `brickraft union metrics`");
     ensure!(
         is_volume(mounted),
