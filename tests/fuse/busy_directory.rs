@@ -1,4 +1,4 @@
-//! Object leases: what a mount caches in a directory in which another one keeps creating files.
+//! What a mount caches in a directory in which another one keeps creating files.
 
 use crate::cluster::{Cluster, Mount, PATIENCE};
 use crate::support::{run, wait_for};
@@ -19,13 +19,6 @@ fn operations(cluster: &Cluster, kind: &str) -> usize {
     counts.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
 }
 
-/// A directory counts as busy only at a certain rate of changes. So this thread, and the processes that it starts, get the CPU first.
-fn favoured_cluster() -> Cluster {
-    // In a container even root may not be allowed to.
-    let _ = rustix::process::setpriority_process(None, -10);
-    Cluster::start()
-}
-
 /// Creates a volume of three copies. Returns its primary, two mounts, and the path of one new directory on each.
 fn shared_directory(cluster: &Cluster) -> (usize, [Mount; 2], [PathBuf; 2]) {
     cluster.create("v", 3, &[0, 1, 2]);
@@ -39,7 +32,7 @@ fn shared_directory(cluster: &Cluster) -> (usize, [Mount; 2], [PathBuf; 2]) {
 #[test]
 fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_cut() {
     const STATS: usize = 100;
-    let mut cluster = favoured_cluster();
+    let mut cluster = Cluster::start();
     let (primary, _mounts, [ours, theirs]) = shared_directory(&cluster);
     fs::write(theirs.join("file"), "0").expect("create");
     let (file, mut names) = (File::open(ours.join("file")).expect("open"), 0_u32..);
@@ -63,11 +56,6 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
         let (before, stats) = (operations(&cluster, "stat"), STATS * contend(Duration::from_secs(1), STATS));
         (before > 0 && operations(&cluster, "stat") - before < stats / 4).then_some(())
     });
-    // The kernel checks the directory twice for each new file.
-    wait_for("most permission checks cost no request", PATIENCE, || {
-        let (before, files) = (operations(&cluster, "stat"), contend(Duration::from_secs(1), 0));
-        (operations(&cluster, "stat") - before < files / 2).then_some(())
-    });
     let directory = File::open(&ours).expect("open");
     let writer = File::options().write(true).open(theirs.join("file")).expect("open");
     for (version, mode) in [("1", 0o700), ("2", 0o750), ("3", 0o755)] {
@@ -83,7 +71,6 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
         stranger.arg("/proc/self/fd/0/file").stdin(directory.try_clone().expect("dup")).uid(65_534).gid(65_534);
         assert_eq!(stranger.output().expect("cat").status.success(), mode == 0o755);
         assert_eq!(fs::metadata(&ours).expect("stat").mode() & 0o777, mode);
-        // The lease on the directory does not cover these.
         fs::create_dir(theirs.join(format!("sub{version}"))).expect("mkdir");
         let [here, there] = [&ours, &theirs].map(|dir| fs::metadata(dir).map(|meta| (meta.nlink(), meta.mtime_nsec())).expect("stat"));
         assert_eq!(here, there);
@@ -96,8 +83,8 @@ fn an_unchanged_file_is_cached_and_each_change_shows_at_once_also_after_a_power_
 }
 
 #[test]
-fn a_small_file_comes_with_its_lookup_but_never_stale_or_damaged() {
-    let mut cluster = favoured_cluster();
+fn a_small_file_is_never_stale_or_damaged() {
+    let mut cluster = Cluster::start();
     let (primary, _mounts, [ours, theirs]) = shared_directory(&cluster);
     let mut numbers = 0_u32..;
     // In each round one new file is read, and another is only looked up. Returns the names of the latter.
@@ -112,10 +99,6 @@ fn a_small_file_comes_with_its_lookup_but_never_stale_or_damaged() {
         };
         numbers.by_ref().take(100).map(round).collect()
     };
-    wait_for("files are read before they are opened", PATIENCE, || {
-        let (before, rounds) = (operations(&cluster, "read"), contend().len());
-        (operations(&cluster, "read") - before > rounds * 3 / 2).then_some(())
-    });
     fs::write(theirs.join("damaged"), "old").expect("create");
     contend();
     fs::write(cluster.disk(primary).join("v/busy/damaged"), "bad").expect("damage the primary's copy");

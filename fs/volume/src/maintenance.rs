@@ -50,8 +50,8 @@ impl Maintenance {
         self.view.look_around();
         self.groups.follow();
         let caller = &Caller::process();
-        let left = caller.within(BACKGROUND, || self.groups.resolve_abandoned(caller, abandoned));
-        self.groups.settle_all(BACKGROUND);
+        let left = caller.within(BACKGROUND, || self.groups.transactions.resolve_abandoned(caller, abandoned));
+        self.groups.transactions.settle_all(BACKGROUND);
         left
     }
 

@@ -21,8 +21,8 @@ const IDLE_LOOK: Duration = Duration::from_secs(300);
 /// Follows the volume's servers for as long as there is a view of it.
 pub(super) fn follow(view: &Arc<View>, groups: &Arc<Distribute<WriteBehind<GroupClient>>>, read_ahead: &Arc<ReadAhead>) {
     // The clients exist from here on, so an early unmount closes them.
-    groups.greeted().into_iter().for_each(|group| _ = groups.group(group));
-    let (view, parker, groups) = (Arc::downgrade(view), groups.pending_parker(), Arc::downgrade(groups));
+    groups.router.greeted().into_iter().for_each(|group| _ = groups.router.group(group));
+    let (view, parker, groups) = (Arc::downgrade(view), groups.transactions.pending_parker(), Arc::downgrade(groups));
     let settled = groups.clone();
     if let Err(e) = thread::spawn("intents", move || settle(&settled, &parker)) {
         tracing::warn!(%e, "cannot start the thread that finishes operations on several groups; the servers will do that");
@@ -42,7 +42,7 @@ fn settle(groups: &Weak<Distribute<WriteBehind<GroupClient>>>, parker: &Parker) 
         parker.park_timeout(if is_idle { LOOK } else { STRAGGLERS });
         thread::sleep(STRAGGLERS);
         let Some(groups) = groups.upgrade() else { return };
-        is_idle = groups.settle_all(BACKGROUND);
+        is_idle = groups.transactions.settle_all(BACKGROUND);
     }
 }
 
@@ -51,25 +51,25 @@ fn tend_unsynced(groups: &Weak<Distribute<WriteBehind<GroupClient>>>) {
     loop {
         thread::sleep(NOTICE);
         let Some(groups) = groups.upgrade() else { return };
-        groups.clients().for_each(WriteBehind::tend_unsynced);
+        groups.router.clients().for_each(WriteBehind::tend_unsynced);
     }
 }
 
 fn look(view: &Weak<View>, groups: &Weak<Distribute<WriteBehind<GroupClient>>>, read_ahead: &ReadAhead) {
     let Some(activity) = view.upgrade().map(|view| view.activity()) else { return };
-    groups.upgrade().iter().for_each(Distribute::greet);
+    groups.upgrade().iter().for_each(|groups| groups.router.greet());
     loop {
         thread::sleep(LOOK);
         read_ahead.expire();
         // Without a session nobody would tell it of changes.
-        if groups.upgrade().is_some_and(|groups| groups.clients().any(|group| group.client().is_listening())) {
+        if groups.upgrade().is_some_and(|groups| groups.router.clients().any(|group| group.client().is_listening())) {
             activity.park_timeout(IDLE_LOOK);
         }
         let Some(view) = view.upgrade() else { return };
         view.look_around();
         let Some(groups) = groups.upgrade() else { return };
         groups.follow();
-        groups.tend();
+        groups.placement.tend();
     }
 }
 

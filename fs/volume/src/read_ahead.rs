@@ -177,7 +177,7 @@ impl ReadAhead {
     /// The head, if it is cached and no other mount writes the file. Otherwise the read-ahead stops until the next slow read, and a missing
     /// head is fetched in the background. Naming the `range` keeps that from recalling the leases on other ranges.
     fn cached_head<V: Translator>(&self, source: &Arc<Stripe<V>>, caller: &Caller, file: Gfid, range: Range<u64>) -> Option<Box<Head>> {
-        let is_missing = match source.groups.head(&caller.clone().using_range(range.clone()), file) {
+        let is_missing = match source.groups.chunks.head(&caller.clone().using_range(range.clone()), file) {
             Ok(head) if head.generation.is_some() => return Some(head),
             other => other.is_err(),
         };
@@ -187,7 +187,7 @@ impl ReadAhead {
         })?;
         if is_missing && window > 0 {
             let (source, caller) = (Arc::clone(source), Caller::new(0, caller.user()).using_range(range));
-            thread::spawn("read-ahead", move || caller.within(IDLE_MAX, || source.groups.head(&caller, file))).ok()?;
+            thread::spawn("read-ahead", move || caller.within(IDLE_MAX, || source.groups.chunks.head(&caller, file))).ok()?;
         }
         None
     }

@@ -130,7 +130,7 @@ impl Drop for VolumeClient {
                 self.end_sessions();
             } else {
                 // Another process may resume the sessions, with their locks and open files.
-                self.groups.clients().for_each(|group| group.drain());
+                self.groups.router.clients().for_each(|group| group.drain());
             }
         });
     }
@@ -154,7 +154,7 @@ impl Translator for VolumeClient {
                 _ => return Err(Errno::EIO),
             },
         };
-        Ok((Reply::StatFs(self.groups.within_quota(caller, self.top.inward(gfid), figures)?), Bytes::new()))
+        Ok((Reply::StatFs(self.groups.router.within_quota(caller, self.top.inward(gfid), figures)?), Bytes::new()))
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {

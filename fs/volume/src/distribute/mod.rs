@@ -16,7 +16,6 @@
 mod backoff;
 mod check;
 mod chunks;
-mod forward;
 mod locks;
 mod namespace;
 mod placement;

@@ -240,7 +240,7 @@ fn mounts_see_nothing_of_it_while_they_work() {
                     std::thread::sleep(Duration::from_micros(50));
                     let op = random_op(&mut rng);
                     let ours = act(&mounts[n % 2].volume, &op);
-                    mounts[n % 2].volume.settle_all(Duration::ZERO);
+                    mounts[n % 2].volume.transactions.settle_all(Duration::ZERO);
                     assert_eq!(ours, act(&model.single(), &op), "seed {seed}, change {n}: {op:?}");
                 }
             });

@@ -26,7 +26,10 @@ pub(super) fn table_source(view: Arc<View>, groups: Weak<Groups>) -> impl Fn(Opt
     move |search| {
         let known = newest(&view, search);
         let strands_changes = |groups: Arc<Groups>| {
-            groups.numbered().any(|(number, group)| group.dirty_buckets().into_iter().any(|bucket| known.table.group_of(bucket) != number))
+            groups
+                .router
+                .numbered()
+                .any(|(number, group)| group.dirty_buckets().into_iter().any(|bucket| known.table.group_of(bucket) != number))
         };
         let mut adopted = adopted.lock().expect("no panic holds it");
         if known.table.version >= adopted.version && known.table != *adopted && !groups.upgrade().is_some_and(strands_changes) {
@@ -45,7 +48,7 @@ pub(super) fn replay(
     all: &[Undelivered<'_>],
 ) -> Vec<Result<(), Errno>> {
     let should_retry = &|| {
-        if groups.group(origin).is_ok_and(|group| group.gives_up(view.is_deleted())) {
+        if groups.router.group(origin).is_ok_and(|group| group.gives_up(view.is_deleted())) {
             return false;
         }
         thread::sleep(ASK_AGAIN);
@@ -69,11 +72,11 @@ impl Translator for Unqueued {
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
-        self.groups.group(self.number).map_or_else(|e| vec![Err(e)], |group| group.send_replayed(caller, steps, payload))
+        self.groups.router.group(self.number).map_or_else(|e| vec![Err(e)], |group| group.send_replayed(caller, steps, payload))
     }
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.groups.group(self.number)?.client().lock_as(caller, gfid, lock, how)
+        self.groups.router.group(self.number)?.client().lock_as(caller, gfid, lock, how)
     }
 
     fn has_projects(&self) -> bool {

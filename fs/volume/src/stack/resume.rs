@@ -59,9 +59,9 @@ impl VolumeClient {
         self.view.save();
         self.journal().set(TOP, (), || Some(self.top.0));
         self.errors.save(self.journal());
-        self.groups.clients().for_each(|group| save_group(group, is_handover));
-        self.groups.save_locks(self.journal());
-        self.groups.save_intents(self.journal());
+        self.groups.router.clients().for_each(|group| save_group(group, is_handover));
+        self.groups.locks.save_locks(self.journal());
+        self.groups.transactions.save_intents(self.journal());
     }
 
     /// Delivers the deferred changes, and writes all state to the journal. No call may be in progress or follow, until [`Self::save`].
@@ -71,12 +71,12 @@ impl VolumeClient {
     pub fn hand_over(&self, timeout: Duration) -> io::Result<()> {
         let deadline = driver::now() + timeout;
         self.stripe.checkpoint_all(timeout / 2);
-        if !self.groups.clients().all(|group| group.deliver(deadline)) {
+        if !self.groups.router.clients().all(|group| group.deliver(deadline)) {
             let why = format!("the servers did not confirm the deferred changes within {} s", timeout.as_secs());
             return Err(io::Error::new(io::ErrorKind::TimedOut, why));
         }
         self.save_tables(true);
-        self.journal().set(HANDOVER, (), || Some(self.groups.clients().all(|group| group.client().0.session.has_reopened())));
+        self.journal().set(HANDOVER, (), || Some(self.groups.router.clients().all(|group| group.client().0.session.has_reopened())));
         Ok(())
     }
 
@@ -104,8 +104,8 @@ impl VolumeClient {
             group.client().0.locks.restore(&saved)?;
             group.unsynced().restore(&saved)?;
         }
-        client.groups.restore_locks(saved, |group, gfid, hold, locks| group.client().0.locks.inherit(gfid, hold, locks))?;
-        client.groups.restore_intents(saved)?;
+        client.groups.locks.restore_locks(saved, |group, gfid, hold, locks| group.client().0.locks.inherit(gfid, hold, locks))?;
+        client.groups.transactions.restore_intents(saved)?;
         let surplus = client.restore_opens(&used, open, handover == Some(true))?;
 
         // The journal must be current before the first request goes out.
@@ -119,7 +119,7 @@ impl VolumeClient {
                 }
             })?;
         }
-        for group in client.groups.clients() {
+        for group in client.groups.router.clients() {
             group.client().0.listen()?;
             group.client().0.return_inherited_delegations();
         }
@@ -130,7 +130,7 @@ impl VolumeClient {
     }
 
     pub(crate) fn group(&self, number: usize) -> io::Result<&Group> {
-        self.groups.group(number).map_err(io::Error::other)
+        self.groups.router.group(number).map_err(io::Error::other)
     }
 
     /// Returns the opens that no descriptor stands for.
@@ -138,7 +138,7 @@ impl VolumeClient {
         let mut surplus = BTreeMap::<Gfid, u32>::new();
         for &number in used {
             for gfid in self.group(number)?.client().0.session.open_files() {
-                self.groups.inherit_open(gfid, number);
+                self.groups.router.inherit_open(gfid, number);
                 *surplus.entry(gfid).or_default() += 1;
             }
         }
@@ -146,9 +146,9 @@ impl VolumeClient {
             if let Some(count) = surplus.get_mut(&gfid).filter(|count| is_exact && **count > 0) {
                 *count -= 1;
             } else {
-                let (_, number) = self.groups.opens_of(gfid);
+                let (_, number) = self.groups.router.opens_of(gfid);
                 self.group(number)?.client().0.session.reopen(gfid);
-                self.groups.inherit_open(gfid, number);
+                self.groups.router.inherit_open(gfid, number);
             }
         }
         surplus.retain(|_, count| *count > 0);
@@ -161,7 +161,7 @@ fn release_surplus(groups: &Weak<Distribute<Group>>, mut surplus: BTreeMap<Gfid,
         thread::sleep(SURPLUS_INTERVAL);
         let Some(groups) = groups.upgrade() else { return };
         surplus.retain(|&gfid, count| {
-            while *count > 0 && groups.opens_of(gfid).0 <= *count {
+            while *count > 0 && groups.router.opens_of(gfid).0 <= *count {
                 // A primary that does not hear of it closes the file with the session.
                 let _ = groups.call_as(&Caller::process(), &Fop::Release { gfid }, &[]);
                 *count -= 1;

@@ -63,7 +63,7 @@ impl<V: Translator> Stripe<V> {
         beside: Option<&[Gfid]>,
     ) -> Result<(Option<&'a Extent>, u64), Errno> {
         let (extent, end) = head.layout.segment(at);
-        match (extent, self.groups.stripes_from().zip(beside)) {
+        match (extent, self.groups.router.stripes_from().zip(beside)) {
             (Some(extent), _) => self.make_durable(caller, head.attr.gfid, extent.id).map(|()| (Some(extent), end)),
             (None, None) => Ok((None, end)),
             (None, Some((from, beside))) => match free_range(head, from, at) {
@@ -77,7 +77,7 @@ impl<V: Translator> Stripe<V> {
     fn make_durable(&self, caller: &Caller, file: Gfid, id: u64) -> Result<(), Errno> {
         let state = self.state(file);
         if !lock(&state).allocation.durable.contains(&id) {
-            let durable = self.groups.durable_head(caller, file)?.layout.live().map(|extent| extent.id).collect();
+            let durable = self.groups.chunks.durable_head(caller, file)?.layout.live().map(|extent| extent.id).collect();
             lock(&state).allocation.durable = durable;
         }
         if lock(&state).allocation.durable.contains(&id) { Ok(()) } else { Err(WRONG_LAYOUT) }
@@ -133,7 +133,7 @@ impl<V: Translator> Stripe<V> {
             return Err(Errno::ENOSPC);
         }
         // If the file fits only in unequal shares, the extent ends before its smallest group is full.
-        let (even, total) = self.groups.extent_capacity(&buckets);
+        let (even, total) = self.groups.chunks.extent_capacity(&buckets);
         if even < expected && expected <= total && even > change.start - start {
             end = end.min(start.saturating_add(even));
         }
@@ -142,7 +142,7 @@ impl<V: Translator> Stripe<V> {
         let added = self.groups.call_through_as(caller, &add, &[], through).map(drop);
         // After any other error an earlier attempt of this request may have added it.
         if matches!(added, Err(WRONG_LAYOUT | Errno::EEXIST | Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::ENOENT)) {
-            extent.chunks().for_each(|chunk| self.groups.remove_chunk(caller, file, chunk).unwrap_or_default());
+            extent.chunks().for_each(|chunk| self.groups.chunks.remove_chunk(caller, file, chunk).unwrap_or_default());
         }
         added
     }

@@ -151,7 +151,7 @@ impl<V: Translator> Stripe<V> {
     fn barrier(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
         if self.checkpoints.is_scheduled(file) || self.known_state(file).is_some_and(|state| lock(&state).unsynced.has_changes()) {
             self.checkpoint(caller, file)?;
-            if_any(self.groups.durable_head(caller, file))?;
+            if_any(self.groups.chunks.durable_head(caller, file))?;
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ impl<V: Translator> Stripe<V> {
         } else {
             let check = Step::plain(StripeOp::CheckTicket(self.ticket(caller, handle, chunk)?).on(chunk));
             let change = Step::Do { fop: fop.clone(), through: Through { hold: 0, ..through }, bytes: data.len() as u32 };
-            self.groups.in_one_request(caller, chunk, &[check, change], data)
+            self.groups.router.in_one_request(caller, chunk, &[check, change], data)
         };
         let state = self.state(file);
         lock(&state).unsynced.add(chunk, 0);
@@ -57,7 +57,7 @@ impl<V: Translator> Stripe<V> {
     pub(super) fn raise_fence(&self, caller: &Caller, file: Gfid, fop: &Fop) -> Result<Reply, Errno> {
         let Fop::SetXattr { name, value, .. } = fop else { return Err(Errno::EINVAL) };
         let (reply, _) = self.groups.call_as(caller, fop, &[])?;
-        for gfid in self.groups.head(caller, file)?.layout.chunks() {
+        for gfid in self.groups.chunks.head(caller, file)?.layout.chunks() {
             match self.groups.call_as(caller, &Fop::SetXattr { gfid, name: name.clone(), value: value.clone(), flags: 0 }, &[]) {
                 Ok(_) => lock(&self.state(file)).unsynced.add(gfid, 0),
                 Err(Errno::ENOENT) => {}

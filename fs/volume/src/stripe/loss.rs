@@ -38,9 +38,9 @@ impl<V: Translator> Stripe<V> {
         let (state, is_new) = (self.state(file), required == 0 && head.sizes.knows(column));
         let is_known = lock(&state).health.whole.get(&chunk).is_some_and(|used| driver::since(*used) < checkpoints::INTERVAL);
         if !is_known && !is_new && column.file_offset(0) < head.attr.size {
-            let size = self.groups.repaired_size(caller, chunk).map_err(|e| self.chunk_error(caller, (file, chunk), e))?;
+            let size = self.groups.chunks.repaired_size(caller, chunk).map_err(|e| self.chunk_error(caller, (file, chunk), e))?;
             if size < required {
-                return self.groups.check_unchanged(caller, head).map(|()| Some(size));
+                return self.groups.chunks.check_unchanged(caller, head).map(|()| Some(size));
             }
         }
         lock(&state).health.whole.insert(chunk, driver::now());
@@ -61,7 +61,7 @@ impl<V: Translator> Stripe<V> {
         }
         // The size may be cached for as long as the head. Otherwise each read(2) would measure the chunks again.
         let caller = &caller.clone();
-        match caller.within(OPTIONAL, || self.groups.find_intact_size(caller, head)) {
+        match caller.within(OPTIONAL, || self.groups.chunks.find_intact_size(caller, head)) {
             Ok(Some(size)) => {
                 lock(&self.state(file)).health.is_torn = true;
                 Ok(Some(size))
@@ -73,7 +73,7 @@ impl<V: Translator> Stripe<V> {
 
     /// The head of a file that is about to be changed. A torn file is truncated, and the result is [`WRONG_LAYOUT`].
     pub(super) fn head_for_change(&self, caller: &Caller, file: Gfid) -> Result<SizedHead, Errno> {
-        let head = self.groups.sized_head(caller, file)?;
+        let head = self.groups.chunks.sized_head(caller, file)?;
         if self.torn_size(caller, &head)?.is_some() {
             return self.roll_back(caller, file).and(Err(WRONG_LAYOUT));
         }
@@ -85,9 +85,9 @@ impl<V: Translator> Stripe<V> {
 
     /// Truncates a file to its intact size if it is torn.
     pub(super) fn roll_back(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
-        let head = self.groups.fresh_head(caller, file)?;
-        if let Some(size) = self.groups.find_intact_size(caller, &head)? {
-            self.groups.send_size_op(caller, file, &SizeOp::RollBack { size, mtime: head.attr.mtime }, DIRECT)?;
+        let head = self.groups.chunks.fresh_head(caller, file)?;
+        if let Some(size) = self.groups.chunks.find_intact_size(caller, &head)? {
+            self.groups.chunks.send_size_op(caller, file, &SizeOp::RollBack { size, mtime: head.attr.mtime }, DIRECT)?;
             tracing::warn!(%file, "a crash has lost unsynced writes of a striped file; truncated it from {} to {size} bytes", head.attr.size);
             self.free_truncated(caller, file)?;
         }

@@ -28,7 +28,7 @@ use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
-pub(crate) use sizes::{DIRECT, SizedHead};
+pub(crate) use sizes::DIRECT;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -101,7 +101,7 @@ impl<V: Translator> Stripe<V> {
 
     /// Whether any file can be striped.
     fn is_active(&self) -> bool {
-        !self.groups.is_plain() || self.has_met_stripes.load(Ordering::Relaxed)
+        !self.groups.router.is_plain() || self.has_met_stripes.load(Ordering::Relaxed)
     }
 
     fn state(&self, file: Gfid) -> Arc<Mutex<FileState>> {
@@ -119,7 +119,7 @@ impl<V: Translator> Stripe<V> {
 
     /// What an error of a chunk means for its file.
     fn chunk_error(&self, caller: &Caller, (file, chunk): (Gfid, Gfid), e: Errno) -> Errno {
-        match (e == Errno::ENOENT).then(|| self.groups.head(caller, file)) {
+        match (e == Errno::ENOENT).then(|| self.groups.chunks.head(caller, file)) {
             None => e,
             Some(Err(e)) => e,
             Some(Ok(head)) if head.is_deleted => Errno::ENOENT,
@@ -150,7 +150,7 @@ impl<V: Translator> Stripe<V> {
         match (step, step.fop()) {
             // The cached attributes tell this without waiting for deferred writes.
             (&Step::DropSetId { gfid, by_root }, _)
-                if without_set_id(&self.groups.head(&caller.clone().using_range(0..0), gfid)?.attr, by_root).is_none() =>
+                if without_set_id(&self.groups.chunks.head(&caller.clone().using_range(0..0), gfid)?.attr, by_root).is_none() =>
             {
                 Ok((Reply::Done, Bytes::new()))
             }

@@ -57,7 +57,7 @@ impl<V: Translator> Stripe<V> {
     }
 
     fn head_for_read(&self, caller: &Caller, file: Gfid, offset: u64, len: u64) -> Result<SizedHead, Errno> {
-        self.groups.sized_head(&caller.clone().using_range(offset..offset.saturating_add(len)), file)
+        self.groups.chunks.sized_head(&caller.clone().using_range(offset..offset.saturating_add(len)), file)
     }
 
     pub(super) fn read(&self, caller: &Caller, file: Gfid, offset: u64, len: u32) -> Result<Bytes, Errno> {
@@ -65,8 +65,8 @@ impl<V: Translator> Stripe<V> {
             return Err(Errno::EINVAL);
         }
         let head = check_head_size(self.head_for_read(caller, file, offset, len.into())?).or_else(|_| {
-            self.groups.repaired_size(caller, file)?;
-            check_head_size(self.groups.fresh_head(caller, file)?)
+            self.groups.chunks.repaired_size(caller, file)?;
+            check_head_size(self.groups.chunks.fresh_head(caller, file)?)
         })?;
         let (mut parts, mut at) = (Vec::new(), offset);
         for piece @ (.., len) in pieces(&head, offset, len.into()) {
@@ -102,14 +102,14 @@ impl<V: Translator> Stripe<V> {
         let expected = lock(&self.state(file)).unsynced.expected(head, column);
         if offset + (data.len() as u64) < expected {
             self.doubt_chunks(file);
-            let head = self.groups.fresh_head(caller, file)?;
-            let size = self.groups.repaired_size(caller, chunk).map_err(|e| self.chunk_error(caller, (file, chunk), e))?;
+            let head = self.groups.chunks.fresh_head(caller, file)?;
+            let size = self.groups.chunks.repaired_size(caller, chunk).map_err(|e| self.chunk_error(caller, (file, chunk), e))?;
             data = self.read_piece(caller, file, piece)?;
             if data.len() < len && offset + (data.len() as u64) < head.sizes.required(column) {
-                let Some(intact) = self.groups.find_intact_size(caller, &head)? else {
-                    self.groups.check_unchanged(caller, &head)?;
+                let Some(intact) = self.groups.chunks.find_intact_size(caller, &head)? else {
+                    self.groups.chunks.check_unchanged(caller, &head)?;
                     // A stalled writer may have delivered the data just now.
-                    let has_grown = self.groups.repaired_size(caller, chunk).is_ok_and(|now| now > size);
+                    let has_grown = self.groups.chunks.repaired_size(caller, chunk).is_ok_and(|now| now > size);
                     return Err(if has_grown { WRONG_LAYOUT } else { damaged(&head, column, size) });
                 };
                 lock(&self.state(file)).health.is_torn = true;
@@ -120,7 +120,7 @@ impl<V: Translator> Stripe<V> {
             self.size_if_short(caller, head, column)?;
             data = self.read_piece(caller, file, piece)?;
         }
-        self.groups.check_unchanged(caller, head)?;
+        self.groups.chunks.check_unchanged(caller, head)?;
         let mut data = Vec::from(data);
         data.resize(len, 0);
         Ok(data.into())
@@ -145,13 +145,13 @@ impl<V: Translator> Stripe<V> {
             Err(Errno::ENXIO) => Ok(if whence == SEEK_HOLE { offset } else { u64::MAX }),
             found => found.map_err(|e| self.chunk_error(caller, (file, gfid), e)),
         };
-        let head = self.groups.sized_head(caller, file)?;
+        let head = self.groups.chunks.sized_head(caller, file)?;
         let search_chunk = |column: Column<'_>, at| {
             let (chunk, offset, required) = (column.gfid(), column.share_of(at), head.sizes.required(column));
             let size = if !head.sizes.knows(column) {
                 self.size_if_short(caller, &head, column)?.unwrap_or(required)
             } else if offset < required {
-                self.groups.chunk_size(caller, chunk, required).map_err(|e| self.chunk_error(caller, (file, chunk), e))?
+                self.groups.chunks.chunk_size(caller, chunk, required).map_err(|e| self.chunk_error(caller, (file, chunk), e))?
             } else {
                 required
             };

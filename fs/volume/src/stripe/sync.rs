@@ -89,7 +89,7 @@ impl<V: Translator> Stripe<V> {
     fn sync_overwrites(&self, caller: &Caller, file: Gfid, data_only: bool) -> Result<bool, Errno> {
         caller.waits()?;
         let cached = &caller.clone().non_blocking(true);
-        let Some((state, Ok(head))) = self.known_state(file).map(|state| (state, self.groups.sized_head(cached, file))) else {
+        let Some((state, Ok(head))) = self.known_state(file).map(|state| (state, self.groups.chunks.sized_head(cached, file))) else {
             return Ok(false);
         };
         let before = lock(&state).unsynced.clone();
@@ -106,7 +106,7 @@ impl<V: Translator> Stripe<V> {
         let objects: Vec<Gfid> = chunks.iter().copied().chain((!head_is_synced).then_some(file)).collect();
         let results = in_parallel(caller, objects, move |caller, &gfid| match gfid == file {
             true => groups.call_as(caller, &Fop::Fsync { gfid, data_only: false }, &[]).map(drop),
-            false => groups.sync_chunk_data(caller, gfid),
+            false => groups.chunks.sync_chunk_data(caller, gfid),
         });
         self.forward_errors(file, &chunks);
         // The checkpoint finds out why an object is missing.
@@ -124,7 +124,7 @@ impl<V: Translator> Stripe<V> {
     pub(super) fn checkpoint(&self, caller: &Caller, file: Gfid) -> Result<bool, Errno> {
         caller.waits()?;
         // If the creation of the file was lost, the fsync of the head tells.
-        let attempt = || match if_any(self.groups.sized_head(caller, file))? {
+        let attempt = || match if_any(self.groups.chunks.sized_head(caller, file))? {
             Some(head) if head.layout.version > 0 => self.try_checkpoint(caller, &head).map(|()| true),
             _ => Ok(false),
         };
@@ -137,15 +137,15 @@ impl<V: Translator> Stripe<V> {
         let (synced, is_writer) = (self.sync_chunks(caller, head, &before)?, before.rollbacks.is_some());
         if head.layout.columns().any(|column| synced.get(&column.gfid()).is_some_and(|size| *size < before.expected(head, column))) {
             self.doubt_chunks(file);
-            if self.groups.find_intact_size(caller, &self.groups.fresh_head(caller, file)?)?.is_some() {
+            if self.groups.chunks.find_intact_size(caller, &self.groups.chunks.fresh_head(caller, file)?)?.is_some() {
                 return if is_writer { self.roll_back(caller, file).and(Err(WRONG_LAYOUT)) } else { Ok(()) };
             }
-            self.groups.check_unchanged(caller, head)?;
+            self.groups.chunks.check_unchanged(caller, head)?;
         }
         if let Some(op) = head.checkpoint(synced) {
             // The failure of a deferred request would count as a lost write. A reader may lack the right, and a deleted file may be gone.
             let through = if is_writer && head.attr.nlink > 0 { Through::default() } else { DIRECT };
-            match self.groups.send_size_op(caller, file, &op, through) {
+            match self.groups.chunks.send_size_op(caller, file, &op, through) {
                 Ok(()) | Err(Errno::EROFS | Errno::EACCES | Errno::EPERM | Errno::ENOENT) => {}
                 Err(e) => return Err(e),
             }
@@ -163,7 +163,7 @@ impl<V: Translator> Stripe<V> {
         let due = head.layout.columns().filter(|column| is_due(column) && !Mutation::SkipChunkSync.is_on());
         let due: Vec<(Gfid, u64)> = due.map(|column| (column.gfid(), unsynced.expected(head, column))).collect();
         let chunks: Vec<Gfid> = due.iter().map(|(chunk, _)| *chunk).collect();
-        let results = in_parallel(caller, due, move |caller, &(chunk, expected)| groups.sync_chunk(caller, chunk, expected));
+        let results = in_parallel(caller, due, move |caller, &(chunk, expected)| groups.chunks.sync_chunk(caller, chunk, expected));
         self.forward_errors(file, &chunks);
         let mut synced = Measured::new();
         for (chunk, result) in chunks.into_iter().zip(results) {
@@ -187,7 +187,7 @@ impl<V: Translator> Stripe<V> {
             self.doubt_chunks(file);
             let before = lock(&state).unsynced.clone();
             // A close must not wait for the servers, so it uses the layout only if that is cached.
-            let cached = self.groups.head(&caller.clone().non_blocking(true), file).ok();
+            let cached = self.groups.chunks.head(&caller.clone().non_blocking(true), file).ok();
             let may_be_live = |chunk: &Gfid| cached.as_ref().is_none_or(|head| head.layout.chunks().any(|other| other == *chunk));
             let chunks: Vec<Gfid> = before.chunks.keys().copied().filter(may_be_live).collect();
             // The others were truncated away.

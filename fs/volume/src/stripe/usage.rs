@@ -21,7 +21,7 @@ impl<V: Translator> Stripe<V> {
             let (size, space) = (attr.size, attr.blocks.saturating_mul(512));
             let may_be_head =
                 attr.kind == FileKind::File && size.max(space) >= HEAD_BYTES_MIN && (space < size || space - size > TOLERANCE_BYTES);
-            match (may_be_head && self.is_active()).then(|| self.groups.sized_head(caller, attr.gfid)) {
+            match (may_be_head && self.is_active()).then(|| self.groups.chunks.sized_head(caller, attr.gfid)) {
                 Some(Ok(head)) => {
                     attr.size = self.torn_size(caller, &head)?.map_or(size, |intact| size.min(intact));
                     head.layout.add_blocks(attr);
@@ -55,7 +55,7 @@ impl<V: Translator> Stripe<V> {
             _ => Err(Errno::EIO),
         };
         let count = || {
-            let head = self.groups.head(caller, file)?;
+            let head = self.groups.chunks.head(caller, file)?;
             for extent in head.layout.live() {
                 let used = extent.chunks().map(space).sum::<Result<u64, Errno>>()?;
                 let holes = extent.covered(head.attr.size).wrapping_sub(used).cast_signed();

@@ -57,8 +57,8 @@ impl<V: Translator> Stripe<V> {
             }
             let (len, _) = match written(self.change_chunk(caller, handle, gfid, &Fop::Write { gfid, offset }, up_to(end))) {
                 // The file goes on in a new extent, without the group that is full.
-                Err(e) if self.groups.is_out_of_space(e) => {
-                    self.groups.avoid_group_of(gfid);
+                Err(e) if self.groups.router.is_out_of_space(e) => {
+                    self.groups.chunks.avoid_group_of(gfid);
                     return Err(if self.end_extent(caller, handle, extent, at)? { WRONG_LAYOUT } else { e });
                 }
                 result => result?,
@@ -91,7 +91,7 @@ impl<V: Translator> Stripe<V> {
 
     /// Takes the bytes from `at` on out of an extent. False: its chunks have data there.
     pub(super) fn end_extent(&self, caller: &Caller, (file, through): Handle, extent: &Extent, at: u64) -> Result<bool, Errno> {
-        let head = self.groups.fresh_head(caller, file)?;
+        let head = self.groups.chunks.fresh_head(caller, file)?;
         if !head.layout.reaches(extent.id, at + 1) {
             return Ok(true);
         }
@@ -99,15 +99,16 @@ impl<V: Translator> Stripe<V> {
             return self.groups.call_through_as(caller, &StripeOp::Seal.on(file), &[], through).map(|_| true);
         }
         for column in extent.columns() {
-            let size = self.groups.repaired_size(caller, column.gfid()).map_err(|e| self.chunk_error(caller, (file, column.gfid()), e))?;
+            let size =
+                self.groups.chunks.repaired_size(caller, column.gfid()).map_err(|e| self.chunk_error(caller, (file, column.gfid()), e))?;
             if !head.has_sizes || size.max(head.sizes.required(column)) > column.share_of(at) {
                 return Ok(false);
             }
         }
         lock(&self.state(file)).has_new_holes = true;
-        self.groups.send_size_op(caller, file, &SizeOp::EndExtent { id: extent.id, end: at, mtime: head.attr.mtime }, through)?;
+        self.groups.chunks.send_size_op(caller, file, &SizeOp::EndExtent { id: extent.id, end: at, mtime: head.attr.mtime }, through)?;
         // The range may go to the head next, where a power cut must not hide it behind the old extent.
-        self.groups.durable_head(caller, file).map(|_| true)
+        self.groups.chunks.durable_head(caller, file).map(|_| true)
     }
 
     pub(super) fn commit(&self, caller: &Caller, (file, through): Handle, commit: StripeOp) -> Result<Attr, Errno> {
@@ -162,7 +163,7 @@ impl<V: Translator> Stripe<V> {
             retry(|| self.head_for_change(caller, file))?;
         }
         let (mut reply, _) = self.groups.call_through_as(caller, fop, &[], through)?;
-        let extents = self.groups.head(caller, file)?.layout.extents;
+        let extents = self.groups.chunks.head(caller, file)?.layout.extents;
         if extents.iter().any(|extent| extent.has_garbage) {
             self.free_truncated(caller, file)?;
         }
@@ -176,8 +177,8 @@ impl<V: Translator> Stripe<V> {
     /// Makes a truncation durable, and trims the chunks.
     pub(super) fn free_truncated(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
         // Later changes could hide the loss of this one from the next fsync.
-        self.groups.durable_head(caller, file)?;
-        if let Err(e) = caller.within(BACKGROUND, || retry(|| self.groups.reclaim(caller, file))) {
+        self.groups.chunks.durable_head(caller, file)?;
+        if let Err(e) = caller.within(BACKGROUND, || retry(|| self.groups.chunks.reclaim(caller, file))) {
             tracing::warn!(%file, %e, "a truncated file keeps some space until its next truncation, or volume check --repair");
         }
         Ok(())

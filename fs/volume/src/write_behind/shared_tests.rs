@@ -260,7 +260,8 @@ fn mounts_of_groups(count: u64, groups: usize) -> Vec<crate::distribute::Distrib
 
 #[test]
 fn so_they_do_on_a_volume_of_several_groups() {
-    (0..scaled(200)).for_each(|seed| compare(seed, &mounts_of_groups(3, 3), |mount| mount.settle_all(crate::distribute::BACKGROUND)));
+    (0..scaled(200))
+        .for_each(|seed| compare(seed, &mounts_of_groups(3, 3), |mount| mount.transactions.settle_all(crate::distribute::BACKGROUND)));
 }
 
 /// Their attributes are asked for in full requests, and from the second time on a lease would be worth it.

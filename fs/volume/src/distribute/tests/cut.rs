@@ -40,7 +40,7 @@ fn run(seed: u64, groups: usize) -> usize {
         let possible: [Dump; 2] = [before, dump(&model)];
         let mount = servers.copy().mount();
         act(&mount.volume, &op).expect("as on one group");
-        mount.volume.settle_all(Duration::ZERO);
+        mount.volume.transactions.settle_all(Duration::ZERO);
         for (requests, power_cut) in (0..=mount.asked().len() as u64).flat_map(|n| [(n, false), (n, true)]) {
             let context = format!("seed {seed}, {groups} groups, {op:?} with {requests} requests, power cut {power_cut}, after {done:?}");
             let cut = servers.copy();
@@ -80,7 +80,7 @@ fn a_directory_whose_removal_a_power_cut_undoes_has_its_name_back() {
         [Op::Unlink(file), Op::Rmdir(dir)].iter().for_each(|op| act(&mount.volume, op).expect("removed"));
         mount.dies_after(if seed % 2 == 0 { 0 } else { u64::MAX });
         servers.power_cut(home, &mut SmallRng::seed_from_u64(seed));
-        let is_told = mount.volume.settle_all(Duration::ZERO) && mount.volume.transactions.errors.take(Gfid::ROOT).is_err();
+        let is_told = mount.volume.transactions.settle_all(Duration::ZERO) && mount.volume.transactions.errors.take(Gfid::ROOT).is_err();
         servers.resolve_intents();
         let next = servers.mount();
         let found = dump(&next.volume);
@@ -113,7 +113,7 @@ fn the_loss_of_a_new_directory_in_another_group_is_reported_to_its_parent() {
             mount.volume.transactions.errors.record(gfid, Errno::EIO);
             losses += 1;
         }
-        assert!(mount.volume.settle_all(Duration::ZERO), "seed {seed}");
+        assert!(mount.volume.transactions.settle_all(Duration::ZERO), "seed {seed}");
         assert_eq!(mount.volume.transactions.errors.take(Gfid::ROOT).is_err(), is_lost, "seed {seed}");
     }
     assert!(losses > 0, "no power cut has undone a mkdir");

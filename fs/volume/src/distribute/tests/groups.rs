@@ -220,7 +220,7 @@ impl Servers {
             if abandoned.is_empty() {
                 return;
             }
-            volume.resolve_abandoned(&Caller::process(), &abandoned);
+            volume.transactions.resolve_abandoned(&Caller::process(), &abandoned);
         }
         panic!("some intents cannot be resolved");
     }
@@ -309,7 +309,7 @@ impl Drop for Mount {
     /// It finishes its operations if it still can, and the servers release its locks.
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            self.volume.settle_all(Duration::ZERO);
+            self.volume.transactions.settle_all(Duration::ZERO);
         }
         self.servers.groups.iter().for_each(|group| group.lock().unwrap().locks.end(self.life.hold));
     }

@@ -46,13 +46,13 @@ fn run(seed: u64, groups: usize) {
         let Mount { volume, .. } = &mounts[rng.random_range(0..2)];
         let ours = act(volume, &op);
         // What its background thread would do before another mount has to wait for long.
-        volume.settle_all(Duration::ZERO);
+        volume.transactions.settle_all(Duration::ZERO);
         let theirs = act(&model, &op);
         done.push(format!("{op:?} {ours:?}"));
         assert_eq!(ours, theirs, "seed {seed}, {groups} groups, change {n}: {op:?}\n{done:#?}");
         assert_eq!(dump(&mounts[n % 2].volume), dump(&model), "seed {seed}, {groups} groups, after change {n}: {done:#?}");
     }
-    assert!(mounts.iter().all(|mount| mount.volume.settle_all(Duration::ZERO)));
+    assert!(mounts.iter().all(|mount| mount.volume.transactions.settle_all(Duration::ZERO)));
     check_far(&servers, &mounts[0].volume);
 }
 

@@ -19,7 +19,7 @@ fn name_elsewhere(mount: &Mount, parent: &str, start: &str, not: &[usize]) -> St
 
 /// Groups and requests of the last operation alone.
 fn cost(mount: &Mount, fop: &Fop) -> (usize, usize) {
-    mount.volume.settle_all(Duration::ZERO);
+    mount.volume.transactions.settle_all(Duration::ZERO);
     mount.asked();
     mount.volume.call(fop, &[]).unwrap_or_else(|e| panic!("{fop:?}: {e}"));
     let asked = mount.asked();

@@ -17,7 +17,7 @@ fn fill(mount: &Mount, model: &Servers, names: std::ops::Range<usize>) {
             act(volume, &Op::Write(path.clone(), data.clone())).expect("written");
         }
     }
-    mount.volume.settle_all(Duration::ZERO);
+    mount.volume.transactions.settle_all(Duration::ZERO);
 }
 
 fn with_dir() -> (Servers, Servers, Mount) {
@@ -47,7 +47,7 @@ fn a_directory_that_outgrows_its_group_gives_new_files_to_all() {
     let home = mount.volume.router.home(walk(&mount.volume, "/d").expect("there").gfid);
     let own = |all: &[usize]| (all[home], all.iter().sum::<usize>());
     assert_eq!(own(&files(&servers)), (8, 8), "all with their directory");
-    mount.volume.tend();
+    mount.volume.placement.tend();
     fill(&mount, &model, 8..108);
     let all = files(&servers);
     assert!(all.iter().all(|files| *files >= 10) && all[home] < 50, "{all:?}");
@@ -77,10 +77,10 @@ fn files_that_are_written_some_time_after_their_creation_count_too() {
     for path in (0..60).map(|n| format!("/d/{n}")) {
         for op in [Op::Create(path.clone()), Op::Write(path, vec![1; 16 << 10])] {
             act(&mount.volume, &op).expect("done");
-            mount.volume.tend();
+            mount.volume.placement.tend();
         }
     }
-    mount.volume.settle_all(Duration::ZERO);
+    mount.volume.transactions.settle_all(Duration::ZERO);
     let all = files(&servers);
     assert!(!all.contains(&0), "{all:?}");
 }
@@ -92,7 +92,7 @@ fn who_forbids_it_is_heard() {
     let (name, value) = (Bytes::from_static(XATTR_SPREAD), Bytes::from_static(b"0"));
     mount.volume.call(&Fop::SetXattr { gfid, name, value, flags: 0 }, &[]).expect("set");
     fill(&mount, &model, 0..8);
-    mount.volume.tend();
+    mount.volume.placement.tend();
     fill(&mount, &model, 8..20);
     assert_eq!(files(&servers)[mount.volume.router.home(gfid)], 20);
 }
