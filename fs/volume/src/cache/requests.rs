@@ -135,9 +135,13 @@ impl MetadataCache {
         }
     }
 
-    /// It has ended; `now` is the servers' time, if reads update access times.
+    /// It has ended; `now` is the servers' time, if reads update access times. Outcomes beyond `steps` have the attributes
+    /// of the directories that it has changed.
     pub(crate) fn end(&mut self, steps: &[Step], outcomes: &[Outcome], begun: Begun, now: Option<TimeSpec>) {
         begun.changes().for_each(|gfid| count_down(&mut self.changing, gfid));
+        let attrs =
+            outcomes.iter().skip(steps.len()).filter_map(|outcome| if let Ok((Reply::Attr(dir), _)) = outcome { Some(dir) } else { None });
+        let dirs: Vec<_> = attrs.filter(|dir| self.holds_for(dir.gfid, &Parts::PERMISSIONS, begun.asked)).collect();
         for behind in begun.behind {
             match behind {
                 Some(gfid) => drop(self.touch(gfid)),
@@ -163,6 +167,7 @@ impl MetadataCache {
                 self.learn(fop, outcome, begun.asked, now);
             }
         }
+        dirs.into_iter().for_each(|dir| self.learn_attr(dir, self.time));
     }
 
     /// Whether no other mount has changed a name since the request ran that has shown it.

@@ -18,6 +18,12 @@ impl MetadataCache {
         rotated.filter(|name| name.is_plain()).map(|name| name.gfid)
     }
 
+    /// The objects of the directory in which `gfid` was last listed, in that order.
+    pub(crate) fn siblings(&self, gfid: Gfid) -> Option<impl Iterator<Item = Gfid>> {
+        let (dir, _) = self.object(gfid)?.position?;
+        Some(self.object(dir)?.dir.order.as_ref()?.iter().filter_map(move |(_, name)| Some(self.name(dir, name)?.gfid)))
+    }
+
     /// The objects that a walk reaches after `start`, within `steps` steps. It skips directories whose listings are not cached.
     pub(crate) fn successors(&self, start: Gfid, steps: usize) -> impl Iterator<Item = Gfid> {
         let after = |gfid| self.object(gfid)?.position.map(|(dir, index)| (dir, index + 1));

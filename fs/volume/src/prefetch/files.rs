@@ -129,7 +129,12 @@ impl State {
     /// The files to fetch together with one that is read now, itself first; and their sizes.
     fn neighbours(&mut self, cache: &MetadataCache, gfid: Gfid) -> Option<Vec<(Gfid, u32)>> {
         let bytes_max = if self.fetched.pays() { SCANNED_BYTES_MAX } else { SMALL_BYTES_MAX };
-        let (size, listed) = (small(cache, gfid, bytes_max)?, &self.listed);
+        let size = small(cache, gfid, bytes_max)?;
+        // Programs such as git list a whole tree before they read its files.
+        if !self.listed.contains(&gfid) {
+            self.listed = cache.siblings(gfid)?.take(LOOKS_MAX).collect();
+        }
+        let listed = &self.listed;
         let at = listed.iter().position(|other| *other == gfid)?;
         let goes_on = |(first, _): &(Gfid, usize)| *first == listed[0] || self.fetched.pays();
         let misses = self.fetched.misses.filter(goes_on).map_or(1, |(_, misses)| (misses + 1).min(FILES_MAX));

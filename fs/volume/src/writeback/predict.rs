@@ -19,6 +19,7 @@ use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::project::ProjectOp;
 use brickraft_vocabulary::steps::{ExpectedOwner, Outcome, Step};
+use brickraft_vocabulary::stripe::HEAD_BYTES_MIN;
 use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 use rustix::fs::OFlags;
@@ -270,11 +271,15 @@ impl State {
         let end = offset.unwrap_or(attr.size).checked_add(len.into()).filter(|end| *end <= FILE_BYTES)?;
         self.misses_extents(attr, offset, payload.len()).filter(|misses| *misses)?;
         let time = self.clock.now()?;
-        // How much space a write takes in or beyond a hole depends on the brick's file system.
-        let is_dense = attr.blocks * 512 >= attr.size && offset.is_none_or(|offset| offset <= attr.size);
-        let (blocks, accuracy) =
-            if is_dense { (attr.blocks.max(end.div_ceil(4096) * 8), Accuracy::Predicted) } else { (attr.blocks, Accuracy::Approximate) };
-        let attr = Attr { size: attr.size.max(end), blocks, mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
+        // The space is an estimate. That of a large sparse file must be exact, since it shows whether the file may be striped.
+        let (start, size) = (end - u64::from(len), attr.size.max(end));
+        let (blocks, accuracy) = if size < HEAD_BYTES_MIN || (attr.blocks * 512 >= attr.size && start <= attr.size) {
+            let filled = attr.blocks + (end.div_ceil(4096) - start / 4096) * 8;
+            (attr.blocks.max(filled.min(size.div_ceil(4096) * 8)), Accuracy::Predicted)
+        } else {
+            (attr.blocks, Accuracy::Approximate)
+        };
+        let attr = Attr { size, blocks, mtime: time, ctime: next_ctime(attr, time), ..attr.clone() };
         let changed = self.cache.predict(attr.clone(), self.cache.accuracy(gfid).min(accuracy));
         if offset.is_none() {
             self.cache.expire_pages(gfid);

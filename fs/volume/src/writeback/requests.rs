@@ -1,14 +1,17 @@
 //! Requests that cannot be deferred. They wait for the deferred changes that they depend on, and their replies fill the cache.
 
 use super::queue::Needs;
-use super::{State, WriteBack};
+use super::{State, WriteBack, single};
+use crate::about::is_change;
 use crate::lease::LeaseClient;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest, Rights};
 use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::volume::Through;
+use std::collections::BTreeSet;
 
 pub(crate) fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
     outcomes.pop().unwrap_or(Err(Errno::EIO))
@@ -24,9 +27,15 @@ impl<V: LeaseClient> WriteBack<V> {
     }
 
     /// One request with leases. It leaves the caller's validity alone.
+    ///
+    /// After a change of names the kernel asks for the directory's attributes, so their outcomes follow those of `steps`.
     fn request_leases(&self, caller: &Caller, steps: &[Step], payload: &[u8], leases: &LeaseRequest) -> (Vec<Outcome>, Option<LeaseReply>) {
+        let change = single(steps).filter(|(fop, through, _)| is_change(fop) && *through == Through::default());
+        let dirs: BTreeSet<Gfid> =
+            change.iter().flat_map(|(fop, ..)| fop.names()).map(|(dir, _)| dir).filter(|dir| !dir.is_per_group()).collect();
+        let all: Vec<Step> = steps.iter().cloned().chain(dirs.into_iter().map(|gfid| Step::plain(Fop::GetAttr { gfid }))).collect();
         let mut reply = None;
-        let send = || self.volume.compound_with_leases(&caller.clone(), steps, payload, (leases, &mut reply));
+        let send = || self.volume.compound_with_leases(&caller.clone(), &all, payload, (leases, &mut reply));
         let outcomes = self.unsynced.track(caller, &self.volume, steps, payload, send);
         if let Some((gfid, host, time)) = reply.as_ref().and_then(|reply| reply.waited.as_ref()) {
             self.volume.stats().waited(*gfid, host, *time);
@@ -81,6 +90,7 @@ impl<V: LeaseClient> WriteBack<V> {
             // Whatever somebody else has learnt meanwhile may have been before this change.
             None => state.cache.abandon(&begun),
         }
+        outcomes.truncate(steps.len().max(1));
         state.cache.show_all(&mut outcomes);
         if leases.is_some() {
             self.set_validity(caller, &mut state, scope, steps, &outcomes);
