@@ -26,7 +26,7 @@ impl Edge {
         if let Some(gfid) = look()? {
             return Ok(gfid);
         }
-        // Another mount may have deferred the object's creation. A query in the same bucket recalls its lease, whatever the result.
+        // Another mount may have deferred the object's creation. A query for half of a gfid recalls the bucket from its writers.
         let _ = self.call(caller, &Fop::GetAttr { gfid: after });
         look()?.ok_or(Errno::ESTALE)
     }

@@ -161,6 +161,12 @@ impl BrickServer {
             {
                 footprint.insert(gfid, &Rights::new(Parts::NONE, Parts::bytes(0..end)));
             }
+            // The object of a file handle, which has only half of its gfid, may be any whose creation a writer has deferred.
+            if let Fop::GetAttr { gfid } = fop
+                && is_placeholder(*gfid)
+            {
+                footprint.insert(gfid.bucket(), &Rights::read(Parts::ALL));
+            }
             // The permission check of a squashed user clears set-id bits.
             if changes(fop) && !operations.is_deferred && admission.squashes() {
                 named_objects(fop).for_each(|gfid| footprint.insert(gfid, &Rights::exclusive(Parts::PERMISSIONS)));
@@ -187,10 +193,10 @@ impl BrickServer {
 
     /// Drops the wishes that a session has no right to, so that it cannot make others return their leases.
     pub(crate) fn restrict_leases(&self, admission: &Admission, session: u64, request: &mut LeaseRequest) {
-        let may_write = |gfid| admission.refusal(&Fop::Append { gfid }).is_none() && self.may_see(admission, gfid);
-        let wanted = &mut request.wanted;
-        wanted.retain(|(gfid, rights)| self.may_lease(admission, session, Some(gfid.bucket())) && (!rights.writes() || may_write(*gfid)));
-        request.is_optional |= wanted.iter().any(|(_, rights)| !rights.writes());
+        let may_write =
+            |gfid| admission.refusal(&Fop::Append { gfid }).is_none() && (is_placeholder(gfid) || self.may_see(admission, gfid));
+        let is_allowed = |gfid: Gfid| self.may_lease(admission, session, Some(gfid.bucket())) && may_write(gfid);
+        request.wanted.retain(|(gfid, _)| is_allowed(*gfid));
     }
 
     /// The leases for a compound request that has run.
@@ -211,6 +217,11 @@ impl BrickServer {
         reply.granted = self.leases.update(|table| table.grant(now(), (&permit.ticket, request), executed, may_lease, share_buckets));
         Some(reply)
     }
+}
+
+/// Whether a gfid stands for no particular object, but only names a bucket.
+fn is_placeholder(gfid: Gfid) -> bool {
+    gfid.0[8..] == [0; 8]
 }
 
 /// The migration barrier that `fop` installs, if any.

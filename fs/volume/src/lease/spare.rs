@@ -12,7 +12,7 @@ const BUCKETS_MAX: usize = 4096;
 /// So many directories are created one by one.
 const ONE_BY_ONE: usize = 2;
 
-/// An object that does not exist. A lease on it ends only when the whole bucket is recalled.
+/// An object that does not exist. A lease on it makes the mount one of the bucket's writers.
 pub(crate) fn placeholder(bucket: Bucket) -> Gfid {
     Gfid::in_bucket(bucket, [0; 14])
 }

@@ -97,7 +97,7 @@ impl<V: LeaseClient> WriteBack<V> {
         let needs_one = |state: &State| mkdir.creates().is_some_and(|(parent, new)| state.needs_spare_bucket(parent, new));
         let needy = self.leased_state().filter(|state| needs_one(state) && state.cache.missing_rights(caller, mkdir, 0).is_empty());
         let buckets = needy.map(|mut state| state.spare.wanted()).unwrap_or_default();
-        let wanted: Vec<_> = buckets.into_iter().map(|bucket| (placeholder(bucket), Rights::read(Parts::PERMISSIONS))).collect();
+        let wanted: Vec<_> = buckets.into_iter().map(|bucket| (placeholder(bucket), Rights::ALL)).collect();
         // The step is there because a request needs an operation. This one waits neither for deferred changes nor for another brick.
         if wanted.is_empty() || self.ask(caller, &[Step::plain(Fop::GetAttr { gfid: Gfid::FAR })], &[], &wanted).is_err() {
             return false;

@@ -14,7 +14,7 @@ use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{
     Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec,
 };
-use brickraft_vocabulary::leases::Parts;
+use brickraft_vocabulary::leases::Rights;
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::project::ProjectOp;
@@ -215,7 +215,7 @@ impl State {
         if let Fop::MkDir { gfid, .. } = &mut settled
             && self.needs_spare_bucket(parent, *gfid)
         {
-            *gfid = gfid.moved_to(self.spare.take(|bucket| self.cache.leases().reads(placeholder(bucket), &Parts::PERMISSIONS))?);
+            *gfid = gfid.moved_to(self.spare.take(|bucket| self.cache.leases().has(placeholder(bucket), &Rights::ALL))?);
         }
         let (gfid, mode, uid, gid, kind, size) = match &settled {
             Fop::Create { gfid, mode, uid, gid, .. } => (*gfid, *mode, *uid, *gid, FileKind::File, 0),
