@@ -63,7 +63,11 @@ fn step(client: &Client, dir: &Path, uid: u32, rng: &mut SmallRng) -> (&'static 
         13 => set_xattr("system.posix_acl_access", &acl),
         14 => set_xattr("user.note", b"x"),
         15 => outcomes("list", client.read_dir(path).map(Iterator::count), fs::read_dir(local).map(Iterator::count)),
-        16 if uid == 0 => outcomes("link", client.hard_link(path, other), fs::hard_link(local, dir.join(other))),
+        16 if uid == 0 => {
+            // Most of the usual names are taken.
+            let new = if owner.is_none() { other } else { "link" };
+            outcomes("link", client.hard_link(path, new), fs::hard_link(local, dir.join(new)))
+        }
         _ => outcomes("read", client.read(path), fs::read(local)),
     };
     assert_eq!(ours, expected, "user {uid}: {call} {path} ({other})");
