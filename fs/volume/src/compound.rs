@@ -81,7 +81,12 @@ impl Client {
             Ok(self.ask_compound(caller, route, (first, retry), (steps, payload), leases, deadline)?.map(Some))
         });
         let outcomes = match answer {
-            Ok(Some(outcomes)) => outcomes,
+            Ok(Some(outcomes)) => {
+                for ((op, step), outcome) in (first..).zip(steps).zip(&outcomes) {
+                    self.view.troubles().tell(self.session.id, Some((op, step)), Duration::ZERO, outcome.as_ref().err().copied());
+                }
+                outcomes
+            }
             Ok(None) if needs & COPIES != 0 => vec![Err(Errno::ENOSYS)],
             Ok(None) => one_by_one(steps, payload, |number, fop, data, handle| match number {
                 Some(number) => self.carry_out_numbered(caller, first + number as u64, tried, fop, data, handle),
