@@ -1,4 +1,4 @@
-//! A directed scenario for object leases. Three mounts keep creating files in one directory, so that none can lease its bucket. Now and
+//! A directed scenario for object leases. Three mounts keep creating files in one directory, so that none can keep its listing. Now and
 //! then one of them appends to a shared file, removes one of its links, or changes the directory's mode. Each of these is a counter, and
 //! no mount may see a counter behind a change that has returned.
 
@@ -111,7 +111,6 @@ pub async fn play() {
     });
     let order_changes = async {
         while !model.is_over.get() {
-            // More frequent changes would make the object leases back off too.
             task::sleep(random_ms(100, 500)).await;
             model.is_due.set(true);
         }

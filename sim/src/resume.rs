@@ -214,7 +214,7 @@ async fn check_release(world: &World, life: &Life, application: Application) {
 pub async fn play() {
     let (world, host) = (World::new(Workload::random(false)), os::add_host());
     world.start_volume(*pick(&[1, 3]), 2).await;
-    // With a second mount there are leases on buckets instead of the exclusive one.
+    // With a second mount there are leases on objects instead of the exclusive one.
     let neighbour = Life::begin(os::add_host(), || open(true).expect("it lives")).await;
     let _ = neighbour
         .run(|mount| {

@@ -9,7 +9,7 @@
 //! | `requests`, `notices`, `direct`, `peers` | serve the four kinds of connection |
 //! | `admission`, `session_keys` | enforce what a connection may do; cluster management decides it |
 //! | `sessions` | tracks the mounts, exclusive leases, and the grace period of a new primary |
-//! | `leases` | grants and recalls leases on buckets |
+//! | `leases` | grants and recalls leases |
 //! | `flow_control` | bounds the requests and bytes in flight |
 //! | `compound`, `squash`, `root_group` | execute compound requests, and check the permissions of squashed users |
 //! | `prefetch` | loads cold objects before the server reads them, so that its thread does not block |
