@@ -191,7 +191,7 @@ impl BrickServer {
         (footprint, is_resolved.get())
     }
 
-    /// Drops the wishes that a session has no right to, so that it cannot make others return their leases.
+    /// Removes the requested leases that the session is not authorized to hold, so that they cause no recalls.
     pub(crate) fn restrict_leases(&self, admission: &Admission, session: u64, request: &mut LeaseRequest) {
         let may_write =
             |gfid| admission.refusal(&Fop::Append { gfid }).is_none() && (is_placeholder(gfid) || self.may_see(admission, gfid));

@@ -1,7 +1,7 @@
 //! Decides when a mount asks for rights to write before it needs them.
 //!
 //! A write earns the lease on its file. That does not help a process that changes each object once, as `chown -R` and `rm -r` do, and
-//! directories are granted only on request. The wishes go with the change that could not be deferred, and cost no round trip.
+//! directories are granted only on request. The request goes with the change that could not be deferred, and costs no round trip.
 
 use crate::cache::MetadataCache;
 use brickraft_driver::collections::HashMap;
