@@ -20,7 +20,9 @@ impl Machine {
         let (net, dir) = (Netns::new(), tempfile::tempdir().expect("temporary directory"));
         std::fs::write(dir.path().join("hosts"), format!("127.0.0.1 localhost\n{hosts}")).expect("write");
         std::fs::create_dir(dir.path().join("mnt")).expect("create");
-        let script = "hostname $0 && mount --bind $1/hosts /etc/hosts && echo up && exec sleep 600";
+        // The verdict of `status` depends on how full a brick's disk is, so the machine has one of its own.
+        let script = "hostname $0 && mount --bind $1/hosts /etc/hosts && mkfs.ext4 -q $1/image 1G >/dev/null \
+            && mount --mkdir -o loop $1/image $1/disk && echo up && exec sleep 600";
         let mut holder = net.command(["unshare", "--uts", "--mount", "sh", "-c", script, name]);
         holder.arg(dir.path());
         let mut holder = Daemon::spawn(holder, &dir.path().join("holder.log"));
@@ -93,7 +95,7 @@ fn a_name_that_resolves_to_loopback_means_this_server() {
     let [mut h1, mut h2] = pair(["10.9.0.1", "10.9.0.2"], 24);
     h1.start(&[]);
     // A single server is mounted from a machine that is only a client.
-    h1.ok(&format!("volume create one h1:{} force", h1.path("one")));
+    h1.ok(&format!("volume create one h1:{} force", h1.path("disk/one")));
     h1.ok("volume start one");
     h2.with_mount("h1:one", || {
         let status = h2.ok("status");

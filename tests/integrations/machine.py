@@ -74,6 +74,8 @@ def start_server() -> None:
     spawn("server", BRICKRAFT, "server", "--data-dir", WORK / "data")
     wait_for("the server", lambda: "\nready" in "\n" + (WORK / "server.log").read_text())
     brickraft("volume", "create", "rep", f"h1:{WORK}/brick1", f"h1:{WORK}/brick2", "force")
+    # Placement must not depend on how full the test machine's disk is.
+    brickraft("volume", "set", "rep", "cluster.min-free-disk", "0%")
     brickraft("volume", "start", "rep")
     wait_for("the bricks", lambda: brickraft("--json", "volume", "status", "rep").count('"primary"') >= 2)
 
