@@ -95,6 +95,24 @@ fn a_change_of_attributes_does_not_hide_a_write_of_another_mount() {
     }
 }
 
+/// The pauses make some of the reads meet the mount's own revalidation of the open file.
+#[test]
+fn a_read_sees_that_another_mount_has_extended_an_open_file() {
+    let (_cluster, [ours, theirs]) = mounted();
+    let extend_and_read = |number: u64| {
+        let writer = File::create(theirs.dir.join(number.to_string())).expect("create");
+        let reader = File::options().read(true).write(!number.is_multiple_of(5)).open(ours.dir.join(number.to_string())).expect("open");
+        writer.write_all_at(b"new", 0).expect("write");
+        std::thread::sleep(std::time::Duration::from_micros(4000 + number * 8));
+        assert_eq!(reader.read_at(&mut [0; 4], 0).expect("read"), 3, "file {number}");
+    };
+    std::thread::scope(|scope| {
+        for first in 0..4 {
+            scope.spawn(move || (first..800).step_by(4).for_each(extend_and_read));
+        }
+    });
+}
+
 /// `ours` and `theirs` are two ways to the same directory.
 fn a_former_owner_is_refused(ours: &Path, theirs: &Path) {
     let times = |tv_nsec| Timestamps { last_access: Timespec { tv_sec: 1, tv_nsec }, last_modification: Timespec { tv_sec: 1, tv_nsec } };

@@ -54,7 +54,7 @@ struct Node {
     content: Content,
     /// Of a directory: where the kernel has it.
     place: Option<Place>,
-    /// Of other objects: the name that they were last found under, for reports.
+    /// Of other objects: the name that they were last found under. It may be outdated.
     label: Option<(Gfid, Box<[u8]>)>,
     /// Its group, if it has the set-group-id bit.
     set_gid_group: Option<u32>,

@@ -9,7 +9,7 @@ use brickraft_engine::io::uring::bare;
 use brickraft_vocabulary::fop::Errno;
 use brickraft_vocabulary::roam;
 use fuser::INodeNo;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstat, openat2};
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -83,7 +83,7 @@ impl Notifier {
         invalidate_attributes(self.device()?, ino)
     }
 
-    /// For jobs: drops a file's pages from `start` on. Storing its `last` byte, at that offset, is the only way to raise its size. The
+    /// For jobs: drops a file's pages from `start` on. Storing its `last` byte, at that offset, raises its size without a path. The
     /// kernel lowers a size by itself, after a short read.
     pub(super) fn drop_pages(&self, ino: INodeNo, start: u64, last: Option<(u64, u8)>) -> Res<()> {
         let device = self.device()?;
@@ -98,9 +98,18 @@ impl Notifier {
 
     /// For jobs: has the kernel look up a path below the root of the mount.
     pub(super) fn walk(&self, path: &Path) -> io::Result<()> {
+        self.with_path(path, |_| Ok(()))
+    }
+
+    /// For jobs: has the kernel revalidate the attributes of the file at such a path.
+    pub(super) fn stat(&self, path: &Path) -> io::Result<()> {
+        self.with_path(path, |file| Ok(fstat(file).map(drop)?))
+    }
+
+    fn with_path(&self, path: &Path, action: fn(OwnedFd) -> io::Result<()>) -> io::Result<()> {
         let number = self.connection.get().map(|(_, number)| *number);
         let mount = mounts()?.into_iter().find(|mount| Some(mount.device) == number).ok_or(io::ErrorKind::NotFound)?;
         let (path, flags) = (mount.point.join(path), OFlags::PATH | OFlags::CLOEXEC);
-        bare::carry_out(|| Ok(openat2(CWD, &path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS).map(drop)?))
+        bare::carry_out(|| action(openat2(CWD, &path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?))
     }
 }

@@ -3,6 +3,9 @@
 //! Files that are open for reading are polled. The client's cache answers, and keeps the lease, so that a change begins with a recall.
 //! That drops the pages, and the next poll brings the new size. A poll recalls the writer's lease in turn, so polls back off while the
 //! file keeps changing.
+//!
+//! Dropping pages voids the GETATTR of a read(2) that has just begun, which then uses the kernel's size. So each job leaves the current
+//! size there, and both that read and the next change wait for the job.
 
 use super::notifier::Notifier;
 use super::{KernelCache, MARGIN};
@@ -202,10 +205,10 @@ impl OpenFiles {
         Some(Serving { files: self, ino, is_getattr: false })
     }
 
-    /// A GETATTR begins. If pages are being dropped, the kernel may discard the reply and read what is left, so it waits for that.
+    /// A GETATTR begins. If pages are being dropped, the kernel may discard the reply and read what is left, so a reader waits.
     pub(crate) fn getattr(&self, caller: &Caller, ino: INodeNo) -> Res<Option<Serving<'_>>> {
         let serving = self.update(ino, |file| file.requests += 1).map(|()| Serving { files: self, ino, is_getattr: true });
-        if serving.is_some() && self.notifier.has_job(ino) {
+        if serving.is_some() && caller.is_reading() && self.notifier.has_job(ino) {
             caller.waits()?;
             self.notifier.wait(ino, Instant::now() + LEASE);
         }
@@ -219,10 +222,10 @@ impl OpenFiles {
             let drops = content && file.reader.is_some() && file.is_leased(now) && file.requests == 0;
             let is_dropping = drops && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, 0, None));
             file.must_drop |= content && !is_dropping;
-            (is_dropping, file.recall(now))
+            file.recall(now)
         };
-        let (is_dropping, has_moved) = self.update(ino, recall).unwrap_or_default();
-        if is_dropping {
+        let Some(has_moved) = self.update(ino, recall) else { return false };
+        if content {
             self.notifier.wait(ino, deadline);
         }
         has_moved
@@ -284,7 +287,13 @@ impl OpenFiles {
                 let last = last.filter(|_| !file.may_map);
                 // A change through this mount may have outdated the last byte.
                 let is_quiet = file.requests == 0 && file.settled <= now && changes == self.nodes.changes_of(ino);
-                if !(is_quiet && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, start, last))) {
+                let leaves_old_size = file.is_recalled || (last.is_none() && !self.nodes.has_size(ino, attr.size));
+                let path = leaves_old_size.then(|| self.nodes.path_of(gfid)).flatten();
+                let job = move |kernel: &Notifier| {
+                    let _ = path.map(|path| kernel.stat(&path));
+                    let _ = kernel.drop_pages(ino, start, last);
+                };
+                if !(is_quiet && self.notifier.start(ino, job)) {
                     file.due = now + file.delay().max(MARGIN);
                     file.backoff = BACKOFF_MAX.min(file.backoff + 1);
                     return;
