@@ -14,7 +14,7 @@ use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::fop::{
     Attr, Errno, FileKind, Fop, Gfid, PAYLOAD_BYTES_MAX, RENAME_KEEP_PARENT, RENAME_NOREPLACE, Reply, SetAttr, TimeSpec,
 };
-use brickraft_vocabulary::leases::Rights;
+use brickraft_vocabulary::leases::{Parts, Rights};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::project::ProjectOp;
@@ -168,7 +168,8 @@ impl State {
             return self.cache.lacks_name(parent, name).then_some(Err(Errno::ENOENT));
         };
         if let Some(pointer) = known.pointer() {
-            caller.answered_under(alone);
+            // The kernel may cache the name only under this right, which a lookup brings.
+            self.cache.leases().reads(known.gfid, &Parts::LINKS).then(|| caller.answered_under(alone))?;
             return Some(plain(pointer));
         }
         let attr = attr_of(known.gfid).filter(|_| known.is_plain())?;
