@@ -100,6 +100,18 @@ impl Gfid {
         }
         u128::from_str_radix(text, 16).ok().map(|n| Self(n.to_be_bytes()))
     }
+
+    /// An object that does not exist. A lease on it makes a mount one of the bucket's writers.
+    #[must_use]
+    pub fn placeholder(bucket: Bucket) -> Self {
+        Self::in_bucket(bucket, [0; 14])
+    }
+
+    /// Whether it names only a bucket: it is a [placeholder](Self::placeholder), or the half of a gfid that a file handle has.
+    #[must_use]
+    pub fn is_placeholder(self) -> bool {
+        self.0[8..] == [0; 8]
+    }
 }
 
 impl fmt::Display for Gfid {

@@ -163,7 +163,7 @@ impl BrickServer {
             }
             // The object of a file handle, which has only half of its gfid, may be any whose creation a writer has deferred.
             if let Fop::GetAttr { gfid } = fop
-                && is_placeholder(*gfid)
+                && gfid.is_placeholder()
             {
                 footprint.insert(gfid.bucket(), &Rights::read(Parts::ALL));
             }
@@ -194,7 +194,7 @@ impl BrickServer {
     /// Removes the requested leases that the session is not authorized to hold, so that they cause no recalls.
     pub(crate) fn restrict_leases(&self, admission: &Admission, session: u64, request: &mut LeaseRequest) {
         let may_write =
-            |gfid| admission.refusal(&Fop::Append { gfid }).is_none() && (is_placeholder(gfid) || self.may_see(admission, gfid));
+            |gfid| admission.refusal(&Fop::Append { gfid }).is_none() && (gfid.is_placeholder() || self.may_see(admission, gfid));
         let is_allowed = |gfid: Gfid| self.may_lease(admission, session, Some(gfid.bucket())) && may_write(gfid);
         request.wanted.retain(|(gfid, _)| is_allowed(*gfid));
     }
@@ -217,11 +217,6 @@ impl BrickServer {
         reply.granted = self.leases.update(|table| table.grant(now(), (&permit.ticket, request), executed, may_lease, share_buckets));
         Some(reply)
     }
-}
-
-/// Whether a gfid stands for no particular object, but only names a bucket.
-fn is_placeholder(gfid: Gfid) -> bool {
-    gfid.0[8..] == [0; 8]
 }
 
 /// The migration barrier that `fop` installs, if any.

@@ -1,7 +1,7 @@
 //! Decides when a mount asks for rights to write before it needs them.
 //!
 //! A write earns the lease on its file. That does not help a process that changes each object once, as `chown -R` and `rm -r` do, and
-//! directories are granted only on request. The request goes with the change that could not be deferred, and costs no round trip.
+//! directories are granted only on request. The request goes with the change that could not be deferred, or takes its place.
 
 use crate::cache::MetadataCache;
 use brickraft_driver::collections::HashMap;
@@ -14,6 +14,8 @@ const OBJECTS_MAX: usize = 4096;
 const HITS_MIN: u32 = 4;
 /// Where leases do not pay, they are asked for ever more rarely, up to once in so many misses.
 const INTERVAL_MAX: u32 = 256;
+/// With this much credit, the leases are worth a request of their own.
+const WALK_CREDIT_MIN: usize = 32;
 
 /// Since the last request for the lease.
 #[derive(Debug, Default)]
@@ -65,6 +67,11 @@ impl LeaseAhead {
     pub(crate) fn deferred(&mut self, fop: &Fop) {
         fop.names().map(|(dir, _)| dir).take(1).chain(crate::about::about(fop)).for_each(|gfid| self.hit(gfid));
         self.credit = (self.credit + 4 * usize::from(is_one_off(fop))).min(WANTED_MAX / 2);
+    }
+
+    /// Whether `fop` continues a long series of changes to different objects.
+    pub(crate) const fn is_walking(&self, fop: &Fop) -> bool {
+        is_one_off(fop) && self.credit >= WALK_CREDIT_MIN
     }
 
     /// The rights to ask for with a change that lacks the `missing` ones.

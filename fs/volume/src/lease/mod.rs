@@ -14,7 +14,7 @@ pub(crate) use exclusive::{Answer, ExclusiveLease};
 pub(crate) use holdings::{Holdings, LeaseScope};
 pub(crate) use notices::Listener;
 pub(crate) use renewal::{IDLE_AFTER, RENEW_INTERVAL, Renew, Renewal};
-pub(crate) use spare::{SpareBuckets, placeholder};
+pub(crate) use spare::SpareBuckets;
 
 use crate::direct::ReadSources;
 use crate::stats::Stats;

@@ -4,18 +4,13 @@
 //! bucket will do, so a mount that creates many directories leases random ones, many in one request.
 
 use brickraft_driver as driver;
-use brickraft_vocabulary::fop::{Bucket, Gfid};
+use brickraft_vocabulary::fop::Bucket;
 use std::collections::VecDeque;
 
 /// With so many, the buckets are used again in turn.
 const BUCKETS_MAX: usize = 4096;
 /// So many directories are created one by one.
 const ONE_BY_ONE: usize = 2;
-
-/// An object that does not exist. A lease on it makes the mount one of the bucket's writers.
-pub(crate) fn placeholder(bucket: Bucket) -> Gfid {
-    Gfid::in_bucket(bucket, [0; 14])
-}
 
 /// See the module's text. Some of the leases may have been recalled.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use super::queue::Needs;
 use super::{State, WriteBack};
 use crate::about::is_change;
 use crate::cache::Accuracy;
-use crate::lease::{LeaseClient, placeholder};
+use crate::lease::LeaseClient;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
 use brickraft_vocabulary::intent::UNCACHED;
@@ -23,6 +23,11 @@ pub(super) const fn unshared() -> Rights {
     Rights::new(Parts::STAT, Parts::ATTRIBUTES)
 }
 
+/// The steps of a request that only asks for leases. They wait neither for deferred changes nor for another brick.
+fn no_operation() -> [Step; 1] {
+    [Step::plain(Fop::GetAttr { gfid: Gfid::FAR })]
+}
+
 impl<V: LeaseClient> WriteBack<V> {
     /// True if `steps` should be tried against the cache again. `None`: nothing here applies to them.
     pub(crate) fn acquire(&self, caller: &Caller, steps: &[Step]) -> Option<bool> {
@@ -36,8 +41,25 @@ impl<V: LeaseClient> WriteBack<V> {
             (fop @ (Fop::Write { gfid, .. } | Fop::Append { gfid }), through, _) if through == Through::default() => {
                 Some(self.prepare_write(caller, *gfid, fop, steps.iter().map(Step::bytes).sum()))
             }
+            (fop, through, _) if through == Through::default() => self.lease_for_walk(caller, fop).then_some(true),
             _ => None,
         }
+    }
+
+    /// Asks for the leases that a process needs to go on changing the objects of a tree. Sending the change instead would empty the queue
+    /// first, and the mount and the bricks would work in turns.
+    fn lease_for_walk(&self, caller: &Caller, fop: &Fop) -> bool {
+        let Some(mut state) = self.leased_state().filter(|state| state.queue.has_changes() && state.ahead.is_walking(fop)) else {
+            return false;
+        };
+        let State { ahead, cache, .. } = &mut *state;
+        let missing = cache.missing_rights(caller, fop, 0);
+        if missing.is_empty() || !missing.iter().all(|(gfid, _)| cache.siblings(*gfid).is_some()) {
+            return false;
+        }
+        let wanted = ahead.wanted(cache, fop, missing.clone());
+        !wanted.is_empty()
+            && self.exchange(caller, state, &no_operation(), &[], Some(LeaseRequest::wanting([missing, wanted].concat()))).is_ok()
     }
 
     /// Asks for a file's layout if only that is missing to defer a write. A small write earns its lease, but a stream asks for it first,
@@ -97,9 +119,8 @@ impl<V: LeaseClient> WriteBack<V> {
         let needs_one = |state: &State| mkdir.creates().is_some_and(|(parent, new)| state.needs_spare_bucket(parent, new));
         let needy = self.leased_state().filter(|state| needs_one(state) && state.cache.missing_rights(caller, mkdir, 0).is_empty());
         let buckets = needy.map(|mut state| state.spare.wanted()).unwrap_or_default();
-        let wanted: Vec<_> = buckets.into_iter().map(|bucket| (placeholder(bucket), Rights::ALL)).collect();
-        // The step is there because a request needs an operation. This one waits neither for deferred changes nor for another brick.
-        if wanted.is_empty() || self.ask(caller, &[Step::plain(Fop::GetAttr { gfid: Gfid::FAR })], &[], &wanted).is_err() {
+        let wanted: Vec<_> = buckets.into_iter().map(|bucket| (Gfid::placeholder(bucket), Rights::ALL)).collect();
+        if wanted.is_empty() || self.ask(caller, &no_operation(), &[], &wanted).is_err() {
             return false;
         }
         let State { spare, cache, .. } = &mut *self.state();

@@ -6,7 +6,7 @@ use super::queue::{Deferred, Needs};
 use super::room::Room;
 use crate::about::is_change;
 use crate::cache::{Accuracy, Name};
-use crate::lease::{LeaseScope, placeholder};
+use crate::lease::LeaseScope;
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::acl::XATTR_ACCESS;
@@ -216,7 +216,7 @@ impl State {
         if let Fop::MkDir { gfid, .. } = &mut settled
             && self.needs_spare_bucket(parent, *gfid)
         {
-            *gfid = gfid.moved_to(self.spare.take(|bucket| self.cache.leases().has(placeholder(bucket), &Rights::ALL))?);
+            *gfid = gfid.moved_to(self.spare.take(|bucket| self.cache.leases().has(Gfid::placeholder(bucket), &Rights::ALL))?);
         }
         let (gfid, mode, uid, gid, kind, size) = match &settled {
             Fop::Create { gfid, mode, uid, gid, .. } => (*gfid, *mode, *uid, *gid, FileKind::File, 0),

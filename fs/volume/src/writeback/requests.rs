@@ -60,6 +60,18 @@ impl<V: LeaseClient> WriteBack<V> {
     ) -> Result<Vec<Outcome>, Errno> {
         self.scope().inspect(|scope| self.validate_cache(*scope, &mut state));
         let leases = self.lease_request(caller, &mut state, steps, wanted);
+        self.exchange(caller, state, steps, payload, leases)
+    }
+
+    /// Sends a request, and caches its reply. The cache in `state` has been validated.
+    pub(super) fn exchange(
+        &self,
+        caller: &Caller,
+        mut state: MutexGuard<'_, State>,
+        steps: &[Step],
+        payload: &[u8],
+        leases: Option<LeaseRequest>,
+    ) -> Result<Vec<Outcome>, Errno> {
         let (begun, confirmed) = (state.cache.begin(steps), state.queue.confirmed());
         drop(state);
         let asked = super::clock::here();
