@@ -252,6 +252,9 @@ impl FileSystem for Edge {
         if let Some(before) = reads.then(|| self.nodes.as_before(caller.exclusive_lease(), ino, changes, &attr)).flatten() {
             return Ok(self.stat(before, Duration::ZERO));
         }
+        if reads {
+            self.cache.files.deliver_size(caller, ino, &attr)?;
+        }
         self.note_use(asker, ino, &attr);
         // A rename changes only the ctime. The kernel checks a directory's permissions just before it resolves `..` there.
         if attr.kind == FileKind::Dir && attr.ctime != attr.mtime && !self.nodes.has_ctime(ino, attr.ctime) {

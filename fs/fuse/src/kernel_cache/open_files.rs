@@ -4,8 +4,8 @@
 //! That drops the pages, and the next poll brings the new size. A poll recalls the writer's lease in turn, so polls back off while the
 //! file keeps changing.
 //!
-//! Dropping pages voids the GETATTR of a read(2) that has just begun, which then uses the kernel's size. So each job leaves the current
-//! size there, and both that read and the next change wait for the job.
+//! Dropping pages voids the GETATTR of a read(2) that has just begun, which then uses the pages and the size that the kernel has. So such
+//! a reply waits until the pages are gone, and until the kernel has the new size from a stat(2).
 
 use super::notifier::Notifier;
 use super::{KernelCache, MARGIN};
@@ -50,6 +50,8 @@ struct OpenFile {
     requests: usize,
     /// When the kernel has applied the reply to the last GETATTR.
     settled: Instant,
+    /// Until then a GETATTR may arrive that began before pages were dropped.
+    voids_until: Instant,
 }
 
 impl OpenFile {
@@ -177,6 +179,7 @@ impl OpenFiles {
             backoff: 0,
             requests: 0,
             settled: now,
+            voids_until: now,
         });
         (file.handles, file.reader) = (file.handles + 1, reader.or(file.reader));
         file.may_map |= may_map;
@@ -215,17 +218,36 @@ impl OpenFiles {
         Ok(serving)
     }
 
+    /// A reader's GETATTR is about to be answered with `attr`. Makes sure that the kernel gets the size.
+    pub(crate) fn deliver_size(&self, caller: &Caller, ino: INodeNo, attr: &Attr) -> Res<()> {
+        let now = Instant::now();
+        let may_be_lost = self.update(ino, |file| now < file.voids_until) == Some(true) && !self.nodes.has_size(ino, attr.size);
+        if let Some(path) = may_be_lost.then(|| self.nodes.path_of(attr.gfid)).flatten() {
+            caller.waits()?;
+            self.notifier.wait(ino, now + LEASE);
+            self.notifier.start(ino, move |kernel| _ = kernel.stat(&path));
+            self.notifier.wait(ino, now + LEASE);
+        }
+        Ok(())
+    }
+
+    /// Starts [`Notifier::drop_pages`]. Returns false if that is not possible now.
+    fn drop_pages(&self, file: &mut OpenFile, ino: INodeNo, start: u64, last: Option<(u64, u8)>) -> bool {
+        file.voids_until = Instant::now() + LEASE;
+        self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, start, last))
+    }
+
     /// Handles a recall, waiting no longer than `deadline`. Returns whether the next poll has moved.
     pub(super) fn recalled(&self, ino: INodeNo, content: bool, deadline: Instant) -> bool {
         let recall = |file: &mut OpenFile| {
             let now = Instant::now();
             let drops = content && file.reader.is_some() && file.is_leased(now) && file.requests == 0;
-            let is_dropping = drops && self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, 0, None));
+            let is_dropping = drops && self.drop_pages(file, ino, 0, None);
             file.must_drop |= content && !is_dropping;
-            file.recall(now)
+            (is_dropping, file.recall(now))
         };
-        let Some(has_moved) = self.update(ino, recall) else { return false };
-        if content {
+        let (is_dropping, has_moved) = self.update(ino, recall).unwrap_or_default();
+        if is_dropping {
             self.notifier.wait(ino, deadline);
         }
         has_moved
@@ -287,13 +309,7 @@ impl OpenFiles {
                 let last = last.filter(|_| !file.may_map);
                 // A change through this mount may have outdated the last byte.
                 let is_quiet = file.requests == 0 && file.settled <= now && changes == self.nodes.changes_of(ino);
-                let leaves_old_size = file.is_recalled || (last.is_none() && !self.nodes.has_size(ino, attr.size));
-                let path = leaves_old_size.then(|| self.nodes.path_of(gfid)).flatten();
-                let job = move |kernel: &Notifier| {
-                    let _ = path.map(|path| kernel.stat(&path));
-                    let _ = kernel.drop_pages(ino, start, last);
-                };
-                if !(is_quiet && self.notifier.start(ino, job)) {
+                if !(is_quiet && self.drop_pages(file, ino, start, last)) {
                     file.due = now + file.delay().max(MARGIN);
                     file.backoff = BACKOFF_MAX.min(file.backoff + 1);
                     return;
