@@ -107,10 +107,10 @@ impl KernelCache {
 }
 
 impl UpperCache for KernelCache {
-    fn invalidate(&self, objects: &[Invalidation]) -> Duration {
+    fn invalidate(&self, objects: &[Invalidation]) -> Vec<Duration> {
         let now = Instant::now();
         // This comes first: a node that is added later gets no timeout.
-        let recalled = self.timeouts.recall(objects, now);
+        let recalled: Vec<_> = objects.iter().map(|object| self.timeouts.recall(object, now)).collect();
         for (object, ino) in objects.iter().filter_map(|object| Some((object, self.nodes.id_of(object.gfid)?))) {
             if self.nodes.is_dir(ino) {
                 tracing::debug!(dir = %object.gfid, bucket = ?object.gfid.bucket(), "lease recalled");
@@ -124,7 +124,7 @@ impl UpperCache for KernelCache {
                 self.poller.get().into_iter().for_each(Thread::unpark);
             }
         }
-        self.expire(recalled, now + MARGIN)
+        recalled.into_iter().map(|recalled| self.expire(recalled, now + MARGIN)).collect()
     }
 
     fn invalidate_buckets(&self, buckets: &[Bucket]) -> Duration {

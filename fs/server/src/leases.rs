@@ -60,8 +60,8 @@ impl RecallChannel {
     }
 
     /// The mount has returned the leases, and its kernel has their data `cached` for so much longer.
-    pub(crate) fn answered(&self, recalls: &Recalls, cached: Duration) {
-        self.manager.release(|table| table.answered(self.session, recalls, (!cached.is_zero()).then(|| now() + cached)));
+    pub(crate) fn answered(&self, recalls: &Recalls, cached: &[Duration]) {
+        self.manager.release(|table| table.answered(now(), self.session, recalls, cached));
     }
 }
 

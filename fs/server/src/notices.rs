@@ -51,7 +51,7 @@ impl BrickServer {
             connection.outgoing.send(&[notice]).await?;
             let Some(answer) = task::timeout(SILENCE_MAX, connection.incoming.next()).await?? else { break };
             if let Some(recalled) = recalled.filter(|_| answer.head != NOT_YET) {
-                recalls.answered(&recalled, Recall::decode_answer(&answer.head));
+                recalls.answered(&recalled, &Recall::decode_answer(&answer.head));
             }
             if answer.head == IDLE {
                 recalls.suspend();

@@ -33,8 +33,8 @@ impl Invalidation {
 /// earlier answer may still be on its way to the cache. They must not wait for a request to the volume, which may itself wait for the recall.
 /// Each returns how long stale entries may remain in use. The other mount's change waits for that.
 pub trait UpperCache: Send + Sync {
-    /// Drops what is cached of these objects.
-    fn invalidate(&self, objects: &[Invalidation]) -> Duration;
+    /// Drops what is cached of these objects. Returns a time for each.
+    fn invalidate(&self, objects: &[Invalidation]) -> Vec<Duration>;
 
     /// Drops all objects of these buckets, and the names in their directories.
     fn invalidate_buckets(&self, buckets: &[Bucket]) -> Duration;

@@ -144,7 +144,7 @@ impl KernelCache {
 }
 
 impl UpperCache for KernelCache {
-    fn invalidate(&self, objects: &[Invalidation]) -> Duration {
+    fn invalidate(&self, objects: &[Invalidation]) -> Vec<Duration> {
         let mut state = self.state();
         tracing::trace!(target: "sim", "{objects:?}");
         state.recalls += usize::from(!objects.is_empty());
@@ -152,7 +152,7 @@ impl UpperCache for KernelCache {
             state.inode(object.gfid).recalled = state.recalls;
             state.inode(object.gfid).invalidate(false);
         }
-        state.drop_names(|_, gfid| objects.iter().any(|object| object.names && object.gfid == gfid))
+        objects.iter().map(|object| state.drop_names(|_, gfid| object.names && object.gfid == gfid)).collect()
     }
 
     fn invalidate_buckets(&self, buckets: &[Bucket]) -> Duration {

@@ -161,11 +161,10 @@ impl Timeouts {
         ttl
     }
 
-    pub(super) fn recall(&self, objects: &[Invalidation], now: Instant) -> Recalled {
+    pub(super) fn recall(&self, object: &Invalidation, now: Instant) -> Recalled {
         let (mut state, mut attributes, mut in_use) = (self.lock(), Vec::new(), now);
-        self.stamp(objects.iter().map(|object| object_slot(object.gfid)));
-        for object in objects {
-            let Some(cached) = state.objects.get(&identity(object.gfid)) else { continue };
+        self.stamp([object_slot(object.gfid)].into_iter());
+        if let Some(cached) = state.objects.get(&identity(object.gfid)) {
             attributes.extend((now < cached.attributes).then_some((object.gfid, cached.attributes)));
             if object.names && now < cached.names {
                 in_use = in_use.max(cached.names);
@@ -223,7 +222,7 @@ mod tests {
     fn an_answer_that_a_recall_has_overtaken_is_not_cached() {
         let (timeouts, now) = (Timeouts::new(Instant::now()), Instant::now());
         let ticket = timeouts.ticket();
-        timeouts.recall(&[Invalidation::new(Gfid([2; 16]), true, false)], now);
+        timeouts.recall(&Invalidation::new(Gfid([2; 16]), true, false), now);
         timeouts.recall_buckets(&[Gfid([4; 16]).bucket()].into(), now);
         let is_cached = |ticket| [(1, 2), (1, 3), (4, 3)].map(|(dir, file)| look_up(&timeouts, ticket, dir, file) != Ttl::default());
         assert_eq!([ticket, timeouts.ticket()].map(is_cached), [[false, true, false], [true; 3]]);
@@ -234,7 +233,7 @@ mod tests {
         let (timeouts, now) = (Timeouts::new(Instant::now()), Instant::now());
         let stalls = |(dir, file, names)| {
             look_up(&timeouts, timeouts.ticket(), dir, file);
-            let recalled = timeouts.recall(&[Invalidation::new(Gfid([file; 16]), names, true)], Instant::now().min(now + MARGIN));
+            let recalled = timeouts.recall(&Invalidation::new(Gfid([file; 16]), names, true), Instant::now().min(now + MARGIN));
             assert_eq!(recalled.attributes.len(), 1);
             recalled.in_use > now + MARGIN
         };

@@ -135,7 +135,7 @@ impl BrickServer {
             }
             let has_names = matches!(fop, Fop::ReadDir { .. }) || (fop.names().next().is_some() && fop.creates().is_none());
             if has_names && self.resolves(session, fop, operations) {
-                Footprint::default().add(fop, *len, &|query| {
+                Footprint::new(operations.is_deferred, None).add(fop, *len, &|query| {
                     load(query);
                     None
                 });
@@ -177,7 +177,7 @@ impl BrickServer {
         footprint.created.retain(|(_, gfid)| is_new(*gfid));
         for (gfid, rights) in operations.leases.iter().filter(|leases| !leases.is_optional).flat_map(|leases| &leases.wanted) {
             if !self.leases.table().is_in_demand(now(), session, *gfid) {
-                footprint.insert(*gfid, rights);
+                footprint.guess(*gfid, rights);
             }
         }
         if self.leases.table().may_conflict(session, false) && admission.is_mover() {

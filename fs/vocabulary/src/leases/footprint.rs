@@ -11,7 +11,7 @@ use crate::stripe::StripeOp;
 use brickraft_driver::mutation::LeaseMutation;
 use bytes::Bytes;
 use rustix::fs::OFlags;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Answers a lookup or a listing at once. `None`: the answer is unknown, so any object of the directory's bucket may be meant.
@@ -27,6 +27,8 @@ pub struct Footprint {
     pub created: Vec<(Gfid, Gfid)>,
     /// The objects behind the names that are removed, moved or replaced.
     pub unlinked: Vec<Gfid>,
+    /// The uses that only ask for a lease in advance. They do not wait for a kernel's cache to expire.
+    pub(super) guessed: BTreeSet<Scope>,
     /// Whether the operations were deferred.
     pub is_deferred: bool,
     /// See [`LeaseRequest::range`](super::LeaseRequest::range).
@@ -64,6 +66,14 @@ impl Footprint {
         if !scope.object.is_some_and(Gfid::is_per_group) {
             self.uses.entry(scope).or_default().add(rights);
         }
+    }
+
+    /// Adds rights that the mount expects to need, after the request's own uses.
+    pub fn guess(&mut self, gfid: Gfid, rights: &Rights) {
+        if !self.uses.contains_key(&gfid.into()) {
+            self.guessed.insert(gfid.into());
+        }
+        self.insert(gfid, rights);
     }
 
     /// Adds an operation with `len` bytes of data.
@@ -113,6 +123,11 @@ impl Footprint {
             Fop::Link { gfid, parent, .. } => {
                 self.change_names(parent);
                 (gfid, Rights::new(Parts::STAT, Parts::ATTRIBUTES))
+            }
+            // It removes only this object, and the removal of a pointer is never deferred.
+            Fop::Leave { parent, gfid, .. } if self.is_deferred => {
+                self.change_names(parent);
+                (gfid, Rights::ALL)
             }
             Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. } | Fop::Rename { .. } => {
                 return fop.names().for_each(|(parent, name)| self.remove_name(parent, name, resolve));

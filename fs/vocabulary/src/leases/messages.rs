@@ -3,7 +3,7 @@
 
 use super::{Parts, Rights};
 use crate::fop::Gfid;
-use crate::wire::STILL_CACHED;
+use crate::wire::{LEASE, STILL_CACHED};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -99,18 +99,25 @@ impl Recall {
         decode(head).ok()?.0
     }
 
-    /// The answer that returns leases whose data the kernel may use for so much longer. Its bytes after the first add up to the
-    /// milliseconds.
+    /// The answer that returns leases whose data the kernel may use for so much longer: one time for each object, or one for all.
     #[must_use]
-    pub fn encode_answer(cached: Duration) -> Vec<u8> {
-        let ms = cached.as_micros().div_ceil(1000) as usize;
-        let shares = (0..ms).step_by(u8::MAX.into()).map(|done| u8::try_from(ms - done).unwrap_or(u8::MAX));
-        (ms > 0).then_some(STILL_CACHED).into_iter().chain(shares).collect()
+    pub fn encode_answer(cached: &[Duration]) -> Vec<u8> {
+        let ms: Vec<u16> = cached.iter().map(|time| time.as_micros().div_ceil(1000).try_into().unwrap_or(u16::MAX)).collect();
+        match ms[..] {
+            _ if ms.iter().all(|ms| *ms == 0) => Vec::new(),
+            // Servers of 0.3.0 read the first of these bytes.
+            [ms] => [STILL_CACHED].into_iter().chain((0..ms).step_by(255).map(|done| (ms - done).min(255) as u8)).collect(),
+            _ => encode(&ms),
+        }
     }
 
-    /// Reads that time, up to about a second.
+    /// Reads those times, up to about a second.
     #[must_use]
-    pub fn decode_answer(head: &[u8]) -> Duration {
-        Duration::from_millis(head.strip_prefix(&[STILL_CACHED]).unwrap_or_default().iter().take(4).copied().map(u64::from).sum())
+    pub fn decode_answer(head: &[u8]) -> Vec<Duration> {
+        let ms: Vec<u16> = match *head {
+            [STILL_CACHED, ref shares @ ..] => vec![shares.iter().take(4).copied().map(u16::from).sum()],
+            _ => decode(head).ok().and_then(|(ms, _)| ms).unwrap_or_default(),
+        };
+        ms.into_iter().map(|ms| Duration::from_millis(ms.into()).min(3 * LEASE)).collect()
     }
 }

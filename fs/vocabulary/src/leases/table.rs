@@ -203,7 +203,8 @@ impl LeaseTable {
         }
         // The objects that deferred operations could not be resolved to are leased to their own mount.
         for (&scope, used) in footprint.uses.iter().filter(|(scope, _)| scope.object.is_some() || !footprint.is_deferred) {
-            let cached = used.writes().then(|| self.cached_by_others(now, session, scope)).flatten();
+            let cached =
+                (used.writes() && !footprint.guessed.contains(&scope)).then(|| self.cached_by_others(now, session, scope)).flatten();
             let cached = cached.filter(|_| !(footprint.is_deferred && scope.object.is_some_and(|gfid| self.is_writer(session, gfid))));
             wait = wait.max(cached.map(|until| Wait { until, holder: None }));
             let conflicts = self.conflicts(session, scope, used, footprint);
@@ -400,13 +401,13 @@ impl LeaseTable {
         Some(recalls)
     }
 
-    /// A session has answered a notice. If its kernel has `cached` the data until some time, others must not change it before.
-    pub fn answered(&mut self, session: u64, recalls: &Recalls, cached: Option<Instant>) {
-        for &(scope, serial) in &recalls.serials {
+    /// A session has answered a notice. Others must not change what its kernel still has `cached` ([`Recall::encode_answer`]).
+    pub fn answered(&mut self, now: Instant, session: u64, recalls: &Recalls, cached: &[Duration]) {
+        for (index, &(scope, serial)) in recalls.serials.iter().enumerate() {
             let Some(pending) = self.holders.pending(session, scope) else { continue };
             let (rights, is_answered) = (pending.rights.clone(), pending.serial == serial);
-            if let Some(until) = cached.filter(|_| !rights.read.is_empty()) {
-                self.still_cached(session, scope, until);
+            if let Some(time) = cached.get(index).or(cached.last()).filter(|time| !time.is_zero() && !rights.read.is_empty()) {
+                self.still_cached(session, scope, now + *time);
             }
             match scope.object {
                 _ if !is_answered => {}

@@ -25,7 +25,7 @@ impl Primary {
         for session in self.table.news() {
             while let Some(recalls) = self.table.recalls(session) {
                 self.recalls += recalls.objects.len() + recalls.buckets.len();
-                self.table.answered(session, &recalls, None);
+                self.table.answered(self.now, session, &recalls, &[]);
             }
         }
     }
@@ -106,7 +106,24 @@ fn a_request_for_too_many_leases_is_refused() {
 
 #[test]
 fn an_answer_carries_the_time_that_a_kernel_needs() {
-    for time in [0, 1, 255, 256, 600].map(Duration::from_millis) {
-        assert_eq!(Recall::decode_answer(&Recall::encode_answer(time)), time);
+    for ms in [&[][..], &[1], &[255], &[256], &[0, 600]] {
+        let times: Vec<_> = ms.iter().copied().map(Duration::from_millis).collect();
+        assert_eq!(Recall::decode_answer(&Recall::encode_answer(&times)), times);
     }
+}
+
+#[test]
+fn a_change_waits_only_while_a_kernel_caches_its_own_object() {
+    let mut primary = Primary::with_sessions(2);
+    primary.run(0, &[1, 2].map(|number| Fop::GetAttr { gfid: file(number) }));
+    let Primary { mut table, now, .. } = primary;
+    let waits = |table: &mut LeaseTable, changed| {
+        let (mut ticket, mut footprint) = (table.ticket(1), Footprint::default());
+        footprint.add(&Fop::Append { gfid: file(changed) }, 1, &|_| None);
+        (1..=2).for_each(|number| footprint.guess(file(number), &Rights::ALL));
+        table.resolve(now, &mut ticket, &footprint).is_some()
+    };
+    assert!(waits(&mut table, 1));
+    table.answered(now, 0, &table.recalls(0).expect("both files"), &[Duration::ZERO, MARGIN]);
+    assert_eq!([1, 2].map(|changed| waits(&mut table, changed)), [false, true]);
 }

@@ -139,21 +139,24 @@ impl Client {
         }
         let awaited = objects.iter().filter_map(|recall| Some((Some(recall.gfid), recall.host.as_deref()?)));
         awaited.chain(buckets.iter().map(|_| (None, ""))).for_each(|(gfid, host)| self.view.stats().recalled(gfid, host));
-        Recall::encode_answer(self.invalidate(buckets, objects).unwrap_or_default().max(self.session.inherited_cache()))
+        let (cached, inherited) =
+            (self.invalidate(buckets, objects).unwrap_or_else(|| vec![Duration::ZERO]), self.session.inherited_cache());
+        Recall::encode_answer(&cached.into_iter().map(|time| time.max(inherited)).collect::<Vec<_>>())
     }
 
     /// Passes a recall on to the kernel's cache, and returns how long stale entries may remain there.
-    fn invalidate(&self, buckets: &[Bucket], objects: &[Recall]) -> Option<Duration> {
+    fn invalidate(&self, buckets: &[Bucket], objects: &[Recall]) -> Option<Vec<Duration>> {
         let (cache, top) = self.view.upper_cache().get().filter(|_| !Mutation::IgnoreKernelCache.is_on())?;
         if objects.is_empty() {
             let root = buckets.contains(&top.bucket()).then_some(Gfid::ROOT.bucket());
-            return Some(cache.upgrade()?.invalidate_buckets(&[buckets, root.as_slice()].concat()));
+            return Some(vec![cache.upgrade()?.invalidate_buckets(&[buckets, root.as_slice()].concat())]);
         }
         let invalidation = |Recall { gfid, rights, .. }: &Recall| {
             let gfid = if gfid == top { Gfid::ROOT } else { *gfid };
             (!rights.read.is_empty()).then(|| Invalidation::new(gfid, rights.read.contains(&Parts::LINKS), rights.read.span().is_some()))
         };
-        Some(cache.upgrade()?.invalidate(&objects.iter().filter_map(invalidation).collect::<Vec<_>>()))
+        let mut times = cache.upgrade()?.invalidate(&objects.iter().filter_map(invalidation).collect::<Vec<_>>()).into_iter();
+        Some(objects.iter().map(|recall| invalidation(recall).and_then(|_| times.next()).unwrap_or_default()).collect())
     }
 
     /// Does as a notice says. The answer.

@@ -73,7 +73,7 @@ impl Primary {
         let holders = self.lease_holders.lock().unwrap();
         let Some(recalls) = self.leases.lock().unwrap().recalls(session) else { return };
         while holders[&session].upgrade().is_some_and(|holder| !holder.recall(&recalls.buckets, &recalls.objects)) {}
-        self.leases.lock().unwrap().answered(session, &recalls, None);
+        self.leases.lock().unwrap().answered(Instant::now(), session, &recalls, &[]);
     }
 }
 
