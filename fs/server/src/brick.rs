@@ -364,11 +364,17 @@ impl BrickServer {
 
     /// Leaves the group and tells the mounts, so that they fail over at once, and closes the brick.
     pub async fn stop(&self) {
-        if self.is_open() && !self.step_down().await {
+        let is_late = self.is_open() && !self.step_down().await;
+        if is_late {
             tracing::warn!("a brick could not leave its group in time; the others will notice that it is gone");
         }
+        let saves = !is_late && self.core(|core| core.prepare_close()) == Some(true);
         self.stopping.send_replace(true);
         let _ = task::timeout(FAREWELL_TIMEOUT, self.stopping.closed()).await;
+        // Last, so that no mount waits for the sync.
+        if saves && !self.step_down().await {
+            tracing::warn!("a brick could not sync its disk before it stopped; its next heal will take longer");
+        }
         self.close();
     }
 }

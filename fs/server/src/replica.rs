@@ -82,6 +82,10 @@ pub trait Core: ProjectControl {
         FormatLevel::V3
     }
     fn set_format_level(&mut self, _level: FormatLevel) {}
+    /// See [`ReplicaCore::prepare_close`]. Returns whether there is anything to wait for.
+    fn prepare_close(&mut self) -> bool {
+        false
+    }
     fn set_sync_interval(&mut self, _interval: Option<Duration>) {}
     /// The disk's files.
     fn files(&mut self) -> &mut dyn Files;
@@ -157,6 +161,11 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     fn format_level(&self) -> FormatLevel {
         Self::format_level(self)
     }
+    fn prepare_close(&mut self) -> bool {
+        Self::prepare_close(self);
+        true
+    }
+
     fn set_format_level(&mut self, level: FormatLevel) {
         Self::set_format_level(self, level);
     }

@@ -164,6 +164,8 @@ impl BrickStore for OpenBrick {
         fn intact() -> bool;
         fn mark_dirty(bucket: Bucket) -> Res<()>;
         fn reset_dirty(keep: &BucketSet) -> Res<()>;
+        fn save_changes(record: &[u8], keep: &BucketSet) -> Res<()>;
+        fn saved_changes() -> Res<Option<Bytes>>;
         fn member_limits() -> BTreeMap<u64, Limits>;
         fn set_member_limits(limits: &BTreeMap<u64, Limits>) -> Res<()>;
         fn set_history(record: &[u8]) -> Res<()>;

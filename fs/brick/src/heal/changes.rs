@@ -1,25 +1,40 @@
-//! What changed at the source while a heal runs: the plan of its next round.
+//! A set of changed objects, names and byte ranges, from which a heal is planned.
 //!
-//! The caller notes every change when it is applied (a write: when it has *completed*, since the heal may have read the
+//! During a heal, the caller notes every change when it is applied (a write: when it has *completed*, since the heal may have read the
 //! old bytes until then), from before the bulk round starts. It then heals in rounds: bulk, [`ChangeSet::take`], heal, take,
 //! ... until [`ChangeSet::is_small`]; freezes and drains; heals the last plan; and the target is equal. A set that does not
 //! shrink says how hard to throttle the writers ([`ChangeSet::throttle`]).
 //!
-//! It is bounded. Of a file with many extents those close to each other are joined; when there are too many objects, the next
-//! one's bucket is taken as a whole.
+//! It is bounded. Of a file with many extents those close to each other are joined; when the set is full, the buckets that
+//! take the most room in it are taken as a whole.
 
-use super::healer::{HealItem, HealPlan};
-use super::work::{join_ranges, merge_items};
+use super::calls::CHUNK_BYTES;
+use super::healer::{ChangedNames, HealItem, HealPlan};
+use super::work::{join_ranges, merge_names};
+use crate::store::BucketSet;
 use crate::touches::{Touch, touches};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
+use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The estimated memory of a set's objects, names and extents.
+const MEMORY_BYTES_MAX: usize = 16 << 20;
+/// The estimated memory of an object, and of a name without its text.
+const ENTRY_BYTES: usize = 64;
+/// The same for an extent.
+const EXTENT_BYTES: usize = 20;
+/// Extents of one file in [`ChangeSet::chunked`].
+const CHUNKED_EXTENTS_MAX: usize = 4096;
+
+/// Whole buckets; objects, each with "all its names" and its extents; single names. See FORMAT.md, "Changes".
+type Encoded = (Vec<Bucket>, Vec<(Gfid, bool, Vec<(u64, u64)>)>, ChangedNames);
 
 /// Bounds of a [`ChangeSet`].
 #[derive(Clone, Copy, Debug)]
 pub struct ChangeLimits {
     /// Extents of one file; above, the closest are joined.
     pub extents_max: usize,
-    /// Objects noted one by one; above, the bucket of the next one is taken as a whole.
+    /// Objects noted one by one; above, the buckets with the most are taken as a whole.
     pub objects_max: usize,
     /// Most objects that may be healed under freeze.
     pub freeze_objects_max: usize,
@@ -39,6 +54,11 @@ pub struct ChangeSet {
     limits: ChangeLimits,
     buckets: BTreeSet<Bucket>,
     items: BTreeMap<Gfid, HealItem>,
+    /// Only of directories in `items` that are not compared whole.
+    names: ChangedNames,
+    /// Extents that are at most this far apart are joined.
+    gap: u64,
+    memory: usize,
     last_weight: Option<u64>,
     stalled: u32,
 }
@@ -50,14 +70,21 @@ impl ChangeSet {
         Self { limits, ..Self::default() }
     }
 
+    /// An empty set that tracks scattered writes as finely as a heal compares them.
+    pub(crate) fn chunked() -> Self {
+        Self { gap: CHUNK_BYTES - 1, ..Self::new(ChangeLimits { extents_max: CHUNKED_EXTENTS_MAX, ..ChangeLimits::default() }) }
+    }
+
     /// Notes an operation that was applied, with `len` bytes of data. `touched`: all objects that it touched, also what stood
     /// behind a name that it took away or moved.
     pub fn note(&mut self, fop: &Fop, len: u64, touched: &[Gfid]) {
         for (gfid, touch) in touches(fop) {
             match touch {
                 Touch::Look | Touch::Sync => {}
-                Touch::Names => self.note_names(gfid),
-                Touch::Make | Touch::Attributes => self.note_object(gfid),
+                Touch::Names => fop.names().filter(|(dir, _)| *dir == gfid).for_each(|(dir, name)| self.note_name(dir, name)),
+                // The other brick may have an earlier object with this gfid, which a rebalance has moved away and back.
+                Touch::Make => self.note_whole(gfid),
+                Touch::Attributes => self.note_object(gfid),
                 Touch::Write { offset } => self.note_data(gfid, offset, len),
                 Touch::Range { start, end } => self.note_data(gfid, start, end - start),
             }
@@ -70,6 +97,15 @@ impl ChangeSet {
     /// A directory's names (and times) changed.
     pub fn note_names(&mut self, dir: Gfid) {
         self.add(dir, HealItem { names: true, ..HealItem::default() });
+    }
+
+    /// One name of a directory (and its times) changed.
+    pub(crate) fn note_name(&mut self, dir: Gfid, name: &[u8]) {
+        self.note_object(dir);
+        // A copy, because the name may be a slice of a large message.
+        if self.items.get(&dir).is_some_and(|item| !item.names) && self.names.entry(dir).or_default().insert(Bytes::copy_from_slice(name)) {
+            self.memory += ENTRY_BYTES + name.len();
+        }
     }
 
     /// Attributes, extended attributes, place, or existence changed.
@@ -92,7 +128,11 @@ impl ChangeSet {
         if self.buckets.insert(bucket) {
             let (first, last) = (Gfid::in_bucket(bucket, [0; 14]), Gfid::in_bucket(bucket, [0xff; 14]));
             let known: Vec<_> = self.items.range(first..=last).map(|(g, _)| *g).collect();
-            known.iter().for_each(|g| drop(self.items.remove(g)));
+            for gfid in known {
+                self.memory -= self.memory_of(gfid);
+                self.items.remove(&gfid);
+                self.names.remove(&gfid);
+            }
         }
     }
 
@@ -106,16 +146,47 @@ impl ChangeSet {
         if self.buckets.contains(&gfid.bucket()) {
             return;
         }
-        if self.items.len() >= self.limits.objects_max && !self.items.contains_key(&gfid) {
-            self.note_bucket(gfid.bucket());
-            return;
+        let known = self.items.entry(gfid).or_insert_with(|| {
+            self.memory += ENTRY_BYTES;
+            HealItem::default()
+        });
+        merge_names(known, &item);
+        self.memory -= known.data.len() * EXTENT_BYTES;
+        if known.data.is_empty() {
+            known.data.reserve_exact(item.data.len());
         }
-        merge_items(&mut self.items, gfid, item);
-        if let Some(known) = self.items.get_mut(&gfid)
-            && known.data.len() > self.limits.extents_max
-        {
-            join_ranges(&mut known.data, self.limits.extents_max);
+        item.data.into_iter().for_each(|extent| insert_extent(&mut known.data, extent, self.gap));
+        if known.data.len() > self.limits.extents_max {
+            // With room to spare, so that the next write need not join again.
+            join_ranges(&mut known.data, self.limits.extents_max - self.limits.extents_max / 4);
         }
+        self.memory += known.data.len() * EXTENT_BYTES;
+        if item.names && !item.merge {
+            self.memory -= self.names.remove(&gfid).as_ref().map_or(0, memory_of);
+        }
+        while self.items.len() > self.limits.objects_max || self.memory > MEMORY_BYTES_MAX {
+            self.coarsen();
+        }
+    }
+
+    fn memory_of(&self, gfid: Gfid) -> usize {
+        self.items.get(&gfid).map_or(0, |item| ENTRY_BYTES + item.data.len() * EXTENT_BYTES) + self.names.get(&gfid).map_or(0, memory_of)
+    }
+
+    /// Halves the set's memory, by taking the buckets with the most changes as a whole.
+    pub(crate) fn coarsen(&mut self) {
+        let mut by_bucket: BTreeMap<Bucket, usize> = BTreeMap::new();
+        self.items.keys().for_each(|gfid| *by_bucket.entry(gfid.bucket()).or_default() += self.memory_of(*gfid));
+        let mut by_memory: BTreeSet<_> = by_bucket.into_iter().map(|(bucket, memory)| (memory, bucket)).collect();
+        let goal = self.memory / 2;
+        while let Some((_, bucket)) = by_memory.pop_last().filter(|_| self.memory > goal) {
+            self.note_bucket(bucket);
+        }
+    }
+
+    /// The buckets in which anything has changed.
+    pub(crate) fn touched_buckets(&self) -> BucketSet {
+        self.buckets.iter().copied().chain(self.items.keys().map(|gfid| gfid.bucket())).collect()
     }
 
     /// Objects to heal; a whole bucket counts as many as may be frozen, and one.
@@ -148,8 +219,11 @@ impl ChangeSet {
         let objects = self.objects();
         let few = objects <= self.limits.freeze_objects_max;
         let bytes = if few { self.bytes(size_of) } else { self.bytes(&mut |_| 0) };
-        let small = few && bytes <= self.limits.freeze_bytes_max;
-        let weight = bytes.saturating_add(objects as u64 * 4096);
+        // Each name and each extent costs calls of its own, however short it is.
+        let parts =
+            self.names.values().map(BTreeSet::len).chain(self.items.values().map(|item| item.data.len().saturating_sub(1))).sum::<usize>();
+        let small = few && bytes <= self.limits.freeze_bytes_max && parts / 2 <= self.limits.freeze_objects_max;
+        let weight = bytes.saturating_add((objects + parts) as u64 * 4096);
         // A round should leave at most three quarters of what the round before it left.
         let shrinks = self.last_weight.is_none_or(|last| weight <= last / 4 * 3);
         self.stalled = if shrinks || small { self.stalled / 2 } else { (self.stalled + 1).min(8) };
@@ -159,8 +233,34 @@ impl ChangeSet {
 
     /// The plan of the next round; the set is empty afterwards.
     pub fn take(&mut self) -> HealPlan {
-        let items = std::mem::take(&mut self.items);
-        HealPlan { buckets: std::mem::take(&mut self.buckets).into_iter().collect(), items, ..HealPlan::default() }
+        let (mut plan, names) = self.take_with_names();
+        names.into_keys().for_each(|dir| plan.items.entry(dir).or_default().names = true);
+        plan
+    }
+
+    /// The same, with single names beside the plan instead of their whole directories in it.
+    pub(crate) fn take_with_names(&mut self) -> (HealPlan, ChangedNames) {
+        let (buckets, items) = (std::mem::take(&mut self.buckets).into_iter().collect(), std::mem::take(&mut self.items));
+        self.memory = 0;
+        (HealPlan { buckets, items, ..HealPlan::default() }, std::mem::take(&mut self.names))
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let items: Vec<_> = self.items.iter().map(|(gfid, item)| (gfid, item.names, &item.data)).collect();
+        postcard::to_allocvec(&(&self.buckets, items, &self.names)).expect("plain data")
+    }
+
+    /// Adds an encoded set. Returns false, and adds nothing, if it is malformed.
+    #[must_use]
+    pub(crate) fn note_encoded(&mut self, encoded: &[u8]) -> bool {
+        let Ok((buckets, items, names)) = postcard::from_bytes::<Encoded>(encoded) else { return false };
+        if items.iter().flat_map(|(_, _, data)| data).any(|(start, end)| start > end) {
+            return false;
+        }
+        buckets.into_iter().for_each(|bucket| self.note_bucket(bucket));
+        items.into_iter().for_each(|(gfid, names, data)| self.add(gfid, HealItem { names, merge: false, data }));
+        names.iter().for_each(|(dir, names)| names.iter().for_each(|name| self.note_name(*dir, name)));
+        true
     }
 
     /// By how much writers should be slowed, in 256ths of the time: 0 while rounds shrink, doubling with each that does
@@ -172,6 +272,18 @@ impl ChangeSet {
             n => u8::try_from((1u32 << n.min(8)) - 1).unwrap_or(u8::MAX),
         }
     }
+}
+
+fn memory_of(names: &BTreeSet<Bytes>) -> usize {
+    names.iter().map(|name| ENTRY_BYTES + name.len()).sum()
+}
+
+/// Inserts an extent into sorted ones, and joins it with those at most `gap` away.
+fn insert_extent(extents: &mut Vec<(u64, u64)>, (start, end): (u64, u64), gap: u64) {
+    let first = extents.partition_point(|extent| extent.1.saturating_add(gap) < start);
+    let near = first..first + extents[first..].partition_point(|extent| extent.0 <= end.saturating_add(gap));
+    let joined = extents[near.clone()].iter().fold((start, end), |all, extent| (all.0.min(extent.0), all.1.max(extent.1)));
+    extents.splice(near, [joined]);
 }
 
 #[cfg(test)]
@@ -202,6 +314,39 @@ mod tests {
         assert!(set.is_empty());
         set.note_plan(plan.clone());
         assert_eq!(set.take(), plan);
+    }
+
+    #[test]
+    fn a_full_set_gives_up_the_details_of_its_busiest_bucket_only() {
+        let mut set = ChangeSet::chunked();
+        set.note_name(gfid(1, 1), b"quiet");
+        (0..MEMORY_BYTES_MAX / 250).for_each(|n| set.note_name(gfid(2, 1), format!("{n:250}").as_bytes()));
+        assert_eq!(set.memory, 2 * ENTRY_BYTES + "quiet".len());
+        let (plan, names) = set.take_with_names();
+        assert_eq!((plan.buckets, names), (vec![Bucket(2)], [(gfid(1, 1), ["quiet".into()].into())].into()));
+    }
+
+    #[test]
+    fn scattered_writes_stay_covered_within_the_bound() {
+        let (mut set, starts) = (ChangeSet::chunked(), (0..10_007).map(|n| (n * 7919 % 10_007) << 20));
+        starts.clone().for_each(|start| set.note_data(gfid(1, 1), start, 10));
+        let data = &set.items[&gfid(1, 1)].data;
+        assert!((CHUNKED_EXTENTS_MAX / 2..=CHUNKED_EXTENTS_MAX).contains(&data.len()));
+        assert!(starts.into_iter().all(|start| data[data.partition_point(|extent| extent.0 <= start) - 1].1 >= start + 10));
+    }
+
+    #[test]
+    fn a_set_survives_its_encoding_and_a_truncated_one_is_refused() {
+        let (mut set, mut copy) = (ChangeSet::chunked(), ChangeSet::chunked());
+        set.note_bucket(Bucket(9));
+        set.note_name(gfid(1, 1), b"name");
+        set.note_data(gfid(1, 2), 5, 7);
+        set.note_whole(gfid(2, 1));
+        let encoded = set.encode();
+        assert!((0..encoded.len()).all(|len| !copy.note_encoded(&encoded[..len])) && copy.is_empty());
+        assert!(copy.note_encoded(&encoded));
+        assert_eq!(copy.take_with_names(), set.clone().take_with_names());
+        assert!(set.take().items[&gfid(1, 1)].names, "a plan alone covers the whole directory");
     }
 
     #[test]

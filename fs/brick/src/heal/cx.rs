@@ -1,7 +1,7 @@
 //! What the parts of a heal share: the way to both bricks, the plan, the counts, and what is still to be looked at.
 
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER};
-use super::healer::{Direction, HealPlan, Progress};
+use super::healer::{ChangedNames, Direction, HealPlan, Progress};
 use super::loss::Loss;
 use super::wire::{self, Side, Wire};
 use brickraft_copy::{Copier, Purpose};
@@ -22,6 +22,8 @@ pub(super) struct State {
     /// Directories of the target whose parent and name are the source's. Such a one is only ever moved to limbo, so a
     /// chain of them is a chain of the source and has no cycle.
     pub verified: BTreeSet<Gfid>,
+    /// Single names that are still to be compared.
+    pub names: ChangedNames,
     /// Directories whose times must be restored at the end.
     pub touched: BTreeSet<Gfid>,
     /// Objects outside the plan to look at; true: wholly (the target did not have it).

@@ -8,7 +8,8 @@ use super::wire::Wire;
 use brickraft_copy::Counts;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
-use std::collections::BTreeMap;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -47,6 +48,9 @@ impl HealItem {
         Self { names: true, merge: false, data: vec![(0, u64::MAX)] }
     }
 }
+
+/// Single names, by their directory.
+pub(crate) type ChangedNames = BTreeMap<Gfid, BTreeSet<Bytes>>;
 
 /// What a heal covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -149,9 +153,15 @@ impl Healer {
     /// The same, when the source itself may have lost what it should have.
     #[must_use]
     pub fn guarded(direction: Direction, plan: HealPlan, loss: Loss) -> Self {
+        Self::with_names(direction, plan, ChangedNames::new(), loss)
+    }
+
+    /// The same, and it compares `names` too. Their directories must be items of the plan.
+    pub(crate) fn with_names(direction: Direction, plan: HealPlan, names: ChangedNames, loss: Loss) -> Self {
         let (wire, counts) = (Wire::default(), Arc::new(Mutex::new(Progress::default())));
         let mut cx = Cx::new(wire.clone(), direction, plan, counts.clone());
         cx.loss = loss;
+        cx.state().names = names;
         let (copied, refused) = (Arc::clone(cx.copier.counts()), Arc::clone(cx.refused()));
         let work = super::work::run(cx);
         Self { task: Task::new(wire, work), counts, copied, refused, started: None }

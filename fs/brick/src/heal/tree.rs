@@ -10,7 +10,7 @@ use super::loss::{bring_back, bring_back_dir, is_lost, remember};
 use super::wire::{self, Side, Window};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The deepest path.
 const DEPTH_MAX: usize = 4096;
@@ -129,9 +129,9 @@ async fn some_entries(cx: &Cx, side: Side, dir: Gfid, mut cookie: u64) -> Result
 }
 
 /// What a brick has under these names.
-async fn look_up(cx: &Cx, side: Side, dir: Gfid, names: &Names) -> Result<Names, Errno> {
+async fn look_up(cx: &Cx, side: Side, dir: Gfid, names: Vec<&Bytes>) -> Result<Names, Errno> {
     let mut there = Names::new();
-    for part in names.keys().collect::<Vec<_>>().chunks(BATCH_CALLS_MAX) {
+    for part in names.chunks(BATCH_CALLS_MAX) {
         let calls = part.iter().map(|name| HealCall::Lookup { parent: dir, name: (*name).clone() }).collect();
         let HealReturn::Batch { returns, failed } = cx.wire.call(side, HealCall::Batch(calls)).await? else { return Err(wire::PROTOCOL) };
         if let Some(e) = failed {
@@ -155,7 +155,7 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
     } else {
         // Too many to be held: the other brick is asked for the names of one part after the other.
         loop {
-            let there = look_up(cx, cx.source, dir, &found).await?;
+            let there = look_up(cx, cx.source, dir, found.keys().collect()).await?;
             changed |= take_away_others(cx, dir, &there, &found, merge).await?;
             if found_next == 0 {
                 break;
@@ -163,13 +163,29 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
             (found, found_next) = some_entries(cx, cx.target, dir, found_next).await?;
         }
         loop {
-            let there = look_up(cx, cx.target, dir, &wanted).await?;
+            let there = look_up(cx, cx.target, dir, wanted.keys().collect()).await?;
             changed |= add_missing(cx, dir, &wanted, &there, merge).await?;
             if wanted_next == 0 {
                 break;
             }
             (wanted, wanted_next) = some_entries(cx, cx.source, dir, wanted_next).await?;
         }
+    }
+    if changed {
+        cx.touch(dir);
+        cx.healed();
+    }
+    Ok(())
+}
+
+/// Makes some names of a directory equal, without listing it.
+pub(super) async fn heal_names(cx: &Cx, dir: Gfid, names: &BTreeSet<Bytes>) -> Result<(), Errno> {
+    let mut changed = false;
+    for part in names.iter().collect::<Vec<_>>().chunks(NAMES_MAX) {
+        let wanted = look_up(cx, cx.source, dir, part.to_vec()).await?;
+        let found = look_up(cx, cx.target, dir, part.to_vec()).await?;
+        changed |= take_away_others(cx, dir, &wanted, &found, false).await?;
+        changed |= add_missing(cx, dir, &wanted, &found, false).await?;
     }
     if changed {
         cx.touch(dir);

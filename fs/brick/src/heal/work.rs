@@ -7,7 +7,7 @@ use super::cx::Cx;
 use super::filled::filled;
 use super::healer::HealItem;
 use super::loss::restore;
-use super::tree::{ensure_dir, heal_entries, remove};
+use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
 use brickraft_copy::attr_differs;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid};
@@ -30,8 +30,9 @@ pub(super) async fn run(cx: Cx) -> Result<(), Errno> {
     for dir in wire::gfids(cx.tell(HealCall::Limbo).await?)? {
         cx.look_at(dir, false);
     }
-    let mut items: Vec<_> = cx.plan.items.iter().filter(|(g, _)| !cx.planned(**g)).map(|(g, i)| (*g, i.clone())).collect();
+    let mut items: BTreeMap<_, _> = cx.plan.items.iter().filter(|(g, _)| !cx.planned(**g)).map(|(g, i)| (*g, i.clone())).collect();
     items.extend(cx.plan.nameless.iter().map(|g| (*g, HealItem::whole())));
+    let items: Vec<_> = items.into_iter().collect();
     let buckets = filled(cx).await?;
     cx.counts().units_left = (buckets.len() + items.len().div_ceil(ITEMS_MAX)) as u64;
     let mut units = Window::new(UNITS_MAX);
@@ -269,11 +270,14 @@ async fn heal_dir(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ite
     if target.is_some_and(|t| t.attr.kind != FileKind::Dir) {
         return Err(Errno::EEXIST);
     }
-    if !ensure_dir(cx, gfid).await? && gfid != Gfid::ROOT {
-        return Err(Errno::ENOENT);
-    }
+    let placed = ensure_dir(cx, gfid).await.and_then(|found| if found || gfid == Gfid::ROOT { Ok(()) } else { Err(Errno::ENOENT) });
+    // If it was moved meanwhile, the next round brings its place again, but not its names.
+    if target.is_some() { cx.tolerate(placed) } else { placed }?;
+    let names = cx.state().names.remove(&gfid);
     if item.names || target.is_none() {
         heal_entries(cx, gfid, item.merge && target.is_some()).await?;
+    } else if let Some(names) = names {
+        heal_names(cx, gfid, &names).await?;
     }
     if item.merge && target.is_some() {
         return Ok(());
@@ -284,20 +288,24 @@ async fn heal_dir(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ite
 /// Of items given more than once, everything that any of them names.
 pub(super) fn merge_items(into: &mut BTreeMap<Gfid, HealItem>, gfid: Gfid, item: HealItem) {
     let known = into.entry(gfid).or_default();
+    merge_names(known, &item);
+    known.data.extend(item.data);
+    join_ranges(&mut known.data, usize::MAX);
+}
+
+pub(super) const fn merge_names(known: &mut HealItem, item: &HealItem) {
     // A merge is less than the whole.
     known.merge = (known.merge || !known.names) && (item.merge || !item.names) && (known.merge || item.merge);
     known.names |= item.names;
-    known.data.extend(item.data);
-    join_ranges(&mut known.data, usize::MAX);
 }
 
 /// Sorts ranges and joins those that touch; then those with the smallest gaps between them, until there are at most `max`.
 pub(super) fn join_ranges(ranges: &mut Vec<(u64, u64)>, max: usize) {
     brickraft_copy::ranges::merge(ranges);
-    while ranges.len() > max.max(1) {
-        let gaps = ranges.windows(2).enumerate().min_by_key(|(_, pair)| pair[1].0 - pair[0].1);
-        let Some((at, _)) = gaps else { return };
-        ranges[at].1 = ranges[at + 1].1;
-        ranges.remove(at + 1);
-    }
+    let Some(last) = ranges.len().checked_sub(max.max(1).saturating_add(1)) else { return };
+    // The position breaks ties between equal gaps.
+    let gap = |before: &(u64, u64), after: &(u64, u64)| (after.0 - before.1, after.0);
+    let mut gaps: Vec<_> = ranges.windows(2).map(|pair| gap(&pair[0], &pair[1])).collect();
+    let widest = *gaps.select_nth_unstable(last).1;
+    *ranges = ranges.chunk_by(|before, after| gap(before, after) <= widest).map(|run| (run[0].0, run[run.len() - 1].1)).collect();
 }

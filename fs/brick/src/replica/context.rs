@@ -4,6 +4,7 @@ use super::guards::migration::read_gate;
 use super::protocol::order::{Order, Ticket};
 use super::protocol::sessions::Sessions;
 use super::protocol::tasks::{DataTask, Tasks, Waiter};
+use super::recovery::journal::Journal;
 use super::{BrickId, ClientRequest, Disk, GroupConfig, Identity, PeerMsg, ReplicaError, ReplicaOutput, ReplicaTiming, Role};
 use crate::store::{Access, BrickMeta, DataOp, Limits};
 use brickraft_engine::types::Time;
@@ -58,7 +59,10 @@ pub struct Context<S: ?Sized> {
     pub meta: BrickMeta,
     /// This process's incarnation. `meta.incarnation` is the last one that was offered to the group.
     pub incarnation: u64,
+    pub journal: Journal,
     pub leaving: bool,
+    /// The brick is about to be closed, so it does not return after it has left.
+    pub closing: bool,
     pub wiped: bool,
     pub dead: bool,
     pub sessions: Sessions,
@@ -71,7 +75,7 @@ pub struct Context<S: ?Sized> {
 }
 
 impl<S: Disk> Context<S> {
-    pub fn new(brick: BrickId, store: S, now: Time, seed: u64, timing: ReplicaTiming) -> Self {
+    pub fn new(brick: BrickId, mut store: S, now: Time, seed: u64, timing: ReplicaTiming) -> Self {
         let (mut rng, meta) = (SmallRng::seed_from_u64(seed), store.meta());
         Self {
             brick,
@@ -90,7 +94,9 @@ impl<S: Disk> Context<S> {
             projects: None,
             peers: BTreeMap::new(),
             meta,
+            journal: Journal::load(&mut store),
             leaving: false,
+            closing: false,
             wiped: false,
             dead: false,
             sessions: Sessions::default(),

@@ -6,7 +6,7 @@ use super::protocol::membership::{Proposer, enter_epoch, epoch_of, wanted_by_res
 use super::protocol::secondary::{Secondary, record_reply};
 use super::protocol::tasks::{DataTask, Waiter};
 use super::protocol::{flight::Op, periodic_sync::PeriodicSync, primary::Primary};
-use super::recovery::{heal_server::HealServer, lineage::Lineage, outsider::Outsider};
+use super::recovery::{checkpoint::LocalCheckpoints, heal_server::HealServer, lineage::Lineage, outsider::Outsider};
 use super::verify::integrity::Integrity;
 use super::{AdminRequest, BrickId, Cx, GroupConfig, GroupInfo, Identity, PeerMsg, ReplicaError, ReplicaEvent, ReplicaOutput, Role};
 use crate::store::{Access, DataDone, DataOp};
@@ -36,6 +36,7 @@ pub struct LocalCopy {
 impl LocalCopy {
     /// An operation of the present primary is being applied here.
     pub fn record_change(&mut self, cx: &mut Cx, op: &Op) {
+        cx.journal.note(|set| op.note_in(set));
         if op.fop().is_some() && !op.is_sync() {
             self.sync.note_change(cx.now);
             self.lineage.record_change(cx, op);
@@ -46,6 +47,7 @@ impl LocalCopy {
 pub struct Dispatcher {
     pub role: RoleState,
     pub local: LocalCopy,
+    checkpoints: LocalCheckpoints,
     heal_server: HealServer,
     limits: MemberLimits,
     proposer: Proposer,
@@ -60,6 +62,7 @@ impl Dispatcher {
             role: RoleState::Outsider(Outsider::new(cx.rng.random())),
             limits: MemberLimits::load(cx.brick, &mut cx.store),
             local: LocalCopy { lineage: Lineage::new(&cx.store.history()), integrity: Integrity::new(seed), sync: PeriodicSync::default() },
+            checkpoints: LocalCheckpoints::default(),
             heal_server: HealServer::default(),
             proposer: Proposer::default(),
             ticked: Time(0),
@@ -197,6 +200,7 @@ impl Dispatcher {
         match task {
             DataTask::Query(ticket) | DataTask::Flight(_, ticket) | DataTask::Replicated(_, ticket) => cx.order.done(ticket),
             DataTask::PeriodicSync => self.local.sync.on_done(),
+            DataTask::LocalCheckpoint => LocalCheckpoints::on_synced(cx, done == DataDone::Synced(Ok(()))),
             _ => {}
         }
         let me = cx.brick;
@@ -214,18 +218,18 @@ impl Dispatcher {
                 DataDone::Read(Ok(data)) => cx.reply(conn, request, Ok(Reply::Payload), data),
                 _ => cx.reply(conn, request, Err(ReplicaError::Errno(Errno::EIO)), Bytes::new()),
             },
-            (DataTask::PeriodicSync, ..) if cx.wiped => {}
-            (DataTask::PeriodicSync | DataTask::Checkpoint(_), RoleState::Primary(primary), Some(e)) => {
+            (DataTask::PeriodicSync | DataTask::LocalCheckpoint, ..) if cx.wiped => {}
+            (DataTask::PeriodicSync | DataTask::LocalCheckpoint | DataTask::Checkpoint(_), RoleState::Primary(primary), Some(e)) => {
                 cx.note_damage(format!("cannot sync the brick: {e}"));
                 primary.checkpoints.cancel();
                 primary.pipeline.health.step_down(cx.others());
             }
             // It may have lost data, and the failure latches until it is opened again. So it must neither stay in sync nor join.
-            (DataTask::PeriodicSync | DataTask::Checkpoint(_) | DataTask::JoinSync(_), _, Some(e)) => {
+            (DataTask::PeriodicSync | DataTask::LocalCheckpoint | DataTask::Checkpoint(_) | DataTask::JoinSync(_), _, Some(e)) => {
                 cx.fatal(format!("cannot sync the brick: {e}"))
             }
             (DataTask::Checkpoint(mark), RoleState::Primary(p), _) => p.checkpoints.on_synced(cx, &mut self.local.integrity, me, mark),
-            (DataTask::Checkpoint(mark), RoleState::Secondary(secondary), _) => secondary.on_checkpoint_synced(cx, mark),
+            (DataTask::Checkpoint(mark), RoleState::Secondary(_), _) => Secondary::on_checkpoint_synced(cx, mark),
             (DataTask::JoinSync(seq), RoleState::Outsider(outsider), _) => outsider.on_final_sync(cx, &mut self.local.lineage, seq),
             (DataTask::EarlySync, RoleState::Outsider(outsider), _) => outsider.on_early_sync(),
             (DataTask::History, ..) => self.local.lineage.on_saved(cx, &done),
@@ -311,6 +315,7 @@ impl Dispatcher {
         cx.limits = self.limits.of_group(cx);
         self.proposer = Proposer::default();
         self.local.integrity.on_new_epoch();
+        cx.journal.cancel_group_checkpoint();
         self.change_role(cx, &last);
         if transferred.is_some() {
             cx.others().into_iter().for_each(|brick| self.local.lineage.send_hello(cx, brick));
@@ -357,8 +362,14 @@ impl Dispatcher {
         }
         self.local.sync.tick(cx, self.in_flight() > 0);
         match &mut self.role {
-            RoleState::Primary(primary) => primary.tick(cx, &mut self.local.lineage),
-            RoleState::Secondary(_) => {}
+            RoleState::Primary(primary) => {
+                primary.tick(cx, &mut self.local.lineage);
+                // During a takeover, writes of the previous primary may still be running.
+                if primary.is_serving() {
+                    self.checkpoints.tick(cx, || primary.pipeline.unfinished());
+                }
+            }
+            RoleState::Secondary(secondary) => self.checkpoints.tick(cx, || secondary.unfinished()),
             RoleState::Outsider(outsider) => outsider.tick(cx, &mut self.local),
         }
     }
@@ -369,13 +380,14 @@ impl Dispatcher {
             cx.emit(ReplicaOutput::Recreate);
             cx.dead = true;
         }
-        if !cx.leaving {
+        let may_stop = cx.leaving && (cx.role == Role::Outsider || (cx.others().is_empty() && self.in_flight() == 0));
+        if !may_stop || (cx.closing && !self.checkpoints.finish(cx)) {
             return;
         }
         if cx.role == Role::Outsider {
             cx.emit(ReplicaOutput::Left { last: false });
             cx.leaving = false;
-        } else if cx.others().is_empty() && self.in_flight() == 0 && !cx.tasks.on_disk().any(|task| matches!(task, DataTask::LeaveSync)) {
+        } else if !cx.tasks.on_disk().any(|task| matches!(task, DataTask::LeaveSync)) {
             cx.leaving = false;
             self.local.lineage.save(cx);
             cx.submit(DataTask::LeaveSync, DataOp::SyncAll);

@@ -38,15 +38,15 @@
 //!   in-sync bricks restarted, they compare notes and the most recent one takes it; see `protocol/membership.rs`.
 //!   Where another in-sync brick lives, the restarted one takes itself out, for its old process is dead.
 //! - *Return*. Out of sync, a brick asks the primary to be healed; see `recovery/join.rs`. What differs lies in the
-//!   buckets that either has marked dirty since the checkpoint that both remember, or else anywhere. A primary that has served since
-//!   the brick left narrows its own part down to objects and byte ranges (`recovery/missed.rs`).
+//!   objects, names and byte ranges that either has changed since the checkpoint that both remember (`recovery/journal.rs`), or else
+//!   anywhere. After a crash, a brick knows only the buckets of its latest changes.
 //! - *Restored copies*. The records may be wrong after a brick or the store was restored from a backup. So each brick keeps its own
 //!   [`History`], and asks only a primary for a heal whose history covers it; see `recovery/lineage.rs`.
 //! - *Checkpoint*. While all members are in sync, all sync their disks, note a mark, and clear their
 //!   bitmaps but for what was touched meanwhile; see `recovery/checkpoint.rs`. Bricks with different marks cannot
 //!   be compared by bitmap: full heal.
 //!
-//! **Invariant 2**: two bricks with the same mark differ at most in the union of their dirty buckets: at the
+//! **Invariant 2**: two bricks with the same mark differ at most in the union of their saved journals and dirty buckets: at the
 //! mark they were equal, and who changes a bucket (by an op or by a heal) has marked it before.
 //!
 //! **Why there is no split brain**: to acknowledge anything, a brick needs every brick of its epoch's in-sync
@@ -269,6 +269,12 @@ impl<S: Disk> ReplicaCore<S> {
     /// Takes the level from the volume's record.
     pub const fn set_format_level(&mut self, level: FormatLevel) {
         self.cx.format_level = level;
+    }
+
+    /// Announces that the brick is about to be closed. It no longer asks to be healed, and answers the next [`ReplicaEvent::Leave`]
+    /// once it has synced its disk and saved its list of changes, which shortens its next start and heal.
+    pub const fn prepare_close(&mut self) {
+        self.cx.closing = true;
     }
 
     /// Sets the time within which changes become durable. `None`, the initial value, leaves that to the kernel's writeback.

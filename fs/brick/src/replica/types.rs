@@ -391,7 +391,7 @@ pub enum PeerMsg {
         /// The answer.
         result: Result<Reply, Errno>,
     },
-    /// S: out of sync; take me in. The payload is the brick's dirty bitmap, 8,192 bytes.
+    /// S: out of sync; take me in. The payload is what the brick has changed since its last checkpoint.
     Join {
         /// Who it is.
         identity: Identity,

@@ -602,6 +602,15 @@ fn marks<S: Subject>(s: &mut S) {
     s.store().mark_dirty(Bucket(65_535)).unwrap();
     s.reopen();
     assert_eq!(s.store().dirty(), &set(&[5, 9, 65_535]));
+    let saved = s.store().save_changes(b"record", &set(&[5]));
+    if saved != Err(Errno::EOPNOTSUPP) {
+        s.reopen();
+        assert_eq!((saved, s.store().saved_changes()), (Ok(()), Ok(Some("record".into()))));
+        assert_eq!(s.store().dirty(), &set(&[5]));
+    }
+    s.store().reset_dirty(&set(&[])).unwrap();
+    s.reopen();
+    assert_eq!(s.store().saved_changes(), Ok(None));
 }
 
 fn identity<S: Subject>(s: &mut S) {

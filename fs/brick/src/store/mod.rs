@@ -222,18 +222,33 @@ pub trait BrickStore: HealStore {
     fn clear_incomplete(&mut self) -> Result<(), Errno> {
         Ok(())
     }
-    /// The buckets that were changed since the last [`BrickStore::reset_dirty`].
+    /// The buckets that were changed since the last [`BrickStore::reset_dirty`] or [`BrickStore::save_changes`].
     fn dirty(&self) -> &BucketSet;
     /// Durable before it returns, unless the bit was set already. `apply` and `submit` call it themselves.
     ///
     /// # Errors
     /// The bitmap could not be written: nothing may be changed in that bucket.
     fn mark_dirty(&mut self, bucket: Bucket) -> Result<(), Errno>;
-    /// Makes `keep` the set. Call it only after a `SyncAll` on every brick of the group.
+    /// Makes `keep` the set, and drops the saved changes. Call it only after a `SyncAll` on every brick of the group.
     ///
     /// # Errors
     /// The bitmap could not be written.
     fn reset_dirty(&mut self, keep: &BucketSet) -> Result<(), Errno>;
+    /// Durably stores a record of the changes since the last [`BrickStore::reset_dirty`], and then makes `keep` the set. Call it only
+    /// after a `SyncAll`.
+    ///
+    /// # Errors
+    /// The disk's; `EOPNOTSUPP` from a store that keeps no such record. The set is unchanged then.
+    fn save_changes(&mut self, _record: &[u8], _keep: &BucketSet) -> Result<(), Errno> {
+        Err(Errno::EOPNOTSUPP)
+    }
+    /// The record of [`BrickStore::save_changes`], if there is one.
+    ///
+    /// # Errors
+    /// It is missing or damaged, so anything may have changed.
+    fn saved_changes(&mut self) -> Result<Option<Bytes>, Errno> {
+        Ok(None)
+    }
 
     /// A line for the operator, which begins with [`SET_ASIDE`], if the brick keeps files that are not part of the volume.
     fn set_aside(&mut self) -> Option<String> {

@@ -1,22 +1,29 @@
 //! Heals while the source goes on changing: rounds over the change set, then the last one under freeze.
 
-use super::world::{Changed, World};
+use super::world::World;
 use super::*;
+use std::collections::BTreeSet;
 
-fn note(set: &mut ChangeSet, changed: &Changed) {
-    changed.dirs.iter().for_each(|d| set.note_names(*d));
-    changed.objects.iter().for_each(|g| set.note_object(*g));
+/// Changes the source, and notes only the names that differ afterwards.
+fn change(w: &mut World, set: &mut ChangeSet) {
+    let names = |model: &Model| -> BTreeSet<_> {
+        model.objs.iter().flat_map(|(dir, o)| o.entries.iter().map(|(name, gfid)| (*dir, name.clone(), *gfid))).collect()
+    };
+    let (before, changed) = (names(&w.model), w.change());
+    before.symmetric_difference(&names(&w.model)).for_each(|(dir, name, _)| set.note_name(*dir, name));
+    changed.dirs.iter().chain(&changed.objects).for_each(|g| set.note_object(*g));
     changed.data.iter().for_each(|(g, start, end)| set.note_data(*g, *start, end - start));
 }
 
-/// One round; the source changes between the steps while `changes` are left. Returns how many the heal could not resolve.
-fn round(plan: HealPlan, w: &mut World, target: &mut Model, set: &mut ChangeSet, mut changes: usize) -> u64 {
-    let mut healer = Healer::new(Direction::Push, plan);
+/// One round over `set`; the source changes between the steps while `changes` are left. Returns how many the heal could not resolve.
+fn round(w: &mut World, target: &mut Model, set: &mut ChangeSet, mut changes: usize) -> u64 {
+    let (plan, names) = set.take_with_names();
+    let mut healer = Healer::with_names(Direction::Push, plan, names, Loss::Ignore);
     loop {
         let step = healer.step(NOW, &mut |c| execute(&mut w.model, c));
         if changes > 0 {
             changes -= 1;
-            note(set, &w.change());
+            change(w, set);
         }
         while let Some((id, call)) = healer.poll_call() {
             healer.on_return(id, execute(target, &call));
@@ -33,17 +40,16 @@ fn rounds_and_a_last_one_under_freeze_make_a_changing_source_and_its_target_equa
     for seed in 0..repeats(120) {
         let mut w = world(seed, 60);
         let mut target = if seed % 3 == 0 { Model::new() } else { w.model.clone() };
-        for _ in 0..20 {
-            w.change();
+        let mut set =
+            if seed % 4 == 0 { ChangeSet::new(ChangeLimits { objects_max: 12, ..ChangeLimits::default() }) } else { ChangeSet::chunked() };
+        if seed % 3 == 0 {
+            set.note_plan(buckets());
         }
-        let mut set = ChangeSet::new(ChangeLimits::default());
-        round(buckets(), &mut w, &mut target, &mut set, 60);
-        for _ in 0..3 {
-            let plan = set.take();
-            round(plan, &mut w, &mut target, &mut set, 10);
+        (0..40).for_each(|_| change(&mut w, &mut set));
+        for changes in [60, 10, 10, 10] {
+            round(&mut w, &mut target, &mut set, changes);
         }
-        let last = set.take();
-        let unresolved = round(last, &mut w, &mut target, &mut set, 0);
+        let unresolved = round(&mut w, &mut target, &mut set, 0);
         assert_equal(&w.model, &target, seed);
         assert_eq!(unresolved, 0, "seed {seed}");
     }

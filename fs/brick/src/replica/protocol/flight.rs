@@ -7,7 +7,7 @@ use crate::heal::ChangeSet;
 use crate::replica::{BrickId, ClientRequest, Cx, RepOp};
 use crate::store::{DataDone, DataOp, OpCtx};
 use brickraft_driver::mutation::Mutation;
-use brickraft_vocabulary::fop::{Attr, Bucket, Errno, Fop, FopResult, Gfid, Reply, SetAttr, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, SetAttr, TimeSpec};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -42,10 +42,6 @@ impl Op {
     /// A sync changes nothing: nobody has to wait for it, and it needs no heal.
     pub const fn is_sync(&self) -> bool {
         matches!(self.rep, RepOp::Fop { fop: Fop::Fsync { .. }, .. })
-    }
-
-    pub fn buckets(&self) -> impl Iterator<Item = Bucket> {
-        self.touches.iter().map(|gfid| gfid.bucket())
     }
 
     /// Adds what it changes to the plan of a heal.

@@ -4,6 +4,7 @@ use super::flight::{Flight, Op, Outcome};
 use super::membership::Health;
 use super::sessions::Known;
 use super::transport::Transport;
+use crate::heal::ChangeSet;
 use crate::replica::guards::locks::is_lock;
 use crate::replica::recovery::{heal_session::Heals, recent::Recent};
 use crate::replica::{BrickId, ClientRequest, Cx, PeerMsg, RepOp, ReplicaError};
@@ -82,6 +83,14 @@ impl Pipeline {
 
     pub fn ops(&self) -> impl ExactSizeIterator<Item = &Op> {
         self.flights.values().map(|f| &f.op)
+    }
+
+    /// What the operations in flight change.
+    pub fn unfinished(&self) -> ChangeSet {
+        let mut changes = ChangeSet::chunked();
+        self.ops().for_each(|op| op.note_in(&mut changes));
+        self.undoing.values().flat_map(|undoing| &undoing.touches).for_each(|gfid| changes.note_whole(*gfid));
+        changes
     }
 
     pub fn is_changing(&self, gfid: Gfid) -> bool {

@@ -5,13 +5,13 @@ use super::order::Mode::Exclusive;
 use super::order::Ticket;
 use super::tasks::{DataTask, Task, Waiter};
 use super::transport::{answer_ping, send_along};
-use crate::heal::HealCall;
 use crate::heal::repair_call::RepairCall;
+use crate::heal::{ChangeSet, HealCall};
 use crate::replica::recovery::recent::{Ranges, Recent};
 use crate::replica::recovery::{checkpoint::commit_checkpoint, lineage::Lineage, outsider::drop_other_orphans};
 use crate::replica::verify::integrity::Integrity;
 use crate::replica::{BrickId, Cx, LocalCopy, PeerMsg, RepOp, ReplyTable};
-use crate::store::{Access, BucketSet, DataOp, OpCtx};
+use crate::store::{Access, DataOp, OpCtx};
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -44,8 +44,6 @@ pub struct Secondary {
     remembered: BTreeMap<u64, (u64, u64)>,
     /// Queries that wait for an op.
     queries: Vec<PeerQuery>,
-    /// A checkpoint under way: its mark, and what is touched meanwhile.
-    keep: Option<(u64, BucketSet)>,
     /// The primary that takes over waits for our list.
     asked: bool,
     /// An op that is about to come, and the bricks to which it is to be passed on.
@@ -82,10 +80,8 @@ impl Secondary {
             }
             PeerMsg::TookOver { seq, orphans, replies, .. } => self.on_took_over(cx, &mut local.lineage, seq, &orphans, replies, &payload),
             PeerMsg::Checkpoint { mark, .. } if self.next.is_some() => self.on_checkpoint(cx, mark),
-            PeerMsg::CheckpointCommit { mark, .. } => {
-                if let Some((_, keep)) = self.keep.take_if(|k| k.0 == mark) {
-                    commit_checkpoint(cx, &mut local.integrity, mark, &keep);
-                }
+            PeerMsg::CheckpointCommit { mark, .. } if cx.journal.group_checkpoint() == Some(mark) => {
+                commit_checkpoint(cx, &mut local.integrity, mark);
             }
             _ => {}
         }
@@ -113,9 +109,6 @@ impl Secondary {
             }
             local.record_change(cx, &received);
             if !received.is_sync() {
-                if let Some((_, keep)) = &mut self.keep {
-                    keep.extend(received.buckets());
-                }
                 self.recent.insert(received.seq, Recent::of(received.touches.clone(), &received.rep, &received.payload));
             }
             cx.tasks.insert(ticket, Task::Replicated(received));
@@ -160,7 +153,9 @@ impl Secondary {
 
     fn acknowledge(&mut self, cx: &mut Cx, op: &Op, result: FopResult) {
         let result = record_reply(cx, op, result);
-        if result.is_ok() && !op.is_sync() {
+        if result.is_err() {
+            cx.journal.note_failure(&op.touches);
+        } else if !op.is_sync() {
             self.remembered.insert(op.seq, (op.session, op.number));
         }
         self.outcomes.insert(op.seq, result);
@@ -242,18 +237,25 @@ impl Secondary {
         cx.send(cx.group.primary, PeerMsg::TookOverDone { epoch: cx.group.epoch });
     }
 
-    fn on_checkpoint(&mut self, cx: &mut Cx, mark: u64) {
-        if self.keep.as_ref().is_none_or(|k| k.0 != mark) {
-            self.keep = Some((mark, self.recent.values().flat_map(|recent| &recent.touches).map(|g| g.bucket()).collect()));
+    /// What the operations that are not known to be complete change.
+    pub fn unfinished(&self) -> ChangeSet {
+        let mut changes = ChangeSet::chunked();
+        self.recent.values().for_each(|recent| recent.note_in(&mut changes));
+        changes
+    }
+
+    fn on_checkpoint(&self, cx: &mut Cx, mark: u64) {
+        if cx.journal.group_checkpoint() != Some(mark) {
+            cx.journal.begin_group_checkpoint(mark, self.unfinished());
             cx.submit(DataTask::Checkpoint(mark), DataOp::SyncAll);
         } else if !cx.tasks.on_disk().any(|task| matches!(task, DataTask::Checkpoint(running) if *running == mark)) {
             // The answer was lost.
-            self.on_checkpoint_synced(cx, mark);
+            Self::on_checkpoint_synced(cx, mark);
         }
     }
 
-    pub fn on_checkpoint_synced(&self, cx: &mut Cx, mark: u64) {
-        if self.keep.as_ref().is_some_and(|k| k.0 == mark) {
+    pub fn on_checkpoint_synced(cx: &mut Cx, mark: u64) {
+        if cx.journal.group_checkpoint() == Some(mark) {
             cx.send(cx.group.primary, PeerMsg::CheckpointSynced { epoch: cx.group.epoch, mark });
         }
     }

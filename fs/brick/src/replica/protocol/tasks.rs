@@ -32,6 +32,7 @@ pub enum DataTask {
     Flight(u64, Ticket),
     Replicated(Box<Op>, Ticket),
     Checkpoint(u64),
+    LocalCheckpoint,
     JoinSync(u64),
     LeaveSync,
     /// A sync during a heal, which shortens the final one.

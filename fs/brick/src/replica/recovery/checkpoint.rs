@@ -5,12 +5,17 @@
 //! brick notes the mark (durable) before it clears bits. The bits of what was touched since the sync began, or was
 //! in flight then, stay. A brick that missed the end of a checkpoint has another mark than the others, and is
 //! healed in full when it comes back.
+//!
+//! While a member is away, and before it stops, each brick makes [`LocalCheckpoints`] instead.
 
-use crate::replica::protocol::{flight::Op, pipeline::Pipeline, tasks::DataTask};
+use crate::heal::ChangeSet;
+use crate::replica::protocol::{pipeline::Pipeline, tasks::DataTask};
 use crate::replica::verify::integrity::Integrity;
 use crate::replica::{BrickId, Cx, PeerMsg};
-use crate::store::{BrickMeta, BucketSet, DataOp};
+use crate::store::{BrickMeta, DataOp};
 use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::Errno;
+use brickraft_vocabulary::level::FormatLevel;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -20,8 +25,6 @@ const CHECKPOINT_MAX: Duration = Duration::from_secs(600);
 /// A checkpoint under way at the primary.
 struct Checkpoint {
     mark: u64,
-    /// What is touched since it began, or was in flight then.
-    keep: BucketSet,
     waiting: BTreeSet<BrickId>,
     began: Time,
     sent: Time,
@@ -53,10 +56,6 @@ impl Checkpoints {
         self.last_began = Time(0);
     }
 
-    pub fn note_change(&mut self, op: &Op) {
-        self.running.iter_mut().for_each(|c| c.keep.extend(op.buckets()));
-    }
-
     /// `is_quiet`: nothing is being healed, or is suspected to need it.
     pub fn tick(&mut self, cx: &mut Cx, pipeline: &Pipeline, is_quiet: bool) {
         let (now, epoch, me) = (cx.now, cx.group.epoch, cx.brick);
@@ -72,28 +71,28 @@ impl Checkpoints {
             }
             return;
         }
-        let all_in_sync = cx.group.members.iter().all(|b| cx.group.in_sync.contains(b));
-        if !all_in_sync || !is_quiet || now.since(self.last_began) < cx.timing.checkpoint || cx.store.dirty().is_empty() {
+        if !all_in_sync(cx) || !is_quiet || now.since(self.last_began) < cx.timing.checkpoint || cx.journal.is_empty(cx.store.dirty()) {
             return;
         }
         (self.last_began, self.count) = (now, self.count + 1);
-        let (mark, keep) = (epoch << 24 | self.count, pipeline.ops().flat_map(Op::buckets).collect());
-        self.running = Some(Checkpoint { mark, keep, waiting: cx.group.in_sync.iter().copied().collect(), began: now, sent: now });
+        let mark = epoch << 24 | self.count;
+        cx.journal.begin_group_checkpoint(mark, pipeline.unfinished());
+        self.running = Some(Checkpoint { mark, waiting: cx.group.in_sync.iter().copied().collect(), began: now, sent: now });
         cx.broadcast(&PeerMsg::Checkpoint { epoch, mark });
         cx.submit(DataTask::Checkpoint(mark), DataOp::SyncAll);
     }
 
     pub fn on_synced(&mut self, cx: &mut Cx, integrity: &mut Integrity, brick: BrickId, mark: u64) {
-        if let Some(c) = self.running.take_if(|c| c.mark == mark && c.waiting.remove(&brick) && c.waiting.is_empty())
-            && commit_checkpoint(cx, integrity, mark, &c.keep)
+        if self.running.take_if(|c| c.mark == mark && c.waiting.remove(&brick) && c.waiting.is_empty()).is_some()
+            && commit_checkpoint(cx, integrity, mark)
         {
             cx.broadcast(&PeerMsg::CheckpointCommit { epoch: cx.group.epoch, mark });
         }
     }
 }
 
-/// Stores the mark, and clears the bitmap except for `keep`. Returns false on failure.
-pub fn commit_checkpoint(cx: &mut Cx, integrity: &mut Integrity, mark: u64, keep: &BucketSet) -> bool {
+/// Stores the mark, and drops what was synced from the journal and the bitmap. Returns false on failure.
+pub fn commit_checkpoint(cx: &mut Cx, integrity: &mut Integrity, mark: u64) -> bool {
     let meta = BrickMeta { synced_epoch: mark, ..cx.meta };
     if let Err(e) = cx.store.set_meta(meta) {
         if !cx.wiped {
@@ -102,9 +101,59 @@ pub fn commit_checkpoint(cx: &mut Cx, integrity: &mut Integrity, mark: u64, keep
         return false;
     }
     cx.meta = meta;
-    integrity.note_changed(cx.store.dirty());
-    if let Err(e) = cx.store.reset_dirty(keep) {
+    integrity.note_changed(&cx.journal.buckets(cx.store.dirty()));
+    if let Err(e) = cx.journal.end_group_checkpoint(&mut cx.store) {
         cx.note_damage(format!("cannot clear the dirty bitmap: {e}"));
     }
     true
+}
+
+fn all_in_sync(cx: &Cx) -> bool {
+    cx.group.members.iter().all(|brick| cx.group.in_sync.contains(brick))
+}
+
+/// Decides when this brick saves its [`journal`](super::journal).
+#[derive(Default)]
+pub struct LocalCheckpoints {
+    /// When the last one began, or none was needed.
+    last: Time,
+    has_begun_final: bool,
+}
+
+impl LocalCheckpoints {
+    /// For a brick that is in sync. `unfinished` returns its operations in flight.
+    pub fn tick(&mut self, cx: &mut Cx, unfinished: impl FnOnce() -> ChangeSet) {
+        if all_in_sync(cx) {
+            self.last = cx.now;
+        } else if cx.now.since(self.last) >= cx.timing.checkpoint && !cx.journal.has_local_checkpoint() {
+            self.begin(cx, unfinished());
+        }
+    }
+
+    /// Makes the final one of a brick that has no operation in flight. Returns whether it has ended.
+    pub fn finish(&mut self, cx: &mut Cx) -> bool {
+        if !self.has_begun_final && !cx.journal.has_local_checkpoint() && !cx.tasks.is_writing() {
+            self.has_begun_final = true;
+            self.begin(cx, ChangeSet::chunked());
+        }
+        self.has_begun_final && !cx.journal.has_local_checkpoint()
+    }
+
+    fn begin(&mut self, cx: &mut Cx, unfinished: ChangeSet) {
+        self.last = cx.now;
+        // Earlier releases know only the bitmap.
+        if cx.format_level >= FormatLevel::V4 && !cx.wiped && !cx.store.dirty().is_empty() {
+            cx.journal.begin_local_checkpoint(unfinished);
+            cx.submit(DataTask::LocalCheckpoint, DataOp::SyncAll);
+        }
+    }
+
+    pub fn on_synced(cx: &mut Cx, is_ok: bool) {
+        match cx.journal.end_local_checkpoint(&mut cx.store, is_ok && !cx.wiped) {
+            Ok(()) | Err(Errno::EOPNOTSUPP) => {}
+            Err(error) => {
+                tracing::warn!(brick = cx.brick, %error, "cannot write .brickraft/changes; a heal after a restart will take longer")
+            }
+        }
+    }
 }

@@ -1,19 +1,19 @@
 //! The primary's side of a brick's return to the in-sync set. The other side is [`super::outsider`].
 //!
-//! The brick asks with its dirty bitmap. The primary heals it while changes go on, remembers what they touch,
+//! The brick asks with its journal. The primary heals what either journal lists while changes go on, remembers what they touch,
 //! and heals that, in rounds. When a round is small it *freezes*: changes wait, those in flight end, the last
 //! round runs, the reply table goes over, the brick syncs its disk, and the primary proposes it. Changes go on
 //! when the outcome is certain: once the proposal has left, only a new epoch can end the freeze, since else
 //! the brick could be declared in sync while it lacks a change.
 
 use super::heal_session::{HealReply, HealSession, Heals};
+use super::journal::merge_join_payload;
 use super::lineage::Lineage;
 use super::missed::{Missed, Unhealed};
 use crate::heal::{ChangeSet, Direction, HealPlan, Healer, Loss, Step};
 use crate::replica::protocol::{flight::Op, pipeline::Pipeline};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, PeerMsg};
-use crate::store::BucketSet;
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Gfid;
@@ -101,11 +101,6 @@ impl Joins {
         self.running.iter_mut().for_each(|j| objects.iter().for_each(|gfid| j.changes.note_whole(*gfid)));
     }
 
-    /// A heal has changed this brick, so the tracked changes are incomplete.
-    pub fn forget_changes(&mut self) {
-        self.missed.values_mut().for_each(Missed::forget_changes);
-    }
-
     pub fn retry_now(&mut self, now: Time) {
         self.unhealed.values_mut().for_each(|u| u.again = now);
     }
@@ -114,14 +109,14 @@ impl Joins {
         self.heal_full = group.members.len() > group.in_sync.len();
     }
 
-    /// Begins to track the bricks that have left since the configuration `last`. `dirty`: see [`Missed::new`].
-    pub fn track_absent(&mut self, cx: &Cx, pipeline: &Pipeline, last: &GroupConfig, dirty: Option<&BucketSet>) {
+    /// Begins to track the bricks that have left since the configuration `last`.
+    pub fn track_absent(&mut self, cx: &Cx, pipeline: &Pipeline, last: &GroupConfig) {
         let absent: Vec<_> = cx.group.members.iter().copied().filter(|b| !cx.group.in_sync.contains(b)).collect();
         self.missed.retain(|brick, _| absent.contains(brick));
         for brick in absent {
             self.missed.entry(brick).or_insert_with(|| {
                 let left_now = last.in_sync.contains(&brick) && last.epoch + 1 == cx.group.epoch;
-                let mut missed = Missed::new(left_now, dirty.filter(|_| left_now).cloned());
+                let mut missed = Missed::new(left_now);
                 pipeline.ops().filter(|op| !op.is_sync()).for_each(|op| missed.note(op));
                 missed
             });
@@ -130,7 +125,7 @@ impl Joins {
 
     /// A brick asks to be healed. Returns whether a heal has begun.
     pub fn on_request(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, scrubs: &mut Scrubs, request: &JoinRequest<'_>) -> bool {
-        let JoinRequest { from, identity, attempt, bitmap } = *request;
+        let JoinRequest { from, identity, attempt, payload } = *request;
         if let Some(j) = &mut self.running {
             let same = j.brick == from && j.attempt == attempt;
             if same {
@@ -143,18 +138,11 @@ impl Joins {
         if scrubs.blocks_joins() || self.unhealed.get(&from).is_some_and(|u| cx.now < u.again) {
             return false;
         }
-        let Some(mut dirty) = BucketSet::from_bytes(bitmap) else { return false };
+        let own =
+            || if Mutation::HealSkipsMissedChanges.is_on() { ChangeSet::chunked() } else { cx.journal.changes(cx.store.dirty()).clone() };
+        let Some(mut changes) = merge_join_payload(payload, own) else { return false };
         let partial = !self.heal_full && identity.synced_epoch == cx.meta.synced_epoch && identity.held == cx.recorded(from);
-        let mut plan = if !partial {
-            HealPlan::full()
-        } else if Mutation::HealSkipsMissedChanges.is_on() {
-            HealPlan::buckets(dirty.iter())
-        } else {
-            self.missed.get(&from).and_then(|missed| missed.plan(&dirty)).unwrap_or_else(|| {
-                dirty.union_with(cx.store.dirty());
-                HealPlan::buckets(dirty.iter())
-            })
-        };
+        let (mut plan, names) = if partial { changes.take_with_names() } else { (HealPlan::full(), BTreeMap::new()) };
         plan.nameless = cx.store.orphans().unwrap_or_default();
         // Each brick created its own root directory, so its times differ although no change is recorded.
         plan.items.entry(Gfid::ROOT).or_default();
@@ -166,10 +154,17 @@ impl Joins {
             cx.note_damage(format!("cannot heal brick {from:016x}: restoring this brick's objects that lost their names failed: {e}"));
             return false;
         }
-        tracing::info!(brick = from, partial, mark = cx.meta.synced_epoch, buckets = plan.buckets.len(), "heal started");
+        tracing::info!(
+            brick = from,
+            partial,
+            mark = cx.meta.synced_epoch,
+            buckets = plan.buckets.len(),
+            objects = plan.items.len(),
+            "heal started"
+        );
         // A brick that comes back goes before a scrub.
         scrubs.cancel();
-        let round = pipeline.heals.open(from, attempt, Healer::guarded(Direction::Push, plan, loss));
+        let round = pipeline.heals.open(from, attempt, Healer::with_names(Direction::Push, plan, names, loss));
         self.running = Some(Join {
             brick: from,
             attempt,
@@ -177,7 +172,7 @@ impl Joins {
             stage: Stage::Bulk,
             round: Some(round),
             loss,
-            changes: ChangeSet::default(),
+            changes: ChangeSet::chunked(),
             began: cx.now,
             frozen_at: cx.now,
             sync_overdue: None,
@@ -315,7 +310,7 @@ pub struct JoinRequest<'a> {
     pub from: BrickId,
     pub identity: Identity,
     pub attempt: u64,
-    pub bitmap: &'a [u8],
+    pub payload: &'a [u8],
 }
 
 impl Join {
@@ -342,12 +337,13 @@ impl Join {
     }
 
     fn begin_round(&mut self, cx: &mut Cx, heals: &mut Heals, stage: Stage) {
-        let mut plan = self.changes.take();
+        let (mut plan, names) = self.changes.take_with_names();
         if !plan.buckets.is_empty() {
             plan.nameless = cx.store.orphans().unwrap_or_default();
         }
         self.stage = stage;
-        self.round = (!plan.is_empty()).then(|| heals.open(self.brick, self.attempt, Healer::guarded(Direction::Push, plan, self.loss)));
+        self.round =
+            (!plan.is_empty()).then(|| heals.open(self.brick, self.attempt, Healer::with_names(Direction::Push, plan, names, self.loss)));
     }
 
     /// Returns false if the heal is given up.

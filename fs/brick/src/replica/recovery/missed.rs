@@ -1,10 +1,9 @@
-//! What a brick that is out of sync has missed: the objects and byte ranges for its heal, and the answer to "how much is left".
+//! What a brick that is out of sync has missed, as the answer to "how much is left".
 
-use crate::heal::{ChangeSet, HealPlan, Progress};
+use crate::heal::Progress;
 use crate::replica::paths::Names;
 use crate::replica::protocol::flight::Op;
 use crate::replica::{Cx, HealInfo};
-use crate::store::BucketSet;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use bytes::Bytes;
@@ -36,32 +35,14 @@ pub struct Missed {
     bytes: u64,
     /// It was out of sync before this brick became primary: there is more.
     partly: bool,
-    /// The buckets that were dirty here when it left, and what has changed since. `None`: not known.
-    changes: Option<(BucketSet, ChangeSet)>,
 }
 
 impl Missed {
-    /// `dirty`: this brick's dirty buckets, if every later change is going to be noted.
-    pub fn new(left_now: bool, dirty: Option<BucketSet>) -> Self {
-        Self { partly: !left_now, changes: dirty.map(|dirty| (dirty, ChangeSet::default())), ..Self::default() }
-    }
-
-    pub fn forget_changes(&mut self) {
-        self.changes = None;
-    }
-
-    /// A heal of all that this brick has changed since the last checkpoint, and of the `dirty` buckets of the other one.
-    pub fn plan(&self, dirty: &BucketSet) -> Option<HealPlan> {
-        let (before, since) = self.changes.as_ref()?;
-        let mut all = since.clone();
-        before.iter().chain(dirty.iter()).for_each(|bucket| all.note_bucket(bucket));
-        Some(all.take())
+    pub fn new(left_now: bool) -> Self {
+        Self { partly: !left_now, ..Self::default() }
     }
 
     pub fn note(&mut self, op: &Op) {
-        if let Some((_, changes)) = &mut self.changes {
-            op.note_in(changes);
-        }
         self.bytes += op.payload.len() as u64;
         for &gfid in &op.touches {
             self.note_object(gfid, op.fop().and_then(|fop| place_of(fop, gfid)));
@@ -110,7 +91,7 @@ impl Missed {
             let rest = p.objects_checked.saturating_mul(p.units_left) / p.units_done;
             (objects, more) = (if self.partly { objects.max(rest) } else { objects }, false);
         } else if self.partly {
-            objects = objects.max(cx.store.dirty().len() as u64);
+            objects = objects.max(cx.journal.buckets(cx.store.dirty()).len() as u64);
         }
         info.entries = objects.max(1);
         info.at_least = more;

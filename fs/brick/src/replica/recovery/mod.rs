@@ -5,6 +5,7 @@ pub mod heal_server;
 pub mod heal_session;
 pub mod history;
 pub mod join;
+pub mod journal;
 pub mod lineage;
 mod missed;
 pub mod outsider;

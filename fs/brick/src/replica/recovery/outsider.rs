@@ -6,6 +6,7 @@ use crate::replica::{BrickId, Cx, LocalCopy, PeerMsg, ReplyTable, Role};
 use crate::store::DataOp;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::level::FormatLevel;
 use bytes::Bytes;
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ pub struct Outsider {
     /// The last sync of what was healed; `None`: nothing was healed since.
     synced: Option<Time>,
     syncing: bool,
+    /// A heal call has arrived since the last `Join`.
+    is_being_healed: bool,
 }
 
 /// What the primary has handed over at the end of a heal.
@@ -66,14 +69,17 @@ impl Outsider {
 
     pub fn ask_for_heal(&mut self, cx: &mut Cx, local: &mut LocalCopy) {
         // Without a lease it would soon be taken out again. A write that is still running would overwrite healed data.
-        if cx.leaving || cx.wiped || cx.now >= cx.lease || cx.tasks.is_writing() {
+        if cx.leaving || cx.closing || cx.wiped || cx.now >= cx.lease || cx.tasks.is_writing() {
             return;
         }
         self.sent = cx.now;
         local.integrity.mark_damaged_dirty(cx);
         let msg = PeerMsg::Join { identity: cx.identity(), attempt: self.attempt };
-        let dirty = Bytes::from(cx.store.dirty().to_bytes());
-        cx.send_with(cx.group.primary, msg, dirty);
+        let is_detailed = cx.format_level >= FormatLevel::V4;
+        // During a heal the message is only a sign of life.
+        let is_heartbeat = std::mem::take(&mut self.is_being_healed) && is_detailed;
+        let payload = if is_heartbeat { Vec::new() } else { cx.journal.join_payload(cx.store.dirty(), is_detailed) };
+        cx.send_with(cx.group.primary, msg, payload.into());
     }
 
     /// Whether the present primary has finished a heal of this brick, which has not been taken in yet.
@@ -84,6 +90,7 @@ impl Outsider {
     /// The primary has sent a heal call.
     pub fn note_healed(&mut self, now: Time) {
         self.synced.get_or_insert(now);
+        self.is_being_healed = true;
     }
 
     fn sync_early(&mut self, cx: &mut Cx) {

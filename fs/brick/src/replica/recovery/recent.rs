@@ -3,7 +3,7 @@
 use crate::heal::{ChangeSet, HealPlan};
 use crate::replica::RepOp;
 use crate::touches::{Touch, touches};
-use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::fop::{Fop, Gfid};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -15,6 +15,8 @@ const WHOLE: Range = (0, u64::MAX);
 /// One operation that is not known to be complete.
 pub struct Recent {
     pub touches: Vec<Gfid>,
+    /// With the length of its payload.
+    fop: Option<(Fop, u64)>,
     /// The content that it changes.
     range: Option<Range>,
 }
@@ -26,11 +28,19 @@ impl Recent {
             Touch::Range { start, end } => Some((start, end)),
             _ => None,
         };
-        Self { touches: objects, range: if let RepOp::Fop { fop, .. } = rep { touches(fop).find_map(range) } else { None } }
+        let RepOp::Fop { fop, .. } = rep else { return Self { touches: objects, fop: None, range: None } };
+        Self { touches: objects, fop: Some((fop.clone(), payload.len() as u64)), range: touches(fop).find_map(range) }
     }
 
     pub const fn whole(touches: Vec<Gfid>) -> Self {
-        Self { touches, range: Some(WHOLE) }
+        Self { touches, fop: None, range: Some(WHOLE) }
+    }
+
+    pub fn note_in(&self, changes: &mut ChangeSet) {
+        match &self.fop {
+            Some((fop, len)) => changes.note(fop, *len, &self.touches),
+            None => self.touches.iter().for_each(|gfid| changes.note_whole(*gfid)),
+        }
     }
 }
 
@@ -76,7 +86,6 @@ impl Ranges {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickraft_vocabulary::fop::Fop;
 
     #[test]
     fn only_written_ranges_are_compared_unless_a_brick_does_not_tell_them() {

@@ -10,6 +10,7 @@ mod locks;
 mod moves;
 mod recipes;
 mod regrouped;
+mod rejoin;
 mod restored;
 mod seeds;
 mod slow_links;

@@ -29,7 +29,8 @@ fn fault(w: &mut World, faults: Faults, bricks: u64) {
     let a = w.rng.random_range(1..=bricks);
     let b = a % bricks + 1;
     match w.rng.random_range(0..12) {
-        0 | 1 => w.crash(a),
+        0 => w.crash(a),
+        1 => w.stop(a),
         2 => {
             w.crash(a);
             w.start(a);

@@ -2,14 +2,16 @@
 
 use super::client::Client;
 use super::slow_links::SlowLinks;
+use crate::heal::{CALL_BYTES_MAX, HealStore};
 use crate::replica::controller::{Controller, ControllerConfig, ControllerInput};
 use crate::replica::{
     BrickId, ClientRequest, ConfigProposal, Conflict, GroupConfig, PeerMsg, ReplicaCore, ReplicaError, ReplicaEvent, ReplicaOutput,
     ReplicaTiming, Role,
 };
-use crate::store::{BrickMeta, BrickStore, DataDone, DataOp, SimStore};
+use crate::store::{BrickMeta, BrickStore, SimStore};
 use brickraft_engine::types::{NodeId, Time};
 use brickraft_vocabulary::fop::{Attr, DirEntry, FileKind, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::level::FormatLevel;
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +81,10 @@ pub struct World {
     pub cuts: Vec<Time>,
     /// A brick or the store was restored from a backup. Otherwise no brick may ever find a conflict of histories.
     pub restored: bool,
+    /// The format level of the bricks that start from now on.
+    pub level: FormatLevel,
+    /// The messages that heals have exchanged, and their bytes.
+    pub heal_traffic: (usize, usize),
     said: BTreeMap<BrickId, String>,
 }
 
@@ -109,6 +115,8 @@ impl World {
             tables_lost: Vec::new(),
             cuts: Vec::new(),
             restored: false,
+            level: if seed % 5 == 4 { FormatLevel::V3 } else { FormatLevel::V4 },
+            heal_traffic: (0, 0),
             said: BTreeMap::new(),
             verbose: std::env::var_os("BRICKRAFT_SIM_VERBOSE").is_some(),
         };
@@ -152,7 +160,7 @@ impl World {
         let mut disk = node.disk.take().unwrap();
         disk.set_jitter(Some(seed));
         disk.set_cold([0, 5, 30, 100][(seed % 4) as usize]);
-        node.core = Some(ReplicaCore::with_timing(brick, disk, now, seed, timing()).unwrap());
+        node.core.insert(ReplicaCore::with_timing(brick, disk, now, seed, timing()).unwrap()).set_format_level(self.level);
         node.ticking = Time(0);
         self.post(ms(2), Event::Config { to: brick, config });
         let others: Vec<_> = self.nodes.iter().filter(|(b, n)| **b != brick && n.core.is_some()).map(|(b, _)| *b).collect();
@@ -162,6 +170,16 @@ impl World {
                 self.give(brick, ReplicaEvent::PeerUp(other));
             }
         }
+    }
+
+    /// The process stops in good order, unless that takes too long.
+    pub fn stop(&mut self, brick: BrickId) {
+        let Some(core) = &mut self.nodes.get_mut(&brick).unwrap().core else { return };
+        core.prepare_close();
+        self.give(brick, ReplicaEvent::Leave);
+        let limit = self.now.after(ms(1000));
+        self.run_until("the stop", ms(2000), |w| w.nodes[&brick].left || w.now >= limit);
+        self.crash(brick);
     }
 
     /// The process dies; what it wrote survives.
@@ -298,6 +316,15 @@ impl World {
                     let mut text = format!("{msg:?}");
                     text.truncate(300);
                     println!("{:>10.6} {brick}->{to} {text}", self.now.0 as f64 / 1e6);
+                }
+                match msg {
+                    PeerMsg::Heal(_) | PeerMsg::HealReturn(_) => {
+                        self.heal_traffic = (self.heal_traffic.0 + 1, self.heal_traffic.1 + payload.len())
+                    }
+                    PeerMsg::Join { .. } if self.level < FormatLevel::V4 => {
+                        assert_eq!(payload.len(), 8192, "earlier releases take only a bitmap")
+                    }
+                    _ => {}
                 }
                 if self.is_cut(brick, to) || self.rng.random_bool(self.loss) {
                     return;
@@ -526,16 +553,9 @@ impl World {
                     continue;
                 }
                 let mut attr = attr.unwrap();
-                let len = attr.size as u32;
                 unify(&mut attr);
-                let mut done = Vec::new();
-                store.submit(u64::MAX, DataOp::Read { gfid, offset: 0, len });
-                let data = loop {
-                    store.reap(&mut done);
-                    if let Some((_, DataDone::Read(Ok(data)))) = done.iter().find(|(t, _)| *t == u64::MAX) {
-                        break data.clone();
-                    }
-                };
+                let parts = (0..attr.size).step_by(CALL_BYTES_MAX).map(|offset| store.heal_read(gfid, offset, CALL_BYTES_MAX).unwrap());
+                let data = Bytes::from(parts.collect::<Vec<_>>().concat());
                 all.insert(path, (attr, data));
             }
         }

@@ -148,6 +148,7 @@ impl Integrity {
             self.found_intact(cx, gfid);
             return Ok(HealReturn::Done);
         }
+        cx.journal.note_heal_call(&mut cx.store, call);
         let result = heal::execute(&mut cx.store, call);
         match (RepairCall::decode(call), &result) {
             (Some(RepairCall { action: Action::Clear, gfid, .. }), Ok(_)) => self.found_intact(cx, gfid),
@@ -179,6 +180,7 @@ impl Integrity {
     /// Before this brick is healed: its damaged files must be compared whole, whatever has changed in them.
     pub fn mark_damaged_dirty(&self, cx: &mut Cx) {
         for gfid in self.patrol.rotten_files() {
+            cx.journal.note(|set| set.note_whole(gfid));
             // A failure latches, and keeps the brick out of sync.
             let _ = cx.store.mark_dirty(gfid.bucket());
         }

@@ -182,7 +182,17 @@ impl BrickStore for DirStore {
         if let Err(e) = self.heal_swept(false).and_then(|()| self.sweeper.drop_unclaimed(&mut self.index, &mut self.durability)) {
             tracing::warn!(path = %self.path().display(), error = %e, "cannot remove the nameless files in .brickraft/swept");
         }
-        self.durability.update_bitmap(|bitmap| bitmap.replace(keep))
+        self.durability.reset(self.index.private(), keep)
+    }
+
+    fn save_changes(&mut self, record: &[u8], keep: &BucketSet) -> Result<(), Errno> {
+        let mut keep = keep.clone();
+        keep.extend(self.sweeper.unclaimed_buckets());
+        self.durability.save_changes(self.index.private(), record, &keep)
+    }
+
+    fn saved_changes(&mut self) -> Result<Option<Bytes>, Errno> {
+        self.durability.saved_changes(self.index.private())
     }
 
     fn set_aside(&mut self) -> Option<String> {

@@ -45,6 +45,7 @@ struct Pending {
 pub struct SimStore {
     meta: BrickMeta,
     dirty: BucketSet,
+    changes: Option<Bytes>,
     /// The history record as it was last written, and as it is durable.
     history: (Bytes, Bytes),
     /// Tokens of the syncs of the history that are under way.
@@ -81,6 +82,7 @@ impl SimStore {
         Self {
             meta,
             dirty: BucketSet::new(),
+            changes: None,
             history: Default::default(),
             history_syncs: Vec::new(),
             prefetches: Vec::new(),
@@ -311,8 +313,20 @@ impl BrickStore for SimStore {
     }
 
     fn reset_dirty(&mut self, keep: &BucketSet) -> Res<()> {
-        self.dirty = keep.clone();
+        (self.changes, self.dirty) = (None, keep.clone());
         Ok(())
+    }
+
+    fn save_changes(&mut self, record: &[u8], keep: &BucketSet) -> Res<()> {
+        if self.full {
+            return Err(Errno::ENOSPC);
+        }
+        (self.changes, self.dirty) = (Some(Bytes::copy_from_slice(record)), keep.clone());
+        Ok(())
+    }
+
+    fn saved_changes(&mut self) -> Res<Option<Bytes>> {
+        Ok(self.changes.clone())
     }
 
     fn limits(&self) -> Option<Limits> {

@@ -51,16 +51,13 @@ impl Primary {
             grace_until: Some(grace_until),
             ..Self::default()
         };
-        // A write of the previous primary may not have marked its bucket yet.
-        let mut dirty = cx.store.dirty().clone();
-        dirty.extend(recent.values().flat_map(|recent| &recent.touches).map(|gfid| gfid.bucket()));
-        primary.joins.track_absent(cx, &primary.pipeline, last, Some(&dirty));
+        primary.joins.track_absent(cx, &primary.pipeline, last);
         primary
     }
 
     /// The epoch has changed, and this brick is still the primary.
     pub fn on_new_epoch(&mut self, cx: &mut Cx, last: &GroupConfig) {
-        self.joins.track_absent(cx, &self.pipeline, last, self.is_serving().then(|| cx.store.dirty()));
+        self.joins.track_absent(cx, &self.pipeline, last);
         if self.joins.on_new_epoch(&cx.group) {
             // Until the next checkpoint the brick may lack the group's mark, and would need a full heal.
             self.checkpoints.make_due();
@@ -143,7 +140,6 @@ impl Primary {
         if self.pipeline.heals.take_changed_disk() {
             cx.invalidate_gate();
             self.observe(cx, Event::Healed);
-            self.joins.forget_changes();
             self.confirmer.hints = Default::default();
         }
         self.transfer.take_if(|transfer| is_drained && !transfer.prepare(cx, &self.pipeline, self.repairs.jobs_left()));
@@ -212,7 +208,7 @@ impl Primary {
             (PeerMsg::Join { .. }, None) if cx.group.in_sync.contains(&from) => _ = self.pipeline.health.evict(from),
             (PeerMsg::Join { identity, attempt }, None) => {
                 local.lineage.note_asks_for_heal(from);
-                let request = JoinRequest { from, identity, attempt, bitmap: payload };
+                let request = JoinRequest { from, identity, attempt, payload };
                 if self.joins.on_request(cx, &mut self.pipeline, &mut self.scrubs, &request) {
                     self.checkpoints.cancel();
                 }

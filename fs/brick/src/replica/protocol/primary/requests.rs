@@ -188,7 +188,11 @@ impl Primary {
         keep.map_or(Ok(()), |gfid| cx.store.keep_orphan(gfid, true))?;
         let label = if r.fop.creates().is_some() { r.payload.clone() } else { Bytes::new() };
         let time = cx.time_of(r);
-        let reply = cx.store.apply_labelled(&r.fop, &OpCtx { time }, &label).inspect_err(|_| {
+        let mut touches: Vec<Gfid> = named_objects(&r.fop).chain(behind.iter().map(|attr| attr.gfid)).collect();
+        touches.sort_unstable();
+        touches.dedup();
+        let reply = cx.store.apply_labelled(&r.fop, &OpCtx { time }, &label).inspect_err(|e| {
+            note_refusal(cx, &r.fop, &touches, *e);
             let _ = keep.filter(|_| !is_open).map(|gfid| cx.store.keep_orphan(gfid, false));
         })?;
         self.observe(cx, Event::Applied { request: r, behind, keep: keep.as_slice() });
@@ -200,9 +204,6 @@ impl Primary {
         if let (Fop::Create { open: true, .. }, Reply::Attr(attr)) = (&r.fop, &reply) {
             cx.sessions.open(r.session, attr.gfid);
         }
-        let mut touches: Vec<Gfid> = named_objects(&r.fop).chain(behind.iter().map(|attr| attr.gfid)).collect();
-        touches.sort_unstable();
-        touches.dedup();
         let mut flight = Flight::new(cx, r, time, touches, keep.into_iter().collect());
         (flight.local, flight.op.payload) = (Some(Ok(reply)), label);
         self.launch(cx, local, flight);
@@ -261,7 +262,6 @@ impl Primary {
         local.record_change(cx, &flight.op);
         if !flight.op.is_sync() {
             self.observe(cx, Event::Started(&flight));
-            self.checkpoints.note_change(&flight.op);
             self.repairs.note_change(&flight.op);
             self.joins.note_started(&flight.op);
             if flight.local.is_some() {
@@ -275,7 +275,11 @@ impl Primary {
 
     /// A write or an fsync has ended on this disk.
     pub fn on_data(&mut self, cx: &mut Cx, seq: u64, done: DataDone) {
+        let has_failed = matches!(done, DataDone::Write(Err(_)));
         let Some(op) = self.pipeline.on_local_result(seq, done) else { return };
+        if has_failed {
+            cx.journal.note_failure(&op.touches);
+        }
         self.joins.note_applied(op);
         self.settle(cx, seq);
     }
@@ -287,6 +291,7 @@ impl Primary {
             self.joins.note_rewritten(&flight.op.touches);
         }
         if outcome != Outcome::Applied {
+            cx.journal.note(|set| flight.op.touches.iter().for_each(|gfid| set.note_whole(*gfid)));
             self.repairs.queue_undo(cx, &mut self.pipeline, &flight.op);
         }
         self.observe(cx, Event::Completed(&flight));
@@ -342,6 +347,7 @@ impl Primary {
             cx.note_damage(format!("the disk returned an I/O error for {:?}", r.fop));
             // The heal that takes this brick back in then compares the file, and rewrites what cannot be read.
             if let Fop::Read { gfid, .. } = r.fop {
+                cx.journal.note_failure(&[gfid]);
                 let _ = cx.store.mark_dirty(gfid.bucket());
             }
             self.pipeline.health.step_down(cx.others());
@@ -355,6 +361,18 @@ impl Primary {
             return;
         }
         self.pipeline.show(cx, &r, result, payload);
+    }
+}
+
+/// Notes what a change that the disk has refused may have left behind. That is nothing unless the store has marked a bucket.
+fn note_refusal(cx: &mut Cx, fop: &Fop, objects: &[Gfid], e: Errno) {
+    for &gfid in objects.iter().filter(|gfid| cx.store.dirty().contains(gfid.bucket())) {
+        match e {
+            Errno::EIO | Errno::EROFS | Errno::ENOSPC | Errno::EDQUOT => cx.journal.note_failure(&[gfid]),
+            // The name may be invalid, so no heal could look it up.
+            _ if fop.names().next().is_some() => cx.journal.note(|set| set.note_object(gfid)),
+            _ => cx.journal.note(|set| set.note(fop, 0, objects)),
+        }
     }
 }
 

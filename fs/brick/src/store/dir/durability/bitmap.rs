@@ -47,12 +47,16 @@ pub struct Bitmap {
     young: BTreeSet<Gfid>,
     /// Bits that are written, and whose sync is under way on the ring.
     marking: BTreeSet<Bucket>,
+    /// Of the saved changes that complete this bitmap; 0: there are none.
+    generation: u64,
 }
 
-fn header() -> [u8; SECTOR_BYTES] {
+/// The generation stands twice, so that a flipped bit cannot turn it into 0.
+fn header(generation: u64) -> [u8; SECTOR_BYTES] {
     let mut out = [0; SECTOR_BYTES];
     out[..8].copy_from_slice(&DIRTY_MAGIC);
     out[8..12].copy_from_slice(&META_VERSION.to_le_bytes());
+    out[12..28].copy_from_slice([generation.to_le_bytes(); 2].as_flattened());
     out
 }
 
@@ -86,8 +90,8 @@ fn decode_sector(set: &mut BucketSet, sector: usize, bytes: &[u8]) -> bool {
     whole
 }
 
-fn encode_bitmap(set: &BucketSet) -> Vec<u8> {
-    let mut out = header().to_vec();
+fn encode_bitmap(set: &BucketSet, generation: u64) -> Vec<u8> {
+    let mut out = header(generation).to_vec();
     (0..SECTORS).for_each(|s| out.extend_from_slice(&encode_sector(set, s)));
     out
 }
@@ -109,7 +113,9 @@ impl Bitmap {
         let (file, ring_file) = (open()?, Arc::new(open()?));
         let bytes = read_up_to(&file, 0, SECTOR_BYTES * (1 + SECTORS)).map_err(fail("read the bitmap"))?;
         let mut set = BucketSet::new();
-        let mut whole = bytes.get(..SECTOR_BYTES) == Some(&header()[..]);
+        let generation = bytes.get(12..).and_then(<[u8]>::first_chunk).map_or(0, |word| u64::from_le_bytes(*word));
+        let mut whole = bytes.get(..SECTOR_BYTES) == Some(&header(generation)[..]);
+        let generation = if whole { generation } else { 0 };
         if whole {
             for sector in 0..SECTORS {
                 let at = SECTOR_BYTES * (1 + sector);
@@ -120,7 +126,7 @@ impl Bitmap {
         }
         let noted = read_noted(&file);
         set.extend(noted.iter().copied());
-        let mut map = Self { file, ring_file, path, set, noted, young: BTreeSet::new(), marking: BTreeSet::new() };
+        let mut map = Self { file, ring_file, path, set, noted, young: BTreeSet::new(), marking: BTreeSet::new(), generation };
         if !whole {
             tracing::warn!(path = %map.path.display(), dirty = map.set.len(), "the dirty bitmap is missing or damaged; the next heal checks all affected buckets");
             let set = map.set.clone();
@@ -136,6 +142,20 @@ impl Bitmap {
 
     pub const fn set(&self) -> &BucketSet {
         &self.set
+    }
+
+    pub const fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Durable on return.
+    pub fn set_generation(&mut self, generation: u64) -> io::Result<()> {
+        if generation != self.generation {
+            self.file.write_all_at(&header(generation), 0)?;
+            self.file.sync_data()?;
+            self.generation = generation;
+        }
+        Ok(())
     }
 
     /// Sets the bits before a change of names and attributes; costs no sync but now and then.
@@ -220,7 +240,7 @@ impl Bitmap {
     /// Makes `set` the content; durable on return.
     pub fn replace(&mut self, set: &BucketSet) -> io::Result<()> {
         self.marking.clear();
-        self.file.write_all_at(&encode_bitmap(set), 0)?;
+        self.file.write_all_at(&encode_bitmap(set, self.generation), 0)?;
         self.file.sync_data()?;
         self.set = set.clone();
         self.drop_notes();
@@ -249,7 +269,7 @@ fn read_noted(file: &File) -> BTreeSet<Bucket> {
 pub fn create_bitmap(private: &File) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(fs::openat(private, DIRTY_FILE, flags, Mode::from_raw_mode(0o600))?);
-    file.write_all_at(&encode_bitmap(&BucketSet::new()), 0)?;
+    file.write_all_at(&encode_bitmap(&BucketSet::new(), 0), 0)?;
     file.sync_all()
 }
 

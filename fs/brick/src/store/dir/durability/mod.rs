@@ -2,6 +2,7 @@
 
 mod barrier;
 pub mod bitmap;
+mod changes;
 mod commit;
 pub mod content;
 pub mod history;
@@ -13,8 +14,10 @@ mod sync_errors;
 pub use commit::Fsync;
 
 use super::sys::Res;
+use crate::store::BucketSet;
 use bitmap::Bitmap;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
+use bytes::Bytes;
 use std::fs::File;
 use std::io;
 
@@ -54,6 +57,26 @@ impl Durability {
             tracing::error!(path = %self.bitmap.path().display(), %error, "cannot write the dirty bitmap, so the brick is read-only");
             Errno::EIO
         })
+    }
+
+    /// Makes `keep` the dirty set, and drops the saved changes.
+    pub fn reset(&mut self, private: &File, keep: &BucketSet) -> Res<()> {
+        // The bits first: those of `keep` may be covered only by the saved changes so far.
+        self.update_bitmap(|bitmap| bitmap.replace(keep).and_then(|()| bitmap.set_generation(0)))?;
+        changes::remove(private);
+        Ok(())
+    }
+
+    /// Each step is durable before the next, so no bit is cleared before the bitmap refers to the record that replaces it.
+    pub fn save_changes(&mut self, private: &File, record: &[u8], keep: &BucketSet) -> Res<()> {
+        let generation = self.bitmap.generation().saturating_add(1);
+        changes::write(private, generation, record)?;
+        self.update_bitmap(|bitmap| bitmap.set_generation(generation).and_then(|()| bitmap.replace(keep)))
+    }
+
+    pub fn saved_changes(&self, private: &File) -> Res<Option<Bytes>> {
+        let generation = self.bitmap.generation();
+        (generation != 0).then(|| changes::read(private, generation)).transpose()
     }
 
     /// Marks buckets dirty, durably.

@@ -55,6 +55,11 @@ impl Sweeper {
         sys::unlink(index.private(), &from)
     }
 
+    /// The buckets that the next start has to sweep again, because restored objects may still lack a name.
+    pub fn unclaimed_buckets(&self) -> impl Iterator<Item = Bucket> {
+        self.restored.iter().map(|gfid| gfid.bucket())
+    }
+
     /// Deletes the restored objects for which no brick had a name.
     pub fn drop_unclaimed(&mut self, index: &mut Index, durability: &mut Durability) -> Res<()> {
         for gfid in std::mem::take(&mut self.restored) {

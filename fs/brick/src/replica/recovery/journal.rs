@@ -1,0 +1,164 @@
+//! The objects, names and byte ranges that this brick has changed since its group's last checkpoint, in any role.
+//!
+//! **Invariant**: two bricks with the same checkpoint mark differ at most in the union of their journals. So that union is the plan
+//! of a heal, whichever brick has become the primary meanwhile.
+//!
+//! The journal is kept in memory, and the dirty bitmap stands in for it after a crash. A *local checkpoint* syncs the disk, saves the
+//! journal and clears the bitmap; it leaves the mark as it is, and needs no other brick. A brick starts with the saved journal plus
+//! its dirty buckets, whole.
+
+use crate::heal::{ChangeSet, HealCall, HealPlan, Place, STRANGER};
+use crate::replica::Disk;
+use crate::store::{BUCKET_COUNT, BucketSet};
+use brickraft_vocabulary::fop::{Errno, Gfid, PAYLOAD_BYTES_MAX};
+
+const BITMAP_BYTES: usize = BUCKET_COUNT / 8;
+
+pub struct Journal {
+    changes: ChangeSet,
+    /// The mark of the group's running checkpoint, and the changes that its sync may not cover.
+    since_group_sync: Option<(u64, ChangeSet)>,
+    /// The same for a running local checkpoint.
+    since_local_sync: Option<ChangeSet>,
+}
+
+impl Journal {
+    pub fn load(store: &mut dyn Disk) -> Self {
+        let mut changes = ChangeSet::chunked();
+        store.dirty().iter().for_each(|bucket| changes.note_bucket(bucket));
+        if !store.saved_changes().is_ok_and(|saved| saved.is_none_or(|record| changes.note_encoded(&record))) {
+            tracing::warn!(brick = store.meta().brick, ".brickraft/changes is missing or damaged; the next heal compares everything");
+            changes.note_plan(HealPlan::full());
+        }
+        Self { changes, since_group_sync: None, since_local_sync: None }
+    }
+
+    /// Every change of the disk must be noted, at the latest in the event that applies it.
+    pub fn note(&mut self, change: impl Fn(&mut ChangeSet)) {
+        change(&mut self.changes);
+        self.since_group_sync.iter_mut().map(|(_, since)| since).chain(&mut self.since_local_sync).for_each(change);
+    }
+
+    /// The disk has failed on these objects, so it is not known what has changed around them.
+    pub fn note_failure(&mut self, objects: &[Gfid]) {
+        self.note(|set| objects.iter().for_each(|gfid| set.note_bucket(gfid.bucket())));
+    }
+
+    /// Must precede the call, which may remove the name or the object that has to be noted.
+    pub fn note_heal_call(&mut self, store: &mut dyn Disk, call: &HealCall) {
+        match call {
+            HealCall::Batch(calls) => calls.iter().for_each(|call| self.note_heal_call(store, call)),
+            HealCall::Make { gfid, .. } => self.note(|set| set.note_whole(*gfid)),
+            HealCall::SetAttr { gfid, .. } | HealCall::SetXattr { gfid, .. } => self.note(|set| set.note_object(*gfid)),
+            HealCall::Truncate { gfid, size } => self.note(|set| set.note_data(*gfid, *size, u64::MAX)),
+            HealCall::Reserve { gfid, offset, len } => self.note(|set| set.note_data(*gfid, *offset, *len)),
+            HealCall::Write { gfid, hole, extents } => {
+                for (offset, len) in extents.iter().map(|(offset, data)| (*offset, data.len() as u64)).chain(*hole) {
+                    self.note(|set| set.note_data(*gfid, offset, len));
+                }
+            }
+            HealCall::Link { parent, name, gfid } => self.note_entry(*parent, name, *gfid),
+            HealCall::Unlink { parent, name } => {
+                let found = store.heal_lookup(*parent, name).ok().flatten().map(|entry| entry.gfid);
+                self.note_entry(*parent, name, found.filter(|gfid| *gfid != STRANGER).unwrap_or(*parent));
+            }
+            HealCall::PlaceDir { gfid, parent, name } | HealCall::Restore { parent, name, gfid, .. } => {
+                self.note_departure(store, *gfid);
+                self.note_entry(*parent, name, *gfid);
+            }
+            HealCall::ToLimbo { gfid } | HealCall::Remove { gfid } => self.note_departure(store, *gfid),
+            // Queries, and signatures, which are each brick's own.
+            _ => {}
+        }
+    }
+
+    fn note_entry(&mut self, parent: Gfid, name: &[u8], object: Gfid) {
+        self.note(|set| set.note_name(parent, name));
+        self.note(|set| set.note_object(object));
+    }
+
+    /// An object is about to leave its place, or to be created if it does not exist.
+    fn note_departure(&mut self, store: &mut dyn Disk, gfid: Gfid) {
+        match store.heal_stat(gfid) {
+            Ok((_, Some(Place::At { parent, name }))) if !gfid.is_top() => self.note_entry(parent, &name, gfid),
+            Ok(_) => self.note(|set| set.note_object(gfid)),
+            Err(_) => self.note(|set| set.note_whole(gfid)),
+        }
+    }
+
+    pub fn is_empty(&self, dirty: &BucketSet) -> bool {
+        self.changes.is_empty() && dirty.is_empty()
+    }
+
+    /// The buckets in which anything has changed.
+    pub fn buckets(&self, dirty: &BucketSet) -> BucketSet {
+        let mut buckets = self.changes.touched_buckets();
+        buckets.union_with(dirty);
+        buckets
+    }
+
+    /// All changes. A `dirty` bucket for which none was noted counts as a whole: the store has marked it by itself.
+    pub fn changes(&mut self, dirty: &BucketSet) -> &ChangeSet {
+        let known = self.changes.touched_buckets();
+        dirty.iter().filter(|bucket| !known.contains(*bucket)).for_each(|bucket| self.changes.note_bucket(bucket));
+        &self.changes
+    }
+
+    /// The payload of a `Join`: a bitmap of buckets, and with `is_detailed` the journal, which is coarsened until it fits.
+    pub fn join_payload(&mut self, dirty: &BucketSet, is_detailed: bool) -> Vec<u8> {
+        let mut payload = self.buckets(dirty).to_bytes();
+        if is_detailed {
+            payload.extend(self.changes(dirty).encode());
+        }
+        if payload.len() <= PAYLOAD_BYTES_MAX {
+            return payload;
+        }
+        self.changes.coarsen();
+        self.join_payload(dirty, is_detailed)
+    }
+
+    /// `unfinished`: the operations that were noted, but may be applied after the sync begins.
+    pub fn begin_group_checkpoint(&mut self, mark: u64, unfinished: ChangeSet) {
+        self.since_group_sync = Some((mark, unfinished));
+    }
+
+    pub fn group_checkpoint(&self) -> Option<u64> {
+        self.since_group_sync.as_ref().map(|(mark, _)| *mark)
+    }
+
+    pub fn cancel_group_checkpoint(&mut self) {
+        self.since_group_sync = None;
+    }
+
+    /// All bricks have synced, and the new mark is durable.
+    pub fn end_group_checkpoint(&mut self, store: &mut dyn Disk) -> Result<(), Errno> {
+        let Some((_, since)) = self.since_group_sync.take() else { return Ok(()) };
+        self.changes = since;
+        store.reset_dirty(&self.changes.touched_buckets())
+    }
+
+    pub fn begin_local_checkpoint(&mut self, unfinished: ChangeSet) {
+        self.since_local_sync = Some(unfinished);
+    }
+
+    pub const fn has_local_checkpoint(&self) -> bool {
+        self.since_local_sync.is_some()
+    }
+
+    /// Saves the journal if the sync has succeeded.
+    pub fn end_local_checkpoint(&mut self, store: &mut dyn Disk, is_synced: bool) -> Result<(), Errno> {
+        let Some(since) = self.since_local_sync.take().filter(|_| is_synced) else { return Ok(()) };
+        let record = self.changes(store.dirty()).encode();
+        store.save_changes(&record, &since.touched_buckets())
+    }
+}
+
+/// The changes in another brick's [`Journal::join_payload`], added to those of `own`. `None` if it has no bitmap.
+pub fn merge_join_payload(payload: &[u8], own: impl FnOnce() -> ChangeSet) -> Option<ChangeSet> {
+    let (bitmap, details) = payload.split_at_checked(BITMAP_BYTES)?;
+    let mut changes = own();
+    if !changes.note_encoded(details) {
+        BucketSet::from_bytes(bitmap)?.iter().for_each(|bucket| changes.note_bucket(bucket));
+    }
+    Some(changes)
+}
