@@ -84,6 +84,14 @@ impl Op {
     }
 }
 
+/// After a link, the store must not keep a former orphan: the next unlink decides that anew, and no close may follow it.
+pub fn forget_relinked(cx: &mut Cx, applied: &Fop) {
+    if let Fop::Link { gfid, .. } = applied {
+        // It has a name, so there is nothing to remove.
+        let _ = cx.store.keep_orphan(*gfid, false);
+    }
+}
+
 /// An operation that the primary has begun and not yet answered.
 pub struct Flight {
     pub op: Op,

@@ -1,6 +1,6 @@
 //! The secondary's role: applies the primary's operations in sequence, each once, and acknowledges them.
 
-use super::flight::Op;
+use super::flight::{Op, forget_relinked};
 use super::order::Mode::Exclusive;
 use super::order::Ticket;
 use super::tasks::{DataTask, Task, Waiter};
@@ -267,7 +267,7 @@ fn apply(cx: &mut Cx, r: &Op) -> Result<Reply, Errno> {
             for &gfid in keep {
                 cx.store.keep_orphan(gfid, true)?;
             }
-            cx.store.apply_labelled(fop, &OpCtx { time: r.time }, &r.payload)
+            cx.store.apply_labelled(fop, &OpCtx { time: r.time }, &r.payload).inspect(|_| forget_relinked(cx, fop))
         }
         RepOp::DropOrphan(gfid) => cx.store.keep_orphan(*gfid, false).map(|()| Reply::Done),
         RepOp::SessionGone(session) => {

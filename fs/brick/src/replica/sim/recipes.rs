@@ -635,3 +635,14 @@ fn an_append_goes_to_where_the_end_is_when_its_turn_has_come() {
     assert!([[&first[..4], &a, &b].concat(), [&first[..4], &b, &a].concat()].contains(&content), "{content:?}");
     assert_eq!(act(&mut w, 0, Fop::Append { gfid: Gfid::ROOT }), Err(ReplicaError::Errno(Errno::EISDIR)));
 }
+
+#[test]
+fn an_orphan_that_was_linked_again_and_closed_goes_with_its_last_name() {
+    let (mut w, gfid, parent) = (world(2, 1), register(0), Gfid::ROOT);
+    let unlink = || Fop::Unlink { parent, name: "r0".into() };
+    for fop in [Fop::Open { gfid, flags: 0 }, unlink(), Fop::Link { gfid, parent, name: "r0".into() }, Fop::Release { gfid }, unlink()] {
+        act(&mut w, 0, fop).unwrap();
+    }
+    w.settle();
+    w.assert_equal();
+}

@@ -150,6 +150,10 @@ impl Integrity {
         }
         cx.journal.note_heal_call(&mut cx.store, call);
         let result = heal::execute(&mut cx.store, call);
+        if let (HealCall::Link { gfid, .. }, Ok(_)) = (call, &result) {
+            // It may have been an orphan, which its next unlink must not keep.
+            cx.store.keep_orphan(*gfid, false)?;
+        }
         match (RepairCall::decode(call), &result) {
             (Some(RepairCall { action: Action::Clear, gfid, .. }), Ok(_)) => self.found_intact(cx, gfid),
             (Some(RepairCall { gfid, .. }), Ok(_) | Err(Errno::EOPNOTSUPP)) => self.found_damaged(cx, gfid),

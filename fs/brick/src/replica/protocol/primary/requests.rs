@@ -3,7 +3,7 @@
 use super::Primary;
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
 use crate::replica::guards::{Event, locks::is_lock};
-use crate::replica::protocol::flight::{Flight, Op, Outcome};
+use crate::replica::protocol::flight::{Flight, Op, Outcome, forget_relinked};
 use crate::replica::protocol::order::{Ticket, keys};
 use crate::replica::protocol::tasks::{DataTask, Task};
 use crate::replica::protocol::{order::Mode::Exclusive, sessions::Known};
@@ -195,6 +195,7 @@ impl Primary {
             note_refusal(cx, &r.fop, &touches, *e);
             let _ = keep.filter(|_| !is_open).map(|gfid| cx.store.keep_orphan(gfid, false));
         })?;
+        forget_relinked(cx, &r.fop);
         self.observe(cx, Event::Applied { request: r, behind, keep: keep.as_slice() });
         self.confirmer.hints.note_change(&r.fop, new_directory(r, &reply, time));
         // It is kept only for its chunks, so no close will follow.
