@@ -30,6 +30,7 @@ mod mount;
 mod peer;
 mod print;
 mod progress;
+mod racks;
 mod secure;
 mod server;
 pub mod signals;
@@ -109,7 +110,7 @@ enum Command {
     /// Manage the servers of the trusted pool
     #[command(subcommand)]
     Peer(peer::Peer),
-    /// Show the trusted pool, including this server
+    /// Show the trusted pool, including this server, and manage its spares
     #[command(subcommand)]
     Pool(peer::Pool),
     /// Manage volumes

@@ -2,7 +2,9 @@
 
 use super::Context_;
 use super::print::{note, table};
+use super::racks::{self, change, seconds};
 use anyhow::{Result, anyhow};
+use brickraft_management::pool::PoolRequest;
 use brickraft_management::protocol::{Ask, PeerStatus, ask_as};
 use clap::Subcommand;
 use serde_json::Value;
@@ -35,12 +37,41 @@ pub(crate) enum Peer {
     },
     /// Show the status of the other servers
     Status,
+    /// Set a server's rack
+    Set {
+        /// The host, as shown by `peer status`
+        host: String,
+        /// "rack"
+        #[arg(value_parser = ["rack"])]
+        key: String,
+        /// The rack's name, or "none"
+        name: String,
+    },
+    /// Keep a server and its bricks from being replaced automatically for a while
+    Maintenance {
+        /// The host, as shown by `peer status`
+        host: String,
+        /// Such as 30m or 2h; 0 ends the maintenance
+        #[arg(value_parser = seconds)]
+        duration: u64,
+    },
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Pool {
     /// List all servers
     List,
+    /// Manage the directories that replace lost bricks
+    #[command(subcommand)]
+    Spare(racks::Spare),
+    /// Set how long a fault must last before spares are used
+    Set {
+        /// failed-disk-delay (5m by default) or silent-server-delay (30m)
+        option: String,
+        /// Such as 90s, 30m or 2h
+        #[arg(value_parser = seconds)]
+        duration: u64,
+    },
 }
 
 pub(crate) fn run(c: &Context_, command: &Peer) -> Result<()> {
@@ -68,6 +99,12 @@ pub(crate) fn run(c: &Context_, command: &Peer) -> Result<()> {
             c.print
                 .show(&answer, |a| format!("peer replace: success: `brickraft volume heal NAME info` shows the heal progress{}", note(a)));
         }
+        Peer::Set { host, key: _, name } => {
+            change(c, "peer set", &PoolRequest::PeerSetRack { host: host.clone(), rack: (name != "none").then(|| name.clone()) })?;
+        }
+        Peer::Maintenance { host, duration } => {
+            change(c, "peer maintenance", &PoolRequest::PeerMaintenance { host: host.clone(), seconds: *duration })?;
+        }
         Peer::Status => {
             let peers: Vec<PeerStatus> = c.ask(&Ask::PeerStatus).map_err(|e| anyhow!("peer status: failed: {e}"))?;
             c.print.show(&peers, |peers| {
@@ -87,7 +124,14 @@ pub(crate) fn run(c: &Context_, command: &Peer) -> Result<()> {
 }
 
 pub(crate) fn pool(c: &Context_, command: &Pool) -> Result<()> {
-    let Pool::List = command;
+    match command {
+        Pool::List => list(c),
+        Pool::Spare(command) => racks::spare(c, command),
+        Pool::Set { option, duration } => change(c, "pool set", &PoolRequest::PoolSet { option: option.clone(), seconds: *duration }),
+    }
+}
+
+fn list(c: &Context_) -> Result<()> {
     let peers: Vec<PeerStatus> = c.ask(&Ask::PoolList).map_err(|e| anyhow!("pool list: failed: {e}"))?;
     c.print.show(&peers, |peers| {
         let rows: Vec<_> = peers

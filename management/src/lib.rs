@@ -18,6 +18,9 @@ mod files;
 pub mod migrate;
 mod names;
 pub mod node;
+mod racks;
 pub mod recovery;
 
+#[doc(hidden)]
+pub use brickraft_management_protocol::pool;
 pub use brickraft_management_protocol::{address, client, level, profile, protocol, quota, records, speaker, survey};

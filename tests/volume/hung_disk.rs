@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// A host's frozen disk; dropping it thaws it. Whatever succeeds meanwhile has not waited for that disk.
-struct Frozen(PathBuf);
+pub struct Frozen(PathBuf);
 
 impl Frozen {
-    fn new(host: &Host) -> Self {
+    pub fn new(host: &Host) -> Self {
         let disk = host.path(host.dir.join("disk"));
         run(command(["fsfreeze", "-f"]).arg(&disk));
         Self(disk)

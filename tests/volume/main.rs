@@ -23,6 +23,7 @@ mod midway;
 mod mounts;
 mod moved;
 mod options;
+mod racks;
 mod recovery;
 mod refusals;
 mod replace;

@@ -20,7 +20,7 @@ fn bricks(host: &Host) -> Vec<(String, String)> {
 
 /// Waits until `wanted` are the bricks of `rep`, all in sync.
 #[track_caller]
-fn whole(host: &Host, wanted: &[&str]) {
+pub fn whole(host: &Host, wanted: &[&str]) {
     let started = Instant::now();
     loop {
         let found = bricks(host);
@@ -46,7 +46,7 @@ fn members(host: &Host) -> BTreeSet<String> {
 }
 
 #[track_caller]
-fn refused(host: &Host, words: &[&str], why: &str) {
+pub fn refused(host: &Host, words: &[&str], why: &str) {
     let answer = host.output(words);
     assert!(!answer.status.success() && text(&answer.stderr).contains(why), "{words:?}: {}{}", text(&answer.stdout), text(&answer.stderr));
 }

@@ -8,12 +8,13 @@ use anyhow::Result;
 use brickraft_management::address::{host_of, is_loopback};
 use brickraft_management::node::ServerConfig;
 use brickraft_management::node::join::is_member;
+use brickraft_management::pool::PoolReport;
 use brickraft_management::protocol::{Ask, AskError, ask_as, with_port};
 use brickraft_management::survey::{Finding, Kind, Remedy, Severity, Survey, Verdict, is_packaged, judge, plain, start_line};
 use clap::Args;
 use here::Here;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -31,13 +32,22 @@ pub(crate) struct StatusArgs {
     watch: bool,
 }
 
+/// The answer to [`Ask::Survey`].
+#[derive(Debug, Serialize, Deserialize)]
+struct Answer {
+    #[serde(flatten)]
+    survey: Survey,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pool: Option<PoolReport>,
+}
+
 /// What is printed.
 #[derive(Debug, Serialize)]
 struct Report {
     /// What it comes to.
     verdict: Verdict,
     /// The facts; `None`: nobody told them.
-    cluster: Option<Survey>,
+    cluster: Option<Answer>,
     /// Volumes and unions that are mounted on this host.
     mounted_here: Vec<Here>,
     /// The server that answered.
@@ -82,10 +92,10 @@ fn is_read() -> bool {
 fn report(c: &Context_) -> Report {
     let (told, mounted_here) = std::thread::scope(|scope| {
         let here = scope.spawn(here::look);
-        (ask_as::<Survey>(&c.speaker, &c.server, &Ask::Survey, ANSWER), here.join().unwrap_or_default())
+        (ask_as::<Answer>(&c.speaker, &c.server, &Ask::Survey, ANSWER), here.join().unwrap_or_default())
     });
     let mut silent = match told {
-        Ok(survey) => return Report { verdict: judge(&survey), cluster: Some(survey), mounted_here, asked: Some(c.server.clone()) },
+        Ok(answer) => return Report { verdict: judge(&answer.survey), cluster: Some(answer), mounted_here, asked: Some(c.server.clone()) },
         Err(e) => vec![(c.server.clone(), e)],
     };
     let of_mounts: BTreeSet<String> = mounted_here.iter().flat_map(Here::servers).map(with_port).collect();
@@ -97,7 +107,7 @@ fn report(c: &Context_) -> Report {
         }
         for (other, told) in ask_all(c, &others) {
             match told {
-                Ok(survey) => return Report { verdict: judge(&survey), cluster: Some(survey), mounted_here, asked: Some(other) },
+                Ok(answer) => return Report { verdict: judge(&answer.survey), cluster: Some(answer), mounted_here, asked: Some(other) },
                 Err(e) => silent.push((other, e)),
             }
         }
@@ -106,7 +116,7 @@ fn report(c: &Context_) -> Report {
 }
 
 /// Asks several servers in parallel.
-fn ask_all(c: &Context_, servers: &[&String]) -> Vec<(String, Result<Survey, AskError>)> {
+fn ask_all(c: &Context_, servers: &[&String]) -> Vec<(String, Result<Answer, AskError>)> {
     std::thread::scope(|scope| {
         let ask = |server: &&String| {
             let server = (*server).clone();

@@ -1,7 +1,7 @@
 //! The screen.
 
-use super::Report;
 use super::here::Here;
+use super::{Answer, Report};
 use crate::print::table;
 use brickraft_fs::volume::rebalance::RebalanceState;
 use brickraft_management::survey::{BrickState, Finding, Heal, Server, Severity, Survey, Volume};
@@ -13,8 +13,9 @@ const HOSTS_MAX: usize = 4;
 /// `usual` is the server that is asked first.
 pub(super) fn report(r: &Report, usual: &str) -> String {
     let mut parts = vec![findings(&r.verdict.state, &r.verdict.findings)];
-    if let Some(survey) = &r.cluster {
+    if let Some(Answer { survey, pool }) = &r.cluster {
         parts.extend([servers(survey), volumes(survey), heals(survey), moves(survey)]);
+        parts.extend(pool.iter().flat_map(crate::racks::status));
     }
     parts.push(mounted(&r.mounted_here));
     let other = r.asked.as_ref().filter(|asked| *asked != usual);

@@ -9,6 +9,8 @@ pub mod agent_call;
 pub mod client;
 pub mod level;
 pub mod migration;
+#[doc(hidden)]
+pub mod pool;
 pub mod profile;
 pub mod protocol;
 pub mod quota;

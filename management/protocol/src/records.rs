@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `node/<id>` | [`NodeRecord`] |
 //! | `standby/<id>` | [`StandbyRecord`] |
+//! | `pool/settings` | racks, spares and maintenance |
 //! | `volume/<name>` | [`VolumeRecord`] |
 //! | `brick/<id>` | [`BrickRecord`] |
 //! | `group/<volume>/<number>` | [`GroupConfig`] |
@@ -26,6 +27,7 @@
 pub mod encoding;
 
 use crate::migration::MigrationRecord;
+use crate::pool::{POOL_KEY, PoolRecord};
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
@@ -222,6 +224,9 @@ pub struct ClusterView {
     /// The volumes whose format level is too new for this program, by name. They are not in `volumes`.
     #[doc(hidden)]
     pub unsupported: BTreeMap<String, UnsupportedLevel>,
+    /// Racks, spares and maintenance.
+    #[doc(hidden)]
+    pub pool: PoolRecord,
     /// When each record that could be read was last changed, by key.
     revisions: SharedMap<String, u64>,
     /// When a record other than a group's configuration or a project was last written.
@@ -238,6 +243,7 @@ impl ClusterView {
         let taken = match kind {
             "node" => set(&mut self.nodes, hex(rest).map(NodeId), key, value),
             "standby" => set(&mut self.standbys, hex(rest).map(NodeId), key, value),
+            "pool" => key == POOL_KEY && self.set_pool(value),
             "volume" => self.set_volume(rest, key, value),
             "authority" => set(&mut self.authority, Some(key.to_owned()), key, value),
             "identity" => set(&mut self.identities, hex(rest).map(NodeId), key, value),
@@ -258,6 +264,13 @@ impl ClusterView {
             Some(_) => {}
             None => drop(self.revisions.set(key.to_owned(), None)),
         }
+    }
+
+    fn set_pool(&mut self, value: Option<&[u8]>) -> bool {
+        let mut read = BTreeMap::new();
+        let is_readable = set(&mut read, Some(()), POOL_KEY, value);
+        self.pool = read.remove(&()).unwrap_or_default();
+        is_readable
     }
 
     fn set_volume(&mut self, name: &str, key: &str, value: Option<&[u8]>) -> bool {

@@ -2,6 +2,7 @@
 
 use crate::agent_call::{AgentCall, detach};
 use crate::level::LevelRequest;
+use crate::pool::PoolRequest;
 use crate::protocol::Ask;
 
 /// A request of any kind.
@@ -9,6 +10,7 @@ pub enum Request {
     Ask(Ask),
     Agent(AgentCall),
     Level(LevelRequest),
+    Pool(PoolRequest),
 }
 
 impl Request {
@@ -20,6 +22,7 @@ impl Request {
             Ok(ask) => Ok(Self::Ask(ask)),
             Err(e) => serde_json::from_slice(json)
                 .map(Self::Level)
+                .or_else(|_| serde_json::from_slice(json).map(Self::Pool))
                 .map_err(|_| format!("invalid request (is it from another version of brickraft?): {e}")),
         }
     }

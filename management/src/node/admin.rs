@@ -4,6 +4,7 @@ use super::bricks::Bricks;
 use super::bricks::connections::{Acceptor, Adopt};
 use super::bricks::service::BrickService;
 use super::commands::dispatch::Commands;
+use super::commands::replacer::Replacer;
 use super::commands::survey::host::HostSurveyor;
 use super::context::{Cluster, Context, DiskCalls, Disks, Network, ServerConfig, Worker};
 use super::controllers::history::Recorder;
@@ -54,7 +55,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 3],
+    _jobs: [Guard; 4],
 }
 
 impl Admin {
@@ -75,6 +76,7 @@ impl Admin {
         let maintainer = Maintainer { cx: cx.clone(), bricks: bricks.clone(), labeller: labeller.clone(), threads: BTreeMap::new() };
         let _jobs = [
             task::spawn(maintainer.run()).guard(),
+            task::spawn(Replacer::new(cx.clone()).run()).guard(),
             task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run()).guard(),
             task::spawn(ProjectSupervisor::new(labeller, bricks.clone(), ledgers.clone()).run_watching(Some(cluster.changes()))).guard(),
         ];

@@ -18,7 +18,7 @@ pub(super) const HUNG: Duration = Duration::from_secs(2);
 /// Connections and requests that wait for a brick's thread.
 pub(super) const JOBS_MAX: usize = 4096;
 
-const AHEAD: &str = "it is newer than the store's records; if that lasts, run `brickraft volume recover NAME`";
+pub(in crate::node) const AHEAD: &str = "it is newer than the store's records; if that lasts, run `brickraft volume recover NAME`";
 
 /// Work for a brick's thread.
 pub(super) type Job = Box<dyn FnOnce(Rc<BrickServer>) -> LocalFuture<'static> + Send>;

@@ -23,7 +23,7 @@ pub(super) mod service;
 mod threads;
 mod watchdog;
 
-pub(super) use handle::Brick;
+pub(super) use handle::{AHEAD, Brick};
 
 use super::context::{Cluster, DiskCalls, Network, Progress, Worker};
 use crate::protocol::RunningBrick;

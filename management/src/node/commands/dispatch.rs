@@ -1,15 +1,17 @@
 //! Checks the caller's rights, and passes each request to the part that answers it.
 
 use super::survey::host::HostSurveyor;
-use super::{groups, health, levels, migration, options, peers, placement, quota, recover, replace, secure, survey, usage, volumes};
+use super::{groups, health, levels, migration, options, peers, placement, pool, quota, recover, replace, secure, survey, usage, volumes};
 use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, encode_answer};
 use crate::node::context::{Context, JoinFile, exists, join, value};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::projects::reports::Ledgers;
 use crate::node::security::{Caller, Clients, Keys, Proof, access, check_store_access, disclose, is_secure};
+use crate::pool::{POOL_KEY, PoolRequest};
 use crate::profile::What;
 use crate::protocol::{Ask, JoinRequest, within_frame};
+use crate::racks::report::report;
 use crate::survey::Survey;
 use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_brick::replica::AdminRequest;
@@ -59,6 +61,7 @@ impl Commands {
                 Ok(Request::Agent(call)) => encode_answer(Box::pin(self.call_agent(call, caller)).await),
                 Ok(Request::Ask(ask)) => encode(self.answer(ask, caller, seen_by).await),
                 Ok(Request::Level(request)) => encode(Box::pin(self.set_level(request, caller)).await.map_err(|e| format!("{e:#}"))),
+                Ok(Request::Pool(request)) => encode(Box::pin(self.dispatch_pool(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Err(invalid) => encode(Err(invalid)),
             };
             within_frame("answer", answer).unwrap_or_else(|refusal| encode(Err(refusal)))
@@ -98,6 +101,29 @@ impl Commands {
             }
             _ => bail!("this request is not supported yet"),
         }
+    }
+
+    async fn dispatch_pool(&self, request: PoolRequest, caller: &Caller) -> Result<Value> {
+        let (_turn, cx) = (self.admit(&request.checked_as(), caller).await?, &self.cx);
+        match request {
+            PoolRequest::PeerSetRack { host, rack } => pool::set_rack(cx, &host, rack.as_deref()).await,
+            PoolRequest::PeerMaintenance { host, seconds } => pool::set_maintenance(cx, &host, seconds).await,
+            PoolRequest::PoolSet { option, seconds } => pool::set_option(cx, &option, seconds).await,
+            PoolRequest::SpareAdd { spare, force } => pool::add_spare(cx, &spare, force).await,
+            PoolRequest::SpareRemove { spare } => pool::remove_spare(cx, &spare).await,
+            PoolRequest::SpareList => value(report(&cx.cluster.read().await?, &self.survey().await?)),
+        }
+    }
+
+    async fn status(&self, caller: &Caller) -> Result<Value> {
+        let (view, mut survey) = (self.cx.cluster.view(), self.survey().await?);
+        survey.take_loads();
+        let survey = disclose(survey, self.may_see_names(caller, None).await);
+        let mut answer = value(&survey)?;
+        if view.revision(POOL_KEY) != 0 {
+            answer["pool"] = value(report(&view, &survey))?;
+        }
+        Ok(answer)
     }
 
     async fn dispatch(&self, ask: Ask, caller: &Caller, seen_by: SocketAddr) -> Result<Value> {
@@ -155,11 +181,7 @@ impl Commands {
             Ask::VolumeReset { name, option } => options::volume_reset(cx, &name, option.as_deref()).await,
             Ask::VolumeClients { name } => value(health::volume_clients(cx, &name).await?),
             Ask::VolumeDetail { name } => value(health::volume_detail(cx, name.as_deref()).await?),
-            Ask::Survey => {
-                let mut survey = self.survey().await?;
-                survey.take_loads();
-                value(disclose(survey, self.may_see_names(caller, None).await))
-            }
+            Ask::Survey => self.status(caller).await,
             Ask::HostSurvey => value(disclose(self.surveyor.host_survey().await?, self.may_see_names(caller, None).await)),
             Ask::VolumeProfile { name, what } => {
                 if matches!(what, What::Top(..)) && !self.may_see_names(caller, Some(&name)).await {

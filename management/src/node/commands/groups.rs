@@ -2,7 +2,7 @@
 
 use super::health::volume_clients;
 use super::levels::check_recorded;
-use super::placement::{SAME_SERVER, apart, find_bricks, place_bricks, prepare_bricks, release_bricks};
+use super::placement::{check_placement, find_bricks, place_bricks, prepare_bricks, release_bricks};
 use super::recover::examine_volume;
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exists, is_rebalancing, is_refusal, not_started, unchanged};
 use crate::node::controllers::primaries::first_configs;
@@ -66,7 +66,7 @@ pub async fn add_groups(cx: &Context, name: &str, bricks: &[String], force: bool
     ensure!(numbers.iter().all(|g| *g < GROUPS_MAX), "a volume has at most {GROUPS_MAX} replica groups");
     let mut records = place_bricks(cx, &view, name, bricks).await?;
     records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = numbers[at / replica]);
-    ensure!(force || apart(&records, GROUPS_MAX), SAME_SERVER);
+    check_placement(cx, &view, &records, force)?;
     let records = prepare_bricks(cx, &view, &volume.id, records, force, volume.format_level().max(FormatLevel::V2)).await?;
     let done = commit_groups(cx, &view, volume, &records).await;
     if is_refusal(&done) {

@@ -6,7 +6,7 @@
 
 use super::health::volume_clients;
 use super::levels::initial_level;
-use super::placement::{REPLICA_MAX, SAME_SERVER, apart, new_volume, place_bricks};
+use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks};
 use crate::migrate::agent_call::{AgentCall, Route, decode_answer};
 use crate::migrate::record::{MigrationRecord, Phase, Step, migration_key};
 use crate::names::{check_brick_path, check_name};
@@ -45,8 +45,9 @@ impl Migrations {
             _ if !caller.proof(&cx.cluster.view()).is_administrator() => Err(anyhow!(REFUSAL)),
             Step::Read(name) => Ok(json!(cx.cluster.read().await?.migrations.get(&name))),
             Step::Check(name, plan, force) => {
-                let bricks = migrated_bricks(cx, &cx.cluster.read().await?, &name, &plan).await?;
-                ensure!(force || apart(&bricks, plan.groups()), SAME_SERVER);
+                let view = cx.cluster.read().await?;
+                let bricks = migrated_bricks(cx, &view, &name, &plan).await?;
+                check_placement(cx, &view, &bricks, force)?;
                 Ok(Value::Null)
             }
             Step::Replace(name, records) => Ok(json!(replace_migration(cx, &name, records[0].as_ref(), records[1].as_ref()).await?)),

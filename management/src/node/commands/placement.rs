@@ -1,10 +1,11 @@
-//! Where new bricks go: finds their servers, prepares their directories, and warns of copies that share a server.
+//! Where new bricks go: finds their servers, prepares their directories, and warns of copies that share a server or a rack.
 
 use super::levels::check_server_level;
 use super::options::note;
 use crate::names::split_brick;
 use crate::node::context::{Context, PEER_ANSWER, find_node, random_id, select};
 use crate::protocol::{Ask, Taken};
+use crate::racks::spread::{Rule, share_a_server};
 use crate::records::{BrickRecord, BucketTable, ClusterView, VolumeRecord, VolumeStatus};
 use crate::survey::colocated;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -17,14 +18,21 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const REPLICA_MAX: usize = 16;
 
 /// GlusterFS's words.
-pub const SAME_SERVER: &str = "Multiple bricks of a replicate volume are present on the same server. This setup is not optimal. \
+const SAME_SERVER: &str = "Multiple bricks of a replicate volume are present on the same server. This setup is not optimal. \
      Bricks should be on different nodes to have best fault tolerant configuration. \
      Use 'force' at the end of the command if you want to override this behavior.";
 
-/// Whether no server has two copies of one of the groups.
-pub fn apart<'a>(bricks: impl IntoIterator<Item = &'a BrickRecord> + Clone, groups: usize) -> bool {
-    let of = |group| bricks.clone().into_iter().filter(move |b| b.group == group).map(|b| b.node);
-    (0..groups).all(|group| of(group).collect::<BTreeSet<_>>().len() == of(group).count())
+fn rule<'a>(cx: &Context, view: &'a ClusterView) -> Rule<'a> {
+    Rule::new(&view.pool, cx.pool(view).map(|server| server.id))
+}
+
+/// Refuses bricks of a volume that break the placement [`Rule`], unless `force` is given.
+pub fn check_placement(cx: &Context, view: &ClusterView, bricks: &[BrickRecord], force: bool) -> Result<()> {
+    ensure!(force || !share_a_server(bricks), SAME_SERVER);
+    match rule(cx, view).rack_violation(bricks) {
+        Some(violation) if !force => bail!("{violation}. Use 'force' at the end of the command to override this."),
+        _ => Ok(()),
+    }
 }
 
 /// Reads `HOST:/DIR` and finds the servers.
@@ -37,6 +45,8 @@ pub async fn place_bricks(cx: &Context, view: &ClusterView, name: &str, bricks: 
         if let Some(used) = view.bricks.values().find(|b| b.node == node && b.path == path) {
             bail!("{brick} is already part of a volume ({})", used.volume);
         }
+        let is_spare = view.pool.spares.iter().any(|spare| spare.node == node && spare.path == path);
+        ensure!(!is_spare, "{brick} is a spare; `brickraft pool spare remove {brick}` frees it");
         records.push(BrickRecord {
             id: random_id(),
             volume: name.to_owned(),
@@ -114,16 +124,17 @@ pub fn placed_volume(ask: &Ask) -> Option<String> {
     }
 }
 
-fn warning(view: &ClusterView, volume: &VolumeRecord) -> Option<String> {
+fn warning(cx: &Context, view: &ClusterView, volume: &VolumeRecord) -> Option<String> {
     let copy = |id| view.bricks.get(id).and_then(|brick| Some((view.nodes.get(&brick.node)?.host.as_str(), brick.to_string())));
     colocated(&volume.name, volume.groups.iter().map(|group| group.iter().filter_map(copy).collect()))
+        .or_else(|| rule(cx, view).rack_violation(volume.groups.iter().flatten().filter_map(|id| view.bricks.get(id))))
 }
 
 /// Adds the warning to the answer of a command that has placed bricks of the volume `name`.
 pub async fn warn_of_colocation(cx: &Context, name: &str, mut answer: Value) -> Value {
     // The command has succeeded in any case, and `status` has the same warning.
     let Ok(view) = cx.cluster.read().await else { return answer };
-    for warning in select(&view, Some(name)).iter().flatten().filter_map(|volume| warning(&view, volume)) {
+    for warning in select(&view, Some(name)).iter().flatten().filter_map(|volume| warning(cx, &view, volume)) {
         let notes: Vec<String> = answer["warning"].as_str().map(String::from).into_iter().chain([warning]).collect();
         answer["warning"] = note(&notes).into();
     }

@@ -11,8 +11,8 @@
 
 use super::groups::{add_groups, drop_groups};
 use super::health::running_bricks;
-use super::placement::{REPLICA_MAX, SAME_SERVER, apart, find_brick, find_bricks, place_bricks, release_bricks, take_directory};
-use crate::node::context::{Change, Context, PEER_ANSWER, exists, is_refusal, unchanged};
+use super::placement::{REPLICA_MAX, check_placement, find_brick, find_bricks, place_bricks, release_bricks, take_directory};
+use crate::node::context::{Change, Context, Expect, PEER_ANSWER, exists, is_refusal, unchanged};
 use crate::protocol::{Ask, Taken};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -82,17 +82,28 @@ fn last_copy(view: &ClusterView, volume: &str, gone: &[BrickId]) -> String {
 pub async fn regroup(cx: &Context, wanted: &Regroup<'_>) -> Result<()> {
     let asked = brickraft_driver::now();
     loop {
-        let view = cx.cluster.read().await?;
-        let volume = exists(&view, wanted.volume)?;
-        let steps = steps(&view, volume, wanted)?;
-        let held_up = match blocker(cx, &view, volume, wanted.gone, &steps).await? {
-            Some(why) => why,
-            None if commit_regroup(cx, &view, volume, wanted, &steps).await? => return Ok(()),
-            None => format!("volume {} is being changed by another command; try again", wanted.volume),
-        };
+        let Some(held_up) = regroup_once(cx, &cx.cluster.read().await?, wanted, None).await? else { return Ok(()) };
         ensure!(brickraft_driver::since(asked) < STEP_DOWN, held_up);
         task::sleep(PAUSE).await;
     }
+}
+
+/// One attempt, based on `view`. `also` joins the transaction. Returns why nothing was changed, if a later attempt may succeed.
+pub async fn regroup_once(
+    cx: &Context,
+    view: &ClusterView,
+    wanted: &Regroup<'_>,
+    also: Option<(Expect, Change)>,
+) -> Result<Option<String>> {
+    let volume = exists(view, wanted.volume)?;
+    let steps = steps(view, volume, wanted)?;
+    if let Some(why) = blocker(cx, view, volume, wanted.gone, &steps).await? {
+        return Ok(Some(why));
+    }
+    let mut transaction = transaction(view, volume, wanted, &steps);
+    transaction.extend(also);
+    let is_committed = cx.cluster.commit(&transaction.0, transaction.1).await?;
+    Ok((!is_committed).then(|| format!("volume {} is being changed by another command; try again", wanted.volume)))
 }
 
 /// Why the bricks cannot leave just now. Asks a primary among them to step down.
@@ -116,7 +127,7 @@ async fn blocker(cx: &Context, view: &ClusterView, volume: &VolumeRecord, gone: 
     Ok(None)
 }
 
-async fn commit_regroup(cx: &Context, view: &ClusterView, volume: &VolumeRecord, wanted: &Regroup<'_>, steps: &[Step<'_>]) -> Result<bool> {
+fn transaction(view: &ClusterView, volume: &VolumeRecord, wanted: &Regroup<'_>, steps: &[Step<'_>]) -> (Vec<Expect>, Vec<Change>) {
     let mut volume = volume.clone();
     for step in steps {
         volume.groups[step.group].clone_from(&step.next.members);
@@ -134,7 +145,7 @@ async fn commit_regroup(cx: &Context, view: &ClusterView, volume: &VolumeRecord,
     changes.extend(steps.iter().map(|step| Change::put(group_key(step), &step.next)));
     changes.extend(wanted.gone.iter().filter(|b| !stays(b)).map(|b| Change::Delete(brick_key(*b))));
     changes.extend(wanted.come.iter().map(|b| Change::put(brick_key(b.id), b)));
-    cx.cluster.commit(&expect, changes).await
+    (expect, changes)
 }
 
 /// Has a server make a brick of its directory, or take back the one that is there; then the volume has it in the place of
@@ -210,8 +221,8 @@ pub async fn add_brick(cx: &Context, name: &str, replica: Option<usize>, bricks:
     );
     let mut come = place_bricks(cx, &view, name, bricks).await?;
     come.iter_mut().enumerate().for_each(|(at, brick)| brick.group = numbers[at / each]);
-    let all: Vec<&BrickRecord> = view.bricks.values().filter(|b| b.volume == name).chain(&come).collect();
-    ensure!(force || apart(all, volume.groups.len()), SAME_SERVER);
+    let all: Vec<BrickRecord> = view.bricks.values().filter(|b| b.volume == name).chain(&come).cloned().collect();
+    check_placement(cx, &view, &all, force)?;
     let mut made = Vec::new();
     let mut failed = None;
     for brick in &mut come {

@@ -3,7 +3,7 @@
 use super::health::{volume_clients, volume_status};
 use super::levels::initial_level;
 use super::options::{apply_root_owner, note};
-use super::placement::{REPLICA_MAX, SAME_SERVER, apart, new_volume, place_bricks, prepare_bricks, release_bricks};
+use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks, prepare_bricks, release_bricks};
 use crate::names::check_name;
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exists, is_refusal, select, unchanged};
 use crate::node::controllers::primaries::first_configs;
@@ -51,7 +51,7 @@ pub async fn volume_create(
     let mut records = place_bricks(cx, &view, name, bricks).await?;
     // As GlusterFS has it: neighbours are copies of each other.
     records.iter_mut().enumerate().for_each(|(at, brick)| brick.group = at / replica);
-    ensure!(force || apart(&records, groups), SAME_SERVER);
+    check_placement(cx, &view, &records, force)?;
     let nodes: BTreeSet<NodeId> = records.iter().map(|b| b.node).collect();
     let (level, why_lower) = initial_level(cx, &view, level).await?;
     let reason = why_lower.as_ref().map(|why| format!(", but {why}")).unwrap_or_default();

@@ -1,12 +1,13 @@
-//! Bounds the number of voters in a large pool. A server that is probed when there are [`POOL_VOTERS_MAX`] stays a learner, and is recorded
-//! as a *standby*. When a voter has been removed, the leader promotes a standby.
+//! Bounds the number of voters in a large pool. A server that is probed when there are `POOL_VOTERS_MAX` stays a learner, and is recorded
+//! as a *standby*. When a voter has been removed, or one rack has half of the votes, the leader promotes a standby.
 //!
 //! Learners that were added with `member add` have no such record, and are left to the administrator.
 
 use crate::node::context::{Change, Cluster, Progress, Worker};
+use crate::racks::spread::promotion_candidates;
 use crate::records::standby_key;
 use anyhow::Result;
-use brickraft_engine::member::{MemberError, POOL_VOTERS_MAX};
+use brickraft_engine::member::MemberError;
 use brickraft_engine::raft::ConfChange;
 use std::time::Duration;
 
@@ -23,17 +24,17 @@ impl Worker for StandbyPromotion<'_> {
         if view.standbys.is_empty() || !cluster.is_leader() {
             return Ok(Progress::Idle);
         }
-        let mut members = cluster.member().members(true).await?;
-        for &id in view.standbys.keys() {
-            if !members.learners.contains_key(&id) {
-                cluster.commit(&[], vec![Change::Delete(standby_key(id))]).await?;
-            } else if members.voters.len() < POOL_VOTERS_MAX {
-                members = match cluster.member().conf_change(ConfChange::Promote(id)).await {
-                    Err(MemberError::LearnerNotReady) => continue,
-                    promoted => promoted?,
-                };
-                tracing::info!(member = %id, "promoted a standby server to a voter");
-            }
+        let members = cluster.member().members(true).await?;
+        for &id in view.standbys.keys().filter(|id| !members.learners.contains_key(id)) {
+            cluster.commit(&[], vec![Change::Delete(standby_key(id))]).await?;
+        }
+        for id in promotion_candidates(&view, &members) {
+            match cluster.member().conf_change(ConfChange::Promote(id)).await {
+                Err(MemberError::LearnerNotReady) => continue,
+                promoted => promoted?,
+            };
+            tracing::info!(member = %id, "promoted a standby server to a voter");
+            return Ok(Progress::Busy);
         }
         Ok(Progress::Idle)
     }

@@ -1,0 +1,163 @@
+//! Runs `replace-brick` and `peer detach` at the store's leader, as [`crate::racks::plan`] decides.
+//!
+//! A replacement takes two rounds. The first reserves a spare for the volume. The second makes its directory a brick, and swaps it in with
+//! one transaction. The brick's ID is fixed beforehand and nothing is ever undone, so two leaders may repeat or overlap these steps.
+//! No request goes to the old brick's directory.
+
+use super::health::running_bricks;
+use super::levels::check_server_level;
+use super::placement::take_directory;
+use super::pool::{SPARE_VOLUME, unmark};
+use super::replace::{Regroup, regroup_once};
+use super::successor::forget;
+use crate::node::bricks::AHEAD;
+use crate::node::context::{Change, Context, PEER_ALIVE, PEER_ANSWER, Progress, Worker, clock_s, exists, unchanged};
+use crate::pool::{POOL_KEY, Spare};
+use crate::protocol::{Ask, RunningBrick};
+use crate::racks::plan::{Facts, Fault, Health, Lost, detachable_voters, plan, started_groups};
+use crate::racks::timers::Timers;
+use crate::records::{BrickRecord, ClusterView};
+use crate::recovery::Examined;
+use anyhow::{Result, ensure};
+use brickraft_brick::replica::GroupConfig;
+use brickraft_engine::member::NodeLeases;
+use brickraft_engine::types::{NodeId, Time};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Replacements that the pool's record lists.
+const HISTORY_MAX: usize = 20;
+
+pub struct Replacer {
+    cx: Rc<Context>,
+    /// Identifies the term that `timers` belong to.
+    leader_since: Option<Time>,
+    timers: Timers,
+    is_paused: bool,
+}
+
+impl Replacer {
+    pub fn new(cx: Rc<Context>) -> Self {
+        Self { cx, leader_since: None, timers: Timers::default(), is_paused: false }
+    }
+}
+
+impl Worker for Replacer {
+    const INTERVAL: Duration = Duration::from_secs(1);
+    const STARTS_IDLE: bool = true;
+
+    async fn work(&mut self) -> Result<Progress> {
+        let (cx, view) = (&*self.cx, self.cx.cluster.view());
+        if view.revision(POOL_KEY) == 0 || !cx.cluster.is_leader() {
+            return Ok(Progress::Idle);
+        }
+        let Some(leases) = cx.cluster.member().node_leases().await? else { return Ok(Progress::Idle) };
+        if self.leader_since.replace(leases.leader_since) != Some(leases.leader_since) {
+            self.timers = Timers::default();
+        }
+        let facts = observe(cx, &view, &leases).await;
+        self.timers.observe(leases.now, &view, &facts);
+        let planned = plan(&view, &facts);
+        match (std::mem::replace(&mut self.is_paused, planned.is_err()), &planned) {
+            (false, Err(why)) => tracing::warn!("automatic replacement is paused: {why}"),
+            (true, Ok(_)) => tracing::info!("automatic replacement resumes"),
+            _ => {}
+        }
+        let is_due = |fault| self.timers.is_due(fault, view.pool.delays);
+        replace_first(cx, &view, planned.into_iter().flatten().filter(|lost| is_due(lost.fault)).collect()).await?;
+        let voters = detachable_voters(&view, &facts, &cx.cluster.member().last_status().membership);
+        if let Some(voter) = voters.into_iter().find(|voter| is_due(Fault::Server(*voter))) {
+            detach(cx, &view, voter).await?;
+        }
+        Ok(Progress::Idle)
+    }
+}
+
+/// Asks only about groups that lack a copy, so a healthy pool sees no requests.
+async fn observe(cx: &Context, view: &ClusterView, leases: &NodeLeases) -> Facts {
+    let servers: BTreeSet<NodeId> = cx.pool(view).map(|server| server.id).collect();
+    let is_silent = |node: &NodeId| leases.now.since(*leases.last_heard.get(node).unwrap_or(&leases.leader_since)) > PEER_ALIVE;
+    let degraded = started_groups(view).map(|(_, config)| config).filter(|config| config.in_sync.len() < config.members.len());
+    let copies = degraded.flat_map(|config| config.members.iter().map(move |id| (*id, config)));
+    let copies: Vec<_> = copies.filter(|(id, _)| view.bricks.get(id).is_some_and(|brick| !is_silent(&brick.node))).collect();
+    let running = running_bricks(cx, view, copies.iter().map(|(id, _)| *id).collect()).await;
+    let bricks = copies.iter().filter_map(|(id, config)| Some((*id, health(running.get(id)?, config)))).collect();
+    Facts { now_s: clock_s(), silent: servers.iter().copied().filter(is_silent).collect(), servers, bricks }
+}
+
+fn health(brick: &RunningBrick, config: &GroupConfig) -> Health {
+    match (brick.conflict, brick.error.as_deref()) {
+        (Some(_), _) | (_, Some(AHEAD)) => Health::Conflict,
+        (_, Some(_)) => Health::Failed,
+        _ if config.holds(brick.id, brick.incarnation) => Health::InSync,
+        _ => Health::Healing,
+    }
+}
+
+/// Takes one step for the first brick that has a working spare. Any change of the records ends the round, since it outdates the plan.
+async fn replace_first(cx: &Context, view: &ClusterView, lost: Vec<Lost<'_>>) -> Result<()> {
+    let mut tried = BTreeSet::new();
+    for Lost { brick, spares, .. } in lost {
+        for spare in spares.into_iter().flatten().filter(|spare| tried.insert((spare.id, &brick.volume))) {
+            let step =
+                if spare.reserved_for.is_none() { reserve(cx, view, brick, spare).await } else { swap(cx, view, brick, spare).await };
+            let Err(e) = step else { return Ok(()) };
+            if spare.error.is_none() {
+                tracing::warn!(%brick, %spare, "cannot use the spare: {e:#}");
+                return update(cx, view, &Spare { error: Some(format!("{e:#}")), ..spare.clone() }).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Stores `spare`, unless the pool's record has changed since `view`.
+async fn update(cx: &Context, view: &ClusterView, spare: &Spare) -> Result<()> {
+    let mut pool = view.pool.clone();
+    pool.spares.iter_mut().filter(|stored| stored.id == spare.id).for_each(|stored| stored.clone_from(spare));
+    cx.cluster.commit(&[unchanged(view, POOL_KEY)], vec![Change::put(POOL_KEY.into(), &pool)]).await.map(drop)
+}
+
+async fn reserve(cx: &Context, view: &ClusterView, old: &BrickRecord, spare: &Spare) -> Result<()> {
+    let volume = exists(view, &old.volume)?;
+    check_server_level(cx, view, spare.node, volume.format_level()).await?;
+    let found: Examined = cx.ask_node(view, spare.node, Ask::BrickExamine { path: spare.path.clone() }, PEER_ANSWER).await?;
+    ensure!(found.volume == SPARE_VOLUME && found.brick == spare.id, "its directory holds another brick");
+    update(cx, view, &Spare { reserved_for: Some(volume.id.clone()), error: None, ..spare.clone() }).await
+}
+
+async fn swap(cx: &Context, view: &ClusterView, old: &BrickRecord, spare: &Spare) -> Result<()> {
+    let Spare { id, node, host, path, on_root, .. } = spare.clone();
+    let new = BrickRecord { id, node, host, path, on_root, ..old.clone() };
+    if unmark(cx, view, spare).await.is_err() {
+        // An earlier attempt may have left an empty directory or this brick. Another brick must not be taken over.
+        let found = cx.ask_node::<Examined>(view, node, Ask::BrickExamine { path: new.path.clone() }, PEER_ANSWER).await;
+        ensure!(!found.is_ok_and(|found| found.brick != id || found.has_data()), "its directory holds another brick");
+    }
+    take_directory(cx, view, exists(view, &old.volume)?, &new, None, on_root).await?;
+    let (mut pool, event) = (view.pool.clone(), format!("{}: {old} was replaced by {new}", old.volume));
+    pool.spares.retain(|other| other.id != id);
+    pool.history.push(event.clone());
+    pool.history.drain(..pool.history.len().saturating_sub(HISTORY_MAX));
+    // A rebalance keeps changing the volume's record, so only the group and the settings must be as planned.
+    let latest = cx.cluster.read().await?;
+    if latest.group(&old.volume, old.group) != view.group(&old.volume, old.group) {
+        return Ok(());
+    }
+    let wanted = Regroup { volume: &old.volume, gone: &[old.id], come: &[new], last: false };
+    if regroup_once(cx, &latest, &wanted, Some((unchanged(view, POOL_KEY), Change::put(POOL_KEY.into(), &pool)))).await?.is_none() {
+        tracing::warn!("{event}; the old directory is left as it is");
+    }
+    Ok(())
+}
+
+/// `controllers/voters.rs` then promotes a standby. A change of members has no preconditions, so the facts are checked again first.
+async fn detach(cx: &Context, view: &ClusterView, voter: NodeId) -> Result<()> {
+    if cx.is_up(view, voter).await || cx.cluster.read().await?.revision(POOL_KEY) != view.revision(POOL_KEY) || !cx.cluster.is_leader() {
+        return Ok(());
+    }
+    forget(cx, voter).await?;
+    tracing::warn!(host = view.nodes.get(&voter).map(|node| &node.host), "detached a silent voter, so that a standby gets its vote");
+    Ok(())
+}
