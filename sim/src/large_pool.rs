@@ -36,7 +36,7 @@ async fn measure(name: &str, member: &MemberHandle, phase: impl Future<Output = 
     entries
 }
 
-fn write_file(mount: &Mount, number: u64) -> Rc<File> {
+pub fn write_file(mount: &Mount, number: u64) -> Rc<File> {
     mount.mkdir(Gfid::ROOT, &format!("d{number}")).expect("nothing has failed yet");
     let file = File::new(number, &format!("/d{number}"));
     let mut writer = Writer::create(mount, file.clone()).expect("nothing has failed yet");
@@ -65,19 +65,25 @@ async fn replace_voter(lost: &Server, member: &MemberHandle) {
     .await;
 }
 
-/// The main function of the operator's process.
-pub async fn play() {
-    let (count, groups) = (number("SIM_SERVERS").unwrap_or(10) as usize, number("SIM_GROUPS").unwrap_or(18) as usize);
-    assert!((POOL_VOTERS_MAX + 1..=250).contains(&count), "SIM_SERVERS must be from 8 to 250");
+/// Starts the voters and the standbys. Returns them with the first one's member.
+pub async fn start_pool(count: usize) -> (Vec<Rc<Server>>, MemberHandle) {
     let keys = Rc::<KeyClients>::default();
     keys.stop();
-    let (servers, host) = (servers(count, &keys), os::add_host());
+    let servers = servers(count, &keys);
     servers.iter().for_each(Server::start);
     let member = eventually("the first server", async || servers[0].member().ok_or_else(String::new)).await;
     let standbys = &servers[POOL_VOTERS_MAX..];
     let records = || standbys.iter().map(|server| Change::put(standby_key(server.id), &StandbyRecord {})).collect();
     eventually("the records that probes write", async || member.propose(transaction(&[], records())).await.map_err(|e| e.to_string()))
         .await;
+    (servers, member)
+}
+
+/// The main function of the operator's process.
+pub async fn play() {
+    let (count, groups) = (number("SIM_SERVERS").unwrap_or(10) as usize, number("SIM_GROUPS").unwrap_or(18) as usize);
+    assert!((POOL_VOTERS_MAX + 1..=250).contains(&count), "SIM_SERVERS must be from 8 to 250");
+    let ((servers, member), host) = (start_pool(count).await, os::add_host());
     let create = async {
         operator::create_on(count, bricks(count, groups), 2).await;
         wait_until_healthy().await;
@@ -90,7 +96,7 @@ pub async fn play() {
         require!(read.is_ok(), "a synced file cannot be read: {read:?}");
     };
 
-    let (victim, primaries) = (pick(standbys), operator::primaries_by_server().await);
+    let (victim, primaries) = (pick(&servers[POOL_VOTERS_MAX..]), operator::primaries_by_server().await);
     let fail = async {
         net::power_off(victim.host);
         victim.kill(true);

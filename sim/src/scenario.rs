@@ -71,6 +71,8 @@ pub enum Scenario {
     SharedFile,
     /// Two distant mounts and no fault: see [`crate::round_trips`].
     RoundTrips,
+    /// Spares replace a disk and a server while the leader fails: see [`crate::racks`].
+    Racks,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -135,6 +137,7 @@ impl Scenario {
         Self::SharedDirectory,
         Self::SharedFile,
         Self::RoundTrips,
+        Self::Racks,
     ];
 
     fn groups(self) -> usize {
@@ -172,6 +175,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::TreeScan => return crate::tree_scan::play().await,
         Scenario::BusyDirectory => return crate::busy_directory::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,
+        Scenario::Racks => return crate::racks::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
         Scenario::Striping => return crate::striping::play().await,
         Scenario::SharedDirectory => return sharing::play::<sharing::directory::Directory>().await,

@@ -25,6 +25,7 @@ mod mount;
 mod operator;
 mod os;
 mod promises;
+mod racks;
 mod rename_race;
 mod resume;
 mod round_trips;

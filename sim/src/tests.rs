@@ -33,6 +33,7 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::SharedDirectory, 100),
     (Scenario::SharedFile, 100),
     (Scenario::RoundTrips, 4),
+    (Scenario::Racks, 10),
 ];
 
 fn is_soak() -> bool {

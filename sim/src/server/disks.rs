@@ -57,6 +57,10 @@ impl Disks {
         Self { bricks: Mutex::new(bricks), writes: self.writes.clone() }
     }
 
+    fn holds(&self, path: &Path, meta: BrickMeta) -> bool {
+        self.access(path).map(|disk| disk.state().store.meta()).is_ok_and(|found| (found.volume, found.brick) == (meta.volume, meta.brick))
+    }
+
     /// Waits for the disk.
     fn access(&self, path: &Path) -> Result<BrickDisk> {
         let disk = self.bricks().get(path).cloned().with_context(|| format!("{} is not a brick", path.display()))?;
@@ -78,14 +82,15 @@ impl platform::Disks for Disks {
         Ok(false)
     }
 
-    /// The operator never names a directory twice.
+    /// A directory is only named twice when the use of a spare is repeated.
     fn take(&self, path: &Path, meta: BrickMeta, only: Option<BrickId>, force: bool) -> Result<Taken> {
         ensure!(only.is_none(), "the disk of the brick that was lost is not at {}", path.display());
-        Ok(Taken { brick: meta.brick, was_there: false, on_root: self.create(path, meta, force)?, groups: true })
+        let was_there = self.holds(path, meta);
+        Ok(Taken { brick: meta.brick, was_there, on_root: !was_there && self.create(path, meta, force)?, groups: true })
     }
 
-    fn release(&self, path: &Path, _: BrickMeta) -> Result<()> {
-        self.access(path)?;
+    fn release(&self, path: &Path, meta: BrickMeta) -> Result<()> {
+        ensure!(self.holds(path, meta), "{} is not that brick", path.display());
         self.bricks().remove(path);
         Ok(())
     }

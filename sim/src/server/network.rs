@@ -80,14 +80,14 @@ impl PeerLink for Link {
     }
 }
 
-async fn exchange(address: &str, request: &Ask) -> io::Result<Bytes> {
+async fn exchange(address: &str, request: &impl Serialize) -> io::Result<Bytes> {
     let socket = connect(address, greeting(Preface::Management, &()), CONNECT_TIMEOUT).await?;
     socket.send(Packet::of(serde_json::to_vec(request).expect("plain data")))?;
     Ok(socket.recv().await.ok_or(ErrorKind::UnexpectedEof)?.head)
 }
 
 /// Sends a management request to the server at `address`.
-pub async fn ask<T: DeserializeOwned>(address: &str, request: &Ask, limit: Duration) -> Result<T, Unanswered> {
+pub async fn ask<T: DeserializeOwned>(address: &str, request: &impl Serialize, limit: Duration) -> Result<T, Unanswered> {
     let answer = async { timeout(limit, exchange(address, request)).await? }.await;
     let answer = answer.map_err(|e: io::Error| Unanswered::Unreachable(format!("{address}: {e}")))?;
     serde_json::from_slice::<Result<T, String>>(&answer).expect("a server's answer").map_err(Unanswered::Refused)
