@@ -133,3 +133,16 @@ mutations! {
     /// A removal does not recall the right to cache the object's names.
     KeepRemovedName,
 }
+
+mutations! {
+    /// A deliberate bug in the block checksums.
+    #[non_exhaustive]
+    enum ChecksumMutation in ENABLED_IN_CHECKSUMS;
+
+    /// A mount does not verify what it reads.
+    SkipReadVerification,
+    /// A brick does not verify the old content of a block that it overwrites in part.
+    SkipPartialBlockVerification,
+    /// A brick changes a region without marking it open, so a power cut makes its blocks unreadable.
+    SkipOpenRegion,
+}
