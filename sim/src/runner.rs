@@ -4,7 +4,7 @@ use crate::checks::{Violation, first_violation};
 use crate::faults::Fault;
 use crate::os::{self, Scheduler, net, trace};
 use crate::scenario::{self, Scenario};
-use brickraft_driver::mutation::{LeaseMutation, Mutation};
+use brickraft_driver::mutation::{ChecksumMutation, LeaseMutation, Mutation};
 use std::cell::Cell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,16 +17,23 @@ const STEPS_MAX: u64 = 20_000_000;
 /// Steps in which killed processes may free their memory after a run.
 const CLEANUP_STEPS_MAX: usize = 200_000;
 
-/// A mutation of either kind.
+/// A mutation of any kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
     General(Mutation),
     Lease(LeaseMutation),
+    Checksum(ChecksumMutation),
 }
 
 impl Bug {
     pub fn all() -> Vec<Self> {
-        Mutation::ALL.iter().copied().map(Self::General).chain(LeaseMutation::ALL.iter().copied().map(Self::Lease)).collect()
+        Mutation::ALL
+            .iter()
+            .copied()
+            .map(Self::General)
+            .chain(LeaseMutation::ALL.iter().copied().map(Self::Lease))
+            .chain(ChecksumMutation::ALL.iter().copied().map(Self::Checksum))
+            .collect()
     }
 
     #[cfg(debug_assertions)]
@@ -34,6 +41,7 @@ impl Bug {
         match self {
             Self::General(mutation) => mutation.enable(),
             Self::Lease(mutation) => mutation.enable(),
+            Self::Checksum(mutation) => mutation.enable(),
         }
     }
 }
@@ -43,6 +51,7 @@ impl fmt::Debug for Bug {
         match self {
             Self::General(mutation) => mutation.fmt(f),
             Self::Lease(mutation) => mutation.fmt(f),
+            Self::Checksum(mutation) => mutation.fmt(f),
         }
     }
 }

@@ -37,7 +37,7 @@ pub enum Scenario {
     SharedNames,
     /// One group, concurrent readers and one partition: see [`crate::stale_copy`].
     StaleCopy,
-    /// Signed files that are damaged on one brick, then heals and rebalances: see [`crate::bit_rot`].
+    /// Bits flip on disks and links, under reads, writes, heals, rebalances and power cuts: see [`crate::bit_rot`].
     BitRot,
     /// One group, one writer and one server that fails: see [`crate::failover`].
     Failover,

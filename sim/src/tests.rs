@@ -16,7 +16,7 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::SplitBrain, 30),
     (Scenario::SharedNames, 30),
     (Scenario::StaleCopy, 20),
-    (Scenario::BitRot, 20),
+    (Scenario::BitRot, 100),
     (Scenario::Failover, 30),
     (Scenario::Streaming, 20),
     (Scenario::TreeScan, 12),
@@ -105,6 +105,7 @@ const fn revealing_scenario(bug: Bug) -> Scenario {
     let mutation = match bug {
         Bug::General(mutation) => mutation,
         Bug::Lease(LeaseMutation::KeepRecalledRange | LeaseMutation::GrantOverlappingRange) => return Scenario::SharedFile,
+        Bug::Checksum(_) => return Scenario::BitRot,
         Bug::Lease(_) => return Scenario::SharedDirectory,
     };
     match mutation {

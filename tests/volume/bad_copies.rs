@@ -21,18 +21,16 @@ fn mount(lab: &Lab) -> PathBuf {
     lab.hosts[2].mount("h3", "rep", "mnt")
 }
 
-/// A volume with these files, signed on both bricks. It has no background scrub, so only what a test does finds damage.
-fn with_signed(files: &[(&str, usize)]) -> Lab {
+/// A volume with these files. It has no background scrub, so only what a test does finds damage.
+fn with_files(files: &[(&str, usize)]) -> Lab {
     let lab = Lab::with_volume();
     lab.hosts[2].ok(&["volume", "set", "rep", "features.bitrot", "off"]);
+    lab.hosts[2].ok(&["volume", "set", "rep", "features.expiry-time", "1"]);
     let mnt = mount(&lab);
     files.iter().for_each(|(name, len)| write_durably(&mnt.join(name), &content(*len)).expect("write"));
     lab.hosts[2].unmount("mnt");
-    let is_signed = |host, name| rustix::fs::getxattr(lab.brick_dir(host).join(name), "trusted.brickraft.sum", &mut [0; 64]).is_ok();
-    wait_for("all files are signed", HEAL, || {
-        lab.hosts[2].ok(&["volume", "heal", "rep", "full"]);
-        files.iter().all(|(name, _)| is_signed(0, name) && is_signed(1, name)).then_some(())
-    });
+    // Until the regions are closed, so that no crash excuses their damage.
+    std::thread::sleep(std::time::Duration::from_secs(3));
     lab
 }
 
@@ -68,7 +66,7 @@ fn wait_for_status(lab: &Lab, words: &str) {
 #[test]
 fn a_heal_repairs_its_source_and_keeps_both_copies_if_neither_is_right() {
     let files = [("small", 100), ("large", LARGE), ("touched", 9_000), ("cut", LARGE), ("emptied", 9_000), ("both", LARGE)];
-    let mut lab = with_signed(&files);
+    let mut lab = with_files(&files);
     open(&mount(&lab).join("touched")).set_modified(SystemTime::UNIX_EPOCH).expect("set the mtime");
     lab.hosts[2].unmount("mnt");
     let primary = lab.primary();
@@ -87,9 +85,12 @@ fn a_heal_repairs_its_source_and_keeps_both_copies_if_neither_is_right() {
     let eio = Some(rustix::io::Errno::IO.raw_os_error());
     assert_eq!(fs::read(&lost).map(drop).expect_err("it was served").raw_os_error(), eio);
     let mut file = open(&lost);
-    assert_eq!(file.write_all(b"x").and_then(|()| file.sync_all()).expect_err("it lost its signature").raw_os_error(), eio);
+    assert_eq!(file.write_all(b"x").and_then(|()| file.sync_all()).expect_err("a bad block was changed in part").raw_os_error(), eio);
     assert!(both() == damaged, "a copy was overwritten");
-    wait_for_status(&lab, "beyond repair");
+    wait_for_status(&lab, "no good copy: /both.");
+    let mut rest = vec![0; LARGE - 4096];
+    File::open(&lost).and_then(|file| file.read_exact_at(&mut rest, 4096)).expect("the other blocks can be read");
+    assert!(rest == content(LARGE)[4096..]);
 
     fs::write(&lost, "restored").expect("replace the content");
     assert_eq!(fs::read(&lost).expect("read"), b"restored");
@@ -97,14 +98,30 @@ fn a_heal_repairs_its_source_and_keeps_both_copies_if_neither_is_right() {
 }
 
 #[test]
+fn a_read_takes_each_block_from_a_good_copy_and_repairs_the_other() {
+    let files = [("small", 9_000), ("large", 8 * LARGE)];
+    let lab = with_files(&files);
+    for (host, (name, len)) in (0..2).flat_map(|host| files.map(|file| (host, file))) {
+        (4096 * host..len).step_by(1 << 18).for_each(|at| rot(&lab.brick_dir(host).join(name), at as u64));
+    }
+    let mnt = mount(&lab);
+    for (name, len) in files {
+        assert!(fs::read(mnt.join(name)).expect("read") == content(len), "{name} is wrong");
+        let is_repaired = |host| fs::read(lab.brick_dir(host).join(name)).expect("read") == content(len);
+        wait_for("both copies are repaired", HEAL, || (0..2).all(is_repaired).then_some(()));
+    }
+    assert!(lab.hosts[2].ok(&["volume", "heal", "rep", "info"]).contains("checksum errors on brick"));
+}
+
+#[test]
 fn an_export_names_a_damaged_file_and_a_move_repairs_it() {
     let files = [("small", 100), ("large", LARGE), ("whole", LARGE)];
-    let lab = with_signed(&files);
-    write_durably(&mount(&lab).join("unsigned"), &content(9_000)).expect("write");
+    let lab = with_files(&files);
+    write_durably(&mount(&lab).join("cut"), &content(9_000)).expect("write");
     lab.hosts[2].unmount("mnt");
     let brick = lab.brick_dir(lab.primary());
     ["small", "large"].iter().for_each(|name| rot(&brick.join(name), 50));
-    open(&brick.join("unsigned")).set_len(10).expect("truncate");
+    open(&brick.join("cut")).set_len(10).expect("truncate");
 
     let to = lab.hosts[2].dir.join("exported");
     let said = output(command([BRICKRAFT, "brick", "export", "--to"]).arg(&to).arg(&brick));
@@ -117,7 +134,7 @@ fn an_export_names_a_damaged_file_and_a_move_repairs_it() {
     lab.hosts[2].ok(&["volume", "remove-brick", "rep", &old[0], &old[1], "start"]);
     settled(&lab);
     let mnt = mount(&lab);
-    for (name, len) in files.into_iter().chain([("unsigned", 9_000)]) {
+    for (name, len) in files.into_iter().chain([("cut", 9_000)]) {
         assert!(fs::read(mnt.join(name)).expect("read") == content(len), "{name} was moved with its damage");
     }
 }

@@ -14,8 +14,9 @@ fn entries(lab: &Lab, words: &[&str], key: &str, of: usize) -> Option<u64> {
 }
 
 /// Bits rot on one brick, which moves neither size nor mtime: it is found and mended from the other copy.
-fn rotten(of: impl FnOnce(&Lab) -> usize) {
-    let lab = Lab::with_volume();
+fn rotten(of: impl FnOnce(&Lab) -> usize, [level, attribute, report]: [&str; 3]) {
+    let lab = Lab::with_cluster();
+    lab.start_volume_with(&["--format-level", level]);
     for (option, value) in [("features.expiry-time", "1"), ("features.scrub-freq", "minute")] {
         lab.hosts[2].ok(&["volume", "set", "rep", option, value]);
     }
@@ -24,7 +25,7 @@ fn rotten(of: impl FnOnce(&Lab) -> usize) {
     fs::write(mnt.join("rotten"), &content).expect("write");
     lab.hosts[2].unmount("mnt");
     let path = lab.brick_dir(of(&lab)).join("rotten");
-    wait_for("the file is signed", HEAL, || rustix::fs::getxattr(&path, "trusted.brickraft.sum", &mut [0; 64][..]).is_ok().then_some(()));
+    wait_for("the file has checksums", HEAL, || rustix::fs::getxattr(&path, attribute, &mut [0; 256][..]).is_ok().then_some(()));
     let mtime = path.metadata().and_then(|m| m.modified()).expect("its mtime");
     let to = format!("of={}", path.display());
     run(&mut command(["dd", "if=/dev/urandom", &to, "bs=1", "count=16", "seek=4000", "conv=notrunc", "status=none"]));
@@ -33,18 +34,22 @@ fn rotten(of: impl FnOnce(&Lab) -> usize) {
     wait_for("the brick is mended", HEAL, || (fs::read(&path).expect("read") == content).then_some(()));
     let mnt = lab.hosts[2].mount("h1", "rep", "mnt");
     assert!(fs::read(mnt.join("rotten")).expect("read") == content, "the altered copy won");
-    let told = lab.hosts[2].ok(&["volume", "heal", "rep", "info"]);
-    assert!(told.contains("Damage found: scrub: 1 objects differ"), "{told}");
+    let told = || crate::support::text(&lab.hosts[2].output(&["status", "--json"]).stdout);
+    wait_for("the repair is reported", HEAL, || told().contains(report).then_some(()));
 }
+
+/// A format level, the attribute with its checksums, and how it reports a repair.
+const BLOCKS: [&str; 3] = ["4", "trusted.brickraft.ck", "was repaired"];
+const SIGNATURES: [&str; 3] = ["3", "trusted.brickraft.sum", "scrub: 1 objects differ"];
 
 #[test]
 fn bits_of_the_primary_rot_and_nobody_types_a_command() {
-    rotten(Lab::primary);
+    std::thread::scope(|scope| [BLOCKS, SIGNATURES].map(|kind| drop(scope.spawn(move || rotten(Lab::primary, kind)))));
 }
 
 #[test]
 fn bits_of_the_secondary_rot_and_nobody_types_a_command() {
-    rotten(|lab| 1 - lab.primary());
+    std::thread::scope(|scope| [BLOCKS, SIGNATURES].map(|kind| drop(scope.spawn(move || rotten(|lab| 1 - lab.primary(), kind)))));
 }
 
 /// While a brick's server is down, every page tells how much waits for it, and none does once it is healed.

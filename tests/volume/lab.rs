@@ -282,8 +282,12 @@ impl Lab {
     }
 
     pub fn start_volume(&self) {
+        self.start_volume_with(&[]);
+    }
+
+    pub fn start_volume_with(&self, flags: &[&str]) {
         let (a, b) = (self.hosts[0].brick_name("brick"), self.hosts[1].brick_name("brick"));
-        self.hosts[0].ok(&["volume", "create", "rep", "replica", "2", &a, &b]);
+        self.hosts[0].ok(&[&["volume", "create", "rep", "replica", "2", &a, &b], flags].concat());
         self.hosts[0].ok(&["volume", "start", "rep"]);
         self.whole();
     }
@@ -368,7 +372,15 @@ impl Lab {
     /// What is different between the two bricks, as rsync lists it. (Content signatures are each brick's own.)
     pub fn brick_differences(&self) -> String {
         let from = format!("{}/", self.brick_dir(0).display());
-        let options = ["-nacHX", "--delete", "-i", "--exclude=/.brickraft", "--exclude=/lost+found", "--filter=-x trusted.brickraft.sum"];
+        let options = [
+            "-nacHX",
+            "--delete",
+            "-i",
+            "--exclude=/.brickraft",
+            "--exclude=/lost+found",
+            "--filter=-x trusted.brickraft.sum",
+            "--filter=-x trusted.brickraft.ck",
+        ];
         // A recent rsync follows no link of /proc to its destination, so the second host compares.
         let to = format!("{}/", self.hosts[1].brick("brick"));
         let answer = output(self.hosts[1].command(["rsync"]).args(options).args([from, to]));

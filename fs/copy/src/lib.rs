@@ -18,8 +18,8 @@ pub mod wire;
 pub use object::attr_differs;
 
 use calls::{HealCall, HealResult};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use wire::{Side, Wire};
 
 /// What the copy is for.
@@ -63,6 +63,8 @@ pub struct Copier {
     target: Side,
     purpose: Purpose,
     counts: Arc<Counts>,
+    /// Collects the ranges that the source cannot read, instead of failing.
+    skipped: Option<Arc<Mutex<ranges::RangeSet>>>,
 }
 
 impl Copier {
@@ -70,7 +72,7 @@ impl Copier {
     #[must_use]
     pub fn new(wire: Wire, source: Side, purpose: Purpose) -> Self {
         let target = if source == Side::Local { Side::Remote } else { Side::Local };
-        Self { wire, source, target, purpose, counts: Arc::default() }
+        Self { wire, source, target, purpose, counts: Arc::default(), skipped: None }
     }
 
     /// What it has done so far.

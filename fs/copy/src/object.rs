@@ -5,6 +5,7 @@
 
 use crate::calls::{CALL_BYTES_MAX, CHUNK_BYTES, ExactAttr, HealCall, HealReturn, ObjectInfo};
 use crate::content::{ContentSum, UNREADABLE};
+use crate::ranges::Ranges;
 use crate::wire::{self, Window};
 use crate::{Copier, Purpose};
 use brickraft_vocabulary::acl::is_xfs_alias;
@@ -12,6 +13,7 @@ use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, PoisonError};
 
 /// Copies of up to [`CALL_BYTES_MAX`] in flight for one file.
 const COPIES_MAX: usize = 4;
@@ -39,6 +41,13 @@ impl Copier {
         self.copy_attributes(source, Some(target), changed).await
     }
 
+    /// As [`Self::copy`], but ranges that the source cannot read stay as they are at the target, and are returned.
+    pub async fn copy_readable(&self, source: &ObjectInfo, target: Option<&ObjectInfo>, ranges: &[(u64, u64)]) -> Result<Ranges, Errno> {
+        let skipped = Arc::default();
+        Self { skipped: Some(Arc::clone(&skipped)), ..self.clone() }.copy(source, target, ranges).await?;
+        Ok(skipped.lock().unwrap_or_else(PoisonError::into_inner).to_vec())
+    }
+
     /// Copies all of an object that the target has just created, without content or extended attributes.
     pub async fn fill(&self, source: &ObjectInfo) -> Result<(), Errno> {
         self.fill_after(Vec::new(), source).await.map(drop)
@@ -56,7 +65,7 @@ impl Copier {
         let (attr, gfid, size) = (&source.attr, source.attr.gfid, source.attr.size);
         let is_file = attr.kind == FileKind::File;
         let is_large = is_file && size > CALL_BYTES_MAX as u64;
-        let extents = if is_file && size > 0 && !is_large { self.read(gfid, 0, size).await? } else { Vec::new() };
+        let extents = if is_file && size > 0 && !is_large { self.read(gfid, 0, size).await?.unwrap_or_default() } else { Vec::new() };
         if is_file && extents.last().map_or(0, |(at, data)| at + data.len() as u64) < size {
             calls.push(HealCall::Truncate { gfid, size });
         }
@@ -159,9 +168,6 @@ impl Copier {
                 return Err(wire::PROTOCOL);
             }
             for &(chunk, sum) in wanted.iter().filter(|(chunk, _)| *chunk < next / CHUNK_BYTES) {
-                if sum == UNREADABLE {
-                    return Err(Errno::EIO);
-                }
                 content.chunk(chunk, sum);
             }
             for (from, to) in runs(&wanted, &found, next / CHUNK_BYTES) {
@@ -180,16 +186,21 @@ impl Copier {
     }
 
     async fn copy_range(&self, gfid: Gfid, (from, to): (u64, u64), is_blank: bool) -> Result<(), Errno> {
-        let extents = self.read(gfid, from, to - from).await?;
+        let Some(extents) = self.read(gfid, from, to - from).await? else { return Ok(()) };
         let hole = (!is_blank && length(&extents) < to - from).then_some((from, to - from));
         wire::done(self.tell(HealCall::Write { gfid, hole, extents }).await?)
     }
 
-    /// Reads up to [`CALL_BYTES_MAX`] that are about to be sent.
-    async fn read(&self, gfid: Gfid, offset: u64, len: u64) -> Result<Vec<(u64, Bytes)>, Errno> {
-        let extents = wire::data(self.ask(HealCall::Read { gfid, offset, len: len as u32 }).await?)?;
+    /// Reads up to [`CALL_BYTES_MAX`] that are about to be sent. `None`: the range is skipped.
+    async fn read(&self, gfid: Gfid, offset: u64, len: u64) -> Result<Option<Vec<(u64, Bytes)>>, Errno> {
+        let answer = self.ask(HealCall::Read { gfid, offset, len: len as u32 }).await;
+        if let (Err(Errno::EIO), Some(skipped)) = (&answer, &self.skipped) {
+            skipped.lock().unwrap_or_else(PoisonError::into_inner).add((offset, offset + len));
+            return Ok(None);
+        }
+        let extents = wire::data(answer?)?;
         self.counts.bytes.fetch_add(length(&extents), Relaxed);
-        Ok(extents)
+        Ok(Some(extents))
     }
 }
 
@@ -200,7 +211,7 @@ pub(crate) fn length(extents: &[(u64, Bytes)]) -> u64 {
 /// Runs of chunks below `limit` that differ and hold data at the source, as (first, behind the last), each within one call.
 fn runs(wanted: &[(u64, u128)], found: &[(u64, u128)], limit: u64) -> Vec<(u64, u64)> {
     let found: BTreeMap<u64, u128> = found.iter().copied().collect();
-    let differ = wanted.iter().filter(|(c, sum)| *c < limit && found.get(c) != Some(sum)).map(|(c, _)| *c);
+    let differ = wanted.iter().filter(|(c, sum)| *c < limit && (*sum == UNREADABLE || found.get(c) != Some(sum))).map(|(c, _)| *c);
     join(differ, CALL_BYTES_MAX as u64 / CHUNK_BYTES)
 }
 

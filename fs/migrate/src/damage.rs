@@ -53,7 +53,7 @@ impl DamagedFiles {
         ensure!(
             self.count == 0,
             "bit rot has left {} file(s) without a good, current copy: {}. Restore or remove them first. To accept a copy as it is, \
-             remove its attributes trusted.bit-rot.* or trusted.brickraft.sum on the brick (setfattr -x)",
+             remove its attributes trusted.bit-rot.* on the brick (setfattr -x)",
             self.count,
             self.named.join(", ")
         );

@@ -9,7 +9,7 @@ use crate::protocol::{Attributes, Op, Xattrs};
 use crate::queue::Queue;
 use crate::shards::Content;
 use anyhow::Result;
-use brickraft_brick::store::XATTR_SUM;
+use brickraft_brick::store::{XATTR_CHECKSUMS, XATTR_SUM};
 use brickraft_vocabulary::fop::{Bucket, Gfid};
 use brickraft_vocabulary::pointer::{POINTER_ID, Pointer, far_name};
 use bytes::Bytes;
@@ -44,7 +44,7 @@ pub(crate) fn tags(plan: &Plan, brick: usize, id: Gfid, attributes: &Attributes)
         tags.extend((id == Gfid::ROOT).then(|| (VOLUME_ID, plan.job.gluster_volume.to_vec())));
     } else if plan.job.from == Format::Plain {
         // In a former brick, a directory's signature covers the former IDs, and a file may have been changed without removing its own.
-        tags.push((XATTR_SUM.as_bytes(), Vec::new()));
+        tags.extend([XATTR_SUM, XATTR_CHECKSUMS].map(|name| (name.as_bytes(), Vec::new())));
     }
     tags.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
 }

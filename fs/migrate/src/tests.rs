@@ -212,20 +212,14 @@ fn damaged_shards_and_hard_links_are_replaced_and_reported() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_undo_replaces_a_copy_that_our_scrub_has_marked() {
-    let mut lab = migrated();
-    lab.sh("printf ROT | dd of=0/a conv=notrunc; setfattr -n trusted.brickraft.sum -v 0x03$(printf %072d 0) 0/a");
-    lab.convert();
-    assert_eq!(lab.sh("cat 0/a 0/d/b 1/a"), "linked\n".repeat(3));
-}
-
-#[test]
-#[ignore = "needs root"]
 fn an_adoption_drops_the_signatures_of_a_former_brick() {
-    let mut lab =
-        Lab::new(Format::Plain, &[&[Role::Data]], "echo edited > 0/f; setfattr -n trusted.brickraft.sum -v 0x02$(printf %072d 0) 0/f");
+    let mut lab = Lab::new(
+        Format::Plain,
+        &[&[Role::Data]],
+        "echo edited > 0/f; for n in sum ck; do setfattr -n trusted.brickraft.$n -v 0x01 0/f; done",
+    );
     lab.convert();
-    assert_eq!(lab.sh("getfattr -m brickraft.sum 0/f; cat 0/f"), "edited\n");
+    assert_eq!(lab.sh("getfattr -m 'brickraft.(sum|ck)' 0/f; cat 0/f"), "edited\n");
 }
 
 #[test]

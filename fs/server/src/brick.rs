@@ -267,7 +267,9 @@ impl BrickServer {
                 Some(Sink::Pipeline(collector)) => collector.record(Response { request, result, payload }),
                 None => {}
             },
-            ReplicaOutput::ToPeer { to, msg, payload } => open.host.send_to_peer(to, Message::encode(0, &msg, payload)),
+            ReplicaOutput::ToPeer { to, msg, payload } => {
+                open.host.send_to_peer(to, Message::encode(0, &msg, payload).with_checksum(open.core.format_level()))
+            }
             ReplicaOutput::Propose(proposal) => open.host.propose(proposal),
             ReplicaOutput::Admin { id, info } => _ = open.admin.remove(&id)?.send(info),
             ReplicaOutput::Left { .. } => open.leaving.drain(..).for_each(|to| _ = to.send(())),

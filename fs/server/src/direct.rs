@@ -99,11 +99,11 @@ impl Reads<'_> {
         // A file's first read went through the primary, which has updated the access time if the mount wants that.
         server.core(|core| core.files().prepare_atime(&read.fop(), NoAtime { files: true, dirs: true }));
         let began = server.clock.now();
-        let Some(pages) = self.load_pages(&read).await else {
+        let Some((reply, pages)) = self.load_pages(&read).await else {
             let is_open = server.deliver(ReplicaEvent::DirectRead { conn, request: request.id, session, read });
             return if is_open { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) };
         };
-        let response = Message::encode(request.id, &ServerMessage::Ok(Reply::Payload), Bytes::new());
+        let response = Message::encode(request.id, &ServerMessage::Ok(reply), Bytes::new());
         self.outgoing.lock().await.send_pages(&response, pages).await?;
         self.responded(request.id, response.wire_bytes() + read.bytes());
         if let Some(host) = server.host() {
@@ -112,10 +112,11 @@ impl Reads<'_> {
         Ok(())
     }
 
-    async fn load_pages(&self, read: &DirectRead) -> Option<LoadedPages> {
+    async fn load_pages(&self, read: &DirectRead) -> Option<(Reply, LoadedPages)> {
         let loader = self.loader.filter(|loader| (loader.bytes_min()..=PAYLOAD_BYTES_MAX).contains(&read.bytes()))?;
         let file = self.server.core(|core| core.may_read(read).then(|| core.files().shared_file(read.gfid))?)??;
-        loader.load(FileRange { file, offset: read.offset, len: read.bytes() }).await
+        let pages = loader.load(FileRange { file, offset: read.offset, len: read.bytes() }).await?;
+        Some((self.server.core(|core| core.direct_reply(read))?.ok()?, pages))
     }
 
     /// Sends the core's responses.

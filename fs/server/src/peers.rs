@@ -13,6 +13,7 @@ impl BrickServer {
     pub async fn serve_peer(&self, from: BrickId, mut connection: Connection, authorize: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
         while let Some(message) = connection.incoming.next().await? {
             authorize()?;
+            let message = message.verified()?;
             if !self.deliver(ReplicaEvent::Peer { from, msg: message.decode("peer message")?, payload: message.payload }) {
                 return Err(io::Error::new(io::ErrorKind::NotFound, "the brick is not running on this server"));
             }

@@ -4,7 +4,7 @@ use brickraft_brick::heal::scrub::{Job, Next, Pace};
 use brickraft_brick::replica::{Conflict, Disk, GroupConfig, GroupInfo, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput};
 use brickraft_brick::store::SimStore;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, TimeSpec};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::{DirectRead, NoAtime};
@@ -75,6 +75,16 @@ pub trait Core: ProjectControl {
     fn prefetch(&mut self, fop: &Fop) -> Option<u64>;
     fn poll_prefetched(&mut self) -> Option<u64>;
     fn may_read(&mut self, read: &DirectRead) -> bool;
+    fn set_region_expiry(&mut self, _expiry: Duration) {}
+    fn direct_reply(&mut self, _read: &DirectRead) -> FopResult {
+        Ok(Reply::Payload)
+    }
+    fn blocks_read(&mut self, _gfid: Gfid, _first: u64, _sums: &[u32]) -> Option<u64> {
+        None
+    }
+    fn checksum_errors(&self) -> u64 {
+        0
+    }
     fn paths(&mut self, objects: &[Gfid]) -> Vec<String>;
     fn next_to_read(&mut self, now: Time, wall: TimeSpec, pace: Pace) -> Next;
     fn was_read(&mut self, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool;
@@ -148,6 +158,18 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn may_read(&mut self, read: &DirectRead) -> bool {
         Self::may_read(self, read)
+    }
+    fn set_region_expiry(&mut self, expiry: Duration) {
+        Self::set_region_expiry(self, expiry);
+    }
+    fn direct_reply(&mut self, read: &DirectRead) -> FopResult {
+        Self::direct_reply(self, read)
+    }
+    fn blocks_read(&mut self, gfid: Gfid, first: u64, sums: &[u32]) -> Option<u64> {
+        Self::blocks_read(self, gfid, first, sums)
+    }
+    fn checksum_errors(&self) -> u64 {
+        Self::checksum_errors(self)
     }
     fn paths(&mut self, objects: &[Gfid]) -> Vec<String> {
         Self::paths(self, objects)

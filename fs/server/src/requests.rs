@@ -18,6 +18,7 @@ use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::leases::LeaseRequest;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::steps::{Step, fits};
 use brickraft_vocabulary::user_groups;
 use brickraft_vocabulary::volume::Through;
@@ -62,7 +63,7 @@ impl BrickServer {
                 biased;
                 never = responses.suppress_wakeups() => match never {},
                 ended = reader.run(&mut *incoming) => ended,
-                ended = write_responses(outgoing, responses, window, permits) => ended,
+                ended = write_responses(self, outgoing, responses, window, permits) => ended,
             }
         };
         let result = admission.until_disconnected(pin!(serve)).await;
@@ -129,9 +130,17 @@ async fn deny(mut connection: Connection) -> io::Result<()> {
     Ok(())
 }
 
-async fn write_responses(mut outgoing: Box<dyn Outgoing>, outbox: &Outbox, window: &Window, permits: &Permits) -> io::Result<()> {
+async fn write_responses(
+    server: &BrickServer,
+    mut outgoing: Box<dyn Outgoing>,
+    outbox: &Outbox,
+    window: &Window,
+    permits: &Permits,
+) -> io::Result<()> {
     loop {
         let batch = outbox.take().await;
+        let level = server.core(|core| core.format_level()).unwrap_or(FormatLevel::V3);
+        let batch: Vec<_> = batch.into_iter().map(|response| response.with_checksum(level)).collect();
         outgoing.send(&batch).await?;
         for response in batch {
             window.responded(response.id, response.wire_bytes());
@@ -167,7 +176,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     async fn run(&mut self, incoming: &mut dyn Incoming) -> io::Result<()> {
         while let Some(message) = self.window.next(incoming).await? {
-            if Box::pin(self.dispatch(message)).await?.is_break() {
+            if Box::pin(self.dispatch(message.verified()?)).await?.is_break() {
                 break;
             }
         }

@@ -1,6 +1,8 @@
 //! What the brick server needs of a network: ordered streams of messages.
 
 use brickraft_driver::LocalFuture;
+use brickraft_vocabulary::checksum::{verify_trailer, with_trailer};
+use brickraft_vocabulary::level::FormatLevel;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,6 +39,20 @@ impl Message {
     /// `what` names the message in the error.
     pub(crate) fn decode<T: DeserializeOwned>(&self, what: &str) -> io::Result<T> {
         postcard::from_bytes(&self.head).map_err(|e| invalid(what, e))
+    }
+
+    /// Adds the payload's checksum to the head, if the volume's level allows that.
+    pub(crate) fn with_checksum(mut self, level: FormatLevel) -> Self {
+        if level >= FormatLevel::V4 && !self.payload.is_empty() {
+            self.head = with_trailer(&self.head, &self.payload);
+        }
+        self
+    }
+
+    /// Verifies and removes that checksum. An error ends the connection, so the sender repeats the message.
+    pub(crate) fn verified(mut self) -> io::Result<Self> {
+        verify_trailer(&mut self.head, &self.payload).inspect_err(|error| tracing::warn!(%error, "closing a connection"))?;
+        Ok(self)
     }
 
     pub(crate) fn wire_bytes(&self) -> usize {

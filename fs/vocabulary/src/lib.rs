@@ -13,6 +13,7 @@
 //! - [`errseq`]: which descriptor gets the error of a change that was already acknowledged;
 //! - [`journal`]: the state that the next process of a mount resumes from;
 //! - [`level`]: which releases may use a volume;
+//! - [`checksum`]: the checksums of blocks and of payloads;
 //! - [`key`]: who speaks for a mount;
 //! - [`locks`]: who has locked what;
 //! - [`acl`] and [`lru`]: small things that several parts need.
@@ -20,6 +21,7 @@
 pub mod acl;
 pub mod caller;
 pub mod changes;
+pub mod checksum;
 pub mod copy;
 pub mod errseq;
 pub mod fop;

@@ -281,7 +281,8 @@ pub struct Behind {
     pub user: Option<User>,
 }
 
-/// A read of a file that nobody changes, from any brick that is in sync; answered by a [`ServerMessage`].
+/// A read of a file that nobody changes, from any brick that is in sync; answered by a [`ServerMessage`]. From format level 4 that is
+/// [`Reply::Data`] with the [checksums](crate::checksum) of the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectRead {
     /// The brick must be in sync in this epoch, and act in it.
@@ -301,6 +302,8 @@ pub struct DirectRead {
 impl DirectRead {
     /// In place of the mtime: the reader writes other ranges of the file, so `size` is only a lower bound. Only the primary answers.
     pub const ANY_MTIME: TimeSpec = TimeSpec { sec: 0, nsec: u32::MAX };
+    /// In place of the mtime: the answer to this read did not match its checksums. The brick refuses it, and has the range verified.
+    pub const MISMATCH: TimeSpec = TimeSpec { sec: 1, nsec: u32::MAX };
 
     /// How many bytes the answer has.
     #[must_use]

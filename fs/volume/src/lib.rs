@@ -54,6 +54,7 @@ mod stripe;
 mod subdirectory;
 mod trouble;
 mod unsynced;
+mod verified;
 mod view;
 mod write_behind;
 mod writeback;
@@ -454,10 +455,11 @@ impl Client {
             was_alone: Some(self.exclusive.was_alone()),
             reclaims,
         };
-        self.view.network().connect(&route.address, &hello, self.options.connect_timeout).map_err(|e| {
+        let inner = self.view.network().connect(&route.address, &hello, self.options.connect_timeout).map_err(|e| {
             tracing::debug!(%e, address = %route.address, "cannot connect");
             Again::Unreachable
-        })
+        })?;
+        Ok(Box::new(verified::VerifiedConnection { inner, view: Arc::clone(&self.view) }))
     }
 
     fn keep(&self, brick: BrickId, connection: Box<dyn Connection>) {

@@ -18,6 +18,7 @@ use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::journal::Journal;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime, SILENCE_MAX};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -210,6 +211,10 @@ impl View {
 
     pub(super) fn current(&self) -> VolumeView {
         self.shared.current()
+    }
+
+    pub(super) fn format_level(&self) -> FormatLevel {
+        self.shared.state.read().expect("no panic holds it").view.volume.format_level()
     }
 
     pub(super) fn route(&self) -> Route {

@@ -11,7 +11,6 @@ mod stripes;
 pub(crate) use share::Share;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use brickraft_brick::heal::scrub;
 use brickraft_brick::store::extents::Ranges;
 use brickraft_brick::store::{PRIVATE_DIR, PlainBrick, gfid_of, pointer_of};
 use brickraft_vocabulary::fop::Gfid;
@@ -101,10 +100,11 @@ impl Bricks {
         files.map(|file| file.len().min(file.blocks() * 512)).sum()
     }
 
-    /// Whether a file or one of its chunks does not match its signature.
+    /// Whether a file or one of its chunks does not match its checksums.
     fn is_damaged(&self, head: &Path, layout: &Layout) -> io::Result<bool> {
         let chunks = layout.live().flat_map(|extent| extent.chunks()).filter_map(|chunk| self.find(chunk));
-        chunks.chain([head.to_owned()]).try_fold(false, |found, path| Ok(found || scrub::is_damaged(&copy::open(&path)?)?))
+        let brick_of = |path: &Path| self.all.iter().find(|brick| path.starts_with(brick.path())).ok_or(io::ErrorKind::NotFound);
+        chunks.chain([head.to_owned()]).try_fold(false, |found, path| Ok(found || brick_of(&path)?.is_damaged(&copy::open(&path)?)?))
     }
 
     /// Where an object lies that another group names.

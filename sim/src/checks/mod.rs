@@ -11,6 +11,7 @@ pub mod keys_are_linearizable;
 pub mod members_are_equal;
 pub mod namespace_is_a_tree;
 pub mod no_stale_read;
+pub mod no_wrong_byte;
 pub mod nothing_is_left_over;
 pub mod operations_are_atomic;
 pub mod quotas_hold;

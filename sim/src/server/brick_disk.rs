@@ -7,6 +7,7 @@ use crate::os::{self, chance, elapsed, pick, random, random_ms};
 use brickraft_brick::heal::{ExactAttr, HealStore, NameEntry, Place, Reader};
 use brickraft_brick::store::extents::Ranges;
 use brickraft_brick::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, SimStore, StoreError};
+use brickraft_brick::store::{SumPart, SumSource, SumStore};
 use brickraft_management::recovery::Label;
 use brickraft_server::{Completions, Files};
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, FileKind, Fop, FopResult, Gfid};
@@ -188,6 +189,10 @@ impl BrickStore for OpenBrick {
         self.dirty.get_or_init(|| self.disk.state().store.dirty().clone())
     }
 
+    fn sums(&mut self) -> Option<&mut dyn SumStore> {
+        Some(self)
+    }
+
     fn limits(&self) -> Option<Limits> {
         self.disk.state().store.limits()
     }
@@ -230,6 +235,33 @@ impl BrickStore for OpenBrick {
         let completes = state.due.take_if(|due| *due <= elapsed()).is_some() && state.speed != Speed::Hung;
         drop(state);
         self.in_memory(|store| completes.then(|| store.reap(out)));
+    }
+}
+
+impl SumSource for OpenBrick {
+    forward! { in_memory:
+        fn generations() -> Bytes;
+        fn header(gfid: Gfid) -> Res<(u64, Option<Bytes>)>;
+        fn next_in_content(gfid: Gfid, offset: u64) -> Res<Option<u64>>;
+        fn read_companion(gfid: Gfid, offset: u64, len: usize) -> Res<Bytes>;
+        fn next_in_companion(gfid: Gfid, offset: u64) -> Res<Option<u64>>;
+    }
+    forward! { on_disk:
+        fn read_content(gfid: Gfid, offset: u64, len: usize) -> Res<Bytes>;
+    }
+}
+
+impl SumStore for OpenBrick {
+    forward! { in_memory:
+        fn set_header(gfid: Gfid, header: Option<&[u8]>) -> Res<()>;
+        fn write_companion(gfid: Gfid, offset: u64, bytes: &[u8]) -> Res<()>;
+        fn clear_companion(gfid: Gfid, range: std::ops::Range<u64>) -> Res<()>;
+        fn remove_companion(gfid: Gfid) -> Res<()>;
+        fn submit_sync_part(token: u64, gfid: Gfid, part: SumPart) -> ();
+    }
+    forward! { on_disk:
+        fn set_generations(record: &[u8]) -> Res<()>;
+        fn sync_part(gfid: Gfid, part: SumPart) -> Res<()>;
     }
 }
 

@@ -61,6 +61,20 @@ pub async fn serve(admin: Rc<Admin>) {
     }
 }
 
+thread_local! {
+    /// Whether bits flip in some payloads, as they do in a faulty network card.
+    pub static CORRUPTS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+fn in_transit(payload: Bytes) -> Bytes {
+    if !CORRUPTS.get() || payload.is_empty() || crate::os::chance(0.95) {
+        return payload;
+    }
+    let mut bytes = payload.to_vec();
+    bytes[crate::os::random(0..payload.len())] ^= 1;
+    bytes.into()
+}
+
 impl Incoming for Socket {
     fn next(&mut self) -> LocalFuture<'_, io::Result<Option<Message>>> {
         Box::pin(async { Ok(self.recv().await.map(|Packet { id, head, payload }| Message { id, head, payload })) })
@@ -69,14 +83,14 @@ impl Incoming for Socket {
 
 impl Outgoing for Socket {
     fn send<'a>(&'a mut self, messages: &'a [Message]) -> LocalFuture<'a, io::Result<()>> {
-        let send = |Message { id, head, payload }| Socket::send(self, Packet { id, head, payload });
+        let send = |Message { id, head, payload }| Socket::send(self, Packet { id, head, payload: in_transit(payload) });
         Box::pin(std::future::ready(messages.iter().cloned().try_for_each(send)))
     }
 }
 
 impl PeerLink for Link {
     fn send(&self, Message { id, head, payload }: Message) {
-        Link::send(self, Packet { id, head, payload });
+        Link::send(self, Packet { id, head, payload: in_transit(payload) });
     }
 }
 
@@ -194,7 +208,7 @@ impl client::Connection for Stream {
 
     fn send(&mut self, head: &[u8], payload: &[u8], _: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
         self.id += 1;
-        self.socket.send(Packet { id: self.id, head: Bytes::copy_from_slice(head), payload: Bytes::copy_from_slice(payload) })
+        self.socket.send(Packet { id: self.id, head: Bytes::copy_from_slice(head), payload: in_transit(Bytes::copy_from_slice(payload)) })
     }
 
     fn receive(&mut self, go_on: &mut dyn FnMut(Duration) -> bool) -> io::Result<(Bytes, Bytes)> {

@@ -13,7 +13,8 @@ fn a_change_that_restores_the_mtime_leaves_no_stale_checksum() {
         ("truncated", |file| file.set_len(10).and_then(|()| file.set_len(10_000)).expect("truncate")),
         ("punched", |file| fallocate(file, FallocateFlags::KEEP_SIZE | FallocateFlags::PUNCH_HOLE, 0, 10).expect("punch a hole")),
     ];
-    let mut lab = Lab::with_volume();
+    let mut lab = Lab::with_cluster();
+    lab.start_volume_with(&["--format-level", "3"]);
     let mnt = lab.hosts[2].mount("h3", "rep", "mnt");
     for (name, _) in changes {
         crate::writer::write_durably(&mnt.join(name), &[1; 10_000]).expect("write");

@@ -71,9 +71,7 @@ impl Cluster {
         create.extend(if layout.copies == 2 { &["replica", "2"][..] } else { &[] });
         create.extend(bricks.iter().map(String::as_str));
         cluster.client().ok(&create);
-        for (option, value) in [("features.shard-block-size", "4MB"), ("features.expiry-time", "1")] {
-            cluster.client().ok(&["volume", "set", "rep", option, value]);
-        }
+        cluster.client().ok(&["volume", "set", "rep", "features.shard-block-size", "4MB"]);
         cluster.client().ok(&["volume", "start", "rep"]);
         cluster.wait_in_sync();
         cluster.mount();
@@ -102,6 +100,34 @@ impl Cluster {
 
     pub fn kill_mount(&self) {
         self.client().others().into_iter().for_each(kill);
+    }
+
+    /// Starts to move files to a new group, or off the third one.
+    pub fn begin_rebalance(&self) {
+        self.change_group(if self.layout.groups < 3 { &["add-brick"] } else { &["remove-brick", "start"] });
+        if self.layout.groups < 3 {
+            self.client().ok(&["volume", "rebalance", "rep", "start"]);
+        }
+    }
+
+    pub fn end_rebalance(&mut self) {
+        crate::grow::settled(&self.lab);
+        if self.layout.groups < 3 {
+            self.layout.groups += 1;
+            return;
+        }
+        self.change_group(&["remove-brick", "commit"]);
+        self.layout.groups = 2;
+        for dir in BOTH.map(|host| self.disk(host).join("g2")) {
+            wait_for("the brick is released", HEAL, || (!dir.join(".brickraft").exists()).then_some(()));
+            fs::remove_dir_all(dir).expect("remove the former brick");
+        }
+    }
+
+    /// Runs a command on the bricks of the group that a rebalance adds or removes.
+    fn change_group(&self, words: &[&str]) {
+        let bricks = BOTH.map(|host| self.lab.hosts[host].brick_name(&format!("g{}", self.layout.groups.min(2))));
+        self.client().ok(&[&["volume", words[0], "rep", &bricks[0], &bricks[1]], &words[1..]].concat());
     }
 
     pub fn wait_in_sync(&self) {
@@ -138,9 +164,10 @@ impl Cluster {
         self.lab.hosts[host].path(self.lab.hosts[host].dir.join("disk"))
     }
 
-    /// All files and chunks on a host's bricks, relative to [`Self::disk`].
+    /// All files, chunks and companions on a host's bricks, relative to [`Self::disk`].
     pub fn objects(&self, host: usize) -> Vec<String> {
-        let found = output(command(["find", ".", "-path", "*/.brickraft/index/*", "-type", "f"]).current_dir(self.disk(host)));
+        let found =
+            output(command(["find", ".", "-regex", r".*/\.brickraft/\(index\|sums\)/.*", "-type", "f"]).current_dir(self.disk(host)));
         text(&found.stdout).lines().map(str::to_owned).collect()
     }
 

@@ -2,6 +2,7 @@
 
 use super::cluster::{BOTH, Cluster};
 use super::device::Behavior;
+use super::rot::flip_bits;
 use crate::lab::HEAL;
 use rand::Rng;
 use std::time::Duration;
@@ -26,12 +27,16 @@ pub enum Fault {
     FailingDisk,
     /// A disk's flushes take so long that its bricks may leave their groups.
     Stall,
-    /// Bits have flipped in idle files, and then a server is killed and healed.
+    /// Bits have flipped in idle files, and then a server is killed and healed. More flip on its disk meanwhile.
     Rot,
+    /// Bits flip in files that are in use.
+    BusyRot,
+    /// The same during a rebalance.
+    MovingRot,
 }
 
 impl Fault {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Restart,
         Self::PowerCut,
         Self::Outage,
@@ -42,11 +47,17 @@ impl Fault {
         Self::FailingDisk,
         Self::Stall,
         Self::Rot,
+        Self::BusyRot,
+        Self::MovingRot,
     ];
+
+    pub const fn flips_bits(self) -> bool {
+        matches!(self, Self::Rot | Self::BusyRot | Self::MovingRot)
+    }
 
     /// Whether calls may fail. One disk's fault counts, since on a loaded machine the other copy can be out of sync at that moment.
     pub const fn allows_errors(self) -> bool {
-        !matches!(self, Self::Restart | Self::Unmount | Self::Stall | Self::Rot)
+        !matches!(self, Self::Restart | Self::Unmount | Self::Stall) && !self.flips_bits()
     }
 
     pub fn begin(self, cluster: &mut Cluster, victim: usize) {
@@ -63,6 +74,12 @@ impl Fault {
                 cluster.start_servers(&[victim, 1 - victim]);
             }
             Self::Unmount => {}
+            Self::BusyRot => flip_bits(cluster, &BOTH),
+            Self::MovingRot => {
+                flip_bits(cluster, &BOTH);
+                cluster.begin_rebalance();
+                flip_bits(cluster, &BOTH);
+            }
             Self::RefusedReads => {
                 cluster.drop_caches(victim);
                 cluster.devices[victim].set(Behavior { data_read_errors: share, ..healthy });
@@ -80,6 +97,14 @@ impl Fault {
         }
         if matches!(self, Self::Restart | Self::Rot | Self::PowerCut) {
             cluster.start_servers(&[victim]);
+        }
+        match self {
+            Self::Rot => flip_bits(cluster, &[victim]),
+            Self::BusyRot | Self::MovingRot => flip_bits(cluster, &BOTH),
+            _ => {}
+        }
+        if self == Self::MovingRot {
+            cluster.end_rebalance();
         }
         if matches!(self, Self::PowerCut | Self::FailingDisk) {
             std::thread::sleep(Duration::from_millis(cluster.rng.random_range(0..1500)));

@@ -43,15 +43,15 @@ struct Tester {
 }
 
 impl Tester {
-    fn start(seed: u64) -> Self {
+    fn start(program: &str, seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut layout = Layout { file_systems: ["ext4", "xfs"], groups: [1, 2, 2, 3][rng.random_range(0..4)], copies: 2 };
         layout.file_systems.shuffle(&mut rng);
         eprintln!("seed {seed}: {layout:?}");
-        let cluster = Cluster::start(variable("BINARY").as_deref().unwrap_or(BRICKRAFT), layout, rng.random());
+        let cluster = Cluster::start(program, layout, rng.random());
         if seed.is_multiple_of(2) {
             let is_set = cluster.client().output(&["volume", "set", "rep", "storage.xfs-batch-fsync", "on"]).status.success();
-            assert!(is_set || variable("BINARY").is_some(), "only earlier releases lack storage.xfs-batch-fsync");
+            assert!(is_set || program != BRICKRAFT, "only earlier releases lack storage.xfs-batch-fsync");
             eprintln!("  storage.xfs-batch-fsync: {is_set}");
         }
         let (mut workers, mount) = (DIRECTORIES.map(|dir| Worker::new(dir, rng.random())), cluster.mount_point());
@@ -71,8 +71,11 @@ impl Tester {
         for worker in &mut self.workers {
             (worker.round, worker.idle_files) = (round, if fault == Fault::Rot { worker.files.len() } else { 0 });
         }
+        // Regions that close soon test their marks, but the syncs that close them can hide a missing flush.
+        let expiry = if fault.flips_bits() || self.rng.random() { "1" } else { "120" };
+        self.cluster.client().ok(&["volume", "set", "rep", "features.expiry-time", expiry]);
         if fault == Fault::Rot {
-            rot::flip_bits(&mut self.cluster);
+            rot::flip_bits_in_closed_regions(&mut self.cluster);
         }
         self.cluster.rng = SmallRng::seed_from_u64(self.rng.random());
         self.cluster.devices.iter().for_each(|device| device.set(if is_slow { SLOW } else { Behavior::default() }));
@@ -88,10 +91,11 @@ impl Tester {
         self.cluster.unmount();
         self.workers.iter_mut().flat_map(|worker| &mut worker.files).filter(|file| !file.is_in_doubt).for_each(model::Model::synced);
         self.cluster.wait_in_sync();
-        if fault == Fault::Rot {
-            // Its exit status reports the damage. The checks decide whether that was repaired.
-            self.cluster.client().output(&["volume", "scrub", "rep", "--wait"]);
-            self.cluster.wait_in_sync();
+        if fault.flips_bits() {
+            self.cluster.mount();
+            self.check(&self.cluster.mount_point(), "a mount of the damaged copies");
+            self.cluster.unmount();
+            rot::scrub(&self.cluster);
         }
         if ends_with_cut {
             self.cluster.cut_power(&BOTH);
@@ -159,7 +163,7 @@ impl Tester {
 }
 
 fn run_seed(seed: u64, mut faults: Vec<Fault>, deadline: Instant) {
-    let mut tester = Tester::start(seed);
+    let mut tester = Tester::start(variable("BINARY").as_deref().unwrap_or(BRICKRAFT), seed);
     faults.shuffle(&mut tester.rng);
     for (round, fault) in (1..).zip(faults.repeat(PASSES)) {
         tester.round(round, fault);

@@ -1,31 +1,70 @@
-//! Flips bits on the devices, in files that have a signature on both copies.
+//! Flips bits in data and in checksums. Each file rots on one of the two hosts only, so it always has a good copy.
 
 use super::cluster::{BOTH, Cluster, drop_cache};
-use super::model::has_file_data;
 use crate::lab::HEAL;
 use crate::support::{command, output, text, wait_for};
+use brickraft_fs::store::{PlainBrick, XATTR_CHECKSUMS};
 use rand::Rng;
-use rand::seq::{IndexedRandom, SliceRandom};
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::Duration;
 
 const SECTOR_BYTES: u64 = 512;
-/// Files that rot on each disk in one round.
-const FILES_MAX: usize = 4;
+/// Bits that flip on each disk at one time.
+const FLIPS_MAX: usize = 6;
 
-/// Damages some files on one disk, and others on the other. All files must be synced and idle.
-pub fn flip_bits(cluster: &mut Cluster) {
-    let disks = BOTH.map(|host| cluster.disk(host));
-    let is_signed = |path| rustix::fs::getxattr(path, brickraft_fs::store::XATTR_SUM, &mut [0; 256]).is_ok();
-    wait_for("a signed file to damage", HEAL, || {
-        let mut objects = cluster.objects(0);
-        objects.retain(|object| disks.iter().all(|disk| is_signed(disk.join(object))));
-        objects.shuffle(&mut cluster.rng);
-        let victims = objects.iter().zip(BOTH.into_iter().cycle());
-        let flipped = victims.filter_map(|(object, host)| flip_bit(cluster, host, &disks[host].join(object))).take(2 * FILES_MAX).count();
-        (flipped > 0).then(|| eprintln!("  flipped {flipped} bits"))
-    });
+/// Damages files on these hosts, whether they are in use or not. Their other copies must stay in sync.
+pub fn flip_bits(cluster: &mut Cluster, hosts: &[usize]) {
+    let flipped: usize = hosts.iter().map(|&host| flip_on(cluster, host, false)).sum();
+    eprintln!("  flipped {flipped} bits");
+}
+
+/// Damages files on both hosts, where no crash can excuse that. All files must be idle.
+pub fn flip_bits_in_closed_regions(cluster: &mut Cluster) {
+    let flip = || Some(BOTH.iter().map(|&host| flip_on(cluster, host, true)).sum::<usize>()).filter(|flipped| *flipped > 0);
+    eprintln!("  flipped {} bits in closed regions", wait_for("a closed region to damage", HEAL, flip));
+}
+
+/// Finds and repairs the damage that no reader has met.
+pub fn scrub(cluster: &Cluster) {
+    BOTH.into_iter().for_each(|host| cluster.drop_caches(host));
+    // Its exit status reports the damage. The checks decide whether that was repaired.
+    cluster.client().output(&["volume", "scrub", "rep", "--wait"]);
+    // Until the status is current, and the repairs are durable.
+    std::thread::sleep(Duration::from_secs(2));
+    wait_for("the repairs end", HEAL, || (!text(&cluster.client().output(&["status"]).stdout).contains("changed on")).then_some(()));
+    cluster.wait_in_sync();
+}
+
+fn flip_on(cluster: &mut Cluster, host: usize, only_closed: bool) -> usize {
+    let (disk, all) = (cluster.disk(host), cluster.objects(host));
+    let mut own: Vec<_> = all.iter().filter(|path| path.bytes().last().is_some_and(|digit| usize::from(digit) % 2 == host)).collect();
+    own.shuffle(&mut cluster.rng);
+    let flip = |object: &String| {
+        let ((brick, _), (_, gfid)) = (object.split_once("/.brickraft/")?, object.rsplit_once('/')?);
+        let is_proven = || {
+            let file = File::open(disk.join(all.iter().find(|path| path.contains("/index/") && path.ends_with(gfid))?)).ok()?;
+            PlainBrick::look(&disk.join(brick)).ok()?.is_damaged(&file).ok()
+        };
+        let path = disk.join(object);
+        match cluster.rng.random_range(0..4) {
+            _ if only_closed && is_proven()? => None,
+            0 if !only_closed && object.contains("/index/") => flip_in_header(cluster, &path),
+            _ => flip_bit(cluster, host, &path, || !only_closed || is_proven() == Some(true)),
+        }
+    };
+    own.into_iter().filter_map(flip).take(FLIPS_MAX).count()
+}
+
+/// On the device, the file system's own checksum would notice it.
+fn flip_in_header(cluster: &mut Cluster, path: &Path) -> Option<()> {
+    let mut header = [0_u8; 256];
+    let len = getxattr(path, XATTR_CHECKSUMS, &mut header).ok()?;
+    header[cluster.rng.random_range(0..len)] ^= 1 << cluster.rng.random_range(0..8);
+    setxattr(path, XATTR_CHECKSUMS, &header[..len], XattrFlags::REPLACE).ok()
 }
 
 /// A file's extents, in sectors: the first and the last in the file, and the first on the device.
@@ -37,22 +76,23 @@ fn extents(path: &Path) -> Vec<[u64; 3]> {
 }
 
 /// `None`: the file is unchanged.
-fn flip_bit(cluster: &mut Cluster, host: usize, path: &Path) -> Option<()> {
+fn flip_bit(cluster: &mut Cluster, host: usize, path: &Path, counts: impl Fn() -> bool) -> Option<()> {
     let [first, last, physical] = *extents(path).choose(&mut cluster.rng)?;
-    let sector = cluster.rng.random_range(first..=last);
+    let sector = (first..=last.min(path.metadata().ok()?.len() / SECTOR_BYTES)).choose(&mut cluster.rng)?;
     let read = || {
         let mut bytes = [0; SECTOR_BYTES as usize];
         drop_cache(path);
-        File::open(path).and_then(|file| file.read_exact_at(&mut bytes, sector * SECTOR_BYTES)).ok().map(|()| bytes)
+        File::open(path).and_then(|file| file.read_at(&mut bytes, sector * SECTOR_BYTES)).ok().map(|_| bytes)
     };
-    let good = read().filter(|bytes| has_file_data(bytes))?;
+    let good = read()?;
     let (mut bad, offset) = (good, (physical + sector - first) * SECTOR_BYTES);
-    bad[cluster.rng.random_range(0..good.len())] ^= 1 << cluster.rng.random_range(0..8);
+    bad[(0..good.len()).filter(|&at| good[at] != 0).choose(&mut cluster.rng)?] ^= 1 << cluster.rng.random_range(0..8);
     cluster.devices[host].replace(offset, &good, &bad);
-    if read() == Some(bad) {
+    if read() == Some(bad) && counts() {
         return Some(());
     }
-    // The page is pinned in the cache. The damage would show later, when the file may have no signature.
+    // If the page is pinned in the cache, the damage would show in a later round, when a power cut may excuse it.
     cluster.devices[host].replace(offset, &bad, &good);
+    drop_cache(path);
     None
 }

@@ -1,8 +1,8 @@
-//! Release 0.3.0 loses power while synced files are only in its redo logs, and this version starts on its disks.
+//! Release 0.3.0 loses power, and this version starts on its disks.
 
-use super::SLOW;
 use super::cluster::{BOTH, Cluster, Layout};
 use super::workload::sync_path;
+use super::{Fault, SLOW, Tester};
 use crate::lab::HEAL;
 use crate::support::{BRICKRAFT, command, run, text, wait_for};
 use std::fs;
@@ -18,12 +18,18 @@ fn intact_files(root: &Path) -> usize {
     (0..FILES).filter(|&n| fs::read_to_string(root.join(n.to_string())).is_ok_and(|found| found == content(n))).count()
 }
 
-/// Returns the stopped cluster and the host of the primary, whose log has a wrong bit in the last file.
-fn cut_power_and_damage_log(copies: usize) -> (Cluster, usize) {
+/// The program of 0.3.0, in a temporary directory.
+fn previous_release() -> (tempfile::TempDir, String) {
     let released = std::env::var("BRICKRAFT_RELEASED").expect("set BRICKRAFT_RELEASED to the directory of the released programs");
     let dir = tempfile::tempdir().expect("a directory");
     let old = format!("{}/brickraft", dir.path().display());
     run(&mut command(["sh", "-c", r#"zstd -qd "$0/brickraft-a127980.zst" -o "$1" && chmod +x "$1""#, &released, &old]));
+    (dir, old)
+}
+
+/// Returns the stopped cluster and the host of the primary, whose log has a wrong bit in the last file.
+fn cut_power_and_damage_log(copies: usize) -> (Cluster, usize) {
+    let (_dir, old) = previous_release();
     // An attempt fails if the brick happens to commit its file system just before the cut.
     wait_for("a power cut that leaves files only in the log", HEAL, || {
         let mut cluster = Cluster::start(&old, Layout { file_systems: ["xfs"; 2], groups: 1, copies }, 0);
@@ -69,4 +75,39 @@ fn a_cluster_is_upgraded_with_a_damaged_redo_log_on_its_only_copy() {
     wait_for("status reports the damage", HEAL, || text(&cluster.client().output(&["status"]).stdout).contains("redo log").then_some(()));
     cluster.mount();
     assert_eq!(intact_files(&cluster.mount_point()), FILES - 1);
+}
+
+#[test]
+#[ignore = "needs the released programs"]
+fn a_cluster_is_upgraded_in_use_with_power_cuts_and_its_old_data_gets_checksums() {
+    let (_dir, old) = previous_release();
+    let mut tester = Tester::start(&old, super::variable("SEED").map_or(1, |seed| seed.parse().expect("a number")));
+    for host in BOTH {
+        BRICKRAFT.clone_into(&mut tester.cluster.lab.hosts[host].program);
+        tester.work(Fault::PowerCut, host);
+        tester.cluster.wait_in_sync();
+    }
+    BRICKRAFT.clone_into(&mut tester.cluster.lab.hosts[2].program);
+    tester.cluster.lab.hosts[2].kill();
+    tester.cluster.start_servers(&[2]);
+    // A round ends with a new mount.
+    tester.round(1, Fault::Restart);
+
+    // The power fails while the old data gets its checksums.
+    let mut upgrade = tester.cluster.client().command([BRICKRAFT, "--mode=script", "volume", "upgrade", "rep"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| wait_for("the upgrade", HEAL, || crate::support::output(&mut upgrade).status.success().then_some(())));
+        tester.round(2, Fault::Outage);
+    });
+    tester.round(3, Fault::Outage);
+    for host in BOTH {
+        let lacks_sums = |object: &String| {
+            let path = tester.cluster.disk(host).join(object);
+            let header = rustix::fs::getxattr(&path, brickraft_fs::store::XATTR_CHECKSUMS, &mut [0; 256]);
+            object.contains("/index/") && header.is_err() && fs::read(path).is_ok_and(|data| data.iter().any(|byte| *byte != 0))
+        };
+        wait_for("the old files have checksums", HEAL, || (!tester.cluster.objects(host).iter().any(lacks_sums)).then_some(()));
+    }
+    super::rot::scrub(&tester.cluster);
+    tester.round(4, Fault::BusyRot);
 }

@@ -2,10 +2,11 @@
 //!
 //! The copy that matches a signature wins, whichever brick is the primary. If neither matches, neither is overwritten.
 
+use super::blocks::copy_file;
 use super::calls::{CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealReturn, ObjectInfo, Signature};
 use super::cx::Cx;
 use super::loss::Loss;
-use super::repair_call::{Action, RepairCall};
+use super::repair_call::RepairCall;
 use super::wire::{self, Side};
 use super::work::join_ranges;
 use brickraft_copy::content::{ContentSum, UNREADABLE};
@@ -31,16 +32,6 @@ impl FileCopy {
     pub fn mismatch(&self) -> Option<Signature> {
         self.signed.filter(|signed| !self.found.has_content_of(signed))
     }
-}
-
-/// What became of a copy that does not match its signature.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Repaired,
-    /// The other copy does not match either, and this one is marked as damaged.
-    Damaged,
-    /// The other copy does not match either, but the signature is only advisory or the disk may read the file next time.
-    Unproven,
 }
 
 /// See the module's text.
@@ -89,19 +80,16 @@ impl<'a> Comparison<'a> {
     }
 
     /// Repairs `copies[index]`, which does not match `signature`. `ESTALE`: it has changed since it was read. `ENOSYS`: its brick runs
-    /// an earlier release.
-    pub async fn repair(&self, index: usize, signature: Signature) -> Result<Outcome, Errno> {
+    /// an earlier release. False: the other copy does not match either.
+    pub async fn repair(&self, index: usize, signature: Signature) -> Result<bool, Errno> {
         let (cx, gfid, bad, other) = (self.cx, self.gfid, &self.copies[index], &self.copies[1 - index]);
         if other.signed == Some(other.found) && other.found == bad.found {
             // The content is right, and the signature is what was damaged.
-            return cx.wire.call(bad.side, HealCall::Sign { gfid, signature: other.found }).await.map(|_| Outcome::Repaired);
+            return cx.wire.call(bad.side, HealCall::Sign { gfid, signature: other.found }).await.map(|_| true);
         }
-        let call = |action| RepairCall { action, gfid, signature, writes: &[] };
         if !other.found.has_content_of(&signature) {
-            let is_marked = bad.is_readable && mark(cx, bad.side, gfid, signature).await?;
-            return Ok(if is_marked { Outcome::Damaged } else { Outcome::Unproven });
+            return Ok(false);
         }
-        send(cx, bad.side, call(Action::Rewrite)).await?;
         for &(start, end) in &self.differing {
             let end = end.min(signature.size);
             for offset in (start..end).step_by(CALL_BYTES_MAX) {
@@ -110,86 +98,47 @@ impl<'a> Comparison<'a> {
                 // A write of part of a bad block would have to read it first.
                 let needs_hole = !bad.is_readable || extents.first().is_none_or(|(_, data)| (data.len() as u64) < len);
                 let write = HealCall::Write { gfid, hole: needs_hole.then(|| (offset, len.next_multiple_of(CHUNK_BYTES))), extents };
-                send(cx, bad.side, RepairCall { writes: &[write], ..call(Action::Rewrite) }).await?;
+                if cx.wire.call(bad.side, RepairCall { gfid, signature, writes: &[write] }.encode()).await? != HealReturn::Done {
+                    return Err(Errno::ENOSYS);
+                }
             }
         }
-        if cx.copier.content_sum(bad.side, gfid, signature.size).await? != signature.sum {
-            return mark(cx, bad.side, gfid, signature).await.and(Err(Errno::EIO));
-        }
-        send(cx, bad.side, call(Action::Clear)).await.map(|()| Outcome::Repaired)
-    }
-}
-
-async fn send(cx: &Cx, side: Side, call: RepairCall<'_>) -> Result<(), Errno> {
-    match cx.wire.call(side, call.encode()).await? {
-        HealReturn::Done => Ok(()),
-        _ => Err(Errno::ENOSYS),
-    }
-}
-
-/// Marks a copy as damaged. False: its signature does not prove that.
-async fn mark(cx: &Cx, side: Side, gfid: Gfid, signature: Signature) -> Result<bool, Errno> {
-    match send(cx, side, RepairCall { action: Action::Mark, gfid, signature, writes: &[] }).await {
-        Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => Ok(false),
-        marked => marked.map(|()| true),
+        if cx.copier.content_sum(bad.side, gfid, signature.size).await? == signature.sum { Ok(true) } else { Err(Errno::EIO) }
     }
 }
 
 /// Heals an object that is not a directory, as [`brickraft_copy::Copier::copy`] does, but never from a damaged source.
 pub(super) async fn copy_verified(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ranges: &[(u64, u64)]) -> Result<(), Errno> {
     let gfid = source.attr.gfid;
-    let signature = if source.attr.kind == FileKind::File { wire::signature(cx.ask(HealCall::Signature { gfid }).await?)? } else { None };
-    let Some(signature) = signature.filter(|_| target.is_none_or(|target| target.attr.kind == FileKind::File)) else {
+    if [source].into_iter().chain(target).any(|object| object.attr.kind != FileKind::File) {
         return cx.copier.copy(source, target, ranges).await;
-    };
-    // The listed attributes may be older than the signature.
-    let source = &cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
-    let verified = match target {
-        None => create(cx, source).await,
-        Some(target) if signature.size != source.attr.size || ranges.contains(&(0, u64::MAX)) => update(cx, source, target, ranges).await,
-        // Clients wait for heals between in-sync bricks, which copy only what was being written or has just been compared.
-        Some(_) if cx.loss == Loss::Ignore => cx.copier.copy(source, target, ranges).await,
-        Some(found) if ranges.is_empty() && found.attr.size == source.attr.size => cx.copier.copy_attributes(source, target, false).await,
-        Some(target) => update(cx, source, target, ranges).await,
-    };
-    if verified != Err(Errno::ESTALE) {
-        return verified;
     }
-    // A client has written to it. The next round brings only the range that was written.
-    let source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
-    cx.copier.copy(&source, cx.stat(cx.target, gfid).await?.as_ref(), ranges).await
-}
-
-/// A damaged file is copied with its mark, so that it does not keep the brick out of sync.
-async fn create(cx: &Cx, source: &ObjectInfo) -> Result<(), Errno> {
-    let gfid = source.attr.gfid;
-    if let Some(signature) = cx.copier.fill_verified(source).await?
-        && mark(cx, cx.source, gfid, signature).await?
+    // Clients wait for heals between in-sync bricks, which copy only what was being written or has just been compared.
+    let is_verified = ranges.contains(&(0, u64::MAX)) || (cx.loss != Loss::Ignore && !ranges.is_empty());
+    if let Some(target) = target.filter(|_| is_verified)
+        && cx.copier.signature(cx.source, &source.attr).await?.is_some()
     {
-        send(cx, cx.target, RepairCall { action: Action::Inherit, gfid, signature, writes: &[] }).await?;
+        match update(cx, source, target, ranges).await {
+            // A client has written to it. The next round brings only the range that was written.
+            Err(Errno::ESTALE) => {}
+            other => return other,
+        }
+        let source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
+        return copy_file(cx, &source, cx.stat(cx.target, gfid).await?.as_ref(), ranges).await;
     }
-    Ok(())
+    copy_file(cx, source, target, ranges).await
 }
 
 async fn update(cx: &Cx, source: &ObjectInfo, target: &ObjectInfo, ranges: &[(u64, u64)]) -> Result<(), Errno> {
-    let (gfid, comparison) = (source.attr.gfid, Comparison::read(cx, &source.attr, &target.attr).await?);
-    let ([ours, theirs], call) = (&comparison.copies, |action, signature| RepairCall { action, gfid, signature, writes: &[] });
-    if let Some(signature) = ours.mismatch() {
-        let keeps_content = match comparison.repair(0, signature).await? {
-            Outcome::Repaired => true,
-            Outcome::Damaged => send(cx, cx.target, call(Action::Inherit, signature)).await.map(|()| true)?,
-            Outcome::Unproven if !ours.is_readable => return Err(Errno::EIO),
-            Outcome::Unproven => theirs.signed == Some(signature),
-        };
-        if keeps_content {
-            return cx.copier.copy_attributes(source, Some(target), false).await;
-        }
-    } else if let Some(signature) = ours.signed.filter(|_| cx.source == Side::Local) {
-        // It may have been marked after a read that went wrong only once.
-        send(cx, cx.source, call(Action::Clear, signature)).await?;
+    let comparison = Comparison::read(cx, &source.attr, &target.attr).await?;
+    let [ours, theirs] = &comparison.copies;
+    if let Some(signature) = ours.mismatch()
+        && (comparison.repair(0, signature).await? || theirs.signed == Some(signature))
+    {
+        return cx.copier.copy_attributes(source, Some(target), false).await;
     }
     let mut ranges =
         if comparison.differing.is_empty() && ours.is_readable { Vec::new() } else { [ranges, &comparison.differing].concat() };
     join_ranges(&mut ranges, usize::MAX);
-    cx.copier.copy(source, Some(target), &ranges).await
+    copy_file(cx, source, Some(target), &ranges).await
 }

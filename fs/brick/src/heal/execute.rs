@@ -5,7 +5,7 @@ use super::calls::{
     SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
 use super::repair_call::RepairCall;
-use super::scrub::{State, Stored, chunk_sum, signature};
+use super::scrub::{chunk_sum, signature, stored};
 use super::store::{HealStore, Reader};
 use brickraft_copy::content::UNREADABLE;
 use brickraft_vocabulary::acl::is_xfs_alias;
@@ -23,7 +23,7 @@ pub fn execute<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealRes
         return repair.execute(store).map(|()| HealReturn::Done);
     }
     match call {
-        HealCall::Batch(calls) => batch(store, calls),
+        HealCall::Batch(calls) => batch(calls, |call| execute(store, call)),
         _ if call.is_query() => query(store, call),
         HealCall::PlaceDir { gfid, parent, name } => {
             let before = store.heal_place_dir(*gfid, *parent, name)?;
@@ -43,7 +43,7 @@ pub(crate) fn inspect<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, inspecti
     let answer = match inspection {
         Inspection::Stat => HealReturn::Stats(vec![Some(stat(store, gfid)?.ok_or(Errno::ENOENT)?)]),
         Inspection::Xattrs => query(store, &HealCall::Xattrs { gfid })?,
-        Inspection::SIGNATURE | Inspection::REPAIR => HealReturn::Signature(Stored::load(store, gfid)?.map(|stored| stored.signature)),
+        Inspection::SIGNATURE | Inspection::REPAIR => HealReturn::Signature(stored::load(store, gfid)?),
         // Unlike the heal call, it leaves a scrub's watch on the file alone.
         Inspection::Sums { offset, end } => sums(store, gfid, offset, end)?,
         Inspection::Allocated { offset, end } => query(store, &HealCall::Allocated { gfid, offset, end })?,
@@ -59,13 +59,13 @@ fn moved<S: HealStore + ?Sized>(store: &mut S, before: Option<Place>) -> HealRes
     Ok(HealReturn::Moved(before))
 }
 
-fn batch<S: HealStore + ?Sized>(store: &mut S, calls: &[HealCall]) -> HealResult {
+pub(crate) fn batch(calls: &[HealCall], mut execute: impl FnMut(&HealCall) -> HealResult) -> HealResult {
     if calls.len() > BATCH_CALLS_MAX || calls.iter().any(|c| matches!(c, HealCall::Batch(_))) {
         return Err(Errno::EINVAL);
     }
     let mut returns = Vec::with_capacity(calls.len());
     for call in calls {
-        match execute(store, call) {
+        match execute(call) {
             Ok(r) => returns.push(r),
             Err(e) => return Ok(HealReturn::Batch { returns, failed: Some(e) }),
         }
@@ -129,11 +129,8 @@ fn query<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
             HealReturn::Gfids(lost)
         }
         HealCall::Filled { part } => HealReturn::Buckets(store.heal_filled(*part)?),
-        HealCall::Signature { gfid } => HealReturn::Signature(match Stored::load(store, *gfid)? {
-            Some(stored) => Some(stored.signature),
-            // A void one can still speak for another brick's copy.
-            None => store.heal_signature(*gfid)?.and_then(|b| signature::decode(&b)),
-        }),
+        // A void one can still speak for another brick's copy.
+        HealCall::Signature { gfid } => HealReturn::Signature(store.heal_signature(*gfid)?.and_then(|b| signature::decode(&b))),
         _ => return Err(Errno::EINVAL),
     })
 }
@@ -168,7 +165,7 @@ fn change<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> Result<(), E
             store.heal_set_attr(*parent, &ExactAttr::from(&around))
         }
         HealCall::Remove { gfid } if !gfid.is_top() => store.heal_remove(*gfid),
-        HealCall::Sign { gfid, signature } => sign(store, *gfid, *signature, State::Advisory),
+        HealCall::Sign { gfid, signature } => sign(store, *gfid, *signature),
         _ => Err(Errno::EINVAL),
     }
 }
@@ -186,8 +183,7 @@ pub(super) fn write_extents<S: HealStore + ?Sized>(
     extents.iter().try_for_each(|(offset, data)| store.heal_write(gfid, *offset, data))
 }
 
-/// Executes [`HealCall::Sign`]. A file's signature gets `state`; a directory's is always advisory.
-pub(crate) fn sign<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, signature: Signature, state: State) -> Result<(), Errno> {
+fn sign<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, signature: Signature) -> Result<(), Errno> {
     let (attr, _) = store.heal_stat(gfid)?;
     let is_file = attr.kind == FileKind::File;
     if (is_file && attr.size != signature.size) || attr.mtime != signature.mtime || !store.heal_unchanged(gfid, Reader::Comparison) {
@@ -196,7 +192,7 @@ pub(crate) fn sign<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, signature: 
     if is_file {
         store.heal_flush(gfid)?;
     }
-    Stored { signature, state: if is_file { state } else { State::Advisory } }.save(store, gfid)
+    stored::save(store, gfid, &signature)
 }
 
 fn stat<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid) -> Result<Option<ObjectInfo>, Errno> {

@@ -25,8 +25,8 @@
 //! Files that only the target has go once the directories of their bucket are equal; directories last.
 //!
 //! **Objects** are copied by [`brickraft_copy::Copier`]. Data is compared by the sums of 128 KiB chunks, and only chunks that
-//! differ travel; a chunk of zeros counts as a hole. Disk space is compared after that. A file that has a signature is verified
-//! first, and a damaged source is repaired from the target (`comparison.rs`).
+//! differ travel; a chunk of zeros counts as a hole. Disk space is compared after that. The source is verified, and
+//! repaired from the target if it is damaged: by its block checksums (`blocks.rs`), or below format level 4 by its signature (`comparison.rs`).
 //!
 //! **The source may have lost things itself**, by somebody's hand in its directory (`loss.rs`): its index knows an object
 //! that has no name. A heal that takes a brick back in asks (`HealCall::Lost`) before it takes a name away. Where the
@@ -52,6 +52,7 @@
 //! Weaker than it could be: equal files are read on both sides, since there is no tree of sums over buckets that would make
 //! their comparison cheap.
 
+pub(crate) mod blocks;
 mod changes;
 mod comparison;
 mod cx;
@@ -75,8 +76,8 @@ pub use calls::{
     ObjectInfo, Place, STRANGER, SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
 pub use changes::{ChangeLimits, ChangeSet};
+pub(crate) use execute::{batch, inspect};
 pub use execute::{execute, xattr_sum};
-pub(crate) use execute::{inspect, sign};
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub use loss::Loss;
 pub use store::{HealStore, Reader};

@@ -6,9 +6,10 @@ use super::protocol::sessions::Sessions;
 use super::protocol::tasks::{DataTask, Tasks, Waiter};
 use super::recovery::journal::Journal;
 use super::{BrickId, ClientRequest, Disk, GroupConfig, Identity, PeerMsg, ReplicaError, ReplicaOutput, ReplicaTiming, Role};
-use crate::store::{Access, BrickMeta, DataOp, Limits};
+use crate::checksums::Checksums;
+use crate::store::{Access, BrickMeta, DataOp, Limits, OpCtx};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::ProjectConfig;
@@ -60,6 +61,7 @@ pub struct Context<S: ?Sized> {
     /// This process's incarnation. `meta.incarnation` is the last one that was offered to the group.
     pub incarnation: u64,
     pub journal: Journal,
+    pub checksums: Checksums,
     pub leaving: bool,
     /// The brick is about to be closed, so it does not return after it has left.
     pub closing: bool,
@@ -95,6 +97,7 @@ impl<S: Disk> Context<S> {
             peers: BTreeMap::new(),
             meta,
             journal: Journal::load(&mut store),
+            checksums: Checksums::load(&mut store),
             leaving: false,
             closing: false,
             wiped: false,
@@ -205,11 +208,6 @@ impl<S: Disk + ?Sized> Context<S> {
         self.limits.clamp_time(time)
     }
 
-    pub fn submit(&mut self, task: DataTask, op: DataOp) {
-        self.store.set_drop_behind(self.role != Role::Primary);
-        self.store.submit(self.tasks.begin(task), op);
-    }
-
     /// The token of the prefetch, if one is needed.
     pub fn start_prefetch(&mut self, access: Access<'_>, waiter: impl FnOnce() -> Waiter) -> Option<u64> {
         self.tasks.prefetch(&mut self.store, access, waiter)
@@ -298,6 +296,18 @@ impl<S: Disk + ?Sized> Context<S> {
         }
         self.meta = meta;
         true
+    }
+}
+
+/// Content changes only through these, which keep its checksums.
+impl Cx<'_> {
+    pub fn submit(&mut self, task: DataTask, op: DataOp) {
+        self.store.set_drop_behind(self.role != Role::Primary);
+        self.checksums.submit(&mut self.store, self.tasks.begin(task), op);
+    }
+
+    pub fn apply(&mut self, fop: &Fop, time: TimeSpec, label: &[u8]) -> FopResult {
+        self.checksums.apply(&mut self.store, fop, &OpCtx { time }, label)
     }
 }
 

@@ -7,12 +7,18 @@ use super::protocol::secondary::{Secondary, record_reply};
 use super::protocol::tasks::{DataTask, Waiter};
 use super::protocol::{flight::Op, periodic_sync::PeriodicSync, primary::Primary};
 use super::recovery::{checkpoint::LocalCheckpoints, heal_server::HealServer, lineage::Lineage, outsider::Outsider};
-use super::verify::integrity::Integrity;
+use super::verify::{
+    access::direct_reply,
+    blocks::{report_suspects, send_recent_regions},
+    integrity::Integrity,
+    regions::RegionCloser,
+};
 use super::{AdminRequest, BrickId, Cx, GroupConfig, GroupInfo, Identity, PeerMsg, ReplicaError, ReplicaEvent, ReplicaOutput, Role};
+use crate::checksums::layout::blocks_of;
 use crate::store::{Access, DataDone, DataOp};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::fop::{Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::wire::DirectRead;
 use bytes::Bytes;
 use rand::Rng;
@@ -48,6 +54,7 @@ pub struct Dispatcher {
     pub role: RoleState,
     pub local: LocalCopy,
     checkpoints: LocalCheckpoints,
+    pub regions: RegionCloser,
     heal_server: HealServer,
     limits: MemberLimits,
     proposer: Proposer,
@@ -63,6 +70,7 @@ impl Dispatcher {
             limits: MemberLimits::load(cx.brick, &mut cx.store),
             local: LocalCopy { lineage: Lineage::new(&cx.store.history()), integrity: Integrity::new(seed), sync: PeriodicSync::default() },
             checkpoints: LocalCheckpoints::default(),
+            regions: RegionCloser::default(),
             heal_server: HealServer::default(),
             proposer: Proposer::default(),
             ticked: Time(0),
@@ -153,7 +161,7 @@ impl Dispatcher {
                 moved = true;
                 match &mut self.role {
                     RoleState::Primary(primary) => primary.start(cx, &mut self.local, ticket),
-                    RoleState::Secondary(secondary) => secondary.start(cx, &mut self.local.integrity, ticket),
+                    RoleState::Secondary(secondary) => secondary.start(cx, ticket),
                     RoleState::Outsider(_) => cx.order.done(ticket),
                 }
             }
@@ -181,7 +189,7 @@ impl Dispatcher {
     fn reap(&mut self, cx: &mut Cx) {
         let mut done = Vec::new();
         loop {
-            cx.store.reap(&mut done);
+            cx.checksums.reap(&mut cx.store, &mut done);
             if done.is_empty() {
                 return;
             }
@@ -199,6 +207,7 @@ impl Dispatcher {
     fn on_data(&mut self, cx: &mut Cx, task: DataTask, done: DataDone) {
         match task {
             DataTask::Query(ticket) | DataTask::Flight(_, ticket) | DataTask::Replicated(_, ticket) => cx.order.done(ticket),
+            DataTask::CloseRegions => self.regions.on_synced(cx, done == DataDone::Synced(Ok(()))),
             DataTask::PeriodicSync => self.local.sync.on_done(),
             DataTask::LocalCheckpoint => LocalCheckpoints::on_synced(cx, done == DataDone::Synced(Ok(()))),
             _ => {}
@@ -214,20 +223,30 @@ impl Dispatcher {
             (DataTask::Replicated(op, _), RoleState::Secondary(secondary), _) => secondary.on_data(cx, &op, op.result(done)),
             // The operation is done, so its retry must not run again.
             (DataTask::Replicated(op, _), RoleState::Primary(_), _) => _ = record_reply(cx, &op, op.result(done)),
-            (DataTask::DirectRead(conn, request), ..) => match done {
-                DataDone::Read(Ok(data)) => cx.reply(conn, request, Ok(Reply::Payload), data),
+            (DataTask::DirectRead(conn, request, read), ..) => match (done, direct_reply(cx, &read)) {
+                (DataDone::Read(Ok(data)), Ok(reply)) => cx.reply(conn, request, Ok(reply), data),
                 _ => cx.reply(conn, request, Err(ReplicaError::Errno(Errno::EIO)), Bytes::new()),
             },
-            (DataTask::PeriodicSync | DataTask::LocalCheckpoint, ..) if cx.wiped => {}
-            (DataTask::PeriodicSync | DataTask::LocalCheckpoint | DataTask::Checkpoint(_), RoleState::Primary(primary), Some(e)) => {
+            (DataTask::PeriodicSync | DataTask::CloseRegions | DataTask::LocalCheckpoint, ..) if cx.wiped => {}
+            (
+                DataTask::PeriodicSync | DataTask::CloseRegions | DataTask::LocalCheckpoint | DataTask::Checkpoint(_),
+                RoleState::Primary(primary),
+                Some(e),
+            ) => {
                 cx.note_damage(format!("cannot sync the brick: {e}"));
                 primary.checkpoints.cancel();
                 primary.pipeline.health.step_down(cx.others());
             }
             // It may have lost data, and the failure latches until it is opened again. So it must neither stay in sync nor join.
-            (DataTask::PeriodicSync | DataTask::LocalCheckpoint | DataTask::Checkpoint(_) | DataTask::JoinSync(_), _, Some(e)) => {
-                cx.fatal(format!("cannot sync the brick: {e}"))
-            }
+            (
+                DataTask::PeriodicSync
+                | DataTask::CloseRegions
+                | DataTask::LocalCheckpoint
+                | DataTask::Checkpoint(_)
+                | DataTask::JoinSync(_),
+                _,
+                Some(e),
+            ) => cx.fatal(format!("cannot sync the brick: {e}")),
             (DataTask::Checkpoint(mark), RoleState::Primary(p), _) => p.checkpoints.on_synced(cx, &mut self.local.integrity, me, mark),
             (DataTask::Checkpoint(mark), RoleState::Secondary(_), _) => Secondary::on_checkpoint_synced(cx, mark),
             (DataTask::JoinSync(seq), RoleState::Outsider(outsider), _) => outsider.on_final_sync(cx, &mut self.local.lineage, seq),
@@ -314,7 +333,7 @@ impl Dispatcher {
         let Some(last) = enter_epoch(cx, config) else { return };
         cx.limits = self.limits.of_group(cx);
         self.proposer = Proposer::default();
-        self.local.integrity.on_new_epoch();
+        cx.checksums.suspects.retry_all();
         cx.journal.cancel_group_checkpoint();
         self.change_role(cx, &last);
         if transferred.is_some() {
@@ -322,6 +341,7 @@ impl Dispatcher {
         }
         if cx.role == Role::Primary {
             cx.other_members().into_iter().for_each(|brick| cx.send_config(brick));
+            send_recent_regions(cx, &last.in_sync);
         }
     }
 
@@ -360,6 +380,10 @@ impl Dispatcher {
             }
             self.local.integrity.refresh(cx);
         }
+        self.regions.tick(cx);
+        if cx.role == Role::Secondary {
+            report_suspects(cx);
+        }
         self.local.sync.tick(cx, self.in_flight() > 0);
         match &mut self.role {
             RoleState::Primary(primary) => {
@@ -381,7 +405,7 @@ impl Dispatcher {
             cx.dead = true;
         }
         let may_stop = cx.leaving && (cx.role == Role::Outsider || (cx.others().is_empty() && self.in_flight() == 0));
-        if !may_stop || (cx.closing && !self.checkpoints.finish(cx)) {
+        if !may_stop || (cx.closing && !(self.checkpoints.finish(cx) && self.regions.finish(cx))) {
             return;
         }
         if cx.role == Role::Outsider {
@@ -402,10 +426,14 @@ impl Dispatcher {
         let in_sync = cx.role != Role::Outsider && cx.group.epoch == epoch;
         is_sound
             && in_sync
-            && self.local.integrity.damaged_file(cx, &read.fop()).is_none()
+            && read.len as usize <= PAYLOAD_BYTES_MAX
             && check_in_head(cx, gfid, read.offset, read.len.into()).is_ok()
             && match cx.store.query(&Fop::GetAttr { gfid }) {
                 Ok(Reply::Attr(attr)) if mtime == DirectRead::ANY_MTIME => cx.role == Role::Primary && attr.size >= size,
+                Ok(Reply::Attr(attr)) if mtime == DirectRead::MISMATCH && cx.checksums.is_on() => {
+                    cx.checksums.suspects.add(gfid, blocks_of(read.offset.min(attr.size), read.len.into()));
+                    false
+                }
                 Ok(Reply::Attr(attr)) => (attr.size, attr.mtime) == (size, mtime),
                 _ => false,
             }
@@ -414,7 +442,7 @@ impl Dispatcher {
     fn start_direct_read(&mut self, cx: &mut Cx, conn: u64, request: u64, read: &DirectRead) {
         if self.may_read(cx, read) {
             let DirectRead { gfid, offset, len, .. } = *read;
-            return cx.submit(DataTask::DirectRead(conn, request), DataOp::Read { gfid, offset, len });
+            return cx.submit(DataTask::DirectRead(conn, request, *read), DataOp::Read { gfid, offset, len });
         }
         cx.reply(conn, request, Err(ReplicaError::Busy), Bytes::new());
     }
@@ -442,7 +470,7 @@ impl Dispatcher {
         let mut config = cx.group.clone();
         // The bricks of a new group are in sync because they are empty. Only those that have run are shown so.
         config.in_sync.retain(|b| cx.group.incarnations.get(b).is_none_or(|&i| i != 0));
-        let (rotten, set_aside) = self.local.integrity.status();
+        let (rotten, standing) = self.local.integrity.status(cx);
         GroupInfo {
             brick: cx.brick,
             role: role.to_owned(),
@@ -450,7 +478,7 @@ impl Dispatcher {
             in_flight: self.in_flight() as u64,
             dirty_buckets: cx.store.dirty().len() as u64,
             heals: self.primary().map(|p| p.heal_infos(cx, &self.local.lineage)).unwrap_or_default(),
-            damage: set_aside.into_iter().chain(cx.damage()).cloned().collect(),
+            damage: standing.into_iter().chain(cx.damage().iter().cloned()).collect(),
             away: cx.peers.iter().filter(|(_, p)| p.down || p.dead).map(|(b, _)| *b).collect(),
             rotten,
         }

@@ -267,8 +267,11 @@ impl<S: Disk> ReplicaCore<S> {
     }
 
     /// Takes the level from the volume's record.
-    pub const fn set_format_level(&mut self, level: FormatLevel) {
+    pub fn set_format_level(&mut self, level: FormatLevel) {
         self.cx.format_level = level;
+        if level >= FormatLevel::V4 {
+            self.cx.checksums.enable(&mut self.cx.store);
+        }
     }
 
     /// Announces that the brick is about to be closed. It no longer asks to be healed, and answers the next [`ReplicaEvent::Leave`]
@@ -345,6 +348,30 @@ impl<S: Disk> ReplicaCore<S> {
     /// Whether this brick has the file as the reader knows it.
     pub fn may_read(&mut self, read: &DirectRead) -> bool {
         self.parts.may_read(&mut self.cx, read)
+    }
+
+    /// Sets the time within which a region of a file that is no longer written is closed. It is at most two intervals of checkpoints.
+    pub fn set_region_expiry(&mut self, expiry: Duration) {
+        self.parts.regions.generation = Some(expiry / 2);
+    }
+
+    /// The reply to a direct read that the caller serves itself. It has the checksums that the mount verifies.
+    ///
+    /// # Errors
+    /// The file is damaged, or its checksums cannot be read.
+    pub fn direct_reply(&mut self, read: &DirectRead) -> FopResult {
+        verify::access::direct_reply(&mut self.cx, read)
+    }
+
+    /// The scrub has computed these checksums of a file's blocks from `first` on; none at its start. Returns the next block to read.
+    pub fn blocks_read(&mut self, gfid: Gfid, first: u64, sums: &[u32]) -> Option<u64> {
+        self.cx.checksums.scrubbed(&mut self.cx.store, gfid, first, sums).ok()?
+    }
+
+    /// The bad blocks that were found since the brick was opened.
+    #[must_use]
+    pub const fn checksum_errors(&self) -> u64 {
+        self.cx.checksums.suspects.errors()
     }
 
     /// Starts to read what `fop` needs, if [`ReplicaCore::look`] or another direct use of the store would wait for the disk.

@@ -50,6 +50,7 @@ mod objects;
 mod place;
 mod pointer;
 mod sim;
+mod sums;
 mod watch;
 
 pub use bucket_set::{BUCKET_COUNT, BucketSet};
@@ -57,6 +58,7 @@ pub use dir::{ColdReads, DirStore, PlainBrick, gfid_of, pointer_of};
 pub use limits::{Limits, xattr_cost};
 pub use place::{Place, file_system, has_data_disk, locate};
 pub use sim::SimStore;
+pub use sums::{SumPart, SumSource, SumStore, XATTR_CHECKSUMS};
 
 use crate::heal::{HealCall, HealStore};
 use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, Fop, FopResult, Gfid, TimeSpec};
@@ -77,6 +79,9 @@ pub const XATTR_SUM: &str = "trusted.brickraft.sum";
 
 /// See [`BrickStore::set_aside`].
 pub const SET_ASIDE: &str = "files that are not part of the volume were set aside";
+
+/// Begins the report of a file with blocks that no copy in sync has. A colon and its path follow.
+pub const NO_GOOD_COPY: &str = "no good copy";
 
 /// Longest record that [`BrickStore::set_history`] takes.
 pub const HISTORY_BYTES_MAX: usize = 4072;
@@ -252,6 +257,11 @@ pub trait BrickStore: HealStore {
 
     /// A line for the operator, which begins with [`SET_ASIDE`], if the brick keeps files that are not part of the volume.
     fn set_aside(&mut self) -> Option<String> {
+        None
+    }
+
+    /// Where block checksums are kept; `None`: this store keeps none.
+    fn sums(&mut self) -> Option<&mut dyn SumStore> {
         None
     }
 

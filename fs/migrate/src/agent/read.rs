@@ -128,7 +128,7 @@ fn read_xattrs(object: &Object, format: Format, node: &mut Node) -> Result<()> {
             "it is a striped file of a brickraft volume; converting those is not supported yet, so copy it through a mount"
         );
         ensure!(name != b"trusted.glusterfs.cs.remote"[..], "cloudsync has moved its data off the brick; read it in GlusterFS first");
-        if marks_damage(object, format, &name)? {
+        if marks_damage(format, &name) {
             node.mark(DAMAGED);
         } else if name == format.id_xattr() && format != Format::Plain {
             node.id = object.get(&name)?[..].try_into().ok().map(Gfid);

@@ -1,9 +1,8 @@
 //! Reads the marks of scrubbers, and verifies a file against the signature that GlusterFS's bit-rot daemon gave it.
 
-use super::tree::{Object, Step, Tree};
+use super::tree::{Step, Tree};
 use crate::format::{Format, show};
 use anyhow::{Context, Result};
-use brickraft_brick::store::XATTR_SUM;
 use rustix::fs::{FileType, OFlags};
 use sha2::{Digest, Sha256};
 use std::io::Read;
@@ -14,13 +13,10 @@ const SIGNATURE: &[u8] = b"trusted.bit-rot.signature";
 const VERSION: &[u8] = b"trusted.bit-rot.version";
 const TYPE_SHA256: u8 = 1;
 const BAD_FILE: &[u8] = b"trusted.bit-rot.bad-file";
-/// The first byte of our own signature on a copy that did not match it (FORMAT.md).
-const STATE_DAMAGED: u8 = 3;
 
-/// Whether this attribute says that a scrubber has found the copy damaged. A plain tree may be a former brick of either system.
-pub(super) fn marks_damage(object: &Object, format: Format, name: &[u8]) -> Result<bool> {
-    let is_our_signature = format != Format::Gluster && name == XATTR_SUM.as_bytes();
-    Ok((format != Format::Brickraft && name == BAD_FILE) || (is_our_signature && object.get(name)?.starts_with(&[STATE_DAMAGED])))
+/// Whether this attribute says that GlusterFS's scrubber has found the copy damaged. A plain tree may be a former brick.
+pub(super) fn marks_damage(format: Format, name: &[u8]) -> bool {
+    format != Format::Brickraft && name == BAD_FILE
 }
 
 /// False only if the file has a signature of its current version, and other data. `progress` is called for each block.

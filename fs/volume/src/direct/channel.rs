@@ -1,9 +1,11 @@
 //! One connection with many reads in flight. The submitter writes the request. The connection's thread receives each response into its
-//! read's buffer, and completes the read.
+//! read's buffer, verifies it, and completes the read.
 
 use crate::network::Connection;
 use brickraft_driver as driver;
+use brickraft_driver::mutation::ChecksumMutation;
 use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_vocabulary::checksum;
 use brickraft_vocabulary::fop::Reply;
 use brickraft_vocabulary::translator::PendingRead;
 use brickraft_vocabulary::wire::{DirectRead, ServerMessage};
@@ -51,6 +53,10 @@ impl std::fmt::Debug for Channel {
 
 fn send(sender: &mut dyn Connection, request: &DirectRead) -> io::Result<()> {
     sender.send(&postcard::to_allocvec(request).expect("plain data"), &[], &mut |_| false)
+}
+
+fn is_intact(request: &DirectRead, data: &[u8], sums: &[u8]) -> bool {
+    checksum::matches(request.offset, data, &checksum::decode(sums)) || ChecksumMutation::SkipReadVerification.is_on()
 }
 
 impl State {
@@ -135,8 +141,14 @@ impl Channel {
         let into = read.buffer().get_mut(..len).ok_or_else(|| invalid("is larger than requested"));
         let received = into.and_then(|into| connection.receive_payload(into, &mut |silence| supervisor.keeps_waiting(silence, reads)));
         let goes_on = received.is_ok() && supervisor.responded(driver::since(since), oldest);
-        let is_whole = len == request.bytes() && matches!(postcard::from_bytes::<ServerMessage>(head), Ok(Ok(Reply::Payload)));
-        read.complete((received.is_ok() && is_whole).then_some(len));
+        match postcard::from_bytes::<ServerMessage>(head).ok().filter(|_| received.is_ok() && len == request.bytes()) {
+            // The refusal of this report completes the read, which then goes to the primary.
+            Some(Ok(Reply::Data(sums))) if !is_intact(&request, &read.buffer()[..len], &sums) => {
+                self.submit(&DirectRead { mtime: DirectRead::MISMATCH, ..request }, read);
+            }
+            Some(Ok(Reply::Payload | Reply::Data(_))) => read.complete(Some(len)),
+            _ => read.complete(None),
+        }
         if goes_on { Ok(()) } else { received.and(Err(io::ErrorKind::TimedOut.into())) }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// Whether they are.
 pub const BITROT: &str = "features.bitrot";
-/// How long a file rests before it is signed, in seconds.
+/// How long a file rests before its checksums count after a crash, or below format level 4 before it is signed, in seconds.
 pub const REST: &str = "features.expiry-time";
 /// From the beginning of one round to that of the next.
 pub const EVERY: &str = "features.scrub-freq";
@@ -31,12 +31,18 @@ pub struct Scrub {
 }
 
 impl Options<'_> {
+    /// The value of [`REST`].
+    #[must_use]
+    pub fn expiry_time(self) -> Duration {
+        Duration::from_secs(self.value(REST).parse().unwrap_or(120))
+    }
+
     /// `None`: contents are verified on command only.
     #[must_use]
     pub fn scrub(self) -> Option<Scrub> {
         let number = |table: &[(&str, u64)], key| table.iter().find(|(word, _)| *word == self.value(key)).map(|(_, n)| *n);
         self.is_on(BITROT).then(|| Scrub {
-            rest: Duration::from_secs(self.value(REST).parse().unwrap_or(120)),
+            rest: self.expiry_time(),
             // A word of a later release counts as the default.
             every: Duration::from_secs(number(ROUNDS, EVERY).unwrap_or(7 * DAY_S)),
             rate: number(THROTTLES, RATE).unwrap_or(THROTTLES[0].1),

@@ -66,6 +66,8 @@ impl Shared {
     pub(super) fn publish(&self, server: &BrickServer) {
         if let Some(status) = server.status() {
             *self.state() = State::Open(Box::new(status));
+            let errors = server.with_core(|core, _, _| core.checksum_errors()).unwrap_or(0);
+            self.meter().iter_mut().for_each(|meter| meter.counts.checksum_errors = errors);
         }
     }
 }

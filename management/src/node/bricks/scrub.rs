@@ -7,11 +7,14 @@ use crate::node::context::{PEER_ANSWER, Progress, Worker, ask_over};
 use crate::protocol::Ask;
 use crate::records::ClusterView;
 use anyhow::Result;
-use brickraft_brick::heal::scrub::{Hasher, Next, Pace, Reading};
+use brickraft_brick::heal::scrub::{Hasher, Job, Next, Pace, Reading};
 use brickraft_brick::replica::{AdminRequest, BrickId};
+use brickraft_driver::task::sleep;
 use brickraft_server::BrickServer;
+use brickraft_vocabulary::checksum::BLOCK_BYTES;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use serde_json::Value;
+use std::fs::File;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,32 +44,70 @@ impl Worker for Scrubber {
     const INTERVAL: Duration = PAUSE_MAX;
 
     async fn work(&mut self) -> Result<Progress> {
-        let Self { env, id, shared, server } = self;
+        let Self { env, id, server, .. } = self;
         let Some((pace, rate)) = pace(&env.view(), *id) else { return Ok(Progress::Idle) };
         let job = match server.with_core(|core, now, wall| (core.next_to_read(now, wall, pace), now)) {
             None => return Ok(Progress::Done),
             Some((Next::File(job), _)) => job,
             Some((Next::At(at), now)) => return Ok(Progress::Throttled(at.since(now).clamp(PAUSE_MIN, PAUSE_MAX))),
         };
-        let Some(file) = server.with_core(|core, _, _| core.files().file_to_scrub(job.gfid)).flatten() else { return Ok(Progress::Done) };
-        let read = match (file, env.hasher.get_or_init(Hasher::start)) {
-            (_, Err(e)) => {
+        if server.with_core(|core, _, _| core.files().file_to_scrub(job.gfid)).flatten().is_none() {
+            return Ok(Progress::Done);
+        }
+        let hasher = match env.hasher.get_or_init(Hasher::start) {
+            Ok(hasher) => hasher.clone(),
+            Err(e) => {
                 tracing::error!(%e, "cannot start the scrubber thread; file contents will not be verified");
                 return Ok(Progress::Done);
             }
-            (Err(e), _) => Err(e),
-            // Only an error of the disk counts against the file.
-            (Ok(file), Ok(hasher)) => {
-                hasher.hash(file, Reading { rate, sync: job.signs() }).await.map_err(|e| e.raw_os_error().map_or(Errno::ENOSYS, Errno))
-            }
         };
-        if let (Ok((_, bytes)), Some(meter)) = (read, shared.meter().as_mut()) {
-            meter.counts.scrub_bytes += bytes;
-        }
-        if server.with_core(|core, now, _| core.was_read(now, &job, read)) == Some(true) {
-            report_damage(env, *id, job.gfid).await;
+        if job.needs_content_sum() && self.is_unlike_signature(&hasher, &job, rate).await {
+            report_damage(&self.env, self.id, job.gfid).await;
+        } else {
+            self.verify_blocks(&hasher, job.gfid).await;
         }
         Ok(Progress::Throttled(Duration::from_secs_f64(FILE_BYTES as f64 / rate as f64)))
+    }
+}
+
+impl Scrubber {
+    fn open(&self, gfid: Gfid) -> Result<File, Errno> {
+        self.server.with_core(|core, _, _| core.files().file_to_scrub(gfid)).flatten().unwrap_or(Err(Errno::ENOENT))
+    }
+
+    fn count(&self, bytes: u64) {
+        self.shared.meter().iter_mut().for_each(|meter| meter.counts.scrub_bytes += bytes);
+    }
+
+    /// Signs a file, or verifies its signature.
+    async fn is_unlike_signature(&self, hasher: &Hasher, job: &Job, rate: u64) -> bool {
+        let read = match self.open(job.gfid) {
+            // Only an error of the disk counts against the file.
+            Ok(file) => {
+                hasher.hash(file, Reading { rate, sync: job.signs() }).await.map_err(|e| e.raw_os_error().map_or(Errno::ENOSYS, Errno))
+            }
+            Err(e) => Err(e),
+        };
+        self.count(read.map_or(0, |(_, bytes)| bytes));
+        self.server.with_core(|core, now, _| core.was_read(now, job, read)) == Some(true)
+    }
+
+    /// The brick compares the checksums, and has what differs repaired. What the file gains meanwhile is left to the next round.
+    async fn verify_blocks(&self, hasher: &Hasher, gfid: Gfid) -> Option<()> {
+        let mut first = self.server.with_core(|core, _, _| core.blocks_read(gfid, 0, &[]))??;
+        let file = self.open(gfid).ok()?;
+        let size = file.metadata().ok()?.len();
+        while first * BLOCK_BYTES < size {
+            let sums = hasher.block_sums(file.try_clone().ok()?, first).await.ok().filter(|sums| !sums.is_empty())?;
+            let next = self.server.with_core(|core, _, _| core.blocks_read(gfid, first, &sums))?;
+            let (bytes, (_, rate)) = (sums.len() as u64 * BLOCK_BYTES, pace(&self.env.view(), self.id)?);
+            self.count(bytes);
+            if bytes > FILE_BYTES {
+                sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
+            }
+            first = next?;
+        }
+        Some(())
     }
 }
 

@@ -145,6 +145,8 @@ fn heals(page: &mut Page, all: &[&Look]) {
     page.counters("brickraft_brick_heal_bytes_total", "Data received from the group's primary for self-heal, in bytes.", healed);
     let scrubbed = each(all, |running| Some(running.counts.scrub_bytes));
     page.counters("brickraft_brick_scrub_bytes_total", "File data read to compute or verify checksums, in bytes.", scrubbed);
+    let errors = each(all, |running| Some(running.counts.checksum_errors));
+    page.counters("brickraft_brick_checksum_errors_total", "Blocks on the brick that did not match their checksums.", errors);
     let rotten = each(all, |running| Some(running.rotten));
     page.gauges("brickraft_damaged_files", "Files on the brick that failed checksum verification and are not repaired yet.", rotten);
 }

@@ -2,10 +2,13 @@
 //! thread. This is an edge: it has a thread and a clock, and the caller decides what to do with the sums.
 
 use super::content::ContentSum;
+use crate::checksums::sums_of;
 use crate::heal::CHUNK_BYTES;
+use brickraft_vocabulary::checksum::{BLOCK_BYTES, NO_SUM};
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -14,6 +17,8 @@ use tokio::time::Instant;
 const JOBS_MAX: usize = 64;
 /// Bytes in one read.
 const READ_BYTES: usize = 4 * CHUNK_BYTES as usize;
+/// The same for block checksums. The kernel evicts only whole folios, which can have 2 MiB.
+const BLOCKS_READ_BYTES: u64 = 4 << 20;
 
 /// How a file is read.
 #[derive(Clone, Copy, Debug)]
@@ -24,11 +29,8 @@ pub struct Reading {
     pub sync: bool,
 }
 
-struct Job {
-    file: File,
-    reading: Reading,
-    answer: oneshot::Sender<io::Result<(u128, u64)>>,
-}
+/// Starts on the thread, and is told whether that has a ring.
+type Job = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The thread. It ends when the last handle is dropped, after the files that it is at.
 #[derive(Clone)]
@@ -51,9 +53,28 @@ impl Hasher {
     /// # Errors
     /// The disk's.
     pub async fn hash(&self, file: File, reading: Reading) -> io::Result<(u128, u64)> {
+        self.run(move || hash(file, reading)).await
+    }
+
+    /// The checksums of the next 4 MiB of blocks from `first` on, as the disk has them. They are `NO_SUM` if it cannot read them.
+    ///
+    /// # Errors
+    /// Any other failure.
+    pub async fn block_sums(&self, file: File, first: u64) -> io::Result<Vec<u32>> {
+        self.run(move || block_sums(file, first * BLOCK_BYTES)).await
+    }
+
+    async fn run<T: Send + 'static, F: Future<Output = io::Result<T>> + 'static>(
+        &self,
+        work: impl FnOnce() -> F + Send + 'static,
+    ) -> io::Result<T> {
         let gone = || io::Error::other("the scrub's reader thread has stopped");
         let (answer, answered) = oneshot::channel();
-        self.0.send(Job { file, reading, answer }).await.map_err(|_| gone())?;
+        let job = move |ring| match ring {
+            Ok(()) => drop(tokio_uring::spawn(async move { drop(answer.send(work().await)) })),
+            Err(e) => drop(answer.send(Err(e))),
+        };
+        self.0.send(Box::new(job)).await.map_err(|_| gone())?;
         answered.await.map_err(|_| gone())?
     }
 }
@@ -64,19 +85,33 @@ fn serve(mut queue: mpsc::Receiver<Job>) {
         Ok(runtime) => runtime,
         Err(e) => {
             while let Some(job) = queue.blocking_recv() {
-                let _ = job.answer.send(Err(io::Error::new(e.kind(), format!("cannot set up io_uring for the scrub: {e}"))));
+                job(Err(io::Error::new(e.kind(), format!("cannot set up io_uring for the scrub: {e}"))));
             }
             return;
         }
     };
     runtime.block_on(async move {
         while let Some(job) = queue.recv().await {
-            tokio_uring::spawn(async move {
-                let sum = hash(job.file, job.reading).await;
-                let _ = job.answer.send(sum);
-            });
+            job(Ok(()));
         }
     });
+}
+
+async fn block_sums(file: File, offset: u64) -> io::Result<Vec<u32>> {
+    let len = file.metadata()?.len().saturating_sub(offset).min(BLOCKS_READ_BYTES);
+    let (cached, file) = (file.try_clone()?, tokio_uring::fs::File::from_std(file));
+    let evict = || fadvise(&cached, offset, NonZeroU64::new(BLOCKS_READ_BYTES), Advice::DontNeed);
+    // What the kernel read ahead would be evicted unused.
+    fadvise(&cached, 0, None, Advice::Random).and_then(|()| evict())?;
+    let (read, data) = file.read_exact_at(Vec::with_capacity(len as usize), offset).await;
+    evict()?;
+    file.close().await?;
+    match read {
+        Err(e) if rustix::io::Errno::from_io_error(&e) == Some(rustix::io::Errno::IO) => {
+            Ok(vec![NO_SUM; len.div_ceil(BLOCK_BYTES) as usize])
+        }
+        read => read.map(|()| sums_of(&data, len.div_ceil(BLOCK_BYTES))),
+    }
 }
 
 async fn hash(file: File, reading: Reading) -> io::Result<(u128, u64)> {

@@ -1,10 +1,11 @@
 //! The round over a brick's files: which one is to be read next, and what its sum means. [`Hasher`](super::Hasher) does the
 //! reading, on a thread of its own.
 //!
-//! A file that nobody has changed for a while gets a signature; one that has a valid one is read again once in each round. What
+//! Each round verifies the block checksums of all files. A volume below format level 4 has none. There
+//! a file that nobody has changed for a while gets a signature; one that has a valid one is read again once in each round. What
 //! changed lately is signed before the round comes by: its buckets are noted at each checkpoint.
 
-use super::stored::{State, Stored};
+use super::stored;
 use crate::heal::{HealCall, HealStore, OBJECTS_MAX, Reader, STRANGER, Signature};
 use crate::store::BucketSet;
 use brickraft_engine::types::Time;
@@ -35,15 +36,22 @@ pub struct Job {
     pub gfid: Gfid,
     size: u64,
     mtime: TimeSpec,
-    /// What its content should sum to; `None`: it is to be signed.
-    signed: Option<Stored>,
+    /// What its content should sum to.
+    pub(crate) signed: Option<Signature>,
+    has_block_sums: bool,
 }
 
 impl Job {
     /// Whether the sum becomes a signature: then the data must be durable before it.
     #[must_use]
     pub const fn signs(&self) -> bool {
-        matches!(self.signed, None | Some(Stored { state: State::Damaged, .. }))
+        self.signed.is_none() && !self.has_block_sums
+    }
+
+    /// Whether the whole file is to be summed, for a new signature or to verify the one that it has.
+    #[must_use]
+    pub const fn needs_content_sum(&self) -> bool {
+        self.signs() || self.signed.is_some()
     }
 }
 
@@ -121,8 +129,8 @@ pub struct Patrol {
     signing_due: Time,
     /// Copies that are not what was signed: when each is looked at again, and how often it was.
     rotten: BTreeMap<Gfid, (Time, u32)>,
-    /// What the volume's format level allows.
-    pub(crate) new_signatures: State,
+    /// The brick keeps block checksums, so it signs no file.
+    pub(crate) has_block_sums: bool,
 }
 
 impl Patrol {
@@ -137,7 +145,7 @@ impl Patrol {
             signing: Walk::default(),
             signing_due: Time(0),
             rotten: BTreeMap::new(),
-            new_signatures: State::Advisory,
+            has_block_sums: false,
         }
     }
 
@@ -155,11 +163,6 @@ impl Patrol {
     /// The files that [`Patrol::rotten`] counts.
     pub(crate) fn rotten_files(&self) -> Vec<Gfid> {
         self.rotten.keys().copied().collect()
-    }
-
-    /// A file was found damaged in another way, and is read next. False: that was known, or there are too many.
-    pub(crate) fn add_rotten(&mut self, gfid: Gfid) -> bool {
-        self.rotten.len() < ROTTEN_MAX && !self.rotten.contains_key(&gfid) && self.rotten.insert(gfid, (Time(0), 0)).is_none()
     }
 
     /// A file was repaired, replaced or removed. False: it was not known to be damaged.
@@ -193,12 +196,13 @@ impl Patrol {
     }
 
     fn choose<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace, defer: Defer<'_, S>) -> Next {
+        let rest = (!self.has_block_sums).then_some(pace.rest);
         let again = self.rotten.iter().find(|(_, (at, _))| *at <= now).map(|(g, _)| *g);
         if let Some(gfid) = again {
-            match look(store, gfid, wall, pace.rest) {
+            match look(store, gfid, wall, rest) {
                 // It was written anew, or healed.
-                Look::Signed(job) | Look::Unsigned(job) => return Next::File(job),
-                Look::Busy | Look::Nothing => drop(self.rotten.remove(&gfid)),
+                Look::Signed(job) | Look::Unsigned(job) if job.needs_content_sum() => return Next::File(job),
+                _ => drop(self.rotten.remove(&gfid)),
             }
         }
         if self.signing.is_over() && !self.changed.is_empty() && now >= self.signing_due {
@@ -216,7 +220,7 @@ impl Patrol {
             }
             let walk = if signs { &mut self.signing } else { &mut self.round };
             let Some(gfid) = walk.next(store, self.first, defer) else { continue };
-            match look(store, gfid, wall, pace.rest) {
+            match look(store, gfid, wall, rest) {
                 Look::Signed(job) if !signs => return Next::File(job),
                 Look::Unsigned(job) => return Next::File(job),
                 Look::Busy => drop(self.changed.insert(gfid.bucket())),
@@ -231,23 +235,15 @@ impl Patrol {
         let same = store.heal_unchanged(job.gfid, Reader::Patrol)
             && store.heal_stat(job.gfid).is_ok_and(|(attr, _)| (attr.size, attr.mtime) == (job.size, job.mtime));
         let as_signed = match (read, job.signed) {
-            _ if !same => true,
+            _ if !same || !job.needs_content_sum() => true,
             (Ok((_, length)), _) if length != job.size => true,
             (Ok((sum, _)), signed) => {
                 let found = Signature { sum, size: job.size, mtime: job.mtime };
-                let matches = signed.is_none_or(|signed| signed.signature.has_content_of(&found));
-                let new = match signed {
-                    Some(signed) if signed.state != State::Advisory => {
-                        Stored { state: if matches { State::Strict } else { State::Damaged }, ..signed }
-                    }
-                    Some(signed) if !matches => signed,
-                    _ => Stored { signature: found, state: self.new_signatures },
-                };
-                if signed != Some(new) {
+                if signed.is_none() {
                     // Without room for it the file stays unsigned.
-                    let _ = new.save(store, job.gfid);
+                    let _ = stored::save(store, job.gfid, &found);
                 }
-                matches
+                signed.is_none_or(|signed| signed.has_content_of(&found))
             }
             // The disk cannot read it. Without a signature nothing says what it should be; whoever reads it hears of it.
             (Err(e), signed) => e != Errno::EIO || signed.is_none(),
@@ -272,16 +268,18 @@ enum Look {
     Nothing,
 }
 
-fn look<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, wall: TimeSpec, rest: Duration) -> Look {
+/// `rest`: the time after which a file is signed; `None` with block checksums.
+fn look<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, wall: TimeSpec, rest: Option<Duration>) -> Look {
     let Ok((attr, _)) = store.heal_stat(gfid) else { return Look::Nothing };
     if attr.kind != FileKind::File || attr.nlink == 0 {
         return Look::Nothing;
     }
-    let Ok(valid) = Stored::load(store, gfid) else { return Look::Busy };
-    if attr.size == 0 && valid.is_none_or(|stored| stored.state != State::Damaged) {
+    let Ok(valid) = stored::load(store, gfid) else { return Look::Busy };
+    let job = Job { gfid, size: attr.size, mtime: attr.mtime, signed: valid, has_block_sums: rest.is_none() };
+    let Some(rest) = rest else { return Look::Signed(job) };
+    if attr.size == 0 {
         return Look::Nothing;
     }
-    let job = Job { gfid, size: attr.size, mtime: attr.mtime, signed: valid };
     // Users set mtimes as they like.
     let rests = u64::try_from(wall.sec - attr.ctime.sec).is_ok_and(|age| age >= rest.as_secs());
     match valid {

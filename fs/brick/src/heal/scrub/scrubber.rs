@@ -7,7 +7,7 @@
 use super::content::names_sum;
 use super::decide::{Doubt, Reason, Seen, Verdict, decide};
 use crate::heal::calls::{HealCall, NameEntry, ObjectInfo, Place, STRANGER, Signature};
-use crate::heal::comparison::{Comparison, Outcome};
+use crate::heal::comparison::Comparison;
 use crate::heal::cx::Cx;
 use crate::heal::filled::filled;
 use crate::heal::healer::{Direction, HealItem, HealPlan, Progress};
@@ -323,24 +323,24 @@ impl Scrub {
 
     /// Deals with copies that are unreadable or do not match their signatures. `None`: [`decide`] is to judge them.
     async fn check_copies(&self, comparison: &Comparison<'_>) -> Result<Option<Verdict>, Errno> {
-        let ([local, remote], mut outcomes) = (&comparison.copies, Vec::new());
+        let ([local, remote], mut has_failed) = (&comparison.copies, false);
         // A copy whose mtime was altered too needs the other one's attributes, so it is left to a heal.
         for (index, copy) in comparison.copies.iter().enumerate().filter(|_| self.repairs && local.found.mtime == remote.found.mtime) {
             let Some(signature) = copy.mismatch() else { continue };
             match comparison.repair(index, signature).await {
-                Err(Errno::ENOSYS) => {}
+                Ok(false) | Err(Errno::ENOSYS) => {}
                 // One file that the disk refuses does not end the scrub.
-                Err(Errno::EIO | Errno::ENOSPC) => outcomes.push(Outcome::Damaged),
-                Ok(Outcome::Repaired) => {
+                Err(Errno::EIO | Errno::ENOSPC) => has_failed = true,
+                Ok(true) => {
                     self.cx.counts().objects_healed += 1;
                     return Ok(Some(Verdict::Same));
                 }
-                outcome => outcomes.push(outcome?),
+                Err(e) => return Err(e),
             }
         }
         let has_mismatch = local.mismatch().or(remote.mismatch()).is_some();
         Ok(match (local.is_readable, remote.is_readable) {
-            (true, true) if !outcomes.contains(&Outcome::Damaged) => None,
+            (true, true) if !has_failed => None,
             (true, false) if !has_mismatch => Some(Verdict::Local(Reason::Present)),
             (false, true) if !has_mismatch => Some(Verdict::Remote(Reason::Present)),
             _ => Some(Verdict::Undecidable(Doubt::BothDamaged)),

@@ -5,7 +5,7 @@ use super::order::Ticket;
 use super::transport::Delivery;
 use crate::heal::ChangeSet;
 use crate::replica::{BrickId, ClientRequest, Cx, RepOp};
-use crate::store::{DataDone, DataOp, OpCtx};
+use crate::store::{DataDone, DataOp};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, SetAttr, TimeSpec};
 use bytes::Bytes;
@@ -176,7 +176,7 @@ impl Flight {
         let (seq, all_answered) = (self.op.seq, self.results.values().all(Option::is_some));
         if let (Some(ticket), Some(fop)) = (self.others_first.take_if(|_| all_answered), self.op.fop()) {
             let too_much = self.refusals().map(|(_, e)| e).find(|e| TOO_MUCH.contains(e));
-            self.local = Some(too_much.map_or_else(|| cx.store.apply(fop, &OpCtx { time: self.op.time }), Err));
+            self.local = Some(too_much.map_or_else(|| cx.apply(fop, self.op.time, &[]), Err));
             cx.order.done(ticket);
             // It is undone on the secondaries, unless this disk has failed.
             if matches!(self.local, Some(Err(e)) if !matches!(e, Errno::EIO | Errno::EROFS)) {
@@ -217,7 +217,7 @@ impl Flight {
     fn end_short_write(&mut self, cx: &mut Cx) -> Outcome {
         if let (&[gfid], 1..) = (&self.op.touches[..], self.refusals().count()) {
             let cut = Fop::SetAttr { gfid, set: SetAttr { size: Some(self.size_before), ..SetAttr::default() } };
-            self.local = Some(match cx.store.apply(&cut, &OpCtx { time: self.op.time }) {
+            self.local = Some(match cx.apply(&cut, self.op.time, &[]) {
                 Ok(Reply::Attr(attr)) => self.op.written(attr),
                 other => other,
             });

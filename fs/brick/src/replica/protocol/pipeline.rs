@@ -8,7 +8,7 @@ use crate::heal::ChangeSet;
 use crate::replica::guards::locks::is_lock;
 use crate::replica::recovery::{heal_session::Heals, recent::Recent};
 use crate::replica::{BrickId, ClientRequest, Cx, PeerMsg, RepOp, ReplicaError};
-use crate::store::{DataDone, OpCtx};
+use crate::store::DataDone;
 use crate::touches::{is_change, named_objects};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
@@ -145,7 +145,7 @@ impl Pipeline {
     /// For a guard that admits a change: every brick applies `fop` before that change.
     pub fn replicate(&mut self, cx: &mut Cx, gfid: Gfid, fop: Fop) -> Result<(), Errno> {
         let time = cx.op_time();
-        cx.store.apply(&fop, &OpCtx { time })?;
+        cx.apply(&fop, time, &[])?;
         self.prepared.push(Op::new(RepOp::Fop { fop, keep: Vec::new() }, vec![gfid], time));
         Ok(())
     }

@@ -5,13 +5,14 @@ use super::order::Mode::Exclusive;
 use super::order::Ticket;
 use super::tasks::{DataTask, Task, Waiter};
 use super::transport::{answer_ping, send_along};
+use crate::checksums::calls::BlockCall;
 use crate::heal::repair_call::RepairCall;
 use crate::heal::{ChangeSet, HealCall};
 use crate::replica::recovery::recent::{Ranges, Recent};
 use crate::replica::recovery::{checkpoint::commit_checkpoint, lineage::Lineage, outsider::drop_other_orphans};
-use crate::replica::verify::integrity::Integrity;
+use crate::replica::verify::blocks::SUSPECTS_ID;
 use crate::replica::{BrickId, Cx, LocalCopy, PeerMsg, RepOp, ReplyTable};
-use crate::store::{Access, DataOp, OpCtx};
+use crate::store::{Access, DataOp};
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, Reply};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -74,6 +75,7 @@ impl Secondary {
                 }
             }
             PeerMsg::Query { id, after, fop, .. } => self.on_query(cx, id, after, fop),
+            PeerMsg::QueryReply { id: SUSPECTS_ID, result: Ok(Reply::Data(list)), .. } => cx.checksums.recent.receive(&list),
             PeerMsg::TakeOver { .. } => {
                 self.asked = true;
                 self.send_recent(cx);
@@ -116,7 +118,7 @@ impl Secondary {
         self.next = Some(next);
         // Names are changed synchronously, so a query that waited may be answered once the order has run.
         while let Some(ticket) = cx.order.next_ready() {
-            self.start(cx, &mut local.integrity, ticket);
+            self.start(cx, ticket);
         }
         self.answer_queries(cx);
     }
@@ -129,10 +131,9 @@ impl Secondary {
     }
 
     /// An operation has its turn.
-    pub fn start(&mut self, cx: &mut Cx, integrity: &mut Integrity, ticket: Ticket) {
+    pub fn start(&mut self, cx: &mut Cx, ticket: Ticket) {
         let Some(Task::Replicated(op)) = cx.tasks.remove(ticket) else { return cx.order.done(ticket) };
         let result = match op.data_op() {
-            _ if op.fop().is_some_and(|fop| integrity.damaged_file(cx, fop).is_some()) => Err(Errno::EIO),
             Some(sync) if op.is_sync() => {
                 cx.order.done(ticket);
                 return cx.submit(DataTask::Replicated(Box::new(op), 0), sync);
@@ -166,6 +167,7 @@ impl Secondary {
     /// table, it would report a change that is not there.
     pub fn forget_undone(&mut self, cx: &mut Cx, call: &HealCall) {
         match call {
+            _ if BlockCall::decode(call).is_some() => {}
             HealCall::Batch(calls) if RepairCall::decode(call).is_none() => calls.iter().for_each(|call| self.forget_undone(cx, call)),
             HealCall::Write { gfid, .. }
             | HealCall::Truncate { gfid, .. }
@@ -267,7 +269,7 @@ fn apply(cx: &mut Cx, r: &Op) -> Result<Reply, Errno> {
             for &gfid in keep {
                 cx.store.keep_orphan(gfid, true)?;
             }
-            cx.store.apply_labelled(fop, &OpCtx { time: r.time }, &r.payload).inspect(|_| forget_relinked(cx, fop))
+            cx.apply(fop, r.time, &r.payload).inspect(|_| forget_relinked(cx, fop))
         }
         RepOp::DropOrphan(gfid) => cx.store.keep_orphan(*gfid, false).map(|()| Reply::Done),
         RepOp::SessionGone(session) => {

@@ -27,7 +27,7 @@ pub enum Task {
 pub enum DataTask {
     Query(Ticket),
     /// The client's connection and request.
-    DirectRead(u64, u64),
+    DirectRead(u64, u64, DirectRead),
     /// The primary's own write or fsync, by sequence number. The ticket is 0 if it was released already.
     Flight(u64, Ticket),
     Replicated(Box<Op>, Ticket),
@@ -38,6 +38,7 @@ pub enum DataTask {
     /// A sync during a heal, which shortens the final one.
     EarlySync,
     PeriodicSync,
+    CloseRegions,
     History,
 }
 

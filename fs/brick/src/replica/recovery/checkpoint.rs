@@ -101,7 +101,9 @@ pub fn commit_checkpoint(cx: &mut Cx, integrity: &mut Integrity, mark: u64) -> b
         return false;
     }
     cx.meta = meta;
-    integrity.note_changed(&cx.journal.buckets(cx.store.dirty()));
+    if !cx.checksums.is_on() {
+        integrity.note_changed(&cx.journal.buckets(cx.store.dirty()));
+    }
     if let Err(e) = cx.journal.end_group_checkpoint(&mut cx.store) {
         cx.note_damage(format!("cannot clear the dirty bitmap: {e}"));
     }

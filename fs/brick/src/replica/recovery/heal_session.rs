@@ -1,6 +1,6 @@
 //! Runs a heal or a comparison between the primary and one other brick, and retransmits its calls.
 
-use crate::heal::repair_call::{Action, RepairCall};
+use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::{HealCall, HealResult, Step, Work};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{BrickId, Cx, HealTag, LocalCopy, PeerMsg};
@@ -12,8 +12,8 @@ use std::sync::{Arc, Weak};
 
 /// Whether a call changes anything that a mount could see.
 fn changes_content(call: &HealCall) -> bool {
-    if let Some(repair) = RepairCall::decode(call) {
-        return repair.action == Action::Rewrite;
+    if let Some((_, call)) = BlockCall::decode(call) {
+        return matches!(call, BlockCall::Fix(Fix::Resize(_)));
     }
     match call {
         HealCall::Batch(calls) => calls.iter().any(changes_content),

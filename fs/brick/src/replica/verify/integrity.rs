@@ -1,68 +1,42 @@
-//! Finds this brick's damaged files by reading them in the background ([`Patrol`]), and keeps them from being used.
-//!
-//! Such a copy is not read, and takes no change that would keep a part of it, because that would remove its signature. At the primary a
-//! request waits while the copy is repaired from the other bricks, and gets `EIO` if none has the content. A secondary refuses the
-//! change, and so leaves the in-sync set until it is healed.
+//! Finds this brick's damaged files by reading them in the background ([`Patrol`]), and reports them.
 
-use super::repair::Repairs;
-use crate::heal;
-use crate::heal::repair_call::{Action, RepairCall};
-use crate::heal::scrub::{Job, Next, Pace, Patrol, State, Stored};
-use crate::heal::{HealCall, HealResult, HealReturn};
-use crate::replica::paths::note_about;
+use crate::checksums::HealExecutor;
+use crate::checksums::calls::{BlockCall, Fix};
+use crate::heal::repair_call::RepairCall;
+use crate::heal::scrub::{Job, Next, Pace, Patrol};
+use crate::heal::{HealCall, HealResult};
+use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::tasks::Waiter;
-use crate::replica::{ClientRequest, Cx, ReplicaError, Role};
-use crate::store::{Access, BucketSet};
+use crate::replica::{Cx, Role};
+use crate::store::{Access, BucketSet, NO_GOOD_COPY};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, SetAttr, TimeSpec};
-use brickraft_vocabulary::inspection::Inspection;
-use brickraft_vocabulary::level::FormatLevel;
-use rustix::fs::OFlags;
-use std::collections::BTreeSet;
+use brickraft_vocabulary::checksum::BLOCK_BYTES;
+use brickraft_vocabulary::fop::{Errno, Gfid, TimeSpec};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A brick that is out of sync has other things to do.
 const AWAY: Duration = Duration::from_secs(5);
 /// Between two checks whether the prefetch of a listing has ended.
 const PREFETCH_PAUSE: Duration = Duration::from_millis(5);
-
-/// The file whose present content an operation depends on.
-fn content_needed_by(fop: &Fop) -> Option<Gfid> {
-    match *fop {
-        // The kernel sends no read for a file that has lost all its content.
-        Fop::Open { gfid, flags } if flags & (OFlags::RWMODE | OFlags::PATH).bits() == 0 => Some(gfid),
-        Fop::Read { gfid, .. }
-        | Fop::Lseek { gfid, .. }
-        | Fop::Write { gfid, .. }
-        | Fop::Append { gfid }
-        | Fop::Fallocate { gfid, .. }
-        | Fop::SetAttr { gfid, set: SetAttr { size: Some(1..), .. } } => Some(gfid),
-        _ => None,
-    }
-}
-
-/// The state that new signatures get.
-fn signature_state(cx: &Cx) -> State {
-    if cx.format_level >= FormatLevel::V4 { State::Strict } else { State::Advisory }
-}
+/// The scrub pauses while more regions than this wait for their comparison.
+const BACKLOG_MAX: usize = 1024;
+/// Damaged files that are reported by their paths at one time. The others are only counted.
+const NAMED_MAX: usize = 16;
 
 pub struct Integrity {
     patrol: Patrol,
     /// The token of the prefetch for the patrol's next listing.
     prefetch: Option<u64>,
-    /// Damaged files for which a request has started a repair in this epoch.
-    verified: BTreeSet<Gfid>,
+    /// At the primary: the paths of files with blocks that no copy in sync has.
+    lost: BTreeMap<Gfid, String>,
     /// The store's last report of files that it has set aside.
     set_aside: Option<String>,
 }
 
 impl Integrity {
     pub fn new(seed: u64) -> Self {
-        Self { patrol: Patrol::new(seed), prefetch: None, verified: BTreeSet::new(), set_aside: None }
-    }
-
-    pub fn on_new_epoch(&mut self) {
-        self.verified.clear();
+        Self { patrol: Patrol::new(seed), prefetch: None, lost: BTreeMap::new(), set_aside: None }
     }
 
     /// The files in these buckets need new signatures.
@@ -70,31 +44,40 @@ impl Integrity {
         self.patrol.note(buckets);
     }
 
-    /// The number of damaged files, and what was set aside.
-    pub fn status(&self) -> (u64, Option<&String>) {
-        (self.patrol.rotten() as u64, self.set_aside.as_ref())
+    /// The number of damaged files, and the reports that hold as long as their cause.
+    pub fn status(&self, cx: &Cx) -> (u64, Vec<String>) {
+        let lost = self.lost.values().map(|path| format!("{NO_GOOD_COPY}: {path}"));
+        let errors = Some(cx.checksums.suspects.errors()).filter(|errors| *errors > 0);
+        let errors = errors.map(|errors| format!("checksum errors on brick {:016x} since it was started: {errors}", cx.brick));
+        let damaged = self.patrol.rotten() + cx.checksums.suspects.damaged_files().len();
+        (damaged as u64, self.set_aside.iter().cloned().chain(lost).chain(errors).collect())
     }
 
     /// The next file to be read and summed.
     pub fn next_to_read(&mut self, cx: &mut Cx, now: Time, wall: TimeSpec, pace: Pace) -> Next {
-        if cx.role == Role::Outsider || cx.wiped || cx.dead {
+        if cx.role == Role::Outsider || cx.wiped || cx.dead || cx.checksums.suspects.backlog() > BACKLOG_MAX {
             return Next::At(now.after(AWAY));
         }
+        self.patrol.has_block_sums = cx.checksums.is_on();
         let (tasks, last) = (&mut cx.tasks, &mut self.prefetch);
-        let next = self.patrol.next_or_defer(&mut cx.store, (now, wall), pace, &mut |store, call| {
+        let mut next = self.patrol.next_or_defer(&mut cx.store, (now, wall), pace, &mut |store, call| {
             *last = match *last {
                 Some(token) => Some(token).filter(|token| tasks.is_prefetching(*token)),
                 None => tasks.prefetch(store, Access::Heal(call), || Waiter::Patrol),
             };
             last.is_some()
         });
+        if let Next::File(job) = &mut next
+            && job.signed.take_if(|_| cx.checksums.covers(&mut cx.store, job.gfid)).is_some()
+        {
+            self.patrol.remove_rotten(&mut cx.store, job.gfid);
+        }
         let waits = self.prefetch.is_some_and(|token| cx.tasks.is_prefetching(token));
         if waits && next == Next::At(now) { Next::At(now.after(PREFETCH_PAUSE)) } else { next }
     }
 
     /// Takes the checksum and length of a file that was read. Returns whether it is damaged.
     pub fn was_read(&mut self, cx: &mut Cx, now: Time, job: &Job, read: Result<(u128, u64), Errno>) -> bool {
-        self.patrol.new_signatures = signature_state(cx);
         if cx.role == Role::Outsider || cx.wiped || cx.dead || !self.patrol.done(&mut cx.store, now, job, read) {
             return false;
         }
@@ -102,78 +85,45 @@ impl Integrity {
         true
     }
 
-    /// The file whose content `fop` needs, if this brick's copy is damaged.
-    pub fn damaged_file(&mut self, cx: &mut Cx, fop: &Fop) -> Option<Gfid> {
-        let gfid = content_needed_by(fop)?;
-        Stored::load(&mut cx.store, gfid).ok()?.filter(|stored| stored.state == State::Damaged)?;
-        self.found_damaged(cx, gfid);
-        Some(gfid)
-    }
-
-    /// At the primary: refuses a request that needs a damaged copy, with `Busy` while a repair may still succeed.
-    pub fn check(&mut self, cx: &mut Cx, repairs: &mut Repairs, r: &ClientRequest) -> Result<(), ReplicaError> {
-        if let Fop::Inspect { gfid, query: Inspection::REPAIR } = r.fop {
-            self.found_damaged(cx, gfid);
-            self.start_verification(cx, repairs, gfid);
-        }
-        match self.damaged_file(cx, &r.fop) {
-            None => Ok(()),
-            Some(gfid) if self.start_verification(cx, repairs, gfid) => Err(ReplicaError::Busy),
-            Some(_) => Err(ReplicaError::Errno(Errno::EIO)),
-        }
-    }
-
-    /// Has a file compared with the other bricks, once in each epoch. False: that is over.
-    fn start_verification(&mut self, cx: &Cx, repairs: &mut Repairs, gfid: Gfid) -> bool {
-        if !self.verified.contains(&gfid) {
-            if !repairs.queue_verification(cx, gfid) {
-                return true;
-            }
-            self.verified.insert(gfid);
-        }
-        repairs.is_being_verified(gfid)
-    }
-
-    fn found_damaged(&mut self, cx: &mut Cx, gfid: Gfid) {
-        if self.patrol.add_rotten(gfid) {
-            note_about(cx, gfid, "does not match its checksum");
-        }
-    }
-
     /// Executes a call of a heal on this brick, and keeps the list of damaged files current.
     pub fn execute_heal_call(&mut self, cx: &mut Cx, call: &HealCall) -> HealResult {
-        if let HealCall::Sign { gfid, signature } = *call {
-            let state = signature_state(cx);
-            heal::sign(&mut cx.store, gfid, signature, state)?;
-            self.found_intact(cx, gfid);
-            return Ok(HealReturn::Done);
+        match BlockCall::decode(call) {
+            None => cx.journal.note_heal_call(&mut cx.store, call),
+            Some((gfid, BlockCall::Fix(Fix::Resize(_)))) => cx.journal.note(|set| set.note_object(gfid)),
+            Some((gfid, BlockCall::Fix(Fix::Patch(patches)))) => {
+                for patch in patches.iter().filter(|patch| patch.data.is_some()) {
+                    cx.journal.note(|set| set.note_data(gfid, patch.block.saturating_mul(BLOCK_BYTES), BLOCK_BYTES));
+                }
+            }
+            Some(_) => {}
         }
-        cx.journal.note_heal_call(&mut cx.store, call);
-        let result = heal::execute(&mut cx.store, call);
+        let result = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(call);
         if let (HealCall::Link { gfid, .. }, Ok(_)) = (call, &result) {
             // It may have been an orphan, which its next unlink must not keep.
             cx.store.keep_orphan(*gfid, false)?;
         }
-        match (RepairCall::decode(call), &result) {
-            (Some(RepairCall { action: Action::Clear, gfid, .. }), Ok(_)) => self.found_intact(cx, gfid),
-            (Some(RepairCall { gfid, .. }), Ok(_) | Err(Errno::EOPNOTSUPP)) => self.found_damaged(cx, gfid),
-            _ => {}
+        let repaired =
+            if let HealCall::Sign { gfid, .. } = call { Some(*gfid) } else { RepairCall::decode(call).map(|repair| repair.gfid) };
+        if let Some(gfid) = repaired.filter(|gfid| result.is_ok() && self.patrol.remove_rotten(&mut cx.store, *gfid)) {
+            note_about(cx, gfid, "was repaired");
         }
         result
     }
 
-    fn found_intact(&mut self, cx: &mut Cx, gfid: Gfid) {
-        self.verified.remove(&gfid);
-        if self.patrol.remove_rotten(&mut cx.store, gfid) {
-            note_about(cx, gfid, "was repaired");
-        }
-    }
-
-    /// Forgets the damaged files that were replaced or removed, and looks for what was set aside.
+    /// Updates the reports: forgets the damaged files that were replaced or removed, and looks for what was set aside.
     pub fn refresh(&mut self, cx: &mut Cx) {
-        let rotten = self.patrol.rotten_files();
-        self.verified.retain(|gfid| rotten.binary_search(gfid).is_ok());
-        for gfid in rotten {
+        let news: Vec<_> = cx.checksums.suspects.take_news().into_iter().take(NAMED_MAX).collect();
+        for ((_, is_repaired), path) in news.iter().zip(paths(cx, &news.iter().map(|(gfid, _)| *gfid).collect::<Vec<_>>())) {
+            let what = if *is_repaired { "was repaired" } else { "does not match its checksum" };
+            cx.note_damage(format!("{path} on brick {:016x} {what}", cx.brick));
+        }
+        let mut damaged = cx.checksums.suspects.damaged_files();
+        damaged.retain(|gfid| !cx.checksums.forget_if_deleted(&mut cx.store, *gfid));
+        damaged.retain(|gfid| cx.role == Role::Primary && (cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(*gfid)));
+        let mut known = std::mem::take(&mut self.lost);
+        let named = |gfid| (gfid, known.remove(&gfid).unwrap_or_else(|| paths(cx, &[gfid]).concat()));
+        self.lost = damaged.into_iter().take(NAMED_MAX).map(named).collect();
+        for gfid in self.patrol.rotten_files() {
             if matches!(cx.store.heal_signature(gfid), Ok(None) | Err(Errno::ENOENT)) {
                 self.patrol.remove_rotten(&mut cx.store, gfid);
             }

@@ -1,6 +1,9 @@
 //! Finds and repairs differences between copies that are supposed to be in sync.
 
+pub mod access;
+pub mod blocks;
 pub mod confirm;
 pub mod integrity;
+pub mod regions;
 pub mod repair;
 pub mod scrub;

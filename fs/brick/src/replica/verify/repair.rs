@@ -159,17 +159,16 @@ impl Repairs {
         self.queue.iter().any(|job| job.undoes.contains(&seq))
     }
 
-    /// Heals a file to each other brick. A heal verifies its source, and repairs it from the target. False: the queue is full.
-    pub fn queue_verification(&mut self, cx: &Cx, gfid: Gfid) -> bool {
+    /// Heals a file to each other brick. A heal verifies its source, and repairs it from the target.
+    pub fn queue_verification(&mut self, cx: &Cx, gfid: Gfid) {
         // Repairs that find no room cost a brick its place in the in-sync set.
         let has_room = self.queue.len() < REPAIRS_MAX / 2;
         if has_room && !self.is_being_verified(gfid) {
             self.queue.extend(cx.others().into_iter().map(|peer| RepairJob::new(peer, Fop::GetAttr { gfid })));
         }
-        has_room
     }
 
-    pub fn is_being_verified(&self, gfid: Gfid) -> bool {
+    fn is_being_verified(&self, gfid: Gfid) -> bool {
         self.jobs().any(|job| job.is_verification() && job.probe == Fop::GetAttr { gfid })
     }
 

@@ -3,6 +3,7 @@
 use super::durability::bitmap::{self, Bitmap};
 use super::durability::{Durability, history, page_cache};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
+use super::sums::GENERATIONS_FILE;
 use super::{DirStore, IoQueue, Prefetcher, own, probe, redo, sys};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -99,6 +100,8 @@ impl DirStore {
         let bitmap = Bitmap::open(&private, &private_path)?;
         page_cache::drop_unsynced(&root, &private, bitmap.set()).map_err(errno_error(&path, "drop cached pages"))?;
         let history = history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
+        let generations =
+            history::HistoryFile::open_at(&private, GENERATIONS_FILE).map_err(io_error(&private_path, "read the generations"))?;
         let queue = IoQueue::new().map_err(io_error(&path, "set up io_uring"))?;
         let prefetcher = Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
         let durability = Durability::new(&private, bitmap);
@@ -116,6 +119,7 @@ impl DirStore {
             sweeper,
             durability,
             history,
+            generations,
             data: Default::default(),
             queue,
             prefetcher,
@@ -184,7 +188,7 @@ fn fill(path: &Path, private_path: &Path, meta: BrickMeta) -> Result<(), StoreEr
     try_out(&private).map_err(|(reason, e)| StoreError::Unsuitable { path: path.into(), reason: format!("{reason}: {e}") })?;
     sys::At::Fd(&root).set_xattr(XATTR_GFID.as_bytes(), &Gfid::ROOT.0, 0).map_err(errno_error(path, "set the root's gfid"))?;
     bitmap::create_bitmap(&private).map_err(io_error(private_path, "write the bitmap"))?;
-    history::allocate(&private).map_err(io_error(private_path, "write the history"))?;
+    history::allocate(&private, history::FILE).map_err(io_error(private_path, "write the history"))?;
     // The identity last: with it, it is a brick.
     own::write_meta(&private, private_path, &meta)?;
     // Once more for the spare.

@@ -17,6 +17,7 @@ mod prefetch;
 mod probe;
 mod queue;
 mod redo;
+mod sums;
 mod sys;
 #[cfg(test)]
 mod tests;
@@ -65,6 +66,7 @@ pub struct DirStore {
     sweeper: sweep::Sweeper,
     durability: durability::Durability,
     history: durability::history::HistoryFile,
+    generations: durability::history::HistoryFile,
     data: data::DataPath,
     queue: IoQueue,
     prefetcher: Prefetcher,
@@ -199,6 +201,10 @@ impl BrickStore for DirStore {
         foreign::describe_lost(&self.index)
     }
 
+    fn sums(&mut self) -> Option<&mut dyn crate::store::SumStore> {
+        Some(self)
+    }
+
     fn limits(&self) -> Option<Limits> {
         self.limits
     }
@@ -218,10 +224,7 @@ impl BrickStore for DirStore {
     }
 
     fn set_history(&mut self, record: &[u8]) -> Result<(), Errno> {
-        let (file, counter) = self.history.write(self.index.private(), record)?;
-        file.sync_data()?;
-        self.history.synced(counter);
-        Ok(())
+        Ok(self.history.write_durably(self.index.private(), record)?)
     }
 
     fn submit_history(&mut self, token: u64, record: &[u8]) -> Result<(), Errno> {
@@ -305,6 +308,9 @@ impl BrickStore for DirStore {
             Job::Data(job) => self.data.complete(queue, &mut self.durability, job, result),
             Job::Sync(job) => self.durability.syncs.complete(queue, job, result.map(drop)),
             Job::History { token, counter } => queue.reply(token, DataDone::Synced(result.map(|_| self.history.synced(counter)))),
+            Job::Companion { token } => {
+                queue.reply(token, DataDone::Synced(result.map(drop).inspect_err(|_| self.durability.syncs.latch())))
+            }
             Job::Prefetch { token, outcome } => {
                 self.prefetcher.finished(outcome);
                 queue.reply(token, DataDone::Synced(Ok(())));

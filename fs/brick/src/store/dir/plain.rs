@@ -1,9 +1,9 @@
 //! A brick as it lies on the disk: read without a lock and without a change, so that its server may run meanwhile.
 
 use super::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
-use super::own;
+use super::{own, sums::PlainFile, sys::At};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID};
-use brickraft_vocabulary::fop::{FileKind, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
 use brickraft_vocabulary::pointer::{Pointer, parse_far_name};
 use std::ffi::OsStr;
@@ -51,6 +51,17 @@ impl PlainBrick {
     #[must_use]
     pub const fn meta(&self) -> &BrickMeta {
         &self.meta
+    }
+
+    /// Whether a file of this brick does not match its block checksums or its signature.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn is_damaged(&self, file: &File) -> std::io::Result<bool> {
+        let (private, io_error) = (File::open(&self.private)?, |e: Errno| std::io::Error::from_raw_os_error(e.0));
+        let Some(gfid) = At::Fd(file).gfid().map_err(io_error)? else { return Ok(false) };
+        let has_bad_block = crate::checksums::is_damaged(&mut PlainFile::open(&private, gfid, file)?, gfid).map_err(io_error)?;
+        Ok(has_bad_block || crate::heal::scrub::is_damaged(file)?)
     }
 
     /// After a power cut, synced files may exist only in the redo log of 0.3.0. This restores them, and is

@@ -19,6 +19,7 @@ pub enum Job {
     Data(data::Job),
     Sync(sync::Job),
     History { token: u64, counter: u64 },
+    Companion { token: u64 },
     Prefetch { token: u64, outcome: Prefetched },
 }
 

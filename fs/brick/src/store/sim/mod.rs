@@ -8,6 +8,7 @@
 mod heal;
 mod node;
 mod power;
+mod sums;
 mod tree;
 
 use crate::store::above::{ABOVE, above};
@@ -53,6 +54,8 @@ pub struct SimStore {
     /// Tokens of the prefetches that are under way.
     prefetches: Vec<u64>,
     cold_percent: u32,
+    generations: Bytes,
+    last_companion: u64,
     tree: Tree,
     journal: Journal,
     pending: Vec<Pending>,
@@ -87,6 +90,8 @@ impl SimStore {
             history_syncs: Vec::new(),
             prefetches: Vec::new(),
             cold_percent: 0,
+            generations: Bytes::new(),
+            last_companion: 0,
             tree,
             journal,
             pending: Vec::new(),
@@ -327,6 +332,10 @@ impl BrickStore for SimStore {
 
     fn saved_changes(&mut self) -> Res<Option<Bytes>> {
         Ok(self.changes.clone())
+    }
+
+    fn sums(&mut self) -> Option<&mut dyn crate::store::SumStore> {
+        Some(self)
     }
 
     fn limits(&self) -> Option<Limits> {

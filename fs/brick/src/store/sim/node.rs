@@ -1,5 +1,6 @@
 //! An object in memory.
 
+use super::sums::Companion;
 use crate::heal::Place;
 use crate::store::pointer::pointer;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec};
@@ -111,6 +112,8 @@ pub(super) struct Node {
     pub(super) xattrs: BTreeMap<Bytes, Bytes>,
     pub(super) signature: Option<Bytes>,
     pub(super) content: Content,
+    pub(super) sum_header: Option<Bytes>,
+    pub(super) companion: Companion,
     pub(super) target: Bytes,
     /// Of a directory (the root's is itself).
     pub(super) place: Option<Place>,
@@ -136,6 +139,8 @@ impl Node {
             xattrs: BTreeMap::new(),
             signature: None,
             content: Content::default(),
+            sum_header: None,
+            companion: Companion::default(),
             target: Bytes::new(),
             place: None,
             entries: BTreeMap::new(),

@@ -2,6 +2,7 @@
 
 use super::SimStore;
 use super::node::{Content, Node, PAGE_BYTES, SECTOR_BYTES};
+use super::sums::Companion;
 use super::tree::Tree;
 use crate::store::DataOp;
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -28,6 +29,8 @@ pub(super) struct Journal {
     floor: u64,
     /// Files synced since `base`: their content is durable as it was then.
     synced: BTreeMap<Gfid, (u64, Arc<Node>)>,
+    /// The same for companions.
+    companions: BTreeMap<Gfid, (u64, Companion)>,
 }
 
 fn apply(nodes: &mut Nodes, images: &Images) {
@@ -41,7 +44,14 @@ fn apply(nodes: &mut Nodes, images: &Images) {
 
 impl Journal {
     pub(super) fn new(tree: &Tree) -> Self {
-        Self { base: tree.nodes.clone(), base_at: 0, changes: VecDeque::new(), floor: 0, synced: BTreeMap::new() }
+        Self {
+            base: tree.nodes.clone(),
+            base_at: 0,
+            changes: VecDeque::new(),
+            floor: 0,
+            synced: BTreeMap::new(),
+            companions: BTreeMap::new(),
+        }
     }
 
     /// How many changes there were.
@@ -69,6 +79,10 @@ impl Journal {
         }
     }
 
+    pub(super) fn companion_synced(&mut self, gfid: Gfid, companion: Companion) {
+        self.companions.insert(gfid, (self.len(), companion));
+    }
+
     /// A sync of everything that was there at `at` ended.
     pub(super) fn synced_all(&mut self, at: u64) {
         self.floor = self.floor.max(at);
@@ -83,6 +97,7 @@ impl Journal {
         }
         self.floor = self.floor.max(self.base_at);
         self.synced.retain(|_, (synced_at, _)| *synced_at > at);
+        self.companions.retain(|_, (synced_at, _)| *synced_at > at);
     }
 
     /// The state after a power cut: some prefix of the changes, and of each file's data what happened to be written.
@@ -104,6 +119,12 @@ impl Journal {
             if !same(&durable, &node.content) {
                 let mixed = mix(&durable, &node.content, rng);
                 Arc::make_mut(node).content = mixed;
+            }
+            let synced = self.companions.get(gfid).map(|(_, companion)| companion).or_else(|| Some(&self.base.get(gfid)?.companion));
+            let durable = synced.filter(|old| old.id == node.companion.id).map(|old| old.content.clone()).unwrap_or_default();
+            if !same(&durable, &node.companion.content) {
+                let mixed = mix(&durable, &node.companion.content, rng);
+                Arc::make_mut(node).companion.content = mixed;
             }
         }
     }

@@ -3,7 +3,7 @@
 use super::{count, list};
 use crate::survey::{Brick, BrickState, Finding, Group, Heal, Kind, Remedy, Severity, Survey, Volume};
 use brickraft_brick::replica::Conflict;
-use brickraft_brick::store::SET_ASIDE;
+use brickraft_brick::store::{NO_GOOD_COPY, SET_ASIDE};
 use brickraft_volume::rebalance::RebalanceState;
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
@@ -234,6 +234,11 @@ fn damage(volume: &Volume, group: &Group, good: usize) -> Vec<Finding> {
         found.push(about(volume, severity, Kind::Damage, what, look()));
     }
     let (set_aside, recent): (Vec<_>, Vec<_>) = group.damage.iter().partition(|line| line.starts_with(SET_ASIDE));
+    let (lost, recent): (Vec<_>, Vec<_>) = recent.into_iter().partition(|line| line.starts_with(NO_GOOD_COPY));
+    for line in lost {
+        let what = format!("{}: {line}. Reads of its damaged blocks fail. If all bricks are in sync, restore or remove it", volume.name);
+        found.push(about(volume, Severity::Danger, Kind::Damage, what, look()));
+    }
     for line in set_aside {
         let what = format!("{}: {line}. Move or delete them", volume.name);
         found.push(about(volume, Severity::Note, Kind::PastDamage, what, look()));

@@ -69,6 +69,8 @@ pub struct Counts {
     pub spliced_bytes: u64,
     /// Read again to find damage.
     pub scrub_bytes: u64,
+    /// Bad blocks that the brick has found.
+    pub checksum_errors: u64,
 }
 
 impl Default for Counts {
@@ -83,6 +85,7 @@ impl Default for Counts {
             heal_bytes: 0,
             spliced_bytes: 0,
             scrub_bytes: 0,
+            checksum_errors: 0,
         }
     }
 }

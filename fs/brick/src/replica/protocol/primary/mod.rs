@@ -10,12 +10,13 @@ use crate::replica::guards::{Event, Guards, migration::Migration};
 use crate::replica::recovery::join::{JoinRequest, Joins};
 use crate::replica::recovery::recent::{Ranges, Recent};
 use crate::replica::recovery::{checkpoint::Checkpoints, heal_session::HealReply, lineage::Lineage, takeover::TakeOver};
+use crate::replica::verify::blocks::{BlockRepairs, SUSPECTS_ID};
 use crate::replica::verify::confirm::{Confirmer, Resume};
 use crate::replica::verify::repair::{RepairStep, Repairs};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{AdminRequest, BrickId, ClientRequest, Cx, GroupConfig, HealInfo, LocalCopy, PeerMsg, RepOp};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::Errno;
+use brickraft_vocabulary::fop::{Errno, Reply};
 use std::collections::{BTreeMap, VecDeque};
 use transfer::Transfer;
 
@@ -28,6 +29,7 @@ pub struct Primary {
     scrubs: Scrubs,
     confirmer: Confirmer,
     repairs: Repairs,
+    blocks: BlockRepairs,
     /// Clients wait until it has ended.
     takeover: Option<TakeOver>,
     transfer: Option<Transfer>,
@@ -67,6 +69,7 @@ impl Primary {
         self.transfer = None;
         self.checkpoints.cancel();
         self.repairs.on_new_epoch();
+        self.blocks.on_new_epoch();
         self.scrubs.on_new_epoch();
         self.pipeline.on_new_epoch(cx);
         let others = cx.others();
@@ -79,7 +82,7 @@ impl Primary {
     /// Ends the role: see [`Pipeline::abandon`].
     pub fn stop(mut self, cx: &mut Cx) -> BTreeMap<u64, Recent> {
         let mut clients: Vec<_> = self.confirmer.cancel().chain(self.backlog).map(|r| (r.conn, r.request)).collect();
-        clients.extend(self.guards.locks.clients().chain(self.repairs.clients()));
+        clients.extend(self.guards.locks.clients().chain(self.repairs.clients()).chain(self.blocks.clients()));
         clients.extend(cx.tasks.cancel(&mut cx.order).filter_map(|task| match task {
             Task::Change(r, _) | Task::Query(r, _) => Some((r.conn, r.request)),
             Task::Internal(_) | Task::Replicated(_) | Task::Repair => None,
@@ -100,7 +103,7 @@ impl Primary {
 
     pub fn is_idle(&self) -> bool {
         let has_job = self.joins.is_running() || self.repairs.is_running() || self.checkpoints.is_running() || self.scrubs.is_running();
-        self.is_serving() && !has_job && self.pipeline.ops().len() + self.confirmer.pending() == 0
+        self.is_serving() && !has_job && self.blocks.is_idle() && self.pipeline.ops().len() + self.confirmer.pending() == 0
     }
 
     fn is_frozen(&self) -> bool {
@@ -132,6 +135,9 @@ impl Primary {
             self.observe(cx, Event::Serving);
         }
         let mut moved = self.advance_repairs(cx, local) || step != Step::Waiting;
+        let are_equal = self.is_serving() && !self.repairs.jobs_left();
+        moved |= self.blocks.advance(cx, local, &mut self.pipeline, are_equal);
+        self.blocks.take_finished().into_iter().for_each(|request| self.resume(cx, Resume::Confirmed(request)));
         let is_drained = self.is_drained(cx);
         moved |= self.joins.advance(cx, local, &mut self.pipeline, &mut self.scrubs, is_drained);
         if self.scrubs.step(cx, local, &mut self.pipeline.heals, is_drained) {
@@ -166,9 +172,13 @@ impl Primary {
     pub fn tick(&mut self, cx: &mut Cx, lineage: &mut Lineage) {
         self.pipeline.tick(cx, |brick| {
             let takeover = self.takeover.as_ref().and_then(|takeover| takeover.waits_for(brick));
-            [self.confirmer.waits_for(brick), self.repairs.waits_for(brick), takeover].into_iter().flatten().min()
+            [self.confirmer.waits_for(brick), self.repairs.waits_for(brick), self.blocks.waits_for(brick), takeover]
+                .into_iter()
+                .flatten()
+                .min()
         });
         self.repairs.resend(cx, &self.pipeline.heals);
+        self.blocks.tick(cx, &self.pipeline.heals);
         self.confirmer.resend(cx);
         self.takeover.iter_mut().for_each(|takeover| takeover.resend(cx, lineage, &self.pipeline));
         self.joins.tick(cx, lineage, &self.pipeline);
@@ -191,6 +201,9 @@ impl Primary {
         match (msg, &mut self.takeover) {
             (PeerMsg::Ack { seq, result, .. }, _) if self.pipeline.on_ack(cx.now, from, seq, result) => self.settle(cx, seq),
             (PeerMsg::Pong { .. }, _) => self.pipeline.transport.on_pong(from, payload),
+            (PeerMsg::QueryReply { id: SUSPECTS_ID, result: Ok(Reply::Data(list)), .. }, _) => {
+                self.blocks.queue_suspects(cx, postcard::from_bytes(&list).unwrap_or_default());
+            }
             (PeerMsg::QueryReply { id, result, .. }, _) if self.confirmer.expects(from, id) => {
                 if let Some(next) = self.confirmer.on_reply(cx, &mut self.pipeline, &mut self.repairs, id, result) {
                     self.resume(cx, next);
@@ -200,6 +213,7 @@ impl Primary {
                 let reply = HealReply { from, tag, result: postcard::from_bytes(payload).unwrap_or(Err(Errno::EIO)) };
                 takeover.iter_mut().for_each(|takeover| takeover.on_heal_reply(cx.now, &reply));
                 self.repairs.on_heal_reply(cx.now, &reply);
+                self.blocks.on_heal_reply(cx.now, &reply);
                 self.scrubs.session().map(|session| session.on_reply(&reply));
                 self.joins.on_heal_reply(cx.now, &reply);
             }

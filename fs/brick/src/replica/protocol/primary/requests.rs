@@ -1,6 +1,7 @@
 //! A request's path through the primary: admission to the order, the guards, the local disk, replication and the answer.
 
 use super::Primary;
+use crate::checksums::FileBlocks;
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
 use crate::replica::guards::{Event, locks::is_lock};
 use crate::replica::protocol::flight::{Flight, Op, Outcome, forget_relinked};
@@ -8,9 +9,9 @@ use crate::replica::protocol::order::{Ticket, keys};
 use crate::replica::protocol::tasks::{DataTask, Task};
 use crate::replica::protocol::{order::Mode::Exclusive, sessions::Known};
 use crate::replica::recovery::lineage::Lineage;
-use crate::replica::verify::{confirm::Resume, integrity::Integrity};
+use crate::replica::verify::{access, confirm::Resume};
 use crate::replica::{ClientRequest, Cx, LocalCopy, RepOp, ReplicaError};
-use crate::store::{DataDone, DataOp, OpCtx};
+use crate::store::{DataDone, DataOp};
 use crate::touches::{is_change, named_objects};
 use brickraft_driver::mutation::Mutation;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, TimeSpec};
@@ -111,9 +112,10 @@ impl Primary {
     /// An operation has its turn.
     pub fn start(&mut self, cx: &mut Cx, local: &mut LocalCopy, ticket: Ticket) {
         match cx.tasks.remove(ticket) {
-            Some(Task::Query(r, confirmed)) => self.start_query(cx, &mut local.integrity, ticket, r, confirmed),
+            Some(Task::Query(r, confirmed)) => self.start_query(cx, ticket, r, confirmed),
             Some(Task::Change(r, confirmed)) => self.start_change(cx, local, ticket, r, confirmed),
             Some(Task::Internal(op)) => self.start_internal(cx, local, ticket, op),
+            Some(Task::Repair) if self.blocks.on_turn(ticket) => {}
             Some(Task::Repair) => self.repairs.on_turn(cx, ticket),
             Some(Task::Replicated(_)) | None => cx.order.done(ticket),
         }
@@ -140,7 +142,7 @@ impl Primary {
             let flight = Flight::internal(cx, op);
             self.launch(cx, local, flight);
         }
-        match admission.map(|()| local.integrity.check(cx, &mut self.repairs, &r)) {
+        match admission.map(|()| access::check_change(cx, &r)) {
             Ok(Ok(())) => match self.execute(cx, local, ticket, &mut r, &behind) {
                 Ok(()) => return,
                 Err(e) => self.refused(cx, &r, e, confirmed),
@@ -191,7 +193,7 @@ impl Primary {
         let mut touches: Vec<Gfid> = named_objects(&r.fop).chain(behind.iter().map(|attr| attr.gfid)).collect();
         touches.sort_unstable();
         touches.dedup();
-        let reply = cx.store.apply_labelled(&r.fop, &OpCtx { time }, &label).inspect_err(|e| {
+        let reply = cx.apply(&r.fop, time, &label).inspect_err(|e| {
             note_refusal(cx, &r.fop, &touches, *e);
             let _ = keep.filter(|_| !is_open).map(|gfid| cx.store.keep_orphan(gfid, false));
         })?;
@@ -299,8 +301,8 @@ impl Primary {
         self.pipeline.answer(cx, flight, self.repairs.is_undoing(seq));
     }
 
-    fn start_query(&mut self, cx: &mut Cx, integrity: &mut Integrity, ticket: Ticket, r: ClientRequest, confirmed: bool) {
-        if let Err(refusal) = self.guards.check_access(cx, &r).and_then(|()| integrity.check(cx, &mut self.repairs, &r)) {
+    fn start_query(&mut self, cx: &mut Cx, ticket: Ticket, r: ClientRequest, confirmed: bool) {
+        if let Err(refusal) = self.guards.check_access(cx, &r) {
             cx.order.done(ticket);
             return cx.refuse(&r, refusal);
         }
@@ -313,6 +315,10 @@ impl Primary {
             cx.tasks.insert(ticket, Task::Query(r, confirmed));
             return cx.submit(DataTask::Query(ticket), DataOp::Read { gfid, offset, len });
         }
+        if let Some(blocks) = access::damaged_blocks(cx, &r.fop, &[]) {
+            cx.order.done(ticket);
+            return self.repair_for(cx, r, confirmed, blocks);
+        }
         // It would be done again after the second brick's answer. A mover's stat is its open: it removes all copies afterwards.
         if !confirmed
             && matches!(r.fop, Fop::ReadDir { cookie: 0, .. } | Fop::Open { .. } | Fop::Inspect { query: Inspection::Stat, .. })
@@ -320,7 +326,10 @@ impl Primary {
         {
             return cx.order.done(ticket);
         }
-        let mut result = cx.store.query(&r.fop);
+        if let Fop::Inspect { gfid, query: Inspection::REPAIR } = r.fop {
+            self.repairs.queue_verification(cx, gfid);
+        }
+        let mut result = access::query(cx, &r.fop);
         if let Ok(Reply::Objects(objects)) = &mut result {
             objects.iter_mut().for_each(|(gfid, _, open)| *open = cx.sessions.is_open(*gfid));
         }
@@ -336,11 +345,23 @@ impl Primary {
     pub fn on_read(&mut self, cx: &mut Cx, ticket: Ticket, done: DataDone) {
         let Some(Task::Query(r, confirmed)) = cx.tasks.remove(ticket) else { return };
         let (result, payload) = match done {
-            DataDone::Read(Ok(data)) => (Ok(Reply::Payload), data),
+            DataDone::Read(Ok(data)) => match access::damaged_blocks(cx, &r.fop, &data) {
+                Some(blocks) => return self.repair_for(cx, r, confirmed, blocks),
+                None => (Ok(Reply::Payload), data),
+            },
             DataDone::Read(Err(e)) => (Err(e), Bytes::new()),
             _ => (Err(Errno::EIO), Bytes::new()),
         };
         self.answer_query(cx, r, confirmed, result, payload);
+    }
+
+    /// A query has met damage. It runs once more after a repair.
+    fn repair_for(&mut self, cx: &mut Cx, r: ClientRequest, was_tried: bool, blocks: FileBlocks) {
+        if was_tried {
+            cx.refuse(&r, ReplicaError::Errno(Errno::EIO))
+        } else {
+            self.blocks.queue_request(cx, &mut self.pipeline, blocks, r)
+        }
     }
 
     fn answer_query(&mut self, cx: &mut Cx, r: ClientRequest, confirmed: bool, result: FopResult, payload: Bytes) {

@@ -1,4 +1,5 @@
-//! The file that holds the brick's history (`.brickraft/history`). FORMAT.md, "History", is its specification.
+//! The file that holds the brick's history (`.brickraft/history`). FORMAT.md, "History", is its specification. The generations of the
+//! block checksums are kept in another such file.
 //!
 //! It has two slots, which are overwritten in place: a save needs no space and no journal commit. A write always goes to the
 //! slot that does not hold the last durable record, so a power cut leaves one valid record.
@@ -12,7 +13,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-const FILE: &str = "history";
+pub const FILE: &str = "history";
 const MAGIC: [u8; 8] = *b"BRKHIST1";
 const SLOT_BYTES: usize = 4096;
 /// Magic 8, CRC-32 4, length 4, counter 8.
@@ -21,6 +22,7 @@ const _: () = assert!(HEADER_BYTES + HISTORY_BYTES_MAX <= SLOT_BYTES);
 
 /// See the module's text.
 pub struct HistoryFile {
+    name: &'static str,
     /// `None` until the first write, on a brick of an earlier release.
     file: Option<Arc<File>>,
     record: Bytes,
@@ -46,27 +48,35 @@ fn decode(slot: &[u8]) -> Option<(u64, &[u8])> {
     (crc32fast::hash(&covered[..12 + record.len()]) == u32::from_le_bytes(*crc)).then(|| (u64::from_le_bytes(*counter), record))
 }
 
-fn open_file(private: &File, flags: OFlags) -> io::Result<File> {
-    Ok(fs::openat(private, FILE, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(0o600))?.into())
+fn open_file(private: &File, name: &str, flags: OFlags) -> io::Result<File> {
+    Ok(fs::openat(private, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(0o600))?.into())
 }
 
 impl HistoryFile {
     /// The newest valid record, without changing anything. Empty if there is none.
     pub fn peek(private: &File) -> io::Result<Bytes> {
-        Self::load(private, OFlags::RDONLY).map(|history| history.record)
+        Self::peek_at(private, FILE)
+    }
+
+    pub fn peek_at(private: &File, name: &'static str) -> io::Result<Bytes> {
+        Self::load(private, name, OFlags::RDONLY).map(|history| history.record)
     }
 
     /// Opens it for writing.
     pub fn open(private: &File) -> io::Result<Self> {
-        let history = Self::load(private, OFlags::RDWR)?;
+        Self::open_at(private, FILE)
+    }
+
+    pub fn open_at(private: &File, name: &'static str) -> io::Result<Self> {
+        let history = Self::load(private, name, OFlags::RDWR)?;
         // A killed process may have left its last record in the page cache only.
         history.file.as_ref().map_or(Ok(()), |file| file.sync_data())?;
         Ok(history)
     }
 
-    fn load(private: &File, flags: OFlags) -> io::Result<Self> {
-        let mut history = Self { file: None, record: Bytes::new(), counter: 0, spare: 0 };
-        let file = match open_file(private, flags) {
+    fn load(private: &File, name: &'static str, flags: OFlags) -> io::Result<Self> {
+        let mut history = Self { name, file: None, record: Bytes::new(), counter: 0, spare: 0 };
+        let file = match open_file(private, name, flags) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(history),
             file => file?,
         };
@@ -81,7 +91,7 @@ impl HistoryFile {
 
     /// Whether the file in the directory holds an earlier record than the last one written.
     pub fn went_back(&self, private: &File) -> bool {
-        Self::load(private, OFlags::RDONLY).is_ok_and(|found| found.file.is_some() && found.counter < self.counter)
+        Self::load(private, self.name, OFlags::RDONLY).is_ok_and(|found| found.file.is_some() && found.counter < self.counter)
     }
 
     pub fn record(&self) -> Bytes {
@@ -95,12 +105,17 @@ impl HistoryFile {
         }
         let file = match &self.file {
             Some(file) => Arc::clone(file),
-            None => Arc::clone(self.file.insert(Arc::new(allocate(private)?))),
+            None => Arc::clone(self.file.insert(Arc::new(allocate(private, self.name)?))),
         };
         file.write_all_at(&encode(self.counter + 1, record), (self.spare * SLOT_BYTES) as u64)?;
         self.counter += 1;
         self.record = Bytes::copy_from_slice(record);
         Ok((file, self.counter))
+    }
+
+    pub fn write_durably(&mut self, private: &File, record: &[u8]) -> io::Result<()> {
+        let (file, counter) = self.write(private, record)?;
+        file.sync_data().map(|()| self.synced(counter))
     }
 
     /// The write with this counter is durable. If a later one has overwritten its slot since, that one decides.
@@ -112,8 +127,8 @@ impl HistoryFile {
 }
 
 /// Creates the file at its full size, or completes one whose creation was interrupted.
-pub fn allocate(private: &File) -> io::Result<File> {
-    let file = open_file(private, OFlags::RDWR | OFlags::CREATE)?;
+pub fn allocate(private: &File, name: &str) -> io::Result<File> {
+    let file = open_file(private, name, OFlags::RDWR | OFlags::CREATE)?;
     let have = file.metadata()?.len().min(2 * SLOT_BYTES as u64);
     file.write_all_at(&vec![0; 2 * SLOT_BYTES - have as usize], have)?;
     file.sync_all()?;

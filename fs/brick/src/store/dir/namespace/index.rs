@@ -2,6 +2,7 @@
 
 use super::listing::Additions;
 use crate::hints::HintCache;
+use crate::store::dir::sums::Companions;
 use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, if_any};
 use brickraft_vocabulary::lru::Lru;
@@ -46,6 +47,7 @@ pub struct Index {
     far: Arc<File>,
     dirs: Lru<Gfid, Arc<File>>,
     files: Lru<Gfid, Arc<File>>,
+    pub companions: Companions,
     /// Directories that were found by name and not through the index. Only queries use them, so changes and heals notice a damaged index.
     hints: HintCache<Arc<File>>,
 }
@@ -142,11 +144,13 @@ pub fn decode_places(text: &[u8]) -> Option<Vec<DirPlace>> {
 
 impl Index {
     pub fn new(path: PathBuf, root: File, private: File, far: File) -> Self {
+        let private = Arc::new(private);
         Self {
             path,
             may_have_orphans: true,
             root: Arc::new(root),
-            private: Arc::new(private),
+            companions: Companions::new(Arc::clone(&private)),
+            private,
             far: Arc::new(far),
             dirs: Lru::new(OPEN_DIRS_MAX),
             files: Lru::new(OPEN_FILES_MAX),

@@ -117,9 +117,12 @@ impl Remover {
     }
 }
 
-/// Drops what is cached of a deleted object.
+/// Drops what is cached of a deleted object, and its checksums.
 pub(super) fn forget(index: &mut Index, durability: &mut Durability, gfid: Gfid) {
     index.forget(gfid);
+    if let Err(error) = index.companions.remove(gfid) {
+        tracing::warn!(%gfid, %error, "cannot remove the checksums of a deleted file");
+    }
     durability.syncs.new_names().forget(gfid);
 }
 

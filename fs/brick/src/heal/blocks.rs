@@ -1,0 +1,280 @@
+//! Repairs the blocks of a file from another copy. The copy that matches a checksum wins, whichever brick is the primary.
+
+use super::calls::{HealCall, ObjectInfo};
+use super::cx::Cx;
+use super::task::{Task, Work};
+use super::wire::{PROTOCOL, Side, Wire};
+use crate::checksums::calls::{BlockCall, Fix, Patch, Report, WINDOW_BLOCKS};
+use crate::checksums::layout::blocks_of;
+use crate::checksums::{Block, BlockState, INVALID_SUM};
+use brickraft_vocabulary::checksum::{BLOCK_BYTES, NO_SUM, SUM_OF_ZEROS, block_sum};
+use brickraft_vocabulary::fop::{Errno, Gfid};
+use bytes::Bytes;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+/// Which of two copies has a block's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The copy with this index.
+    Use(usize),
+    /// Neither. Both are kept.
+    Lost,
+    /// They differ, and no checksum speaks against either. Both are kept.
+    Conflict,
+}
+
+/// For two copies that are in sync.
+fn decide(copies: [Block; 2]) -> Verdict {
+    use BlockState::{Bad, Doubtful, Good, Unverified};
+    let [a, b] = copies;
+    let first = |test: &dyn Fn(Block, Block) -> bool| (0..2).find(|&index| test(copies[index], copies[1 - index]));
+    if a.state == b.state && matches!(a.state, Good | Unverified) && a.actual != b.actual {
+        return Verdict::Conflict;
+    }
+    let winner = first(&|this, _| this.state == Good)
+        .or_else(|| first(&|this, other| other.state == Bad && other.stored != NO_SUM && this.actual == other.stored))
+        .or_else(|| {
+            first(&|this, other| this.state == Unverified && (other.state != Bad || this.actual == other.actual || other.stored == NO_SUM))
+        })
+        .or_else(|| first(&|this, other| (this.state, other.state) == (Doubtful, Doubtful)));
+    winner.map_or(Verdict::Lost, Verdict::Use)
+}
+
+/// Whether the target of a heal, which may be outdated, has the content of the source's bad block.
+fn can_repair_source(source: Block, target: Block) -> bool {
+    // If both hold the same, either the checksum is damaged or the disk has lost a write. That would change more than one of its bytes.
+    let is_sum_damaged = (source.stored ^ source.actual).to_le_bytes().iter().filter(|byte| **byte != 0).count() == 1;
+    target.actual != NO_SUM && (target.actual == source.stored || (target.actual == source.actual && is_sum_damaged))
+}
+
+/// One file on two bricks. Both sides are the local one if no other copy is in sync.
+struct Copies {
+    wire: Wire,
+    sides: [Side; 2],
+    gfid: Gfid,
+}
+
+impl Copies {
+    fn indexes(&self) -> Range<usize> {
+        0..if self.sides[0] == self.sides[1] { 1 } else { 2 }
+    }
+
+    async fn report(&self, index: usize, call: BlockCall) -> Result<Report, Errno> {
+        Report::decode(&self.wire.call(self.sides[index], call.encode(self.gfid)).await?).ok_or(PROTOCOL)
+    }
+
+    async fn check(&self, blocks: &Range<u64>) -> Result<[Report; 2], Errno> {
+        let first = self.report(0, BlockCall::Check(blocks.clone())).await?;
+        let second = if self.indexes().len() == 1 { first.clone() } else { self.report(1, BlockCall::Check(blocks.clone())).await? };
+        Ok([first, second])
+    }
+
+    async fn fix(&self, index: usize, fix: Fix) -> Result<(), Errno> {
+        self.wire.call(self.sides[index], BlockCall::Fix(fix).encode(self.gfid)).await.map(drop)
+    }
+
+    /// Gives blocks of the copy `to` the content that the other has. Each comes with its number, and as it was checked on both.
+    async fn transfer(&self, to: usize, blocks: &[(u64, [Block; 2], u32)]) -> Result<(), Errno> {
+        let needs_data = |(_, found, sum): &(u64, [Block; 2], u32)| found[to].actual != *sum;
+        let mut patches = Vec::new();
+        for run in blocks.chunk_by(|a, b| a.0 + 1 == b.0 && needs_data(a) == needs_data(b)) {
+            let fetch = needs_data(&run[0]).then(|| self.report(1 - to, BlockCall::Fetch(run[0].0..run[0].0 + run.len() as u64)));
+            let mut data = if let Some(fetch) = fetch { Some(padded(&fetch.await?.data, run.len())) } else { None };
+            for &(block, found, sum) in run {
+                let data = data.as_mut().map(|data| data.split_to(BLOCK_BYTES as usize));
+                if data.as_ref().is_some_and(|data| block_sum(data) != sum) {
+                    return Err(Errno::ESTALE);
+                }
+                patches.push(Patch { block, checked: found[to], sum, data });
+            }
+        }
+        if patches.is_empty() { Ok(()) } else { self.fix(to, Fix::Patch(patches)).await }
+    }
+
+    /// Compares and repairs the next window of copies that are in sync.
+    async fn reconcile(&self, mut state: Reconciled) -> Result<Reconciled, Errno> {
+        let window = state.next..state.blocks.end.min(state.next + WINDOW_BLOCKS);
+        let mut reports = self.check(&window).await?;
+        if let Some(index) = (0..2).find(|&index| reports[index].wrong_size.is_some() && reports[1 - index].wrong_size.is_none()) {
+            self.fix(index, Fix::Resize(reports[1 - index].size)).await?;
+            reports = self.check(&window).await?;
+        }
+        let has_wrong_size = reports.iter().any(|report| report.wrong_size.is_some());
+        if !has_wrong_size && reports[0].size != reports[1].size {
+            return Err(Errno::ESTALE);
+        }
+        state.is_lost |= has_wrong_size;
+        let mut repairs = [Vec::new(), Vec::new()];
+        for (number, found) in pairs(window.start, &reports).filter(|_| !has_wrong_size) {
+            match decide(found) {
+                Verdict::Use(winner) => {
+                    let sum = found[winner].actual;
+                    let outdated = self.indexes().filter(|&index| found[index].actual != sum || !found[index].has_sum_for(sum));
+                    outdated.for_each(|index| repairs[index].push((number, found, sum)));
+                }
+                Verdict::Lost => state.is_lost = true,
+                Verdict::Conflict => state.has_conflict = true,
+            }
+        }
+        state.read_blocks = reports[0].blocks.len() as u64;
+        state.next = reports.iter().filter_map(|report| report.next).min().unwrap_or(u64::MAX).max(window.end);
+        for index in self.indexes() {
+            self.transfer(index, &repairs[index]).await?;
+        }
+        for index in self.indexes().filter(|_| state.is_done()) {
+            self.fix(index, Fix::Finish { blocks: state.blocks.clone(), is_lost: state.is_lost, has_conflict: state.has_conflict }).await?;
+        }
+        Ok(state)
+    }
+
+    /// Heals a window in which the source has bad blocks. One that the target cannot repair is copied as a bad block, unless the target
+    /// has the same version of it.
+    async fn salvage(&self, window: Range<u64>) -> Result<(), Errno> {
+        let reports = self.check(&window).await?;
+        let repairs = pairs(window.start, &reports)
+            .filter(|&(_, [source, target])| source.state == BlockState::Bad && can_repair_source(source, target));
+        self.transfer(0, &repairs.map(|(number, found)| (number, found, found[1].actual)).collect::<Vec<_>>()).await?;
+        let blocks: Vec<_> = pairs(window.start, &self.check(&window).await?).collect();
+        let is_bad = |(_, [source, _]): &(u64, [Block; 2])| source.state == BlockState::Bad;
+        for run in blocks.chunk_by(|a, b| !is_bad(a) && !is_bad(b)) {
+            let ((block, [source, target]), gfid) = (run[0], self.gfid);
+            if !is_bad(&run[0]) {
+                let (offset, len) = (block * BLOCK_BYTES, run.len() as u64 * BLOCK_BYTES);
+                let extents = super::wire::data(self.wire.call(self.sides[0], HealCall::Read { gfid, offset, len: len as u32 }).await?)?;
+                self.wire.call(self.sides[1], HealCall::Write { gfid, hole: Some((offset, len)), extents }).await?;
+            } else if source.actual == NO_SUM && source.stored == NO_SUM && target.actual != SUM_OF_ZEROS {
+                // Nothing tells whether the target is outdated, and it may have the only copy.
+                return Err(Errno::EIO);
+            } else if source.stored != target.stored || source.stored == NO_SUM {
+                let fetch = (source.actual != NO_SUM).then(|| self.report(0, BlockCall::Fetch(block..block + 1)));
+                let data = if let Some(fetch) = fetch { Some(padded(&fetch.await?.data, 1)) } else { None };
+                let sum = if source.stored == NO_SUM { INVALID_SUM } else { source.stored };
+                self.fix(1, Fix::Patch(vec![Patch { block, checked: target, sum, data }])).await?;
+            }
+        }
+        // The target learns which of its blocks are bad.
+        self.report(1, BlockCall::Check(window)).await.map(drop)
+    }
+}
+
+fn padded(data: &[u8], blocks: usize) -> Bytes {
+    let mut data = data.to_vec();
+    data.resize(blocks * BLOCK_BYTES as usize, 0);
+    data.into()
+}
+
+/// The blocks of the first report, each with its number and with that of the second.
+fn pairs(first: u64, [ours, theirs]: &[Report; 2]) -> impl Iterator<Item = (u64, [Block; 2])> {
+    let theirs = theirs.blocks.iter().chain(std::iter::repeat(&Block::HOLE));
+    (first..).zip(ours.blocks.iter().zip(theirs).map(|(ours, theirs)| [*ours, *theirs]))
+}
+
+/// How far a range of blocks was compared between two copies that are in sync.
+#[derive(Clone, Debug, Default)]
+pub struct Reconciled {
+    pub blocks: Range<u64>,
+    next: u64,
+    /// In the last window.
+    pub read_blocks: u64,
+    pub is_lost: bool,
+    pub has_conflict: bool,
+}
+
+impl Reconciled {
+    pub fn new(blocks: Range<u64>) -> Self {
+        Self { next: blocks.start, blocks, ..Self::default() }
+    }
+
+    pub const fn is_done(&self) -> bool {
+        self.next >= self.blocks.end
+    }
+}
+
+/// Compares and repairs one window. The file must not change meanwhile.
+pub struct Reconciler {
+    task: Task,
+    state: Arc<OnceLock<Reconciled>>,
+}
+
+impl Reconciler {
+    /// With `Side::Local` as the `other`, doubtful and unverified blocks are accepted as they are.
+    pub fn new(gfid: Gfid, other: Side, before: Reconciled) -> Self {
+        let (wire, state) = (Wire::default(), Arc::<OnceLock<_>>::default());
+        let (copies, after) = (Copies { wire: wire.clone(), sides: [Side::Local, other], gfid }, Arc::clone(&state));
+        Self { task: Task::new(wire, async move { copies.reconcile(before).await.map(|state| drop(after.set(state))) }), state }
+    }
+
+    /// `None` unless it has succeeded.
+    pub fn outcome(&self) -> Option<Reconciled> {
+        self.state.get().cloned()
+    }
+}
+
+impl Work for Reconciler {
+    fn task(&mut self) -> &mut Task {
+        &mut self.task
+    }
+}
+
+/// Heals a file as [`brickraft_copy::Copier::copy`] does, but repairs a damaged source from the target where it can.
+pub(super) async fn copy_file(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ranges: &[(u64, u64)]) -> Result<(), Errno> {
+    let (gfid, mut source, mut ranges) = (source.attr.gfid, source.clone(), ranges.to_vec());
+    let copies = Copies { wire: cx.wire.clone(), sides: [cx.source, cx.target], gfid };
+    let Report { size, wrong_size, .. } = match copies.report(0, BlockCall::Check(0..0)).await {
+        // The source keeps no checksums.
+        Err(Errno::EINVAL) => return cx.copier.copy(&source, target, &ranges).await,
+        report => report?,
+    };
+    // Bytes beyond the recorded size are removed only if the target confirms it.
+    if let Some(recorded) = wrong_size.filter(|recorded| *recorded > size || target.is_some_and(|target| target.attr.size == *recorded)) {
+        copies.fix(0, Fix::Resize(recorded)).await?;
+    }
+    if wrong_size.is_some() || size != source.attr.size {
+        ranges.push((source.attr.size.min(wrong_size.unwrap_or(size)), u64::MAX));
+        source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
+    }
+    let skipped = cx.copier.copy_readable(&source, target, &ranges).await?;
+    for blocks in skipped.iter().map(|(start, end)| blocks_of(*start, end - start)) {
+        for first in blocks.clone().step_by(WINDOW_BLOCKS as usize) {
+            // As a race, a failure would be left to a later round, which may not cover this range.
+            let salvaged = copies.salvage(first..blocks.end.min(first + WINDOW_BLOCKS)).await;
+            salvaged.map_err(|error| if matches!(error, Errno::ESTALE | Errno::EINVAL) { Errno::EIO } else { error })?;
+        }
+    }
+    if skipped.is_empty() { Ok(()) } else { cx.copier.copy(&source, cx.stat(cx.target, gfid).await?.as_ref(), &[]).await }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All that one copy can report about a block whose right content has the checksum 1.
+    fn all_blocks() -> impl Iterator<Item = Block> {
+        (0..4).flat_map(|stored| (0..4).map(move |actual| (stored, actual))).flat_map(|(stored, actual)| {
+            let states = match (stored, actual) {
+                (_, NO_SUM) => vec![BlockState::Bad],
+                (NO_SUM, _) => vec![BlockState::Unverified],
+                _ if stored == actual => vec![BlockState::Good],
+                _ => vec![BlockState::Bad, BlockState::Doubtful],
+            };
+            states.into_iter().map(move |state| Block { stored, actual, state })
+        })
+    }
+
+    #[test]
+    fn a_good_block_is_never_replaced_and_a_crash_alone_loses_none() {
+        for copies in all_blocks().flat_map(|a| all_blocks().map(move |b| [a, b])) {
+            let has = |state| copies.iter().any(|copy| copy.state == state);
+            match decide(copies) {
+                Verdict::Use(index) => {
+                    let (winner, other) = (copies[index], copies[1 - index]);
+                    assert!(winner.actual != NO_SUM && (other.state != BlockState::Good || other.actual == winner.actual), "{copies:?}");
+                    assert!(winner.state != BlockState::Bad || winner.actual == other.stored, "{copies:?}");
+                }
+                Verdict::Lost => assert!(has(BlockState::Bad) && !has(BlockState::Good), "{copies:?}"),
+                Verdict::Conflict => assert!(!has(BlockState::Bad) && !has(BlockState::Doubtful), "{copies:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Keeps requests from using data that does not match its block checksums.
+
+use crate::checksums::layout::blocks_of;
+use crate::checksums::{FileBlocks, HealExecutor};
+use crate::heal::{CHUNK_BYTES, HealCall};
+use crate::replica::{ClientRequest, Cx, ReplicaError};
+use brickraft_vocabulary::checksum;
+use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Reply, SetAttr};
+use brickraft_vocabulary::inspection::Inspection;
+use brickraft_vocabulary::wire::DirectRead;
+use rustix::fs::OFlags;
+
+/// At the primary: refuses a change that would build on damage, with `Busy` while a repair may still succeed.
+///
+/// A write into a part of a bad block is admitted if another brick applies it too. The block stays bad here until it is repaired.
+pub fn check_change(cx: &mut Cx, r: &ClientRequest) -> Result<(), ReplicaError> {
+    let (Fop::Write { gfid, .. }
+    | Fop::Append { gfid }
+    | Fop::Fallocate { gfid, .. }
+    | Fop::SetAttr { gfid, set: SetAttr { size: Some(1..), .. } }) = r.fop
+    else {
+        return Ok(());
+    };
+    let has_no_good_copy = cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(gfid);
+    // A plain write does not depend on the size, and fails by itself if that is wrong.
+    let is_damaged = ((has_no_good_copy || !matches!(r.fop, Fop::Write { .. })) && cx.checksums.has_wrong_size(&mut cx.store, gfid))
+        || (has_no_good_copy && cx.checksums.splits_bad_block(&mut cx.store, gfid, &r.fop, &r.payload) == Ok(true));
+    if is_damaged { Err(if has_no_good_copy { ReplicaError::Errno(Errno::EIO) } else { ReplicaError::Busy }) } else { Ok(()) }
+}
+
+/// The blocks that must be repaired before a query can be answered with this data.
+pub fn damaged_blocks(cx: &mut Cx, fop: &Fop, data: &[u8]) -> Option<FileBlocks> {
+    match *fop {
+        Fop::Read { gfid, offset, len } => {
+            let sums = cx.checksums.sums_for_read(&mut cx.store, gfid, offset, data.len()).transpose()?;
+            (!sums.is_ok_and(|sums| checksum::matches(offset, data, &sums)))
+                .then(|| (gfid, blocks_of(offset.min(u64::MAX / 2), len.into())))
+        }
+        Fop::Open { flags, .. } if flags & (OFlags::RWMODE | OFlags::PATH).bits() != 0 => None,
+        // The kernel sends no read for a file that has lost all its content, and neither does a mover.
+        Fop::Open { gfid, .. } | Fop::Lseek { gfid, .. } | Fop::Inspect { gfid, query: Inspection::Stat } => {
+            cx.checksums.has_wrong_size(&mut cx.store, gfid).then_some((gfid, 0..1))
+        }
+        _ => None,
+    }
+}
+
+/// Executes a query. A mover's questions about content are verified as a heal's are.
+pub fn query(cx: &mut Cx, fop: &Fop) -> FopResult {
+    let call = match *fop {
+        _ if !cx.checksums.is_on() => return cx.store.query(fop),
+        Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } if offset.is_multiple_of(CHUNK_BYTES) => {
+            HealCall::Sums { gfid, offset, end }
+        }
+        Fop::Inspect { gfid, query: Inspection::Allocated { offset, end } } => HealCall::Allocated { gfid, offset, end },
+        _ => return cx.store.query(fop),
+    };
+    let answer = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(&call)?;
+    Ok(Reply::Data(postcard::to_allocvec(&answer).expect("plain data").into()))
+}
+
+/// The reply to a direct read. It has the stored checksums, which the mount verifies.
+pub fn direct_reply(cx: &mut Cx, read: &DirectRead) -> FopResult {
+    let sums = cx.checksums.sums_for_read(&mut cx.store, read.gfid, read.offset, read.bytes())?;
+    Ok(sums.map_or(Reply::Payload, |sums| Reply::Data(checksum::encode(&sums).into())))
+}
