@@ -233,14 +233,14 @@ pub const OPTIONS: &[Row] = &[
         key: scrub::BITROT,
         kind: Kind::Switch,
         default: "on",
-        text: "Each brick computes checksums of its files and verifies them in the background. Corrupted files are repaired from \
+        text: "Each brick verifies the checksums of its files in the background. Corrupted files are repaired from \
              another replica.",
     },
     Row {
         key: scrub::REST,
         kind: Kind::Number(1, 30 * 86_400),
         default: "120",
-        text: "Seconds that a file must remain unmodified before its checksum is computed.",
+        text: "Seconds after a file's last change until its checksums hold even after a crash.",
     },
     Row { key: scrub::EVERY, kind: Kind::Words(scrub::ROUNDS), default: "weekly", text: "How often all files are verified." },
     Row { key: scrub::RATE, kind: Kind::Words(scrub::THROTTLES), default: "lazy", text: "Scrub rate per brick: 16, 64 or 256 MiB/s." },

@@ -88,3 +88,11 @@ pub fn by_region(Range { start, end }: Range<u64>) -> impl DoubleEndedIterator<I
     let part = move |region| (region, start.max(region * REGION_BLOCKS)..end.min((region + 1) * REGION_BLOCKS));
     (start / REGION_BLOCKS..end.div_ceil(REGION_BLOCKS)).map(part).filter(|(_, blocks)| !blocks.is_empty())
 }
+
+#[test]
+fn the_format_page_has_the_constants() {
+    let page = include_str!("../../../../FORMAT.md");
+    for text in [format!("{REGION_STRIDE} bytes for each region of {REGION_BLOCKS} blocks"), format!("up to {INLINE_BLOCKS_MAX} blocks")] {
+        assert!(page.contains(&text), "FORMAT.md lacks: {text}");
+    }
+}
