@@ -3,6 +3,7 @@
 use crate::circumstances::{Circumstances, load_average};
 use crate::files::Files;
 use crate::kv::{build, root};
+use crate::proc::peak;
 use crate::servers::{Place, Server};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -52,14 +53,6 @@ fn write(dir: &Path, bytes: usize, mut until: impl FnMut() -> bool + Send) -> Re
         result
     })?;
     Ok(f64::from(made) / began.elapsed().as_secs_f64())
-}
-
-/// The most memory that a process has had since it was last asked for, in bytes.
-fn peak(pid: u32) -> Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = status.lines().find_map(|l| l.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
-    Ok(kib.context("VmHWM")? * 1024)
 }
 
 /// Runs the measurement, and prints it.

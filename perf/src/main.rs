@@ -15,6 +15,7 @@ mod publish;
 mod rack;
 mod reserve;
 mod samples;
+mod scale;
 mod servers;
 mod sessions;
 mod union;
@@ -56,6 +57,8 @@ enum Command {
     Heal(heal::Options),
     /// A volume that gets another replica group while it is used
     Grow(grow::Options),
+    /// How the cost of a start, failover, rejoin, check, scrub and rebalance grows with the number of files
+    Scale(scale::Options),
     /// Thousands of idle mounts on one server: its memory and CPU, and how another mount fares beside them
     Sessions(sessions::Options),
 }
@@ -75,6 +78,7 @@ impl Command {
             Self::Placement(options) => placement::run(&options),
             Self::Heal(options) => heal::run(&options),
             Self::Grow(options) => grow::run(&options),
+            Self::Scale(options) => scale::run(&options),
             Self::Sessions(options) => sessions::run(&options),
         }
     }

@@ -69,6 +69,14 @@ pub(crate) fn memory(pids: &[u32]) -> Result<Memory> {
     Ok(sum)
 }
 
+/// The most memory that a process has had since it was last asked for, in bytes.
+pub(crate) fn peak(pid: u32) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let kib = status.lines().find_map(|l| l.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
+    Ok(kib.context("VmHWM")? * 1024)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -32,6 +32,13 @@ impl Drop for Server {
 impl Place<'_> {
     /// Starts the server at `127.0.0.NUMBER`, and waits until it answers.
     pub(crate) fn server(&self, number: u32) -> Result<Server> {
+        let server = Server { child: self.command(number)?.spawn().context("start a server")?, host: format!("127.0.0.{number}") };
+        self.until("the server answers", || self.ask(&["--server", &server.host, "peer", "status"]).is_ok())?;
+        Ok(server)
+    }
+
+    /// The command that runs that server.
+    pub(crate) fn command(&self, number: u32) -> Result<Command> {
         let host = format!("127.0.0.{number}");
         let url = |port| format!("http://{host}:{port}");
         let log = File::options().create(true).append(true).open(self.dir.join(format!("{number}.log")))?;
@@ -41,10 +48,8 @@ impl Place<'_> {
             child.args([flag, &url(port)]);
         }
         child.args(["--initial-advertise-peer-urls", &url(2380), "--listen-brick-addr", &format!("{host}:24007")]);
-        let child = child.stdout(log.try_clone()?).stderr(log).stdin(Stdio::null()).spawn().context("start a server")?;
-        let server = Server { child, host };
-        self.until("the server answers", || self.ask(&["--server", &server.host, "peer", "status"]).is_ok())?;
-        Ok(server)
+        child.stdout(log.try_clone()?).stderr(log).stdin(Stdio::null());
+        Ok(child)
     }
 
     /// Runs a command, which must succeed; what it prints.
