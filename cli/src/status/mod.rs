@@ -39,6 +39,15 @@ struct Answer {
     survey: Survey,
     #[serde(skip_serializing_if = "Option::is_none")]
     pool: Option<PoolReport>,
+    /// What the server has found in records that the survey does not include.
+    #[serde(default, skip_serializing)]
+    findings: Vec<Finding>,
+}
+
+impl Answer {
+    fn verdict(&self) -> Verdict {
+        Verdict::of([judge(&self.survey).findings, self.findings.clone()].concat())
+    }
 }
 
 /// What is printed.
@@ -95,7 +104,7 @@ fn report(c: &Context_) -> Report {
         (ask_as::<Answer>(&c.speaker, &c.server, &Ask::Survey, ANSWER), here.join().unwrap_or_default())
     });
     let mut silent = match told {
-        Ok(answer) => return Report { verdict: judge(&answer.survey), cluster: Some(answer), mounted_here, asked: Some(c.server.clone()) },
+        Ok(answer) => return Report { verdict: answer.verdict(), cluster: Some(answer), mounted_here, asked: Some(c.server.clone()) },
         Err(e) => vec![(c.server.clone(), e)],
     };
     let of_mounts: BTreeSet<String> = mounted_here.iter().flat_map(Here::servers).map(with_port).collect();
@@ -107,7 +116,7 @@ fn report(c: &Context_) -> Report {
         }
         for (other, told) in ask_all(c, &others) {
             match told {
-                Ok(answer) => return Report { verdict: judge(&answer.survey), cluster: Some(answer), mounted_here, asked: Some(other) },
+                Ok(answer) => return Report { verdict: answer.verdict(), cluster: Some(answer), mounted_here, asked: Some(other) },
                 Err(e) => silent.push((other, e)),
             }
         }

@@ -13,7 +13,7 @@ const HOSTS_MAX: usize = 4;
 /// `usual` is the server that is asked first.
 pub(super) fn report(r: &Report, usual: &str) -> String {
     let mut parts = vec![findings(&r.verdict.state, &r.verdict.findings)];
-    if let Some(Answer { survey, pool }) = &r.cluster {
+    if let Some(Answer { survey, pool, .. }) = &r.cluster {
         parts.extend([servers(survey), volumes(survey), heals(survey), moves(survey)]);
         parts.extend(pool.iter().flat_map(crate::racks::status));
     }

@@ -92,6 +92,10 @@ pub trait Core: ProjectControl {
         FormatLevel::V3
     }
     fn set_format_level(&mut self, _level: FormatLevel) {}
+    fn set_quorum(&mut self, _bricks: usize) {}
+    fn has_quorum(&self) -> bool {
+        true
+    }
     /// See [`ReplicaCore::prepare_close`]. Returns whether there is anything to wait for.
     fn prepare_close(&mut self) -> bool {
         false
@@ -190,6 +194,12 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
 
     fn set_format_level(&mut self, level: FormatLevel) {
         Self::set_format_level(self, level);
+    }
+    fn set_quorum(&mut self, bricks: usize) {
+        Self::set_quorum(self, bricks);
+    }
+    fn has_quorum(&self) -> bool {
+        Self::has_quorum(self)
     }
     fn set_sync_interval(&mut self, interval: Option<Duration>) {
         Self::set_sync_interval(self, interval);

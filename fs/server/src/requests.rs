@@ -250,7 +250,8 @@ impl<'a> Reader<'a> {
 
     fn renew_leases(&self, id: u64) {
         // Squashing may have been turned on. Only the server knows then who owns new files, so the mount may not defer them.
-        if self.admission.squashes() {
+        // Nor may it defer changes that would have too few copies.
+        if self.admission.squashes() || self.server.core(|core| core.has_quorum()) == Some(false) {
             self.server.leases.update(|table| table.recall_all(self.session));
         }
         let term = self.server.leases.update(|table| table.renew(self.session, now() + BUCKET_LEASE));

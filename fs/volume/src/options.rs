@@ -92,6 +92,11 @@ pub const SOFT_LIMIT: &str = "features.default-soft-limit";
 /// Nobody may change anything.
 pub const READ_ONLY: &str = "features.read-only";
 
+/// Whether [`QUORUM_COUNT`] applies.
+pub const QUORUM_TYPE: &str = "cluster.quorum-type";
+/// The copies that a change needs.
+pub const QUORUM_COUNT: &str = "cluster.quorum-count";
+
 /// Mounts must show a certificate.
 pub const CLIENT_SSL: &str = "client.ssl";
 /// Whose.
@@ -170,6 +175,18 @@ pub const OPTIONS: &[Row] = &[
         kind: Kind::Number(0, ID_MAX),
         default: "65534",
         text: "GID of the anonymous user, who has no supplementary groups.",
+    },
+    Row {
+        key: QUORUM_TYPE,
+        kind: Kind::Words(&[("none", 0), ("auto", 0), ("fixed", 1)]),
+        default: "auto",
+        text: "With fixed, changes need cluster.quorum-count copies. Otherwise one copy that is in sync is enough.",
+    },
+    Row {
+        key: QUORUM_COUNT,
+        kind: Kind::Number(1, 16),
+        default: "1",
+        text: "With cluster.quorum-type fixed, a replica group with fewer bricks in sync rejects changes and fsync with EROFS.",
     },
     Row {
         key: MIN_FREE,
@@ -472,6 +489,13 @@ impl VolumeRecord {
     #[must_use]
     pub const fn options(&self) -> Options<'_> {
         Options(&self.options)
+    }
+
+    /// How many bricks of a group must be in sync for a change; at most all.
+    #[must_use]
+    pub fn quorum(&self) -> usize {
+        let count = self.options().value(QUORUM_COUNT).parse::<usize>().ok();
+        count.filter(|_| self.options().value(QUORUM_TYPE) == "fixed").map_or(1, |count| count.min(self.replica))
     }
 }
 

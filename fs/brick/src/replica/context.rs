@@ -49,6 +49,8 @@ pub struct Context<S: ?Sized> {
     last_time: TimeSpec,
     pub rng: SmallRng,
     pub group: GroupConfig,
+    /// The in-sync bricks that a change needs.
+    pub quorum: usize,
     pub role: Role,
     pub lease: Time,
     pub format_level: FormatLevel,
@@ -88,6 +90,7 @@ impl<S: Disk> Context<S> {
             incarnation: next_incarnation(meta.incarnation, &mut rng),
             rng,
             group: GroupConfig::default(),
+            quorum: 0,
             role: Role::Outsider,
             lease: Time(0),
             // A core that is never told a level writes only what 0.3.0 reads.
@@ -165,6 +168,10 @@ impl<S: Disk + ?Sized> Context<S> {
 
     pub const fn damage(&self) -> &VecDeque<String> {
         &self.damage
+    }
+
+    pub const fn has_quorum(&self) -> bool {
+        self.group.in_sync.len() >= self.quorum
     }
 
     /// The other in-sync bricks.

@@ -266,6 +266,16 @@ impl<S: Disk> ReplicaCore<S> {
         self.cx.format_level
     }
 
+    /// Sets how many bricks must be in sync for changes and fsync to succeed.
+    pub const fn set_quorum(&mut self, bricks: usize) {
+        self.cx.quorum = bricks;
+    }
+
+    /// Whether that many are in sync. Otherwise no mount may keep a lease, since it would go on acknowledging changes.
+    pub const fn has_quorum(&self) -> bool {
+        self.cx.has_quorum()
+    }
+
     /// Takes the level from the volume's record.
     pub fn set_format_level(&mut self, level: FormatLevel) {
         self.cx.format_level = level;
@@ -389,9 +399,10 @@ impl<S: Disk> ReplicaCore<S> {
         self.cx.tasks.poll_prefetched()
     }
 
-    /// Whether the intents of other sessions allow a lease on this bucket; `None`: the exclusive lease.
+    /// Whether the quorum and the intents of other sessions allow a lease on this bucket; `None`: the exclusive lease.
     pub fn may_lease(&mut self, session: u64, bucket: Option<Bucket>) -> bool {
-        self.cx.role != Role::Primary || self.parts.as_primary(|p| p.guards.intents.may_lease(&mut self.cx, session, bucket))
+        self.has_quorum()
+            && (self.cx.role != Role::Primary || self.parts.as_primary(|p| p.guards.intents.may_lease(&mut self.cx, session, bucket)))
     }
 
     /// The intents that a server is to resolve, and the deleted files whose chunks it is to remove. Only a primary that serves has any.

@@ -123,7 +123,11 @@ impl<V: Translator> Replay<'_, V> {
 
     /// A change whose response was lost is not tracked as unsynced, so it is made durable instead.
     fn sync(&self, gfid: Gfid) -> Result<(), Errno> {
-        if_any(self.groups.router.send(self.caller, gfid, (Fop::Fsync { gfid, data_only: false }, UNCACHED))).map(drop)
+        match if_any(self.groups.router.send(self.caller, gfid, (Fop::Fsync { gfid, data_only: false }, UNCACHED))) {
+            // A group below its quorum has synced the copies that it has.
+            Err(Errno::EROFS) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// The kind of the operation's object, if that has the name `at`.

@@ -104,8 +104,6 @@ pub const FOREIGN: &[Foreign] = &[
     // Failures.
     at_most("network.ping-timeout", 3, "a failed server is detected within 3 seconds"),
     not("network.frame-timeout", "it is set per mount: brickraft mount -o op-timeout=SECONDS"),
-    is("cluster.quorum-type", "auto", ONE_MAJORITY),
-    not("cluster.quorum-count", ONE_MAJORITY),
     is("cluster.server-quorum-type", "server", ONE_MAJORITY),
     is("cluster.server-quorum-ratio", "51%", ONE_MAJORITY),
     is("cluster.favorite-child-policy", "none", ONE_MAJORITY),
@@ -147,7 +145,6 @@ mod tests {
         for (key, value) in [
             ("nfs.disable", "true"),
             ("network.ping-timeout", "10"),
-            ("cluster.quorum-type", "auto"),
             ("performance.parallel-readdir", "off"),
             ("cluster.server-quorum-ratio", "51%"),
         ] {
@@ -160,7 +157,7 @@ mod tests {
             ("cache-size", "1GB", "page cache"),
             ("performance.least-prio-threads", "1", "brickraft mount"),
             ("server.allow-insecure", "off", "auth.allow"),
-            ("cluster.quorum-count", "1", "majority"),
+            ("cluster.server-quorum-type", "none", "majority"),
             ("diagnostics.client-log-level", "DEBUG", "log-level="),
         ] {
             let Err(OptionError::Foreign(_, why)) = read(key, value) else { panic!("{key} {value} is taken") };

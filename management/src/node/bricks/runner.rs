@@ -213,6 +213,7 @@ impl Runner {
             self.update_links(&open, config, view);
         }
         if let Some(volume) = view.volumes.get(&record.volume) {
+            self.server.with_core(|core, _, _| core.set_quorum(volume.quorum()));
             self.server.with_core(|core, _, _| core.set_format_level(volume.format_level()));
             self.server.with_core(|core, _, _| core.set_region_expiry(volume.options().expiry_time()));
             self.server.with_core(|core, _, _| core.files().set_xfs_batch_fsync(volume.options().xfs_batch_fsync()));

@@ -1,7 +1,9 @@
 //! Checks the caller's rights, and passes each request to the part that answers it.
 
 use super::survey::host::HostSurveyor;
-use super::{groups, health, levels, migration, options, peers, placement, pool, quota, recover, replace, secure, survey, usage, volumes};
+use super::{
+    groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, survey, usage, volumes,
+};
 use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, encode_answer};
 use crate::node::context::{Context, JoinFile, exists, join, value};
@@ -120,6 +122,7 @@ impl Commands {
         survey.take_loads();
         let survey = disclose(survey, self.may_see_names(caller, None).await);
         let mut answer = value(&survey)?;
+        answer["findings"] = value(quorum::findings(&view))?;
         if view.revision(POOL_KEY) != 0 {
             answer["pool"] = value(report(&view, &survey))?;
         }

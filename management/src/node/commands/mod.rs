@@ -9,6 +9,7 @@ mod options;
 mod peers;
 mod placement;
 mod pool;
+mod quorum;
 mod quota;
 mod recover;
 mod replace;

@@ -1,6 +1,7 @@
 //! `volume set` and `reset`, and how a volume's record is changed.
 
 use super::levels::require_level_3;
+use super::quorum;
 use crate::node::context::{Context, PEER_ANSWER, retry};
 use crate::protocol::{Ask, ClientStatus, UNKNOWN_REQUEST};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
@@ -27,7 +28,9 @@ pub async fn volume_set(cx: &Context, name: &str, typed: &[(String, String)]) ->
         settings.iter().filter_map(|s| if let Setting::Note(key, value) = s { Some((key, value)) } else { None }).collect();
     // GlusterFS's word for options of the whole cluster.
     if name == "all" {
-        ensure!(set.is_empty(), "options are set per volume; specify its name (brickraft volume list)");
+        // Earlier releases accept this default here.
+        let is_default = set.iter().all(|(key, value)| *key == options::QUORUM_TYPE && *value == "auto");
+        ensure!(is_default, "options are set per volume; specify its name (brickraft volume list)");
         return Ok(json!({ "warning": note(&notes) }));
     }
     if let Some((key, _)) = set.iter().find(|(key, value)| needs_level_3(key, value)) {
@@ -36,9 +39,12 @@ pub async fn volume_set(cx: &Context, name: &str, typed: &[(String, String)]) ->
     let edit = |volume: &mut VolumeRecord| {
         volume.options.extend(set.iter().map(|&(key, value)| (key.clone(), value.clone())));
         ensure!(volume.configured_options().count() <= OPTIONS_MAX, "Volume {name} would have more than {OPTIONS_MAX} options");
-        Ok(volume.clone())
+        let sets_quorum =
+            set.iter().any(|(key, value)| *key == options::QUORUM_COUNT || (*key == options::QUORUM_TYPE && *value == "fixed"));
+        Ok((volume.clone(), if sets_quorum { quorum::check_options(volume)? } else { None }))
     };
-    let volume = cx.cluster.change_volume(name, edit).await?;
+    let (volume, quorum_note) = cx.cluster.change_volume(name, edit).await?;
+    notes.extend(quorum_note);
     if set.iter().any(|(key, _)| options::OPTIONS.iter().any(|row| row.key == **key)) {
         notes.extend(old_servers_note(cx, &volume).await);
     }

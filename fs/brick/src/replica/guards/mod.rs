@@ -9,6 +9,7 @@ mod limits;
 pub mod locks;
 pub mod migration;
 pub mod projects;
+pub mod quorum;
 pub mod stripes;
 
 use super::protocol::{flight::Flight, pipeline::Pipeline};
@@ -22,6 +23,7 @@ use locks::Locks;
 use migration::{Migration, Mover, changes_gate};
 use projects::Relabel;
 use projects::accounts::Accounts;
+use quorum::Quorum;
 use stripes::Stripes;
 
 /// A rule for clients' requests. It is asked when a request has its turn, so no conflicting operation is running on this disk.
@@ -80,6 +82,7 @@ impl Guards {
     /// Calls the guards in order until one returns something. Each sees the request as the earlier ones have rewritten it.
     fn each<T>(&mut self, mut call: impl FnMut(&mut dyn Guard) -> Option<T>) -> Option<T> {
         call(&mut self.migration)
+            .or_else(|| call(&mut Quorum))
             .or_else(|| call(&mut self.intents))
             .or_else(|| call(&mut Mover { migration: &mut self.migration, locks: &self.locks }))
             .or_else(|| call(&mut self.locks))

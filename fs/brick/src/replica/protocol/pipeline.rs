@@ -6,6 +6,7 @@ use super::sessions::Known;
 use super::transport::Transport;
 use crate::heal::ChangeSet;
 use crate::replica::guards::locks::is_lock;
+use crate::replica::guards::quorum::{NO_QUORUM, fails_fsync};
 use crate::replica::recovery::{heal_session::Heals, recent::Recent};
 use crate::replica::{BrickId, ClientRequest, Cx, PeerMsg, RepOp, ReplicaError};
 use crate::store::DataDone;
@@ -251,7 +252,8 @@ impl Pipeline {
 
     /// Sends the answers that waited for a settled flight. If it `is_undoing`, its own answer waits for [`Self::on_undone`].
     pub(super) fn answer(&mut self, cx: &mut Cx, Flight { op, local, clients, held, .. }: Flight, is_undoing: bool) {
-        let result = local.unwrap_or(Err(Errno::EIO));
+        let lacks_copies = op.fop().is_some_and(|fop| fails_fsync(cx, fop));
+        let result = local.unwrap_or(Err(Errno::EIO)).and_then(|reply| if lacks_copies { Err(NO_QUORUM) } else { Ok(reply) });
         if !op.is_sync() {
             cx.sessions.remember(op.session, op.number, result.clone());
         }

@@ -8,6 +8,7 @@ mod joining;
 mod limits;
 mod locks;
 mod moves;
+mod quorum;
 mod recipes;
 mod regrouped;
 mod rejoin;

@@ -3,7 +3,7 @@
 use super::Primary;
 use crate::checksums::FileBlocks;
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
-use crate::replica::guards::{Event, locks::is_lock};
+use crate::replica::guards::{Event, locks::is_lock, quorum::NO_QUORUM};
 use crate::replica::protocol::flight::{Flight, Op, Outcome, forget_relinked};
 use crate::replica::protocol::order::{Ticket, keys};
 use crate::replica::protocol::tasks::{DataTask, Task};
@@ -147,6 +147,7 @@ impl Primary {
                 Ok(()) => return,
                 Err(e) => self.refused(cx, &r, e, confirmed),
             },
+            Err(ReplicaError::Errno(NO_QUORUM)) if !cx.has_quorum() => self.answer_unapplied(cx, &r, Err(NO_QUORUM)),
             Err(ReplicaError::Errno(e)) => self.refused(cx, &r, e, confirmed),
             // The `EIO` of a damaged file is no failure of the disk.
             Ok(Err(ReplicaError::Errno(e))) => self.answer_unapplied(cx, &r, Err(e)),
