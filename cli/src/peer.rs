@@ -64,9 +64,9 @@ pub(crate) enum Pool {
     /// Manage the directories that replace lost bricks
     #[command(subcommand)]
     Spare(racks::Spare),
-    /// Set how long a fault must last before spares are used
+    /// Set how long a fault must last before the pool acts
     Set {
-        /// failed-disk-delay (5m by default) or silent-server-delay (30m)
+        /// failed-disk-delay (5m by default), silent-server-delay (30m) or detach-voter-delay (0: never)
         option: String,
         /// Such as 90s, 30m or 2h
         #[arg(value_parser = seconds)]

@@ -56,9 +56,10 @@ fn spare_list(PoolReport { spares, delays, history, .. }: &PoolReport) -> String
     let rows: Vec<_> = spares.iter().map(row).collect();
     let spares = if rows.is_empty() { "No spares\n".into() } else { table(&["Spare", "Rack", "State"], &rows) };
     format!(
-        "{spares}\nfailed-disk-delay: {}s\nsilent-server-delay: {}s\n\n{}",
+        "{spares}\nfailed-disk-delay: {}s\nsilent-server-delay: {}s\ndetach-voter-delay: {}\n\n{}",
         delays.failed_disk_s,
         delays.silent_server_s,
+        delays.detach_voter_s.map_or("never".into(), |seconds| format!("{seconds}s")),
         history.join("\n")
     )
 }

@@ -64,7 +64,7 @@ pub async fn play() {
     for (server, rack) in RACKS.chars().enumerate() {
         send(PoolRequest::PeerSetRack { host: host(server), rack: Some(rack.into()) }).await;
     }
-    for option in ["failed-disk-delay", "silent-server-delay"] {
+    for option in ["failed-disk-delay", "silent-server-delay", "detach-voter-delay"] {
         send(PoolRequest::PoolSet { option: option.into(), seconds: 4 }).await;
     }
     for server in [5, 7] {
@@ -91,7 +91,7 @@ pub async fn play() {
     servers[5..7].iter().for_each(|server| server.kill(true));
     sleep(LONG_ENOUGH).await;
     let report = send(PoolRequest::SpareList).await;
-    require!(report.history.len() == 2 && report.spares[0].state == "free", "a silent rack was replaced: {report:?}");
+    require!(report.history.len() == 3 && report.spares[0].state == "free", "a silent rack was replaced: {report:?}");
     let read = visit(client, move |mount| file.verify(mount, true)).await;
     require!(read.is_ok(), "a synced file cannot be read: {read:?}");
 }

@@ -1,12 +1,14 @@
 //! Options of volumes, each tried by its effect on a host that has no server of the pool.
 
-use crate::lab::{Host, Lab};
+use crate::lab::{HEAL, Host, Lab};
+use crate::racks::status_says;
+use crate::replace::refused;
 use crate::support::{BRICKRAFT, output, text, wait_for};
 use rustix::fs::{XattrFlags, setxattr};
 use rustix::io::Errno;
 use serde_json::Value;
 use std::fs::{self, File, Permissions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
@@ -161,4 +163,43 @@ fn two_administrators_lose_nothing() {
         while hosts[1].output(&["volume", "set", "rep", "user.late", "x"]).status.success() {}
     });
     assert_eq!(hosts[1].json(&["volume", "list"]), Value::Array(Vec::new()));
+}
+
+/// Appends without fsync until that is refused, and calls `fault` on the way. Returns what was acknowledged.
+fn append_until_read_only(mut file: &File, mut fault: impl FnMut()) -> Vec<u8> {
+    let mut written = Vec::new();
+    let error = wait_for("a write is refused", HEAL, || {
+        let byte = written.len() as u8;
+        let result = file.write_all(&[byte]).map(|()| written.push(byte));
+        (written.len() == 20 && result.is_ok()).then(&mut fault);
+        result.err()
+    });
+    assert_eq!(error.kind(), io::ErrorKind::ReadOnlyFilesystem);
+    written
+}
+
+#[test]
+fn below_the_quorum_count_changes_fail_and_nothing_acknowledged_is_lost() {
+    let mut lab = Lab::with_volume();
+    let h3 = &lab.hosts[2];
+    h3.ok(&["volume", "create", "old", "--format-level", "3", "replica", "2", &lab.hosts[0].brick_name("old"), &h3.brick_name("old")]);
+    refused(h3, &["volume", "set", "old", "cluster.quorum-count", "2"], "needs format level 4");
+    refused(h3, &["volume", "set", "rep", "cluster.quorum-count", "3"], "more than the replica count");
+    assert!(h3.ok(&["volume", "set", "rep", "cluster.quorum-count", "2"]).contains("no effect until"));
+    set(h3, "cluster.quorum-type", "fixed");
+    // The first mount is alone and loses the primary. The second has leases on objects, from a primary that stays.
+    for (name, loses_primary) in [("mnt", true), ("mnt2", false)] {
+        let mnt = lab.hosts[2].mount("h3", "rep", name);
+        let victim = if loses_primary { lab.primary() } else { 1 - lab.primary() };
+        let file = File::create(mnt.join(name)).expect("create");
+        let written = append_until_read_only(&file, || lab.hosts[victim].kill());
+        becomes("fsync fails", Errno::ROFS, || file.sync_all());
+        becomes("unlink fails", Errno::ROFS, || fs::remove_file(mnt.join(name)));
+        assert_eq!(fs::read(mnt.join(name)).expect("read"), written);
+        status_says(&lab.hosts[2], "1 in sync, and cluster.quorum-count is 2");
+        lab.hosts[victim].start();
+        lab.whole();
+        wait_for("fsync succeeds", HEAL, || file.sync_all().ok());
+        assert_eq!(fs::read(lab.brick_dir(victim).join(name)).expect("read the brick"), written);
+    }
 }

@@ -3,7 +3,7 @@
 use crate::hung_disk::Frozen;
 use crate::lab::{HEAL, Host, Lab};
 use crate::replace::{refused, whole};
-use crate::support::{text, wait_for};
+use crate::support::{run, text, wait_for};
 use crate::writer::{Writer, write_durably};
 use std::fs;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 const DELAY_S: u64 = 3;
 
 #[track_caller]
-fn status_says(host: &Host, wanted: &str) {
+pub fn status_says(host: &Host, wanted: &str) {
     let status = || text(&host.output(&["status"]).stdout).split_whitespace().collect::<Vec<_>>().join(" ");
     wait_for(wanted, HEAL, || status().contains(wanted).then_some(()));
 }
@@ -70,4 +70,44 @@ fn spares_replace_a_disk_and_a_server_but_not_a_rack() {
     for old in [0, 4] {
         assert_eq!(fs::read(lab.brick_dir(old).join("kept")).expect("the old brick has its files"), b"kept");
     }
+}
+
+/// The quorum keeps the rebalance from ending before the replacement.
+#[test]
+fn a_secured_pool_replaces_a_brick_during_a_rebalance_with_a_spare_that_is_large_enough() {
+    let mut lab = Lab::of(4);
+    lab.start_cluster();
+    lab.hosts[3].start();
+    let [h1, h2, h3, h4] = &lab.hosts[..] else { panic!("four hosts") };
+    h1.ok(&["cluster", "secure"]);
+    lab.start_volume();
+    let mnt = h1.mount("h1", "rep", "mnt");
+    let dirs = || (0..24).map(|number| mnt.join(number.to_string()));
+    dirs().for_each(|dir| fs::create_dir(&dir).and_then(|()| write_durably(&dir.join("file"), b"kept")).expect("write"));
+    let all_are_read = || dirs().for_each(|dir| assert_eq!(fs::read(dir.join("file")).expect("read"), b"kept"));
+    let [b1, b2, b3, new, spare] = [(h1, "brick"), (h2, "brick"), (h3, "brick"), (h1, "new"), (h2, "spare")].map(|(h, b)| h.brick_name(b));
+    h1.ok(&["volume", "add-brick", "rep", &new, &b3]);
+    whole(h1, &[&b1, &b2, &new, &b3]);
+    h1.ok(&["volume", "set", "rep", "cluster.quorum-type", "fixed", "cluster.quorum-count", "2"]);
+    run(&mut h2.command(["sh", "-ec", "mkdir $0; mkfs.ext4 -q -b 4096 $0.img 32M; mount -o loop $0.img $0", &h2.brick("small")]));
+    h1.ok(&["pool", "spare", "add", &h2.brick_name("small/spare")]);
+    h1.ok(&["pool", "set", "failed-disk-delay", "1s"]);
+
+    let frozen = Frozen::new(h3);
+    h1.ok(&["volume", "rebalance", "rep", "start"]);
+    status_says(h1, "could not be used: it is too small");
+    status_says(h1, "the rebalance is blocked");
+    let rebalance = || h1.json(&["volume", "rebalance", "rep", "status"])["rebalance"].take();
+    assert_eq!(rebalance()["files"], 0);
+    all_are_read();
+    h1.ok(&["pool", "spare", "add", &spare]);
+    whole(h1, &[&b1, &b2, &new, &spare]);
+    drop(frozen);
+    wait_for("the rebalance ends", HEAL, || (rebalance()["state"] == "completed").then_some(()));
+    assert_ne!(rebalance()["files"], 0);
+    all_are_read();
+
+    h1.ok(&["peer", "set", "h3", "rack", "c"]);
+    h1.ok(&["peer", "replace", "h3", &h4.name]);
+    status_says(h1, "Rack Servers c h4");
 }

@@ -12,6 +12,10 @@ use std::fmt;
 /// The key of the [`PoolRecord`].
 pub const POOL_KEY: &str = "pool/settings";
 
+/// A spare's directory is marked as an empty brick of this volume ID. So no release uses it for anything else, and a missing disk shows.
+/// As the volume of [`Ask::BrickDetail`], it selects a server's spares.
+pub const SPARE_VOLUME: &str = "00000000000000000000000000000001";
+
 /// All settings are one record, so that a replacement commits only if none has changed since it was planned.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -22,7 +26,7 @@ pub struct PoolRecord {
     pub maintenance: BTreeMap<NodeId, u64>,
     pub spares: Vec<Spare>,
     pub delays: Delays,
-    /// The latest automatic replacements as text, oldest first.
+    /// The latest automatic changes as text, oldest first.
     pub history: Vec<String>,
 }
 
@@ -36,16 +40,18 @@ impl PoolRecord {
     }
 }
 
-/// How long a fault must last before its bricks are replaced.
+/// How long a fault must last before the pool acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delays {
     pub failed_disk_s: u64,
     pub silent_server_s: u64,
+    /// `None`: silent voters are never detached.
+    pub detach_voter_s: Option<u64>,
 }
 
 impl Default for Delays {
     fn default() -> Self {
-        Self { failed_disk_s: 5 * 60, silent_server_s: 30 * 60 }
+        Self { failed_disk_s: 5 * 60, silent_server_s: 30 * 60, detach_voter_s: None }
     }
 }
 

@@ -70,8 +70,8 @@ pub struct Lost<'a> {
 /// Describes an outage that is more likely one of power or network than a loss of data. Nothing is replaced while it lasts.
 pub fn wide_outage(view: &ClusterView, facts: &Facts) -> Option<String> {
     let mut racks: BTreeMap<&str, BTreeSet<NodeId>> = BTreeMap::new();
-    for (node, rack) in view.pool.racks.iter().filter(|(node, _)| facts.servers.contains(node)) {
-        racks.entry(rack).or_default().insert(*node);
+    for &node in &facts.servers {
+        racks.entry(view.pool.rack(node).unwrap_or("none")).or_default().insert(node);
     }
     // Otherwise a server that is alone in its rack would never be replaced.
     if let Some((rack, _)) = racks.iter().find(|(_, servers)| servers.len() > 1 && servers.is_subset(&facts.silent)) {
@@ -129,9 +129,12 @@ fn rank<'a>(rule: &Rule<'_>, mut spares: Vec<&'a Spare>, copies: &[&BrickRecord]
     if spares.is_empty() { Err(Obstacle::NoSpare) } else { Ok(spares) }
 }
 
-/// The silent voters that may be detached, so that a standby gets their vote. Setting a server's rack enables this.
+/// The silent voters that may be detached, so that a standby gets their vote.
+///
+/// None is while a brick is healed: if the source fails, the replaced directory on the silent server may be the best copy.
 pub fn detachable_voters(view: &ClusterView, facts: &Facts, members: &Membership) -> Vec<NodeId> {
-    if wide_outage(view, facts).is_some() {
+    let is_healing = facts.bricks.values().any(|health| *health == Health::Healing);
+    if view.pool.delays.detach_voter_s.is_none() || is_healing || wide_outage(view, facts).is_some() {
         return Vec::new();
     }
     let has_successor = |node| {
@@ -139,6 +142,6 @@ pub fn detachable_voters(view: &ClusterView, facts: &Facts, members: &Membership
         rest.is_ok_and(|rest| promotion_candidates(view, &rest).iter().any(|standby| facts.is_available(view, *standby)))
     };
     let must_stay = |node| view.pool.is_in_maintenance(node, facts.now_s) || view.bricks.values().any(|brick| brick.node == node);
-    let voters = facts.silent.iter().copied().filter(|&node| members.is_voter(node) && view.pool.rack(node).is_some());
+    let voters = facts.silent.iter().copied().filter(|&node| members.is_voter(node));
     voters.filter(|&node| !must_stay(node) && has_successor(node)).collect()
 }

@@ -82,7 +82,8 @@ fn notes(view: &ClusterView, survey: &Survey, facts: &Facts) -> Vec<String> {
         Ok(lost) => lost.into_iter().map(describe).collect(),
         Err(why) => vec![format!("Automatic replacement is paused: {why}")],
     };
-    notes.extend(pool.spares.iter().filter_map(|spare| Some(format!("The spare {spare} could not be used: {}", spare.error.as_ref()?))));
+    let spares = pool.spares.iter().filter(|spare| facts.servers.contains(&spare.node));
+    notes.extend(spares.filter_map(|spare| Some(format!("The spare {spare} could not be used: {}", spare.error.as_ref()?))));
     for server in survey.servers.iter().filter(|server| pool.is_in_maintenance(server.id, survey.at)) {
         let minutes = (pool.maintenance[&server.id] - survey.at).div_ceil(60);
         notes.push(format!("{} is in maintenance for another {minutes} min", server.host));

@@ -62,8 +62,9 @@ pub fn promotion_candidates(view: &ClusterView, members: &Membership) -> Vec<Nod
     members.voters.keys().chain(&standbys).for_each(|id| *servers.entry(rack(id)).or_default() += 1);
     let most = servers.keys().map(|name| votes(*name)).max().unwrap_or(0);
     let attainable: usize = servers.values().map(|count| most.min(*count)).sum();
-    // A promotion cannot be undone, so it waits until every server has its rack.
-    let helps = !servers.contains_key(&None) && members.voters.len() <= 2 * most && 2 * most < attainable;
+    // A promotion cannot be undone, so it waits until every server has its rack. The bound on `most` keeps renamed racks from
+    // doubling the voters again and again.
+    let helps = !servers.contains_key(&None) && most <= POOL_VOTERS_MAX && members.voters.len() <= 2 * most && 2 * most < attainable;
     standbys.retain(|id| helps && votes(rack(id)) < most);
     standbys
 }

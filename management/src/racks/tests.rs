@@ -112,7 +112,9 @@ fn a_brick_that_may_still_be_needed_stays() {
 
 #[test]
 fn a_silent_rack_or_third_stops_everything() {
-    for (racks, stops) in [("aabbccdd", true), ("ababccdd", false), ("abcdefgh", false), ("------", true), ("-------", false)] {
+    for (racks, stops) in
+        [("aabbccdd", true), ("--bbccdd", true), ("ababccdd", false), ("abcdefgh", false), ("------", true), ("-------", false)]
+    {
         let mut pool = Pool::new(racks, &[&[0, 2]], &[4]);
         (0..2).for_each(|server| pool.silence(server));
         assert_eq!(plan(&pool.view, &pool.facts).is_err(), stops, "{racks}");
@@ -166,14 +168,31 @@ fn standbys_are_promoted_until_no_rack_has_half_of_the_votes() {
 }
 
 #[test]
-fn a_silent_voter_is_detached_only_with_a_rack_a_standby_and_no_bricks() {
-    for (racks, silent, count) in
-        [("abcabcab", &[2][..], 1), ("--------", &[2], 0), ("abcabcab", &[0], 0), ("abcabcab", &[2, 7], 0), ("abcabcab", &[2, 5], 0)]
-    {
-        let mut pool = Pool::new(racks, &[&[0, 1]], &[]);
-        silent.iter().for_each(|server| pool.silence(*server));
-        assert_eq!(detachable_voters(&pool.view, &pool.facts, &pool.members).len(), count, "{racks} {silent:?}");
+fn renaming_racks_does_not_add_voters_without_bound() {
+    let Pool { mut view, mut members, .. } = Pool::new(&format!("aaaaaaa{}", "bc".repeat(20)), &[&[0]], &[]);
+    for _ in 0..2 {
+        while let Some(&id) = promotion_candidates(&view, &members).first() {
+            members = members.with(&ConfChange::Promote(id)).expect("a learner");
+        }
+        assert_eq!(members.voters.len(), 15);
+        view.pool.racks.extend(members.voters.keys().map(|id| (*id, "a".into())));
     }
+}
+
+#[test]
+fn a_silent_voter_is_detached_only_on_request_and_when_it_is_not_needed() {
+    let after = |change: fn(&mut Pool)| {
+        let mut pool = Pool::new("abcabcab", &[&[0, 1]], &[]);
+        pool.view.pool.delays.detach_voter_s = Some(1);
+        pool.silence(2);
+        change(&mut pool);
+        detachable_voters(&pool.view, &pool.facts, &pool.members)
+    };
+    assert_eq!(after(|pool| pool.silence(0)), [NodeId(2)], "the other one has a brick");
+    assert_eq!(after(|pool| pool.view.pool.delays = Default::default()), []);
+    assert_eq!(after(|pool| pool.set(1, Health::Healing)), []);
+    assert_eq!(after(|pool| pool.silence(7)), [], "no standby");
+    assert_eq!(after(|pool| pool.silence(5)), [], "a silent rack");
 }
 
 #[test]

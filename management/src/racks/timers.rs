@@ -41,6 +41,10 @@ impl Timers {
     /// Whether `fault` has outlasted its delay.
     pub fn is_due(&self, fault: Fault, delays: Delays) -> bool {
         let delay_s = if matches!(fault, Fault::Disk(_)) { delays.failed_disk_s } else { delays.silent_server_s };
+        self.has_lasted(fault, delay_s)
+    }
+
+    pub fn has_lasted(&self, fault: Fault, delay_s: u64) -> bool {
         self.lasted.get(&fault).is_some_and(|lasted| lasted.as_secs() >= delay_s)
     }
 }

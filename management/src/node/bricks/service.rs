@@ -5,6 +5,7 @@ use super::profile::brick_profile;
 use crate::names::check_brick_path;
 use crate::node::context::{LocalService, WithLevel, retry, value};
 use crate::node::security::Clients;
+use crate::pool::SPARE_VOLUME;
 use crate::protocol::{Ask, BrickDetail};
 use crate::recovery::Examined;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -13,6 +14,7 @@ use brickraft_brick::store::BrickMeta;
 use brickraft_driver::LocalFuture;
 use brickraft_server::BrickServer;
 use brickraft_vocabulary::fop::{Fop, Gfid, SetAttr};
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::rc::Rc;
@@ -72,16 +74,18 @@ fn brick_meta(volume: &str, brick: BrickId, path: &str) -> Result<BrickMeta> {
     Ok(BrickMeta { volume, brick, ..BrickMeta::default() })
 }
 
-/// The file systems of this server's bricks of a volume.
+/// The file systems of this server's bricks of a volume, or of its spares.
 async fn brick_detail(bricks: &Bricks, volume: &str) -> Vec<BrickDetail> {
     let view = bricks.cluster.view();
-    let mut details = Vec::new();
-    for brick in view.bricks.values().filter(|b| b.node == bricks.env.node && b.volume == volume) {
-        let disk = bricks.env.disks.query(Path::new(&brick.path), DETAIL_TIMEOUT, |disks, path| disks.detail(path)).await;
+    let of_volume = view.bricks.values().filter(|b| b.node == bricks.env.node && b.volume == volume);
+    let spares = view.pool.spares.iter().filter(|s| s.node == bricks.env.node && volume == SPARE_VOLUME);
+    let all = of_volume.map(|b| (b.id, b.to_string(), &b.path)).chain(spares.map(|s| (s.id, s.to_string(), &s.path)));
+    let details = all.map(async |(id, name, path)| {
+        let disk = bricks.env.disks.query(Path::new(path), DETAIL_TIMEOUT, |disks, path| disks.detail(path)).await;
         let disk = disk.unwrap_or_else(|| Err(format!("its disk has not responded for {} s", DETAIL_TIMEOUT.as_secs())));
-        details.push(BrickDetail { id: brick.id, name: brick.to_string(), disk });
-    }
-    details
+        BrickDetail { id, name, disk }
+    });
+    join_all(details).await
 }
 
 /// Reads what a directory says about itself, without waiting for a hung disk on this thread.

@@ -3,7 +3,7 @@
 use super::levels::check_new_member;
 use super::replace::put_in_place;
 use super::secure::entrust;
-use super::successor::{find_peer, forget, lost_at, quorum, remove_member, take_over};
+use super::successor::{find_peer, forget, inherit_rack, lost_at, quorum, remove_member, take_over};
 use crate::address::{bracketed, literal};
 use crate::node::context::{
     Change, Context, PEER_ALIVE, PEER_ANSWER, check_reachable, find_node, host_of_url, own_address_towards, own_name, random_id, retry,
@@ -244,6 +244,7 @@ pub async fn peer_replace(cx: &Context, keys: &Keys, old: &str, new: &str) -> Re
     ensure!(heir != lost.id, "{old} and {new} are the same server");
     let host = with_port(new).rsplit_once(':').map(|(host, _)| host.to_owned()).context("no host given")?;
     if cx.is_up(&view, lost.id).await {
+        inherit_rack(cx, lost.id, heir).await?;
         for brick in view.bricks.values().filter(|b| b.node == lost.id) {
             let anew = BrickRecord { id: random_id(), node: heir, host: host.clone(), reset: false, ..brick.clone() };
             put_in_place(cx, brick, anew, brick.on_root).await.with_context(|| format!("cannot move {brick} away from {old}"))?;

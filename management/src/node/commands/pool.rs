@@ -5,20 +5,18 @@ use super::placement::{place_bricks, prepare_bricks, release_bricks};
 use super::successor::find_peer;
 use crate::names::split_brick;
 use crate::node::context::{Change, Context, PEER_ANSWER, TRIES_MAX, clock_s, is_refusal, servers_on, unchanged};
-use crate::pool::{POOL_KEY, PoolRecord, Spare};
+use crate::pool::{POOL_KEY, PoolRecord, SPARE_VOLUME, Spare};
 use crate::protocol::Ask;
 use crate::records::{BrickRecord, ClusterView};
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_vocabulary::level::FormatLevel;
 use serde_json::{Value, json};
 
-/// A spare's directory is marked as an empty brick of this volume ID. So no release uses it for anything else, and a missing disk shows.
-pub const SPARE_VOLUME: &str = "00000000000000000000000000000001";
 const SPARES_MAX: usize = 1024;
 const RACK_BYTES_MAX: usize = 64;
 
 /// Changes the pool's record, and drops what it has about detached servers. `edit` is called again after a conflict.
-async fn change(cx: &Context, edit: &dyn Fn(&mut PoolRecord) -> Result<()>) -> Result<Value> {
+pub async fn change(cx: &Context, edit: &dyn Fn(&mut PoolRecord) -> Result<()>) -> Result<Value> {
     for _ in 0..TRIES_MAX {
         let view = cx.cluster.read().await?;
         let mut pool = view.pool.clone();
@@ -56,12 +54,13 @@ pub async fn set_maintenance(cx: &Context, host: &str, seconds: u64) -> Result<V
 }
 
 pub async fn set_option(cx: &Context, option: &str, seconds: u64) -> Result<Value> {
-    ensure!(seconds > 0, "a delay must be at least 1s");
     let edit = |pool: &mut PoolRecord| {
         match option {
+            "detach-voter-delay" => pool.delays.detach_voter_s = (seconds > 0).then_some(seconds),
+            "failed-disk-delay" | "silent-server-delay" if seconds == 0 => bail!("{option} must be at least 1s"),
             "failed-disk-delay" => pool.delays.failed_disk_s = seconds,
             "silent-server-delay" => pool.delays.silent_server_s = seconds,
-            _ => bail!("option {option} does not exist; the options are failed-disk-delay and silent-server-delay"),
+            _ => bail!("option {option} does not exist; the options are failed-disk-delay, silent-server-delay and detach-voter-delay"),
         }
         Ok(())
     };

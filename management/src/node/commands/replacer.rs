@@ -7,18 +7,18 @@
 use super::health::running_bricks;
 use super::levels::check_server_level;
 use super::placement::take_directory;
-use super::pool::{SPARE_VOLUME, unmark};
+use super::pool::{change, unmark};
 use super::replace::{Regroup, regroup_once};
 use super::successor::forget;
 use crate::node::bricks::AHEAD;
 use crate::node::context::{Change, Context, PEER_ALIVE, PEER_ANSWER, Progress, Worker, clock_s, exists, unchanged};
-use crate::pool::{POOL_KEY, Spare};
-use crate::protocol::{Ask, RunningBrick};
+use crate::pool::{POOL_KEY, PoolRecord, SPARE_VOLUME, Spare};
+use crate::protocol::{Ask, BrickDetail, RunningBrick};
 use crate::racks::plan::{Facts, Fault, Health, Lost, detachable_voters, plan, started_groups};
 use crate::racks::timers::Timers;
 use crate::records::{BrickRecord, ClusterView};
 use crate::recovery::Examined;
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use brickraft_brick::replica::GroupConfig;
 use brickraft_engine::member::NodeLeases;
 use brickraft_engine::types::{NodeId, Time};
@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Replacements that the pool's record lists.
+/// Events that the pool's record lists.
 const HISTORY_MAX: usize = 20;
 
 pub struct Replacer {
@@ -67,7 +67,8 @@ impl Worker for Replacer {
         let is_due = |fault| self.timers.is_due(fault, view.pool.delays);
         replace_first(cx, &view, planned.into_iter().flatten().filter(|lost| is_due(lost.fault)).collect()).await?;
         let voters = detachable_voters(&view, &facts, &cx.cluster.member().last_status().membership);
-        if let Some(voter) = voters.into_iter().find(|voter| is_due(Fault::Server(*voter))) {
+        let is_due = |voter: &NodeId| view.pool.delays.detach_voter_s.is_some_and(|s| self.timers.has_lasted(Fault::Server(*voter), s));
+        if let Some(voter) = voters.into_iter().find(is_due) {
             detach(cx, &view, voter).await?;
         }
         Ok(Progress::Idle)
@@ -99,9 +100,12 @@ fn health(brick: &RunningBrick, config: &GroupConfig) -> Health {
 async fn replace_first(cx: &Context, view: &ClusterView, lost: Vec<Lost<'_>>) -> Result<()> {
     let mut tried = BTreeSet::new();
     for Lost { brick, spares, .. } in lost {
-        for spare in spares.into_iter().flatten().filter(|spare| tried.insert((spare.id, &brick.volume))) {
-            let step =
-                if spare.reserved_for.is_none() { reserve(cx, view, brick, spare).await } else { swap(cx, view, brick, spare).await };
+        for spare in spares.into_iter().flatten().filter(|spare| tried.insert((spare.id, &brick.volume, brick.group))) {
+            let step = match check_size(cx, view, brick, spare).await {
+                Ok(()) if spare.reserved_for.is_none() => reserve(cx, view, brick, spare).await,
+                Ok(()) => swap(cx, view, brick, spare).await,
+                failed => failed,
+            };
             let Err(e) = step else { return Ok(()) };
             if spare.error.is_none() {
                 tracing::warn!(%brick, %spare, "cannot use the spare: {e:#}");
@@ -110,6 +114,26 @@ async fn replace_first(cx: &Context, view: &ClusterView, lost: Vec<Lost<'_>>) ->
         }
     }
     Ok(())
+}
+
+/// Refuses a spare that is smaller than what the group's primary uses of its file system. Its heal would never end.
+async fn check_size(cx: &Context, view: &ClusterView, old: &BrickRecord, spare: &Spare) -> Result<()> {
+    let disk = async |node, volume: &str, id| {
+        let all: Vec<BrickDetail> = cx.ask_node(view, node, Ask::BrickDetail { volume: volume.into() }, PEER_ANSWER).await?;
+        anyhow::Ok(all.into_iter().find(|brick| brick.id == id).and_then(|brick| brick.disk.ok()))
+    };
+    // 0.3.0 does not report spares, and a failed disk shows in the next step.
+    let Some(size) = disk(spare.node, SPARE_VOLUME, spare.id).await?.map(|disk| disk.total_bytes) else { return Ok(()) };
+    let source = view.group(&old.volume, old.group).and_then(|group| view.bricks.get(&group.primary)).context("the primary is unknown")?;
+    let found = disk(source.node, &old.volume, source.id).await?.with_context(|| format!("the size of {source} is unknown"))?;
+    let used = found.total_bytes.saturating_sub(found.free_bytes);
+    ensure!(used <= size, "it is too small: it has {} MiB, and the disk of {source} holds {} MiB", size >> 20, used >> 20);
+    Ok(())
+}
+
+fn add_to_history(pool: &mut PoolRecord, event: &str) {
+    pool.history.push(event.to_owned());
+    pool.history.drain(..pool.history.len().saturating_sub(HISTORY_MAX));
 }
 
 /// Stores `spare`, unless the pool's record has changed since `view`.
@@ -138,8 +162,7 @@ async fn swap(cx: &Context, view: &ClusterView, old: &BrickRecord, spare: &Spare
     take_directory(cx, view, exists(view, &old.volume)?, &new, None, on_root).await?;
     let (mut pool, event) = (view.pool.clone(), format!("{}: {old} was replaced by {new}", old.volume));
     pool.spares.retain(|other| other.id != id);
-    pool.history.push(event.clone());
-    pool.history.drain(..pool.history.len().saturating_sub(HISTORY_MAX));
+    add_to_history(&mut pool, &event);
     // A rebalance keeps changing the volume's record, so only the group and the settings must be as planned.
     let latest = cx.cluster.read().await?;
     if latest.group(&old.volume, old.group) != view.group(&old.volume, old.group) {
@@ -158,6 +181,11 @@ async fn detach(cx: &Context, view: &ClusterView, voter: NodeId) -> Result<()> {
         return Ok(());
     }
     forget(cx, voter).await?;
-    tracing::warn!(host = view.nodes.get(&voter).map(|node| &node.host), "detached a silent voter, so that a standby gets its vote");
-    Ok(())
+    let event = format!("the silent voter {} was detached", view.nodes.get(&voter).map_or("?", |node| &node.host));
+    tracing::warn!("{event}, so that a standby gets its vote");
+    let record = |pool: &mut PoolRecord| {
+        add_to_history(pool, &event);
+        Ok(())
+    };
+    change(cx, &record).await.map(drop)
 }

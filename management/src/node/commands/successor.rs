@@ -8,6 +8,7 @@ use super::health::running_bricks;
 use super::placement::take_directory;
 use super::replace::put_in_place;
 use crate::node::context::{Change, Context, exists, random_id, servers_on, unchanged};
+use crate::pool::POOL_KEY;
 use crate::protocol::with_port;
 use crate::records::{BrickRecord, ClusterView, NodeRecord, brick_key, node_key};
 use anyhow::{Context as _, Result, ensure};
@@ -56,6 +57,7 @@ async fn silence(cx: &Context, node: NodeId) -> Result<()> {
 pub async fn take_over(cx: &Context, lost: &[NodeRecord], heir: NodeId, host: Option<&str>) -> Result<Option<String>> {
     let mut told = Vec::new();
     for node in lost {
+        inherit_rack(cx, node.id, heir).await?;
         // Without it no lease of its is renewed, so its bricks leave their in-sync sets.
         remove_member(cx, node.id).await?;
         let view = cx.cluster.read().await?;
@@ -65,6 +67,17 @@ pub async fn take_over(cx: &Context, lost: &[NodeRecord], heir: NodeId, host: Op
         cx.cluster.commit(&[], vec![Change::Delete(node_key(node.id))]).await?;
     }
     Ok((!told.is_empty()).then(|| told.join("\n")))
+}
+
+/// Puts `heir` into the rack of `old`, unless it has one.
+pub async fn inherit_rack(cx: &Context, old: NodeId, heir: NodeId) -> Result<()> {
+    let view = cx.cluster.read().await?;
+    let (Some(rack), None) = (view.pool.rack(old), view.pool.rack(heir)) else { return Ok(()) };
+    let mut pool = view.pool.clone();
+    pool.racks.insert(heir, rack.to_owned());
+    let committed = cx.cluster.commit(&[unchanged(&view, POOL_KEY)], vec![Change::put(POOL_KEY.into(), &pool)]).await?;
+    ensure!(committed, "the pool's settings were changed concurrently; try again");
+    Ok(())
 }
 
 /// Makes a lost brick anew on `heir`. Where that cannot be, the brick is `heir`'s all the same: `volume status` says what it
