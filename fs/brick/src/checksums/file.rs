@@ -30,13 +30,9 @@ pub(super) struct FileSums<'a, S: ?Sized> {
 impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
     pub fn load(store: &'a mut S, generations: &'a Generations, gfid: Gfid) -> Res<Self> {
         let (size, bytes) = store.header(gfid)?;
-        let blocks = size.div_ceil(BLOCK_BYTES);
-        let stored = match bytes.as_deref().map(Header::decode) {
-            Some(None) => {
-                let inline = store.next_in_companion(gfid, 0)?.is_none().then(|| vec![INVALID_SUM; blocks.min(INLINE_BLOCKS_MAX) as usize]);
-                Some(Header { mark: Mark::default(), size: None, inline })
-            }
-            decoded => decoded.flatten(),
+        let stored = match bytes.as_deref().map(|bytes| Header::decode(bytes).ok_or(bytes)) {
+            Some(Err(damaged)) => Some(Header::salvage(damaged, size, store.next_in_companion(gfid, 0)?.is_some())),
+            decoded => decoded.and_then(Result::ok),
         };
         let mut header =
             stored.clone().unwrap_or(Header { mark: Mark::default(), size: (size == 0).then_some(0), inline: Some(Vec::new()) });

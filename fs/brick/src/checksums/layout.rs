@@ -46,6 +46,12 @@ impl Header {
         let inline = (first & HAS_COMPANION == 0).then(|| checksum::decode(sums));
         Some(Self { mark: Mark(first & !HAS_COMPANION), size: size.checked_sub(1), inline })
     }
+
+    /// Understands a damaged header of a file with this size. It counts as closed, so that it excuses no mismatch.
+    pub fn salvage(bytes: &[u8], size: u64, has_companion: bool) -> Self {
+        let start = Self { mark: Mark::CLOSED, size: Some(size), inline: None }.encode().len();
+        Self { mark: Mark::CLOSED, size: None, inline: (!has_companion).then(|| checksum::decode(bytes.get(start..).unwrap_or_default())) }
+    }
 }
 
 /// A mark stands twice in a companion.
