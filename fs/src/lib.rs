@@ -15,5 +15,5 @@ pub use brickraft_brick::{heal, replica, store};
 pub use brickraft_fuse as fuse;
 pub use brickraft_server as server;
 pub use brickraft_union as union;
-pub use brickraft_vocabulary::{acl, caller, fop, gate, group, journal, key, killed, leases, level, project, steps, wire};
+pub use brickraft_vocabulary::{acl, caller, fop, gate, group, journal, key, killed, leases, level, project, steps, walk, wire};
 pub use brickraft_volume as volume;

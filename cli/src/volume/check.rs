@@ -5,7 +5,17 @@ use crate::Context_;
 use crate::progress::Reading;
 use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_fs::volume::check::Check;
-use brickraft_management::protocol::{Ask, VolumeInfo};
+use brickraft_fs::walk::Estimate;
+use brickraft_management::protocol::Ask;
+use brickraft_management::records::VolumeRecord;
+use serde::Deserialize;
+
+/// What this command reads of the answer to [`Ask::VolumeInfo`].
+#[derive(Deserialize)]
+struct VolumeInfo {
+    volume: VolumeRecord,
+    check_progress: Option<Estimate>,
+}
 
 /// Starts a check, waits for its findings and prints them.
 pub(super) fn run(c: &Context_, name: &str, repair: bool) -> Result<()> {
@@ -17,7 +27,8 @@ pub(super) fn run(c: &Context_, name: &str, repair: bool) -> Result<()> {
         // A server may answer from a record that is older than this check.
         let check = last(volumes).filter(|check| check.number >= started.number).unwrap_or_default();
         let note = check.why.map_or_else(String::new, |why| format!("trying again: {why}"));
-        check.findings.is_none().then(|| Reading { note, ..Reading::default() })
+        let Estimate { done, total, elapsed, .. } = volumes.first().and_then(|info| info.check_progress).unwrap_or_default();
+        check.findings.is_none().then_some(Reading { done, total: Some(total), bytes: 0, elapsed: Some(elapsed), note })
     };
     let volumes = until_over(c, "check", (&ask, c.ask(&ask).map_err(failed)?), unfinished)?;
     let findings = last(&volumes).and_then(|check| check.findings).context("volume check: the findings are missing")?;

@@ -10,6 +10,7 @@
 //! - [`leases`] and [`invalidation`]: what a mount and its kernel may cache while others use the volume;
 //! - [`caller`], [`killed`] and [`roam`]: what a thread that serves the kernel knows beside the operation;
 //! - [`listing`]: a directory page by page, whichever brick answers;
+//! - [`walk`]: the position and progress of a pass over all objects;
 //! - [`errseq`]: which descriptor gets the error of a change that was already acknowledged;
 //! - [`journal`]: the state that the next process of a mount resumes from;
 //! - [`level`]: which releases may use a volume;
@@ -49,4 +50,5 @@ pub mod stripe;
 pub mod translator;
 pub mod user_groups;
 pub mod volume;
+pub mod walk;
 pub mod wire;

@@ -1,5 +1,6 @@
 //! What the volume's record says of `volume check`.
 
+use brickraft_vocabulary::walk::{Estimate, Walker};
 use serde::{Deserialize, Serialize};
 
 /// Findings that are described one by one.
@@ -17,6 +18,39 @@ pub struct Check {
     /// Why the last attempt failed. It is tried again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
+}
+
+/// What the check of a group does next. All groups finish a stage before any begins the next, because the repair of a name can save
+/// its object from `lost+found`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Stage {
+    /// Looks for names and striped files that lack their objects.
+    #[default]
+    Objects,
+    /// Looks for links and chunks that nothing uses.
+    Links,
+    /// Nothing.
+    Done,
+}
+
+/// The state of the check of one group, from which it can be resumed. The default is the start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCheck {
+    /// What it does next.
+    pub stage: Stage,
+    /// What it has found so far.
+    pub findings: Findings,
+    pub(crate) walker: Walker,
+}
+
+impl GroupCheck {
+    /// The progress of [`Stage::Objects`].
+    #[must_use]
+    pub fn estimate(&self) -> Estimate {
+        self.walker.estimate()
+    }
 }
 
 /// What a check has found.
@@ -48,6 +82,20 @@ impl Findings {
     #[must_use]
     pub const fn unrepaired(&self) -> u64 {
         (self.orphans + self.dangling + self.links + self.missing_chunks).saturating_sub(self.repaired)
+    }
+}
+
+impl std::iter::Sum for Findings {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |a, b| Self {
+            orphans: a.orphans + b.orphans,
+            dangling: a.dangling + b.dangling,
+            links: a.links + b.links,
+            leftovers: a.leftovers + b.leftovers,
+            missing_chunks: a.missing_chunks + b.missing_chunks,
+            repaired: a.repaired + b.repaired,
+            examples: a.examples.into_iter().chain(b.examples).take(EXAMPLES_MAX).collect(),
+        })
     }
 }
 

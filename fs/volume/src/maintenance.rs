@@ -1,6 +1,6 @@
 //! A server's own client of a volume. It finishes the operations that mounts have abandoned, labels projects, and runs `volume check`.
 
-use crate::check::Findings;
+use crate::check::{Findings, GroupCheck};
 use crate::distribute::{BACKGROUND, Distribute};
 use crate::network::Network;
 use crate::server_sessions::ServerSessions;
@@ -14,7 +14,7 @@ use brickraft_vocabulary::project::{ProjectId, Projects};
 use brickraft_vocabulary::translator::Translator;
 use std::sync::Arc;
 
-pub use crate::distribute::relabel::Walked;
+pub use crate::distribute::relabel::{LabelCursor, Labelling, Walked};
 
 /// See the module's text. It caches and defers nothing. Its session ends when it is dropped.
 #[derive(Debug)]
@@ -76,7 +76,21 @@ impl Maintenance {
     /// # Errors
     /// A group did not answer, or refused a label.
     pub fn relabel(&self, projects: &Projects, top: ProjectId, go_on: &dyn Fn() -> bool) -> Result<Walked, Errno> {
-        self.groups.relabel(projects, top, go_on)
+        let (mut labelling, mut all) = (Labelling::new(top, LabelCursor::default()), Walked::default());
+        while !labelling.is_done() {
+            let leg = self.relabel_leg(projects, &mut labelling, go_on)?;
+            all.changed += leg.changed;
+            all.projects.extend(leg.projects);
+        }
+        Ok(all)
+    }
+
+    /// One leg of [`Maintenance::relabel`]. All legs of a [`Labelling`] must get the same `projects`.
+    ///
+    /// # Errors
+    /// As [`Maintenance::relabel`]. Continue with a new [`Labelling`] from the last cursor then.
+    pub fn relabel_leg(&self, projects: &Projects, labelling: &mut Labelling, go_on: &dyn Fn() -> bool) -> Result<Walked, Errno> {
+        self.groups.relabel_leg(projects, labelling, go_on)
     }
 
     /// Checks the volume for as long as `go_on` says so.
@@ -85,6 +99,14 @@ impl Maintenance {
     /// A group did not answer, or refused a repair.
     pub fn check(&self, repair: bool, go_on: &dyn Fn() -> bool) -> Result<Findings, Errno> {
         self.groups.check(repair, go_on)
+    }
+
+    /// One leg of the check of one group. Returns its next state.
+    ///
+    /// # Errors
+    /// As [`Maintenance::check`].
+    pub fn check_leg(&self, group: usize, from: &GroupCheck, repair: bool, go_on: &dyn Fn() -> bool) -> Result<GroupCheck, Errno> {
+        self.groups.check_leg(group, from, repair, go_on)
     }
 }
 

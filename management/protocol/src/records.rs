@@ -14,6 +14,7 @@
 //! | `confinement/<credential>` | [`ConfinementRecord`] |
 //! | `migration/<volume>` | [`MigrationRecord`] |
 //! | `project/<volume id>/<id>` | [`Project`](brickraft_vocabulary::project::Project) |
+//! | `walk/<volume id>/<job>` | the position of a check or a labelling |
 //!
 //! Ids are written as 16 hexadecimal digits.
 //!
@@ -196,6 +197,16 @@ pub fn group_key(volume: &str, group: usize) -> String {
     format!("group/{volume}/{group}")
 }
 
+/// The position of a long job.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalkRecord {
+    /// Tells one run of the job from the next.
+    pub run: u64,
+    /// Only the job reads it.
+    pub state: serde_json::Value,
+}
+
 /// All records, as one member last saw them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
@@ -227,9 +238,12 @@ pub struct ClusterView {
     /// Racks, spares and maintenance.
     #[doc(hidden)]
     pub pool: PoolRecord,
+    /// The positions of long jobs by key.
+    #[doc(hidden)]
+    pub walks: BTreeMap<String, WalkRecord>,
     /// When each record that could be read was last changed, by key.
     revisions: SharedMap<String, u64>,
-    /// When a record other than a group's configuration or a project was last written.
+    /// When a record other than a group's configuration, a project or a position was last written.
     #[doc(hidden)]
     pub layout_revision: u64,
 }
@@ -251,11 +265,12 @@ impl ClusterView {
             "confinement" => set(&mut self.confinements, Some(rest.to_owned()), key, value),
             "migration" => set(&mut self.migrations, Some(rest.to_owned()), key, value),
             "project" => rest.split_once('/').is_some_and(|(volume, id)| self.set_project(volume, hex(id).map(ProjectId), key, value)),
+            "walk" => set(&mut self.walks, Some(key.to_owned()), key, value),
             "brick" => set(&mut self.bricks, hex(rest), key, value),
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
         };
-        if kind != "group" && kind != "project" {
+        if !matches!(kind, "group" | "project" | "walk") {
             self.layout_revision = self.layout_revision.max(revision);
         }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.

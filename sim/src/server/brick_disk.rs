@@ -4,7 +4,7 @@
 
 use super::member::Speed;
 use crate::os::{self, chance, elapsed, pick, random, random_ms};
-use brickraft_brick::heal::{ExactAttr, HealStore, NameEntry, Place, Reader};
+use brickraft_brick::heal::{ExactAttr, HealStore, NameEntry, Pass, Place, Reader};
 use brickraft_brick::store::extents::Ranges;
 use brickraft_brick::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, SimStore, StoreError};
 use brickraft_brick::store::{SumPart, SumSource, SumStore};
@@ -269,6 +269,8 @@ impl HealStore for OpenBrick {
     forward! { on_disk:
         fn heal_objects(bucket: Bucket, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>>;
         fn heal_stat(gfid: Gfid) -> Res<(Attr, Option<Place>)>;
+        fn heal_cursor(pass: Pass) -> Bytes;
+        fn heal_set_cursor(pass: Pass, record: &[u8]) -> ();
         fn heal_readlink(gfid: Gfid) -> Res<Bytes>;
         fn heal_entries(dir: Gfid, cookie: u64, max: usize) -> Res<(Vec<NameEntry>, u64)>;
         fn heal_lookup(parent: Gfid, name: &[u8]) -> Res<Option<NameEntry>>;

@@ -2,6 +2,7 @@
 
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER};
 use super::healer::{ChangedNames, Direction, HealPlan, Progress};
+use super::leg::Span;
 use super::loss::Loss;
 use super::wire::{self, Side, Wire};
 use brickraft_copy::{Copier, Purpose};
@@ -43,6 +44,8 @@ pub(super) struct Cx {
     pub source: Side,
     pub target: Side,
     pub plan: Arc<HealPlan>,
+    /// Limits the plan's buckets to one leg of a pass.
+    pub span: Span,
     pub loss: Loss,
     state: Arc<Mutex<State>>,
     counts: Arc<Mutex<Progress>>,
@@ -67,6 +70,7 @@ impl Cx {
             source,
             target,
             plan: Arc::new(plan),
+            span: Span::default(),
             loss: Loss::Ignore,
             state: Arc::default(),
             counts,
@@ -121,9 +125,9 @@ impl Cx {
         Ok(self.stats(side, vec![gfid]).await?.pop().flatten())
     }
 
-    /// Whether the plan reaches the whole object anyway.
+    /// Whether the plan or a later leg reaches the whole object anyway.
     pub fn planned(&self, gfid: Gfid) -> bool {
-        self.plan.buckets.binary_search(&gfid.bucket()).is_ok()
+        self.plan.buckets.binary_search(&gfid.bucket()).is_ok() || self.span.ends_before(gfid)
     }
 
     pub fn look_at(&self, gfid: Gfid, whole: bool) {

@@ -2,6 +2,7 @@
 
 use super::calls::{HealCall, HealResult};
 use super::cx::Cx;
+use super::leg::Leg;
 use super::loss::Loss;
 use super::task::{Task, Work};
 use super::wire::Wire;
@@ -158,12 +159,21 @@ impl Healer {
 
     /// The same, and it compares `names` too. Their directories must be items of the plan.
     pub(crate) fn with_names(direction: Direction, plan: HealPlan, names: ChangedNames, loss: Loss) -> Self {
+        Self::with(direction, plan, names, loss, None)
+    }
+
+    /// One leg of a full heal of the other brick.
+    pub(crate) fn of_leg(leg: Leg, loss: Loss) -> Self {
+        Self::with(Direction::Push, HealPlan::default(), ChangedNames::new(), loss, Some(leg))
+    }
+
+    fn with(direction: Direction, plan: HealPlan, names: ChangedNames, loss: Loss, leg: Option<Leg>) -> Self {
         let (wire, counts) = (Wire::default(), Arc::new(Mutex::new(Progress::default())));
         let mut cx = Cx::new(wire.clone(), direction, plan, counts.clone());
         cx.loss = loss;
         cx.state().names = names;
         let (copied, refused) = (Arc::clone(cx.copier.counts()), Arc::clone(cx.refused()));
-        let work = super::work::run(cx);
+        let work = super::work::run(cx, leg);
         Self { task: Task::new(wire, work), counts, copied, refused, started: None }
     }
 

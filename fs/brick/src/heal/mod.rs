@@ -47,7 +47,8 @@
 //! hosts tokio-uring (hashing cold files off the brick's thread).
 //!
 //! **Memory** is bounded, whatever the number of files: objects come page by page, names of a directory in parts
-//! (`tree.rs`), and what is to be looked at later in sets of a fixed size (`cx.rs`), or by another heal.
+//! (`tree.rs`), and what is to be looked at later in sets of a fixed size (`cx.rs`), or by another heal. A full heal or
+//! scrub is a series of short ones over ranges of gfids (`leg.rs`), between which the caller stores a cursor.
 //!
 //! Weaker than it could be: equal files are read on both sides, since there is no tree of sums over buckets that would make
 //! their comparison cheap.
@@ -59,6 +60,7 @@ mod cx;
 mod execute;
 mod filled;
 mod healer;
+mod leg;
 mod loss;
 pub(crate) mod repair_call;
 pub mod scrub;
@@ -79,7 +81,8 @@ pub use changes::{ChangeLimits, ChangeSet};
 pub(crate) use execute::{batch, inspect};
 pub use execute::{execute, xattr_sum};
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
+pub(crate) use leg::Leg;
 pub use loss::Loss;
-pub use store::{HealStore, Reader};
+pub use store::{HealStore, Pass, Reader};
 pub use task::{Task, Work};
 pub use wire::{SPREAD_MAX, Side, WINDOW_MAX};

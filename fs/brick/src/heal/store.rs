@@ -18,6 +18,16 @@ pub enum Reader {
     Comparison,
 }
 
+/// A pass whose position a brick stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Pass {
+    /// The brick's background scrub.
+    Patrol,
+    /// The comparison of its group's bricks.
+    Scrub,
+}
+
 /// The primitives. Errors are `ENOENT` where the object or the parent is not there, `EIO` where the disk fails.
 pub trait HealStore {
     /// The buckets that may hold objects, of those whose number's upper byte is `part`.
@@ -50,6 +60,12 @@ pub trait HealStore {
     fn heal_swept(&mut self, keep: bool) -> Result<(), Errno>;
     /// The directories in limbo, ascending.
     fn heal_limbo(&mut self) -> Result<Vec<Gfid>, Errno>;
+    /// What [`HealStore::heal_set_cursor`] has stored; empty if there is nothing.
+    fn heal_cursor(&mut self, _pass: Pass) -> Bytes {
+        Bytes::new()
+    }
+    /// Stores the position of a pass, without a sync. A lost record only makes the pass repeat work, so errors are ignored.
+    fn heal_set_cursor(&mut self, _pass: Pass, _record: &[u8]) {}
 
     /// Makes a nameless object (index link only), not a directory; nothing to do when one of that kind, device and text is
     /// there, `EEXIST` when one of another.

@@ -8,6 +8,7 @@ use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry
 use super::cx::Cx;
 use super::loss::{bring_back, bring_back_dir, is_lost, remember};
 use super::wire::{self, Side, Window};
+use super::work::limit_touched;
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +59,8 @@ async fn place(cx: &Cx, dir: Gfid, parent: Gfid, name: Bytes) -> Result<(), Errn
             Ok(r) => {
                 let before = wire::moved(r)?;
                 cx.touch_place(before.as_ref());
+                // Another unit may have finished the parent since it was noted above.
+                cx.touch(parent);
                 cx.touch(dir);
                 cx.healed();
                 if before.is_none() && !cx.planned(dir) {
@@ -95,24 +98,14 @@ async fn out_of_the_way(cx: &Cx, parent: Gfid, found: &NameEntry) -> Result<(), 
     Ok(())
 }
 
-/// All names of a directory.
-pub(super) async fn entries(cx: &Cx, side: Side, dir: Gfid) -> Result<Names, Errno> {
-    let (mut all, mut cookie) = some_entries(cx, side, dir, 0).await?;
-    while cookie != 0 {
-        let (more, next) = some_entries(cx, side, dir, cookie).await?;
-        all.extend(more);
-        cookie = next;
-    }
-    Ok(all)
-}
-
 /// Names of one directory that are held in memory, of each brick. (Few in tests, so that both ways are tried.)
-const NAMES_MAX: usize = if cfg!(test) { 6 } else { 1 << 14 };
+/// Directories' signatures depend on this number.
+pub(super) const NAMES_MAX: usize = if cfg!(test) { 6 } else { 1 << 14 };
 
-type Names = BTreeMap<Bytes, NameEntry>;
+pub(super) type Names = BTreeMap<Bytes, NameEntry>;
 
 /// Names from `cookie` on, at most about [`NAMES_MAX`], and where to go on; 0 at the end.
-async fn some_entries(cx: &Cx, side: Side, dir: Gfid, mut cookie: u64) -> Result<(Names, u64), Errno> {
+pub(super) async fn some_entries(cx: &Cx, side: Side, dir: Gfid, mut cookie: u64) -> Result<(Names, u64), Errno> {
     let mut some = Names::new();
     loop {
         let call = HealCall::Entries { dir, cookie, max: ENTRIES_MAX as u32 };
@@ -129,7 +122,7 @@ async fn some_entries(cx: &Cx, side: Side, dir: Gfid, mut cookie: u64) -> Result
 }
 
 /// What a brick has under these names.
-async fn look_up(cx: &Cx, side: Side, dir: Gfid, names: Vec<&Bytes>) -> Result<Names, Errno> {
+pub(super) async fn look_up(cx: &Cx, side: Side, dir: Gfid, names: Vec<&Bytes>) -> Result<Names, Errno> {
     let mut there = Names::new();
     for part in names.chunks(BATCH_CALLS_MAX) {
         let calls = part.iter().map(|name| HealCall::Lookup { parent: dir, name: (*name).clone() }).collect();
@@ -165,6 +158,7 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
         loop {
             let there = look_up(cx, cx.target, dir, wanted.keys().collect()).await?;
             changed |= add_missing(cx, dir, &wanted, &there, merge).await?;
+            limit_touched(cx).await?;
             if wanted_next == 0 {
                 break;
             }
@@ -268,7 +262,9 @@ pub(super) async fn link(cx: &Cx, parent: Gfid, name: &Bytes, gfid: Gfid) -> Res
                 wire::done(cx.tell(make).await?)?;
                 // One that the plan has passed already appeared since: the change set knows it. One that it has not
                 // reached yet is filled in its turn.
-                cx.look_at(gfid, true);
+                if !cx.span.ends_before(gfid) {
+                    cx.look_at(gfid, true);
+                }
             }
             Err(Errno::EEXIST) => {
                 let found = wire::entry(cx.tell(HealCall::Lookup { parent, name: name.clone() }).await?)?;

@@ -6,6 +6,7 @@ use super::comparison::copy_verified;
 use super::cx::Cx;
 use super::filled::filled;
 use super::healer::HealItem;
+use super::leg::{Leg, Span};
 use super::loss::restore;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
@@ -21,10 +22,15 @@ const OBJECTS_IN_FLIGHT_MAX: usize = 8;
 const ITEMS_MAX: usize = 64;
 /// Directories to be finished that are remembered.
 const TOUCHED_MAX: usize = 1 << 16;
+/// Directories of a bucket that are kept while its files are healed. A bucket with more is listed again.
+const DIRS_MAX: usize = if cfg!(test) { 2 } else { 1024 };
 /// How often what turned up besides may bring up more before the heal gives up on it.
 const ROUNDS_MAX: usize = 64;
 
-pub(super) async fn run(cx: Cx) -> Result<(), Errno> {
+pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
+    if let Some(leg) = leg {
+        leg.enter(&mut cx).await?;
+    }
     let cx = &cx;
     // What an interrupted heal left.
     for dir in wire::gfids(cx.tell(HealCall::Limbo).await?)? {
@@ -38,9 +44,6 @@ pub(super) async fn run(cx: Cx) -> Result<(), Errno> {
     let mut units = Window::new(UNITS_MAX);
     for bucket in buckets {
         units.push(heal_bucket(cx, bucket)).await?;
-        if cx.state().touched.len() > TOUCHED_MAX {
-            finish_dirs(cx).await?;
-        }
     }
     for part in items.chunks(ITEMS_MAX) {
         units.push(heal_items(cx, part.to_vec(), true)).await?;
@@ -89,6 +92,11 @@ async fn settle(cx: &Cx) -> Result<(), Errno> {
     Ok(())
 }
 
+/// Keeps the set of directories to be finished within its bound.
+pub(super) async fn limit_touched(cx: &Cx) -> Result<(), Errno> {
+    if cx.state().touched.len() > TOUCHED_MAX { finish_dirs(cx).await } else { Ok(()) }
+}
+
 /// Restores the times (and owners and modes) of directories whose names changed.
 async fn finish_dirs(cx: &Cx) -> Result<(), Errno> {
     let touched: Vec<_> = std::mem::take(&mut cx.state().touched).into_iter().collect();
@@ -116,24 +124,24 @@ pub(super) struct Lister<'a> {
     side: Side,
     bucket: Bucket,
     page: VecDeque<Listed>,
-    after: Option<Gfid>,
+    span: Span,
     end: bool,
 }
 
 impl<'a> Lister<'a> {
-    pub const fn new(cx: &'a Cx, side: Side, bucket: Bucket) -> Self {
-        Self { cx, side, bucket, page: VecDeque::new(), after: None, end: false }
+    pub fn new(cx: &'a Cx, side: Side, bucket: Bucket, span: Span) -> Self {
+        Self { cx, side, bucket, page: VecDeque::new(), span: span.within(bucket), end: false }
     }
 
     pub async fn peek(&mut self) -> Result<Option<Gfid>, Errno> {
         while self.page.is_empty() && !self.end {
-            let call = HealCall::Objects { bucket: self.bucket, after: self.after, max: OBJECTS_MAX as u32 };
+            let call = HealCall::Objects { bucket: self.bucket, after: self.span.after, max: OBJECTS_MAX as u32 };
             let (objects, after) = wire::objects(self.cx.wire.call(self.side, call).await?)?;
-            if after.is_some() && after <= self.after {
+            if after.is_some() && after <= self.span.after {
                 return Err(wire::PROTOCOL);
             }
-            (self.after, self.end) = (after, after.is_none());
-            self.page.extend(objects);
+            (self.span.after, self.end) = (after, after.is_none_or(|gfid| self.span.last.is_some_and(|last| gfid >= last)));
+            self.page.extend(objects.into_iter().filter(|(gfid, _)| !self.span.ends_before(*gfid)));
         }
         Ok(self.page.front().map(|(g, _)| *g))
     }
@@ -149,17 +157,49 @@ fn has_no_name(o: &ObjectInfo) -> bool {
     o.attr.nlink == 0 && o.place.is_none()
 }
 
+/// The next object of either listing.
+pub(super) async fn peek_either(a: &mut Lister<'_>, b: &mut Lister<'_>) -> Result<Option<Gfid>, Errno> {
+    Ok([a.peek().await?, b.peek().await?].into_iter().flatten().min())
+}
+
+/// What is left to do after a listing of a bucket.
+#[derive(Default)]
+struct Rest {
+    /// With the source's and the target's copy. At [`DIRS_MAX`], others may be missing.
+    dirs: Vec<(Gfid, Option<ObjectInfo>, Option<ObjectInfo>)>,
+    /// The target has files that the source lacks.
+    has_removals: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Kinds {
+    Files,
+    Dirs,
+}
+
+/// Directories and removals wait for the leg that reaches the bucket's end, so that the files exist when they get their names.
 async fn heal_bucket(cx: &Cx, bucket: Bucket) -> Result<(), Errno> {
-    let (mut source, mut target) = (Lister::new(cx, cx.source, bucket), Lister::new(cx, cx.target, bucket));
-    let mut dirs = Vec::new();
-    let mut files = Window::new(OBJECTS_IN_FLIGHT_MAX);
-    let mut removed = false;
-    loop {
-        let gfid = match (source.peek().await?, target.peek().await?) {
-            (None, None) => break,
-            (Some(s), Some(t)) => s.min(t),
-            (s, t) => s.or(t).ok_or(wire::PROTOCOL)?,
-        };
+    let span = cx.span.within(bucket);
+    let mut rest = heal_listed(cx, bucket, span, Kinds::Files).await?;
+    if span.last.is_none() {
+        if span.after.is_some() || rest.dirs.len() == DIRS_MAX {
+            rest = heal_listed(cx, bucket, Span::default(), Kinds::Dirs).await?;
+        }
+        for (gfid, s, t) in rest.dirs {
+            heal_pair(cx, gfid, s, t, HealItem::whole()).await?;
+        }
+        if rest.has_removals {
+            remove_files(cx, bucket).await?;
+        }
+    }
+    unit_done(cx);
+    Ok(())
+}
+
+async fn heal_listed(cx: &Cx, bucket: Bucket, span: Span, kinds: Kinds) -> Result<Rest, Errno> {
+    let [mut source, mut target] = [cx.source, cx.target].map(|side| Lister::new(cx, side, bucket, span));
+    let (mut files, mut rest) = (Window::new(OBJECTS_IN_FLIGHT_MAX), Rest::default());
+    while let Some(gfid) = peek_either(&mut source, &mut target).await? {
         let in_source = source.take(gfid);
         let nameless = in_source.as_ref().is_some_and(|o| o.as_ref().is_none_or(has_no_name));
         cx.counts().lost_some |= nameless;
@@ -175,29 +215,22 @@ async fn heal_bucket(cx: &Cx, bucket: Bucket) -> Result<(), Errno> {
             cx.remove_later(gfid);
         }
         if s.is_none() && t.as_ref().is_some_and(|t| t.attr.kind != FileKind::Dir) {
-            removed = true;
+            rest.has_removals = true;
             continue;
         }
-        if s.as_ref().or(t.as_ref()).is_some_and(|o| o.attr.kind == FileKind::Dir) {
-            dirs.push((gfid, s, t));
-        } else {
-            files.push(heal_pair(cx, gfid, s, t, HealItem::whole())).await?;
+        match (kinds, s.as_ref().or(t.as_ref()).is_some_and(|o| o.attr.kind == FileKind::Dir)) {
+            (Kinds::Files, false) => files.push(heal_pair(cx, gfid, s, t, HealItem::whole())).await?,
+            (Kinds::Files, true) if rest.dirs.len() < DIRS_MAX => rest.dirs.push((gfid, s, t)),
+            (Kinds::Dirs, true) => heal_pair(cx, gfid, s, t, HealItem::whole()).await?,
+            _ => {}
         }
     }
-    files.drain().await?;
-    for (gfid, s, t) in dirs {
-        heal_pair(cx, gfid, s, t, HealItem::whole()).await?;
-    }
-    if removed {
-        remove_files(cx, bucket).await?;
-    }
-    unit_done(cx);
-    Ok(())
+    files.drain().await.map(|()| rest)
 }
 
 /// Removes the files of a bucket that only the target has, once their names are gone: most lay in a directory of the same bucket.
 async fn remove_files(cx: &Cx, bucket: Bucket) -> Result<(), Errno> {
-    let (mut source, mut target) = (Lister::new(cx, cx.source, bucket), Lister::new(cx, cx.target, bucket));
+    let [mut source, mut target] = [cx.source, cx.target].map(|side| Lister::new(cx, side, bucket, Span::default()));
     while let Some(gfid) = target.peek().await? {
         let found = target.take(gfid).flatten();
         while source.peek().await?.is_some_and(|s| s < gfid) {
@@ -258,6 +291,7 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
     }
     cx.counts().objects_checked += 1;
     let healed = if source.attr.kind == FileKind::Dir {
+        limit_touched(cx).await?;
         heal_dir(cx, &source, target.as_ref(), &item).await
     } else {
         copy_verified(cx, &source, target.as_ref(), &item.data).await

@@ -23,6 +23,7 @@ mod pointers;
 pub(crate) mod relabel;
 pub(crate) mod replay;
 mod routing;
+mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transactions;

@@ -7,6 +7,7 @@ use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks, p
 use crate::names::check_name;
 use crate::node::context::{Change, Context, Expect, TRIES_MAX, brick_names, exists, is_refusal, select, unchanged};
 use crate::node::controllers::primaries::first_configs;
+use crate::node::controllers::walks::check_progress;
 use crate::node::security::who_may_mount;
 use crate::protocol::{BrickStatus, ClientStatus, VolumeInfo, VolumeView};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
@@ -155,10 +156,18 @@ pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {
     bail!("Volume {name} keeps being changed concurrently; try again")
 }
 
-pub async fn volume_info(cx: &Context, name: Option<&str>) -> Result<Vec<VolumeInfo>> {
+pub async fn volume_info(cx: &Context, name: Option<&str>) -> Result<Vec<Value>> {
     let view = cx.cluster.read().await?;
     let volumes = select(&view, name)?.into_iter();
-    Ok(volumes.map(|volume| VolumeInfo { bricks: brick_names(&view, volume.groups.concat()), volume }).collect())
+    let info = |volume| {
+        let progress = check_progress(&view, &volume);
+        let mut info = serde_json::to_value(VolumeInfo { bricks: brick_names(&view, volume.groups.concat()), volume })?;
+        if let Some(progress) = progress {
+            info["check_progress"] = serde_json::to_value(progress)?;
+        }
+        Ok(info)
+    };
+    volumes.map(info).collect()
 }
 
 /// Waits until a mount that knows `epoch` of `group` has something to learn, or its watch ends.

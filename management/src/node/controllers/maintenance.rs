@@ -1,16 +1,19 @@
 //! Runs the servers' own clients of volumes ([`brickraft_volume::maintenance`]), each on a thread of its own.
 //!
 //! A server resolves the intents that its primaries report as abandoned, and removes the chunks of their deleted files.
-//! The one that leads also runs `volume check`.
+//! It also runs `volume check` in their groups, and the store's leader adds up the findings.
 
 use super::projects::labelling::Labeller;
 use super::threads::{Assignment, Threads, assign};
+use super::walks::{Slot, delete_stale, group_checks};
 use crate::node::bricks::Bricks;
 use crate::node::context::{Context, Progress, Worker};
-use crate::records::VolumeStatus;
+use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::Result;
 use brickraft_driver::thread;
 use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_volume::check::{Check, GroupCheck, Stage};
 use brickraft_volume::maintenance::Maintenance;
 use brickraft_volume::network::Network;
 use brickraft_volume::rebalance::{Ledger, Trouble};
@@ -22,12 +25,26 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// After a check has failed.
 const CHECK_RETRY: Duration = Duration::from_secs(3);
+/// Groups of one volume that a server checks at once.
+const CHECKS_MAX: usize = 8;
 
 /// What a thread is to do now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Job {
     Resolve(Vec<Gfid>),
-    Check { number: u64, repair: bool },
+    Check(CheckJob),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckJob {
+    number: u64,
+    repair: bool,
+    group: usize,
+    /// The stage that all groups have reached.
+    stage: Stage,
+    /// This group is further already.
+    waits: bool,
+    slot: Slot,
 }
 
 pub struct Maintainer {
@@ -55,10 +72,9 @@ impl Worker for Maintainer {
             if let Some(intents) = abandoned.remove(&volume.name).filter(|intents| !intents.is_empty()) {
                 jobs.insert((volume.name.clone(), self.cx.node.to_string()), Job::Resolve(intents));
             }
-            if let Some(check) =
-                volume.check.as_ref().filter(|check| leads && check.findings.is_none() && !self.labeller.owes_check(view, volume))
-            {
-                jobs.insert((volume.name.clone(), "check".into()), Job::Check { number: check.number, repair: check.repair });
+            for job in self.check_jobs(view, volume, leads) {
+                let worker = if job.group == 0 { "check".to_owned() } else { format!("check-{}", job.group) };
+                jobs.insert((volume.name.clone(), worker), Job::Check(job));
             }
         }
         assign(&self.cx, "maintenance", &mut self.threads, jobs, |network, assignment, worker| {
@@ -66,8 +82,71 @@ impl Worker for Maintainer {
                 tracing::debug!(volume = assignment.volume, %e, "maintenance of the volume is interrupted");
             }
         });
+        if leads && let Err(e) = self.finish_checks(view).await {
+            tracing::debug!("cannot record the end of a check yet: {e:#}");
+        }
         Ok(Progress::Idle)
     }
+}
+
+impl Maintainer {
+    /// This server's part of a running check. Below format level 4, a primary's server may be too old for it, so the leader does all.
+    fn check_jobs(&self, view: &ClusterView, volume: &VolumeRecord, leads: bool) -> Vec<CheckJob> {
+        let Some(Check { number, repair, findings: None, .. }) = volume.check else { return Vec::new() };
+        let mut parts = group_checks(view, volume);
+        parts.sort_by_key(|(_, part)| part.stage);
+        let stage = parts.first().map_or(Stage::Done, |(_, part)| part.stage);
+        let server = |group| Some(view.bricks.get(&view.group(&volume.name, group)?.primary)?.node);
+        let is_ours = |group| if volume.format_level() < FormatLevel::V4 { leads } else { server(group) == Some(self.cx.node) };
+        let slot = |group| Slot::of_group(view, volume, group);
+        let ours = parts.into_iter().filter(|(group, part)| part.stage != Stage::Done && is_ours(*group)).take(CHECKS_MAX);
+        ours.map(|(group, part)| CheckJob { number, repair, group, stage, waits: part.stage > stage, slot: slot(group) }).collect()
+    }
+
+    async fn finish_checks(&self, view: &ClusterView) -> Result<()> {
+        for volume in view.volumes.values().filter(|volume| !self.labeller.owes_check(view, volume)) {
+            let Some(Check { number, findings: None, .. }) = volume.check else { continue };
+            let parts = group_checks(view, volume);
+            if parts.iter().all(|(_, part)| part.stage == Stage::Done) {
+                let finish = |check: &mut Check| {
+                    (check.findings, check.why) = (Some(parts.iter().map(|(_, part)| part.findings.clone()).sum()), None)
+                };
+                self.cx.cluster.change_volume(&volume.name, |volume| Ok(running_check(volume, number).map(finish))).await?;
+            }
+        }
+        delete_stale(&self.cx.cluster, view).await
+    }
+}
+
+fn running_check(volume: &mut VolumeRecord, number: u64) -> Option<&mut Check> {
+    volume.check.as_mut().filter(|check| check.number == number && check.findings.is_none())
+}
+
+/// Continues a group's check to the end of the job's stage, and stores its state after each leg.
+fn check_group(client: &Maintenance, assignment: &Assignment<Job>, job: &CheckJob) -> Result<(), Trouble> {
+    let go_on = || matches!(assignment.job(), Some(Job::Check(current)) if current == *job);
+    let mut part: GroupCheck = job.slot.load(&assignment.call(async |cluster| cluster.read().await)?);
+    let mut reported = None;
+    while part.stage == job.stage {
+        let result = client.check_leg(job.group, &part, job.repair, &go_on);
+        if !go_on() {
+            break;
+        }
+        let why = Some(result.as_ref().err().map(ToString::to_string));
+        if why != reported {
+            reported = why;
+            assignment.change(&mut |volume| {
+                running_check(volume, job.number).into_iter().for_each(|check| check.why = reported.clone().flatten());
+                Ok(())
+            })?;
+        }
+        let slot = job.slot.clone();
+        match result {
+            Ok(next) => part = assignment.call(async move |cluster| slot.save(&cluster, &next).await.map(|()| next))?,
+            Err(_) => thread::sleep(CHECK_RETRY),
+        }
+    }
+    Ok(())
 }
 
 fn maintain(network: Box<dyn Network>, assignment: &Assignment<Job>, worker: &str) -> Result<(), Trouble> {
@@ -76,27 +155,14 @@ fn maintain(network: Box<dyn Network>, assignment: &Assignment<Job>, worker: &st
         volume.workers.insert(worker.to_owned(), client.session());
         Ok(())
     })?;
-    let mut checked = None;
     while let Some(job) = assignment.job() {
         match &job {
             Job::Resolve(intents) => {
                 let left = client.resolve(intents);
                 tracing::debug!(intents = intents.len(), left, "finishing operations that mounts have abandoned");
             }
-            Job::Check { number, .. } if checked == Some(*number) => {}
-            &Job::Check { number, repair } => {
-                let result = client.check(repair, &|| assignment.job().as_ref() == Some(&job));
-                assignment.change(&mut |volume| {
-                    if let Some(check) = volume.check.as_mut().filter(|check| check.number == number && check.findings.is_none()) {
-                        (check.findings, check.why) = (result.clone().ok(), result.as_ref().err().map(ToString::to_string));
-                    }
-                    Ok(())
-                })?;
-                match result {
-                    Ok(_) => checked = Some(number),
-                    Err(_) => thread::sleep(CHECK_RETRY),
-                }
-            }
+            Job::Check(job) if job.waits => {}
+            Job::Check(job) => check_group(&client, assignment, job)?,
         }
         thread::sleep(INTERVAL);
     }

@@ -8,3 +8,4 @@ pub mod primaries;
 pub mod projects;
 pub mod threads;
 pub mod voters;
+pub mod walks;

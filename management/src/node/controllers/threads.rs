@@ -65,7 +65,7 @@ impl<J: Clone> Assignment<J> {
     }
 
     /// Runs `work` on the management thread, and blocks.
-    fn call<T: Send + 'static>(&self, work: impl AsyncFnOnce(Cluster) -> Result<T> + Send + 'static) -> Result<T, Trouble> {
+    pub fn call<T: Send + 'static>(&self, work: impl AsyncFnOnce(Cluster) -> Result<T> + Send + 'static) -> Result<T, Trouble> {
         let (done, result) = brickraft_driver::sync::mpsc::channel();
         let _ = self.calls.send(Box::new(move |cluster| Box::pin(async move { _ = done.send(work(cluster).await) })));
         // Without an answer it is not known whether the record was changed.

@@ -11,7 +11,9 @@
 mod content;
 mod decide;
 mod hasher;
+mod names;
 mod patrol;
+mod round;
 mod scrubber;
 pub mod signature;
 pub(crate) mod stored;

@@ -5,6 +5,7 @@
 //! a file that nobody has changed for a while gets a signature; one that has a valid one is read again once in each round. What
 //! changed lately is signed before the round comes by: its buckets are noted at each checkpoint.
 
+use super::round::{Defer, Round};
 use super::stored;
 use crate::heal::{HealCall, HealStore, OBJECTS_MAX, Reader, STRANGER, Signature};
 use crate::store::BucketSet;
@@ -64,9 +65,6 @@ pub enum Next {
     At(Time),
 }
 
-/// Says whether a listing has to wait, because it is being prefetched.
-type Defer<'a, S> = &'a mut dyn FnMut(&mut S, &HealCall) -> bool;
-
 /// A way through buckets.
 #[derive(Default)]
 struct Walk {
@@ -118,11 +116,9 @@ impl Walk {
 
 /// See the module's text.
 pub struct Patrol {
-    /// Where rounds begin: elsewhere in each process, so that the last buckets get their turn also where none runs for long.
+    /// Where signing begins: elsewhere in each process, so that the last buckets get their turn also where none runs for long.
     first: Bucket,
-    round: Walk,
-    /// When the next round may begin.
-    due: Time,
+    round: Round,
     /// Buckets with files that are to be signed, and the way through those that were noted before it began.
     changed: BucketSet,
     signing: Walk,
@@ -139,8 +135,7 @@ impl Patrol {
     pub fn new(seed: u64) -> Self {
         Self {
             first: Bucket(seed as u16),
-            round: Walk::default(),
-            due: Time(0),
+            round: Round::default(),
             changed: BucketSet::default(),
             signing: Walk::default(),
             signing_due: Time(0),
@@ -209,17 +204,14 @@ impl Patrol {
             self.signing.left = std::mem::take(&mut self.changed);
             self.signing_due = now.after(pace.rest);
         }
-        if self.round.is_over() && now >= self.due {
-            self.round.left = BucketSet::full();
-            self.due = now.after(pace.every);
-        }
         for _ in 0..LOOKS_MAX {
             let signs = !self.signing.is_over();
-            if !signs && self.round.is_over() {
-                return Next::At(if self.changed.is_empty() { self.due } else { self.due.min(self.signing_due) });
+            let due = self.round.due(store, now, wall, pace.every);
+            if !signs && due > now {
+                return Next::At(if self.changed.is_empty() { due } else { due.min(self.signing_due) });
             }
-            let walk = if signs { &mut self.signing } else { &mut self.round };
-            let Some(gfid) = walk.next(store, self.first, defer) else { continue };
+            let next = if signs { self.signing.next(store, self.first, defer) } else { self.round.next(store, defer) };
+            let Some(gfid) = next else { continue };
             match look(store, gfid, wall, rest) {
                 Look::Signed(job) if !signs => return Next::File(job),
                 Look::Unsigned(job) => return Next::File(job),

@@ -4,17 +4,17 @@
 //! like damage. It looks twice, and what it then finds is still only a suspicion. Before repairing, the caller freezes and
 //! drains, looks at the suspects again ([`Scrubber::again`]), and heals by [`ScrubReport::repairs`] of that second report.
 
-use super::content::names_sum;
 use super::decide::{Doubt, Reason, Seen, Verdict, decide};
+use super::names::{differing_names, directory_sum};
 use crate::heal::calls::{HealCall, NameEntry, ObjectInfo, Place, STRANGER, Signature};
 use crate::heal::comparison::Comparison;
 use crate::heal::cx::Cx;
 use crate::heal::filled::filled;
 use crate::heal::healer::{Direction, HealItem, HealPlan, Progress};
+use crate::heal::leg::Leg;
 use crate::heal::task::{Task, Work};
-use crate::heal::tree::entries;
 use crate::heal::wire::{self, Side, Window, Wire};
-use crate::heal::work::{Lister, merge_items};
+use crate::heal::work::{Lister, merge_items, peek_either};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -128,12 +128,18 @@ impl Scrubber {
     /// `sign`: gives what agrees on both bricks a signature where it has none that is valid.
     #[must_use]
     pub fn new(plan: HealPlan, sign: bool) -> Self {
-        Self::with(plan, sign, false, BTreeMap::new())
+        Self::with(plan, sign, false, BTreeMap::new(), None)
     }
 
     /// One that signs, and also repairs the files that do not match their signatures. That needs no freeze.
-    pub(crate) fn repairing(plan: HealPlan) -> Self {
-        Self::with(plan, true, true, BTreeMap::new())
+    /// With a `leg`, the plan must be empty.
+    pub(crate) fn repairing(plan: HealPlan, leg: Option<Leg>) -> Self {
+        Self::with(plan, true, true, BTreeMap::new(), leg)
+    }
+
+    /// How many objects it has compared.
+    pub(crate) fn compared(&self) -> u64 {
+        self.report.lock().unwrap_or_else(PoisonError::into_inner).objects
     }
 
     /// How many files it has repaired.
@@ -147,14 +153,14 @@ impl Scrubber {
     pub fn again(findings: Vec<Finding>, sign: bool) -> Self {
         let plan = HealPlan::objects(findings.iter().map(|f| f.gfid));
         let found = findings.into_iter().filter(|f| !f.data.is_empty()).map(|f| (f.gfid, f)).collect();
-        Self::with(plan, sign, false, found)
+        Self::with(plan, sign, false, found, None)
     }
 
-    fn with(plan: HealPlan, sign: bool, repairs: bool, found: BTreeMap<Gfid, Finding>) -> Self {
+    fn with(plan: HealPlan, sign: bool, repairs: bool, found: BTreeMap<Gfid, Finding>, leg: Option<Leg>) -> Self {
         let (wire, counts, report) = (Wire::default(), Arc::default(), Arc::default());
         let cx = Cx::new(wire.clone(), Direction::Push, plan, Arc::clone(&counts));
         let scrub = Scrub { cx, report: Arc::clone(&report), sign, repairs, found: Arc::new(found) };
-        Self { task: Task::new(wire, async move { scrub.run().await }), report, counts }
+        Self { task: Task::new(wire, scrub.run(leg)), report, counts }
     }
 
     /// How it ended, once it did.
@@ -188,7 +194,10 @@ impl Scrub {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn run(&self) -> Result<(), Errno> {
+    async fn run(mut self, leg: Option<Leg>) -> Result<(), Errno> {
+        if let Some(leg) = leg {
+            leg.enter(&mut self.cx).await?;
+        }
         let items: Vec<Gfid> = self.cx.plan.items.keys().copied().filter(|g| !self.cx.planned(*g)).collect();
         let buckets = filled(&self.cx).await?;
         self.cx.counts().units_left = (buckets.len() + items.len()) as u64;
@@ -221,14 +230,8 @@ impl Scrub {
     }
 
     async fn bucket(&self, bucket: brickraft_vocabulary::fop::Bucket) -> Result<(), Errno> {
-        let mut local = Lister::new(&self.cx, Side::Local, bucket);
-        let mut remote = Lister::new(&self.cx, Side::Remote, bucket);
-        loop {
-            let gfid = match (local.peek().await?, remote.peek().await?) {
-                (None, None) => break,
-                (Some(l), Some(r)) => l.min(r),
-                (l, r) => l.or(r).ok_or(wire::PROTOCOL)?,
-            };
+        let [mut local, mut remote] = [Side::Local, Side::Remote].map(|side| Lister::new(&self.cx, side, bucket, self.cx.span));
+        while let Some(gfid) = peek_either(&mut local, &mut remote).await? {
             let (l, r) = (local.take(gfid).flatten(), remote.take(gfid).flatten());
             self.pair(gfid, l, r).await?;
         }
@@ -283,12 +286,9 @@ impl Scrub {
             return Ok(vec![finding(Difference::Place, Verdict::Undecidable(Doubt::Identity))]);
         }
         let is_dir = l.attr.kind == FileKind::Dir;
-        let (mut names_l, mut names_r) = (BTreeMap::new(), BTreeMap::new());
         let mut data = Vec::new();
         let (content_l, content_r) = if is_dir {
-            names_l = entries(&self.cx, Side::Local, gfid).await?;
-            names_r = entries(&self.cx, Side::Remote, gfid).await?;
-            (names_sum(&names_l), names_sum(&names_r))
+            (directory_sum(&self.cx, Side::Local, gfid).await?, directory_sum(&self.cx, Side::Remote, gfid).await?)
         } else if l.attr.kind == FileKind::File {
             let comparison = Comparison::read(&self.cx, &l.attr, &r.attr).await?;
             data.clone_from(&comparison.differing);
@@ -313,9 +313,12 @@ impl Scrub {
                 self.sign(Side::Remote, &remote).await?;
                 Ok(Vec::new())
             }
-            Verdict::Undecidable(_) if is_dir && names_l != names_r => Ok(name_findings(gfid, &names_l, &names_r)),
+            Verdict::Undecidable(_) if is_dir && content_l != content_r => {
+                let [local, remote] = differing_names(&self.cx, gfid).await?;
+                Ok(name_findings(gfid, &local, &remote))
+            }
             _ => {
-                let difference = if is_dir && names_l != names_r { Difference::Name } else { Difference::Content };
+                let difference = if is_dir && content_l != content_r { Difference::Name } else { Difference::Content };
                 Ok(vec![Finding { data, ..finding(difference, verdict) }])
             }
         }

@@ -1,10 +1,10 @@
 //! The far end of a heal: executes each call once, and answers a repeated one from memory.
 
-use crate::heal::{HealCall, HealResult, SPREAD_MAX};
+use crate::heal::{HealCall, HealResult, HealReturn, Leg, Pass, SPREAD_MAX};
 use crate::replica::dispatch::RoleState;
-use crate::replica::protocol::tasks::Waiter;
+use crate::replica::protocol::tasks::{DataTask, Waiter};
 use crate::replica::{Cx, HealTag, LocalCopy, PeerMsg};
-use crate::store::Access;
+use crate::store::{Access, DataOp};
 use brickraft_vocabulary::fop::Errno;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,6 +49,8 @@ impl HealServer {
 
     pub fn serve(&mut self, cx: &mut Cx, local: &mut LocalCopy, role: &mut RoleState, tag: HealTag, payload: &Bytes, is_prefetched: bool) {
         let attempt = match role {
+            // A change after its last sync would leave a whole bucket to compare.
+            RoleState::Outsider(_) if cx.closing => return,
             RoleState::Outsider(outsider) => outsider.attempt(),
             RoleState::Secondary(_) => 0,
             RoleState::Primary(_) => return,
@@ -78,10 +80,7 @@ impl HealServer {
                 if !is_prefetched && call.is_query() && cx.start_prefetch(Access::Heal(&call), waiter).is_some() {
                     return;
                 }
-                if let RoleState::Secondary(secondary) = role {
-                    secondary.forget_undone(cx, &call);
-                }
-                local.integrity.execute_heal_call(cx, &call)
+                execute(cx, local, role, &call)
             }
             Err(_) => Err(Errno::EINVAL),
         };
@@ -92,6 +91,24 @@ impl HealServer {
         }
         cx.send_with(cx.group.primary, PeerMsg::HealReturn(tag), answer);
     }
+}
+
+fn execute(cx: &mut Cx, local: &mut LocalCopy, role: &mut RoleState, call: &HealCall) -> HealResult {
+    match (Leg::record_in(call), role) {
+        (Some(record), RoleState::Outsider(_)) => {
+            if cx.journal.begin_heal_checkpoint(record) {
+                cx.submit(DataTask::LocalCheckpoint, DataOp::SyncAll);
+            }
+        }
+        (Some(record), _) => cx.store.heal_set_cursor(Pass::Scrub, record),
+        (None, role) => {
+            if let RoleState::Secondary(secondary) = role {
+                secondary.forget_undone(cx, call);
+            }
+            return local.integrity.execute_heal_call(cx, call);
+        }
+    }
+    Ok(HealReturn::Done)
 }
 
 #[cfg(test)]

@@ -5,12 +5,15 @@
 //! round runs, the reply table goes over, the brick syncs its disk, and the primary proposes it. Changes go on
 //! when the outcome is certain: once the proposal has left, only a new epoch can end the freeze, since else
 //! the brick could be declared in sync while it lacks a change.
+//!
+//! If the journals cannot be compared, the first rounds are the legs of a [full heal](super::full_heal).
 
+use super::full_heal::ResumePoint;
 use super::heal_session::{HealReply, HealSession, Heals};
 use super::journal::merge_join_payload;
 use super::lineage::Lineage;
 use super::missed::{Missed, Unhealed};
-use crate::heal::{ChangeSet, Direction, HealPlan, Healer, Loss, Step};
+use crate::heal::{ChangeSet, Direction, HealPlan, Healer, Leg, Loss, Step};
 use crate::replica::protocol::{flight::Op, pipeline::Pipeline};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, PeerMsg};
@@ -50,9 +53,13 @@ struct Join {
     stage: Stage,
     /// The running round.
     round: Option<HealSession<Healer>>,
+    /// The running leg of a full heal.
+    leg: Option<Leg>,
     /// The changes for the next round.
     changes: ChangeSet,
     began: Time,
+    /// The time that a resumed heal had taken before.
+    earlier: Duration,
     frozen_at: Time,
     /// When a freeze was lifted because the brick still syncs.
     sync_overdue: Option<Time>,
@@ -140,12 +147,9 @@ impl Joins {
         }
         let own =
             || if Mutation::HealSkipsMissedChanges.is_on() { ChangeSet::chunked() } else { cx.journal.changes(cx.store.dirty()).clone() };
-        let Some(mut changes) = merge_join_payload(payload, own) else { return false };
-        let partial = !self.heal_full && identity.synced_epoch == cx.meta.synced_epoch && identity.held == cx.recorded(from);
-        let (mut plan, names) = if partial { changes.take_with_names() } else { (HealPlan::full(), BTreeMap::new()) };
-        plan.nameless = cx.store.orphans().unwrap_or_default();
-        // Each brick created its own root directory, so its times differ although no change is recorded.
-        plan.items.entry(Gfid::ROOT).or_default();
+        let Some((changes, point)) = merge_join_payload(payload, own) else { return false };
+        let same_mark = identity.synced_epoch == cx.meta.synced_epoch && identity.held == cx.recorded(from);
+        let partial = !self.heal_full && same_mark && point.is_none() && cx.journal.is_complete();
         // A name that has vanished here must not be removed there too. Another in-sync brick has the newer version, so it is asked first.
         let compared = scrubs.take_compared(from);
         let loss = if cx.others().is_empty() || compared { Loss::Restore } else { Loss::Refuse };
@@ -154,32 +158,32 @@ impl Joins {
             cx.note_damage(format!("cannot heal brick {from:016x}: restoring this brick's objects that lost their names failed: {e}"));
             return false;
         }
-        tracing::info!(
-            brick = from,
-            partial,
-            mark = cx.meta.synced_epoch,
-            buckets = plan.buckets.len(),
-            objects = plan.items.len(),
-            "heal started"
-        );
         // A brick that comes back goes before a scrub.
         scrubs.cancel();
-        let round = pipeline.heals.open(from, attempt, Healer::with_names(Direction::Push, plan, names, loss));
-        self.running = Some(Join {
+        let join = self.running.insert(Join {
             brick: from,
             attempt,
             incarnation: identity.incarnation,
             stage: Stage::Bulk,
-            round: Some(round),
+            round: None,
+            leg: None,
             loss,
             changes: ChangeSet::chunked(),
             began: cx.now,
+            earlier: Duration::ZERO,
             frozen_at: cx.now,
             sync_overdue: None,
             heard: cx.now,
             ready_sent: Time(0),
             done: (0, 0),
         });
+        if partial {
+            join.begin_partial(cx, &mut pipeline.heals, changes);
+        } else {
+            // A full disk needs the removals before the cursor first, so a failed heal starts over.
+            let point = point.filter(|point| point.is_valid(cx, from) && !self.unhealed.contains_key(&from));
+            join.begin_full(cx, &mut pipeline.heals, point.unwrap_or_default(), changes);
+        }
         // Flights that are under way have changed this disk, or will; they never go to the brick.
         pipeline.ops().for_each(|op| self.note_applied(op));
         true
@@ -297,9 +301,14 @@ impl Joins {
             (info.buckets_done, info.buckets_left) = (progress.units_done, progress.units_left);
             info.objects = j.done.0 + progress.objects_healed;
             info.bytes = j.done.1 + progress.bytes_sent;
-            info.elapsed_us = u64::try_from(cx.now.since(j.began).as_micros()).unwrap_or(u64::MAX);
+            info.elapsed_us = u64::try_from(cx.now.since(j.began).saturating_add(j.earlier).as_micros()).unwrap_or(u64::MAX);
         }
         self.missed.get(&brick).inspect(|missed| missed.count_left(cx, &mut info, Some(progress)));
+        if let Some(leg) = join.and_then(|j| j.leg.as_ref()) {
+            let estimate = leg.estimate(cx.now, progress.objects_checked);
+            (info.buckets_done, info.buckets_left) = leg.buckets(cx.now, progress.objects_checked);
+            (info.entries, info.at_least) = ((estimate.total - estimate.done).max(1), estimate.total == 0);
+        }
         info.entries = info.entries.max(left);
         info
     }
@@ -316,6 +325,39 @@ pub struct JoinRequest<'a> {
 impl Join {
     const fn is_frozen(&self) -> bool {
         !matches!(self.stage, Stage::Bulk | Stage::CatchUp)
+    }
+
+    fn begin_partial(&mut self, cx: &mut Cx, heals: &mut Heals, mut journals: ChangeSet) {
+        let (mut plan, names) = journals.take_with_names();
+        plan.nameless = cx.store.orphans().unwrap_or_default();
+        // Each brick created its own root directory, so its times differ although no change is recorded.
+        plan.items.entry(Gfid::ROOT).or_default();
+        let (brick, mark, buckets, objects) = (self.brick, cx.meta.synced_epoch, plan.buckets.len(), plan.items.len());
+        tracing::info!(brick, partial = true, mark, buckets, objects, "heal started");
+        self.round = Some(heals.open(brick, self.attempt, Healer::with_names(Direction::Push, plan, names, self.loss)));
+    }
+
+    fn begin_full(&mut self, cx: &Cx, heals: &mut Heals, mut point: ResumePoint, journals: ChangeSet) {
+        (self.changes, self.done, self.earlier) = (point.resume(journals), point.healed, point.walker.elapsed);
+        let (brick, mark, resumed_after) = (self.brick, cx.meta.synced_epoch, point.walker.estimate().done);
+        tracing::info!(brick, partial = false, mark, resumed_after, "heal started");
+        self.begin_leg(heals, Leg::new(point.walker, cx.now));
+    }
+
+    fn begin_leg(&mut self, heals: &mut Heals, leg: Leg) {
+        self.round = Some(heals.open(self.brick, self.attempt, Healer::of_leg(leg.clone(), self.loss)));
+        (self.stage, self.leg) = (Stage::Bulk, Some(leg));
+    }
+
+    fn end_leg(&mut self, cx: &mut Cx, heals: &mut Heals, leg: &Leg) {
+        let mut next = Leg::new(leg.end(cx.now), cx.now);
+        if next.start.is_done() {
+            // No bucket lists the orphans. Whole objects may take long, so they are healed before any freeze.
+            cx.store.orphans().unwrap_or_default().into_iter().for_each(|gfid| self.changes.note_whole(gfid));
+            return self.begin_round(cx, heals, Stage::CatchUp);
+        }
+        next.record = ResumePoint::new(cx, self.brick, next.start, self.done).record(cx, &self.changes);
+        self.begin_leg(heals, next);
     }
 
     /// Between two rounds. Returns whether it made progress.
@@ -373,6 +415,11 @@ impl Join {
             return false;
         }
         if !refused.is_empty() {
+            // The cursor must not pass these objects, but everything behind them is healed too.
+            if let Some(leg) = self.leg.take_if(|leg| !leg.end(cx.now).is_done()) {
+                self.begin_leg(heals, leg.extended());
+                return true;
+            }
             let new = Unhealed::new(cx, self.began, &refused);
             if unhealed.get(&brick).is_none_or(|old| old.what != new.what) {
                 tracing::warn!(brick, "{}; everything else was healed, and the heal will be retried", new.what);
@@ -385,6 +432,9 @@ impl Join {
             self.stage = Stage::CatchUp;
             self.changes.note_plan(HealPlan::full());
             tracing::info!(brick = self.brick, unresolved = progress.unresolved, "switching to a full heal");
+        }
+        if let Some(leg) = self.leg.take() {
+            self.end_leg(cx, heals, &leg);
         }
         true
     }

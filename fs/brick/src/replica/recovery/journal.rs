@@ -6,7 +6,10 @@
 //! The journal is kept in memory, and the dirty bitmap stands in for it after a crash. A *local checkpoint* syncs the disk, saves the
 //! journal and clears the bitmap; it leaves the mark as it is, and needs no other brick. A brick starts with the saved journal plus
 //! its dirty buckets, whole.
+//!
+//! A journal with a [`ResumePoint`] has the invariant of [`full_heal`] instead, and otherwise stands for all buckets.
 
+use super::full_heal::{self, ResumePoint};
 use crate::heal::{ChangeSet, HealCall, HealPlan, Place, STRANGER};
 use crate::replica::Disk;
 use crate::store::{BUCKET_COUNT, BucketSet};
@@ -20,22 +23,28 @@ pub struct Journal {
     since_group_sync: Option<(u64, ChangeSet)>,
     /// The same for a running local checkpoint.
     since_local_sync: Option<ChangeSet>,
+    resume_point: Option<ResumePoint>,
+    /// What replaces this journal when the running local checkpoint ends.
+    replacement: Option<(ResumePoint, ChangeSet)>,
 }
 
 impl Journal {
     pub fn load(store: &mut dyn Disk) -> Self {
         let mut changes = ChangeSet::chunked();
         store.dirty().iter().for_each(|bucket| changes.note_bucket(bucket));
-        if !store.saved_changes().is_ok_and(|saved| saved.is_none_or(|record| changes.note_encoded(&record))) {
+        let saved = store.saved_changes();
+        let (resume_point, encoded) = saved.iter().flatten().next().map(|record| full_heal::split(record)).unzip();
+        if saved.is_err() || encoded.is_some_and(|encoded| !changes.note_encoded(encoded)) {
             tracing::warn!(brick = store.meta().brick, ".brickraft/changes is missing or damaged; the next heal compares everything");
             changes.note_plan(HealPlan::full());
         }
-        Self { changes, since_group_sync: None, since_local_sync: None }
+        Self { changes, since_group_sync: None, since_local_sync: None, resume_point: resume_point.flatten(), replacement: None }
     }
 
     /// Every change of the disk must be noted, at the latest in the event that applies it.
     pub fn note(&mut self, change: impl Fn(&mut ChangeSet)) {
         change(&mut self.changes);
+        self.replacement.iter_mut().for_each(|(_, changes)| change(changes));
         self.since_group_sync.iter_mut().map(|(_, since)| since).chain(&mut self.since_local_sync).for_each(change);
     }
 
@@ -87,12 +96,17 @@ impl Journal {
     }
 
     pub fn is_empty(&self, dirty: &BucketSet) -> bool {
-        self.changes.is_empty() && dirty.is_empty()
+        self.changes.is_empty() && dirty.is_empty() && self.is_complete()
+    }
+
+    /// Whether it lists all changes since this brick's own checkpoint mark.
+    pub const fn is_complete(&self) -> bool {
+        self.resume_point.is_none()
     }
 
     /// The buckets in which anything has changed.
     pub fn buckets(&self, dirty: &BucketSet) -> BucketSet {
-        let mut buckets = self.changes.touched_buckets();
+        let mut buckets = if self.is_complete() { self.changes.touched_buckets() } else { BucketSet::full() };
         buckets.union_with(dirty);
         buckets
     }
@@ -108,7 +122,7 @@ impl Journal {
     pub fn join_payload(&mut self, dirty: &BucketSet, is_detailed: bool) -> Vec<u8> {
         let mut payload = self.buckets(dirty).to_bytes();
         if is_detailed {
-            payload.extend(self.changes(dirty).encode());
+            payload.extend(full_heal::encode(self.resume_point, self.changes(dirty)));
         }
         if payload.len() <= PAYLOAD_BYTES_MAX {
             return payload;
@@ -133,12 +147,21 @@ impl Journal {
     /// All bricks have synced, and the new mark is durable.
     pub fn end_group_checkpoint(&mut self, store: &mut dyn Disk) -> Result<(), Errno> {
         let Some((_, since)) = self.since_group_sync.take() else { return Ok(()) };
-        self.changes = since;
+        (self.changes, self.resume_point, self.replacement) = (since, None, None);
         store.reset_dirty(&self.changes.touched_buckets())
     }
 
     pub fn begin_local_checkpoint(&mut self, unfinished: ChangeSet) {
         self.since_local_sync = Some(unfinished);
+    }
+
+    /// Begins a local checkpoint that adopts a [`ResumePoint::record`]. False: another one is running, or the record is malformed.
+    pub fn begin_heal_checkpoint(&mut self, record: &[u8]) -> bool {
+        let ((point, encoded), mut changes) = (full_heal::split(record), ChangeSet::chunked());
+        let Some(point) = point.filter(|_| !self.has_local_checkpoint() && changes.note_encoded(encoded)) else { return false };
+        self.replacement = Some((point, changes));
+        self.begin_local_checkpoint(ChangeSet::chunked());
+        true
     }
 
     pub const fn has_local_checkpoint(&self) -> bool {
@@ -147,18 +170,23 @@ impl Journal {
 
     /// Saves the journal if the sync has succeeded.
     pub fn end_local_checkpoint(&mut self, store: &mut dyn Disk, is_synced: bool) -> Result<(), Errno> {
+        let replacement = self.replacement.take();
         let Some(since) = self.since_local_sync.take().filter(|_| is_synced) else { return Ok(()) };
-        let record = self.changes(store.dirty()).encode();
+        match replacement {
+            Some((point, changes)) => (self.resume_point, self.changes) = (Some(point), changes),
+            None => _ = self.changes(store.dirty()),
+        }
+        let record = full_heal::encode(self.resume_point, &self.changes);
         store.save_changes(&record, &since.touched_buckets())
     }
 }
 
 /// The changes in another brick's [`Journal::join_payload`], added to those of `own`. `None` if it has no bitmap.
-pub fn merge_join_payload(payload: &[u8], own: impl FnOnce() -> ChangeSet) -> Option<ChangeSet> {
+pub fn merge_join_payload(payload: &[u8], own: impl FnOnce() -> ChangeSet) -> Option<(ChangeSet, Option<ResumePoint>)> {
     let (bitmap, details) = payload.split_at_checked(BITMAP_BYTES)?;
-    let mut changes = own();
+    let (mut changes, (point, details)) = (own(), full_heal::split(details));
     if !changes.note_encoded(details) {
         BucketSet::from_bytes(bitmap)?.iter().for_each(|bucket| changes.note_bucket(bucket));
     }
-    Some(changes)
+    Some((changes, point))
 }

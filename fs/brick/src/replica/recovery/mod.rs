@@ -1,6 +1,7 @@
 //! Makes copies equal again after a failover, an outage or a restore.
 
 pub mod checkpoint;
+mod full_heal;
 pub mod heal_server;
 pub mod heal_session;
 pub mod history;

@@ -2,6 +2,7 @@
 
 use super::lineage::Lineage;
 use crate::replica::protocol::tasks::DataTask;
+use crate::replica::verify::scrub;
 use crate::replica::{BrickId, Cx, LocalCopy, PeerMsg, ReplyTable, Role};
 use crate::store::DataOp;
 use brickraft_engine::types::Time;
@@ -118,6 +119,8 @@ impl Outsider {
             return;
         }
         drop_other_orphans(cx, orphans);
+        // The scrub may have ended while this brick was away.
+        scrub::forget_cursor(cx);
         self.ready = Some(Ready { primary: primary_process(cx), seq, replies, history, synced: false });
         cx.submit(DataTask::JoinSync(seq), DataOp::SyncAll);
     }

@@ -13,6 +13,7 @@ mod recipes;
 mod regrouped;
 mod rejoin;
 mod restored;
+mod resumed;
 mod seeds;
 mod slow_links;
 mod transfers;

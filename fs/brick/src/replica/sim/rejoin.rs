@@ -12,7 +12,7 @@ use brickraft_vocabulary::level::FormatLevel;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-fn disk(w: &mut World, brick: BrickId) -> &mut SimStore {
+pub(super) fn disk(w: &mut World, brick: BrickId) -> &mut SimStore {
     let node = w.nodes.get_mut(&brick).unwrap();
     node.core.as_mut().map(|core| core.store()).or(node.disk.as_mut()).unwrap()
 }
@@ -115,9 +115,9 @@ fn below_format_level_4_the_bitmap_keeps_all_changes() {
 }
 
 /// Makes random changes all over a tree, so that a later one seldom covers up for one that a heal has missed. Many are refused.
-struct Workload {
-    dirs: Vec<Gfid>,
-    files: Vec<Gfid>,
+pub(super) struct Workload {
+    pub dirs: Vec<Gfid>,
+    pub files: Vec<Gfid>,
 }
 
 impl Workload {
@@ -147,7 +147,7 @@ impl Workload {
     }
 
     /// Gives the idle clients some changes of the objects that the primary has.
-    fn issue(&mut self, w: &mut World) {
+    pub fn issue(&mut self, w: &mut World) {
         let primary = w.config.primary;
         for known in [&mut self.dirs, &mut self.files] {
             known.retain(|&gfid| disk(w, primary).query(&Fop::GetAttr { gfid }).is_ok());

@@ -2,10 +2,12 @@
 //! while changes are frozen, and are then healed.
 //!
 //! A command scrubs all objects. A single file is scrubbed when a copy does not match its checksum ([`super::integrity`]).
+//!
+//! A scrub of all objects compares and repairs one [`Leg`] at a time. All in-sync bricks store its cursor, so any primary resumes it.
 
 use super::repair::Repairs;
 use crate::heal::scrub::{Doubt, Finding, ScrubReport, Scrubber, Verdict};
-use crate::heal::{Direction, HealPlan, Healer, Step, Work, heal_objects};
+use crate::heal::{Direction, HealPlan, Healer, Leg, Pass, Step, Work, heal_objects};
 use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::recovery::heal_session::{HealSession, Heals};
@@ -13,6 +15,8 @@ use crate::replica::recovery::{checkpoint::Checkpoints, join::FREEZE_MAX};
 use crate::replica::{BrickId, Cx, HealInfo, LocalCopy};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::walk::Walker;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Failed scrubs after which a heal no longer waits for one.
@@ -35,6 +39,8 @@ struct Scrub {
     /// The bricks that are compared afterwards, by the same plan.
     left: Vec<BrickId>,
     plan: HealPlan,
+    /// Takes the place of the plan in a scrub of all objects.
+    leg: Option<Leg>,
     stage: Stage,
     healers: VecDeque<Healer>,
     suspects: VecDeque<Finding>,
@@ -57,6 +63,8 @@ pub struct Scrubs {
     has_loss: bool,
     /// Consecutive scrubs that were given up.
     failures: u32,
+    /// The stored cursor was read, and there is nothing to resume.
+    is_settled: bool,
 }
 
 impl Scrubs {
@@ -98,21 +106,35 @@ impl Scrubs {
     }
 
     /// Returns false if a scrub is running, or no other brick is in sync. The caller ensures that no brick is joining.
-    pub fn begin(&mut self, cx: &Cx, heals: &mut Heals, plan: HealPlan, precedes: Option<BrickId>) -> bool {
+    /// A plan with buckets stands for all objects.
+    pub fn begin(&mut self, cx: &mut Cx, heals: &mut Heals, plan: HealPlan, precedes: Option<BrickId>) -> bool {
+        let (plan, walker) = if plan.buckets.is_empty() { (plan, None) } else { (HealPlan::default(), Some(Walker::default())) };
+        self.start(cx, heals, plan, walker, precedes)
+    }
+
+    fn start(&mut self, cx: &mut Cx, heals: &mut Heals, plan: HealPlan, walker: Option<Walker>, precedes: Option<BrickId>) -> bool {
         let mut left = cx.others();
         let (None, Some(peer)) = (&self.running, left.pop()) else { return false };
-        let stage = Stage::Scanning(heals.open(peer, 0, Scrubber::repairing(plan.clone())));
+        let leg = walker.map(|walker| begin_leg(cx, walker));
+        let stage = Stage::Scanning(heals.open(peer, 0, Scrubber::repairing(plan.clone(), leg.clone())));
         let (healers, suspects) = Default::default();
-        self.running = Some(Scrub { peer, left, plan, stage, healers, suspects, began: cx.now, healed: 0, left_out: false, precedes });
+        self.running = Some(Scrub { peer, left, plan, leg, stage, healers, suspects, began: cx.now, healed: 0, left_out: false, precedes });
+        self.is_settled = false;
         true
     }
 
-    pub fn begin_if_due(&mut self, cx: &Cx, heals: &mut Heals) {
+    pub fn begin_if_due(&mut self, cx: &mut Cx, heals: &mut Heals) {
         if self.has_loss {
             // Others in sync may have what was lost, or lack what came back.
             self.begin(cx, heals, HealPlan::full(), None);
         } else if !self.rotten.is_empty() && self.begin(cx, heals, HealPlan::objects(self.rotten.iter().copied()), None) {
             self.rotten.clear();
+        } else if !self.is_settled && !cx.others().is_empty() {
+            self.is_settled = true;
+            if let Some(walker) = stored_cursor(cx) {
+                tracing::info!(brick = cx.brick, "resuming the scrub: {}", walker.estimate());
+                self.start(cx, heals, HealPlan::default(), Some(walker), None);
+            }
         }
     }
 
@@ -130,7 +152,7 @@ impl Scrubs {
     pub fn step(&mut self, cx: &mut Cx, local: &mut LocalCopy, heals: &mut Heals, is_drained: bool) -> bool {
         let Some(s) = &mut self.running else { return false };
         let (step, outcome) = match &mut s.stage {
-            Stage::Draining(since) if cx.now.since(*since) > FREEZE_MAX => return self.give_up(),
+            Stage::Draining(since) if cx.now.since(*since) > FREEZE_MAX => return self.give_up(cx),
             Stage::Draining(_) => return is_drained,
             Stage::Healing(None) => return true,
             _ if heals.yields => return false,
@@ -139,18 +161,19 @@ impl Scrubs {
         };
         if let Some(Err(e)) = outcome {
             cx.note_damage(format!("scrub with brick {:016x} failed: {e}", s.peer));
-            return self.give_up();
+            return self.give_up(cx);
         }
         heals.has_more |= step == Step::More;
         step == Step::Finished
     }
 
-    fn give_up(&mut self) -> bool {
+    fn give_up(&mut self, cx: &mut Cx) -> bool {
         let precedes = self.running.take().and_then(|s| s.precedes);
         self.failures += 1;
         // A failing scrub must not keep a brick out for ever.
         if self.failures >= FAILED_MAX {
             (self.compared, self.has_loss) = (precedes, false);
+            forget_cursor(cx);
         }
         true
     }
@@ -158,7 +181,7 @@ impl Scrubs {
     /// Returns false if the scrub is complete.
     pub fn next_stage(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, checkpoints: &mut Checkpoints) -> bool {
         let Some(s) = self.running.take_if(|s| !s.next_stage(cx, pipeline, repairs, checkpoints)) else { return true };
-        (self.failures, self.has_loss) = (0, self.has_loss && s.plan.buckets.is_empty());
+        (self.failures, self.has_loss) = (0, self.has_loss && s.leg.is_none());
         self.compared = s.precedes.filter(|_| !s.left_out || s.healed == 0);
         false
     }
@@ -173,10 +196,35 @@ impl Scrubs {
 
     pub fn info(&self, now: Time) -> Option<HealInfo> {
         let s = self.running.as_ref()?;
-        let (buckets_done, buckets_left) = if let Stage::Scanning(t) | Stage::Rechecking(t) = &s.stage { t.work.units() } else { (0, 0) };
-        let (state, elapsed_us) = ("scrub".to_owned(), u64::try_from(now.since(s.began).as_micros()).unwrap_or(u64::MAX));
+        let (buckets_done, buckets_left) = match (&s.leg, &s.stage) {
+            (Some(leg), Stage::Scanning(session)) => leg.buckets(now, session.work.compared()),
+            (Some(leg), _) => leg.buckets(now, u64::MAX),
+            (None, Stage::Scanning(session) | Stage::Rechecking(session)) => session.work.units(),
+            (None, _) => (0, 0),
+        };
+        let elapsed = s.leg.as_ref().map_or(now.since(s.began), |leg| leg.end(now).elapsed);
+        let (state, elapsed_us) = ("scrub".to_owned(), u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
         Some(HealInfo { brick: s.peer, state, buckets_done, buckets_left, objects: s.healed, elapsed_us, ..HealInfo::default() })
     }
+}
+
+/// The position of a scrub that has not ended.
+fn stored_cursor(cx: &mut Cx) -> Option<Walker> {
+    postcard::from_bytes(&cx.store.heal_cursor(Pass::Scrub)).ok().filter(|walker: &Walker| !walker.is_done())
+}
+
+/// Keeps this brick from resuming a scrub.
+pub fn forget_cursor(cx: &mut Cx) {
+    if stored_cursor(cx).is_some() {
+        cx.store.heal_set_cursor(Pass::Scrub, &[]);
+    }
+}
+
+fn begin_leg(cx: &mut Cx, start: Walker) -> Leg {
+    let (mut leg, record) = (Leg::new(start, cx.now), postcard::to_allocvec(&start).expect("plain data"));
+    cx.store.heal_set_cursor(Pass::Scrub, &record);
+    leg.record = (cx.format_level >= FormatLevel::V4).then(|| record.into());
+    leg
 }
 
 impl Scrub {
@@ -210,9 +258,14 @@ impl Scrub {
         } else if !self.suspects.is_empty() {
             Stage::Draining(cx.now)
         } else {
+            // A last, empty leg tells the other bricks that the scrub has ended.
+            if let Some(leg) = self.leg.as_mut().filter(|leg| self.left.is_empty() && !leg.start.is_done()) {
+                let start = leg.end(cx.now);
+                (*leg, self.left) = (begin_leg(cx, start), cx.others());
+            }
             let Some(peer) = self.left.pop() else { return false };
             self.peer = peer;
-            Stage::Scanning(pipeline.heals.open(peer, 0, Scrubber::repairing(self.plan.clone())))
+            Stage::Scanning(pipeline.heals.open(peer, 0, Scrubber::repairing(self.plan.clone(), self.leg.clone())))
         };
         true
     }

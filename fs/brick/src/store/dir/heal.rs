@@ -4,7 +4,7 @@ use super::DirStore;
 use super::durability::content::set_xattr_over_signature;
 use super::namespace::{index::Obj, listing, query, repair};
 use super::sys::{self, Res};
-use crate::heal::{CALL_BYTES_MAX, ExactAttr, HealStore, NameEntry, Place, Reader};
+use crate::heal::{CALL_BYTES_MAX, ExactAttr, HealStore, NameEntry, Pass, Place, Reader};
 use crate::store::extents::{self, Ranges};
 use crate::store::{BrickStore, XATTR_SUM, check};
 use brickraft_vocabulary::acl::is_xfs_alias;
@@ -23,6 +23,14 @@ impl HealStore for DirStore {
 
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
         repair::stat(&mut self.index, gfid)
+    }
+
+    fn heal_cursor(&mut self, pass: Pass) -> Bytes {
+        sys::At::Fd(self.index.private()).get_xattr(cursor_xattr(pass)).unwrap_or_default().into()
+    }
+
+    fn heal_set_cursor(&mut self, pass: Pass, record: &[u8]) {
+        let _ = sys::At::Fd(self.index.private()).set_xattr(cursor_xattr(pass), record, 0);
     }
 
     fn heal_readlink(&mut self, gfid: Gfid) -> Res<Bytes> {
@@ -216,5 +224,12 @@ impl HealStore for DirStore {
 
     fn heal_unchanged(&mut self, gfid: Gfid, reader: Reader) -> bool {
         self.durability.content.is_unchanged(gfid, reader)
+    }
+}
+
+const fn cursor_xattr(pass: Pass) -> &'static [u8] {
+    match pass {
+        Pass::Patrol => b"trusted.brickraft.patrol",
+        Pass::Scrub => b"trusted.brickraft.scrub",
     }
 }

@@ -3,7 +3,7 @@
 use super::SimStore;
 use super::node::Node;
 use super::tree::Res;
-use crate::heal::{ExactAttr, HealStore, NameEntry, Place, Reader};
+use crate::heal::{ExactAttr, HealStore, NameEntry, Pass, Place, Reader};
 use crate::store::{BrickStore, check};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid};
 use bytes::Bytes;
@@ -64,6 +64,14 @@ impl HealStore for SimStore {
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
         let node = self.tree.get(gfid)?;
         Ok((node.attr(gfid), node.place.clone()))
+    }
+
+    fn heal_cursor(&mut self, pass: Pass) -> Bytes {
+        self.cursors.get(&pass).cloned().unwrap_or_default()
+    }
+
+    fn heal_set_cursor(&mut self, pass: Pass, record: &[u8]) {
+        self.cursors.insert(pass, Bytes::copy_from_slice(record));
     }
 
     fn heal_readlink(&mut self, gfid: Gfid) -> Res<Bytes> {

@@ -47,6 +47,7 @@ pub struct SimStore {
     meta: BrickMeta,
     dirty: BucketSet,
     changes: Option<Bytes>,
+    cursors: BTreeMap<crate::heal::Pass, Bytes>,
     /// The history record as it was last written, and as it is durable.
     history: (Bytes, Bytes),
     /// Tokens of the syncs of the history that are under way.
@@ -86,6 +87,7 @@ impl SimStore {
             meta,
             dirty: BucketSet::new(),
             changes: None,
+            cursors: BTreeMap::new(),
             history: Default::default(),
             history_syncs: Vec::new(),
             prefetches: Vec::new(),

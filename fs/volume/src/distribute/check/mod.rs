@@ -1,8 +1,9 @@
 //! `volume check`: compares the pointers of a volume with the links in `FAR`, while the volume is in use.
 //!
-//! A scan of all groups yields suspects. An operation in progress looks like a fault for a moment, so each suspect is examined again
-//! after a pause, and left alone if an intent names it. Memory grows with the number of pointers.
+//! A [`scan`] of a group yields suspects. An operation in progress looks like a fault for a moment, so each suspect is examined again
+//! after a pause, and left alone if an intent names it. Each group is checked by itself, leg by leg, in bounded memory.
 
+mod scan;
 mod stripes;
 
 use super::Distribute;
@@ -11,13 +12,14 @@ use super::namespace::Namespace;
 use super::pointers::{At, Entry, Pointer, Pointers};
 use super::routing::Router;
 use super::routing::requests::sync;
-use crate::check::Findings;
+use super::stream::stream;
+use crate::check::{Findings, GroupCheck, Stage};
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply, if_any};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::{Intent, Part, UNCACHED};
 use brickraft_vocabulary::listing::pages_as;
-use brickraft_vocabulary::pointer::{bucket_of_name, far_name, parse_far_name, parse_passing_name};
+use brickraft_vocabulary::pointer::{bucket_of_name, parse_far_name, parse_passing_name};
 use brickraft_vocabulary::stripe::is_chunk;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
@@ -27,69 +29,76 @@ use std::time::Duration;
 /// Between the scan and the second look. Mounts of 0.2.0 record no intents.
 const PAUSE: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 2 });
 
-/// What the groups hold.
-#[derive(Default)]
-struct Scan {
-    /// By their own gfids.
-    pointers: BTreeMap<Gfid, Pointer>,
-    /// The names in `FAR`, with their objects.
-    links: BTreeMap<Bytes, (Gfid, FileKind)>,
-    /// The striped files, with their chunks.
-    heads: Vec<(Gfid, Vec<Gfid>)>,
-    /// Objects in a group that does not own their bucket.
-    leftovers: Vec<(usize, Gfid)>,
-}
+/// Names in `FAR`, with their objects.
+type Links = BTreeMap<Bytes, (Gfid, FileKind)>;
 
-/// What a pointer and the link in `FAR` for it have in common. A directory's link names its parent, of which only the bucket is known here.
-fn key(object: Gfid, kind: FileKind, by: Gfid) -> (Gfid, Gfid) {
-    (object, if kind == FileKind::Dir { Gfid::in_bucket(by.bucket(), [0; 14]) } else { by })
+/// What the first look could not account for.
+#[derive(Default)]
+struct Suspects {
+    pointers: Vec<Gfid>,
+    links: Links,
+    /// Objects whose bucket the group does not own.
+    leftovers: Vec<Gfid>,
 }
 
 impl<V: Translator> Distribute<V> {
     /// `repair`: removes names and links that lead nowhere, and gives names to objects that have none. `go_on` can end it with `EINTR`.
     pub(crate) fn check(&self, repair: bool, go_on: &dyn Fn() -> bool) -> Result<Findings, Errno> {
+        let mut parts: Vec<_> = self.router.known().groups.iter().map(|group| (*group, GroupCheck::default())).collect();
+        while let Some((group, part)) = parts.iter_mut().filter(|(_, part)| part.stage != Stage::Done).min_by_key(|(_, part)| part.stage) {
+            *part = self.check_leg(*group, part, repair, go_on)?;
+        }
+        Ok(parts.into_iter().map(|(_, part)| part.findings).sum())
+    }
+
+    /// Continues the check of one group, and returns its next state.
+    pub(crate) fn check_leg(&self, group: usize, from: &GroupCheck, repair: bool, go_on: &dyn Fn() -> bool) -> Result<GroupCheck, Errno> {
         let Self { router, chunks, pointers, namespace, .. } = self;
-        Checker { router, chunks, pointers, namespace, repair, findings: Findings::default() }.run(go_on)
+        let mut checker = Checker { router, chunks, pointers, namespace, group, repair, go_on, findings: from.findings.clone() };
+        let (caller, mut walker, began) = (&Caller::process(), from.walker, brickraft_driver::now());
+        let stage = match from.stage {
+            Stage::Objects => {
+                checker.scan_objects(caller, &mut walker).map(|()| if walker.is_done() { Stage::Links } else { Stage::Objects })?
+            }
+            Stage::Links => checker.scan_links(caller).map(|()| Stage::Done)?,
+            Stage::Done => Stage::Done,
+        };
+        walker.elapsed += brickraft_driver::since(began);
+        Ok(GroupCheck { stage, findings: checker.findings, walker })
     }
 }
 
-/// One run of the check.
+/// One leg of the check of a group.
 struct Checker<'a, V> {
     router: &'a Router<V>,
     chunks: &'a Chunks<V>,
     pointers: &'a Pointers<V>,
     namespace: &'a Namespace<V>,
+    group: usize,
     repair: bool,
+    go_on: &'a dyn Fn() -> bool,
     findings: Findings,
 }
 
 impl<V: Translator> Checker<'_, V> {
-    fn run(mut self, go_on: &dyn Fn() -> bool) -> Result<Findings, Errno> {
-        let (caller, mut scan) = (&Caller::process(), Scan::default());
-        let groups = self.router.known().groups.clone();
-        groups.iter().try_for_each(|group| self.scan(caller, *group, &mut scan, go_on))?;
-        let link_key = |(name, (object, kind)): (&Bytes, &(Gfid, FileKind))| Some(key(*object, *kind, parse_far_name(name)?.1));
-        let staged: BTreeSet<Gfid> = scan.links.keys().filter_map(|name| parse_passing_name(name)).collect();
-        scan.pointers.retain(|own, _| !staged.contains(own));
-        let linked: BTreeSet<_> = scan.links.iter().filter_map(link_key).collect();
-        let named: BTreeSet<_> = scan.pointers.values().map(|p| key(p.to, p.kind, p.own)).collect();
-        scan.pointers.retain(|_, p| !linked.contains(&key(p.to, p.kind, p.own)));
-        scan.links.retain(|name, link| link_key((name, link)).is_none_or(|key| !named.contains(&key)));
-        let seen: BTreeSet<Gfid> = scan.links.values().map(|(object, _)| *object).collect();
-        scan.heads.iter().try_for_each(|(file, _)| self.check_head(*file, &seen))?;
-        for (file, chunks) in &scan.heads {
-            chunks.iter().for_each(|chunk| _ = scan.links.remove(&far_name(*chunk, *file)));
-        }
-        if scan.pointers.len() + scan.links.len() + scan.leftovers.len() == 0 {
-            return Ok(self.findings);
+    fn go_on(&self) -> Result<(), Errno> {
+        (self.go_on)().then_some(()).ok_or(Errno::EINTR)
+    }
+
+    /// The second look.
+    fn examine(&mut self, caller: &Caller, suspects: Suspects) -> Result<(), Errno> {
+        if suspects.pointers.len() + suspects.links.len() + suspects.leftovers.len() == 0 {
+            return Ok(());
         }
         thread::sleep(PAUSE);
+        let (group, groups) = (self.group, self.router.known().groups.clone());
         let busy = self.in_operations(caller, &groups)?;
-        scan.pointers.retain(|_, pointer| !busy.contains(&pointer.to));
-        for bucket in scan.pointers.keys().map(|own| own.bucket()).collect::<BTreeSet<_>>() {
-            self.check_names(caller, bucket, &scan.pointers)?;
-        }
-        for (name, &(object, kind)) in &scan.links {
+        // Finding a pointer's name takes a pass over its bucket, so those that have settled are dropped first.
+        let again: Vec<_> = suspects.pointers.into_iter().map(|own| (own, FileKind::Symlink, false)).collect();
+        let mut pointers = self.unlinked_pointers(caller, &again)?;
+        pointers.retain(|pointer| !busy.contains(&pointer.to));
+        pointers.chunk_by(|a, b| a.own.bucket() == b.own.bucket()).try_for_each(|pointers| self.check_names(caller, pointers))?;
+        for (name, &(object, kind)) in &suspects.links {
             if !busy.contains(&object) && parse_passing_name(name).is_none_or(|staged| !busy.contains(&staged)) {
                 match parse_far_name(name).filter(|_| is_chunk(object)) {
                     Some(chunk) => self.check_chunk(chunk)?,
@@ -97,34 +106,11 @@ impl<V: Translator> Checker<'_, V> {
                 }
             }
         }
-        for (group, gfid) in scan.leftovers.into_iter().filter(|(group, gfid)| self.router.home(*gfid) != *group) {
+        for gfid in suspects.leftovers.into_iter().filter(|gfid| self.router.home(*gfid) != group) {
             self.findings.leftovers += 1;
             self.findings.example(format!("{gfid} is in group {group}, but belongs to group {}", self.router.home(gfid)));
         }
-        Ok(self.findings)
-    }
-
-    fn scan(&self, caller: &Caller, group: usize, scan: &mut Scan, go_on: &dyn Fn() -> bool) -> Result<(), Errno> {
-        let client = self.router.group(group)?;
-        let is_own = |bucket| self.router.known().table.group_of(bucket) == group;
-        for page in pages_as(client, caller, Gfid::FAR, false) {
-            let own = page?.into_iter().filter(|entry| bucket_of_name(Gfid::FAR, &entry.name).is_some_and(is_own));
-            scan.links.extend(own.map(|entry| (entry.name, (entry.gfid, entry.kind))));
-        }
-        let mut after = None;
-        while go_on() {
-            let fop = Fop::Objects { first: 0, last: u16::MAX, after };
-            let (Reply::Objects(objects), _) = client.call_as(caller, &fop, &[])? else { return Err(Errno::EIO) };
-            let Some((last, ..)) = objects.last() else { return Ok(()) };
-            after = Some(*last);
-            let (own, foreign): (Vec<_>, Vec<_>) = objects.into_iter().partition(|(gfid, ..)| is_own(gfid.bucket()));
-            scan.pointers.extend(self.pointers.pointers_among(caller, &own)?.into_iter().map(|pointer| (pointer.own, pointer)));
-            scan.heads.extend(self.layouts_among(caller, &own)?);
-            // Each group has a gate, which is a symbolic link in the first bucket.
-            let may_be_gate = |gfid: Gfid, kind| kind == FileKind::Symlink && gfid.bucket() == Gfid::FAR.bucket();
-            scan.leftovers.extend(foreign.into_iter().filter(|(gfid, kind, _)| !may_be_gate(*gfid, *kind)).map(|(gfid, ..)| (group, gfid)));
-        }
-        Err(Errno::EINTR)
+        Ok(())
     }
 
     /// The objects and pointers that intents name.
@@ -150,27 +136,37 @@ impl<V: Translator> Checker<'_, V> {
         Ok(busy)
     }
 
-    /// Finds the names of the `suspects` in one bucket, and whether they really point to nothing.
-    fn check_names(&mut self, caller: &Caller, bucket: Bucket, suspects: &BTreeMap<Gfid, Pointer>) -> Result<(), Errno> {
-        let in_bucket = suspects.range(Gfid::in_bucket(bucket, [0; 14])..=Gfid::in_bucket(bucket, [0xff; 14]));
-        let objects: BTreeSet<Gfid> = in_bucket.map(|(_, pointer)| pointer.to).collect();
-        let dirs = self.router.objects_of(caller, bucket)?.into_iter().filter(|(_, kind, _)| *kind == FileKind::Dir).map(|(gfid, ..)| gfid);
-        for parent in dirs.chain((bucket == Gfid::ROOT.bucket()).then_some(Gfid::ROOT)) {
-            let mut names = Vec::new();
-            for page in pages_as(self.router, caller, parent, false) {
-                let Some(entries) = if_any(page)? else { break };
-                names.extend(entries.into_iter().filter(|entry| objects.contains(&entry.gfid)).map(|entry| entry.name));
-            }
-            for at in names.iter().map(|name| At { parent, name }) {
-                let Some(Entry::Elsewhere(pointer)) = if_any(self.pointers.entry(caller, at))? else { continue };
-                if if_any(self.pointers.stands(caller, pointer, parent))?.is_none() && self.pointers.still_points(caller, at, pointer)? {
-                    self.findings.dangling += 1;
-                    self.findings.example(format!("a name in directory {parent} points to {}, which has no link for it", pointer.to));
-                    if self.repair {
-                        self.namespace.look_for(caller, at)?;
-                        self.findings.repaired += 1;
-                    }
+    /// Finds the names of the `suspects`, which are in one bucket and in ascending order.
+    fn check_names(&mut self, caller: &Caller, suspects: &[Pointer]) -> Result<(), Errno> {
+        let (bucket, objects) = (suspects[0].own.bucket(), suspects.iter().map(|pointer| pointer.to).collect::<BTreeSet<_>>());
+        let root = (bucket == Gfid::ROOT.bucket()).then(|| Ok(vec![(Gfid::ROOT, FileKind::Dir, false)]));
+        for page in self.router.object_pages(caller, bucket).chain(root) {
+            self.go_on()?;
+            for (parent, ..) in page?.into_iter().filter(|(_, kind, _)| *kind == FileKind::Dir) {
+                let mut names = Vec::new();
+                for entries in stream(self.router, caller, parent, false) {
+                    names.extend(
+                        if_any(entries)?.into_iter().flatten().filter(|entry| objects.contains(&entry.gfid)).map(|entry| entry.name),
+                    );
                 }
+                names.iter().try_for_each(|name| self.check_name(caller, At { parent, name }, suspects))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports a name that is one of the `suspects`, and really points to nothing.
+    fn check_name(&mut self, caller: &Caller, at: At<'_>, suspects: &[Pointer]) -> Result<(), Errno> {
+        if let Some(Entry::Elsewhere(pointer)) = if_any(self.pointers.entry(caller, at))?
+            && suspects.binary_search_by_key(&pointer.own, |suspect| suspect.own).is_ok()
+            && if_any(self.pointers.stands(caller, pointer, at.parent))?.is_none()
+            && self.pointers.still_points(caller, at, pointer)?
+        {
+            self.findings.dangling += 1;
+            self.findings.example(format!("a name in directory {} points to {}, which has no link for it", at.parent, pointer.to));
+            if self.repair {
+                self.namespace.look_for(caller, at)?;
+                self.findings.repaired += 1;
             }
         }
         Ok(())

@@ -8,26 +8,25 @@ use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, Head, Measured, StripeOp, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
-use std::collections::BTreeSet;
 
 impl<V: Translator> Checker<'_, V> {
-    /// The layouts among these objects, as the chunks that each names. A damaged one is left for the second look.
-    pub(super) fn layouts_among(&self, caller: &Caller, objects: &[(Gfid, FileKind, bool)]) -> Result<Vec<(Gfid, Vec<Gfid>)>, Errno> {
+    /// The striped files among these objects, also those with a damaged layout.
+    pub(super) fn striped_among(&self, caller: &Caller, objects: &[(Gfid, FileKind, bool)]) -> Result<Vec<Gfid>, Errno> {
         let files: Vec<Gfid> = objects.iter().filter(|(_, kind, _)| *kind == FileKind::File).map(|(gfid, ..)| *gfid).collect();
         let heads = self.router.send_each(caller, files.iter().map(|&gfid| (gfid, (StripeOp::Get.on(gfid), UNCACHED))).collect());
         let mut striped = Vec::new();
         for (file, head) in files.into_iter().zip(heads) {
             match head {
-                Ok(Reply::Head(head)) if !head.layout.extents.is_empty() => striped.push((file, head.layout.chunks().collect())),
-                Err(BAD_LAYOUT) => striped.push((file, Vec::new())),
+                Ok(Reply::Head(head)) if !head.layout.extents.is_empty() => striped.push(file),
+                Err(BAD_LAYOUT) => striped.push(file),
                 other => drop(if_any(other)?),
             }
         }
         Ok(striped)
     }
 
-    /// Finds the missing and the short chunks of a file, of which the scan has seen those in `seen`. A repair frees what a truncation has left.
-    pub(super) fn check_head(&mut self, file: Gfid, seen: &BTreeSet<Gfid>) -> Result<(), Errno> {
+    /// Finds the missing and the short chunks of a file. A repair frees what a truncation has left.
+    pub(super) fn check_head(&mut self, file: Gfid) -> Result<(), Errno> {
         let caller = &Caller::process();
         let current = || if_any(self.chunks.head(caller, file)).map(|head| head.filter(|head| !head.is_deleted));
         let head = match current() {
@@ -39,7 +38,7 @@ impl<V: Translator> Checker<'_, V> {
             head => head?,
         };
         let Some(head) = head else { return Ok(()) };
-        for chunk in head.layout.chunks().filter(|chunk| !seen.contains(chunk)) {
+        for chunk in head.layout.chunks() {
             if !self.router.exists(caller, chunk)? && current()?.is_some_and(|now| now.layout.chunks().any(|other| other == chunk)) {
                 self.findings.missing_chunks += 1;
                 self.findings.example(format!("{file} lacks its chunk {chunk} in group {}", self.router.home(chunk)));

@@ -156,11 +156,15 @@ impl<V: Translator> Pointers<V> {
     pub(super) fn has_pointer(&self, caller: &Caller, link: &Bytes, kind: FileKind) -> Result<bool, Errno> {
         let Some((object, by)) = parse_far_name(link) else { return Ok(false) };
         // A pointer keeps its gfid when it is renamed within its bucket, whereas a listing could miss it.
-        let pointers = match kind {
-            FileKind::Dir => self.pointers_among(caller, &self.router.objects_of(caller, by.bucket())?)?,
-            _ => self.pointers_among(caller, &[(by, FileKind::Symlink, false)])?,
-        };
-        for Pointer { own, .. } in pointers.into_iter().filter(|pointer| pointer.to == object) {
+        if kind != FileKind::Dir {
+            return self.any_points_to(caller, &[(by, FileKind::Symlink, false)], object);
+        }
+        let mut found = self.router.object_pages(caller, by.bucket()).map(|page| self.any_points_to(caller, &page?, object));
+        found.find(|found| *found != Ok(false)).unwrap_or(Ok(false))
+    }
+
+    fn any_points_to(&self, caller: &Caller, candidates: &[(Gfid, FileKind, bool)], object: Gfid) -> Result<bool, Errno> {
+        for Pointer { own, .. } in self.pointers_among(caller, candidates)?.into_iter().filter(|pointer| pointer.to == object) {
             if self.router.holder(caller, own, (Gfid::FAR, pointer::passing_name(own)), UNCACHED)? != Some(own) {
                 return Ok(true);
             }

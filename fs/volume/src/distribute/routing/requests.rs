@@ -18,6 +18,9 @@ pub(crate) const OPTIONAL: Duration = Duration::from_secs(2);
 /// An operation and the token of the intent that it is done under, or [`UNCACHED`].
 pub(crate) type Fenced = (Fop, u64);
 
+/// As in [`Reply::Objects`].
+type Objects = Vec<(Gfid, FileKind, bool)>;
+
 /// Whether the servers may have carried out a request that failed like this, or still may.
 pub(crate) const fn is_unanswered(e: Errno) -> bool {
     matches!(e, Errno::ENOTCONN | Errno::EINTR)
@@ -123,23 +126,30 @@ impl<V: Translator> Router<V> {
     }
 
     /// All objects of a bucket.
-    pub(crate) fn objects_of(&self, caller: &Caller, bucket: Bucket) -> Result<Vec<(Gfid, FileKind, bool)>, Errno> {
-        let (mut all, of): (Vec<(Gfid, FileKind, bool)>, _) = (Vec::new(), Gfid::in_bucket(bucket, [0xff; 14]));
-        loop {
-            let list = Fop::Objects { first: bucket.0, last: bucket.0, after: all.last().map(|(gfid, ..)| *gfid) };
+    pub(crate) fn objects_of(&self, caller: &Caller, bucket: Bucket) -> Result<Objects, Errno> {
+        self.object_pages(caller, bucket).collect::<Result<Vec<_>, _>>().map(|pages| pages.concat())
+    }
+
+    /// The same, page by page. The caller must stop at an error.
+    pub(crate) fn object_pages(&self, caller: &Caller, bucket: Bucket) -> impl Iterator<Item = Result<Objects, Errno>> {
+        let (mut after, of) = (None, Gfid::in_bucket(bucket, [0xff; 14]));
+        std::iter::from_fn(move || {
+            let list = Fop::Objects { first: bucket.0, last: bucket.0, after };
             // The listing passes any gate. The second step fails in a group that the bucket has left.
             let steps = [list.clone(), Fop::GetAttr { gfid: of }].map(Step::plain);
             let page = self.at_home(caller, of, |_, group| match &mut group.compound_as(caller, &steps, &[])[..] {
                 [_, Err(Errno::EREMCHG)] => Err(Errno::EREMCHG),
                 [first, ..] => std::mem::replace(first, Err(Errno::EIO)),
                 [] => Err(Errno::EIO),
-            })?;
-            match page.0 {
-                Reply::Objects(some) if some.is_empty() => return Ok(all),
-                Reply::Objects(some) => all.extend(some),
-                other => return Err(unexpected(&list, &other)),
+            });
+            match page {
+                Ok((Reply::Objects(some), _)) => {
+                    after = Some(some.last()?.0);
+                    Some(Ok(some))
+                }
+                other => Some(other.and_then(|(reply, _)| Err(unexpected(&list, &reply)))),
             }
-        }
+        })
     }
 }
 

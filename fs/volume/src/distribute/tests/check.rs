@@ -2,7 +2,7 @@
 
 use super::groups::{Life, Mount, Servers};
 use super::tree::{Op, act, dump, walk};
-use crate::check::Findings;
+use crate::check::{Findings, GroupCheck, Stage};
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::volume::Volume;
@@ -44,4 +44,32 @@ fn each_kind_of_fault_is_found_and_repaired_without_losing_content() {
     let file = walk(&mount.volume, &format!("/lost+found/{orphan}/file")).expect("adopted").gfid;
     assert_eq!(mount.volume.call(&Fop::Read { gfid: file, offset: 0, len: 9 }, &[]).expect("read").1, &b"kept"[..]);
     assert_eq!((dump(&mount.volume)["/d/linked"].links, walk(&mount.volume, "/gone")), (1, Err(Errno::ENOENT)));
+}
+
+#[test]
+fn a_check_that_restarts_after_each_leg_counts_each_fault_once() {
+    let servers = Servers::new(3);
+    let paths = (0..24).map(|n| format!("/d{n}"));
+    paths.clone().for_each(|path| act(&servers.mount().volume, &Op::Mkdir(path)).expect("done"));
+    let mount = servers.mount();
+    for (n, path) in paths.enumerate() {
+        let dir = walk(&mount.volume, &path).expect("there").gfid;
+        match n % 3 {
+            0 => lose(&servers, &mount, Gfid::ROOT, Gfid::ROOT, path[1..].to_owned().into()),
+            1 => lose(&servers, &mount, dir, Gfid::FAR, far_name(dir, Gfid::ROOT)),
+            _ => {}
+        }
+    }
+    let (mut parts, mut legs) = (<[GroupCheck; 3]>::default(), 0);
+    for (group, part) in parts.iter_mut().enumerate() {
+        while part.stage != Stage::Done {
+            let next = servers.mount().volume.check_leg(group, part, false, &|| true).expect("checked");
+            *part = serde_json::from_value(serde_json::to_value(next).expect("plain data")).expect("a state");
+            legs += 1;
+        }
+    }
+    let visited: u64 = parts.iter().map(|part| part.estimate().done).sum();
+    let found: Findings = parts.into_iter().map(|part| part.findings).sum();
+    assert!(legs > 12, "{legs}");
+    assert_eq!((found.orphans, found.dangling, visited), (8, 8, 32), "16 directories and 16 pointers are left");
 }

@@ -10,6 +10,7 @@ use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply, TimeSpec};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage, Span};
 use brickraft_vocabulary::intent::{IntentTable, Refusal};
 use brickraft_vocabulary::locks::{Held, Lock, LockTable};
+use brickraft_vocabulary::project::{ProjectId, ProjectOp};
 use brickraft_vocabulary::stripe::{Head, Layout, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
@@ -27,6 +28,7 @@ pub struct Group {
     time: i64,
     intents: IntentTable,
     change_log: Option<ChangeLog>,
+    labels: BTreeMap<Gfid, ProjectId>,
 }
 
 impl Group {
@@ -36,7 +38,7 @@ impl Group {
 
     fn on(mut store: SimStore, time: i64) -> Self {
         let intents = IntentTable::load(Duration::ZERO, |fop| store.query(fop)).expect("intents");
-        Self { store, locks: LockTable::default(), open: BTreeMap::new(), time, intents, change_log: None }
+        Self { store, locks: LockTable::default(), open: BTreeMap::new(), time, intents, change_log: None, labels: BTreeMap::new() }
     }
 
     fn gate(&mut self, name: &[u8]) -> Gate {
@@ -140,6 +142,13 @@ impl Group {
                 let Reply::Attr(attr) = self.store.query(&Fop::GetAttr { gfid })? else { return Err(Errno::EIO) };
                 let head = Head { attr, layout: Layout::default(), is_deleted: false, generation: None };
                 return Ok((Reply::Head(Box::new(head)), Bytes::new()));
+            }
+            &Fop::Project { gfid, op: ProjectOp::Relabel { to, .. } } => {
+                self.labels.insert(gfid, to);
+                return Ok((Reply::Done, Bytes::new()));
+            }
+            Fop::Project { gfid, op: ProjectOp::Get } => {
+                return Ok((Reply::Project(self.labels.get(gfid).copied().unwrap_or_default()), Bytes::new()));
             }
             &Fop::Changes { first, last, since } => return Ok((self.read_changes(Span { first, last }, since)?, Bytes::new())),
             Fop::Release { .. } => {

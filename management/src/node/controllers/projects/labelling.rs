@@ -2,12 +2,14 @@
 
 use super::records::{Edits, ProjectRecords};
 use crate::node::context::{Context, Progress, Worker};
+use crate::node::controllers::walks::Slot;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context as _, Result};
 use brickraft_driver::task;
 use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects};
 use brickraft_vocabulary::wire::ALONE;
-use brickraft_volume::maintenance::Walked;
+use brickraft_volume::maintenance::{LabelCursor, Labelling};
+use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -126,18 +128,51 @@ async fn run_job(Labeller { cx, records, checked }: &Labeller, job: Job, id: &st
     }
 }
 
-/// Walks a project's tree until all labels are right.
-async fn walk(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, top: ProjectId) -> Result<Walked> {
+/// What is stored after each leg of a walk.
+#[derive(Default, Serialize, Deserialize)]
+struct Position {
+    cursor: LabelCursor,
+    /// Labels that were wrong.
+    changed: u64,
+    /// The projects that were found at another path than their records have.
+    renamed: Vec<(ProjectId, String)>,
+}
+
+/// Walks a project's tree until all labels are right. Returns the paths of the projects below it; after a restart, only the new paths are
+/// complete.
+async fn walk(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, top: ProjectId) -> Result<BTreeMap<ProjectId, String>> {
+    let slot = Slot::of_labels(&cx.cluster.view(), volume, top);
+    let mut position: Position = slot.load(&cx.cluster.view());
     loop {
         let projects = cx.cluster.view().projects_of(&volume.id);
         (projects.resolve(top) == top).then_some(()).context("the project is gone")?;
-        let walked = records.sessions.with_client(cx, volume, move |client, go_on| client.relabel(&projects, top, go_on)).await??;
-        // Until a nested project knows its new parent, its usage is missing there.
-        let adopt = |all: &Projects, id, parent| Some((id, Some(Project { parent, ..all.get(id)?.clone() })));
-        let edits = |all: &Projects| Ok(walked.projects.iter().filter_map(|(id, (parent, _))| adopt(all, *id, *parent)).collect());
-        records.edit(cx, &volume.id, edits).await?;
-        if walked.changed == 0 {
-            return Ok(walked);
+        let (mut labelling, mut paths) = (Labelling::new(top, position.cursor.clone()), BTreeMap::from_iter(position.renamed.clone()));
+        loop {
+            let known = projects.clone();
+            let walked;
+            (walked, labelling) = records
+                .sessions
+                .with_client(cx, volume, move |client, go_on| client.relabel_leg(&known, &mut labelling, go_on).map(|leg| (leg, labelling)))
+                .await??;
+            // Until a nested project knows its new parent, its usage is missing there.
+            let adopt = |all: &Projects, id, parent| Some((id, Some(Project { parent, ..all.get(id)?.clone() })));
+            let edits = |all: &Projects| Ok(walked.projects.iter().filter_map(|(id, (parent, _))| adopt(all, *id, *parent)).collect());
+            records.edit(cx, &volume.id, edits).await?;
+            let found = walked.projects.iter().map(|(id, (_, path))| (*id, path.clone()));
+            position.renamed.extend(found.clone().filter(|(id, path)| projects.at(path) != Some(*id)));
+            paths.extend(found);
+            (position.cursor, position.changed) = (labelling.cursor(), position.changed + walked.changed);
+            if labelling.is_done() {
+                break;
+            }
+            let path = projects.get(top).map_or("/", |top| &top.path);
+            tracing::info!(volume = volume.name, path, changed = position.changed, "labelling: {}", position.cursor.estimate);
+            if let Err(e) = slot.save(&cx.cluster, &position).await {
+                tracing::debug!("cannot store the position of the labelling: {e:#}");
+            }
+        }
+        if std::mem::take(&mut position).changed == 0 {
+            return Ok(paths);
         }
     }
 }
@@ -150,14 +185,14 @@ async fn end_phase(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord
 
 /// Also updates the paths of renamed directories, and deletes the records of removed ones.
 async fn check_projects(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord) -> Result<()> {
-    let found = walk(cx, records, volume, ProjectId::ROOT).await?.projects;
+    let found = walk(cx, records, volume, ProjectId::ROOT).await?;
     let missed: Vec<_> =
         cx.cluster.view().projects_of(&volume.id).iter().filter(|(id, _)| !found.contains_key(id)).map(|(_, p)| p.dir).collect();
     let gone: Vec<_> =
         records.sessions.with_client(cx, volume, |client, _| missed.into_iter().filter(|dir| client.is_gone(*dir)).collect()).await?;
     let edits = |all: &Projects| {
         let rename = |id, path| Some((id, Some(Project { path, is_displaced: false, ..all.get(id)?.clone() })));
-        let renamed = found.iter().filter_map(|(id, (_, path))| rename(*id, path.clone()));
+        let renamed = found.iter().filter_map(|(id, path)| rename(*id, path.clone()));
         Ok(gone.iter().map(|dir| (ProjectId::of(*dir), None)).chain(renamed).collect())
     };
     records.edit(cx, &volume.id, edits).await
