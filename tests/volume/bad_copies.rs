@@ -39,10 +39,10 @@ fn open(path: &Path) -> File {
 }
 
 /// Changes one byte, but neither size nor mtime.
-fn rot(path: &Path, at: u64) {
+pub fn rot(path: &Path, at: u64) {
     let file = open(path);
     let mtime = file.metadata().and_then(|meta| meta.modified()).expect("stat");
-    file.write_all_at(&[255], at).and_then(|()| file.set_modified(mtime)).expect("write");
+    file.write_all_at(&[!fs::read(path).expect("read")[at as usize]], at).and_then(|()| file.set_modified(mtime)).expect("write");
 }
 
 /// Restarts a server so that its heal compares the root directory's bucket.
@@ -57,7 +57,7 @@ fn crash_and_heal(lab: &mut Lab, host: usize) {
     lab.whole();
 }
 
-fn wait_for_status(lab: &Lab, words: &str) {
+pub fn wait_for_status(lab: &Lab, words: &str) {
     wait_for(words, HEAL, || {
         text(&lab.hosts[2].output(&["status"]).stdout).split_whitespace().collect::<Vec<_>>().join(" ").contains(words).then_some(())
     });

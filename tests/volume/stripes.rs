@@ -298,3 +298,22 @@ fn the_large_files_of_one_directory_fill_all_groups_equally() {
     (0..3).for_each(|n| drop(fill(&dir.join(n.to_string()), 5)));
     assert_eq!(stored_mib(), [25; 3]);
 }
+
+#[test]
+fn a_rotten_chunk_is_read_from_its_other_copy_or_reported_by_the_path_of_its_file() {
+    let lab = start_volume();
+    let (host, mount) = (&lab.hosts[0], || lab.hosts[0].mount("h1", "rep", "mnt").join("vm/images"));
+    let dir = mount();
+    fs::create_dir_all(&dir).expect("mkdir");
+    let content = fill(&dir.join("disk"), 16);
+    let read_after_rot = |offsets: [u64; 2]| {
+        host.unmount("mnt");
+        for (n, copy) in (0..3).flat_map(|n| [(n, 0), (n, 1)]) {
+            chunks(&brick(&lab, n, copy)).iter().for_each(|chunk| crate::bad_copies::rot(chunk, offsets[copy]));
+        }
+        fs::read(mount().join("disk"))
+    };
+    assert!(read_after_rot([0, 5000]).expect("read") == content);
+    assert_eq!(read_after_rot([9000, 9001]).map(drop).expect_err("it was served").raw_os_error(), Some(5));
+    crate::bad_copies::wait_for_status(&lab, "no good copy: /vm/images/disk.");
+}

@@ -12,6 +12,7 @@ use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::project::{ProjectId, Projects};
 use brickraft_vocabulary::translator::Translator;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use crate::distribute::relabel::{LabelCursor, Labelling, Walked};
@@ -62,6 +63,14 @@ impl Maintenance {
     pub fn walk_path(&self, path: &str) -> Result<Vec<Gfid>, Errno> {
         let caller = &Caller::process();
         caller.within(BACKGROUND, || self.groups.walk_path(caller, Gfid::ROOT, path))
+    }
+
+    /// A printable path for each of these files or chunks that has one. It walks the volume, and asks `go_on` before each page of a listing.
+    ///
+    /// # Errors
+    /// A group did not answer; `EINTR` if `go_on` said no.
+    pub fn locate(&self, objects: &[Gfid], go_on: &dyn Fn() -> bool) -> Result<BTreeMap<Gfid, String>, Errno> {
+        self.groups.locate(objects, go_on)
     }
 
     /// Whether an object's group says that it does not exist.

@@ -16,6 +16,7 @@
 mod backoff;
 mod check;
 mod chunks;
+mod locate;
 mod locks;
 mod namespace;
 mod placement;

@@ -1,5 +1,6 @@
 //! One brick as the management thread sees it. Nothing here waits for a brick that hangs.
 
+use super::lost_paths::LostPaths;
 use super::meter::Meter;
 use super::threads::BrickThread;
 use crate::recovery::Examined;
@@ -42,6 +43,7 @@ pub(super) struct Shared {
     state: Mutex<State>,
     /// Present while the brick is open.
     meter: Mutex<Option<Meter>>,
+    lost_paths: Arc<LostPaths>,
     pub(super) lease: Arc<NodeLease>,
     /// The server stops, so the brick is not opened again.
     pub(super) is_stopping: AtomicBool,
@@ -64,7 +66,8 @@ impl Shared {
 
     /// Publishes the status of `server`, if its brick is open.
     pub(super) fn publish(&self, server: &BrickServer) {
-        if let Some(status) = server.status() {
+        if let Some(mut status) = server.status() {
+            self.lost_paths.complete(&mut status.info.damage);
             *self.state() = State::Open(Box::new(status));
             let errors = server.with_core(|core, _, _| core.checksum_errors()).unwrap_or(0);
             self.meter().iter_mut().for_each(|meter| meter.counts.checksum_errors = errors);
@@ -83,6 +86,10 @@ pub(in crate::node) struct Brick {
 }
 
 impl Brick {
+    pub(in crate::node) fn lost_paths(&self) -> &Arc<LostPaths> {
+        &self.shared.lost_paths
+    }
+
     /// The format level that it has stored.
     pub(in crate::node) fn format_level(&self) -> FormatLevel {
         self.shared.format_level()

@@ -15,6 +15,7 @@ mod environment;
 pub(super) mod failover;
 mod handle;
 mod level;
+pub(in crate::node) mod lost_paths;
 pub(super) mod meter;
 mod profile;
 mod runner;

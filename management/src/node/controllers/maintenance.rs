@@ -1,24 +1,28 @@
 //! Runs the servers' own clients of volumes ([`brickraft_volume::maintenance`]), each on a thread of its own.
 //!
 //! A server resolves the intents that its primaries report as abandoned, and removes the chunks of their deleted files.
+//! It finds the paths of their damaged files.
 //! It also runs `volume check` in their groups, and the store's leader adds up the findings.
 
 use super::projects::labelling::Labeller;
 use super::threads::{Assignment, Threads, assign};
 use super::walks::{Slot, delete_stale, group_checks};
 use crate::node::bricks::Bricks;
+use crate::node::bricks::lost_paths::LostPaths;
 use crate::node::context::{Context, Progress, Worker};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::Result;
-use brickraft_driver::thread;
+use brickraft_driver::{now, since, thread};
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::check::{Check, GroupCheck, Stage};
 use brickraft_volume::maintenance::Maintenance;
 use brickraft_volume::network::Network;
 use brickraft_volume::rebalance::{Ledger, Trouble};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Between two checks for work, and between two attempts.
@@ -29,8 +33,9 @@ const CHECK_RETRY: Duration = Duration::from_secs(3);
 const CHECKS_MAX: usize = 8;
 
 /// What a thread is to do now.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum Job {
+    Locate(Arc<LostPaths>),
     Resolve(Vec<Gfid>),
     Check(CheckJob),
 }
@@ -62,12 +67,15 @@ impl Worker for Maintainer {
     async fn work(&mut self) -> Result<Progress> {
         let (view, leads) = (&*self.cx.cluster.view(), self.cx.cluster.is_leader());
         let mut abandoned: BTreeMap<&String, Vec<Gfid>> = BTreeMap::new();
+        let mut jobs = BTreeMap::new();
         for brick in self.bricks.all() {
             if let (Some(record), Some(Ok(status))) = (view.bricks.get(&brick.id), brick.status()) {
                 abandoned.entry(&record.volume).or_default().extend(status.abandoned);
+                if !brick.lost_paths().missing().is_empty() {
+                    jobs.insert((record.volume.clone(), format!("locate-{}", self.cx.node)), Job::Locate(brick.lost_paths().clone()));
+                }
             }
         }
-        let mut jobs = BTreeMap::new();
         for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started) {
             if let Some(intents) = abandoned.remove(&volume.name).filter(|intents| !intents.is_empty()) {
                 jobs.insert((volume.name.clone(), self.cx.node.to_string()), Job::Resolve(intents));
@@ -149,6 +157,15 @@ fn check_group(client: &Maintenance, assignment: &Assignment<Job>, job: &CheckJo
     Ok(())
 }
 
+/// Throttled as a rebalance is.
+fn locate(client: &Maintenance, assignment: &Assignment<Job>, paths: &LostPaths) {
+    let (missing, rested) = (paths.missing(), Cell::new(now()));
+    match client.locate(&missing, &|| assignment.rest(since(rested.get())).inspect(|()| rested.set(now())).is_ok()) {
+        Ok(mut found) => missing.into_iter().for_each(|gfid| paths.insert(gfid, found.remove(&gfid))),
+        Err(_) => thread::sleep(CHECK_RETRY),
+    }
+}
+
 fn maintain(network: Box<dyn Network>, assignment: &Assignment<Job>, worker: &str) -> Result<(), Trouble> {
     let client = Maintenance::open(network, &assignment.servers, &assignment.volume).map_err(|e| Trouble::Record(e.to_string()))?;
     assignment.change(&mut |volume| {
@@ -161,6 +178,7 @@ fn maintain(network: Box<dyn Network>, assignment: &Assignment<Job>, worker: &st
                 let left = client.resolve(intents);
                 tracing::debug!(intents = intents.len(), left, "finishing operations that mounts have abandoned");
             }
+            Job::Locate(paths) => locate(&client, assignment, paths),
             Job::Check(job) if job.waits => {}
             Job::Check(job) => check_group(&client, assignment, job)?,
         }

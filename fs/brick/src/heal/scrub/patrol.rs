@@ -191,6 +191,7 @@ impl Patrol {
     }
 
     fn choose<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, pace: Pace, defer: Defer<'_, S>) -> Next {
+        self.round.has_block_sums = self.has_block_sums;
         let rest = (!self.has_block_sums).then_some(pace.rest);
         let again = self.rotten.iter().find(|(_, (at, _))| *at <= now).map(|(g, _)| *g);
         if let Some(gfid) = again {

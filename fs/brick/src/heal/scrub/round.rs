@@ -22,11 +22,17 @@ struct Record {
     began: i64,
     /// A brick's first round is not paced, because it has never verified its files.
     is_paced: bool,
+    /// A round that begins with block checksums gives them to the older files.
+    has_block_sums: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Round {
     record: Record,
+    /// When this changes, the next round is a first one again, and begins at once.
+    pub has_block_sums: bool,
+    /// The record at the last save, if that stored an older one.
+    held_back: Option<Record>,
     /// When `record.walker.elapsed` was last updated; `None` until the record is loaded.
     updated: Option<Time>,
     /// The elapsed time at the last save.
@@ -41,7 +47,8 @@ pub(super) struct Round {
 impl Round {
     /// When [`Round::next`] may be called. A round begins once in `every`, and is spread over half of it.
     pub fn due<S: HealStore + ?Sized>(&mut self, store: &mut S, now: Time, wall: TimeSpec, every: Duration) -> Time {
-        let fresh = |is_paced| Record { walker: Walker::default(), began: wall.sec, is_paced };
+        let has_block_sums = self.has_block_sums;
+        let fresh = |is_paced| Record { walker: Walker::default(), began: wall.sec, is_paced, has_block_sums };
         self.record.walker.elapsed = match self.updated.replace(now) {
             Some(last) => self.record.walker.elapsed + now.since(last),
             None => {
@@ -50,15 +57,17 @@ impl Round {
                 u64::try_from(wall.sec.saturating_sub(self.record.began)).map_or(every, Duration::from_secs)
             }
         };
-        if self.record.walker.is_done() && self.record.walker.elapsed >= every {
-            *self = Self { record: fresh(true), updated: Some(now), ..Self::default() };
+        let is_upgraded = has_block_sums && !self.record.has_block_sums;
+        if is_upgraded || (self.record.walker.is_done() && self.record.walker.elapsed >= every) {
+            *self = Self { record: fresh(!is_upgraded), has_block_sums, updated: Some(now), ..Self::default() };
         }
         let Record { walker, is_paced, .. } = self.record;
+        let is_saved = walker.is_done() && self.held_back.is_none();
+        if !is_saved && walker.elapsed.saturating_sub(self.saved).as_secs() > every.as_secs() / SAVES_MAX {
+            self.save(store);
+        }
         if walker.is_done() {
             return now.after(every - walker.elapsed);
-        }
-        if walker.elapsed.saturating_sub(self.saved).as_secs() > every.as_secs() / SAVES_MAX {
-            self.save(store);
         }
         if is_paced { now.after(walker.pause(every / 2)) } else { now }
     }
@@ -102,7 +111,13 @@ impl Round {
         if hour(std::mem::replace(&mut self.saved, estimate.elapsed)) != hour(estimate.elapsed) {
             tracing::info!(objects = estimate.done, "background scrub: {estimate}");
         }
-        store.heal_set_cursor(Pass::Patrol, &postcard::to_allocvec(&self.record).expect("plain data"));
+        // The checksums that the first round asks for become durable a little later, so its stored cursor is one save behind.
+        let is_summing = self.record.has_block_sums && !self.record.is_paced;
+        let record = if is_summing { self.held_back.replace(self.record) } else { Some(self.record) };
+        if let Some(record) = record {
+            self.held_back.take_if(|_| record.walker.is_done());
+            store.heal_set_cursor(Pass::Patrol, &postcard::to_allocvec(&record).expect("plain data"));
+        }
     }
 }
 

@@ -109,7 +109,7 @@ impl BlockRepairs {
     pub fn tick(&mut self, cx: &mut Cx, heals: &Heals) {
         self.read_blocks = 0;
         // A short queue lets damage overtake routine work, and leaves room for the other bricks.
-        if self.background.len() < JOBS_MAX / 8 {
+        if self.background.len() < JOBS_MAX / 8 && (cx.group.in_sync.len() > 1 || cx.group.members.len() == 1) {
             let due = cx.checksums.take_due(&mut cx.store, cx.now, JOBS_MAX / 8);
             self.queue_suspects(cx, due);
         }
