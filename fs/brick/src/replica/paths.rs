@@ -67,7 +67,7 @@ impl Names {
 
     fn parent_of(&mut self, cx: &mut Cx, gfid: Gfid) -> Option<Place> {
         let mut left = NAMES_EACH_MAX.min(NAMES_MAX.checked_sub(self.looked)?);
-        let mut dirs = cx.store.heal_objects(gfid.bucket(), None, left).ok()?;
+        let mut dirs = cx.store.sample_objects(gfid.bucket(), left).ok()?;
         dirs.push(Gfid::ROOT);
         for dir in dirs {
             self.looked += 1;

@@ -329,6 +329,13 @@ pub trait BrickStore: HealStore {
     fn bare_entries(&mut self, _dir: Gfid, _entries: &[DirEntry]) -> Bytes {
         Bytes::new()
     }
+    /// Up to `max` objects of a bucket, in any order, at a cost that does not depend on its size.
+    ///
+    /// # Errors
+    /// The disk's.
+    fn sample_objects(&mut self, bucket: Bucket, max: usize) -> Result<Vec<Gfid>, Errno> {
+        self.heal_objects(bucket, None, max)
+    }
     /// A hint for the next writes: another brick caches the same data, so large files need not stay in this one's page cache.
     fn set_drop_behind(&mut self, _is_on: bool) {}
     /// Executes a change (all but `Write` and `Fsync`): either wholly done, or an error with nothing

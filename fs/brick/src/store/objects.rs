@@ -6,19 +6,24 @@ use brickraft_vocabulary::fop::{Bucket, Errno, FopResult, Gfid, Reply};
 /// Most objects of one answer.
 const ANSWER_MAX: usize = 1024;
 
+/// The objects that fill an answer. A file handle has only the first half of a gfid, and asks for the one object that follows it.
+pub(super) fn answer_len(after: Option<Gfid>) -> usize {
+    if after.is_some_and(|gfid| gfid.0[2..8] != [0; 6] && gfid.0[8..] == [0; 8]) { 1 } else { ANSWER_MAX }
+}
+
 /// The objects of the buckets `first..=last` after `after`. Whether they are open the store does not know.
 pub(super) fn objects(store: &mut impl HealStore, (first, last): (u16, u16), after: Option<Gfid>) -> FopResult {
-    let mut found = Vec::new();
+    let (mut found, max) = (Vec::new(), answer_len(after));
     let begin = after.map_or(first, |gfid| gfid.bucket().0.max(first));
     for part in begin.to_be_bytes()[0]..=last.to_be_bytes()[0] {
-        let mut buckets = store.heal_filled(part)?;
+        let mut buckets = if first == last { vec![Bucket(first)] } else { store.heal_filled(part)? };
         buckets.sort_unstable();
         for bucket in buckets.into_iter().filter(|Bucket(b)| (begin..=last).contains(b)) {
             let mut after = after.filter(|gfid| gfid.bucket() == bucket);
             loop {
-                let objects = store.heal_objects(bucket, after, ANSWER_MAX)?;
+                let objects = store.heal_objects(bucket, after, max)?;
                 after = objects.last().copied();
-                let is_end = objects.len() < ANSWER_MAX;
+                let is_end = objects.len() < max;
                 for gfid in objects {
                     match store.heal_stat(gfid) {
                         Ok((attr, _)) if !gfid.is_top() && gfid != Gfid::INTENTS => found.push((gfid, attr.kind, false)),
@@ -27,7 +32,7 @@ pub(super) fn objects(store: &mut impl HealStore, (first, last): (u16, u16), aft
                         Err(e) => return Err(e),
                     }
                 }
-                if found.len() >= ANSWER_MAX {
+                if found.len() >= max {
                     return Ok(Reply::Objects(found));
                 }
                 if is_end {

@@ -14,11 +14,11 @@ use std::os::unix::fs::FileExt;
 
 impl HealStore for DirStore {
     fn heal_filled(&mut self, part: u8) -> Res<Vec<Bucket>> {
-        listing::filled(&self.index, part)
+        listing::filled(self.index.private(), part)
     }
 
     fn heal_objects(&mut self, bucket: Bucket, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
-        self.prefetcher.measure_listing(|| self.listings.objects(&mut self.index, bucket, after, max))
+        self.prefetcher.measure_listing(|| self.index.listings().objects(self.index.private(), bucket, after, max))
     }
 
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
@@ -74,7 +74,7 @@ impl HealStore for DirStore {
     }
 
     fn heal_swept(&mut self, keep: bool) -> Res<()> {
-        self.sweeper.release(&self.index, &mut self.durability, &mut self.listings, keep)
+        self.sweeper.release(&self.index, &mut self.durability, keep)
     }
 
     fn heal_limbo(&mut self) -> Res<Vec<Gfid>> {

@@ -115,7 +115,6 @@ impl DirStore {
             index,
             creator: Creator::new(),
             remover: Default::default(),
-            listings: Default::default(),
             sweeper,
             durability,
             history,

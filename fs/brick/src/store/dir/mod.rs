@@ -37,7 +37,7 @@ use brickraft_engine::io::ring::FileOp;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, FopResult, Gfid, Reply};
 use bytes::Bytes;
 use lifecycle::private_name;
-use namespace::index::{Index, leaf_path};
+use namespace::index::{Index, leaf_path, open_bucket};
 use namespace::{attributes, create, foreign, listing, query, remove, sweep};
 use prefetch::Prefetcher;
 use queue::{IoQueue, Job};
@@ -62,7 +62,6 @@ pub struct DirStore {
     index: Index,
     creator: create::Creator,
     remover: remove::Remover,
-    listings: listing::Listings,
     sweeper: sweep::Sweeper,
     durability: durability::Durability,
     history: durability::history::HistoryFile,
@@ -238,7 +237,7 @@ impl BrickStore for DirStore {
     }
 
     fn prefetch(&mut self, token: u64, access: Access<'_>) -> bool {
-        self.prefetcher.start(&mut self.queue, &mut self.index, &self.listings, token, access)
+        self.prefetcher.start(&mut self.queue, &mut self.index, token, access)
     }
 
     fn query(&mut self, fop: &Fop) -> FopResult {
@@ -249,6 +248,10 @@ impl BrickStore for DirStore {
             Fop::ReadDir { .. } => self.prefetcher.measure_listing(|| query::query(&mut self.index, fop)),
             _ => query::query(&mut self.index, fop),
         }
+    }
+
+    fn sample_objects(&mut self, bucket: Bucket, max: usize) -> Result<Vec<Gfid>, Errno> {
+        open_bucket(self.index.private(), bucket)?.iter().flat_map(listing::unsorted).take(max).collect()
     }
 
     fn set_drop_behind(&mut self, is_on: bool) {

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 mod cold;
+mod listing;
 mod power;
 mod redo;
 

@@ -235,7 +235,7 @@ impl NewNode {
                     return Err(Errno::EEXIST);
                 }
                 sys::unlink(index.private(), &path)?;
-                create(index.private())?
+                index.in_bucket(self.gfid, create)?
             }
             other => other?,
         };

@@ -1,6 +1,6 @@
 //! From a gfid to the object: the index, the places of directories, and the descriptors kept open.
 
-use super::listing::Additions;
+use super::listing::Listings;
 use crate::hints::HintCache;
 use crate::store::dir::sums::Companions;
 use crate::store::dir::sys::{self, At, Res};
@@ -40,7 +40,7 @@ pub struct Index {
     path: PathBuf,
     /// False if `.brickraft/orphans` is known to be empty.
     may_have_orphans: bool,
-    additions: Additions,
+    listings: Listings,
     root: Arc<File>,
     private: Arc<File>,
     /// `.brickraft/far`, the directory [`Gfid::FAR`].
@@ -155,7 +155,7 @@ impl Index {
             dirs: Lru::new(OPEN_DIRS_MAX),
             files: Lru::new(OPEN_FILES_MAX),
             hints: HintCache::default(),
-            additions: Additions::default(),
+            listings: Listings::default(),
         }
     }
 
@@ -172,8 +172,8 @@ impl Index {
         &self.private
     }
 
-    pub(super) const fn additions(&self) -> &Additions {
-        &self.additions
+    pub const fn listings(&self) -> &Listings {
+        &self.listings
     }
 
     /// Drops the descriptors of an object that is gone.
@@ -250,14 +250,15 @@ impl Index {
 
     /// Adds an object to the index with `make`, which runs again if the bucket's directory had to be created.
     pub fn in_bucket<T>(&self, gfid: Gfid, make: impl Fn(&File) -> Res<T>) -> Res<T> {
-        self.additions.note(gfid);
-        match make(&self.private) {
+        let made = match make(&self.private) {
             Err(Errno::ENOENT) => {
                 self.make_bucket(gfid)?;
                 make(&self.private)
             }
             other => other,
-        }
+        };
+        self.listings.note_added(gfid);
+        made
     }
 
     /// Writes where the directory stands (or, while it moves, both places). Atomic.
@@ -276,7 +277,7 @@ impl Index {
             }
             other => other?,
         }
-        sys::rename(&self.private, &tmp, &self.private, &path, 0)
+        self.in_bucket(gfid, |private| sys::rename(private, &tmp, private, &path, 0))
     }
 
     pub fn remove_place(&self, gfid: Gfid) -> Res<()> {

@@ -1,158 +1,178 @@
-//! The objects of a bucket in their order, of which a heal asks page by page.
+//! Pages through the objects of a bucket in the order of their gfids.
+//!
+//! A directory has no such order. So it is read once and [`Sorted`], usually by a prefetch on a worker, and later pages and file handles
+//! search the result. It stays current because the index reports new objects, and because each object is checked before it is returned.
 
-use super::index::{Index, leaf_path, open_bucket, parse_name, part_path, place_path};
+use super::index::{leaf_path, open_bucket, parse_name, part_path, place_path};
+use super::sorted::Sorted;
 use crate::store::dir::sys::{self, Res};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
-use std::collections::BTreeMap;
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, openat};
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// Most objects of a bucket that are remembered between two questions.
-const LISTING_MAX: usize = 1 << 18;
-/// Most buckets of which they are.
-const LISTINGS_MAX: usize = 4;
+/// Cached listings of large buckets, and as many of small ones, which must not displace them.
+const LISTINGS_MAX: usize = 32;
 
-/// A listing that lacks more new objects than this is read again.
-const ADDITIONS_MAX: usize = 1 << 16;
-
-/// The objects that have entered the index since their bucket's [`Listing`] was last used. Only such buckets are tracked.
-#[derive(Debug, Default)]
-pub struct Additions(Mutex<BTreeMap<Bucket, Vec<Gfid>>>);
-
-impl Additions {
-    fn buckets(&self) -> MutexGuard<'_, BTreeMap<Bucket, Vec<Gfid>>> {
-        self.0.lock().expect("no panic holds it")
-    }
-
-    pub fn note(&self, gfid: Gfid) {
-        let mut buckets = self.buckets();
-        match buckets.get_mut(&gfid.bucket()) {
-            Some(added) if added.len() < ADDITIONS_MAX => added.push(gfid),
-            Some(_) => drop(buckets.remove(&gfid.bucket())),
-            None => {}
-        }
-    }
-
-    /// `None` if they are not known.
-    fn take(&self, bucket: Bucket) -> Option<Vec<Gfid>> {
-        self.buckets().get_mut(&bucket).map(std::mem::take)
-    }
-
-    /// Begins to track `bucket`, and stops tracking those that have no listing any more.
-    fn track(&self, bucket: Bucket, listings: &[Listing]) {
-        let mut buckets = self.buckets();
-        buckets.retain(|tracked, _| listings.iter().any(|listing| listing.bucket == *tracked));
-        buckets.insert(bucket, Vec::new());
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Objects of one bucket in their order: those that come first after one of them.
-pub struct Listing {
+/// A superset of one bucket's objects.
+struct Listing {
     bucket: Bucket,
-    after: Option<Gfid>,
-    gfids: Vec<Gfid>,
-    /// None follow.
-    whole: bool,
+    /// Filled by the first thread that needs it.
+    sorted: OnceLock<Res<Sorted>>,
+    /// The objects that have entered the index since it was registered.
+    added: Mutex<BTreeSet<Gfid>>,
+    /// How often one of its objects turned out to be gone.
+    misses: AtomicUsize,
 }
 
 impl Listing {
-    /// `far`: whether [`Gfid::FAR`] has names in it. Only then it is listed: where there is one group nobody needs to know it.
-    pub fn read(private: &File, bucket: Bucket, after: Option<Gfid>, far: bool) -> Res<Self> {
-        let mut this = Self { bucket, after, gfids: Vec::new(), whole: true };
-        let tops = [Some(Gfid::ROOT), far.then_some(Gfid::FAR)];
-        this.gfids.extend(tops.into_iter().flatten().filter(|g| g.bucket() == bucket && after.is_none_or(|a| a < *g)));
-        let Some(dir) = open_bucket(private, bucket)? else { return Ok(this) };
-        for entry in sys::entries(&dir, 0, sys::LIST_BYTES_MAX) {
-            this.gfids.extend(parse_name(&entry?.name).filter(|g| g.bucket() == bucket && after.is_none_or(|a| *g > a)));
-            if this.gfids.len() >= 2 * LISTING_MAX {
-                this.cut();
-            }
-        }
-        this.cut();
-        Ok(this)
+    /// New objects and misses that a listing tolerates. In between, it is a share of its size, so rereading costs a constant for each.
+    const DRIFT_MIN: usize = 1 << 10;
+    const DRIFT_MAX: usize = 1 << 16;
+
+    fn is_small(&self) -> bool {
+        matches!(self.sorted.get(), Some(Ok(Sorted::InMemory(_)) | Err(_)))
     }
 
-    pub fn gfids(&self) -> &[Gfid] {
-        &self.gfids
+    /// Whether it is to be read again. A prefetch does that earlier, so that the brick's thread seldom has to.
+    fn is_outdated(&self, for_prefetch: bool) -> bool {
+        let size = self.sorted.get().map_or(usize::MAX, |sorted| sorted.as_ref().map_or(0, Sorted::estimate));
+        let limit = (size / 4).clamp(Self::DRIFT_MIN, Self::DRIFT_MAX);
+        lock(&self.added).len() + self.misses.load(Relaxed) > if for_prefetch { limit / 2 } else { limit }
     }
 
-    /// Merges the new objects that fall into its range.
-    fn add(&mut self, mut added: Vec<Gfid>) {
-        added.retain(|gfid| self.after < Some(*gfid) && (self.whole || self.gfids.last() > Some(gfid)));
-        if !added.is_empty() {
-            self.gfids.append(&mut added);
-            self.cut();
-        }
+    /// A small bucket is read again for each first page, which also finds what was put there by hand.
+    fn serves(&self, after: Option<Gfid>, for_prefetch: bool) -> bool {
+        !self.is_outdated(for_prefetch) && (after.is_some() || !self.is_small())
     }
 
-    /// Keeps the first ones, in order. (A directory that moves may be listed twice.)
-    fn cut(&mut self) {
-        // This sort merges a short tail into a sorted run in linear time.
-        self.gfids.sort();
-        self.gfids.dedup();
-        self.whole &= self.gfids.len() <= LISTING_MAX;
-        self.gfids.truncate(LISTING_MAX);
+    /// Up to `max` candidates after `after`; empty only at the end.
+    fn page(&self, private: &File, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
+        let mut page = self.sorted.get_or_init(|| read(private, self.bucket)).as_ref().map_err(|e| *e)?.page(after, max)?;
+        page.extend(lock(&self.added).range(after.unwrap_or(Gfid([0; 16]))..).filter(|gfid| Some(**gfid) > after).take(max));
+        page.sort();
+        // Duplicates go last, or a new object could follow a gap.
+        page.truncate(max);
+        page.dedup();
+        Ok(page)
     }
 }
 
-/// The buckets that are being listed.
-#[derive(Default)]
-pub struct Listings(Vec<Listing>);
+fn read(private: &File, bucket: Bucket) -> Res<Sorted> {
+    let dir = open_bucket(private, bucket)?;
+    let gfids = || {
+        let all = dir.iter().flat_map(unsorted).chain([Ok(Gfid::ROOT), Ok(Gfid::FAR)]);
+        all.filter(|gfid| !gfid.is_ok_and(|gfid| gfid.bucket() != bucket))
+    };
+    let on_disk = || Ok(openat(private, "tmp", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR)?.into());
+    // A full or read-only brick must still be listed, so that its files can move away.
+    Sorted::collect(gfids(), on_disk).or_else(|_| Sorted::collect(gfids(), || Ok(memfd_create("listing", MemfdFlags::CLOEXEC)?.into())))
+}
+
+/// The objects in a directory of the index, in the file system's order.
+pub fn unsorted(dir: &File) -> impl Iterator<Item = Res<Gfid>> {
+    sys::entries(dir, 0, sys::LIST_BYTES_MAX).filter_map(|entry| entry.map(|entry| parse_name(&entry.name)).transpose())
+}
+
+fn is_indexed(private: &File, gfid: Gfid) -> Res<bool> {
+    let may_exist = |path: Vec<u8>| !matches!(sys::stat_opt(private, &path), Ok(None));
+    Ok(match gfid {
+        Gfid::ROOT => true,
+        // Only if it has names: a volume of one group need not know it.
+        Gfid::FAR => sys::entries(&sys::open_dir(private, b"far")?, 0, 0).next().transpose()?.is_some(),
+        _ => may_exist(leaf_path(gfid)) || may_exist(place_path(gfid)),
+    })
+}
+
+/// The cached listings, least recently used first. The brick's thread shares them with its workers; the mutex is not held during reads.
+#[derive(Clone, Default)]
+pub struct Listings(Arc<Mutex<Vec<Arc<Listing>>>>);
 
 impl Listings {
+    /// Must follow the creation of the index entry: a listing that is registered later then reads it.
+    pub fn note_added(&self, gfid: Gfid) {
+        let Some(listing) = self.cached(gfid.bucket()) else { return };
+        lock(&listing.added).insert(gfid);
+        if listing.is_outdated(false) {
+            self.forget(listing.bucket);
+        }
+    }
+
     /// At most `max` objects after `after`, also those whose directory is not there any more.
-    pub fn objects(&mut self, index: &mut Index, bucket: Bucket, mut after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
+    pub fn objects(&self, private: &File, bucket: Bucket, mut after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
         let mut found = Vec::new();
-        loop {
-            let at = self.listed(index, bucket, after)?;
-            let (private, listing) = (index.private(), &self.0[at]);
-            // What went since it was listed is not one that was lost.
-            let is_there = |g: &&Gfid| {
-                let is = |path: Vec<u8>| !matches!(sys::stat_opt(private, &path), Ok(None));
-                g.is_top() || is(leaf_path(**g)) || is(place_path(**g))
-            };
-            let first = after.map_or(0, |a| listing.gfids.partition_point(|g| *g <= a));
-            found.extend(listing.gfids[first..].iter().filter(is_there).take(max - found.len()));
-            if found.len() == max || listing.whole {
-                return Ok(found);
+        while found.len() < max {
+            let attempt = || self.candidates(private, bucket, after, max - found.len(), false);
+            // The second one replaces a damaged temporary file.
+            let (listing, page) = attempt().or_else(|_| attempt())?;
+            let Some(last) = page.last() else { break };
+            after = Some(*last);
+            for gfid in page {
+                if is_indexed(private, gfid)? {
+                    found.push(gfid);
+                } else {
+                    listing.misses.fetch_add(1, Relaxed);
+                }
             }
-            after = listing.gfids.last().copied();
         }
+        Ok(found)
     }
 
-    /// Up to `max` objects after `after`, as far as a listing in memory has them.
-    pub fn listed_after(&self, bucket: Bucket, after: Gfid, max: usize) -> &[Gfid] {
-        let gfids = self.0.iter().find(|l| l.bucket == bucket).map_or(&[][..], Listing::gfids);
-        let rest = &gfids[gfids.partition_point(|g| *g <= after)..];
-        &rest[..rest.len().min(max)]
+    /// Prepares the same call of [`Self::objects`], and returns the objects that it will check.
+    pub fn prefetch(&self, private: &File, bucket: Bucket, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
+        Ok(self.candidates(private, bucket, after, max, true)?.1)
     }
 
-    /// The listing that goes on after `after`; one from the bucket's beginning is always made anew.
-    fn listed(&mut self, index: &mut Index, bucket: Bucket, after: Option<Gfid>) -> Res<usize> {
-        match (self.0.iter_mut().find(|l| l.bucket == bucket), index.additions().take(bucket)) {
-            (Some(listing), Some(added)) => listing.add(added),
-            _ => self.0.retain(|l| l.bucket != bucket),
+    /// The result of [`Self::prefetch`], unless that has to read the bucket.
+    pub fn peek(&self, private: &File, bucket: Bucket, after: Option<Gfid>, max: usize) -> Option<Vec<Gfid>> {
+        self.cached(bucket).filter(|listing| listing.sorted.get().is_some() && listing.serves(after, true))?.page(private, after, max).ok()
+    }
+
+    fn candidates(
+        &self,
+        private: &File,
+        bucket: Bucket,
+        after: Option<Gfid>,
+        max: usize,
+        for_prefetch: bool,
+    ) -> Res<(Arc<Listing>, Vec<Gfid>)> {
+        let listing = self.register(bucket, |cached| cached.serves(after, for_prefetch));
+        let page = listing.page(private, after, max).inspect_err(|_| self.forget(bucket))?;
+        Ok((listing, page))
+    }
+
+    /// The cached listing if it `is_usable`, or else a new one that has not been read.
+    fn register(&self, bucket: Bucket, is_usable: impl Fn(&Listing) -> bool) -> Arc<Listing> {
+        let mut all = lock(&self.0);
+        let cached = all.extract_if(.., |listing| listing.bucket == bucket).next().filter(|listing| is_usable(listing));
+        if all.len() >= 2 * LISTINGS_MAX {
+            let evicts_small = all.iter().filter(|listing| listing.is_small()).count() >= LISTINGS_MAX;
+            all.extract_if(.., |listing| listing.is_small() == evicts_small).next();
         }
-        let goes_on =
-            |l: &Listing| l.bucket == bucket && after.is_some_and(|a| l.after <= Some(a) && (l.whole || l.gfids.last() > Some(&a)));
-        if let Some(at) = self.0.iter().position(goes_on) {
-            return Ok(at);
-        }
-        let far = bucket == Gfid::FAR.bucket() && sys::entries(&*index.dir(Gfid::FAR)?, 0, 0).next().transpose()?.is_some();
-        let listing = Listing::read(index.private(), bucket, after, far)?;
-        self.0.retain(|l| l.bucket != bucket);
-        if self.0.len() >= LISTINGS_MAX {
-            self.0.remove(0);
-        }
-        self.0.push(listing);
-        index.additions().track(bucket, &self.0);
-        Ok(self.0.len() - 1)
+        let listing =
+            cached.unwrap_or_else(|| Arc::new(Listing { bucket, sorted: OnceLock::new(), added: Mutex::default(), misses: 0.into() }));
+        all.push(Arc::clone(&listing));
+        listing
+    }
+
+    fn cached(&self, bucket: Bucket) -> Option<Arc<Listing>> {
+        lock(&self.0).iter().find(|listing| listing.bucket == bucket).cloned()
+    }
+
+    fn forget(&self, bucket: Bucket) {
+        lock(&self.0).retain(|listing| listing.bucket != bucket);
     }
 }
 
 /// The buckets that have a directory in the index, of those whose number's upper byte is `part`, and the root's.
-pub fn filled(index: &Index, part: u8) -> Res<Vec<Bucket>> {
-    let mut buckets = match sys::open_dir(index.private(), part_path(part).as_bytes()) {
+pub fn filled(private: &File, part: u8) -> Res<Vec<Bucket>> {
+    let mut buckets = match sys::open_dir(private, part_path(part).as_bytes()) {
         Err(Errno::ENOENT) => Vec::new(),
         dir => {
             let names = sys::list_all(&dir?)?;

@@ -9,6 +9,7 @@ pub mod pointer;
 pub mod query;
 pub mod remove;
 pub mod repair;
+mod sorted;
 pub mod sweep;
 
 use super::sys::At;

@@ -1,7 +1,7 @@
 //! Cleans up after interrupted changes when a brick is opened. Only dirty buckets can have leftovers.
 
 use super::index::{DirPlace, Index, bucket_path, open_bucket, orphan_path, parse_name, swept_path};
-use super::{listing::Listings, repair};
+use super::repair;
 use crate::store::BucketSet;
 use crate::store::dir::durability::Durability;
 use crate::store::dir::redo;
@@ -33,11 +33,11 @@ impl Sweeper {
     }
 
     /// Deletes the objects. With `keep`, those that have not been created again return to the index instead.
-    pub fn release(&mut self, index: &Index, durability: &mut Durability, listings: &mut Listings, keep: bool) -> Res<()> {
+    pub fn release(&mut self, index: &Index, durability: &mut Durability, keep: bool) -> Res<()> {
         if self.may_have_objects {
             let names = sys::list_all(&sys::open_dir(index.private(), b"swept")?)?;
             names.iter().filter_map(|name| self.release_one(index, durability, name, keep).err()).last().map_or(Ok(()), Err)?;
-            (self.may_have_objects, *listings) = (false, Listings::default());
+            self.may_have_objects = false;
         }
         Ok(())
     }

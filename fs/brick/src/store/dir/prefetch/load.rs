@@ -1,14 +1,14 @@
 //! Reads what an operation needs into the kernel's caches. Runs on a worker, while the brick changes.
 //!
-//! It changes nothing and returns nothing, so a race with a change can only make a prefetch useless.
+//! It changes nothing but caches, so a race with a change can only make a prefetch useless.
 
 use super::Need;
 use crate::store::dir::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
-use crate::store::dir::namespace::listing::Listing;
+use crate::store::dir::namespace::listing::{Listings, filled};
 use crate::store::dir::namespace::pointer::pointer_at;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{PRIVATE_DIR, check};
-use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid};
 use rustix::fs::{OFlags, fcntl_setfl};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -44,11 +44,7 @@ impl Loader {
             Need::Listing { dir, cookie, entries, open: Some(open) } => {
                 self.listing((*dir, sys::open_dir(open, b".")?), *cookie, *entries, for_heal)
             }
-            Need::Bucket(bucket, max) => {
-                let listing = Listing::read(&self.private, *bucket, None, false)?;
-                listing.gfids().iter().take(*max).for_each(|gfid| self.object(*gfid).unwrap_or_default());
-                Ok(())
-            }
+            &Need::Objects { ref listings, first, last, after, max } => self.objects(listings, (first, last), after, max),
             Need::Data { offset, len, open: Some(file), .. } => data(file, *offset, *len),
             Need::Data { gfid, offset, len, open: None } => {
                 let path = leaf_path(*gfid);
@@ -59,6 +55,21 @@ impl Loader {
                 data(&sys::open_file(&self.private, &path)?, *offset, *len)
             }
         }
+    }
+
+    fn objects(&self, listings: &Listings, (first, last): (u16, u16), after: Option<Gfid>, mut left: usize) -> Res<()> {
+        for part in first.to_be_bytes()[0]..=last.to_be_bytes()[0] {
+            let buckets = if first == last { vec![Bucket(first)] } else { filled(&self.private, part)? };
+            for bucket in buckets.into_iter().filter(|bucket| (first..=last).contains(&bucket.0)) {
+                let gfids = listings.prefetch(&self.private, bucket, after, left)?;
+                gfids.iter().for_each(|gfid| self.object(*gfid).unwrap_or_default());
+                left -= gfids.len();
+                if left == 0 {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
     }
 
     fn object(&self, gfid: Gfid) -> Res<()> {

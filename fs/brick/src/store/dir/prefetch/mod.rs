@@ -17,6 +17,7 @@ use super::thread_usage::disk_wait;
 use crate::heal::{ENTRIES_MAX, HealCall, OBJECTS_MAX, SUM_BYTES_MAX};
 use crate::store::Access;
 use crate::store::above::ABOVE;
+use crate::store::objects::answer_len;
 use crate::touches::is_change;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
 use brickraft_vocabulary::inspection::Inspection;
@@ -29,7 +30,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Something that an operation reads.
-#[derive(Clone, Debug)]
 enum Need {
     /// An inode, found through the index.
     Object(Gfid),
@@ -37,8 +37,8 @@ enum Need {
     Name { dir: Gfid, name: Bytes, open: Option<Arc<File>> },
     /// Up to `entries` names after `cookie`, and their inodes. `open`: as for a name.
     Listing { dir: Gfid, cookie: u64, entries: usize, open: Option<Arc<File>> },
-    /// The first objects of a bucket.
-    Bucket(Bucket, usize),
+    /// Up to `max` objects after `after` in the buckets `first..=last`, which have to be listed first.
+    Objects { listings: Listings, first: u16, last: u16, after: Option<Gfid>, max: usize },
     /// File data. `open`: the brick's own descriptor, if it has one, so that the kernel's read-ahead goes on.
     Data { gfid: Gfid, offset: u64, len: usize, open: Option<Arc<File>> },
 }
@@ -73,15 +73,16 @@ impl Prefetcher {
     }
 
     /// False: the operation can run at once.
-    pub(super) fn start(&mut self, queue: &mut IoQueue, index: &mut Index, listings: &Listings, token: u64, access: Access<'_>) -> bool {
+    pub(super) fn start(&mut self, queue: &mut IoQueue, index: &mut Index, token: u64, access: Access<'_>) -> bool {
         self.is_idle = false;
         let (mut needs, for_heal) = match access {
             Access::Fop(Fop::GetAttr { gfid }) if index.hint(*gfid).is_some() => return false,
             Access::Fop(fop @ (Fop::Lookup { .. } | Fop::ReadDir { .. })) => {
                 (needs_of_fop(fop).into_iter().map(|need| without_index(index, need)).collect(), false)
             }
+            Access::Fop(&Fop::Objects { first, last, after }) => (objects_after(index, (first, last), after, answer_len(after)), true),
             Access::Fop(fop) => (needs_of_fop(fop), matches!(fop, Fop::Inspect { query: Inspection::Sums { .. }, .. })),
-            Access::Heal(call) => (needs_of_heal(listings, call), true),
+            Access::Heal(call) => (needs_of_heal(index, call), true),
         };
         let mut cached = Cached::Yes;
         for need in &needs {
@@ -141,16 +142,24 @@ fn load_here(index: &mut Index, need: &Need) {
         Need::Name { dir, name, open } => {
             let _ = open.clone().map_or_else(|| index.dir(*dir), Ok).and_then(|dir| sys::stat_opt(&dir, name));
         }
-        Need::Listing { .. } | Need::Bucket(..) | Need::Data { .. } => {}
+        Need::Listing { .. } | Need::Objects { .. } | Need::Data { .. } => {}
     }
 }
 
-fn needs_of_heal(listings: &Listings, call: &HealCall) -> Vec<Need> {
-    let objects = |gfids: &[Gfid]| gfids.iter().take(OBJECTS_MAX).copied().map(Need::Object).collect();
+fn objects_after(index: &Index, (first, last): (u16, u16), after: Option<Gfid>, max: usize) -> Vec<Need> {
+    let (listings, first) = (index.listings().clone(), after.map_or(first, |gfid| gfid.bucket().0.max(first)));
+    match listings.peek(index.private(), Bucket(first), after, max).filter(|_| first == last) {
+        Some(gfids) => gfids.into_iter().map(Need::Object).collect(),
+        None => vec![Need::Objects { listings, first, last, after, max }],
+    }
+}
+
+fn needs_of_heal(index: &Index, call: &HealCall) -> Vec<Need> {
     match *call {
-        HealCall::Objects { bucket, after: None, max } => vec![Need::Bucket(bucket, (max as usize).min(OBJECTS_MAX))],
-        HealCall::Objects { bucket, after: Some(after), max } => objects(listings.listed_after(bucket, after, max as usize)),
-        HealCall::Stat { ref gfids } | HealCall::Lost { ref gfids, .. } => objects(gfids),
+        HealCall::Objects { bucket, after, max } => objects_after(index, (bucket.0, bucket.0), after, (max as usize).min(OBJECTS_MAX)),
+        HealCall::Stat { ref gfids } | HealCall::Lost { ref gfids, .. } => {
+            gfids.iter().take(OBJECTS_MAX).copied().map(Need::Object).collect()
+        }
         HealCall::Entries { dir, cookie, max } => {
             vec![Need::Listing { dir, cookie, entries: (max as usize).min(ENTRIES_MAX), open: None }]
         }

@@ -1,9 +1,9 @@
 //! Asks the kernel what it has cached, without waiting for the disk.
 
 use super::Need;
-use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path, place_path};
+use crate::store::dir::namespace::index::{DirPlace, Index, bucket_path, leaf_path, place_path};
 use crate::store::dir::sys;
-use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::fop::{Bucket, Gfid};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::fs::File;
@@ -61,12 +61,22 @@ pub(super) fn probe(index: &mut Index, need: &Need) -> Cached {
         },
         Need::Listing { dir, open: None, .. } => probe_dir(index, dir).max(Cached::Unsure),
         Need::Name { ref name, open: Some(ref dir), .. } => Cached::from(dentry(dir, name)).min(Cached::Unsure),
-        Need::Listing { .. } | Need::Bucket(..) => Cached::Unsure,
+        Need::Listing { .. } => Cached::Unsure,
+        Need::Objects { first, last, .. } if first == last && is_small(index, Bucket(first)) => Cached::Unsure,
+        // Sorting a large bucket takes long even if it is cached.
+        Need::Objects { .. } => Cached::No,
         Need::Data { gfid, offset, len, .. } => match probe_object(index, gfid) {
             Cached::Yes => index.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
             _ => Cached::No,
         },
     }
+}
+
+/// Whether a bucket is known to be listed with a few system calls.
+fn is_small(index: &Index, bucket: Bucket) -> bool {
+    let path = bucket_path(bucket).into_bytes();
+    dentry(index.private(), &path) != Dentry::Uncached
+        && !sys::stat_at(index.private(), &path).is_ok_and(|stat| stat.st_size > sys::LIST_BYTES_MAX as i64)
 }
 
 fn probe_object(index: &mut Index, gfid: Gfid) -> Cached {

@@ -32,7 +32,7 @@ fn fill(store: &mut DirStore, dirs: u8) {
     }
 }
 
-fn wait(store: &mut DirStore, token: u64) {
+pub(super) fn wait(store: &mut DirStore, token: u64) {
     let mut done = Vec::new();
     while done.is_empty() {
         let mut ready = [rustix::event::PollFd::new(store, rustix::event::PollFlags::IN)];
