@@ -1,9 +1,9 @@
 //! What operations in flight may have changed on some bricks only. A new primary compares exactly that ([`super::takeover`]).
 
-use crate::heal::{ChangeSet, HealPlan};
+use crate::heal::ChangeSet;
 use crate::replica::RepOp;
 use crate::touches::{Touch, touches};
-use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::fop::{Fop, Gfid, PAYLOAD_BYTES_MAX};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -44,42 +44,49 @@ impl Recent {
     }
 }
 
-/// The objects of such operations, each with the content that may differ.
-pub struct Ranges(BTreeMap<Gfid, Vec<Range>>);
+/// What such operations change.
+pub struct Ranges {
+    changes: ChangeSet,
+    /// This brick's part as earlier releases know it: objects with the content that may differ, and all names of directories.
+    objects: BTreeMap<Gfid, Vec<Range>>,
+}
 
 impl Ranges {
     pub fn of<'a>(operations: impl Iterator<Item = &'a Recent>) -> Self {
-        let mut all: BTreeMap<Gfid, Vec<Range>> = BTreeMap::new();
+        let mut all = Self { changes: ChangeSet::chunked(), objects: BTreeMap::new() };
         for recent in operations {
-            recent.touches.iter().for_each(|gfid| all.entry(*gfid).or_default().extend(recent.range));
+            recent.note_in(&mut all.changes);
+            recent.touches.iter().for_each(|gfid| all.objects.entry(*gfid).or_default().extend(recent.range));
         }
-        Self(all)
+        all
     }
 
     pub fn objects(&self) -> Vec<Gfid> {
-        self.0.keys().copied().collect()
+        self.objects.keys().copied().collect()
     }
 
-    /// The payload of `PeerMsg::Recent`.
+    /// The payload of `PeerMsg::Recent`. Earlier releases ignore the change set at its end.
     pub fn encode(&self) -> Bytes {
-        postcard::to_allocvec(&self.0).unwrap_or_default().into()
+        let changes = Some(self.changes.encode()).filter(|changes| changes.len() <= PAYLOAD_BYTES_MAX);
+        [postcard::to_allocvec(&self.objects).unwrap_or_default(), changes.unwrap_or_default()].concat().into()
     }
 
-    /// Adds another brick's list. One of an earlier release sends no payload, so its objects are compared whole.
+    /// Adds another brick's list. Without a change set its directories are compared whole, and without any payload its files too.
     pub fn merge(&mut self, objects: &[Gfid], payload: &[u8]) {
-        let mut ranges: BTreeMap<Gfid, Vec<Range>> = postcard::from_bytes(payload).unwrap_or_default();
-        for gfid in objects {
-            self.0.entry(*gfid).or_default().extend(ranges.remove(gfid).unwrap_or_else(|| vec![WHOLE]));
+        let (ranges, changes): (BTreeMap<Gfid, Vec<Range>>, _) = postcard::take_from_bytes(payload).unwrap_or_default();
+        if self.changes.note_encoded(changes) {
+            return;
+        }
+        for &gfid in objects {
+            self.changes.note_names(gfid);
+            for &(start, end) in ranges.get(&gfid).map_or(&[WHOLE][..], Vec::as_slice) {
+                self.changes.note_data(gfid, start, end.saturating_sub(start));
+            }
         }
     }
 
-    pub fn plan(&self) -> HealPlan {
-        let mut changes = ChangeSet::default();
-        for (&gfid, ranges) in &self.0 {
-            changes.note_names(gfid);
-            ranges.iter().for_each(|&(start, end)| changes.note_data(gfid, start, end.saturating_sub(start)));
-        }
-        changes.take()
+    pub const fn changes(&self) -> &ChangeSet {
+        &self.changes
     }
 }
 
@@ -91,10 +98,25 @@ mod tests {
     fn only_written_ranges_are_compared_unless_a_brick_does_not_tell_them() {
         let (file, other) = (Gfid([3; 16]), Gfid([4; 16]));
         let write = |offset| Recent::of(vec![file], &RepOp::Fop { fop: Fop::Write { gfid: file, offset }, keep: Vec::new() }, b"data");
-        let (mut ours, theirs) = (Ranges::of([write(10)].iter()), Ranges::of([write(100)].iter()));
+        let (mut ours, theirs) = (Ranges::of([write(10)].iter()), Ranges::of([write(1_000_000)].iter()));
         ours.merge(&theirs.objects(), &theirs.encode());
         ours.merge(&[other], &[]);
-        let items = ours.plan().items;
-        assert_eq!((&items[&file].data[..], &items[&other].data[..]), (&[(10, 14), (100, 104)][..], &[WHOLE][..]));
+        let items = ours.changes.take().items;
+        assert_eq!((&items[&file].data[..], &items[&other].data[..]), (&[(10, 14), (1_000_000, 1_000_004)][..], &[WHOLE][..]));
+    }
+
+    #[test]
+    fn only_changed_names_are_compared_unless_a_brick_does_not_tell_them() {
+        let unlink = RepOp::Fop { fop: Fop::Unlink { parent: Gfid::ROOT, name: "name".into() }, keep: Vec::new() };
+        let theirs = Ranges::of([Recent::of(vec![Gfid::ROOT], &unlink, b"")].iter());
+        let merged = |payload: &[u8]| {
+            let mut ours = Ranges::of([].iter());
+            ours.merge(&theirs.objects(), payload);
+            let (plan, names) = ours.changes.take_with_names();
+            (plan.items[&Gfid::ROOT].names, names.len())
+        };
+        assert_eq!(merged(&theirs.encode()), (false, 1));
+        let earlier: BTreeMap<Gfid, Vec<Range>> = postcard::from_bytes(&theirs.encode()).unwrap();
+        assert_eq!(merged(&postcard::to_allocvec(&earlier).unwrap()), (true, 0));
     }
 }
