@@ -165,10 +165,16 @@ impl Secondary {
 
     /// The primary repairs a file to undo an op that failed elsewhere. If this brick took over with the op's success in its reply
     /// table, it would report a change that is not there.
+    ///
+    /// A takeover undoes an unlink by creating the file again. If it is interrupted, the next one must compare all of that file.
     pub fn forget_undone(&mut self, cx: &mut Cx, call: &HealCall) {
         match call {
             _ if BlockCall::decode(call).is_some() => {}
             HealCall::Batch(calls) if RepairCall::decode(call).is_none() => calls.iter().for_each(|call| self.forget_undone(cx, call)),
+            HealCall::Make { gfid, .. } if self.next.is_none() => {
+                // No operation has this number.
+                self.recent.entry(0).or_insert_with(|| Recent::whole(Vec::new())).touches.push(*gfid)
+            }
             HealCall::Write { gfid, .. }
             | HealCall::Truncate { gfid, .. }
             | HealCall::SetXattr { gfid, .. }

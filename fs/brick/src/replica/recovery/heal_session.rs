@@ -1,13 +1,14 @@
 //! Runs a heal or a comparison between the primary and one other brick, and retransmits its calls.
 
 use crate::checksums::calls::{BlockCall, Fix};
-use crate::heal::{HealCall, HealResult, Step, Work};
+use crate::heal::{HealCall, HealResult, SPREAD_MAX, Step, Work};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{BrickId, Cx, HealTag, LocalCopy, PeerMsg};
 use crate::store::Access;
 use brickraft_engine::types::Time;
+use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 
 /// Whether a call changes anything that a mount could see.
@@ -32,6 +33,8 @@ pub struct Heals {
     /// A session has more local work, so the timer should fire soon.
     pub has_more: bool,
     changed_disk: bool,
+    /// The last objects that joining bricks were told to create. They include those of all unanswered calls.
+    last_created: VecDeque<Gfid>,
 }
 
 impl Heals {
@@ -47,6 +50,23 @@ impl Heals {
     /// All sessions below this number have ended.
     pub fn floor(&self) -> u64 {
         self.open.iter().find_map(Weak::upgrade).map_or(self.last + 1, |number| *number)
+    }
+
+    /// The calls of an abandoned heal may run after the brick has sent its journal for the next one. That heal would take the empty
+    /// files that they create for complete ones, unless it compares these objects whole.
+    pub fn take_last_created(&mut self) -> VecDeque<Gfid> {
+        std::mem::take(&mut self.last_created)
+    }
+
+    fn note_creations(&mut self, call: &HealCall) {
+        match call {
+            HealCall::Batch(calls) => calls.iter().for_each(|call| self.note_creations(call)),
+            HealCall::Make { gfid, .. } => {
+                self.last_created.truncate(SPREAD_MAX as usize);
+                self.last_created.push_front(*gfid);
+            }
+            _ => {}
+        }
     }
 
     /// Whether a session has changed this brick since the last call.
@@ -103,6 +123,9 @@ impl<W: Work + ?Sized> HealSession<W> {
             Some(local.integrity.execute_heal_call(cx, call))
         });
         while let Some((id, call)) = self.work.poll_call() {
+            if self.attempt != 0 {
+                heals.note_creations(&call);
+            }
             let payload = Bytes::from(postcard::to_allocvec(&call).unwrap_or_default());
             self.calls.insert(id, (payload.clone(), cx.now));
             cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..self.tag(cx, heals) }), payload);

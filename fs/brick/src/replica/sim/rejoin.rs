@@ -5,7 +5,7 @@ use super::recipes::{act, begin, gfid, mkdir, world};
 use super::seeds::each_seed;
 use super::world::{World, ms, timing};
 use crate::heal::CHUNK_BYTES;
-use crate::replica::BrickId;
+use crate::replica::{BrickId, ConfigProposal, GroupConfig, ReplicaEvent};
 use crate::store::{BrickStore, BucketSet, SimStore};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, RENAME_EXCHANGE, SetAttr};
 use brickraft_vocabulary::level::FormatLevel;
@@ -112,6 +112,63 @@ fn below_format_level_4_the_bitmap_keeps_all_changes() {
     assert_eq!(disk(&mut w, primary).saved_changes(), Ok(None));
     w.settle();
     w.assert_equal();
+}
+
+/// Runs until a brick has the file, or no longer has it, and not a message further.
+fn run_until_file(w: &mut World, brick: BrickId, exists: bool) {
+    let end = w.now.after(ms(20_000));
+    while disk(w, brick).query(&Fop::GetAttr { gfid: gfid(1) }).is_ok() != exists {
+        assert!(w.now < end);
+        w.run_for(ms(1) / 50);
+    }
+}
+
+fn make_primary(w: &mut World, primary: BrickId) {
+    let (expect_epoch, old) = (w.config.epoch, w.config.clone());
+    w.commit(None, ConfigProposal { expect_epoch, new: GroupConfig { epoch: expect_epoch + 1, primary, ..old } });
+    (1..=2).for_each(|brick| w.give(brick, ReplicaEvent::Config(w.config.clone())));
+}
+
+/// The primary alone has deleted a large file, and the client does not retry. Returns that brick, and then the other one.
+fn half_deleted_file() -> (World, BrickId, BrickId) {
+    let mut w = world(2, 1);
+    act(&mut w, 0, create(Gfid::ROOT, "large", gfid(1))).unwrap();
+    write_chunk(&mut w, 20);
+    w.run_for(timing().checkpoint * 2);
+    let primary = w.config.primary;
+    w.cut.insert((1, 2));
+    begin(&mut w, 0, Fop::Unlink { parent: Gfid::ROOT, name: "large".into() });
+    run_until_file(&mut w, primary, false);
+    w.client_cut.extend([(0, 1), (0, 2)]);
+    w.cut.clear();
+    (w, primary, primary % 2 + 1)
+}
+
+fn assert_file_is_back(mut w: World) {
+    w.run_for(ms(5000));
+    assert!(w.all_in_sync());
+    assert!(w.picture(1)["/large"] == w.picture(2)["/large"], "the copies differ");
+}
+
+#[test]
+fn a_file_that_an_interrupted_takeover_has_created_gets_its_data() {
+    let (mut w, ahead, other) = half_deleted_file();
+    make_primary(&mut w, other);
+    run_until_file(&mut w, ahead, true);
+    make_primary(&mut w, other);
+    assert_file_is_back(w);
+}
+
+#[test]
+fn a_file_that_an_abandoned_heal_creates_after_the_next_request_gets_its_data() {
+    let (mut w, ahead, other) = half_deleted_file();
+    w.crash(ahead);
+    w.start(ahead);
+    run_until_file(&mut w, ahead, true);
+    let (msg, payload) = w.last_join.clone().unwrap();
+    w.give(other, ReplicaEvent::PeerDown(ahead));
+    w.give(other, ReplicaEvent::Peer { from: ahead, msg, payload });
+    assert_file_is_back(w);
 }
 
 /// Makes random changes all over a tree, so that a later one seldom covers up for one that a heal has missed. Many are refused.

@@ -85,6 +85,8 @@ pub struct World {
     pub level: FormatLevel,
     /// The messages that heals have exchanged, and their bytes.
     pub heal_traffic: (usize, usize),
+    /// The last `Join` that had a payload.
+    pub last_join: Option<(PeerMsg, Bytes)>,
     said: BTreeMap<BrickId, String>,
 }
 
@@ -117,6 +119,7 @@ impl World {
             restored: false,
             level: if seed % 5 == 4 { FormatLevel::V3 } else { FormatLevel::V4 },
             heal_traffic: (0, 0),
+            last_join: None,
             said: BTreeMap::new(),
             verbose: std::env::var_os("BRICKRAFT_SIM_VERBOSE").is_some(),
         };
@@ -324,6 +327,7 @@ impl World {
                     PeerMsg::Join { .. } if self.level < FormatLevel::V4 => {
                         assert_eq!(payload.len(), 8192, "earlier releases take only a bitmap")
                     }
+                    PeerMsg::Join { .. } if !payload.is_empty() => self.last_join = Some((msg.clone(), payload.clone())),
                     _ => {}
                 }
                 if self.is_cut(brick, to) || self.rng.random_bool(self.loss) {

@@ -67,6 +67,8 @@ impl Primary {
         self.backlog.extend(self.confirmer.cancel().inspect(|request| self.pipeline.end_request(request)));
         self.takeover = self.takeover.take().map(|takeover| takeover.restart(cx));
         self.transfer = None;
+        // Bricks refuse the calls of earlier epochs.
+        self.pipeline.heals.take_last_created();
         self.checkpoints.cancel();
         self.repairs.on_new_epoch();
         self.blocks.on_new_epoch();
@@ -222,6 +224,9 @@ impl Primary {
             (PeerMsg::Join { .. }, None) if cx.group.in_sync.contains(&from) => _ = self.pipeline.health.evict(from),
             (PeerMsg::Join { identity, attempt }, None) => {
                 local.lineage.note_asks_for_heal(from);
+                if !self.joins.is_running() {
+                    self.pipeline.heals.take_last_created().into_iter().for_each(|gfid| cx.journal.note(|set| set.note_whole(gfid)));
+                }
                 let request = JoinRequest { from, identity, attempt, payload };
                 if self.joins.on_request(cx, &mut self.pipeline, &mut self.scrubs, &request) {
                     self.checkpoints.cancel();
