@@ -4,10 +4,10 @@ use super::client::{Client, Kind, create};
 use super::recipes::{act, begin, gfid, mkdir, world};
 use super::seeds::each_seed;
 use super::world::{World, ms, timing};
-use crate::heal::CHUNK_BYTES;
+use crate::heal::{CHUNK_BYTES, HealStore};
 use crate::replica::{BrickId, ConfigProposal, GroupConfig, ReplicaEvent};
 use crate::store::{BrickStore, BucketSet, SimStore};
-use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, RENAME_EXCHANGE, SetAttr};
+use brickraft_vocabulary::fop::{Bucket, FileKind, Fop, Gfid, RENAME_EXCHANGE, SetAttr};
 use brickraft_vocabulary::level::FormatLevel;
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -169,6 +169,25 @@ fn a_file_that_an_abandoned_heal_creates_after_the_next_request_gets_its_data() 
     w.give(other, ReplicaEvent::PeerDown(ahead));
     w.give(other, ReplicaEvent::Peer { from: ahead, msg, payload });
     assert_file_is_back(w);
+}
+
+#[test]
+fn the_orphans_of_a_mass_deletion_are_dropped_in_pages() {
+    let mut w = world(2, 1);
+    for (brick, n) in (1..=2).flat_map(|brick| (0..1500).map(move |n| (brick, n))) {
+        let orphan = Gfid::in_bucket(Bucket(n), [0xee; 14]);
+        disk(&mut w, brick).heal_make(orphan, FileKind::File, 0, None).unwrap();
+        disk(&mut w, brick).heal_orphan(orphan).unwrap();
+    }
+    let (primary, mut left) = (w.config.primary % 2 + 1, 1500);
+    make_primary(&mut w, primary);
+    w.run_until("no orphans", timing().grace * 2, |w| {
+        let before = std::mem::replace(&mut left, disk(w, primary).orphans().unwrap().len());
+        assert!(before - left <= 512);
+        left == 0
+    });
+    w.settle();
+    w.assert_equal();
 }
 
 /// Makes random changes all over a tree, so that a later one seldom covers up for one that a heal has missed. Many are refused.

@@ -16,9 +16,12 @@ use crate::replica::verify::repair::{RepairStep, Repairs};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{AdminRequest, BrickId, ClientRequest, Cx, GroupConfig, HealInfo, LocalCopy, PeerMsg, RepOp};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Reply};
+use brickraft_vocabulary::fop::{Errno, Gfid, Reply};
 use std::collections::{BTreeMap, VecDeque};
 use transfer::Transfer;
+
+/// Orphans are dropped while fewer operations than this are under way, which leaves room for the requests of clients.
+const ORPHAN_DROPS_MAX: usize = 512;
 
 #[derive(Default)]
 pub struct Primary {
@@ -37,6 +40,8 @@ pub struct Primary {
     backlog: VecDeque<ClientRequest>,
     /// Until then unlinked files are kept, since mounts may still report them as open. `None` once the others were dropped.
     grace_until: Option<Time>,
+    /// The orphans at the end of that time, until each has had its turn. It stays if it is open then.
+    expired_orphans: Vec<Gfid>,
 }
 
 impl Primary {
@@ -105,7 +110,7 @@ impl Primary {
 
     pub fn is_idle(&self) -> bool {
         let has_job = self.joins.is_running() || self.repairs.is_running() || self.checkpoints.is_running() || self.scrubs.is_running();
-        self.is_serving() && !has_job && self.blocks.is_idle() && self.pipeline.ops().len() + self.confirmer.pending() == 0
+        self.is_serving() && !has_job && self.blocks.is_idle() && self.expired_orphans.is_empty() && self.pipeline.ops().len() + self.confirmer.pending() == 0
     }
 
     fn is_frozen(&self) -> bool {
@@ -192,9 +197,13 @@ impl Primary {
         self.checkpoints.tick(cx, &self.pipeline, is_quiet);
         lineage.tick(cx);
         if self.is_serving() && self.grace_until.take_if(|until| cx.now >= *until).is_some() {
-            let unused = cx.store.orphans().unwrap_or_default().into_iter().filter(|gfid| !cx.sessions.is_open(*gfid));
-            self.pipeline.internal.extend(unused.map(RepOp::DropOrphan));
+            self.expired_orphans = cx.store.orphans().unwrap_or_default();
+            self.expired_orphans.retain(|gfid| !cx.sessions.is_open(*gfid));
         }
+        // Even under full load some go.
+        let room = ORPHAN_DROPS_MAX.saturating_sub(self.pipeline.ops().len() + self.pipeline.internal.len()).max(1);
+        let page = self.expired_orphans.len().saturating_sub(room)..;
+        self.pipeline.internal.extend(self.expired_orphans.drain(page).map(RepOp::DropOrphan));
         self.observe(cx, Event::Tick);
     }
 
