@@ -178,6 +178,9 @@ impl BrickStore for OpenBrick {
     }
     forward! { in_memory:
         fn submit_history(token: u64, record: &[u8]) -> Res<()>;
+        fn start_change_log(record: &[u8]) -> ();
+        fn append_change_log(record: &[u8]) -> ();
+        fn take_change_log() -> Vec<Bytes>;
         fn prefetch(token: u64, access: Access<'_>) -> bool;
     }
 

@@ -11,7 +11,7 @@
 use super::calls::CHUNK_BYTES;
 use super::healer::{ChangedNames, HealItem, HealPlan};
 use super::work::{join_ranges, merge_names};
-use crate::store::BucketSet;
+use crate::store::{BucketSet, is_valid_name};
 use crate::touches::{Touch, touches};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
 use bytes::Bytes;
@@ -75,6 +75,34 @@ impl ChangeSet {
         Self { gap: CHUNK_BYTES - 1, ..Self::new(ChangeLimits { extents_max: CHUNKED_EXTENTS_MAX, ..ChangeLimits::default() }) }
     }
 
+    /// What has changed in a brick's `dirty` buckets, given the records of its change log. Those that it does not mention count as a whole.
+    pub(crate) fn recover(log: &[Bytes], dirty: &BucketSet) -> Self {
+        let mut set = Self::chunked();
+        if !log.iter().all(|record| set.note_encoded(record)) {
+            set = Self::chunked();
+        }
+        let logged = set.touched_buckets();
+        // What was logged for a clean bucket was never applied, or is among the saved changes.
+        logged.iter().filter(|bucket| !dirty.contains(*bucket)).for_each(|bucket| set.note_bucket(bucket));
+        set.buckets.retain(|bucket| dirty.contains(*bucket));
+        set.buckets.extend(dirty.iter().filter(|bucket| !logged.contains(*bucket)));
+        set
+    }
+
+    /// Whether `other` is certain to add nothing. Meant for small sets.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let has_extent = |own: &HealItem, new: &(u64, u64)| own.data.iter().any(|extent| extent.0 <= new.0 && new.1 <= extent.1);
+        let has_item = |own: &HealItem, new: &HealItem| (own.names || !new.names) && new.data.iter().all(|extent| has_extent(own, extent));
+        other.buckets.is_subset(&self.buckets)
+            && other.items.iter().all(|(gfid, new)| self.items.get(gfid).is_some_and(|own| has_item(own, new)))
+            && other.names.iter().all(|(dir, new)| self.names.get(dir).is_some_and(|own| new.is_subset(own)))
+    }
+
+    /// An estimate, in bytes.
+    pub(crate) const fn memory(&self) -> usize {
+        self.memory
+    }
+
     /// Notes an operation that was applied, with `len` bytes of data. `touched`: all objects that it touched, also what stood
     /// behind a name that it took away or moved.
     pub fn note(&mut self, fop: &Fop, len: u64, touched: &[Gfid]) {
@@ -102,6 +130,10 @@ impl ChangeSet {
     /// One name of a directory (and its times) changed.
     pub(crate) fn note_name(&mut self, dir: Gfid, name: &[u8]) {
         self.note_object(dir);
+        // The store is about to refuse it, and would refuse a heal's lookup too.
+        if !is_valid_name(dir, name) {
+            return;
+        }
         // A copy, because the name may be a slice of a large message.
         if self.items.get(&dir).is_some_and(|item| !item.names) && self.names.entry(dir).or_default().insert(Bytes::copy_from_slice(name)) {
             self.memory += ENTRY_BYTES + name.len();
@@ -347,6 +379,17 @@ mod tests {
         assert!(copy.note_encoded(&encoded));
         assert_eq!(copy.take_with_names(), set.clone().take_with_names());
         assert!(set.take().items[&gfid(1, 1)].names, "a plan alone covers the whole directory");
+    }
+
+    #[test]
+    fn a_log_only_narrows_down_the_dirty_buckets() {
+        let (mut logged, dirty) = (ChangeSet::default(), [Bucket(1), Bucket(2)].into_iter().collect());
+        [(1, "name"), (1, "not/valid"), (3, "refused")]
+            .into_iter()
+            .for_each(|(bucket, name)| logged.note_name(gfid(bucket, 1), name.as_bytes()));
+        let (plan, names) = ChangeSet::recover(&[logged.encode().into()], &dirty).take_with_names();
+        assert_eq!((plan.buckets, plan.items.len(), names), (vec![Bucket(2)], 1, [(gfid(1, 1), ["name".into()].into())].into()));
+        assert_eq!(ChangeSet::recover(&[logged.encode().into(), "malformed".into()], &dirty).take(), HealPlan::buckets(dirty.iter()));
     }
 
     #[test]

@@ -43,6 +43,7 @@ impl LocalCopy {
     /// An operation of the present primary is being applied here.
     pub fn record_change(&mut self, cx: &mut Cx, op: &Op) {
         cx.journal.note(|set| op.note_in(set));
+        cx.journal.log_noted(&mut cx.store);
         if op.fop().is_some() && !op.is_sync() {
             self.sync.note_change(cx.now);
             self.lineage.record_change(cx, op);
@@ -175,6 +176,7 @@ impl Dispatcher {
                 return;
             }
         }
+        cx.journal.end_event(&mut cx.store);
         self.finish_leaving(cx);
         let wanted = match &self.role {
             RoleState::Primary(primary) => primary.wanted(cx),

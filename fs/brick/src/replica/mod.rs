@@ -39,7 +39,7 @@
 //!   Where another in-sync brick lives, the restarted one takes itself out, for its old process is dead.
 //! - *Return*. Out of sync, a brick asks the primary to be healed; see `recovery/join.rs`. What differs lies in the
 //!   objects, names and byte ranges that either has changed since the checkpoint that both remember (`recovery/journal.rs`), or else
-//!   anywhere. After a crash, a brick knows only the buckets of its latest changes.
+//!   anywhere. After a power cut, a brick knows only the buckets of its latest changes.
 //! - *Restored copies*. The records may be wrong after a brick or the store was restored from a backup. So each brick keeps its own
 //!   [`History`], and asks only a primary for a heal whose history covers it; see `recovery/lineage.rs`.
 //! - *Checkpoint*. While all members are in sync, all sync their disks, note a mark, and clear their

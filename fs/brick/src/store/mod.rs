@@ -12,7 +12,7 @@
 //! Invariants:
 //!
 //! - A store has no clock (times come with the change) and no random source.
-//! - Only `DirStore::open` makes a `DirStore`, and it has repaired what an interrupted change left.
+//! - Only `DirStore::open` makes a `DirStore`, and no operation sees what an interrupted change left.
 //! - No path leaves the brick: everything is relative to a descriptor and follows no symbolic link.
 //! - No change of a bucket is durable before the bucket's bit in the bitmap, or its note beside it.
 //! - A failed write of identity or bitmap, and a failed fsync, latch.
@@ -102,6 +102,11 @@ pub struct BrickMeta {
     pub synced_epoch: u64,
     /// The incarnation under which it was last in sync; 0: never. Tells a brick that went on from an old copy put back.
     pub held: u64,
+}
+
+/// Whether a store accepts this name in this directory.
+pub(crate) fn is_valid_name(parent: Gfid, name: &[u8]) -> bool {
+    check::name(parent, name).is_ok()
 }
 
 /// A bit for each entry with attributes of which `is` says yes, the lowest of a byte first.
@@ -253,6 +258,20 @@ pub trait BrickStore: HealStore {
     /// It is missing or damaged, so anything may have changed.
     fn saved_changes(&mut self) -> Result<Option<Bytes>, Errno> {
         Ok(None)
+    }
+    /// Replaces the change log with one that has this record. The log is never synced: it outlives the process, but not a power cut. A
+    /// store may drop it at any time, but only as a whole.
+    fn start_change_log(&mut self, _record: &[u8]) {}
+    /// Adds a record to the change log, if there is one.
+    fn append_change_log(&mut self, _record: &[u8]) {}
+    /// All records that the brick's last user has logged, or none. Only the first call after opening has them.
+    fn take_change_log(&mut self) -> Vec<Bytes> {
+        Vec::new()
+    }
+    /// Whether it still searches, in the background, for what interrupted changes have left. It serves meanwhile, but
+    /// [`HealStore::heal_swept`] and [`BrickStore::reset_dirty`] would block. [`BrickStore::reap`] notices the end.
+    fn is_recovering(&self) -> bool {
+        false
     }
 
     /// A line for the operator, which begins with [`SET_ASIDE`], if the brick keeps files that are not part of the volume.

@@ -146,6 +146,7 @@ impl Pipeline {
     /// For a guard that admits a change: every brick applies `fop` before that change.
     pub fn replicate(&mut self, cx: &mut Cx, gfid: Gfid, fop: Fop) -> Result<(), Errno> {
         let time = cx.op_time();
+        cx.journal.log_attempt(&mut cx.store, &fop, &[gfid]);
         cx.apply(&fop, time, &[])?;
         self.prepared.push(Op::new(RepOp::Fop { fop, keep: Vec::new() }, vec![gfid], time));
         Ok(())

@@ -71,7 +71,8 @@ impl Checkpoints {
             }
             return;
         }
-        if !all_in_sync(cx) || !is_quiet || now.since(self.last_began) < cx.timing.checkpoint || cx.journal.is_empty(cx.store.dirty()) {
+        let interval = cx.timing.checkpoint / if cx.journal.is_long() { 12 } else { 1 };
+        if !all_in_sync(cx) || !is_quiet || now.since(self.last_began) < interval || cx.journal.is_empty(cx.store.dirty()) {
             return;
         }
         (self.last_began, self.count) = (now, self.count + 1);

@@ -5,19 +5,21 @@
 //!
 //! The journal is kept in memory, and the dirty bitmap stands in for it after a crash. A *local checkpoint* syncs the disk, saves the
 //! journal and clears the bitmap; it leaves the mark as it is, and needs no other brick. A brick starts with the saved journal plus
-//! its dirty buckets, whole.
+//! its dirty buckets. These count as a whole, unless the [`ChangeLog`] of the last process has survived.
 //!
 //! A journal with a [`ResumePoint`] has the invariant of [`full_heal`] instead, and otherwise stands for all buckets.
 
+use super::change_log::ChangeLog;
 use super::full_heal::{self, ResumePoint};
 use crate::heal::{ChangeSet, HealCall, HealPlan, Place, STRANGER};
 use crate::replica::Disk;
 use crate::store::{BUCKET_COUNT, BucketSet};
-use brickraft_vocabulary::fop::{Errno, Gfid, PAYLOAD_BYTES_MAX};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX};
 
 const BITMAP_BYTES: usize = BUCKET_COUNT / 8;
 
 pub struct Journal {
+    log: ChangeLog,
     changes: ChangeSet,
     /// The mark of the group's running checkpoint, and the changes that its sync may not cover.
     since_group_sync: Option<(u64, ChangeSet)>,
@@ -30,22 +32,44 @@ pub struct Journal {
 
 impl Journal {
     pub fn load(store: &mut dyn Disk) -> Self {
-        let mut changes = ChangeSet::chunked();
-        store.dirty().iter().for_each(|bucket| changes.note_bucket(bucket));
+        let mut changes = ChangeSet::recover(&store.take_change_log(), store.dirty());
         let saved = store.saved_changes();
         let (resume_point, encoded) = saved.iter().flatten().next().map(|record| full_heal::split(record)).unzip();
         if saved.is_err() || encoded.is_some_and(|encoded| !changes.note_encoded(encoded)) {
             tracing::warn!(brick = store.meta().brick, ".brickraft/changes is missing or damaged; the next heal compares everything");
             changes.note_plan(HealPlan::full());
         }
-        Self { changes, since_group_sync: None, since_local_sync: None, resume_point: resume_point.flatten(), replacement: None }
+        let log = ChangeLog::default();
+        Self { log, changes, since_group_sync: None, since_local_sync: None, resume_point: resume_point.flatten(), replacement: None }
     }
 
-    /// Every change of the disk must be noted, at the latest in the event that applies it.
+    /// Every change of the disk must be noted, at the latest in the event that applies it. It must be logged before it is applied.
     pub fn note(&mut self, change: impl Fn(&mut ChangeSet)) {
         change(&mut self.changes);
+        change(&mut self.log.pending);
         self.replacement.iter_mut().for_each(|(_, changes)| change(changes));
         self.since_group_sync.iter_mut().map(|(_, since)| since).chain(&mut self.since_local_sync).for_each(change);
+    }
+
+    /// Logs what was noted, before it is applied.
+    pub fn log_noted(&mut self, store: &mut dyn Disk) {
+        self.log.write(store);
+    }
+
+    /// Logs an operation that is noted only once the disk has accepted it.
+    pub fn log_attempt(&mut self, store: &mut dyn Disk, fop: &Fop, touched: &[Gfid]) {
+        self.log.pending.note(fop, 0, touched);
+        self.log.write(store);
+    }
+
+    /// Must be called at the end of each event.
+    pub fn end_event(&mut self, store: &mut dyn Disk) {
+        self.log.write_or_restart(store, &self.changes);
+    }
+
+    /// Whether it is on the way to outgrowing a `Join`, and would then name whole buckets.
+    pub const fn is_long(&self) -> bool {
+        self.changes.memory() > PAYLOAD_BYTES_MAX
     }
 
     /// The disk has failed on these objects, so it is not known what has changed around them.
@@ -79,6 +103,7 @@ impl Journal {
             // Queries, and signatures, which are each brick's own.
             _ => {}
         }
+        self.log.write(store);
     }
 
     fn note_entry(&mut self, parent: Gfid, name: &[u8], object: Gfid) {
@@ -148,6 +173,7 @@ impl Journal {
     pub fn end_group_checkpoint(&mut self, store: &mut dyn Disk) -> Result<(), Errno> {
         let Some((_, since)) = self.since_group_sync.take() else { return Ok(()) };
         (self.changes, self.resume_point, self.replacement) = (since, None, None);
+        self.log.request_restart();
         store.reset_dirty(&self.changes.touched_buckets())
     }
 
@@ -172,12 +198,17 @@ impl Journal {
     pub fn end_local_checkpoint(&mut self, store: &mut dyn Disk, is_synced: bool) -> Result<(), Errno> {
         let replacement = self.replacement.take();
         let Some(since) = self.since_local_sync.take().filter(|_| is_synced) else { return Ok(()) };
-        match replacement {
-            Some((point, changes)) => (self.resume_point, self.changes) = (Some(point), changes),
-            None => _ = self.changes(store.dirty()),
+        let record = match &replacement {
+            Some((point, changes)) => full_heal::encode(Some(*point), changes),
+            None => full_heal::encode(self.resume_point, self.changes(store.dirty())),
+        };
+        store.save_changes(&record, &since.touched_buckets())?;
+        // Only once it is saved: the log restarts from the journal, and must complete the record on the disk.
+        if let Some((point, changes)) = replacement {
+            (self.resume_point, self.changes) = (Some(point), changes);
+            self.log.request_restart();
         }
-        let record = full_heal::encode(self.resume_point, &self.changes);
-        store.save_changes(&record, &since.touched_buckets())
+        Ok(())
     }
 }
 

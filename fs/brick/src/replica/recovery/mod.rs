@@ -1,5 +1,6 @@
 //! Makes copies equal again after a failover, an outage or a restore.
 
+mod change_log;
 pub mod checkpoint;
 mod full_heal;
 pub mod heal_server;

@@ -9,6 +9,7 @@ use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::level::FormatLevel;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The interval between syncs during a heal. They shorten the final sync, for which all changes wait.
@@ -70,7 +71,7 @@ impl Outsider {
 
     pub fn ask_for_heal(&mut self, cx: &mut Cx, local: &mut LocalCopy) {
         // Without a lease it would soon be taken out again. A write that is still running would overwrite healed data.
-        if cx.leaving || cx.closing || cx.wiped || cx.now >= cx.lease || cx.tasks.is_writing() {
+        if cx.leaving || cx.closing || cx.wiped || cx.now >= cx.lease || cx.tasks.is_writing() || cx.store.is_recovering() {
             return;
         }
         self.sent = cx.now;
@@ -154,15 +155,14 @@ fn primary_process(cx: &Cx) -> (BrickId, Option<u64>) {
 
 /// Keeps the nameless files that the primary keeps, and drops others.
 pub fn drop_other_orphans(cx: &mut Cx, keep: &[Gfid]) {
-    for &gfid in keep {
+    let (keep, own): (BTreeSet<_>, BTreeSet<_>) = (keep.iter().copied().collect(), cx.store.orphans().into_iter().flatten().collect());
+    for &gfid in keep.difference(&own) {
         if let Err(e) = cx.store.heal_orphan(gfid) {
             cx.note_damage(format!("cannot keep the unlinked open file {gfid}: {e}"));
         }
     }
-    for gfid in cx.store.orphans().unwrap_or_default() {
-        if !keep.contains(&gfid)
-            && let Err(e) = cx.store.keep_orphan(gfid, false)
-        {
+    for &gfid in own.difference(&keep) {
+        if let Err(e) = cx.store.keep_orphan(gfid, false) {
             cx.note_damage(format!("cannot remove the unlinked file {gfid}: {e}"));
         }
     }

@@ -72,6 +72,17 @@ fn the_heal_after_a_restart_does_not_grow_with_the_directory_or_the_file() {
 }
 
 #[test]
+fn the_heal_after_a_killed_process_does_not_grow_either() {
+    let kill_primary = |w: &mut World| {
+        let brick = w.config.primary;
+        w.crash(brick);
+        w.run_until("the failover", ms(20_000), |w| !w.config.in_sync.contains(&brick));
+        brick
+    };
+    assert!(!grows_with_size(2, kill_primary, World::crash));
+}
+
+#[test]
 fn what_a_brick_has_missed_survives_a_restart_a_failover_and_a_power_cut_of_the_others() {
     assert!(!grows_with_size(2, stop_secondary, World::stop));
     assert!(!grows_with_size(3, stop_secondary, World::stop));
@@ -87,6 +98,7 @@ fn whole_buckets_are_compared_if_the_journal_was_not_saved_or_is_damaged() {
     assert!(grows_with_size(2, stop_secondary, |w, primary| {
         disk(w, primary).set_full(true);
         w.stop(primary);
+        disk(w, primary).take_change_log();
         disk(w, primary).set_full(false);
     }));
     assert!(grows_with_size(2, stop_secondary, |w, primary| {

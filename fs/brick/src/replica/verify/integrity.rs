@@ -97,6 +97,7 @@ impl Integrity {
             }
             Some(_) => {}
         }
+        cx.journal.log_noted(&mut cx.store);
         let result = HealExecutor { checksums: &mut cx.checksums, store: &mut cx.store }.execute(call);
         if let (HealCall::Link { gfid, .. }, Ok(_)) = (call, &result) {
             // It may have been an orphan, which its next unlink must not keep.

@@ -18,7 +18,12 @@ impl HealStore for DirStore {
     }
 
     fn heal_objects(&mut self, bucket: Bucket, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>> {
-        self.prefetcher.measure_listing(|| self.index.listings().objects(self.index.private(), bucket, after, max))
+        loop {
+            let page = self.prefetcher.measure_listing(|| self.index.listings().objects(self.index.private(), bucket, after, max))?;
+            if !self.sweeper.check(&mut self.index, page.iter().copied())? {
+                return Ok(page);
+            }
+        }
     }
 
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
@@ -74,7 +79,7 @@ impl HealStore for DirStore {
     }
 
     fn heal_swept(&mut self, keep: bool) -> Res<()> {
-        self.sweeper.release(&self.index, &mut self.durability, keep)
+        self.sweeper.release(&mut self.index, &mut self.durability, keep)
     }
 
     fn heal_limbo(&mut self) -> Res<Vec<Gfid>> {

@@ -5,9 +5,11 @@ use super::durability::{Durability, history, page_cache};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
 use super::sums::GENERATIONS_FILE;
 use super::{DirStore, IoQueue, Prefetcher, own, probe, redo, sys};
+use crate::heal::{ChangeSet, HealPlan};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID, locate};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::level::FormatLevel;
+use bytes::Bytes;
 use rustix::fs::FlockOperation;
 use std::fs::File;
 use std::io;
@@ -97,16 +99,15 @@ impl DirStore {
         let index_dir = sys::open_dir(&private, b"index").map_err(errno_error(&private_path, "open the index"))?;
         let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open .brickraft/far"))?;
         page_cache::drop_files_in(&private).map_err(errno_error(&private_path, "drop cached pages"))?;
-        let bitmap = Bitmap::open(&private, &private_path)?;
-        page_cache::drop_unsynced(&root, &private, bitmap.set()).map_err(errno_error(&path, "drop cached pages"))?;
+        let durability = Durability::new(&private, Bitmap::open(&private, &private_path)?);
+        let (change_log, changed) = recover_changes(&root, &private, &durability).map_err(errno_error(&path, "drop cached pages"))?;
         let history = history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
         let generations =
             history::HistoryFile::open_at(&private, GENERATIONS_FILE).map_err(io_error(&private_path, "read the generations"))?;
         let queue = IoQueue::new().map_err(io_error(&path, "set up io_uring"))?;
         let prefetcher = Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
-        let durability = Durability::new(&private, bitmap);
         let mut index = Index::new(path.clone(), root, private, far);
-        let sweeper = Sweeper::sweep(&mut index, durability.bitmap().set()).map_err(errno_error(&path, "clean up interrupted changes"))?;
+        let sweeper = Sweeper::start(&mut index, changed).map_err(errno_error(&path, "clean up interrupted changes"))?;
         let mut store = Self {
             meta,
             index_dir,
@@ -116,6 +117,7 @@ impl DirStore {
             creator: Creator::new(),
             remover: Default::default(),
             sweeper,
+            change_log,
             durability,
             history,
             generations,
@@ -174,6 +176,18 @@ impl DirStore {
         }
         std::fs::remove_dir_all(&private)
     }
+}
+
+/// The last process's change log, if it can be trusted, and what has changed since the last checkpoint. Drops the cached pages of that.
+fn recover_changes(root: &File, private: &File, durability: &Durability) -> sys::Res<(Vec<Bytes>, HealPlan)> {
+    let dirty = durability.bitmap().set();
+    if dirty.is_empty() || durability.log().was_remounted(private) {
+        return Ok((Vec::new(), HealPlan::buckets(dirty.iter())));
+    }
+    let log = page_cache::write_back(root).then(|| durability.log().read(private)).flatten().unwrap_or_default();
+    let changed = ChangeSet::recover(&log, dirty).take();
+    page_cache::drop_unsynced(private, &changed)?;
+    Ok((log, changed))
 }
 
 /// Writes the files of a new brick.

@@ -32,7 +32,7 @@ use crate::heal::HealStore;
 use crate::store::above::{ABOVE, above};
 use crate::store::objects::objects;
 use crate::store::{Access, BrickMeta, BrickStore, BucketSet, DataDone, DataOp, Limits, OpCtx, StoreError};
-use crate::touches::{Touch, touches};
+use crate::touches::{Touch, named_objects, touches};
 use brickraft_engine::io::ring::FileOp;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, FopResult, Gfid, Reply};
 use bytes::Bytes;
@@ -63,6 +63,8 @@ pub struct DirStore {
     creator: create::Creator,
     remover: remove::Remover,
     sweeper: sweep::Sweeper,
+    /// See [`BrickStore::take_change_log`].
+    change_log: Vec<Bytes>,
     durability: durability::Durability,
     history: durability::history::HistoryFile,
     generations: durability::history::HistoryFile,
@@ -179,6 +181,7 @@ impl BrickStore for DirStore {
     }
 
     fn reset_dirty(&mut self, keep: &BucketSet) -> Result<(), Errno> {
+        self.sweeper.finish(&mut self.index)?;
         // All bricks are the same: nobody will ask for it.
         if let Err(e) = self.heal_swept(false).and_then(|()| self.sweeper.drop_unclaimed(&mut self.index, &mut self.durability)) {
             tracing::warn!(path = %self.path().display(), error = %e, "cannot remove the nameless files in .brickraft/swept");
@@ -188,12 +191,28 @@ impl BrickStore for DirStore {
 
     fn save_changes(&mut self, record: &[u8], keep: &BucketSet) -> Result<(), Errno> {
         let mut keep = keep.clone();
-        keep.extend(self.sweeper.unclaimed_buckets());
+        keep.extend(self.sweeper.unfinished_buckets());
         self.durability.save_changes(self.index.private(), record, &keep)
     }
 
     fn saved_changes(&mut self) -> Result<Option<Bytes>, Errno> {
         self.durability.saved_changes(self.index.private())
+    }
+
+    fn start_change_log(&mut self, record: &[u8]) {
+        self.durability.update_log(self.index.private(), |log, private| log.start(private, record));
+    }
+
+    fn append_change_log(&mut self, record: &[u8]) {
+        self.durability.update_log(self.index.private(), |log, private| log.append(private, record));
+    }
+
+    fn take_change_log(&mut self) -> Vec<Bytes> {
+        std::mem::take(&mut self.change_log)
+    }
+
+    fn is_recovering(&self) -> bool {
+        self.sweeper.is_running()
     }
 
     fn set_aside(&mut self) -> Option<String> {
@@ -241,6 +260,7 @@ impl BrickStore for DirStore {
     }
 
     fn query(&mut self, fop: &Fop) -> FopResult {
+        self.sweeper.check(&mut self.index, named_objects(fop))?;
         match fop {
             Fop::Lookup { parent, name } if name == ABOVE => above(self, *parent),
             Fop::Objects { first, last, after } => objects(self, (*first, *last), *after),
@@ -271,6 +291,7 @@ impl BrickStore for DirStore {
     }
 
     fn apply_labelled(&mut self, fop: &Fop, ctx: &OpCtx, label: &[u8]) -> FopResult {
+        self.sweeper.check(&mut self.index, named_objects(fop))?;
         let (Self { index, durability, creator, remover, .. }, time) = (self, ctx.time);
         creator.observe(fop);
         for (gfid, _) in touches(fop).filter(|(_, touch)| *touch == Touch::Names) {
@@ -303,6 +324,10 @@ impl BrickStore for DirStore {
     }
 
     fn submit(&mut self, token: u64, op: DataOp) {
+        if let DataOp::Read { gfid, .. } | DataOp::Write { gfid, .. } | DataOp::Fsync { gfid, .. } = op {
+            // The operation itself reports a failing disk.
+            let _ = self.sweeper.check(&mut self.index, [gfid]);
+        }
         self.data.submit(&mut self.queue, &mut self.index, &mut self.durability, token, op);
     }
 
@@ -319,6 +344,9 @@ impl BrickStore for DirStore {
                 queue.reply(token, DataDone::Synced(Ok(())));
             }
         });
+        // A sync may have failed.
+        self.durability.update_log(self.index.private(), |_, _| Ok(()));
+        self.sweeper.poll(&mut self.index, &mut self.durability);
     }
 
     fn pending(&self) -> usize {

@@ -18,6 +18,7 @@ mod cold;
 mod listing;
 mod power;
 mod redo;
+mod restart;
 
 /// Opens a brick. A process that another test starts has all descriptors for a moment, and the lock of one that was just closed with them.
 fn open(path: &Path) -> DirStore {

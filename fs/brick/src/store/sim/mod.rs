@@ -48,6 +48,8 @@ pub struct SimStore {
     dirty: BucketSet,
     changes: Option<Bytes>,
     cursors: BTreeMap<crate::heal::Pass, Bytes>,
+    /// Empty: there is none.
+    change_log: Vec<Bytes>,
     /// The history record as it was last written, and as it is durable.
     history: (Bytes, Bytes),
     /// Tokens of the syncs of the history that are under way.
@@ -88,6 +90,7 @@ impl SimStore {
             dirty: BucketSet::new(),
             changes: None,
             cursors: BTreeMap::new(),
+            change_log: Vec::new(),
             history: Default::default(),
             history_syncs: Vec::new(),
             prefetches: Vec::new(),
@@ -338,6 +341,22 @@ impl BrickStore for SimStore {
 
     fn sums(&mut self) -> Option<&mut dyn crate::store::SumStore> {
         Some(self)
+    }
+
+    fn start_change_log(&mut self, record: &[u8]) {
+        self.change_log = vec![Bytes::copy_from_slice(record)];
+    }
+
+    fn append_change_log(&mut self, record: &[u8]) {
+        if self.full {
+            self.change_log.clear();
+        } else if !self.change_log.is_empty() {
+            self.change_log.push(Bytes::copy_from_slice(record));
+        }
+    }
+
+    fn take_change_log(&mut self) -> Vec<Bytes> {
+        std::mem::take(&mut self.change_log)
     }
 
     fn limits(&self) -> Option<Limits> {

@@ -171,6 +171,7 @@ impl SimStore {
     /// The machine loses power and the brick is opened again: what was not durable may be lost or torn.
     pub fn power_cut(&mut self, rng: &mut SmallRng) {
         self.tree.nodes = self.journal.cut(rng);
+        self.change_log.clear();
         if self.history.0 != self.history.1 && rng.random_bool(0.7) {
             self.history.0 = self.history.1.clone();
         }
@@ -186,6 +187,7 @@ impl SimStore {
             }
         }
         if self.latched {
+            self.change_log.clear();
             self.journal.lose_unsynced_data(&mut self.tree.nodes, rng);
         }
         self.restart();

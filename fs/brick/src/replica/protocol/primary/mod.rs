@@ -110,7 +110,11 @@ impl Primary {
 
     pub fn is_idle(&self) -> bool {
         let has_job = self.joins.is_running() || self.repairs.is_running() || self.checkpoints.is_running() || self.scrubs.is_running();
-        self.is_serving() && !has_job && self.blocks.is_idle() && self.expired_orphans.is_empty() && self.pipeline.ops().len() + self.confirmer.pending() == 0
+        self.is_serving()
+            && !has_job
+            && self.blocks.is_idle()
+            && self.expired_orphans.is_empty()
+            && self.pipeline.ops().len() + self.confirmer.pending() == 0
     }
 
     fn is_frozen(&self) -> bool {
@@ -194,6 +198,7 @@ impl Primary {
         }
         self.scrubs.session().into_iter().for_each(|session| session.resend(cx, &self.pipeline.heals));
         let is_quiet = self.may_scrub() && !self.scrubs.has_loss() && !self.repairs.is_running() && !self.pipeline.health.has_suspects();
+        let is_quiet = is_quiet && !cx.store.is_recovering();
         self.checkpoints.tick(cx, &self.pipeline, is_quiet);
         lineage.tick(cx);
         if self.is_serving() && self.grace_until.take_if(|until| cx.now >= *until).is_some() {
@@ -231,6 +236,7 @@ impl Primary {
             (PeerMsg::Join { identity, .. }, None) if identity.epoch != cx.group.epoch => cx.send_config(from),
             // The brick itself knows that it is not in sync.
             (PeerMsg::Join { .. }, None) if cx.group.in_sync.contains(&from) => _ = self.pipeline.health.evict(from),
+            (PeerMsg::Join { .. }, None) if cx.store.is_recovering() => {}
             (PeerMsg::Join { identity, attempt }, None) => {
                 local.lineage.note_asks_for_heal(from);
                 if !self.joins.is_running() {

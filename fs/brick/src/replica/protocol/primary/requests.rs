@@ -194,6 +194,7 @@ impl Primary {
         let mut touches: Vec<Gfid> = named_objects(&r.fop).chain(behind.iter().map(|attr| attr.gfid)).collect();
         touches.sort_unstable();
         touches.dedup();
+        cx.journal.log_attempt(&mut cx.store, &r.fop, &touches);
         let reply = cx.apply(&r.fop, time, &label).inspect_err(|e| {
             note_refusal(cx, &r.fop, &touches, *e);
             let _ = keep.filter(|_| !is_open).map(|gfid| cx.store.keep_orphan(gfid, false));

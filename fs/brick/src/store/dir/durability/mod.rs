@@ -6,6 +6,7 @@ mod changes;
 mod commit;
 pub mod content;
 pub mod history;
+pub mod log_file;
 mod new_names;
 pub mod page_cache;
 pub mod sync;
@@ -18,12 +19,14 @@ use crate::store::BucketSet;
 use bitmap::Bitmap;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
 use bytes::Bytes;
+use log_file::LogFile;
 use std::fs::File;
 use std::io;
 
 /// Every change of a brick passes through this first.
 pub struct Durability {
     bitmap: Bitmap,
+    log: LogFile,
     /// A write of the identity or the bitmap has failed, so all changes are refused.
     is_latched: bool,
     pub content: content::ContentTracker,
@@ -32,7 +35,13 @@ pub struct Durability {
 
 impl Durability {
     pub fn new(private: &File, bitmap: Bitmap) -> Self {
-        Self { bitmap, is_latched: false, content: content::ContentTracker::default(), syncs: sync::Syncs::new(private) }
+        Self {
+            bitmap,
+            log: LogFile::new(private),
+            is_latched: false,
+            content: content::ContentTracker::default(),
+            syncs: sync::Syncs::new(private),
+        }
     }
 
     pub const fn is_latched(&self) -> bool {
@@ -57,6 +66,19 @@ impl Durability {
             tracing::error!(path = %self.bitmap.path().display(), %error, "cannot write the dirty bitmap, so the brick is read-only");
             Errno::EIO
         })
+    }
+
+    pub const fn log(&self) -> &LogFile {
+        &self.log
+    }
+
+    /// After a failed sync it removes the log instead, which may have lost writes like any file.
+    pub fn update_log(&mut self, private: &File, update: impl FnOnce(&mut LogFile, &File) -> Res<()>) {
+        let is_sound = !self.is_latched && self.syncs.check_latch().is_ok();
+        if let Err(error) = if is_sound { update(&mut self.log, private) } else { self.log.remove(private) } {
+            self.latch();
+            tracing::error!(path = %self.bitmap.path().display(), %error, "cannot remove the change log, so the brick is read-only");
+        }
     }
 
     /// Makes `keep` the dirty set, and drops the saved changes.

@@ -72,7 +72,7 @@ impl Syncs {
         self.is_latched = true;
     }
 
-    const fn check_latch(&self) -> Res<()> {
+    pub(super) const fn check_latch(&self) -> Res<()> {
         if self.is_latched { Err(Errno::EIO) } else { Ok(()) }
     }
 

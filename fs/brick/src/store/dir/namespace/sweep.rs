@@ -1,26 +1,60 @@
-//! Cleans up after interrupted changes when a brick is opened. Only dirty buckets can have leftovers.
+//! Cleans up after the changes that a brick's last process did not finish.
+//!
+//! Only what has changed since the last checkpoint can be a leftover: the objects in the change log or, without one, all objects of the
+//! dirty buckets. A thread searches these and changes nothing. The brick's thread checks each suspect again and puts it away. Meanwhile it
+//! serves, and checks each object before it is used. Heals wait, because they create nameless objects themselves.
 
 use super::index::{DirPlace, Index, bucket_path, open_bucket, orphan_path, parse_name, swept_path};
-use super::repair;
+use super::{listing, repair};
+use crate::heal::HealPlan;
 use crate::store::BucketSet;
 use crate::store::dir::durability::Durability;
+use crate::store::dir::prefetch::Loader;
 use crate::store::dir::redo;
 use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, RENAME_NOREPLACE};
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+/// Opening a brick waits for the search of this many objects.
+const FOREGROUND_MAX: usize = 1024;
+/// Suspects that wait for the brick's thread, which also takes no more at a time.
+const SUSPECTS_MAX: usize = 256;
 
 /// Holds the nameless objects in `.brickraft/swept` until a heal has decided about them.
 pub struct Sweeper {
+    /// `None` once it has succeeded.
+    search: Option<Search>,
     /// False if that directory is known to be empty.
     may_have_objects: bool,
     /// Objects that went back from there into the index.
     restored: BTreeSet<Gfid>,
 }
 
+struct Search {
+    /// The thread ends when this is dropped.
+    buckets: Arc<BucketSet>,
+    /// The mutex only keeps the store `Sync`.
+    reports: Mutex<Receiver<Report>>,
+    /// How many objects were put away, and the name of the last one.
+    swept: (u64, Vec<u8>),
+    /// After it the brick is read-only, until it is opened again.
+    error: Option<Errno>,
+}
+
+/// A message of the searching thread.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Report {
+    Suspect(Gfid),
+    /// There are more than [`FOREGROUND_MAX`] objects.
+    Long,
+    Ended(Res<()>),
+}
+
 impl Sweeper {
     /// Idempotent, so an interrupted sweep is simply repeated.
-    pub fn sweep(index: &mut Index, dirty: &BucketSet) -> Res<Self> {
+    pub fn start(index: &mut Index, changed: HealPlan) -> Res<Self> {
         sweep_tmp(index)?;
         for gfid in index.orphans()? {
             // An orphan that still has a name was about to lose it.
@@ -28,12 +62,62 @@ impl Sweeper {
                 index.restore_orphan(gfid)?;
             }
         }
-        sweep_buckets(index, dirty)?;
-        Ok(Self { may_have_objects: true, restored: BTreeSet::new() })
+        let search = (!changed.is_empty()).then(|| Search::spawn(index, changed)).transpose()?;
+        let mut sweeper = Self { search, may_have_objects: true, restored: BTreeSet::new() };
+        // A redo log is replayed with the calls of a heal.
+        let has_redo_log = sys::stat_opt(index.private(), redo::PATH)?.is_some();
+        while sweeper.step(index, true)?.is_some_and(|report| report != Report::Long || has_redo_log) {}
+        Ok(sweeper)
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.search.as_ref().is_some_and(|search| search.error.is_none())
+    }
+
+    /// Must precede any use of objects by their gfids. Returns whether one of them was a leftover.
+    pub fn check(&mut self, index: &mut Index, gfids: impl IntoIterator<Item = Gfid>) -> Res<bool> {
+        let Some(search) = &mut self.search else { return Ok(false) };
+        let before = search.swept.0;
+        gfids.into_iter().try_for_each(|gfid| search.sweep(index, gfid))?;
+        Ok(search.swept.0 > before)
+    }
+
+    /// Handles what the thread has found so far. A failure latches.
+    pub fn poll(&mut self, index: &mut Index, durability: &mut Durability) {
+        if (0..SUSPECTS_MAX).map_while(|_| self.step(index, false).transpose()).any(|handled| handled.is_err()) {
+            durability.latch();
+        }
+    }
+
+    /// Blocks until the search has ended.
+    pub fn finish(&mut self, index: &mut Index) -> Res<()> {
+        while self.step(index, true)?.is_some() {}
+        Ok(())
+    }
+
+    /// Handles the next report, and returns it.
+    fn step(&mut self, index: &mut Index, waits: bool) -> Res<Option<Report>> {
+        let Some(search) = &mut self.search else { return Ok(None) };
+        search.error.map_or(Ok(()), Err)?;
+        let reports = search.reports.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let report = match if waits { reports.recv().map_err(TryRecvError::from) } else { reports.try_recv() } {
+            Err(TryRecvError::Empty) => return Ok(None),
+            received => received.unwrap_or(Report::Ended(Err(Errno::EIO))),
+        };
+        let handled = match report {
+            Report::Suspect(gfid) => search.sweep(index, gfid),
+            Report::Long => Ok(()),
+            Report::Ended(result) => result.and_then(|()| search.conclude(index)),
+        };
+        search.error = handled.err();
+        handled.inspect_err(|error| tracing::error!(path = %index.path().display(), %error, "cannot clean up interrupted changes"))?;
+        self.search.take_if(|_| matches!(report, Report::Ended(_)));
+        Ok(Some(report))
     }
 
     /// Deletes the objects. With `keep`, those that have not been created again return to the index instead.
-    pub fn release(&mut self, index: &Index, durability: &mut Durability, keep: bool) -> Res<()> {
+    pub fn release(&mut self, index: &mut Index, durability: &mut Durability, keep: bool) -> Res<()> {
+        self.finish(index)?;
         if self.may_have_objects {
             let names = sys::list_all(&sys::open_dir(index.private(), b"swept")?)?;
             names.iter().filter_map(|name| self.release_one(index, durability, name, keep).err()).last().map_or(Ok(()), Err)?;
@@ -42,7 +126,7 @@ impl Sweeper {
         Ok(())
     }
 
-    fn release_one(&mut self, index: &Index, durability: &mut Durability, name: &[u8], keep: bool) -> Res<()> {
+    fn release_one(&mut self, index: &mut Index, durability: &mut Durability, name: &[u8], keep: bool) -> Res<()> {
         let from = swept_path(name);
         if let Some(gfid) = parse_name(name).filter(|_| keep) {
             durability.mark(&[gfid.bucket()])?;
@@ -52,12 +136,12 @@ impl Sweeper {
                 return Ok(());
             }
         }
-        sys::unlink(index.private(), &from)
+        delete_swept(index, name)
     }
 
-    /// The buckets that the next start has to sweep again, because restored objects may still lack a name.
-    pub fn unclaimed_buckets(&self) -> impl Iterator<Item = Bucket> {
-        self.restored.iter().map(|gfid| gfid.bucket())
+    /// The buckets that the next start has to sweep again: those being searched, and those whose restored objects may lack a name.
+    pub fn unfinished_buckets(&self) -> impl Iterator<Item = Bucket> {
+        self.restored.iter().map(|gfid| gfid.bucket()).chain(self.search.iter().flat_map(|search| search.buckets.iter()))
     }
 
     /// Deletes the restored objects for which no brick had a name.
@@ -71,34 +155,72 @@ impl Sweeper {
     }
 }
 
-/// Changes run one at a time, so a crash of the process leaves at most one object, which is deleted. More of them mean a power cut or
-/// manual changes. They move to `swept`, so that a heal can tell what was lost from what users removed.
-fn sweep_buckets(index: &mut Index, dirty: &BucketSet) -> Res<()> {
-    let private = Arc::clone(index.private());
-    let put_away = |(bucket, name): &(Bucket, Vec<u8>)| sys::rename(&private, &index_path(*bucket, name), &private, &swept_path(name), 0);
-    let (mut first, mut count) = (None, 0_u64);
-    for bucket in dirty.iter() {
-        for name in leftovers(index, bucket)? {
-            count += 1;
-            if count == 1 {
-                first = Some((bucket, name));
-                continue;
-            }
-            first.take().iter().try_for_each(put_away)?;
-            put_away(&(bucket, name))?;
+impl Search {
+    fn spawn(index: &Index, changed: HealPlan) -> Res<Self> {
+        let buckets = Arc::new(changed.items.keys().map(|gfid| gfid.bucket()).chain(changed.buckets.iter().copied()).collect());
+        let ((sender, reports), loader, owner) = (sync_channel(SUSPECTS_MAX), Loader::new(index.root())?, Arc::downgrade(&buckets));
+        // Nobody joins it, since it may hang on a dead disk.
+        let run = move || sender.send(Report::Ended(find_suspects(loader, &changed, &sender, &owner)));
+        std::thread::Builder::new().name("brick-sweep".into()).spawn(run)?;
+        Ok(Self { buckets, reports: Mutex::new(reports), swept: (0, Vec::new()), error: None })
+    }
+
+    /// Moves an index entry to `swept` if its object has no name, or if no directory is at its place.
+    fn sweep(&mut self, index: &mut Index, gfid: Gfid) -> Res<()> {
+        if !self.buckets.contains(gfid.bucket()) {
+            return Ok(());
         }
+        let name = match index.indexed_leaf(gfid)? {
+            Some(stat) if stat.st_nlink == 1 && !sys::is_dir(&stat) => gfid.to_string().into_bytes(),
+            None if index.places(gfid).is_ok() && index.place(gfid).and_then(|_| index.dir(gfid)).err() == Some(Errno::ENOENT) => {
+                remove_unfinished_dir(index, gfid);
+                format!("{gfid}.dir").into_bytes()
+            }
+            _ => return Ok(()),
+        };
+        sys::rename(index.private(), &index_path(gfid.bucket(), &name), index.private(), &swept_path(&name), 0)?;
+        index.forget(gfid);
+        self.swept = (self.swept.0 + 1, name);
+        Ok(())
     }
-    if let Some((bucket, name)) = first {
-        tracing::debug!(object = %String::from_utf8_lossy(&name), "removed a file left by an interrupted change");
-        return sys::unlink(&private, &index_path(bucket, &name));
+
+    /// Changes run one at a time, so a crash of the process leaves at most one object, which is deleted. More of them mean a power cut or
+    /// manual changes. They stay in `swept`, so that a heal can tell what was lost from what users removed.
+    fn conclude(&self, index: &mut Index) -> Res<()> {
+        match &self.swept {
+            (0, _) => {}
+            (1, name) => delete_swept(index, name)?,
+            (count, _) => tracing::warn!(path = %index.path().display(), count, "moved files without a name to .brickraft/swept"),
+        }
+        Ok(())
     }
-    if count > 0 {
-        tracing::warn!(path = %index.path().display(), count, "moved files without a name to .brickraft/swept");
+}
+
+/// Runs while the brick changes, so it may also report objects that are just being created, moved or removed.
+fn find_suspects(loader: Loader, changed: &HealPlan, reports: &SyncSender<Report>, owner: &Weak<BucketSet>) -> Res<()> {
+    let mut count = 0;
+    let mut visit = |gfid| {
+        count += 1;
+        let news = [(count == FOREGROUND_MAX + 1).then_some(Report::Long), loader.may_be_nameless(gfid).then_some(Report::Suspect(gfid))];
+        let is_open = owner.strong_count() > 0 && news.into_iter().flatten().all(|report| reports.send(report).is_ok());
+        if is_open { Ok(()) } else { Err(Errno::EINTR) }
+    };
+    changed.items.keys().try_for_each(|gfid| visit(*gfid))?;
+    for bucket in &changed.buckets {
+        open_bucket(loader.private(), *bucket)?.iter().flat_map(listing::unsorted).try_for_each(|gfid| visit(gfid?))?;
     }
     Ok(())
 }
 
-/// What is in `tmp` never got its name: empty files and directories, and links to places. The redo log stays.
+/// The index may have a new object with the same gfid by now.
+fn delete_swept(index: &mut Index, name: &[u8]) -> Res<()> {
+    if let Some(gfid) = parse_name(name).filter(|gfid| index.leaf(*gfid).err() == Some(Errno::ENOENT)) {
+        index.companions.remove(gfid)?;
+    }
+    sys::unlink(index.private(), &swept_path(name))
+}
+
+/// What is in `tmp` never got its name: empty files and directories, and links to places. The change log goes too; the redo log stays.
 fn sweep_tmp(index: &Index) -> Res<()> {
     let tmp = sys::open_dir(index.private(), b"tmp")?;
     for name in sys::list_all(&tmp)?.into_iter().filter(|name| redo::PATH.strip_prefix(b"tmp/") != Some(name)) {
@@ -108,27 +230,6 @@ fn sweep_tmp(index: &Index) -> Res<()> {
         }
     }
     Ok(())
-}
-
-/// The index's names of objects that never got a name or lost their last one, and of places where no directory is.
-fn leftovers(index: &mut Index, bucket: Bucket) -> Res<Vec<Vec<u8>>> {
-    let Some(dir) = open_bucket(index.private(), bucket)? else { return Ok(Vec::new()) };
-    let mut left = Vec::new();
-    for name in sys::list_all(&dir)? {
-        let is_left = if let Some(gfid) = parse_name(&name).filter(|_| name.ends_with(b".dir")) {
-            let is_missing = index.place(gfid).and_then(|_| index.dir(gfid)).err() == Some(Errno::ENOENT);
-            if is_missing {
-                remove_unfinished_dir(index, gfid);
-            }
-            is_missing
-        } else {
-            sys::stat_opt(&dir, &name)?.is_some_and(|s| s.st_nlink == 1 && !sys::is_dir(&s))
-        };
-        if is_left {
-            left.push(name);
-        }
-    }
-    Ok(left)
 }
 
 /// An interrupted mkdir can leave an empty directory without a gfid at the place of `gfid`. Anything else there stays.

@@ -19,13 +19,13 @@ const DEPTH_MAX: usize = 4096;
 const LIST_BYTES: usize = 1 << 15;
 
 /// The workers' own descriptors of a brick. They do not carry its lock.
-pub(super) struct Loader {
+pub struct Loader {
     root: File,
     private: File,
 }
 
 impl Loader {
-    pub(super) fn new(root: &File) -> Res<Self> {
+    pub fn new(root: &File) -> Res<Self> {
         Ok(Self { root: sys::open_dir(root, b".")?, private: sys::open_dir(root, PRIVATE_DIR)? })
     }
 
@@ -77,6 +77,21 @@ impl Loader {
         match At::Path(&self.private, &leaf_path(gfid)).gfid() {
             Err(Errno::ENOENT) => self.dir(gfid).map(drop),
             other => other.map(drop),
+        }
+    }
+
+    pub const fn private(&self) -> &File {
+        &self.private
+    }
+
+    /// Whether the index has an object that may lack a name, or a directory that may not be at its place.
+    pub fn may_be_nameless(&self, gfid: Gfid) -> bool {
+        match sys::stat_opt(&self.private, &leaf_path(gfid)) {
+            Ok(None) => match sys::readlink(&self.private, &place_path(gfid)).map(|text| decode_places(&text)) {
+                Ok(Some(places)) if places.len() == 1 => self.dir(gfid).and_then(|dir| At::Fd(&dir).gfid()) != Ok(Some(gfid)),
+                other => other != Err(Errno::ENOENT),
+            },
+            leaf => !matches!(leaf, Ok(Some(stat)) if stat.st_nlink > 1),
         }
     }
 

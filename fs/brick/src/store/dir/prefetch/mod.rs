@@ -23,7 +23,7 @@ use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
 use brickraft_vocabulary::inspection::Inspection;
 use budget::{WaitBudget, Work};
 use bytes::Bytes;
-use load::Loader;
+pub(super) use load::Loader;
 use probe::Cached;
 use std::fs::File;
 use std::sync::Arc;
