@@ -9,11 +9,11 @@
 
 use super::content::{Content, Copied, Target};
 use super::each::Batch;
-use super::listing::{dirs_among, has_intents, names_in, objects};
+use super::listing::{dir_pages, has_intents, names_in};
 use super::pace::Pace;
+use super::scan::{Found, Scan};
 use super::tail::Tail;
 use super::{Ledger, Mover, Trouble};
-use crate::distribute::wide::{own_files, weight};
 use crate::record::{BucketTable, VolumeRecord};
 use brickraft_copy::ranges::RangeSet;
 use brickraft_driver as driver;
@@ -50,6 +50,16 @@ fn is_unstriped(home: &impl Translator, gfid: Gfid) -> bool {
     matches!(home.call_as(&Caller::process(), &StripeOp::Get.on(gfid), &[]), Ok((Reply::Head(head), _)) if head.layout.extents.is_empty())
 }
 
+/// The files that lie in their directory's bucket, with their names.
+fn own_files(home: &impl Translator, dir: Gfid) -> impl Iterator<Item = Result<(Bytes, Attr), Errno>> {
+    let is_own = move |attr: &Attr| attr.kind == FileKind::File && attr.gfid.bucket() == dir.bucket();
+    let mut scan = Scan::of([dir]);
+    std::iter::from_fn(move || scan.page(home).transpose()).flat_map(move |page| match page {
+        Ok(page) => page.into_iter().filter_map(|Found { key: (_, name), attr, .. }| Some(Ok((name, attr.filter(is_own)?)))).collect(),
+        Err(e) => vec![Err(e)],
+    })
+}
+
 /// A file, and the copy that takes its place.
 #[derive(Clone, Debug)]
 struct Pair {
@@ -68,10 +78,9 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             let bucket = Bucket(u16::try_from(number).unwrap_or(u16::MAX));
             let group = self.group(volume.buckets.group_of(bucket))?;
             let (span, mut dirs) = (Span { first: bucket.0, last: bucket.0 }, Vec::new());
-            for dir in dirs_among(&objects(group, span, usize::MAX)?, span) {
-                match weight(group, &Caller::process(), dir) {
-                    Err(Errno::ENOENT) => {}
-                    weight => dirs.push((weight?, dir)),
+            for page in dir_pages(group, span) {
+                for dir in page? {
+                    dirs.push((own_files(group, dir).map(|file| Ok(file?.1.blocks * 512)).sum::<Result<u64, Errno>>()?, dir));
                 }
             }
             dirs.sort_unstable_by(|a, b| b.cmp(a));
@@ -120,19 +129,17 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
     /// How many files stay where they are.
     fn divide_once(&self, dir: Gfid, table: &BucketTable) -> Result<u64, Trouble> {
         let from = table.group_of(dir.bucket());
-        let mut files: BTreeMap<Gfid, (Bytes, Attr)> = BTreeMap::new();
         let home = self.group(from)?;
-        for page in own_files(home, &Caller::process(), dir) {
-            files.extend(page?.into_iter().map(|(name, attr)| (attr.gfid, (name, attr))));
-        }
-        let (mut some, mut bytes, mut left) = (Vec::new(), 0, 0);
-        for (name, old) in files.into_values() {
+        let (mut some, mut bytes, mut left, mut skipped) = (Vec::<Pair>::new(), 0, 0, BTreeSet::new());
+        for file in own_files(home, dir) {
+            let (name, old) = file?;
             let bucket = Gfid::directory_bucket(dir, &name);
-            if bucket == dir.bucket() {
+            // A file that is renamed meanwhile can be listed twice.
+            if bucket == dir.bucket() || some.iter().any(|pair| pair.old.gfid == old.gfid) {
                 continue;
             }
             if old.nlink != 1 || (old.size > HEAD_BYTES_MIN && !is_unstriped(home, old.gfid)) {
-                left += 1;
+                left += u64::from(skipped.insert(old.gfid));
                 continue;
             }
             bytes += old.size;

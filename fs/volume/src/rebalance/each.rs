@@ -1,7 +1,7 @@
 //! Many operations in few requests.
 
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, PAYLOAD_BYTES_MAX, Reply, if_any};
 use brickraft_vocabulary::gate::MOVER_TIME;
 use brickraft_vocabulary::pipeline;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
@@ -43,6 +43,27 @@ pub(super) fn attributes<V: Translator>(group: &V, fops: &[Fop]) -> Result<Vec<O
         Err(e) => Err(e),
     };
     each(group, fops).into_iter().map(attr).collect()
+}
+
+/// Sends operations without data as the mover's deferred steps. Unlike with [`each`], a refusal costs no extra request.
+pub(super) fn try_all<V: Translator>(group: &V, fops: impl IntoIterator<Item = Fop>) -> Vec<FopResult> {
+    let (mut fops, mut all) = (fops.into_iter().peekable(), Vec::new());
+    while fops.peek().is_some() {
+        let steps: Vec<Step> = fops.by_ref().take(LATE_MAX).map(|fop| Step::Late { fop, bytes: 0, time: MOVER_TIME }).collect();
+        let mut outcomes = group.compound_as(&Caller::process(), &steps, &[]);
+        outcomes.resize(steps.len(), Err(Errno::EIO));
+        let is_down = outcomes.contains(&Err(Errno::ENOTCONN));
+        all.extend(outcomes.into_iter().map(|outcome| outcome.map(|(reply, _)| reply)));
+        if is_down {
+            all.extend(fops.by_ref().map(|_| Err(Errno::ENOTCONN)));
+        }
+    }
+    all
+}
+
+/// The answer to each query, or `None` for `ENOENT`.
+pub(super) fn find_all<V: Translator>(group: &V, queries: impl IntoIterator<Item = Fop>) -> Result<Vec<Option<Reply>>, Errno> {
+    try_all(group, queries).into_iter().map(if_any).collect()
 }
 
 /// Changes without data, in as many requests as they need. The first refusal is returned; later changes of its request were still tried.

@@ -1,7 +1,7 @@
 //! Keeps moved files open and locked at their new group, until the mounts have learned of the move and have done so themselves.
 
 use super::each::each;
-use super::mirror::stand_in;
+use super::tree::stand_in;
 use super::{Ledger, Mover, Moving, TABLE_DELAY_MAX, Trouble};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;

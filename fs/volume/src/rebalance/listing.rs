@@ -1,18 +1,15 @@
-//! The names that a group has in some neighbouring buckets.
+//! The objects and top-level names that a group has in some neighbouring buckets.
 
-use super::each::{attributes, each};
+use super::each::each;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::changes::Entry;
-use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, FileKind, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::listing::pages_as;
-use brickraft_vocabulary::pointer::{POINTER_ID, bucket_of_name, far_name};
+use brickraft_vocabulary::pointer::{bucket_of_name, far_name};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Directories whose listing fits this many bytes are read several at once.
-const SMALL_DIR_BYTES: u32 = 16 << 10;
 
 /// A name in a directory.
 pub(super) type Key = (Gfid, Bytes);
@@ -28,9 +25,11 @@ pub(super) fn is_stray((parent, _): &Key, entry: Entry) -> bool {
 /// The names in `FAR` or `INTENTS` that belong to a bucket.
 pub(super) fn names_in<V: Translator>(group: &V, dir: Gfid) -> Result<FarNames, Errno> {
     let mut names = FarNames::new();
-    for entry in entries(group, dir, false)? {
-        if let Some(bucket) = bucket_of_name(dir, &entry.name) {
-            names.entry(bucket).or_default().push(entry.name);
+    for page in pages_as(group, &Caller::process(), dir, false) {
+        for entry in if_any(page)?.unwrap_or_default() {
+            if let Some(bucket) = bucket_of_name(dir, &entry.name) {
+                names.entry(bucket).or_default().push(entry.name);
+            }
         }
     }
     Ok(names)
@@ -41,120 +40,68 @@ pub(super) fn has_intents<V: Translator>(group: &V, span: Span) -> Result<bool, 
     Ok(names_in(group, Gfid::INTENTS)?.keys().any(|bucket| span.has(*bucket)))
 }
 
-/// Empty if the directory is gone.
-fn entries<V: Translator>(group: &V, dir: Gfid, plus: bool) -> Result<Vec<DirEntry>, Errno> {
-    let mut all = Vec::new();
-    for page in pages_as(group, &Caller::process(), dir, plus) {
-        match page {
-            Err(Errno::ENOENT) => break,
-            page => all.extend(page?),
+/// An object, its kind, and whether it is open.
+pub(super) type Object = (Gfid, FileKind, bool);
+
+/// A page of the objects of `span`, without the root directory. It is empty at the end.
+pub(super) fn objects_after<V: Translator>(group: &V, span: Span, after: Option<Gfid>) -> Result<Vec<Object>, Errno> {
+    let (reply, _) = group.call_as(&Caller::process(), &Fop::Objects { first: span.first, last: span.last, after }, &[])?;
+    if let Reply::Objects(page) = reply { Ok(page) } else { Err(Errno::EIO) }
+}
+
+/// All those pages.
+pub(super) fn object_pages<V: Translator>(group: &V, span: Span) -> impl Iterator<Item = Result<Vec<Object>, Errno>> {
+    let mut after = None;
+    std::iter::from_fn(move || {
+        let page = objects_after(group, span, after);
+        if let Ok(page) = &page {
+            after = Some(page.last()?.0);
         }
+        Some(page)
+    })
+}
+
+/// The first objects of `span`: at least `least`, if it has that many.
+pub(super) fn objects<V: Translator>(group: &V, span: Span, least: usize) -> Result<Vec<Object>, Errno> {
+    let (mut all, mut pages) = (Vec::new(), object_pages(group, span));
+    while all.len() < least
+        && let Some(page) = pages.next()
+    {
+        all.extend(page?);
     }
     Ok(all)
 }
 
-/// The objects of `span`, without the root directory.
-pub(super) fn objects<V: Translator>(group: &V, span: Span, most: usize) -> Result<Vec<(Gfid, FileKind, bool)>, Errno> {
-    let (mut all, mut after) = (Vec::new(), None);
-    while all.len() < most {
-        match group.call_as(&Caller::process(), &Fop::Objects { first: span.first, last: span.last, after }, &[])?.0 {
-            Reply::Objects(some) if some.is_empty() => break,
-            Reply::Objects(some) => all.extend(some),
-            _ => return Err(Errno::EIO),
-        }
-        after = all.last().map(|(gfid, ..)| *gfid);
+pub(super) fn root_of(span: Span) -> Option<Gfid> {
+    span.has(Gfid::ROOT.bucket()).then_some(Gfid::ROOT)
+}
+
+/// The directories of `span`, with the root, in pages.
+pub(super) fn dir_pages<V: Translator>(group: &V, span: Span) -> impl Iterator<Item = Result<Vec<Gfid>, Errno>> {
+    let dirs = |page: Vec<Object>| page.into_iter().filter(|(_, kind, _)| *kind == FileKind::Dir).map(|(gfid, ..)| gfid).collect();
+    root_of(span).map(|root| Ok(vec![root])).into_iter().chain(object_pages(group, span).map(move |page| page.map(dirs)))
+}
+
+/// The names of `span` in `far` and in `INTENTS`. All its other names are below them or the root directory.
+pub(super) fn tops<V: Translator>(group: &V, span: Span, far: &FarNames) -> Result<BTreeSet<Key>, Errno> {
+    let mut all = BTreeSet::new();
+    for (dir, names) in [(Gfid::FAR, far), (Gfid::INTENTS, &names_in(group, Gfid::INTENTS)?)] {
+        all.extend(names.range(Bucket(span.first)..=Bucket(span.last)).flat_map(|(_, names)| names).map(|name| (dir, name.clone())));
     }
     Ok(all)
 }
 
-/// The directories of `span`, with the root.
-pub(super) fn dirs_among(objects: &[(Gfid, FileKind, bool)], span: Span) -> Vec<Gfid> {
-    let dirs = objects.iter().filter(|(_, kind, _)| *kind == FileKind::Dir).map(|(gfid, ..)| *gfid);
-    dirs.chain(span.has(Gfid::ROOT.bucket()).then_some(Gfid::ROOT)).collect()
-}
-
-/// See the module's text. While clients make changes it is no snapshot; the change log makes it one.
-#[derive(Debug, Default)]
-pub(super) struct Listing {
-    pub(super) names: BTreeMap<Key, Entry>,
-    /// Each object, and how many names it has by its attributes.
-    links: BTreeMap<Gfid, u32>,
-}
-
-impl Listing {
-    /// `far` may be out of date: see [`Listing::unaccounted`].
-    pub(super) fn read<V: Translator>(group: &V, span: Span, far: &FarNames) -> Result<Self, Errno> {
-        let objects = objects(group, span, usize::MAX)?;
-        let mut this = Self { names: BTreeMap::new(), links: objects.iter().map(|(gfid, ..)| (*gfid, 1)).collect() };
-        let (dirs, mut unknown) = (dirs_among(&objects, span), BTreeSet::new());
-        let first_pages: Vec<Fop> = dirs.iter().map(|&gfid| Fop::ReadDir { gfid, cookie: 0, bytes: SMALL_DIR_BYTES, plus: true }).collect();
-        for (&dir, page) in dirs.iter().zip(each(group, &first_pages)) {
-            let all = match page {
-                Ok((Reply::Entries { entries, end: true }, _)) => entries,
-                Ok(_) | Err(Errno::ENOENT) => entries(group, dir, true)?,
-                Err(e) => return Err(e),
-            };
-            for DirEntry { name, attr, .. } in all {
-                match attr {
-                    Some(attr) => this.insert((dir, name), &Reply::Attr(attr)),
-                    None => drop(unknown.insert((dir, name))),
-                }
+/// The names in `FAR` of the directories of `span`, found without listing `FAR`.
+pub(super) fn top_dirs<V: Translator>(group: &V, span: Span) -> Result<BTreeSet<Key>, Errno> {
+    let mut all = BTreeSet::new();
+    for dirs in dir_pages(group, span) {
+        let dirs = dirs?;
+        let above: Vec<Fop> = dirs.iter().map(|dir| Fop::Lookup { parent: *dir, name: Bytes::from_static(b"..") }).collect();
+        for (dir, outcome) in dirs.into_iter().zip(each(group, &above)) {
+            if let Some((Reply::Pointer { pointer: Gfid::FAR, to, .. }, _)) = if_any(outcome)? {
+                all.insert((Gfid::FAR, far_name(dir, to)));
             }
         }
-        let named: BTreeSet<Gfid> = this.names.values().map(|entry| entry.gfid).collect();
-        let tops: Vec<Gfid> = dirs.into_iter().filter(|dir| !named.contains(dir)).collect();
-        let above: Vec<Fop> = tops.iter().map(|dir| Fop::Lookup { parent: *dir, name: Bytes::from_static(b"..") }).collect();
-        for (dir, outcome) in tops.into_iter().zip(each(group, &above)) {
-            match outcome {
-                Ok((Reply::Pointer { pointer: Gfid::FAR, to, .. }, _)) => drop(unknown.insert((Gfid::FAR, far_name(dir, to)))),
-                Ok(_) | Err(Errno::ENOENT) => {}
-                Err(e) => return Err(e),
-            }
-        }
-        for (dir, names) in [(Gfid::FAR, far), (Gfid::INTENTS, &names_in(group, Gfid::INTENTS)?)] {
-            unknown
-                .extend(names.range(Bucket(span.first)..=Bucket(span.last)).flat_map(|(_, names)| names).map(|name| (dir, name.clone())));
-        }
-        let lookups: Vec<Fop> = unknown.iter().map(|(parent, name)| Fop::Lookup { parent: *parent, name: name.clone() }).collect();
-        for (key, outcome) in unknown.into_iter().zip(each(group, &lookups)) {
-            match outcome {
-                Err(Errno::ENOENT) => {}
-                found => this.insert(key, &found?.0),
-            }
-        }
-        Ok(this)
     }
-
-    fn insert(&mut self, key: Key, found: &Reply) {
-        if let Reply::Attr(attr) = found
-            && attr.kind != FileKind::Dir
-        {
-            self.links.entry(attr.gfid).and_modify(|links| *links = attr.nlink.max(*links));
-        }
-        self.names.extend(Entry::of(found).map(|entry| (key, entry)));
-    }
-
-    /// The objects that may have a name which is not listed.
-    pub(super) fn unaccounted(&self) -> Vec<Gfid> {
-        let mut missing = self.links.clone();
-        for entry in self.names.values() {
-            missing.entry(entry.gfid).and_modify(|links| *links = links.saturating_sub(1));
-        }
-        missing.into_iter().filter(|(_, links)| *links > 0).map(|(gfid, _)| gfid).collect()
-    }
-
-    /// The names that are [`is_stray`].
-    pub(super) fn strays(&self) -> Vec<(Key, Entry)> {
-        self.names.iter().filter(|(key, entry)| is_stray(key, **entry)).map(|(key, entry)| (key.clone(), *entry)).collect()
-    }
-}
-
-/// Those of `suspects` that have more names than `known` counts. The group's gate is an object without a bucket.
-pub(super) fn with_other_names<V: Translator>(group: &V, suspects: &[Gfid], known: impl Fn(Gfid) -> u32) -> Result<Vec<Gfid>, Errno> {
-    let questions: Vec<Fop> = suspects.iter().map(|gfid| Fop::GetAttr { gfid: *gfid }).collect();
-    let has_more = |attr: &Attr| {
-        let may_be_gate = attr.kind == FileKind::Symlink && attr.uid == POINTER_ID && attr.gfid.bucket() == Gfid::FAR.bucket();
-        known(attr.gfid) < if attr.kind == FileKind::Dir { 1 } else { attr.nlink } && !may_be_gate
-    };
-    Ok(attributes(group, &questions)?.into_iter().flatten().filter(has_more).map(|attr| attr.gfid).collect())
+    Ok(all)
 }

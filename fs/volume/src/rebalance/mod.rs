@@ -21,11 +21,12 @@
 //!
 //! # What does not move yet
 //!
-//! Buckets in which a mount of 0.2.0 has locked a file are tried again until that is over. One with more than a million objects stays.
+//! Buckets in which a mount of 0.2.0 has locked a file are tried again until that is over.
 //!
 //! A volume that began with one group has plain names for objects of other buckets. Before the first move they become pointers: each
 //! bucket's gate is closed for the moment that this takes.
 
+mod audit;
 mod client;
 mod content;
 mod divide;
@@ -37,13 +38,16 @@ mod mirror;
 mod pace;
 mod prepare;
 mod record;
+mod remove;
 mod salvage;
+mod scan;
 mod span;
 mod tail;
 #[cfg(test)]
 mod tests;
 mod times;
 mod transport;
+mod tree;
 
 pub use client::{rebalance, run_lane};
 pub use record::{Lane, LaneResult, Moving, Rebalance, RebalanceState};
@@ -63,7 +67,6 @@ use each::attributes;
 use handover::Handover;
 use listing::FarNames;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// A mount learns of a new bucket table, or of new groups, within this time.
@@ -127,7 +130,7 @@ pub struct Mover<'a, V, L> {
     /// It has looked for plain names across buckets a second time.
     has_prepared: bool,
     /// The names in the groups' `FAR`, as last seen.
-    far: BTreeMap<usize, Rc<FarNames>>,
+    far: BTreeMap<usize, FarNames>,
 }
 
 impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {

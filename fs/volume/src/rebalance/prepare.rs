@@ -1,7 +1,8 @@
 //! Gives pointers to names that have none, though their objects may move without them.
 
 use super::each::{Batch, attributes};
-use super::listing::{FarNames, Key, Listing, has_intents};
+use super::listing::{Key, dir_pages, has_intents, is_stray};
+use super::scan::{Found, Scan};
 use super::tail::Tail;
 use super::{Ledger, Mover, POLL, Trouble};
 use crate::record::BucketTable;
@@ -12,9 +13,10 @@ use brickraft_vocabulary::fop::{FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::translator::Translator;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Objects of the buckets that are closed at once, if they are in more than one.
+/// Objects of the buckets that are closed at once, if they are in more than one; and names that are replaced at once.
 const OBJECTS: usize = 2000;
 
 impl<V: Translator, L: Ledger> Mover<'_, V, L> {
@@ -31,10 +33,29 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
 
     /// The same for the directories of some buckets of a group.
     pub(super) fn settle(&self, group: usize, span: Span, table: &BucketTable) -> Result<(), Trouble> {
-        let began = driver::now();
-        let client = self.group(group)?;
-        let look = || Listing::read(client, span, &FarNames::new()).map(|listing| listing.strays());
-        let mut is_done = look()?.is_empty();
+        let (began, client) = (driver::now(), self.group(group)?);
+        // Clients may rename a stray name meanwhile, so this goes on until a pass finds none.
+        let mut is_clean = false;
+        while !std::mem::replace(&mut is_clean, true) {
+            let mut strays = BTreeSet::new();
+            for dirs in dir_pages(client, span) {
+                let mut scan = Scan::of(dirs?);
+                while let Some(page) = scan.page(client)? {
+                    strays.extend(strays_among(page).map(|(key, _)| key));
+                    is_clean &= strays.is_empty();
+                    if strays.len() >= OBJECTS {
+                        self.settle_names(group, span, table, &std::mem::take(&mut strays))?;
+                    }
+                }
+            }
+            self.settle_names(group, span, table, &strays)?;
+        }
+        self.rest_after_scan(client, began)
+    }
+
+    /// Closes the buckets, and replaces those of `names` that are still stray.
+    fn settle_names(&self, group: usize, span: Span, table: &BucketTable, names: &BTreeSet<Key>) -> Result<(), Trouble> {
+        let (client, mut is_done) = (self.group(group)?, names.is_empty());
         while !is_done {
             // Locks do not keep the gate open for a mover that reads the log.
             Tail::start(client, Span::EMPTY)?;
@@ -44,7 +65,11 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 if has_intents(client, span)? {
                     return Ok(false);
                 }
-                let strays = look()?;
+                let (mut scan, mut strays) = (Scan::default(), Vec::new());
+                scan.add_names(names.iter().cloned());
+                while let Some(page) = scan.page(client)? {
+                    strays.extend(strays_among(page));
+                }
                 let mut parents: Vec<Fop> = strays.iter().map(|((gfid, _), _)| Fop::GetAttr { gfid: *gfid }).collect();
                 parents.dedup();
                 let parents = attributes(client, &parents)?;
@@ -56,8 +81,12 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 self.ledger.rest(Duration::ZERO)?;
             }
         }
-        self.rest_after_scan(client, began)
+        Ok(())
     }
+}
+
+fn strays_among(page: Vec<Found>) -> impl Iterator<Item = (Key, Entry)> {
+    page.into_iter().map(|found| (found.key, found.entry)).filter(|(key, entry)| is_stray(key, *entry))
 }
 
 /// Puts a pointer in the place of each name, and the object where it points to.

@@ -1,21 +1,19 @@
 //! Moves neighbouring buckets from one group to another.
 
 use super::content::Copied;
-use super::each::Batch;
-use super::listing::{Key, Listing, names_in, objects, with_other_names};
-use super::mirror::{Mirror, stand_in};
+use super::listing::{FarNames, Key, names_in, objects, top_dirs, tops};
+use super::mirror::{BATCH_NAMES, Mirror};
 use super::pace::Pace;
+use super::remove::remove;
 use super::{Ledger, Mover, Moving, POLL, Trouble};
 use crate::record::BucketTable;
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::changes::{Entry, InUse};
+use brickraft_vocabulary::changes::InUse;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::translator::Translator;
-use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Objects that move at once, if they are in more than one bucket.
@@ -27,9 +25,8 @@ const BACKLOG: (usize, u64) = (200, 4 << 20);
 /// The gate stays closed for about so long at a time. If that is not enough, it opens for half as long as before, down to a twentieth
 /// of it, so the copy overtakes any writer.
 const CLOSED_MAX: Duration = Duration::from_secs(2);
-/// Most objects of one bucket: some hundred bytes of memory for each.
-const OBJECTS_MAX: usize = 1 << 20;
-const TOO_MANY: &str = "a directory has more than a million files; divide it";
+/// Changed objects that may wait for the end of the scan. If a round leaves more than this, the writers are slowed down.
+const DIRTY_MAX: usize = 4 * BATCH_NAMES;
 const IN_USE: &str = "some directories cannot move while a mount of an earlier release holds locks on their files";
 const RESTARTED: &str = "a group failed over, or files changed faster than they could be copied; these buckets are copied again";
 const UNNAMED: &str = "cannot find all names of an object; run `brickraft volume check`";
@@ -43,7 +40,8 @@ enum Piece<T = Copied> {
 
 /// A complete and durable copy. The source's gate is closed.
 struct Replica {
-    names: BTreeMap<Key, Entry>,
+    /// Its names in `FAR` and `INTENTS`.
+    tops: BTreeSet<Key>,
     in_use: InUse,
     copied: Copied,
 }
@@ -82,7 +80,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
 
     /// The last bucket of those that are treated together: as many as have `most` objects, or one that has more.
     pub(super) fn piece(&self, group: usize, span: Span, most: usize) -> Result<u16, Trouble> {
-        let some = objects(self.group(group)?, span, most)?;
+        let some = objects(self.group(group)?, span, most + 1)?;
         let (Some((first, ..)), Some((next, ..))) = (some.first(), some.get(most)) else { return Ok(span.last) };
         Ok(next.bucket().0.saturating_sub(1).max(first.bucket().0).min(span.last))
     }
@@ -91,14 +89,10 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let Moving { first, last, from, to } = moving;
         let span = Span { first, last };
         let table = self.note(|_, rebalance| rebalance.set_moving(self.session, Some(moving)))?.buckets;
-        if objects(self.group(from)?, span, OBJECTS_MAX)?.len() >= OBJECTS_MAX {
-            return Ok(Piece::Waits(TOO_MANY));
-        }
         self.clear(to, span)?;
-        let moved = self.copy(moving, &table).and_then(|mut piece| {
-            let Piece::Moved(replica) = &mut piece else { return Ok((table.clone(), piece)) };
+        let moved = self.copy(moving, &table).and_then(|piece| {
+            let Piece::Moved(replica) = &piece else { return Ok((table.clone(), piece)) };
             self.hold(moving, &replica.in_use)?;
-            replica.in_use.unlinked.iter().for_each(|entry| _ = replica.names.remove(&stand_in(entry.gfid)));
             Ok((self.note(|volume, _| volume.buckets = volume.buckets.with_all(first..=last, to))?.buckets, piece))
         });
         let failure = match moved {
@@ -106,7 +100,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 self.set_gate(to, &next, None)?;
                 self.set_gate(from, &next, None)?;
                 self.renew_handover(moving);
-                self.remove(from, &replica.names)?;
+                remove(self.group(from)?, span, replica.tops)?;
                 return Ok(Piece::Moved(replica.copied));
             }
             Ok((_, Piece::Waits(why))) => Ok(why),
@@ -134,51 +128,77 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
 
     /// Copies buckets to their new group, and closes the old one's gate for the last of it.
     fn copy(&mut self, moving: Moving, table: &BucketTable) -> Result<Piece<Replica>, Trouble> {
-        let Moving { first, last, from, to } = moving;
-        let span = Span { first, last };
-        let (old, new): (&V, _) = (self.groups.get(from)?, self.groups.get(to)?);
-        let mut mirror = Mirror::start(old, new, span)?;
-        let known = self.far.get(&from).map(|far| Listing::read(old, span, far)).transpose()?;
-        let listing = match known {
-            Some(listing) if listing.unaccounted().is_empty() => listing,
-            _ => {
-                let far = Rc::new(names_in(old, Gfid::FAR)?);
-                self.far.insert(from, Rc::clone(&far));
-                Listing::read(old, span, &far)?
+        let mut far = self.far.remove(&moving.from);
+        let copied = self.copy_with(moving, table, &mut far);
+        self.far.extend(far.map(|far| (moving.from, far)));
+        copied
+    }
+
+    /// `far`: the source's names in `FAR`. They are read again if the audit shows that they are out of date.
+    fn copy_with(&self, moving: Moving, table: &BucketTable, far: &mut Option<FarNames>) -> Result<Piece<Replica>, Trouble> {
+        let (span, old, pace) = (Span { first: moving.first, last: moving.last }, self.group(moving.from)?, Pace::new(self.ledger));
+        let dirs = if far.is_some() { top_dirs(old, span)? } else { BTreeSet::new() };
+        let mut mirror = Mirror::start(old, self.group(moving.to)?, span)?;
+        let mut run = || {
+            if let Some(far) = far {
+                mirror.add_tops(&tops(old, span, far)? | &dirs);
+                self.copy_bulk(&mut mirror, moving, table, &pace)?;
             }
+            if far.is_none() || !mirror.audit.suspects.is_empty() {
+                mirror.add_tops(tops(old, span, far.insert(names_in(old, Gfid::FAR)?))?);
+                self.copy_bulk(&mut mirror, moving, table, &pace)?;
+            }
+            // An audit ends early only if it has suspects.
+            if mirror.audit.is_complete { self.converge(&mut mirror, moving, table, &pace) } else { Ok(()) }
         };
-        let suspects = listing.unaccounted();
-        mirror.learn(listing);
-        let pace = Pace::new(self.ledger);
-        let converged = self.converge(&mut mirror, moving, table, &pace).map_err(|e| pace.why(e));
+        let copied = run().map_err(|e| pace.why(e));
         mirror.drain();
-        // A directory whose name was not found also fails the copy of its entries, and a restart alone would fail again.
-        let converged = match converged {
-            Err(e) if !matches!(e, Trouble::Refused(Errno::ESTALE)) => return Err(e),
-            other => other,
-        };
-        if let Some(gfid) = with_other_names(old, &suspects, |gfid| mirror.links(gfid))?.first() {
-            tracing::warn!(%gfid, group = from, "an object cannot move, because not all of its names were found");
+        copied?;
+        if !mirror.is_intact() {
+            return Err(Errno::ESTALE.into());
+        }
+        if !mirror.audit.suspects.is_empty() || mirror.tree.has_parked() {
+            let gfid = mirror.audit.suspects.first().map(tracing::field::display);
+            tracing::warn!(gfid, group = moving.from, "an object cannot move, because not all of its names were found");
             return Ok(Piece::Waits(UNNAMED));
         }
-        converged?;
-        Ok(Piece::Moved(Replica { copied: mirror.copied(), in_use: mirror.in_use, names: mirror.names }))
+        Ok(Piece::Moved(Replica { copied: mirror.copied(), in_use: mirror.in_use, tops: mirror.tree.tops }))
+    }
+
+    /// Copies everything once, a batch at a time, and audits it.
+    fn copy_bulk(&self, mirror: &mut Mirror<'_, V>, moving: Moving, table: &BucketTable, pace: &Pace<'_, L>) -> Result<(), Trouble> {
+        while copy_batch(mirror, pace, None)? {
+            pace.rest(mirror.has_users)?;
+            if mirror.backlog().0 > DIRTY_MAX {
+                mirror.begin_round()?;
+                run_round(mirror, pace, None)?;
+            }
+            if mirror.backlog().0 > DIRTY_MAX {
+                // The copy gets the rest of the closed period, or new files could keep it from ever reaching its end.
+                let until = self.overtake(mirror, moving, table, pace, false)?;
+                while driver::now() < until && copy_batch(mirror, pace, Some(until))? {}
+                self.set_gate(moving.from, table, None)?;
+                pace.hurry(false);
+            }
+        }
+        Ok(())
     }
 
     /// Copies in rounds until the target is equal and durable behind a closed gate.
     fn converge(&self, mirror: &mut Mirror<'_, V>, moving: Moving, table: &BucketTable, pace: &Pace<'_, L>) -> Result<(), Trouble> {
-        let (span, target) = (Span { first: moving.first, last: moving.last }, self.group(moving.to)?);
+        let target = self.group(moving.to)?;
         let sync = |mirror: &mut Mirror<'_, V>| match std::mem::take(&mut mirror.is_unsynced) {
             true => target.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]).map(drop),
             false => Ok(()),
         };
         for round in 0..ROUNDS_MAX {
             mirror.catch_up()?;
+            while mirror.scan_batch()? {}
             let (objects, bytes) = mirror.backlog();
-            if round > 0 && objects <= BACKLOG.0 && bytes <= BACKLOG.1 {
+            if round > 0 && (objects > DIRTY_MAX || (objects <= BACKLOG.0 && bytes <= BACKLOG.1)) {
                 break;
             }
-            mirror.begin_round();
+            mirror.begin_round()?;
             run_round(mirror, pace, None)?;
             // So little is left to sync while clients wait.
             sync(mirror)?;
@@ -188,16 +208,31 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 mirror.catch_up()?;
             }
         }
-        let mut open = CLOSED_MAX;
+        self.overtake(mirror, moving, table, pace, true)?;
+        mirror.audit_batch()?;
+        Ok(sync(mirror)?)
+    }
+
+    /// Closes the gate until all logged changes are copied, and returns until when it may stay closed.
+    /// `ends_scan`: it also scans the remaining directories.
+    fn overtake(
+        &self,
+        mirror: &mut Mirror<'_, V>,
+        moving: Moving,
+        table: &BucketTable,
+        pace: &Pace<'_, L>,
+        ends_scan: bool,
+    ) -> Result<Instant, Trouble> {
+        let (span, mut open) = (Span { first: moving.first, last: moving.last }, CLOSED_MAX);
         loop {
             pace.hurry(true);
             self.set_gate(moving.from, table, Some(span))?;
             let until = driver::now() + CLOSED_MAX;
             mirror.catch_up()?;
-            while mirror.begin_round() && run_round(mirror, pace, Some(until))? {}
-            if !mirror.begin_round() {
-                sync(mirror)?;
-                return if mirror.is_intact() { Ok(()) } else { Err(Errno::ESTALE.into()) };
+            while ends_scan && mirror.scan_batch()? {}
+            while mirror.begin_round()? && run_round(mirror, pace, Some(until))? {}
+            if !mirror.begin_round()? {
+                return Ok(until);
             }
             self.set_gate(moving.from, table, None)?;
             self.ledger.rest(Duration::ZERO)?;
@@ -212,27 +247,15 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         if objects(client, span, 1)?.is_empty() {
             return Ok(());
         }
-        self.remove(group, &Listing::read(client, span, &names_in(client, Gfid::FAR)?)?.names)
+        Ok(remove(client, span, tops(client, span, &names_in(client, Gfid::FAR)?)?)?)
     }
+}
 
-    /// Removes names, those in a directory before the directory's own.
-    fn remove(&self, group: usize, names: &BTreeMap<Key, Entry>) -> Result<(), Trouble> {
-        let within = |dir: Gfid| names.range((dir, Bytes::new())..).take_while(move |((parent, _), _)| *parent == dir);
-        let dirs: BTreeSet<Gfid> = names.values().filter(|entry| entry.is_dir()).map(|entry| entry.gfid).collect();
-        let mut top_down: Vec<_> = names.iter().filter(|((parent, _), _)| !dirs.contains(parent)).collect();
-        let mut next = 0;
-        while let Some((_, entry)) = top_down.get(next).copied() {
-            top_down.extend(within(entry.gfid).filter(|_| entry.is_dir()));
-            next += 1;
-        }
-        let mut batch = Batch::new(self.group(group)?);
-        for ((parent, name), entry) in top_down.into_iter().rev() {
-            batch.push(Fop::Leave { parent: *parent, name: name.clone(), gfid: entry.gfid })?;
-        }
-        batch.send()?;
-        // The record is about to forget that these were here.
-        Ok(self.group(group)?.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]).map(drop)?)
-    }
+/// Copies the next batch, or audits one if the scan has ended. False: there are no more.
+fn copy_batch<V: Translator, L: Ledger>(mirror: &mut Mirror<'_, V>, pace: &Pace<'_, L>, until: Option<Instant>) -> Result<bool, Errno> {
+    let has_more = mirror.scan_batch()? || (mirror.audit.has_more() && mirror.audit_batch()?);
+    mirror.begin_blank_round();
+    run_round(mirror, pace, until).map(|_| has_more)
 }
 
 /// Goes on with the round in hand. False: `until` has come first.

@@ -1,5 +1,7 @@
 //! Volumes that grow and shrink while mounts use them, and movers that die at every step.
 
+mod streaming;
+
 use super::{Ledger, Mover, Rebalance, RebalanceState, Trouble};
 use crate::distribute::intents_directory;
 use crate::distribute::tests::groups::{Client, Life, Mount, Servers};

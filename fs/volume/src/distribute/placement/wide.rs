@@ -14,9 +14,8 @@ use super::capacity::FRESH;
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
-use brickraft_vocabulary::fop::{Attr, Bucket, DirEntry, Errno, FileKind, Fop, Gfid, Reply, XATTR_CREATE, XATTR_SPREAD};
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply, XATTR_CREATE, XATTR_SPREAD};
 use brickraft_vocabulary::intent::UNCACHED;
-use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::lru::Lru;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
@@ -90,22 +89,6 @@ impl Wide {
             _ => {}
         }
     }
-}
-
-/// A directory's own files by name, page by page: those in its bucket.
-pub(crate) fn own_files(home: &impl Translator, caller: &Caller, dir: Gfid) -> impl Iterator<Item = Result<Vec<(Bytes, Attr)>, Errno>> {
-    let is_own = move |entry: &DirEntry| entry.kind == FileKind::File && entry.gfid.bucket() == dir.bucket();
-    pages_as(home, caller, dir, true)
-        .map(move |page| Ok(page?.into_iter().filter(is_own).filter_map(|e| Some((e.name, e.attr?))).collect()))
-}
-
-/// What they take up.
-pub(crate) fn weight(home: &impl Translator, caller: &Caller, dir: Gfid) -> Result<u64, Errno> {
-    let mut bytes = 0;
-    for page in own_files(home, caller, dir) {
-        bytes += page?.iter().map(|(_, attr)| attr.blocks * 512).sum::<u64>();
-    }
-    Ok(bytes)
 }
 
 impl<V: Translator> Placement<V> {
