@@ -1,6 +1,10 @@
 //! The queries of the copy engine, as the mover sends them to a group ([`Fop::Inspect`](crate::fop::Fop::Inspect)).
 
+use crate::fop::Bucket;
 use serde::{Deserialize, Serialize};
+
+/// The bytes of file data in each counted bucket, and the ranges of buckets (first, last) that are not counted yet.
+pub type BucketSizes = (Vec<(Bucket, u64)>, Vec<(u16, u16)>);
 
 /// A query about one object. Each is the heal call of the same name (FORMAT.md, "heal messages").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +22,8 @@ pub enum Inspection {
 
 /// Later queries are `Sums` of empty ranges at an offset that earlier releases refuse with `EINVAL`.
 impl Inspection {
+    /// The group's [`BucketSizes`], whatever the object.
+    pub const SIZES: Self = Self::Sums { offset: u64::MAX, end: 31 };
     /// Its signature.
     pub const SIGNATURE: Self = Self::Sums { offset: u64::MAX, end: 0 };
     /// Reports that its content does not match its signature. The primary starts to verify and repair its copy, and answers as for

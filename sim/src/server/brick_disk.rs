@@ -169,6 +169,8 @@ impl BrickStore for OpenBrick {
         fn saved_changes() -> Res<Option<Bytes>>;
         fn member_limits() -> BTreeMap<u64, Limits>;
         fn set_member_limits(limits: &BTreeMap<u64, Limits>) -> Res<()>;
+        fn save_usage(record: &[u8]) -> Res<()>;
+        fn saved_usage() -> Option<Bytes>;
         fn set_history(record: &[u8]) -> Res<()>;
         fn history_went_back() -> bool;
         fn query(fop: &Fop) -> FopResult;

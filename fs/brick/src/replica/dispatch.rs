@@ -1,6 +1,6 @@
 //! Routes events to the present role, and changes the role with the epoch.
 
-use super::guards::{Event, stripes::check_in_head};
+use super::guards::{Event, projects::accounts::Accounts, stripes::check_in_head};
 use super::protocol::limits::{CARRIER_EPOCH, MemberLimits};
 use super::protocol::membership::{Proposer, enter_epoch, epoch_of, wanted_by_restarted, wanted_by_secondary};
 use super::protocol::secondary::{Secondary, record_reply};
@@ -14,7 +14,8 @@ use super::verify::{
     regions::RegionCloser,
 };
 use super::{AdminRequest, BrickId, Cx, GroupConfig, GroupInfo, Identity, PeerMsg, ReplicaError, ReplicaEvent, ReplicaOutput, Role};
-use crate::checksums::layout::blocks_of;
+use crate::checksums::{calls::BlockCall, layout::blocks_of};
+use crate::heal::{HealCall, HealResult};
 use crate::store::{Access, DataDone, DataOp};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
@@ -37,9 +38,21 @@ pub struct LocalCopy {
     pub lineage: Lineage,
     pub integrity: Integrity,
     pub sync: PeriodicSync,
+    /// A primary's guards hold them instead: see [`Dispatcher::accounts`].
+    pub accounts: Accounts,
 }
 
 impl LocalCopy {
+    /// Executes a call of the primary's heal on another brick.
+    pub fn serve_heal_call(&mut self, cx: &mut Cx, role: &RoleState, call: &HealCall) -> HealResult {
+        // A repair of blocks restores what was counted.
+        if BlockCall::decode(call).is_some() {
+            return self.integrity.execute_heal_call(cx, call);
+        }
+        let is_behind = if let RoleState::Secondary(secondary) = role { secondary.awaits_takeover() } else { true };
+        self.accounts.follow_heal(cx, call, is_behind, |cx| self.integrity.execute_heal_call(cx, call))
+    }
+
     /// An operation of the present primary is being applied here.
     pub fn record_change(&mut self, cx: &mut Cx, op: &Op) {
         cx.journal.note(|set| op.note_in(set));
@@ -69,7 +82,12 @@ impl Dispatcher {
         Self {
             role: RoleState::Outsider(Outsider::new(cx.rng.random())),
             limits: MemberLimits::load(cx.brick, &mut cx.store),
-            local: LocalCopy { lineage: Lineage::new(&cx.store.history()), integrity: Integrity::new(seed), sync: PeriodicSync::default() },
+            local: LocalCopy {
+                lineage: Lineage::new(&cx.store.history()),
+                integrity: Integrity::new(seed),
+                sync: PeriodicSync::default(),
+                accounts: Accounts::load(cx),
+            },
             checkpoints: LocalCheckpoints::default(),
             regions: RegionCloser::default(),
             heal_server: HealServer::default(),
@@ -86,6 +104,10 @@ impl Dispatcher {
     /// Calls the primary, if this brick is the primary.
     pub fn as_primary<T: Default>(&mut self, call: impl FnOnce(&mut Primary) -> T) -> T {
         if let RoleState::Primary(primary) = &mut self.role { call(primary) } else { T::default() }
+    }
+
+    pub fn accounts(&mut self) -> &mut Accounts {
+        if let RoleState::Primary(primary) = &mut self.role { &mut primary.guards.accounts } else { &mut self.local.accounts }
     }
 
     fn in_flight(&self) -> usize {
@@ -162,7 +184,7 @@ impl Dispatcher {
                 moved = true;
                 match &mut self.role {
                     RoleState::Primary(primary) => primary.start(cx, &mut self.local, ticket),
-                    RoleState::Secondary(secondary) => secondary.start(cx, ticket),
+                    RoleState::Secondary(secondary) => secondary.start(cx, &mut self.local, ticket),
                     RoleState::Outsider(_) => cx.order.done(ticket),
                 }
             }
@@ -177,6 +199,7 @@ impl Dispatcher {
             }
         }
         cx.journal.end_event(&mut cx.store);
+        self.accounts().advance(cx);
         self.finish_leaving(cx);
         let wanted = match &self.role {
             RoleState::Primary(primary) => primary.wanted(cx),
@@ -207,6 +230,11 @@ impl Dispatcher {
 
     /// A call of the store has ended. The role may have changed since it began.
     fn on_data(&mut self, cx: &mut Cx, task: DataTask, done: DataDone) {
+        match &task {
+            DataTask::Replicated(op, _) => self.accounts().end_write(cx, op, &done),
+            DataTask::LocalCheckpoint => self.accounts().save(cx),
+            _ => {}
+        }
         match task {
             DataTask::Query(ticket) | DataTask::Flight(_, ticket) | DataTask::Replicated(_, ticket) => cx.order.done(ticket),
             DataTask::CloseRegions => self.regions.on_synced(cx, done == DataDone::Synced(Ok(()))),
@@ -356,6 +384,8 @@ impl Dispatcher {
             (RoleState::Secondary(_), Role::Secondary, true) | (RoleState::Outsider(_), Role::Outsider, _) => return,
             _ => {}
         }
+        let mut accounts = std::mem::take(self.accounts());
+        accounts.abandon(self.primary().into_iter().flat_map(|primary| primary.pipeline.ops()).flat_map(|op| op.touches.iter().copied()));
         let (next, recent) = match std::mem::replace(&mut self.role, RoleState::Outsider(Outsider::default())) {
             RoleState::Primary(primary) => (None, primary.stop(cx)),
             RoleState::Secondary(secondary) => (None, secondary.stop(cx)),
@@ -369,6 +399,7 @@ impl Dispatcher {
                 RoleState::Outsider(Outsider::new(cx.rng.random::<u64>() | 1))
             }
         };
+        *self.accounts() = accounts;
     }
 
     fn tick(&mut self, cx: &mut Cx) {
@@ -381,11 +412,13 @@ impl Dispatcher {
                 return cx.fatal("an earlier copy was written over the brick while it was running".to_owned());
             }
             self.local.integrity.refresh(cx);
+            self.accounts().count_slowly(cx);
         }
         self.regions.tick(cx);
         if cx.role == Role::Secondary {
             report_suspects(cx);
         }
+        self.local.accounts.evict(|_| false);
         self.local.sync.tick(cx, self.in_flight() > 0);
         match &mut self.role {
             RoleState::Primary(primary) => {

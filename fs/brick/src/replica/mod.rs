@@ -433,7 +433,7 @@ impl<S: Disk> ReplicaCore<S> {
         is_damaged && self.cx.role != Role::Primary
     }
 
-    /// Only a primary that serves a volume with projects keeps accounts.
+    /// Only a primary that serves a volume with projects enforces quotas.
     fn with_accounts<T>(&mut self, call: impl FnOnce(&mut Accounts, &mut Cx) -> T) -> Option<T> {
         self.parts.as_primary(|p| (self.cx.projects.is_some() && p.is_serving()).then(|| call(&mut p.guards.accounts, &mut self.cx)))
     }
@@ -441,12 +441,13 @@ impl<S: Disk> ReplicaCore<S> {
 
 impl<S: Disk> ProjectControl for ReplicaCore<S> {
     fn configure(&mut self, config: Option<ProjectConfig>) {
-        self.parts.as_primary(|p| p.guards.accounts.reconfigure(self.cx.projects.as_ref(), config.as_ref()));
+        self.parts.accounts().reconfigure(self.cx.projects.as_ref(), config.as_ref());
         self.cx.projects = config;
     }
 
     fn count_step(&mut self, is_loaded: bool) -> CountStep {
-        let step = self.with_accounts(|accounts, cx| accounts.count_next(cx, is_loaded)).unwrap_or(Ok(CountStep::Idle));
+        let is_due = self.cx.projects.is_some() && !self.cx.dead && !self.cx.wiped;
+        let step = if is_due { self.parts.accounts().count_next(&mut self.cx, is_loaded) } else { Ok(CountStep::Idle) };
         step.inspect_err(|e| tracing::debug!(%e, "cannot count the usage for quotas; retrying")).unwrap_or(CountStep::Idle)
     }
 

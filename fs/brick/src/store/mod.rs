@@ -284,6 +284,18 @@ pub trait BrickStore: HealStore {
         None
     }
 
+    /// Durably replaces the record of what each bucket holds.
+    ///
+    /// # Errors
+    /// The disk's; `EOPNOTSUPP` from a store that keeps no such record. The earlier record is dropped then.
+    fn save_usage(&mut self, _record: &[u8]) -> Result<(), Errno> {
+        Err(Errno::EOPNOTSUPP)
+    }
+    /// The record of [`BrickStore::save_usage`]; `None` if it is missing or damaged.
+    fn saved_usage(&mut self) -> Option<Bytes> {
+        None
+    }
+
     // ---- limits ----
 
     /// What this brick's file system can hold; `None`: not known.

@@ -60,12 +60,13 @@ use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::{GATE, Gate, SPANS_MAX, Span, next_name};
+use brickraft_vocabulary::inspection::{BucketSizes, Inspection};
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use each::attributes;
 use handover::Handover;
-use listing::FarNames;
+use listing::{FarNames, object_pages};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -316,23 +317,28 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
         self.ledger.rest(if tail::has_users(group) { driver::since(began) } else { Duration::ZERO })
     }
 
-    /// Adds what a group holds to the bytes of each bucket.
+    /// Adds what a group holds to the bytes of each bucket. It visits only the buckets that the primary has not counted.
     fn weigh(&self, group: &V, bytes: &mut [u64]) -> Result<(), Trouble> {
-        let mut after = None;
-        loop {
-            let began = driver::now();
-            let Reply::Objects(some) = group.call_as(&Caller::process(), &Fop::Objects { first: 0, last: u16::MAX, after }, &[])?.0 else {
-                return Err(Errno::EIO.into());
+        let (sizes, uncounted): BucketSizes =
+            match group.call_as(&Caller::process(), &Fop::Inspect { gfid: Gfid::FAR, query: Inspection::SIZES }, &[]) {
+                Ok((Reply::Data(answer), _)) => postcard::from_bytes(&answer).map_err(|_| Errno::EIO)?,
+                // Servers of earlier releases keep no sizes.
+                Ok(_) | Err(Errno::EINVAL | Errno::ENOSYS) => (Vec::new(), vec![(0, u16::MAX)]),
+                Err(e) => return Err(e.into()),
             };
-            let Some((last, ..)) = some.last() else { return Ok(()) };
-            after = Some(*last);
+        sizes.into_iter().for_each(|(bucket, size)| bytes[usize::from(bucket.0)] += size);
+        let mut began = driver::now();
+        for page in uncounted.into_iter().flat_map(|(first, last)| object_pages(group, Span { first, last })) {
+            let some = page?;
             let files = some.iter().filter(|(_, kind, _)| *kind == FileKind::File);
             let questions: Vec<Fop> = files.map(|(gfid, ..)| Fop::GetAttr { gfid: *gfid }).collect();
             for attr in attributes(group, &questions)?.into_iter().flatten() {
                 bytes[usize::from(attr.gfid.bucket().0)] += attr.blocks * 512;
             }
             self.rest_after_scan(group, began)?;
+            began = driver::now();
         }
+        Ok(())
     }
 }
 

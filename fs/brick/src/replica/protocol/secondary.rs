@@ -56,6 +56,10 @@ impl Secondary {
         Self { next, recent, ..Self::default() }
     }
 
+    pub const fn awaits_takeover(&self) -> bool {
+        self.next.is_none()
+    }
+
     /// A message of the present epoch from the primary, or an operation that another secondary forwards.
     pub fn on_message(&mut self, cx: &mut Cx, local: &mut LocalCopy, msg: PeerMsg, payload: Bytes) {
         if let Some((seq, chain)) = self.forward.take_if(|(announced, _)| matches!(msg, PeerMsg::Op { seq, .. } if seq == *announced)) {
@@ -118,7 +122,7 @@ impl Secondary {
         self.next = Some(next);
         // Names are changed synchronously, so a query that waited may be answered once the order has run.
         while let Some(ticket) = cx.order.next_ready() {
-            self.start(cx, ticket);
+            self.start(cx, local, ticket);
         }
         self.answer_queries(cx);
     }
@@ -131,15 +135,18 @@ impl Secondary {
     }
 
     /// An operation has its turn.
-    pub fn start(&mut self, cx: &mut Cx, ticket: Ticket) {
+    pub fn start(&mut self, cx: &mut Cx, LocalCopy { accounts, .. }: &mut LocalCopy, ticket: Ticket) {
         let Some(Task::Replicated(op)) = cx.tasks.remove(ticket) else { return cx.order.done(ticket) };
         let result = match op.data_op() {
             Some(sync) if op.is_sync() => {
                 cx.order.done(ticket);
                 return cx.submit(DataTask::Replicated(Box::new(op), 0), sync);
             }
-            Some(write) => return cx.submit(DataTask::Replicated(Box::new(op), ticket), write),
-            None => apply(cx, &op),
+            Some(write) => {
+                accounts.begin_write(cx, &op);
+                return cx.submit(DataTask::Replicated(Box::new(op), ticket), write);
+            }
+            None => accounts.follow_change(cx, &op, |cx| apply(cx, &op)),
         };
         cx.order.done(ticket);
         self.acknowledge(cx, &op, result);

@@ -105,7 +105,7 @@ fn execute(cx: &mut Cx, local: &mut LocalCopy, role: &mut RoleState, call: &Heal
             if let RoleState::Secondary(secondary) = role {
                 secondary.forget_undone(cx, call);
             }
-            return local.integrity.execute_heal_call(cx, call);
+            return local.serve_heal_call(cx, role, call);
         }
     }
     Ok(HealReturn::Done)

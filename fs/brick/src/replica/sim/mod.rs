@@ -17,5 +17,6 @@ mod resumed;
 mod seeds;
 mod slow_links;
 mod transfers;
+mod usage;
 mod used_names;
 mod world;

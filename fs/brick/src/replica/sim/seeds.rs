@@ -82,6 +82,7 @@ pub(super) fn end(w: &mut World) -> (Vec<Span>, Bytes) {
     w.run_until("quiet", Duration::from_secs(20), |w| w.clients.iter().all(Client::is_idle));
     w.settle();
     w.assert_equal();
+    super::usage::assert_accounts(w);
     (w.clients.iter().flat_map(|c| c.history.iter().copied()).collect(), w.picture(1)["/log"].1.clone())
 }
 

@@ -237,6 +237,14 @@ impl BrickStore for DirStore {
         sys::At::Fd(self.index.private()).set_xattr(XATTR_LIMITS, &bytes, 0)
     }
 
+    fn save_usage(&mut self, record: &[u8]) -> Result<(), Errno> {
+        durability::changes::write_usage(self.index.private(), record)
+    }
+
+    fn saved_usage(&mut self) -> Option<Bytes> {
+        durability::changes::read_usage(self.index.private())
+    }
+
     fn history(&self) -> Bytes {
         self.history.record()
     }

@@ -74,6 +74,7 @@ pub struct SimStore {
     cut_short: Option<usize>,
     limits: Limits,
     member_limits: BTreeMap<u64, Limits>,
+    usage: Option<Bytes>,
     watched: Watched,
     fail_sync: bool,
     latched: bool,
@@ -110,6 +111,7 @@ impl SimStore {
             cut_short: None,
             limits: Limits::NONE,
             member_limits: BTreeMap::new(),
+            usage: None,
             watched: Watched::default(),
             fail_sync: false,
             latched: false,
@@ -370,6 +372,15 @@ impl BrickStore for SimStore {
     fn set_member_limits(&mut self, limits: &BTreeMap<u64, Limits>) -> Res<()> {
         self.member_limits.clone_from(limits);
         Ok(())
+    }
+
+    fn save_usage(&mut self, record: &[u8]) -> Res<()> {
+        self.usage = Some(Bytes::copy_from_slice(record));
+        Ok(())
+    }
+
+    fn saved_usage(&mut self) -> Option<Bytes> {
+        self.usage.clone()
     }
 
     fn history(&self) -> Bytes {

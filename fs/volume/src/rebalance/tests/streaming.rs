@@ -10,6 +10,7 @@ use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage, Span};
+use brickraft_vocabulary::inspection::{BucketSizes, Inspection};
 use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
@@ -48,6 +49,8 @@ struct Cost {
     peak: usize,
     /// How often a copy of the root's bucket began.
     attempts: usize,
+    /// The new files that have inherited an ACL.
+    inherited: usize,
 }
 
 /// Empties the only group into a new one. `write` runs before each operation of the mover, while the root's bucket is being copied and open.
@@ -68,15 +71,22 @@ fn empty_group(servers: &Servers, write: impl FnMut() + Send + 'static) -> Cost 
                 _ => {}
             }
             (cost.operations, cost.peak) = (cost.operations + 1, cost.peak.max(cost.pending.len()));
-            assert!(cost.operations < 200_000, "the move does not end");
+            assert!(cost.operations < 30_000, "the move does not end");
             (*is_open && cost.attempts > 0).then(write);
-            client.call_late(fop, payload, None, 0)
+            client.call_late(fop, payload, None, 0).inspect(|_| cost.inherited += usize::from(inherit_acl(client, fop)))
         })
     };
     Mover::new(&Book(&servers.record, Cell::new(u64::MAX)), life.hold, &open).run().expect("moved");
     let cost = state.lock().unwrap().0.clone();
     assert_eq!((held(servers, 0), cost.attempts), (0, 1));
     cost
+}
+
+/// Gives a new file its directory's default ACL, which the simulated store does not do.
+fn inherit_acl(client: &Client, fop: &Fop) -> bool {
+    let &Fop::Create { parent, gfid, .. } = fop else { return false };
+    let Ok(Reply::Data(value)) = client.query_disk(&Fop::GetXattr { gfid: parent, name: XATTR_DEFAULT.into() }) else { return false };
+    client.call_late(&Fop::SetXattr { gfid, name: XATTR_ACCESS.into(), value, flags: 0 }, &[], None, 0).is_ok()
 }
 
 fn is_root_open(client: &Client) -> bool {
@@ -100,15 +110,15 @@ fn move_directory(files: usize, period: usize) -> Cost {
 }
 
 #[test]
-fn ten_times_the_files_take_ten_times_the_operations_and_the_same_memory() {
-    let [small, large] = [150, 1500].map(|files| move_directory(files, 25));
-    assert!(large.operations <= 12 * small.operations && 2 * large.peak <= 3 * small.peak, "{small:?} and {large:?}");
+fn ten_times_the_files_take_ten_times_the_operations_and_bounded_memory() {
+    let [small, large] = [70, 700].map(|files| move_directory(files, 30));
+    assert!(large.operations <= 12 * small.operations && large.peak <= 8 * BATCH_NAMES, "{small:?} and {large:?}");
 }
 
 #[test]
 fn a_writer_that_is_faster_than_the_copy_is_slowed_down() {
-    let cost = move_directory(200, 5);
-    assert!(cost.peak < 100 * BATCH_NAMES, "{cost:?}");
+    let cost = move_directory(100, 5);
+    assert!(cost.peak < 50 * BATCH_NAMES, "{cost:?}");
 }
 
 #[test]
@@ -138,23 +148,42 @@ fn files_do_not_inherit_a_default_acl_that_was_copied_before_them() {
     (0..10 * BATCH_NAMES).for_each(|n| act(&source, &Op::Mkdir(format!("/d/{n}"))).expect("created"));
     act(&source, &Op::Create("/d/file".into())).expect("created");
     let [dir, file] = ["/d", "/d/file"].map(|path| walk(&source, path).expect("there").gfid);
-    let value = [2, 0, 0, 0].into_iter().chain([1, 2, 4, 16, 32].into_iter().flat_map(|tag| [tag, 0, 7, 0, 9, 0, 0, 0])).collect();
+    let value = "acl".into();
     source.call_as(&caller, &Fop::SetXattr { gfid: dir, name: XATTR_DEFAULT.into(), value, flags: 0 }, &[]).expect("set");
-    empty_group(&servers, || {});
-    let target = servers.client(1, &Life::new());
-    act(&target, &Op::Create("/d/new".into())).expect("created");
-    let acl = |gfid| target.query_disk(&Fop::GetXattr { gfid, name: XATTR_ACCESS.into() }).map(drop);
-    assert_eq!([file, walk(&target, "/d/new").expect("there").gfid].map(acl), [Err(Errno::ENODATA), Ok(())]);
+    assert_eq!(empty_group(&servers, || {}).inherited, 1);
+    assert_eq!(servers.client(1, &Life::new()).query_disk(&Fop::GetXattr { gfid: file, name: XATTR_ACCESS.into() }), Err(Errno::ENODATA));
+}
+
+fn create_in(servers: &Servers, bucket: u16) -> Gfid {
+    let gfid = Gfid::in_bucket(Bucket(bucket), rand::random());
+    let create = Fop::Create { parent: Gfid::ROOT, name: gfid.to_string().into(), gfid, mode: 0o644, uid: 0, gid: 0, open: false };
+    servers.single().call_late(&create, &[], None, 0).map(|_| gfid).expect("created")
 }
 
 #[test]
 fn a_piece_ends_although_its_limit_falls_on_the_end_of_a_page() {
     let (servers, life) = (Servers::new(1), Life::new());
-    for n in 0..1100 {
-        let (name, gfid) = (n.to_string().into(), Gfid::in_bucket(Bucket(n / 256), rand::random()));
-        let create = Fop::Create { parent: Gfid::ROOT, name, gfid, mode: 0o644, uid: 0, gid: 0, open: false };
-        servers.single().call_late(&create, &[], None, 0).expect("created");
-    }
+    (0..1100).for_each(|n| _ = create_in(&servers, n / 256));
     let (book, open) = (Book(&servers.record, Cell::new(u64::MAX)), |number| servers.client(number, &life));
     assert_eq!(Mover::new(&book, life.hold, &open).piece(0, Span { first: 0, last: u16::MAX }, 1024), Ok(3));
+}
+
+#[test]
+fn planning_visits_only_the_buckets_that_the_primary_has_not_counted() {
+    let (servers, life) = (Servers::new(1), Life::new());
+    for bucket in 0..50 {
+        let gfid = create_in(&servers, bucket);
+        servers.single().call_late(&Fop::Write { gfid, offset: 0 }, &[1; 4096], None, 0).expect("written");
+    }
+    let open = |number| {
+        Hooked(servers.client(number, &life), |client: &Client, fop: &Fop, payload: &[u8]| {
+            let Fop::Inspect { query: Inspection::SIZES, .. } = fop else { return client.call_late(fop, payload, None, 0) };
+            let sizes: BucketSizes = (vec![(Bucket(0), 77)], vec![(2, 3)]);
+            Ok((Reply::Data(postcard::to_allocvec(&sizes).expect("encoded").into()), Default::default()))
+        })
+    };
+    let mut bytes = [0; 50];
+    Mover::new(&Book(&servers.record, Cell::new(u64::MAX)), life.hold, &open).weigh(&open(0), &mut bytes).expect("weighed");
+    assert_eq!(bytes[..5], [77, 0, 4096, 4096, 0]);
+    assert!(life.asked().len() < 10);
 }

@@ -1,20 +1,24 @@
-//! What each object is charged, and the sums for each project. None of it is stored: a new primary counts again, so no crash leaves an error.
+//! What each object is charged, and the sums for each bucket and project. Each brick keeps them for its own disk in any role, so a
+//! new primary has nothing to count.
 //!
 //! A change is charged the difference between the object's [`Entry`] before and after it. Block counts change by themselves (delayed
 //! allocation, extent trees, XFS's preallocation), so differences between them would drift. Therefore a *dense* file is charged by its
 //! size, and its entry is only a cache. Entries of sparse, preallocated and unlinked files stay in memory.
+//!
+//! Without projects the sums only guide a rebalance, which tolerates that drift. No label is read then, and sparse files are evicted too.
 
 use super::count::Count;
 use super::quotas::Quotas;
 use super::read_label;
-use crate::replica::Cx;
 use crate::replica::protocol::{flight::Flight, pipeline::Pipeline};
+use crate::replica::{Cx, Role};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::Passage;
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::project::{ProjectId, Projects, XATTR_LABEL};
 use brickraft_vocabulary::quota::{Usage, growth};
 use brickraft_vocabulary::stripe::is_chunk;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The end of the space that a user has reserved beyond the end of a file. Without it that could not be told from XFS's own preallocation.
@@ -32,8 +36,8 @@ const fn rounded(size: u64) -> u64 {
     size.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
 }
 
-/// What an object is charged.
-#[derive(Clone, Copy, Debug)]
+/// What an object is charged. The fields are part of the stored record.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Entry {
     pub label: ProjectId,
     pub charge: Usage,
@@ -43,11 +47,11 @@ pub struct Entry {
     pub is_dense: bool,
     /// It is a pointer or an intent.
     pub is_internal: bool,
-    is_unlinked: bool,
+    pub is_unlinked: bool,
 }
 
 impl Entry {
-    fn dense(attr: &Attr, label: ProjectId) -> Self {
+    pub fn dense(attr: &Attr, label: ProjectId) -> Self {
         let is_internal = attr.kind == FileKind::Symlink && attr.uid == POINTER_ID && label == ProjectId::ROOT;
         let size = if attr.kind == FileKind::File { attr.size } else { 0 };
         let objects = i64::from(!is_internal && !is_chunk(attr.gfid) && !attr.gfid.is_per_group());
@@ -66,10 +70,6 @@ impl Entry {
         let (end, backed) = (rounded(offset.saturating_add(len)), self.charge.bytes.unsigned_abs());
         let start = offset - offset % BLOCK_BYTES;
         Usage::bytes(end.saturating_sub(if backed >= self.size { start.max(backed) } else { start }))
-    }
-
-    pub const fn is_cache_only(&self) -> bool {
-        self.is_dense && !self.is_unlinked
     }
 }
 
@@ -124,21 +124,39 @@ pub struct Accounts {
     /// Entries that may be evicted, oldest first.
     cached: VecDeque<Gfid>,
     /// The objects that the count has passed, in all buckets.
-    pub(super) by_bucket: BTreeMap<(Bucket, ProjectId), Usage>,
+    pub(in crate::replica) by_bucket: BTreeMap<(Bucket, ProjectId), Usage>,
     pub(super) count: Count,
+    /// The configuration's `recount` that the sums belong to; `None`: the volume has no projects.
+    pub(super) generation: Option<u64>,
+    /// Objects that may differ from their entries: they are being written, or a change has ended without a result.
+    pub(super) unsettled: BTreeSet<Gfid>,
+    /// The checkpoint mark of the last save; `None`: a save is due.
+    pub(super) saved_mark: Option<u64>,
+    /// Only the primary of a volume with projects keeps these two.
     pub(super) totals: Totals,
     pub(super) quotas: Quotas,
 }
 
 impl Accounts {
-    /// Begins a new count. The totals stay in use until it ends.
-    pub fn recount(&mut self) {
-        (self.entries, self.cached, self.by_bucket, self.count) = Default::default();
+    pub(super) const fn is_cache_only(&self, entry: &Entry) -> bool {
+        (entry.is_dense || self.generation.is_none()) && !entry.is_unlinked
+    }
+
+    pub(super) fn label(&self, cx: &mut Cx, gfid: Gfid) -> Result<ProjectId, Errno> {
+        if self.generation.is_some() { read_label(cx, gfid) } else { Ok(ProjectId::ROOT) }
+    }
+
+    pub(super) fn measure(&self, cx: &mut Cx, attr: &Attr, label: ProjectId) -> Entry {
+        let entry = Entry::dense(attr, label);
+        let (size, allocated) = (rounded(entry.size), if attr.kind == FileKind::File { attr.blocks.saturating_mul(512) } else { 0 });
+        let reserved = if allocated > size && self.generation.is_some() { rounded(reserved_end(cx, attr.gfid)) } else { 0 };
+        let charged = allocated.min(size.max(reserved));
+        Entry { is_dense: charged == size, charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge }, ..entry }
     }
 
     pub fn insert(&mut self, gfid: Gfid, entry: Entry) -> Option<Entry> {
         let old = self.entries.insert(gfid, entry);
-        if entry.is_cache_only() && !old.is_some_and(|old| old.is_cache_only()) {
+        if self.is_cache_only(&entry) && !old.is_some_and(|old| self.is_cache_only(&old)) {
             self.cached.push_back(gfid);
         }
         old
@@ -155,12 +173,15 @@ impl Accounts {
         if let Some(entry) = self.entries.get(&attr.gfid) {
             return Ok(*entry);
         }
-        let label = read_label(cx, attr.gfid)?;
-        // An object that was counted and has no entry was charged as dense.
-        let entry = if self.count.has_passed(attr.gfid) { Entry::dense(attr, label) } else { measure(cx, attr, label) };
-        if cx.projects.is_some() {
-            self.insert(attr.gfid, entry);
+        let label = self.label(cx, attr.gfid)?;
+        if attr.nlink == 0 && self.count.has_passed(attr.gfid) {
+            // It has lost its names outside of any operation, so it may or may not be charged.
+            self.recount([attr.gfid.bucket()]);
         }
+        // An object that was counted and has no entry was charged as dense.
+        let is_dense = self.generation.is_some() && self.count.has_passed(attr.gfid);
+        let entry = if is_dense { Entry::dense(attr, label) } else { self.measure(cx, attr, label) };
+        self.insert(attr.gfid, entry);
         Ok(entry)
     }
 
@@ -177,9 +198,8 @@ impl Accounts {
     }
 
     /// Replaces or removes an entry, and charges the difference.
-    fn update(&mut self, cx: &mut Cx, gfid: Gfid, new: Option<Entry>) {
-        let is_open = cx.gate().passage(0, gfid.bucket()) == Passage::Open;
-        let Some(config) = &cx.projects else { return };
+    pub(super) fn update(&mut self, cx: &mut Cx, gfid: Gfid, new: Option<Entry>) {
+        let is_open = keeps_totals(cx) && cx.gate().passage(0, gfid.bucket()) == Passage::Open;
         let old = if let Some(new) = new { self.insert(gfid, new) } else { self.entries.remove(&gfid) };
         let changes = match (old, new) {
             (Some(old), Some(new)) if old.label == new.label => [Some((new.label, new.charge - old.charge)), None],
@@ -189,7 +209,7 @@ impl Accounts {
             if self.count.has_passed(gfid) {
                 add_to(&mut self.by_bucket, (gfid.bucket(), label), amount);
             }
-            if is_open {
+            if is_open && let Some(config) = &cx.projects {
                 self.totals.add(&config.projects, label, amount);
             }
         }
@@ -207,11 +227,19 @@ impl Accounts {
             }
             entry.is_dense &= entry.charge.bytes.unsigned_abs() == rounded(entry.size);
             self.update(cx, payer, Some(entry));
-        } else if let Some(Ok(Reply::Attr(new))) = &flight.local
-            && !self.entries.contains_key(&new.gfid)
-            && !cx.store.was_repeated()
-        {
-            self.update(cx, new.gfid, Some(Entry::dense(new, ProjectId::from_label(&flight.op.payload))));
+            if matches!(fop, Fop::Fallocate { .. }) {
+                // The estimate may be saved before this disk has changed. A failure latches.
+                let _ = cx.store.mark_dirty(payer.bucket());
+            }
+        } else if let Some(Ok(Reply::Attr(new))) = &flight.local {
+            self.charge_creation(cx, new, &flight.op.payload);
+        }
+    }
+
+    /// Charges the object that the store has just created.
+    pub(super) fn charge_creation(&mut self, cx: &mut Cx, new: &Attr, label: &[u8]) {
+        if !self.entries.contains_key(&new.gfid) && !cx.store.was_repeated() {
+            self.update(cx, new.gfid, Some(Entry::dense(new, ProjectId::from_label(label))));
         }
     }
 
@@ -242,23 +270,23 @@ impl Accounts {
             }
             let relabels = matches!(fop, Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) if name == XATTR_LABEL);
             let measured = cx.attr(gfid).and_then(|attr| {
-                let label = if relabels { read_label(cx, gfid)? } else { old.label };
-                let mut entry = measure(cx, &attr, label);
+                let label = if relabels { self.label(cx, gfid)? } else { old.label };
+                let mut entry = self.measure(cx, &attr, label);
                 // This drops the estimates of writes that are still in flight, so those are measured too.
                 entry.is_dense &= attr.kind != FileKind::File || !pipeline.is_changing(gfid);
                 Ok(entry)
             });
             match optional(measured) {
                 Ok(new) => self.update(cx, gfid, new),
-                Err(_) => self.recount(),
+                Err(_) => self.recount([gfid.bucket()]),
             }
         }
     }
 
     /// Takes the totals from a finished count. A bucket that is moving counts at neither group, rather than at both.
     pub fn sum_open_buckets(&mut self, cx: &mut Cx) {
-        let gate = cx.gate().clone();
-        let (Some(config), Count::Done) = (&cx.projects, &self.count) else { return };
+        let gate = (keeps_totals(cx) && self.count.due.is_empty()).then(|| cx.gate().clone());
+        let (Some(gate), Some(config)) = (gate, &cx.projects) else { return };
         self.totals.by_label.clear();
         for ((_, label), amount) in self.by_bucket.iter().filter(|((bucket, _), _)| gate.passage(0, *bucket) == Passage::Open) {
             add_to(&mut self.totals.by_label, *label, *amount);
@@ -269,23 +297,20 @@ impl Accounts {
     }
 
     /// Evicts old entries.
-    pub fn evict(&mut self, pipeline: &Pipeline) {
+    pub fn evict(&mut self, is_changing: impl Fn(Gfid) -> bool) {
         for _ in brickraft_driver::Limit::CachedAccounts.or(CACHED_MAX)..self.cached.len() {
             let Some(gfid) = self.cached.pop_front() else { break };
-            if pipeline.is_changing(gfid) || self.count.may_overlook(gfid) {
+            if is_changing(gfid) || self.unsettled.contains(&gfid) {
                 self.cached.push_back(gfid);
-            } else if self.entries.get(&gfid).is_some_and(Entry::is_cache_only) {
+            } else if self.entries.get(&gfid).is_some_and(|entry| self.is_cache_only(entry)) {
                 self.entries.remove(&gfid);
             }
         }
     }
 }
 
-fn measure(cx: &mut Cx, attr: &Attr, label: ProjectId) -> Entry {
-    let entry = Entry::dense(attr, label);
-    let (size, allocated) = (rounded(entry.size), if attr.kind == FileKind::File { attr.blocks.saturating_mul(512) } else { 0 });
-    let charged = if allocated > size { rounded(reserved_end(cx, attr.gfid)).clamp(size, allocated) } else { allocated };
-    Entry { is_dense: charged == size, charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge }, ..entry }
+fn keeps_totals(cx: &Cx) -> bool {
+    cx.role == Role::Primary && cx.projects.is_some()
 }
 
 fn reserved_end(cx: &mut Cx, gfid: Gfid) -> u64 {

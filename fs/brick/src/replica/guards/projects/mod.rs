@@ -1,12 +1,14 @@
 //! The primary's part in [projects](brickraft_vocabulary::project): it labels new objects, and refuses renames and links between projects.
 //!
-//! `accounts` and `count` keep the usage, `quotas` enforces the limits, and `boundary` confines clients. The mover copies labels as
-//! they are, and is exempt from the limits.
+//! `accounts`, `count`, `follow` and `saved` keep the usage, `quotas` enforces the limits, and `boundary` confines clients. The mover
+//! copies labels as they are, and is exempt from the limits.
 
 pub mod accounts;
 pub mod boundary;
 pub mod count;
+mod follow;
 mod quotas;
+mod saved;
 
 use super::{Admission, Event, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
@@ -15,6 +17,7 @@ use crate::touches::touches;
 use accounts::Accounts;
 pub use accounts::XATTR_RESERVED;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId, ProjectOp, XATTR_LABEL};
 use brickraft_vocabulary::quota::{Grant, Report};
 use bytes::Bytes;
@@ -65,8 +68,11 @@ impl Guard for Accounts {
         self.prepare(cx, pipeline, r, behind).map_err(ReplicaError::Errno)
     }
 
-    /// The answer to a [`Fop::Project`].
+    /// The answer to a [`Fop::Project`] or to [`Inspection::SIZES`].
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
+        if matches!(r.fop, Fop::Inspect { query: Inspection::SIZES, .. }) {
+            return Some(Ok(Reply::Data(postcard::to_allocvec(&self.bucket_sizes()).expect("plain data").into())));
+        }
         let Fop::Project { gfid, op } = r.fop else { return None };
         Some(match op {
             ProjectOp::Get => self.project_of(cx, gfid).map(Reply::Project),
@@ -78,13 +84,19 @@ impl Guard for Accounts {
 
     fn observe(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, event: Event<'_>) {
         match event {
-            _ if cx.projects.is_none() => {}
             Event::Applied { request, behind, keep } => self.charge_removal(cx, &request.fop, behind, keep),
             Event::Started(flight) => self.charge_estimate(cx, flight),
             Event::Completed(flight) if !flight.op.is_sync() => self.charge_result(cx, pipeline, flight),
             Event::GateChanged(_) => self.sum_open_buckets(cx),
-            Event::Healed => self.recount(),
-            Event::Tick => self.evict(pipeline),
+            // A heal marks the buckets that it changes.
+            Event::Healed => self.recount(cx.store.dirty().iter()),
+            Event::Serving => {
+                self.settle(cx);
+                self.settle_unlinked(cx);
+                (self.totals, self.quotas) = Default::default();
+                self.sum_open_buckets(cx);
+            }
+            Event::Tick => self.evict(|gfid| pipeline.is_changing(gfid)),
             _ => {}
         }
     }
@@ -92,10 +104,10 @@ impl Guard for Accounts {
 
 impl Accounts {
     pub fn reconfigure(&mut self, old: Option<&ProjectConfig>, new: Option<&ProjectConfig>) {
-        let (Some(old), Some(new)) = (old, new) else { return *self = Self::default() };
-        if old.recount != new.recount {
-            self.recount();
+        if std::mem::replace(&mut self.generation, new.map(|new| new.recount)) != self.generation && new.is_some() {
+            (self.entries, self.by_bucket, self.count) = Default::default();
         }
+        let (Some(old), Some(new)) = (old, new) else { return (self.totals, self.quotas) = Default::default() };
         if new.projects.changes_ancestry(&old.projects, |label| self.totals.by_label.contains_key(&label)) {
             self.totals.roll_up(&new.projects);
         }
@@ -110,9 +122,6 @@ impl Accounts {
         let is_exempt = cx.projects.is_none() || cx.is_mover(r);
         if let Some((parent, _)) = r.fop.creates() {
             r.payload = if is_exempt { Bytes::new() } else { self.paying_label(cx, parent, &r.payload)?.label() };
-        }
-        if cx.projects.is_none() {
-            return Ok(());
         }
         for attr in behind {
             self.entry_with(cx, attr)?;

@@ -2,7 +2,7 @@
 
 mod barrier;
 pub mod bitmap;
-mod changes;
+pub mod changes;
 mod commit;
 pub mod content;
 pub mod history;

@@ -1,0 +1,150 @@
+//! Keeps the accounts of a brick that is not the primary: it loads an object's entry before a change, and measures the object afterwards.
+
+use super::accounts::{Accounts, Entry, XATTR_RESERVED, optional};
+use crate::heal::{HealCall, STRANGER};
+use crate::replica::protocol::flight::Op;
+use crate::replica::{Cx, RepOp};
+use crate::store::DataDone;
+use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::project::XATTR_LABEL;
+use std::collections::BTreeSet;
+
+impl Accounts {
+    /// Runs `apply`, which carries out a replicated change of names or attributes.
+    pub fn follow_change(&mut self, cx: &mut Cx, op: &Op, apply: impl FnOnce(&mut Cx) -> FopResult) -> FopResult {
+        let mut before = Vec::new();
+        for gfid in charged_by(op) {
+            match optional(cx.attr(gfid).and_then(|attr| self.entry_with(cx, &attr).map(|_| attr))) {
+                Ok(attr) => before.extend(attr),
+                Err(_) => self.recount([gfid.bucket()]),
+            }
+        }
+        let result = apply(cx);
+        match (&result, &op.rep) {
+            (Ok(Reply::Attr(new)), RepOp::Fop { fop, .. }) if fop.creates().is_some() => {
+                self.charge_creation(cx, new, &op.payload);
+            }
+            (Ok(_), RepOp::Fop { fop, keep }) => self.charge_removal(cx, fop, &before, keep),
+            _ => {}
+        }
+        self.refresh_known(cx, before.iter().map(|attr| attr.gfid));
+        result
+    }
+
+    /// A replicated write is about to be submitted.
+    pub fn begin_write(&mut self, cx: &mut Cx, op: &Op) {
+        if let Some(&Fop::Write { gfid, .. }) = op.fop() {
+            self.watch(cx, gfid);
+            self.unsettled.insert(gfid);
+        }
+    }
+
+    /// Takes the charge from its result. After an error, [`Self::settle`] measures the file.
+    pub fn end_write(&mut self, cx: &mut Cx, op: &Op, done: &DataDone) {
+        let (Some(&Fop::Write { gfid, offset }), DataDone::Write(Ok(attr))) = (op.fop(), done) else { return };
+        self.unsettled.remove(&gfid);
+        if let Some(old) = self.entries.get(&gfid).copied() {
+            let new = if old.is_dense && offset <= old.size { Entry::dense(attr, old.label) } else { self.measure(cx, attr, old.label) };
+            self.update(cx, gfid, Some(new));
+        }
+    }
+
+    /// Runs `execute`, which carries out a heal's call. `is_behind`: the heal brings changes that this brick has missed. Any other heal
+    /// repairs damage, so the objects do not show what they were charged.
+    pub fn follow_heal<T>(&mut self, cx: &mut Cx, call: &HealCall, is_behind: bool, execute: impl FnOnce(&mut Cx) -> T) -> T {
+        let mut objects = healed_by(cx, call);
+        objects.dedup();
+        match *call {
+            _ if !is_behind => self.recount(objects.drain(..).map(Gfid::bucket)),
+            // A heal of a whole bucket may find damage too, and costs more than a count.
+            HealCall::Objects { bucket, after: None, .. } if self.has_usage(bucket) => self.recount([bucket]),
+            _ => objects.iter().for_each(|gfid| self.watch(cx, *gfid)),
+        }
+        let result = execute(cx);
+        objects.into_iter().for_each(|gfid| self.refresh(cx, gfid));
+        result
+    }
+
+    /// The primary's role has ended while these objects were changing.
+    pub fn abandon(&mut self, objects: impl Iterator<Item = Gfid>) {
+        self.unsettled.extend(objects);
+    }
+
+    /// Measures the objects whose changes have ended without a result.
+    pub(super) fn settle(&mut self, cx: &mut Cx) {
+        if !self.unsettled.is_empty() && !cx.tasks.is_writing() {
+            let objects = std::mem::take(&mut self.unsettled);
+            self.refresh_known(cx, objects);
+        }
+    }
+
+    /// Measures the nameless objects that are no orphans. Takeovers and sweeps remove such objects without an operation.
+    pub(super) fn settle_unlinked(&mut self, cx: &mut Cx) {
+        let mut unlinked: BTreeSet<Gfid> = self.entries.iter().filter(|(_, entry)| entry.is_unlinked).map(|(gfid, _)| *gfid).collect();
+        if !unlinked.is_empty() {
+            cx.store.orphans().unwrap_or_default().iter().for_each(|orphan| _ = unlinked.remove(orphan));
+            self.refresh_known(cx, unlinked);
+        }
+    }
+
+    /// Loads the entry of an object that is about to change, if it exists.
+    fn watch(&mut self, cx: &mut Cx, gfid: Gfid) {
+        if optional(self.entry(cx, gfid)).is_err() {
+            self.recount([gfid.bucket()]);
+        }
+    }
+
+    /// Charges what an object takes now. One without an entry counts as new.
+    fn refresh(&mut self, cx: &mut Cx, gfid: Gfid) {
+        match optional(cx.attr(gfid).and_then(|attr| self.label(cx, gfid).map(|label| self.measure(cx, &attr, label)))) {
+            Ok(entry) => self.update(cx, gfid, entry),
+            Err(_) => self.recount([gfid.bucket()]),
+        }
+    }
+
+    fn refresh_known(&mut self, cx: &mut Cx, objects: impl IntoIterator<Item = Gfid>) {
+        for gfid in objects {
+            if self.entries.contains_key(&gfid) {
+                self.refresh(cx, gfid);
+            }
+        }
+    }
+}
+
+fn affects_charge(xattr: &[u8]) -> bool {
+    xattr == XATTR_LABEL || xattr == XATTR_RESERVED
+}
+
+/// The existing objects whose entries an operation may change.
+fn charged_by(op: &Op) -> impl Iterator<Item = Gfid> {
+    let objects = || op.touches.iter().copied().filter(|gfid| op.fop().is_none_or(|fop| fop.names().all(|(dir, _)| dir != *gfid)));
+    let is_free = match op.fop() {
+        // With a second object, one is replaced.
+        Some(Fop::Rename { .. }) => objects().count() == 1,
+        Some(Fop::SetAttr { set, .. }) => set.size.is_none(),
+        Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) => !affects_charge(name),
+        Some(Fop::Point { .. }) => true,
+        fop => fop.is_some_and(|fop| fop.creates().is_some()),
+    };
+    objects().filter(move |_| !is_free)
+}
+
+/// The objects whose entries a heal's call may change.
+fn healed_by(cx: &mut Cx, call: &HealCall) -> Vec<Gfid> {
+    match call {
+        HealCall::Batch(calls) => calls.iter().flat_map(|call| healed_by(cx, call)).collect(),
+        HealCall::Unlink { parent, name } => {
+            Vec::from_iter(cx.store.heal_lookup(*parent, name).ok().flatten().map(|entry| entry.gfid).filter(|gfid| *gfid != STRANGER))
+        }
+        HealCall::SetXattr { gfid, name, .. } if affects_charge(name) => vec![*gfid],
+        HealCall::Make { gfid, .. }
+        | HealCall::PlaceDir { gfid, .. }
+        | HealCall::Restore { gfid, .. }
+        | HealCall::Link { gfid, .. }
+        | HealCall::Write { gfid, .. }
+        | HealCall::Truncate { gfid, .. }
+        | HealCall::Reserve { gfid, .. }
+        | HealCall::Remove { gfid } => vec![*gfid],
+        _ => Vec::new(),
+    }
+}
