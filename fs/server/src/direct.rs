@@ -8,7 +8,7 @@ use crate::outbox::Outbox;
 use crate::transport::{Connection, FileRange, LoadedPages, Message, Outgoing, PageLoader};
 use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::task;
-use brickraft_vocabulary::fop::{Fop, PAYLOAD_BYTES_MAX, Reply};
+use brickraft_vocabulary::fop::{PAYLOAD_BYTES_MAX, Reply};
 use brickraft_vocabulary::wire::{DirectRead, NoAtime, ServerMessage};
 use bytes::Bytes;
 use futures_util::future::{Either, select};
@@ -92,7 +92,7 @@ impl Reads<'_> {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         self.window.reserve(request.id, read.fop().answer_bytes());
-        server.prefetch(&Fop::GetAttr { gfid: read.gfid }).await;
+        server.prefetch(&read.fop()).await;
         if !server.may_see(admission, read.gfid) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }

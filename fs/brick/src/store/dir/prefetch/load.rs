@@ -6,6 +6,7 @@ use super::Need;
 use crate::store::dir::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
 use crate::store::dir::namespace::listing::{Listings, filled};
 use crate::store::dir::namespace::pointer::pointer_at;
+use crate::store::dir::sums::companion_path;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{PRIVATE_DIR, check};
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid};
@@ -45,6 +46,7 @@ impl Loader {
                 self.listing((*dir, sys::open_dir(open, b".")?), *cookie, *entries, for_heal)
             }
             &Need::Objects { ref listings, first, last, after, max } => self.objects(listings, (first, last), after, max),
+            Need::Sums { gfid, at } => Ok(sys::read_up_to(&sys::open_file(&self.private, &companion_path(*gfid))?, *at, 1).map(drop)?),
             Need::Data { offset, len, open: Some(file), .. } => data(file, *offset, *len),
             Need::Data { gfid, offset, len, open: None } => {
                 let path = leaf_path(*gfid);

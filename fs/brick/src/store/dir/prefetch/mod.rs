@@ -14,11 +14,13 @@ use super::namespace::{index::Index, listing::Listings, query::entries_within};
 use super::queue::{IoQueue, Job};
 use super::sys;
 use super::thread_usage::disk_wait;
+use crate::checksums::layout::sum_offset;
 use crate::heal::{ENTRIES_MAX, HealCall, OBJECTS_MAX, SUM_BYTES_MAX};
 use crate::store::Access;
 use crate::store::above::ABOVE;
 use crate::store::objects::answer_len;
 use crate::touches::is_change;
+use brickraft_vocabulary::checksum::BLOCK_BYTES;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
 use brickraft_vocabulary::inspection::Inspection;
 use budget::{WaitBudget, Work};
@@ -39,6 +41,8 @@ enum Need {
     Listing { dir: Gfid, cookie: u64, entries: usize, open: Option<Arc<File>> },
     /// Up to `max` objects after `after` in the buckets `first..=last`, which have to be listed first.
     Objects { listings: Listings, first: u16, last: u16, after: Option<Gfid>, max: usize },
+    /// The page of a file's companion that has this offset.
+    Sums { gfid: Gfid, at: u64 },
     /// File data. `open`: the brick's own descriptor, if it has one, so that the kernel's read-ahead goes on.
     Data { gfid: Gfid, offset: u64, len: usize, open: Option<Arc<File>> },
 }
@@ -142,6 +146,7 @@ fn load_here(index: &mut Index, need: &Need) {
         Need::Name { dir, name, open } => {
             let _ = open.clone().map_or_else(|| index.dir(*dir), Ok).and_then(|dir| sys::stat_opt(&dir, name));
         }
+        Need::Sums { gfid, at } => drop(index.companions.get(*gfid).ok().flatten().map(|file| sys::read_up_to(&file, *at, 1))),
         Need::Listing { .. } | Need::Objects { .. } | Need::Data { .. } => {}
     }
 }
@@ -191,6 +196,9 @@ fn needs_of_fop(fop: &Fop) -> Vec<Need> {
             vec![Need::Listing { dir: *gfid, cookie: *cookie, entries: entries_within(*bytes as usize, *plus), open: None }]
         }
         &Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } => data(gfid, offset, end.saturating_sub(offset)),
+        &Fop::Read { gfid, offset, .. } | &Fop::Write { gfid, offset } => {
+            vec![Need::Object(gfid), Need::Sums { gfid, at: sum_offset(offset / BLOCK_BYTES) }]
+        }
         // A new name has no cached entry, so probing for it tells nothing. File data is read on the ring.
         _ => {
             let existing = crate::touches::touches(fop).filter(|(_, touch)| *touch != crate::touches::Touch::Make);

@@ -1,8 +1,10 @@
 //! Asks the kernel what it has cached, without waiting for the disk.
 
 use super::Need;
+use crate::checksums::layout::INLINE_BLOCKS_MAX;
 use crate::store::dir::namespace::index::{DirPlace, Index, bucket_path, leaf_path, place_path};
-use crate::store::dir::sys;
+use crate::store::dir::{sums::companion_path, sys};
+use brickraft_vocabulary::checksum::BLOCK_BYTES;
 use brickraft_vocabulary::fop::{Bucket, Gfid};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
@@ -65,6 +67,7 @@ pub(super) fn probe(index: &mut Index, need: &Need) -> Cached {
         Need::Objects { first, last, .. } if first == last && is_small(index, Bucket(first)) => Cached::Unsure,
         // Sorting a large bucket takes long even if it is cached.
         Need::Objects { .. } => Cached::No,
+        Need::Sums { gfid, at } => probe_sums(index, gfid, at),
         Need::Data { gfid, offset, len, .. } => match probe_object(index, gfid) {
             Cached::Yes => index.file(gfid).map_or(Cached::Yes, |file| probe_data(&file, offset, len)),
             _ => Cached::No,
@@ -111,10 +114,24 @@ fn probe_dir(index: &mut Index, gfid: Gfid) -> Cached {
     Cached::Unsure
 }
 
+fn probe_sums(index: &mut Index, gfid: Gfid, at: u64) -> Cached {
+    if index.companions.cached(gfid).is_none() {
+        let size = index.file(gfid).and_then(|file| sys::stat_fd(&file)).map_or(0, |stat| stat.st_size.cast_unsigned());
+        match (size > INLINE_BLOCKS_MAX * BLOCK_BYTES).then(|| dentry(index.private(), &companion_path(gfid))) {
+            Some(Dentry::Present) => {}
+            other => return other.map_or(Cached::Yes, Cached::from),
+        }
+    }
+    if matches!(index.companions.get(gfid), Ok(Some(file)) if would_block(&file, at)) { Cached::No } else { Cached::Yes }
+}
+
+fn would_block(file: &File, at: u64) -> bool {
+    preadv2(file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT) == Err(Errno::AGAIN)
+}
+
 /// Samples the first and the last byte of a range.
 fn probe_data(file: &File, offset: u64, len: usize) -> Cached {
     let size = sys::stat_fd(file).map_or(0, |stat| stat.st_size.cast_unsigned());
     let end = size.min(offset.saturating_add(len as u64));
-    let would_block = |at| preadv2(file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT) == Err(Errno::AGAIN);
-    if offset < end && (would_block(offset) || would_block(end - 1)) { Cached::No } else { Cached::Yes }
+    if offset < end && (would_block(file, offset) || would_block(file, end - 1)) { Cached::No } else { Cached::Yes }
 }
