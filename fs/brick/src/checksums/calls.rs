@@ -52,6 +52,8 @@ pub struct Report {
     pub size: u64,
     /// The size that it should have instead.
     pub wrong_size: Option<u64>,
+    /// False while it has data from before the checksums.
+    pub is_covered: bool,
     /// From the start of the range to its end, or the file's.
     pub blocks: Vec<Block>,
     /// The next block after the range that holds data, or should.

@@ -11,6 +11,8 @@ use std::ops::Range;
 
 /// The modes of fallocate that move data: collapse and insert.
 const FALLOC_SHIFTS: u32 = 8 | 32;
+/// If a larger range cannot be zeroed, it has no checksums until the next scrub. Restoring them takes a read of the range.
+const RESTORED_BYTES_MAX: u64 = 16 << 20;
 
 /// A change of content.
 #[derive(Clone, Copy, Debug)]
@@ -98,6 +100,9 @@ impl FileSums<'_, dyn SumStore + '_> {
             for part in [start..head_end, whole.end.saturating_mul(BLOCK_BYTES).max(head_end)..end].into_iter().filter(|p| !p.is_empty()) {
                 self.overwrite(part.start, &ZEROS[..(part.end - part.start) as usize], &mut update)?;
             }
+            if matches!(edit, Edit::Zero { .. }) && end - start <= RESTORED_BYTES_MAX {
+                update.replaced.push((whole.start, self.sums(whole.start..whole.end.min(update.blocks.end))?));
+            }
             self.clear(whole)?;
             // The regions after the first may have lost their marks, so their old checksums must not come back.
             if self.header.inline.is_none() && update.blocks.start / REGION_BLOCKS != (update.blocks.end - 1) / REGION_BLOCKS {
@@ -154,6 +159,8 @@ impl FileSums<'_, dyn SumStore + '_> {
                 let is_cut = self.size > size_before && block + 1 == self.block_count() && !update.mismatches.contains(&block);
                 if block < self.block_count() && (new == actual || is_cut) {
                     *sum = actual;
+                } else if (new, actual) == (NO_SUM, SUM_OF_ZEROS) {
+                    *sum = NO_SUM;
                 }
             }
             self.put(first, &sums)?;

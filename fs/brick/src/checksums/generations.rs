@@ -40,6 +40,11 @@ struct Record {
     crashed: Vec<(u32, u32)>,
 }
 
+/// Whether the brick with this record had open regions when it stopped.
+pub fn had_open_regions(stored: &[u8]) -> bool {
+    postcard::from_bytes::<Record>(stored).is_ok_and(|record| record.limit > record.closed)
+}
+
 /// See the module's text.
 #[derive(Debug)]
 pub(super) struct Generations {

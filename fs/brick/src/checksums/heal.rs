@@ -6,7 +6,7 @@ use super::generations::Mark;
 use super::layout::{INLINE_BLOCKS_MAX, REGION_BLOCKS, blocks_of, blocks_of_region, by_region};
 use super::{BlockState, Checksums, Res, note_suspects, note_wrong_size, sums_of};
 use crate::heal::repair_call::{RepairCall, keeping_attributes};
-use crate::heal::scrub::chunk_sum;
+use crate::heal::scrub::{chunk_sum, stored};
 use crate::heal::{self, CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealResult, HealReturn, SUM_BYTES_MAX};
 use crate::replica::Disk;
 use brickraft_copy::content::UNREADABLE;
@@ -26,12 +26,8 @@ impl HealExecutor<'_> {
     /// As [`heal::execute`]. A bad block counts as one that the disk cannot read.
     pub fn execute(&mut self, call: &HealCall) -> HealResult {
         let plain = |store: &mut dyn Disk| heal::execute(store, call);
-        if !self.checksums.is_on {
+        if !self.checksums.is_on || RepairCall::decode(call).is_some() {
             return plain(self.store);
-        }
-        if let Some(repair) = RepairCall::decode(call) {
-            repair.check(self.store)?;
-            return self.checksums.change(self.store, repair.gfid, Edit::Unknown, true, plain);
         }
         match (BlockCall::decode(call), call) {
             (Some((gfid, BlockCall::Check(blocks))), _) => self.check(gfid, blocks, false),
@@ -44,7 +40,6 @@ impl HealExecutor<'_> {
             (_, &HealCall::Truncate { gfid, size }) => self.checksums.change(self.store, gfid, Edit::Resize(size), true, plain),
             (_, HealCall::Write { gfid, hole, extents }) => self.write(*gfid, *hole, extents).map(|()| HealReturn::Done),
             (_, HealCall::SetXattr { gfid, .. }) => self.checksums.set_xattr(self.store, *gfid, plain),
-            (_, HealCall::Signature { gfid }) if self.checksums.covers(self.store, *gfid) => Ok(HealReturn::Signature(None)),
             // Only directories are still signed.
             (_, HealCall::Sign { gfid, .. }) if self.store.heal_stat(*gfid)?.0.kind == FileKind::File => Ok(HealReturn::Done),
             _ => plain(self.store),
@@ -131,10 +126,15 @@ impl HealExecutor<'_> {
             }
         }
         let next = if range.is_empty() { None } else { file.next_block(range.end)? };
-        Ok(Report { size: file.size, wrong_size: file.wrong_size(), blocks, next, data }.encode())
+        Ok(Report { size: file.size, wrong_size: file.wrong_size(), is_covered: file.header.size.is_some(), blocks, next, data }.encode())
     }
 
     fn fix(&mut self, gfid: Gfid, fix: Fix) -> Res<()> {
+        // A signed file gets no checksums before the scrub has verified and removed its signature.
+        if stored::load(self.store, gfid)?.is_some() {
+            self.checksums.suspects.forget(gfid);
+            return Ok(());
+        }
         self.checksums.begin_change(self.store)?;
         match fix {
             Fix::Resize(size) => {

@@ -21,6 +21,7 @@ mod tests;
 mod verify;
 
 pub use file::INVALID_SUM;
+pub use generations::had_open_regions;
 pub use heal::HealExecutor;
 pub use suspects::{FileBlocks, Suspects};
 pub use verify::{Block, BlockState, sums_of};
@@ -106,11 +107,6 @@ impl Checksums {
     /// Whether the file's size is not the recorded one. It is then noted as damaged.
     pub fn has_wrong_size(&mut self, store: &mut dyn Disk, gfid: Gfid) -> bool {
         self.file(store, gfid).is_ok_and(|(file, suspects)| note_wrong_size(&file, suspects))
-    }
-
-    /// Whether all of the file was given checksums, so that its signature is of no more use.
-    pub fn covers(&mut self, store: &mut dyn Disk, gfid: Gfid) -> bool {
-        self.file(store, gfid).is_ok_and(|(file, _)| file.header.size.is_some())
     }
 
     /// Whether a change would keep a part of a bad block, which no copy could repair afterwards.

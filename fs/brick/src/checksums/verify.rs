@@ -28,11 +28,13 @@ pub struct Block {
     /// The checksum of what it holds; [`NO_SUM`] if that cannot be read.
     pub actual: u32,
     pub state: BlockState,
+    /// Its region was open at a crash.
+    pub in_doubt: bool,
 }
 
 impl Block {
     /// What lies beyond the end of a file.
-    pub const HOLE: Self = Self { stored: NO_SUM, actual: SUM_OF_ZEROS, state: BlockState::Unverified };
+    pub const HOLE: Self = Self { stored: NO_SUM, actual: SUM_OF_ZEROS, state: BlockState::Unverified, in_doubt: false };
 
     /// Whether its stored checksum fits this content. Zeros need none.
     pub const fn has_sum_for(&self, actual: u32) -> bool {
@@ -64,7 +66,7 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
     pub fn compare(&mut self, first: u64, actual: &[u32]) -> Res<Vec<Block>> {
         let (mut blocks, expected_end) = (Vec::with_capacity(actual.len()), self.wrong_size().map(|size| size.div_ceil(BLOCK_BYTES)));
         for (region, part) in by_region(first..first + actual.len() as u64) {
-            let mismatch = if self.state(region)?.1 { BlockState::Doubtful } else { BlockState::Bad };
+            let (_, in_doubt) = self.state(region)?;
             for (block, stored) in part.clone().zip(self.sums(part)?) {
                 let actual = actual[blocks.len()];
                 let state = match stored {
@@ -72,9 +74,10 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
                     _ if actual == NO_SUM || (expected_end.is_some_and(|end| block >= end) && actual != SUM_OF_ZEROS) => BlockState::Bad,
                     NO_SUM => BlockState::Unverified,
                     _ if stored == actual => BlockState::Good,
-                    _ => mismatch,
+                    _ if in_doubt => BlockState::Doubtful,
+                    _ => BlockState::Bad,
                 };
-                blocks.push(Block { stored, actual, state });
+                blocks.push(Block { stored, actual, state, in_doubt });
             }
         }
         Ok(blocks)

@@ -30,22 +30,22 @@ fn decide(copies: [Block; 2]) -> Verdict {
     let [a, b] = copies;
     let first = |test: &dyn Fn(Block, Block) -> bool| (0..2).find(|&index| test(copies[index], copies[1 - index]));
     if a.state == b.state && matches!(a.state, Good | Unverified) && a.actual != b.actual {
-        return Verdict::Conflict;
+        // Disks lose data far more often than they fill holes.
+        return first(&|_, other| other.state == Unverified && other.actual == SUM_OF_ZEROS).map_or(Verdict::Conflict, Verdict::Use);
     }
     let winner = first(&|this, _| this.state == Good)
         .or_else(|| first(&|this, other| other.state == Bad && other.stored != NO_SUM && this.actual == other.stored))
         .or_else(|| {
             first(&|this, other| this.state == Unverified && (other.state != Bad || this.actual == other.actual || other.stored == NO_SUM))
         })
-        .or_else(|| first(&|this, other| (this.state, other.state) == (Doubtful, Doubtful)));
+        .or_else(|| first(&|this, other| this.state == Doubtful && other.in_doubt));
     winner.map_or(Verdict::Lost, Verdict::Use)
 }
 
-/// Whether the target of a heal, which may be outdated, has the content of the source's bad block.
+/// Whether the target of a heal, which may be outdated, has the content of the source's bad block. If both hold the same and the target's
+/// matches, it is the source's checksum that is damaged.
 fn can_repair_source(source: Block, target: Block) -> bool {
-    // If both hold the same, either the checksum is damaged or the disk has lost a write. That would change more than one of its bytes.
-    let is_sum_damaged = (source.stored ^ source.actual).to_le_bytes().iter().filter(|byte| **byte != 0).count() == 1;
-    target.actual != NO_SUM && (target.actual == source.stored || (target.actual == source.actual && is_sum_damaged))
+    target.actual != NO_SUM && (target.actual == source.stored || (target.actual == source.actual && target.has_sum_for(target.actual)))
 }
 
 /// One file on two bricks. Both sides are the local one if no other copy is in sync.
@@ -107,7 +107,17 @@ impl Copies {
         state.is_lost |= has_wrong_size;
         let mut repairs = [Vec::new(), Vec::new()];
         for (number, found) in pairs(window.start, &reports).filter(|_| !has_wrong_size) {
+            // A heal gives checksums to old data as it finds it, so they prove nothing against a copy that has none yet.
+            let is_old = |index: usize| !reports[index].is_covered && found[index].state == BlockState::Unverified;
             match decide(found) {
+                Verdict::Use(winner)
+                    if found[winner].state == BlockState::Doubtful && found[1 - winner].in_doubt && state.has_more_copies =>
+                {
+                    state.is_deferred = true
+                }
+                Verdict::Use(winner) if is_old(1 - winner) && ![SUM_OF_ZEROS, found[winner].actual].contains(&found[1 - winner].actual) => {
+                    state.has_conflict = true;
+                }
                 Verdict::Use(winner) => {
                     let sum = found[winner].actual;
                     let outdated = self.indexes().filter(|&index| found[index].actual != sum || !found[index].has_sum_for(sum));
@@ -122,7 +132,7 @@ impl Copies {
         for index in self.indexes() {
             self.transfer(index, &repairs[index]).await?;
         }
-        for index in self.indexes().filter(|_| state.is_done()) {
+        for index in self.indexes().filter(|_| state.is_done() && !state.is_deferred) {
             self.fix(index, Fix::Finish { blocks: state.blocks.clone(), is_lost: state.is_lost, has_conflict: state.has_conflict }).await?;
         }
         Ok(state)
@@ -179,6 +189,9 @@ pub struct Reconciled {
     pub read_blocks: u64,
     pub is_lost: bool,
     pub has_conflict: bool,
+    /// Another copy is compared afterwards, and may know what these two are in doubt about.
+    pub has_more_copies: bool,
+    is_deferred: bool,
 }
 
 impl Reconciled {
@@ -258,7 +271,7 @@ mod tests {
                 _ if stored == actual => vec![BlockState::Good],
                 _ => vec![BlockState::Bad, BlockState::Doubtful],
             };
-            states.into_iter().map(move |state| Block { stored, actual, state })
+            states.into_iter().map(move |state| Block { stored, actual, state, in_doubt: state == BlockState::Doubtful })
         })
     }
 

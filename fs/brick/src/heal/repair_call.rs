@@ -37,13 +37,8 @@ impl<'a> RepairCall<'a> {
         Some(Self { gfid: *gfid, signature: signature::decode(value).filter(|_| name == NAME)?, writes })
     }
 
-    /// Fails unless the file still has the signature.
-    pub fn check<S: HealStore + ?Sized>(&self, store: &mut S) -> Result<(), Errno> {
-        stored::load(store, self.gfid)?.filter(|found| found.has_content_of(&self.signature)).map(drop).ok_or(Errno::ESTALE)
-    }
-
     pub fn execute<S: HealStore + ?Sized>(&self, store: &mut S) -> Result<(), Errno> {
-        self.check(store)?;
+        stored::load(store, self.gfid)?.filter(|found| found.has_content_of(&self.signature)).ok_or(Errno::ESTALE)?;
         self.writes.iter().try_for_each(|call| match call {
             HealCall::Write { hole, extents, .. } => {
                 keeping_attributes(store, self.gfid, |store| write_extents(store, self.gfid, *hole, extents))

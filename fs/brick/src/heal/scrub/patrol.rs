@@ -38,7 +38,7 @@ pub struct Job {
     size: u64,
     mtime: TimeSpec,
     /// What its content should sum to.
-    pub(crate) signed: Option<Signature>,
+    signed: Option<Signature>,
     has_block_sums: bool,
 }
 
@@ -236,7 +236,12 @@ impl Patrol {
                     // Without room for it the file stays unsigned.
                     let _ = stored::save(store, job.gfid, &found);
                 }
-                signed.is_none_or(|signed| signed.has_content_of(&found))
+                let matches = signed.is_none_or(|signed| signed.has_content_of(&found));
+                if matches && job.has_block_sums {
+                    // Block checksums take over. Unlike its removal, an empty signature costs no sync.
+                    let _ = store.heal_set_signature(job.gfid, Some(&[]));
+                }
+                matches
             }
             // The disk cannot read it. Without a signature nothing says what it should be; whoever reads it hears of it.
             (Err(e), signed) => e != Errno::EIO || signed.is_none(),

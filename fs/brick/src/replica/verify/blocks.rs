@@ -151,6 +151,7 @@ impl BlockRepairs {
             (_, None) => job.end_pass(cx, false),
             (None, _) if !are_equal => {}
             (None, Some(peer)) => {
+                job.state.has_more_copies = job.peers.iter().any(|other| ![peer, cx.brick].contains(other));
                 let work = Reconciler::new(job.gfid, if peer == cx.brick { Side::Local } else { Side::Remote }, job.state.clone());
                 *session = Some((pipeline.heals.open(peer, 0, work), cx.now));
                 return true;

@@ -60,18 +60,13 @@ impl Integrity {
         }
         self.patrol.has_block_sums = cx.checksums.is_on();
         let (tasks, last) = (&mut cx.tasks, &mut self.prefetch);
-        let mut next = self.patrol.next_or_defer(&mut cx.store, (now, wall), pace, &mut |store, call| {
+        let next = self.patrol.next_or_defer(&mut cx.store, (now, wall), pace, &mut |store, call| {
             *last = match *last {
                 Some(token) => Some(token).filter(|token| tasks.is_prefetching(*token)),
                 None => tasks.prefetch(store, Access::Heal(call), || Waiter::Patrol),
             };
             last.is_some()
         });
-        if let Next::File(job) = &mut next
-            && job.signed.take_if(|_| cx.checksums.covers(&mut cx.store, job.gfid)).is_some()
-        {
-            self.patrol.remove_rotten(&mut cx.store, job.gfid);
-        }
         let waits = self.prefetch.is_some_and(|token| cx.tasks.is_prefetching(token));
         if waits && next == Next::At(now) { Next::At(now.after(PREFETCH_PAUSE)) } else { next }
     }

@@ -104,6 +104,10 @@ impl DirStore {
         let history = history::HistoryFile::open(&private).map_err(io_error(&private_path, "read the history"))?;
         let generations =
             history::HistoryFile::open_at(&private, GENERATIONS_FILE).map_err(io_error(&private_path, "read the generations"))?;
+        if crate::checksums::had_open_regions(&generations.record()) && durability.bitmap().set().is_empty() {
+            // A region is marked before its bucket, and a killed process may not have synced that mark.
+            page_cache::write_back(&root);
+        }
         let queue = IoQueue::new().map_err(io_error(&path, "set up io_uring"))?;
         let prefetcher = Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
         let mut index = Index::new(path.clone(), root, private, far);
