@@ -47,7 +47,7 @@ pub struct CheckJob {
     group: usize,
     /// The stage that all groups have reached.
     stage: Stage,
-    /// This group is further already.
+    /// This group is further already, or it is another group's turn.
     waits: bool,
     slot: Slot,
 }
@@ -103,12 +103,14 @@ impl Maintainer {
         let Some(Check { number, repair, findings: None, .. }) = volume.check else { return Vec::new() };
         let mut parts = group_checks(view, volume);
         parts.sort_by_key(|(_, part)| part.stage);
-        let stage = parts.first().map_or(Stage::Done, |(_, part)| part.stage);
+        let (first, stage) = parts.first().map_or((0, Stage::Done), |(group, part)| (*group, part.stage));
+        // Two repairs at once could each remove one of a file's last two links.
+        let waits = |group, own: Stage| own > stage || (repair && stage == Stage::Links && group != first);
         let server = |group| Some(view.bricks.get(&view.group(&volume.name, group)?.primary)?.node);
         let is_ours = |group| if volume.format_level() < FormatLevel::V4 { leads } else { server(group) == Some(self.cx.node) };
         let slot = |group| Slot::of_group(view, volume, group);
         let ours = parts.into_iter().filter(|(group, part)| part.stage != Stage::Done && is_ours(*group)).take(CHECKS_MAX);
-        ours.map(|(group, part)| CheckJob { number, repair, group, stage, waits: part.stage > stage, slot: slot(group) }).collect()
+        ours.map(|(group, part)| CheckJob { number, repair, group, stage, waits: waits(group, part.stage), slot: slot(group) }).collect()
     }
 
     async fn finish_checks(&self, view: &ClusterView) -> Result<()> {

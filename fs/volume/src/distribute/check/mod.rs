@@ -51,7 +51,7 @@ impl<V: Translator> Distribute<V> {
         Ok(parts.into_iter().map(|(_, part)| part.findings).sum())
     }
 
-    /// Continues the check of one group, and returns its next state.
+    /// Continues the check of one group, and returns its next state. Only one group at a time may repair its [`Stage::Links`].
     pub(crate) fn check_leg(&self, group: usize, from: &GroupCheck, repair: bool, go_on: &dyn Fn() -> bool) -> Result<GroupCheck, Errno> {
         let Self { router, chunks, pointers, namespace, .. } = self;
         let mut checker = Checker { router, chunks, pointers, namespace, group, repair, go_on, findings: from.findings.clone() };
@@ -99,6 +99,7 @@ impl<V: Translator> Checker<'_, V> {
         pointers.retain(|pointer| !busy.contains(&pointer.to));
         pointers.chunk_by(|a, b| a.own.bucket() == b.own.bucket()).try_for_each(|pointers| self.check_names(caller, pointers))?;
         for (name, &(object, kind)) in &suspects.links {
+            self.go_on()?;
             if !busy.contains(&object) && parse_passing_name(name).is_none_or(|staged| !busy.contains(&staged)) {
                 match parse_far_name(name).filter(|_| is_chunk(object)) {
                     Some(chunk) => self.check_chunk(chunk)?,
