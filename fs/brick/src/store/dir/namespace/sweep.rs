@@ -35,6 +35,8 @@ pub struct Sweeper {
 struct Search {
     /// The thread ends when this is dropped.
     buckets: Arc<BucketSet>,
+    /// Other nameless objects in those buckets are not leftovers: an interrupted full heal is going to name them.
+    changed: Arc<HealPlan>,
     /// The mutex only keeps the store `Sync`.
     reports: Mutex<Receiver<Report>>,
     /// How many objects were put away, and the name of the last one.
@@ -159,15 +161,17 @@ impl Search {
     fn spawn(index: &Index, changed: HealPlan) -> Res<Self> {
         let buckets = Arc::new(changed.items.keys().map(|gfid| gfid.bucket()).chain(changed.buckets.iter().copied()).collect());
         let ((sender, reports), loader, owner) = (sync_channel(SUSPECTS_MAX), Loader::new(index.root())?, Arc::downgrade(&buckets));
+        let changed = Arc::new(changed);
+        let plan = Arc::clone(&changed);
         // Nobody joins it, since it may hang on a dead disk.
-        let run = move || sender.send(Report::Ended(find_suspects(loader, &changed, &sender, &owner)));
+        let run = move || sender.send(Report::Ended(find_suspects(loader, &plan, &sender, &owner)));
         std::thread::Builder::new().name("brick-sweep".into()).spawn(run)?;
-        Ok(Self { buckets, reports: Mutex::new(reports), swept: (0, Vec::new()), error: None })
+        Ok(Self { buckets, changed, reports: Mutex::new(reports), swept: (0, Vec::new()), error: None })
     }
 
     /// Moves an index entry to `swept` if its object has no name, or if no directory is at its place.
     fn sweep(&mut self, index: &mut Index, gfid: Gfid) -> Res<()> {
-        if !self.buckets.contains(gfid.bucket()) {
+        if !self.changed.items.contains_key(&gfid) && self.changed.buckets.binary_search(&gfid.bucket()).is_err() {
             return Ok(());
         }
         let name = match index.indexed_leaf(gfid)? {

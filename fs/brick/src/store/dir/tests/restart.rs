@@ -4,6 +4,7 @@ use super::listing::{BUCKET, add_files};
 use super::power::Disk;
 use super::*;
 use crate::heal::ChangeSet;
+use rand::Rng;
 
 /// Logs two records on a new ext4 and closes the brick. `meanwhile` gets the log's path. Returns the records of the next opening.
 fn log_after(before_close: fn(&mut DirStore), meanwhile: fn(&Disk, &Path)) -> Vec<Bytes> {
@@ -56,6 +57,8 @@ fn with_a_change_log_only_its_objects_are_swept() {
     let files = Vec::from_iter(add_files(&mut store, &mut SmallRng::seed_from_u64(1), 2));
     files.iter().for_each(|gfid| std::fs::remove_file(path.join(gfid.to_string())).unwrap());
     logged.note_object(files[0]);
+    // So many that the sweep is still running during the listing.
+    (0..1500).for_each(|n| logged.note_object(Gfid::in_bucket(BUCKET, SmallRng::seed_from_u64(n + 2).random())));
     store.start_change_log(&logged.encode());
     drop(store);
     assert_eq!(open(&path).heal_objects(BUCKET, None, 10).unwrap(), files[1..]);
