@@ -3,7 +3,7 @@
 use super::calls::{HealCall, HealReturn, NameEntry, ObjectInfo, Place, STRANGER};
 use super::healer::{ChangedNames, Direction, HealPlan, Progress};
 use super::leg::Span;
-use super::loss::Loss;
+use super::loss::{Loss, Restored};
 use super::wire::{self, Side, Wire};
 use brickraft_copy::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -33,8 +33,6 @@ pub(super) struct State {
     pub gone: BTreeSet<Gfid>,
     /// Names that the source lost: the object, the directory that they were in, the name.
     pub lost: BTreeSet<(Gfid, Gfid, NameEntry)>,
-    /// Objects that the source had lost and has again.
-    pub restored: BTreeSet<Gfid>,
 }
 
 #[derive(Clone)]
@@ -47,13 +45,14 @@ pub(super) struct Cx {
     /// Limits the plan's buckets to one leg of a pass.
     pub span: Span,
     pub loss: Loss,
+    pub restored: Restored,
     state: Arc<Mutex<State>>,
     counts: Arc<Mutex<Progress>>,
     /// Objects that a brick's disk did not take or give, and why.
     refused: Arc<Mutex<BTreeMap<Gfid, Errno>>>,
 }
 
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -72,6 +71,7 @@ impl Cx {
             plan: Arc::new(plan),
             span: Span::default(),
             loss: Loss::Ignore,
+            restored: Restored::default(),
             state: Arc::default(),
             counts,
             refused: Arc::default(),

@@ -5,6 +5,7 @@
 use super::calls::HealCall;
 use super::cx::Cx;
 use super::healer::HealPlan;
+use super::loss::Restored;
 use super::wire::{self, Side};
 use super::work::Lister;
 use brickraft_engine::types::Time;
@@ -48,16 +49,22 @@ pub(crate) struct Leg {
     began: Time,
     weight_max: u64,
     end: Arc<OnceLock<Walker>>,
+    restored: Restored,
 }
 
 impl Leg {
     pub fn new(start: Walker, now: Time) -> Self {
-        Self { start, record: None, began: now, weight_max: WEIGHT_MAX, end: Arc::default() }
+        Self { start, record: None, began: now, weight_max: WEIGHT_MAX, end: Arc::default(), restored: Restored::default() }
+    }
+
+    /// The following leg, once this one has finished.
+    pub fn next(&self, now: Time) -> Self {
+        Self { restored: self.restored.clone(), ..Self::new(self.end(now), now) }
     }
 
     /// A leg from the same start to the end of the pass.
     pub fn extended(&self) -> Self {
-        Self { weight_max: u64::MAX, ..Self::new(self.start, self.began) }
+        Self { weight_max: u64::MAX, restored: self.restored.clone(), ..Self::new(self.start, self.began) }
     }
 
     /// The [`Leg::record`] that a call carries.
@@ -103,6 +110,7 @@ impl Leg {
             Some(end) => end,
             None => self.choose_end(cx).await.map(|end| self.end.get_or_init(|| end))?,
         };
+        cx.restored = self.restored.clone();
         cx.span = Span { after: self.start.cursor(), last: end.cursor().filter(|_| !end.is_done()) };
         let last = cx.span.last.map_or(u16::MAX, |gfid| gfid.bucket().0);
         cx.plan = Arc::new(HealPlan::buckets((self.start.bucket().0..=last).map(Bucket)));

@@ -10,14 +10,19 @@
 //! ([`HealCall::Restore`]), since users change the source meanwhile.
 
 use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
-use super::cx::{Cx, OBJECTS_MAX};
+use super::cx::{Cx, OBJECTS_MAX, lock};
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
 use brickraft_vocabulary::fop::{Errno, Gfid, NAME_BYTES_MAX};
 use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 
 /// How often a name is tried again that something came in the way of.
 const TRIES_MAX: usize = 4;
+
+/// Objects that the source had lost and has again. The legs of a heal share them, because a file's names may be in different legs.
+pub(super) type Restored = Arc<Mutex<BTreeSet<Gfid>>>;
 
 /// What a heal does with what its source lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,10 +44,7 @@ pub(super) async fn is_lost(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<boo
         return Ok(false);
     }
     // A file's other names are as lost as its first. And one whose directory was lost may have been moved out of it by hand.
-    let named = {
-        let state = cx.state();
-        state.restored.contains(&gfid) || state.restored.contains(&dir)
-    };
+    let named = [gfid, dir].iter().any(|object| lock(&cx.restored).contains(object));
     let lost = !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named }).await?)?.is_empty();
     if lost && cx.loss == Loss::Refuse {
         cx.counts().refused = true;
@@ -112,7 +114,7 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
         done => wire::done(done?)?,
     }
     cx.counts().objects_restored += 1;
-    cx.state().restored.insert(gfid);
+    lock(&cx.restored).insert(gfid);
     cx.touch(parent);
     if found.is_dir {
         names_below(cx, gfid).await?;

@@ -3,7 +3,7 @@
 use super::stores::{Changes, assert_same, assert_same_pictures, dir_store, heal_with, picture};
 use super::*;
 use crate::store::{BrickStore, DirStore, OpCtx};
-use brickraft_vocabulary::fop::{Fop, TimeSpec};
+use brickraft_vocabulary::fop::{FileKind, Fop, TimeSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -95,6 +95,28 @@ fn what_the_source_lost_comes_back_although_it_was_opened_again() {
     for seed in 0..repeats(60) {
         lost(seed, true);
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn lost_hard_links_in_different_legs_all_come_back() {
+    let temp: [_; 2] = std::array::from_fn(|_| tempfile::tempdir().expect("make a temporary directory"));
+    let [mut source, mut target] = temp.each_ref().map(dir_store);
+    let (file, dirs) = (Gfid::in_bucket(Bucket(0), [7; 14]), Vec::from_iter((1..20).map(|n| Gfid::in_bucket(Bucket(n), [7; 14]))));
+    for store in [&mut source, &mut target] {
+        store.heal_make(file, FileKind::File, 0, None).expect("create the file");
+        for dir in &dirs {
+            store.heal_place_dir(*dir, Gfid::ROOT, dir.to_string().as_bytes()).expect("create a directory");
+            store.heal_link(*dir, b"link", file).expect("link the file");
+        }
+    }
+    dirs.iter().for_each(|dir| std::fs::remove_file(source.path().join(format!("{dir}/link"))).expect("remove a link"));
+    let mut leg = Leg::new(Default::default(), Time(0));
+    while !leg.start.is_done() {
+        heal_with(Healer::of_leg(leg.clone(), Loss::Restore), &mut source, &mut target, usize::MAX).expect("not cut off").0.expect("a leg");
+        leg = leg.next(Time(0));
+    }
+    assert_eq!([source, target].map(|mut store| store.heal_stat(file).expect("the file").0.nlink as usize), [dirs.len(); 2]);
 }
 
 /// A heal that is cut off in the middle of it can start again.

@@ -337,11 +337,18 @@ impl Join {
         self.round = Some(heals.open(brick, self.attempt, Healer::with_names(Direction::Push, plan, names, self.loss)));
     }
 
-    fn begin_full(&mut self, cx: &Cx, heals: &mut Heals, mut point: ResumePoint, journals: ChangeSet) {
+    fn begin_full(&mut self, cx: &mut Cx, heals: &mut Heals, mut point: ResumePoint, journals: ChangeSet) {
         (self.changes, self.done, self.earlier) = (point.resume(journals), point.healed, point.walker.elapsed);
         let (brick, mark, resumed_after) = (self.brick, cx.meta.synced_epoch, point.walker.estimate().done);
         tracing::info!(brick, partial = false, mark, resumed_after, "heal started");
+        // An orphan may get a name after the cursor has passed it.
+        self.note_orphans(cx);
         self.begin_leg(heals, Leg::new(point.walker, cx.now));
+    }
+
+    /// No bucket lists the orphans, so the walk misses them.
+    fn note_orphans(&mut self, cx: &mut Cx) {
+        cx.store.orphans().unwrap_or_default().into_iter().for_each(|gfid| self.changes.note_whole(gfid));
     }
 
     fn begin_leg(&mut self, heals: &mut Heals, leg: Leg) {
@@ -350,10 +357,10 @@ impl Join {
     }
 
     fn end_leg(&mut self, cx: &mut Cx, heals: &mut Heals, leg: &Leg) {
-        let mut next = Leg::new(leg.end(cx.now), cx.now);
+        let mut next = leg.next(cx.now);
         if next.start.is_done() {
-            // No bucket lists the orphans. Whole objects may take long, so they are healed before any freeze.
-            cx.store.orphans().unwrap_or_default().into_iter().for_each(|gfid| self.changes.note_whole(gfid));
+            // Whole objects may take long, so they are healed before any freeze.
+            self.note_orphans(cx);
             return self.begin_round(cx, heals, Stage::CatchUp);
         }
         next.record = ResumePoint::new(cx, self.brick, next.start, self.done).record(cx, &self.changes);
