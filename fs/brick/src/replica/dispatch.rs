@@ -14,7 +14,10 @@ use super::verify::{
     regions::RegionCloser,
 };
 use super::{AdminRequest, BrickId, Cx, GroupConfig, GroupInfo, Identity, PeerMsg, ReplicaError, ReplicaEvent, ReplicaOutput, Role};
-use crate::checksums::{calls::BlockCall, layout::blocks_of};
+use crate::checksums::{
+    calls::{BlockCall, Fix},
+    layout::blocks_of,
+};
 use crate::heal::{HealCall, HealResult};
 use crate::store::{Access, DataDone, DataOp};
 use brickraft_driver::mutation::Mutation;
@@ -45,8 +48,9 @@ pub struct LocalCopy {
 impl LocalCopy {
     /// Executes a call of the primary's heal on another brick.
     pub fn serve_heal_call(&mut self, cx: &mut Cx, role: &RoleState, call: &HealCall) -> HealResult {
-        // A repair of blocks restores what was counted.
-        if BlockCall::decode(call).is_some() {
+        if let Some((gfid, block_call)) = BlockCall::decode(call) {
+            // A wrong size may have been counted. Other repairs of blocks restore what was counted.
+            self.accounts.recount(matches!(block_call, BlockCall::Fix(Fix::Resize(_))).then(|| gfid.bucket()));
             return self.integrity.execute_heal_call(cx, call);
         }
         let is_behind = if let RoleState::Secondary(secondary) = role { secondary.awaits_takeover() } else { true };

@@ -4,6 +4,7 @@ use super::client::{Client, Kind, create};
 use super::recipes::{act, gfid, mkdir};
 use super::rejoin::{Workload, disk};
 use super::seeds::each_seed;
+use super::usage::{assert_accounts, core, count};
 use super::world::{World, ms, timing};
 use crate::heal::HealStore;
 use crate::replica::{AdminRequest, BrickId, ReplicaEvent};
@@ -108,6 +109,41 @@ fn a_resumed_heal_brings_what_has_changed_before_its_cursor() {
     assert!(resumes_at(&mut w, "bulk", stop_and_change, new) >= 50);
     w.settle();
     w.assert_equal();
+}
+
+#[test]
+fn a_full_heal_copies_an_orphan_that_gets_a_name_behind_the_cursor() {
+    let mut w = filled(2, 20);
+    let (away, parent, gfid) = (3 - w.config.primary, Gfid::ROOT, Gfid::in_bucket(Bucket(1), [1; 14]));
+    act(&mut w, 0, Fop::Create { parent, name: "tmp".into(), gfid, mode: 0o644, uid: 0, gid: 0, open: true }).unwrap();
+    act(&mut w, 0, Fop::Unlink { parent, name: "tmp".into() }).unwrap();
+    act(&mut w, 0, Fop::Write { gfid, offset: 0 }).unwrap();
+    w.stop(away);
+    act(&mut w, 0, Fop::Write { gfid, offset: 0 }).unwrap();
+    w.give(w.config.primary, ReplicaEvent::Admin { id: 1, request: AdminRequest::HealFull });
+    w.start(away);
+    step_until(&mut w, |w| percent(w, "bulk") >= Some(25));
+    act(&mut w, 0, Fop::Link { gfid, parent, name: "named".into() }).unwrap();
+    assert!(percent(&w, "bulk").is_some());
+    w.settle();
+    w.assert_equal();
+}
+
+#[test]
+fn the_heal_of_a_large_bucket_keeps_few_nameless_files_in_the_accounts() {
+    for has_quotas in [false, true] {
+        let mut w = filled(2, 1);
+        let new = 3 - w.config.primary;
+        replace_disk(&mut w, new);
+        step_until(&mut w, |w| percent(w, "bulk").is_some());
+        step_until(&mut w, |w| {
+            has_quotas.then(|| count(w, 99));
+            let nameless = core(w, new).parts.accounts().entries.values().filter(|entry| entry.is_unlinked).count();
+            assert!(nameless < usize::from(FILES / 4), "{nameless} entries");
+            w.all_in_sync()
+        });
+        assert_accounts(&mut w);
+    }
 }
 
 #[test]

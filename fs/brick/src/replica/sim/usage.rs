@@ -4,6 +4,7 @@ use super::client::{Client, Kind, create};
 use super::recipes::{act, begin, mkdir, world};
 use super::seeds::each_seed;
 use super::world::{World, ms, timing};
+use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::HealStore;
 use crate::replica::guards::projects::accounts::Accounts;
 use crate::replica::{AdminRequest, BrickId, CountStep, ProjectControl, ReplicaCore, ReplicaEvent};
@@ -15,12 +16,12 @@ use brickraft_vocabulary::quota::Usage;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-fn core(w: &mut World, brick: BrickId) -> &mut ReplicaCore<SimStore> {
+pub(super) fn core(w: &mut World, brick: BrickId) -> &mut ReplicaCore<SimStore> {
     w.nodes.get_mut(&brick).unwrap().core.as_mut().unwrap()
 }
 
 /// Does what the servers of a volume with quotas do, for at most `steps` steps of each count. Returns how many they took.
-fn count(w: &mut World, steps: usize) -> usize {
+pub(super) fn count(w: &mut World, steps: usize) -> usize {
     let run = |core: &mut ReplicaCore<SimStore>| {
         core.configure(Some(ProjectConfig { projects: Default::default(), enforces_limits: true, recount: 0 }));
         (0..steps).take_while(|_| core.count_step(true) == CountStep::Continue).count()
@@ -133,6 +134,17 @@ fn a_repaired_file_is_not_charged_twice() {
     w.run_until("the repair", ms(60_000), |w| core(w, brick).cx.attr(gfid).unwrap().size > 0);
     w.settle();
     assert_accounts(&mut w);
+}
+
+#[test]
+fn of_the_block_calls_only_a_resize_causes_a_count() {
+    let mut w = filled(2);
+    let brick = w.config.primary % 3 + 1;
+    for (call, counts) in [(BlockCall::Fix(Fix::Patch(Vec::new())), false), (BlockCall::Fix(Fix::Resize(0)), true)] {
+        let ReplicaCore { cx, parts } = core(&mut w, brick);
+        let _ = parts.local.serve_heal_call(cx, &parts.role, &call.encode(file(2, 1)));
+        assert_eq!(count(&mut w, 99) > 0, counts);
+    }
 }
 
 #[test]

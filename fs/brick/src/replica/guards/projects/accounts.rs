@@ -120,7 +120,7 @@ impl Totals {
 /// See the module's text.
 #[derive(Default)]
 pub struct Accounts {
-    pub(super) entries: BTreeMap<Gfid, Entry>,
+    pub(in crate::replica) entries: BTreeMap<Gfid, Entry>,
     /// Entries that may be evicted, oldest first.
     cached: VecDeque<Gfid>,
     /// The objects that the count has passed, in all buckets.
@@ -130,6 +130,8 @@ pub struct Accounts {
     pub(super) generation: Option<u64>,
     /// Objects that may differ from their entries: they are being written, or a change has ended without a result.
     pub(super) unsettled: BTreeSet<Gfid>,
+    /// Objects that a heal has created and not named yet. Their entries cannot be evicted.
+    pub(super) unnamed: BTreeSet<Gfid>,
     /// The checkpoint mark of the last save; `None`: a save is due.
     pub(super) saved_mark: Option<u64>,
     /// Only the primary of a volume with projects keeps these two.

@@ -94,7 +94,7 @@ impl Accounts {
 
     /// One step for a volume without projects, in which nothing waits for the count. Call it about once a second.
     pub fn count_slowly(&mut self, cx: &mut Cx) {
-        let Some(listing) = self.count.next_listing().filter(|_| cx.projects.is_none() && !cx.wiped) else { return };
+        let Some(listing) = self.count.next_listing().filter(|_| cx.projects.is_none() && !cx.wiped && may_count(cx)) else { return };
         self.count.prefetch = match self.count.prefetch {
             Some(token) => cx.tasks.is_prefetching(token).then_some(token),
             None => cx.start_prefetch(Access::Heal(&listing), || Waiter::Patrol),
@@ -112,6 +112,9 @@ impl Accounts {
             }
             return Ok(CountStep::Idle);
         };
+        if !may_count(cx) {
+            return Ok(CountStep::Idle);
+        }
         let [part, _] = bucket.0.to_be_bytes();
         if self.count.part != Some(part) {
             self.begin_part(cx, part)?;
@@ -159,6 +162,15 @@ impl Accounts {
             self.count.cursor = Some(end);
         }
     }
+}
+
+pub(super) fn is_out_of_sync(cx: &Cx) -> bool {
+    cx.group.epoch != 0 && !cx.group.in_sync.contains(&cx.brick)
+}
+
+/// During a heal or a sweep, a bucket may hold any number of nameless objects. A listing would load, or sweep, all of them.
+fn may_count(cx: &Cx) -> bool {
+    !is_out_of_sync(cx) && !cx.store.is_recovering()
 }
 
 fn remove_range<K: Ord + Copy, V>(map: &mut BTreeMap<K, V>, keys: RangeInclusive<K>) {

@@ -1,6 +1,7 @@
 //! Keeps the accounts of a brick that is not the primary: it loads an object's entry before a change, and measures the object afterwards.
 
 use super::accounts::{Accounts, Entry, XATTR_RESERVED, optional};
+use super::count::is_out_of_sync;
 use crate::heal::{HealCall, STRANGER};
 use crate::replica::protocol::flight::Op;
 use crate::replica::{Cx, RepOp};
@@ -8,6 +9,9 @@ use crate::store::DataDone;
 use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::project::XATTR_LABEL;
 use std::collections::BTreeSet;
+
+/// If a heal has more objects waiting for their names, their buckets are counted after the heal instead.
+const UNNAMED_MAX: usize = if cfg!(test) { 16 } else { 16_384 };
 
 impl Accounts {
     /// Runs `apply`, which carries out a replicated change of names or attributes.
@@ -54,6 +58,11 @@ impl Accounts {
     pub fn follow_heal<T>(&mut self, cx: &mut Cx, call: &HealCall, is_behind: bool, execute: impl FnOnce(&mut Cx) -> T) -> T {
         let mut objects = healed_by(cx, call);
         objects.dedup();
+        if is_out_of_sync(cx) {
+            // The count waits for the end of the heal, so the buckets that it has to visit need no entries.
+            let uncounted: Vec<_> = objects.extract_if(.., |gfid| self.count.due.contains(gfid.bucket())).map(Gfid::bucket).collect();
+            self.recount(uncounted);
+        }
         match *call {
             _ if !is_behind => self.recount(objects.drain(..).map(Gfid::bucket)),
             // A heal of a whole bucket may find damage too, and costs more than a count.
@@ -61,8 +70,25 @@ impl Accounts {
             _ => objects.iter().for_each(|gfid| self.watch(cx, *gfid)),
         }
         let result = execute(cx);
-        objects.into_iter().for_each(|gfid| self.refresh(cx, gfid));
+        objects.iter().for_each(|gfid| self.refresh(cx, *gfid));
+        if is_out_of_sync(cx) {
+            self.limit_unnamed(objects);
+        }
         result
+    }
+
+    fn limit_unnamed(&mut self, healed: Vec<Gfid>) {
+        for gfid in healed {
+            if self.entries.get(&gfid).is_some_and(|entry| entry.is_unlinked) {
+                self.unnamed.insert(gfid);
+            } else {
+                self.unnamed.remove(&gfid);
+            }
+        }
+        if self.unnamed.len() > UNNAMED_MAX {
+            let unnamed = std::mem::take(&mut self.unnamed);
+            self.recount(unnamed.into_iter().map(Gfid::bucket));
+        }
     }
 
     /// The primary's role has ended while these objects were changing.
