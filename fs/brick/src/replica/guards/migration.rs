@@ -53,6 +53,10 @@ pub fn passage(gate: &Gate, fop: &Fop, behind: &[Attr]) -> Passage {
     all.map(|bucket| gate.passage(0, bucket)).max().unwrap_or(Passage::Open)
 }
 
+fn is_in_gone_buckets(gate: &Gate, fop: &Fop) -> bool {
+    buckets(fop).into_iter().map(|bucket| gate.passage(0, bucket)).min() == Some(Passage::Gone)
+}
+
 pub fn read_gate(store: &mut (impl Disk + ?Sized), name: Bytes) -> Option<Gate> {
     let Ok(Reply::Attr(link)) = store.query(&Fop::Lookup { parent: Gfid::FAR, name }) else { return None };
     let Ok(Reply::Data(text)) = store.query(&Fop::ReadLink { gfid: link.gfid }) else { return None };
@@ -106,6 +110,8 @@ impl Guard for Migration {
 
     fn observe(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, event: Event<'_>) {
         self.log.take_if(|log| match event {
+            // The mover is removing the old copy, and reads the log no more.
+            Event::Started(f) if f.op.fop().is_some_and(|fop| is_in_gone_buckets(cx.gate(), fop)) => false,
             Event::Started(f) => f.op.fop().is_some_and(|fop| log.note(fop, f.op.payload.len(), |query| cx.store.query(query)).is_err()),
             Event::GateChanged(old) => cx.gate().mover != old.mover,
             Event::SessionGone(session) => cx.gate().mover == session,

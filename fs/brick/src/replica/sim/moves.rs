@@ -70,3 +70,18 @@ fn a_mount_that_missed_a_move_there_and_back_has_lost_its_lock() {
     assert_eq!([true, false].map(|is_gone| set_gate(&mut w, false, is_gone)), [DONE, DONE]);
     assert_eq!(act(&mut w, 0, write(0)), refused(Errno::ESTALE));
 }
+
+#[test]
+fn changes_in_buckets_that_have_left_are_not_logged() {
+    for is_gone in [false, true] {
+        let (mut w, Bucket(first)) = (world(2, 3), register(0).bucket());
+        let read_log = |w: &mut World, since| match act(w, MOVER, Fop::Changes { first, last: first, since }) {
+            Ok(Reply::Changes(page)) => page,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(set_gate(&mut w, false, is_gone), DONE);
+        let start = read_log(&mut w, 0).next;
+        act(&mut w, MOVER, write(0)).expect("the mover passes the gate");
+        assert_eq!(read_log(&mut w, start).changes.is_empty(), is_gone);
+    }
+}
