@@ -360,7 +360,7 @@ impl<S: Disk> ReplicaCore<S> {
         self.parts.may_read(&mut self.cx, read)
     }
 
-    /// Sets the time within which a region of a file that is no longer written is closed. It is at most two intervals of checkpoints.
+    /// Sets the time within which a region of a file that is no longer written is closed. It is at most the interval of checkpoints.
     pub fn set_region_expiry(&mut self, expiry: Duration) {
         self.parts.regions.generation = Some(expiry / 2);
     }

@@ -3,9 +3,11 @@
 use super::client::{Client, Kind, create, register};
 use super::recipes::{act, content, world, write, wrote};
 use super::world::{World, ms};
+use crate::checksums::sums_of;
 use crate::heal::scrub::{ContentSum, Next, Pace};
 use crate::heal::{CALL_BYTES_MAX, HealStore};
 use crate::replica::{AdminRequest, BrickId, HealInfo, ReplicaEvent};
+use brickraft_vocabulary::checksum::BLOCK_BYTES;
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid};
 use std::time::Duration;
 
@@ -32,6 +34,7 @@ fn patrol(w: &mut World, brick: BrickId) -> usize {
                 break;
             }
             sum.bytes(length, &data);
+            core.blocks_read(job.gfid, length / BLOCK_BYTES, &sums_of(&data, (data.len() as u64).div_ceil(BLOCK_BYTES)));
             length += data.len() as u64;
         }
         read += 1;
@@ -50,10 +53,10 @@ fn bits_that_rot_are_found_and_mended_without_a_command() {
         let last = wrote(&w, 0);
         let patrol_all = |w: &mut World| (1..=bricks).map(|b| patrol(w, b)).sum::<usize>();
         w.run_for(Duration::from_secs(80));
-        assert!(patrol_all(&mut w) > 0, "what rests is signed");
+        assert!(patrol_all(&mut w) > 0, "the first round");
         w.nodes.get_mut(&victim).unwrap().core.as_mut().unwrap().store().damage_flip(register(0), 3, 1).unwrap();
         w.run_for(Duration::from_secs(80));
-        assert!(patrol_all(&mut w) > 0, "what is signed is read again");
+        assert!(patrol_all(&mut w) > 0, "the second round");
         w.run_for(Duration::from_secs(5));
         let store = w.nodes.get_mut(&victim).unwrap().core.as_mut().unwrap().store();
         assert_eq!(store.heal_read(register(0), 0, 100).unwrap(), last, "{bricks} bricks, victim {victim}");

@@ -17,8 +17,9 @@ pub(super) fn disk(w: &mut World, brick: BrickId) -> &mut SimStore {
     node.core.as_mut().map(|core| core.store()).or(node.disk.as_mut()).unwrap()
 }
 
+/// The later chunks lie in a region of their own, since an open region is verified whole after a crash.
 fn write_chunk(w: &mut World, chunk: u8) {
-    act(w, 0, Fop::Write { gfid: gfid(1), offset: u64::from(chunk) * CHUNK_BYTES }).unwrap();
+    act(w, 0, Fop::Write { gfid: gfid(1), offset: (u64::from(chunk > 3) << 26) + u64::from(chunk) * CHUNK_BYTES }).unwrap();
 }
 
 /// The messages and bytes that heal a few changes in a directory of `size` files, of which one has `size` chunks.

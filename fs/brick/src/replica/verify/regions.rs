@@ -8,7 +8,7 @@ use std::time::Duration;
 
 #[derive(Default)]
 pub struct RegionCloser {
-    /// The length of a generation; `None`: the interval of checkpoints. A region closes one to two generations after its last change.
+    /// The length of a generation, if below half the interval of checkpoints. A region closes one to two generations after its last change.
     pub generation: Option<Duration>,
     /// When the current generation began.
     since: Time,
@@ -18,7 +18,7 @@ pub struct RegionCloser {
 
 impl RegionCloser {
     pub fn tick(&mut self, cx: &mut Cx) {
-        let length = self.generation.unwrap_or(cx.timing.checkpoint).min(cx.timing.checkpoint);
+        let length = self.generation.unwrap_or(Duration::MAX).min(cx.timing.checkpoint / 2);
         if !cx.checksums.has_open_regions() || (cx.now.since(self.since) >= length && !self.has_begun_final && self.begin(cx, false)) {
             self.since = cx.now;
         }
