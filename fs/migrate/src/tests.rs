@@ -159,6 +159,13 @@ fn an_adoption_survives_a_crash_at_each_change() {
 fn a_round_trip_keeps_the_right_copies_in_their_groups() {
     let mut lab = migrated();
     assert_eq!(lab.sh("cat 0/.brickraft/.brickraft-migration/old/d/*"), "stale0\ndeleted\n");
+    // As on large bricks.
+    for path in lab.sh("ls -d ?/.brickraft/far/*.*").lines() {
+        let (brick, name) = path.split_once("/.brickraft/far/").unwrap();
+        let to = String::from_utf8(brickraft_brick::store::far_overflow_path(name.as_bytes()).unwrap()).unwrap();
+        lab.sh(&format!("mkdir -p $(dirname {brick}/{to}); mv {path} {brick}/{to}"));
+    }
+    lab.sh("ls ?/.brickraft/overflow/*/*/c");
     lab.convert();
     assert_eq!(
         lab.sh("echo [02]/* [02]/d/*; cat 0/d/c 3/far; stat -c '%h %Y' 1/d/b"),

@@ -54,7 +54,7 @@ mod sums;
 mod watch;
 
 pub use bucket_set::{BUCKET_COUNT, BucketSet};
-pub use dir::{ColdReads, DirStore, PlainBrick, gfid_of, pointer_of};
+pub use dir::{ColdReads, DirStore, PlainBrick, far_overflow_path, gfid_of, pointer_of};
 pub use limits::{Limits, xattr_cost};
 pub use place::{Place, file_system, has_data_disk, locate};
 pub use sim::SimStore;

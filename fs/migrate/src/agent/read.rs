@@ -6,6 +6,7 @@ use crate::format::{DHT_LAYOUT, FAR, Format, TIMES, join, parse_place, show};
 use crate::protocol::{Attributes, DAMAGED, DEPTH_MAX, IN_LAYOUT, MESSAGE_BYTES, Node, Page, Query};
 use anyhow::{Context, Result, ensure};
 use brickraft_brick::heal::XATTRS_BYTES_MAX;
+use brickraft_brick::store::far_overflow_path;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use bytes::{Buf, Bytes};
@@ -84,12 +85,17 @@ fn path_of_dir(tree: &Tree<'_>, format: Format, mut id: Gfid) -> Result<Option<B
         }
         let place = tree.read_link(&handle)?;
         let Some((parent, name)) = parse_place(&place) else { return Ok(None) };
-        names.push(name.to_vec());
+        names.push(if parent == Gfid::FAR { path_in_far(tree, name)? } else { name.to_vec() });
         id = parent;
     }
-    names.extend((id == Gfid::FAR).then(|| FAR.to_vec()));
     names.reverse();
     Ok(Some(names.join(&b'/').into()))
+}
+
+/// The path of a name of [`Gfid::FAR`].
+fn path_in_far(tree: &Tree<'_>, name: &[u8]) -> Result<Vec<u8>> {
+    let path = join(FAR, name).to_vec();
+    Ok(if tree.exists(&path)? { path } else { far_overflow_path(name).unwrap_or(path) })
 }
 
 fn node(tree: &Tree<'_>, format: Format, path: &Bytes) -> Result<Option<Node>> {

@@ -49,7 +49,8 @@ impl HealStore for DirStore {
     fn heal_lookup(&mut self, parent: Gfid, name: &[u8]) -> Res<Option<NameEntry>> {
         check::name_of_query(parent, name)?;
         let dir = self.index.parent_dir(parent)?;
-        repair::lookup(&mut self.index, parent, &dir, name)
+        let path = self.index.far.path(parent, name)?;
+        repair::lookup(&mut self.index, parent, &dir, &path)
     }
 
     fn heal_xattrs(&mut self, gfid: Gfid) -> Res<Vec<(Bytes, Bytes)>> {

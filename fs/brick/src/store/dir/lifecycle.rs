@@ -2,6 +2,7 @@
 
 use super::durability::bitmap::{self, Bitmap};
 use super::durability::{Durability, history, page_cache};
+use super::namespace::far::{FAR_BYTES_MAX, Far, OVERFLOW};
 use super::namespace::{create::Creator, foreign::LOST_AND_FOUND, index::Index, sweep::Sweeper};
 use super::sums::GENERATIONS_FILE;
 use super::{DirStore, IoQueue, Prefetcher, own, probe, redo, sys};
@@ -75,6 +76,11 @@ impl DirStore {
     /// # Errors
     /// It is no brick, it is open elsewhere, its identity is damaged, or it cannot be read.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
+        Self::open_with(path, FAR_BYTES_MAX)
+    }
+
+    /// `far_bytes_max`: see [`Far::open`].
+    pub(super) fn open_with(path: &Path, far_bytes_max: u64) -> Result<Self, StoreError> {
         locate(path)?;
         let path = path.canonicalize().map_err(io_error(path, "resolve the path"))?;
         let private_path = path.join(private_name());
@@ -97,7 +103,7 @@ impl DirStore {
             }
         }
         let index_dir = sys::open_dir(&private, b"index").map_err(errno_error(&private_path, "open the index"))?;
-        let far = sys::open_dir(&private, b"far").map_err(errno_error(&private_path, "open .brickraft/far"))?;
+        let far = Far::open(&private, far_bytes_max).map_err(errno_error(&private_path, "open .brickraft/far"))?;
         page_cache::drop_files_in(&private).map_err(errno_error(&private_path, "drop cached pages"))?;
         let durability = Durability::new(&private, Bitmap::open(&private, &private_path)?);
         let (change_log, changed) = recover_changes(&root, &private, &durability).map_err(errno_error(&path, "drop cached pages"))?;
@@ -164,10 +170,8 @@ impl DirStore {
     /// The disk's. The directory is still a brick if those files could not be moved.
     pub fn release(self) -> io::Result<()> {
         let private = self.path().join(private_name());
-        for name in ["lost", "far", "limbo"] {
-            // The symbolic links in `far` are mostly our own records.
-            let is_content = |entry: std::fs::DirEntry| name != "far" || !entry.file_type().is_ok_and(|kind| kind.is_symlink());
-            if std::fs::read_dir(private.join(name))?.any(|entry| entry.map_or(true, is_content)) {
+        for name in ["lost", "far", OVERFLOW, "limbo"] {
+            if has_content(&private, name)? {
                 // A user of the volume may have made that name a symbolic link.
                 let is_usable = sys::stat_opt(self.index.root(), LOST_AND_FOUND.as_bytes())
                     .is_ok_and(|found| found.is_none_or(|stat| sys::is_dir(&stat)));
@@ -180,6 +184,20 @@ impl DirStore {
         }
         std::fs::remove_dir_all(&private)
     }
+}
+
+/// Whether a subdirectory of `.brickraft` has files that must outlive the brick.
+fn has_content(private: &Path, name: &str) -> io::Result<bool> {
+    // The symbolic links in `far` and its shards are mostly our own records.
+    let is_content = |entry: io::Result<std::fs::DirEntry>| !entry.and_then(|entry| entry.file_type()).is_ok_and(|kind| kind.is_symlink());
+    Ok(match (name, std::fs::read_dir(private.join(name))) {
+        (OVERFLOW, Err(e)) if e.kind() == io::ErrorKind::NotFound => false,
+        (OVERFLOW, shards) => {
+            shards?.any(|shard| shard.and_then(|shard| shard.path().read_dir()).map_or(true, |mut all| all.any(is_content)))
+        }
+        ("far", entries) => entries?.any(is_content),
+        (_, entries) => entries?.next().is_some(),
+    })
 }
 
 /// The last process's change log, if it can be trusted, and what has changed since the last checkpoint. Drops the cached pages of that.

@@ -26,6 +26,7 @@ mod workers;
 mod xattr_at;
 
 pub use cache_policy::ColdReads;
+pub use namespace::far::far_overflow_path;
 pub use plain::{PlainBrick, gfid_of, pointer_of};
 
 use crate::heal::HealStore;

@@ -1,7 +1,8 @@
 //! A brick as it lies on the disk: read without a lock and without a change, so that its server may run meanwhile.
 
+use super::namespace::far::{self, far_overflow_path};
 use super::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
-use super::{own, sums::PlainFile, sys::At};
+use super::{own, sums::PlainFile, sys::At, sys::LIST_BYTES_MAX};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
@@ -118,8 +119,9 @@ impl PlainBrick {
     /// # Errors
     /// The disk's.
     pub fn far_objects(&self) -> std::io::Result<impl Iterator<Item = std::io::Result<(Gfid, Gfid)>> + use<>> {
-        let entries = std::fs::read_dir(self.private.join(FAR))?;
-        Ok(entries.filter_map(|entry| entry.map(|entry| parse_far_name(entry.file_name().as_bytes())).transpose()))
+        let entries = far::entries(Gfid::FAR, &File::open(self.private.join(FAR))?.into(), 0, LIST_BYTES_MAX);
+        let entries = entries.map(|entry| entry.map_err(|e| std::io::Error::from_raw_os_error(e.0)));
+        Ok(entries.filter_map(|entry| entry.map(|entry| parse_far_name(far::name_of(&entry.name))).transpose()))
     }
 
     fn dir(&self, gfid: Gfid, depth: usize) -> Option<PathBuf> {
@@ -134,7 +136,9 @@ impl PlainBrick {
         decode_places(&places.into_os_string().into_vec())?.into_iter().find_map(|place| match place {
             DirPlace::At(parent, name) => {
                 let path = self.dir(parent, depth + 1)?.join(OsStr::from_bytes(&name));
-                (gfid_of(&path) == Some(gfid)).then_some(path)
+                let overflow =
+                    far_overflow_path(&name).filter(|_| parent == Gfid::FAR).map(|path| self.path.join(OsStr::from_bytes(&path)));
+                [path].into_iter().chain(overflow).find(|path| gfid_of(path) == Some(gfid))
             }
             DirPlace::Limbo => None,
         })

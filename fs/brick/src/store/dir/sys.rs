@@ -8,6 +8,7 @@ use super::xattr_at;
 use crate::store::XATTR_GFID;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec, if_any};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
+use std::borrow::Borrow;
 use std::fs::File;
 use std::io;
 
@@ -350,9 +351,10 @@ pub(super) fn list(dir: &File, cookie: u64, bytes: usize) -> Res<Vec<RawEntry>> 
 }
 
 /// All entries after `cookie` except `.` and `..`, read in batches of `bytes`. An error is the last item.
-pub(super) fn entries(dir: &File, cookie: u64, bytes: usize) -> impl Iterator<Item = Res<RawEntry>> {
+pub(super) fn entries(dir: impl Borrow<File>, cookie: u64, bytes: usize) -> impl Iterator<Item = Res<RawEntry>> {
     let mut next = Some(cookie);
-    let batches = std::iter::from_fn(move || Some(list(dir, next.take()?, bytes).inspect(|batch| next = batch.last().map(|e| e.cookie))));
+    let batches =
+        std::iter::from_fn(move || Some(list(dir.borrow(), next.take()?, bytes).inspect(|batch| next = batch.last().map(|e| e.cookie))));
     batches.flat_map(|batch| {
         let error = batch.as_ref().err().copied();
         batch.into_iter().flatten().filter(|entry| !entry.name.is_empty()).map(Ok).chain(error.map(Err))

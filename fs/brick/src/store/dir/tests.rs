@@ -1,5 +1,6 @@
 //! Tests of what only a directory can get wrong: cuts between two system calls, what others do in it, creation.
 
+use super::namespace::far::FAR_BYTES_MAX;
 use super::sys::crash;
 use super::*;
 use crate::heal::{HealStore, STRANGER};
@@ -16,14 +17,19 @@ use tempfile::TempDir;
 
 mod cold;
 mod listing;
+mod overflow;
 mod power;
 mod redo;
 mod restart;
 
 /// Opens a brick. A process that another test starts has all descriptors for a moment, and the lock of one that was just closed with them.
 fn open(path: &Path) -> DirStore {
+    open_with(path, FAR_BYTES_MAX)
+}
+
+fn open_with(path: &Path, far_bytes_max: u64) -> DirStore {
     for _ in 0..200 {
-        match DirStore::open(path) {
+        match DirStore::open_with(path, far_bytes_max) {
             Err(StoreError::Locked { .. }) => std::thread::sleep(std::time::Duration::from_millis(5)),
             other => return other.unwrap(),
         }
@@ -35,6 +41,7 @@ fn open(path: &Path) -> DirStore {
 struct InDir {
     dir: TempDir,
     store: Option<DirStore>,
+    far_bytes_max: u64,
 }
 
 fn new() -> InDir {
@@ -42,7 +49,7 @@ fn new() -> InDir {
     let path = dir.path().join("brick");
     DirStore::create(&path, conformance::meta()).unwrap();
     let store = Some(open(&path));
-    InDir { dir, store }
+    InDir { dir, store, far_bytes_max: FAR_BYTES_MAX }
 }
 
 impl InDir {
@@ -58,7 +65,7 @@ impl Subject for InDir {
     }
     fn reopen(&mut self) {
         self.store = None;
-        self.store = Some(open(&self.path()));
+        self.store = Some(open_with(&self.path(), self.far_bytes_max));
     }
 }
 
@@ -178,6 +185,10 @@ fn tree<S: BrickStore + ?Sized>(store: &mut S) -> BTreeMap<Vec<u8>, (Attr, Vec<(
             FileKind::Symlink => store.heal_readlink(gfid).unwrap(),
             FileKind::Dir => {
                 attr.size = 0;
+                // It does not count the directories in shards.
+                if gfid == Gfid::FAR {
+                    attr.nlink = 0;
+                }
                 let Ok(Reply::Entries { entries, end: true }) = store.query(&Fop::ReadDir { gfid, cookie: 0, bytes: 1 << 20, plus: false })
                 else {
                     panic!()
@@ -201,7 +212,9 @@ fn tree<S: BrickStore + ?Sized>(store: &mut S) -> BTreeMap<Vec<u8>, (Attr, Vec<(
 fn any_change(rng: &mut SmallRng, fresh: &mut u8) -> Fop {
     let dirs = [Gfid::ROOT, id(1), id(2), id(3), Gfid::FAR];
     let parent = dirs[rng.random_range(0..5)];
-    let names = ["a", "b", "c", "d"];
+    // These can overflow.
+    let names = [1, 2, 3, 4].map(overflow::far);
+    let names = names.each_ref().map(String::as_str);
     let text = name(names[rng.random_range(0..4)]);
     let object = id(rng.random_range(1..40));
     *fresh = fresh.wrapping_add(1).max(10);
@@ -269,6 +282,7 @@ fn directory_and_memory_agree() {
     for seed in 0..seeds {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut b, mut sim, mut fresh) = (new(), SimStore::new(conformance::meta()), 0);
+        b.lower_threshold();
         // The roots were born differently.
         for gfid in [Gfid::ROOT, Gfid::FAR] {
             let set = SetAttr { mode: Some(0o755), uid: Some(0), gid: Some(0), mtime: Some(CTX.time), ..SetAttr::default() };
@@ -277,6 +291,9 @@ fn directory_and_memory_agree() {
             sim.apply(&born, &CTX).unwrap();
         }
         for step in 0..200 {
+            if step == seed.cast_signed() * 20 {
+                b.raise_level();
+            }
             let ctx = OpCtx { time: TimeSpec { sec: 100 + step, nsec: 1 } };
             if rng.random_bool(0.15) {
                 let (gfid, offset) = (id(rng.random_range(1..40)), rng.random_range(0..10_000));
@@ -321,11 +338,6 @@ fn check_index(b: &mut InDir) {
 #[test]
 #[ignore = "needs root"]
 fn a_change_that_is_cut_happened_wholly_or_not_at_all() {
-    std::panic::set_hook(Box::new(|info| {
-        if !info.payload().is::<crash::Killed>() {
-            eprintln!("{info}");
-        }
-    }));
     let cases = [
         create(Gfid::ROOT, "new", id(9)),
         mkdir(id(1), "new", id(9)),
@@ -344,21 +356,35 @@ fn a_change_that_is_cut_happened_wholly_or_not_at_all() {
         Fop::Leave { parent: id(1), name: name("p"), gfid: id(7) },
         rename(id(1), "f", id(1), "p", RENAME_OVER_POINTER),
     ];
+    cut_everywhere(cases, b"d/new", || {
+        let mut b = new();
+        for made in [
+            mkdir(Gfid::ROOT, "d", id(1)),
+            mkdir(Gfid::ROOT, "empty", id(2)),
+            create(id(1), "f", id(3)),
+            create(id(1), "open", id(4)),
+            mkdir(id(1), "sub", id(5)),
+            create(id(5), "deep", id(6)),
+            Fop::Point { parent: id(1), name: name("p"), gfid: id(7), to: id(91), kind: FileKind::File },
+        ] {
+            b.store().apply(&made, &CTX).unwrap();
+        }
+        b.store().keep_orphan(id(4), true).unwrap();
+        b
+    });
+}
+
+/// Kills each change at each of its system calls. `new_path` is where those that create a name put it.
+fn cut_everywhere(cases: impl IntoIterator<Item = Fop>, new_path: &[u8], prepare: impl Fn() -> InDir) {
+    std::panic::set_hook(Box::new(|info| {
+        if !info.payload().is::<crash::Killed>() {
+            eprintln!("{info}");
+        }
+    }));
+    let new_path = std::str::from_utf8(new_path).unwrap();
     for fop in cases {
         for n in 0.. {
-            let mut b = new();
-            for made in [
-                mkdir(Gfid::ROOT, "d", id(1)),
-                mkdir(Gfid::ROOT, "empty", id(2)),
-                create(id(1), "f", id(3)),
-                create(id(1), "open", id(4)),
-                mkdir(id(1), "sub", id(5)),
-                create(id(5), "deep", id(6)),
-                Fop::Point { parent: id(1), name: name("p"), gfid: id(7), to: id(91), kind: FileKind::File },
-            ] {
-                b.store().apply(&made, &CTX).unwrap();
-            }
-            b.store().keep_orphan(id(4), true).unwrap();
+            let mut b = prepare();
             b.store().reset_dirty(&BucketSet::new()).unwrap();
             let names =
                 |b: &mut InDir| tree(b.store()).into_iter().map(|(path, (attr, ..))| (path, attr.gfid, attr.kind)).collect::<Vec<_>>();
@@ -369,7 +395,7 @@ fn a_change_that_is_cut_happened_wholly_or_not_at_all() {
             b.reopen();
             check_index(&mut b);
             let cut = names(&mut b);
-            assert!(cut != before || b.path().join("d/new").symlink_metadata().is_err(), "{fop:?} at {n}: a leftover");
+            assert!(cut != before || b.path().join(new_path).symlink_metadata().is_err(), "{fop:?} at {n}: a leftover");
             // Once more, as a heal or a retry would; what was done already may be refused.
             let again = b.store().apply(&fop, &CTX);
             b.reopen();

@@ -2,7 +2,7 @@
 
 use super::barrier::Barrier;
 use super::commit::{Action, Commit, Fsync};
-use super::new_names::NewNames;
+use super::new_names::{NewNames, Parent};
 use super::sync_errors::Overlaps;
 use crate::store::DataDone;
 use crate::store::dir::namespace::index::{Index, Obj, open_bucket};
@@ -97,7 +97,14 @@ impl Syncs {
         }
         for parent in parents {
             // If it has been removed, so has the name.
-            files.extend(if_any(index.dir(parent))?);
+            files.extend(if_any(match parent {
+                Parent::Dir(dir) => index.dir(dir),
+                Parent::Shard(shard) => index.far.open_shard(shard),
+            })?);
+        }
+        if gfid == Gfid::FAR {
+            // A later request does not take them again, but `overlaps` holds its reply until this one has ended.
+            files.extend(index.far.take_unsynced()?);
         }
         let number = self.overlaps.begin(gfid);
         self.requests.insert(number, Request { token, gfid, fsyncs_left: files.len(), result: Ok(()) });

@@ -1,6 +1,7 @@
 //! Creates objects and links. An object is first created without a name in the index (a directory in `tmp`), and gets its name last. A
 //! directory that inherits nothing is created under its name, and gets its gfid last. So a crash leaves nothing that a lookup finds.
 
+use super::far::name_of;
 use super::foreign::displace;
 use super::index::{DirPlace, Index, leaf_path, orphan_path};
 use super::pointer::refuse_pointer;
@@ -85,7 +86,7 @@ impl Creator {
         let ((parent, name), mut node) = NewNode::of(fop, time)?;
         let is_pointer = matches!(fop, Fop::Point { .. });
         node.xattrs.extend((!is_pointer && !label.is_empty()).then(|| (XATTR_LABEL, label.to_vec())));
-        let dir = &*index.parent_dir(parent)?;
+        let (dir, name) = (&*index.parent_dir(parent)?, &*index.far.path_to_change(parent, name)?);
         if !self.create_from_template(index, durability, (parent, dir, name), &node) {
             if let Some((gfid, stat)) = index.entry(dir, name)? {
                 // The same request again, because the first reply was lost.
@@ -112,7 +113,7 @@ impl Creator {
             }
         }
         touch(dir, time);
-        durability.syncs.new_names().add(node.gfid, parent);
+        durability.syncs.new_names().add(node.gfid, parent, name);
         if node.kind == FileKind::File {
             durability.file_created(node.gfid);
         }
@@ -284,7 +285,7 @@ impl NewNode {
     fn create_dir_in_place(&self, index: &mut Index, (parent, dir, name): Entry<'_>) -> Res<()> {
         self.check_unused(index, parent)?;
         displace(index, dir, name)?;
-        index.set_place(self.gfid, &[DirPlace::At(parent, name.to_vec())])?;
+        index.set_place(self.gfid, &[DirPlace::At(parent, name_of(name).to_vec())])?;
         let initialize = |new: File| self.initialize(At::Fd(&new), None).map(|_| new);
         let finish = |()| sys::open_dir(dir, name).and_then(initialize).inspect_err(|_| _ = sys::rmdir(dir, name));
         let new = sys::mkdir_with(dir, name, self.mode).and_then(finish).inspect_err(|_| _ = index.remove_place(self.gfid))?;
@@ -302,7 +303,7 @@ impl NewNode {
         }
         let placed = sys::open_dir(private, &tmp).and_then(|new| {
             self.initialize(At::Fd(&new), None)?;
-            index.set_place(self.gfid, &[DirPlace::At(parent, name.to_vec())])?;
+            index.set_place(self.gfid, &[DirPlace::At(parent, name_of(name).to_vec())])?;
             sys::rename(private, &tmp, dir, name, RENAME_NOREPLACE).map(|()| new)
         });
         if placed.is_err() {
@@ -316,7 +317,7 @@ impl NewNode {
 /// Gives an object another name.
 pub fn link(index: &mut Index, durability: &mut Durability, gfid: Gfid, (parent, name): Name<'_>, time: TimeSpec) -> Res<Attr> {
     check::name(parent, name)?;
-    let dir = index.parent_dir(parent)?;
+    let (dir, name) = (index.parent_dir(parent)?, &*index.far.path_to_change(parent, name)?);
     let (path, stat) = match index.leaf(gfid) {
         Err(Errno::ENOENT) if index.dir(gfid).is_ok() => return Err(Errno::EPERM),
         other => other?,
@@ -333,6 +334,6 @@ pub fn link(index: &mut Index, durability: &mut Durability, gfid: Gfid, (parent,
         index.restore_orphan(gfid).inspect_err(|_| _ = sys::unlink(&dir, name))?;
     }
     touch(&dir, time);
-    durability.syncs.new_names().add(gfid, parent);
+    durability.syncs.new_names().add(gfid, parent, name);
     index.attr(gfid)
 }

@@ -1,5 +1,6 @@
 //! Files in a brick's directory that are not part of the volume. They are never deleted: they stay, or move to `.brickraft/lost`.
 
+use super::far::name_of;
 use super::index::Index;
 use crate::store::SET_ASIDE;
 use crate::store::dir::sys::{self, Res};
@@ -12,12 +13,13 @@ pub const LOST_AND_FOUND: &str = "lost+found";
 const NAMED_MAX: usize = 3;
 
 /// Moves what stands under a name to `lost`, if anything does.
-pub fn displace(index: &Index, dir: &File, name: &[u8]) -> Res<()> {
-    let Some(stat) = sys::stat_opt(dir, name)? else { return Ok(()) };
+pub fn displace(index: &Index, dir: &File, path: &[u8]) -> Res<()> {
+    let Some(stat) = sys::stat_opt(dir, path)? else { return Ok(()) };
+    let name = name_of(path);
     // Many files may have the same name, and few of them the same inode.
     for number in std::iter::once(0).chain(stat.st_ino..u64::MAX) {
         let to = [format!("lost/{number}-").as_bytes(), &name[..name.len().min(200)]].concat();
-        match sys::rename(dir, name, index.private(), &to, RENAME_NOREPLACE) {
+        match sys::rename(dir, path, index.private(), &to, RENAME_NOREPLACE) {
             Err(Errno::EEXIST) => continue,
             moved => moved?,
         }

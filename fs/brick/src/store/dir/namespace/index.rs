@@ -1,5 +1,6 @@
 //! From a gfid to the object: the index, the places of directories, and the descriptors kept open.
 
+use super::far::Far;
 use super::listing::Listings;
 use crate::hints::HintCache;
 use crate::store::dir::sums::Companions;
@@ -43,8 +44,7 @@ pub struct Index {
     listings: Listings,
     root: Arc<File>,
     private: Arc<File>,
-    /// `.brickraft/far`, the directory [`Gfid::FAR`].
-    far: Arc<File>,
+    pub far: Far,
     dirs: Lru<Gfid, Arc<File>>,
     files: Lru<Gfid, Arc<File>>,
     pub companions: Companions,
@@ -143,7 +143,7 @@ pub fn decode_places(text: &[u8]) -> Option<Vec<DirPlace>> {
 }
 
 impl Index {
-    pub fn new(path: PathBuf, root: File, private: File, far: File) -> Self {
+    pub fn new(path: PathBuf, root: File, private: File, far: Far) -> Self {
         let private = Arc::new(private);
         Self {
             path,
@@ -151,7 +151,7 @@ impl Index {
             root: Arc::new(root),
             companions: Companions::new(Arc::clone(&private)),
             private,
-            far: Arc::new(far),
+            far,
             dirs: Lru::new(OPEN_DIRS_MAX),
             files: Lru::new(OPEN_FILES_MAX),
             hints: HintCache::default(),
@@ -292,9 +292,9 @@ impl Index {
     }
 
     /// Opens the directory `gfid` at a place; `ENOENT` when another object (or none) is there.
-    fn open_place(&self, gfid: Gfid, parent: Option<&File>, name: &[u8]) -> Res<Arc<File>> {
+    fn open_place(&self, gfid: Gfid, parent: Option<(Gfid, &File)>, name: &[u8]) -> Res<Arc<File>> {
         let dir = match parent {
-            Some(parent) => sys::open_dir(parent, name),
+            Some((parent, dir)) => sys::open_dir(dir, &self.far.path(parent, name)?),
             None => sys::open_dir(&self.private, &limbo_path(gfid)),
         };
         let dir = sys::except(Errno::ENOTDIR, dir)?.ok_or(Errno::ENOENT)?;
@@ -333,7 +333,8 @@ impl Index {
             }
         };
         for (child, name) in chain.into_iter().rev() {
-            dir = self.open_place(child, Some(&dir), &name)?;
+            dir = self.open_place(child, Some((at, &dir)), &name)?;
+            at = child;
             self.dirs.put(child, Arc::clone(&dir));
         }
         Ok(dir)
@@ -348,7 +349,7 @@ impl Index {
     pub fn cached_dir(&mut self, gfid: Gfid) -> Option<Arc<File>> {
         match gfid {
             Gfid::ROOT => Some(Arc::clone(&self.root)),
-            Gfid::FAR => Some(Arc::clone(&self.far)),
+            Gfid::FAR => Some(Arc::clone(self.far.dir())),
             _ => self.dirs.get(gfid),
         }
     }
@@ -359,7 +360,7 @@ impl Index {
         for place in places {
             let found = match &place {
                 DirPlace::Limbo => self.open_place(gfid, None, b""),
-                DirPlace::At(parent, name) => self.dir(*parent).and_then(|p| self.open_place(gfid, Some(&p), name)),
+                DirPlace::At(parent, name) => self.dir(*parent).and_then(|p| self.open_place(gfid, Some((*parent, &p)), name)),
             };
             if let Some(dir) = if_any(found)? {
                 self.set_place(gfid, std::slice::from_ref(&place))?;

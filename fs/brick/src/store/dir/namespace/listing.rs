@@ -3,6 +3,7 @@
 //! A directory has no such order. So it is read once and [`Sorted`], usually by a prefetch on a worker, and later pages and file handles
 //! search the result. It stays current because the index reports new objects, and because each object is checked before it is returned.
 
+use super::far;
 use super::index::{leaf_path, open_bucket, parse_name, part_path, place_path};
 use super::sorted::Sorted;
 use crate::store::dir::sys::{self, Res};
@@ -85,7 +86,7 @@ fn is_indexed(private: &File, gfid: Gfid) -> Res<bool> {
     Ok(match gfid {
         Gfid::ROOT => true,
         // Only if it has names: a volume of one group need not know it.
-        Gfid::FAR => sys::entries(&sys::open_dir(private, b"far")?, 0, 0).next().transpose()?.is_some(),
+        Gfid::FAR => far::entries(gfid, &sys::open_dir(private, b"far")?.into(), 0, 0).next().transpose()?.is_some(),
         _ => may_exist(leaf_path(gfid)) || may_exist(place_path(gfid)),
     })
 }

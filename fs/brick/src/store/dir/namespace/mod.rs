@@ -2,6 +2,7 @@
 
 pub mod attributes;
 pub mod create;
+pub mod far;
 pub mod foreign;
 pub mod index;
 pub mod listing;
@@ -18,7 +19,7 @@ use std::fs::File;
 
 /// A directory, and a name in it.
 type Name<'a> = (Gfid, &'a [u8]);
-/// The same with the directory's descriptor.
+/// A directory, its descriptor, and the [path](far) of a name in it.
 type Entry<'a> = (Gfid, &'a File, &'a [u8]);
 
 /// Sets the mtime of a directory whose entries have changed.

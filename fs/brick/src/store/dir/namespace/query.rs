@@ -1,5 +1,6 @@
 //! Lookups, listings and the other operations that only read metadata.
 
+use super::far;
 use super::index::{Index, Obj, leaf_path};
 use super::pointer::pointer_at;
 use crate::hints::for_each_subdir;
@@ -11,6 +12,7 @@ use brickraft_vocabulary::pointer::Pointer;
 use brickraft_vocabulary::project::XATTR_LABEL;
 use bytes::Bytes;
 use std::fs::File;
+use std::sync::Arc;
 
 /// What an entry costs in a listing beside its name, roughly as FUSE's dirent and direntplus.
 const ENTRY_BYTES: usize = 24;
@@ -28,6 +30,7 @@ pub fn query(index: &mut Index, fop: &Fop) -> FopResult {
         Fop::Lookup { parent, name } => {
             check::name_of_query(*parent, name)?;
             let dir = index.hint(*parent).map_or_else(|| index.parent_dir(*parent), Ok)?;
+            let name = &*index.far.path(*parent, name)?;
             let (gfid, stat) = index.entry(&dir, name)?.ok_or(Errno::ENOENT)?;
             if sys::is_dir(&stat) {
                 index.add_hint(&dir, name, gfid);
@@ -92,15 +95,16 @@ pub fn get_xattr(index: &mut Index, gfid: Gfid, name: &[u8]) -> Res<Vec<u8>> {
     }
 }
 
-fn read_dir(index: &mut Index, gfid: Gfid, dir: &File, cookie: u64, bytes: usize, plus: bool) -> FopResult {
+fn read_dir(index: &mut Index, gfid: Gfid, dir: &Arc<File>, cookie: u64, bytes: usize, plus: bool) -> FopResult {
     let bytes = bytes.min(LISTING_BYTES_MAX);
     let (mut entries, mut used) = (Vec::new(), 0);
-    for raw in sys::entries(dir, cookie, bytes) {
+    for raw in far::entries(gfid, dir, cookie, bytes) {
         let raw = raw?;
         if check::is_private(gfid, &raw.name) {
             continue;
         }
-        let cost = raw.name.len() + if plus { ENTRY_PLUS_BYTES } else { ENTRY_BYTES };
+        let name_bytes = far::name_of(&raw.name).len();
+        let cost = name_bytes + if plus { ENTRY_PLUS_BYTES } else { ENTRY_BYTES };
         if !entries.is_empty() && used + cost > bytes {
             return Ok(Reply::Entries { entries, end: false });
         }
@@ -110,7 +114,9 @@ fn read_dir(index: &mut Index, gfid: Gfid, dir: &File, cookie: u64, bytes: usize
                 Some(Pointer { to, kind }) => (to, kind, None),
                 None => (id, sys::kind(&stat), plus.then(|| sys::attr(id, &stat))),
             };
-            entries.push(DirEntry { cookie: raw.cookie, name: raw.name.into(), gfid, kind, attr });
+            let mut name = raw.name;
+            name.drain(..name.len() - name_bytes);
+            entries.push(DirEntry { cookie: raw.cookie, name: name.into(), gfid, kind, attr });
             used += cost;
         }
     }
@@ -118,9 +124,10 @@ fn read_dir(index: &mut Index, gfid: Gfid, dir: &File, cookie: u64, bytes: usize
 }
 
 /// See [`crate::store::BrickStore::bare_entries`].
-pub fn bare_entries(index: &mut Index, dir: Gfid, entries: &[DirEntry]) -> Bytes {
-    let Ok(dir) = index.hinted_dir(dir) else { return Bytes::new() };
-    bits(entries, |entry| At::Path(&dir, &entry.name).has_only(|name| check::is_private_xattr(name) || name == XATTR_LABEL))
+pub fn bare_entries(index: &mut Index, gfid: Gfid, entries: &[DirEntry]) -> Bytes {
+    let Ok(dir) = index.hinted_dir(gfid) else { return Bytes::new() };
+    let is_bare = |path: &[u8]| At::Path(&dir, path).has_only(|name| check::is_private_xattr(name) || name == XATTR_LABEL);
+    bits(entries, |entry| index.far.path(gfid, &entry.name).is_ok_and(|path| is_bare(&path)))
 }
 
 fn stat_fs(index: &Index) -> FopResult {

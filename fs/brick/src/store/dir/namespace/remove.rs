@@ -37,7 +37,7 @@ impl Remover {
     /// `fop` is the `Unlink`, `RmDir` or `Leave` of this name.
     pub fn remove(&self, index: &mut Index, durability: &mut Durability, fop: &Fop, (parent, name): Name<'_>, time: TimeSpec) -> Res<()> {
         check::name(parent, name)?;
-        let dir = index.parent_dir(parent)?;
+        let (dir, name) = (index.parent_dir(parent)?, &*index.far.path_to_change(parent, name)?);
         let (gfid, stat) = index.entry(&dir, name)?.ok_or(Errno::ENOENT)?;
         let is_dir = sys::is_dir(&stat);
         match fop {
@@ -83,6 +83,7 @@ impl Remover {
         check::name(parent, name)?;
         check::name(new_parent, new_name)?;
         let (dir, new_dir) = (&*index.parent_dir(parent)?, &*index.parent_dir(new_parent)?);
+        let (name, new_name) = (&*index.far.path_to_change(parent, name)?, &*index.far.path_to_change(new_parent, new_name)?);
         let (source, occupant) = (index.entry(dir, name)?, sys::stat_opt(new_dir, new_name)?);
         let target = index.identify(new_dir, new_name, occupant)?;
         let way = pointer::rename(flags, parent, new_parent, end(dir, name, source.as_ref())?, end(new_dir, new_name, target.as_ref())?)?;
@@ -112,7 +113,7 @@ impl Remover {
         if new_parent != parent {
             touch(new_dir, time);
         }
-        durability.syncs.new_names().add(source.0, new_parent);
+        durability.syncs.new_names().add(source.0, new_parent, new_name);
         Ok(way.reply())
     }
 }

@@ -3,7 +3,7 @@
 use super::create::NewNode;
 use super::foreign::{LOST_AND_FOUND, displace};
 use super::index::{DirPlace, Index, Obj, leaf_path, limbo_path, orphan_path};
-use super::{query, remove};
+use super::{far, query, remove};
 use crate::heal::{NameEntry, Place, STRANGER};
 use crate::store::check;
 use crate::store::dir::durability::Durability;
@@ -23,10 +23,10 @@ impl From<DirPlace> for Place {
 }
 
 /// The entry's gfid is [`STRANGER`] unless the index has this very object.
-pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, name: &[u8]) -> Res<Option<NameEntry>> {
-    let Some(stat) = sys::stat_opt(dir, name)? else { return Ok(None) };
-    let is_dir = sys::is_dir(&stat);
-    let gfid = match index.identify(dir, name, Some(stat))? {
+pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, path: &[u8]) -> Res<Option<NameEntry>> {
+    let Some(stat) = sys::stat_opt(dir, path)? else { return Ok(None) };
+    let (name, is_dir) = (far::name_of(path), sys::is_dir(&stat));
+    let gfid = match index.identify(dir, path, Some(stat))? {
         Some((gfid, _)) if is_dir && if_any(index.place(gfid))? == Some(DirPlace::At(parent, name.to_vec())) => gfid,
         Some((gfid, _)) if !is_dir && index.indexed_leaf(gfid)?.is_some_and(|indexed| is_same_inode(&indexed, &stat)) => gfid,
         _ => STRANGER,
@@ -36,7 +36,7 @@ pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, name: &[u8]) -> Res<O
 
 pub fn entries(index: &mut Index, gfid: Gfid, mut cookie: u64, max: usize) -> Res<(Vec<NameEntry>, u64)> {
     let (dir, mut entries) = (index.parent_dir(gfid)?, Vec::new());
-    for raw in sys::entries(&dir, cookie, LIST_BYTES_MAX) {
+    for raw in far::entries(gfid, &dir, cookie, LIST_BYTES_MAX) {
         let raw = raw?;
         if entries.len() >= max.max(1) {
             return Ok((entries, cookie));
@@ -98,6 +98,7 @@ pub fn place_dir(index: &mut Index, durability: &mut Durability, gfid: Gfid, par
     if from.as_ref() == Some(&to) {
         return Ok(Some(to.into()));
     }
+    let name = &*index.far.path_to_change(parent, name)?;
     match (sys::stat_opt(&dir, name)?, &from) {
         // The directory is there already, and only the index lacks it.
         (Some(stat), None) if At::Path(&dir, name).gfid()? == Some(gfid) && sys::is_dir(&stat) => {
@@ -111,7 +112,7 @@ pub fn place_dir(index: &mut Index, durability: &mut Durability, gfid: Gfid, par
             durability.mark(&[gfid.bucket(), parent.bucket()])?;
             index.forget(gfid);
             NewNode::for_heal(gfid, FileKind::Dir, 0, b"").create_dir(index, (parent, &dir, name))?;
-            durability.syncs.new_names().add(gfid, parent);
+            durability.syncs.new_names().add(gfid, parent, name);
         }
     }
     Ok(from.map(Place::from))
@@ -131,6 +132,7 @@ pub fn move_to_limbo(index: &mut Index, durability: &mut Durability, gfid: Gfid)
 pub fn link(index: &mut Index, durability: &mut Durability, parent: Gfid, name: &[u8], gfid: Gfid) -> Res<()> {
     check::name(parent, name)?;
     let dir = index.parent_dir(parent)?;
+    let name = &*index.far.path_to_change(parent, name)?;
     let (path, stat) = index.leaf(gfid)?;
     if let Some(existing) = sys::stat_opt(&dir, name)? {
         return if is_same_inode(&existing, &stat) { Ok(()) } else { Err(Errno::EEXIST) };
@@ -140,13 +142,14 @@ pub fn link(index: &mut Index, durability: &mut Durability, parent: Gfid, name: 
         index.restore_orphan(gfid)?;
     }
     sys::link(index.private(), &leaf_path(gfid), &dir, name)?;
-    durability.syncs.new_names().add(gfid, parent);
+    durability.syncs.new_names().add(gfid, parent, name);
     Ok(())
 }
 
 pub fn unlink(index: &mut Index, durability: &mut Durability, parent: Gfid, name: &[u8]) -> Res<()> {
     check::name(parent, name)?;
     let dir = index.parent_dir(parent)?;
+    let name = &*index.far.path_to_change(parent, name)?;
     let Some(entry) = lookup(index, parent, &dir, name)? else { return Ok(()) };
     if entry.is_dir && entry.gfid != STRANGER {
         return Err(Errno::EISDIR);
@@ -173,7 +176,7 @@ pub fn remove(index: &mut Index, durability: &mut Durability, gfid: Gfid) -> Res
     } else {
         if let Some(place) = live_place(index, gfid)? {
             durability.mark(&[gfid.bucket(), bucket_of(&place, gfid)])?;
-            let (dir, name) = resolve(index, gfid, &place)?;
+            let (dir, name) = resolve_to_change(index, gfid, &place)?;
             sys::rmdir(&dir, &name)?;
         }
         durability.mark(&[gfid.bucket()])?;
@@ -192,8 +195,14 @@ fn live_place(index: &mut Index, gfid: Gfid) -> Res<Option<DirPlace>> {
 fn resolve(index: &mut Index, gfid: Gfid, place: &DirPlace) -> Res<(Arc<File>, Vec<u8>)> {
     match place {
         DirPlace::Limbo => Ok((Arc::clone(index.private()), limbo_path(gfid))),
-        DirPlace::At(parent, name) => Ok((index.dir(*parent)?, name.clone())),
+        DirPlace::At(parent, name) => Ok((index.dir(*parent)?, index.far.path(*parent, name)?.into())),
     }
+}
+
+/// The same for a place that the directory is about to take or leave.
+fn resolve_to_change(index: &mut Index, gfid: Gfid, place: &DirPlace) -> Res<(Arc<File>, Vec<u8>)> {
+    let DirPlace::At(parent, name) = place else { return resolve(index, gfid, place) };
+    Ok((index.dir(*parent)?, index.far.path_to_change(*parent, name)?.into()))
 }
 
 fn bucket_of(place: &DirPlace, gfid: Gfid) -> Bucket {
@@ -201,14 +210,14 @@ fn bucket_of(place: &DirPlace, gfid: Gfid) -> Bucket {
 }
 
 fn move_dir(index: &mut Index, durability: &mut Durability, gfid: Gfid, from: &DirPlace, to: &DirPlace) -> Res<()> {
-    let (from_dir, from_name) = resolve(index, gfid, from)?;
-    let (to_dir, to_name) = resolve(index, gfid, to)?;
+    let (from_dir, from_name) = resolve_to_change(index, gfid, from)?;
+    let (to_dir, to_name) = resolve_to_change(index, gfid, to)?;
     durability.mark(&[gfid.bucket(), bucket_of(from, gfid), bucket_of(to, gfid)])?;
     index.set_place(gfid, &[to.clone(), from.clone()])?;
     let moved = sys::rename(&from_dir, &from_name, &to_dir, &to_name, RENAME_NOREPLACE);
     index.set_place(gfid, std::slice::from_ref(if moved.is_ok() { to } else { from }))?;
     if let DirPlace::At(parent, _) = to {
-        durability.syncs.new_names().add(gfid, *parent);
+        durability.syncs.new_names().add(gfid, *parent, &to_name);
     }
     moved
 }

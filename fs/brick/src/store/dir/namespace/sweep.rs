@@ -240,9 +240,10 @@ fn sweep_tmp(index: &Index) -> Res<()> {
 fn remove_unfinished_dir(index: &mut Index, gfid: Gfid) {
     if let Ok(DirPlace::At(parent, name)) = index.place(gfid)
         && let Ok(dir) = index.dir(parent)
-        && At::Path(&dir, &name).gfid() == Ok(None)
+        && let Ok(path) = index.far.path(parent, &name)
+        && At::Path(&dir, &path).gfid() == Ok(None)
     {
-        let _ = sys::rmdir(&dir, &name);
+        let _ = sys::rmdir(&dir, &path);
     }
 }
 

@@ -3,6 +3,7 @@
 //! It changes nothing but caches, so a race with a change can only make a prefetch useless.
 
 use super::Need;
+use crate::store::dir::namespace::far;
 use crate::store::dir::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
 use crate::store::dir::namespace::listing::{Listings, filled};
 use crate::store::dir::namespace::pointer::pointer_at;
@@ -34,7 +35,9 @@ impl Loader {
     pub(super) fn load(&self, need: &Need, for_heal: bool) -> Res<()> {
         match need {
             Need::Object(gfid) => self.object(*gfid),
-            Need::Name { dir, name, open: None } => self.entry(&self.dir(*dir)?, name, for_heal),
+            Need::Name { dir, name, open: None } => {
+                self.dir(*dir).and_then(|open| self.entry(&open, &far::locate(*dir, &open, name)?, for_heal))
+            }
             Need::Name { name, open: Some(dir), .. } => self.entry(dir, name, for_heal),
             Need::Listing { dir, cookie, entries, open: None } => {
                 // The brick first looks for a file with this gfid, and that name may lie in another block of the index.
@@ -103,12 +106,12 @@ impl Loader {
         while !at.is_top() {
             let place = decode_places(&sys::readlink(&self.private, &place_path(at))?).and_then(|places| places.into_iter().next());
             let Some(DirPlace::At(parent, name)) = place.filter(|_| names.len() < DEPTH_MAX) else { return Err(Errno::ENOENT) };
-            names.push(name);
+            names.push((parent, name));
             at = parent;
         }
         let mut dir = if at == Gfid::ROOT { sys::open_dir(&self.root, b".")? } else { sys::open_dir(&self.private, b"far")? };
-        for name in names.iter().rev() {
-            dir = sys::open_dir(&dir, name)?;
+        for (parent, name) in names.iter().rev() {
+            dir = sys::open_dir(&dir, &far::locate(*parent, &dir, name)?)?;
             At::Fd(&dir).gfid()?;
         }
         Ok(dir)
@@ -125,7 +128,8 @@ impl Loader {
     fn listing(&self, (gfid, dir): (Gfid, File), cookie: u64, max: usize, for_heal: bool) -> Res<()> {
         // The listing itself decides about the access time.
         fcntl_setfl(&dir, OFlags::NOATIME).map_err(std::io::Error::from)?;
-        let entries = sys::entries(&dir, cookie, LIST_BYTES).map_while(Result::ok).filter(|raw| !check::is_private(gfid, &raw.name));
+        let dir = dir.into();
+        let entries = far::entries(gfid, &dir, cookie, LIST_BYTES).map_while(Result::ok).filter(|raw| !check::is_private(gfid, &raw.name));
         entries.take(max).for_each(|raw| self.entry(&dir, &raw.name, for_heal).unwrap_or_default());
         Ok(())
     }

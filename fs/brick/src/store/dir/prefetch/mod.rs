@@ -144,7 +144,7 @@ fn load_here(index: &mut Index, need: &Need) {
     match need {
         Need::Object(gfid) | Need::Listing { dir: gfid, open: None, .. } => drop(index.find(*gfid)),
         Need::Name { dir, name, open } => {
-            let _ = open.clone().map_or_else(|| index.dir(*dir), Ok).and_then(|dir| sys::stat_opt(&dir, name));
+            let _ = open.clone().map_or_else(|| index.dir(*dir), Ok).and_then(|open| sys::stat_opt(&open, &index.far.path(*dir, name)?));
         }
         Need::Sums { gfid, at } => drop(index.companions.get(*gfid).ok().flatten().map(|file| sys::read_up_to(&file, *at, 1))),
         Need::Listing { .. } | Need::Objects { .. } | Need::Data { .. } => {}

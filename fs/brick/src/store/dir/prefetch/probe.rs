@@ -43,6 +43,16 @@ fn dentry(dir: &File, path: &[u8]) -> Dentry {
     }
 }
 
+/// The same below a directory of the volume, where the first name may be in a shard.
+fn dentry_below(index: &Index, parent: Gfid, dir: &File, path: &[u8]) -> Dentry {
+    let found = dentry(dir, path);
+    if found != Dentry::Absent {
+        return found;
+    }
+    let (name, rest) = path.split_at(path.iter().position(|byte| *byte == b'/').unwrap_or(path.len()));
+    index.far.fallback_path(parent, name).map_or(found, |path| dentry(dir, &[&path, rest].concat()))
+}
+
 impl From<Dentry> for Cached {
     fn from(dentry: Dentry) -> Self {
         match dentry {
@@ -58,7 +68,9 @@ pub(super) fn probe(index: &mut Index, need: &Need) -> Cached {
         Need::Object(gfid) => probe_object(index, gfid),
         Need::Name { dir: parent, ref name, open: None } => match probe_dir(index, parent) {
             // A name that never existed has no dentry either.
-            Cached::Yes => index.dir(parent).map_or(Cached::Yes, |dir| Cached::from(dentry(&dir, name)).min(Cached::Unsure)),
+            Cached::Yes => {
+                index.dir(parent).map_or(Cached::Yes, |dir| Cached::from(dentry_below(index, parent, &dir, name)).min(Cached::Unsure))
+            }
             other => other,
         },
         Need::Listing { dir, open: None, .. } => probe_dir(index, dir).max(Cached::Unsure),
@@ -100,7 +112,7 @@ fn probe_dir(index: &mut Index, gfid: Gfid) -> Cached {
     let (mut at, mut path) = (gfid, Vec::new());
     for _ in 0..DEPTH_MAX {
         if let Some(dir) = index.cached_dir(at) {
-            return if path.is_empty() { Cached::Yes } else { dentry(&dir, &path).into() };
+            return if path.is_empty() { Cached::Yes } else { dentry_below(index, at, &dir, &path).into() };
         }
         match dentry(index.private(), &place_path(at)) {
             Dentry::Present => {}
