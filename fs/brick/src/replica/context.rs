@@ -4,7 +4,7 @@ use super::guards::migration::read_gate;
 use super::protocol::order::{Order, Ticket};
 use super::protocol::sessions::Sessions;
 use super::protocol::tasks::{DataTask, Tasks, Waiter};
-use super::recovery::journal::Journal;
+use super::recovery::{journal::Journal, orphans::OrphanLists};
 use super::{BrickId, ClientRequest, Disk, GroupConfig, Identity, PeerMsg, ReplicaError, ReplicaOutput, ReplicaTiming, Role};
 use crate::checksums::Checksums;
 use crate::store::{Access, BrickMeta, DataOp, Limits, OpCtx};
@@ -70,6 +70,7 @@ pub struct Context<S: ?Sized> {
     pub wiped: bool,
     pub dead: bool,
     pub sessions: Sessions,
+    pub orphan_lists: OrphanLists,
     pub order: Order,
     pub tasks: Tasks,
     out: VecDeque<ReplicaOutput>,
@@ -106,6 +107,7 @@ impl<S: Disk> Context<S> {
             wiped: false,
             dead: false,
             sessions: Sessions::default(),
+            orphan_lists: OrphanLists::default(),
             order: Order::default(),
             tasks: Tasks::default(),
             out: VecDeque::new(),

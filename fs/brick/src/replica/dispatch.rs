@@ -6,7 +6,7 @@ use super::protocol::membership::{Proposer, enter_epoch, epoch_of, wanted_by_res
 use super::protocol::secondary::{Secondary, record_reply};
 use super::protocol::tasks::{DataTask, Waiter};
 use super::protocol::{flight::Op, periodic_sync::PeriodicSync, primary::Primary};
-use super::recovery::{checkpoint::LocalCheckpoints, heal_server::HealServer, lineage::Lineage, outsider::Outsider};
+use super::recovery::{checkpoint::LocalCheckpoints, heal_server::HealServer, lineage::Lineage, orphans, outsider::Outsider};
 use super::verify::{
     access::direct_reply,
     blocks::{report_suspects, send_recent_regions},
@@ -310,6 +310,7 @@ impl Dispatcher {
         }
         cx.peers.entry(from).or_default().on_heard(cx.now);
         self.as_primary(|p| p.pipeline.health.on_heard(from));
+        let Some((msg, payload)) = orphans::receive(cx, from, msg, payload) else { return };
         if epoch_of(&msg).is_some_and(|epoch| !reconcile_epochs(cx, from, epoch)) {
             return;
         }
@@ -408,6 +409,7 @@ impl Dispatcher {
 
     fn tick(&mut self, cx: &mut Cx) {
         self.limits.tick(cx);
+        orphans::expire(cx);
         self.ticked = cx.now;
         if cx.now.since(self.checked) >= cx.timing.intact {
             self.checked = cx.now;

@@ -4,6 +4,7 @@
 
 use super::transport::FORWARDING;
 use crate::replica::guards::stripes::STRIPING;
+use crate::replica::recovery::orphans::ORPHAN_PAGES;
 use crate::replica::{BrickId, Cx, Disk, PeerMsg};
 use crate::store::Limits;
 use brickraft_engine::types::Time;
@@ -45,7 +46,7 @@ impl MemberLimits {
 
     pub fn announce(&self, cx: &mut Cx, to: BrickId, wants_answer: bool) {
         let announcement = Announcement { wants_answer, limits: self.known.get(&cx.brick).copied() };
-        let payload = postcard::to_allocvec(&(announcement, FORWARDING | STRIPING)).unwrap_or_default();
+        let payload = postcard::to_allocvec(&(announcement, FORWARDING | STRIPING | ORPHAN_PAGES)).unwrap_or_default();
         cx.send_with(to, PeerMsg::NeedConfig { epoch: CARRIER_EPOCH }, payload.into());
     }
 

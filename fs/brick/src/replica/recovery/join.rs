@@ -449,7 +449,7 @@ impl Join {
     fn send_ready(&mut self, cx: &mut Cx, lineage: &Lineage, pipeline: &Pipeline) {
         (self.stage, self.ready_sent) = (Stage::Syncing, cx.now);
         let replies = cx.sessions.table();
-        let orphans = cx.store.orphans().unwrap_or_default();
+        let orphans = super::orphans::offer(cx, self.brick, pipeline.last_seq());
         let msg = PeerMsg::JoinReady { epoch: cx.group.epoch, attempt: self.attempt, seq: pipeline.last_seq(), orphans, replies };
         cx.send_with(self.brick, msg, lineage.history_to_adopt());
     }

@@ -10,6 +10,7 @@ pub mod join;
 pub mod journal;
 pub mod lineage;
 mod missed;
+pub mod orphans;
 pub mod outsider;
 pub mod recent;
 pub mod takeover;

@@ -113,6 +113,6 @@ impl TakeOver {
 }
 
 fn send_took_over(cx: &mut Cx, lineage: &Lineage, pipeline: &Pipeline, to: BrickId) {
-    let (orphans, replies) = (cx.store.orphans().unwrap_or_default(), cx.sessions.table());
+    let (orphans, replies) = (super::orphans::offer(cx, to, pipeline.last_seq()), cx.sessions.table());
     cx.send_with(to, PeerMsg::TookOver { epoch: cx.group.epoch, seq: pipeline.last_seq(), orphans, replies }, lineage.history_to_adopt());
 }

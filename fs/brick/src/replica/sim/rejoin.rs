@@ -5,6 +5,7 @@ use super::recipes::{act, begin, gfid, mkdir, world};
 use super::seeds::each_seed;
 use super::world::{World, ms, timing};
 use crate::heal::{CHUNK_BYTES, HealStore};
+use crate::replica::recovery::orphans::PAGE_MAX;
 use crate::replica::{BrickId, ConfigProposal, GroupConfig, ReplicaEvent};
 use crate::store::{BrickStore, BucketSet, SimStore};
 use brickraft_vocabulary::fop::{Bucket, FileKind, Fop, Gfid, RENAME_EXCHANGE, SetAttr};
@@ -201,6 +202,31 @@ fn the_orphans_of_a_mass_deletion_are_dropped_in_pages() {
     });
     w.settle();
     w.assert_equal();
+}
+
+#[test]
+fn a_long_list_of_orphans_arrives_whole_over_a_lossy_link() {
+    for (is_join, count) in [(false, 3 * PAGE_MAX), (true, PAGE_MAX + 1)] {
+        let mut w = world(2, 1);
+        let (other, primary) = (w.config.primary, w.config.primary % 2 + 1);
+        // The other brick has one too many, and lacks the last one.
+        for (brick, n) in (0..count).flat_map(|n| [(other, n), (primary, n + 1)]) {
+            let orphan = Gfid(((0xee << 120) + n as u128).to_be_bytes());
+            disk(&mut w, brick).heal_make(orphan, FileKind::File, 0, None).unwrap();
+            disk(&mut w, brick).heal_orphan(orphan).unwrap();
+        }
+        let expected = disk(&mut w, primary).orphans().unwrap();
+        if is_join {
+            w.crash(other);
+            w.start(other);
+        } else {
+            disk(&mut w, other).heal_make(expected[count - 1], FileKind::File, 0, None).unwrap();
+            (w.loss, w.duplication) = (0.2, 0.5);
+            make_primary(&mut w, primary);
+        }
+        w.run_for(timing().grace - ms(500));
+        assert!(w.all_in_sync() && disk(&mut w, other).orphans().unwrap() == expected, "join: {is_join}");
+    }
 }
 
 /// Makes random changes all over a tree, so that a later one seldom covers up for one that a heal has missed. Many are refused.

@@ -4,6 +4,7 @@ use super::client::Client;
 use super::slow_links::SlowLinks;
 use crate::heal::{CALL_BYTES_MAX, HealStore};
 use crate::replica::controller::{Controller, ControllerConfig, ControllerInput};
+use crate::replica::recovery::orphans::PAGE_MAX;
 use crate::replica::{
     BrickId, ClientRequest, ConfigProposal, Conflict, GroupConfig, PeerMsg, ReplicaCore, ReplicaError, ReplicaEvent, ReplicaOutput,
     ReplicaTiming, Role,
@@ -324,6 +325,7 @@ impl World {
                     PeerMsg::Heal(_) | PeerMsg::HealReturn(_) => {
                         self.heal_traffic = (self.heal_traffic.0 + 1, self.heal_traffic.1 + payload.len())
                     }
+                    PeerMsg::TookOver { ref orphans, .. } | PeerMsg::JoinReady { ref orphans, .. } => assert!(orphans.len() <= PAGE_MAX),
                     PeerMsg::Join { .. } if self.level < FormatLevel::V4 => {
                         assert_eq!(payload.len(), 8192, "earlier releases take only a bitmap")
                     }
