@@ -49,6 +49,15 @@ impl Edit<'_> {
         }
     }
 
+    /// Whether it is safe in a file that has `size` instead of the `recorded` one: it writes the lost end again, or gives it up.
+    pub fn accepts_wrong_size(&self, size: u64, recorded: u64) -> bool {
+        match *self {
+            Self::Write { offset, .. } => offset <= size && size < recorded,
+            Self::Resize(new) => new <= size.min(recorded),
+            Self::Zero { .. } | Self::Unknown => false,
+        }
+    }
+
     /// The bytes that change in a file that had `size`, and its new size.
     pub fn effect(&self, size: u64) -> (Range<u64>, u64) {
         match *self {
@@ -109,7 +118,7 @@ impl FileSums<'_, dyn SumStore + '_> {
                 self.store.sync_part(self.gfid, SumPart::Companion)?;
             }
         }
-        self.set_size(edit.effect(self.size).1);
+        self.set_size(edit.effect(self.size.max(self.header.size.unwrap_or(0))).1);
         self.save().map(|()| update)
     }
 

@@ -99,14 +99,16 @@ impl Checksums {
         Ok((file, &mut self.suspects))
     }
 
-    /// The checksums that the pieces of a read must have; `None` if this brick keeps none. `EIO`: the file has the wrong size.
+    /// The checksums that the pieces of a read must have; `None` if this brick keeps none. `EIO`: it reaches the end of a file of the wrong size.
     pub fn sums_for_read(&mut self, store: &mut dyn Disk, gfid: Gfid, offset: u64, len: usize) -> Res<Option<Vec<u32>>> {
         self.is_on.then(|| self.file(store, gfid)?.0.sums_for_read(offset, len as u64)).transpose()
     }
 
-    /// Whether the file's size is not the recorded one. It is then noted as damaged.
-    pub fn has_wrong_size(&mut self, store: &mut dyn Disk, gfid: Gfid) -> bool {
-        self.file(store, gfid).is_ok_and(|(file, suspects)| note_wrong_size(&file, suspects))
+    /// Whether the file's size is not the recorded one, and `fop` depends on it. The file is noted as damaged in any case.
+    pub fn has_wrong_size(&mut self, store: &mut dyn Disk, gfid: Gfid, fop: &Fop) -> bool {
+        let Ok((file, suspects)) = self.file(store, gfid) else { return false };
+        let accepts = |((_, edit), recorded): ((Gfid, Edit<'_>), u64)| edit.accepts_wrong_size(file.size, recorded);
+        note_wrong_size(&file, suspects) && !Edit::of(fop).zip(file.wrong_size()).is_some_and(accepts)
     }
 
     /// Whether a change would keep a part of a bad block, which no copy could repair afterwards.
@@ -187,7 +189,7 @@ impl Checksums {
         }
     }
 
-    /// Runs a synchronous change. Only a repair may change a file of the wrong size.
+    /// Runs a synchronous change. A repair may make any change to a file of the wrong size.
     fn change<T>(
         &mut self,
         store: &mut dyn Disk,
@@ -243,7 +245,10 @@ impl Checksums {
     fn update(&mut self, store: &mut dyn Disk, gfid: Gfid, edit: Edit<'_>, is_repair: bool) -> Res<Prepared> {
         self.begin_change(store)?;
         let (mut file, suspects) = self.file(store, gfid)?;
-        if note_wrong_size(&file, suspects) && !is_repair {
+        if note_wrong_size(&file, suspects)
+            && !is_repair
+            && !file.wrong_size().is_some_and(|recorded| edit.accepts_wrong_size(file.size, recorded))
+        {
             return Err(Errno::EIO);
         }
         if let Some(part) = file.open_for(edit)? {

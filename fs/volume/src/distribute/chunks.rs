@@ -72,7 +72,11 @@ impl<V: Translator> Chunks<V> {
 
     /// The size of a chunk or head after its bricks have compared their copies and repaired a short one, which an open makes them do.
     pub(crate) fn repaired_size(&self, caller: &Caller, gfid: Gfid) -> Result<u64, Errno> {
-        self.router.send(caller, gfid, (Fop::Open { gfid, flags: 0 }, UNCACHED))?;
+        match self.router.send(caller, gfid, (Fop::Open { gfid, flags: 0 }, UNCACHED)) {
+            // No copy has the size that its checksums record.
+            Err(Errno::EIO) => {}
+            opened => drop(opened?),
+        }
         let attr = self.router.send(caller, gfid, (Fop::GetAttr { gfid }, UNCACHED));
         // A primary that does not hear of it closes the file with the session.
         let _ = self.router.release(caller, gfid, &Fop::Release { gfid });

@@ -23,7 +23,7 @@ pub fn check_change(cx: &mut Cx, r: &ClientRequest) -> Result<(), ReplicaError> 
     };
     let has_no_good_copy = cx.group.in_sync.len() == 1 || cx.checksums.suspects.is_lost(gfid);
     // A plain write does not depend on the size, and fails by itself if that is wrong.
-    let is_damaged = ((has_no_good_copy || !matches!(r.fop, Fop::Write { .. })) && cx.checksums.has_wrong_size(&mut cx.store, gfid))
+    let is_damaged = (!matches!(r.fop, Fop::Write { .. }) && cx.checksums.has_wrong_size(&mut cx.store, gfid, &r.fop))
         || (has_no_good_copy && cx.checksums.splits_bad_block(&mut cx.store, gfid, &r.fop, &r.payload) == Ok(true));
     if is_damaged { Err(if has_no_good_copy { ReplicaError::Errno(Errno::EIO) } else { ReplicaError::Busy }) } else { Ok(()) }
 }
@@ -39,7 +39,7 @@ pub fn damaged_blocks(cx: &mut Cx, fop: &Fop, data: &[u8]) -> Option<FileBlocks>
         Fop::Open { flags, .. } if flags & (OFlags::RWMODE | OFlags::PATH).bits() != 0 => None,
         // The kernel sends no read for a file that has lost all its content, and neither does a mover.
         Fop::Open { gfid, .. } | Fop::Lseek { gfid, .. } | Fop::Inspect { gfid, query: Inspection::Stat } => {
-            cx.checksums.has_wrong_size(&mut cx.store, gfid).then_some((gfid, 0..1))
+            cx.checksums.has_wrong_size(&mut cx.store, gfid, fop).then_some((gfid, 0..1))
         }
         _ => None,
     }
