@@ -21,6 +21,8 @@ pub(super) type Page = [u8; PAGE_BYTES as usize];
 pub(super) struct Content {
     pub(super) pages: BTreeMap<u64, Arc<Page>>,
     pub(super) size: u64,
+    /// The size that the last truncation set. That went through the journal, so no power cut leaves the file shorter.
+    pub(super) truncated_to: u64,
 }
 
 impl Content {
@@ -76,7 +78,7 @@ impl Content {
             self.pages.split_off(&size.div_ceil(PAGE_BYTES));
             self.punch(size, size.next_multiple_of(PAGE_BYTES));
         }
-        self.size = size;
+        (self.size, self.truncated_to) = (size, size);
     }
 
     /// `SEEK_DATA` or `SEEK_HOLE`.

@@ -161,7 +161,7 @@ fn mix(old: &Content, new: &Content, rng: &mut SmallRng) -> Content {
             }
         }
     }
-    let size = if rng.random_bool(0.7) { new.size } else { old.size };
+    let size = if rng.random_bool(0.7) { new.size } else { old.size.max(new.truncated_to) };
     out.size = u64::MAX;
     out.truncate(size);
     out
