@@ -6,6 +6,7 @@ use super::{Res, is_out_of_space};
 use crate::store::{SumPart, SumSource, SumStore};
 use brickraft_vocabulary::checksum::{self, BLOCK_BYTES, NO_SUM, SUM_OF_ZEROS};
 use brickraft_vocabulary::fop::{Errno, Gfid};
+use brickraft_vocabulary::stripe::is_chunk;
 use std::ops::Range;
 
 /// In place of a checksum that is not known: the block counts as a mismatch.
@@ -45,6 +46,11 @@ impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
     /// The size that the file should have, if it has another.
     pub fn wrong_size(&self) -> Option<u64> {
         self.header.size.filter(|size| *size != self.size && self.in_flight.is_empty())
+    }
+
+    /// Whether it is a chunk that has lost its end. The head of its striped file knows that too, and decides what is still allowed.
+    pub fn is_short_chunk(&self) -> bool {
+        is_chunk(self.gfid) && self.wrong_size().is_some_and(|recorded| self.size < recorded)
     }
 
     /// The blocks that the file has or should have.

@@ -108,7 +108,8 @@ impl Checksums {
     pub fn has_wrong_size(&mut self, store: &mut dyn Disk, gfid: Gfid, fop: &Fop) -> bool {
         let Ok((file, suspects)) = self.file(store, gfid) else { return false };
         let accepts = |((_, edit), recorded): ((Gfid, Edit<'_>), u64)| edit.accepts_wrong_size(file.size, recorded);
-        note_wrong_size(&file, suspects) && !Edit::of(fop).zip(file.wrong_size()).is_some_and(accepts)
+        let is_left_to_head = file.is_short_chunk() && !matches!(fop, Fop::Open { .. } | Fop::Inspect { .. });
+        note_wrong_size(&file, suspects) && !is_left_to_head && !Edit::of(fop).zip(file.wrong_size()).is_some_and(accepts)
     }
 
     /// Whether a change would keep a part of a bad block, which no copy could repair afterwards.
@@ -247,6 +248,7 @@ impl Checksums {
         let (mut file, suspects) = self.file(store, gfid)?;
         if note_wrong_size(&file, suspects)
             && !is_repair
+            && !file.is_short_chunk()
             && !file.wrong_size().is_some_and(|recorded| edit.accepts_wrong_size(file.size, recorded))
         {
             return Err(Errno::EIO);

@@ -6,7 +6,6 @@ use super::layout::{blocks_of, by_region};
 use crate::store::SumSource;
 use brickraft_vocabulary::checksum::{BLOCK_BYTES, NO_SUM, SUM_OF_ZEROS, block_sum};
 use brickraft_vocabulary::fop::Errno;
-use brickraft_vocabulary::stripe::is_chunk;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -94,10 +93,7 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
 
     /// The checksums that the pieces of a read must have. A block of which it has only a part is verified here.
     pub fn sums_for_read(&mut self, offset: u64, len: u64) -> Res<Vec<u32>> {
-        // The head of a striped file knows how long its chunks must be.
-        let is_beyond =
-            |recorded: u64| offset.saturating_add(len) >= recorded.min(self.size) && !(is_chunk(self.gfid) && self.size < recorded);
-        if self.wrong_size().is_some_and(is_beyond) {
+        if !self.is_short_chunk() && self.wrong_size().is_some_and(|recorded| offset.saturating_add(len) >= recorded.min(self.size)) {
             return Err(Errno::EIO);
         }
         let (blocks, end) = (blocks_of(offset, len), offset.saturating_add(len));
