@@ -2,6 +2,7 @@
 
 use crate::cluster::{Cluster, Mount};
 use crate::support::{command, run, wait_for};
+use brickraft_fs::wire::ALONE;
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -107,7 +108,14 @@ fn fsync_of_a_directory_fails_when_another_group_lost_a_new_subdirectory() {
     // The root's own group keeps running.
     cluster.cut_power(&ALL[1..]);
     cluster.boot(&ALL[1..]);
-    assert_eq!(fsync(&root).is_ok(), dirs.iter().all(|dir| dir.exists()));
+    let all_exist = || dirs.iter().all(|dir| dir.exists());
+    if fsync(&root).is_ok() {
+        std::thread::sleep(ALONE);
+        assert!(all_exist());
+    } else {
+        // These servers can be back before the lease under which the kernel caches the directories has expired.
+        wait_for("the loss to show", 10 * ALONE, || (!all_exist()).then_some(()));
+    }
 }
 
 const O_SYNC: i32 = rustix::fs::OFlags::SYNC.bits().cast_signed();

@@ -404,7 +404,7 @@ impl Client {
         {
             Ok((head, _)) => Ok(Some(match postcard::from_bytes::<ServerMessage>(&head) {
                 Ok(Ok(Reply::Term(term))) => self.exclusive.not_alone(asked, Some(term)),
-                Ok(Ok(_)) => self.exclusive.still_alone(asked, driver::now()),
+                Ok(Ok(_)) => self.exclusive.still_alone(asked, driver::now(), route.verifier),
                 _ => self.exclusive.not_alone(asked, None),
             })),
             Err(e) => {

@@ -46,7 +46,7 @@ pub(super) struct Route {
     /// Changes whenever the route does.
     pub(super) version: u64,
     /// Counts the configurations that shared no running in-sync brick with the one known before.
-    verifier: u64,
+    pub(super) verifier: u64,
 }
 
 impl Route {

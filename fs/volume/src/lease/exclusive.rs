@@ -15,6 +15,8 @@ use std::time::Instant;
 pub(crate) struct Answer {
     pub(crate) alone: Option<Alone>,
     leases: Option<(Alone, u64)>,
+    /// The write verifier under which `alone` was granted.
+    verifier: u64,
 }
 
 /// See the module's text.
@@ -28,6 +30,8 @@ struct State {
     asked: Option<Instant>,
     /// What whoever was primary answered last.
     alone: Option<Alone>,
+    /// The write verifier of that answer.
+    verifier: u64,
     /// This mount relies on leases that this primary has given since then, for so long; and their term.
     leases: Option<(Alone, u64)>,
     /// When the last operation was sent that a primary has carried out.
@@ -43,7 +47,7 @@ impl ExclusiveLease {
     pub(crate) fn turn_to(&self, of: (BrickId, u64)) {
         let mut state = self.state();
         if state.of != of {
-            *state = State { of, alone: state.alone, served: state.served, ..State::default() };
+            *state = State { of, alone: state.alone, verifier: state.verifier, served: state.served, ..State::default() };
         }
     }
 
@@ -62,10 +66,11 @@ impl ExclusiveLease {
     }
 
     /// What it means to hear `now` that this mount was the only one at `asked`: it still is, if that was certain until now.
-    pub(crate) fn still_alone(&self, asked: Instant, now: Instant) -> Answer {
-        let before = self.state().alone;
-        let since = before.filter(|before| now < before.until).map_or(asked, |before| before.since);
-        Answer { alone: Some(Alone { since, until: asked + ALONE }), leases: None }
+    /// Another write `verifier` begins a new lease, since the bricks may have lost what was cached under the old one.
+    pub(crate) fn still_alone(&self, asked: Instant, now: Instant, verifier: u64) -> Answer {
+        let state = self.state();
+        let since = state.alone.filter(|before| now < before.until && state.verifier == verifier).map_or(asked, |before| before.since);
+        Answer { alone: Some(Alone { since, until: asked + ALONE }), leases: None, verifier }
     }
 
     /// What it means that it was not, and the term of its leases at `asked`: in the same one they are all good.
@@ -75,18 +80,18 @@ impl ExclusiveLease {
             let since = before.filter(|(_, known)| *known == term).map_or(asked, |(before, _)| before.since);
             (Alone { since, until: asked + LEASE }, term)
         });
-        Answer { alone: None, leases }
+        Answer { leases, ..Answer::default() }
     }
 
     /// The primary has carried out what was sent at `sent`. So the answer that it gave before that, if it was asked, counts.
     pub(crate) fn served(&self, of: (BrickId, u64), sent: Instant, answer: Option<Answer>) {
         let mut state = self.state();
         state.served = state.served.max(Some(sent));
-        let Some(Answer { alone, leases }) = answer.filter(|_| state.of == of) else { return };
+        let Some(Answer { alone, leases, verifier }) = answer.filter(|_| state.of == of) else { return };
         // The answer that came with a slow operation must not shorten a later one.
         let later = |new: Alone, old: Option<Alone>| old.filter(|old| old.since == new.since && old.until > new.until).unwrap_or(new);
         let leases = leases.map(|(new, term)| (later(new, state.leases.map(|(old, _)| old)), term));
-        state.alone = alone.map(|new| later(new, state.alone));
+        (state.alone, state.verifier) = (alone.map(|new| later(new, state.alone)), verifier);
         // An answer may have been overtaken by one of a later term.
         if leases.is_none_or(|(_, term)| state.leases.is_none_or(|(_, known)| known <= term)) {
             state.leases = leases;
@@ -132,13 +137,14 @@ mod tests {
         let asked = exclusive.question(new).expect("another process");
         assert!(exclusive.silence_ms().is_none() && exclusive.alone().is_none(), "it may not be the primary any more");
         let first = Alone { since: asked, until: asked + ALONE };
-        exclusive.served(new, asked, Some(exclusive.still_alone(asked, asked)));
+        exclusive.served(new, asked, Some(exclusive.still_alone(asked, asked, 0)));
         exclusive.served(new, asked, None);
         assert!(exclusive.silence_ms().is_some() && exclusive.was_alone() && exclusive.alone() == Some(first));
         let later = asked + ALONE / 2;
-        let since = |now| exclusive.still_alone(later, now).alone.map(|alone| alone.since);
-        assert_eq!(since(later), Some(asked), "it goes on");
-        assert_eq!(since(asked + ALONE), Some(later), "somebody may have been there meanwhile");
+        let since = |now, verifier| exclusive.still_alone(later, now, verifier).alone.map(|alone| alone.since);
+        assert_eq!(since(later, 0), Some(asked), "it goes on");
+        assert_eq!(since(later, 1), Some(later), "all bricks have restarted");
+        assert_eq!(since(asked + ALONE, 0), Some(later), "somebody may have been there meanwhile");
         let term = |asked, term| {
             exclusive.served(new, asked, Some(exclusive.not_alone(asked, Some(term))));
             exclusive.leases().map(|leases| leases.since)
