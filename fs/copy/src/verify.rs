@@ -1,9 +1,9 @@
 //! Checks the source of a copy against its signature, so that a damaged file does not become a new copy that passes for good.
 
+use crate::Copier;
 use crate::calls::{HealCall, ObjectInfo, Signature};
 use crate::content::{ContentSum, UNREADABLE};
 use crate::wire::{self, Side};
-use crate::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 
 impl Copier {
@@ -37,14 +37,10 @@ impl Copier {
         }
     }
 
-    /// Copies all of an object whose content the target lacks: a heal creates it there, a move has created it. Returns the source's
-    /// signature if the content does not match it.
+    /// Copies all of an object that is still empty at the target. Returns the source's signature if the content does not match it.
     pub async fn fill_verified(&self, source: &ObjectInfo) -> Result<Option<Signature>, Errno> {
         let signature = self.signature(self.source, &source.attr).await?;
-        let sum = match self.purpose {
-            Purpose::Heal => self.create(source).await?,
-            Purpose::Move => self.fill_after(Vec::new(), source).await?,
-        };
+        let sum = self.fill_after(Vec::new(), source).await?;
         self.mismatch(&source.attr, signature, sum).await
     }
 

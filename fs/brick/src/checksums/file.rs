@@ -48,9 +48,10 @@ impl<'a, S: SumSource + ?Sized> FileSums<'a, S> {
         self.header.size.filter(|size| *size != self.size && self.in_flight.is_empty())
     }
 
-    /// Whether it is a chunk that has lost its end. The head of its striped file knows that too, and decides what is still allowed.
-    pub fn is_short_chunk(&self) -> bool {
-        is_chunk(self.gfid) && self.wrong_size().is_some_and(|recorded| self.size < recorded)
+    /// Whether the file has the wrong size, and a request must fail for it. `is_safe` gets the actual and the recorded size.
+    /// For a chunk that has lost its end, the head of its striped file decides instead.
+    pub fn size_forbids(&self, is_safe: impl FnOnce(u64, u64) -> bool) -> bool {
+        self.wrong_size().is_some_and(|recorded| !((is_chunk(self.gfid) && self.size < recorded) || is_safe(self.size, recorded)))
     }
 
     /// The blocks that the file has or should have.

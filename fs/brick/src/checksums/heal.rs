@@ -6,10 +6,9 @@ use super::generations::Mark;
 use super::layout::{INLINE_BLOCKS_MAX, REGION_BLOCKS, blocks_of, blocks_of_region, by_region};
 use super::{BlockState, Checksums, Res, note_suspects, note_wrong_size, sums_of};
 use crate::heal::repair_call::{RepairCall, keeping_attributes};
-use crate::heal::scrub::{chunk_sum, stored};
-use crate::heal::{self, CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealResult, HealReturn, SUM_BYTES_MAX};
+use crate::heal::scrub::stored;
+use crate::heal::{self, CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealResult, HealReturn};
 use crate::replica::Disk;
-use brickraft_copy::content::UNREADABLE;
 use brickraft_copy::ranges::subtract;
 use brickraft_vocabulary::checksum::{BLOCK_BYTES, NO_SUM};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
@@ -34,7 +33,7 @@ impl HealExecutor<'_> {
             (Some((gfid, BlockCall::Fetch(blocks))), _) => self.check(gfid, blocks, true),
             (Some((gfid, BlockCall::Fix(fix))), _) => self.fix(gfid, fix).map(|()| HealReturn::Done),
             (_, HealCall::Batch(calls)) => heal::batch(calls, |call| self.execute(call)),
-            (_, &HealCall::Sums { gfid, offset, end }) if offset.is_multiple_of(CHUNK_BYTES) => self.chunk_sums(gfid, offset, end),
+            (_, &HealCall::Sums { gfid, offset, end }) => self.chunk_sums(gfid, (offset, end)),
             (_, &HealCall::Read { gfid, offset, len }) if len as usize <= CALL_BYTES_MAX => self.extents(gfid, offset, len.into()),
             (_, &HealCall::Allocated { gfid, offset, end }) => self.allocated(gfid, offset, end),
             (_, &HealCall::Truncate { gfid, size }) => self.checksums.change(self.store, gfid, Edit::Resize(size), true, plain),
@@ -57,22 +56,11 @@ impl HealExecutor<'_> {
         if bad.inspect(|(number, _)| suspects.add_bad(gfid, *number)).count() == 0 { Ok(data) } else { Err(Errno::EIO) }
     }
 
-    /// Equal CRCs do not prove equal content: all blocks that end with their own CRC have the same. So copies are compared by a strong hash.
-    fn chunk_sums(&mut self, gfid: Gfid, mut at: u64, end: u64) -> HealResult {
-        let (mut read, mut chunks) = (0, Vec::new());
-        while let Some(block) = self.checksums.file(self.store, gfid)?.0.next_block(at / BLOCK_BYTES)? {
-            at = block * BLOCK_BYTES / CHUNK_BYTES * CHUNK_BYTES;
-            if at >= end || read >= SUM_BYTES_MAX {
-                return Ok(HealReturn::Sums { chunks, next: (at < end).then_some(at) });
-            }
-            let sum = match self.read(gfid, blocks_of(at, CHUNK_BYTES)) {
-                Err(Errno::EIO) => Some(UNREADABLE),
-                data => chunk_sum(&data?),
-            };
-            chunks.extend(sum.map(|sum| (at / CHUNK_BYTES, sum)));
-            (read, at) = (read + CHUNK_BYTES, at + CHUNK_BYTES);
-        }
-        Ok(HealReturn::Sums { chunks, next: None })
+    fn chunk_sums(&mut self, gfid: Gfid, range: (u64, u64)) -> HealResult {
+        let next_data = |this: &mut Self, at| {
+            Ok(this.checksums.file(this.store, gfid)?.0.next_block(at / BLOCK_BYTES)?.map(|block| block * BLOCK_BYTES))
+        };
+        heal::chunk_sums(self, range, next_data, |this, at| this.read(gfid, blocks_of(at, CHUNK_BYTES)))
     }
 
     fn extents(&mut self, gfid: Gfid, mut at: u64, len: u64) -> HealResult {

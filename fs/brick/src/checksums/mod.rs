@@ -107,9 +107,8 @@ impl Checksums {
     /// Whether the file's size is not the recorded one, and `fop` depends on it. The file is noted as damaged in any case.
     pub fn has_wrong_size(&mut self, store: &mut dyn Disk, gfid: Gfid, fop: &Fop) -> bool {
         let Ok((file, suspects)) = self.file(store, gfid) else { return false };
-        let accepts = |((_, edit), recorded): ((Gfid, Edit<'_>), u64)| edit.accepts_wrong_size(file.size, recorded);
-        let is_left_to_head = file.is_short_chunk() && !matches!(fop, Fop::Open { .. } | Fop::Inspect { .. });
-        note_wrong_size(&file, suspects) && !is_left_to_head && !Edit::of(fop).zip(file.wrong_size()).is_some_and(accepts)
+        let is_safe = |size, recorded| Edit::of(fop).is_some_and(|(_, edit)| edit.accepts_wrong_size(size, recorded));
+        note_wrong_size(&file, suspects) && (matches!(fop, Fop::Open { .. } | Fop::Inspect { .. }) || file.size_forbids(is_safe))
     }
 
     /// Whether a change would keep a part of a bad block, which no copy could repair afterwards.
@@ -246,11 +245,7 @@ impl Checksums {
     fn update(&mut self, store: &mut dyn Disk, gfid: Gfid, edit: Edit<'_>, is_repair: bool) -> Res<Prepared> {
         self.begin_change(store)?;
         let (mut file, suspects) = self.file(store, gfid)?;
-        if note_wrong_size(&file, suspects)
-            && !is_repair
-            && !file.is_short_chunk()
-            && !file.wrong_size().is_some_and(|recorded| edit.accepts_wrong_size(file.size, recorded))
-        {
+        if note_wrong_size(&file, suspects) && !is_repair && file.size_forbids(|size, recorded| edit.accepts_wrong_size(size, recorded)) {
             return Err(Errno::EIO);
         }
         if let Some(part) = file.open_for(edit)? {

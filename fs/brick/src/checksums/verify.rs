@@ -93,7 +93,7 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
 
     /// The checksums that the pieces of a read must have. A block of which it has only a part is verified here.
     pub fn sums_for_read(&mut self, offset: u64, len: u64) -> Res<Vec<u32>> {
-        if !self.is_short_chunk() && self.wrong_size().is_some_and(|recorded| offset.saturating_add(len) >= recorded.min(self.size)) {
+        if self.size_forbids(|size, recorded| offset.saturating_add(len) < recorded.min(size)) {
             return Err(Errno::EIO);
         }
         let (blocks, end) = (blocks_of(offset, len), offset.saturating_add(len));

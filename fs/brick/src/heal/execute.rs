@@ -244,12 +244,23 @@ fn extents<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, start: u64, end: u6
 
 /// A chunk's sum is that of its bytes with holes as zeros, cut at the end of the file.
 fn sums<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, offset: u64, end: u64) -> HealResult {
+    let next_data = |store: &mut S, at| Ok(store.heal_next_data(gfid, at)?.map(|(from, _)| from));
+    chunk_sums(store, (offset, end), next_data, |store, at| store.heal_read(gfid, at, CHUNK_BYTES as usize))
+}
+
+/// Hashes the chunks of a range that hold data. Equal CRCs would not prove equal content: all blocks that end with their own CRC have the same.
+pub(crate) fn chunk_sums<S: ?Sized>(
+    source: &mut S,
+    (offset, end): (u64, u64),
+    next_data: impl Fn(&mut S, u64) -> Result<Option<u64>, Errno>,
+    read_chunk: impl Fn(&mut S, u64) -> Result<Bytes, Errno>,
+) -> HealResult {
     if !offset.is_multiple_of(CHUNK_BYTES) {
         return Err(Errno::EINVAL);
     }
     let (mut at, mut read, mut chunks) = (offset, 0, Vec::new());
     while at < end {
-        let Some((from, _)) = store.heal_next_data(gfid, at)? else { break };
+        let Some(from) = next_data(source, at)? else { break };
         let chunk = from / CHUNK_BYTES;
         at = chunk * CHUNK_BYTES;
         if at >= end {
@@ -258,7 +269,7 @@ fn sums<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, offset: u64, end: u64)
         if read >= SUM_BYTES_MAX {
             return Ok(HealReturn::Sums { chunks, next: Some(at) });
         }
-        let sum = match store.heal_read(gfid, at, CHUNK_BYTES as usize) {
+        let sum = match read_chunk(source, at) {
             // It differs from the other copy's chunk then, and is rewritten.
             Err(Errno::EIO) => Some(UNREADABLE),
             // Zeros are as good as a hole: only what they read as counts.

@@ -78,7 +78,7 @@ pub use calls::{
     ObjectInfo, Place, STRANGER, SUM_BYTES_MAX, Signature, XATTRS_BYTES_MAX,
 };
 pub use changes::{ChangeLimits, ChangeSet};
-pub(crate) use execute::{batch, inspect};
+pub(crate) use execute::{batch, chunk_sums, inspect};
 pub use execute::{execute, xattr_sum};
 pub use healer::{Direction, HealItem, HealPlan, Healer, Progress, Step, heal_objects};
 pub(crate) use leg::Leg;
