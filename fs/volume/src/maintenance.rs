@@ -12,10 +12,15 @@ use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::project::{ProjectId, Projects};
 use brickraft_vocabulary::translator::Translator;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use crate::distribute::relabel::{LabelCursor, Labelling, Walked};
+
+/// The longest pause of throttled background work.
+pub const REST_MAX: Duration = Duration::from_millis(500);
 
 /// See the module's text. It caches and defers nothing. Its session ends when it is dropped.
 #[derive(Debug)]
@@ -70,7 +75,7 @@ impl Maintenance {
     /// # Errors
     /// A group did not answer; `EINTR` if `go_on` said no.
     pub fn locate(&self, objects: &[Gfid], go_on: &dyn Fn() -> bool) -> Result<BTreeMap<Gfid, String>, Errno> {
-        self.groups.locate(objects, go_on)
+        self.groups.locate(objects, &self.throttled(go_on))
     }
 
     /// Whether an object's group says that it does not exist.
@@ -99,7 +104,7 @@ impl Maintenance {
     /// # Errors
     /// As [`Maintenance::relabel`]. Continue with a new [`Labelling`] from the last cursor then.
     pub fn relabel_leg(&self, projects: &Projects, labelling: &mut Labelling, go_on: &dyn Fn() -> bool) -> Result<Walked, Errno> {
-        self.groups.relabel_leg(projects, labelling, go_on)
+        self.groups.relabel_leg(projects, labelling, &self.throttled(go_on))
     }
 
     /// Checks the volume for as long as `go_on` says so.
@@ -115,7 +120,17 @@ impl Maintenance {
     /// # Errors
     /// As [`Maintenance::check`].
     pub fn check_leg(&self, group: usize, from: &GroupCheck, repair: bool, go_on: &dyn Fn() -> bool) -> Result<GroupCheck, Errno> {
-        self.groups.check_leg(group, from, repair, go_on)
+        self.groups.check_leg(group, from, repair, &self.throttled(go_on))
+    }
+
+    /// Makes a walk pause after each page, as `cluster.rebal-throttle` says, so that it leaves the disks to the mounts.
+    fn throttled(&self, go_on: &dyn Fn() -> bool) -> impl Fn() -> bool {
+        let resumed = Cell::new(driver::now());
+        move || {
+            driver::thread::sleep((driver::since(resumed.get()) * self.view.throttle()).min(REST_MAX));
+            resumed.set(driver::now());
+            go_on()
+        }
     }
 }
 

@@ -212,7 +212,7 @@ pub const OPTIONS: &[Row] = &[
         key: THROTTLE,
         kind: Kind::Words(THROTTLES),
         default: "normal",
-        text: "Share of the time that a rebalance may copy while mounts use the groups involved: a fifth, a third, or all of it.",
+        text: "Share of the time that a rebalance may copy while mounts use the groups involved: a fifth, a third, or all of it. A check and the labelling for a quota always keep to it.",
     },
     Row {
         key: WRITE_BEHIND,

@@ -231,6 +231,11 @@ impl View {
         self.shared.state.read().expect("no panic holds it").routes[self.group].verifier
     }
 
+    /// How long background work pauses, as a multiple of its working time.
+    pub(super) fn throttle(&self) -> u32 {
+        self.shared.state.read().expect("no panic holds it").view.volume.options().mover_rests()
+    }
+
     /// Whether the volume squashes any users.
     pub(super) fn squashes(&self) -> bool {
         self.shared.state.read().expect("no panic holds it").view.volume.options().squash().is_on()

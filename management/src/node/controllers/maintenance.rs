@@ -12,14 +12,13 @@ use crate::node::bricks::lost_paths::LostPaths;
 use crate::node::context::{Context, Progress, Worker};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::Result;
-use brickraft_driver::{now, since, thread};
+use brickraft_driver::thread;
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::check::{Check, GroupCheck, Stage};
 use brickraft_volume::maintenance::Maintenance;
 use brickraft_volume::network::Network;
 use brickraft_volume::rebalance::{Ledger, Trouble};
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -159,10 +158,9 @@ fn check_group(client: &Maintenance, assignment: &Assignment<Job>, job: &CheckJo
     Ok(())
 }
 
-/// Throttled as a rebalance is.
 fn locate(client: &Maintenance, assignment: &Assignment<Job>, paths: &LostPaths) {
-    let (missing, rested) = (paths.missing(), Cell::new(now()));
-    match client.locate(&missing, &|| assignment.rest(since(rested.get())).inspect(|()| rested.set(now())).is_ok()) {
+    let missing = paths.missing();
+    match client.locate(&missing, &|| assignment.job().is_some()) {
         Ok(mut found) => missing.into_iter().for_each(|gfid| paths.insert(gfid, found.remove(&gfid))),
         Err(_) => thread::sleep(CHECK_RETRY),
     }

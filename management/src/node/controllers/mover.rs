@@ -3,11 +3,12 @@
 //!
 //! A new leader goes on where the earlier one was: the volume's record tells what was on its way.
 
-use super::threads::{Assignment, REST_MAX, Threads, assign};
+use super::threads::{Assignment, Threads, assign};
 use crate::node::context::{Context, Progress, Worker, is_rebalancing};
 use crate::records::VolumeStatus;
 use anyhow::Result;
 use brickraft_driver::thread;
+use brickraft_volume::maintenance::REST_MAX;
 use brickraft_volume::network::Network;
 use brickraft_volume::rebalance::{Ledger, Trouble, rebalance, run_lane};
 use std::collections::BTreeMap;

@@ -4,6 +4,7 @@ use crate::node::context::{Change, Cluster, Context, TRIES_MAX, unchanged};
 use crate::records::{VolumeRecord, volume_key};
 use anyhow::{Result, anyhow};
 use brickraft_driver::{LocalFuture, task, thread};
+use brickraft_volume::maintenance::REST_MAX;
 use brickraft_volume::network::Network;
 use brickraft_volume::rebalance::{Ledger, Trouble};
 use std::cell::Cell;
@@ -11,9 +12,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
-
-/// A mover rests for a multiple of what it worked (`cluster.rebal-throttle`), but never for longer than this at once.
-pub const REST_MAX: Duration = Duration::from_millis(500);
 
 type Call = Box<dyn FnOnce(Cluster) -> LocalFuture<'static> + Send>;
 
