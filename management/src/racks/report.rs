@@ -2,7 +2,7 @@
 
 use super::plan::{Facts, Fault, Health, Lost, plan};
 use super::spread::Rule;
-use crate::pool::{Loss, PoolReport, Spare, SpareStatus};
+use crate::pool::{Loss, PoolRecord, PoolReport, Spare, SpareStatus};
 use crate::records::ClusterView;
 use crate::survey::{Brick, BrickState, Disk, Server, Survey};
 use std::cmp::Reverse;
@@ -30,7 +30,8 @@ pub fn report(view: &ClusterView, survey: &Survey) -> PoolReport {
         delays: pool.delays,
         history: pool.history.clone(),
         losses: losses.into_iter().flatten().collect(),
-        notes: notes(view, survey, &facts),
+        // A pool that uses neither racks nor spares expects no replacement.
+        notes: if *pool == PoolRecord::default() { Vec::new() } else { notes(view, survey, &facts) },
     }
 }
 

@@ -137,6 +137,8 @@ fn delays_add_up_for_a_flapping_disk_and_restart_after_outages_and_maintenance()
         pool.set(2, health);
         assert_eq!(due(&pool, disk, minutes), wanted);
     }
+    pool.facts.bricks.remove(&2);
+    assert_eq!(due(&pool, disk, [13, 14, 15]), [true; 3], "a missing report does not reset the time");
     pool.silence(0);
     assert_eq!(due(&pool, server, [20, 49, 50]), at_last);
     pool.silence(1);

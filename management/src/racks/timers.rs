@@ -1,6 +1,6 @@
 //! Measures how long faults have lasted. The times are not stored, so a new leader waits for the whole delay again.
 
-use super::plan::{Facts, Fault, Health, wide_outage};
+use super::plan::{Facts, Fault, Health, started_groups, wide_outage};
 use crate::pool::Delays;
 use crate::records::ClusterView;
 use brickraft_engine::types::Time;
@@ -24,14 +24,14 @@ impl Timers {
             return *self = Self::default();
         }
         let counts = |node| !view.pool.is_in_maintenance(node, facts.now_s);
-        let disks = |wanted: Health| {
-            let bricks = facts.bricks.iter().filter(move |(_, health)| **health == wanted).filter_map(|(id, _)| view.bricks.get(id));
-            bricks.filter(|brick| counts(brick.node) && !brick.reset).map(|brick| Fault::Disk(brick.id)).collect::<BTreeSet<_>>()
-        };
-        let (mut faults, healing) = (disks(Health::Failed), disks(Health::Healing));
+        let disk = |id| view.bricks.get(id).filter(|brick| counts(brick.node) && !brick.reset).map(|brick| Fault::Disk(brick.id));
+        let mut faults: BTreeSet<_> =
+            facts.bricks.iter().filter(|(_, health)| **health == Health::Failed).filter_map(|(id, _)| disk(id)).collect();
+        let stale = started_groups(view).flat_map(|(_, group)| group.members.iter().filter(|id| !group.in_sync.contains(id)));
+        let stale: BTreeSet<_> = stale.filter_map(disk).collect();
         faults.extend(facts.silent.iter().copied().filter(|node| counts(*node)).map(Fault::Server));
-        // A bad disk may open and fail again and again, so its time adds up until it is in sync.
-        self.lasted.retain(|fault, _| faults.contains(fault) || healing.contains(fault));
+        // A bad disk may open and fail again and again, or stall its server, so its time adds up until it is in sync.
+        self.lasted.retain(|fault, _| faults.contains(fault) || stale.contains(fault));
         if let Some((then, before)) = &self.previous {
             faults.intersection(before).for_each(|fault| *self.lasted.entry(*fault).or_default() += now.since(*then));
         }

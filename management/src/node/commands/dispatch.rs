@@ -123,7 +123,7 @@ impl Commands {
         let survey = disclose(survey, self.may_see_names(caller, None).await);
         let mut answer = value(&survey)?;
         answer["findings"] = value(quorum::findings(&view))?;
-        if view.revision(POOL_KEY) != 0 {
+        if view.revision(POOL_KEY) != 0 || !view.volumes.is_empty() {
             answer["pool"] = value(report(&view, &survey))?;
         }
         Ok(answer)
