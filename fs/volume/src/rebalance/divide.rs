@@ -9,7 +9,7 @@
 
 use super::content::{Content, Copied, Target};
 use super::each::Batch;
-use super::listing::{dir_pages, has_intents, names_in};
+use super::listing::{dir_pages, has_intents};
 use super::pace::Pace;
 use super::scan::{Found, Scan};
 use super::tail::Tail;
@@ -19,8 +19,9 @@ use brickraft_copy::ranges::RangeSet;
 use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::changes::Change;
-use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_OVER_POINTER, Reply, XATTR_CREATE, XATTR_SPREAD};
+use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_OVER_POINTER, Reply, XATTR_CREATE, XATTR_SPREAD, if_any};
 use brickraft_vocabulary::gate::Span;
+use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::{far_name, parse_far_name, passing_name};
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp};
 use brickraft_vocabulary::translator::Translator;
@@ -260,8 +261,12 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         let home = self.group(volume.buckets.group_of(dir.bucket()))?;
         for number in volume.group_numbers() {
             let group = self.group(number)?;
-            let copies = names_in(group, Gfid::FAR)?.into_values().flatten().filter_map(|name| parse_far_name(&name));
-            for (file, pointer) in copies.filter(|(_, pointer)| is_marked(*pointer, dir)) {
+            let mut copies = Vec::new();
+            for page in pages_as(group, &Caller::process(), Gfid::FAR, false) {
+                let links = if_any(page)?.into_iter().flatten().filter_map(|entry| parse_far_name(&entry.name));
+                copies.extend(links.filter(|(_, pointer)| is_marked(*pointer, dir)));
+            }
+            for (file, pointer) in copies {
                 // It was made, and had not come to its place.
                 match home.call_as(&Caller::process(), &Fop::Leave { parent: Gfid::FAR, name: passing_name(pointer), gfid: pointer }, &[]) {
                     Ok(_) | Err(Errno::ENOENT) => {}

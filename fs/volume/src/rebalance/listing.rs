@@ -14,22 +14,29 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A name in a directory.
 pub(super) type Key = (Gfid, Bytes);
 
-/// The names in a group's `FAR`, by bucket. Reading them takes long, so the mover keeps them.
+/// The names in a group's `FAR`, by bucket. Reading them takes long, so the mover keeps those of the next pieces.
 pub(super) type FarNames = BTreeMap<Bucket, Vec<Bytes>>;
+/// How many it keeps for one group.
+pub(super) const FAR_NAMES_MAX: usize = if cfg!(test) { 16 } else { 1 << 18 };
 
 /// Whether a name is no pointer although its object is in another bucket, as in a volume that began with one group.
 pub(super) fn is_stray((parent, _): &Key, entry: Entry) -> bool {
     !parent.is_per_group() && entry.gfid.bucket() != parent.bucket()
 }
 
-/// The names in `FAR` or `INTENTS` that belong to a bucket.
-pub(super) fn names_in<V: Translator>(group: &V, dir: Gfid) -> Result<FarNames, Errno> {
-    let mut names = FarNames::new();
+/// The names in `FAR` or `INTENTS` that belong to `span`, and those of the following buckets while there are at most `max` in all.
+pub(super) fn names_in<V: Translator>(group: &V, dir: Gfid, span: Span, max: usize) -> Result<FarNames, Errno> {
+    let (mut names, mut count, mut window) = (FarNames::new(), 0, Span { last: u16::MAX, ..span });
     for page in pages_as(group, &Caller::process(), dir, false) {
         for entry in if_any(page)?.unwrap_or_default() {
-            if let Some(bucket) = bucket_of_name(dir, &entry.name) {
+            if let Some(bucket) = bucket_of_name(dir, &entry.name).filter(|bucket| window.has(*bucket)) {
                 names.entry(bucket).or_default().push(entry.name);
+                count += 1;
             }
+        }
+        while let Some(last) = names.last_entry().filter(|last| count > max && !span.has(*last.key())) {
+            window.last = last.key().0 - 1;
+            count -= last.remove().len();
         }
     }
     Ok(names)
@@ -37,7 +44,7 @@ pub(super) fn names_in<V: Translator>(group: &V, dir: Gfid) -> Result<FarNames, 
 
 /// Whether an operation on several groups is under way in these buckets.
 pub(super) fn has_intents<V: Translator>(group: &V, span: Span) -> Result<bool, Errno> {
-    Ok(names_in(group, Gfid::INTENTS)?.keys().any(|bucket| span.has(*bucket)))
+    Ok(!names_in(group, Gfid::INTENTS, span, 0)?.is_empty())
 }
 
 /// An object, its kind, and whether it is open.
@@ -85,7 +92,7 @@ pub(super) fn dir_pages<V: Translator>(group: &V, span: Span) -> impl Iterator<I
 /// The names of `span` in `far` and in `INTENTS`. All its other names are below them or the root directory.
 pub(super) fn tops<V: Translator>(group: &V, span: Span, far: &FarNames) -> Result<BTreeSet<Key>, Errno> {
     let mut all = BTreeSet::new();
-    for (dir, names) in [(Gfid::FAR, far), (Gfid::INTENTS, &names_in(group, Gfid::INTENTS)?)] {
+    for (dir, names) in [(Gfid::FAR, far), (Gfid::INTENTS, &names_in(group, Gfid::INTENTS, span, 0)?)] {
         all.extend(names.range(Bucket(span.first)..=Bucket(span.last)).flat_map(|(_, names)| names).map(|name| (dir, name.clone())));
     }
     Ok(all)

@@ -37,7 +37,11 @@ pub(super) fn remove<V: Translator>(group: &V, span: Span, tops: impl IntoIterat
         return Err(Errno::ENOTEMPTY);
     }
     // The record is about to forget that these were here.
-    group.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]).map(drop)
+    match group.call_as(&Caller::process(), &Fop::Fsync { gfid: Gfid::FAR, data_only: true }, &[]) {
+        // A group below its quorum has synced the copies that it has.
+        Ok(_) | Err(Errno::EROFS) => Ok(()),
+        Err(e) => Err(e),
+    }
 }
 
 /// Keeps the removals of directories that are not empty yet.

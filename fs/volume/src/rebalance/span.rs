@@ -1,7 +1,7 @@
 //! Moves neighbouring buckets from one group to another.
 
 use super::content::Copied;
-use super::listing::{FarNames, Key, names_in, objects, top_dirs, tops};
+use super::listing::{FAR_NAMES_MAX, FarNames, Key, names_in, objects, top_dirs, tops};
 use super::mirror::{BATCH_NAMES, Mirror};
 use super::pace::Pace;
 use super::remove::remove;
@@ -134,7 +134,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         copied
     }
 
-    /// `far`: the source's names in `FAR`. They are read again if the audit shows that they are out of date.
+    /// `far`: the source's names in `FAR`. They are read again if the audit shows that some are missing.
     fn copy_with(&self, moving: Moving, table: &BucketTable, far: &mut Option<FarNames>) -> Result<Piece<Replica>, Trouble> {
         let (span, old, pace) = (Span { first: moving.first, last: moving.last }, self.group(moving.from)?, Pace::new(self.ledger));
         let dirs = if far.is_some() { top_dirs(old, span)? } else { BTreeSet::new() };
@@ -145,7 +145,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 self.copy_bulk(&mut mirror, moving, table, &pace)?;
             }
             if far.is_none() || !mirror.audit.suspects.is_empty() {
-                mirror.add_tops(tops(old, span, far.insert(names_in(old, Gfid::FAR)?))?);
+                mirror.add_tops(tops(old, span, far.insert(names_in(old, Gfid::FAR, span, FAR_NAMES_MAX)?))?);
                 self.copy_bulk(&mut mirror, moving, table, &pace)?;
             }
             // An audit ends early only if it has suspects.
@@ -247,7 +247,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
         if objects(client, span, 1)?.is_empty() {
             return Ok(());
         }
-        Ok(remove(client, span, tops(client, span, &names_in(client, Gfid::FAR)?)?)?)
+        Ok(remove(client, span, tops(client, span, &names_in(client, Gfid::FAR, span, 0)?)?)?)
     }
 }
 
