@@ -3,8 +3,8 @@
 //!
 //! The mark that all note is `epoch << 24 | count`, so it grows and is never used twice: one primary an epoch. A
 //! brick notes the mark (durable) before it clears bits. The bits of what was touched since the sync began, or was
-//! in flight then, stay. A brick that missed the end of a checkpoint has another mark than the others, and is
-//! healed in full when it comes back.
+//! in flight then, stay. A brick that missed the end of a checkpoint has the mark before that of the others, so they
+//! keep that interval's journal in memory too.
 //!
 //! While a member is away, and before it stops, each brick makes [`LocalCheckpoints`] instead.
 
@@ -101,11 +101,11 @@ pub fn commit_checkpoint(cx: &mut Cx, integrity: &mut Integrity, mark: u64) -> b
         }
         return false;
     }
-    cx.meta = meta;
+    let old_mark = std::mem::replace(&mut cx.meta, meta).synced_epoch;
     if !cx.checksums.is_on() {
         integrity.note_changed(&cx.journal.buckets(cx.store.dirty()));
     }
-    if let Err(e) = cx.journal.end_group_checkpoint(&mut cx.store) {
+    if let Err(e) = cx.journal.end_group_checkpoint(&mut cx.store, old_mark) {
         cx.note_damage(format!("cannot clear the dirty bitmap: {e}"));
     }
     true

@@ -19,7 +19,7 @@ use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{BrickId, Cx, GroupConfig, HealInfo, Identity, LocalCopy, PeerMsg};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::fop::{Fop, Gfid};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -100,7 +100,12 @@ impl Joins {
 
     /// This disk has applied a change. Until now the heal may have read the old state.
     pub fn note_applied(&mut self, op: &Op) {
-        self.running.iter_mut().filter(|_| !Mutation::HealSkipsNewChanges.is_on()).for_each(|j| op.note_in(&mut j.changes));
+        let Some(j) = self.running.as_mut().filter(|_| !Mutation::HealSkipsNewChanges.is_on()) else { return };
+        op.note_in(&mut j.changes);
+        // The walk may have passed the file while it was an orphan.
+        if let (Some(Fop::Link { gfid, .. }), Some(_)) = (op.fop(), &j.leg) {
+            j.changes.note_whole(*gfid);
+        }
     }
 
     /// These objects may have changed anywhere.
@@ -147,9 +152,10 @@ impl Joins {
         }
         let own =
             || if Mutation::HealSkipsMissedChanges.is_on() { ChangeSet::chunked() } else { cx.journal.changes(cx.store.dirty()).clone() };
-        let Some((changes, point)) = merge_join_payload(payload, own) else { return false };
-        let same_mark = identity.synced_epoch == cx.meta.synced_epoch && identity.held == cx.recorded(from);
-        let partial = !self.heal_full && same_mark && point.is_none() && cx.journal.is_complete();
+        let Some((mut changes, point)) = merge_join_payload(payload, own) else { return false };
+        let has_journals = identity.held == cx.recorded(from) && point.is_none() && cx.journal.is_complete();
+        let mark = identity.synced_epoch;
+        let partial = !self.heal_full && has_journals && (mark == cx.meta.synced_epoch || cx.journal.add_previous(mark, &mut changes));
         // A name that has vanished here must not be removed there too. Another in-sync brick has the newer version, so it is asked first.
         let compared = scrubs.take_compared(from);
         let loss = if cx.others().is_empty() || compared { Loss::Restore } else { Loss::Refuse };
@@ -358,9 +364,9 @@ impl Join {
 
     fn end_leg(&mut self, cx: &mut Cx, heals: &mut Heals, leg: &Leg) {
         let mut next = leg.next(cx.now);
+        self.note_orphans(cx);
         if next.start.is_done() {
             // Whole objects may take long, so they are healed before any freeze.
-            self.note_orphans(cx);
             return self.begin_round(cx, heals, Stage::CatchUp);
         }
         next.record = ResumePoint::new(cx, self.brick, next.start, self.done).record(cx, &self.changes);

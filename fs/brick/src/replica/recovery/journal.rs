@@ -21,6 +21,8 @@ const BITMAP_BYTES: usize = BUCKET_COUNT / 8;
 pub struct Journal {
     log: ChangeLog,
     changes: ChangeSet,
+    /// The mark before the last group checkpoint, and the journal up to that checkpoint. A brick that missed its end still has this mark.
+    previous: Option<(u64, Vec<u8>)>,
     /// The mark of the group's running checkpoint, and the changes that its sync may not cover.
     since_group_sync: Option<(u64, ChangeSet)>,
     /// The same for a running local checkpoint.
@@ -40,7 +42,15 @@ impl Journal {
             changes.note_plan(HealPlan::full());
         }
         let log = ChangeLog::default();
-        Self { log, changes, since_group_sync: None, since_local_sync: None, resume_point: resume_point.flatten(), replacement: None }
+        Self {
+            log,
+            changes,
+            previous: None,
+            since_group_sync: None,
+            since_local_sync: None,
+            resume_point: resume_point.flatten(),
+            replacement: None,
+        }
     }
 
     /// Every change of the disk must be noted, at the latest in the event that applies it. It must be logged before it is applied.
@@ -72,9 +82,9 @@ impl Journal {
         self.changes.memory() > PAYLOAD_BYTES_MAX
     }
 
-    /// The disk has failed on these objects, so it is not known what has changed around them.
+    /// The disk has failed on these objects, so any part of them may have changed.
     pub fn note_failure(&mut self, objects: &[Gfid]) {
-        self.note(|set| objects.iter().for_each(|gfid| set.note_bucket(gfid.bucket())));
+        self.note(|set| objects.iter().for_each(|gfid| set.note_whole(*gfid)));
     }
 
     /// Must precede the call, which may remove the name or the object that has to be noted.
@@ -170,11 +180,17 @@ impl Journal {
     }
 
     /// All bricks have synced, and the new mark is durable.
-    pub fn end_group_checkpoint(&mut self, store: &mut dyn Disk) -> Result<(), Errno> {
+    pub fn end_group_checkpoint(&mut self, store: &mut dyn Disk, old_mark: u64) -> Result<(), Errno> {
         let Some((_, since)) = self.since_group_sync.take() else { return Ok(()) };
+        self.previous = self.is_complete().then(|| (old_mark, self.changes(store.dirty()).encode()));
         (self.changes, self.resume_point, self.replacement) = (since, None, None);
         self.log.request_restart();
         store.reset_dirty(&self.changes.touched_buckets())
+    }
+
+    /// Adds what changed from `mark` up to this brick's own mark. False unless `mark` is the one just before it.
+    pub fn add_previous(&self, mark: u64, changes: &mut ChangeSet) -> bool {
+        self.previous.as_ref().is_some_and(|(previous, encoded)| *previous == mark && changes.note_encoded(encoded))
     }
 
     pub fn begin_local_checkpoint(&mut self, unfinished: ChangeSet) {
@@ -205,7 +221,7 @@ impl Journal {
         store.save_changes(&record, &since.touched_buckets())?;
         // Only once it is saved: the log restarts from the journal, and must complete the record on the disk.
         if let Some((point, changes)) = replacement {
-            (self.resume_point, self.changes) = (Some(point), changes);
+            (self.resume_point, self.changes, self.previous) = (Some(point), changes, None);
             self.log.request_restart();
         }
         Ok(())

@@ -85,6 +85,23 @@ fn the_heal_after_a_killed_process_does_not_grow_either() {
 }
 
 #[test]
+fn a_brick_that_missed_the_end_of_a_checkpoint_needs_no_full_heal() {
+    let kill_before_commit = |w: &mut World| {
+        let (primary, brick) = (w.config.primary, w.config.primary % 2 + 1);
+        let (mark, end) = (disk(w, primary).meta().synced_epoch, w.now.after(timing().checkpoint * 2));
+        while disk(w, primary).meta().synced_epoch == mark {
+            assert!(w.now < end);
+            w.run_for(ms(1) / 50);
+        }
+        w.crash(brick);
+        assert_eq!(disk(w, brick).meta().synced_epoch, mark);
+        w.run_until("its eviction", ms(20_000), |w| !w.config.in_sync.contains(&brick));
+        brick
+    };
+    assert!(!grows_with_size(2, kill_before_commit, |_, _| {}));
+}
+
+#[test]
 fn what_a_brick_has_missed_survives_a_restart_a_failover_and_a_power_cut_of_the_others() {
     assert!(!grows_with_size(2, stop_secondary, World::stop));
     assert!(!grows_with_size(3, stop_secondary, World::stop));

@@ -117,7 +117,7 @@ impl DirStore {
         let queue = IoQueue::new().map_err(io_error(&path, "set up io_uring"))?;
         let prefetcher = Prefetcher::new(&root).map_err(errno_error(&path, "open the brick for prefetching"))?;
         let mut index = Index::new(path.clone(), root, private, far);
-        let sweeper = Sweeper::start(&mut index, changed).map_err(errno_error(&path, "clean up interrupted changes"))?;
+        let sweeper = Sweeper::start(&mut index, changed, change_log.last()).map_err(errno_error(&path, "clean up interrupted changes"))?;
         let mut store = Self {
             meta,
             index_dir,

@@ -6,13 +6,14 @@
 
 use super::index::{DirPlace, Index, bucket_path, open_bucket, orphan_path, parse_name, swept_path};
 use super::{listing, repair};
-use crate::heal::HealPlan;
+use crate::heal::{ChangeSet, HealPlan};
 use crate::store::BucketSet;
 use crate::store::dir::durability::Durability;
 use crate::store::dir::prefetch::Loader;
 use crate::store::dir::redo;
 use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, RENAME_NOREPLACE};
+use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -37,6 +38,8 @@ struct Search {
     buckets: Arc<BucketSet>,
     /// Other nameless objects in those buckets are not leftovers: an interrupted full heal is going to name them.
     changed: Arc<HealPlan>,
+    /// The objects whose names the last process may have been changing, according to its log.
+    interrupted: BTreeSet<Gfid>,
     /// The mutex only keeps the store `Sync`.
     reports: Mutex<Receiver<Report>>,
     /// How many objects were put away, and the name of the last one.
@@ -55,8 +58,8 @@ enum Report {
 }
 
 impl Sweeper {
-    /// Idempotent, so an interrupted sweep is simply repeated.
-    pub fn start(index: &mut Index, changed: HealPlan) -> Res<Self> {
+    /// Idempotent, so an interrupted sweep is simply repeated. `last_record` is that of the change log.
+    pub fn start(index: &mut Index, changed: HealPlan, last_record: Option<&Bytes>) -> Res<Self> {
         sweep_tmp(index)?;
         for gfid in index.orphans()? {
             // An orphan that still has a name was about to lose it.
@@ -64,7 +67,7 @@ impl Sweeper {
                 index.restore_orphan(gfid)?;
             }
         }
-        let search = (!changed.is_empty()).then(|| Search::spawn(index, changed)).transpose()?;
+        let search = (!changed.is_empty()).then(|| Search::spawn(index, changed, last_record)).transpose()?;
         let mut sweeper = Self { search, may_have_objects: true, restored: BTreeSet::new() };
         // A redo log is replayed with the calls of a heal.
         let has_redo_log = sys::stat_opt(index.private(), redo::PATH)?.is_some();
@@ -158,7 +161,7 @@ impl Sweeper {
 }
 
 impl Search {
-    fn spawn(index: &Index, changed: HealPlan) -> Res<Self> {
+    fn spawn(index: &Index, changed: HealPlan, last_record: Option<&Bytes>) -> Res<Self> {
         let buckets = Arc::new(changed.items.keys().map(|gfid| gfid.bucket()).chain(changed.buckets.iter().copied()).collect());
         let ((sender, reports), loader, owner) = (sync_channel(SUSPECTS_MAX), Loader::new(index.root())?, Arc::downgrade(&buckets));
         let changed = Arc::new(changed);
@@ -166,7 +169,8 @@ impl Search {
         // Nobody joins it, since it may hang on a dead disk.
         let run = move || sender.send(Report::Ended(find_suspects(loader, &plan, &sender, &owner)));
         std::thread::Builder::new().name("brick-sweep".into()).spawn(run)?;
-        Ok(Self { buckets, changed, reports: Mutex::new(reports), swept: (0, Vec::new()), error: None })
+        let interrupted = last_record.map(|record| objects_of_name_change(record)).unwrap_or_default();
+        Ok(Self { buckets, changed, interrupted, reports: Mutex::new(reports), swept: (0, Vec::new()), error: None })
     }
 
     /// Moves an index entry to `swept` if its object has no name, or if no directory is at its place.
@@ -190,14 +194,24 @@ impl Search {
 
     /// Changes run one at a time, so a crash of the process leaves at most one object, which is deleted. More of them mean a power cut or
     /// manual changes. They stay in `swept`, so that a heal can tell what was lost from what users removed.
+    ///
+    /// The count says nothing if only the logged objects of a bucket were searched. There the log's last record must explain the leftover.
     fn conclude(&self, index: &mut Index) -> Res<()> {
+        let is_leftover = |gfid: Gfid| self.interrupted.contains(&gfid) || self.changed.buckets.contains(&gfid.bucket());
         match &self.swept {
             (0, _) => {}
-            (1, name) => delete_swept(index, name)?,
+            (1, name) if parse_name(name).is_none_or(is_leftover) => delete_swept(index, name)?,
             (count, _) => tracing::warn!(path = %index.path().display(), count, "moved files without a name to .brickraft/swept"),
         }
         Ok(())
     }
+}
+
+/// The objects in a record of the change log, if it changes a name.
+fn objects_of_name_change(record: &[u8]) -> BTreeSet<Gfid> {
+    let mut changes = ChangeSet::default();
+    let decoded = changes.note_encoded(record).then(|| changes.take_with_names());
+    decoded.into_iter().filter(|(_, names)| !names.is_empty()).flat_map(|(plan, _)| plan.items.into_keys()).collect()
 }
 
 /// Runs while the brick changes, so it may also report objects that are just being created, moved or removed.

@@ -61,7 +61,10 @@ fn with_a_change_log_only_its_objects_are_swept() {
     (0..1500).for_each(|n| logged.note_object(Gfid::in_bucket(BUCKET, SmallRng::seed_from_u64(n + 2).random())));
     store.start_change_log(&logged.encode());
     drop(store);
-    assert_eq!(open(&path).heal_objects(BUCKET, None, 10).unwrap(), files[1..]);
+    let mut store = open(&path);
+    assert_eq!(store.heal_objects(BUCKET, None, 10).unwrap(), files[1..]);
+    store.heal_swept(true).unwrap();
+    assert_eq!(store.heal_objects(BUCKET, None, 10).unwrap(), files, "no logged change took its name, so it was kept");
 }
 
 #[test]
