@@ -1,17 +1,20 @@
 //! Requests that come by /dev/fuse. They go to the same dispatcher as those of the rings (`serve`). fuser does the handshake but does not
 //! read requests, because it lacks some requests and flags (TMPFILE, flock, the extended SETXATTR).
 
+mod readers;
+
 use super::convert::errno;
 use super::handshake::Handshake;
 use super::pause::{Parked, Worker};
 use super::serve::{Call, Dispatcher};
-use super::wire::{Head, Numbers, Out};
+use super::wire::{Head, Numbers, Out, opcode};
 use brickraft_driver::buffer::Buffer;
 use brickraft_vocabulary::caller::ELSEWHERE;
 use brickraft_vocabulary::fop::{Errno, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
 use fuser::{INodeNo, Session};
+use readers::{Poller, Readers};
 use rustix::io::Errno as Os;
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
@@ -37,16 +40,27 @@ pub(super) fn serve(
     dispatcher: Arc<Dispatcher>,
     threads: usize,
 ) -> io::Result<JoinHandle<io::Result<()>>> {
-    let (session, worker) = (session.into(), dispatcher.pause.worker());
+    serve_with(session.into(), device, dispatcher, threads, false)
+}
+
+/// The same. `in_bursts` suits file systems whose requests rarely block: see [`readers`].
+pub(super) fn serve_with(
+    session: Option<Session<Handshake>>,
+    device: Arc<OwnedFd>,
+    dispatcher: Arc<Dispatcher>,
+    threads: usize,
+    in_bursts: bool,
+) -> io::Result<JoinHandle<io::Result<()>>> {
+    let (readers, worker) = (in_bursts.then(Readers::default), dispatcher.pause.worker());
     Builder::new().name("fuse".into()).spawn(move || {
         let ended = std::thread::scope(|scope| {
             let start = |n| {
                 let worker = dispatcher.pause.worker();
-                Builder::new().name(format!("fuse-{n}")).spawn_scoped(scope, || work(&device, &dispatcher, worker))
+                Builder::new().name(format!("fuse-{n}")).spawn_scoped(scope, || work(&device, &dispatcher, readers.as_ref(), worker))
             };
             let failed = |e: &io::Error| tracing::warn!(%e, "cannot start a thread to serve the kernel");
             let others: Vec<_> = (1..threads).filter_map(|n| start(n).inspect_err(failed).ok()).collect();
-            let own = work(&device, &dispatcher, worker);
+            let own = work(&device, &dispatcher, readers.as_ref(), worker);
             others
                 .into_iter()
                 .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
@@ -62,10 +76,19 @@ pub(super) fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that served the mount panicked")))
 }
 
-fn work(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, _worker: Worker) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER_BYTES];
+fn work(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, readers: Option<&Readers>, _worker: Worker) -> io::Result<()> {
+    let (mut buffer, mut poller) = (vec![0; BUFFER_BYTES], Poller::default());
     loop {
-        match rustix::io::read(device, &mut buffer[..]) {
+        if readers.is_some_and(Readers::wait_for_turn) {
+            poller.poll(device);
+        }
+        let read = rustix::io::read(device, &mut buffer[..]);
+        if let Some(readers) = readers {
+            // One caller can have many READs in flight.
+            let head = read.ok().and_then(|len| buffer[..len].first_chunk()).map(Head::new);
+            readers.received(head.filter(|head| head.pid != 0 && head.opcode != opcode::READ).map(|head| head.pid));
+        }
+        match read {
             Ok(len) if len >= IN_BYTES => dispatch(device, dispatcher, &mut buffer, len, true),
             Ok(len) => return Err(io::Error::new(io::ErrorKind::InvalidData, format!("malformed FUSE request of {len} bytes"))),
             // ENOENT: the request was withdrawn.

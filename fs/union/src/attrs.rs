@@ -1,7 +1,7 @@
 //! Attributes, extended attributes, and what else one object says of itself.
 
 use super::Res;
-use super::branch::{At, Open};
+use super::branch::{At, Handle, Open};
 use super::core::Union;
 use super::lazy::{Lazy, LazyFile};
 use super::names::is_private_xattr;
@@ -142,7 +142,12 @@ impl Union {
             return Err(Errno::ESTALE);
         }
         let (at, lazy) = (file.spot.at(), file.lazy.as_ref().filter(|lazy| !lazy.is_done()));
-        let held = file.slot.branch.hold(at, file.id)?;
+        // A file that was just written is still open, which saves opening it and a path through /proc.
+        let open = lock(&self.files).peek(node.ino).filter(|open| open.writable).map(|open| open.handle.clone());
+        let held = match open {
+            Some(handle @ Handle::Local(_)) if matches!(at, At::Name(..)) => Some(handle),
+            _ => file.slot.branch.hold(at, file.id)?,
+        };
         f(&file.slot, held.as_ref().map_or(at, At::Open), lazy)
     }
 

@@ -397,14 +397,6 @@ impl Union {
         target.branch.copy_from(output, &*source.branch, &input, size)?;
         Ok(input)
     }
-
-    /// A place for what is made in the work directory first.
-    pub(super) fn make_in_work(&self, slot: &Slot, new: &New<'_>) -> Res<(Vec<u8>, Stat)> {
-        let own = slot.own()?;
-        let name = own.temp_name();
-        let stat = slot.branch.make(&own.work, &name, new)?;
-        Ok((name, stat))
-    }
 }
 
 /// Refuses to change, by copy or whiteout, what its branch says must stay as it is.

@@ -203,14 +203,16 @@ impl Union {
         // What the file system makes with one call needs no detour. It makes objects as root.
         let zero = new.kind == FileKind::CharDevice && new.rdev == 0;
         let plain = !zero && new.uid == 0 && new.gid == 0 && new.mode & 0o7000 == 0 && !inherited.has_acl;
+        let make = |dir: &Handle, name: &[u8]| match new.kind {
+            FileKind::File => slot.branch.make_open(dir, name, new),
+            _ => Ok((slot.branch.make(dir, name, new)?, None)),
+        };
         let made = if plain && !opaque && !in_place {
-            match new.kind {
-                FileKind::File => slot.branch.make_open(&site.dir, name, new)?,
-                _ => (slot.branch.make(&site.dir, name, new)?, None),
-            }
+            make(&site.dir, name)?
         } else {
-            let (temp, mut stat) = self.make_in_work(slot, new)?;
             let own = slot.own()?;
+            let temp = own.temp_name();
+            let (mut stat, open) = make(&own.work, &temp)?;
             let done = self.finish_in_work(slot, &temp, inherited, opaque).and_then(|()| {
                 // Another host may have made it meanwhile.
                 let flags = if !in_place {
@@ -229,7 +231,7 @@ impl Union {
             if inherited.has_acl {
                 stat = slot.branch.stat(At::Name(&site.dir, name))?;
             }
-            (stat, None)
+            (stat, open)
         };
         if site.whiteout == Some(false) {
             leftovers(self.drop_whiteout(slot, &site.dir, name));

@@ -174,7 +174,8 @@ impl UnionMount {
         let session = session.inspect_err(detached)?;
         let notifier = session.notifier();
         // Beside rings the device has only FORGETs to tell.
-        let session = super::device::serve(session, Arc::clone(&raw), Arc::clone(&dispatcher), if by_ring { 1 } else { threads });
+        let (readers, in_bursts) = if by_ring { (1, false) } else { (threads, union.is_local()) };
+        let session = super::device::serve_with(Some(session), Arc::clone(&raw), Arc::clone(&dispatcher), readers, in_bursts);
         let session = session.inspect_err(detached)?;
         let ring = by_ring.then(|| Ring::start(&raw, plan, &dispatcher)).transpose();
         let ring = ring.inspect_err(detached)?;

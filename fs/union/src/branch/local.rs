@@ -176,7 +176,7 @@ impl LocalBranch {
         if !owned {
             chown(at, Some(new.uid), Some(new.gid))?;
         }
-        if new.kind != FileKind::Symlink {
+        if new.kind != FileKind::Symlink && (special != 0 || stat.mode & 0o7000 != 0) {
             chmod(at, stat.mode & 0o777 | special)?;
         }
         self.stat(at)
