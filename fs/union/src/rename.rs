@@ -1,6 +1,8 @@
 //! rename. Whatever several steps it takes, one call of the branch's makes the difference: what comes before it is invisible (a redirect to where
 //! a directory already merges, a whiteout beside the object that wins over it), and what comes after it is too.
 
+mod uncover;
+
 use super::branch::{At, RENAME_WHITEOUT, Stat};
 use super::copyup::unprotected;
 use super::core::{ATTEMPTS_MAX, Union, name_of};
@@ -86,6 +88,9 @@ impl Union {
             return Ok(Attempt::Done);
         }
         let exchange = flags == RENAME_EXCHANGE;
+        if !exchange && self.rename_under_cover(&source, target.as_ref(), old, new)? {
+            return Ok(Attempt::Done);
+        }
         let slot = self.rename_slot(&source, target.as_ref().filter(|_| exchange), old, new)?;
         for side in [old, new] {
             self.ensure_layer(side.parent, &slot)?;
@@ -103,7 +108,7 @@ impl Union {
             return Ok(Attempt::Again);
         }
         // Something came in above the branch that was chosen.
-        let above = there.slot().map(|s| s.rank()).or(whiteout_of(&there).map(|w| w.rank)).is_some_and(|rank| rank < slot.rank());
+        let above = there.rank().is_some_and(|rank| rank < slot.rank());
         if above || parents.old.layer(&slot).is_none() || parents.to().layer(&slot).is_none() {
             return Ok(Attempt::Again);
         }
@@ -121,8 +126,7 @@ impl Union {
         for (side, node) in [(old, Some(source)), (new, swapped)] {
             let dir = side.parent.dir()?;
             let found = self.search(&dir.layers, dir.limit, side.name)?;
-            let rank = found.slot().map(|s| s.rank()).or(whiteout_of(&found).map(|w| w.rank));
-            bound = bound.min(rank.unwrap_or(usize::MAX));
+            bound = bound.min(found.rank().unwrap_or(usize::MAX));
             drop(dir);
             if node.is_some_and(|n| n.is_dir()) {
                 bound = bound.min(self.redirected_above(side.parent)?);
@@ -221,7 +225,8 @@ impl Union {
         if let Found::Dir(d) = &ends.there
             && let Some(layer) = d.layers.iter().find(|l| Arc::ptr_eq(&l.slot, slot))
         {
-            self.make_bare(slot, &layer.dir, lower.is_some() || d.layers.len() > 1)?;
+            let bare = self.make_bare(slot, &layer.dir, lower.is_some() || d.layers.len() > 1);
+            bare.map_err(|e| if e == Errno::EOPNOTSUPP { Errno::EXDEV } else { e })?;
         }
         let in_place = whiteout_of(&ends.there).is_some_and(|w| w.in_place && w.rank == slot.rank());
         let swap = in_place && ends.source.is_dir();
@@ -384,6 +389,13 @@ struct Ends<'a> {
 /// Whether it is a lazy copy, which is looked for in impure directories only.
 fn carries_mark(found: &Found) -> bool {
     matches!(found, Found::File(f) if f.lazy.is_some())
+}
+
+impl Found {
+    /// The branch that has the name, or its whiteout.
+    fn rank(&self) -> Option<usize> {
+        self.slot().map(|slot| slot.rank()).or(whiteout_of(self).map(|whiteout| whiteout.rank))
+    }
 }
 
 fn whiteout_of(found: &Found) -> Option<&Whiteout> {

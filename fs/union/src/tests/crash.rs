@@ -1,5 +1,6 @@
 //! Power is cut at every step of every change: what a new union then shows is the state before or after.
 
+use super::lazy::hooked::{Call, Hooked};
 use super::{Dump, Op, act, dump, put, random, sim_branch};
 use crate::branch::SimBranch;
 use crate::{Layout, Perm, Union, UnionConfig};
@@ -159,6 +160,63 @@ fn random_changes_survive_a_cut_at_every_step() {
         for n in 0..25 {
             let op = random::op(&mut rng);
             cut_everywhere(&world, &union, &op, &format!("seed {seed}, change {n}"));
+        }
+    }
+}
+
+/// The steps of `change` that two disks may hold after a power cut: each has at least what it had at its last fsync.
+fn joint_cuts(disks: &[Arc<SimBranch>; 2], hooked: &[Arc<Hooked>; 2], change: impl FnOnce()) -> Vec<[usize; 2]> {
+    let steps = |disks: &[Arc<SimBranch>; 2]| disks.each_ref().map(|disk| disk.steps());
+    let (report, syncs) = std::sync::mpsc::channel();
+    for (i, branch) in hooked.iter().enumerate() {
+        let (disks, report) = (disks.clone(), report.clone());
+        disks[i].settle();
+        branch.hook(move |call| {
+            if call == Call::Fsync {
+                let _ = report.send((i, steps(&disks)));
+            }
+            Ok(())
+        });
+    }
+    change();
+    let (mut durable, mut cuts) = ([0, 0], Vec::new());
+    for (synced, done) in syncs.try_iter().chain([(0, steps(disks))]) {
+        cuts.extend((durable[0]..=done[0]).flat_map(|first| (durable[1]..=done[1]).map(move |second| [first, second])));
+        durable[synced] = done[synced];
+    }
+    cuts
+}
+
+/// The source is in the middle branch. The top one, which is full, has the new name or its whiteout.
+#[test]
+fn a_rename_over_a_name_of_a_full_higher_branch_is_atomic_and_copies_nothing() {
+    for layout in [Layout::Aufs, Layout::Overlay] {
+        for (old, is_removed) in [("/d/old", false), ("/e/old", false), ("/d/old", true), ("/e/old", true)] {
+            let World { upper, middle, lower, .. } = world(layout);
+            for (branch, path) in [(&upper, "/d/new"), (&middle, "/d/new"), (&lower, old)] {
+                put(&**branch, path, FileKind::File, b"replaced");
+            }
+            put(&*middle, old, FileKind::File, b"moved");
+            let open = |writable: &[Arc<Hooked>; 2]| {
+                let branches =
+                    vec![writable[0].config("u", Perm::RW), writable[1].config("m", Perm::RW), sim_branch("l", &lower, Perm::RO)];
+                Union::open(UnionConfig { branches, layout, ..UnionConfig::default() }).unwrap()
+            };
+            let disks = [upper, middle];
+            let hooked = disks.clone().map(|disk| Hooked::new(disk));
+            let union = open(&hooked);
+            if is_removed {
+                act(&union, &Op::Unlink("/d/new".into())).unwrap();
+            }
+            let before = dump(&union);
+            disks[0].leave_room(0);
+            let cuts = joint_cuts(&disks, &hooked, || act(&union, &Op::Rename(old.into(), "/d/new".into(), 0)).unwrap());
+            let after = dump(&union);
+            assert!(after["/d/new"].content == b"moved" && !after.contains_key(old), "{after:?}");
+            for steps in cuts {
+                let seen = dump(&open(&[0, 1].map(|i| Hooked::new(Arc::new(disks[i].cut(steps[i], false))))));
+                assert!(seen == before || seen == after, "{layout}, {old}, {is_removed}: after steps {steps:?}: {seen:?}");
+            }
         }
     }
 }

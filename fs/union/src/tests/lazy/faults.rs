@@ -468,7 +468,7 @@ fn what_is_written_to_a_file_that_moves_up_is_not_lost() {
             Ok(())
         },
     );
-    union.rename(d, b"f", e, b"g", 0).unwrap();
+    union.rename(d, b"f", e, b"g", brickraft_vocabulary::fop::RENAME_EXCHANGE).unwrap();
     result(&started.try_recv().expect("the file was copied up")).unwrap();
 
     let g = walk(&union, "e/g").unwrap();

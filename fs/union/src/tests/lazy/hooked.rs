@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 /// What a branch is about to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Call<'a> {
+pub(crate) enum Call<'a> {
     GetXattr(&'a [u8]),
     SetXattr(&'a [u8], usize),
     Link,
@@ -18,11 +18,12 @@ pub(super) enum Call<'a> {
     Resized(u64),
     Read,
     Lseek,
+    Fsync,
 }
 
 type Hook = Arc<dyn Fn(Call<'_>) -> Res<()> + Send + Sync>;
 
-pub(super) struct Hooked {
+pub(crate) struct Hooked {
     inner: Arc<dyn Branch>,
     hook: Mutex<Option<Hook>>,
 }
@@ -34,17 +35,17 @@ impl std::fmt::Debug for Hooked {
 }
 
 impl Hooked {
-    pub(super) fn new(inner: Arc<dyn Branch>) -> Arc<Self> {
+    pub(crate) fn new(inner: Arc<dyn Branch>) -> Arc<Self> {
         Arc::new(Self { inner, hook: Mutex::default() })
     }
 
     /// From now on.
-    pub(super) fn hook(&self, hook: impl Fn(Call<'_>) -> Res<()> + Send + Sync + 'static) {
+    pub(crate) fn hook(&self, hook: impl Fn(Call<'_>) -> Res<()> + Send + Sync + 'static) {
         *self.hook.lock().unwrap() = Some(Arc::new(hook));
     }
 
     /// The first time that `wanted` says so; it may fail the call.
-    pub(super) fn once(&self, wanted: impl Fn(Call<'_>) -> bool + Send + Sync + 'static, then: impl FnOnce() -> Res<()> + Send + 'static) {
+    pub(crate) fn once(&self, wanted: impl Fn(Call<'_>) -> bool + Send + Sync + 'static, then: impl FnOnce() -> Res<()> + Send + 'static) {
         let then = Mutex::new(Some(then));
         self.hook(move |call| {
             let then = if wanted(call) { then.lock().unwrap().take() } else { None };
@@ -57,7 +58,7 @@ impl Hooked {
         hook.map_or(Ok(()), |hook| hook(call))
     }
 
-    pub(super) fn config(self: &Arc<Self>, label: &str, perm: Perm) -> BranchConfig {
+    pub(crate) fn config(self: &Arc<Self>, label: &str, perm: Perm) -> BranchConfig {
         BranchConfig { source: BranchSource::Other { label: label.into(), branch: Arc::clone(self) as Arc<dyn Branch> }, perm }
     }
 }
@@ -152,6 +153,7 @@ impl Branch for Hooked {
     }
 
     fn fsync(&self, file: &Handle, data_only: bool) -> Res<()> {
+        self.call(Call::Fsync)?;
         self.inner.fsync(file, data_only)
     }
 

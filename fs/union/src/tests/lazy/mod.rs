@@ -3,7 +3,7 @@
 mod basic;
 mod crash;
 mod faults;
-mod hooked;
+pub(super) mod hooked;
 mod random;
 mod together;
 
