@@ -27,7 +27,8 @@ fn parse_filter(text: &str) -> Option<EnvFilter> {
 pub(super) fn start(level: &str, writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static) {
     let filter = std::env::var("BRICKRAFT_LOG").ok().and_then(|text| parse_filter(&text)).unwrap_or_else(|| level.into());
     let lines = tracing_subscriber::fmt().with_env_filter(filter).fmt_fields(debug_fn(field).delimited(" "));
-    lines.with_writer(writer).with_ansi(false).init();
+    // A mount without a log file has a closed pipe here. Reporting that on standard error would end the process.
+    lines.with_writer(writer).with_ansi(false).log_internal_errors(false).init();
 }
 
 #[cfg(test)]
