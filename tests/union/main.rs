@@ -16,6 +16,7 @@ mod passthrough;
 mod posix;
 mod refused;
 mod replicated;
+mod rootless;
 mod stack;
 mod tenant;
 mod unnamed;

@@ -4,6 +4,7 @@ mod complete;
 mod control;
 mod metrics;
 mod options;
+mod overlay;
 mod pins;
 mod words;
 mod writers;
@@ -53,7 +54,7 @@ pub(crate) struct UnionArgs {
     /// AUFS's options. br=BRANCH:BRANCH... (also br:, dirs=), topmost first, each with =rw, =ro or =rr (and +wh); a branch is a directory or HOST:VOLUME[/DIR].
     /// create=tdp|rr|mfs|pmfs..., cpup=tdp|bup|bu, udba=notify|reval|none (the default, notify, falls back to reval where the kernel cannot report
     /// changes made directly in a branch), layout=aufs|overlay, always-whiteout, noplink, sum, dirren=off, lazy-cpup=SIZE (files of at least SIZE, such as 4G, are copied up block by block as they are written), volatile (nothing is synced until unmount), passthrough, io_uring, sync-umount; ro, noatime, nodev...;
-    /// remount with append:, prepend:, add:N:, mod:, del: on a live union
+    /// remount with append:, prepend:, add:N:, mod:, del: on a live union. Or overlayfs's: lowerdir=DIR:DIR...,upperdir=DIR,workdir=DIR
     #[arg(short = 'o')]
     options: Vec<String>,
     /// Stay in the foreground until unmounted
@@ -105,7 +106,7 @@ pub(crate) fn run(args: &UnionArgs, print: Printer) -> Result<()> {
 
 fn mount(args: &UnionArgs, print: Printer) -> Result<()> {
     let dir = args.dir.as_deref().context("no mount point given")?;
-    let are_options = dir.to_str().is_some_and(|d| ["br=", "br:", "dirs="].iter().any(|word| d.starts_with(word)));
+    let are_options = dir.to_str().is_some_and(|d| ["br=", "br:", "dirs=", "lowerdir="].iter().any(|word| d.starts_with(word)));
     ensure!(
         !are_options && args.beyond.is_none(),
         "pass options with -o: brickraft union -o {} {}",
@@ -260,9 +261,11 @@ fn serve(source: &str, dir: &Path, options: &Options, tell_ready: bool) -> Resul
     }
     let volumes = Arc::new(Volumes { options: options.clone(), open: Mutex::default() });
     let branches = options.branches.iter().enumerate().map(|(i, b)| volumes.branch(b, i == 0)).collect::<Result<Vec<_>>>()?;
-    let config = UnionConfig { branches, ..options.union.clone() };
+    let mut config = UnionConfig { branches, ..options.union.clone() };
+    let overlay = options.overlay.clone().unwrap_or_default();
+    overlay.prepare(&mut config)?;
     let mount_options = mount_options(source, options, local);
-    let union = Arc::new(Union::open(config)?);
+    let union = Arc::new(Union::open_overlay(config, overlay.config)?);
     let sync_umount = options.sync_umount || !Record::is_possible();
     // Where umount(2) waits, the branches are closed when it returns.
     let pins = (!sync_umount).then(Arc::<Pins>::default);
@@ -454,10 +457,15 @@ fn list(dir: &Path, print: Printer) -> Result<()> {
     Ok(())
 }
 
-/// Whether mount(8) calls this program for a union, or mount.fuse(8) for anything of ours.
+/// Whether mount(8) or a container tool calls this program for a union, or mount.fuse(8) for anything of ours.
 pub fn is_helper(called: &str) -> bool {
-    matches!(called, "mount.aufs" | "mount.fuse.aufs" | "mount.brickraft.union")
-        || called::by_mount_fuse(&std::env::args_os().collect::<Vec<_>>())
+    let args: Vec<OsString> = std::env::args_os().collect();
+    matches!(called, "mount.aufs" | "mount.fuse.aufs" | "mount.brickraft.union") || called::by_mount_fuse(&args) || is_mount_program(&args)
+}
+
+/// podman and buildah run their `mount_program` as `PROGRAM -o OPTIONS DIR`.
+fn is_mount_program(args: &[OsString]) -> bool {
+    matches!(args, [_, flag, options, ..] if flag == "-o" && options.to_string_lossy().contains("lowerdir="))
 }
 
 /// `mount.aufs SOURCE DIR [-sfnv] [-N namespace] [-o options] [-t type]` as `brickraft union`; by mount.fuse(8) as `brickraft mount` where it is no union.
@@ -466,9 +474,15 @@ pub fn is_helper(called: &str) -> bool {
 /// What is wrong with the line.
 pub fn helper(args: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString>> {
     let args: Vec<OsString> = args.into_iter().collect();
+    if is_mount_program(&args) {
+        return Ok(["brickraft".into(), "union".into()].into_iter().chain(args.into_iter().skip(1)).collect());
+    }
     let (names, rest) = called::words(args.clone());
     let [source, dir] = names.as_slice() else { bail!("usage: mount.aufs SOURCE DIR [-o OPTIONS]") };
-    let has_branches = rest.iter().filter_map(|o| o.to_str()).any(|o| o.split(',').any(|o| o.starts_with("br") || o.starts_with("dirs=")));
+    let has_branches = rest
+        .iter()
+        .filter_map(|o| o.to_str())
+        .any(|o| o.split(',').any(|o| ["br", "dirs=", "lowerdir="].iter().any(|word| o.starts_with(word))));
     if called::by_mount_fuse(&args) && !has_branches && !is_union(Path::new(dir)).unwrap_or(false) {
         return Ok(super::mount::helper(args));
     }

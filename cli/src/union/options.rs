@@ -1,5 +1,6 @@
 //! AUFS's mount options, as mount(8) and people write them.
 
+use super::overlay::{self, Overlay};
 use super::words::{cut, escaped, plain};
 use crate::flags::{self, Generic};
 use anyhow::{Context, Result, bail, ensure};
@@ -59,6 +60,8 @@ pub(super) struct Options {
     pub(super) changes: Vec<Change>,
     /// The words that choose behaviour; its branches are empty.
     pub(super) union: UnionConfig,
+    /// Present if the branches are given as for overlayfs.
+    pub(super) overlay: Option<Overlay>,
     /// `lazy-cpup` or its opposite was given.
     lazy_cpup: Option<Change>,
     pub(super) threads: Option<usize>,
@@ -90,12 +93,18 @@ impl Options {
     /// As above.
     pub(super) fn read(strings: &[String], sloppy: bool) -> Result<Self> {
         let mut out = Self::default();
-        for string in strings {
-            for word in cut(string, ',')?.into_iter().filter(|w| !w.is_empty()) {
-                if !out.word(word)? && !sloppy {
-                    bail!("{}", flags::unknown(word, &WORDS));
-                }
+        let words = strings.iter().map(|string| cut(string, ',')).collect::<Result<Vec<_>>>()?.concat();
+        if words.iter().any(|word| matches!(word.split('=').next(), Some("lowerdir" | "upperdir"))) {
+            (out.union, out.overlay) = (overlay::defaults(), Some(Overlay::default()));
+        }
+        for word in words.into_iter().filter(|w| !w.is_empty()) {
+            if !out.word(word)? && !sloppy {
+                bail!("{}", flags::unknown(word, &WORDS));
             }
+        }
+        if let Some(overlay) = &out.overlay {
+            ensure!(out.branches.is_empty(), "br and lowerdir exclude each other");
+            out.branches = overlay.branches()?;
         }
         match out.lazy_cpup.take() {
             Some(change) if out.generic.remount => out.changes.push(change),
@@ -115,6 +124,11 @@ impl Options {
     fn word(&mut self, word: &str) -> Result<bool> {
         let end = word.find(['=', ':']).unwrap_or(word.len());
         let (name, value) = (&word[..end], word.get(end + 1..).unwrap_or_default());
+        if let Some(overlay) = &mut self.overlay
+            && overlay.take(name, value, &mut self.union)?
+        {
+            return Ok(true);
+        }
         if self.generic.take(word) || self.branch_word(name, value)? || self.policy(word, name, value)? || WITHOUT_EFFECT.contains(&name) {
             return Ok(true);
         }
@@ -213,7 +227,9 @@ fn size(word: &str, value: &str) -> Result<u64> {
 }
 
 /// The options that mean something here, to tell the nearest of a mistyped one.
-const WORDS: [&str; 41] = [
+const WORDS: [&str; 43] = [
+    "lowerdir",
+    "upperdir",
     "sync-umount",
     "userxattr",
     "quick-umount",
@@ -358,7 +374,7 @@ fn permission(word: &str) -> Result<(String, Option<Perm>)> {
     })
 }
 
-fn local(text: &str) -> Result<Place> {
+pub(super) fn local(text: &str) -> Result<Place> {
     let path = std::path::absolute(text).with_context(|| format!("branch {text}"))?;
     // As the shell would name it, so that `del:` finds a branch that `append:` named in another way.
     Ok(Place::Local(path.canonicalize().unwrap_or(path)))
@@ -421,6 +437,15 @@ mod tests {
         assert!(flags.read_only && flags.no_atime && flags.no_dev && o.union.sum);
         assert_eq!(o.union.create, CreatePolicy::ParentMostFreeRoundRobin { low: 4096, every: Duration::from_secs(5) });
         assert_eq!((o.union.copyup, o.union.udba), (CopyUpPolicy::BottomUp, Udba::None));
+    }
+
+    #[test]
+    fn the_lines_of_container_tools_are_read() {
+        let o =
+            parse(r#"nodev,redirect_dir=on,metacopy=on,lowerdir=/no=1:/no\:2,upperdir=/u,workdir=/w,,volatile,private,context="a:c1,c2""#);
+        let o = o.expect("reads");
+        assert_eq!(shown(&o), ["/u rw", "/no=1 ro+wh", "/no:2 ro+wh"]);
+        assert!(o.union.dirren && o.overlay.is_some_and(|overlay| overlay.config.volatile));
     }
 
     #[test]
@@ -493,6 +518,14 @@ mod tests {
             ("nolazy-cpup=1G", "invalid value"),
             ("lazy-cpup=1G,layout=overlay", "exclude each other"),
             ("lazy-cpup=1G,volatile", "exclude each other"),
+            ("upperdir=/u,workdir=/w", "needs lowerdir"),
+            ("lowerdir=/l,upperdir=/u", "needs workdir"),
+            ("lowerdir=", "specify a directory"),
+            ("lowerdir=/l::/data", "not supported yet"),
+            ("lowerdir=/l,xattr_permissions=2", "not supported yet"),
+            ("lowerdir=/l,br=/b", "exclude each other"),
+            ("lowerdir=/l,uidmapping=0:1", "STORED:SHOWN:COUNT"),
+            ("lowerdir=/l,gidmapping=0:4294967295:2", "STORED:SHOWN:COUNT"),
             ("volatile=yes", "invalid value"),
         ] {
             let why = format!("{:#}", parse(bad).expect_err(bad));

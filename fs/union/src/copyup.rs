@@ -352,7 +352,7 @@ impl Union {
             let times = SetAttr { atime: Some(stat.atime), mtime: Some(stat.mtime), ..SetAttr::default() };
             branch.set_attr(at, &times)?;
             let data = data.map(|(_, output)| output);
-            if let Some(data) = data.as_ref().filter(|_| !self.config.volatile) {
+            if let Some(data) = data.as_ref().filter(|_| !self.is_volatile()) {
                 if size < LARGE_BYTES_MIN {
                     branch.fsync(data, false)?;
                 } else {

@@ -12,7 +12,7 @@ use super::room::Leaving;
 use super::search::{Found, FoundDir, FoundFile, visible};
 use super::slot::Slot;
 use super::watch::Watcher;
-use super::{BRANCHES_MAX, BranchInfo, BranchSource, Entry, ROOT_INO, Res, Udba, UnionConfig, UnionError};
+use super::{BRANCHES_MAX, BranchInfo, BranchSource, Entry, OverlayConfig, ROOT_INO, Res, Udba, UnionConfig, UnionError};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid};
 use brickraft_vocabulary::lru::Lru;
 use std::collections::HashMap;
@@ -69,6 +69,7 @@ pub enum Standing {
 /// A union of branches. Called by several threads at once; calls may block.
 pub struct Union {
     pub(super) config: UnionConfig,
+    overlay: OverlayConfig,
     pub(super) instance: u64,
     view: RwLock<Arc<View>>,
     pub(super) table: Table,
@@ -125,6 +126,14 @@ impl Union {
     /// # Errors
     /// Says which branch, and what to do.
     pub fn open(config: UnionConfig) -> Result<Self, UnionError> {
+        Self::open_overlay(config, OverlayConfig::default())
+    }
+
+    /// The same for a union that stands in for overlayfs.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_overlay(config: UnionConfig, overlay: OverlayConfig) -> Result<Self, UnionError> {
         if config.branches.is_empty() {
             return Err(UnionError::NoBranches);
         }
@@ -153,6 +162,7 @@ impl Union {
         let union = Self {
             lazy: LazyFiles::new(&config.lazy),
             config,
+            overlay,
             instance,
             view: RwLock::new(Arc::new(View { slots: Vec::new(), epoch: 0, roots: Vec::new() })),
             table: Table::default(),
@@ -229,6 +239,17 @@ impl Union {
             limit = opaque + 1;
         }
         dir_state(layers, limit, view.epoch)
+    }
+
+    /// What [`Self::open_overlay`] was given.
+    #[must_use]
+    pub const fn overlay(&self) -> &OverlayConfig {
+        &self.overlay
+    }
+
+    /// Whether syncs are left out.
+    pub(super) const fn is_volatile(&self) -> bool {
+        self.config.volatile || self.overlay.volatile
     }
 
     /// Whether all branches lie on this host.

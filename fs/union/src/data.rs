@@ -254,7 +254,7 @@ impl Union {
     /// # Errors
     /// The first error of any of them.
     pub fn sync_fs(&self) -> Res<()> {
-        if self.config.volatile {
+        if self.is_volatile() {
             return Ok(());
         }
         let flushed = self.lazy.try_flush_all();
@@ -263,7 +263,7 @@ impl Union {
 
     fn sync(&self, ino: u64, data_only: bool) -> Res<()> {
         let node = self.table.get(ino)?;
-        if self.config.volatile {
+        if self.is_volatile() {
             return Ok(());
         }
         if node.is_dir() {

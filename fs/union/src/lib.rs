@@ -81,6 +81,7 @@ mod names;
 mod node;
 mod numbers;
 mod outside;
+mod overlay;
 mod plinks;
 mod policy;
 mod remove;
@@ -102,6 +103,7 @@ pub use config::{
 pub use error::UnionError;
 pub use figures::CopyUps;
 pub use outside::Stale;
+pub use overlay::{IdMap, OverlayConfig};
 pub use watch::{Change, Changes, READ_BYTES, Watcher};
 
 pub use attrs::without_set_id;

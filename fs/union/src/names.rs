@@ -48,7 +48,8 @@ pub fn is_private(name: &[u8]) -> bool {
 
 /// The word behind overlayfs's prefix; `users`: also behind the one under which anybody can set attributes of what is his.
 pub fn overlay_word(xattr: &[u8], users: bool) -> Option<&[u8]> {
-    xattr.strip_prefix(b"trusted.overlay.").or_else(|| xattr.strip_prefix(b"user.overlay.").filter(|_| users))
+    let unprivileged = || xattr.strip_prefix(b"user.overlay.").or_else(|| xattr.strip_prefix(b"user.fuseoverlayfs."));
+    xattr.strip_prefix(b"trusted.overlay.").or_else(|| unprivileged().filter(|_| users))
 }
 
 /// Whether an extended attribute is bookkeeping: invisible, and refused with `EPERM`. The second is how volumes have the first.

@@ -80,10 +80,16 @@ impl Numbers {
     pub(super) fn carried(&self, branch: &dyn Branch, at: At<'_>, own: u64, id: ObjectId) -> Res<Option<Carried>> {
         match branch.get_xattr(at, XATTR_NUMBER) {
             Ok(value) => Ok(Some(Carried { number: parse(&value, own), lazily: value.ends_with(LAZILY) })),
-            Err(Errno::ENODATA) => Ok(None),
-            Err(Errno::EOPNOTSUPP) => Ok(lock(&self.carried).get(&id).map(|number| Carried { number: Some(*number), lazily: false })),
+            Err(Errno::ENODATA | Errno::EOPNOTSUPP) => {
+                Ok(self.remembered(id).map(|number| Carried { number: Some(number), lazily: false }))
+            }
             Err(e) => Err(e),
         }
+    }
+
+    /// The number of a copy that could not be given the attribute.
+    pub(super) fn remembered(&self, id: ObjectId) -> Option<u64> {
+        lock(&self.carried).get(&id).copied()
     }
 
     /// Lets an object carry a number, and the word that it was copied up without its data.
@@ -93,7 +99,8 @@ impl Numbers {
             value.extend(LAZILY);
         }
         match branch.set_xattr(at, XATTR_NUMBER, &value, 0) {
-            Err(Errno::EOPNOTSUPP) => {
+            // EPERM: only files and directories can have `user.` attributes.
+            Err(Errno::EOPNOTSUPP | Errno::EPERM) => {
                 lock(&self.carried).insert(stat.id, number);
                 Ok(())
             }

@@ -62,7 +62,7 @@ impl Stack {
     fn found(self, numbers: &numbers::Numbers, whiteout: Option<Whiteout>) -> Found {
         match (self.stat, self.layers.first()) {
             (Some(stat), Some(top)) => {
-                let number = top.marks.number.unwrap_or_else(|| numbers.of(&stat));
+                let number = top.marks.number.or_else(|| numbers.remembered(stat.id)).unwrap_or_else(|| numbers.of(&stat));
                 Found::Dir(FoundDir { number, limit: self.limit, stat, layers: self.layers })
             }
             _ => Found::Nothing(whiteout),
@@ -193,7 +193,7 @@ impl Union {
             return Err(Errno::EOPNOTSUPP);
         }
         let carried = if layer.marks.impure { self.numbers.carried(&*slot.branch, at, stat.ino, stat.id)? } else { None };
-        let number = carried.and_then(|c| c.number).unwrap_or_else(|| self.numbers.of(&stat));
+        let number = carried.and_then(|c| c.number).or_else(|| self.numbers.remembered(stat.id)).unwrap_or_else(|| self.numbers.of(&stat));
         if stat.nlink > 1
             && let Some(plink) = self.plink(layer, &stat, number)?
         {

@@ -56,13 +56,13 @@ pub(super) const OURS: New<'static> = New { kind: FileKind::Dir, mode: 0o700, rd
 
 impl Slot {
     /// Opens a branch; [`Slot::prepare`] makes it writable.
-    pub(super) fn open(config: &BranchConfig) -> Result<Arc<Self>, UnionError> {
+    pub(super) fn open(config: &BranchConfig, userxattr: bool) -> Result<Arc<Self>, UnionError> {
         let failed = |doing| {
             let branch = config.source.label();
             move |why| UnionError::Branch { branch, doing, why }
         };
         let branch: Arc<dyn Branch> = match &config.source {
-            BranchSource::Dir(path) => Arc::new(LocalBranch::open(path).map_err(failed("open the directory"))?),
+            BranchSource::Dir(path) => Arc::new(LocalBranch::open(path).map_err(failed("open the directory"))?.with_userxattr(userxattr)),
             BranchSource::Volume { label, volume, subdir } => {
                 let opened = VolumeBranch::open(label, Arc::clone(volume), subdir);
                 Arc::new(opened.map_err(failed("open the directory of the volume"))?)
@@ -89,7 +89,7 @@ impl Slot {
 
     /// Opens a branch of this union, and makes it ready for writing if that is wanted.
     pub(super) fn ready(branch: &BranchConfig, config: &UnionConfig, instance: u64) -> Result<Arc<Self>, UnionError> {
-        let slot = Self::open(branch)?;
+        let slot = Self::open(branch, config.userxattr)?;
         if branch.perm.writable() {
             slot.prepare(config, instance)?;
         }
@@ -290,9 +290,8 @@ impl Slot {
         if let Ok(work_root) = self.branch.open(At::Name(&self.root, WORK), Open::Path) {
             let _ = self.delete_tree(&work_root, &own.instance);
         }
-        if config.layout == Layout::Overlay {
-            // Only where nothing else is in them: overlayfs would show them.
-            let _ = self.branch.rmdir(&self.root, WORK);
+        // overlayfs would show them. They stay if they are not empty, or another union uses the branch.
+        if config.layout == Layout::Overlay && self.branch.rmdir(&self.root, WORK).is_ok() {
             let _ = self.branch.rmdir(&self.root, PLINKS);
         }
         if config.volatile {

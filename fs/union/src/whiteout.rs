@@ -108,12 +108,15 @@ impl Union {
 
     /// Hides what lower branches have in a directory.
     pub(super) fn make_opaque(&self, slot: &Slot, dir: &Handle) -> Res<()> {
-        match self.config.layout {
-            Layout::Aufs => match slot.branch.make(dir, OPAQUE, &New { kind: FileKind::File, mode: 0o444, ..OURS }) {
-                Ok(_) | Err(Errno::EEXIST) => Ok(()),
-                Err(e) => Err(e),
-            },
-            Layout::Overlay => slot.branch.set_xattr(At::Open(dir), XATTR_OVERLAY_OPAQUE, b"y", 0),
+        if self.config.layout == Layout::Overlay {
+            match slot.branch.set_xattr(At::Open(dir), XATTR_OVERLAY_OPAQUE, b"y", 0) {
+                Err(Errno::EOPNOTSUPP) => {}
+                set => return set,
+            }
+        }
+        match slot.branch.make(dir, OPAQUE, &New { kind: FileKind::File, mode: 0o444, ..OURS }) {
+            Ok(_) | Err(Errno::EEXIST) => Ok(()),
+            Err(e) => Err(e),
         }
     }
 

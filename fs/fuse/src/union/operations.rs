@@ -6,7 +6,7 @@ use crate::permissions::{Permit, Restricted};
 use crate::ring::Length;
 use crate::serve::Call;
 use crate::wire::{Listing, opcode};
-use brickraft_union::{Caller, Standing, asked_by};
+use brickraft_union::{Caller, IdMap, Standing, asked_by};
 use brickraft_vocabulary::acl::XATTR_ACCESS;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, SetAttr, StatFs};
 use fuser::{INodeNo, InitFlags, KernelConfig, WriteFlags};
@@ -16,14 +16,25 @@ use std::sync::Arc;
 /// A write up to this size rarely waits for room in the page cache.
 const QUICK_WRITE_BYTES_MAX: usize = 64 << 10;
 
-const fn caller(asker: Asker, umask: u32) -> Caller {
-    Caller { uid: asker.user.uid, gid: asker.user.gid, pid: asker.pid, umask }
-}
-
 /// In all of these, `seen` is [`Lifetimes::seen`](super::lifetime::Lifetimes::seen) from before the union was asked.
 impl Edge {
+    fn caller(&self, asker: Asker, umask: u32) -> Caller {
+        let ids = self.union.overlay();
+        Caller { uid: ids.uids.stored(asker.user.uid), gid: ids.gids.stored(asker.user.gid), pid: asker.pid, umask }
+    }
+
+    /// Applies `uidmapping` and `gidmapping`.
+    fn shown(&self, attr: Attr) -> Attr {
+        let ids = self.union.overlay();
+        Attr { uid: ids.uids.shown(attr.uid), gid: ids.gids.shown(attr.gid), ..attr }
+    }
+
+    fn shown_xattr(&self, ino: u64, name: &[u8]) -> Res<Vec<u8>> {
+        Ok(self.union.overlay().map_xattr(name, self.union.getxattr(ino, name)?, IdMap::shown))
+    }
+
     fn stat(&self, ino: u64, attr: Attr, seen: u64) -> Stat {
-        Stat { number: ino, ttl: self.life.attr(ino, &attr, seen), attr }
+        Stat { number: ino, ttl: self.life.attr(ino, &attr, seen), attr: self.shown(attr) }
     }
 
     fn entry(&self, parent: INodeNo, found: brickraft_union::Entry, seen: u64) -> Entry {
@@ -39,7 +50,7 @@ impl Edge {
                 && matches!(change, Restricted::Attributes(Change { set, .. }) if *set == SetAttr { mtime: set.mtime, ..SetAttr::default() })
         };
         let Some(change) = change.filter(|change| !asker.is_root() && !is_flush(change)) else { return Ok(Permit::default()) };
-        change.check(asker, &self.union.getattr(ino)?, || self.union.getxattr(ino, XATTR_ACCESS).map(Into::into))
+        change.check(asker, &self.shown(self.union.getattr(ino)?), || self.shown_xattr(ino, XATTR_ACCESS).map(Into::into))
     }
 
     /// Opens a file that was just created in `parent`.
@@ -138,7 +149,7 @@ impl FileSystem for Edge {
     }
 
     fn make_node(&self, asker: Asker, (parent, name): Name<'_>, kind: FileKind, (mode, umask): (u32, u32), rdev: u64) -> Res<Entry> {
-        let (seen, mode, caller) = (self.life.seen(), mode & 0o7777, caller(asker, umask));
+        let (seen, mode, caller) = (self.life.seen(), mode & 0o7777, self.caller(asker, umask));
         let made = self.relief.patiently(|| match kind {
             FileKind::Dir => self.union.mkdir(parent.0, name, mode, &caller),
             _ => self.union.mknod(parent.0, name, kind, mode, rdev, &caller),
@@ -148,7 +159,7 @@ impl FileSystem for Edge {
 
     fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
         let seen = self.life.seen();
-        Ok(self.entry(parent, self.union.symlink(parent.0, name, target, &caller(asker, 0))?, seen))
+        Ok(self.entry(parent, self.union.symlink(parent.0, name, target, &self.caller(asker, 0))?, seen))
     }
 
     fn link(&self, _: Asker, node: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
@@ -173,7 +184,7 @@ impl FileSystem for Edge {
         if self.options.create_by_mknod && self.opens().is_none() {
             return Err(Errno::ENOSYS);
         }
-        let (seen, caller) = (self.life.seen(), caller(asker, umask));
+        let (seen, caller) = (self.life.seen(), self.caller(asker, umask));
         match self.relief.patiently(|| self.union.mknod(parent.0, name, FileKind::File, mode & 0o7777, 0, &caller)) {
             // Somebody else created it first. Without O_EXCL this is an open of that file, and the kernel checks no permissions on a file that
             // CREATE returns. ESTALE makes it look the name up again and check them.
@@ -187,7 +198,7 @@ impl FileSystem for Edge {
         if !self.ring {
             return Err(Errno::ENOSYS);
         }
-        let (seen, caller) = (self.life.seen(), caller(asker, umask));
+        let (seen, caller) = (self.life.seen(), self.caller(asker, umask));
         self.created(parent, self.relief.patiently(|| self.union.tmpfile(parent.0, mode & 0o7777, &caller))?, seen)
     }
 
@@ -213,6 +224,8 @@ impl FileSystem for Edge {
 
     fn setattr(&self, asker: Asker, node: INodeNo, change: Change) -> Res<Stat> {
         let set = self.permit(asker, self.ino(node.0), Restricted::attributes(&change))?.limit(&change.set);
+        let ids = self.union.overlay();
+        let set = SetAttr { uid: set.uid.map(|uid| ids.uids.stored(uid)), gid: set.gid.map(|gid| ids.gids.stored(gid)), ..set };
         // By the device a union takes root, and nobody else, to have CAP_FSETID.
         let kill_priv = if self.ring { change.kill_priv } else { set.mode.is_none() && set.size.is_some() && !asker.is_root() };
         let (seen, ino) = (self.life.seen(), self.ino(node.0));
@@ -228,11 +241,11 @@ impl FileSystem for Edge {
             return Err(Errno::EPERM);
         }
         self.permit(asker, self.ino(node.0), Restricted::xattr(name, true))?;
-        self.union.setxattr(self.ino(node.0), name, value, flags)
+        self.union.setxattr(self.ino(node.0), name, &self.union.overlay().map_xattr(name, value.to_vec(), IdMap::stored), flags)
     }
 
     fn get_xattr(&self, _: Asker, node: INodeNo, name: &[u8]) -> Res<Data> {
-        self.own_xattr(node.0, name).unwrap_or_else(|| self.union.getxattr(self.ino(node.0), name)).map(Data::Owned)
+        self.own_xattr(node.0, name).unwrap_or_else(|| self.shown_xattr(self.ino(node.0), name)).map(Data::Owned)
     }
 
     fn list_xattr(&self, asker: Asker, node: INodeNo) -> Res<Data> {

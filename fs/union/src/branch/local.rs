@@ -1,5 +1,6 @@
 //! [`LocalBranch`]: a branch in a directory of this host.
 
+use super::bookkeeping::Bookkeeping;
 use super::{At, Branch, Fetched, Handle, Listed, New, ObjectId, Open, Stat, copy_by_reading, copy_stretch, data_extents, one};
 use crate::Res;
 use crate::asker::still_wanted;
@@ -48,6 +49,7 @@ pub struct LocalBranch {
     names_are_dear: bool,
     /// What is made gets the inode number of what was removed, and keeps the time at which it was made.
     gives_numbers_again: bool,
+    bookkeeping: Bookkeeping,
 }
 
 /// Those of which that is known, by statfs(2)'s type: ZFS (`zfs_link` waits for the transaction group) and F2FS (fsync of a file whose count of
@@ -79,7 +81,13 @@ impl LocalBranch {
             clones_nothing: AtomicBool::new(false),
             names_are_dear: NAMES_ARE_DEAR.contains(&kind),
             gives_numbers_again: GIVE_NUMBERS_AGAIN.contains(&kind),
+            bookkeeping: Bookkeeping::new(false),
         })
+    }
+
+    /// Whether the union's attributes may be stored under `user.` where `trusted.` is not available.
+    pub(crate) fn with_userxattr(self, userxattr: bool) -> Self {
+        Self { bookkeeping: Bookkeeping::new(userxattr), ..self }
     }
 }
 
@@ -302,7 +310,7 @@ impl Branch for LocalBranch {
         let (opened, path_only) = match how {
             // A directory's descriptor shall list it and reach its attributes too.
             Open::Path => match open(OFlags::RDONLY | OFlags::DIRECTORY) {
-                Err(rustix::io::Errno::NOTDIR | rustix::io::Errno::LOOP) => (open(OFlags::PATH)?, true),
+                Err(rustix::io::Errno::NOTDIR | rustix::io::Errno::LOOP | rustix::io::Errno::ACCESS) => (open(OFlags::PATH)?, true),
                 other => (other?, false),
             },
             Open::Read => (open(OFlags::RDONLY | OFlags::NONBLOCK)?, false),
@@ -324,7 +332,12 @@ impl Branch for LocalBranch {
 
     fn list(&self, dir: &Handle, each: &mut dyn FnMut(Listed<'_>)) -> Res<()> {
         // A position of our own: several threads list the same directory.
-        let own = fs::openat(fd(dir)?, c".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOATIME, Mode::empty())?;
+        let (dir, flags) = (fd(dir)?, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC);
+        let own = match fs::openat(dir, c".", flags | OFlags::NOATIME, Mode::empty()) {
+            // Its owner is not mapped in this user namespace.
+            Err(rustix::io::Errno::PERM) => fs::openat(dir, c".", flags, Mode::empty())?,
+            other => other?,
+        };
         let mut buf = Vec::with_capacity(LISTING_BYTES);
         let mut raw = fs::RawDir::new(&own, buf.spare_capacity_mut());
         while let Some(entry) = raw.next() {
@@ -454,6 +467,7 @@ impl Branch for LocalBranch {
     }
 
     fn get_xattr(&self, at: At<'_>, name: &[u8]) -> Res<Vec<u8>> {
+        let name = self.bookkeeping.stored(name)?;
         let mut buf = vec![0; 256];
         loop {
             let got = match direct(at) {
@@ -485,7 +499,9 @@ impl Branch for LocalBranch {
                 },
             };
             match got {
-                Ok(n) => return Ok(buf[..n].split(|b| *b == 0).filter(|n| !n.is_empty()).map(<[u8]>::to_vec).collect()),
+                Ok(n) => {
+                    return Ok(buf[..n].split(|b| *b == 0).filter(|n| !n.is_empty()).map(|n| self.bookkeeping.shown(n).to_vec()).collect());
+                }
                 Err(rustix::io::Errno::RANGE) if buf.len() < XATTR_BYTES_MAX => buf = vec![0; XATTR_BYTES_MAX],
                 Err(rustix::io::Errno::OPNOTSUPP) => return Ok(Vec::new()),
                 Err(e) => return Err(e.into()),
@@ -494,6 +510,7 @@ impl Branch for LocalBranch {
     }
 
     fn set_xattr(&self, at: At<'_>, name: &[u8], value: &[u8], flags: u32) -> Res<()> {
+        let name = self.bookkeeping.stored(name)?;
         let flags = XattrFlags::from_bits(flags).ok_or(Errno::EINVAL)?;
         match direct(at) {
             Some(fd) => fs::fsetxattr(fd, name, value, flags)?,
@@ -506,6 +523,7 @@ impl Branch for LocalBranch {
     }
 
     fn remove_xattr(&self, at: At<'_>, name: &[u8]) -> Res<()> {
+        let name = self.bookkeeping.stored(name)?;
         match direct(at) {
             Some(fd) => fs::fremovexattr(fd, name)?,
             None => match proc_path(at)? {

@@ -4,11 +4,13 @@
 //! A branch knows nothing of whiteouts or of other branches. Directories are held by handle and objects named relative to them, so that a
 //! rename of a parent confuses nobody.
 
+mod bookkeeping;
 pub mod conformance;
 mod local;
 mod sim;
 mod volume;
 
+pub use bookkeeping::in_user_namespace;
 pub(super) use brickraft_vocabulary::fop::{SEEK_DATA, SEEK_HOLE};
 pub use local::{LocalBranch, LocalObject};
 pub use sim::{SimBranch, SimObject};
