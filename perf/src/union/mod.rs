@@ -1,5 +1,6 @@
 //! Union mounts beside the kernel's overlayfs and the FUSE unions.
 
+mod image;
 mod lower;
 mod report;
 mod systems;
@@ -25,7 +26,7 @@ pub(crate) struct Options {
     /// Only these works (see --list)
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Only these systems: overlayfs, fuse-overlayfs, mergerfs, unionfs-fuse, brickraft, brickraft-none
+    /// Only these systems: overlayfs, fuse-overlayfs, mergerfs, unionfs-fuse, brickraft, brickraft-device, brickraft-none
     #[arg(long, value_delimiter = ',')]
     systems: Vec<String>,
     /// Lists the works and ends
@@ -72,7 +73,7 @@ pub(crate) fn run(options: &Options, samples: &mut Samples) -> Result<()> {
         Some(path) => path.canonicalize().with_context(|| format!("{}", path.display()))?,
         None => build(&target)?,
     };
-    systems::install(&systems)?;
+    systems::install(&systems, wanted("image", &options.only))?;
     let disk = if options.data.is_some() { None } else { Some(Disk::mount(&target.join("perf-data"))?) };
     let data = options.data.as_deref().or(disk.as_ref().map(|d| &*d.dir)).context("no data directory")?;
     let lower = Lower::make(&data.join("union-lower"), &options.tree, options.large << 20)?;

@@ -21,9 +21,11 @@ impl Own {
 }
 
 /// The ways that ours is measured in. Once the kernel's switch is on, all but those without would use rings.
-pub(crate) static OWN: [Own; 6] = [
+pub(crate) static OWN: [Own; 7] = [
     // As it comes.
-    Own::new("brickraft", "noio_uring"),
+    Own::new("brickraft", "defaults"),
+    // As it comes on kernels without FUSE over io_uring.
+    Own::new("brickraft-device", "noio_uring"),
     // As the kernel's overlayfs, it looks for no changes made directly in a branch.
     Own::new("brickraft-none", "udba=none,noio_uring"),
     Own::new("brickraft-ring", "io_uring"),
@@ -127,10 +129,11 @@ impl System {
 }
 
 /// Installs what is missing from Debian.
-pub(crate) fn install(systems: &[System]) -> Result<()> {
+pub(crate) fn install(systems: &[System], with_buildah: bool) -> Result<()> {
     let missing: Vec<&str> = systems
         .iter()
         .filter_map(|s| s.package())
+        .chain(with_buildah.then_some(("buildah", "buildah")))
         .filter(|(program, _)| !Path::new("/usr/bin").join(program).exists())
         .map(|(_, package)| package)
         .collect();
@@ -173,6 +176,17 @@ impl<'a> Place<'a> {
         run(&mut c).context("mount")?;
         ensure!(self.dir.join("share").is_dir(), "{} shows nothing", self.dir.display());
         Ok(())
+    }
+
+    /// The start of a shell command that takes overlayfs's options, if the system has one.
+    pub(crate) fn mount_program(&self) -> Option<String> {
+        match self.system {
+            System::FuseOverlayfs => Some("fuse-overlayfs".into()),
+            System::Ours(own) => {
+                Some(format!("'{}' union -o '{},{}'", self.brickraft.display(), own.options, self.with.unwrap_or_default()))
+            }
+            _ => None,
+        }
     }
 
     fn unmount(&self) -> Result<()> {

@@ -31,13 +31,14 @@ pub(crate) const WORKS: &[Work] = &[
     Work { name: "read-warm", text: "read the large file, warm", target: Some(1.3), run: read_warm },
     Work { name: "python", text: "start python3 with imports, warm, 10 times", target: Some(1.2), run: python },
     Work { name: "create", text: "create 10,000 files of 4 KiB", target: Some(4.0), run: create },
-    Work { name: "untar", text: "tar x of a copy of the tree", target: None, run: untar },
+    Work { name: "untar", text: "tar x of a copy of the tree", target: Some(3.0), run: untar },
+    Work { name: "image", text: "buildah: unpack, change and remove the tree", target: None, run: super::image::build },
     Work { name: "copy-up-small", text: "copy-up of 10,000 small files", target: Some(1.2), run: copy_up_small },
     Work { name: "copy-up-large", text: "copy-up of the large file", target: Some(1.2), run: copy_up_large },
     Work { name: "rm", text: "rm -rf of share/man, or else of the tree (whiteouts)", target: Some(4.0), run: rm },
 ];
 
-fn timed(work: impl FnOnce() -> Result<()>) -> Result<Option<f64>> {
+pub(super) fn timed(work: impl FnOnce() -> Result<()>) -> Result<Option<f64>> {
     let started = Instant::now();
     work()?;
     Ok(Some(started.elapsed().as_secs_f64()))
