@@ -46,7 +46,9 @@ impl Resource {
 
 /// Where this user's records are.
 fn directory() -> Option<PathBuf> {
-    let run = if rustix::process::geteuid().is_root() { "/run".into() } else { std::env::var_os("XDG_RUNTIME_DIR")? };
+    // The root of a rootless container tool cannot write to /run.
+    let is_rootless = || brickraft_fs::union::branch::in_user_namespace() && fs::metadata("/run").is_ok_and(|run| run.uid() != 0);
+    let run = if rustix::process::geteuid().is_root() && !is_rootless() { "/run".into() } else { std::env::var_os("XDG_RUNTIME_DIR")? };
     Some(Path::new(&run).join("brickraft/serving"))
 }
 
