@@ -22,6 +22,7 @@ pub(super) struct Overlay {
     lower: Vec<String>,
     upper: Option<String>,
     work: Option<PathBuf>,
+    follows_redirects: Option<bool>,
     pub(super) config: OverlayConfig,
 }
 
@@ -41,12 +42,15 @@ impl Overlay {
             ("uidmapping", _) => self.config.uids = value.parse()?,
             ("gidmapping", _) => self.config.gids = value.parse()?,
             ("volatile", "") | ("fsync", "0") => self.config.volatile = true,
-            ("redirect_dir", "on" | "off" | "follow") => union.dirren = value == "on",
+            ("redirect_dir", "on" | "off" | "follow" | "nofollow") => {
+                (union.dirren, self.follows_redirects) = (value == "on", (value != "off").then_some(value != "nofollow"))
+            }
             ("fsync", "1") | ("xattr_permissions" | "writeback", "0") => {}
             ("xattr_permissions" | "squash_to_root" | "squash_to_uid" | "squash_to_gid", _) => bail!("option {name} is not supported yet"),
             ("redirect_dir" | "fsync", _) => bail!("option {name}={value} is not supported yet"),
             _ => return Ok(WITHOUT_EFFECT.contains(&name)),
         }
+        self.config.ignores_redirects = !self.follows_redirects.unwrap_or_else(|| self.lower.is_empty() || !in_user_namespace());
         Ok(true)
     }
 

@@ -79,7 +79,7 @@ impl Union {
                 branch.set_xattr(At::Open(&handle), acl::XATTR_ACCESS, acl, 0)?;
                 stat = branch.stat(At::Open(&handle))?;
             }
-            let (number, spot) = (self.numbers.of(&stat), Spot::Open(handle.clone()));
+            let (number, spot) = (self.numbers.of_new(&stat), Spot::Open(handle.clone()));
             let found = FoundFile { name_slot: Arc::clone(slot), slot: Arc::clone(slot), spot, stat, number, lazy: None };
             let node = self.node_of_file(&found)?;
             self.keep_open(node.ino, OpenFile::new(slot, handle, true, None));
@@ -258,12 +258,13 @@ impl Union {
 
     /// The node of what was just made.
     fn new_node(&self, parent: &Arc<Node>, name: &[u8], dir: &DirState, site: &Site, stat: &Stat) -> Res<(Arc<Node>, Attr)> {
+        let number = self.numbers.of_new(stat);
         let found = if stat.kind == FileKind::Dir {
             self.search(&dir.layers, dir.limit, name)?
         } else {
             let spot = Spot::Name(site.dir.clone(), name.into());
             let (slot, name_slot) = (Arc::clone(&site.slot), Arc::clone(&site.slot));
-            Found::File(FoundFile { name_slot, slot, spot, stat: stat.clone(), number: self.numbers.of(stat), lazy: None })
+            Found::File(FoundFile { name_slot, slot, spot, stat: stat.clone(), number, lazy: None })
         };
         self.node_of(parent, name, found, dir.epoch)
     }

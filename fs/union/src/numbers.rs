@@ -64,6 +64,12 @@ impl Numbers {
         self.plain(stat.dev, stat.ino, stat.id)
     }
 
+    /// The number of an object that was just created. It may have the inode of a removed copy.
+    pub(super) fn of_new(&self, stat: &Stat) -> u64 {
+        lock(&self.carried).remove(&stat.id);
+        self.of(stat)
+    }
+
     /// A number that nothing else has, good for the life of the mount.
     pub(super) fn made_up(&self, id: ObjectId) -> u64 {
         let mut made_up = lock(&self.made_up);

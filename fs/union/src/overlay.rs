@@ -16,6 +16,8 @@ const ACL_GROUP: u8 = 8;
 pub struct OverlayConfig {
     /// Nothing is synced, not even at the end. The caller must keep the branch from being used after a power cut.
     pub volatile: bool,
+    /// Unless `dirren` is on, no directory is merged with a lower one of another name. Any owner can set a `user.` attribute that asks for it.
+    pub ignores_redirects: bool,
     /// The front end applies this to owners; the union itself works with stored ids.
     pub uids: IdMap,
     /// The same for groups.

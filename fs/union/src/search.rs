@@ -235,6 +235,7 @@ impl Union {
                 },
             }
         }
+        marks.redirect.take_if(|_| self.overlay().ignores_redirects && !self.config.dirren);
         if !marks.opaque && below && slot.perm().honours_whiteouts() {
             marks.opaque = slot.branch.stat(At::Name(dir, OPAQUE)).is_ok();
         }

@@ -49,8 +49,15 @@ impl Edge {
             self.options.writeback
                 && matches!(change, Restricted::Attributes(Change { set, .. }) if *set == SetAttr { mtime: set.mtime, ..SetAttr::default() })
         };
-        let Some(change) = change.filter(|change| !asker.is_root() && !is_flush(change)) else { return Ok(Permit::default()) };
+        let Some(change) = change.filter(|change| !(asker.is_root() && self.is_root(asker) || is_flush(change))) else {
+            return Ok(Permit::default());
+        };
         change.check(asker, &self.shown(self.union.getattr(ino)?), || self.shown_xattr(ino, XATTR_ACCESS).map(Into::into))
+    }
+
+    /// Whether the caller is root in the branches. With `uidmapping`, an ordinary user of a container may have the mount's id 0.
+    fn is_root(&self, asker: Asker) -> bool {
+        self.union.overlay().uids.stored(asker.user.uid) == 0
     }
 
     /// Opens a file that was just created in `parent`.
@@ -227,7 +234,7 @@ impl FileSystem for Edge {
         let ids = self.union.overlay();
         let set = SetAttr { uid: set.uid.map(|uid| ids.uids.stored(uid)), gid: set.gid.map(|gid| ids.gids.stored(gid)), ..set };
         // By the device a union takes root, and nobody else, to have CAP_FSETID.
-        let kill_priv = if self.ring { change.kill_priv } else { set.mode.is_none() && set.size.is_some() && !asker.is_root() };
+        let kill_priv = if self.ring { change.kill_priv } else { set.mode.is_none() && set.size.is_some() && !self.is_root(asker) };
         let (seen, ino) = (self.life.seen(), self.ino(node.0));
         Ok(self.stat(ino, self.set_attr(ino, &set, kill_priv)?, seen))
     }
@@ -236,11 +243,18 @@ impl FileSystem for Edge {
         self.union.readlink(node.0).map(Data::Owned)
     }
 
-    fn set_xattr(&self, asker: Asker, node: INodeNo, (name, value): (&[u8], &[u8]), flags: u32, _: bool) -> Res<()> {
+    fn set_xattr(&self, asker: Asker, node: INodeNo, (name, value): (&[u8], &[u8]), flags: u32, clears_set_gid: bool) -> Res<()> {
         if self.own_xattr(node.0, name).is_some() {
             return Err(Errno::EPERM);
         }
-        self.permit(asker, self.ino(node.0), Restricted::xattr(name, true))?;
+        let ino = self.ino(node.0);
+        if (self.permit(asker, ino, Restricted::xattr(name, true))?.clears_set_gid || clears_set_gid) && name == XATTR_ACCESS {
+            let mode = self.union.getattr(ino)?.mode;
+            let cleared = Permit { clears_set_gid: true }.limit(&SetAttr { mode: Some(mode), ..SetAttr::default() });
+            if cleared.mode != Some(mode) {
+                self.set_attr(ino, &cleared, false)?;
+            }
+        }
         self.union.setxattr(self.ino(node.0), name, &self.union.overlay().map_xattr(name, value.to_vec(), IdMap::stored), flags)
     }
 
@@ -266,7 +280,7 @@ impl FileSystem for Edge {
 
     fn open(&self, asker: Asker, node: INodeNo, flags: OFlags, kill_priv: bool) -> Res<Open> {
         // As in `setattr`.
-        let kill_priv = if self.ring { kill_priv } else { !asker.is_root() };
+        let kill_priv = if self.ring { kill_priv } else { !self.is_root(asker) };
         self.open_file(&OpenCall { node: node.0, flags: flags.bits(), kill_priv })
     }
 
@@ -300,11 +314,11 @@ impl FileSystem for Edge {
     }
 
     fn fallocate(&self, asker: Asker, (node, _): File, (offset, len): (u64, u64), mode: u32) -> Res<()> {
-        self.union.fallocate_by(self.ino(node.0), offset, len, mode, !asker.is_root())
+        self.union.fallocate_by(self.ino(node.0), offset, len, mode, !self.is_root(asker))
     }
 
     fn copy_range(&self, asker: Asker, ((from, _), from_offset): (File, u64), ((to, _), to_offset): (File, u64), len: u64) -> Res<u64> {
-        self.union.copy_range_by((self.ino(from.0), from_offset), (self.ino(to.0), to_offset), len, !asker.is_root())
+        self.union.copy_range_by((self.ino(from.0), from_offset), (self.ino(to.0), to_offset), len, !self.is_root(asker))
     }
 
     fn lseek(&self, _: Asker, (node, _): File, offset: u64, whence: u32) -> Res<u64> {

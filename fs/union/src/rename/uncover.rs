@@ -38,14 +38,21 @@ impl Union {
         if !self.link_hidden(parents.to().below(high.rank()), file, &high, new.name)? {
             return Ok(false);
         }
-        let commit = || {
-            self.uncover(&parents, &ends, &high).inspect_err(|_| _ = low.branch.unlink(&to, new.name))?;
+        let mut outcome = Ok(true);
+        let mut commit = || {
+            let is_hidden = self.uncover(&parents, &ends, &high).inspect_err(|_| _ = low.branch.unlink(&to, new.name))?;
             let cleaned = barrier(&high, cover_dir, &low)
                 .and_then(|()| self.remove_object(&low, &from, old.name, FileKind::File, hide))
                 .and_then(|()| barrier(&low, &from, &high))
-                .and_then(|()| parents.old.layer(&high).map_or(Ok(()), |layer| self.drop_whiteout(&high, &layer.dir, old.name)));
+                .and_then(|()| {
+                    parents.old.layer(&high).map_or(Ok(()), |layer| {
+                        // If it came back, it would hide the next file of that name.
+                        self.drop_whiteout(&high, &layer.dir, old.name).and_then(|()| barrier(&high, &layer.dir, &low))
+                    })
+                });
             if let Err(e) = cleaned {
                 tracing::warn!(branch = low.source.label(), %e, "cannot remove the old name of a renamed file");
+                outcome = if is_hidden { outcome } else { Err(e) };
             }
             Ok(())
         };
@@ -61,7 +68,7 @@ impl Union {
             state.spot = Spot::Name(to, name_of(new.name));
         }
         renamed(&mut parents, source, old, new);
-        Ok(true)
+        outcome
     }
 
     /// Finds the branches of the cover and of the file, and creates the parents in both.
@@ -82,6 +89,12 @@ impl Union {
         let Some(high) = writable_at(old, cover.filter(|cover| *cover < before))? else { return Ok(None) };
         self.make_writable(source, u64::MAX)?;
         let Some(low) = writable_at(new, Some(rank()?))?.filter(|low| low.rank() > high.rank()) else { return Ok(None) };
+        // The hidden object of the new name is about to be removed, and may hold the data of a lazy copy.
+        for slot in self.view().slots.iter().filter(|slot| slot.writable() && (high.rank() + 1..=low.rank()).contains(&slot.rank())) {
+            if self.needed(slot)?.is_some() {
+                return Ok(None);
+            }
+        }
         if self.ensure_layer(new.parent, &low).is_err() {
             return Ok(None);
         }
@@ -116,8 +129,8 @@ impl Union {
         Ok(false)
     }
 
-    /// Removes the cover, and hides the old name in the same step if there is room for that.
-    fn uncover(&self, parents: &Parents<'_>, ends: &Ends<'_>, high: &Arc<Slot>) -> Res<()> {
+    /// Removes the cover, and hides the old name in the same step if there is room for that. Returns whether there was.
+    fn uncover(&self, parents: &Parents<'_>, ends: &Ends<'_>, high: &Arc<Slot>) -> Res<bool> {
         let dir = &parents.to().layer(high).ok_or(Errno::ESTALE)?.dir;
         let cover = if whiteout_of(&ends.there).is_some_and(|found| !found.in_place) {
             whiteout(ends.new.name)
@@ -126,8 +139,8 @@ impl Union {
             ends.new.name.to_vec()
         };
         match parents.old.layer(high).map(|old| high.branch.rename(dir, &cover, &old.dir, &whiteout(ends.old.name), 0)) {
-            None | Some(Err(Errno::ENOSPC | Errno::EDQUOT)) => high.branch.unlink(dir, &cover),
-            Some(result) => result,
+            None | Some(Err(Errno::ENOSPC | Errno::EDQUOT)) => high.branch.unlink(dir, &cover).map(|()| false),
+            Some(result) => result.map(|()| true),
         }
     }
 }
