@@ -6,5 +6,7 @@ pub mod request;
 pub mod speaker;
 mod tcp;
 
+#[doc(hidden)]
+pub use open::ask_all;
 pub use open::open;
 pub use tcp::network;

@@ -3,8 +3,10 @@
 use super::network;
 use super::speaker::{Credential, Speaker};
 use brickraft_volume::network::{Network, Unanswered};
+use brickraft_volume::record::VolumeStatus;
 use brickraft_volume::{ClientOptions, OpenError, VolumeClient};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 /// How long a server may take to answer a new mount.
@@ -17,26 +19,34 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn open(servers: &[String], volume: &str, options: ClientOptions, credential: Option<Credential>) -> Result<VolumeClient, OpenError> {
     let speaker = credential.map_or(Speaker::Anybody, Speaker::With);
     let mut servers = servers.to_vec();
-    let first = first_to_serve(&network(speaker.clone()).into(), &servers, volume)?;
+    let first = first_to_serve(network(speaker.clone()).into(), &servers, volume)?;
     servers.rotate_left(first);
     VolumeClient::open(network(speaker), &servers, volume, options)
 }
 
-/// The index of the first of `servers` that serves `volume`. All are asked at once, so that their timeouts do not add up.
-fn first_to_serve(network: &Arc<dyn Network>, servers: &[String], volume: &str) -> Result<usize, Unanswered> {
-    let ask = |server: &String| {
-        let (network, server, volume) = (Arc::clone(network), server.clone(), volume.to_owned());
-        std::thread::spawn(move || network.view(&server, &volume, ASK_TIMEOUT))
-    };
-    let asked: Vec<_> = servers.iter().map(ask).collect();
-    let mut failures = Vec::new();
-    for (index, answer) in asked.into_iter().enumerate() {
-        match answer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-            Ok(_) => return Ok(index),
-            Err(e) => failures.push(e),
+/// Asks all `servers` at once, so that a hung one delays no other. Yields each answer as it arrives, with its server's index.
+#[doc(hidden)]
+pub fn ask_all<T: Send + 'static>(servers: &[String], ask: impl Fn(&str) -> T + Clone + Send + 'static) -> mpsc::IntoIter<(usize, T)> {
+    let (sender, answers) = mpsc::channel();
+    for (index, server) in servers.iter().cloned().enumerate() {
+        let (sender, ask) = (sender.clone(), ask.clone());
+        std::thread::spawn(move || drop(sender.send((index, ask(&server)))));
+    }
+    answers.into_iter()
+}
+
+/// The index of the server that is the first to answer with `volume`.
+fn first_to_serve(network: Arc<dyn Network>, servers: &[String], volume: &str) -> Result<usize, Unanswered> {
+    let (name, mut failures, mut not_started) = (volume.to_owned(), BTreeMap::new(), None);
+    for (index, answer) in ask_all(servers, move |server| network.view(server, &name, ASK_TIMEOUT)) {
+        match answer {
+            Ok(view) if view.volume.status == VolumeStatus::Started => return Ok(index),
+            // It may not have heard of the start yet.
+            Ok(_) => not_started = Some(index),
+            Err(e) => drop(failures.insert(index, e)),
         }
     }
-    Err(summary(servers, &failures, volume))
+    not_started.ok_or_else(|| summary(servers, &failures.into_values().collect::<Vec<_>>(), volume))
 }
 
 /// One error for the `failures` of all `servers`.
