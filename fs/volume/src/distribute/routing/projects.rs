@@ -49,6 +49,9 @@ fn limited(mut figures: StatFs, Status { limit, left }: Status) -> StatFs {
     }
     if limit.objects < i64::MAX {
         (figures.files, figures.ffree) = (limit.objects.unsigned_abs(), left.objects.unsigned_abs());
+    } else if limit.bytes < i64::MAX {
+        // Objects are counted without a limit too. The directory has its own, and may take the volume's free ones.
+        figures.files = figures.ffree.saturating_add(limit.objects.abs_diff(left.objects));
     }
     figures
 }
