@@ -2,6 +2,7 @@
 //! A caller that cannot be found there, such as one outside the mount's PID namespace, has none.
 
 use super::filesystem::Asker;
+use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::Attr;
 use std::cell::OnceCell;
 use std::fs;
@@ -35,9 +36,33 @@ impl Credentials {
         self.status.get_or_init(|| self.read("status")).lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim()
     }
 
+    fn numbers(&self, field: &str) -> impl Iterator<Item = u32> + use<'_> {
+        self.field(field).split_whitespace().filter_map(|id| id.parse().ok())
+    }
+
+    fn is_in_our_namespace(&self) -> bool {
+        let theirs = fs::read_link(format!("/proc/{}/ns/user", self.asker.pid));
+        theirs.is_ok_and(|theirs| fs::read_link("/proc/self/ns/user").is_ok_and(|ours| ours == theirs))
+    }
+
+    /// The ids in a field, as the file system stores them. An anonymous caller's mount is taken to be idmapped with the caller's own
+    /// user namespace, as container runtimes do it.
+    fn ids(&self, field: &str, map: &str) -> impl Iterator<Item = u32> + use<'_> {
+        let map = (self.asker.is_anonymous() && !self.is_in_our_namespace()).then(|| self.read(map));
+        self.numbers(field).filter_map(move |id| map.as_ref().map_or(Some(id), |map| inner_id(map, id)))
+    }
+
+    /// `None` for an anonymous caller that cannot be found.
+    pub(super) fn user(&self) -> Option<User> {
+        if !self.asker.is_anonymous() {
+            return Some(self.asker.user);
+        }
+        Some(User { uid: self.ids("Uid:", "uid_map").last()?, gid: self.ids("Gid:", "gid_map").last()? })
+    }
+
     /// The primary group and the supplementary ones.
     pub(super) fn groups(&self) -> impl Iterator<Item = u32> {
-        self.field("Groups:").split_whitespace().filter_map(|group| group.parse().ok()).chain([self.asker.user.gid])
+        self.ids("Groups:", "gid_map").chain(self.user().map(|user| user.gid))
     }
 
     pub(super) fn is_member(&self, gid: u32) -> bool {
@@ -47,19 +72,15 @@ impl Credentials {
     /// In another user namespace a capability applies only to objects whose owner and group are mapped there.
     pub(super) fn has(&self, capability: Capability, object: &Attr) -> bool {
         // The thread may act with other credentials than /proc shows, as under overlayfs.
-        let is_same_user = self.field("Uid:").split_whitespace().last().is_some_and(|fsuid| fsuid.parse() == Ok(self.asker.user.uid));
+        let is_same_user = self.numbers("Uid:").last() == Some(self.asker.user.uid);
         let is_effective = u64::from_str_radix(self.field("CapEff:"), 16).is_ok_and(|set| set & (1 << capability as u32) != 0);
-        let is_in_our_namespace = || {
-            let theirs = fs::read_link(format!("/proc/{}/ns/user", self.asker.pid));
-            theirs.is_ok_and(|theirs| fs::read_link("/proc/self/ns/user").is_ok_and(|ours| ours == theirs))
-        };
-        let is_mapped = || maps(&self.read("uid_map"), object.uid) && maps(&self.read("gid_map"), object.gid);
-        is_same_user && is_effective && (is_in_our_namespace() || is_mapped())
+        let is_mapped = || inner_id(&self.read("uid_map"), object.uid).and(inner_id(&self.read("gid_map"), object.gid)).is_some();
+        is_effective && (self.asker.is_anonymous() || (is_same_user && (self.is_in_our_namespace() || is_mapped())))
     }
 }
 
-/// Whether an id of our namespace occurs in the `uid_map` or `gid_map` of another one.
-fn maps(map: &str, id: u32) -> bool {
-    let numbers: Vec<u64> = map.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-    numbers.chunks_exact(3).any(|line| (line[1]..line[1] + line[2]).contains(&id.into()))
+/// What an id of our namespace is in another one, by that one's `uid_map` or `gid_map`.
+fn inner_id(map: &str, id: u32) -> Option<u32> {
+    let numbers: Vec<u32> = map.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+    numbers.chunks_exact(3).find_map(|line| id.checked_sub(line[1]).filter(|offset| *offset < line[2])?.checked_add(line[0]))
 }

@@ -37,9 +37,19 @@ impl Asker {
         self.user.uid == 0
     }
 
+    /// See [`idmap`](super::idmap).
+    pub(super) const fn is_anonymous(&self) -> bool {
+        self.user.uid == super::idmap::ANONYMOUS.uid
+    }
+
+    /// The user that the servers are told. An anonymous caller may be root, so it must be squashed like root.
+    pub(super) fn acts_as(&self) -> User {
+        if self.is_anonymous() { User::default() } else { self.user }
+    }
+
     /// The caller of a request that this thread begins to serve now. It is non-blocking on a ring's thread.
     pub(super) fn caller(self) -> Caller {
-        Caller::new(self.pid, self.user).non_blocking(!caller::may_wait())
+        Caller::new(self.pid, self.acts_as()).non_blocking(!caller::may_wait())
     }
 }
 

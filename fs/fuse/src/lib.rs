@@ -15,10 +15,12 @@ mod device;
 mod dirs;
 mod edge;
 mod export;
+mod failed_lookups;
 mod farewell;
 mod filesystem;
 mod handles;
 mod handshake;
+mod idmap;
 mod journal_file;
 mod kernel_cache;
 mod locks;
@@ -128,15 +130,16 @@ impl Mount {
     /// # Errors
     /// What mount(2) or the opening of /dev/fuse says.
     pub fn new(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions) -> io::Result<Self> {
-        Self::attach(volume, dir, options, None)
+        Self::attach(volume, dir, options, None, false)
     }
 
-    fn attach(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions, journal: Option<&Journal>) -> io::Result<Self> {
+    fn attach(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions, journal: Option<&Journal>, idmap: bool) -> io::Result<Self> {
         // The kernel does not resend the requests of rings.
         let by_ring = !journal.is_some_and(Journal::is_on) && options.transport.wants_ring()?;
         let mut config = Config::default();
         config.acl = SessionACL::All;
         let (edge, dispatcher) = assemble(volume, options, by_ring, &journal.cloned().unwrap_or_default());
+        edge.idmap.set_wanted(idmap);
         let what = What { kind: Self::TYPE, source: &options.source, flags: options.flags, labels: &options.labels };
         let detached = |_: &io::Error| drop(attach::detach(dir));
         let (mut session, by_ring) = match attach::attach(dir, what) {

@@ -48,6 +48,8 @@ struct Index {
 #[derive(Debug)]
 struct Node {
     gfid: Gfid,
+    /// `None` after a handover, until the next reply.
+    kind: Option<FileKind>,
     /// Of a directory: its attributes as last seen.
     dir: Option<Box<Attr>>,
     lookups: u64,
@@ -135,6 +137,23 @@ impl Nodes {
         } else {
             node.label = Some((parent, name.into()));
         }
+    }
+
+    /// Counts another lookup of the node that was last found under this name, and returns what is known of its attributes. Only
+    /// directories are indexed by name, so this is not for common paths. Nothing is mounted on symbolic links, which are left out.
+    pub(super) fn look_up_again(&self, parent: Gfid, name: &[u8]) -> Option<(INodeNo, Attr)> {
+        let mut live = self.live.lock().expect("no panic holds it");
+        let dir = self.index().dirs.get(&(parent, Bytes::copy_from_slice(name))).copied();
+        let number = dir.or_else(|| Some(*live.iter().find(|(_, node)| node.name() == Some((parent, name)))?.0))?;
+        let node = live.get_mut(&number)?;
+        let attr = node.dir.as_deref().cloned().or_else(|| {
+            let (kind, [mode, uid, gid]) = (node.kind.filter(|kind| *kind != FileKind::Symlink)?, node.access?);
+            let (gfid, size, mtime, ctime) = (node.gfid, node.content.size, node.content.mtime?, node.ctime?);
+            Some(Attr { gfid, kind, mode, nlink: 1, uid, gid, rdev: 0, size, blocks: 0, atime: mtime, mtime, ctime })
+        })?;
+        node.lookups += 1;
+        resume::save(&self.journal, number, Some(node));
+        Some((INodeNo(number), attr))
     }
 
     /// The last known path of an object, from the root of the mount.
@@ -396,6 +415,7 @@ impl Node {
     fn new(attr: &Attr) -> Self {
         Self {
             gfid: attr.gfid,
+            kind: None,
             dir: None,
             lookups: 0,
             content: Content::default(),
@@ -417,6 +437,7 @@ impl Node {
 
     fn note(&mut self, attr: &Attr) {
         (self.gfid, self.access, self.ctime) = (attr.gfid, Some([attr.mode, attr.uid, attr.gid]), Some(attr.ctime));
+        self.kind = Some(attr.kind);
         self.owner.take_if(|owner| *owner != Ownership::of(attr));
         self.set_gid_group = (attr.mode & SET_GID != 0).then_some(attr.gid);
         if attr.kind == FileKind::Dir {

@@ -39,6 +39,7 @@ impl FileSystem for Edge {
         let locks = if self.volume.has_locks() { InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS } else { InitFlags::empty() };
         // Not FUSE_READDIRPLUS_AUTO: the kernel would take attributes with the first part of a large directory only, and look up the other names.
         locks
+            | self.idmap.capability()
             // The kernel says when setting an ACL must clear set-group-id.
             | InitFlags::FUSE_SETXATTR_EXT
             // Before a read the kernel revalidates its pages if the attributes have expired.
@@ -83,6 +84,7 @@ impl FileSystem for Edge {
     }
 
     fn lookup(&self, asker: Asker, (parent, name): Name<'_>) -> Res<Lookup> {
+        self.idmap.note(asker);
         let (caller, ticket) = (&asker.caller().walking_a_path(), self.ticket());
         let (ino, parent) = (parent, self.nodes.gfid(parent));
         let found = match name {
@@ -96,6 +98,8 @@ impl FileSystem for Edge {
                 self.retries
                     .look_up(caller, || self.call_attr(caller, &fop))
                     .map(|attr| self.entry_at((caller, ticket), parent, name, attr))
+                    .inspect(|entry| _ = self.failed_lookups.take(asker.pid, entry.ino))
+                    .or_else(|e| self.keep_name(asker, parent, name, e))
             }
         };
         found.inspect(|entry| self.note_use(asker, entry.ino, &entry.stat.attr)).map(Lookup::Found)
@@ -106,9 +110,10 @@ impl FileSystem for Edge {
     }
 
     fn make_node(&self, asker: Asker, (parent, name): Name<'_>, kind: FileKind, (mode, umask): (u32, u32), rdev: u64) -> Res<Entry> {
+        let (asker, owner) = self.idmap.creator(asker);
         let (caller, ticket) = (&asker.caller(), self.ticket());
         let (parent, given, name) = (self.dir_to_change(parent)?, name, Bytes::copy_from_slice(name));
-        let (gfid, mode, User { uid, gid }) = (Self::new_gfid(parent, &name, kind), mode & 0o7777, asker.user);
+        let (gfid, mode, User { uid, gid }) = (Self::new_gfid(parent, &name, kind), mode & 0o7777, owner);
         let fop = match kind {
             FileKind::Dir => Fop::MkDir { parent, name, gfid, mode, uid, gid },
             _ => Fop::MkNod { parent, name, gfid, kind, mode, rdev, uid, gid },
@@ -119,14 +124,16 @@ impl FileSystem for Edge {
     }
 
     fn symlink(&self, asker: Asker, (parent, name): Name<'_>, target: &[u8]) -> Res<Entry> {
+        let (asker, owner) = self.idmap.creator(asker);
         let (caller, ticket) = (&asker.caller(), self.ticket());
         let (parent, name) = (self.dir_to_change(parent)?, Bytes::copy_from_slice(name));
-        let (gfid, User { uid, gid }) = (Self::new_gfid(parent, &name, FileKind::Symlink), asker.user);
+        let (gfid, User { uid, gid }) = (Self::new_gfid(parent, &name, FileKind::Symlink), owner);
         self.make(caller, Fop::Symlink { parent, name, gfid, target: Bytes::copy_from_slice(target), uid, gid }, 0)
             .map(|attr| self.entry((caller, ticket), None, attr))
     }
 
     fn link(&self, asker: Asker, ino: INodeNo, (parent, name): Name<'_>) -> Res<Entry> {
+        self.failed_lookups.take(asker.pid, ino)?;
         let (caller, ticket) = (&asker.caller(), self.ticket());
         let (gfid, parent) = (self.nodes.gfid(ino)?, self.dir_to_change(parent)?);
         let fop = Fop::Link { gfid, parent, name: Bytes::copy_from_slice(name) };
@@ -160,9 +167,10 @@ impl FileSystem for Edge {
     /// Makes a file and opens it. `ESTALE` where somebody else has just made one of that name and `flags` allow that: only the
     /// kernel can say whether the caller may open it. It looks the name up anew on this answer, checks, opens and truncates.
     fn create(&self, asker: Asker, (parent, name): Name<'_>, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
+        let (asker, owner) = self.idmap.creator(asker);
         let (caller, ticket) = (&asker.caller(), self.ticket());
         let parent = self.dir_to_change(parent)?;
-        let (name, mode, User { uid, gid }) = (Bytes::copy_from_slice(name), mode & 0o7777, asker.user);
+        let (name, mode, User { uid, gid }) = (Bytes::copy_from_slice(name), mode & 0o7777, owner);
         for _ in 0..CREATE_TRIES {
             let gfid = Self::new_gfid(parent, &name, FileKind::File);
             let errors = self.errors(gfid);
@@ -187,9 +195,10 @@ impl FileSystem for Edge {
 
     /// O_TMPFILE. Bricks make files only with a name, so it has a hidden one for a moment; they keep it while it is open, and can link it.
     fn tmpfile(&self, asker: Asker, parent: INodeNo, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
+        let (asker, owner) = self.idmap.creator(asker);
         let (caller, ticket) = (&asker.caller(), self.ticket());
         caller.waits()?;
-        let (parent, mode, User { uid, gid }) = (self.dir_to_change(parent)?, mode & 0o7777, asker.user);
+        let (parent, mode, User { uid, gid }) = (self.dir_to_change(parent)?, mode & 0o7777, owner);
         let gfid = Self::new_gfid(parent, &[], FileKind::File);
         let (name, errors) = (Bytes::from(format!(".tmpfile.{gfid}")), self.errors(gfid));
         let attr = self.make(caller, Fop::Create { parent, name: name.clone(), gfid, mode, uid, gid, open: true }, umask)?;
@@ -270,6 +279,7 @@ impl FileSystem for Edge {
     }
 
     fn setattr(&self, asker: Asker, ino: INodeNo, change: Change) -> Res<Stat> {
+        self.failed_lookups.take(asker.pid, ino)?;
         let Change { ref set, handle, kill_priv, .. } = change;
         let ticket = self.ticket();
         // With FUSE_HANDLE_KILLPRIV_V2 the kernel says it of a new size alone.

@@ -91,13 +91,16 @@ impl<'a> Restricted<'a> {
 
     /// Checks the change against `attr`. `acl` reads the object's access ACL.
     pub(super) fn check(self, asker: Asker, attr: &Attr, acl: impl FnOnce() -> Res<Bytes>) -> Res<Permit> {
-        let (who, is_owner, mut group) = (Credentials::of(asker), asker.user.uid == attr.uid, attr.gid);
+        let who = Credentials::of(asker);
+        // For an anonymous caller that is root or cannot be found, the kernel's decision stands.
+        let Some(User { uid, .. }) = who.user().filter(|user| !asker.is_anonymous() || user.uid != 0) else { return Ok(Permit::default()) };
+        let (is_owner, mut group) = (uid == attr.uid, attr.gid);
         let acts_as_owner = || is_owner || who.has(Capability::Fowner, attr);
         let is_allowed = match self {
             Self::Acl => acts_as_owner(),
             Self::UserXattr => !Ownership::of(attr).is_sticky_dir || acts_as_owner(),
             Self::Attributes(Change { set, is_touch, .. }) => {
-                if sets_times(set) && *is_touch && !acts_as_owner() && !may_write(asker.user.uid, &who, attr, acl())? {
+                if sets_times(set) && *is_touch && !acts_as_owner() && !may_write(uid, &who, attr, acl())? {
                     return Err(Errno::EACCES);
                 }
                 group = set.gid.unwrap_or(group);

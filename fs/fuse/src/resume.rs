@@ -92,7 +92,15 @@ impl Mount {
     /// # Errors
     /// As there, and if the journal is on and Linux is older than 6.9.
     pub fn resumable(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions, journal: &Journal) -> io::Result<Self> {
-        Self::attach(volume, dir, options, Some(journal))
+        Self::attach(volume, dir, options, Some(journal), false)
+    }
+
+    /// The same, and from Linux 6.12 on idmapped bind mounts can be made of it. The volume then takes all callers for root.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn resumable_with_idmap(volume: Arc<dyn Volume>, dir: &Path, options: &MountOptions, journal: &Journal) -> io::Result<Self> {
+        Self::attach(volume, dir, options, Some(journal), true)
     }
 
     /// Continues to serve a mount whose previous program has ended.

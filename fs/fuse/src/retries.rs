@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 /// A second try is over by then.
-const LASTS: Duration = Duration::from_secs(2);
+pub(super) const LASTS: Duration = Duration::from_secs(2);
 /// Files and links that it may find: each on its path is looked up twice.
 const FINDS_MAX: u32 = 8;
 /// How often a name is looked up whose file is gone before it can be held.

@@ -13,7 +13,9 @@ impl Edge {
     /// Whether a change of a file's content or owner leaves set-group-id alone if the group may not execute the file: as on ext4, it does
     /// for root and for members of the file's group.
     pub(super) fn keeps_set_gid(&self, asker: Asker, ino: INodeNo) -> bool {
-        asker.is_root() || self.nodes.set_gid_group(ino).is_some_and(|gid| Credentials::of(asker).is_member(gid))
+        let who = Credentials::of(asker);
+        asker.is_root()
+            || self.nodes.set_gid_group(ino).is_some_and(|gid| who.is_member(gid) || who.user().is_some_and(|user| user.uid == 0))
     }
 
     /// Clears the bit, as the kernel demands when somebody outside the group sets an ACL. `owner` is the precondition of that change.

@@ -32,6 +32,7 @@ impl Nodes {
                 number,
                 Node {
                     gfid,
+                    kind: None,
                     dir,
                     lookups,
                     content,
