@@ -5,6 +5,7 @@ mod handover;
 pub(super) mod lingering;
 mod process;
 pub(super) mod remount;
+mod single_writer;
 pub(super) mod source;
 mod supervisor;
 mod umount;
@@ -57,6 +58,10 @@ pub(crate) struct MountArgs {
     ///
     /// supervise: start a new process if the one that serves the mount dies; open files and locks survive. Implies noio_uring.
     ///
+    /// single-writer=HOSTNAME: of the mounts of this directory with this option, only one at a time may exist. multi-writer cancels it.
+    ///
+    /// idmap, noidmap: whether idmapped bind mounts can be made of this mount (Linux 6.12).
+    ///
     /// sync-umount: umount(2) itself waits until everything is written. This prevents suspending the machine and freezing the container.
     ///
     /// log-level=LEVEL, log-file=FILE: logging (/var/log/brickraft/DIR.log).
@@ -85,6 +90,11 @@ pub(crate) struct MountArgs {
 }
 
 impl MountArgs {
+    /// The servers, and `VOLUME[/DIRECTORY]`.
+    fn read_source(&self, parsed: &Parsed) -> Result<(Vec<String>, String)> {
+        source::read(&(self.source.clone() + &parsed.subdir))
+    }
+
     /// The arguments of another process that serves this mount.
     fn words(&self, dir: &Path, tell_ready: bool) -> Vec<OsString> {
         let mode = if tell_ready { "--tell-ready" } else { "--foreground" };
@@ -112,6 +122,10 @@ const WORDS: &[&str] = &[
     "enable-ino32",
     "sync-umount",
     "supervise",
+    "single-writer",
+    "multi-writer",
+    "idmap",
+    "noidmap",
     "credential",
     "subdir-mount",
     "quick-umount",
@@ -142,6 +156,9 @@ struct Parsed {
     /// Keep retrying while the volume is not available.
     retry: bool,
     supervise: bool,
+    /// This host's name as a single writer.
+    single_writer: Option<String>,
+    idmap: bool,
 }
 
 pub(super) fn seconds(name: &str, value: &str) -> Result<Duration> {
@@ -199,6 +216,11 @@ fn parse(options: &[String], sloppy: bool) -> Result<Parsed> {
             }
             "supervise" if option == name => p.supervise = true,
             "supervise" => bail!("option {option}: supervise takes no value"),
+            "single-writer" if value.is_empty() => bail!("option single-writer: name this host, as in single-writer=host1"),
+            "single-writer" => p.single_writer = Some(value.to_owned()),
+            "multi-writer" | "idmap" | "noidmap" if option != name => bail!("option {option}: {name} takes no value"),
+            "multi-writer" => p.single_writer = None,
+            "idmap" | "noidmap" => p.idmap = name == "idmap",
             "io_uring" => p.mount.transport = Transport::Ring,
             "noio_uring" => p.mount.transport = Transport::Device,
             "negative-timeout" | "direct-io-mode" => bail!("option {name} is not supported yet"),
@@ -270,7 +292,7 @@ fn mount(args: &MountArgs, print: Printer) -> Result<()> {
     if parsed.generic.remount {
         return remount(&dir, &parsed.generic, args.called.fake);
     }
-    let (mut servers, volume) = source::read(&(args.source.clone() + &parsed.subdir))?;
+    let (mut servers, volume) = args.read_source(&parsed)?;
     if args.called.fake {
         return Ok(());
     }

@@ -21,6 +21,6 @@ pub mod node;
 mod racks;
 pub mod recovery;
 
-#[doc(hidden)]
-pub use brickraft_management_protocol::pool;
 pub use brickraft_management_protocol::{address, client, level, profile, protocol, quota, records, speaker, survey};
+#[doc(hidden)]
+pub use brickraft_management_protocol::{pool, writer};

@@ -8,6 +8,7 @@
 //! another namespace.
 
 use anyhow::{Context, Result, bail, ensure};
+use brickraft_fs::project::below;
 use brickraft_fs::volume::{Volume, VolumeClient};
 use rustix::fs::{major, minor};
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -25,6 +26,7 @@ const WAIT_MAX: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(2);
 /// Begins the line of a record that says why acknowledged changes were lost.
 const FAILED: &str = "failed ";
+const DIRECTORY: &str = "directory ";
 
 /// What a process may be writing to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +35,8 @@ pub(crate) enum Resource {
     Branches,
     /// The volume with this id.
     Volume(String),
+    /// Only this directory of that volume.
+    Directory(String),
 }
 
 impl Resource {
@@ -40,6 +44,7 @@ impl Resource {
         match self {
             Self::Branches => "branches\n".into(),
             Self::Volume(id) => format!("volume {id}\n"),
+            Self::Directory(path) => format!("{DIRECTORY}{path}\n"),
         }
     }
 }
@@ -165,6 +170,12 @@ impl AsRawFd for Record {
 /// One of them does not finish in time.
 pub(crate) fn wait_for(resource: &Resource) -> Result<()> {
     wait(|_, listed| listed.contains(&resource.line()))
+}
+
+/// The same for a directory of a volume. Mounts of unrelated directories do not matter.
+pub(super) fn wait_for_directory(volume_id: String, path: &str) -> Result<()> {
+    let (volume, overlaps) = (Resource::Volume(volume_id).line(), |other: &str| below(path, other).or(below(other, path)).is_some());
+    wait(|_, listed| listed.contains(&volume) && listed.lines().find_map(|line| line.strip_prefix(DIRECTORY)).is_none_or(overlaps))
 }
 
 /// Opens the record of the mounted file system `device`, which its process removes at its end.

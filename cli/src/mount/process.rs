@@ -3,12 +3,14 @@
 use super::descriptors::{Descriptors, Role};
 use super::handover::{self, Handover, Message};
 use super::lingering::{self, Record, Resource, Socket};
+use super::single_writer::SingleWriter;
 use super::{MountArgs, Parsed, connect, is_live, mounted_on, tidy_log};
 use crate::signals::Stop;
 use crate::stats::StatsSocket;
 use anyhow::{Context, Result, ensure};
 use brickraft_fs::fuse::{Inherited, JournalFile, Mount, MountOptions, detach};
 use brickraft_fs::journal::{Store, VERSION};
+use brickraft_fs::project::split_source;
 use brickraft_fs::volume::VolumeClient;
 use brickraft_management::client;
 use brickraft_management::speaker::{Credential, Speaker};
@@ -53,17 +55,24 @@ pub(super) fn start(
 ) -> Result<()> {
     let (stop, mut tell_ready) = (Stop::install()?, args.tell_ready);
     let Some(client) = connect(servers, volume, parsed, &stop, &mut tell_ready)?.map(Arc::new) else { return Ok(()) };
-    lingering::wait_for(&Resource::Volume(client.volume().volume.id))?;
+    lingering::wait_for_directory(client.volume().volume.id, split_source(volume).1)?;
     let journal = parsed.supervise.then(|| start_journal(&client)).transpose()?;
     client.save();
     // Several processes may have been retrying for this directory; one of them mounts.
     let turn = parsed.retry.then(|| File::open(dir).and_then(|dir| dir.lock().map(|()| dir)).ok());
     ensure!(mounted_on(dir)?.is_none(), "{} is already mounted or mount point busy", dir.display());
-    let mount = Mount::resumable(client.clone(), dir, &mount_options(args, parsed), client.journal());
+    let writer = SingleWriter::new(&client, args, dir, parsed)?;
+    writer.iter().try_for_each(SingleWriter::acquire)?;
+    let squashes = client.volume().volume.options().squash().is_on();
+    if parsed.idmap && squashes {
+        tracing::warn!("option idmap is ignored, because the volume squashes users");
+    }
+    let attach = if parsed.idmap && !squashes { Mount::resumable_with_idmap } else { Mount::resumable };
+    let mount = attach(client.clone(), dir, &mount_options(args, parsed), client.journal());
     let mount = mount.with_context(|| format!("mount on {}", dir.display()))?;
     drop(turn);
     let (connection, words, supervisor) = (mount.connection().clone(), args.words(dir, args.tell_ready), inherited.take(Role::Supervisor));
-    serve(mount, Handover { client, connection, words, journal, supervisor }, || is_live(stop, dir, true, tell_ready))
+    serve(mount, Handover { client, connection, words, journal, supervisor }, volume, writer, || is_live(stop, dir, true, tell_ready))
 }
 
 /// Switches the journal on, and returns its descriptor.
@@ -85,8 +94,8 @@ pub(super) fn resume(args: &MountArgs, parsed: &Parsed, mut inherited: Descripto
         Arc::new(VolumeClient::resume(network, parsed.client, &from.saved, store, &from.open_files()?).context("resume the volume")?);
     let mount = Mount::resume(client.clone(), &dir, &mount_options(args, parsed), client.journal(), from).context("resume the mount")?;
     let (connection, words, supervisor) = (mount.connection().clone(), args.words(&dir, args.tell_ready), inherited.take(Role::Supervisor));
-    let number = connection.number();
-    serve(mount, Handover { client, connection, words, journal, supervisor }, move || {
+    let (number, writer) = (connection.number(), SingleWriter::new(&client, args, &dir, parsed)?);
+    serve(mount, Handover { client, connection, words, journal, supervisor }, &args.read_source(parsed)?.1, writer, move || {
         if let Some(requester) = inherited.take(Role::Requester) {
             // It may have been interrupted.
             let _ = handover::send(&requester.into(), &Message::Done { pid: std::process::id() });
@@ -123,11 +132,20 @@ fn register(Handover { connection, journal, supervisor, .. }: &Handover) -> Resu
     descriptors.send(supervisor)
 }
 
-fn serve(mount: Mount, handover: Handover, announce: impl FnOnce() -> Result<()>) -> Result<()> {
+/// `source` is `VOLUME[/DIRECTORY]`.
+fn serve(
+    mount: Mount,
+    handover: Handover,
+    source: &str,
+    writer: Option<SingleWriter>,
+    announce: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     if let Err(e) = register(&handover) {
         tracing::warn!("the mount has no supervisor any more: {e:#}");
     }
-    let record = Record::new(handover.connection.number(), &[Resource::Volume(handover.client.volume().volume.id)]);
+    writer.iter().for_each(|writer| writer.keep(handover.connection.number()));
+    let resources = [Resource::Volume(handover.client.volume().volume.id), Resource::Directory(split_source(source).1.into())];
+    let record = Record::new(handover.connection.number(), &resources);
     let _stats = StatsSocket::listen(Arc::clone(&handover.client), handover.connection.clone());
     let socket = lingering::bind(Socket::Remount, handover.connection.number())
         .inspect_err(|e| tracing::info!("brickraft remount will not work: {e:#}"));
@@ -138,6 +156,7 @@ fn serve(mount: Mount, handover: Handover, announce: impl FnOnce() -> Result<()>
         path
     });
     let ended = mount.wait().context("serve the mount");
+    drop(writer);
     let _ = path.map(std::fs::remove_file);
     record.iter().for_each(|record| record.report_errors(&client));
     tidy_log();

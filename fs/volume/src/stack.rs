@@ -46,6 +46,7 @@ pub struct VolumeClient {
     /// It has started its sessions itself. A failure to resume those of another process must not end them.
     owns_sessions: bool,
     top: Top,
+    key: SessionKey,
 }
 
 impl VolumeClient {
@@ -85,7 +86,7 @@ impl VolumeClient {
             Distribute::new(Box::new(source), move |group| client(group, groups.clone())).with_errors(Arc::clone(&errors))
         });
         let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
-        Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT) }
+        Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT), key }
     }
 
     fn end_sessions(&self) {
@@ -106,6 +107,12 @@ impl VolumeClient {
     #[must_use]
     pub fn volume(&self) -> VolumeView {
         self.view.current()
+    }
+
+    /// The key of its sessions.
+    #[doc(hidden)]
+    pub const fn session_key(&self) -> SessionKey {
+        self.key
     }
 
     /// What the client has counted since it was opened. It asks no server.

@@ -20,3 +20,5 @@ pub mod recovery;
 pub mod request;
 pub mod speaker;
 pub mod survey;
+#[doc(hidden)]
+pub mod writer;

@@ -15,6 +15,7 @@
 //! | `migration/<volume>` | [`MigrationRecord`] |
 //! | `project/<volume id>/<id>` | [`Project`](brickraft_vocabulary::project::Project) |
 //! | `walk/<volume id>/<job>` | the position of a check or a labelling |
+//! | `writer/<volume id>/<path>`, `evicted/<volume id>` | the single writer of a directory, and the sessions of evicted ones |
 //!
 //! Ids are written as 16 hexadecimal digits.
 //!
@@ -29,6 +30,7 @@ pub mod encoding;
 
 use crate::migration::MigrationRecord;
 use crate::pool::{POOL_KEY, PoolRecord};
+use crate::writer::Evicted;
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::fop::Gfid;
@@ -241,9 +243,12 @@ pub struct ClusterView {
     /// The positions of long jobs by key.
     #[doc(hidden)]
     pub walks: BTreeMap<String, WalkRecord>,
+    /// The evicted writers by volume id.
+    #[doc(hidden)]
+    pub evicted: BTreeMap<String, Evicted>,
     /// When each record that could be read was last changed, by key.
     revisions: SharedMap<String, u64>,
-    /// When a record other than a group's configuration, a project or a position was last written.
+    /// When a record other than a group's configuration, a project, a position or a writer was last written.
     #[doc(hidden)]
     pub layout_revision: u64,
 }
@@ -266,11 +271,12 @@ impl ClusterView {
             "migration" => set(&mut self.migrations, Some(rest.to_owned()), key, value),
             "project" => rest.split_once('/').is_some_and(|(volume, id)| self.set_project(volume, hex(id).map(ProjectId), key, value)),
             "walk" => set(&mut self.walks, Some(key.to_owned()), key, value),
+            "evicted" => set(&mut self.evicted, Some(rest.to_owned()), key, value),
             "brick" => set(&mut self.bricks, hex(rest), key, value),
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
         };
-        if !matches!(kind, "group" | "project" | "walk") {
+        if !matches!(kind, "group" | "project" | "walk" | "writer" | "evicted") {
             self.layout_revision = self.layout_revision.max(revision);
         }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.

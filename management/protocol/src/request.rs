@@ -4,6 +4,7 @@ use crate::agent_call::{AgentCall, detach};
 use crate::level::LevelRequest;
 use crate::pool::PoolRequest;
 use crate::protocol::Ask;
+use crate::writer::WriterRequest;
 
 /// A request of any kind.
 pub enum Request {
@@ -11,6 +12,7 @@ pub enum Request {
     Agent(AgentCall),
     Level(LevelRequest),
     Pool(PoolRequest),
+    Writer(WriterRequest),
 }
 
 impl Request {
@@ -23,6 +25,7 @@ impl Request {
             Err(e) => serde_json::from_slice(json)
                 .map(Self::Level)
                 .or_else(|_| serde_json::from_slice(json).map(Self::Pool))
+                .or_else(|_| serde_json::from_slice(json).map(Self::Writer))
                 .map_err(|_| format!("invalid request (is it from another version of brickraft?): {e}")),
         }
     }

@@ -3,6 +3,7 @@
 use super::survey::host::HostSurveyor;
 use super::{
     groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, survey, usage, volumes,
+    writers,
 };
 use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, encode_answer};
@@ -64,6 +65,10 @@ impl Commands {
                 Ok(Request::Ask(ask)) => encode(self.answer(ask, caller, seen_by).await),
                 Ok(Request::Level(request)) => encode(Box::pin(self.set_level(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Pool(request)) => encode(Box::pin(self.dispatch_pool(request, caller)).await.map_err(|e| format!("{e:#}"))),
+                Ok(Request::Writer(request)) => {
+                    let state = Box::pin(writers::answer(&self.cx, &self.clients, request, caller)).await;
+                    encode(state.and_then(value).map_err(|e| format!("{e:#}")))
+                }
                 Err(invalid) => encode(Err(invalid)),
             };
             within_frame("answer", answer).unwrap_or_else(|refusal| encode(Err(refusal)))

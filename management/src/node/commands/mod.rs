@@ -19,3 +19,4 @@ mod successor;
 pub mod survey;
 mod usage;
 mod volumes;
+mod writers;

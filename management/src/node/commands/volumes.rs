@@ -150,6 +150,7 @@ pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {
         let changes = [volume_key(name)].into_iter().chain(keys).map(Change::Delete).collect();
         if cx.cluster.commit(&[unchanged(&view, &volume_key(name))], changes).await? {
             release_bricks(cx, &view, &volume.id, &bricks).await;
+            super::writers::remove_all(cx, &volume.id).await.unwrap_or_else(|e| tracing::warn!("the records of its writers stay: {e:#}"));
             return Ok(json!({}));
         }
     }

@@ -77,6 +77,13 @@ impl Clients {
         }
     }
 
+    /// Refuses a mount that is too old for the volume, or was evicted as a [single writer](crate::writer).
+    fn check_session(&self, view: &ClusterView, volume: &VolumeRecord, client: &Client) -> Result<()> {
+        let is_evicted = view.evicted.get(&volume.id).is_some_and(|evicted| evicted.sessions.contains(&client.session));
+        ensure!(!is_evicted, "Volume {}: another mount has replaced the one on {} as the single writer", volume.name, client.caller);
+        check_level(volume, self.level_of(client))
+    }
+
     /// Returns a function for the brick's thread, which checks the features that a mount states.
     fn features_check(&self, brick: BrickId, session: u64, rights: Arc<Rights>) -> impl Fn(u64) + Send + use<> {
         let (sessions, records) = (self.level_2_sessions.clone(), self.cluster.changes());
@@ -96,7 +103,7 @@ impl Clients {
         // What needs no name resolution takes effect at once.
         for (client, rights, volume) in all() {
             rights.set_squash(squash(volume, client.session));
-            match check_certificate(&volume.name, volume.options(), &client.caller, view).and(check_level(volume, self.level_of(client))) {
+            match check_certificate(&volume.name, volume.options(), &client.caller, view).and(self.check_session(view, volume, client)) {
                 Err(why) => deny(rights, &why.to_string()),
                 Ok(()) if matches!(rights.access(), Access::Full | Access::ReadOnly) => rights.set_access(access(volume, client.session)),
                 Ok(()) => {}
@@ -110,7 +117,7 @@ impl Clients {
                 Entry::Vacant(first) => first.insert(self.check_host(view, volume, caller).await.map_err(|e| e.to_string())),
             };
             match verdict {
-                Ok(_) if self.level_of(client) < volume.mount_level() => {}
+                Ok(_) if self.check_session(view, volume, client).is_err() => {}
                 Ok(allowed) => {
                     rights.set_scope(allowed.scope(&self.cluster.view(), volume));
                     rights.set_access(access(volume, client.session));
@@ -146,14 +153,14 @@ impl Clients {
             KeyCheck::Accepted => {}
         }
         let rights = Arc::<Rights>::default();
-        let client = Client { brick, session, has_key: key.is_some(), level, caller: caller.clone(), since: brickraft_driver::wall() };
-        let level = self.level_of(&client);
+        let client =
+            Rc::new(Client { brick, session, has_key: key.is_some(), level, caller: caller.clone(), since: brickraft_driver::wall() });
         // Before the first wait, so that a change of the options finds it.
-        self.connections.borrow_mut().push((Rc::new(client), Arc::downgrade(&rights)));
+        self.connections.borrow_mut().push((client.clone(), Arc::downgrade(&rights)));
         let view = self.cluster.view();
         if let Some(volume) = volume_of(&view, brick) {
             rights.set_squash(squash(volume, session));
-            let verdict = check_level(volume, level).and(self.check_host(&view, volume, caller).await);
+            let verdict = self.check_session(&view, volume, &client).and(self.check_host(&view, volume, caller).await);
             let verdict = verdict.inspect_err(|why| tracing::warn!("refusing a mount's requests: {why}"));
             if let (Ok(allowed), Access::Unknown) = (&verdict, rights.access()) {
                 rights.set_scope(allowed.scope(&self.cluster.view(), volume));
@@ -284,11 +291,14 @@ fn check_level(volume: &VolumeRecord, supported: FormatLevel) -> Result<()> {
     Ok(())
 }
 
+/// Closes a connection, also one that was refused from the start. The mount may have a new credential by now, so its requests are not
+/// failed here: it repeats them on a new connection, which is checked again.
 fn deny(rights: &Rights, why: &str) {
-    if rights.access() != Access::Denied {
+    if matches!(rights.access(), Access::Full | Access::ReadOnly) {
         tracing::warn!("disconnecting a mount: {why}");
+        rights.set_access(Access::Unknown);
     }
-    rights.set_access(Access::Denied);
+    rights.disconnect();
 }
 
 fn volume_of(view: &ClusterView, brick: BrickId) -> Option<&VolumeRecord> {
