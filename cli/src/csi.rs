@@ -17,7 +17,7 @@ pub(crate) struct CsiArgs {
     #[arg(long, env = "CSI_ENDPOINT", default_value = "unix:///run/brickraft-csi.sock")]
     endpoint: String,
     /// A volume to provision from; repeat it for more. The first is the default for StorageClasses
-    #[arg(long, value_name = "HOST[,HOST...]:VOLUME", value_delimiter = ' ', required_unless_present = "command")]
+    #[arg(long, value_name = "HOST[,HOST...]:VOLUME", value_delimiter = ' ', required_unless_present_any = ["command", "probe"])]
     volume: Vec<String>,
     /// This node's name in Kubernetes [default: the host name]
     #[arg(long, value_name = "NAME")]
@@ -28,6 +28,9 @@ pub(crate) struct CsiArgs {
     /// Run mounts in the namespaces and cgroups of this process, so that they outlive the driver's container (1 with hostPID)
     #[arg(long, value_name = "PID")]
     host_pid: Option<u32>,
+    /// Print the statistics of this mount instead (used by the driver)
+    #[arg(long, hide = true)]
+    probe: Option<PathBuf>,
     /// Execute this command on the host instead (used by the driver)
     #[arg(last = true, hide = true, requires = "host_pid")]
     command: Vec<OsString>,
@@ -36,6 +39,10 @@ pub(crate) struct CsiArgs {
 pub(crate) fn run(args: CsiArgs, credential: Option<PathBuf>) -> Result<()> {
     if let (Some(pid), [program, words @ ..]) = (args.host_pid, &args.command[..]) {
         match brickraft_csi::host::exec(pid, Path::new(program), words)? {}
+    }
+    if let Some(point) = &args.probe {
+        brickraft_csi::print_figures(point);
+        return Ok(());
     }
     let socket = ["unix://", "unix:"].iter().find_map(|scheme| args.endpoint.strip_prefix(scheme)).unwrap_or(&args.endpoint);
     ensure!(!socket.is_empty() && !socket.contains(':'), "--endpoint {}: must be a Unix socket, unix:///PATH", args.endpoint);

@@ -1,9 +1,10 @@
 //! The Controller service. A volume's capacity is its quota, and a directory without one is a creation or deletion that was interrupted.
 
 use crate::id::{self, VolumeId};
+use crate::pb::access_mode::Mode;
 use crate::pool::Client;
 use crate::quota::Quotas;
-use crate::request::{self, Access, Map, Secret, missing, require};
+use crate::request::{self, Access, MULTI_WRITER, Map, Secret, missing, require};
 use crate::{Driver, Pool, pb, signed};
 use brickraft_management::speaker::Credential;
 use tonic::{Result, Status};
@@ -54,7 +55,7 @@ impl Driver {
         let id = VolumeId::for_name(self.pool(&request.parameters)?, &request.name);
         let secret = Secret::parse(&request.secrets)?;
         let _busy = self.volumes.acquire(&id.text)?;
-        let quotas = Quotas::new(id.pool, self.credential(&secret));
+        let quotas = Quotas::connect(id.pool, self.credential(&secret))?;
         // First, so that a caller who may not set quotas leaves no directory behind.
         quotas.enable()?;
         Client::open(id.pool, self.credential(&secret))?.create(&id)?;
@@ -66,7 +67,13 @@ impl Driver {
         };
         // Also if it is set: the request that set it may not have finished.
         quotas.set(id.path(), bytes)?;
-        Ok(pb::CreateVolumeResponse { volume: Some(pb::Volume { capacity_bytes: signed(bytes), volume_id: id.text }) })
+        let is_shared = request
+            .volume_capabilities
+            .iter()
+            .filter_map(|capability| capability.access_mode)
+            .any(|access| access.mode() == Mode::MultiNodeMultiWriter);
+        let volume_context = is_shared.then(|| (MULTI_WRITER.into(), "true".into())).into_iter().collect();
+        Ok(pb::CreateVolumeResponse { volume: Some(pb::Volume { capacity_bytes: signed(bytes), volume_id: id.text, volume_context }) })
     }
 
     pub(crate) fn delete_volume(&self, request: pb::DeleteVolumeRequest) -> Result<pb::Empty> {
@@ -81,7 +88,9 @@ impl Driver {
         let secret = Secret::parse(&request.secrets)?;
         let _busy = self.volumes.acquire(&id.text)?;
         // First, so that a caller who may not remove quotas deletes nothing.
-        Quotas::new(id.pool, self.credential(&secret)).remove(id.path())?;
+        let quotas = Quotas::connect(id.pool, self.credential(&secret))?;
+        quotas.remove(id.path())?;
+        quotas.evict_writer(&id)?;
         Client::open(id.pool, self.credential(&secret))?.delete(name)?;
         Ok(pb::Empty {})
     }
@@ -96,7 +105,7 @@ impl Driver {
         let id = VolumeId::parse(&self.config.pools, &request.volume_id)?;
         let secret = Secret::parse(&request.secrets)?;
         let _busy = self.volumes.acquire(&id.text)?;
-        let quotas = Quotas::new(id.pool, self.credential(&secret));
+        let quotas = Quotas::connect(id.pool, self.credential(&secret))?;
         let current = quotas.get(id.path())?.ok_or_else(|| Status::not_found(format!("{} does not exist, or has no quota", id.text)))?;
         if current > *sizes.end() {
             return Err(Status::out_of_range(format!("{} has {current} bytes, and cannot shrink", id.text)));
@@ -132,8 +141,12 @@ impl Driver {
         };
         let mut volumes = Vec::new();
         for pool in &self.config.pools {
-            for (path, bytes) in Quotas::new(pool, self.credential.as_ref()).all()? {
-                volumes.push(pb::Volume { capacity_bytes: signed(bytes), volume_id: format!("{}{path}", pool.name) });
+            for (path, bytes) in Quotas::connect(pool, self.credential.as_ref())?.all()? {
+                volumes.push(pb::Volume {
+                    capacity_bytes: signed(bytes),
+                    volume_id: format!("{}{path}", pool.name),
+                    volume_context: Map::new(),
+                });
             }
         }
         volumes.retain(|volume| id::provisioned_name(&volume.volume_id).is_some() && volume.volume_id.as_str() > after);

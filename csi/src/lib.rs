@@ -8,15 +8,17 @@
 //! | `server`, `authority` | gRPC on a Unix socket, and the Identity service |
 //! | `request`, `id`, `busy` | validation, volume ids, one call at a time for each volume |
 //! | `controller`, `pool`, `quota` | the Controller service, through the volume client and management requests |
-//! | `node`, `stage`, `stats`, `fs_group` | the Node service: one mount for each volume, and a bind mount for each pod |
+//! | `node`, `stage`, `stats` | the Node service: one mount for each volume, and a bind mount for each pod |
+//! | `credentials`, `logs`, `upgrade` | background work for running mounts: new credentials, their logs, a new program |
 //! | [`host`] | running mount processes outside the driver's container |
 
 mod authority;
 mod busy;
 mod controller;
-mod fs_group;
+mod credentials;
 pub mod host;
 mod id;
+mod logs;
 mod node;
 mod pool;
 mod quota;
@@ -24,6 +26,7 @@ mod request;
 mod server;
 mod stage;
 mod stats;
+mod upgrade;
 
 #[allow(clippy::all, reason = "generated")]
 mod pb {
@@ -37,6 +40,8 @@ use std::path::PathBuf;
 
 pub use pool::Pool;
 pub use server::serve;
+#[doc(hidden)]
+pub use stats::print_figures;
 
 /// How the driver runs.
 #[derive(Debug)]
@@ -61,8 +66,12 @@ struct Driver {
     config: Config,
     credential: Option<Credential>,
     host: host::Host,
+    credentials: credentials::Credentials,
+    logs: logs::Logs,
     /// Ids of the volumes that a call is changing.
     volumes: busy::Busy,
+    /// Target paths that a call is changing.
+    targets: busy::Busy,
     /// Mount points whose statistics are being read.
     probes: busy::Busy,
 }

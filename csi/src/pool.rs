@@ -1,14 +1,18 @@
 //! Directories of a pool, through the client library. The controller mounts nothing, so it needs no privileges.
 
 use crate::id::{PARENT, VolumeId};
+use brickraft_client::net::ask_all;
 use brickraft_client::{Builder, Credential};
 use brickraft_fs::fop::Errno;
+use brickraft_management::protocol::{Ask, AskError, ask_as};
+use brickraft_management::speaker::Speaker;
+use serde::de::IgnoredAny;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tonic::{Code, Result, Status};
 
 /// How long an operation waits for a server: enough for a failover.
-const OP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const OP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A brickraft volume that holds CSI volumes.
 #[derive(Clone, Debug)]
@@ -17,6 +21,36 @@ pub struct Pool {
     pub servers: Vec<String>,
     /// The volume's name.
     pub name: String,
+}
+
+impl Pool {
+    /// Sends a request that changes nothing to all servers, and returns the first that accepts it.
+    pub(crate) fn first_to_answer(&self, speaker: &Speaker, ask: Ask) -> Result<&str> {
+        let (speaker, mut failures) = (speaker.clone(), Vec::new());
+        let once = move |server: &str| ask_as::<IgnoredAny>(&speaker, server, &ask, OP_TIMEOUT);
+        // A server refuses the requests that were waiting when it got a new leader.
+        let twice = move |server: &str| once(server).or_else(|e| if matches!(e, AskError::Refused(_)) { once(server) } else { Err(e) });
+        for (index, answer) in ask_all(&self.servers, twice) {
+            match answer {
+                Ok(_) => return Ok(&self.servers[index]),
+                Err(e) => failures.push(e),
+            }
+        }
+        Err(self.unavailable(&failures))
+    }
+
+    /// Refusals carry no type, so they are all UNAVAILABLE. With that code a provisioner assumes that the volume may exist, and does not
+    /// leak it.
+    pub(crate) fn unavailable(&self, failures: &[AskError]) -> Status {
+        let reason = |failure: &AskError| match failure {
+            // Its own text recommends `--server`, which the driver does not use.
+            AskError::Unreachable { address, what } => format!("{address}: {what}"),
+            other => other.to_string(),
+        };
+        let mut reasons: Vec<String> = failures.iter().map(reason).collect();
+        reasons.dedup();
+        Status::unavailable(format!("volume {}: {}", self.name, reasons.join("; ")))
+    }
 }
 
 /// A session with a pool, for one call.

@@ -1,22 +1,29 @@
-//! A pool's quotas, through management requests.
+//! A pool's quotas and writer records, through management requests.
 
-use crate::Pool;
+use crate::id::VolumeId;
+use crate::pool::{OP_TIMEOUT, Pool};
 use brickraft_fs::wire::FEATURES;
-use brickraft_management::protocol::{ANSWER_TIMEOUT, Ask, AskError, VolumeView, ask_as};
+use brickraft_management::protocol::{ANSWER_TIMEOUT, Ask, AskError, UNKNOWN_REQUEST, VolumeView, ask_as};
 use brickraft_management::quota::{Limit, Quota, QuotaCommand, Resource};
 use brickraft_management::speaker::{Credential, Speaker};
+use brickraft_management::writer::{Action, WriterRequest};
 use serde::de::DeserializeOwned;
-use tonic::{Result, Status};
+use tonic::Result;
 
 /// Limits on bytes, by the directories' paths in the pool.
 pub(crate) struct Quotas<'a> {
     pool: &'a Pool,
     speaker: Speaker,
+    /// One that has just answered.
+    server: &'a str,
 }
 
 impl<'a> Quotas<'a> {
-    pub(crate) fn new(pool: &'a Pool, credential: Option<&Credential>) -> Self {
-        Self { pool, speaker: credential.cloned().map_or(Speaker::User, Speaker::With) }
+    /// Finds a server that works. Only this read goes to all at once: a change could be applied much later by a server that hung.
+    pub(crate) fn connect(pool: &'a Pool, credential: Option<&Credential>) -> Result<Self> {
+        let speaker = credential.cloned().map_or(Speaker::User, Speaker::With);
+        // The answer needs the cluster's leader, as quota commands do.
+        Ok(Self { pool, server: pool.first_to_answer(&speaker, Ask::VolumeList)?, speaker })
     }
 
     pub(crate) fn enable(&self) -> Result<()> {
@@ -59,19 +66,17 @@ impl<'a> Quotas<'a> {
         self.ask(&Ask::VolumeQuota { name: self.pool.name.clone(), command })
     }
 
-    /// Tries each server, because one that is cut off from its cluster refuses too. Refusals carry no type, so they are all UNAVAILABLE:
-    /// with that code a provisioner assumes that the volume may exist, and does not leak it.
-    fn ask<T: DeserializeOwned>(&self, ask: &Ask) -> Result<T> {
-        let mut reasons = Vec::new();
-        for server in &self.pool.servers {
-            match ask_as(&self.speaker, server, ask, ANSWER_TIMEOUT) {
-                Ok(answer) => return Ok(answer),
-                // Its own text recommends `--server`, which the driver does not use.
-                Err(AskError::Unreachable { address, what }) => reasons.push(format!("{address}: {what}")),
-                Err(e) => reasons.push(e.to_string()),
-            }
+    /// Evicts the single writer of a directory, and removes its record. Servers before 0.4.0 have none.
+    pub(crate) fn evict_writer(&self, id: &VolumeId<'_>) -> Result<()> {
+        let send =
+            |action| WriterRequest::Writer { source: id.text.clone(), key: None, action }.send(&self.speaker, self.server, OP_TIMEOUT);
+        match send(Action::Get).and_then(|state| state.writer.map(|_| send(Action::Remove { revision: state.revision })).transpose()) {
+            Err(AskError::Refused(why)) if why.ends_with(UNKNOWN_REQUEST) => Ok(()),
+            removed => removed.map(drop).map_err(|e| self.pool.unavailable(&[e])),
         }
-        reasons.dedup();
-        Err(Status::unavailable(format!("quotas of volume {}: {}", self.pool.name, reasons.join("; "))))
+    }
+
+    fn ask<T: DeserializeOwned>(&self, ask: &Ask) -> Result<T> {
+        ask_as(&self.speaker, self.server, ask, ANSWER_TIMEOUT).map_err(|e| self.pool.unavailable(&[e]))
     }
 }

@@ -17,7 +17,9 @@ use tonic::{Result, Status};
 pub(crate) type Map = HashMap<String, String>;
 
 /// Mount options that would defeat the driver's own handling of a mount.
-const RESERVED_OPTIONS: [&str; 4] = ["bg", "remount", "credential", "subdir-mount"];
+const RESERVED_OPTIONS: [&str; 5] = ["bg", "remount", "credential", "subdir-mount", "single-writer"];
+/// In the context of a volume that has ReadWriteMany among its access modes. kubelet passes on only the first mode.
+pub(crate) const MULTI_WRITER: &str = "multi-writer";
 
 pub(crate) fn missing(field: &str) -> Status {
     Status::invalid_argument(format!("{field} is required"))
@@ -53,8 +55,6 @@ pub(crate) struct Access {
     pub(crate) mode: Mode,
     /// Mount options, separated by commas.
     pub(crate) options: String,
-    /// The pod's fsGroup.
-    pub(crate) group: Option<u32>,
 }
 
 impl Access {
@@ -70,12 +70,8 @@ impl Access {
         if let Some(name) = options.split(',').filter_map(|option| option.split('=').next()).find(|name| RESERVED_OPTIONS.contains(name)) {
             return Err(invalid(format!("the mount option {name} cannot be used with CSI; remove it from mountOptions")));
         }
-        let group = mount.volume_mount_group.parse().ok().filter(|gid| *gid != u32::MAX);
-        if group.is_none() && !mount.volume_mount_group.is_empty() {
-            return Err(invalid(format!("volume_mount_group {:?} is not a numeric group id", mount.volume_mount_group)));
-        }
         // `fs_type` is ignored: provisioners fill in defaults such as ext4.
-        Ok(Self { mode: mode.ok_or_else(|| missing("access_mode"))?, options, group })
+        Ok(Self { mode: mode.ok_or_else(|| missing("access_mode"))?, options })
     }
 }
 

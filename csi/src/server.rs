@@ -1,6 +1,6 @@
 //! The gRPC server, and the Identity service.
 
-use crate::busy::Busy;
+use crate::credentials::Credentials;
 use crate::host::Host;
 use crate::pb::controller_server::{Controller, ControllerServer};
 use crate::pb::identity_server::{Identity, IdentityServer};
@@ -20,8 +20,8 @@ use tonic::{Request, Response, Result, Status};
 
 /// The name in CSIDriver and StorageClass objects.
 const DRIVER_NAME: &str = "brickraft.csi";
-/// Calls that run at once. More wait for a thread.
-const CALLS_MAX: usize = 256;
+/// Calls that run at once. More wait for a thread, so this exceeds the calls that can hang: a few for each volume.
+const CALLS_MAX: usize = 4096;
 
 /// Serves until `wait_for_stop` returns. Calls that are running then are abandoned, as in a crash; mounts stay.
 ///
@@ -34,9 +34,12 @@ pub fn serve(config: Config, wait_for_stop: impl FnOnce() + Send + 'static) -> i
     let served = runtime.block_on(async {
         let listener = listen(&config.socket).context(format_args!("listen on {}", config.socket.display()))?;
         let host = Host::new(config.host_pid, &config.state_dir)?;
-        let driver = Arc::new(Driver { config, credential, host, volumes: Busy::default(), probes: Busy::default() });
-        let upgrader = Arc::clone(&driver);
-        std::thread::spawn(move || upgrader.upgrade_mounts());
+        let (credentials, (logs, volumes, targets, probes)) = (Credentials::new(&config), Default::default());
+        let driver = Arc::new(Driver { config, credential, host, credentials, logs, volumes, targets, probes });
+        for job in [Driver::upgrade_mounts, Driver::tend_mounts] {
+            let driver = Arc::clone(&driver);
+            std::thread::spawn(move || job(&driver));
+        }
         let server = tonic::transport::Server::builder()
             .add_service(IdentityServer::new(Service(Arc::clone(&driver))))
             .add_service(ControllerServer::new(Service(Arc::clone(&driver))))

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shutil
 import signal
 import socket
@@ -37,12 +38,16 @@ def mount_count() -> int:
     return Path("/proc/self/mounts").read_text().count(f" {KUBELET}/")
 
 
-def mount_processes() -> list[int]:
-    """The supervisor and then the process of the staged mount."""
+def processes_with(text: str) -> list[int]:
     found = []
     for process in Path("/proc").glob("[0-9]*"):
-        errno_of(lambda: bytes(STAGING) in (process / "cmdline").read_bytes() and found.append(int(process.name)))
+        errno_of(lambda: text.encode() in (process / "cmdline").read_bytes() and found.append(int(process.name)))
     return sorted(found)
+
+
+def mount_processes(point: Path = STAGING) -> list[int]:
+    """The supervisor and then the process of a staged mount."""
+    return processes_with(f"{point}\0-o")
 
 
 def stats(plugin: Plugin) -> Any:
@@ -82,15 +87,10 @@ def life_cycle() -> None:
     volume = call("CreateVolume", **CREATE).volume
     equal((volume.volume_id, volume.capacity_bytes, listed(plugin)), (ID, 8 * MIB, [ID]))
     call("NodeStageVolume", **STAGE)
-
-    (STAGING / "old/deep").mkdir(mode=0o700, parents=True)
-    for n in range(50):
-        (STAGING / f"old/deep/{n}").touch(mode=0o600)
-    (STAGING / "link").symlink_to(WORK / "hosts")
-    call("NodePublishVolume", **PUBLISH | {"volume_capability": capability(volume_mount_group="2000")})
-    as_member = ["env", f"--chdir={POD_A}", "setpriv", "--reuid=1000", "--regid=1000", "--groups=2000"]
-    run(*as_member, "sh", "-ec", "for file in old/deep/* old/new; do : >> $file; done")
-    equal(((POD_A / "old/new").stat().st_gid, (WORK / "hosts").stat().st_gid), (2000, 0))
+    call("NodePublishVolume", **PUBLISH)
+    for n in range(20):
+        (POD_A / str(n)).mkdir()
+    wait_for("the claim's own inodes", lambda: stats(plugin).usage[1].used == 21)
 
     with open(POD_A / "open", "wb", buffering=0) as file:
         file.write(b"before")
@@ -171,7 +171,11 @@ def survival() -> None:
     wait_for("an abnormal condition", lambda: stats(plugin).volume_condition.abnormal)
     plugin.call("NodeStageVolume", **STAGE)
     equal((mount_processes(), mount_count()), (processes, 2))
+    wait_for("the mount's log", lambda: re.search(f"^{ID}: .*was stopped", (WORK / "csi.log").read_text(), re.M))
+    plugin.restart()
     brickraft("volume", "start", "rep")
+    wait_for("the rest of that log", lambda: stats(plugin) and "started again" in (WORK / "csi.log").read_text())
+    equal((WORK / "csi.log").read_text().count("was stopped"), 1)
 
     # A dead one is replaced for the next pod.
     for pid in mount_processes():
@@ -276,7 +280,7 @@ def codes() -> None:
     equal((plugin.call("GetPluginInfo").name, plugin.call("NodeGetInfo").node_id), ("brickraft.csi", "h1"))
     equal([(c.service.type, c.volume_expansion.type) for c in plugin.call("GetPluginCapabilities").capabilities], [(1, 0), (0, 1)])
     equal([c.rpc.type for c in plugin.call("ControllerGetCapabilities").capabilities], [1, 3, 4, 9, 13])
-    equal([c.rpc.type for c in plugin.call("NodeGetCapabilities").capabilities], [1, 2, 4, 5, 6])
+    equal([c.rpc.type for c in plugin.call("NodeGetCapabilities").capabilities], [1, 2, 4, 5])
     controller_codes(plugin)
     node_codes(plugin)
     tear_down(plugin.call)
@@ -285,11 +289,12 @@ def codes() -> None:
     assert "panicked" not in (WORK / "csi.log").read_text()
 
 
-def credentials() -> None:
-    def secret(name: str, *flags: str) -> dict:
-        brickraft("credential", "create", name, *flags)
-        return {"secrets": {"credential": (WORK / f"{name}.credential").read_text()}}
+def secret(name: str, *flags: str) -> dict:
+    brickraft("credential", "create", name, *flags)
+    return {"secrets": {"credential": (WORK / f"{name}.credential").read_text()}}
 
+
+def credentials() -> None:
     brickraft("cluster", "secure")
     brickraft("volume", "set", "rep", "client.ssl", "on")
     controller, node = secret("controller"), secret("node", "--read-only")
@@ -318,4 +323,5 @@ def credentials() -> None:
     equal(listed(plugin), [ID])
 
 
-main(globals())
+if __name__ == "__main__":
+    main(globals())

@@ -6,7 +6,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, Sequence
 
 import grpc
 
@@ -34,9 +34,10 @@ def new_cgroup() -> Path:
 class Plugin:
     """The driver with a cgroup and a mount namespace of its own. Only mounts below KUBELET propagate, in both directions."""
 
-    def __init__(self, *flags: str):
-        self.command = [BRICKRAFT, *COMMAND, *flags]
-        run("mount", "--mkdir", "--make-shared", "-t", "tmpfs", "none", KUBELET)
+    def __init__(self, *flags: str, command: Sequence[object] = (BRICKRAFT, *COMMAND), socket: Path = SOCKET):
+        self.command, self.socket = [*command, *flags], socket
+        if not KUBELET.exists():
+            run("mount", "--mkdir", "--make-shared", "-t", "tmpfs", "none", KUBELET)
         self.start()
         atexit.register(self.kill)
 
@@ -49,8 +50,8 @@ class Plugin:
     def connect(self) -> bool:
         assert self.process.poll() is None, "the driver ended"
         # Like many clients, this one sends the socket's path as the authority.
-        options = [("grpc.default_authority", str(SOCKET)), ("grpc.use_local_subchannel_pool", 1)]
-        self.channel = grpc.insecure_channel(f"unix://{SOCKET}", options)
+        options = [("grpc.default_authority", str(self.socket)), ("grpc.use_local_subchannel_pool", 1)]
+        self.channel = grpc.insecure_channel(f"unix://{self.socket}", options)
         return self.code("Probe") == "OK"
 
     def kill(self) -> None:
