@@ -3,8 +3,10 @@
 use super::MountOptions;
 use super::attach::has_selinux;
 use super::dirs::Dirs;
+use super::failed_lookups::FailedLookups;
 use super::filesystem::{Asker, Entry, File, FileLock, LockRequest, Open, Stat};
 use super::handles::{Handle, Handles};
+use super::idmap::Idmap;
 use super::kernel_cache::{KernelCache, Ticket, Ttl};
 use super::locks::{Locks, Wanted};
 use super::nodes::{Nodes, generation, inode_number};
@@ -40,6 +42,8 @@ pub(super) struct Edge {
     pub(super) dirs: Dirs,
     pub(super) handles: Handles,
     pub(super) retries: Retries,
+    pub(super) failed_lookups: FailedLookups,
+    pub(super) idmap: Idmap,
     pub(super) locks: Arc<Locks>,
     /// The kernel maps what it reads and writes past its cache.
     pub(super) maps_direct: AtomicBool,
@@ -66,11 +70,26 @@ impl Edge {
         let files = options.flags.no_atime || options.flags.read_only;
         volume.set_no_atime(NoAtime { files, dirs: files || options.flags.no_dir_atime });
         let retries = Retries::new(Arc::clone(&volume));
-        Self { volume, options, nodes, cache, dirs, handles, retries, locks, maps_direct, has_selinux: has_selinux() }
+        let (failed_lookups, idmap) = Default::default();
+        Self {
+            volume,
+            options,
+            nodes,
+            cache,
+            dirs,
+            handles,
+            retries,
+            failed_lookups,
+            idmap,
+            locks,
+            maps_direct,
+            has_selinux: has_selinux(),
+        }
     }
 
     /// Has something done to an object that the kernel names by its number.
     pub(super) fn on_object<T>(&self, caller: &Caller, ino: INodeNo, act: impl FnOnce(Gfid) -> Result<T, Errno>) -> Result<T, Errno> {
+        self.failed_lookups.take(caller.thread(), ino)?;
         self.nodes.gfid(ino).and_then(act).map_err(|e| self.refusal(caller, ino, e))
     }
 
@@ -149,7 +168,7 @@ impl Edge {
     /// A directory that the kernel asks for may be, or become, a working directory.
     pub(super) fn note_use(&self, asker: Asker, ino: INodeNo, attr: &Attr) {
         if attr.kind == FileKind::Dir {
-            self.cache.dirs.used(ino, asker.user);
+            self.cache.dirs.used(ino, asker.acts_as());
         }
     }
 
@@ -237,8 +256,8 @@ impl Edge {
         let past_cache = flags.contains(OFlags::APPEND) && (maps || flags & OFlags::RWMODE == OFlags::WRONLY);
         let (writes, maps) = (flags.intersects(OFlags::RWMODE | OFlags::CREATE), flags & OFlags::RWMODE == OFlags::RDWR);
         let may_be_sync = flags.intersects(OFlags::SYNC) || self.options.flags.sync;
-        let handle = Handle { ino, opener: asker.user, token: 0, writes, maps, is_direct: past_cache, may_be_sync, errors };
-        self.cache.files.opened(ino, (flags & OFlags::RWMODE != OFlags::WRONLY).then_some(asker.user), maps);
+        let handle = Handle { ino, opener: asker.acts_as(), token: 0, writes, maps, is_direct: past_cache, may_be_sync, errors };
+        self.cache.files.opened(ino, (flags & OFlags::RWMODE != OFlags::WRONLY).then_some(asker.acts_as()), maps);
         Open::new(FileHandle(self.handles.open(handle)), if past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() })
     }
 
