@@ -190,9 +190,9 @@ impl Maintenance for Api {
             errors,
             db_size_in_use: convert::signed(sizes.in_use_bytes),
             is_learner: status.is_learner,
-            storage_version: String::new(),
+            storage_version: super::cluster_version(&self.settings().version),
             db_size_quota: convert::signed(self.settings().quota_bytes),
-            downgrade_info: None,
+            downgrade_info: Some(pb::DowngradeInfo::default()),
         }))
     }
 
