@@ -28,6 +28,9 @@ pub(crate) enum Snapshot {
     /// Verify a snapshot file and show its hash, revision, key count and size
     Status {
         file: PathBuf,
+        /// Skip the snapshot's integrity check
+        #[arg(long)]
+        skip_hash_check: bool,
         /// Use one of etcdutl's output formats instead of labelled lines
         #[arg(short = 'w', long = "write-out", value_parser = FORMATS)]
         write_out: Option<String>,
@@ -85,9 +88,9 @@ pub(crate) fn run(command: &Snapshot) -> Result<()> {
             }
             Ok(())
         }
-        Snapshot::Status { file, write_out, everywhere } => {
+        Snapshot::Status { file, skip_hash_check, write_out, everywhere } => {
             let default = is_called_as_etcd_tool().then_some("simple");
-            status(file, if everywhere.json { Some("json") } else { write_out.as_deref().or(default) })
+            status(file, *skip_hash_check, if everywhere.json { Some("json") } else { write_out.as_deref().or(default) })
         }
         Snapshot::Restore(args) => run_restore(args),
     }
@@ -137,8 +140,13 @@ pub(crate) fn open(what: &str, path: &Path, skip_hash: bool, passes: u64) -> Res
     BackupReader::open(Metered::new(what, file, total), skip_hash).map_err(|e| anyhow!("{}: {e}", path.display()))
 }
 
-fn status(path: &Path, write_out: Option<&str>) -> Result<()> {
-    let s = open("check", path, false, 1)?.summary().map_err(|e| anyhow!("{}: {e}", path.display()))?;
+fn status(path: &Path, skip_hash: bool, write_out: Option<&str>) -> Result<()> {
+    // A snapshot has a hash after its last whole sector. A copy of etcd's member/snap/db has none.
+    let has_no_hash = path.metadata().is_ok_and(|file| file.len().is_multiple_of(512));
+    let s = open("check", path, skip_hash || has_no_hash, 1)?.summary().map_err(|e| anyhow!("{}: {e}", path.display()))?;
+    if has_no_hash {
+        eprintln!("note: the file does not end with a hash, so only its structure was verified; a restore needs --skip-hash-check");
+    }
     match write_out {
         Some("json") => println!("{}", json!({ "hash": s.hash, "revision": s.revision.0, "totalKey": s.keys, "totalSize": s.bytes })),
         Some("table") => {
