@@ -3,6 +3,7 @@
 import importlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -206,6 +207,42 @@ def data_directory() -> None:
     equal((checksums("old"), os.listdir("new")), (before, ["member"]))
     start(OURS, "new")
     use(compare(expected, compacted))
+
+
+def transactions() -> None:
+    """Those that etcd may accept although our store would not."""
+
+    def put(key: bytes, **more: Any) -> dict:
+        return {"request_put": {"key": key, **more}}
+
+    def nested(*ops: dict) -> dict:
+        return {"request_txn": {"success": ops}}
+
+    server = start(ETCD, "old")
+    fill(1)
+    commands = "user add root:pw; user add app:pw; role add app; role grant-permission --prefix app write app/; user grant-role app app; auth enable"
+    for command in commands.split(";"):
+        run(*ETCDCTL, *command.split())
+    end(server)
+    shutil.copy("old/member/snap/db", "early.db")
+    theirs, ours = (json.loads(run(tool, "snapshot", "status", "early.db", "-w", "json")) for tool in [ETCDUTL, BRICKRAFT])
+    equal((ours["hash"], ours["revision"]), (theirs["hash"], theirs["revision"]))
+    server = start(ETCD, "old")
+    app, read = Client("app:pw"), {"request_range": {"key": b"key/0"}}
+    for op in [put(b"app/previous", prev_kv=True), put(b"app/lease", lease=7), nested(read, put(b"app/nested")), nested(put(b"foreign"))]:
+        app.attempt("Txn", success=[op])
+    equal(app.attempt("Txn", success=[read, put(b"app/denied")]), "PERMISSION_DENIED")
+    Client("root:pw").Txn(success=[{"request_delete_range": {"key": b"x", "range_end": b"\0"}}, put(b"y")])
+    end(server, signal.SIGKILL)
+    shutil.copy("early.db", "old/member/snap/db")
+    migrate = ["migrate", "etcd", "--from=old", "--data-dir=new"]
+    equal(re.findall('a transaction on "(.*?)"', brickraft(*migrate, "--dry-run")), ["app/previous", "app/lease", "app/nested", "foreign", "x"])
+    brickraft(*migrate)
+    start(OURS, "new")
+    root = Client("root:pw")
+    equal([kv.key for kv in root.Range(**EVERYTHING).kvs], [b"app/lease", b"app/nested", b"app/previous", b"key/0"])
+    status = root.Status()
+    equal((status.storageVersion, status.HasField("downgradeInfo"), status.downgradeInfo.enabled), ("3.5.0", True, False))
 
 
 def cluster() -> None:

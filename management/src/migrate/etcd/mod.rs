@@ -3,6 +3,7 @@
 //! etcd's database is loaded like a snapshot. It may lag behind the log, so the entries after its *consistent index* are applied to it.
 
 mod members;
+mod replay;
 mod wal;
 
 use super::{Progress, estimated_seconds};
@@ -90,6 +91,7 @@ fn lock(options: &Options, database: &Path) -> Result<File> {
     ensure!(!matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)), "etcd is running on {from}; stop it first");
     let new = std::path::absolute(&options.data_dir)?.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
     ensure!(!new.starts_with(options.from.canonicalize()?), "--data-dir must be outside {from}, which is left unchanged");
+    rustix::fs::access(&new, rustix::fs::Access::WRITE_OK).with_context(|| format!("--data-dir: cannot write to {}", new.display()))?;
     Ok(file)
 }
 
@@ -137,6 +139,7 @@ impl Source {
         source.choose_entries(options, applied)?;
         source.choose_members(options)?;
         source.preview.left_behind.push("keys of the v2 API, alarms, login tokens, and the cluster's ID".into());
+        source.preview.left_behind.push("the elapsed time of leases: each starts with its full time".into());
         source.preview.estimated_seconds = estimated_seconds(began.elapsed(), 2, bytes);
         if source.finished().is_none() {
             check(&source.plan())?;
@@ -155,7 +158,10 @@ impl Source {
             replay.last().is_none_or(|last| last.index == preview.last_index) && wal.commit <= preview.last_index,
             "the database ends at entry {applied}, and the log lacks committed entries after it; migrate another member, or restore a snapshot"
         );
-        replay.iter().try_for_each(|location| decode(wal, location).map(drop))?;
+        for location in &replay {
+            let Some((command, who)) = decode(wal, location)? else { continue };
+            preview.left_behind.extend(replay::doubt(location.index, &command, who.as_ref(), preview.users > 0));
+        }
         let doubtful = rest.iter().filter(|location| !matches!(decode(wal, location), Ok(None))).count();
         if doubtful > 0 {
             preview.left_behind.push(format!(
@@ -229,17 +235,11 @@ impl Source {
         Ok(made.identity)
     }
 
-    /// The log also has requests that etcd refused when it applied them. The store refuses them for the same reasons.
     fn apply_log(&self, store: &Store, progress: Progress<'_>) -> Result<()> {
         for (done, location) in self.replay.iter().enumerate() {
             progress("apply the log", done as u64, Some(self.replay.len() as u64));
             let Some((command, who)) = decode(&self.wal, location)? else { continue };
-            let checks_sender = match &command {
-                Command::Compact { .. } | Command::LeaseGrant { .. } | Command::Alarm { .. } => false,
-                Command::LeaseRevoke { id } => !store.lease_keys(*id)?.is_empty(),
-                _ => true,
-            };
-            let command = Some(if checks_sender { Command::As { who, command: command.into() } } else { command });
+            let command = Some(replay::command(store, command, who)?);
             store.apply_with(&[ApplyEntry { index: store.applied().0.next(), term: Term(0), command, membership: None }], &|_, _| {
                 Wanted::Nothing
             })?;
