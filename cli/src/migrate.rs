@@ -152,6 +152,7 @@ fn volume_lines(Preview { bricks, report: found, .. }: &Preview) -> Vec<String> 
             found.outdated, found.sharded
         ));
     }
+    lines.extend(found.quotas.iter().map(|quota| format!("Quota: {quota}")));
     lines.extend((found.deleted > 0).then(|| format!("Deleted or renamed while a brick was down: {} names", found.deleted)));
     lines.extend((found.split_brains > 0).then(|| format!("Split brains: {}", found.split_brains)));
     lines.extend(found.notes.iter().map(|note| format!("  {note}")));

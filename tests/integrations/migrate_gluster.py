@@ -60,7 +60,7 @@ def brick_pids() -> list[int]:
 
 
 @contextmanager
-def gluster_mount(*down: int) -> Iterator[None]:
+def gluster_mount(*down: int, options: str = "acl") -> Iterator[None]:
     """Starts the volume, and mounts it while the bricks `down` are dead."""
     if "Status: Started" not in gluster("volume", "info", "v"):
         gluster("volume", "start", "v")
@@ -71,7 +71,7 @@ def gluster_mount(*down: int) -> Iterator[None]:
     for pid in [pids[n] for n in down if pids[n] > 0]:
         os.kill(pid, signal.SIGKILL)
     wait_for("their end", lambda: brick_pids().count(-1) == len(down))
-    run("mount", "-t", "glusterfs", "-o", "acl", f"{HOSTS[0]}:v", MOUNT)
+    run("mount", "-t", "glusterfs", "-o", options, f"{HOSTS[0]}:v", MOUNT)
     clients = [MOUNT / f".meta/graphs/active/v-client-{n}/private" for n in range(len(pids)) if n not in down]
     wait_for("the connections", lambda: all("connected = 1" in client.read_text() for client in clients))
     yield
@@ -279,10 +279,12 @@ def split_brain() -> None:
         equal(sorted(re.findall("split brain: (.*?):", report)), ["/data", "/mode", "/names/both"])
         compare(DISK, before)
         # A failure while staging is rolled back.
-        run("chattr", "+i", DISK / "b-1/left")
-        refused("/left: Operation not permitted", *MIGRATE)
+        work = DISK / "b-1/.brickraft-migration"
+        work.mkdir()
+        run("chattr", "+i", work)
+        refused("Operation not permitted", *MIGRATE)
         refused("unfinished", BRICKRAFT, "volume", "create", "v", f"{HOSTS[0]}:{DISK}/other")
-        run("chattr", "-i", DISK / "b-1/left")
+        run("chattr", "-i", work)
         run(*MIGRATE, "--undo")
     with glusterd():
         gluster("volume", "start", "v")
@@ -323,6 +325,100 @@ def growth() -> None:
             assert any((DISK / "more/.brickraft/far").glob("*.*"))
             brickraft("volume", "check", "v")
             compare(MOUNT, expected)
+
+
+def quotas() -> None:
+    """Nested limits in two groups. The undo also meets copies with bit rot."""
+
+    def limits(command: Callable[..., str]) -> list:
+        lines = "".join(command("volume", "quota", "v", kind) for kind in ["list", "list-objects"])
+        return sorted(re.findall(r"^(/\S*) +(\S+) +(\d+%)", lines, re.MULTILINE))
+
+    def write(path: str, mib: int) -> list:
+        return ["dd", "if=/dev/urandom", f"of={MOUNT}/{path}", "bs=1M", f"count={mib}", "oflag=sync"]
+
+    with glusterd():
+        create("xfs", "replica 2", 4)
+        gluster("volume", "quota", "v", "enable")
+        with gluster_mount():
+            shell("mkdir -p a/b/few; for n in 1 2 3 4; do head -c 1M /dev/urandom > a/b/few/$n; done")
+            for words in ["limit-usage / 1GB", "limit-usage /a 7MB 50%", "limit-objects /a/b/few 7", "default-soft-limit 70%", "soft-timeout 0", "hard-timeout 0"]:
+                gluster("volume", "quota", "v", *words.split())
+            expected = limits(gluster)
+            equal(len(expected), 3)
+    with pool():
+        assert "Quota: /a: limit-usage 7MB 50%" in run(*MIGRATE)
+        assert "migration" not in brickraft("volume", "info", "v")
+        with our_mount():
+            equal(limits(brickraft), expected)
+            wait_for("the usage", lambda: shutil.disk_usage(MOUNT / "a")[:2] == (7 * MIB, 4 * MIB))
+            refused("quota exceeded", *write("a/b/few/5", 6))
+            shell("rm a/b/few/5; mv a renamed; echo text > small; head -c 1M /dev/urandom > large")
+            refused("quota exceeded", "touch", *(MOUNT / f"renamed/b/few/empty{n}" for n in range(4)))
+            contents = [(MOUNT / name).read_bytes() for name in ["small", "large"]]
+        brickraft("volume", "set", "v", "bitrot", "off")
+        for copy, content in zip(["b-[02]", "b-[13]"], contents):
+            handle = next(path for path in DISK.glob(f"{copy}/.brickraft/index/*/*/*") if path.is_file() and path.read_bytes() == content)
+            run("dd", f"of={handle}", "conv=notrunc", stdin="ROT")
+        run(*MIGRATE, "--undo")
+    for name, content in zip(["small", "large"], contents):
+        equal([path.read_bytes() == content for path in DISK.glob(f"b-?/{name}")], [True, True])
+    with glusterd(), gluster_mount(options="use-readdirp=no"):
+        wait_for("the limits", lambda: limits(gluster) == [(path.replace("/a", "/renamed"), *rest) for path, *rest in expected])
+        shell("du")
+        wait_for("the usage", lambda: "4.0MB" in gluster("volume", "quota", "v", "list", "/renamed"))
+        refused("quota exceeded", *write("renamed/more", 50))
+
+
+def options() -> None:
+    """The volume has files from before and after they were set. With parallel-readdir, GlusterFS 10 itself cuts sharded files short."""
+    # The migration converts what these did to the bricks. Each of the others is kept, or listed.
+    converted = "features.ctime off features.shard on features.shard-block-size 4MB".split()
+    others = """storage.owner-uid 36 storage.owner-gid 36 storage.build-pgfid on features.trash on features.uss on changelog.changelog on
+        performance.nl-cache on performance.write-behind off cluster.lookup-optimize off""".split()
+    with glusterd():
+        create("ext4", "", 2)
+        with gluster_mount():
+            fill(200)
+        gluster("volume", "set", "v", *converted, *others)
+        gluster("volume", "bitrot", "v", "enable")
+        with gluster_mount():
+            change("d6", "d7", "d8")
+            shell("head -c 9M /dev/urandom > image")
+        with gluster_mount():
+            expected = describe(MOUNT)
+    with pool():
+        report = run(*MIGRATE) + brickraft("volume", "info", "v")
+        equal([key for key in others[::2] if key not in report], [])
+        with our_mount():
+            compare(MOUNT, expected)
+        run(*MIGRATE, "--undo")
+    with glusterd(), gluster_mount():
+        compare(MOUNT, expected)
+        shell("echo text > deleted; rm deleted; cat .trashcan/deleted_*")
+
+
+def obstacles() -> None:
+    """Of a plain tree. GlusterFS's bricks get the same checks."""
+    run("mkfs.ext4", "-q", "-b4096", "-N300", "/run/disk", "64M")
+    run("mount", "/run/disk", MOUNT)
+    adopt = [BRICKRAFT, "--mode=script", "volume", "create", "v", f"{HOSTS[2]}:{MOUNT}", "adopt", "force"]
+    shell("mkdir log; touch frozen bound full; chattr +i frozen; chattr +a . log; mount --bind full bound")
+    with pool():
+        for text in ["/frozen is immutable", "/log is append-only", "mnt/ is append-only", "/bound is a mount point"]:
+            refused(text, *adopt, "--dry-run")
+        shell("umount bound; chattr -ia . frozen log; mkdir log/{1..150}; mount -o remount,ro .")
+        refused("is read-only", *adopt, "--dry-run")
+        shell("mount -o remount,rw .")
+        refused("free inodes", *adopt, "--dry-run")
+        shell("rmdir log/*; setfattr -n user.large -v $(printf %03900d 1) full")
+        assert "/full has so many extended attributes" in run(*adopt, "--dry-run")
+        if IS_SOAK:
+            for n in range(64_999):
+                os.link(MOUNT / "bound", MOUNT / f"log/{n}")
+            refused("too many hard links", *adopt, "--dry-run")
+            (MOUNT / "log/0").unlink()
+        run(*adopt)
 
 
 if __name__ == "__main__":

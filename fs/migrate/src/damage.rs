@@ -1,19 +1,23 @@
-//! Finds the damaged copies of a file by the marks of scrubbers, and by GlusterFS's signatures.
+//! Finds the damaged copies of a file by the marks of scrubbers, GlusterFS's signatures, and our checksums.
 
 use crate::format::Format;
 use crate::migration::Migration;
-use crate::protocol::{DAMAGED, Request};
+use crate::names::Object;
+use crate::parallel::in_parallel;
+use crate::protocol::{DAMAGED, HAS_CHECKSUMS, Request, Verdict, WARNING};
 use crate::replicas::{Replica, Unusable, Version, versions};
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use bytes::Bytes;
+use std::collections::{BTreeMap, HashMap};
 
-/// Files that one error names.
-const NAMED_MAX: usize = 100;
+/// Of one request.
+const FILES_MAX: usize = 256;
 
 impl Migration<'_> {
     /// Fails if an agent is too old to report the scrubber's marks. It does not know this request either.
     pub(crate) fn require_damage_marks(&self) -> Result<()> {
         if self.plan.job.from == Format::Gluster {
-            self.call_all::<Vec<bool>>(|_, _| Request::Verify(Vec::new()))?;
+            self.call_all::<Vec<Verdict>>(|_, _| Request::Verify(Vec::new()))?;
         }
         Ok(())
     }
@@ -26,7 +30,7 @@ impl Migration<'_> {
             return Ok(found);
         }
         for replica in replicas.iter_mut().filter(|replica| !replica.is_damaged()) {
-            if self.call::<Vec<bool>>(replica.brick, &Request::Verify(vec![replica.node.path.clone()]))?.contains(&false) {
+            if self.call::<Vec<Verdict>>(replica.brick, &Request::Verify(vec![replica.node.path.clone()]))?.contains(&Some(false)) {
                 replica.node.mark(DAMAGED);
             }
         }
@@ -34,29 +38,45 @@ impl Migration<'_> {
     }
 }
 
-/// The files whose current data exists only in damaged copies. They are collected, so that one run names them all.
+/// Verifies the copies that have our checksums. Our bricks store no mark of damage, so all their data is read.
 #[derive(Default)]
-pub(crate) struct DamagedFiles {
-    count: u64,
-    named: Vec<String>,
+pub(crate) struct Verifier {
+    /// Of the files with several names, by brick and inode. Each is read once.
+    linked: HashMap<(usize, u64), Verdict>,
 }
 
-impl DamagedFiles {
-    pub(crate) fn add(&mut self, path: &str, copy: &str) {
-        self.count += 1;
-        if self.named.len() < NAMED_MAX {
-            self.named.push(format!("{path} ({copy})"));
+impl Verifier {
+    /// Marks those that do not match. One that is in doubt is damaged if another one matches.
+    pub(crate) fn verify(&mut self, migration: &Migration<'_>, objects: Vec<&mut Object>) -> Result<()> {
+        let mut unknown = BTreeMap::<usize, BTreeMap<u64, &Bytes>>::new();
+        for Replica { brick, node } in objects.iter().flat_map(|object| &object.replicas) {
+            if node.is_marked(HAS_CHECKSUMS) && !self.linked.contains_key(&(*brick, node.inode)) {
+                unknown.entry(*brick).or_default().insert(node.inode, &node.path);
+            }
         }
-    }
-
-    pub(crate) fn refuse(&self) -> Result<()> {
-        ensure!(
-            self.count == 0,
-            "bit rot has left {} file(s) without a good, current copy: {}. Restore or remove them first. To accept a copy as it is, \
-             remove its attributes trusted.bit-rot.* on the brick (setfattr -x)",
-            self.count,
-            self.named.join(", ")
-        );
+        let verdicts = in_parallel(unknown, |(brick, files)| {
+            let (mut paths, mut verdicts) = (files.values().copied().cloned(), Vec::<Verdict>::new());
+            while paths.len() > 0 {
+                verdicts.extend(migration.call::<Vec<Verdict>>(brick, &Request::Verify(paths.by_ref().take(FILES_MAX).collect()))?);
+            }
+            Ok(files.into_keys().map(move |inode| (brick, inode)).zip(verdicts))
+        })?;
+        let verdicts: HashMap<_, _> = verdicts.into_iter().flatten().collect();
+        for Object { replicas, .. } in objects {
+            let keys = replicas.iter().map(|replica| (replica.brick, replica.node.inode));
+            let found: Vec<_> = keys.map(|key| verdicts.get(&key).or(self.linked.get(&key)).copied()).collect();
+            let has_good_copy = found.contains(&Some(Some(true)));
+            for (Replica { brick, node }, verdict) in replicas.iter_mut().zip(found) {
+                let Some(verdict) = verdict else { continue };
+                self.linked.extend((node.names > 1).then_some(((*brick, node.inode), verdict)));
+                match migration.plan.job.from {
+                    _ if verdict.unwrap_or(!has_good_copy) => {}
+                    // Anyone may change a plain tree, and that leaves the checksums as they were.
+                    Format::Plain => node.remark(WARNING, "has bit rot, or was changed since it left its volume; it is adopted as it is"),
+                    _ => node.mark(DAMAGED),
+                }
+            }
+        }
         Ok(())
     }
 }

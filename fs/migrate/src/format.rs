@@ -25,7 +25,32 @@ pub(crate) const VOLUME_ID: &[u8] = b"trusted.glusterfs.volume-id";
 pub(crate) const TIMES: &[u8] = b"trusted.glusterfs.mdata";
 /// Of a directory: a commit hash, a type, and the first and last hash of the group's names, as big-endian u32.
 pub(crate) const DHT_LAYOUT: &[u8] = b"trusted.glusterfs.dht";
+/// GlusterFS shows it as `security.selinux`. It is kept like a user's attribute.
+pub(crate) const SELINUX_LABEL: &[u8] = b"trusted.glusterfs.selinux";
 const GLUSTER_XATTRS: [&str; 6] = ["gfid2path.", "afr.", "glusterfs.", "pgfid.", "bit-rot.", "distribute."];
+
+/// The settings of a GlusterFS volume that change the meaning of its bricks' attributes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GlusterOptions {
+    /// `features.ctime` is off: mounts show the bricks' own times, and those in the attributes are stale.
+    pub shows_disk_times: bool,
+    /// How often quotas were enabled, if they are. Limits of earlier times may linger on the bricks.
+    pub quota_version: Option<u32>,
+}
+
+impl GlusterOptions {
+    /// The name of one of a directory's quota attributes.
+    pub(crate) fn quota_xattr(self, kind: &str) -> Option<Bytes> {
+        let suffix = self.quota_version.map(|version| if version == 0 { String::new() } else { format!(".{version}") })?;
+        Some(format!("trusted.glusterfs.quota.{kind}{suffix}").into())
+    }
+
+    /// Those of its limits on bytes and on objects.
+    pub(crate) fn limit_xattrs(self) -> Option<[Bytes; 2]> {
+        Some([self.quota_xattr("limit-set")?, self.quota_xattr("limit-objects")?])
+    }
+}
 
 /// How files are kept in a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +82,7 @@ impl Format {
         let Some(rest) = name.strip_prefix(b"trusted.") else { return false };
         match self {
             Self::Plain => false,
+            Self::Gluster if name == SELINUX_LABEL => false,
             Self::Gluster => name == self.id_xattr() || GLUSTER_XATTRS.iter().any(|prefix| rest.starts_with(prefix.as_bytes())),
             Self::Brickraft => name.starts_with(PRIVATE_XATTR_PREFIX) || is_hidden_xattr(name),
         }

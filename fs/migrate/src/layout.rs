@@ -7,11 +7,13 @@ use crate::format::{COPIES, DHT_LAYOUT, FAR, Format, NEW, TIMES, VOLUME_ID, join
 use crate::migration::{Plan, Role};
 use crate::protocol::{Attributes, Op, Xattrs};
 use crate::queue::Queue;
+use crate::quotas::DirIds;
 use crate::shards::Content;
 use anyhow::Result;
 use brickraft_brick::store::{XATTR_CHECKSUMS, XATTR_SUM};
 use brickraft_vocabulary::fop::{Bucket, Gfid};
 use brickraft_vocabulary::pointer::{POINTER_ID, Pointer, far_name};
+use brickraft_vocabulary::project::{ProjectId, XATTR_LABEL};
 use bytes::Bytes;
 use rustix::fs::FileType;
 use xxhash_rust::xxh3::xxh3_128;
@@ -22,6 +24,7 @@ const UNBALANCED: u32 = 2;
 /// A directory of the new bricks.
 pub(crate) struct NewDir {
     id: Gfid,
+    project: ProjectId,
     path: Bytes,
 }
 
@@ -89,11 +92,21 @@ impl Layout<'_> {
                 self.queue.push(brick, &self.handle(Gfid::ROOT, true), Op::Create(symlink("../../..".into()), 0));
             }
         }
-        NewDir { id: Gfid::ROOT, path: if self.is_in_place() { Bytes::new() } else { NEW.into() } }
+        NewDir { id: Gfid::ROOT, project: ProjectId::ROOT, path: if self.is_in_place() { Bytes::new() } else { NEW.into() } }
     }
 
-    pub(crate) fn add_dir(&mut self, parent: &NewDir, name: &[u8], attributes: &Attributes) -> NewDir {
-        let id = self.new_id(parent.id, name);
+    fn tag(&self, brick: usize, id: Gfid, project: ProjectId, attributes: &Attributes) -> Op {
+        let mut tags = tags(self.plan, brick, id, attributes);
+        tags.extend((project != ProjectId::ROOT).then(|| (XATTR_LABEL.into(), project.label())));
+        Op::Tag(tags)
+    }
+
+    /// Those of a new directory that has no quota of its own.
+    pub(crate) fn dir_ids(&self, parent: &NewDir, name: &[u8]) -> DirIds {
+        DirIds { id: self.new_id(parent.id, name), project: parent.project }
+    }
+
+    pub(crate) fn add_dir(&mut self, parent: &NewDir, name: &[u8], DirIds { id, project }: DirIds, attributes: &Attributes) -> NewDir {
         let (path, place) = if self.needs_pointer(parent, id) {
             self.add_pointer(parent, name, id, attributes);
             let name = far_name(id, parent.id);
@@ -105,10 +118,10 @@ impl Layout<'_> {
             if !self.is_in_place() {
                 self.queue.push(brick, &path, Op::Create(Attributes { mode: attributes.mode, ..Attributes::default() }, 0));
             }
-            self.queue.push(brick, &path, Op::Tag(tags(self.plan, brick, id, attributes)));
+            self.queue.push(brick, &path, self.tag(brick, id, project, attributes));
             self.queue.push(brick, &self.handle(id, true), Op::Create(symlink(place.clone()), 0));
         }
-        NewDir { id, path }
+        NewDir { id, project, path }
     }
 
     /// All its entries were added. The root gets its attributes at the switch.
@@ -147,7 +160,7 @@ impl Layout<'_> {
                 }
                 self.queue.push(brick, &handle, Op::SetAttributes(attributes.clone()));
             }
-            self.queue.push(brick, &handle, Op::Tag(tags(self.plan, brick, id, attributes)));
+            self.queue.push(brick, &handle, self.tag(brick, id, dir.project, attributes));
         }
         Ok(id)
     }

@@ -3,7 +3,7 @@
 //! A coordinator ([`Migration`]) drives an [`Agent`] on each brick's server through three phases:
 //!
 //! 1. **Survey.** It walks the namespace of all bricks together (`walk`, `names`), and picks the right copies (`replicas`, `damage`).
-//!    Nothing changes.
+//!    It converts `quotas`, and names what would make a later phase fail (`findings`). Nothing changes.
 //! 2. **Stage.** It walks again, and builds the new bricks in a work directory of each (`layout`, `queue`). A right copy is hard-linked,
 //!    and any other is copied. The old tree keeps its names and data, so discarding the work directories rolls back.
 //! 3. **Switch.** Each agent exchanges the two trees, and removes the old names of the files that were linked. This only rolls forward,
@@ -14,6 +14,7 @@
 
 mod agent;
 mod damage;
+mod findings;
 mod format;
 mod layout;
 mod migration;
@@ -21,6 +22,7 @@ mod names;
 mod parallel;
 mod protocol;
 mod queue;
+mod quotas;
 mod replicas;
 mod shards;
 #[cfg(test)]
@@ -28,6 +30,7 @@ mod tests;
 mod walk;
 
 pub use agent::{Agent, Poll, Reach};
-pub use format::Format;
-pub use migration::{Brick, Migration, Plan, Report, Role, Transport};
+pub use format::{Format, GlusterOptions};
+pub use migration::{Brick, GlusterState, Migration, Plan, Report, Role, Transport};
 pub use protocol::{Attributes, Inspection, Job};
+pub use quotas::Quota;

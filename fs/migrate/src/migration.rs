@@ -1,9 +1,11 @@
 //! The coordinator: each phase for all bricks of a volume.
 
+use crate::format::GlusterOptions;
 use crate::layout::{Layout, tags};
 use crate::parallel::in_parallel;
 use crate::protocol::{Attributes, Inspection, Job, Node, Query, Request, decode, encode};
 use crate::queue::Queue;
+use crate::quotas::Quota;
 use crate::replicas::Replica;
 use crate::walk::Walk;
 use anyhow::{Context, Result, ensure};
@@ -11,7 +13,7 @@ use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Mutex;
@@ -22,6 +24,8 @@ const QUERIES_MAX: usize = 8192;
 /// Of one report.
 const NOTES_MAX: usize = 1000;
 const BUCKETS: usize = 1 << 16;
+/// A brick's own files and directories.
+const BRICK_INODES: u64 = 32;
 /// Copying this much takes about as long as converting a name.
 const STEP_BYTES: u64 = 8 << 10;
 
@@ -100,6 +104,16 @@ impl Plan {
     }
 }
 
+/// What a migration from GlusterFS and its undo need besides their [`Plan`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GlusterState {
+    /// From the volume's definition.
+    pub options: GlusterOptions,
+    /// From the [`Report`] of the migration.
+    pub quotas: Vec<Quota>,
+}
+
 /// What a walk has found.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
@@ -123,11 +137,18 @@ pub struct Report {
     pub split_brains: u64,
     /// The first 1,000 split brains, damaged copies and files that are left out, as sentences.
     pub notes: Vec<String>,
+    /// The limits that are converted. The objects below them get their labels while they are staged.
+    pub quotas: Vec<Quota>,
+    /// What cannot be converted, without stopping the migration.
+    #[serde(skip)]
+    pub left_behind: BTreeSet<String>,
     /// For [`Migration::switch`].
     #[serde(skip)]
     pub root: Attributes,
     #[serde(skip)]
     pub(crate) space: BTreeMap<usize, u64>,
+    #[serde(skip)]
+    pub(crate) inodes: BTreeMap<usize, u64>,
 }
 
 impl Report {
@@ -161,6 +182,7 @@ pub type Transport<'a> = &'a (dyn Fn(&Brick, &Bytes) -> Result<Bytes> + Sync);
 /// Each method fails with the error of the first brick that fails, and can then be repeated.
 pub struct Migration<'a> {
     pub(crate) plan: &'a Plan,
+    pub(crate) gluster: GlusterState,
     transport: Transport<'a>,
     /// An agent takes one request at a time for each brick.
     turns: Vec<Mutex<()>>,
@@ -170,7 +192,13 @@ impl<'a> Migration<'a> {
     /// Sends nothing yet.
     #[must_use]
     pub fn new(plan: &'a Plan, transport: Transport<'a>) -> Self {
-        Self { plan, transport, turns: plan.bricks.iter().map(|_| Mutex::default()).collect() }
+        Self { plan, gluster: GlusterState::default(), transport, turns: plan.bricks.iter().map(|_| Mutex::default()).collect() }
+    }
+
+    /// For [`Self::survey`] and [`Self::stage`].
+    #[must_use]
+    pub fn with_gluster(self, gluster: GlusterState) -> Self {
+        Self { gluster, ..self }
     }
 
     /// Checks that the directories are what the plan says.
@@ -183,7 +211,7 @@ impl<'a> Migration<'a> {
         Walk::run(self, Layout { plan: self.plan, queue: Queue::new(None) }, progress)
     }
 
-    /// Checks that each brick has the space that the survey `report` found it to need.
+    /// Checks that each brick has the space and the inodes that the survey `report` found it to need.
     pub fn check_space(&self, report: &Report) -> Result<()> {
         for (number, (brick, found)) in self.plan.bricks.iter().zip(self.inspect()?).enumerate() {
             let needed = if brick.role == Role::Empty { report.bytes } else { report.space.get(&number).copied().unwrap_or(0) };
@@ -192,6 +220,14 @@ impl<'a> Migration<'a> {
                 needed <= found.free_bytes,
                 "{brick} needs about {needed_mib} MiB of free space, and has {free_mib} MiB; make room there"
             );
+            let staged = report.inodes.get(&number).copied().unwrap_or(0);
+            let healed = if brick.role == Role::Empty { report.files + 2 * report.directories } else { 0 };
+            // The index has two levels of directories.
+            let needed = staged + healed + report.directories.min(BUCKETS as u64) + report.directories.min(256) + BRICK_INODES;
+            // An agent of 0.3.0 does not know the request.
+            if let Ok(Some(free)) = self.call::<Option<u64>>(number, &Request::FreeInodes) {
+                ensure!(needed <= free, "{brick} needs about {needed} free inodes, and has {free}; make room there");
+            }
         }
         Ok(())
     }
@@ -232,7 +268,7 @@ impl<'a> Migration<'a> {
     }
 
     pub(crate) fn call<T: DeserializeOwned>(&self, number: usize, request: &Request) -> Result<T> {
-        let (brick, request) = (&self.plan.bricks[number], encode(&(self.plan.job, request)));
+        let (brick, request) = (&self.plan.bricks[number], encode(&(self.plan.job, request, self.gluster.options)));
         let _turn = self.turns[number].lock();
         (self.transport)(brick, &request).and_then(|answer| decode(&answer)).with_context(|| brick.to_string())
     }

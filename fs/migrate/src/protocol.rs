@@ -1,6 +1,6 @@
 //! What the coordinator and the agents send each other, as postcard.
 
-use crate::format::Format;
+use crate::format::{Format, GlusterOptions};
 use anyhow::{Context, Result};
 use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
@@ -18,6 +18,12 @@ pub(crate) const DEPTH_MAX: usize = 4096;
 pub(crate) const DAMAGED: &str = "/damaged";
 /// A mark in [`Node::pending`]: DHT has given the group a range of this directory's names. A group that was just added has none.
 pub(crate) const IN_LAYOUT: &str = "/in-layout";
+/// A mark in [`Node::pending`]: the file has our checksums or our signature.
+pub(crate) const HAS_CHECKSUMS: &str = "/checksums";
+/// Begins a mark whose rest says why the object cannot be converted.
+pub(crate) const OBSTACLE: &str = "/obstacle ";
+/// Begins a mark whose rest the user should read.
+pub(crate) const WARNING: &str = "/warning ";
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     postcard::to_extend(message, vec![VERSION]).expect("plain data").into()
@@ -26,6 +32,11 @@ pub(crate) fn encode(message: &impl Serialize) -> Bytes {
 pub(crate) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T> {
     let parse = || postcard::from_bytes(message.strip_prefix(&[VERSION])?).ok();
     parse().context("invalid migration message; run the same release of brickraft on all servers")
+}
+
+/// Commands of 0.3.0 send no options, and its agents ignore them.
+pub(crate) fn decode_request(message: &[u8]) -> Result<(Job, Request, GlusterOptions)> {
+    decode(message).or_else(|_| decode(message).map(|(job, request)| (job, request, GlusterOptions::default())))
 }
 
 /// Identifies a migration in one direction.
@@ -43,6 +54,8 @@ pub struct Job {
 
 /// Seconds since 1970, and nanoseconds.
 pub(crate) type Time = (i64, u32);
+/// Whether a file matches its signature or checksums, if it has any. `None`: it differs only where it was recently written.
+pub(crate) type Verdict = Option<bool>;
 /// Names and values.
 pub(crate) type Xattrs = Vec<(Bytes, Bytes)>;
 
@@ -103,6 +116,19 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn mark(&mut self, name: &'static str) {
         self.pending.push((name.into(), [true; 3]));
+    }
+
+    pub(crate) fn is_marked(&self, name: &str) -> bool {
+        self.pending.iter().any(|(marked, _)| marked == name)
+    }
+
+    /// Adds an [`OBSTACLE`] or a [`WARNING`].
+    pub(crate) fn remark(&mut self, kind: &str, text: &str) {
+        self.pending.push(([kind, text].concat().into(), [true; 3]));
+    }
+
+    pub(crate) fn remarks(&self, kind: &str) -> impl Iterator<Item = &str> {
+        self.pending.iter().filter_map(move |(name, _)| str::from_utf8(name).ok()?.strip_prefix(kind))
     }
 
     pub(crate) fn is_dir(&self) -> bool {
@@ -187,8 +213,10 @@ pub(crate) enum Request {
     Commit {
         is_arbiter: bool,
     },
-    /// `Vec<bool>`: false for each of these files that contradicts its GlusterFS signature. Since 0.4.0.
+    /// A [`Verdict`] for each of these files. Since 0.4.0.
     Verify(Vec<Bytes>),
+    /// `Option<u64>`, if the file system limits them. Since 0.4.0.
+    FreeInodes,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -39,11 +39,12 @@ pub(crate) struct Queue<'a> {
     pub copied_bytes: u64,
     /// What each brick needs.
     pub space: BTreeMap<usize, u64>,
+    pub inodes: BTreeMap<usize, u64>,
 }
 
 impl<'a> Queue<'a> {
     pub(crate) const fn new(migration: Option<(&'a Migration<'a>, Copied<'a>)>) -> Self {
-        Self { migration, batches: BTreeMap::new(), is_full: false, copied_bytes: 0, space: BTreeMap::new() }
+        Self { migration, batches: BTreeMap::new(), is_full: false, copied_bytes: 0, space: BTreeMap::new(), inodes: BTreeMap::new() }
     }
 
     /// Counts a change that takes `bytes` in a message, and `space` on the disk.
@@ -56,6 +57,7 @@ impl<'a> Queue<'a> {
     }
 
     pub(crate) fn push(&mut self, brick: usize, path: &Bytes, op: Op) {
+        *self.inodes.entry(brick).or_default() += u64::from(matches!(op, Op::Create(..)));
         let (bytes, space) = match &op {
             Op::Create(attributes, _) => (attributes.weight(), OBJECT_BYTES),
             Op::SetAttributes(attributes) => (attributes.weight(), 0),
@@ -75,6 +77,7 @@ impl<'a> Queue<'a> {
             self.push(brick, path, Op::LinkFrom(kept));
             return Ok(());
         }
+        *self.inodes.entry(brick).or_default() += 1;
         let attributes = content.head.attributes.clone();
         let batch = self.batch(brick, attributes.weight() + content.head.holders[0].node.path.len(), OBJECT_BYTES + bytes);
         batch.new_files.push((path.clone(), Op::Create(attributes, content.size)));

@@ -4,7 +4,7 @@
 use crate::agent::Session;
 use crate::format::{Format, VOLUME_ID};
 use crate::protocol::{Op, Request, encode};
-use crate::{Attributes, Brick, Job, Migration, Plan, Reach, Role};
+use crate::{Attributes, Brick, GlusterState, Job, Migration, Plan, Reach, Report, Role};
 use anyhow::{Result, ensure};
 use brickraft_vocabulary::fop::Gfid;
 use std::path::Path;
@@ -22,6 +22,12 @@ const TOOLS: &str = r#"
     sign() { for f; do version 2 $f; setfattr -n trusted.bit-rot.signature -v 0x010200000000000000$(sha256sum < $f | head -c 64) $f; done; }
     ctime() { t=$1; shift; setfattr -n trusted.glusterfs.mdata -v 0x01$(printf %016x 0 $t 0 1 0 1 0) "$@"; }
     layout() { setfattr -n trusted.glusterfs.dht -v 0x0000000100000000000000007fffffff "$@"; }
+    crc() { gzip | tail -c 8 | head -c $1; }
+    header() { printf "\2\0\0\0\x$(printf %x $(($(stat -c %s $1) + 1)))"; }
+    checksum() { for f; do
+        setfattr -n trusted.brickraft.ck -v 0s$({ header $f; header $f | crc 2; cat $f /dev/zero | head -c 4096 | crc 4; } | base64) $f; done; }
+    rot() { for f; do printf ROT | dd of=$f conv=notrunc; done; }
+    limit() { setfattr -n trusted.glusterfs.quota.limit-$1 -v 0x$(printf %016x $2 $3) "${@:4}"; }
 "#;
 
 /// Two groups of two bricks: a hard link, a stale copy, a deleted name, a link file, and a file with a shard in the other group.
@@ -39,6 +45,7 @@ const GLUSTER: &str = r"
 struct Lab {
     dir: tempfile::TempDir,
     plan: Plan,
+    gluster: GlusterState,
 }
 
 impl Lab {
@@ -57,7 +64,7 @@ impl Lab {
         };
         let plan =
             Plan { job: Job { volume: [1; 16], gluster_volume: [2; 16], from, attempt: 1 }, bricks: (0..).zip(roles).map(brick).collect() };
-        let lab = Self { dir, plan };
+        let lab = Self { dir, plan, gluster: GlusterState::default() };
         lab.sh(script);
         lab
     }
@@ -71,23 +78,30 @@ impl Lab {
     /// Runs `work` with new agents, each of which dies after so many changes.
     fn run<T>(&self, changes: i64, work: impl FnOnce(&Migration<'_>) -> Result<T>) -> Result<T> {
         let agents: Vec<_> = self.plan.bricks.iter().map(|_| (Mutex::<Session>::default(), AtomicI64::new(changes))).collect();
-        work(&Migration::new(&self.plan, &|brick, request| {
-            let (session, left) = &agents[brick.id as usize];
-            let reach = if (self.plan.job.from, brick.role) == (Format::Plain, Role::Data) { Reach::Everything } else { Reach::Bricks };
-            session.lock().unwrap().answer(Path::new(&brick.path), request, reach, &|| {
-                ensure!(left.fetch_sub(1, Ordering::Relaxed) > 0, "crashed");
-                Ok(())
+        work(
+            &Migration::new(&self.plan, &|brick, request| {
+                let (session, left) = &agents[brick.id as usize];
+                let reach = if (self.plan.job.from, brick.role) == (Format::Plain, Role::Data) { Reach::Everything } else { Reach::Bricks };
+                session.lock().unwrap().answer(Path::new(&brick.path), request, reach, &|| {
+                    ensure!(left.fetch_sub(1, Ordering::Relaxed) > 0, "crashed");
+                    Ok(())
+                })
             })
-        }))
+            .with_gluster(self.gluster.clone()),
+        )
     }
 
     fn crashes<T>(&self, changes: i64, work: impl FnOnce(&Migration<'_>) -> Result<T>) -> bool {
         self.run(changes, work).inspect_err(|e| assert_eq!(e.root_cause().to_string(), "crashed", "{e:#}")).is_err()
     }
 
-    fn root(&self) -> Result<Attributes> {
+    fn survey(&self) -> Result<Report> {
         // Verifying a copy counts as progress, like a change.
-        Ok(self.run(i64::MAX, |bricks| bricks.survey(&|_| {}))?.root)
+        self.run(i64::MAX, |bricks| bricks.survey(&|_| {}))
+    }
+
+    fn root(&self) -> Result<Attributes> {
+        Ok(self.survey()?.root)
     }
 
     fn convert(&mut self) {
@@ -219,6 +233,49 @@ fn damaged_shards_and_hard_links_are_replaced_and_reported() {
 
 #[test]
 #[ignore = "needs root"]
+fn an_undo_replaces_a_copy_that_contradicts_its_checksums() {
+    let mut lab = migrated();
+    lab.sh("checksum [01]/a; rot 0/a; rot 1/a");
+    assert!(lab.root().unwrap_err().to_string().contains("2 file(s) without a good, current copy: /a ("));
+    lab.sh("echo linked > 1/a");
+    assert_eq!(lab.survey().unwrap().notes.iter().filter(|note| note.starts_with("bit rot")).count(), 2);
+    lab.convert();
+    assert_eq!(lab.sh("cat 0/a 0/d/b 1/a"), "linked\n".repeat(3));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_adoption_names_the_files_that_contradict_their_checksums() {
+    let lab = Lab::new(Format::Plain, &[&[Role::Data]], "cd 0; echo text | tee good rotten short; checksum *; rot rotten; : > short");
+    let notes = lab.survey().unwrap().notes;
+    assert!(notes.len() == 2 && notes[0].contains("/rotten has bit rot") && notes[1].contains("/short has bit rot"), "{notes:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn current_quota_limits_are_converted_or_listed() {
+    let script = r"cd 0; mkdir -p a/b/c stale $'\xff' z/{1..1600}; limit set.2 7340032 50 a $'\xff' z/*; limit objects.2 9 -1 a/b . ; limit set.1 5 -1 stale";
+    let mut lab = Lab::new(Format::Gluster, &[&[Role::Data]], script);
+    assert!(lab.survey().unwrap().quotas.is_empty(), "quotas are disabled");
+    lab.gluster.options.quota_version = Some(2);
+    let Report { quotas, left_behind, .. } = lab.survey().unwrap();
+    assert_eq!([0, 1].map(|n| quotas[n].to_string()), ["/: limit-objects 9", "/a: limit-usage 7MB 50%"]);
+    assert!(left_behind.contains(r"the quota of /\xff (limit-usage 7MB 50%): its path is not UTF-8"));
+    assert_eq!((quotas.len() / 100, quotas.len() + left_behind.len()), (15, 1604));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn selinux_labels_are_listed_and_return_with_an_undo() {
+    let mut lab = Lab::new(Format::Gluster, &[&[Role::Data]], ": > 0/f; object 01 0/f; setfattr -n trusted.glusterfs.selinux -v label 0/f");
+    assert!(lab.survey().unwrap().left_behind.first().unwrap().contains("SELinux"));
+    lab.convert();
+    lab.convert();
+    assert_eq!(lab.sh("getfattr --only-values -n trusted.glusterfs.selinux 0/f"), "label");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn an_adoption_drops_the_signatures_of_a_former_brick() {
     let mut lab = Lab::new(
         Format::Plain,
@@ -301,6 +358,16 @@ fn trees_that_cannot_be_bricks_are_refused() {
         let error = format!("{:#}", Lab::new(Format::Plain, &[&[Role::Data]], script).root().unwrap_err());
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_tree_inside_a_brick_is_refused() {
+    let mut lab = Lab::new(Format::Plain, &[&[Role::Data]], "mkdir 0/inner");
+    lab.convert();
+    lab.plan.job.from = Format::Plain;
+    lab.plan.bricks[0].path += "/inner";
+    assert!(format!("{:#}", lab.run(0, |bricks| bricks.inspect()).unwrap_err()).contains("inside the brick"));
 }
 
 #[test]

@@ -1,15 +1,18 @@
 //! Walks the namespace of the old bricks, many directories at a time, and lays out each object in the new ones.
 
-use crate::damage::DamagedFiles;
+use crate::damage::Verifier;
+use crate::findings::Findings;
 use crate::format::{Format, LOST_AND_FOUND, SHARDS, SHARDS_ID, WORK, join, show};
 use crate::layout::{Layout, NewDir};
 use crate::migration::{Migration, Report, Role};
 use crate::names::{Listing, Object};
 use crate::protocol::{DEPTH_MAX, MESSAGE_BYTES, Query};
+use crate::quotas::{DirIds, Quotas};
 use crate::replicas::{Directory, Replica, Unusable, directory};
 use crate::shards::Content;
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_vocabulary::fop::{Gfid, NAME_BYTES_MAX};
+use brickraft_vocabulary::project::ProjectId;
 use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -42,7 +45,9 @@ pub(crate) struct Walk<'a> {
     linked: HashMap<FileKey, (Gfid, u64)>,
     /// The bricks and inodes of directories that bricks have under different names.
     renamed: HashSet<(usize, u64)>,
-    damaged: DamagedFiles,
+    verifier: Verifier,
+    findings: Findings,
+    quotas: Quotas<'a>,
     report: Report,
 }
 
@@ -58,8 +63,11 @@ impl<'a> Walk<'a> {
         };
         let trusted_for_shards = directory(plan, &find(SHARDS)?).map(|shards| shards.trusted).unwrap_or_default();
         let roots = find(b"")?;
-        let old = directory(plan, &roots).context("no brick has a root directory")?;
-        let report = Report { root: old.attributes.clone(), ..Report::default() };
+        let mut old = directory(plan, &roots).context("no brick has a root directory")?;
+        let (mut report, mut findings, mut quotas) = (Report::default(), Findings::default(), Quotas::new(migration));
+        roots.iter().for_each(|root| findings.examine(plan, root, &mut report));
+        quotas.convert(b"", Gfid::ROOT, DirIds { id: Gfid::ROOT, project: ProjectId::ROOT }, &mut old.attributes, &mut report);
+        report.root = old.attributes.clone();
         let stack = vec![Pending { path: Bytes::new(), depth: 0, locations: locations(roots), old, new: layout.root() }];
         let mut walk = Self {
             migration,
@@ -68,13 +76,15 @@ impl<'a> Walk<'a> {
             trusted_for_shards,
             linked: HashMap::new(),
             renamed: HashSet::new(),
-            damaged: DamagedFiles::default(),
+            verifier: Verifier::default(),
+            findings,
+            quotas,
             report,
         };
         while !walk.stack.is_empty() {
             walk.list_some(progress)?;
         }
-        walk.damaged.refuse()?;
+        walk.findings.refuse(plan.job.from)?;
         walk.layout.queue.flush()?;
         if let Some(((_, inode, _), _)) = walk.linked.iter().find(|(_, (_, missing))| *missing > 0 && plan.job.from == Format::Plain) {
             bail!(
@@ -82,7 +92,8 @@ impl<'a> Walk<'a> {
                  remove those, or replace them by copies"
             );
         }
-        Ok(Report { bytes_to_copy: walk.layout.queue.copied_bytes, space: walk.layout.queue.space, ..walk.report })
+        let queue = walk.layout.queue;
+        Ok(Report { bytes_to_copy: queue.copied_bytes, space: queue.space, inodes: queue.inodes, ..walk.report })
     }
 
     fn list_some(&mut self, progress: &dyn Fn(&Report)) -> Result<()> {
@@ -102,7 +113,10 @@ impl<'a> Walk<'a> {
                 }
             }
             self.migration.complete(names.iter_mut().flat_map(|(_, _, objects)| objects).collect())?;
+            self.verifier.verify(self.migration, names.iter_mut().flat_map(|(_, _, objects)| objects).collect())?;
             for (dir, name, objects) in names {
+                let replicas = objects.iter().flat_map(|object| &object.replicas);
+                replicas.for_each(|replica| self.findings.examine(self.migration.plan, replica, &mut self.report));
                 self.visit(dir, &name, objects).with_context(|| show(&join(&dir.path, &name)))?;
                 progress(&self.report);
                 self.layout.queue.flush_if_full()?;
@@ -167,7 +181,7 @@ impl<'a> Walk<'a> {
         match self.migration.contents(file, &self.trusted_for_shards, on_damage)? {
             Ok(contents) => return Ok(contents),
             Err(Unusable::OnlyOnArbiter) => self.report.note(format!("left out: {}: only an arbiter has it, without data", path())),
-            Err(Unusable::Damaged(copy)) => self.damaged.add(&path(), &copy),
+            Err(Unusable::Damaged(copy)) => self.findings.add_damaged(&path(), &copy),
         }
         Ok(Vec::new())
     }
@@ -188,7 +202,7 @@ impl<'a> Walk<'a> {
 
     fn add_dir(&mut self, parent: &Pending, name: &Bytes, count: &mut u64, replicas: Vec<Replica>) -> Result<()> {
         ensure!(parent.depth < DEPTH_MAX, "more than {DEPTH_MAX} levels of directories; move it up");
-        let Some(old) = directory(self.migration.plan, &replicas) else {
+        let Some(mut old) = directory(self.migration.plan, &replicas) else {
             self.report.split_brain(format!(
                 "{}: the directory is kept under the name that another brick has for it",
                 show(&join(&parent.path, name))
@@ -196,8 +210,10 @@ impl<'a> Walk<'a> {
             return Ok(());
         };
         let name = self.free_name(parent, name, count, replicas[0].brick);
-        let new = self.layout.add_dir(&parent.new, &name, &old.attributes);
-        self.stack.push(Pending { path: join(&parent.path, &name), depth: parent.depth + 1, locations: locations(replicas), old, new });
+        let (path, ids) = (join(&parent.path, &name), self.layout.dir_ids(&parent.new, &name));
+        let ids = self.quotas.convert(&path, replicas[0].node.id.unwrap_or(ids.id), ids, &mut old.attributes, &mut self.report);
+        let new = self.layout.add_dir(&parent.new, &name, ids, &old.attributes);
+        self.stack.push(Pending { path, depth: parent.depth + 1, locations: locations(replicas), old, new });
         self.report.directories += 1;
         Ok(())
     }

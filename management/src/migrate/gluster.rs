@@ -2,7 +2,7 @@
 
 use crate::names::check_brick_path;
 use anyhow::{Context, Result, ensure};
-use brickraft_migrate::{Brick, Role};
+use brickraft_migrate::{Brick, GlusterState, Role};
 use brickraft_vocabulary::fop::Gfid;
 use brickraft_volume::options::{self, Setting};
 use std::collections::BTreeMap;
@@ -11,8 +11,12 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
+const CTIME: &str = "features.ctime";
+/// The entry in the options of a migration's record that holds its [`GlusterState`], as JSON. The volume does not get it.
+pub(crate) const STATE_KEY: &str = "migration.gluster";
 /// GlusterFS sets these on every volume, or they describe a layout that the migration converts.
-const IGNORED: [&str; 6] = [
+const IGNORED: [&str; 7] = [
+    CTIME,
     "cluster.granular-entry-heal",
     "storage.fips-mode-rchecksum",
     "transport.address-family",
@@ -23,6 +27,15 @@ const IGNORED: [&str; 6] = [
 
 /// Options that must not be left behind because of a value that we do not accept.
 const PERMISSIONS: [&str; 5] = ["server.root-squash", "server.all-squash", "server.anonuid", "server.anongid", "features.read-only"];
+
+pub(crate) fn load_state(options: &BTreeMap<String, String>) -> Result<GlusterState> {
+    let state = options.get(STATE_KEY).map(|text| serde_json::from_str(text));
+    Ok(state.transpose().context("the migration's record is invalid")?.unwrap_or_default())
+}
+
+pub(super) fn save_state(options: &mut BTreeMap<String, String>, state: &GlusterState) {
+    options.extend((*state != GlusterState::default()).then(|| (STATE_KEY.into(), serde_json::json!(state).to_string())));
+}
 
 /// A stopped volume of GlusterFS.
 #[derive(Debug)]
@@ -68,6 +81,15 @@ impl Fields {
     fn is_nonzero(&self, key: &str) -> Result<bool> {
         Ok(self.values.contains_key(key) && self.get(key, |value| value.parse::<u32>().ok())? != 0)
     }
+
+    fn state(&self) -> Result<GlusterState> {
+        let (mut state, switch) = (GlusterState::default(), |key| self.values.get(key).and_then(|value| options::switch(value)));
+        state.options.shows_disk_times = switch(CTIME) == Some(false);
+        if switch(options::QUOTA) == Some(true) {
+            state.options.quota_version = Some(self.get("quota-version", |version| version.parse().ok())?);
+        }
+        Ok(state)
+    }
 }
 
 impl Definition {
@@ -109,6 +131,7 @@ impl Definition {
         let typed = info.values.iter().filter(|(key, _)| key.contains('.') && !IGNORED.contains(&key.as_str()));
         typed.into_iter().try_for_each(|(key, value)| definition.add_option(key, value))?;
         definition.notes.push("snapshots, geo-replication sessions, inode numbers and ctimes".into());
+        save_state(&mut definition.options, &info.state()?);
         Ok(definition)
     }
 
@@ -121,11 +144,14 @@ impl Definition {
                 let why = e.to_string().replace(char::is_control, "?");
                 ensure!(!key.starts_with("auth."), "{why}; without that option more clients could mount, so change it in GlusterFS first");
                 ensure!(!PERMISSIONS.contains(&key), "{why}; that option limits what users may do, so change it in GlusterFS first");
-                self.notes.push(format!("an option: {why}"));
+                let is_unknown = matches!(e, options::OptionError::Unknown(_));
+                self.notes.push(if is_unknown { format!("an option: {key} {value}") } else { format!("an option: {why}") });
             }
         }
         match key {
-            options::QUOTA if is_on => self.notes.push("the limits of quotas: set them again with `brickraft volume quota`".into()),
+            options::QUOTA if is_on => {
+                self.notes.push("renames and new hard links between directories with different quotas: they fail with EXDEV".into())
+            }
             "server.ssl" if is_on => self.notes.push("certificates: mounts need `brickraft credential create`".into()),
             _ => {}
         }

@@ -1,7 +1,7 @@
 //! Takes over other systems' data (docs/migration.md). All of it runs in the command's process, except `node/commands/migration.rs`.
 
 pub mod etcd;
-mod gluster;
+pub(crate) mod gluster;
 pub mod volume;
 
 pub use brickraft_management_protocol::{agent_call, migration as record};

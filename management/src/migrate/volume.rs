@@ -2,7 +2,7 @@
 //! go on where another one was killed.
 
 use super::agent_call::{AgentCall, Route};
-use super::gluster::Definition;
+use super::gluster::{Definition, STATE_KEY, load_state, save_state};
 use super::record::{MigrationRecord, Phase, Step};
 use super::{Progress, estimated_seconds};
 use crate::names::{check_name, split_brick};
@@ -84,6 +84,10 @@ impl Command<'_> {
     pub fn migrate_gluster(&self, glusterd: &Path) -> Result<Outcome> {
         let Some(record) = self.read()? else {
             let Definition { id, bricks, options, notes } = Definition::read(glusterd, self.name)?;
+            // An older server would create the volume without its quotas.
+            let is_supported =
+                !options.contains_key(STATE_KEY) || FormatLevel::of_features(self.request(&Ask::Features)?) >= FormatLevel::V4;
+            ensure!(is_supported, "the server runs an older release; upgrade it first");
             let plan = new_plan(Format::Gluster, id, bricks);
             self.step::<()>(Step::Check(self.name.into(), plan.clone().into(), true))?;
             return self.begin(None, plan, options, notes);
@@ -109,7 +113,9 @@ impl Command<'_> {
                 if !self.dry_run {
                     self.wait_until_settled(&plan)?;
                 }
-                let notes = vec!["options and quotas that were set since the migration, inode numbers and ctimes".into()];
+                let mut notes = vec!["options and quotas that were set since the migration, inode numbers and ctimes".into()];
+                let has_quotas = load_state(&record.options)?.options.quota_version.is_some();
+                notes.extend(has_quotas.then(|| "the usage of quotas: to count it, run du on a mount with -o use-readdirp=no".into()));
                 self.begin(Some(&record), plan, record.options.clone(), notes)
             }
         }
@@ -166,7 +172,12 @@ impl Command<'_> {
             ensure!(!found.is_on_root || force, "{brick} is on the root partition; add `force` if that is intended");
         }
         let options = level.map(|level| (LEVEL_KEY.to_owned(), level.to_string())).into_iter().collect();
-        self.begin(None, plan, options, vec!["ctimes, and the file system's own lost+found".into()])
+        self.begin(
+            None,
+            plan,
+            options,
+            vec!["ctimes, and the file system's own lost+found".into(), "inode numbers and chattr flags".into()],
+        )
     }
 
     /// Does the dry run, and then the real one.
@@ -174,14 +185,21 @@ impl Command<'_> {
         &self,
         old: Option<&MigrationRecord>,
         plan: Plan,
-        options: BTreeMap<String, String>,
-        left_behind: Vec<String>,
+        mut options: BTreeMap<String, String>,
+        mut left_behind: Vec<String>,
     ) -> Result<Outcome> {
         let (found, began) = (self.on_bricks(&plan, "inspect", |bricks| bricks.inspect())?, Instant::now());
+        let mut state = load_state(&options)?;
         let report = self.on_bricks(&plan, "", |bricks| {
+            let bricks = bricks.with_gluster(state.clone());
             let report = bricks.survey(&|so_far| (self.progress)("dry run", so_far.names(), None))?;
             bricks.check_space(&report).map(|()| report)
         })?;
+        left_behind.extend(report.left_behind.iter().cloned());
+        if plan.job.from == Format::Gluster {
+            state.quotas.clone_from(&report.quotas);
+            save_state(&mut options, &state);
+        }
         let estimated_seconds = estimated_seconds(began.elapsed(), 4, report.bytes_to_copy);
         let preview = Preview { bricks: plan.bricks.iter().map(Brick::to_string).collect(), report, left_behind, estimated_seconds };
         if !(self.review)(&preview)? || self.dry_run {
@@ -202,7 +220,9 @@ impl Command<'_> {
         let (plan, advise) = (&record.plan, |e: anyhow::Error| anyhow::anyhow!("{e:#}\n{}", record.advice(self.name)));
         match record.phase {
             Phase::Staging => {
-                let staged = self.on_bricks(plan, "", |bricks| bricks.stage(&|done| (self.progress)("convert", done, steps)));
+                let state = load_state(&record.options)?;
+                let staged =
+                    self.on_bricks(plan, "", |bricks| bricks.with_gluster(state).stage(&|done| (self.progress)("convert", done, steps)));
                 // An adoption has no --undo.
                 staged.map_err(|e| if plan.job.from == Format::Plain && self.roll_back(record).is_ok() { e } else { advise(e) })?;
                 return self.convert(&self.enter(record, Phase::Switching)?, steps);
@@ -257,7 +277,7 @@ impl Command<'_> {
     }
 
     /// The agents' own progress is shown as `phase`, unless that is empty.
-    fn on_bricks<T>(&self, plan: &Plan, phase: &'static str, work: impl FnOnce(&Migration<'_>) -> T) -> T {
+    fn on_bricks<T>(&self, plan: &Plan, phase: &'static str, work: impl FnOnce(Migration<'_>) -> T) -> T {
         let transport = |brick: &Brick, request: &Bytes| {
             let call =
                 AgentCall { route: Route::To(brick.host.clone()), path: brick.path.clone(), id: rand::random(), request: request.clone() };
@@ -268,7 +288,7 @@ impl Command<'_> {
                 }
             }
         };
-        work(&Migration::new(plan, &transport))
+        work(Migration::new(plan, &transport))
     }
 
     fn request<T: DeserializeOwned>(&self, ask: &Ask) -> Result<T> {

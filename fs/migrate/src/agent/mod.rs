@@ -1,6 +1,7 @@
 //! A server's part of a migration. Each request runs on a thread of its own, one at a time for each brick, for as long as it takes.
 
 mod data;
+mod obstacles;
 mod phases;
 mod reach;
 mod read;
@@ -9,7 +10,7 @@ pub(crate) mod tree;
 
 pub use reach::Reach;
 
-use crate::protocol::{Job, Request, decode, encode};
+use crate::protocol::{Job, Request, decode_request, encode};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -99,11 +100,13 @@ impl Agent {
 
 impl Session {
     pub(crate) fn answer(&mut self, path: &Path, request: &Bytes, reach: Reach, step: Step<'_>) -> Result<Bytes> {
-        let (job, request): (Job, Request) = decode(request)?;
+        let (job, request, options) = decode_request(request)?;
+        let source = &read::Source::new(job.from, options);
         ensure!(rustix::process::geteuid().is_root(), "`brickraft server` must run as root there, to read and set trusted.* attributes");
         let is_new = job.from == crate::Format::Plain && !path.exists();
         match request {
             Request::Inspect if is_new => return Ok(encode(&phases::inspect_disk(path)?)),
+            Request::FreeInodes if is_new => return Ok(encode(&phases::free_inodes(path)?)),
             Request::Begin { .. } if is_new => phases::inspect_disk(path).and_then(|_| Ok(std::fs::create_dir_all(path)?))?,
             Request::Discard if is_new => return Ok(encode(&())),
             Request::Apply(_) | Request::Copy(_) | Request::Prepare => {
@@ -122,10 +125,11 @@ impl Session {
         }
         match request {
             Request::Inspect => return Ok(encode(&phases::inspect(tree, path, job)?)),
-            Request::List { dirs, after } => return Ok(encode(&read::list(tree, job.from, &dirs, after, &mut self.listing)?)),
-            Request::Find(queries) => return Ok(encode(&read::find(tree, job.from, &queries)?)),
+            Request::FreeInodes => return Ok(encode(&phases::free_inodes(path)?)),
+            Request::List { dirs, after } => return Ok(encode(&read::list(tree, source, &dirs, after, &mut self.listing)?)),
+            Request::Find(queries) => return Ok(encode(&read::find(tree, source, &queries)?)),
             Request::Read(transfers) => return Ok(encode(&data::read(tree, transfers)?)),
-            Request::Verify(paths) => return Ok(encode(&tree.map(&paths, |tree, path| signature::verify(tree, path, step))?)),
+            Request::Verify(paths) => return Ok(encode(&signature::verify(tree, path, job.from, &paths, step)?)),
             Request::Begin { brick, incarnation } => self.staging = Some((job, phases::begin(tree, path, job, brick, incarnation)?)),
             Request::Apply(ops) => tree.apply_all(&ops)?,
             Request::Copy(transfers) => transfers.into_iter().try_for_each(|transfer| data::copy(tree, transfer))?,

@@ -8,7 +8,7 @@ use brickraft_brick::store::{BrickMeta, DirStore, PRIVATE_DIR, PlainBrick, has_d
 use brickraft_vocabulary::acl;
 use brickraft_vocabulary::fop::Gfid;
 use bytes::Bytes;
-use rustix::fs::{FileType, OFlags, Stat};
+use rustix::fs::{Access, FileType, OFlags, Stat};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
@@ -62,9 +62,20 @@ fn stage(tree: &Tree<'_>, work: &[u8], job: Job) -> Result<Option<Stage>> {
 /// For a directory that does not exist yet.
 pub(super) fn inspect_disk(path: &Path) -> Result<Inspection> {
     let place = locate(path)?;
+    let existing = path.ancestors().find(|dir| dir.exists()).unwrap_or(path);
+    rustix::fs::access(existing, Access::WRITE_OK).with_context(|| format!("{} is read-only or immutable", existing.display()))?;
+    ensure!(existing.is_dir(), "{} is not a directory", existing.display());
+    if let Some(outer) = path.ancestors().skip(1).find(|dir| PlainBrick::look(dir).is_ok()) {
+        bail!("it is inside the brick {}; choose another directory", outer.display());
+    }
     let disk = rustix::fs::statvfs(&place.mount).context("statvfs")?;
     let is_on_root = rustix::fs::stat(&place.mount)?.st_dev == rustix::fs::stat("/")?.st_dev && has_data_disk();
     Ok(Inspection { is_empty: true, is_on_root, has_intents: false, free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
+}
+
+pub(super) fn free_inodes(path: &Path) -> Result<Option<u64>> {
+    let disk = rustix::fs::statvfs(locate(path)?.mount).context("statvfs")?;
+    Ok((disk.f_files > 0).then_some(disk.f_ffree))
 }
 
 pub(super) fn inspect(tree: &Tree<'_>, path: &Path, job: Job) -> Result<Inspection> {

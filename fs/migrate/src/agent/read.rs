@@ -1,9 +1,10 @@
 //! Reads the objects of a brick in its old format.
 
-use super::signature::marks_damage;
+use super::obstacles;
+use super::signature::{holds_checksums, marks_damage};
 use super::tree::{Object, Tree};
-use crate::format::{DHT_LAYOUT, FAR, Format, TIMES, join, parse_place, show};
-use crate::protocol::{Attributes, DAMAGED, DEPTH_MAX, IN_LAYOUT, MESSAGE_BYTES, Node, Page, Query};
+use crate::format::{DHT_LAYOUT, FAR, Format, GlusterOptions, TIMES, join, parse_place, show};
+use crate::protocol::{Attributes, DAMAGED, DEPTH_MAX, HAS_CHECKSUMS, IN_LAYOUT, MESSAGE_BYTES, Node, Page, Query};
 use anyhow::{Context, Result, ensure};
 use brickraft_brick::heal::XATTRS_BYTES_MAX;
 use brickraft_brick::store::far_overflow_path;
@@ -18,9 +19,23 @@ const BATCH: usize = if cfg!(test) { 7 } else { 1024 };
 /// The directory in which the last page ended, with its names.
 pub(super) type Listing = (Bytes, Vec<Box<[u8]>>);
 
+/// How to read a brick.
+pub(super) struct Source {
+    format: Format,
+    shows_disk_times: bool,
+    /// The current quota limits. They count as a directory's own attributes, so that the same rules decide between its copies.
+    limit_xattrs: Vec<Bytes>,
+}
+
+impl Source {
+    pub(super) fn new(format: Format, options: GlusterOptions) -> Self {
+        Self { format, shows_disk_times: options.shows_disk_times, limit_xattrs: options.limit_xattrs().map(Vec::from).unwrap_or_default() }
+    }
+}
+
 pub(super) fn list(
     tree: &Tree<'_>,
-    format: Format,
+    source: &Source,
     dirs: &[(usize, Bytes)],
     mut after: Bytes,
     cache: &mut Option<Listing>,
@@ -30,7 +45,7 @@ pub(super) fn list(
     let mut read = |paths: &mut Vec<(usize, Bytes)>| {
         let vanished = |path: &[u8]| format!("{} has vanished; stop all programs that write there", show(path));
         let nodes = tree.map(&std::mem::take(paths), |tree, (number, path)| {
-            Ok((*number, node(tree, format, path)?.with_context(|| vanished(path))?))
+            Ok((*number, node(tree, source, path)?.with_context(|| vanished(path))?))
         })?;
         for (number, node) in nodes {
             if bytes >= 2 * MESSAGE_BYTES {
@@ -57,15 +72,15 @@ pub(super) fn list(
     Ok(Page { is_last, ..page })
 }
 
-pub(super) fn find(tree: &Tree<'_>, format: Format, queries: &[Query]) -> Result<Vec<Option<Node>>> {
+pub(super) fn find(tree: &Tree<'_>, source: &Source, queries: &[Query]) -> Result<Vec<Option<Node>>> {
     let (mut found, mut bytes) = (Vec::new(), 0);
     for query in queries {
         let (path, expected) = match query {
             Query::Path(path) => (Some(path.clone()), None),
-            Query::File(id) => (Some(format.handle(*id, false)), Some((Some(*id), false))),
-            Query::Dir(id) => (path_of_dir(tree, format, *id)?, Some((Some(*id), true))),
+            Query::File(id) => (Some(source.format.handle(*id, false)), Some((Some(*id), false))),
+            Query::Dir(id) => (path_of_dir(tree, source.format, *id)?, Some((Some(*id), true))),
         };
-        let node = path.map_or(Ok(None), |path| node(tree, format, &path))?;
+        let node = path.map_or(Ok(None), |path| node(tree, source, &path))?;
         bytes += node.as_ref().map_or(0, |node| node.path.len() + node.attributes.weight());
         found.push(node.filter(|node| expected.is_none_or(|expected| expected == (node.id, node.is_dir()))));
         if bytes >= MESSAGE_BYTES {
@@ -98,7 +113,7 @@ fn path_in_far(tree: &Tree<'_>, name: &[u8]) -> Result<Vec<u8>> {
     Ok(if tree.exists(&path)? { path } else { far_overflow_path(name).unwrap_or(path) })
 }
 
-fn node(tree: &Tree<'_>, format: Format, path: &Bytes) -> Result<Option<Node>> {
+fn node(tree: &Tree<'_>, source: &Source, path: &Bytes) -> Result<Option<Node>> {
     let Some(stat) = tree.stat(path)? else { return Ok(None) };
     ensure!(stat.st_dev == tree.device, "{} is another file system or subvolume; unmount it, or move it away", show(path));
     let kind = FileType::from_raw_mode(stat.st_mode);
@@ -114,9 +129,10 @@ fn node(tree: &Tree<'_>, format: Format, path: &Bytes) -> Result<Option<Node>> {
     let (size, disk_bytes) = if kind == FileType::RegularFile { (stat.st_size as u64, stat.st_blocks as u64 * 512) } else { (0, 0) };
     let (inode, names, ctime) = (stat.st_ino, stat.st_nlink as _, (stat.st_ctime, stat.st_ctime_nsec as u32));
     let mut node = Node { path: path.clone(), attributes, inode, size, disk_bytes: disk_bytes.min(size), names, ctime, ..Node::default() };
-    read_xattrs(&tree.object(path, kind)?, format, &mut node).with_context(|| show(path))?;
+    read_xattrs(&tree.object(path, kind)?, source, &mut node).with_context(|| show(path))?;
+    obstacles::mark(tree, source.format, names, &mut node)?;
     if let Some(id) = node.id.filter(|_| !node.is_dir()) {
-        match tree.stat(&format.handle(id, false))? {
+        match tree.stat(&source.format.handle(id, false))? {
             Some(handle) if handle.st_ino == inode => node.names = node.names.saturating_sub(1),
             // Somebody copied another file on the brick, with its attributes.
             Some(_) => node.id = None,
@@ -126,8 +142,8 @@ fn node(tree: &Tree<'_>, format: Format, path: &Bytes) -> Result<Option<Node>> {
     Ok(Some(node))
 }
 
-fn read_xattrs(object: &Object, format: Format, node: &mut Node) -> Result<()> {
-    let mut bytes = 0;
+fn read_xattrs(object: &Object, source: &Source, node: &mut Node) -> Result<()> {
+    let (format, mut bytes) = (source.format, 0);
     for name in object.names()? {
         ensure!(
             name != XATTR_LAYOUT,
@@ -136,10 +152,12 @@ fn read_xattrs(object: &Object, format: Format, node: &mut Node) -> Result<()> {
         ensure!(name != b"trusted.glusterfs.cs.remote"[..], "cloudsync has moved its data off the brick; read it in GlusterFS first");
         if marks_damage(format, &name) {
             node.mark(DAMAGED);
+        } else if holds_checksums(format, &name) && node.attributes.kind() == FileType::RegularFile {
+            node.mark(HAS_CHECKSUMS);
         } else if name == format.id_xattr() && format != Format::Plain {
             node.id = object.get(&name)?[..].try_into().ok().map(Gfid);
         } else if format == Format::Gluster && format.owns_xattr(&name) {
-            read_gluster_xattr(object, &name, node).with_context(|| format!("invalid attribute {}", name.escape_ascii()))?;
+            read_gluster_xattr(object, source, &name, node).with_context(|| format!("invalid attribute {}", name.escape_ascii()))?;
         } else if !format.owns_xattr(&name) && !format.target().owns_xattr(&name) {
             let value = object.get(&name)?;
             bytes += (name.len() + value.len()) as u64;
@@ -151,14 +169,14 @@ fn read_xattrs(object: &Object, format: Format, node: &mut Node) -> Result<()> {
     Ok(())
 }
 
-fn read_gluster_xattr(object: &Object, name: &[u8], node: &mut Node) -> Result<()> {
+fn read_gluster_xattr(object: &Object, source: &Source, name: &Bytes, node: &mut Node) -> Result<()> {
     if let Some(brick) = name.strip_prefix(b"trusted.afr.") {
         let mut counters = object.get(name)?;
         let pending = [counters.try_get_u32()?, counters.try_get_u32()?, counters.try_get_u32()?].map(|counter| counter != 0);
         node.pending.extend(pending.contains(&true).then(|| (Bytes::copy_from_slice(brick), pending)));
     }
-    match name {
-        TIMES => {
+    match &name[..] {
+        TIMES if !source.shows_disk_times => {
             let mut value = object.get(name)?;
             let _version_and_flags = (value.try_get_u8()?, value.try_get_u64()?);
             for time in [&mut node.ctime, &mut node.attributes.mtime, &mut node.attributes.atime] {
@@ -172,6 +190,7 @@ fn read_gluster_xattr(object: &Object, name: &[u8], node: &mut Node) -> Result<(
             let shard_bytes = object.get(b"trusted.glusterfs.shard.block-size")?.try_get_u64().unwrap_or(0);
             node.sharding = Some((shard_bytes, object.get(name)?.try_get_u64()?)).filter(|_| shard_bytes > 0);
         }
+        _ if node.is_dir() && source.limit_xattrs.contains(name) => node.attributes.xattrs.push((name.clone(), object.get(name)?)),
         _ => {}
     }
     Ok(())

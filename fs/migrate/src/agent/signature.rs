@@ -1,11 +1,16 @@
-//! Reads the marks of scrubbers, and verifies a file against the signature that GlusterFS's bit-rot daemon gave it.
+//! Reads the marks of scrubbers, and verifies a file against GlusterFS's signature or our own checksums.
 
 use super::tree::{Step, Tree};
 use crate::format::{Format, show};
+use crate::protocol::Verdict;
 use anyhow::{Context, Result};
+use brickraft_brick::store::{PlainBrick, XATTR_CHECKSUMS, XATTR_SUM};
+use bytes::Bytes;
 use rustix::fs::{FileType, OFlags};
 use sha2::{Digest, Sha256};
-use std::io::Read;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
 
 /// The type of hash in one byte, the version that was signed in eight, and the hash.
 const SIGNATURE: &[u8] = b"trusted.bit-rot.signature";
@@ -19,8 +24,31 @@ pub(super) fn marks_damage(format: Format, name: &[u8]) -> bool {
     format != Format::Brickraft && name == BAD_FILE
 }
 
+/// Whether this attribute holds our checksums or our signature.
+pub(super) fn holds_checksums(format: Format, name: &[u8]) -> bool {
+    format != Format::Gluster && [XATTR_CHECKSUMS, XATTR_SUM].map(str::as_bytes).contains(&name)
+}
+
+/// `root` is the path of `tree`.
+pub(super) fn verify(tree: &Tree<'_>, root: &Path, format: Format, paths: &[Bytes], progress: Step<'_>) -> Result<Vec<Verdict>> {
+    let verify_ours = |verify: &(dyn Fn(&File) -> io::Result<Verdict> + Sync)| {
+        tree.map(paths, |tree, path| {
+            progress()?;
+            verify(&tree.file(path, OFlags::RDONLY)?).with_context(|| format!("read {}", show(path)))
+        })
+    };
+    match format {
+        Format::Gluster => tree.map(paths, |tree, path| verify_gluster(tree, path, progress).map(Some)),
+        Format::Plain => verify_ours(&|file| Ok(Some(!PlainBrick::contradicts_attributes(file)?))),
+        Format::Brickraft => {
+            let brick = PlainBrick::look(root)?;
+            verify_ours(&|file| brick.verify(file))
+        }
+    }
+}
+
 /// False only if the file has a signature of its current version, and other data. `progress` is called for each block.
-pub(super) fn verify(tree: &Tree<'_>, path: &[u8], progress: Step<'_>) -> Result<bool> {
+fn verify_gluster(tree: &Tree<'_>, path: &[u8], progress: Step<'_>) -> Result<bool> {
     let object = tree.object(path, FileType::Unknown)?;
     let (signature, version) = (object.get(SIGNATURE)?, object.get(VERSION)?);
     let current = || signature.strip_prefix(&[TYPE_SHA256])?.strip_prefix(version.get(..8)?)?.get(..32);

@@ -90,6 +90,7 @@ impl Object {
 pub(crate) struct Tree<'a> {
     root: Arc<OwnedFd>,
     pub device: u64,
+    pub file_system: fs::StatFs,
     /// The most recently used first.
     open_dirs: RefCell<VecDeque<(Vec<u8>, Arc<OwnedFd>)>>,
     step: Step<'a>,
@@ -98,7 +99,8 @@ pub(crate) struct Tree<'a> {
 impl<'a> Tree<'a> {
     pub(crate) fn open(path: &Path, step: Step<'a>) -> Result<Self> {
         let root = fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).context("open the directory")?;
-        Ok(Self { device: fs::fstat(&root)?.st_dev, root: Arc::new(root), open_dirs: RefCell::default(), step })
+        let (device, file_system) = (fs::fstat(&root)?.st_dev, fs::fstatfs(&root)?);
+        Ok(Self { device, file_system, root: Arc::new(root), open_dirs: RefCell::default(), step })
     }
 
     /// Calls `work` for each item, on several threads.
@@ -158,6 +160,10 @@ impl<'a> Tree<'a> {
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
             stat => stat.map(Some).with_context(|| format!("stat {}", show(path))),
         }
+    }
+
+    pub(crate) fn flags(&self, path: &[u8]) -> Result<fs::StatxAttributes> {
+        Ok(self.with("stat", path, |dir, name| fs::statx(dir, name, AtFlags::SYMLINK_NOFOLLOW, fs::StatxFlags::empty()))?.stx_attributes)
     }
 
     pub(crate) fn exists(&self, path: &[u8]) -> Result<bool> {

@@ -8,17 +8,21 @@ use super::health::volume_clients;
 use super::levels::initial_level;
 use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks};
 use crate::migrate::agent_call::{AgentCall, Route, decode_answer};
+use crate::migrate::gluster::{STATE_KEY, load_state};
 use crate::migrate::record::{MigrationRecord, Phase, Step, migration_key};
 use crate::names::{check_brick_path, check_name};
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, exists, find_node, unchanged};
 use crate::node::controllers::primaries::first_configs;
 use crate::node::security::Caller;
 use crate::protocol::{Ask, answer_within};
-use crate::records::{BrickRecord, BucketRange, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, volume_key};
+use crate::records::{
+    BrickRecord, BucketRange, BucketTable, ClusterView, VolumeRecord, VolumeStatus, brick_key, encoding, group_key, project_key, volume_key,
+};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
-use brickraft_migrate::{Agent, Format, Plan, Poll, Reach, Role};
+use brickraft_migrate::{Agent, Format, Plan, Poll, Quota, Reach, Role};
+use brickraft_vocabulary::project::ProjectId;
 use brickraft_volume::options::{self, Setting};
 use brickraft_volume::record::{GROUPS_MAX, LEVEL_KEY};
 use serde_json::{Value, json};
@@ -181,6 +185,7 @@ async fn create_migrated(cx: &Context, view: &ClusterView, name: &str, record: &
     bricks.iter_mut().for_each(|brick| brick.on_root = record.on_root.contains(&brick.id));
     let mut volume = new_volume(format!("{:032x}", u128::from_be_bytes(plan.job.volume)), name, &bricks);
     (volume.buckets, volume.options) = (BucketTable { version: 1, ranges: bucket_ranges(plan) }, record.options.clone());
+    volume.options.remove(STATE_KEY);
     if volume.recorded_level().is_none() {
         volume.raise_format_level(initial_level(cx, view, None).await?.0);
     }
@@ -193,6 +198,10 @@ async fn create_migrated(cx: &Context, view: &ClusterView, name: &str, record: &
             config.primary = *config.in_sync.first().context("a replica group has no data")?;
         }
         changes.push(Change::put(group_key(name, group), &config));
+    }
+    for Quota { project, .. } in load_state(&record.options)?.quotas {
+        changes
+            .push(Change::put(project_key(&volume.id, ProjectId::of(project.dir)), &encoding::at_level(volume.format_level(), &project)));
     }
     changes.push(Change::put_volume(&volume));
     Ok(changes)

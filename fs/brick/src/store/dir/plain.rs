@@ -2,8 +2,9 @@
 
 use super::namespace::far::{self, far_overflow_path};
 use super::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
-use super::{own, sums::PlainFile, sys::At, sys::LIST_BYTES_MAX};
-use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID};
+use super::{own, sums::PlainFile, sys, sys::At, sys::LIST_BYTES_MAX};
+use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_CHECKSUMS, XATTR_GFID};
+use brickraft_vocabulary::checksum::{self, BLOCK_BYTES};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
 use brickraft_vocabulary::pointer::{Pointer, parse_far_name};
@@ -59,10 +60,33 @@ impl PlainBrick {
     /// # Errors
     /// The disk's.
     pub fn is_damaged(&self, file: &File) -> std::io::Result<bool> {
+        Ok(self.verify(file)? == Some(false))
+    }
+
+    /// Whether it matches them; `None` if it differs only where it was being written, so that another copy must decide.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn verify(&self, file: &File) -> std::io::Result<Option<bool>> {
         let (private, io_error) = (File::open(&self.private)?, |e: Errno| std::io::Error::from_raw_os_error(e.0));
-        let Some(gfid) = At::Fd(file).gfid().map_err(io_error)? else { return Ok(false) };
-        let has_bad_block = crate::checksums::is_damaged(&mut PlainFile::open(&private, gfid, file)?, gfid).map_err(io_error)?;
-        Ok(has_bad_block || crate::heal::scrub::is_damaged(file)?)
+        let Some(gfid) = At::Fd(file).gfid().map_err(io_error)? else { return Ok(Some(true)) };
+        let verdict = crate::checksums::verify_file(&mut PlainFile::open(&private, gfid, file)?, gfid).map_err(io_error)?;
+        Ok(if verdict == Some(false) || crate::heal::scrub::is_damaged(file)? { Some(false) } else { verdict })
+    }
+
+    /// Whether a file of a former brick differs from what its attributes record: its size, its signature, and the checksums of a small
+    /// file. It is damaged, or was changed since.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn contradicts_attributes(file: &File) -> std::io::Result<bool> {
+        let io_error = |e: Errno| std::io::Error::from_raw_os_error(e.0);
+        let header = sys::except(Errno::ENODATA, At::Fd(file).get_xattr(XATTR_CHECKSUMS.as_bytes())).map_err(io_error)?;
+        let (recorded, sums) = crate::checksums::layout::header_content(&header.unwrap_or_default());
+        let (size, start) = (file.metadata()?.len(), sys::read_up_to(file, 0, sums.len() * BLOCK_BYTES as usize)?);
+        Ok(recorded.is_some_and(|recorded| recorded != size)
+            || !checksum::matches(0, &start, &sums)
+            || crate::heal::scrub::is_damaged(file)?)
     }
 
     /// After a power cut, synced files may exist only in the redo log of 0.3.0. This restores them, and is
