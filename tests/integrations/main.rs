@@ -86,6 +86,26 @@ fn gluster_split_brains_keep_both_versions() {
 }
 
 #[test]
+fn gluster_quotas_hold_after_the_migration_and_after_its_undo() {
+    scenario("migrate_gluster", "quotas");
+}
+
+#[test]
+fn gluster_mounts_show_what_ours_do_under_common_options() {
+    scenario("migrate_gluster", "options");
+}
+
+#[test]
+fn a_dry_run_names_what_would_stop_an_adoption() {
+    scenario("migrate_gluster", "obstacles");
+}
+
+#[test]
+fn etcd_transactions_in_its_log_are_kept_or_named() {
+    scenario("migrate_etcd", "transactions");
+}
+
+#[test]
 fn etcd_snapshots_move_in_and_back() {
     scenario("migrate_etcd", "snapshots");
 }

@@ -54,6 +54,11 @@ impl Header {
     }
 }
 
+/// The recorded size and the checksums in a header, whatever its mark says. A damaged header has neither.
+pub fn header_content(bytes: &[u8]) -> (Option<u64>, Vec<u32>) {
+    Header::decode(bytes).map(|header| (header.size, header.inline.unwrap_or_default())).unwrap_or_default()
+}
+
 /// A mark stands twice in a companion.
 pub(super) fn encode_mark(mark: Mark) -> Vec<u8> {
     checksum::encode(&[mark.0; 2])

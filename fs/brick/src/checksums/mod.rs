@@ -334,22 +334,25 @@ fn note_suspects(file: &mut FileSums<'_, dyn SumStore + '_>, suspects: &mut Susp
     Ok(())
 }
 
-/// Whether a file is proven to be damaged. Its brick may be in use by another process, so open regions count as in doubt.
-pub fn is_damaged(source: &mut dyn SumSource, gfid: Gfid) -> Res<bool> {
+/// Whether a file matches its checksums; `None` if it differs only in regions that are in doubt. Its brick may be in use by another
+/// process, so open regions count as such.
+pub fn verify_file(source: &mut dyn SumSource, gfid: Gfid) -> Res<Option<bool>> {
     if source.header(gfid)?.1.is_none() {
-        return Ok(false);
+        return Ok(Some(true));
     }
+    let mut is_in_doubt = false;
     let (generations, mut next, mut suspect) = (Generations::load(&source.generations()), Some(0), None);
     while let Some(first) = next {
         let mut file = FileSums::load(source, &generations, gfid)?;
         let blocks = first..file.block_count().min(first + calls::WINDOW_BLOCKS);
         let found = file.compute(blocks).and_then(|actual| file.compare(first, &actual))?;
         if file.wrong_size().is_none() && found.iter().all(|block| block.state != BlockState::Bad) {
+            is_in_doubt |= found.iter().any(|block| block.state == BlockState::Doubtful);
             next = file.next_block(first + calls::WINDOW_BLOCKS)?;
         } else if suspect.replace(first) == Some(first) {
             // A region that was opened during the first attempt would have shown its mark in the second.
-            return Ok(true);
+            return Ok(Some(false));
         }
     }
-    Ok(false)
+    Ok((!is_in_doubt).then_some(true))
 }
