@@ -71,7 +71,7 @@ impl Driver {
             .volume_capabilities
             .iter()
             .filter_map(|capability| capability.access_mode)
-            .any(|access| access.mode() == Mode::MultiNodeMultiWriter);
+            .any(|access| matches!(access.mode(), Mode::MultiNodeMultiWriter | Mode::MultiNodeReaderOnly));
         let volume_context = is_shared.then(|| (MULTI_WRITER.into(), "true".into())).into_iter().collect();
         Ok(pb::CreateVolumeResponse { volume: Some(pb::Volume { capacity_bytes: signed(bytes), volume_id: id.text, volume_context }) })
     }

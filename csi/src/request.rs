@@ -18,7 +18,7 @@ pub(crate) type Map = HashMap<String, String>;
 
 /// Mount options that would defeat the driver's own handling of a mount.
 const RESERVED_OPTIONS: [&str; 5] = ["bg", "remount", "credential", "subdir-mount", "single-writer"];
-/// In the context of a volume that has ReadWriteMany among its access modes. kubelet passes on only the first mode.
+/// In the context of a volume that has ReadWriteMany or ReadOnlyMany among its access modes. kubelet passes on only the first mode.
 pub(crate) const MULTI_WRITER: &str = "multi-writer";
 
 pub(crate) fn missing(field: &str) -> Status {

@@ -1,7 +1,8 @@
 //! The mount option `single-writer`: the mount's side of [`brickraft_management::writer`].
 
 use super::{MountArgs, Parsed, lingering};
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail, ensure};
+use brickraft_client::net::ask_all;
 use brickraft_fs::fuse::mounts;
 use brickraft_fs::level::FormatLevel;
 use brickraft_fs::volume::VolumeClient;
@@ -17,8 +18,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(20);
 const WRITER_POLLS: u32 = 4;
 /// The same for a challenger.
 const CHALLENGER_POLLS: u32 = 40;
-/// Servers that one request tries.
-const SERVERS_MAX: usize = 5;
+/// Servers that are asked at once when the usual one has failed.
+const SERVERS_MAX: usize = 16;
 
 /// Dropping it gives up the right to write, so the mount must have delivered its changes by then.
 pub(super) struct SingleWriter(Arc<Mutex<Writer>>);
@@ -32,6 +33,7 @@ struct Writer {
     timeout: Duration,
     /// The index of the server that answered last.
     server: usize,
+    has_been_writer: bool,
     is_released: bool,
 }
 
@@ -46,7 +48,6 @@ impl SingleWriter {
         let volume = client.volume().volume;
         if volume.format_level() < FormatLevel::V4 {
             tracing::warn!("other mounts can write too: single-writer needs format level 4 (brickraft volume upgrade {})", volume.name);
-            return Ok(None);
         }
         Ok(Some(Self(Arc::new(Mutex::new(Writer {
             client: Arc::clone(client),
@@ -55,6 +56,7 @@ impl SingleWriter {
             name: format!("{host}:{}", dir.display()),
             timeout: parsed.client.op_timeout.min(TIMEOUT_MAX),
             server: 0,
+            has_been_writer: false,
             is_released: false,
         })))))
     }
@@ -96,15 +98,22 @@ impl Drop for SingleWriter {
 
 impl Writer {
     fn send(&mut self, action: Action) -> Result<State> {
-        let request = WriterRequest::Writer { source: self.source.clone(), key: Some(self.client.session_key()), action };
-        let (servers, mut failure) = (self.client.volume().servers, anyhow!("no server is known"));
-        for _ in 0..servers.len().min(SERVERS_MAX) {
-            match request.send(&self.speaker, &servers[self.server % servers.len()], TIMEOUT_MAX / WRITER_POLLS) {
-                Ok(state) => return Ok(state),
-                Err(e) => (self.server, failure) = (self.server + 1, e.into()),
-            }
-        }
-        Err(failure).with_context(|| format!("ask for the writer of {}", self.source))
+        let request = |action| WriterRequest::Writer { source: self.source.clone(), key: Some(self.client.session_key()), action };
+        let (servers, timeout) = (self.client.volume().servers, TIMEOUT_MAX / WRITER_POLLS);
+        ensure!(!servers.is_empty(), "no server is known");
+        let patience = if matches!(action, Action::Get) { self.timeout / WRITER_POLLS } else { timeout };
+        let (probe, request, speaker) = (request(Action::Get), request(action), self.speaker.clone());
+        let answer = request.send(&speaker, &servers[self.server % servers.len()], patience).or_else(|failure| {
+            // Trying hung servers in turn would outlast a challenge.
+            let mut answers = ask_all(&servers[..servers.len().min(SERVERS_MAX)], move |server| probe.send(&speaker, server, timeout));
+            self.server = answers.find(|(_, answer)| answer.is_ok()).ok_or(failure)?.0;
+            request.send(&self.speaker, &servers[self.server], timeout)
+        });
+        answer.with_context(|| format!("ask for the writer of {}", self.source))
+    }
+
+    fn is_enforced(&self) -> bool {
+        self.client.volume().volume.format_level() >= FormatLevel::V4
     }
 
     fn is_own(&self, state: &State) -> bool {
@@ -117,6 +126,9 @@ impl Writer {
 
     /// It counts successful reads instead of time, so an outage of the servers does not count against the current writer.
     fn acquire(&mut self) -> Result<()> {
+        if !self.is_enforced() {
+            return Ok(());
+        }
         let (mut state, mut challenge, mut polls) = (self.send(Action::Get)?, None, 0);
         let first = state.revision;
         while !self.is_own(&state) {
@@ -144,19 +156,24 @@ impl Writer {
 
     /// Answers a challenge. Returns whether this mount was evicted.
     fn poll(&mut self, is_abandoned: impl Fn() -> bool) -> Result<bool> {
-        if self.is_released {
+        if self.is_released || !self.is_enforced() {
             return Ok(false);
         }
         let state = self.send(Action::Get)?;
-        // The record is missing if the store was restored.
+        self.has_been_writer |= self.is_own(&state);
+        let is_replaced = self.has_been_writer && state.writer.is_some() && !self.is_own(&state);
+        // The record is missing if the store was restored, or the volume upgraded.
         if state.writer.is_none_or(|writer| writer.is_challenged) && !state.is_evicted && !is_abandoned() {
             self.send(self.take(state.revision))?;
         }
-        Ok(state.is_evicted)
+        Ok(state.is_evicted || is_replaced)
     }
 
     fn release(&mut self) -> Result<()> {
         self.is_released = true;
+        if !self.is_enforced() {
+            return Ok(());
+        }
         let mut state = self.send(Action::Get)?;
         while self.is_own(&state) {
             state = self.send(Action::Remove { revision: state.revision })?;

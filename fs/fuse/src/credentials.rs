@@ -45,10 +45,19 @@ impl Credentials {
         theirs.is_ok_and(|theirs| fs::read_link("/proc/self/ns/user").is_ok_and(|ours| ours == theirs))
     }
 
-    /// The ids in a field, as the file system stores them. An anonymous caller's mount is taken to be idmapped with the caller's own
+    /// Whether the caller sees a volume through an idmapped mount, which only root can make. It is taken to be mapped with the caller's own
     /// user namespace, as container runtimes do it.
+    fn is_idmapped(&self) -> bool {
+        let is_idmapped_volume = |line: &str| {
+            line.contains(" - fuse.brickraft ")
+                && line.split(' ').nth(5).is_some_and(|flags| flags.split(',').any(|flag| flag == "idmapped"))
+        };
+        self.asker.is_anonymous() && !self.is_in_our_namespace() && self.read("mountinfo").lines().any(is_idmapped_volume)
+    }
+
+    /// The ids in a field, as the file system stores them.
     fn ids(&self, field: &str, map: &str) -> impl Iterator<Item = u32> + use<'_> {
-        let map = (self.asker.is_anonymous() && !self.is_in_our_namespace()).then(|| self.read(map));
+        let map = self.is_idmapped().then(|| self.read(map));
         self.numbers(field).filter_map(move |id| map.as_ref().map_or(Some(id), |map| inner_id(map, id)))
     }
 
@@ -72,10 +81,10 @@ impl Credentials {
     /// In another user namespace a capability applies only to objects whose owner and group are mapped there.
     pub(super) fn has(&self, capability: Capability, object: &Attr) -> bool {
         // The thread may act with other credentials than /proc shows, as under overlayfs.
-        let is_same_user = self.numbers("Uid:").last() == Some(self.asker.user.uid);
+        let is_same_user = self.asker.is_anonymous() || self.numbers("Uid:").last() == Some(self.asker.user.uid);
         let is_effective = u64::from_str_radix(self.field("CapEff:"), 16).is_ok_and(|set| set & (1 << capability as u32) != 0);
         let is_mapped = || inner_id(&self.read("uid_map"), object.uid).and(inner_id(&self.read("gid_map"), object.gid)).is_some();
-        is_effective && (self.asker.is_anonymous() || (is_same_user && (self.is_in_our_namespace() || is_mapped())))
+        is_effective && is_same_user && (self.is_in_our_namespace() || self.is_idmapped() || is_mapped())
     }
 }
 

@@ -42,6 +42,8 @@ struct Index {
     ids: HashMap<Gfid, u64>,
     /// Directories by their places.
     dirs: HashMap<Place, u64>,
+    /// Other objects by their labels, while the kernel may have them there.
+    files: HashMap<Place, u64>,
     journal: Journal,
 }
 
@@ -57,7 +59,7 @@ struct Node {
     /// Of a directory: where the kernel has it.
     place: Option<Place>,
     /// Of other objects: the name that they were last found under. It may be outdated.
-    label: Option<(Gfid, Box<[u8]>)>,
+    label: Option<Place>,
     /// Its group, if it has the set-group-id bit.
     set_gid_group: Option<u32>,
     /// What the kernel has. `None` if that is uncertain: it was told different values, and may have discarded a reply or be using an older one.
@@ -131,20 +133,20 @@ impl Nodes {
     /// The kernel is told that an object has this name.
     pub(super) fn found_at(&self, ino: INodeNo, parent: Gfid, name: &[u8]) {
         let mut live = self.live.lock().expect("no panic holds it");
-        let Some(node) = live.get_mut(&ino.0).filter(|node| node.name() != Some((parent, name))) else { return };
-        if node.dir.is_some() {
-            self.index().place(&mut live, ino.0, Some((parent, Bytes::copy_from_slice(name))));
+        let place = Some((parent, Bytes::copy_from_slice(name)));
+        if live.get(&ino.0).is_some_and(|node| node.dir.is_some()) {
+            self.index().place(&mut live, ino.0, place);
         } else {
-            node.label = Some((parent, name.into()));
+            self.index().label(&mut live, ino.0, place);
         }
     }
 
-    /// Counts another lookup of the node that was last found under this name, and returns what is known of its attributes. Only
-    /// directories are indexed by name, so this is not for common paths. Nothing is mounted on symbolic links, which are left out.
+    /// Counts another lookup of the node that was last found under this name, and returns what is known of its attributes.
+    /// Nothing is mounted on symbolic links, which are left out.
     pub(super) fn look_up_again(&self, parent: Gfid, name: &[u8]) -> Option<(INodeNo, Attr)> {
         let mut live = self.live.lock().expect("no panic holds it");
-        let dir = self.index().dirs.get(&(parent, Bytes::copy_from_slice(name))).copied();
-        let number = dir.or_else(|| Some(*live.iter().find(|(_, node)| node.name() == Some((parent, name)))?.0))?;
+        let (index, place) = (self.index(), (parent, Bytes::copy_from_slice(name)));
+        let number = *index.dirs.get(&place).or_else(|| index.files.get(&place))?;
         let node = live.get_mut(&number)?;
         let attr = node.dir.as_deref().cloned().or_else(|| {
             let (kind, [mode, uid, gid]) = (node.kind.filter(|kind| *kind != FileKind::Symlink)?, node.access?);
@@ -171,16 +173,21 @@ impl Nodes {
     pub(super) fn renamed(&self, from: Place, to: Place, exchanged: bool) {
         let mut live = self.live.lock().expect("no panic holds it");
         let mut index = self.index();
+        let (file, replaced) = (index.files.remove(&from), index.files.remove(&to));
+        for (number, place) in [(replaced.filter(|_| exchanged), &from), (file, &to)] {
+            number.into_iter().for_each(|number| index.label(&mut live, number, Some(place.clone())));
+        }
         let (source, target) = (index.dirs.get(&from).copied(), index.dirs.get(&to).copied());
         for (number, place) in [(target, exchanged.then_some(from)), (source, Some(to))] {
             number.into_iter().for_each(|number| index.place(&mut live, number, place.clone()));
         }
     }
 
-    /// An rmdir through this mount has succeeded.
+    /// An rmdir or unlink through this mount has succeeded.
     pub(super) fn removed(&self, place: &Place) {
         let mut live = self.live.lock().expect("no panic holds it");
         let mut index = self.index();
+        index.files.remove(place);
         if let Some(number) = index.dirs.get(place).copied() {
             index.place(&mut live, number, None);
         }
@@ -376,6 +383,7 @@ impl Nodes {
                 let mut index = self.index();
                 index.ids.remove(&identity(node.gfid));
                 index.place(&mut live, ino.0, None);
+                index.label(&mut live, ino.0, None);
                 live.remove(&ino.0);
             }
             resume::save(&self.journal, ino.0, live.get(&ino.0));
@@ -384,6 +392,14 @@ impl Nodes {
 }
 
 impl Index {
+    fn label(&mut self, live: &mut HashMap<u64, Node>, number: u64, label: Option<Place>) {
+        let Some(node) = live.get_mut(&number) else { return };
+        if let Some(old) = std::mem::replace(&mut node.label, label.clone()).filter(|old| self.files.get(old) == Some(&number)) {
+            self.files.remove(&old);
+        }
+        self.files.extend(label.map(|label| (label, number)));
+    }
+
     fn place(&mut self, live: &mut HashMap<u64, Node>, number: u64, place: Option<Place>) {
         let Some(node) = live.get_mut(&number).filter(|node| node.place != place) else { return };
         if let Some(old) = std::mem::replace(&mut node.place, place.clone())
@@ -431,8 +447,7 @@ impl Node {
     }
 
     fn name(&self) -> Option<(Gfid, &[u8])> {
-        let label = self.label.as_ref().map(|(parent, name)| (*parent, &name[..]));
-        self.place.as_ref().map(|(parent, name)| (*parent, &name[..])).or(label)
+        self.place.as_ref().or(self.label.as_ref()).map(|(parent, name)| (*parent, &name[..]))
     }
 
     fn note(&mut self, attr: &Attr) {
@@ -501,6 +516,22 @@ mod tests {
             mtime: now,
             ctime: now,
         }
+    }
+
+    #[test]
+    fn a_name_leads_to_the_file_that_has_it_now() {
+        let (nodes, place) = (Nodes::default(), |name: &'static str| (Gfid::ROOT, Bytes::from(name)));
+        let [old, new] = [7, 8].map(|n| nodes.looked_up(&Attr { kind: FileKind::File, ..attr(Gfid([n; 16])) }));
+        let found = || ["tmp", "f"].map(|name| nodes.look_up_again(Gfid::ROOT, name.as_bytes()).map(|(ino, _)| ino));
+        nodes.found_at(old, Gfid::ROOT, b"tmp");
+        nodes.renamed(place("tmp"), place("f"), false);
+        assert_eq!(found(), [None, Some(old)]);
+        nodes.found_at(new, Gfid::ROOT, b"tmp");
+        nodes.renamed(place("tmp"), place("f"), true);
+        assert_eq!(found(), [Some(old), Some(new)]);
+        nodes.removed(&place("tmp"));
+        nodes.forget(new, u64::MAX);
+        assert_eq!(found(), [None, None]);
     }
 
     #[test]

@@ -145,7 +145,8 @@ impl FileSystem for Edge {
     fn unlink(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {
         let caller = &asker.caller();
         let parent = self.dir_to_change(parent)?;
-        self.apply(caller, &Fop::Unlink { parent, name: Bytes::copy_from_slice(name) }, &[]).map(drop)
+        let name = Bytes::copy_from_slice(name);
+        self.apply(caller, &Fop::Unlink { parent, name: name.clone() }, &[]).map(|_| self.nodes.removed(&(parent, name)))
     }
 
     fn rmdir(&self, asker: Asker, (parent, name): Name<'_>) -> Res<()> {

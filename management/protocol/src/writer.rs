@@ -29,6 +29,24 @@ pub struct Writer {
 pub struct Evicted {
     /// Oldest first.
     pub sessions: Vec<u64>,
+    /// For each session, a hash of the directory to which its evictor was confined.
+    pub tenants: Vec<u32>,
+}
+
+impl Evicted {
+    /// Adds a session. Beyond `max`, the tenant with the most evictions loses its oldest, so that none can push out those of others.
+    pub fn push(&mut self, session: u64, tenant: u32, max: usize) {
+        self.tenants.resize(self.sessions.len(), 0);
+        self.sessions.push(session);
+        self.tenants.push(tenant);
+        let mut counts = std::collections::BTreeMap::<u32, usize>::new();
+        self.tenants.iter().for_each(|tenant| *counts.entry(*tenant).or_default() += 1);
+        if let Some(oldest) = (0..self.tenants.len()).rev().max_by_key(|at| counts[&self.tenants[*at]]).filter(|_| self.tenants.len() > max)
+        {
+            self.sessions.remove(oldest);
+            self.tenants.remove(oldest);
+        }
+    }
 }
 
 /// A change applies only if the record is still at `revision`.
@@ -77,5 +95,17 @@ impl WriterRequest {
     pub fn send(&self, speaker: &Speaker, address: &str, timeout: Duration) -> Result<State, AskError> {
         let request = within_frame("request", serde_json::to_vec(self).expect("plain data")).map_err(AskError::Refused)?;
         decode(address, &call_encoded(speaker, address, &request, timeout)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_cannot_push_out_the_evictions_of_another() {
+        let mut evicted = Evicted::default();
+        (0..10).for_each(|session| evicted.push(session, u32::from(session > 0), 3));
+        assert_eq!(evicted.sessions, [0, 8, 9]);
     }
 }

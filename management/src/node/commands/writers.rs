@@ -13,7 +13,9 @@ use brickraft_vocabulary::wire::FEATURES;
 use serde::de::DeserializeOwned;
 
 /// Directories of one volume that have a writer.
-const WRITERS_MAX: u64 = 20_000;
+const WRITERS_MAX: u64 = 100_000;
+/// The same below the directory to which a caller is confined.
+const TENANT_WRITERS_MAX: u64 = 10_000;
 /// Evicted sessions that a volume remembers.
 const EVICTED_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 1024;
@@ -22,9 +24,9 @@ fn evicted_key(volume_id: &str) -> String {
     format!("evicted/{volume_id}")
 }
 
-/// The keys of a volume's writers. `0` follows `/`.
-fn all_writers(volume_id: &str) -> RangeRequest {
-    let [key, range_end] = ['/', '0'].map(|last| format!("writer/{volume_id}{last}").into());
+/// The keys of the writers below `VOLUME_ID[/DIRECTORY]`. `0` follows `/`.
+fn all_writers(top: &str) -> RangeRequest {
+    let [key, range_end] = ['/', '0'].map(|last| format!("writer/{top}{last}").into());
     RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() }
 }
 
@@ -50,7 +52,7 @@ async fn state(cx: &Context, volume_id: &str, key: &str, session: Option<u64>) -
 
 pub async fn answer(cx: &Context, clients: &Clients, request: WriterRequest, caller: &Caller) -> Result<State> {
     let WriterRequest::Writer { source, key, action } = request;
-    clients.may_mount(&source, caller, FEATURES).await?;
+    let (tenant, _) = clients.may_mount(&source, caller, FEATURES).await?;
     let ((volume, path), session) = (split_source(&source), key.map(|key| key.session()));
     let (id, level) = exists(&cx.cluster.view(), volume).map(|volume| (volume.id.clone(), volume.format_level()))?;
     let key = format!("writer/{id}{}", normalize(path).map_err(Error::msg)?);
@@ -66,8 +68,10 @@ pub async fn answer(cx: &Context, clients: &Clients, request: WriterRequest, cal
         (Action::Take { name, timeout_ms, .. }, writer) if is_own || writer.is_none() => {
             ensure!(level >= FormatLevel::V4, "a single writer needs format level 4 (brickraft volume upgrade {volume})");
             ensure!(name.len() <= NAME_BYTES_MAX, "a writer's name and mount point may have {NAME_BYTES_MAX} bytes");
-            let has_room = is_own || range(cx, RangeRequest { count_only: true, ..all_writers(&id) }).await?.count < WRITERS_MAX;
-            ensure!(has_room, "Volume {volume} already has {WRITERS_MAX} single writers");
+            let top = tenant.trim_end_matches('/');
+            let max = if top.is_empty() { WRITERS_MAX } else { TENANT_WRITERS_MAX };
+            let has_room = is_own || range(cx, RangeRequest { count_only: true, ..all_writers(&format!("{id}{top}")) }).await?.count < max;
+            ensure!(has_room, "{volume}{top} already has {max} single writers");
             Change::put(
                 key.clone(),
                 &Writer { session: session.context("only a mount can be a writer")?, name, timeout_ms, is_challenged: false },
@@ -78,7 +82,7 @@ pub async fn answer(cx: &Context, clients: &Clients, request: WriterRequest, cal
         }
         (Action::Remove { .. }, _) if is_own => Change::Delete(key.clone()),
         (Action::Remove { .. }, Some(writer)) => {
-            evict(cx, &id, (&key, unchanged), &writer).await?;
+            evict(cx, &id, (&key, unchanged), &writer, &tenant).await?;
             return state(cx, &id, &key, session).await;
         }
         _ => return Ok(before),
@@ -87,12 +91,11 @@ pub async fn answer(cx: &Context, clients: &Clients, request: WriterRequest, cal
     state(cx, &id, &key, session).await
 }
 
-async fn evict(cx: &Context, volume_id: &str, (key, unchanged): (&str, Expect), writer: &Writer) -> Result<()> {
+async fn evict(cx: &Context, volume_id: &str, (key, unchanged): (&str, Expect), writer: &Writer, tenant: &str) -> Result<()> {
     let list = evicted_key(volume_id);
-    let (Evicted { mut sessions }, revision) = read(cx, &list).await?;
-    sessions.drain(..sessions.len().saturating_sub(EVICTED_MAX - 1));
-    sessions.push(writer.session);
-    let changes = vec![Change::Delete(key.into()), Change::put(list.clone(), &Evicted { sessions })];
+    let (mut evicted, revision) = read::<Evicted>(cx, &list).await?;
+    evicted.push(writer.session, crc32c::crc32c(tenant.as_bytes()), EVICTED_MAX);
+    let changes = vec![Change::Delete(key.into()), Change::put(list.clone(), &evicted)];
     if cx.cluster.commit(&[unchanged, Expect::At(list, revision)], changes).await? {
         tracing::warn!(key, name = writer.name, "evicted a single writer");
         // A server that is cut off from the store, and so misses the eviction, stops serving by then.
