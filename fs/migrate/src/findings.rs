@@ -51,7 +51,7 @@ impl Findings {
     }
 
     /// Fails if anything was found in bricks of the format `from`.
-    pub(crate) fn refuse(&self, from: Format) -> Result<()> {
+    pub(crate) fn refuse(&self, from: Format, is_dry_run: bool) -> Result<()> {
         let Self { damaged, obstacles } = self;
         let (repair, attributes) = match from {
             Format::Brickraft => ("Run `brickraft volume scrub`, and restore or remove those that remain", "trusted.brickraft.ck and .sum"),
@@ -66,7 +66,8 @@ impl Findings {
                 damaged.named.join(", ")
             ));
         }
-        if obstacles.count > 0 {
+        // While staging, link counts include our own links, and the kernel refuses what is impossible.
+        if obstacles.count > 0 && is_dry_run {
             errors.push(format!("{} object(s) cannot be converted:\n  {}", obstacles.count, obstacles.named.join("\n  ")));
         }
         ensure!(errors.is_empty(), errors.join("\n"));

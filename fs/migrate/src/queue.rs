@@ -43,6 +43,10 @@ pub(crate) struct Queue<'a> {
 }
 
 impl<'a> Queue<'a> {
+    pub(crate) const fn is_dry_run(&self) -> bool {
+        self.migration.is_none()
+    }
+
     pub(crate) const fn new(migration: Option<(&'a Migration<'a>, Copied<'a>)>) -> Self {
         Self { migration, batches: BTreeMap::new(), is_full: false, copied_bytes: 0, space: BTreeMap::new(), inodes: BTreeMap::new() }
     }

@@ -84,7 +84,7 @@ impl<'a> Walk<'a> {
         while !walk.stack.is_empty() {
             walk.list_some(progress)?;
         }
-        walk.findings.refuse(plan.job.from)?;
+        walk.findings.refuse(plan.job.from, walk.layout.queue.is_dry_run())?;
         walk.layout.queue.flush()?;
         if let Some(((_, inode, _), _)) = walk.linked.iter().find(|(_, (_, missing))| *missing > 0 && plan.job.from == Format::Plain) {
             bail!(

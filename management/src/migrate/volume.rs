@@ -84,20 +84,24 @@ impl Command<'_> {
     pub fn migrate_gluster(&self, glusterd: &Path) -> Result<Outcome> {
         let Some(record) = self.read()? else {
             let Definition { id, bricks, options, notes } = Definition::read(glusterd, self.name)?;
-            // An older server would create the volume without its quotas.
-            let is_supported =
-                !options.contains_key(STATE_KEY) || FormatLevel::of_features(self.request(&Ask::Features)?) >= FormatLevel::V4;
-            ensure!(is_supported, "the server runs an older release; upgrade it first");
+            self.check_release(&options)?;
             let plan = new_plan(Format::Gluster, id, bricks);
             self.step::<()>(Step::Check(self.name.into(), plan.clone().into(), true))?;
             return self.begin(None, plan, options, notes);
         };
         ensure!(!self.dry_run, record.advice(self.name));
         match (record.plan.job.from, record.phase) {
-            (Format::Gluster, _) => self.resume(&record),
+            (Format::Gluster, _) => self.check_release(&record.options).and_then(|()| self.resume(&record)),
             (Format::Brickraft, Phase::Staging) => self.roll_back(&record).map(|()| Outcome::Converted),
             _ => bail!(record.advice(self.name)),
         }
+    }
+
+    /// An older server would create the volume without its quotas.
+    fn check_release(&self, options: &BTreeMap<String, String>) -> Result<()> {
+        let is_supported = !options.contains_key(STATE_KEY) || FormatLevel::of_features(self.request(&Ask::Features)?) >= FormatLevel::V4;
+        ensure!(is_supported, "the server runs an older release; upgrade it first");
+        Ok(())
     }
 
     /// Gives the bricks back to GlusterFS, with all changes since the migration.
@@ -198,6 +202,9 @@ impl Command<'_> {
         left_behind.extend(report.left_behind.iter().cloned());
         if plan.job.from == Format::Gluster {
             state.quotas.clone_from(&report.quotas);
+            // A file was labelled by the first of its names, which may lie outside a quota.
+            let inner = state.quotas.iter_mut().filter(|quota| report.hard_links > 0 && quota.project.path != "/");
+            inner.for_each(|quota| quota.project.phase = brickraft_vocabulary::project::Phase::Labelling);
             save_state(&mut options, &state);
         }
         let estimated_seconds = estimated_seconds(began.elapsed(), 4, report.bytes_to_copy);

@@ -34,7 +34,10 @@ pub(super) fn verify(tree: &Tree<'_>, root: &Path, format: Format, paths: &[Byte
     let verify_ours = |verify: &(dyn Fn(&File) -> io::Result<Verdict> + Sync)| {
         tree.map(paths, |tree, path| {
             progress()?;
-            verify(&tree.file(path, OFlags::RDONLY)?).with_context(|| format!("read {}", show(path)))
+            match verify(&tree.file(path, OFlags::RDONLY)?) {
+                Err(e) if rustix::io::Errno::from_io_error(&e) == Some(rustix::io::Errno::IO) => Ok(Some(false)),
+                verdict => verdict.with_context(|| format!("read {}", show(path))),
+            }
         })
     };
     match format {
