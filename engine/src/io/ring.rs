@@ -1,12 +1,15 @@
 //! A ring for the data files of a brick: reads, writes and syncs of any open file.
 
+mod threads;
+
 use super::uring::{Driver, Finished, Work, WriteBuf};
 use bytes::Bytes;
 use std::fs::File;
-use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use threads::ThreadRing;
 
 /// An operation on a file.
 #[derive(Debug)]
@@ -49,8 +52,8 @@ pub enum FileDone {
     Fsync(io::Result<()>),
 }
 
-/// Submits at once; polls readable (see [`super::uring::Readiness`] for tokio) when [`Self::reap`] may have something. Where io_uring is forbidden it does the work synchronously inside `submit`.
-/// Dropping it waits for what is in flight.
+/// Submits at once; polls readable (see [`super::uring::Readiness`] for tokio) when [`Self::reap`] may have something.
+/// Where io_uring is forbidden, it writes inside `submit`, and reads and syncs on threads. Dropping it waits for what is in flight.
 pub struct FileRing {
     inner: Inner,
     scratch: Vec<Finished>,
@@ -58,26 +61,19 @@ pub struct FileRing {
 
 enum Inner {
     Uring(Box<Driver>),
-    Sync(SyncRing),
-}
-
-/// Results of work already done; one byte lies in the pipe while there are any.
-struct SyncRing {
-    done: Vec<(u64, FileDone)>,
-    reader: PipeReader,
-    writer: PipeWriter,
+    Threads(ThreadRing),
 }
 
 impl FileRing {
     /// A ring with up to `entries` operations in flight; more are queued.
     ///
     /// # Errors
-    /// When neither a ring nor a pipe can be made (descriptors or memory are used up).
+    /// When neither a ring nor its fallback can be made (descriptors or memory are used up).
     pub fn new(entries: u32) -> io::Result<Self> {
         match Driver::new(entries) {
             Ok(driver) => Ok(Self { inner: Inner::Uring(Box::new(driver)), scratch: Vec::new() }),
             Err(e) => {
-                tracing::warn!(error = %e, "io_uring is not available; data files are read and written synchronously");
+                tracing::warn!(error = %e, "io_uring is not available; data files use ordinary system calls");
                 Self::without_uring()
             }
         }
@@ -86,10 +82,9 @@ impl FileRing {
     /// The fall-back, for tests and for those who want it.
     ///
     /// # Errors
-    /// When no pipe can be made.
+    /// When no pipe or thread can be made.
     pub fn without_uring() -> io::Result<Self> {
-        let (reader, writer) = io::pipe()?;
-        Ok(Self { inner: Inner::Sync(SyncRing { done: Vec::new(), reader, writer }), scratch: Vec::new() })
+        Ok(Self { inner: Inner::Threads(ThreadRing::new()?), scratch: Vec::new() })
     }
 
     /// Starts `op`; its end comes out of [`Self::reap`] with `token`.
@@ -109,12 +104,7 @@ impl FileRing {
                     tracing::error!(error = %e, "io_uring_enter failed");
                 }
             }
-            Inner::Sync(ring) => {
-                if ring.done.is_empty() {
-                    let _ = ring.writer.write_all(&[1]);
-                }
-                ring.done.push((token, run_now(op)));
-            }
+            Inner::Threads(ring) => ring.submit(token, op),
         }
     }
 
@@ -146,12 +136,7 @@ impl FileRing {
                 }
                 out.extend(self.scratch.drain(..).map(|(token, result, work)| (token, file_done(result, work))));
             }
-            Inner::Sync(ring) => {
-                if !ring.done.is_empty() {
-                    let _ = ring.reader.read_exact(&mut [0]);
-                    out.append(&mut ring.done);
-                }
-            }
+            Inner::Threads(ring) => ring.reap(out),
         }
     }
 
@@ -162,7 +147,7 @@ impl FileRing {
     pub fn wait(&mut self) -> io::Result<()> {
         match &mut self.inner {
             Inner::Uring(driver) => driver.wait(),
-            Inner::Sync(_) => Ok(()),
+            Inner::Threads(ring) => ring.wait(),
         }
     }
 
@@ -171,17 +156,14 @@ impl FileRing {
     pub fn pending(&self) -> usize {
         match &self.inner {
             Inner::Uring(driver) => driver.pending(),
-            Inner::Sync(ring) => ring.done.len(),
+            Inner::Threads(ring) => ring.pending(),
         }
     }
 }
 
 impl AsRawFd for FileRing {
     fn as_raw_fd(&self) -> RawFd {
-        match &self.inner {
-            Inner::Uring(driver) => driver.as_raw_fd(),
-            Inner::Sync(ring) => ring.reader.as_raw_fd(),
-        }
+        self.as_fd().as_raw_fd()
     }
 }
 
@@ -189,7 +171,7 @@ impl AsFd for FileRing {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.inner {
             Inner::Uring(driver) => driver.as_fd(),
-            Inner::Sync(ring) => ring.reader.as_fd(),
+            Inner::Threads(ring) => ring.as_fd(),
         }
     }
 }
@@ -206,7 +188,12 @@ fn run_now(op: FileOp) -> FileDone {
     match op {
         FileOp::Read { file, offset, len } => {
             let mut buf = vec![0; len as usize];
-            FileDone::Read(read_full(&file, offset, &mut buf).map(|n| {
+            let read = match read_full(&file, offset, &mut buf) {
+                // io_uring ignores the offset for an eventfd too.
+                Err(e) if e.kind() == io::ErrorKind::NotSeekable => (&*file).read_exact(&mut buf).map(|()| buf.len()),
+                read => read,
+            };
+            FileDone::Read(read.map(|n| {
                 buf.truncate(n);
                 Bytes::from(buf)
             }))
@@ -289,6 +276,22 @@ mod tests {
     #[test]
     fn fall_back_reads_back_what_it_wrote() {
         exercise(FileRing::without_uring().unwrap());
+    }
+
+    #[test]
+    fn operations_that_wait_hold_up_no_other() {
+        use rustix::event::{EventfdFlags, eventfd};
+        for mut ring in [FileRing::new(8).unwrap(), FileRing::without_uring().unwrap()] {
+            let events = [(); 4].map(|()| Arc::new(File::from(eventfd(0, EventfdFlags::CLOEXEC).unwrap())));
+            events.iter().for_each(|event| ring.submit(1, FileOp::Read { file: event.clone(), offset: 0, len: 8 }));
+            ring.submit(2, FileOp::Fsync { file: Arc::new(tempfile::tempfile().unwrap()), data_only: false });
+            let mut first = Vec::new();
+            ring.wait().unwrap();
+            ring.reap(&mut first);
+            events.iter().for_each(|event| assert_eq!(rustix::io::write(event, &[1; 8]), Ok(8)));
+            assert!(matches!(first[..], [(2, FileDone::Fsync(Ok(())))]), "{first:?}");
+            assert_eq!(drain(&mut ring).iter().filter(|(_, done)| matches!(done, FileDone::Read(Ok(b)) if b[..] == [1; 8])).count(), 4);
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::store::DataDone;
 use brickraft_engine::io::ring::{FileDone, FileOp, FileRing};
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 const RING_ENTRIES: u32 = 256;
@@ -35,8 +35,6 @@ pub struct IoQueue {
     /// Dropped before the ring: that ends the read of their signal, which the ring waits for.
     workers: Workers<(Job, Res<()>)>,
     is_reading_signal: bool,
-    /// False once it has turned out that there is no io_uring to wait for the workers with.
-    can_prefetch: bool,
     ring: FileRing,
     jobs: BTreeMap<u64, Job>,
     last_id: u64,
@@ -48,7 +46,7 @@ impl IoQueue {
     pub fn new() -> io::Result<Self> {
         let (workers, ring) = (Workers::new()?, FileRing::new(RING_ENTRIES)?);
         let (jobs, reaped, replies) = Default::default();
-        Ok(Self { workers, is_reading_signal: false, can_prefetch: true, ring, jobs, last_id: SIGNAL, reaped, replies })
+        Ok(Self { workers, is_reading_signal: false, ring, jobs, last_id: SIGNAL, reaped, replies })
     }
 
     pub fn submit(&mut self, job: Job, op: FileOp) {
@@ -72,7 +70,7 @@ impl IoQueue {
 
     /// False: the work was not taken.
     pub fn spawn_prefetch(&mut self, work: impl FnOnce() -> Job + Send + 'static) -> bool {
-        self.can_prefetch && self.spawn(false, || (work(), Ok(()))).is_ok()
+        self.spawn(false, || (work(), Ok(()))).is_ok()
     }
 
     fn read_signal(&mut self) {
@@ -99,11 +97,6 @@ impl IoQueue {
                 complete(self, job, result.map_err(Into::into));
             } else if id == SIGNAL {
                 self.is_reading_signal = false;
-                // The fallback for a missing io_uring cannot read an eventfd, so the wait happens here.
-                if result.is_err_and(|e| e.kind() == io::ErrorKind::NotSeekable) {
-                    self.can_prefetch = false;
-                    let _ = (&*self.workers.signal()).read(&mut [0; 8]);
-                }
                 self.workers.take().into_iter().for_each(|(job, result)| complete(self, job, result.map(|()| Transfer::default())));
                 self.read_signal();
             }
