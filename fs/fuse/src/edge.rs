@@ -250,10 +250,11 @@ impl Edge {
 /// Files and their content.
 impl Edge {
     /// How the kernel is to use a file that is opened with `flags`. What it writes at the end lands where the servers put it, and
-    /// not where the kernel thinks, so it must not go through the kernel's cache. (Only what can be read can be mapped.)
+    /// not where the kernel thinks, so it must not go through the kernel's cache.
+    /// The cache would also split a record at a page boundary, where another mount's record could come in between.
     pub(super) fn open_file(&self, asker: Asker, ino: INodeNo, flags: OFlags, errors: Cursor) -> Open {
-        let maps = self.maps_direct.load(Ordering::Relaxed);
-        let past_cache = flags.contains(OFlags::APPEND) && (maps || flags & OFlags::RWMODE == OFlags::WRONLY);
+        // Before Linux 6.6 that rules out shared mappings, so a descriptor that cannot write keeps the cache.
+        let past_cache = flags.contains(OFlags::APPEND) && (flags.intersects(OFlags::RWMODE) || self.maps_direct.load(Ordering::Relaxed));
         let (writes, maps) = (flags.intersects(OFlags::RWMODE | OFlags::CREATE), flags & OFlags::RWMODE == OFlags::RDWR);
         let may_be_sync = flags.intersects(OFlags::SYNC) || self.options.flags.sync;
         let handle = Handle { ino, opener: asker.acts_as(), token: 0, writes, maps, is_direct: past_cache, may_be_sync, errors };
