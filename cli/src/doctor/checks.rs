@@ -3,6 +3,7 @@
 use super::Machine;
 use super::clock::Clock;
 use super::disk::Place;
+use super::features::{BY_VERSION, FUSE_RING, Feature, MINIMUM, PASSTHROUGH, TESTED};
 use super::kernel::Kernel;
 use super::ports::{Port, Use};
 use brickraft_management::survey::{Remedy, Severity, Survey};
@@ -47,7 +48,7 @@ fn slow(what: &str, found: impl Into<String>, costs: &str, lines: &[&str]) -> Ch
 }
 
 pub(super) fn checks(m: &Machine) -> Vec<Check> {
-    let mut all = vec![server(m), io_uring(&m.kernel)];
+    let mut all = vec![server(m), linux(&m.kernel), io_uring(&m.kernel)];
     all.extend(fuse(&m.kernel));
     all.extend([open_files(m), locked_memory(m), clock(&m.clock)]);
     all.extend(m.places.iter().flat_map(|place| [cache(place), fsync(place, m.is_root)]));
@@ -77,51 +78,58 @@ fn server(m: &Machine) -> Check {
     }
 }
 
-fn io_uring(kernel: &Kernel) -> Check {
-    match &kernel.io_uring {
-        Ok(()) => good("io_uring", format!("works (Linux {})", kernel.release)),
-        Err(why) => slow(
-            "io_uring",
-            format!("unavailable: {why}"),
-            "Disk I/O falls back to ordinary system calls, which is slower, and scrub cannot verify checksums. In a container, check the seccomp profile",
-            &["sysctl -w kernel.io_uring_disabled=0"],
-        ),
+fn linux(kernel: &Kernel) -> Check {
+    if kernel.version() >= MINIMUM {
+        return good("Linux", format!("{} (tested: {TESTED})", kernel.release));
     }
+    let upgrade = format!("apt search linux-image  # install Linux {}.{} or newer", MINIMUM.0, MINIMUM.1);
+    slow("Linux", format!("{} is not supported", kernel.release), "Servers and mounts may not work correctly", &[&upgrade])
+}
+
+fn io_uring(kernel: &Kernel) -> Check {
+    let Err(why) = &kernel.io_uring else { return good("io_uring", format!("works (Linux {})", kernel.release)) };
+    let remedy = if kernel.io_uring_disabled {
+        "sysctl -w kernel.io_uring_disabled=0"
+    } else {
+        "grep Seccomp: /proc/self/status  # if 2, allow io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile"
+    };
+    slow("io_uring", format!("unavailable: {why}"), "Disk I/O falls back to ordinary system calls, which is slower", &[remedy])
+}
+
+/// A supported kernel is not a fault of the machine, so what it lacks is only noted.
+fn lacks(kernel: &Kernel, Feature { name, since, fallback }: Feature) -> Check {
+    let found = if kernel.version() < since {
+        format!("not supported by Linux {}; needs Linux {}.{}", kernel.release, since.0, since.1)
+    } else {
+        format!("not built into Linux {}", kernel.release)
+    };
+    bad(Severity::Note, name, found, fallback, Vec::new())
 }
 
 fn fuse(kernel: &Kernel) -> Vec<Check> {
     if !kernel.fuse {
         return vec![slow("FUSE", "/dev/fuse is missing", "Volumes and unions cannot be mounted on this machine", &["modprobe fuse"])];
     }
-    const RING: &str = "FUSE over io_uring";
-    const TWICE: &str = "Each request to a union takes two system calls instead of one";
     let ring = match kernel.fuse_uring {
-        Some(true) => good(RING, "on"),
+        Some(true) => good(FUSE_RING.name, "on"),
         Some(false) => slow(
-            RING,
+            FUSE_RING.name,
             "off",
-            TWICE,
+            FUSE_RING.fallback,
             &["echo Y > /sys/module/fuse/parameters/enable_uring", "echo 'options fuse enable_uring=1' > /etc/modprobe.d/fuse.conf"],
         ),
-        None => slow(
-            RING,
-            format!("not supported by Linux {}", kernel.release),
-            TWICE,
-            &["apt install linux-image-amd64  # Linux 6.14 or newer"],
-        ),
+        None => lacks(kernel, FUSE_RING),
     };
-    const PASS: &str = "FUSE passthrough";
-    const ITSELF: &str = "Unions with `passthrough` handle large files in user space instead of in the kernel";
-    const NEWER: &str = "apt install linux-image-amd64  # Linux 6.9 or newer, with CONFIG_FUSE_PASSTHROUGH";
     let pass = match kernel.passthrough {
-        Some(true) => good(PASS, "built in"),
-        Some(false) => slow(PASS, format!("not built into Linux {}", kernel.release), ITSELF, &[NEWER]),
-        None if kernel.version() >= (6, 9) => {
-            slow(PASS, "unknown: the kernel configuration is not available", ITSELF, &["modprobe configs  # shows /proc/config.gz"])
+        Some(true) => good(PASSTHROUGH.name, "built in"),
+        None if kernel.version() >= PASSTHROUGH.since => {
+            let found = "unknown: the kernel configuration is not available";
+            slow(PASSTHROUGH.name, found, PASSTHROUGH.fallback, &["modprobe configs  # shows /proc/config.gz"])
         }
-        None => slow(PASS, format!("not supported by Linux {}", kernel.release), ITSELF, &[NEWER]),
+        _ => lacks(kernel, PASSTHROUGH),
     };
-    vec![ring, pass]
+    let missing = BY_VERSION.into_iter().filter(|feature| kernel.version() < feature.since);
+    [ring, pass].into_iter().chain(missing.map(|feature| lacks(kernel, feature))).collect()
 }
 
 fn open_files(m: &Machine) -> Check {
@@ -319,7 +327,14 @@ mod tests {
             fsync: fast,
         };
         Machine {
-            kernel: Kernel { release: "6.14.0".into(), io_uring: Ok(()), fuse: true, fuse_uring: Some(true), passthrough: Some(true) },
+            kernel: Kernel {
+                release: "7.3.0".into(),
+                io_uring: Ok(()),
+                io_uring_disabled: false,
+                fuse: true,
+                fuse_uring: Some(true),
+                passthrough: Some(true),
+            },
             clock: Clock::Synchronised,
             is_root: true,
             is_client_only: false,
@@ -335,7 +350,14 @@ mod tests {
     type Case = (fn(&mut Machine), Severity, &'static str, &'static str);
 
     const CASES: &[Case] = &[
-        (|m| m.kernel.io_uring = Err("EPERM".into()), Severity::Degraded, "io_uring", "sysctl -w kernel.io_uring_disabled=0"),
+        (|m| m.kernel.release = "5.10.0-32-amd64".into(), Severity::Degraded, "Linux", "apt search"),
+        (|m| m.kernel.io_uring = Err("EPERM".into()), Severity::Degraded, "io_uring", "grep Seccomp"),
+        (
+            |m| (m.kernel.io_uring, m.kernel.io_uring_disabled) = (Err("EPERM".into()), true),
+            Severity::Degraded,
+            "io_uring",
+            "sysctl -w kernel.io_uring_disabled=0",
+        ),
         (|m| m.kernel.fuse = false, Severity::Degraded, "FUSE", "modprobe fuse"),
         (|m| m.kernel.fuse_uring = Some(false), Severity::Degraded, "FUSE over io_uring", "echo Y > /sys/module/fuse"),
         (|m| m.kernel.passthrough = None, Severity::Degraded, "FUSE passthrough", "modprobe configs"),
@@ -373,6 +395,16 @@ mod tests {
         ),
         (|m| m.server.as_mut().expect("a survey").servers[1].machine = None, Severity::Degraded, "Releases", "brickraft --version"),
     ];
+
+    #[test]
+    fn what_a_supported_kernel_lacks_is_listed_but_is_no_problem() {
+        let kernel = Kernel { release: "6.1.0-59-amd64".into(), fuse_uring: None, passthrough: Some(false), ..well().kernel };
+        let all = checks(&Machine { kernel, ..well() });
+        assert!(all.iter().all(|c| c.severity == Severity::Note && c.what != "Unnamed files"), "{all:#?}");
+        for what in ["Supervised mounts", "FUSE passthrough"] {
+            assert!(all.iter().any(|c| c.what == what && c.found.ends_with("needs Linux 6.9") && !c.costs.is_empty()), "{all:#?}");
+        }
+    }
 
     #[test]
     fn each_lack_is_told_with_what_mends_it() {

@@ -11,6 +11,8 @@ pub(super) struct Kernel {
     pub(super) release: String,
     /// Why io_uring cannot be used.
     pub(super) io_uring: Result<(), String>,
+    /// The sysctl `kernel.io_uring_disabled` is set.
+    pub(super) io_uring_disabled: bool,
     /// There is FUSE.
     pub(super) fuse: bool,
     /// The switch of FUSE over io_uring; `None`: there is none.
@@ -32,6 +34,7 @@ pub(super) fn look() -> Kernel {
     let switch = std::fs::read_to_string("/sys/module/fuse/parameters/enable_uring").ok();
     Kernel {
         io_uring: Driver::new(2).map(drop).map_err(|e| e.to_string()),
+        io_uring_disabled: std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|value| value.trim() != "0"),
         fuse: Path::new("/dev/fuse").exists(),
         fuse_uring: switch.map(|s| s.starts_with('Y')),
         passthrough: config(&release).map(|config| config.lines().any(|l| l == "CONFIG_FUSE_PASSTHROUGH=y")),

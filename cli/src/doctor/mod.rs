@@ -5,6 +5,7 @@
 mod checks;
 mod clock;
 mod disk;
+mod features;
 mod kernel;
 mod ports;
 
@@ -108,7 +109,8 @@ fn text(report: &Report) -> String {
     let width = report.checks.iter().map(|c| c.what.chars().count()).max().unwrap_or(0);
     for check in &report.checks {
         let sign = match check.severity {
-            Severity::Note => "ok",
+            Severity::Note if check.costs.is_empty() => "ok",
+            Severity::Note => "- ",
             Severity::Degraded => "! ",
             Severity::Danger => "!!",
         };
