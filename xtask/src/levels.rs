@@ -72,7 +72,7 @@ pub(crate) fn test(filters: &[&str]) -> Result<()> {
         timed("rustfmt", check_format)?;
     }
     let (build, each) = (Build { denies_warnings: filters.is_empty(), ..Build::large() }, Run::new(&report, filters));
-    let system = prepare(&system, || build.compile(&workspace, &system, &report))?;
+    let system = prepare(&system, &[], || build.compile(&workspace, &system, &report))?;
     let (units, simulation) = thread::scope(|scope| {
         let background = scope.spawn(|| {
             let built = timed("build of the unit tests", || Build { nice: 19, ..build }.compile(&workspace, &others, &report));
@@ -100,12 +100,14 @@ pub(crate) fn test(filters: &[&str]) -> Result<()> {
 }
 
 /// Runs, side by side: each tester on the optimized program, the simulator, the unit tests, and the long whole-system tests.
+/// The tests that need soak follow.
 pub(crate) fn soak(filters: &[&str]) -> Result<()> {
     let (report, workspace) = (Report::new(), Workspace::read()?);
     let targets = workspace.matching(filters)?;
-    let programs = prepare(&targets, || Build { optimizes_simulator: true, ..Build::large() }.compile(&workspace, &targets, &report))?;
+    let build = Build { optimizes_simulator: true, ..Build::large() };
+    let programs = prepare(&targets, setup::SOAK_PACKAGES, || build.compile(&workspace, &targets, &report))?;
     let env = [("BRICKRAFT_SOAK", "1".to_owned())];
-    let each = Run { env: &env, threads_per_core: 1, ..Run::new(&report, filters) };
+    let each = Run { env: &env, is_soak: true, threads_per_core: 1, ..Run::new(&report, filters) };
     let tester = |&(label, test): &(&str, &'static str)| {
         Some((programs.iter().find(|program| program.target.label == label && program.matches(test, filters))?, test))
     };
@@ -114,7 +116,7 @@ pub(crate) fn soak(filters: &[&str]) -> Result<()> {
     thread::scope(|scope| {
         for (program, test) in testers {
             let (title, env) = (format!("{} tester", program.target.label), &tester_env);
-            scope.spawn(move || print!("{}", program.run_captured(&title, Run { only: &|name| name == test, env, ..each })));
+            scope.spawn(move || print!("{}", program.run_captured(&title, Run { only: &|name, _| name == test, env, ..each })));
         }
         scope.spawn(|| {
             programs.iter().filter(|program| is_simulator(program)).for_each(|program| print_after(program, Run { nice: 5, ..each }))
@@ -123,13 +125,17 @@ pub(crate) fn soak(filters: &[&str]) -> Result<()> {
             let units = programs.iter().filter(|program| !program.target.is_system() && !is_simulator(program));
             units.for_each(|program| print_after(program, Run { nice: 2, ..each }));
         });
-        let only = |name: &str| {
-            TESTERS.iter().all(|(_, tester)| name != *tester)
+        let only = |name: &str, needs_soak: bool| {
+            !needs_soak
+                && TESTERS.iter().all(|(_, tester)| name != *tester)
                 && (!filters.is_empty() || LONG_VARIANTS.iter().any(|part| name.contains(part)))
         };
         let system = programs.iter().filter(|program| program.target.is_system());
         system.for_each(|program| print_after(program, Run { only: &only, threads_per_core: 2, ..each }));
     });
+    // Virtual machines and Kubernetes nodes would miss their deadlines beside all that.
+    let env = [&env[..], &tester_env].concat();
+    programs.iter().for_each(|program| program.run(Run { only: &|_, needs_soak| needs_soak, env: &env, ..each }));
     report.finish(filters)
 }
 
@@ -148,13 +154,17 @@ fn prepare_testers() -> Result<Vec<(&'static str, String)>> {
 }
 
 /// Builds, and meanwhile fetches what the whole-system tests among the targets need.
-fn prepare<'a>(targets: &[&Target], build: impl FnOnce() -> Result<Vec<Program<'a>>>) -> Result<Vec<Program<'a>>> {
+fn prepare<'a>(
+    targets: &[&Target],
+    packages: &[(&str, &str)],
+    build: impl FnOnce() -> Result<Vec<Program<'a>>>,
+) -> Result<Vec<Program<'a>>> {
     setup::component("clippy", "clippy-driver")?;
     if !targets.iter().any(|target| target.is_system()) {
         return timed("build", build);
     }
     prerequisites::released()?;
-    timed("Debian packages", setup::prepare_host)?;
+    timed("Debian packages", || setup::prepare_host(packages))?;
     thread::scope(|scope| {
         let fetching = scope.spawn(|| timed("tools, suites and images", setup::fetch));
         let programs = timed("build", build)?;

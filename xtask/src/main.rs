@@ -50,7 +50,7 @@ fn dispatch(args: &[&str]) -> Result<()> {
         ["check", word] => levels::check(Some(word)),
         ["test", filters @ ..] => levels::test(filters),
         ["soak", filters @ ..] => levels::soak(filters),
-        ["setup"] => setup::prepare_host().and_then(|()| setup::fetch()),
+        ["setup"] => setup::prepare_host(&[]).and_then(|()| setup::fetch()),
         ["suites"] => levels::test(&["tests/suites"]),
         ["suites", "etcd-client"] => levels::test(&["the_crate_etcd_client"]),
         ["suites", "etcd3"] => levels::test(&["pythons_etcd3"]),

@@ -8,9 +8,17 @@ use std::process::Command;
 /// Names the directory of the released programs, which are too large for the repository.
 const RELEASED: &str = "BRICKRAFT_RELEASED";
 
+/// The prerequisite of tests that are too heavy for the other commands.
+const SOAK: &str = "soak";
+
+/// Whether a test that is ignored for this reason runs only in `cargo xtask soak`.
+pub(crate) fn needs_soak(reason: &str) -> bool {
+    reason.strip_prefix("needs ").is_some_and(|needs| needs.split(", ").any(|need| need == SOAK))
+}
+
 /// Whether a test that is ignored for this reason can run here.
-pub(crate) fn are_met(reason: &str) -> bool {
-    reason.strip_prefix("needs ").is_some_and(|needs| needs.split(", ").all(is_met))
+pub(crate) fn are_met(reason: &str, is_soak: bool) -> bool {
+    reason.strip_prefix("needs ").is_some_and(|needs| needs.split(", ").all(|need| if need == SOAK { is_soak } else { is_met(need) }))
 }
 
 fn is_met(need: &str) -> bool {
@@ -48,10 +56,13 @@ pub(crate) fn released() -> Result<Option<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    use super::are_met;
+    use super::{are_met, needs_soak};
 
     #[test]
     fn a_test_runs_only_if_all_of_its_needs_are_met() {
+        assert!(are_met("needs soak, sh", true) && !are_met("needs soak, sh", false) && !are_met("needs soak, no-such-program", true));
+        assert!(needs_soak("needs sh, soak") && !needs_soak("needs sh"));
+        let are_met = |reason| are_met(reason, false);
         assert!(are_met("needs sh") && are_met("needs sh, something misspelled"));
         assert!(!are_met("needs sh, no-such-program") && !are_met("too slow") && !are_met(""));
     }

@@ -82,8 +82,9 @@ pub(crate) struct Run<'a> {
     pub(crate) report: &'a Report,
     /// Each names a program, or is part of the names of tests. None selects everything.
     pub(crate) filters: &'a [&'a str],
-    /// A further condition on a test's name.
-    pub(crate) only: &'a (dyn Fn(&str) -> bool + Sync),
+    /// A further condition on a test's name, and on whether it needs soak.
+    pub(crate) only: &'a (dyn Fn(&str, bool) -> bool + Sync),
+    pub(crate) is_soak: bool,
     /// Variables to set unless the user has set them.
     pub(crate) env: &'a [(&'a str, String)],
     pub(crate) threads_per_core: usize,
@@ -93,7 +94,7 @@ pub(crate) struct Run<'a> {
 impl<'a> Run<'a> {
     /// Two tests per core, since most whole-system tests wait most of the time.
     pub(crate) fn new(report: &'a Report, filters: &'a [&'a str]) -> Self {
-        Self { report, filters, only: &|_| true, env: &[], threads_per_core: 2, nice: 0 }
+        Self { report, filters, only: &|_, _| true, is_soak: false, env: &[], threads_per_core: 2, nice: 0 }
     }
 }
 
@@ -152,9 +153,10 @@ impl Program<'_> {
     /// The tests to run. Those whose prerequisites are missing go to the report instead.
     fn select(&self, run: Run) -> Result<Vec<String>> {
         let (mut tests, reasons) = (self.list(&[])?, self.ignored()?);
-        tests.retain(|test| self.matches(test, run.filters) && (run.only)(test));
+        let needs_soak = |test: &str| reasons.get(test).is_some_and(|reason| prerequisites::needs_soak(reason));
+        tests.retain(|test| self.matches(test, run.filters) && (run.only)(test, needs_soak(test)));
         tests.retain(|test| {
-            let unmet = reasons.get(test).filter(|reason| !prerequisites::are_met(reason));
+            let unmet = reasons.get(test).filter(|reason| !prerequisites::are_met(reason, run.is_soak));
             unmet.inspect(|reason| run.report.leave_out(&self.target.label, test, reason)).is_none()
         });
         Ok(tests)

@@ -48,11 +48,27 @@ const PACKAGES: &[(&str, &str)] = &[
     ("mount.glusterfs", "glusterfs-client"),
 ];
 
+/// The same for the tests that only `soak` runs.
+pub(crate) const SOAK_PACKAGES: &[(&str, &str)] = &[
+    ("qemu-system-x86_64", "qemu-system-x86"),
+    ("buildah", "buildah"),
+    ("podman", "podman"),
+    ("crun", "crun"),
+    ("fuse-overlayfs", "fuse-overlayfs"),
+    ("newuidmap", "uidmap"),
+    ("containerd", "containerd"),
+    ("runc", "runc"),
+    ("setcap", "libcap2-bin"),
+    ("/usr/lib/cni/bridge", "containernetworking-plugins"),
+    ("dnsmasq", "dnsmasq-base"),
+];
+
 /// Packages of plugins, which bring no program.
 const PLUGINS: [&str; 2] = ["nfs-ganesha-vfs", "samba-vfs-modules"];
 
 /// Packages that enable network services, with their units. The tests start their own instances, in network namespaces.
-const SERVICES: [(&str, &[&str]); 5] = [
+const SERVICES: [(&str, &[&str]); 6] = [
+    ("containerd", &["containerd"]),
     ("etcd-server", &["etcd"]),
     ("glusterfs-server", &["glusterd", "glustereventsd"]),
     ("rpcbind", &["rpcbind.socket", "rpcbind"]),
@@ -84,9 +100,9 @@ pub(crate) fn component(name: &str, program: &str) -> Result<()> {
     run(Command::new("rustup").args(["component", "add", name])).with_context(|| format!("{name} is missing"))
 }
 
-/// Installs missing Debian packages and makes /dev/fuse; without root, says how.
-pub(crate) fn prepare_host() -> Result<()> {
-    let mut missing: Vec<&str> = PACKAGES.iter().filter(|(program, _)| !found(program)).map(|(_, package)| *package).collect();
+/// Installs missing Debian packages, `extra` among them, and makes /dev/fuse; without root, says how.
+pub(crate) fn prepare_host(extra: &[(&str, &str)]) -> Result<()> {
+    let mut missing: Vec<&str> = PACKAGES.iter().chain(extra).filter(|(program, _)| !found(program)).map(|(_, package)| *package).collect();
     missing.extend(PLUGINS.iter().filter(|package| !is_installed(package)));
     // protoc's own definitions are a package apart.
     if !Path::new("/usr/include/google/protobuf/descriptor.proto").exists() {
