@@ -240,6 +240,11 @@ pub(super) trait FileSystem: std::fmt::Debug + Send + Sync {
     /// `kills`: the caller may not keep the set-group-id bit when it sets an ACL. The kernel says so only with `FUSE_SETXATTR_EXT`.
     fn set_xattr(&self, asker: Asker, ino: INodeNo, name_and_value: (&[u8], &[u8]), flags: u32, kills: bool) -> Res<()>;
 
+    /// Decides `kills` where the kernel does not (before Linux 5.13).
+    fn acl_clears_set_gid(&self, _asker: Asker, _ino: INodeNo) -> bool {
+        false
+    }
+
     fn get_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<Data>;
 
     fn list_xattr(&self, asker: Asker, ino: INodeNo) -> Res<Data>;

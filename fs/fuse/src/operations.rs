@@ -330,6 +330,10 @@ impl FileSystem for Edge {
         })
     }
 
+    fn acl_clears_set_gid(&self, asker: Asker, ino: INodeNo) -> bool {
+        !self.keeps_set_gid(asker, ino)
+    }
+
     fn get_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<Data> {
         let caller = &asker.caller();
         if name == XATTR_ACCESS {

@@ -306,7 +306,11 @@ impl Dispatcher {
             opcode::SETXATTR => {
                 let ([name], value) = names(sent).ok_or(Errno::EINVAL)?;
                 let value = value.get(..op.u32(0) as usize).ok_or(Errno::EINVAL)?;
-                let kills = self.extended_setxattr.load(Ordering::Relaxed) && op.u32(8) & SETXATTR_ACL_KILL_SGID != 0;
+                let kills = if self.extended_setxattr.load(Ordering::Relaxed) {
+                    op.u32(8) & SETXATTR_ACL_KILL_SGID != 0
+                } else {
+                    self.fs.acl_clears_set_gid(asker, ino)
+                };
                 return self.fs.set_xattr(asker, ino, (name, value), op.u32(4), kills).map(|()| 0);
             }
             opcode::REMOVEXATTR => return self.fs.remove_xattr(asker, ino, cut::<1>(sent)?[0]).map(|()| 0),
