@@ -64,31 +64,31 @@ fn list(all: &[Value]) -> String {
     table(&["Name", "May", "Authority"], &all.iter().map(row).collect::<Vec<_>>())
 }
 
-/// The key is made here and leaves this machine in the file only: the server signs what belongs to it.
-fn create(c: &Context_, name: &str, read_only: bool, directory: Option<String>, output: Option<&Path>) -> Result<()> {
-    let failed = |e: &dyn std::fmt::Display| anyhow!("credential create: {name}: failed: {e}");
-    ensure!(!name.contains('/'), failed(&"the name must not contain a slash; use --output to choose the file"));
-    let path = output.map_or_else(|| PathBuf::from(format!("{name}.credential")), Path::to_owned);
+/// A new credential's text, and the server's note. The key is generated here, and the server sees only its public half.
+pub(crate) fn issue(c: &Context_, name: &str, read_only: bool, directory: Option<String>) -> Result<(String, String)> {
     let key = KeyPair::generate().context("generate a key")?;
     let public_key = hex::encode(key.der_bytes());
-    // First of all, so that nothing is signed for a file that cannot be written.
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    let mut file = file.map_err(|e| failed(&format!("{}: {e}", path.display())))?;
     let ask = match directory {
         Some(directory) => Ask::CredentialCreateConfined { name: name.to_owned(), directory, public_key },
         None => Ask::CredentialCreate { name: name.to_owned(), read_only, public_key },
     };
-    let mut warning = String::new();
-    let written = c.ask::<Value>(&ask).map_err(|e| failed(&e)).and_then(|signed| {
-        warning = note(&signed);
-        let part = |name: &str| signed[name].as_str().context("the server's answer has no certificate");
-        let text = format!("{}{}{}", part("chain")?, key.serialize_pem(), part("trusted")?);
-        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))
+    let signed: Value = c.ask(&ask)?;
+    let part = |name: &str| signed[name].as_str().context("the server's answer has no certificate");
+    Ok((format!("{}{}{}", part("chain")?, key.serialize_pem(), part("trusted")?), note(&signed)))
+}
+
+fn create(c: &Context_, name: &str, read_only: bool, directory: Option<String>, output: Option<&Path>) -> Result<()> {
+    let failed = |e: &dyn std::fmt::Display| anyhow!("credential create: {name}: failed: {e}");
+    ensure!(!name.contains('/'), failed(&"the name must not contain a slash; use --output to choose the file"));
+    let path = output.map_or_else(|| PathBuf::from(format!("{name}.credential")), Path::to_owned);
+    // First of all, so that nothing is signed for a file that cannot be written.
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    let mut file = file.map_err(|e| failed(&format!("{}: {e}", path.display())))?;
+    let written = issue(c, name, read_only, directory).map_err(|e| failed(&e)).and_then(|(text, warning)| {
+        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))?;
+        Ok(warning)
     });
-    if let Err(e) = written {
-        let _ = std::fs::remove_file(&path);
-        return Err(e);
-    }
+    let warning = written.inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     let path = std::path::absolute(&path)?;
     c.print.show(&json!({ "credential": path }), |_| {
         format!(
