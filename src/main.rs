@@ -23,6 +23,9 @@ fn end_with_the_reader() {
 }
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        brickraft_net::resolver::use_builtin_sources();
+    }
     end_with_the_reader();
     let args: Vec<OsString> = std::env::args_os().collect();
     let called = args.first().and_then(|a| Path::new(a).file_name()).and_then(|n| n.to_str()).unwrap_or_default().to_owned();

@@ -67,6 +67,7 @@ fn unsafe_code_stands_where_the_architecture_says() {
                     "fs/brick/src/store/dir/xattr_at.rs",
                     "fs/brick/src/store/extents/ioctl.rs",
                     "fs/union/src/watch/handle.rs",
+                    "net/transport/src/resolver.rs",
                     "perf/src/path/fuse.rs",
                     "perf/src/path/ring.rs",
                     "perf/src/rack/delay.rs",

@@ -4,9 +4,10 @@ use anyhow::{Context, Result, anyhow};
 use brickraft_net_transport::client::Connection;
 use brickraft_net_transport::frame::Preface;
 use brickraft_net_transport::identity::{Guard, Identity, Pool};
+use brickraft_net_transport::resolver::resolve;
 use brickraft_net_transport::tls::Connector;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr as UnixAddress, UnixStream};
@@ -132,7 +133,7 @@ fn local(address: &str) -> Option<UnixStream> {
         let theirs = rustix::net::sockopt::socket_peercred(stream).ok().map(|theirs| theirs.uid);
         theirs.is_some_and(|uid| uid.is_root() || uid == rustix::process::geteuid())
     };
-    let ours = address.to_socket_addrs().ok()?.filter(|found| TcpListener::bind((found.ip(), 0)).is_ok());
+    let ours = resolve(address).ok()?.filter(|found| TcpListener::bind((found.ip(), 0)).is_ok());
     let all = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
     let names = ours.flat_map(|found| std::iter::once(found).chain(all.map(|ip| SocketAddr::new(ip, found.port()))));
     names.filter_map(|name| UnixStream::connect_addr(&socket_name(name).ok()?).ok()).find(trusted)

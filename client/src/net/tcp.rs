@@ -5,6 +5,7 @@ use super::request::{ANSWER_TIMEOUT, Ask, AskError, ask_as};
 use super::speaker::{Speaker, connector};
 use brickraft_net_transport::client::Connection;
 use brickraft_net_transport::frame::Preface;
+use brickraft_net_transport::resolver::resolve;
 use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello, SessionHello};
 use brickraft_volume::network::{self, Network, Unanswered};
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 /// The servers of a volume, as `speaker` reaches them.
@@ -83,7 +84,7 @@ impl Network for Tcp {
             socket.connect(to)?;
             Ok(socket.local_addr()?.ip() == to.ip())
         };
-        address.to_socket_addrs().is_ok_and(|mut all| all.any(|to| to.ip().is_loopback() || is_own(to).unwrap_or(false)))
+        resolve(address).is_ok_and(|mut all| all.any(|to| to.ip().is_loopback() || is_own(to).unwrap_or(false)))
     }
 
     fn connect_to_read(&self, address: &str, hello: &NoticeHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {

@@ -11,7 +11,7 @@ use brickraft_driver::buffer::Buffer;
 use bytes::{Bytes, BytesMut};
 use rustls::ClientConnection;
 use std::io::{self, BufReader, IoSlice, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -147,7 +147,7 @@ impl Connection {
     /// The last attempt's; `PermissionDenied` when a certificate is refused.
     pub fn open_with(address: &str, tls: Option<&Connector>, preface: Preface, hello: &[u8], timeout: Duration) -> io::Result<Self> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address}: no such host"));
-        for addr in address.to_socket_addrs()? {
+        for addr in crate::resolver::resolve(address)? {
             match Self::open_one(address, addr, tls, timeout).and_then(|socket| Self::begin(socket, preface, hello)) {
                 Ok(c) => return Ok(c),
                 Err(e) => last = e,

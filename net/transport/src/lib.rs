@@ -16,6 +16,8 @@ pub mod peers;
 pub mod places;
 #[cfg(feature = "server")]
 pub mod prometheus;
+#[doc(hidden)]
+pub mod resolver;
 pub mod seal;
 pub mod server;
 pub mod stream;
