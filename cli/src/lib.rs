@@ -20,6 +20,7 @@ mod etcd;
 mod etcd_flags;
 mod flag_order;
 mod flags;
+mod kubernetes;
 mod log;
 mod log_outputs;
 mod manual;
@@ -136,6 +137,9 @@ enum Command {
     Migrate(migrate::Migrate),
     /// Run the CSI driver for Kubernetes
     Csi(csi::CsiArgs),
+    /// Run the sidecar, probes and hook of the Helm chart
+    #[command(subcommand, hide = true)]
+    Kubernetes(kubernetes::Kubernetes),
     /// Check and generate configuration files
     #[command(subcommand)]
     Config(config::Config),
@@ -248,6 +252,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) ->
             Err(e) => Err(e),
         },
         Command::Csi(args) => csi::run(args, cli.credential),
+        Command::Kubernetes(command) => kubernetes::run(&context, &command),
         Command::Config(command) => config::run(&context, &command),
         Command::Manual(command) => manual::run(&command),
         Command::Dev(args) => launcher.dev(&args, print.json),

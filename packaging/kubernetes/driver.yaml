@@ -109,10 +109,12 @@ spec:
       # Mounts run as processes of the host, so that they outlive this pod.
       hostPID: true
       hostNetwork: true
+      # Mounts use this pod's name servers.
+      dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: brickraft
           image: BRICKRAFT_IMAGE
-          args: [csi, "--endpoint=unix:///csi/csi.sock", "--volume=$(VOLUMES)", "--node-id=$(NODE)", --host-pid=1]
+          args: [csi, "--endpoint=unix:///csi/csi.sock", "--volume=$(VOLUMES)", "--node-id=$(NODE)", --host-pid=1, --credential=/secret/credential]
           envFrom:
             - configMapRef: {name: brickraft}
           env:
@@ -122,6 +124,7 @@ spec:
             - {name: socket, mountPath: /csi}
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: state, mountPath: /var/lib/brickraft-csi}
+            - {name: credential, mountPath: /secret, readOnly: true}
         - name: registrar
           image: KUBERNETES_REGISTRY/sig-storage/csi-node-driver-registrar:v2.14.0
           args: [--csi-address=/csi/csi.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/brickraft.csi/csi.sock]
@@ -134,3 +137,4 @@ spec:
         - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
         - {name: registration, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
         - {name: state, hostPath: {path: /var/lib/brickraft-csi, type: DirectoryOrCreate}}
+        - {name: credential, secret: {secretName: node}}

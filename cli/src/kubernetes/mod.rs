@@ -1,0 +1,47 @@
+//! `brickraft kubernetes`: the sidecar, probes and hook of the Helm chart, whose image has no shell.
+
+mod api;
+mod probes;
+mod setup;
+
+use crate::Context_;
+use anyhow::Result;
+use clap::Subcommand;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Kubernetes {
+    /// Form and secure the pool, create the volume, and keep credentials in the driver's Secrets
+    Setup(setup::SetupArgs),
+    /// Succeed if the server reaches a majority of its pool and its bricks are in sync
+    Ready,
+    /// Wait until the other servers are up and their bricks are in sync
+    PreStop {
+        /// The servers' Service; the wait ends when this name no longer resolves
+        service: String,
+    },
+    /// Succeed if the CSI driver answers on its socket
+    DriverAlive { socket: PathBuf },
+}
+
+pub(crate) fn run(c: &Context_, command: &Kubernetes) -> Result<()> {
+    match command {
+        Kubernetes::Setup(args) => setup::run(c, args),
+        Kubernetes::Ready => probes::ready(c).map(drop),
+        Kubernetes::PreStop { service } => {
+            while probes::is_needed(c, service) {
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+            Ok(())
+        }
+        Kubernetes::DriverAlive { socket } => probes::driver_alive(socket),
+    }
+}
+
+/// The pod's name in a host name such as `POD.SERVICE.NAMESPACE.svc`, or in a brick's name.
+fn pod_of(name: &str) -> &str {
+    name.split(['.', ':']).next().unwrap_or(name)
+}
