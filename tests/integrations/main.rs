@@ -5,18 +5,65 @@ mod library;
 #[path = "../support/mod.rs"]
 mod support;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use support::{BRICKRAFT, command, run};
 
-/// Runs a function of a Python module in namespaces of its own. The shell is their init: all processes and mounts end with it.
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+/// The shell is the namespaces' init: all processes and mounts end with it.
+const NAMESPACES: [&str; 13] = [
+    "timeout",
+    "--signal=KILL",
+    "900",
+    "unshare",
+    "--net",
+    "--uts",
+    "--pid",
+    "--mount-proc",
+    "--kill-child",
+    "sh",
+    "-c",
+    "\"$@\"; exit",
+    "sh",
+];
+
+/// Runs a function of a Python module in namespaces of its own.
 fn scenario(module: &str, function: &str) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let python = root.join("target/suites/python/bin/python");
+    python(&NAMESPACES, Path::new(BRICKRAFT), module, &[function]);
+}
+
+/// Runs a Python module under `wrapper`, to test `program`.
+fn python(wrapper: &[&str], program: &Path, module: &str, arguments: &[&str]) {
+    let python = Path::new(ROOT).join("target/suites/python/bin/python");
     assert!(python.exists(), "{} is missing: run `cargo xtask setup`", python.display());
     let dir = tempfile::Builder::new().prefix("brickraft-").tempdir().expect("temporary directory");
-    let mut test = command(["timeout", "--signal=KILL", "900", "unshare", "--net", "--uts", "--pid", "--mount-proc", "--kill-child"]);
-    test.args(["sh", "-c", "\"$@\"; exit", "sh"]).arg(python).arg("-B").arg(root.join(format!("tests/integrations/{module}.py")));
-    run(test.arg(function).env("BRICKRAFT", BRICKRAFT).current_dir(&dir));
+    let script = format!("{ROOT}/tests/integrations/{module}.py");
+    run(command(wrapper).arg(python).args(["-B", &script]).args(arguments).env("BRICKRAFT", program).current_dir(&dir));
+}
+
+/// The program as the image has it. It is built unless `BRICKRAFT_STATIC_BINARY` names one.
+fn static_program() -> PathBuf {
+    let program = std::env::var_os("BRICKRAFT_STATIC_BINARY").unwrap_or_else(|| {
+        run(command([&format!("{ROOT}/packaging/kubernetes/build-image"), "unused"]).env("BUILDER", "true"));
+        "target/dist/brickraft".into()
+    });
+    Path::new(ROOT).join(program)
+}
+
+#[test]
+#[ignore = "needs soak, helm, kubectl, kubelet, kube-apiserver, containerd, buildah, dnsmasq, /usr/lib/cni/bridge, /sys/fs/cgroup/pids/tasks"]
+fn helm_installs_and_upgrades_servers_and_driver_under_running_pods() {
+    python(&[&format!("{ROOT}/tests/integrations/node.sh")], &static_program(), "helm", &[]);
+}
+
+#[test]
+#[ignore = "needs soak"]
+fn the_static_program_loads_no_name_service_module() {
+    python(&NAMESPACES, &static_program(), "names", &["modules"]);
+}
+
+#[test]
+fn mounts_resolve_names_with_the_configuration_of_a_pod() {
+    scenario("names", "resolver_root");
 }
 
 #[test]
