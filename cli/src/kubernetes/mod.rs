@@ -30,7 +30,7 @@ pub(crate) enum Kubernetes {
 pub(crate) fn run(c: &Context_, command: &Kubernetes) -> Result<()> {
     match command {
         Kubernetes::Setup(args) => setup::run(c, args),
-        Kubernetes::Ready => probes::ready(c).map(drop),
+        Kubernetes::Ready => probes::ready(c),
         Kubernetes::PreStop { service } => {
             while probes::is_needed(c, service) {
                 std::thread::sleep(RETRY_INTERVAL);

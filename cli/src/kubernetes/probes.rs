@@ -9,16 +9,16 @@ use std::net::ToSocketAddrs;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-/// The state of the other servers.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Others {
-    InSync,
-    /// One is down, or has a brick that is not in sync.
-    Degraded,
+/// The pool as this pod's server sees it.
+struct Health {
+    all_connected: bool,
+    all_in_sync: bool,
+    /// A brick of this server that is not in sync.
+    own_stale: Option<BrickStatus>,
 }
 
-/// Fails unless this server is ready. Another server's failure does not count, or one failure would make all pods unready.
-pub(super) fn ready(c: &Context_) -> Result<Others> {
+/// Fails unless this server reaches the majority of a pool that has a volume.
+fn health(c: &Context_) -> Result<Health> {
     // This read needs a majority, and brings the server's records up to date for the next two.
     let volumes: Vec<String> = c.ask(&Ask::VolumeList)?;
     ensure!(!volumes.is_empty(), "this server is not in a pool with a volume yet; a new or emptied one needs `brickraft peer probe`");
@@ -27,16 +27,24 @@ pub(super) fn ready(c: &Context_) -> Result<Others> {
     let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: None })?;
     let is_stale = |brick: &&BrickStatus| !brick.online || !matches!(brick.state.as_str(), "primary" | "in sync");
     let stale: Vec<_> = volumes.iter().flat_map(|volume| &volume.bricks).filter(is_stale).collect();
-    if let Some(brick) = stale.iter().find(|brick| pod_of(&brick.name) == pod_of(&own.node.host)) {
-        bail!("{}: {}", brick.name, brick.error.as_deref().unwrap_or(if brick.online { &brick.state } else { "offline" }));
-    }
-    Ok(if stale.is_empty() && servers.iter().all(|server| server.connected) { Others::InSync } else { Others::Degraded })
+    Ok(Health {
+        all_connected: servers.iter().all(|server| server.connected),
+        all_in_sync: stale.is_empty(),
+        own_stale: stale.into_iter().find(|brick| pod_of(&brick.name) == pod_of(&own.node.host)).cloned(),
+    })
+}
+
+/// Fails unless this server is ready. Another server's failure does not count, or one failure would make all pods unready.
+pub(super) fn ready(c: &Context_) -> Result<()> {
+    let Some(brick) = health(c)?.own_stale else { return Ok(()) };
+    bail!("{}: {}", brick.name, brick.error.as_deref().unwrap_or(if brick.online { &brick.state } else { "offline" }))
 }
 
 /// Whether stopping this server would be the pool's second failure. A StatefulSet that starts its pods in parallel begins an update
 /// even if one of them is not ready. Without its Service, the pool is being uninstalled.
 pub(super) fn is_needed(c: &Context_, service: &str) -> bool {
-    ready(c).is_ok_and(|others| others == Others::Degraded) && with_port(service).to_socket_addrs().is_ok()
+    let needs_vote_or_copies = |pool: Health| !pool.all_connected || (!pool.all_in_sync && pool.own_stale.is_none());
+    health(c).is_ok_and(needs_vote_or_copies) && with_port(service).to_socket_addrs().is_ok()
 }
 
 /// Opens an HTTP/2 connection, and waits for the header of the driver's first frame.
