@@ -106,9 +106,10 @@ def install() -> None:
         run(PACKAGING / "build-image", image, program)
         kubelet.load_image(image)
     for name in [f"{disk}-{server}" for disk in ["store", "brick"] for server in SERVERS]:
-        run("truncate", "--size=4G", f"{name}.img")
-        run("mkfs.ext4", "-E", "lazy_journal_init", f"{name}.img")
-        run("mount", "--mkdir", "-o", "loop,noinit_itable", f"{name}.img", name)
+        # In memory, so that other tests do not slow its syncs.
+        run("truncate", "--size=4G", f"/run/{name}.img")
+        run("mkfs.ext4", "-E", "lazy_journal_init", f"/run/{name}.img")
+        run("mount", "--mkdir", "-o", "loop,noinit_itable", f"/run/{name}.img", name)
         spec = {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "100Gi"}, "hostPath": {"path": str(WORK / name)}}
         create("PersistentVolume", name, spec | {"claimRef": {"namespace": "storage", "name": name}})
     run("helm", "install", *CHART, "--create-namespace")

@@ -103,7 +103,7 @@ def start() -> None:
     Path("tokens").write_text("test,admin,admin,system:masters\n")
     run("openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", "accounts.key")
     os.symlink(BRICKRAFT, "etcd")
-    spawn("store", WORK / "etcd", "--data-dir=store")
+    spawn("store", WORK / "etcd", "--data-dir=/run/store")
     flags = f"""
         --etcd-servers=http://127.0.0.1:2379 --cert-dir=certs --secure-port=443 --advertise-address={NODE} --allow-privileged
         --service-cluster-ip-range=10.96.0.0/24 --token-auth-file=tokens --authorization-mode=RBAC --service-account-issuer={API}
