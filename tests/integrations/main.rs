@@ -1,6 +1,7 @@
 //! Other software with ours: Kubernetes, NFS-Ganesha, Samba, and the data of etcd and GlusterFS. The scenarios are in the Python files
 //! beside this one, so the CSI driver is tested with another gRPC implementation than its own. `library` has applications.
 
+mod kernels;
 mod library;
 #[path = "../support/mod.rs"]
 mod support;
@@ -79,6 +80,36 @@ fn csi_deletion_continues_after_kills_between_the_steps_of_an_rmdir() {
 #[test]
 fn csi_mounts_survive_upgrades_crashes_and_outages() {
     scenario("csi", "survival");
+}
+
+#[test]
+fn csi_nested_mounts_survive_an_outage() {
+    scenario("csi_pods", "nested_mounts");
+}
+
+#[test]
+fn csi_credentials_rotate_under_running_pods() {
+    scenario("csi_pods", "rotation");
+}
+
+#[test]
+fn csi_a_read_write_once_claim_has_one_writer() {
+    scenario("csi_pods", "single_writer");
+}
+
+#[test]
+fn csi_a_hung_server_or_mount_holds_up_nothing_else() {
+    scenario("csi_pods", "hangs");
+}
+
+#[test]
+fn csi_claims_can_be_idmapped() {
+    scenario("csi_pods", "user_namespace");
+}
+
+#[test]
+fn csi_directories_of_the_host_may_be_links() {
+    scenario("csi_pods", "linked_directories");
 }
 
 #[test]
