@@ -11,6 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// Failed checks in a row that end the wait before a stop. Fewer may be an election or a lost DNS answer.
+const FAILURES_MAX: u32 = 4;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Kubernetes {
@@ -32,7 +34,13 @@ pub(crate) fn run(c: &Context_, command: &Kubernetes) -> Result<()> {
         Kubernetes::Setup(args) => setup::run(c, args),
         Kubernetes::Ready => probes::ready(c),
         Kubernetes::PreStop { service } => {
-            while probes::is_needed(c, service) {
+            let mut failures = 0;
+            while failures < FAILURES_MAX {
+                match probes::is_needed(c, service) {
+                    Ok(false) => break,
+                    Ok(true) => failures = 0,
+                    Err(_) => failures += 1,
+                }
                 std::thread::sleep(RETRY_INTERVAL);
             }
             Ok(())

@@ -41,10 +41,10 @@ pub(super) fn ready(c: &Context_) -> Result<()> {
 }
 
 /// Whether stopping this server would be the pool's second failure. A StatefulSet that starts its pods in parallel begins an update
-/// even if one of them is not ready. Without its Service, the pool is being uninstalled.
-pub(super) fn is_needed(c: &Context_, service: &str) -> bool {
+/// even if one of them is not ready. It fails without a majority, and without the Service, which an uninstallation removes.
+pub(super) fn is_needed(c: &Context_, service: &str) -> Result<bool> {
     let needs_vote_or_copies = |pool: Health| !pool.all_connected || (!pool.all_in_sync && pool.own_stale.is_none());
-    health(c).is_ok_and(needs_vote_or_copies) && with_port(service).to_socket_addrs().is_ok()
+    Ok(needs_vote_or_copies(health(c)?) && with_port(service).to_socket_addrs()?.len() > 0)
 }
 
 /// Opens an HTTP/2 connection, and waits for the header of the driver's first frame.

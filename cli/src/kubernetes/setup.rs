@@ -123,7 +123,12 @@ fn start_volume(c: &Context_, name: &str) -> Result<()> {
 /// Issues a credential unless the Secret has one of this cluster. Earlier ones stay valid, because mounts may still use them.
 fn fill_secret(c: &Context_, cluster: &str, secret: &str, read_only: bool) -> Result<()> {
     let found = api::get_secret(secret)?;
-    if found["data"]["credential"].is_string() && found["metadata"]["annotations"][CLUSTER] == cluster {
+    let issuer = found["metadata"]["annotations"][CLUSTER].as_str();
+    ensure!(
+        issuer.is_none_or(|id| id == cluster),
+        "the Secret {secret} belongs to another pool; to replace it, remove its annotation {CLUSTER}"
+    );
+    if found["data"]["credential"].is_string() && issuer.is_some() {
         return Ok(());
     }
     let name = format!("csi-{}-{}", if read_only { "node" } else { "controller" }, UNIX_EPOCH.elapsed()?.as_secs());

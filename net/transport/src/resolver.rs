@@ -2,13 +2,18 @@
 #![allow(unsafe_code, reason = "unshare(2) and glibc's name service configuration have no safe wrappers")]
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, mpsc};
+use std::time::Duration;
 use std::vec::IntoIter;
 
 /// The variable that names a directory whose `etc/resolv.conf` and `etc/hosts` are tried before the machine's.
 const ROOT: &str = "BRICKRAFT_RESOLVER_ROOT";
+/// How long a connection waits for a new answer if there is an old one.
+const LOOKUP_WAIT: Duration = Duration::from_millis(200);
 
 /// The addresses of `HOST:PORT`. If `BRICKRAFT_RESOLVER_ROOT` has an `etc/resolv.conf`, the configuration there is tried first.
 ///
@@ -17,9 +22,24 @@ const ROOT: &str = "BRICKRAFT_RESOLVER_ROOT";
 pub fn resolve(address: &str) -> io::Result<IntoIter<SocketAddr>> {
     let applies = |root: &PathBuf| address.parse::<SocketAddr>().is_err() && root.join("etc/resolv.conf").exists();
     match std::env::var_os(ROOT).map(PathBuf::from).filter(applies) {
-        Some(root) => resolve_in(&root, address).or_else(|first| address.to_socket_addrs().map_err(|_| first)),
+        Some(root) => resolve_or_remember(root, address),
         None => address.to_socket_addrs(),
     }
+}
+
+/// A cluster's name server can fail together with a storage server. So a lookup that is slow or fails gets the name's last answer.
+fn resolve_or_remember(root: PathBuf, address: &str) -> io::Result<IntoIter<SocketAddr>> {
+    static LAST: Mutex<BTreeMap<String, IntoIter<SocketAddr>>> = Mutex::new(BTreeMap::new());
+    let answers = || LAST.lock().expect("no panic holds it");
+    let (name, (sender, result)) = (address.to_owned(), mpsc::channel());
+    let last = answers().get(address).cloned();
+    let lookup = move || {
+        let found = resolve_in(&root, &name).or_else(|first| name.to_socket_addrs().map_err(|_| first));
+        found.inspect(|found| drop(answers().insert(name, found.clone())))
+    };
+    let Some(last) = last else { return lookup() };
+    std::thread::Builder::new().name("resolver".into()).spawn(move || sender.send(lookup()))?;
+    Ok(result.recv_timeout(LOOKUP_WAIT).ok().and_then(Result::ok).unwrap_or(last))
 }
 
 /// The C library reads its configuration from fixed paths, so the lookup runs in a thread with another root directory.
