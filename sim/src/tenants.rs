@@ -1,5 +1,5 @@
 //! Mounts that are confined to a directory with a quota. In the directed scenario the directory has content before it gets its quota; then
-//! one fault strikes, and two mounts fill it.
+//! one fault strikes, and two mounts fill it. A third one removes their files and fills it again.
 
 use crate::checks::the_system_recovers::eventually;
 use crate::checks::{quotas_hold, require, tenants_are_confined};
@@ -12,7 +12,7 @@ use crate::workload::syscalls::{Mount, Result};
 use crate::world::{VOLUME, World};
 use brickraft_management::protocol::Ask;
 use brickraft_management::quota::{Limit, QuotaCommand, Resource};
-use brickraft_vocabulary::fop::{Attr, Errno, Gfid};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid};
 use futures_util::future::join;
 
 const PATH: &str = "/tenant";
@@ -64,6 +64,7 @@ pub async fn move_out() -> Vec<Gfid> {
 fn prepare(mount: &Mount) -> Result<(Gfid, Gfid, Attr)> {
     let (own, other) = (make_directory(mount)?, mount.mkdir(Gfid::ROOT, "other")?);
     let [secret, old] = [mount.create(other, "secret")?, mount.create(mount.mkdir(own, "sub")?, "old")?];
+    mount.call(&Fop::SetXattr { gfid: old.attr.gfid, name: "user.large".into(), value: vec![1; 5000].into(), flags: 0 }, &[])?;
     mount.link(old.attr.gfid, own, "link")?;
     for (mut file, offset) in [(secret, 0), (old, STRIPED)] {
         mount.write(&file, Some(offset), &[1; 4096])?;
@@ -102,13 +103,23 @@ pub async fn play() {
     visit(add_host(), move |mount| tenants_are_confined::check(&mount.client.volume(), own, other, &secret)).await;
     episode(&world, &[*pick(FAULTS)]).await;
     let before = quotas_hold::check_usage(&world, own).await;
-    require!(before == [4096, 3], "the directory's first content counts as {before:?}");
+    require!(before == [8192, 3], "the directory's first content counts as {before:?}");
     for (resource, unit, used) in [(Resource::Objects, 1, before[1]), (Resource::Bytes, WRITE_BYTES, before[0])] {
         let room = random(40..120);
         limit(resource, used + room * unit).await;
         let writer = |name| visit(add_host(), move |mount| fill(mount, resource, name, 2 * room));
         let (a, b) = join(writer("a"), writer("b")).await;
-        quotas_hold::check_filled(a.0 + b.0, room, 2 + operator::layout().await.len() as u64, [a.1, b.1]);
+        let slack = 2 + operator::layout().await.len() as u64;
+        quotas_hold::check_filled(a.0 + b.0, room, slack, [a.1, b.1]);
+        if resource == Resource::Bytes {
+            let (accepted, error) = visit(add_host(), move |mount| {
+                // A writer that came too late has created no file.
+                let _ = ["a", "b"].map(|name| mount.unlink(Gfid::ROOT, name));
+                fill(mount, resource, "c", 2 * room)
+            })
+            .await;
+            quotas_hold::check_refilled(accepted, room, slack, error);
+        }
         limit(resource, 1 << 40).await;
     }
     quotas_hold::check_usage(&world, own).await;

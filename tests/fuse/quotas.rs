@@ -2,9 +2,12 @@
 
 use crate::cluster::{Cluster, PATIENCE};
 use crate::support::{BRICKRAFT, command, output, run, text, wait_for};
+use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fremovexattr, fsetxattr};
+use rustix::io::Errno;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Instant;
 
@@ -66,7 +69,6 @@ fn two_mounts_fill_a_quota_over_three_groups_and_the_count_survives_a_rebalance(
     );
     let too_large = output(command(["fallocate", "-l", "400M"]).arg(tenant.dir.join("reserved")));
     assert!(text(&too_large.stderr).contains("quota"), "{too_large:?}");
-    sh(&tenant.dir, "truncate -s 0 reserved");
     usage_becomes(&cluster, "/t", 12 * MIB, Some(6));
 
     let files = [whole.dir.join("t/a"), tenant.dir.join("b")].map(|path| File::create(path).expect("create"));
@@ -79,9 +81,7 @@ fn two_mounts_fill_a_quota_over_three_groups_and_the_count_survives_a_rebalance(
         metrics().lines().any(|l| l.starts_with("brickraft_quota_limit_bytes{") && l.contains("\"/t\"")).then_some(())
     });
     sh(&whole.dir, "head -c 2M /dev/zero >outside; echo overwritten | dd of=t/link conv=notrunc,fsync; truncate -s 0 t/a t/sub/b");
-    wait_for("mv copies the file", PATIENCE, || {
-        output(command(["mv", "outside", "t"]).current_dir(&whole.dir)).status.success().then_some(())
-    });
+    sh(&whole.dir, "mv outside t");
     for refused in [fs::rename(whole.dir.join("t/a"), whole.dir.join("a")), fs::hard_link(whole.dir.join("t/a"), whole.dir.join("t/sub/a"))]
     {
         assert_eq!(refused.map_err(|e| e.kind()), Err(ErrorKind::CrossesDevices));
@@ -136,4 +136,106 @@ fn limits_on_three_copies_hold_after_a_power_cut_and_for_squashed_users() {
     cluster.brickraft(&["volume", "reset", "v"]);
     assert_eq!(sh(&mount.dir, "getfattr -m - -R t; truncate -s 1M t/0"), "", "the labels are hidden");
     assert_eq!(fill(create(2).expect("it exists")), 5 * MIB);
+}
+
+#[test]
+fn reserved_and_freed_space_can_be_used_and_a_failed_fallocate_takes_none() {
+    let cluster = Cluster::start_on(["xfs", "ext4", "xfs"]);
+    cluster.create("v", 1, ALL);
+    let [mount, other] = ["a", "b"].map(|on| cluster.mount("v", on, "rw"));
+    let dir = &mount.dir.join("t");
+    fs::create_dir(dir).expect("mkdir");
+    quota(&cluster, "enable");
+    quota(&cluster, "limit-usage /t 40MB");
+    sh(
+        dir,
+        "echo data >db; fallocate -l 10M db; fallocate -n -o 10M -l 2M db; touch log; truncate -s 8M log; fallocate -n -o 8M -l 3M log",
+    );
+    let db = File::options().write(true).open(dir.join("db")).expect("open");
+    for flags in [FallocateFlags::empty(), FallocateFlags::KEEP_SIZE] {
+        assert_eq!(fallocate(&db, flags, 0, 50 * MIB), Err(Errno::DQUOT));
+        assert_eq!(db.metadata().map(|stat| (stat.len(), stat.blocks() * 512 / MIB)).expect("stat"), (10 * MIB, 12));
+    }
+    assert_eq!(
+        sh(dir, "truncate -s 2M cached; cat cached >/dev/null; fallocate -l 50M cached || echo $(($(stat -c %b cached) / 2048))"),
+        "0\n"
+    );
+    assert_eq!(sh(dir, "head -n1 db"), "data\n");
+    let room = fill(File::create(dir.join("filler")).expect("create"));
+    assert!(room >= 24 * MIB, "{room} bytes were left");
+    quota(&cluster, &format!("limit-usage /t {}", 15 * MIB + room));
+    sh(dir, "dd if=/dev/zero bs=128K count=20 >>log; sync log");
+    quota(&cluster, "limit-usage /t 30MB");
+    sh(dir, "fallocate -l 12M db; dd if=/dev/zero of=db bs=1M count=12 conv=notrunc,fsync");
+    sh(&other.dir, "rm t/filler t/log");
+    sh(dir, "for round in 1 2; do fallocate -l 15M next; rm next; done; dd if=/dev/zero of=next bs=1M count=15 conv=fsync");
+
+    let large = File::create(mount.dir.join("large")).expect("create");
+    assert_eq!(fallocate(&large, FallocateFlags::empty(), 0, 4096 * MIB), Err(Errno::NOSPC));
+    assert_eq!(large.metadata().map(|stat| (stat.len(), stat.blocks() * 512 / MIB)).expect("stat"), (0, 0));
+    sh(&mount.dir, "fallocate -l 2G fits");
+}
+
+#[test]
+fn unlinked_files_and_large_extended_attributes_count() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, ALL);
+    let mount = cluster.mount("v", "a", "rw");
+    sh(&mount.dir, "mkdir -p t/sub/tmp t/wide; setfattr -n user.brickraft.spread -v 1 t/wide");
+    sh(&mount.dir, "head -c 1M /dev/zero | tee t/wide/0 t/wide/1 t/wide/2 >outside");
+    sh(&mount.dir, "head -c 10M /dev/zero >t/sub/tmp/striped");
+    let open = |path| File::options().append(true).open(mount.dir.join(path)).expect("open");
+    let files = ["t/sub/tmp/striped", "t/wide/0", "t/wide/1", "t/wide/2", "outside"].map(open);
+    sh(&mount.dir, "rm -r t/sub/tmp t/wide/* outside");
+    for line in ["enable", "limit-usage /t/sub 1GB", "limit-usage /t 14MB"] {
+        quota(&cluster, line);
+    }
+    usage_becomes(&cluster, "/t/sub", 10 * MIB, None);
+    quota(&cluster, "remove /t/sub");
+    let file = File::create(mount.dir.join("t/file")).expect("create");
+    wait_for("the inner project is gone", PATIENCE, || fs::rename(mount.dir.join("t/file"), mount.dir.join("t/sub/file")).ok());
+    usage_becomes(&cluster, "/t", 13 * MIB, None);
+
+    let set = |n: u32| fsetxattr(&file, format!("user.{n:03}"), &[1; 65_536 - 8], XattrFlags::empty());
+    assert_eq!((0..20).find_map(|n| Some((n, set(n).err()?))), Some((16, Errno::DQUOT)));
+    assert_eq!((set(0), fremovexattr(&file, "user.000"), set(16)), (Ok(()), Ok(()), Ok(())));
+    cluster.brickraft(&["volume", "check", "v"]);
+    usage_becomes(&cluster, "/t", 14 * MIB - 4096, None);
+    drop(files);
+    let room = fill(file);
+    assert!(room >= 13 * MIB, "{room} bytes were freed");
+    usage_becomes(&cluster, "/t", room + MIB - 4096, None);
+}
+
+#[test]
+fn the_list_follows_replaced_directories_and_names_the_files_that_a_quota_does_not_cover() {
+    let cluster = Cluster::start_on(["ext4"; 3]);
+    cluster.create("v", 1, &[0]);
+    let mount = cluster.mount("v", "a", "rw");
+    sh(&mount.dir, "mkdir -p gone site next t/sub; touch site/shared; ln site/shared t");
+    let crowded = File::create(mount.dir.join("t/crowded")).expect("create");
+    for size in [1000, 100, 1] {
+        assert!((0..50).any(|n| fsetxattr(&crowded, format!("user.{size}.{n}"), &vec![1; size], XattrFlags::empty()).is_err()));
+    }
+    for line in ["enable", "limit-usage /gone 5MB", "limit-usage /site 6MB", "limit-usage /next 7MB"] {
+        quota(&cluster, line);
+    }
+    for answer in ["limit-usage /t 1MB", "list"].map(|line| quota(&cluster, line)) {
+        assert!(answer.contains("/t/crowded: it has no room") && answer.contains("/t/shared: it has a hard link"), "{answer}");
+    }
+    assert_eq!(fill(File::create(mount.dir.join("t/sub/file")).expect("create")), MIB);
+
+    let listed = || {
+        let all: Vec<Value> = serde_json::from_str(&quota(&cluster, "list --json")).expect("JSON");
+        all.iter().map(|quota| quota["path"].as_str().expect("a path").to_owned()).collect::<Vec<_>>()
+    };
+    sh(&mount.dir, "rmdir gone; mkdir gone; mv site archive; mv next site; setfattr -x user.1000.0 t/crowded; rm archive/shared");
+    assert_eq!(listed(), ["/next (renamed)", "/site (renamed)", "/t"]);
+    for line in ["list /gone", "remove /next"] {
+        assert!(text(&output(&mut quota_command(&cluster, line)).stderr).contains("no such limit"), "{line}");
+    }
+    quota(&cluster, "remove /site");
+    cluster.brickraft(&["volume", "check", "v"]);
+    assert_eq!(listed(), ["/archive", "/t"]);
+    assert!(!quota(&cluster, "list").contains("does not cover"));
 }

@@ -4,6 +4,7 @@ use crate::access::{credential, refused, two_servers};
 use crate::lab::HEAL;
 use crate::support::{command, run, wait_for};
 use std::fs;
+use std::os::unix::fs::FileExt;
 
 #[test]
 fn a_host_or_a_credential_reaches_only_its_directory() {
@@ -52,4 +53,32 @@ fn a_host_or_a_credential_reaches_only_its_directory() {
     assert_eq!(fs::read_to_string(tenant.join("secret")).expect("read"), "secret\n");
     server.ok(&["volume", "set", "rep", "auth.allow", "/a(h3)"]);
     wait_for("the mount loses its access", HEAL, || fs::File::create(tenant.join("late")).and_then(|file| file.sync_all()).err());
+}
+
+#[test]
+fn a_mount_keeps_its_open_files_when_it_is_confined_and_can_remove_its_link_to_a_foreign_file() {
+    let lab = two_servers();
+    let (server, client) = (&lab.hosts[0], &lab.hosts[2]);
+    server.ok(&["volume", "create", "two", &server.brick_name("two"), &lab.hosts[1].brick_name("two")]);
+    server.ok(&["volume", "start", "two"]);
+    let (whole, sh) = (server.mount("h1", "two", "mnt"), |dir, script| run(command(["sh", "-ec", script]).current_dir(dir)));
+    sh(&whole, "mkdir a b; echo text >b/shared; ln b/shared a; sync a");
+    server.ok(&["volume", "set", "two", "auth.allow", "/b(192.0.2.7),/(h3)"]);
+    let tenant = client.mount("h1", "two/a", "mnt");
+    let files = ["named", "unlinked"].map(|name| fs::File::create(tenant.join(name)).expect("create"));
+    let write = || files.iter().try_for_each(|file| file.write_all_at(b"striped", 9 << 20).and_then(|()| file.sync_all()));
+    write().and_then(|()| fs::remove_file(tenant.join("unlinked"))).expect("write and unlink");
+
+    let answer = server.ok(&["volume", "set", "two", "auth.allow", "/b(192.0.2.7),/a(h3)"]);
+    assert!(answer.contains("cannot open /a/shared"), "{answer}");
+    wait_for("the mount is confined", HEAL, || {
+        write().expect("open files keep working");
+        fs::File::open(tenant.join("shared")).and_then(|file| file.sync_all()).err()
+    });
+    write().expect("open files keep working");
+    assert_eq!(sh(&tenant, "ls; rm -f shared; echo own >shared; sync shared ."), "named\nshared\n");
+    assert_eq!(sh(&whole, "cat b/shared"), "text\n");
+    drop(files);
+    client.unmount("mnt");
+    wait_for("a server removes the link", HEAL, || (sh(&whole, "stat -c %h b/shared") == "1\n").then_some(()));
 }

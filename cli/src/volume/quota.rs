@@ -7,7 +7,7 @@ use anyhow::{Context, Error, Result, bail, ensure};
 use brickraft_fs::project::normalize;
 use brickraft_fs::volume::options::SOFT_LIMIT;
 use brickraft_management::protocol::Ask;
-use brickraft_management::quota::{LIMIT_MAX, Limit, Quota, QuotaCommand, Resource};
+use brickraft_management::quota::{LIMIT_MAX, Limit, QuotaCommand, QuotaDetail, Resource};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const COUNTING: &str = "the usage is still being counted, or a replica group is 
 pub(super) fn run(c: &Context_, name: &str, words: &[String]) -> Result<()> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let resource = if words.first().is_some_and(|verb| verb.ends_with("-objects")) { Resource::Objects } else { Resource::Bytes };
-    let ask = |command| c.ask::<Vec<Quota>>(&Ask::VolumeQuota { name: name.to_owned(), command });
+    let ask = |command| c.ask::<Vec<QuotaDetail>>(&Ask::VolumeQuota { name: name.to_owned(), command });
     let mut warning = None;
     match words[..] {
         ["enable"] => drop(ask(QuotaCommand::Enable)?),
@@ -34,7 +34,7 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String]) -> Result<()> {
         ["limit-usage" | "limit-objects", path, amount, ref soft @ ..] if soft.len() <= 1 => {
             let limit = Limit { hard: hard_limit(amount, resource)?, soft_percent: soft.first().copied().map(percent).transpose()? };
             let set = ask(QuotaCommand::Set { path: path.into(), resource, limit })?;
-            warning = set.iter().any(|quota| quota.is_counting).then_some(COUNTING);
+            warning = warnings(name, &set);
         }
         ["remove" | "remove-objects", path] => {
             ensure!(!ask(QuotaCommand::Remove { path: path.into(), resource })?.is_empty(), "{path} has no such limit");
@@ -43,12 +43,12 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String]) -> Result<()> {
             let paths: Vec<String> = paths.iter().map(|path| normalize(path).map_err(Error::msg)).collect::<Result<_>>()?;
             std::thread::sleep(REPORT_DELAY);
             let mut quotas = ask(QuotaCommand::List { paths: paths.clone() })?;
-            quotas.retain(|quota| quota.gauge(resource).is_some());
-            if let Some(path) = paths.iter().find(|path| quotas.binary_search_by(|quota| quota.path.cmp(path)).is_err()) {
+            quotas.retain(|detail| detail.quota.gauge(resource).is_some());
+            if let Some(path) = paths.iter().find(|path| quotas.binary_search_by(|detail| detail.quota.path.cmp(path)).is_err()) {
                 bail!("{path} has no such limit");
             }
             c.print.show(&quotas, |all| {
-                if all.is_empty() { format!("quota: No quota configured on volume {name}") } else { list(all, resource) }
+                if all.is_empty() { format!("quota: No quota configured on volume {name}") } else { list(name, all, resource) }
             });
             return Ok(());
         }
@@ -58,7 +58,7 @@ pub(super) fn run(c: &Context_, name: &str, words: &[String]) -> Result<()> {
         ["soft-timeout" | "hard-timeout" | "alert-time", time] => {
             ensure!(time.trim_end_matches(char::is_alphabetic).parse::<u32>().is_ok(), "{time:?} is not a time, such as 5 or 60s");
             ask(QuotaCommand::List { paths: Vec::new() })?;
-            warning = Some("this setting has no effect: limits and alerts do not depend on timeouts");
+            warning = Some("this setting has no effect: limits and alerts do not depend on timeouts".into());
         }
         _ => bail!("expected one of\n       {USAGE}"),
     }
@@ -79,16 +79,28 @@ fn percent(text: &str) -> Result<u8> {
     number.filter(|percent| *percent <= 100).with_context(|| format!("{text:?} is not a percentage from 0% to 100%"))
 }
 
-fn list(quotas: &[Quota], resource: Resource) -> String {
+fn warnings(volume: &str, quotas: &[QuotaDetail]) -> Option<String> {
+    let mut lines = Vec::new();
+    for QuotaDetail { quota, uncovered, .. } in quotas {
+        lines.extend(uncovered.iter().map(|object| format!("the quota of {} does not cover {object}", quota.path)));
+    }
+    if !lines.is_empty() {
+        lines.push(format!("there may be more such files; after correcting them, run: brickraft volume check {volume}"));
+    }
+    lines.extend(quotas.iter().any(|detail| detail.quota.is_counting).then(|| COUNTING.to_owned()));
+    (!lines.is_empty()).then(|| lines.join("\nnote: "))
+}
+
+fn list(volume: &str, quotas: &[QuotaDetail], resource: Resource) -> String {
     let amount = |n: u64| if resource == Resource::Bytes { detail::bytes(n) } else { n.to_string() };
     let word = |is: bool| if is { "Yes" } else { "No" }.to_owned();
-    let row = |quota: &Quota| {
+    let row = |QuotaDetail { quota, .. }: &QuotaDetail| {
         let gauge = quota.gauge(resource)?;
         let (soft, left) = (format!("{}%({})", gauge.soft_percent, amount(gauge.soft())), gauge.hard.saturating_sub(gauge.used));
         Some(vec![quota.path.clone(), amount(gauge.hard), soft, amount(gauge.used), amount(left), word(gauge.is_near()), word(left == 0)])
     };
     let head = ["Path", "Hard-limit", "Soft-limit", "Used", "Available", "Soft-limit exceeded?", "Hard-limit exceeded?"];
-    let warning = json!({ "warning": quotas.iter().any(|quota| quota.is_counting).then_some(COUNTING) });
+    let warning = json!({ "warning": warnings(volume, quotas) });
     table(&head, &quotas.iter().filter_map(row).collect::<Vec<_>>()) + &note(&warning)
 }
 

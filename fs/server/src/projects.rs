@@ -9,9 +9,9 @@ use brickraft_brick::replica::{CountStep, Growth, ReplicaError, named_objects};
 use brickraft_driver::task::{self, Guard};
 use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::project::ProjectConfig;
-use brickraft_vocabulary::quota::{Grant, Report, growth};
+use brickraft_vocabulary::quota::{GRANT_TERM, Grant, REFRESH, Report, growth};
 use brickraft_vocabulary::steps::Step;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -38,6 +38,25 @@ pub(crate) struct ProjectState {
     counter: RefCell<Option<Guard>>,
     report_due: Notify,
     granted: Notify,
+    /// The number of the last report, and of the last one that was answered or needed no answer.
+    reported: Cell<u64>,
+    answered: Cell<u64>,
+}
+
+impl ProjectState {
+    fn note_answer(&self) {
+        self.answered.set(self.reported.get());
+        self.granted.notify_waiters();
+    }
+
+    /// Waits until the leader knows the present usage, and has renewed the grants.
+    async fn refresh(&self) {
+        let last = self.reported.get();
+        self.report_due.notify_one();
+        while self.answered.get() <= last {
+            self.granted.notified().await;
+        }
+    }
 }
 
 impl BrickServer {
@@ -56,13 +75,18 @@ impl BrickServer {
     /// Waits until a report for the leader is due; `None` if there is nothing to report then.
     pub async fn usage_report(&self, is_full: bool) -> Option<Report> {
         let _ = task::timeout(REPORT_INTERVAL, self.projects.report_due.notified()).await;
-        self.core(|core| core.report(is_full))?
+        self.projects.reported.set(self.projects.reported.get() + 1);
+        let report = self.core(|core| core.report(is_full)).flatten();
+        if report.is_none() {
+            self.projects.note_answer();
+        }
+        report
     }
 
     /// Takes the leader's answer to the last report.
     pub fn grant(&self, grants: &[Grant]) {
         self.core(|core| core.grant(grants));
-        self.projects.granted.notify_waiters();
+        self.projects.note_answer();
     }
 
     /// Waits until the labels for `operations` are cached, and their quotas are decided.
@@ -74,6 +98,11 @@ impl BrickServer {
         // Objects that this request creates are not on the disk, and their parents' projects pay for them.
         let (mut seen, mut new, mut checked) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
         for (fop, payload, is_deferred) in operations {
+            // It asks for no grant, which would take a share from the groups that write.
+            if matches!(fop, Fop::Project { .. }) && payload == REFRESH {
+                let _ = Box::pin(task::timeout(GRANT_TERM, self.projects.refresh())).await;
+                continue;
+            }
             let payer = growth(fop, 0).map(|(payer, _)| payer);
             let origin = payer.and_then(|payer| new.get(&payer).copied());
             new.extend(fop.creates().map(|(parent, gfid)| (gfid, origin.unwrap_or((parent, payload)))));

@@ -13,6 +13,7 @@ use brickraft_brick::replica::ReplicaError;
 use brickraft_vocabulary::acl::{READ, SEARCH, WRITE, XATTR_ACCESS, permits};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec, XATTR_FENCE};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::{Intent, Part};
 use brickraft_vocabulary::steps::without_set_id;
 use brickraft_vocabulary::stripe::StripeOp;
@@ -122,6 +123,7 @@ impl Check<'_, '_> {
             Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::ListXattr { .. } | Fop::StatFs => Ok(()),
             Fop::Project { op, .. } if op.is_query() => Ok(()),
             Fop::Project { .. } => no(Errno::EPERM),
+            Fop::Inspect { gfid, query: Inspection::Allocated { .. } } => self.may_use_open(*gfid, WRITE).await.map(drop),
             // Only a rebalance may list objects.
             Fop::Objects { .. } | Fop::Changes { .. } | Fop::Inspect { .. } => no(Errno::EPERM),
             // Knowing the gfid of a chunk is the permission to use it.

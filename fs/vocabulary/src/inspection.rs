@@ -1,10 +1,13 @@
 //! The queries of the copy engine, as the mover sends them to a group ([`Fop::Inspect`](crate::fop::Fop::Inspect)).
 
-use crate::fop::Bucket;
+use crate::fop::{Bucket, Gfid};
 use serde::{Deserialize, Serialize};
 
 /// The bytes of file data in each counted bucket, and the ranges of buckets (first, last) that are not counted yet.
 pub type BucketSizes = (Vec<(Bucket, u64)>, Vec<(u16, u16)>);
+
+/// Files that are kept without a name, each with the directory that last had it, if the primary knows that.
+pub type Orphans = Vec<(Gfid, Option<Gfid>)>;
 
 /// A query about one object. Each is the heal call of the same name (FORMAT.md, "heal messages").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +27,8 @@ pub enum Inspection {
 impl Inspection {
     /// The group's [`BucketSizes`], whatever the object.
     pub const SIZES: Self = Self::Sums { offset: u64::MAX, end: 31 };
+    /// The group's [`Orphans`], whatever the object.
+    pub const ORPHANS: Self = Self::Sums { offset: u64::MAX, end: 30 };
     /// Its signature.
     pub const SIGNATURE: Self = Self::Sums { offset: u64::MAX, end: 0 };
     /// Reports that its content does not match its signature. The primary starts to verify and repair its copy, and answers as for

@@ -18,6 +18,9 @@ pub const CREDIT: Usage = Usage { bytes: 8 << 20, objects: 1024 };
 pub const CREDIT_TERM: Duration = Duration::from_millis(500);
 /// A primary uses a [`Grant`] for this long after it sent its report.
 pub const GRANT_TERM: Duration = Duration::from_secs(2);
+/// The payload of a [`ProjectOp::Status`](crate::project::ProjectOp::Status) that makes the primary report to the leader before it answers.
+/// `EAGAIN`: removed files that nobody has open are still charged to one of the project's limits.
+pub const REFRESH: &[u8] = &[1];
 
 /// A limit as the administrator has set it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +34,7 @@ pub struct Limit {
 /// An amount of both resources, or a difference. Its arithmetic saturates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// The space of file data in one copy.
+    /// The space of file data and large extended attributes in one copy.
     pub bytes: i64,
     /// Files, directories and other objects. Hard links count once.
     pub objects: i64,
@@ -88,6 +91,7 @@ pub fn growth(fop: &Fop, bytes: usize) -> Option<(Gfid, Usage)> {
     match *fop {
         Fop::Write { gfid, .. } | Fop::Append { gfid } => Some((gfid, Usage::bytes(bytes as u64))),
         Fop::Fallocate { gfid, len, mode, .. } if mode & FALLOC_PUNCH_HOLE == 0 => Some((gfid, Usage::bytes(len))),
+        Fop::SetXattr { gfid, ref name, ref value, .. } => Some((gfid, Usage::bytes((name.len() + value.len()) as u64))),
         // The byte keeps new files out of a directory that has no space left.
         _ => fop.creates().map(|(parent, _)| (parent, Usage { bytes: 1, objects: 1 })),
     }

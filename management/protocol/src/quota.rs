@@ -92,6 +92,26 @@ impl Quota {
     }
 }
 
+/// A [`Quota`] as the servers send it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct QuotaDetail {
+    /// The limits and the usage.
+    #[serde(flatten)]
+    pub quota: Quota,
+    /// The first objects in its directory that it does not cover, each as its path and the reason.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uncovered: Vec<String>,
+}
+
+impl QuotaDetail {
+    /// Combines the two.
+    #[must_use]
+    pub const fn new(quota: Quota, uncovered: Vec<String>) -> Self {
+        Self { quota, uncovered }
+    }
+}
+
 /// The directories of a volume that are above a soft limit, for `status` and the metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NearLimit {

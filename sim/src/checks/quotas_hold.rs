@@ -5,6 +5,7 @@ use super::the_system_recovers::eventually;
 use crate::operator;
 use crate::server::server_of;
 use crate::world::{VOLUME, World};
+use brickraft_brick::heal::HealStore;
 use brickraft_brick::store::{BrickStore, SimStore};
 use brickraft_management::protocol::Ask;
 use brickraft_management::quota::{Quota, QuotaCommand};
@@ -16,6 +17,11 @@ use brickraft_vocabulary::stripe::is_chunk;
 pub fn check_filled(accepted: u64, room: u64, slack: u64, errors: [Errno; 2]) {
     require!(errors == [Errno::EDQUOT; 2], "the writers ended with {errors:?}");
     require!(accepted.abs_diff(room) <= slack, "{accepted} was accepted where {room} was left");
+}
+
+/// A writer has removed files of `freed` steps from a full directory, and has then written until its error.
+pub fn check_refilled(accepted: u64, freed: u64, slack: u64, error: Errno) {
+    require!(error == Errno::EDQUOT && accepted + slack >= freed, "{error} after {accepted}, where {freed} was freed");
 }
 
 /// Bytes and objects with the project's label.
@@ -30,6 +36,9 @@ fn stored(store: &mut SimStore, project: ProjectId) -> [u64; 2] {
                 && let Ok(Reply::Attr(attr)) = store.query(&Fop::GetAttr { gfid })
             {
                 sum[0] += if kind == FileKind::File { (attr.blocks * 512).min(attr.size).next_multiple_of(4096) } else { 0 };
+                let xattrs = store.heal_xattrs(gfid).into_iter().flatten().filter(|(name, _)| !name.starts_with(b"trusted.brickraft"));
+                sum[0] +=
+                    xattrs.map(|(name, value)| (name.len() + value.len()) as u64).sum::<u64>().next_multiple_of(4096).saturating_sub(4096);
                 sum[1] += u64::from(!is_chunk(gfid));
             }
         }

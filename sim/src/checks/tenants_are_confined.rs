@@ -5,6 +5,7 @@ use crate::server::network::Network;
 use brickraft_vocabulary::fop::Attr;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply, SetAttr, TimeSpec};
 use brickraft_vocabulary::group::ReplicaError;
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::{Intent, Link, Part};
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
@@ -35,6 +36,10 @@ fn forbidden(own: Gfid, dir: Gfid, gfid: Gfid) -> Vec<Fop> {
         Fop::Rename { parent: own, name: name(), new_parent: dir, new_name: name(), flags: 0 },
         Fop::Rename { parent: Gfid::FAR, name: far(), new_parent: own, new_name: name(), flags: 0 },
         Fop::Unlink { parent: Gfid::FAR, name: "gate".into() },
+        Fop::Lookup { parent: Gfid::FAR, name: far() },
+        Fop::Lookup { parent: Gfid::FAR, name: far_name(gfid, new) },
+        Fop::Inspect { gfid, query: Inspection::Allocated { offset: 0, end: 4096 } },
+        Fop::Inspect { gfid: own, query: Inspection::ORPHANS },
         create(dir, "new".into(), new),
         create(own, name(), gfid),
         create(Gfid::FAR, far_name(new, own), new),

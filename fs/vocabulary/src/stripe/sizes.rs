@@ -93,6 +93,8 @@ pub enum SizeOp {
     RollBack { size: u64, mtime: TimeSpec },
     /// Ends the extent `id` at `end`, beyond which its chunks hold nothing.
     EndExtent { id: u64, end: u64, mtime: TimeSpec },
+    /// Frees the reserved space of a head or chunk in `start..end`, up to the first data. Size and content stay.
+    Unreserve { start: u64, end: u64 },
 }
 
 impl SizeOp {

@@ -2,24 +2,28 @@
 //!
 //! A directory is labelled before it is listed, so what is created meanwhile inherits the right label. A rename can hide an object from one
 //! walk, so the caller repeats until a walk changes nothing. Labels of projects that are newer than the walk are left alone.
+//! An object that cannot be labelled is [`Skipped`].
 //!
 //! It works in legs ([`brickraft_vocabulary::walk`]), but follows the tree, so that its cost is that of the project. It goes depth first
 //! and takes subdirectories in gfid order, so its cursor is a path that is valid on any brick.
 
-use super::Distribute;
 use super::pointers::At;
 use super::stream::stream;
+use super::{Distribute, OPTIONAL};
+use crate::parallel::in_parallel;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
+use brickraft_vocabulary::inspection::{Inspection, Orphans};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::project::{PATH_BYTES_MAX, Phase, ProjectId, ProjectOp, Projects};
-use brickraft_vocabulary::stripe::{Extent, HEAD_BYTES_MIN};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, HEAD_BYTES_MIN};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::walk::{Estimate, LEG_OBJECTS};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// A leg ends with the directory in which it reaches so many objects.
 const OBJECTS_MAX: u64 = if cfg!(test) { 3 } else { LEG_OBJECTS };
@@ -27,6 +31,29 @@ const OBJECTS_MAX: u64 = if cfg!(test) { 3 } else { LEG_OBJECTS };
 const SUBDIRS_MAX: usize = if cfg!(test) { 2 } else { 1 << 16 };
 /// Directories in a cursor. A deeper tree is resumed at this depth.
 const DEPTH_MAX: usize = 64;
+/// Skipped objects that are named for one project, and for all projects of a walk.
+const NAMED_MAX: usize = 10;
+const ALL_NAMED_MAX: usize = 100;
+
+/// The first objects that did not get the label of their directory's project: that project, and the path with the reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Skipped(Vec<(ProjectId, String)>);
+
+impl Skipped {
+    fn add(&mut self, project: ProjectId, path: &str, reason: &str) {
+        if self.0.len() < ALL_NAMED_MAX && self.0.iter().filter(|(of, _)| *of == project).count() < NAMED_MAX {
+            self.0.push((project, format!("{path}: {reason}")));
+        }
+    }
+}
+
+fn reason(refusal: Errno) -> String {
+    match refusal {
+        Errno::ENOSPC | Errno::E2BIG => "it has no room for another extended attribute, or its brick is full".into(),
+        BAD_LAYOUT => "its stripe layout is damaged".into(),
+        e => format!("its brick cannot change it: {e}"),
+    }
+}
 
 /// What one walk has found.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +71,16 @@ pub struct LabelCursor {
     path: VecDeque<Gfid>,
     /// The progress of the walk.
     pub estimate: Estimate,
+    #[serde(default)]
+    skipped: Skipped,
+}
+
+impl LabelCursor {
+    /// The first objects of a project that the walk could not label, each as its path and the reason.
+    #[must_use]
+    pub fn skipped(&self, project: ProjectId) -> Vec<String> {
+        self.skipped.0.iter().filter(|(of, _)| *of == project).map(|(_, line)| line.clone()).collect()
+    }
 }
 
 /// One walk from the directory of a project.
@@ -90,7 +127,7 @@ impl Labelling {
         let Estimate { done, elapsed, .. } = self.start.estimate;
         let share = self.stack.iter().rev().fold(1.0, |below, frame| (frame.entered as f64 + below) / (frame.subdirs + 1) as f64);
         let path = self.stack.iter().take(DEPTH_MAX).map(|frame| frame.dir).collect();
-        LabelCursor { path, estimate: Estimate::new(done, (done as f64 / share) as u64, elapsed) }
+        LabelCursor { path, estimate: Estimate::new(done, (done as f64 / share) as u64, elapsed), skipped: self.start.skipped.clone() }
     }
 }
 
@@ -105,17 +142,21 @@ struct Walk<'a, V> {
     /// The last object that was relabelled in each group.
     unsynced: BTreeMap<usize, Gfid>,
     found: Walked,
+    skipped: &'a mut Skipped,
 }
 
 impl<V: Translator> Distribute<V> {
     /// Its changes are durable when it returns.
     pub(crate) fn relabel_leg(&self, projects: &Projects, labelling: &mut Labelling, go_on: &dyn Fn() -> bool) -> Result<Walked, Errno> {
         let (caller, began, Labelling { top, start, stack }) = (&Caller::process(), brickraft_driver::now(), labelling);
-        let mut walk = Walk { groups: self, caller, projects, go_on, objects: 0, unsynced: BTreeMap::new(), found: Walked::default() };
+        let (skipped, (unsynced, found)) = (&mut start.skipped, Default::default());
+        let mut walk = Walk { groups: self, caller, projects, go_on, objects: 0, unsynced, found, skipped };
         if let Some(top) = top.take() {
             let (dir, path) = projects.get(top).map_or((Gfid::ROOT, ""), |top| (top.dir, top.path.trim_end_matches('/')));
-            let project = projects.ancestry(top).find(|id| !is_dissolving(projects, *id)).unwrap_or_default();
-            walk.set_all(&[dir], project)?;
+            let project = lasting(projects, top);
+            if let Some(e) = walk.set_all(&[dir], project)? {
+                walk.skipped.add(project, path, &reason(e));
+            }
             stack.push(walk.enter(dir, project, path.to_owned(), &mut start.path)?);
         }
         while let Some(frame) = stack.last_mut().filter(|_| walk.objects < OBJECTS_MAX) {
@@ -128,6 +169,9 @@ impl<V: Translator> Distribute<V> {
             } else {
                 stack.pop();
             }
+        }
+        if stack.is_empty() {
+            walk.orphans()?;
         }
         start.estimate.done += walk.objects;
         start.estimate.elapsed += brickraft_driver::since(began);
@@ -142,6 +186,11 @@ impl<V: Translator> Distribute<V> {
 
 fn is_dissolving(projects: &Projects, id: ProjectId) -> bool {
     projects.get(id).is_some_and(|project| project.phase == Phase::Dissolving)
+}
+
+/// The project itself, or its nearest ancestor that is not dissolving.
+fn lasting(projects: &Projects, id: ProjectId) -> ProjectId {
+    projects.ancestry(id).find(|id| !is_dissolving(projects, *id)).unwrap_or_default()
 }
 
 fn join(path: &str, name: &[u8]) -> String {
@@ -199,21 +248,56 @@ impl<V: Translator> Walk<'_, V> {
         answers.into_iter().map(|answer| Ok(if_any(answer)?.and_then(known))).collect()
     }
 
-    /// Each change names an object, its project and its next project.
-    fn set(&mut self, mut changes: Vec<(Gfid, ProjectId, ProjectId)>) -> Result<(), Errno> {
+    /// Each change names an object, its project and its next project. Returns the objects that cannot take a label.
+    fn set(&mut self, mut changes: Vec<(Gfid, ProjectId, ProjectId)>) -> Result<BTreeMap<Gfid, Errno>, Errno> {
         changes.retain(|(_, from, to)| from != to);
         // Hard links in one directory.
         changes.sort_unstable();
         changes.dedup();
-        self.found.changed += changes.len() as u64;
-        self.unsynced.extend(changes.iter().map(|(gfid, ..)| (self.groups.router.home(*gfid), *gfid)));
-        let requests = changes.into_iter().map(|(gfid, from, to)| (gfid, (ProjectOp::Relabel { from, to }.on(gfid), UNCACHED))).collect();
-        self.groups.router.send_each(self.caller, requests).into_iter().try_for_each(|answer| if_any(answer).map(drop))
+        let requests = changes.iter().map(|&(gfid, from, to)| (gfid, (ProjectOp::Relabel { from, to }.on(gfid), UNCACHED))).collect();
+        let mut refused = BTreeMap::new();
+        for ((gfid, ..), answer) in changes.into_iter().zip(self.groups.router.send_each(self.caller, requests)) {
+            match if_any(answer) {
+                Ok(_) => {
+                    self.found.changed += 1;
+                    self.unsynced.insert(self.groups.router.home(gfid), gfid);
+                }
+                Err(e @ (Errno::ENOSPC | Errno::EDQUOT | Errno::E2BIG | Errno::EPERM)) => _ = refused.insert(gfid, e),
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(refused)
     }
 
-    fn set_all(&mut self, objects: &[Gfid], to: ProjectId) -> Result<(), Errno> {
+    /// Returns the first refusal.
+    fn set_all(&mut self, objects: &[Gfid], to: ProjectId) -> Result<Option<Errno>, Errno> {
         let labels = self.labels(objects.iter().copied())?;
-        self.set(objects.iter().zip(labels).filter_map(|(gfid, from)| Some((*gfid, from?, to))).collect())
+        Ok(self.set(objects.iter().zip(labels).filter_map(|(gfid, from)| Some((*gfid, from?, to))).collect())?.into_values().next())
+    }
+
+    /// Labels the files that have no name, by their last directories. A group that is down or too old is left to the next `volume check`.
+    fn orphans(&mut self) -> Result<(), Errno> {
+        let (router, projects) = (Arc::clone(&self.groups.router), self.projects);
+        let groups = router.known().groups.clone();
+        let lists = in_parallel(self.caller, groups, move |caller, &group| {
+            let list = Fop::Inspect { gfid: Gfid::FAR, query: Inspection::ORPHANS };
+            let answer = caller.within(OPTIONAL, || router.group(group)?.call_as(caller, &list, &[]));
+            if let Ok((Reply::Data(list), _)) = answer { postcard::from_bytes::<Orphans>(&list).ok() } else { None }
+        });
+        let orphans: Orphans = lists.into_iter().flatten().flatten().collect();
+        let labels = self.labels(orphans.iter().map(|(file, _)| *file))?;
+        let of_dirs = self.labels(orphans.iter().map(|(file, dir)| dir.unwrap_or(*file)))?;
+        for (((file, _), from), of_dir) in orphans.into_iter().zip(labels).zip(of_dirs) {
+            let Some(from) = from else { continue };
+            let to = lasting(projects, of_dir.filter(|dir| projects.ancestry(*dir).any(|above| above == from)).unwrap_or(from));
+            if from != to {
+                // The chunks first, because a repeated walk goes by the head. Then again, for those that were added meanwhile.
+                self.chunks(file, to)?;
+                self.set(vec![(file, from, to)])?;
+                self.chunks(file, to)?;
+            }
+        }
+        Ok(())
     }
 
     fn page(&mut self, frame: &mut Frame, entries: &[DirEntry]) -> Result<(), Errno> {
@@ -227,28 +311,46 @@ impl<V: Translator> Walk<'_, V> {
             if entry.kind == FileKind::Dir {
                 self.found.projects.extend(own.map(|own| (own, (project, join(&frame.path, &entry.name)))));
                 frame.add_subdir(entry);
-            } else if from != to && !self.may_take(dir, entry, attr.nlink, (from, to))? {
+            } else if from != to && attr.nlink > 1 && !self.may_take_shared(from, to) {
+                if !self.projects.ancestry(from).any(|above| above == to) {
+                    self.skipped.add(to, &join(&frame.path, &entry.name), "it has a hard link in another tenant's directory");
+                }
+                continue;
+            } else if from != to && !self.is_named(dir, entry)? {
                 continue;
             }
             changes.push((gfid, from, to));
-            large.extend((entry.kind == FileKind::File && attr.size > HEAD_BYTES_MIN).then_some(gfid));
+            large
+                .extend((entry.kind == FileKind::File && attr.size.max(attr.blocks.saturating_mul(512)) >= HEAD_BYTES_MIN).then_some(gfid));
         }
-        self.set(changes)?;
-        large.into_iter().try_for_each(|file| if_any(self.chunks(file, project)).map(drop))
+        let mut refused = self.set(changes)?;
+        for file in large {
+            refused.extend(self.chunks(file, project)?.map(|e| (file, e)));
+        }
+        for (entry, e) in entries.iter().filter_map(|entry| Some((entry, refused.get(&entry.gfid)?))) {
+            self.skipped.add(self.projects.on(entry.gfid).unwrap_or(project), &join(&frame.path, &entry.name), &reason(*e));
+        }
+        Ok(())
     }
 
     /// A file with names in several projects stays in the innermost one that had it first.
-    fn may_take(&self, dir: Gfid, entry: &DirEntry, links: u32, (from, to): (ProjectId, ProjectId)) -> Result<bool, Errno> {
-        if links > 1 && !is_dissolving(self.projects, from) && !self.projects.ancestry(to).any(|above| above == from) {
-            return Ok(false);
-        }
+    fn may_take_shared(&self, from: ProjectId, to: ProjectId) -> bool {
+        is_dissolving(self.projects, from) || self.projects.ancestry(to).any(|above| above == from)
+    }
+
+    fn is_named(&self, dir: Gfid, entry: &DirEntry) -> Result<bool, Errno> {
         // A listing believes any pointer to a file, and a confined client can create one. A lookup checks it at the file's home.
         let look = || self.groups.namespace.look_for(self.caller, At { parent: dir, name: &entry.name });
         Ok(entry.gfid.bucket() == dir.bucket() || look()?.is_some_and(|named| named.attr.gfid == entry.gfid))
     }
 
-    fn chunks(&mut self, file: Gfid, project: ProjectId) -> Result<(), Errno> {
-        let head = self.groups.chunks.head(self.caller, file)?;
+    /// Returns why some chunks cannot take a label.
+    fn chunks(&mut self, file: Gfid, project: ProjectId) -> Result<Option<Errno>, Errno> {
+        let head = match self.groups.chunks.head(self.caller, file) {
+            Err(Errno::ENOENT) => return Ok(None),
+            Err(BAD_LAYOUT) => return Ok(Some(BAD_LAYOUT)),
+            head => head?,
+        };
         // A chunk's name proves that it is this file's.
         let lookup = |chunk| (chunk, (Fop::Lookup { parent: Gfid::FAR, name: far_name(chunk, file) }, UNCACHED));
         let mut chunks = Vec::new();

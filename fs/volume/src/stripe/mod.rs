@@ -9,6 +9,7 @@
 mod allocate;
 mod checkpoints;
 mod copy;
+mod fallocate;
 mod fencing;
 mod loss;
 mod read;
@@ -18,11 +19,13 @@ mod usage;
 mod write;
 
 use crate::distribute::Distribute;
+use crate::writeback::last_outcome;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, XATTR_FENCE};
 use brickraft_vocabulary::lru::Lru;
+use brickraft_vocabulary::quota::growth;
 use brickraft_vocabulary::steps::{Outcome, Step, without_set_id};
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
@@ -161,6 +164,24 @@ impl<V: Translator> Stripe<V> {
 
     /// See [`Translator::call_through_as`].
     pub(crate) fn call(self: &Arc<Self>, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
+        let attempt = || self.call_once(caller, fop, payload, through);
+        match attempt() {
+            Err(Errno::EDQUOT) => self.retry_over_quota(caller, (fop, through), attempt),
+            outcome => outcome,
+        }
+    }
+
+    /// `attempt` repeats `fop`, which has failed with `EDQUOT`.
+    fn retry_over_quota(&self, caller: &Caller, (fop, through): (&Fop, Through), attempt: impl Fn() -> Outcome) -> Outcome {
+        let (payer, _) = growth(fop, 0).filter(|_| self.groups.has_projects() && caller.may_wait()).ok_or(Errno::EDQUOT)?;
+        if matches!(fop, Fop::Append { .. }) && self.is_active() {
+            // Appends go to the head, so they can use what was reserved in chunks only after that is freed.
+            self.free_beyond_end(caller, (payer, through))?;
+        }
+        self.groups.router.retry_with_freed_space(caller, payer, attempt)
+    }
+
+    fn call_once(self: &Arc<Self>, caller: &Caller, fop: &Fop, payload: &[u8], through: Through) -> Outcome {
         self.order_after_data(caller, fop)?;
         if !(needs_layout(fop, payload.len()) && self.is_active()) {
             match self.groups.call_through_as(caller, fop, payload, through) {
@@ -175,7 +196,25 @@ impl<V: Translator> Stripe<V> {
     }
 
     /// See [`Translator::compound_as`].
-    pub(crate) fn compound(self: &Arc<Self>, caller: &Caller, steps: &[Step], mut payload: &[u8]) -> Vec<Outcome> {
+    pub(crate) fn compound(self: &Arc<Self>, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        let mut outcomes = self.compound_once(caller, steps, payload);
+        while let [done @ .., last @ Err(Errno::EDQUOT)] = &mut outcomes[..]
+            && let Some((before, [step, rest @ ..])) = steps.split_at_checked(done.len())
+            && let Some(fop) = step.fop()
+            && let Some((data, later)) =
+                payload.get(before.iter().map(Step::bytes).sum()..).and_then(|all: &[u8]| all.split_at_checked(step.bytes()))
+        {
+            let attempt = || last_outcome(self.compound_once(caller, std::slice::from_ref(step), data));
+            *last = self.retry_over_quota(caller, (fop, step.through()), attempt);
+            if last.is_err() || rest.is_empty() {
+                break;
+            }
+            outcomes.extend(self.compound_once(caller, rest, later));
+        }
+        outcomes
+    }
+
+    fn compound_once(self: &Arc<Self>, caller: &Caller, steps: &[Step], mut payload: &[u8]) -> Vec<Outcome> {
         if let Err(e) = steps.iter().filter_map(Step::fop).try_for_each(|fop| self.order_after_data(caller, fop)) {
             return vec![Err(e)];
         }

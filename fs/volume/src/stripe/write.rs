@@ -1,16 +1,15 @@
-//! Writes, fallocate and truncation of a file that is striped, or large enough to be.
+//! Writes and truncation of a file that is striped, or large enough to be.
 
 use super::loss::damaged;
 use super::sizes::SizedHead;
 use super::{Stripe, lock, retry};
 use crate::distribute::BACKGROUND;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
-use brickraft_vocabulary::fop::{Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::steps::Outcome;
 use brickraft_vocabulary::stripe::{Column, Extent, HEAD_BYTES_MIN, SizeOp, StripeOp, WRONG_LAYOUT};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
-use std::ops::Range;
 
 /// A file, and the conditions of the handle through which it is changed.
 pub(super) type Handle = (Gfid, Through);
@@ -119,43 +118,6 @@ impl<V: Translator> Stripe<V> {
         }
     }
 
-    pub(super) fn fallocate(&self, caller: &Caller, handle: Handle, mut range: Range<u64>, mode: u32) -> Result<Reply, Errno> {
-        caller.waits()?;
-        if mode & !(FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE) != 0 {
-            return Err(Errno::EOPNOTSUPP);
-        }
-        while !range.is_empty() {
-            range.start = retry(|| self.fallocate_segment(caller, handle, range.clone(), mode))?;
-        }
-        self.count_holes(caller, handle.0);
-        Ok(Reply::Done)
-    }
-
-    /// Returns the offset that it has reached.
-    fn fallocate_segment(&self, caller: &Caller, handle @ (file, through): Handle, range: Range<u64>, mode: u32) -> Result<u64, Errno> {
-        let head = self.head_for_change(caller, file)?;
-        let (extent, end) = self.place(caller, (&head, through), range.clone(), (mode & FALLOC_PUNCH_HOLE == 0).then_some(&[]))?;
-        let (start, end) = (range.start, end.min(range.end));
-        let Some(extent) = extent else {
-            let fop = Fop::Fallocate { gfid: file, offset: start, len: end - start, mode };
-            return self.groups.call_through_as(caller, &fop, &[], through).map(|_| end);
-        };
-        let grows = mode & FALLOC_KEEP_SIZE == 0;
-        for column in extent.columns().filter(|column| column.share_of(start) < column.share_of(end)) {
-            let (gfid, offset, stop) = (column.gfid(), column.share_of(start), column.share_of(end));
-            if let Some(size) = self.size_if_short(caller, &head, column)?.filter(|size| *size < stop) {
-                return Err(damaged(&head, column, size));
-            }
-            self.change_chunk(caller, handle, gfid, &Fop::Fallocate { gfid, offset, len: stop - offset, mode }, &[])?;
-            self.note_chunk_size(&head, column, if grows { stop } else { 0 });
-        }
-        self.commit(caller, handle, StripeOp::Commit { id: extent.id, end, grows })?;
-        if grows {
-            self.schedule_checkpoint(caller, &head);
-        }
-        Ok(end)
-    }
-
     /// The head's primary truncates the file in one step. What follows only frees space.
     pub(super) fn truncate(&self, caller: &Caller, (file, through): Handle, fop: &Fop) -> Result<Reply, Errno> {
         caller.waits()?;
@@ -172,6 +134,17 @@ impl<V: Translator> Stripe<V> {
             self.correct_attrs(caller, &mut reply)?;
         }
         Ok(reply)
+    }
+
+    /// Ends all extents at the end of the file, and frees what their chunks hold beyond it.
+    pub(super) fn free_beyond_end(&self, caller: &Caller, (file, through): Handle) -> Result<(), Errno> {
+        let head = self.groups.chunks.fresh_head(caller, file)?;
+        if head.layout.overlaps(head.attr.size, u64::MAX) || head.layout.extents.iter().any(|extent| extent.has_garbage) {
+            self.groups.call_through_as(caller, &StripeOp::Seal.on(file), &[], through)?;
+            self.free_truncated(caller, file)?;
+            self.count_holes(caller, file);
+        }
+        Ok(())
     }
 
     /// Makes a truncation durable, and trims the chunks.

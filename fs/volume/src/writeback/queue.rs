@@ -151,6 +151,8 @@ impl Needs {
                 (_, Some(Fop::Lookup { parent, name })) => needs.names.push((*parent, name.clone())),
                 // It may take the place of a directory in which something is being made.
                 (_, Some(Fop::Rename { .. })) => needs.all = true,
+                // A refresh of the usage must see the removals and closes.
+                (_, Some(Fop::Project { .. })) if step.bytes() > 0 => needs.all = true,
                 // The steps of an operation on several groups hold locks, so they do not wait for the data of other files.
                 (_, Some(Fop::Unlink { parent: Gfid::INTENTS, .. })) => needs.all_names = true,
                 (_, Some(Fop::Point { parent, to, .. })) => {

@@ -36,7 +36,7 @@ impl State {
             Fop::Rename { parent, new_parent, .. } if parent != new_parent && project_of(parent)? != project_of(new_parent)? => {
                 Err(Obstacle::Final)
             }
-            Fop::Fallocate { .. } => Err(Obstacle::Final),
+            Fop::Fallocate { .. } | Fop::SetXattr { .. } => Err(Obstacle::Final),
             _ => {
                 let Some((payer, cost)) = growth(fop, bytes) else { return Ok(None) };
                 let project = project_of(payer)?;

@@ -2,6 +2,7 @@
 
 use super::levels::require_level_3;
 use super::quorum;
+use super::quota::prepare_allow;
 use crate::node::context::{Context, PEER_ANSWER, retry};
 use crate::protocol::{Ask, ClientStatus, UNKNOWN_REQUEST};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
@@ -36,6 +37,9 @@ pub async fn volume_set(cx: &Context, name: &str, typed: &[(String, String)]) ->
     if let Some((key, _)) = set.iter().find(|(key, value)| needs_level_3(key, value)) {
         require_level_3(cx, name, key).await?;
     }
+    if let Some((_, value)) = set.iter().rfind(|(key, _)| *key == options::ALLOW) {
+        notes.extend(Box::pin(prepare_allow(cx, name, value)).await?);
+    }
     let edit = |volume: &mut VolumeRecord| {
         volume.options.extend(set.iter().map(|&(key, value)| (key.clone(), value.clone())));
         ensure!(volume.configured_options().count() <= OPTIONS_MAX, "Volume {name} would have more than {OPTIONS_MAX} options");
@@ -55,6 +59,9 @@ pub async fn volume_set(cx: &Context, name: &str, typed: &[(String, String)]) ->
 }
 
 pub async fn volume_reset(cx: &Context, name: &str, option: Option<&str>) -> Result<Value> {
+    if option.is_none_or(|typed| options::find(typed).is_ok_and(|found| found.key() == options::ALLOW)) {
+        Box::pin(prepare_allow(cx, name, "*")).await?;
+    }
     let edit = |volume: &mut VolumeRecord| {
         let Some(typed) = option else {
             volume.options.retain(|key, _| key == options::QUOTA || key == LEVEL_KEY);

@@ -21,6 +21,7 @@ impl Slot {
     fn at(view: &ClusterView, key: String) -> Self {
         let run = || match key.split('/').collect::<Vec<_>>()[..] {
             [_, id, "project", project] => Some(view.revision(&project_key(id, ProjectId(project.parse().ok()?)))),
+            [_, id, "skipped", project] => view.projects.get(id)?.get(ProjectId(project.parse().ok()?)).map(|_| 0),
             [_, id, ..] => {
                 let check = view.volumes.values().find(|volume| volume.id == id)?.check.as_ref()?;
                 check.findings.is_none().then_some(check.number)
@@ -38,6 +39,11 @@ impl Slot {
     pub fn of_labels(view: &ClusterView, volume: &VolumeRecord, top: ProjectId) -> Self {
         let name = if top == ProjectId::ROOT { "check/labels".to_owned() } else { format!("project/{}", top.0) };
         Self::at(view, format!("walk/{}/{name}", volume.id))
+    }
+
+    /// The objects that the last walk could not label. They are kept for as long as the project exists.
+    pub fn of_skipped(view: &ClusterView, volume: &VolumeRecord, project: ProjectId) -> Self {
+        Self::at(view, format!("walk/{}/skipped/{}", volume.id, project.0))
     }
 
     /// The default, unless this run has stored a position.

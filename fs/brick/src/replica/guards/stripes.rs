@@ -7,9 +7,11 @@
 //!
 //! The mover copies heads as they are, and is exempt.
 
+use super::projects::space::{allocated, end_of_zeros};
 use super::{Admission, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
+use crate::store::extents::{round_up, subtract};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{
@@ -326,8 +328,28 @@ fn translate_size_op(cx: &mut Cx, pipeline: &mut Pipeline, r: &ClientRequest, gf
             record.truncate(end);
             Ok(record.store_next_version(gfid, false))
         }
+        SizeOp::Unreserve { start, end } if start < end => {
+            unreserve(cx, pipeline, &attr, (start, end))?;
+            Ok(Fop::SetAttr { gfid, set: SetAttr { mtime: Some(attr.mtime), ..SetAttr::default() } })
+        }
         _ => Err(WRONG_LAYOUT),
     }
+}
+
+/// It runs in the file's order, so unlike a punch or a truncation by the mount it cannot destroy a concurrent write.
+fn unreserve(cx: &mut Cx, pipeline: &mut Pipeline, &Attr { gfid, size, .. }: &Attr, (start, end): (u64, u64)) -> Result<(), Errno> {
+    let fallocate = |mode, (offset, end): (u64, u64)| Fop::Fallocate { gfid, offset, len: end - offset, mode: mode | FALLOC_KEEP_SIZE };
+    let hole_end = end_of_zeros(cx, gfid, start, end.min(round_up(size)))?;
+    if start < hole_end && cx.limits.punches {
+        pipeline.replicate(cx, gfid, fallocate(FALLOC_PUNCH_HOLE, (start, hole_end)))?;
+    }
+    if end <= round_up(size) {
+        return Ok(());
+    }
+    // Only truncation frees space beyond the end of a file, and it frees all of it.
+    let kept = subtract(&allocated(cx, gfid, round_up(size), u64::MAX)?, &[(start, end)]);
+    pipeline.replicate(cx, gfid, Fop::SetAttr { gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } })?;
+    kept.into_iter().try_for_each(|range| pipeline.replicate(cx, gfid, fallocate(0, range)))
 }
 
 /// The sizes are lower bounds, so the old ones stay valid if there is no room for the new ones.

@@ -7,12 +7,14 @@ use super::world::{World, ms, timing};
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::HealStore;
 use crate::replica::guards::projects::accounts::Accounts;
-use crate::replica::{AdminRequest, BrickId, CountStep, ProjectControl, ReplicaCore, ReplicaEvent};
+use crate::replica::protocol::sessions::Known;
+use crate::replica::{AdminRequest, BrickId, ClientRequest, CountStep, ProjectControl, ReplicaCore, ReplicaEvent};
 use crate::store::{BrickStore, SimStore};
 use brickraft_vocabulary::fop::{Bucket, FALLOC_KEEP_SIZE, Fop, Gfid, Reply, SetAttr};
 use brickraft_vocabulary::inspection::{BucketSizes, Inspection};
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId};
 use brickraft_vocabulary::quota::Usage;
+use brickraft_vocabulary::stripe::SizeOp;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -158,12 +160,41 @@ fn a_new_primary_tells_the_sizes_of_buckets_without_quotas() {
     assert_eq!((sizes, uncounted), (vec![(Bucket(7), 8192), (Bucket(9), 4096)], Vec::new()));
 }
 
+#[test]
+fn unreserving_spares_data_that_was_written_into_the_range() {
+    let (mut w, gfid) = (filled(1), file(1, 1));
+    act(&mut w, 0, Fop::Fallocate { gfid, offset: 0, len: 3 << 16, mode: FALLOC_KEEP_SIZE }).unwrap();
+    let (fop, payload) = SizeOp::Unreserve { start: 4096, end: 2 << 16 }.on(gfid);
+    let request = ClientRequest {
+        payload: payload.into(),
+        fop,
+        epoch: w.config.epoch,
+        conn: 0,
+        request: u64::MAX,
+        session: 99,
+        op: 1,
+        acked: 0,
+        retry: false,
+        fence: 0,
+        hold: 0,
+        time: None,
+    };
+    let state = |w: &mut World| {
+        [1, 2, 3].map(|brick| (core(w, brick).store().heal_read(gfid, 0, 1 << 20).unwrap(), core(w, brick).cx.attr(gfid).unwrap().mtime))
+    };
+    let before = state(&mut w);
+    w.give(w.config.primary, ReplicaEvent::Client(request));
+    w.run_until("the answer", ms(5000), |w| matches!(core(w, w.config.primary).cx.sessions.known(99, 1), Known::Done(Ok(_))));
+    assert!(state(&mut w) == before);
+    assert_accounts(&mut w);
+}
+
 fn random_change(w: &mut World, files: &mut Vec<Gfid>) -> Fop {
     let rng = &mut w.rng;
     let (parent, [name, new_name]) = (Gfid::ROOT, [(); 2].map(|()| format!("n{}", rng.random_range(0..12))));
     let (new, offset) = (Gfid::in_bucket(Bucket(rng.random_range(0..30)), rng.random()), rng.random_range(0..4) * 4090);
     let gfid = files.choose(rng).copied().unwrap_or(new);
-    match rng.random_range(0..14) {
+    match rng.random_range(0..16) {
         0 => mkdir(parent, &name, new),
         1..4 => {
             files.push(new);
@@ -175,6 +206,8 @@ fn random_change(w: &mut World, files: &mut Vec<Gfid>) -> Fop {
         7 => Fop::Rename { parent, name: name.into(), new_parent: parent, new_name: new_name.into(), flags: 0 },
         8 => Fop::SetAttr { gfid, set: SetAttr { size: Some(offset), ..SetAttr::default() } },
         9 => Fop::Fallocate { gfid, offset, len: 5000, mode: FALLOC_KEEP_SIZE },
+        10 => Fop::SetXattr { gfid, name: "user.large".into(), value: vec![1; offset as usize].into(), flags: 0 },
+        11 => Fop::RemoveXattr { gfid, name: "user.large".into() },
         _ => Fop::Write { gfid, offset },
     }
 }

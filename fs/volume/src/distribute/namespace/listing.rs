@@ -1,6 +1,6 @@
 //! Listings with attributes: a directory's group does not know those of what is at home elsewhere.
 //!
-//! An entry whose home does not answer is listed without attributes. One whose object is gone is left out.
+//! An entry whose home does not answer, or refuses a confined mount, is listed without attributes. One whose object is gone is left out.
 
 use super::Namespace;
 use crate::distribute::pointers::At;
@@ -62,6 +62,7 @@ impl<V: Translator> Namespace<V> {
                     Err(Errno::ENOENT | Errno::EREMCHG) => {
                         self.look_for(caller, At { parent: dir, name: &entry.name })?.map(|named| named.attr)
                     }
+                    Err(Errno::EACCES) => continue,
                     Ok((other, _)) => return Err(unexpected(&question(dir, entry), &other)),
                     Err(e) => return Err(e),
                 };

@@ -13,7 +13,9 @@ use brickraft_driver as driver;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, if_any};
 use brickraft_vocabulary::intent::{Intent, Link, Part, Transaction, UNCACHED, token};
+use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Through;
 
 impl<V: Translator> Namespace<V> {
     /// `Unlink` and `RmDir`.
@@ -63,9 +65,15 @@ impl<V: Translator> Namespace<V> {
             self.transactions.abandon(caller, intent, e);
             return Err(if e == Errno::ENOENT { CHANGED } else { e });
         }
-        let unlink = (Fop::Unlink { parent: Gfid::FAR, name: pointer.stand(at.parent) }, UNCACHED);
-        let is_unlinked = home_is_up && if_any(caller.within(OPTIONAL, || self.router.send(caller, file, unlink))).is_ok();
-        self.transactions.hand_over(caller, intent, if is_unlinked { Stage::Applied } else { Stage::InDoubt });
+        // The payload tells the home which directory pays for the file while it stays open.
+        let (fop, dir) = (Fop::Unlink { parent: Gfid::FAR, name: pointer.stand(at.parent) }, &at.parent.0);
+        let unlink = [Step::Do { fop, through: Through { fence: UNCACHED, hold: 0 }, bytes: dir.len() as u32 }];
+        match home_is_up.then(|| if_any(caller.within(OPTIONAL, || self.router.in_one_request(caller, file, &unlink, dir)))) {
+            Some(Ok(_)) => self.transactions.hand_over(caller, intent, Stage::Applied),
+            // The file belongs to another tenant, so a server has to finish the intent.
+            Some(Err(Errno::EACCES)) => {}
+            _ => self.transactions.hand_over(caller, intent, Stage::InDoubt),
+        }
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Sends requests to the group that has their object, and follows objects that move.
 
+mod freed;
 pub(super) mod map;
 mod opened;
 mod projects;

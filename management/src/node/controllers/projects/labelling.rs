@@ -1,6 +1,6 @@
 //! The leader's background jobs, which make labels and records agree. They follow from the records, so a new leader resumes them.
 
-use super::records::{Edits, ProjectRecords};
+use super::records::{Edits, ProjectRecords, of_removed_directory};
 use crate::node::context::{Context, Progress, Worker};
 use crate::node::controllers::walks::Slot;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
@@ -34,8 +34,8 @@ pub enum Job {
 }
 
 /// The edits that dissolve the projects with neither a limit nor a confined client.
-fn retirements(view: &ClusterView, volume: &VolumeRecord, projects: &Projects) -> Edits {
-    let confined = confined_paths(view, volume);
+fn retirements(records: &ProjectRecords, view: &ClusterView, volume: &VolumeRecord, projects: &Projects) -> Edits {
+    let confined = records.with_pinned(&volume.id, confined_paths(view, volume));
     let is_needed = |project: &Project| project.limits().is_some() || (!project.is_displaced && confined.contains(&project.path));
     let unneeded = projects.unsettled().filter(|(_, project)| project.phase != Phase::Dissolving && !is_needed(project));
     // No object has the root's label.
@@ -52,7 +52,7 @@ pub fn due(labeller: &Labeller, view: &ClusterView) -> Vec<(Job, String)> {
             None => add(view.unsupported.is_empty().then_some(Job::Forget)),
             Some(volume) if volume.status == VolumeStatus::Started => {
                 add(volume.check.as_ref().filter(|_| labeller.owes_check(view, volume)).map(|check| Job::Check(check.number)));
-                add(retirements(view, volume, projects).first().map(|_| Job::Retire));
+                add(retirements(&labeller.records, view, volume, projects).first().map(|_| Job::Retire));
                 projects.unsettled().for_each(|(id, project)| match project.phase {
                     Phase::Labelling => add(Some(Job::Label(id))),
                     Phase::Dissolving => add(Some(Job::Dissolve(id))),
@@ -111,7 +111,7 @@ async fn run_job(Labeller { cx, records, checked }: &Labeller, job: Job, id: &st
     };
     match job {
         Job::Forget => Ok(()),
-        Job::Retire => records.edit(cx, id, |projects| Ok(retirements(&cx.cluster.view(), volume, projects))).await,
+        Job::Retire => records.edit(cx, id, |projects| Ok(retirements(records, &cx.cluster.view(), volume, projects))).await,
         Job::Label(project) => {
             // Mounts hear of a volume's first project when they renew their leases. `volume quota enable` has waited for that.
             if !volume.options().has_quotas() && cx.cluster.view().projects_of(id).iter().all(|(_, other)| other.phase != Phase::Ready) {
@@ -171,7 +171,14 @@ async fn walk(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord, top
                 tracing::debug!("cannot store the position of the labelling: {e:#}");
             }
         }
-        if std::mem::take(&mut position).changed == 0 {
+        if let Position { cursor, changed: 0, .. } = std::mem::take(&mut position) {
+            for &project in paths.keys().chain([&top]) {
+                let (slot, skipped) = (Slot::of_skipped(&cx.cluster.view(), volume, project), cursor.skipped(project));
+                skipped.iter().for_each(|object| tracing::warn!(volume = volume.name, "cannot label {object}"));
+                if slot.load::<Vec<String>>(&cx.cluster.view()) != skipped {
+                    slot.save(&cx.cluster, &skipped).await?;
+                }
+            }
             return Ok(paths);
         }
     }
@@ -183,7 +190,7 @@ async fn end_phase(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord
     records.edit(cx, &volume.id, |projects| Ok(projects.get(id).filter(|old| old.phase == phase).map(next).into_iter().collect())).await
 }
 
-/// Also updates the paths of renamed directories, and deletes the records of removed ones.
+/// Also updates the paths of renamed directories, and drops the limits of removed ones.
 async fn check_projects(cx: &Context, records: &ProjectRecords, volume: &VolumeRecord) -> Result<()> {
     let found = walk(cx, records, volume, ProjectId::ROOT).await?;
     let missed: Vec<_> =
@@ -193,13 +200,13 @@ async fn check_projects(cx: &Context, records: &ProjectRecords, volume: &VolumeR
     let edits = |all: &Projects| {
         let rename = |id, path| Some((id, Some(Project { path, is_displaced: false, ..all.get(id)?.clone() })));
         let renamed = found.iter().filter_map(|(id, path)| rename(*id, path.clone()));
-        Ok(gone.iter().map(|dir| (ProjectId::of(*dir), None)).chain(renamed).collect())
+        Ok(gone.iter().map(|dir| (ProjectId::of(*dir), all.get(ProjectId::of(*dir)).map(of_removed_directory))).chain(renamed).collect())
     };
     records.edit(cx, &volume.id, edits).await
 }
 
 /// The paths to which some client of the volume is confined.
-fn confined_paths(view: &ClusterView, volume: &VolumeRecord) -> BTreeSet<String> {
+pub fn confined_paths(view: &ClusterView, volume: &VolumeRecord) -> BTreeSet<String> {
     let credentials = view.confinements.values().filter(|only| only.volume == volume.name).map(|only| only.path.as_str());
     volume.options().allow().directories().map(|(path, _)| path).chain(credentials).map(str::to_owned).collect()
 }

@@ -1,22 +1,39 @@
 //! Creates and changes the records of projects.
 
-use super::sessions::Sessions;
+use super::sessions::{JOBS_MAX, Sessions};
 use crate::node::context::{BATCH_MAX, Change, Context, Expect, PEER_ALIVE};
 use crate::protocol::{Ask, AskError};
 use crate::records::{ClusterView, VolumeRecord, encoding, project_key};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::{PROJECTS_MAX, Phase, Project, ProjectId, Projects};
 use brickraft_volume::path_error;
 use futures_util::future::join_all;
-use std::time::Duration;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 /// How long a request waits for labels, or for this server's view to show a change.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long a project is kept for a confinement that has not been set yet.
+const PIN_MAX: Duration = Duration::from_secs(3600);
 
 /// New records; `None` deletes one.
 pub type Edits = Vec<(ProjectId, Option<Project>)>;
+
+/// Why a project's directory is not at its recorded path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Absence {
+    Renamed,
+    Removed,
+}
+
+/// The record is dissolved rather than deleted, because open files may still have its label.
+pub fn of_removed_directory(old: &Project) -> Project {
+    Project { is_displaced: true, bytes: None, objects: None, ..old.clone() }
+}
 
 /// A directory that was looked up.
 pub struct Located {
@@ -43,8 +60,10 @@ impl Located {
         let (bytes, objects) = old.map_or((None, None), |old| (old.bytes, old.objects));
         let mut project = Project { dir, path, is_displaced: false, parent, phase, bytes, objects };
         change(&mut project);
-        let displace =
-            |other| projects.get(other).filter(|_| self.gone != Some(other)).map(|old| Project { is_displaced: true, ..old.clone() });
+        let displace = |other| {
+            let old = projects.get(other)?;
+            Some(if self.gone == Some(other) { of_removed_directory(old) } else { Project { is_displaced: true, ..old.clone() } })
+        };
         let displaced = projects.at(&self.path).filter(|other| *other != id).map(|other| (other, displace(other)));
         Ok(displaced.into_iter().chain([(id, Some(project))]).collect())
     }
@@ -67,9 +86,44 @@ pub struct ProjectRecords {
     pub(super) sessions: Sessions,
     /// Held from the reading of records until the view shows their change.
     editing: tokio::sync::Mutex<()>,
+    /// By volume ID and path: when a directory was prepared for a confinement that has not been set yet.
+    pinned: RefCell<BTreeMap<(String, String), Instant>>,
 }
 
 impl ProjectRecords {
+    /// Keeps the project of a directory from being dissolved until a client is confined to it.
+    pub fn pin(&self, volume_id: &str, path: &str) {
+        self.pinned.borrow_mut().insert((volume_id.to_owned(), path.to_owned()), now());
+    }
+
+    /// Adds the pinned paths to the `confined` ones, which need no pin any more.
+    pub fn with_pinned(&self, volume_id: &str, mut confined: BTreeSet<String>) -> BTreeSet<String> {
+        self.pinned.borrow_mut().retain(|(id, path), at| since(*at) < PIN_MAX && (id != volume_id || confined.insert(path.clone())));
+        confined
+    }
+
+    /// Those of the projects `ids` whose directories are not where their records say. What cannot be looked up in time counts as present.
+    pub async fn absent(&self, cx: &Context, volume: &VolumeRecord, ids: &[ProjectId]) -> BTreeMap<ProjectId, Absence> {
+        let (projects, began) = (cx.cluster.view().projects_of(&volume.id), now());
+        let check = |ids: &[ProjectId]| {
+            let records: Vec<Project> = ids.iter().filter_map(|id| projects.get(*id).cloned()).collect();
+            self.sessions.with_client(cx, volume, move |client, _| {
+                let mut absent = Vec::new();
+                for Project { dir, path, .. } in records.into_iter().take_while(|_| since(began) < WAIT_MAX) {
+                    match client.walk_path(&path) {
+                        Ok(found) if found.last() == Some(&dir) => {}
+                        Ok(_) | Err(Errno::ENOENT | Errno::ENOTDIR) => {
+                            absent.push((ProjectId::of(dir), if client.is_gone(dir) { Absence::Removed } else { Absence::Renamed }));
+                        }
+                        Err(_) => break,
+                    }
+                }
+                absent
+            })
+        };
+        join_all(ids.chunks(ids.len().div_ceil(JOBS_MAX).max(1)).map(check)).await.into_iter().flatten().flatten().collect()
+    }
+
     /// Commits what `plan` returns, in order. It is asked again until the records are as it wants them.
     pub async fn edit(&self, cx: &Context, volume_id: &str, plan: impl Fn(&Projects) -> Result<Edits>) -> Result<()> {
         let _editing = self.editing.lock().await;

@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// Directories of one volume that `status` and the metrics name.
 const NAMED_MAX: usize = 100;
+/// Follows a path that the directory no longer has.
+pub const RENAMED: &str = " (renamed)";
 
 /// Reports for one brick whenever it is a primary.
 pub struct Reporter {
@@ -98,7 +100,7 @@ impl Ledgers {
             let used = usage.get(&id).copied().unwrap_or_default();
             Quota {
                 id: id.0,
-                path: if project.is_displaced { format!("{} (renamed)", project.path) } else { project.path.clone() },
+                path: if project.is_displaced { project.path.clone() + RENAMED } else { project.path.clone() },
                 bytes: gauge(project.bytes, used.bytes),
                 objects: gauge(project.objects, used.objects),
                 is_counting: !is_complete || project.phase != Phase::Ready,

@@ -3,21 +3,24 @@
 //!
 //! A change is charged the difference between the object's [`Entry`] before and after it. Block counts change by themselves (delayed
 //! allocation, extent trees, XFS's preallocation), so differences between them would drift. Therefore a *dense* file is charged by its
-//! size, and its entry is only a cache. Entries of sparse, preallocated and unlinked files stay in memory.
+//! size, and its entry is only a cache. Entries of sparse, preallocated and unlinked files stay in memory, and so do those
+//! of objects with large extended attributes.
 //!
 //! Without projects the sums only guide a rebalance, which tolerates that drift. No label is read then, and sparse files are evicted too.
 
 use super::count::Count;
+use super::origins::Origins;
 use super::quotas::Quotas;
 use super::read_label;
+use super::space::{allocated_bytes, reserved_end, unpaid, xattr_charge};
 use crate::replica::protocol::{flight::Flight, pipeline::Pipeline};
-use crate::replica::{Cx, Role};
+use crate::replica::{Cx, RepOp, Role};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::Passage;
 use brickraft_vocabulary::pointer::POINTER_ID;
-use brickraft_vocabulary::project::{ProjectId, Projects, XATTR_LABEL};
+use brickraft_vocabulary::project::{ProjectId, Projects};
 use brickraft_vocabulary::quota::{Usage, growth};
-use brickraft_vocabulary::stripe::is_chunk;
+use brickraft_vocabulary::stripe::{XATTR_LAYOUT, is_chunk};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -40,6 +43,7 @@ const fn rounded(size: u64) -> u64 {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Entry {
     pub label: ProjectId,
+    /// For the object and its data.
     pub charge: Usage,
     /// Of a file; 0 for others.
     pub size: u64,
@@ -48,6 +52,8 @@ pub struct Entry {
     /// It is a pointer or an intent.
     pub is_internal: bool,
     pub is_unlinked: bool,
+    /// The charge for its extended attributes.
+    pub xattr_bytes: u64,
 }
 
 impl Entry {
@@ -62,7 +68,12 @@ impl Entry {
             is_dense: true,
             is_internal,
             is_unlinked: attr.nlink == 0,
+            xattr_bytes: 0,
         }
+    }
+
+    pub fn total(&self) -> Usage {
+        self.charge + Usage::bytes(self.xattr_bytes)
     }
 
     /// The bytes that a write or an fallocate of this range is expected to add.
@@ -134,6 +145,7 @@ pub struct Accounts {
     pub(super) unnamed: BTreeSet<Gfid>,
     /// The checkpoint mark of the last save; `None`: a save is due.
     pub(super) saved_mark: Option<u64>,
+    pub(super) origins: Origins,
     /// Only the primary of a volume with projects keeps these two.
     pub(super) totals: Totals,
     pub(super) quotas: Quotas,
@@ -141,19 +153,27 @@ pub struct Accounts {
 
 impl Accounts {
     pub(super) const fn is_cache_only(&self, entry: &Entry) -> bool {
-        (entry.is_dense || self.generation.is_none()) && !entry.is_unlinked
+        (entry.is_dense || self.generation.is_none()) && !entry.is_unlinked && entry.xattr_bytes == 0
     }
 
     pub(super) fn label(&self, cx: &mut Cx, gfid: Gfid) -> Result<ProjectId, Errno> {
         if self.generation.is_some() { read_label(cx, gfid) } else { Ok(ProjectId::ROOT) }
     }
 
-    pub(super) fn measure(&self, cx: &mut Cx, attr: &Attr, label: ProjectId) -> Entry {
-        let entry = Entry::dense(attr, label);
+    /// The present entry of an object. `old`: its last one, if no extended attribute has changed since.
+    pub(super) fn measure(&self, cx: &mut Cx, attr: &Attr, old: Option<Entry>) -> Result<Entry, Errno> {
+        let (label, xattr_bytes) = match old {
+            Some(old) => (old.label, old.xattr_bytes),
+            None => (self.label(cx, attr.gfid)?, self.generation.map_or(0, |_| xattr_charge(cx, attr.gfid, None))),
+        };
+        let entry = Entry { xattr_bytes, ..Entry::dense(attr, label) };
         let (size, allocated) = (rounded(entry.size), if attr.kind == FileKind::File { attr.blocks.saturating_mul(512) } else { 0 });
+        // Some file systems count the blocks of extended attributes too.
+        let allocated =
+            if xattr_bytes > 0 && allocated > 0 { allocated_bytes(cx, attr.gfid, 0, u64::MAX).unwrap_or(allocated) } else { allocated };
         let reserved = if allocated > size && self.generation.is_some() { rounded(reserved_end(cx, attr.gfid)) } else { 0 };
         let charged = allocated.min(size.max(reserved));
-        Entry { is_dense: charged == size, charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge }, ..entry }
+        Ok(Entry { is_dense: charged == size, charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge }, ..entry })
     }
 
     pub fn insert(&mut self, gfid: Gfid, entry: Entry) -> Option<Entry> {
@@ -175,14 +195,13 @@ impl Accounts {
         if let Some(entry) = self.entries.get(&attr.gfid) {
             return Ok(*entry);
         }
-        let label = self.label(cx, attr.gfid)?;
         if attr.nlink == 0 && self.count.has_passed(attr.gfid) {
             // It has lost its names outside of any operation, so it may or may not be charged.
             self.recount([attr.gfid.bucket()]);
         }
         // An object that was counted and has no entry was charged as dense.
         let is_dense = self.generation.is_some() && self.count.has_passed(attr.gfid);
-        let entry = if is_dense { Entry::dense(attr, label) } else { self.measure(cx, attr, label) };
+        let entry = if is_dense { Entry::dense(attr, self.label(cx, attr.gfid)?) } else { self.measure(cx, attr, None)? };
         self.insert(attr.gfid, entry);
         Ok(entry)
     }
@@ -204,8 +223,8 @@ impl Accounts {
         let is_open = keeps_totals(cx) && cx.gate().passage(0, gfid.bucket()) == Passage::Open;
         let old = if let Some(new) = new { self.insert(gfid, new) } else { self.entries.remove(&gfid) };
         let changes = match (old, new) {
-            (Some(old), Some(new)) if old.label == new.label => [Some((new.label, new.charge - old.charge)), None],
-            _ => [old.map(|old| (old.label, Usage::ZERO - old.charge)), new.map(|new| (new.label, new.charge))],
+            (Some(old), Some(new)) if old.label == new.label => [Some((new.label, new.total() - old.total())), None],
+            _ => [old.map(|old| (old.label, Usage::ZERO - old.total())), new.map(|new| (new.label, new.total()))],
         };
         for (label, amount) in changes.into_iter().flatten().filter(|(_, amount)| *amount != Usage::ZERO) {
             if self.count.has_passed(gfid) {
@@ -219,11 +238,16 @@ impl Accounts {
 
     /// Charges a change when it starts, so that those behind it see its effect.
     pub fn charge_estimate(&mut self, cx: &mut Cx, flight: &Flight) {
+        if let RepOp::DropOrphan(gfid) = flight.op.rep {
+            return self.refresh_known(cx, [gfid]);
+        }
         let Some(fop) = flight.op.fop() else { return };
         let Some((payer, most)) = growth(fop, flight.op.payload.len()) else { return };
         if let Fop::Write { offset, .. } | Fop::Fallocate { offset, .. } = *fop {
             let (Some(mut entry), len @ 1..) = (self.entries.get(&payer).copied(), most.bytes.unsigned_abs()) else { return };
-            entry.charge = entry.charge + entry.growth(offset, len);
+            // An estimate that is too high by a whole reservation would fail other writers meanwhile.
+            let is_measured = matches!(fop, Fop::Fallocate { .. }) && flight.local.is_none() && keeps_totals(cx);
+            entry.charge = entry.charge + if is_measured { unpaid(cx, payer, &entry, offset, len) } else { entry.growth(offset, len) };
             if reservation(fop).is_none() {
                 entry.size = entry.size.max(offset.saturating_add(len));
             }
@@ -270,10 +294,8 @@ impl Accounts {
             if (is_exact && old.is_dense) || fop.is_some_and(|fop| fop.creates().is_some() || fop.names().any(|(dir, _)| dir == gfid)) {
                 continue;
             }
-            let relabels = matches!(fop, Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) if name == XATTR_LABEL);
             let measured = cx.attr(gfid).and_then(|attr| {
-                let label = if relabels { self.label(cx, gfid)? } else { old.label };
-                let mut entry = self.measure(cx, &attr, label);
+                let mut entry = self.measure(cx, &attr, (!changes_xattrs(fop)).then_some(old))?;
                 // This drops the estimates of writes that are still in flight, so those are measured too.
                 entry.is_dense &= attr.kind != FileKind::File || !pipeline.is_changing(gfid);
                 Ok(entry)
@@ -315,11 +337,13 @@ fn keeps_totals(cx: &Cx) -> bool {
     cx.role == Role::Primary && cx.projects.is_some()
 }
 
-fn reserved_end(cx: &mut Cx, gfid: Gfid) -> u64 {
-    match cx.store.query(&Fop::GetXattr { gfid, name: XATTR_RESERVED.into() }) {
-        Ok(Reply::Data(end)) => end[..].try_into().map_or(0, u64::from_be_bytes),
-        _ => 0,
-    }
+/// Whether a change of this extended attribute can change an entry. A layout cannot, and is stored with most writes of a striped file.
+pub(super) fn affects_entry(xattr: &[u8]) -> bool {
+    xattr != XATTR_LAYOUT
+}
+
+pub(super) fn changes_xattrs(fop: Option<&Fop>) -> bool {
+    matches!(fop, Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) if affects_entry(name))
 }
 
 /// The file in which it may allocate blocks beyond the end, and up to where.

@@ -1,17 +1,20 @@
 //! Confines a client to some projects: each object that it names must lie in one of them, or not exist.
 //!
 //! Names in a directory of the project are the client's. `FAR` and `INTENTS` are shared, so a name there is judged by what it stands for.
+//! A file of another project can have a hard link in the client's directory. The client may look that name up and remove it.
 
 use super::accounts::{Accounts, optional};
 use crate::replica::guards::Admission;
 use crate::replica::{Cx, ReplicaError};
 use crate::touches::touches;
 use brickraft_driver::mutation::Mutation;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::gate::Passage;
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::{DIRECTORY, Intent, Part, parse_intent_name};
 use brickraft_vocabulary::pointer::{bucket_of_name, parse_far_name, parse_passing_name};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
+use brickraft_vocabulary::stripe::is_chunk;
 use bytes::Bytes;
 
 const DENIED: ReplicaError = ReplicaError::Errno(Errno::EACCES);
@@ -41,6 +44,7 @@ impl Boundary<'_> {
         match *fop {
             // The server filters the answer, which finds the object of an NFS file handle.
             Fop::Objects { first, last, .. } => allow_if(first == last),
+            Fop::Inspect { gfid, query: Inspection::Allocated { .. } } => self.object(gfid, false),
             Fop::Changes { .. } | Fop::Inspect { .. } | Fop::Project { op: ProjectOp::Relabel { .. }, .. } => Err(DENIED),
             Fop::Project { op: ProjectOp::Credit(project) | ProjectOp::Status(project), .. } => allow_if(self.covers(project)),
             Fop::Fsync { gfid, .. } | Fop::Lock { gfid, .. } | Fop::GetAttr { gfid } if gfid.is_per_group() => Ok(()),
@@ -48,6 +52,9 @@ impl Boundary<'_> {
             Fop::GetAttr { gfid } => self.object(gfid, true),
             Fop::ReadLink { gfid } => self.object(gfid, false).or_else(|_| self.recorded_intent(gfid)),
             Fop::Lookup { parent, ref name } if name == ".." => self.object(parent, false).and_then(|()| self.parent_of(parent)),
+            Fop::Lookup { parent: Gfid::FAR, ref name } => {
+                self.name(Gfid::FAR, name).or_else(|refusal| if self.finds_file(fop) { Ok(()) } else { Err(refusal) })
+            }
             Fop::MkDir { parent: Gfid::FAR, ref name, gfid: Gfid::INTENTS, .. } => allow_if(name == DIRECTORY),
             Fop::Symlink { parent: Gfid::INTENTS, gfid, .. } => {
                 self.object(gfid, true).and_then(|()| self.intent(&Intent::recorded_by(fop).ok_or(DENIED)?))
@@ -95,6 +102,12 @@ impl Boundary<'_> {
         holder.and_then(|holder| holder.object()).map_or(Ok(()), |holder| self.object(holder, true))
     }
 
+    /// A file's name in `FAR` contains the gfid of its pointer, which only a lookup in the pointer's directory reveals.
+    fn finds_file(&mut self, lookup: &Fop) -> bool {
+        let is_link = lookup.names().all(|(_, name)| parse_far_name(name).is_some_and(|(object, _)| !is_chunk(object)));
+        is_link && matches!(self.cx.store.query(lookup), Ok(Reply::Attr(attr)) if attr.kind != FileKind::Dir)
+    }
+
     /// `EXDEV` tells the client that it has reached the top.
     fn parent_of(&self, dir: Gfid) -> Admission {
         let project = self.cx.projects.as_ref().and_then(|config| config.projects.get(ProjectId::of(dir)));
@@ -114,6 +127,10 @@ impl Boundary<'_> {
         let bucket = match &intent.part {
             Part::Permit(dir) => self.object(*dir, false).map(|()| Some(dir.bucket())),
             Part::Create(link) => self.object(link.object, false).and(self.reference(link.parent)).map(|()| Some(link.object.bucket())),
+            // The server removes a file's link only after its pointer is gone.
+            Part::Remove(link) if link.kind != FileKind::Dir && !is_chunk(link.object) => {
+                self.object(link.parent, false).map(|()| Some(link.parent.bucket()))
+            }
             Part::Remove(link) => self.object(link.parent, false).and(self.reference(link.object)).map(|()| Some(link.parent.bucket())),
             Part::Rename { slot, .. } | Part::Lock(slot) => {
                 slot.staged.into_iter().chain(slot.holder.map(|holder| holder.gfid)).try_for_each(|gfid| self.reference(gfid))?;

@@ -154,7 +154,7 @@ impl Accounts {
         let bucket = end.bucket();
         let start = self.count.cursor.take_if(|cursor| cursor.bucket() == bucket).map_or(Included(first_of(bucket)), Excluded);
         for (_, entry) in self.entries.range((start, Included(end))) {
-            add_to(&mut self.by_bucket, (bucket, entry.label), entry.charge);
+            add_to(&mut self.by_bucket, (bucket, entry.label), entry.total());
         }
         if end == last_of(bucket) {
             self.count.due.remove(bucket);

@@ -1,13 +1,12 @@
 //! Keeps the accounts of a brick that is not the primary: it loads an object's entry before a change, and measures the object afterwards.
 
-use super::accounts::{Accounts, Entry, XATTR_RESERVED, optional};
+use super::accounts::{Accounts, Entry, affects_entry, changes_xattrs, optional};
 use super::count::is_out_of_sync;
 use crate::heal::{HealCall, STRANGER};
 use crate::replica::protocol::flight::Op;
 use crate::replica::{Cx, RepOp};
 use crate::store::DataDone;
 use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply};
-use brickraft_vocabulary::project::XATTR_LABEL;
 use std::collections::BTreeSet;
 
 /// If a heal has more objects waiting for their names, their buckets are counted after the heal instead.
@@ -17,7 +16,7 @@ impl Accounts {
     /// Runs `apply`, which carries out a replicated change of names or attributes.
     pub fn follow_change(&mut self, cx: &mut Cx, op: &Op, apply: impl FnOnce(&mut Cx) -> FopResult) -> FopResult {
         let mut before = Vec::new();
-        for gfid in charged_by(op) {
+        for gfid in charged_by(op, self.generation.is_some()) {
             match optional(cx.attr(gfid).and_then(|attr| self.entry_with(cx, &attr).map(|_| attr))) {
                 Ok(attr) => before.extend(attr),
                 Err(_) => self.recount([gfid.bucket()]),
@@ -28,10 +27,17 @@ impl Accounts {
             (Ok(Reply::Attr(new)), RepOp::Fop { fop, .. }) if fop.creates().is_some() => {
                 self.charge_creation(cx, new, &op.payload);
             }
-            (Ok(_), RepOp::Fop { fop, keep }) => self.charge_removal(cx, fop, &before, keep),
+            (Ok(_), RepOp::Fop { fop, keep }) => {
+                self.origins.note(cx, (fop, &[]), &before, keep);
+                self.charge_removal(cx, fop, &before, keep);
+            }
             _ => {}
         }
-        self.refresh_known(cx, before.iter().map(|attr| attr.gfid));
+        for attr in before {
+            if let Some(old) = self.entries.get(&attr.gfid).copied() {
+                self.refresh(cx, attr.gfid, (!changes_xattrs(op.fop())).then_some(old));
+            }
+        }
         result
     }
 
@@ -48,7 +54,8 @@ impl Accounts {
         let (Some(&Fop::Write { gfid, offset }), DataDone::Write(Ok(attr))) = (op.fop(), done) else { return };
         self.unsettled.remove(&gfid);
         if let Some(old) = self.entries.get(&gfid).copied() {
-            let new = if old.is_dense && offset <= old.size { Entry::dense(attr, old.label) } else { self.measure(cx, attr, old.label) };
+            let dense = Entry { xattr_bytes: old.xattr_bytes, ..Entry::dense(attr, old.label) };
+            let new = if old.is_dense && offset <= old.size { dense } else { self.measure(cx, attr, Some(old)).unwrap_or(dense) };
             self.update(cx, gfid, Some(new));
         }
     }
@@ -70,7 +77,7 @@ impl Accounts {
             _ => objects.iter().for_each(|gfid| self.watch(cx, *gfid)),
         }
         let result = execute(cx);
-        objects.iter().for_each(|gfid| self.refresh(cx, *gfid));
+        objects.iter().for_each(|gfid| self.refresh(cx, *gfid, None));
         if is_out_of_sync(cx) {
             self.limit_unnamed(objects);
         }
@@ -120,35 +127,31 @@ impl Accounts {
         }
     }
 
-    /// Charges what an object takes now. One without an entry counts as new.
-    fn refresh(&mut self, cx: &mut Cx, gfid: Gfid) {
-        match optional(cx.attr(gfid).and_then(|attr| self.label(cx, gfid).map(|label| self.measure(cx, &attr, label)))) {
+    /// Charges what an object takes now. One without an entry counts as new. See [`Self::measure`] for `old`.
+    fn refresh(&mut self, cx: &mut Cx, gfid: Gfid, old: Option<Entry>) {
+        match optional(cx.attr(gfid).and_then(|attr| self.measure(cx, &attr, old))) {
             Ok(entry) => self.update(cx, gfid, entry),
             Err(_) => self.recount([gfid.bucket()]),
         }
     }
 
-    fn refresh_known(&mut self, cx: &mut Cx, objects: impl IntoIterator<Item = Gfid>) {
+    pub(super) fn refresh_known(&mut self, cx: &mut Cx, objects: impl IntoIterator<Item = Gfid>) {
         for gfid in objects {
             if self.entries.contains_key(&gfid) {
-                self.refresh(cx, gfid);
+                self.refresh(cx, gfid, None);
             }
         }
     }
 }
 
-fn affects_charge(xattr: &[u8]) -> bool {
-    xattr == XATTR_LABEL || xattr == XATTR_RESERVED
-}
-
 /// The existing objects whose entries an operation may change.
-fn charged_by(op: &Op) -> impl Iterator<Item = Gfid> {
+fn charged_by(op: &Op, has_projects: bool) -> impl Iterator<Item = Gfid> {
     let objects = || op.touches.iter().copied().filter(|gfid| op.fop().is_none_or(|fop| fop.names().all(|(dir, _)| dir != *gfid)));
     let is_free = match op.fop() {
         // With a second object, one is replaced.
         Some(Fop::Rename { .. }) => objects().count() == 1,
         Some(Fop::SetAttr { set, .. }) => set.size.is_none(),
-        Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) => !affects_charge(name),
+        Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) => !has_projects || !affects_entry(name),
         Some(Fop::Point { .. }) => true,
         fop => fop.is_some_and(|fop| fop.creates().is_some()),
     };
@@ -162,7 +165,7 @@ fn healed_by(cx: &mut Cx, call: &HealCall) -> Vec<Gfid> {
         HealCall::Unlink { parent, name } => {
             Vec::from_iter(cx.store.heal_lookup(*parent, name).ok().flatten().map(|entry| entry.gfid).filter(|gfid| *gfid != STRANGER))
         }
-        HealCall::SetXattr { gfid, name, .. } if affects_charge(name) => vec![*gfid],
+        HealCall::SetXattr { gfid, name, .. } if affects_entry(name) => vec![*gfid],
         HealCall::Make { gfid, .. }
         | HealCall::PlaceDir { gfid, .. }
         | HealCall::Restore { gfid, .. }

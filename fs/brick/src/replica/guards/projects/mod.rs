@@ -1,14 +1,16 @@
 //! The primary's part in [projects](brickraft_vocabulary::project): it labels new objects, and refuses renames and links between projects.
 //!
-//! `accounts`, `count`, `follow` and `saved` keep the usage, `quotas` enforces the limits, and `boundary` confines clients. The mover
-//! copies labels as they are, and is exempt from the limits.
+//! `accounts`, `count`, `follow`, `space` and `saved` keep the usage, `quotas` enforces the limits, and `boundary` confines clients.
+//! `origins` lets labelling find unlinked files. The mover copies labels as they are, and is exempt from the limits.
 
 pub mod accounts;
 pub mod boundary;
 pub mod count;
 mod follow;
+mod origins;
 mod quotas;
 mod saved;
+pub(super) mod space;
 
 use super::{Admission, Event, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
@@ -19,7 +21,7 @@ pub use accounts::XATTR_RESERVED;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId, ProjectOp, XATTR_LABEL};
-use brickraft_vocabulary::quota::{Grant, Report};
+use brickraft_vocabulary::quota::{Grant, REFRESH, Report};
 use bytes::Bytes;
 use count::CountStep;
 
@@ -68,15 +70,19 @@ impl Guard for Accounts {
         self.prepare(cx, pipeline, r, behind).map_err(ReplicaError::Errno)
     }
 
-    /// The answer to a [`Fop::Project`] or to [`Inspection::SIZES`].
+    /// The answer to a [`Fop::Project`], [`Inspection::SIZES`] or [`Inspection::ORPHANS`].
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
         if matches!(r.fop, Fop::Inspect { query: Inspection::SIZES, .. }) {
             return Some(Ok(Reply::Data(postcard::to_allocvec(&self.bucket_sizes()).expect("plain data").into())));
+        }
+        if matches!(r.fop, Fop::Inspect { query: Inspection::ORPHANS, .. }) {
+            return Some(self.origins.list(cx).map(|orphans| Reply::Data(postcard::to_allocvec(&orphans).expect("plain data").into())));
         }
         let Fop::Project { gfid, op } = r.fop else { return None };
         Some(match op {
             ProjectOp::Get => self.project_of(cx, gfid).map(Reply::Project),
             ProjectOp::Credit(project) => self.give_credit(cx, r.session, project).then_some(Reply::Done).ok_or(Errno::EAGAIN),
+            ProjectOp::Status(project) if r.payload == REFRESH && self.is_freeing(cx, project) => Err(Errno::EAGAIN),
             ProjectOp::Status(project) => Ok(Reply::Quota(self.quota_status(cx, project))),
             ProjectOp::Relabel { .. } => Err(Errno::EINVAL),
         })
@@ -84,7 +90,10 @@ impl Guard for Accounts {
 
     fn observe(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, event: Event<'_>) {
         match event {
-            Event::Applied { request, behind, keep } => self.charge_removal(cx, &request.fop, behind, keep),
+            Event::Applied { request, behind, keep } => {
+                self.origins.note(cx, (&request.fop, &request.payload), behind, keep);
+                self.charge_removal(cx, &request.fop, behind, keep);
+            }
             Event::Started(flight) => self.charge_estimate(cx, flight),
             Event::Completed(flight) if !flight.op.is_sync() => self.charge_result(cx, pipeline, flight),
             Event::GateChanged(_) => self.sum_open_buckets(cx),

@@ -2,10 +2,11 @@
 
 use super::Growth;
 use super::accounts::Accounts;
-use crate::replica::{ClientRequest, Cx, Disk};
+use super::space::{allocated_bytes, unpaid, xattr_charge};
+use crate::replica::{ClientRequest, Cx};
 use brickraft_driver::mutation::Mutation;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SEEK_HOLE};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
 use brickraft_vocabulary::quota::{CREDIT, CREDIT_TERM, GRANT_TERM, Grant, Report, Request, Status, Usage, growth};
 use brickraft_vocabulary::stripe::is_chunk;
@@ -75,8 +76,8 @@ impl Accounts {
         }
     }
 
-    /// The label that pays for an operation, and how much.
-    fn cost(&mut self, cx: &mut Cx, fop: &Fop, payload: &[u8]) -> Option<(ProjectId, Usage)> {
+    /// The label that pays for an operation, and how much. Unless `is_exact`, a write to a sparse file is taken to fill a hole.
+    fn cost(&mut self, cx: &mut Cx, fop: &Fop, payload: &[u8], is_exact: bool) -> Option<(ProjectId, Usage)> {
         let (payer, most) = growth(fop, payload.len())?;
         if let Some((_, new)) = fop.creates() {
             // Removals need intents, and a chunk's data is charged when it is written.
@@ -85,7 +86,14 @@ impl Accounts {
         }
         let (entry, len) = (self.entry(cx, payer).ok()?, most.bytes.unsigned_abs());
         let offset = if let Fop::Write { offset, .. } | Fop::Fallocate { offset, .. } = *fop { offset } else { entry.size };
-        Some((entry.label, entry.growth(offset, len))).filter(|(_, cost)| *cost != Usage::ZERO)
+        let cost = match fop {
+            Fop::SetXattr { name, value, .. } => {
+                Usage::bytes(xattr_charge(cx, payer, Some((name, value))).saturating_sub(entry.xattr_bytes))
+            }
+            Fop::Write { .. } | Fop::Append { .. } if !is_exact => entry.growth(offset, len),
+            _ => unpaid(cx, payer, &entry, offset, len),
+        };
+        Some((entry.label, cost)).filter(|(_, cost)| *cost != Usage::ZERO)
     }
 
     /// See [`ProjectControl::lacks_grant`](super::ProjectControl::lacks_grant).
@@ -98,7 +106,7 @@ impl Accounts {
                 Some(((dir, label), (payer, most))) if !payer.is_per_group() => {
                     self.paying_label(cx, dir, label).ok().map(|label| (label, most))
                 }
-                _ => self.cost(cx, fop, payload),
+                _ => self.cost(cx, fop, payload, false),
             },
         };
         let (Some((label, cost)), Some(config)) = (cost, &cx.projects) else { return false };
@@ -123,17 +131,35 @@ impl Accounts {
 
     /// Refuses a change that would exceed a limit.
     pub fn check_limits(&mut self, cx: &mut Cx, r: &ClientRequest) -> Result<(), Errno> {
-        let (Some((label, cost)), Some(config)) = (self.cost(cx, &r.fop, &r.payload), &cx.projects) else { return Ok(()) };
+        let exceeds = |this: &Self, cx: &Cx, (label, cost): (ProjectId, Usage)| !cost.fits(this.quota_status(cx, label).left);
+        let mut cost = self.cost(cx, &r.fop, &r.payload, false);
+        if cost.is_some_and(|estimate| exceeds(self, cx, estimate)) {
+            cost = self.cost(cx, &r.fop, &r.payload, true);
+            if let (Fop::Write { gfid, .. } | Fop::Append { gfid }, true) = (&r.fop, cost.is_some_and(|cost| exceeds(self, cx, cost))) {
+                self.discount_preallocation(cx, *gfid);
+            }
+        }
+        let (Some((label, cost)), Some(config)) = (cost, &cx.projects) else { return Ok(()) };
         let (totals, quotas) = (&self.totals, &mut self.quotas);
         for (project, limit) in config.limits(label) {
             if cost.fits(limit - quotas.elsewhere(project) - totals.of(project)) {
                 quotas.excess.remove(&project);
-            } else if !overwrites(&mut cx.store, r) {
+            } else {
                 let excess = quotas.excess.entry(project).or_default();
                 *excess = Some(*excess + cost).filter(|excess| r.time.is_some() && excess.fits(EXCESS_MAX)).ok_or(Errno::EDQUOT)?;
             }
         }
         Ok(())
+    }
+
+    /// The block count of a growing sparse file includes what XFS preallocates. Its extent map does not, but is too slow for every write.
+    fn discount_preallocation(&mut self, cx: &mut Cx, gfid: Gfid) {
+        if let Some(mut entry) = self.entries.get(&gfid).copied().filter(|entry| !entry.is_dense)
+            && let Ok(bytes) = allocated_bytes(cx, gfid, 0, u64::MAX)
+        {
+            entry.charge.bytes = entry.charge.bytes.min(Usage::bytes(bytes).bytes);
+            self.update(cx, gfid, Some(entry));
+        }
     }
 
     pub fn give_credit(&mut self, cx: &Cx, session: u64, label: ProjectId) -> bool {
@@ -154,8 +180,28 @@ impl Accounts {
         let none = Status { limit: Usage::UNLIMITED, left: Usage::UNLIMITED };
         cx.projects.iter().flat_map(|config| config.limits(label)).fold(none, |status, (project, limit)| {
             let left = limit - self.quotas.elsewhere(project) - self.totals.of(project);
+            // Without a limit on objects, `df -i` derives its figures from those of the innermost project.
+            let is_passed_over = limit.objects == i64::MAX && status != none;
+            let left = if is_passed_over { Usage { objects: i64::MAX, ..left } } else { left };
             Status { limit: status.limit.zip(limit, i64::min), left: status.left.zip(left, i64::min) }
         })
+    }
+
+    /// Whether one of a label's limits is still charged for a removed file that nobody has open. Such a file waits for the removal of
+    /// its chunks, or for the end of a new primary's grace period.
+    pub fn is_freeing(&self, cx: &mut Cx, label: ProjectId) -> bool {
+        let (Ok(orphans), Some(config)) = (cx.store.orphans(), &cx.projects) else { return false };
+        // An ancestor with ample space is not what the caller waits for, and other tenants may be removing files there all the time.
+        let left = |&(project, limit): &(ProjectId, Usage)| limit - self.quotas.elsewhere(project) - self.totals.of(project);
+        let limits = || config.limits(label);
+        let tightest = [
+            limits().min_by_key(|limit| left(limit).bytes),
+            limits().filter(|(_, limit)| limit.objects < i64::MAX).min_by_key(|limit| left(limit).objects),
+        ];
+        let closed = orphans.iter().filter(|gfid| !cx.sessions.is_open(**gfid)).filter_map(|gfid| self.entries.get(gfid));
+        closed
+            .flat_map(|entry| config.projects.ancestry(entry.label))
+            .any(|id| tightest.iter().flatten().any(|(project, _)| *project == id))
     }
 
     pub fn next_report(&mut self, cx: &mut Cx, is_full: bool) -> Option<Report> {
@@ -180,11 +226,4 @@ impl Accounts {
         (quotas.position, quotas.reported) = (Some((count, sequence + 1)), Some(now));
         Some(Report { count, sequence, is_full, is_counted: totals.is_counted, usage, requests })
     }
-}
-
-/// Whether a write to a sparse file only replaces data.
-fn overwrites(store: &mut dyn Disk, r: &ClientRequest) -> bool {
-    let Fop::Write { gfid, offset } = r.fop else { return false };
-    let end = offset.saturating_add(r.payload.len() as u64);
-    matches!(store.query(&Fop::Lseek { gfid, offset, whence: SEEK_HOLE }), Ok(Reply::Offset(hole)) if hole >= end)
 }

@@ -10,7 +10,7 @@ use std::io::{Read, Write};
 /// A file's name and magic.
 type Kind = (&'static [u8], &'static [u8; 8]);
 const CHANGES: Kind = (b"changes", b"BRKCHNG1");
-const USAGE: Kind = (b"usage", b"BRKUSAG1");
+const USAGE: Kind = (b"usage", b"BRKUSAG2");
 const NEW_FILE: &[u8] = b"tmp/changes";
 /// A longer file is damaged.
 const FILE_BYTES_MAX: u64 = 64 << 20;
