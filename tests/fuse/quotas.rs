@@ -6,7 +6,7 @@ use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fremovexattr, fsetxattr}
 use rustix::io::Errno;
 use serde_json::Value;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, Seek, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Instant;
@@ -174,6 +174,23 @@ fn reserved_and_freed_space_can_be_used_and_a_failed_fallocate_takes_none() {
     assert_eq!(fallocate(&large, FallocateFlags::empty(), 0, 4096 * MIB), Err(Errno::NOSPC));
     assert_eq!(large.metadata().map(|stat| (stat.len(), stat.blocks() * 512 / MIB)).expect("stat"), (0, 0));
     sh(&mount.dir, "fallocate -l 2G fits");
+}
+
+#[test]
+fn space_that_is_reserved_elsewhere_in_a_file_pays_for_no_write() {
+    let cluster = Cluster::start();
+    cluster.create("v", 1, &[0]);
+    let mount = cluster.mount("v", "a", "rw");
+    quota(&cluster, "enable");
+    quota(&cluster, "limit-usage / 20MB");
+    for size in ["0", "16M"] {
+        sh(&mount.dir, &format!("truncate -s {size} f; fallocate -n -o 1G -l 16M f"));
+        let mut file = File::options().write(true).open(mount.dir.join("f")).expect("open");
+        fill(file.try_clone().expect("dup"));
+        let written = file.stream_position().expect("lseek");
+        assert!((3 * MIB..=5 * MIB).contains(&written), "{written} bytes were written into a file of size {size}");
+        sh(&mount.dir, "truncate -s 0 f; rm f");
+    }
 }
 
 #[test]

@@ -17,7 +17,7 @@ use brickraft_vocabulary::inspection::{Inspection, Orphans};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::project::{PATH_BYTES_MAX, Phase, ProjectId, ProjectOp, Projects};
-use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, HEAD_BYTES_MIN};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, HEAD_BYTES_MIN, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::walk::{Estimate, LEG_OBJECTS};
 use bytes::Bytes;
@@ -301,7 +301,7 @@ impl<V: Translator> Walk<'_, V> {
     }
 
     fn page(&mut self, frame: &mut Frame, entries: &[DirEntry]) -> Result<(), Errno> {
-        let (dir, project, mut changes, mut large) = (frame.dir, frame.project, Vec::new(), Vec::new());
+        let (dir, project, mut changes, mut files) = (frame.dir, frame.project, Vec::new(), Vec::new());
         self.objects += entries.len() as u64;
         for (entry, label) in entries.iter().zip(self.labels(entries.iter().map(|entry| entry.gfid))?) {
             let Some(from) = label else { continue };
@@ -320,17 +320,27 @@ impl<V: Translator> Walk<'_, V> {
                 continue;
             }
             changes.push((gfid, from, to));
-            large
-                .extend((entry.kind == FileKind::File && attr.size.max(attr.blocks.saturating_mul(512)) >= HEAD_BYTES_MIN).then_some(gfid));
+            // A small file has chunks only if space is reserved beyond its end.
+            let may_be_striped = from != to || attr.size.max(attr.blocks.saturating_mul(512)) >= HEAD_BYTES_MIN;
+            files.extend((entry.kind == FileKind::File && may_be_striped).then_some(gfid));
         }
         let mut refused = self.set(changes)?;
-        for file in large {
+        for file in self.striped_among(files) {
             refused.extend(self.chunks(file, project)?.map(|e| (file, e)));
         }
         for (entry, e) in entries.iter().filter_map(|entry| Some((entry, refused.get(&entry.gfid)?))) {
             self.skipped.add(self.projects.on(entry.gfid).unwrap_or(project), &join(&frame.path, &entry.name), &reason(*e));
         }
         Ok(())
+    }
+
+    /// Those that have chunks, or whose layout cannot be read.
+    fn striped_among(&self, files: Vec<Gfid>) -> Vec<Gfid> {
+        let heads =
+            self.groups.router.send_each(self.caller, files.iter().map(|&gfid| (gfid, (StripeOp::Get.on(gfid), UNCACHED))).collect());
+        let others =
+            files.into_iter().zip(heads).filter(|(_, head)| !matches!(head, Ok(Reply::Head(head)) if head.layout.extents.is_empty()));
+        others.map(|(file, _)| file).collect()
     }
 
     /// A file with names in several projects stays in the innermost one that had it first.

@@ -171,9 +171,13 @@ impl Accounts {
         // Some file systems count the blocks of extended attributes too.
         let allocated =
             if xattr_bytes > 0 && allocated > 0 { allocated_bytes(cx, attr.gfid, 0, u64::MAX).unwrap_or(allocated) } else { allocated };
-        let reserved = if allocated > size && self.generation.is_some() { rounded(reserved_end(cx, attr.gfid)) } else { 0 };
+        let reserved = if allocated >= size.max(1) && self.generation.is_some() { rounded(reserved_end(cx, attr.gfid)) } else { 0 };
         let charged = allocated.min(size.max(reserved));
-        Ok(Entry { is_dense: charged == size, charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge }, ..entry })
+        Ok(Entry {
+            is_dense: charged == size && reserved <= size,
+            charge: Usage { bytes: Usage::bytes(charged).bytes, ..entry.charge },
+            ..entry
+        })
     }
 
     pub fn insert(&mut self, gfid: Gfid, entry: Entry) -> Option<Entry> {

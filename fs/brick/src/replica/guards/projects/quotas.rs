@@ -1,7 +1,7 @@
 //! Enforces the limits at a primary: the leader's grants, the mounts' credit, and `EDQUOT`. See [`brickraft_vocabulary::quota`].
 
 use super::Growth;
-use super::accounts::Accounts;
+use super::accounts::{Accounts, Entry};
 use super::space::{allocated_bytes, unpaid, xattr_charge};
 use crate::replica::{ClientRequest, Cx};
 use brickraft_driver::mutation::Mutation;
@@ -90,7 +90,10 @@ impl Accounts {
             Fop::SetXattr { name, value, .. } => {
                 Usage::bytes(xattr_charge(cx, payer, Some((name, value))).saturating_sub(entry.xattr_bytes))
             }
-            Fop::Write { .. } | Fop::Append { .. } if !is_exact => entry.growth(offset, len),
+            // What a sparse file is charged for may lie anywhere.
+            Fop::Write { .. } | Fop::Append { .. } if !is_exact && !entry.is_dense => {
+                Entry { charge: Usage::ZERO, ..entry }.growth(offset, len)
+            }
             _ => unpaid(cx, payer, &entry, offset, len),
         };
         Some((entry.label, cost)).filter(|(_, cost)| *cost != Usage::ZERO)
