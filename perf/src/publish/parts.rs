@@ -92,6 +92,7 @@ const UNIONS: &[Row] = &[
     Row::time("grep", "grep -r, warm").headline(),
     Row::time("read-cold", "read a large file, cold"),
     Row::time("untar", "tar x").headline(),
+    Row::time("image", "buildah: build an image of four layers"),
     Row::time("copy-up-small", "copy up small files"),
     Row::time("rm", "rm -rf of a lower tree"),
 ];
@@ -130,7 +131,7 @@ impl Part {
         match self {
             Self::Store | Self::Failover => &["etcd"],
             Self::Volumes => &["GlusterFS", "MooseFS"],
-            Self::Unions => &["overlayfs"],
+            Self::Unions => &["overlayfs", "fuse-overlayfs"],
             Self::Rack => &["MooseFS"],
             Self::Apps => &["GlusterFS", "MooseFS", "CephFS"],
         }
@@ -146,7 +147,7 @@ impl Part {
             Self::Store => format!("kv --seconds {seconds} {common}"),
             Self::Failover => format!("kv --trial leader-kill --trials {trials}"),
             Self::Volumes => format!("fs --systems brickraft,gluster,moose --files {files} --large {large} --seconds 1 --limit 4 {common}"),
-            Self::Unions => format!("union --systems brickraft,overlayfs --large {large} {common}"),
+            Self::Unions => format!("union --systems brickraft,brickraft-device,overlayfs,fuse-overlayfs --large {large} {common}"),
             Self::Rack => "rack --systems brickraft,moose --rounds 1 --only wide".into(),
             Self::Apps => format!("rack --only apps --rounds {rounds} --size {}", if is_smoke { "tiny" } else { "short" }),
         }
