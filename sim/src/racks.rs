@@ -76,6 +76,12 @@ pub async fn play() {
 
     let set_speed = |speed| servers[3].disks().get(&brick(3)).expect("the old brick is kept").state().speed = speed;
     set_speed(Speed::Hung);
+    if chance(0.5) {
+        // The brick has left its group by then, and hangs while it is opened.
+        sleep(ms(3_500)).await;
+        servers[3].kill(true);
+        servers[3].start();
+    }
     disturb_replacement(&servers, 7).await;
     set_speed(Speed::Normal);
 

@@ -4,7 +4,6 @@
 //! one transaction. The brick's ID is fixed beforehand and nothing is ever undone, so two leaders may repeat or overlap these steps.
 //! No request goes to the old brick's directory.
 
-use super::health::running_bricks;
 use super::levels::check_server_level;
 use super::placement::take_directory;
 use super::pool::{change, unmark};
@@ -22,7 +21,7 @@ use anyhow::{Context as _, Result, ensure};
 use brickraft_brick::replica::GroupConfig;
 use brickraft_engine::member::NodeLeases;
 use brickraft_engine::types::{NodeId, Time};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -82,8 +81,15 @@ async fn observe(cx: &Context, view: &ClusterView, leases: &NodeLeases) -> Facts
     let degraded = started_groups(view).map(|(_, config)| config).filter(|config| config.in_sync.len() < config.members.len());
     let copies = degraded.flat_map(|config| config.members.iter().map(move |id| (*id, config)));
     let copies: Vec<_> = copies.filter(|(id, _)| view.bricks.get(id).is_some_and(|brick| !is_silent(&brick.node))).collect();
-    let running = running_bricks(cx, view, copies.iter().map(|(id, _)| *id).collect()).await;
-    let bricks = copies.iter().filter_map(|(id, config)| Some((*id, health(running.get(id)?, config)))).collect();
+    let ids: Vec<_> = copies.iter().map(|(id, _)| *id).collect();
+    let answers: BTreeMap<_, _> = cx.ask_servers::<Vec<RunningBrick>>(view, ids, &Ask::BrickStatus, PEER_ALIVE).await.into_iter().collect();
+    let health_of =
+        |id, config: &GroupConfig| match answers.get(&view.bricks.get(&id)?.node)?.as_ref().ok()?.iter().find(|brick| brick.id == id) {
+            Some(brick) => Some(health(brick, config)),
+            // It is being opened, which never ends on a disk that hangs.
+            None => (!config.in_sync.contains(&id)).then_some(Health::Failed),
+        };
+    let bricks = copies.iter().filter_map(|&(id, config)| Some((id, health_of(id, config)?))).collect();
     Facts { now_s: clock_s(), silent: servers.iter().copied().filter(is_silent).collect(), servers, bricks }
 }
 
