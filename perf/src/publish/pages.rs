@@ -169,11 +169,11 @@ mod tests {
     #[test]
     fn a_loss_to_the_best_peer_shows_in_both_pages_and_the_chart() {
         let volumes = record(&[("mkdir", OURS, &[900.0, 100.0, 200.0]), ("mkdir", "GlusterFS", &[50.0]), ("mkdir", "MooseFS", &[400.0])]);
-        let unions = record(&[("untar", OURS, &[6.0]), ("untar", "overlayfs", &[0.5])]);
+        let unions = record(&[("untar", OURS, &[6.0]), ("untar", "overlayfs", &[0.5]), ("untar", "fuse-overlayfs", &[7.0])]);
         let files = generate(&[(Part::Volumes, volumes), (Part::Unions, unions)]).unwrap();
         let expected = [
             ["| mkdir (the worst row) | MooseFS | **0.50** |", "| tar x | overlayfs | **0.083** |"],
-            ["| 200 (100 to 900) | 50.0 | 400 | **0.50** |", "| 6.00 | 0.500 | **0.083** |"],
+            ["| 200 (100 to 900) | 50.0 | 400 | **0.50** |", "| 6.00 | 0.500 | 7.00 | **0.083** |"],
             [">0.50 × MooseFS<", ">0.083 × overlayfs<"],
         ];
         assert_eq!(files.len(), expected.len());
