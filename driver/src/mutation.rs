@@ -146,3 +146,24 @@ mutations! {
     /// A brick changes a region without marking it open, so a power cut makes its blocks unreadable.
     SkipOpenRegion,
 }
+
+mutations! {
+    /// A deliberate bug in snapshots or geo-replication.
+    #[non_exhaustive]
+    enum SnapshotMutation in ENABLED_IN_SNAPSHOTS;
+
+    /// A block is overwritten before its saved copy is durable.
+    SkipSavedBlockSync,
+    /// A rename does not save what its new name stood for.
+    SkipRenameTarget,
+    /// A deleted file is destroyed although a snapshot has it.
+    DestroyDeletedFile,
+    /// Deleting a snapshot drops blocks that an older one needs.
+    SkipBlockMerge,
+    /// A snapshot is taken while mounts still have deferred changes.
+    SkipLeaseRecall,
+    /// A snapshot is listed before it is durable.
+    SkipSnapshotSync,
+    /// A diff leaves out overwritten blocks.
+    SkipChangedBlocks,
+}

@@ -1,7 +1,7 @@
 //! What one connection of a mount may do. Cluster management derives it from the volume's options and updates it while the connection
 //! lives; the brick server applies it to each request.
 
-use brickraft_brick::replica::{ReplicaError, is_change};
+use brickraft_brick::replica::{ReplicaError, is_change, names_hidden};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop};
 use brickraft_vocabulary::project::ProjectId;
@@ -188,6 +188,7 @@ impl Admission {
     /// The response to an operation that may not be executed.
     pub(crate) fn refusal(&self, fop: &Fop) -> Option<ReplicaError> {
         match self.rights.access() {
+            Access::Full | Access::ReadOnly if names_hidden(fop) && !self.is_mover() => Some(ReplicaError::Errno(Errno::EPERM)),
             Access::Full => None,
             Access::ReadOnly => needs_write_access(fop).then_some(ReplicaError::Errno(Errno::EROFS)),
             Access::Denied => Some(ReplicaError::Errno(Errno::EACCES)),

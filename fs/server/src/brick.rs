@@ -116,7 +116,7 @@ struct Open {
     reschedule: Rc<Notify>,
     /// When the timer task wakes up. The core's deadline moves back and forth with each request, so only an earlier one reschedules it.
     timer_due: Time,
-    _tasks: [Guard; 2],
+    _tasks: [Guard; 3],
 }
 
 /// The server of one brick. It outlives the brick's closing and reopening, because the leases that it granted do too.
@@ -132,6 +132,7 @@ pub struct BrickServer {
     pub(crate) leases: Rc<LeaseManager>,
     pub(crate) open_files: OpenFiles,
     pub(crate) projects: crate::projects::ProjectState,
+    pub(crate) snapshots: crate::snapshots::SnapshotState,
     /// The group's latest configuration, whether or not the brick is open.
     pub(crate) config: watch::Sender<GroupConfig>,
     /// True once the brick has left its group to stop. A notice connection holds a receiver until its mount knows.
@@ -167,6 +168,7 @@ impl BrickServer {
             leases,
             open_files: OpenFiles::default(),
             projects: Default::default(),
+            snapshots: Default::default(),
             config: watch::Sender::default(),
             stopping: watch::Sender::new(false),
         })
@@ -187,7 +189,7 @@ impl BrickServer {
             prefetches: BTreeMap::new(),
             reschedule,
             timer_due: self.clock.now(),
-            _tasks: [timer, disk],
+            _tasks: [timer, disk, task::spawn(crate::snapshots::trim(Rc::downgrade(self))).guard()],
         };
         drop(self.open.replace(Some(open)));
     }

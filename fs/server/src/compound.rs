@@ -54,7 +54,7 @@ impl Position {
 
 /// One for each connection of a mount.
 pub(crate) struct CompoundExecutor<'a> {
-    server: &'a BrickServer,
+    server: &'a Rc<BrickServer>,
     session: u64,
     admission: &'a Admission,
     route: Route,
@@ -83,6 +83,10 @@ impl<'a> CompoundExecutor<'a> {
 
     /// Has the core execute an operation of `session`. Session 0 is the server itself.
     async fn execute(&mut self, session: u64, position: Position, through: Through, fop: Fop, payload: Bytes) -> Answer {
+        self.server.preserve((session, position.op), (&fop, &payload)).await?;
+        if session == self.session {
+            self.server.check_boundary(self.admission, &fop, &payload)?;
+        }
         self.last_request += 1;
         let request = position.request((self.route.conn, self.last_request), session, through, fop, payload);
         if !self.server.deliver(ReplicaEvent::Client(request)) {

@@ -14,6 +14,7 @@
 //! | `compound`, `squash`, `root_group` | execute compound requests, and check the permissions of squashed users |
 //! | `prefetch` | loads cold objects before the server reads them, so that its thread does not block |
 //! | `projects` | confines connections to their directories, and holds writers back until the quota allows them |
+//! | `snapshots` | saves the old state before a change, and serves it |
 //! | `node_lease` | tells the brick until when it may serve |
 //! | `replica`, `directory` | hide the type of the disk; adapt a brick in a directory |
 //!
@@ -40,6 +41,7 @@ mod requests;
 mod root_group;
 mod session_keys;
 mod sessions;
+mod snapshots;
 mod squash;
 #[cfg(test)]
 mod tests;

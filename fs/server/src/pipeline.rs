@@ -110,7 +110,7 @@ impl Collector {
 
 /// See the module's text.
 pub(crate) struct Pipeline<'a> {
-    server: &'a BrickServer,
+    server: &'a Rc<BrickServer>,
     session: u64,
     admission: &'a Admission,
     route: Route,
@@ -171,20 +171,20 @@ impl<'a> Pipeline<'a> {
                 _ if self.opening.is_empty() => {}
                 _ => self.drain().await,
             }
+            let (number, data, position) = (first + index as u64, payload.split_to(step.bytes()), position.step(index));
+            let check = || self.admission.deferred_refusal(fop).or_else(|| self.server.check_boundary(self.admission, fop, &data).err());
+            let refusal = match check() {
+                None => self.server.preserve((self.session, position.op), (fop, &data)).await.err().or_else(check),
+                refusal => refusal,
+            };
             if self.failure().is_some() {
                 return;
             }
-            let (number, data) = (first + index as u64, payload.split_to(step.bytes()));
             self.collector.state.borrow_mut().in_flight += 1;
-            let refusal =
-                self.admission.deferred_refusal(fop).or_else(|| self.server.check_boundary(self.admission, fop, &data).err()).or_else(
-                    || {
-                        let request =
-                            position.step(index).request((self.route.conn, number), self.session, Through::default(), fop.clone(), data);
-                        (!self.server.deliver(ReplicaEvent::Client(ClientRequest { time: Some(*time), ..request })))
-                            .then_some(ReplicaError::Busy)
-                    },
-                );
+            let refusal = refusal.or_else(|| {
+                let request = position.request((self.route.conn, number), self.session, Through::default(), fop.clone(), data);
+                (!self.server.deliver(ReplicaEvent::Client(ClientRequest { time: Some(*time), ..request }))).then_some(ReplicaError::Busy)
+            });
             if let Some(refusal) = refusal {
                 self.collector.record(Response { request: number, result: Err(refusal), payload: Bytes::new() });
             }

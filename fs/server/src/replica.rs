@@ -1,7 +1,9 @@
 //! A replication core behind a trait object, so that the server is compiled once for real and for simulated disks.
 
 use brickraft_brick::heal::scrub::{Job, Next, Pace};
-use brickraft_brick::replica::{Conflict, Disk, GroupConfig, GroupInfo, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput};
+use brickraft_brick::replica::{
+    Conflict, Disk, GroupConfig, GroupInfo, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput, SnapshotView,
+};
 use brickraft_brick::store::SimStore;
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid, Reply, TimeSpec};
@@ -101,6 +103,10 @@ pub trait Core: ProjectControl {
         false
     }
     fn set_sync_interval(&mut self, _interval: Option<Duration>) {}
+    #[doc(hidden)]
+    fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
+        None
+    }
     /// The disk's files.
     fn files(&mut self) -> &mut dyn Files;
 }
@@ -203,6 +209,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn set_sync_interval(&mut self, interval: Option<Duration>) {
         Self::set_sync_interval(self, interval);
+    }
+    fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
+        Self::snapshots(self)
     }
     fn files(&mut self) -> &mut dyn Files {
         self.store()

@@ -12,13 +12,16 @@ use crate::outbox::Outbox;
 use crate::pipeline::Pipeline;
 use crate::projects::operations;
 use crate::sessions::{BUCKET_LEASE, LastServed, RECENT_WRITE, Use};
+use crate::snapshots::Change;
 use crate::transport::{Connection, Incoming, Message, Outgoing, invalid};
 use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop, Reply};
+use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::leases::LeaseRequest;
 use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::snapshot::STILL_SAVING;
 use brickraft_vocabulary::steps::{Step, fits};
 use brickraft_vocabulary::user_groups;
 use brickraft_vocabulary::volume::Through;
@@ -231,6 +234,24 @@ impl<'a> Reader<'a> {
         self.respond(id, &reply, Bytes::new());
     }
 
+    fn answer(&self, id: u64, answer: Result<(Reply, Bytes), ReplicaError>) {
+        match answer {
+            Ok((reply, data)) => self.respond(id, &ServerMessage::Ok(reply), data),
+            Err(e) => self.reply(id, Err(e)),
+        }
+    }
+
+    /// Saves what the changes of a request destroy. False: that takes long, and the client was told to send the request again.
+    async fn preserve(&mut self, id: u64, changes: impl Iterator<Item = Change<'_>>) -> bool {
+        let is_done = self.server.preserve_all(self.admission, self.session, changes).await;
+        if !is_done {
+            self.pipeline().drain().await;
+            self.pipeline().fail(ReplicaError::Busy);
+            self.respond(id, &ServerMessage::Err(ReplicaError::Busy), STILL_SAVING.into());
+        }
+        is_done
+    }
+
     /// A mount learns of projects when it renews its leases, so it defers nothing for long without knowing of them.
     fn reply_with_projects(&self, id: u64, reply: Reply) {
         self.respond(id, &ServerMessage::Ok(reply), Bytes::from_static(if self.server.has_projects() { HAS_PROJECTS } else { &[] }));
@@ -264,16 +285,26 @@ impl<'a> Reader<'a> {
         if let Some(refusal) = self.admission.refusal(&fop) {
             return self.reply(id, Err(refusal));
         }
+        if matches!(fop, Fop::Inspect { query: Inspection::SNAPSHOTS, .. }) {
+            let who = (user, self.executor().groups.clone());
+            let answer = Box::pin(self.server.answer_snapshot_queries(self.admission, who, position.epoch, &payload)).await;
+            return self.answer(id, answer);
+        }
+        if !self.preserve(id, [(&fop, &payload[..])].into_iter()).await {
+            return;
+        }
         let planned = Operations::one(&fop, payload.len());
         self.server.prefetch_for(self.session, &planned).await;
         self.server.prepare_projects(self.admission, self.session, [(&fop, &payload[..], false)].into_iter()).await;
         let permit = self.server.permit(self.admission, self.session, &planned).await;
         self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
         if self.admission.checks(user, &fop) || self.admission.scope().is_some() {
-            match Box::pin(self.executor().operation(user, position, through, fop, payload)).await {
-                Ok((reply, data)) => self.respond(id, &ServerMessage::Ok(reply), data),
-                Err(e) => self.reply(id, Err(e)),
-            }
+            let answer = Box::pin(self.executor().operation(user, position, through, fop, payload)).await;
+            self.answer(id, answer);
+            return permit.finish();
+        }
+        if let Err(e) = self.server.preserve((self.session, position.op), (&fop, &payload)).await {
+            self.reply(id, Err(e));
             return permit.finish();
         }
         if permit.has_changes() {
@@ -293,6 +324,9 @@ impl<'a> Reader<'a> {
         steps.iter().for_each(|step| self.window.reserve(id, step.answer_bytes()));
         self.server.prefetch_for(self.session, &planned).await;
         self.server.prepare_projects(self.admission, self.session, operations(steps, &payload)).await;
+        if !self.preserve(id, operations(steps, &payload).map(|(fop, payload, _)| (fop, payload))).await {
+            return;
+        }
         let mut permit = self.server.permit(self.admission, self.session, &planned).await;
         self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
         let is_deferred = !steps.is_empty() && steps.iter().all(Step::is_late) && fits(steps, payload.len());

@@ -24,7 +24,7 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    fn permits(&self, attr: &Attr, acl: Option<&[u8]>, want: u32) -> bool {
+    pub fn permits(&self, attr: &Attr, acl: Option<&[u8]>, want: u32) -> bool {
         let grants = |gid| permits(attr, acl, User { gid, ..self.user }, want);
         let squash = |gid| if gid == ROOT_GROUP { self.anonymous_gid } else { gid };
         let groups = match &self.groups {

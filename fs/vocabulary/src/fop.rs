@@ -574,6 +574,7 @@ impl Fop {
     pub const fn answer_bytes(&self) -> usize {
         match self {
             Self::Read { len: bytes, .. } | Self::ReadDir { bytes, .. } => *bytes as usize,
+            Self::Inspect { query: crate::inspection::Inspection::SNAPSHOTS, .. } => PAYLOAD_BYTES_MAX,
             // Up to 3 MiB each, in a frame's head of 16.
             Self::Inspect { query: crate::inspection::Inspection::Xattrs, .. } => PAYLOAD_BYTES_MAX / 4,
             _ => 0,

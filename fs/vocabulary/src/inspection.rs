@@ -29,6 +29,8 @@ impl Inspection {
     pub const SIZES: Self = Self::Sums { offset: u64::MAX, end: 31 };
     /// The group's [`Orphans`], whatever the object.
     pub const ORPHANS: Self = Self::Sums { offset: u64::MAX, end: 30 };
+    /// The [queries](crate::snapshot::query) in the payload, whatever the object.
+    pub const SNAPSHOTS: Self = Self::Sums { offset: u64::MAX, end: 40 };
     /// Its signature.
     pub const SIGNATURE: Self = Self::Sums { offset: u64::MAX, end: 0 };
     /// Reports that its content does not match its signature. The primary starts to verify and repair its copy, and answers as for

@@ -5,6 +5,7 @@
 //! - [`pointer`]: names that stand for objects of other groups;
 //! - [`stripe`]: which parts of a large file are stored in other groups;
 //! - [`project`] and [`quota`]: directory trees with a boundary or a limit;
+//! - [`snapshot`]: the earlier states of a volume or project;
 //! - [`intent`]: what a group records of an operation that spans several buckets;
 //! - [`gate`] and [`changes`]: which buckets a group keeps from its clients, and what changes in them while they are copied;
 //! - [`leases`] and [`invalidation`]: what a mount and its kernel may cache while others use the volume;
@@ -45,6 +46,7 @@ pub mod project;
 pub mod quota;
 pub mod roam;
 pub mod shared_map;
+pub mod snapshot;
 pub mod steps;
 pub mod stripe;
 pub mod translator;

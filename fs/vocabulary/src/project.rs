@@ -40,10 +40,23 @@ impl ProjectId {
         if self == Self::ROOT { Bytes::new() } else { Bytes::copy_from_slice(&self.0.to_be_bytes()) }
     }
 
-    /// The inverse of [`ProjectId::label`].
+    /// The inverse of [`ProjectId::label`]: the id that an object with this label is charged to.
     #[must_use]
     pub fn from_label(label: &[u8]) -> Self {
-        Self(label.try_into().map_or(0, u64::from_be_bytes))
+        let label = crate::snapshot::Label::decode(label);
+        if label.is_retired { label.project.snapshots() } else { label.project }
+    }
+
+    /// The id that is charged for what only this project's snapshots have. It counts against no quota.
+    #[must_use]
+    pub const fn snapshots(self) -> Self {
+        Self(self.0 | (u64::MAX << 32))
+    }
+
+    /// Whether it is the result of [`ProjectId::snapshots`].
+    #[must_use]
+    pub const fn is_snapshots(self) -> bool {
+        self.0 == self.snapshots().0
     }
 }
 
@@ -196,10 +209,10 @@ impl Projects {
         if self.get(label).is_some() { label } else { ProjectId::ROOT }
     }
 
-    /// That project and those above it, up to the root.
+    /// That project and those above it, up to the root. The space of snapshots is in none.
     pub fn ancestry(&self, label: ProjectId) -> impl Iterator<Item = ProjectId> {
         let parent = |id: &ProjectId| (*id != ProjectId::ROOT).then(|| self.get(*id).map_or(ProjectId::ROOT, |p| self.resolve(p.parent)));
-        std::iter::successors(Some(self.resolve(label)), parent).take(DEPTH_MAX + 1)
+        std::iter::successors(Some(self.resolve(label)).filter(|id| *id == label || !label.is_snapshots()), parent).take(DEPTH_MAX + 1)
     }
 }
 

@@ -168,6 +168,8 @@ enum Again {
     Rerouted,
     /// In a moment.
     Later,
+    /// The primary is saving data for a snapshot, and has made progress.
+    Saving,
     /// There is no connection; nothing was sent.
     Unreachable,
     /// The connection broke: the operation may have been carried out.
@@ -244,7 +246,7 @@ impl Client {
     ) -> Result<T, Errno> {
         let began = driver::now();
         let limit = caller.limit(|| self.session.is_stalled());
-        let deadline = began + limit.map_or(timeout, |limit| limit.min(timeout));
+        let mut deadline = began + limit.map_or(timeout, |limit| limit.min(timeout));
         let mut broken = false;
         if !self.view.is_in_service() {
             self.view.refresh_slowly(self.view.route().version);
@@ -264,7 +266,10 @@ impl Client {
             }
             broken |= matches!(again, Again::Broken);
             let waited = driver::since(began);
-            self.session.attempted(false);
+            self.session.attempted(matches!(again, Again::Saving));
+            if matches!(again, Again::Saving) && limit.is_none() {
+                deadline = driver::now() + timeout;
+            }
             if caller.is_interrupted(self.session.is_stalled()) {
                 return Err(rustix::io::Errno::INTR.into());
             }
@@ -307,7 +312,7 @@ impl Client {
         // The longer it has taken, the less a moment more matters.
         let pause = (waited / 20).clamp(RETRY_WAIT, ASK_AGAIN);
         match again {
-            Again::Rerouted => {}
+            Again::Rerouted | Again::Saving => {}
             Again::Later => thread::sleep(pause),
             Again::Broken | Again::Unreachable => {
                 self.view.refresh(route.version);
@@ -376,6 +381,7 @@ impl Client {
                 self.view.learn(config);
                 Err(Again::Broken)
             }
+            Err(ReplicaError::Busy) if data == brickraft_vocabulary::snapshot::STILL_SAVING => Err(Again::Saving),
             Err(ReplicaError::NoLease | ReplicaError::Busy) => {
                 self.view.refresh_slowly(route.version);
                 Err(Again::Later)

@@ -106,6 +106,8 @@ mod sim;
 pub use crate::touches::{is_change, named_objects};
 pub use guards::locks::{HOLDS_MAX, WAITERS_MAX};
 pub use guards::projects::{Growth, ProjectControl, count::CountStep};
+#[doc(hidden)]
+pub use guards::snapshots::{FOR_MOVER, FOR_TRIM, markers::Markers, names_hidden, view::SnapshotView, view::Tenure};
 pub use guards::{migration::buckets, stripes::is_hidden_xattr};
 pub use protocol::sessions::{REPLIES_MAX, SESSIONS_MAX};
 pub use recovery::history::{History, PRIMARIES_MAX, Position};
@@ -353,6 +355,12 @@ impl<S: Disk> ReplicaCore<S> {
     /// the other bricks.
     pub fn look(&mut self, fop: &Fop) -> Option<FopResult> {
         self.parts.as_primary(|p| p.is_serving() && !is_change(fop)).then(|| self.cx.store.query(fop))
+    }
+
+    /// `None` unless this brick is the primary.
+    #[doc(hidden)]
+    pub fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
+        if let RoleState::Primary(primary) = &mut self.parts.role { Some(SnapshotView { cx: &mut self.cx, primary }) } else { None }
     }
 
     /// Whether this brick has the file as the reader knows it.

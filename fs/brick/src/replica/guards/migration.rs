@@ -5,6 +5,7 @@
 //! that has passed the gate or was logged.
 
 use super::locks::Locks;
+use super::snapshots::{FOR_MOVER, is_own, names_marker};
 use super::{Admission, Event, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, Disk, ReplicaError};
@@ -26,6 +27,11 @@ fn far_names(fop: &Fop) -> impl Iterator<Item = &Bytes> {
     fop.names().filter(|(parent, _)| *parent == Gfid::FAR).map(|(_, name)| name)
 }
 
+/// Gates and the markers of snapshots are in no bucket.
+fn is_about_group(fop: &Fop) -> bool {
+    far_names(fop).any(|name| name.starts_with(GATE)) || names_marker(fop)
+}
+
 pub fn changes_gate(fop: &Fop) -> bool {
     far_names(fop).any(|name| name == GATE)
 }
@@ -34,7 +40,7 @@ pub fn changes_gate(fop: &Fop) -> bool {
 /// buckets; but the locks of `FAR` are the volume's, and go with its bucket.
 #[must_use]
 pub fn buckets(fop: &Fop) -> Vec<Bucket> {
-    if far_names(fop).any(|name| name.starts_with(GATE)) {
+    if is_about_group(fop) {
         return Vec::new();
     }
     let named = touches(fop).map(|(gfid, _)| gfid).filter(|gfid| !gfid.is_per_group());
@@ -45,8 +51,7 @@ pub fn buckets(fop: &Fop) -> Vec<Bucket> {
 
 /// The most restrictive state among the buckets of an operation.
 pub fn passage(gate: &Gate, fop: &Fop, behind: &[Attr]) -> Passage {
-    // Gates themselves are in no bucket that counts.
-    if (gate.closed.is_empty() && gate.gone.is_empty()) || far_names(fop).any(|name| name.starts_with(GATE)) {
+    if (gate.closed.is_empty() && gate.gone.is_empty()) || is_about_group(fop) {
         return Passage::Open;
     }
     let all = buckets(fop).into_iter().chain(behind.iter().map(|attr| attr.gfid.bucket()));
@@ -96,7 +101,7 @@ impl Migration {
             self.note_use(cx.now);
         }
         match passage(cx.gate(), &r.fop, behind) {
-            Passage::Closed if !cx.is_mover(r) => Err(ReplicaError::Busy),
+            Passage::Closed if !cx.is_mover(r) && !is_own(r, FOR_MOVER) => Err(ReplicaError::Busy),
             Passage::Gone if !cx.is_mover(r) => Err(ReplicaError::Errno(Errno::EREMCHG)),
             _ => Ok(()),
         }
@@ -110,6 +115,7 @@ impl Guard for Migration {
 
     fn observe(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, event: Event<'_>) {
         self.log.take_if(|log| match event {
+            Event::Started(f) if f.op.fop().is_some_and(names_marker) => false,
             // The mover is removing the old copy, and reads the log no more.
             Event::Started(f) if f.op.fop().is_some_and(|fop| is_in_gone_buckets(cx.gate(), fop)) => false,
             Event::Started(f) => f.op.fop().is_some_and(|fop| log.note(fop, f.op.payload.len(), |query| cx.store.query(query)).is_err()),

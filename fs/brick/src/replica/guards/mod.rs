@@ -10,11 +10,12 @@ pub mod locks;
 pub mod migration;
 pub mod projects;
 pub mod quorum;
+pub mod snapshots;
 pub mod stripes;
 
 use super::protocol::{flight::Flight, pipeline::Pipeline};
 use super::{ClientRequest, Cx, ReplicaError};
-use brickraft_vocabulary::fop::{Attr, Fop, FopResult, Gfid, LockHow};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, LockHow};
 use brickraft_vocabulary::gate::Gate;
 use fence::Fence;
 use intents::Intents;
@@ -24,6 +25,7 @@ use migration::{Migration, Mover, changes_gate};
 use projects::Relabel;
 use projects::accounts::Accounts;
 use quorum::Quorum;
+use snapshots::Snapshots;
 use stripes::Stripes;
 
 /// A rule for clients' requests. It is asked when a request has its turn, so no conflicting operation is running on this disk.
@@ -76,6 +78,7 @@ pub struct Guards {
     pub locks: Locks,
     pub accounts: Accounts,
     pub stripes: Stripes,
+    pub snapshots: Snapshots,
 }
 
 impl Guards {
@@ -90,6 +93,7 @@ impl Guards {
             .or_else(|| call(&mut self.accounts))
             .or_else(|| call(&mut self.stripes))
             .or_else(|| call(&mut Relabel))
+            .or_else(|| call(&mut self.snapshots))
             .or_else(|| call(&mut FileSystemLimits))
     }
 
@@ -112,9 +116,10 @@ impl Guards {
         });
     }
 
-    /// The gate and intents also apply to queries and lock requests.
+    /// The gate, intents and retirement also apply to queries and lock requests.
     pub fn check_access(&mut self, cx: &mut Cx, r: &ClientRequest) -> Admission {
-        self.migration.check(cx, r, &[]).and_then(|()| self.intents.check(cx, r, &[]))
+        self.migration.check(cx, r, &[]).and_then(|()| self.intents.check(cx, r, &[]))?;
+        if self.snapshots.names_retired(cx, r) { Err(ReplicaError::Errno(Errno::ENOENT)) } else { Ok(()) }
     }
 
     pub fn request_lock(&mut self, cx: &mut Cx, r: ClientRequest) {

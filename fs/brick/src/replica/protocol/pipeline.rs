@@ -98,6 +98,12 @@ impl Pipeline {
         self.by_object.contains_key(&gfid)
     }
 
+    /// Whether a client's change was admitted and is not complete. An fsync that has started does not count.
+    pub fn has_open_requests(&self) -> bool {
+        let is_sync = |seq| self.flights.get(&seq).is_some_and(|flight| flight.op.is_sync());
+        !self.undoing.is_empty() || !self.requests.values().all(|seq| seq.is_some_and(is_sync))
+    }
+
     pub fn is_complete(&self, seq: u64) -> bool {
         !self.flights.contains_key(&seq)
     }
@@ -145,10 +151,10 @@ impl Pipeline {
 
     /// For a guard that admits a change: every brick applies `fop` before that change.
     pub fn replicate(&mut self, cx: &mut Cx, gfid: Gfid, fop: Fop) -> Result<(), Errno> {
-        let time = cx.op_time();
-        cx.journal.log_attempt(&mut cx.store, &fop, &[gfid]);
+        let (time, touches) = (cx.op_time(), fop.names().map(|(dir, _)| dir).chain([gfid]).collect::<Vec<_>>());
+        cx.journal.log_attempt(&mut cx.store, &fop, &touches);
         cx.apply(&fop, time, &[])?;
-        self.prepared.push(Op::new(RepOp::Fop { fop, keep: Vec::new() }, vec![gfid], time));
+        self.prepared.push(Op::new(RepOp::Fop { fop, keep: Vec::new() }, touches, time));
         Ok(())
     }
 

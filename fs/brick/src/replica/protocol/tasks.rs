@@ -124,6 +124,11 @@ impl Tasks {
         self.on_disk().any(|task| matches!(task, DataTask::Flight(..) | DataTask::Replicated(..)))
     }
 
+    /// The requested changes that wait for their turn.
+    pub fn waiting(&self) -> impl Iterator<Item = &ClientRequest> {
+        self.queued.values().filter_map(|task| if let Task::Change(request, _) = task { Some(request) } else { None })
+    }
+
     pub fn has_changes(&self) -> bool {
         self.queued.values().any(|task| !matches!(task, Task::Query(..))) || self.is_writing()
     }

@@ -5,6 +5,7 @@ pub(super) mod map;
 mod opened;
 mod projects;
 pub(super) mod requests;
+mod snapshots;
 
 use super::backoff::Backoff;
 use super::placement::History;

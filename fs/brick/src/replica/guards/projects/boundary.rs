@@ -14,6 +14,7 @@ use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::intent::{DIRECTORY, Intent, Part, parse_intent_name};
 use brickraft_vocabulary::pointer::{bucket_of_name, parse_far_name, parse_passing_name};
 use brickraft_vocabulary::project::{ProjectId, ProjectOp};
+use brickraft_vocabulary::snapshot::layout::find_retired;
 use brickraft_vocabulary::stripe::is_chunk;
 use bytes::Bytes;
 
@@ -77,7 +78,12 @@ impl Boundary<'_> {
     fn object(&mut self, gfid: Gfid, may_be_internal: bool) -> Admission {
         allow_if(!gfid.is_per_group() && gfid != Gfid::ROOT)?;
         let entry = optional(self.accounts.entry(self.cx, gfid)).map_err(ReplicaError::Errno)?;
-        if entry.is_none_or(|entry| self.covers(entry.label) || (may_be_internal && entry.is_internal)) {
+        // A retired file counts as missing.
+        if entry.is_none_or(|entry| {
+            self.covers(entry.label)
+                || (entry.label.is_snapshots() && self.cx.store.query(&find_retired(gfid)).is_ok())
+                || (may_be_internal && entry.is_internal)
+        }) {
             return Ok(());
         }
         // The mover may not have copied the label yet.

@@ -14,9 +14,9 @@ use crate::replica::verify::blocks::{BlockRepairs, SUSPECTS_ID};
 use crate::replica::verify::confirm::{Confirmer, Resume};
 use crate::replica::verify::repair::{RepairStep, Repairs};
 use crate::replica::verify::scrub::Scrubs;
-use crate::replica::{AdminRequest, BrickId, ClientRequest, Cx, GroupConfig, HealInfo, LocalCopy, PeerMsg, RepOp};
+use crate::replica::{AdminRequest, BrickId, ClientRequest, Cx, GroupConfig, HealInfo, LocalCopy, PeerMsg, RepOp, changes};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Gfid, Reply};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
 use std::collections::{BTreeMap, VecDeque};
 use transfer::Transfer;
 
@@ -117,6 +117,11 @@ impl Primary {
             && self.pipeline.ops().len() + self.confirmer.pending() == 0
     }
 
+    /// The operations in the backlog, and the changes that wait for their turn.
+    pub fn waiting<'a>(&'a self, cx: &'a Cx) -> impl Iterator<Item = &'a Fop> {
+        self.backlog.iter().chain(cx.tasks.waiting()).map(|request| &request.fop)
+    }
+
     fn is_frozen(&self) -> bool {
         self.transfer.is_some() || self.joins.is_frozen() || self.scrubs.is_frozen()
     }
@@ -174,6 +179,10 @@ impl Primary {
         }
         match self.repairs.advance(cx, local, &mut self.pipeline, &mut self.confirmer) {
             Some(RepairStep::Pulling(objects)) => self.joins.note_rewritten(&objects),
+            // What the repair has brought back was not saved for the snapshots.
+            Some(RepairStep::Finished(Some(request))) if changes(&request.fop) && self.guards.snapshots.is_active(cx) => {
+                self.pipeline.busy(cx, &request)
+            }
             Some(RepairStep::Finished(Some(request))) => self.resume(cx, Resume::Confirmed(*request)),
             step => return step.is_some(),
         }

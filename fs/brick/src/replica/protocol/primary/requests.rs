@@ -2,6 +2,7 @@
 
 use super::Primary;
 use crate::checksums::FileBlocks;
+use crate::replica::guards::snapshots::{names_hidden, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
 use crate::replica::guards::{Event, locks::is_lock, quorum::NO_QUORUM};
 use crate::replica::protocol::flight::{Flight, Op, Outcome, forget_relinked};
@@ -137,11 +138,12 @@ impl Primary {
         if behind.iter().any(|attr| cx.order.blocked(ticket, attr.gfid)) {
             return cx.tasks.insert(ticket, Task::Change(r, confirmed));
         }
-        let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
-        for op in std::mem::take(&mut self.pipeline.prepared) {
-            let flight = Flight::internal(cx, op);
-            self.launch(cx, local, flight);
+        if self.guards.snapshots.names_retired(cx, &r) {
+            cx.order.done(ticket);
+            return self.answer_unapplied(cx, &r, Err(Errno::ENOENT));
         }
+        let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
+        self.launch_prepared(cx, local);
         match admission.map(|()| access::check_change(cx, &r)) {
             Ok(Ok(())) => match self.execute(cx, local, ticket, &mut r, &behind) {
                 Ok(()) => return,
@@ -154,6 +156,13 @@ impl Primary {
             Err(_) | Ok(Err(_)) => self.pipeline.busy(cx, &r),
         }
         cx.order.done(ticket);
+    }
+
+    fn launch_prepared(&mut self, cx: &mut Cx, local: &mut LocalCopy) {
+        for op in std::mem::take(&mut self.pipeline.prepared) {
+            let flight = Flight::internal(cx, op);
+            self.launch(cx, local, flight);
+        }
     }
 
     /// Starts an admitted change. After an error nothing has changed, and the caller still has the ticket.
@@ -184,10 +193,13 @@ impl Primary {
     /// Applies a change of names or attributes on this disk, and replicates it if that succeeds.
     fn apply_locally(&mut self, cx: &mut Cx, local: &mut LocalCopy, r: &ClientRequest, behind: &[Attr]) -> Result<(), Errno> {
         // A file that has moved is open at its new group. Kept here, it could not move back.
-        let unlinked = losing_last_name(&r.fop, behind).filter(|_| r.time != Some(MOVER_TIME));
+        let deleted = losing_last_name(&r.fop, behind).filter(|_| !names_hidden(&r.fop));
+        let unlinked = deleted.filter(|_| r.time != Some(MOVER_TIME));
         let is_open = unlinked.is_some_and(|gfid| cx.sessions.is_open(gfid));
         let may_be_open = is_open || self.grace_until.is_some_and(|until| cx.now < until);
-        let keep = unlinked.filter(|gfid| may_be_open || has_chunks(cx, *gfid));
+        let keep = unlinked
+            .filter(|gfid| may_be_open || has_chunks(cx, *gfid))
+            .or_else(|| deleted.filter(|gfid| self.guards.snapshots.keeps(cx, *gfid)));
         keep.map_or(Ok(()), |gfid| cx.store.keep_orphan(gfid, true))?;
         let label = if r.fop.creates().is_some() { r.payload.clone() } else { Bytes::new() };
         let time = cx.time_of(r);
@@ -202,7 +214,7 @@ impl Primary {
         forget_relinked(cx, &r.fop);
         self.observe(cx, Event::Applied { request: r, behind, keep: keep.as_slice() });
         self.confirmer.hints.note_change(&r.fop, new_directory(r, &reply, time));
-        // It is kept only for its chunks, so no close will follow.
+        // It is kept only for its chunks or for snapshots, so no close will follow.
         if let Some(gfid) = keep.filter(|_| !may_be_open) {
             self.pipeline.drop_orphan(gfid);
         }
@@ -247,6 +259,13 @@ impl Primary {
                 let named = cx.attr(gfid).is_ok_and(|attr| attr.nlink > 0);
                 if (cx.sessions.is_open(gfid) && !cx.has_left(gfid)) || named || self.guards.stripes.keeps_deleted_head(cx, gfid) {
                     return;
+                }
+                if self.guards.snapshots.keeps(cx, gfid) {
+                    // After an error it stays an orphan, and has another turn later.
+                    if retire(cx, &mut self.pipeline, gfid).is_err() {
+                        self.grace_until.get_or_insert(cx.now.after(cx.timing.grace));
+                    }
+                    return self.launch_prepared(cx, local);
                 }
                 if let Err(e) = cx.store.keep_orphan(gfid, false) {
                     return cx.note_damage(format!("cannot remove the unlinked file {gfid}: {e}"));

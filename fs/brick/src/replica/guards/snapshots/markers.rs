@@ -1,0 +1,102 @@
+//! The primary's copy of its group's list of snapshots.
+
+use super::index::list_cuts;
+use crate::replica::Cx;
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, if_any};
+use brickraft_vocabulary::project::ProjectId;
+use brickraft_vocabulary::snapshot::layout::{MARKERS, cut_name, parse_cut_name};
+use brickraft_vocabulary::snapshot::{Cut, Marker, MarkerState, record};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A group's markers.
+#[derive(Default)]
+pub struct Markers {
+    /// Each with the gfid of its link.
+    all: BTreeMap<Cut, (Gfid, MarkerState, Marker)>,
+    /// The snapshots that are not deleted.
+    kept: BTreeSet<Cut>,
+    /// The same by the projects that they cover; `None`: all.
+    by_project: BTreeSet<(Option<ProjectId>, Cut)>,
+}
+
+fn scopes(marker: &Marker) -> impl Iterator<Item = Option<ProjectId>> {
+    marker.projects.iter().copied().map(Some).chain(marker.projects.is_empty().then_some(None))
+}
+
+impl Markers {
+    pub(super) fn load(cx: &mut Cx) -> Result<Self, Errno> {
+        let mut markers = Self::default();
+        list_cuts(cx, MARKERS)?.into_iter().try_for_each(|cut| markers.reload(cx, cut)).map(|()| markers)
+    }
+
+    /// This disk has applied a change.
+    pub(super) fn note(&mut self, cx: &mut Cx, fop: &Fop) -> Result<(), Errno> {
+        let cut = match fop {
+            _ if !super::names_marker(fop) => None,
+            Fop::SetAttr { gfid, .. } => self.all.iter().find(|(_, (link, ..))| link == gfid).map(|(cut, _)| *cut),
+            _ => fop.names().find_map(|(_, name)| parse_cut_name(name)),
+        };
+        cut.map_or(Ok(()), |cut| self.reload(cx, cut))
+    }
+
+    fn reload(&mut self, cx: &mut Cx, cut: Cut) -> Result<(), Errno> {
+        self.kept.remove(&cut);
+        self.all.remove(&cut).iter().flat_map(|(.., old)| scopes(old)).for_each(|scope| _ = self.by_project.remove(&(scope, cut)));
+        let Some(Reply::Attr(link)) = if_any(cx.store.query(&Fop::Lookup { parent: MARKERS, name: cut_name(cut) }))? else { return Ok(()) };
+        let value = record::read(|fop| cx.store.query(fop), MARKERS, &cut_name(cut));
+        // Saving too much is safe, so a damaged marker covers the whole volume.
+        let marker = value.ok().flatten().and_then(|value| postcard::from_bytes(&value).ok()).unwrap_or_else(|| {
+            cx.note_damage(format!("the marker of snapshot number {} is damaged", cut.0));
+            Marker { name: format!("damaged-{}", cut.0), ..Marker::default() }
+        });
+        let state = MarkerState::of(link.uid);
+        if state != MarkerState::Deleted {
+            self.kept.insert(cut);
+            self.by_project.extend(scopes(&marker).map(|scope| (scope, cut)));
+        }
+        self.all.insert(cut, (link.gfid, state, marker));
+        Ok(())
+    }
+
+    /// Whether the volume never had a snapshot.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// All markers, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (Cut, MarkerState, &Marker)> {
+        self.all.iter().map(|(cut, (_, state, marker))| (*cut, *state, marker))
+    }
+
+    /// One marker's state.
+    #[must_use]
+    pub fn state(&self, cut: Cut) -> Option<MarkerState> {
+        self.all.get(&cut).map(|(_, state, _)| *state)
+    }
+
+    /// The marker of a snapshot that is not deleted.
+    #[must_use]
+    pub fn get(&self, cut: Cut) -> Option<&Marker> {
+        self.all.get(&cut).filter(|_| self.kept.contains(&cut)).map(|(.., marker)| marker)
+    }
+
+    /// The oldest snapshot that is not deleted.
+    #[must_use]
+    pub fn oldest(&self) -> Option<Cut> {
+        self.kept.first().copied()
+    }
+
+    /// The newest snapshot that is not deleted.
+    #[must_use]
+    pub fn newest(&self) -> Option<Cut> {
+        self.kept.last().copied()
+    }
+
+    /// The newest such snapshot that is older than `before` and covers `project`.
+    #[must_use]
+    pub fn newest_covering(&self, project: ProjectId, before: Cut) -> Option<Cut> {
+        let newest = |scope| self.by_project.range((scope, Cut(0))..(scope, before)).next_back().map(|(_, cut)| *cut);
+        newest(None).max(newest(Some(project)))
+    }
+}

@@ -1,0 +1,174 @@
+//! The part of [snapshots](brickraft_vocabulary::snapshot) that needs a request's turn in the order. The brick's server saves the versions
+//! before a request arrives here, and gets what it needs to know from a [`view`].
+//!
+//! - A new object is labelled with the newest cut, and keeps that.
+//! - A deleted file that has a version is *retired* instead of destroyed. Requests for it get `ENOENT`.
+//! - Writes leave a reserve on the disk, so that files and snapshots can still be deleted.
+
+mod index;
+pub mod markers;
+mod reserve;
+pub mod view;
+
+use super::{Admission, Event, Guard};
+use crate::replica::protocol::pipeline::Pipeline;
+use crate::replica::{ClientRequest, Cx, ReplicaError};
+use crate::touches::{Touch, named_objects, touches};
+use brickraft_driver::mutation::SnapshotMutation;
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec, if_any};
+use brickraft_vocabulary::project::XATTR_LABEL;
+use brickraft_vocabulary::snapshot::Label;
+use brickraft_vocabulary::snapshot::layout::{self, Version, is_hidden, is_hidden_name, is_marker};
+use index::CutIndex;
+use markers::Markers;
+use reserve::Reserve;
+
+/// The time of a server's own request that saves a version for the mover. It passes the gate as the mover does.
+pub const FOR_MOVER: TimeSpec = TimeSpec { sec: -2, nsec: 0 };
+/// The time of a server's own request that merges versions. It may use the reserve.
+pub const FOR_TRIM: TimeSpec = TimeSpec { sec: -3, nsec: 0 };
+
+/// Whether an operation names a marker or a part of a version.
+#[must_use]
+pub fn names_hidden(fop: &Fop) -> bool {
+    named_objects(fop).any(is_hidden) || fop.names().any(|(dir, name)| dir == Gfid::FAR && is_hidden_name(name))
+}
+
+/// Whether an operation names a marker. Those are in no bucket.
+pub fn names_marker(fop: &Fop) -> bool {
+    named_objects(fop).any(is_marker)
+}
+
+/// Whether it is the server's own request with one of the times above.
+pub fn is_own(r: &ClientRequest, purpose: TimeSpec) -> bool {
+    r.session == 0 && r.time == Some(purpose) && names_hidden(&r.fop)
+}
+
+#[derive(Default)]
+pub struct Snapshots {
+    /// Loaded on first use.
+    markers: Option<Markers>,
+    index: CutIndex,
+    reserve: Reserve,
+    /// Counts the events after which versions may have come or gone: heals, and moves of buckets.
+    generation: u64,
+}
+
+impl Guard for Snapshots {
+    fn admit(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, r: &mut ClientRequest, behind: &[Attr]) -> Admission {
+        self.prepare(cx, pipeline, r, behind).map_err(ReplicaError::Errno)
+    }
+
+    fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
+        match r.fop {
+            Fop::StatFs if self.markers(cx).ok()?.newest().is_some() => Some(reserve::stat_fs(cx).map(Reply::StatFs)),
+            _ => None,
+        }
+    }
+
+    fn observe(&mut self, cx: &mut Cx, _: &mut Pipeline, event: Event<'_>) {
+        match event {
+            Event::Applied { request, .. } if names_hidden(&request.fop) => {
+                self.index.note(&request.fop);
+                self.markers.take_if(|markers| markers.note(cx, &request.fop).is_err());
+            }
+            Event::GateChanged(old) => self.generation += u64::from(cx.gate().gone != old.gone),
+            Event::Healed => *self = Self { generation: self.generation + 1, ..Self::default() },
+            Event::Tick => self.reserve = Reserve::default(),
+            _ => {}
+        }
+    }
+}
+
+impl Snapshots {
+    fn markers(&mut self, cx: &mut Cx) -> Result<&Markers, Errno> {
+        match &mut self.markers {
+            Some(markers) => Ok(markers),
+            empty => Ok(empty.insert(Markers::load(cx)?)),
+        }
+    }
+
+    /// Whether changes may need versions.
+    pub fn is_active(&mut self, cx: &mut Cx) -> bool {
+        !self.markers(cx).is_ok_and(|markers| markers.newest().is_none())
+    }
+
+    fn prepare(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, r: &mut ClientRequest, behind: &[Attr]) -> Result<(), Errno> {
+        if let Some(gfid) = layout::revived_by(&r.fop).filter(|gfid| matches!(behind, [only] if only.gfid == *gfid) && !cx.has_left(*gfid))
+        {
+            let label = Label { is_retired: false, ..read_label(cx, gfid)? };
+            return pipeline.replicate(cx, gfid, set_label(gfid, label));
+        }
+        let Some(newest) = self.markers(cx)?.newest() else { return Ok(()) };
+        self.reserve.admit(cx, r)?;
+        // The mover copies labels as they are.
+        if let Some((_, gfid)) = r.fop.creates().filter(|(dir, gfid)| *dir != Gfid::INTENTS && !gfid.is_per_group() && !is_hidden(*gfid))
+            && !cx.has_left(gfid)
+        {
+            r.payload = Label { born: newest, ..Label::decode(&r.payload) }.encode();
+        }
+        let (gfid, project) = match &r.fop {
+            Fop::SetXattr { gfid, name, value, .. } if name == XATTR_LABEL => (*gfid, Label::decode(value).project),
+            Fop::RemoveXattr { gfid, name } if name == XATTR_LABEL => (*gfid, Default::default()),
+            _ => return Ok(()),
+        };
+        if !cx.has_left(gfid) {
+            r.fop = set_label(gfid, Label { project, ..read_label(cx, gfid)? });
+        }
+        Ok(())
+    }
+
+    /// Whether a client's request names a retired file.
+    pub fn names_retired(&mut self, cx: &mut Cx, r: &ClientRequest) -> bool {
+        let is_exempt = r.session == 0 || matches!(r.fop, Fop::Lookup { .. }) || cx.is_mover(r);
+        if is_exempt || self.markers(cx).is_ok_and(Markers::is_empty) {
+            return false;
+        }
+        touches(&r.fop).filter(|(_, touch)| !matches!(touch, Touch::Names | Touch::Make)).any(|(gfid, _)| {
+            !self.index.cuts(cx, gfid.bucket()).is_ok_and(<[_]>::is_empty)
+                && !cx.has_left(gfid)
+                && cx.store.query(&layout::find_retired(gfid)).is_ok()
+        })
+    }
+
+    /// Whether a file must outlive its last name. In doubt it must.
+    pub fn keeps(&mut self, cx: &mut Cx, gfid: Gfid) -> bool {
+        if !self.is_active(cx) || cx.has_left(gfid) || SnapshotMutation::DestroyDeletedFile.is_on() {
+            return false;
+        }
+        let Ok(cuts) = self.index.cuts(cx, gfid.bucket()) else { return true };
+        cuts.iter().rev().any(|&cut| cx.store.query(&Version { gfid, cut }.find()) != Err(Errno::ENOENT))
+    }
+}
+
+/// Gives an orphan its hidden name, and moves its charge from the project to the project's snapshots.
+pub fn retire(cx: &mut Cx, pipeline: &mut Pipeline, gfid: Gfid) -> Result<(), Errno> {
+    let Some(label) = if_any(read_label(cx, gfid))? else { return Ok(()) };
+    // A file whose attributes leave no room for the label only stays charged to its project.
+    let _ = pipeline.replicate(cx, gfid, set_label(gfid, Label { is_retired: true, ..label }));
+    pipeline.replicate(cx, gfid, Fop::Link { gfid, parent: layout::retired_dir(gfid.bucket()), name: layout::object_name(gfid) })?;
+    cx.store.keep_orphan(gfid, false)
+}
+
+/// Answers [`Fop::Objects`] without the markers, which no move or check may touch.
+pub fn objects(cx: &mut Cx, first: u16, last: u16, mut after: Option<Gfid>) -> FopResult {
+    loop {
+        let Reply::Objects(mut page) = cx.store.query(&Fop::Objects { first, last, after })? else { return Err(Errno::EIO) };
+        if page.extract_if(.., |(gfid, ..)| is_marker(*gfid)).count() == 0 || !page.is_empty() {
+            return Ok(Reply::Objects(page));
+        }
+        after = Some(layout::marker_gfid(u64::MAX));
+    }
+}
+
+pub fn read_label(cx: &mut Cx, gfid: Gfid) -> Result<Label, Errno> {
+    match cx.store.query(&Fop::GetXattr { gfid, name: XATTR_LABEL.into() }) {
+        Ok(Reply::Data(label)) => Ok(Label::decode(&label)),
+        Ok(_) | Err(Errno::ENODATA) => Ok(Label::default()),
+        Err(e) => Err(e),
+    }
+}
+
+fn set_label(gfid: Gfid, label: Label) -> Fop {
+    Fop::SetXattr { gfid, name: XATTR_LABEL.into(), value: label.encode(), flags: 0 }
+}

@@ -1,0 +1,126 @@
+//! What a brick's server needs of the primary to save, read and trim versions.
+
+use super::markers::Markers;
+use super::{names_hidden, read_label};
+use crate::replica::guards::migration::changes_gate;
+use crate::replica::guards::projects::boundary::covers;
+use crate::replica::protocol::{primary::Primary, sessions::Known};
+use crate::replica::{Cx, changes};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
+use brickraft_vocabulary::gate::Gate;
+use brickraft_vocabulary::project::ProjectId;
+use brickraft_vocabulary::snapshot::layout::revived_by;
+use brickraft_vocabulary::snapshot::{Cut, Label};
+use bytes::Bytes;
+
+/// While it stays the same, only this server has changed the versions in the buckets that it serves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tenure {
+    /// The incarnation, and the epoch in which the brick became the primary.
+    pub primary: (u64, u64),
+    generation: u64,
+}
+
+/// A primary between two events. Errors are the disk's.
+pub struct SnapshotView<'a> {
+    pub(in crate::replica) cx: &'a mut Cx<'a>,
+    pub(in crate::replica) primary: &'a mut Primary,
+}
+
+impl SnapshotView<'_> {
+    /// `None` during the takeover.
+    #[must_use]
+    pub fn tenure(&self) -> Option<Tenure> {
+        let (primary, generation) =
+            ((self.cx.incarnation, self.primary.pipeline.last_seq() >> 32), self.primary.guards.snapshots.generation);
+        self.primary.is_serving().then_some(Tenure { primary, generation })
+    }
+
+    /// The group's epoch.
+    #[must_use]
+    pub const fn epoch(&self) -> u64 {
+        self.cx.group.epoch
+    }
+
+    /// The group's gate.
+    pub fn gate(&mut self) -> &Gate {
+        self.cx.gate()
+    }
+
+    /// Whether a bucket is another group's.
+    pub fn has_left(&mut self, bucket: Bucket) -> bool {
+        self.cx.has_left(Gfid::placeholder(bucket))
+    }
+
+    /// Whether a new gate waits for its turn.
+    #[must_use]
+    pub fn is_gate_changing(&self) -> bool {
+        self.primary.waiting(self.cx).any(changes_gate)
+    }
+
+    /// Whether every change of a client that the core was given has ended on all bricks.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        let counts = |fop: &Fop| changes(fop) && (!names_hidden(fop) || revived_by(fop).is_some());
+        !self.primary.waiting(self.cx).any(counts) && !self.primary.pipeline.has_open_requests()
+    }
+
+    /// Whether the core would answer this operation from its reply table.
+    pub fn has_executed(&mut self, session: u64, op: u64) -> bool {
+        self.cx.sessions.known(session, op) != Known::New
+    }
+
+    /// The group's list of snapshots.
+    pub fn markers(&mut self) -> Result<&Markers, Errno> {
+        self.primary.guards.snapshots.markers(self.cx)
+    }
+
+    /// Whether [`Self::cuts`] needs no disk.
+    #[must_use]
+    pub fn knows_cuts(&self, bucket: Bucket) -> bool {
+        self.primary.guards.snapshots.index.is_known(bucket)
+    }
+
+    /// The cuts at which a bucket has versions, oldest first.
+    pub fn cuts(&mut self, bucket: Bucket) -> Result<&[Cut], Errno> {
+        self.primary.guards.snapshots.index.cuts(self.cx, bucket)
+    }
+
+    /// The first bucket from `from` on that may have versions at a cut that `is_wanted`.
+    pub fn next_bucket(&mut self, from: Bucket, is_wanted: impl Fn(Cut) -> bool) -> Result<Option<Bucket>, Errno> {
+        self.primary.guards.snapshots.index.next_bucket(self.cx, from, is_wanted)
+    }
+
+    /// Asks this brick's disk.
+    pub fn query(&mut self, fop: &Fop) -> FopResult {
+        self.cx.store.query(fop)
+    }
+
+    /// An object's label.
+    pub fn label(&mut self, gfid: Gfid) -> Result<Label, Errno> {
+        read_label(self.cx, gfid)
+    }
+
+    /// An object's replicated extended attributes.
+    pub fn xattrs(&mut self, gfid: Gfid) -> Result<Vec<(Bytes, Bytes)>, Errno> {
+        self.cx.store.heal_xattrs(gfid)
+    }
+
+    /// Whether a file's size differs from the one in its checksums.
+    pub fn has_wrong_size(&mut self, gfid: Gfid) -> bool {
+        self.cx.checksums.has_wrong_size(&mut self.cx.store, gfid, &Fop::Open { gfid, flags: 0 })
+    }
+
+    /// Whether `project` lies within one of the projects `scope`.
+    #[must_use]
+    pub fn is_within(&self, scope: &[ProjectId], project: ProjectId) -> bool {
+        covers(self.cx, scope, project)
+    }
+
+    /// Reports that the disk has failed a query. Returns whether another brick takes over.
+    pub fn fail_over(&mut self) -> bool {
+        self.cx.note_damage("the disk returned an I/O error for a snapshot's metadata".into());
+        let others = self.cx.others();
+        (!others.is_empty()).then(|| self.primary.pipeline.health.step_down(others)).is_some()
+    }
+}

@@ -1,0 +1,110 @@
+//! Adds blocks to a version: from the live file before they change, or from a later version before that is removed.
+
+use super::history::{Content, History};
+use super::job::{Job, Request};
+use super::map::BlockMap;
+use super::save::version_label;
+use super::{Res, error};
+use brickraft_driver::mutation::SnapshotMutation;
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SetAttr};
+use brickraft_vocabulary::snapshot::Object;
+use brickraft_vocabulary::snapshot::layout::{BLOCK_BYTES, Part, Version, new_gfid};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Long work is done in steps of so many blocks, between which others can use the file.
+pub(super) const STEP_BLOCKS_MAX: usize = if cfg!(test) { 4 } else { 512 };
+/// Bytes of one file that are in memory at once.
+const BUFFERED_BYTES_MAX: usize = 4 << 20;
+
+/// The byte ranges of sorted blocks, each of at most `blocks_max`.
+pub(super) fn runs(blocks: &[u64], blocks_max: usize) -> impl Iterator<Item = Range<u64>> {
+    let runs = blocks.chunk_by(|a, b| a + 1 == *b).flat_map(move |run| run.chunks(blocks_max));
+    runs.map(|run| run[0] * BLOCK_BYTES..(run[0] + run.len() as u64) * BLOCK_BYTES)
+}
+
+/// The caller holds the object's lock, and the version has its record.
+pub(super) struct BlockWriter<'a> {
+    job: &'a Job,
+    version: Version,
+    object: &'a Object,
+    pub map: BlockMap<'a>,
+}
+
+impl<'a> BlockWriter<'a> {
+    pub async fn open(job: &'a Job, version: Version, object: &'a Object) -> Res<Self> {
+        Ok(Self { job, version, object, map: BlockMap::open(job, version, object.attr.size).await? })
+    }
+
+    /// Afterwards these blocks are durable, and so is all that the map has shown. An earlier primary may not have synced it.
+    pub async fn save(&mut self, blocks: BTreeSet<u64>) -> Res {
+        let mut missing = Vec::new();
+        for &block in blocks.range(..self.map.floor.div_ceil(BLOCK_BYTES)) {
+            missing.extend((!self.map.has(block).await?).then_some(block));
+        }
+        if !missing.is_empty() {
+            self.copy(&missing).await?;
+        } else if self.map.file.is_none() {
+            return Ok(());
+        }
+        for block in missing {
+            self.map.set(block).await?;
+        }
+        self.commit().await
+    }
+
+    /// All blocks with data from `floor` on must be saved already.
+    pub async fn lower_floor(&mut self, floor: u64) -> Res {
+        if floor >= self.map.floor {
+            return Ok(());
+        }
+        self.map.set_floor(floor).await?;
+        self.commit().await
+    }
+
+    async fn copy(&mut self, blocks: &[u64]) -> Res {
+        let (mut batch, size) = (Vec::new(), self.object.attr.size);
+        let mut source = Content::open(History { job: self.job, gfid: self.version.gfid }, self.version.cut).await?;
+        let (gfid, stored_size) =
+            match self.job.look(Fop::Lookup { parent: self.version.dir(), name: self.version.name(Part::Data) }).await? {
+                Some(Reply::Attr(attr)) => (attr.gfid, attr.size),
+                // A new file would turn the lost blocks into zeros.
+                _ if !self.map.blocks_from(0, 1).await?.is_empty() => return Err(error(Errno::EIO)),
+                _ => (self.create(&mut batch, Part::Data), 0),
+            };
+        // A saved block never lies beyond the end, so a short read shows damage.
+        if stored_size < size {
+            batch.push((Fop::SetAttr { gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } }, Bytes::new()));
+        }
+        for range in runs(blocks, PAYLOAD_BYTES_MAX / BLOCK_BYTES as usize) {
+            let data = source.read(range.start..range.end.min(size)).await?;
+            batch.extend(data.iter().any(|byte| *byte != 0).then_some((Fop::Write { gfid, offset: range.start }, data)));
+            if batch.iter().map(|(_, data)| data.len()).sum::<usize>() >= BUFFERED_BYTES_MAX {
+                self.job.change(std::mem::take(&mut batch)).await?;
+            }
+        }
+        self.sync(batch, gfid).await
+    }
+
+    async fn commit(&mut self) -> Res {
+        let mut batch = Vec::new();
+        let gfid = self.map.file.unwrap_or_else(|| self.create(&mut batch, Part::Map));
+        self.map.file = Some(gfid);
+        batch.extend(self.map.take_writes(gfid));
+        self.sync(batch, gfid).await
+    }
+
+    fn create(&self, batch: &mut Vec<Request>, part: Part) -> Gfid {
+        let (parent, name) = (self.version.dir(), self.version.name(part));
+        let gfid = new_gfid(parent);
+        batch.push((Fop::Create { parent, name, gfid, mode: 0o600, uid: 0, gid: 0, open: false }, version_label(self.object)));
+        gfid
+    }
+
+    /// The fsync follows the file's changes on each brick, so it needs no round trip of its own.
+    async fn sync(&self, mut batch: Vec<Request>, gfid: Gfid) -> Res {
+        batch.extend((!SnapshotMutation::SkipSavedBlockSync.is_on()).then_some((Fop::Fsync { gfid, data_only: false }, Bytes::new())));
+        self.job.change(batch).await
+    }
+}

@@ -1,0 +1,184 @@
+//! A series of the server's own requests that is valid during one [`Tenure`]. Once that ends, each step fails with `Busy`.
+
+use super::{Res, error, except};
+use crate::brick::{BrickServer, Sink};
+use crate::compound::Position;
+use brickraft_brick::replica::{ClientRequest, Markers, ReplicaError, ReplicaEvent, SnapshotView, Tenure, is_change};
+use brickraft_driver::task;
+use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, Fop, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::intent::UNCACHED;
+use brickraft_vocabulary::snapshot::layout::{new_gfid, past_dir};
+use brickraft_vocabulary::snapshot::{Cut, record};
+use brickraft_vocabulary::volume::Through;
+use brickraft_vocabulary::wire::LEASE;
+use bytes::Bytes;
+use std::ops::Range;
+use std::rc::Rc;
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, mpsc};
+
+/// Requests of one call that the core has at once.
+const IN_FLIGHT_MAX: usize = 128;
+/// A page of a listing has a few hundred names, each of which is then examined.
+const PAGE_BYTES: u32 = if cfg!(test) { 256 } else { 12 << 10 };
+
+/// An operation and its payload.
+pub(super) type Request = (Fop, Bytes);
+
+#[derive(Clone)]
+pub(super) struct Job {
+    pub server: Rc<BrickServer>,
+    pub tenure: Tenure,
+    /// `FOR_MOVER` or `FOR_TRIM`.
+    pub purpose: Option<TimeSpec>,
+}
+
+impl BrickServer {
+    /// `None` unless the brick is the primary.
+    pub(super) fn snapshot_view<T>(&self, work: impl FnOnce(&mut SnapshotView<'_>) -> T) -> Option<T> {
+        self.core(|core| core.snapshots().as_mut().map(work))?
+    }
+}
+
+impl Job {
+    pub fn new(server: &Rc<BrickServer>) -> Res<Self> {
+        let tenure = server.snapshot_view(|view| view.tenure()).flatten().ok_or(ReplicaError::Busy)?;
+        Ok(Self { server: server.clone(), tenure, purpose: None })
+    }
+
+    pub fn view<T>(&self, work: impl FnOnce(&mut SnapshotView<'_>) -> Result<T, Errno>) -> Res<T> {
+        let result = self.server.snapshot_view(|view| {
+            let result = (view.tenure() == Some(self.tenure)).then(|| work(view));
+            result.filter(|result| !(matches!(result, Err(Errno::EIO)) && view.fail_over()))
+        });
+        result.flatten().ok_or(ReplicaError::Busy)?.map_err(|e| error(if e == record::DAMAGED { Errno::EIO } else { e }))
+    }
+
+    pub fn markers<T>(&self, work: impl FnOnce(&Markers) -> T) -> Res<T> {
+        self.view(|view| view.markers().map(work))
+    }
+
+    pub fn has_left(&self, bucket: Bucket) -> Res<bool> {
+        self.view(|view| Ok(view.has_left(bucket)))
+    }
+
+    pub async fn lock_shared(&self, gfid: Gfid) -> OwnedRwLockReadGuard<()> {
+        self.server.snapshots.locks.of(gfid).read_owned().await
+    }
+
+    /// The holder must not be cancelled while it has changes in flight.
+    pub async fn lock(&self, gfid: Gfid) -> OwnedRwLockWriteGuard<()> {
+        self.server.snapshots.locks.of(gfid).write_owned().await
+    }
+
+    /// Asks this brick's disk alone; `None` for `ENOENT`.
+    pub async fn look(&self, query: Fop) -> Res<Option<Reply>> {
+        self.server.prefetch(&query).await;
+        except(Errno::ENOENT, self.view(|view| view.query(&query)))
+    }
+
+    pub async fn find(&self, parent: Gfid, name: Bytes) -> Res<Option<Gfid>> {
+        Ok(self.look(Fop::Lookup { parent, name }).await?.and_then(|found| found.object()))
+    }
+
+    pub async fn exists(&self, gfid: Gfid) -> Res<bool> {
+        Ok(self.look(Fop::GetAttr { gfid }).await?.is_some())
+    }
+
+    /// A page of a directory that need not exist, and the cookie of the next.
+    pub async fn list(&self, gfid: Gfid, cookie: u64) -> Res<(Vec<DirEntry>, Option<u64>)> {
+        let Some(Reply::Entries { entries, end }) = self.look(Fop::ReadDir { gfid, cookie, bytes: PAGE_BYTES, plus: false }).await? else {
+            return Ok(Default::default());
+        };
+        let next = entries.last().filter(|_| !end).map(|last| last.cookie);
+        Ok((entries, next))
+    }
+
+    /// The cuts `within` a range at which a bucket has versions, oldest first.
+    pub async fn cuts(&self, bucket: Bucket, within: Range<Cut>) -> Res<Vec<Cut>> {
+        if !self.view(|view| Ok(view.knows_cuts(bucket)))? {
+            self.server.prefetch(&Fop::ReadDir { gfid: past_dir(bucket), cookie: 0, bytes: PAGE_BYTES, plus: false }).await;
+        }
+        self.view(|view| Ok(view.cuts(bucket)?.iter().copied().filter(|cut| within.contains(cut)).collect()))
+    }
+
+    pub async fn read_record(&self, parent: Gfid, name: &Bytes) -> Res<Option<Vec<u8>>> {
+        self.server.prefetch(&Fop::Lookup { parent, name: name.clone() }).await;
+        self.view(|view| record::read(|query| view.query(query), parent, name))
+    }
+
+    /// Adds the creation of a record to `batch`. If the record is long, that first executes the batch with its other links.
+    pub async fn add_record(&self, batch: &mut Vec<Request>, (parent, name): (Gfid, &Bytes), value: &[u8], label: &Bytes) -> Res {
+        let link = |(name, target)| (Fop::Symlink { parent, name, gfid: new_gfid(parent), target, uid: 0, gid: 0 }, label.clone());
+        let mut links = record::encode(name, value).into_iter().map(link);
+        let first = links.next();
+        if links.len() > 0 {
+            self.change(batch.drain(..).chain(links).collect()).await?;
+        }
+        batch.extend(first);
+        Ok(())
+    }
+
+    /// Executes changes, those with a common object in their order. A name that exists already is no error.
+    pub async fn change(&self, requests: Vec<Request>) -> Res {
+        for batch in requests.chunks(IN_FLIGHT_MAX) {
+            for ((_, data), result) in batch.iter().zip(self.execute(batch).await?) {
+                if matches!(except(Errno::EEXIST, result)?, Some((Reply::Written { len, .. }, _)) if len as usize != data.len()) {
+                    return Err(error(Errno::ENOSPC));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The same for changes without a payload.
+    pub async fn apply(&self, fops: impl IntoIterator<Item = Fop>) -> Res {
+        self.change(fops.into_iter().map(|fop| (fop, Bytes::new())).collect()).await
+    }
+
+    /// Executes one operation. The core verifies what it reads, and repairs it from another copy.
+    pub async fn call(&self, fop: Fop) -> Res<(Reply, Bytes)> {
+        self.execute(&[(fop, Bytes::new())]).await?.remove(0)
+    }
+
+    pub async fn read(&self, gfid: Gfid, range: Range<u64>) -> Res<Bytes> {
+        Ok(self.call(Fop::Read { gfid, offset: range.start, len: (range.end - range.start) as u32 }).await?.1)
+    }
+
+    pub async fn seek(&self, gfid: Gfid, offset: u64, whence: u32) -> Res<Option<u64>> {
+        let reply = except(Errno::ENXIO, self.call(Fop::Lseek { gfid, offset, whence }).await)?;
+        Ok(if let Some((Reply::Offset(found), _)) = reply { Some(found) } else { None })
+    }
+
+    /// Returns only when none of the requests is in flight any more.
+    async fn execute(&self, requests: &[Request]) -> Res<Vec<Res<(Reply, Bytes)>>> {
+        let (sink, mut responses) = mpsc::unbounded_channel();
+        let (route, position) =
+            (self.server.route(Sink::Local(sink)), Position { epoch: self.view(|view| Ok(view.epoch()))?, ..Position::default() });
+        for (number, (fop, payload)) in (0..).zip(requests) {
+            // Reads are about the object itself, whatever its layout.
+            let through = Through { fence: if is_change(fop) { 0 } else { UNCACHED }, hold: 0 };
+            let request = position.request((route.conn, number), 0, through, fop.clone(), payload.clone());
+            self.server.deliver(ReplicaEvent::Client(ClientRequest { time: self.purpose, ..request }));
+        }
+        let (mut results, mut missing) = (vec![Err(ReplicaError::Busy); requests.len()], requests.len());
+        while missing > 0 {
+            match task::timeout(LEASE, responses.recv()).await {
+                Ok(Some(response)) => {
+                    // What a redirection says about this request does not hold for the client's.
+                    let is_final = |e: &ReplicaError| matches!(e, ReplicaError::Errno(errno) if *errno != Errno::EREMCHG);
+                    let result = response.result.map_err(|e| if is_final(&e) { e } else { ReplicaError::Busy });
+                    (results[response.request as usize], missing) = (result.map(|reply| (reply, response.payload)), missing - 1);
+                }
+                // A brick that was closed answers nothing.
+                _ if Self::new(&self.server)?.tenure.primary != self.tenure.primary => break,
+                _ => {}
+            }
+        }
+        self.view(|_| Ok(results))
+    }
+}
+
+/// Creates a hidden directory.
+pub(super) const fn mkdir(parent: Gfid, name: Bytes, gfid: Gfid) -> Fop {
+    Fop::MkDir { parent, name, gfid, mode: 0o700, uid: 0, gid: 0 }
+}

@@ -1,0 +1,122 @@
+//! What a change destroys, and a cache of what is known to be saved.
+
+use brickraft_brick::replica::{Tenure, changes, named_objects};
+use brickraft_driver::mutation::SnapshotMutation;
+use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, Fop, Gfid, SetAttr};
+use brickraft_vocabulary::pointer::bucket_of_name;
+use brickraft_vocabulary::snapshot::Cut;
+use brickraft_vocabulary::snapshot::layout::{BLOCK_BYTES, is_hidden};
+use brickraft_vocabulary::stripe::SizeOp;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// Entries of the cache. It is emptied when it has more.
+const CACHED_MAX: usize = 1 << 18;
+/// After a run of so many saved blocks a writer counts as sequential.
+const SEQUENTIAL_BLOCKS_MIN: u64 = 4;
+/// Blocks that are saved ahead of such a writer.
+const AHEAD_BLOCKS_MAX: u64 = 128;
+
+/// What must be saved of an object. Each includes the record.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Need {
+    Record,
+    /// A name in the directory, and the record of the object behind it.
+    Name(Bytes),
+    /// The bytes (start, end) get new content.
+    Overwrite(u64, u64),
+    /// The bytes (start, end) become zeros, so holes need no saving. A truncation has the end `u64::MAX`.
+    Discard(u64, u64),
+}
+
+/// The blocks that have these bytes.
+pub(super) const fn blocks_of(start: u64, end: u64) -> Range<u64> {
+    if start < end { start / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) } else { 0..0 }
+}
+
+/// The needs of an operation, each with its object.
+pub(super) fn needs(fop: &Fop, payload: &[u8]) -> Vec<(Gfid, Need)> {
+    let has_names = fop.names().next().is_some();
+    let need = match *fop {
+        _ if !changes(fop) => return Vec::new(),
+        Fop::Write { offset, .. } => Need::Overwrite(offset, offset.saturating_add(payload.len() as u64)),
+        Fop::SetAttr { set: SetAttr { size: Some(size), .. }, .. } => Need::Discard(size, u64::MAX),
+        Fop::Fallocate { offset, len, mode, .. } if mode & !FALLOC_KEEP_SIZE != 0 => Need::Discard(offset, offset.saturating_add(len)),
+        Fop::Stripe { ref op, .. } => match SizeOp::decode(op, payload) {
+            Some(SizeOp::RollBack { size, .. }) => Need::Discard(size, u64::MAX),
+            _ => Need::Record,
+        },
+        _ => Need::Record,
+    };
+    let object = named_objects(fop).last().filter(|gfid| (!has_names || matches!(fop, Fop::Link { .. })) && has_versions(*gfid));
+    // Of a name in `FAR` only the object counts, and a creation there affects none.
+    let counts = |(dir, name): &(Gfid, &Bytes)| match *dir {
+        Gfid::FAR => fop.creates().is_none() && bucket_of_name(*dir, name).is_some(),
+        dir => dir != Gfid::INTENTS,
+    };
+    let names = fop.names().take(if SnapshotMutation::SkipRenameTarget.is_on() { 1 } else { 2 }).filter(counts);
+    names.map(|(dir, name)| (dir, Need::Name(name.clone()))).chain(object.map(|gfid| (gfid, need))).collect()
+}
+
+/// Whether snapshots can have this object.
+pub(super) fn has_versions(gfid: Gfid) -> bool {
+    !gfid.is_per_group() && !is_hidden(gfid)
+}
+
+/// How far a long [`Need::Discard`] has got.
+#[derive(Clone, Copy)]
+pub(super) struct Discarding {
+    pub offset: u64,
+    pub first_hole: Option<u64>,
+}
+
+/// It only has what is on all in-sync bricks, and blocks only once they are durable. That stays true until the next cut.
+#[derive(Default)]
+pub(super) struct Saved {
+    /// With the highest cut.
+    pub valid_for: (Tenure, Cut),
+    /// Objects that are newer than every snapshot. What has a name in such a directory was saved when it got the name.
+    pub new: BTreeSet<Gfid>,
+    /// The objects whose record is saved or not needed, each with the offset from which on its data needs no saving.
+    pub floors: BTreeMap<Gfid, u64>,
+    /// Names and discards.
+    pub done: BTreeSet<(Gfid, Need)>,
+    pub discarding: BTreeMap<(Gfid, Need), Discarding>,
+    /// The words of maps, by their number.
+    pub words: BTreeMap<(Gfid, u64), u64>,
+}
+
+impl Saved {
+    pub fn revalidate(&mut self, valid_for: (Tenure, Cut)) {
+        if self.valid_for != valid_for {
+            *self = Self { valid_for, ..Self::default() };
+        }
+    }
+
+    pub fn evict(&mut self) {
+        if self.new.len() + self.floors.len() + self.done.len() + self.discarding.len() + self.words.len() > CACHED_MAX {
+            *self = Self { valid_for: self.valid_for, ..Self::default() };
+        }
+    }
+
+    fn has_block(&self, gfid: Gfid, block: u64) -> bool {
+        self.words.get(&(gfid, block / 64)).is_some_and(|word| word >> (block % 64) & 1 == 1)
+    }
+
+    pub fn has(&self, key @ (gfid, need): &(Gfid, Need)) -> bool {
+        self.new.contains(gfid)
+            || match (need, self.floors.get(gfid)) {
+                (Need::Record, floor) => floor.is_some(),
+                (&Need::Overwrite(start, end), Some(&floor)) => blocks_of(start, end.min(floor)).all(|block| self.has_block(*gfid, block)),
+                (Need::Discard(start, _), Some(floor)) if start >= floor => true,
+                _ => self.done.contains(key),
+            }
+    }
+
+    /// Extends the blocks of a sequential writer by as many as it has behind it, so that it pays for few flushes.
+    pub fn with_ahead(&self, gfid: Gfid, blocks: Range<u64>) -> Range<u64> {
+        let run = (0..blocks.start).rev().take(AHEAD_BLOCKS_MAX as usize).take_while(|block| self.has_block(gfid, *block)).count() as u64;
+        blocks.start..blocks.end + if run >= SEQUENTIAL_BLOCKS_MIN { run } else { 0 }
+    }
+}

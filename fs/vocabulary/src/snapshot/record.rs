@@ -1,0 +1,50 @@
+//! Stores an immutable value with its checksum as the text of a symbolic link.
+//!
+//! A link is created atomically, also by a heal, and the file system's journal makes it durable no later than the changes that follow it.
+//! A long value continues in further links, which must be complete before the first one is created.
+
+use crate::fop::{Errno, Fop, FopResult, Gfid, Reply, if_any};
+use bytes::Bytes;
+
+/// The bytes of a value in one link. XFS allows texts of 1,023 bytes.
+const LINK_BYTES_MAX: usize = 960;
+/// A record does not match its checksum, or lacks a part.
+pub const DAMAGED: Errno = Errno(rustix::io::Errno::BADMSG.raw_os_error());
+
+/// The checksum of the whole value, the number of links after this one, and this link's bytes.
+type Link = ([u8; 4], usize, Vec<u8>);
+
+/// The checksum is part of the name, so that the links of an interrupted attempt cannot pass for those of another value.
+fn continuation(name: &[u8], sum: [u8; 4], remaining: usize) -> Bytes {
+    [name, format!(".{:08x}.{remaining}", u32::from_le_bytes(sum)).as_bytes()].concat().into()
+}
+
+/// The names and texts of the links for a value that is not empty. The first has `name`.
+#[must_use]
+pub fn encode(name: &Bytes, value: &[u8]) -> Vec<(Bytes, Bytes)> {
+    let (sum, count) = (crc32fast::hash(value).to_le_bytes(), value.len().div_ceil(LINK_BYTES_MAX));
+    let link = |(bytes, remaining): (&[u8], usize)| {
+        let mut text = postcard::to_allocvec_cobs(&(sum, remaining, bytes)).expect("plain data");
+        // The terminator is the only zero byte.
+        text.pop();
+        (if remaining + 1 == count { name.clone() } else { continuation(name, sum, remaining) }, text.into())
+    };
+    value.chunks(LINK_BYTES_MAX).zip((0..count).rev()).map(link).collect()
+}
+
+/// The value of this name, if it exists.
+///
+/// # Errors
+/// [`DAMAGED`], or the error of `query`.
+pub fn read(mut query: impl FnMut(&Fop) -> FopResult, parent: Gfid, name: &Bytes) -> Result<Option<Vec<u8>>, Errno> {
+    let mut link = |name| {
+        let Some(found) = if_any(query(&Fop::Lookup { parent, name }))? else { return Ok(None) };
+        let Some(Reply::Data(text)) = if_any(query(&Fop::ReadLink { gfid: found.object().ok_or(DAMAGED)? }))? else { return Err(DAMAGED) };
+        postcard::from_bytes_cobs::<Link>(&mut text.to_vec()).map(Some).map_err(|_| DAMAGED)
+    };
+    let Some((sum, others, mut value)) = link(name.clone())? else { return Ok(None) };
+    for remaining in (0..others).rev() {
+        value.extend(link(continuation(name, sum, remaining))?.ok_or(DAMAGED)?.2);
+    }
+    if crc32fast::hash(&value).to_le_bytes() == sum { Ok(Some(value)) } else { Err(DAMAGED) }
+}
