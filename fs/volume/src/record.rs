@@ -1,7 +1,9 @@
 //! What is written down of a volume: its record in the coordination store, and what a mount is told of it. Both are JSON.
 
+mod geo;
 mod level;
 
+pub use geo::GEO_KEY;
 pub use level::LEVEL_KEY;
 
 use crate::check::Check;

@@ -44,9 +44,9 @@ impl VolumeRecord {
         }
     }
 
-    /// The options that were set, without the level.
+    /// The options that were set, without the entries that only the servers change.
     pub fn configured_options(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.options.iter().filter(|(key, _)| *key != LEVEL_KEY)
+        self.options.iter().filter(|(key, _)| ![LEVEL_KEY, super::GEO_KEY].contains(&key.as_str()))
     }
 }
 

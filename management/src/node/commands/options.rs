@@ -8,7 +8,7 @@ use crate::protocol::{Ask, ClientStatus, UNKNOWN_REQUEST};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context as _, Result, ensure};
 use brickraft_volume::options::{self, Setting};
-use brickraft_volume::record::LEVEL_KEY;
+use brickraft_volume::record::{GEO_KEY, LEVEL_KEY};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -64,10 +64,11 @@ pub async fn volume_reset(cx: &Context, name: &str, option: Option<&str>) -> Res
     }
     let edit = |volume: &mut VolumeRecord| {
         let Some(typed) = option else {
-            volume.options.retain(|key, _| key == options::QUOTA || key == LEVEL_KEY);
+            volume.options.retain(|key, _| [options::QUOTA, LEVEL_KEY, GEO_KEY].contains(&key.as_str()));
             return Ok(());
         };
         ensure!(typed != LEVEL_KEY, "the format level cannot be lowered");
+        ensure!(typed != GEO_KEY, "{GEO_KEY} is not an option (brickraft volume geo-replication {name} status)");
         // Notes, and what another release may have set, go by their full names.
         if volume.options.remove(typed).is_none() && !typed.starts_with(options::NOTES) {
             volume.options.remove(options::find(typed)?.key());
