@@ -8,6 +8,7 @@
 //! | [`migrate`] | taking over the data of etcd and GlusterFS, and directory trees |
 //! | [`level`] | the requests that choose a format level |
 //! | [`quota`] | the requests and answers of `volume quota` |
+//! | [`snapshot`] | the records and requests of `volume snapshot` |
 //! | [`survey`] | the facts and the verdict of `brickraft status` |
 //! | [`recovery`], [`export`] | rebuilding records from bricks, and copying files out of bricks |
 //!
@@ -21,6 +22,6 @@ pub mod node;
 mod racks;
 pub mod recovery;
 
-pub use brickraft_management_protocol::{address, client, level, profile, protocol, quota, records, speaker, survey};
+pub use brickraft_management_protocol::{address, client, level, profile, protocol, quota, records, snapshot, speaker, survey};
 #[doc(hidden)]
 pub use brickraft_management_protocol::{pool, writer};

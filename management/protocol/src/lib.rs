@@ -18,6 +18,7 @@ pub mod records;
 pub mod recovery;
 #[doc(hidden)]
 pub mod request;
+pub mod snapshot;
 pub mod speaker;
 pub mod survey;
 #[doc(hidden)]

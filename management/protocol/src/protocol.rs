@@ -607,14 +607,25 @@ pub async fn ask_async<T: DeserializeOwned>(address: &str, ask: &Ask, timeout: D
 /// Sends `ask` on a new connection, as the server that `pool` belongs to, and reads the answer.
 #[doc(hidden)]
 pub fn exchange<'a>(pool: Option<Pool>, address: &'a str, ask: &'a Ask) -> LocalFuture<'a, std::io::Result<Bytes>> {
-    Box::pin(async move {
-        let mut stream = speaker::connect_as(pool.as_ref(), address, ask).await?;
-        stream.write_all(&Preface::Management.bytes()).await?;
-        stream.write_all(&encode(0, &[], 0)).await?;
-        stream.write_all(&encode(1, &encode_ask(ask).map_err(std::io::Error::other)?, 0)).await?;
-        stream.flush().await?;
-        Ok(greet_back(stream).await?.head)
-    })
+    Box::pin(async move { round_trip(pool, address, ask, &encode_ask(ask).map_err(std::io::Error::other)?).await })
+}
+
+/// The same for an encoded request that is not an [`Ask`].
+#[doc(hidden)]
+pub fn exchange_json(pool: Option<Pool>, address: &str, request: Vec<u8>) -> LocalFuture<'_, std::io::Result<Bytes>> {
+    Box::pin(
+        async move { round_trip(pool, address, &Ask::Features, &within_frame("request", request).map_err(std::io::Error::other)?).await },
+    )
+}
+
+/// The connection is secured as for `kind`.
+async fn round_trip(pool: Option<Pool>, address: &str, kind: &Ask, request: &[u8]) -> std::io::Result<Bytes> {
+    let mut stream = speaker::connect_as(pool.as_ref(), address, kind).await?;
+    stream.write_all(&Preface::Management.bytes()).await?;
+    stream.write_all(&encode(0, &[], 0)).await?;
+    stream.write_all(&encode(1, request, 0)).await?;
+    stream.flush().await?;
+    Ok(greet_back(stream).await?.head)
 }
 
 /// Waits for the answer of the server at `address`.

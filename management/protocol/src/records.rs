@@ -14,6 +14,7 @@
 //! | `confinement/<credential>` | [`ConfinementRecord`] |
 //! | `migration/<volume>` | [`MigrationRecord`] |
 //! | `project/<volume id>/<id>` | [`Project`](brickraft_vocabulary::project::Project) |
+//! | `snapshot/<volume id>/<cut>` | [`SnapshotRecord`](crate::snapshot::SnapshotRecord) |
 //! | `walk/<volume id>/<job>` | the position of a check or a labelling |
 //! | `writer/<volume id>/<path>`, `evicted/<volume id>` | the single writer of a directory, and the sessions of evicted ones |
 //!
@@ -30,6 +31,7 @@ pub mod encoding;
 
 use crate::migration::MigrationRecord;
 use crate::pool::{POOL_KEY, PoolRecord};
+use crate::snapshot::Snapshots;
 use crate::writer::Evicted;
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
@@ -37,6 +39,7 @@ use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::level::UnsupportedLevel;
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId, Projects};
 use brickraft_vocabulary::shared_map::SharedMap;
+use brickraft_vocabulary::snapshot::Cut;
 pub use brickraft_volume::record::{BucketRange, BucketTable, VolumeRecord, VolumeStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -234,6 +237,8 @@ pub struct ClusterView {
     pub migrations: BTreeMap<String, MigrationRecord>,
     /// The projects by volume id. No entry is empty.
     pub projects: BTreeMap<String, Arc<Projects>>,
+    /// The snapshots by volume id. No entry is empty.
+    pub snapshots: BTreeMap<String, Arc<Snapshots>>,
     /// The volumes whose format level is too new for this program, by name. They are not in `volumes`.
     #[doc(hidden)]
     pub unsupported: BTreeMap<String, UnsupportedLevel>,
@@ -248,7 +253,7 @@ pub struct ClusterView {
     pub evicted: BTreeMap<String, Evicted>,
     /// When each record that could be read was last changed, by key.
     revisions: SharedMap<String, u64>,
-    /// When a record other than a group's configuration, a project, a position or a writer was last written.
+    /// When a record other than a group's configuration, a project, a snapshot, a position or a writer was last written.
     #[doc(hidden)]
     pub layout_revision: u64,
 }
@@ -270,13 +275,16 @@ impl ClusterView {
             "confinement" => set(&mut self.confinements, Some(rest.to_owned()), key, value),
             "migration" => set(&mut self.migrations, Some(rest.to_owned()), key, value),
             "project" => rest.split_once('/').is_some_and(|(volume, id)| self.set_project(volume, hex(id).map(ProjectId), key, value)),
+            "snapshot" => {
+                rest.split_once('/').is_some_and(|(volume, cut)| self.set_snapshot(volume, cut.parse().ok().map(Cut), key, value))
+            }
             "walk" => set(&mut self.walks, Some(key.to_owned()), key, value),
             "evicted" => set(&mut self.evicted, Some(rest.to_owned()), key, value),
             "brick" => set(&mut self.bricks, hex(rest), key, value),
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
         };
-        if !matches!(kind, "group" | "project" | "walk" | "writer" | "evicted") {
+        if !matches!(kind, "group" | "project" | "snapshot" | "walk" | "writer" | "evicted") {
             self.layout_revision = self.layout_revision.max(revision);
         }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.
@@ -316,6 +324,20 @@ impl ClusterView {
         Arc::make_mut(self.projects.entry(volume.to_owned()).or_default()).set(id, read.remove(&id));
         self.projects.retain(|_, projects| projects.count() > 0);
         true
+    }
+
+    fn set_snapshot(&mut self, volume: &str, cut: Option<Cut>, key: &str, value: Option<&[u8]>) -> bool {
+        let mut read = BTreeMap::new();
+        let Some(cut) = cut.filter(|_| set(&mut read, cut, key, value)) else { return false };
+        Arc::make_mut(self.snapshots.entry(volume.to_owned()).or_default()).set(cut, read.remove(&cut));
+        self.snapshots.retain(|_, snapshots| snapshots.all().next().is_some());
+        true
+    }
+
+    /// The snapshots of the volume with this id.
+    #[must_use]
+    pub fn snapshots_of(&self, volume_id: &str) -> Arc<Snapshots> {
+        self.snapshots.get(volume_id).cloned().unwrap_or_default()
     }
 
     /// The projects of the volume with this id.

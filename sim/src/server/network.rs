@@ -95,8 +95,12 @@ impl PeerLink for Link {
 }
 
 async fn exchange(address: &str, request: &impl Serialize) -> io::Result<Bytes> {
+    exchange_json(address, serde_json::to_vec(request).expect("plain data")).await
+}
+
+async fn exchange_json(address: &str, request: Vec<u8>) -> io::Result<Bytes> {
     let socket = connect(address, greeting(Preface::Management, &()), CONNECT_TIMEOUT).await?;
-    socket.send(Packet::of(serde_json::to_vec(request).expect("plain data")))?;
+    socket.send(Packet::of(request))?;
     Ok(socket.recv().await.ok_or(ErrorKind::UnexpectedEof)?.head)
 }
 
@@ -114,6 +118,10 @@ pub struct Network;
 impl platform::Network for Network {
     fn ask<'a>(&'a self, address: &'a str, request: &'a Ask) -> LocalFuture<'a, io::Result<Bytes>> {
         Box::pin(exchange(address, request))
+    }
+
+    fn ask_json<'a>(&'a self, address: &'a str, request: Vec<u8>) -> LocalFuture<'a, io::Result<Bytes>> {
+        Box::pin(exchange_json(address, request))
     }
 
     fn link(&self, address: &str, _: NodeId, hello: BrickHello, on_event: Box<dyn Fn(LinkEvent)>) -> Box<dyn PeerLink> {

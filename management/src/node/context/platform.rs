@@ -97,6 +97,11 @@ pub trait Network: Send + Sync {
     /// Sends a management request, and returns the JSON of `Result<Value, String>` that the server answers.
     fn ask<'a>(&'a self, address: &'a str, ask: &'a Ask) -> LocalFuture<'a, io::Result<Bytes>>;
 
+    /// The same for an encoded request that is not an [`Ask`].
+    fn ask_json<'a>(&'a self, _address: &'a str, _request: Vec<u8>) -> LocalFuture<'a, io::Result<Bytes>> {
+        Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
+
     /// Starts a link to a brick of the server `node`, on the calling thread's event loop. `on_event` is called from a task of its own.
     fn link(&self, address: &str, node: NodeId, hello: BrickHello, on_event: Box<dyn Fn(LinkEvent)>) -> Box<dyn PeerLink>;
 

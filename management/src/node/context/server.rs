@@ -5,7 +5,7 @@ use super::cluster::Cluster;
 use super::config::ServerConfig;
 use super::platform::{Network, ask_over};
 use super::url::Url;
-use crate::protocol::{Ask, AskError, Whoami};
+use crate::protocol::{Ask, AskError, Whoami, answer_within, decode};
 use crate::records::{ClusterView, NodeRecord};
 use anyhow::{Context as _, Result};
 use brickraft_brick::replica::BrickId;
@@ -95,6 +95,18 @@ impl Context {
         }
         let address = view.nodes.get(&node).map(|n| n.address.clone()).with_context(|| format!("unknown server {:016x}", node.0))?;
         Ok(self.ask(&address, &ask, timeout).await?)
+    }
+
+    /// Sends a request that is not an [`Ask`] to a server, which may be this one.
+    pub async fn ask_json<T: DeserializeOwned>(
+        &self,
+        view: &ClusterView,
+        node: NodeId,
+        request: &impl Serialize,
+        timeout: Duration,
+    ) -> Result<T> {
+        let address = &view.nodes.get(&node).with_context(|| format!("unknown server {:016x}", node.0))?.address;
+        Ok(decode(address, &answer_within(address, timeout, self.network.ask_json(address, serde_json::to_vec(request)?)).await?)?)
     }
 
     /// Sends a request to the servers of these bricks, all at once.

@@ -1,7 +1,7 @@
 //! Other servers over TCP, with TLS once the cluster is secure.
 
 use crate::node::context::{LinkEvent, Network, PeerLink};
-use crate::protocol::{Ask, exchange};
+use crate::protocol::{Ask, exchange, exchange_json};
 use crate::speaker::Speaker;
 use brickraft_driver::LocalFuture;
 use brickraft_engine::types::NodeId;
@@ -20,6 +20,10 @@ pub struct Tcp(pub Option<Pool>);
 impl Network for Tcp {
     fn ask<'a>(&'a self, address: &'a str, ask: &'a Ask) -> LocalFuture<'a, io::Result<Bytes>> {
         exchange(self.0.clone(), address, ask)
+    }
+
+    fn ask_json<'a>(&'a self, address: &'a str, request: Vec<u8>) -> LocalFuture<'a, io::Result<Bytes>> {
+        exchange_json(self.0.clone(), address, request)
     }
 
     fn link(&self, address: &str, node: NodeId, hello: BrickHello, on_event: Box<dyn Fn(LinkEvent)>) -> Box<dyn PeerLink> {
