@@ -64,8 +64,8 @@ impl Outgoing for mpsc::UnboundedSender<Message> {
 }
 
 /// A serving brick with one connected mount.
-struct Fixture {
-    server: Rc<BrickServer>,
+pub(crate) struct Fixture {
+    pub server: Rc<BrickServer>,
     lease: Arc<NodeLease>,
     rights: Arc<Rights>,
     requests: mpsc::UnboundedSender<Message>,
@@ -74,7 +74,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new() -> Self {
+    pub async fn new() -> Self {
         let (clock, lease, rights) = (Clock::start(), Arc::<NodeLease>::default(), Arc::<Rights>::default());
         lease.extend(clock.now().after(Duration::from_secs(3600)), 1);
         let server = BrickServer::new(BRICK, clock, lease.clone(), Arc::default(), now() - Duration::from_secs(10));
@@ -100,10 +100,17 @@ impl Fixture {
 
     /// `None` if the server has closed the connection.
     async fn ask(&mut self, fop: Fop) -> Option<ServerMessage> {
+        Some(self.exchange(fop, Bytes::new()).await?.0)
+    }
+
+    /// The same with the payloads.
+    pub async fn exchange(&mut self, fop: Fop, payload: Bytes) -> Option<(ServerMessage, Bytes)> {
         self.last_op += 1;
-        let request = ClientMessage::Op { op: self.last_op, acked: 0, retry: false, epoch: self.config().epoch, fence: 0, fop };
-        let _ = self.requests.send(Message { id: self.last_op, head: request.encode(Behind::default()).into(), payload: Bytes::new() });
-        Some(self.responses.recv().await?.decode("response").expect("a response"))
+        let request =
+            ClientMessage::Op { op: self.last_op, acked: self.last_op - 1, retry: false, epoch: self.config().epoch, fence: 0, fop };
+        let _ = self.requests.send(Message { id: self.last_op, head: request.encode(Behind::default()).into(), payload });
+        let response = self.responses.recv().await?;
+        Some((response.decode("response").expect("a response"), response.payload))
     }
 
     /// Sends a deferred mkdir as operation `first`, without waiting for the answer.

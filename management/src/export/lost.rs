@@ -5,6 +5,7 @@
 use super::{Export, Step};
 use anyhow::{Context, Result};
 use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::snapshot::layout::is_hidden;
 use brickraft_vocabulary::stripe::is_chunk;
 use std::fs::{DirBuilder, File};
 use std::io::{self, BufWriter, Write};
@@ -24,7 +25,7 @@ impl Export<'_> {
             for brick in &self.bricks.all {
                 for entry in brick.far_objects().with_context(|| format!("list the objects of {}", brick.path().display()))? {
                     let (gfid, named_by) = entry.with_context(|| format!("list the objects of {}", brick.path().display()))?;
-                    if self.reached.contains(&gfid) || self.links.contains_key(&gfid) {
+                    if is_hidden(gfid) || self.reached.contains(&gfid) || self.links.contains_key(&gfid) {
                         continue;
                     }
                     // It is exported with its file.

@@ -1,5 +1,5 @@
 //! A lock for each object's versions. Saving and trimming are exclusive, so nothing that is not saved can change under a reader.
-//! Nobody holds two at once.
+//! Nobody holds those of two users' objects at once.
 
 use brickraft_vocabulary::fop::Gfid;
 use std::cell::{Cell, RefCell};

@@ -28,6 +28,8 @@ mod needs;
 mod preserve;
 mod queries;
 mod save;
+#[cfg(test)]
+mod tests;
 mod trim;
 
 pub(crate) use preserve::Change;

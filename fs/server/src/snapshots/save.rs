@@ -18,17 +18,19 @@ pub(super) fn version_label(object: &Object) -> Bytes {
     object.label.project.snapshots().label()
 }
 
-/// Adds the creation of a version's record to `batch`, after the directories that it needs.
+/// Adds the creation of a version's record to `batch`, and creates the directories that it needs.
 pub(super) async fn add_version(job: &Job, batch: &mut Vec<Request>, version: Version, object: &Object) -> Res {
     let (bucket, label) = (version.gfid.bucket(), ProjectId::ROOT.snapshots().label());
     let past = layout::past_dir(bucket);
-    if !job.exists(layout::retired_dir(bucket)).await? {
-        let dirs =
-            [mkdir(Gfid::FAR, layout::past_name(bucket), past), mkdir(past, layout::RETIRED_NAME.into(), layout::retired_dir(bucket))];
-        job.change(dirs.map(|fop| (fop, label.clone())).into()).await?;
-    }
-    if !job.exists(version.dir()).await? {
-        batch.push((mkdir(past, layout::cut_name(version.cut), version.dir()), label));
+    let dirs = [
+        (Gfid::FAR, layout::past_name(bucket), past),
+        (past, layout::RETIRED_NAME.into(), layout::retired_dir(bucket)),
+        (past, layout::cut_name(version.cut), version.dir()),
+    ];
+    if !job.exists(version.dir()).await? || !job.exists(layout::retired_dir(bucket)).await? {
+        // A trim removes the first two under this lock, if there is no third.
+        let _lock = job.lock(past).await;
+        job.change(dirs.map(|(parent, name, gfid)| (mkdir(parent, name, gfid), label.clone())).into()).await?;
     }
     job.add_record(batch, (version.dir(), &layout::object_name(version.gfid)), &encode_object(object), &version_label(object)).await
 }

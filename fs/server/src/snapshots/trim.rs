@@ -38,7 +38,9 @@ pub(crate) async fn run(server: Weak<BrickServer>) {
 }
 
 /// An error in one place does not stop the others, which may free the space that it needs.
-async fn pass(job: &Job) -> Res {
+pub(super) async fn pass(job: &Job) -> Res {
+    // One pass at a time.
+    let _lock = job.lock(Gfid::FAR).await;
     let deleted: BTreeSet<Cut> =
         job.markers(|all| all.iter().filter(|(_, state, _)| *state == MarkerState::Deleted).map(|(cut, ..)| cut).collect())?;
     let (mut result, mut next, mut trimmed) = (Ok(()), (!deleted.is_empty()).then_some(Bucket(0)), deleted.clone());
@@ -79,8 +81,9 @@ async fn trim_bucket(job: &Job, bucket: Bucket, cut: Cut) -> Res {
             let _lock = job.lock(gfid).await;
             Trim { job, version: Version { gfid, cut } }.release_retired().await?;
         }
-        if job.markers(|markers| markers.newest().is_none())? {
-            let (name, top) = (layout::RETIRED_NAME.into(), layout::past_name(bucket));
+        let (name, top) = (layout::RETIRED_NAME.into(), layout::past_name(bucket));
+        let _lock = job.lock(past).await;
+        if job.cuts(bucket, Cut(0)..Cut::LIVE).await?.is_empty() {
             job.apply([Fop::RmDir { parent: past, name }, Fop::RmDir { parent: Gfid::FAR, name: top }]).await?;
         }
     }

@@ -23,6 +23,7 @@ use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME
 use brickraft_vocabulary::gate::Span;
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::{far_name, parse_far_name, passing_name};
+use brickraft_vocabulary::snapshot::layout::is_hidden;
 use brickraft_vocabulary::stripe::{HEAD_BYTES_MIN, StripeOp};
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
@@ -80,7 +81,7 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             let group = self.group(volume.buckets.group_of(bucket))?;
             let (span, mut dirs) = (Span { first: bucket.0, last: bucket.0 }, Vec::new());
             for page in dir_pages(group, span) {
-                for dir in page? {
+                for dir in page?.into_iter().filter(|dir| !is_hidden(*dir)) {
                     dirs.push((own_files(group, dir).map(|file| Ok(file?.1.blocks * 512)).sum::<Result<u64, Errno>>()?, dir));
                 }
             }
@@ -139,12 +140,15 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
             if bucket == dir.bucket() || some.iter().any(|pair| pair.old.gfid == old.gfid) {
                 continue;
             }
-            if old.nlink != 1 || (old.size > HEAD_BYTES_MIN && !is_unstriped(home, old.gfid)) {
+            // After a restore, a snapshot may still keep an earlier copy under that gfid.
+            let new = old.gfid.moved_to(bucket);
+            let is_taken =
+                if_any(self.group(table.group_of(bucket))?.call_as(&Caller::process(), &Fop::GetAttr { gfid: new }, &[]))?.is_some();
+            if is_taken || old.nlink != 1 || (old.size > HEAD_BYTES_MIN && !is_unstriped(home, old.gfid)) {
                 left += u64::from(skipped.insert(old.gfid));
                 continue;
             }
             bytes += old.size;
-            let new = old.gfid.moved_to(bucket);
             some.push(Pair { name, old, new, pointer: mark(dir) });
             if some.len() >= FILES || bytes >= BYTES {
                 left += self.divide_some(dir, from, table, &std::mem::take(&mut some))?;

@@ -7,6 +7,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::listing::pages_as;
 use brickraft_vocabulary::pointer::{far_name, parse_far_name};
+use brickraft_vocabulary::snapshot::layout::is_hidden;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
@@ -33,7 +34,11 @@ impl<V: Translator, L: Ledger> Mover<'_, V, L> {
                 let page = page?;
                 let all = page.iter().filter_map(|e| parse_far_name(&e.name).map(|(object, by)| Link { object, kind: e.kind, by }));
                 // A group may still hold leftovers of buckets that have moved away.
-                links.extend(all.filter(|link| is_lost(link.by) && volume.buckets.group_of(link.object.bucket()) == group));
+                links.extend(
+                    all.filter(|link| {
+                        is_lost(link.by) && !is_hidden(link.object) && volume.buckets.group_of(link.object.bucket()) == group
+                    }),
+                );
             }
         }
         let (mut listings, mut found) = (BTreeMap::new(), None);

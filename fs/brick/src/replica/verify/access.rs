@@ -48,7 +48,6 @@ pub fn damaged_blocks(cx: &mut Cx, fop: &Fop, data: &[u8]) -> Option<FileBlocks>
 /// Executes a query. A mover's questions about content are verified as a heal's are.
 pub fn query(cx: &mut Cx, fop: &Fop) -> FopResult {
     let call = match *fop {
-        Fop::Objects { first, last, after } => return crate::replica::guards::snapshots::objects(cx, first, last, after),
         _ if !cx.checksums.is_on() => return cx.store.query(fop),
         Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } if offset.is_multiple_of(CHUNK_BYTES) => {
             HealCall::Sums { gfid, offset, end }

@@ -8,6 +8,7 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::{self, bucket_of_name, far_name, parse_far_name, parse_passing_name};
+use brickraft_vocabulary::snapshot::layout::is_hidden;
 use brickraft_vocabulary::stripe::{StripeOp, is_chunk};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::walk::{LEG_OBJECTS, Walker};
@@ -88,6 +89,7 @@ impl<V: Translator> Checker<'_, V> {
             let mut files = Vec::new();
             for entry in page?.into_iter().filter(|entry| bucket_of_name(Gfid::FAR, &entry.name).is_some_and(|bucket| self.owns(bucket))) {
                 match parse_far_name(&entry.name) {
+                    _ if is_hidden(entry.gfid) => {}
                     Some((_, parent)) if entry.kind == FileKind::Dir => _ = dirs.insert((parent, entry.gfid)),
                     Some((_, by)) => files.push((by, entry)),
                     None => {

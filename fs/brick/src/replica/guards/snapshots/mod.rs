@@ -133,7 +133,7 @@ impl Snapshots {
 
     /// Whether a file must outlive its last name. In doubt it must.
     pub fn keeps(&mut self, cx: &mut Cx, gfid: Gfid) -> bool {
-        if !self.is_active(cx) || cx.has_left(gfid) || SnapshotMutation::DestroyDeletedFile.is_on() {
+        if !self.is_active(cx) || SnapshotMutation::DestroyDeletedFile.is_on() {
             return false;
         }
         let Ok(cuts) = self.index.cuts(cx, gfid.bucket()) else { return true };
@@ -150,14 +150,18 @@ pub fn retire(cx: &mut Cx, pipeline: &mut Pipeline, gfid: Gfid) -> Result<(), Er
     cx.store.keep_orphan(gfid, false)
 }
 
-/// Answers [`Fop::Objects`] without the markers, which no move or check may touch.
-pub fn objects(cx: &mut Cx, first: u16, last: u16, mut after: Option<Gfid>) -> FopResult {
+/// Answers [`Fop::Objects`] without the markers. Only the mover sees versions.
+pub fn objects(cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
+    let Fop::Objects { first, last, mut after } = r.fop else { return None };
+    let is_left_out = if cx.is_mover(r) { is_marker } else { is_hidden };
     loop {
-        let Reply::Objects(mut page) = cx.store.query(&Fop::Objects { first, last, after })? else { return Err(Errno::EIO) };
-        if page.extract_if(.., |(gfid, ..)| is_marker(*gfid)).count() == 0 || !page.is_empty() {
-            return Ok(Reply::Objects(page));
-        }
-        after = Some(layout::marker_gfid(u64::MAX));
+        let mut result = cx.store.query(&Fop::Objects { first, last, after });
+        let Ok(Reply::Objects(page)) = &mut result else { return Some(result) };
+        let left_out = page.extract_if(.., |(gfid, ..)| is_left_out(*gfid)).last();
+        // An empty page would end the list. Hidden gfids of one kind and bucket differ only in their second half.
+        let Some((mut gfid, ..)) = left_out.filter(|_| page.is_empty()) else { return Some(result) };
+        gfid.0[8..].fill(u8::MAX);
+        after = Some(gfid);
     }
 }
 

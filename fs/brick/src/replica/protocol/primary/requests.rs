@@ -2,7 +2,7 @@
 
 use super::Primary;
 use crate::checksums::FileBlocks;
-use crate::replica::guards::snapshots::{names_hidden, retire};
+use crate::replica::guards::snapshots::{names_hidden, objects, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
 use crate::replica::guards::{Event, locks::is_lock, quorum::NO_QUORUM};
 use crate::replica::protocol::flight::{Flight, Op, Outcome, forget_relinked};
@@ -199,7 +199,7 @@ impl Primary {
         let may_be_open = is_open || self.grace_until.is_some_and(|until| cx.now < until);
         let keep = unlinked
             .filter(|gfid| may_be_open || has_chunks(cx, *gfid))
-            .or_else(|| deleted.filter(|gfid| self.guards.snapshots.keeps(cx, *gfid)));
+            .or_else(|| deleted.filter(|gfid| !cx.has_left(*gfid) && self.guards.snapshots.keeps(cx, *gfid)));
         keep.map_or(Ok(()), |gfid| cx.store.keep_orphan(gfid, true))?;
         let label = if r.fop.creates().is_some() { r.payload.clone() } else { Bytes::new() };
         let time = cx.time_of(r);
@@ -261,8 +261,8 @@ impl Primary {
                     return;
                 }
                 if self.guards.snapshots.keeps(cx, gfid) {
-                    // After an error it stays an orphan, and has another turn later.
-                    if retire(cx, &mut self.pipeline, gfid).is_err() {
+                    // Otherwise it has another turn later. A bucket that still has versions may be about to arrive.
+                    if cx.has_left(gfid) || retire(cx, &mut self.pipeline, gfid).is_err() {
                         self.grace_until.get_or_insert(cx.now.after(cx.timing.grace));
                     }
                     return self.launch_prepared(cx, local);
@@ -350,7 +350,7 @@ impl Primary {
         if let Fop::Inspect { gfid, query: Inspection::REPAIR } = r.fop {
             self.repairs.queue_verification(cx, gfid);
         }
-        let mut result = access::query(cx, &r.fop);
+        let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
         if let Ok(Reply::Objects(objects)) = &mut result {
             objects.iter_mut().for_each(|(gfid, _, open)| *open = cx.sessions.is_open(*gfid));
         }
