@@ -16,7 +16,7 @@ use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr, if_any
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::{POINTER_ID, far_name};
 use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::stripe::{Column, Head, StripeOp, UNIT, chunk_gfid};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Column, Head, StripeOp, UNIT, chunk_gfid};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use std::sync::Arc;
@@ -206,5 +206,19 @@ impl<V: Translator> Chunks<V> {
         result?;
         let last = if head.is_deleted { StripeOp::Destroy } else { StripeOp::Trimmed { version: head.layout.version } };
         if_any(self.router.send(caller, file, (last.on(file), UNCACHED))).map(drop)
+    }
+
+    /// The striped files among these, also those with a damaged layout.
+    pub(super) fn striped_among(&self, caller: &Caller, files: Vec<Gfid>) -> Result<Vec<Gfid>, Errno> {
+        let heads = self.router.send_each(caller, files.iter().map(|&gfid| (gfid, (StripeOp::Get.on(gfid), UNCACHED))).collect());
+        let mut striped = Vec::new();
+        for (file, head) in files.into_iter().zip(heads) {
+            match head {
+                Ok(Reply::Head(head)) if !head.layout.extents.is_empty() => striped.push(file),
+                Err(BAD_LAYOUT) => striped.push(file),
+                other => drop(if_any(other)?),
+            }
+        }
+        Ok(striped)
     }
 }

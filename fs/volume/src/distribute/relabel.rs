@@ -17,7 +17,7 @@ use brickraft_vocabulary::inspection::{Inspection, Orphans};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::far_name;
 use brickraft_vocabulary::project::{PATH_BYTES_MAX, Phase, ProjectId, ProjectOp, Projects};
-use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, HEAD_BYTES_MIN, StripeOp};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, HEAD_BYTES_MIN};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::walk::{Estimate, LEG_OBJECTS};
 use bytes::Bytes;
@@ -325,22 +325,13 @@ impl<V: Translator> Walk<'_, V> {
             files.extend((entry.kind == FileKind::File && may_be_striped).then_some(gfid));
         }
         let mut refused = self.set(changes)?;
-        for file in self.striped_among(files) {
+        for file in self.groups.chunks.striped_among(self.caller, files)? {
             refused.extend(self.chunks(file, project)?.map(|e| (file, e)));
         }
         for (entry, e) in entries.iter().filter_map(|entry| Some((entry, refused.get(&entry.gfid)?))) {
             self.skipped.add(self.projects.on(entry.gfid).unwrap_or(project), &join(&frame.path, &entry.name), &reason(*e));
         }
         Ok(())
-    }
-
-    /// Those that have chunks, or whose layout cannot be read.
-    fn striped_among(&self, files: Vec<Gfid>) -> Vec<Gfid> {
-        let heads =
-            self.groups.router.send_each(self.caller, files.iter().map(|&gfid| (gfid, (StripeOp::Get.on(gfid), UNCACHED))).collect());
-        let others =
-            files.into_iter().zip(heads).filter(|(_, head)| !matches!(head, Ok(Reply::Head(head)) if head.layout.extents.is_empty()));
-        others.map(|(file, _)| file).collect()
     }
 
     /// A file with names in several projects stays in the innermost one that had it first.

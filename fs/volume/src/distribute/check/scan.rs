@@ -42,7 +42,8 @@ impl<V: Translator> Checker<'_, V> {
             objects.iter().for_each(|(gfid, ..)| walker.visit(*gfid));
             let (own, foreign): (Vec<_>, Vec<_>) = objects.into_iter().partition(|(gfid, ..)| self.owns(gfid.bucket()));
             suspects.pointers.extend(self.unlinked_pointers(caller, &own)?.into_iter().map(|pointer| pointer.own));
-            self.striped_among(caller, &own)?.into_iter().try_for_each(|file| self.check_head(file))?;
+            let files = own.iter().filter(|(_, kind, _)| *kind == FileKind::File).map(|(gfid, ..)| *gfid).collect();
+            self.chunks.striped_among(caller, files)?.into_iter().try_for_each(|file| self.check_head(file))?;
             // Each group has a gate, which is a symbolic link in the first bucket.
             let may_be_gate = |gfid: Gfid, kind| kind == FileKind::Symlink && gfid.bucket() == Gfid::FAR.bucket();
             suspects.leftovers.extend(foreign.into_iter().filter(|(gfid, kind, _)| !may_be_gate(*gfid, *kind)).map(|(gfid, ..)| gfid));

@@ -10,21 +10,6 @@ use brickraft_vocabulary::stripe::{BAD_LAYOUT, Extent, Head, Measured, StripeOp,
 use brickraft_vocabulary::translator::Translator;
 
 impl<V: Translator> Checker<'_, V> {
-    /// The striped files among these objects, also those with a damaged layout.
-    pub(super) fn striped_among(&self, caller: &Caller, objects: &[(Gfid, FileKind, bool)]) -> Result<Vec<Gfid>, Errno> {
-        let files: Vec<Gfid> = objects.iter().filter(|(_, kind, _)| *kind == FileKind::File).map(|(gfid, ..)| *gfid).collect();
-        let heads = self.router.send_each(caller, files.iter().map(|&gfid| (gfid, (StripeOp::Get.on(gfid), UNCACHED))).collect());
-        let mut striped = Vec::new();
-        for (file, head) in files.into_iter().zip(heads) {
-            match head {
-                Ok(Reply::Head(head)) if !head.layout.extents.is_empty() => striped.push(file),
-                Err(BAD_LAYOUT) => striped.push(file),
-                other => drop(if_any(other)?),
-            }
-        }
-        Ok(striped)
-    }
-
     /// Finds the missing and the short chunks of a file. A repair frees what a truncation has left.
     pub(super) fn check_head(&mut self, file: Gfid) -> Result<(), Errno> {
         let caller = &Caller::process();
