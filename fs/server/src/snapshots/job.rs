@@ -4,10 +4,10 @@ use super::{Res, error, except};
 use crate::brick::{BrickServer, Sink};
 use crate::compound::Position;
 use brickraft_brick::replica::{ClientRequest, Markers, ReplicaError, ReplicaEvent, SnapshotView, Tenure, is_change};
-use brickraft_driver::task;
+use brickraft_driver::{now, since, task};
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::intent::UNCACHED;
-use brickraft_vocabulary::snapshot::layout::{new_gfid, past_dir};
+use brickraft_vocabulary::snapshot::layout::{cut_dir, new_gfid, past_dir};
 use brickraft_vocabulary::snapshot::{Cut, record};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::LEASE;
@@ -99,6 +99,22 @@ impl Job {
             self.server.prefetch(&Fop::ReadDir { gfid: past_dir(bucket), cookie: 0, bytes: PAGE_BYTES, plus: false }).await;
         }
         self.view(|view| Ok(view.cuts(bucket)?.iter().copied().filter(|cut| within.contains(cut)).collect()))
+    }
+
+    /// Has the core compare a bucket's directories of versions with a second brick, at most once a second. A version that this disk has
+    /// lost would look like an object that has not changed. A repair ends the tenure.
+    pub async fn confirm(&self, bucket: Bucket) -> Res {
+        let confirmed = &self.server.snapshots.confirmed;
+        if confirmed.borrow().get(&bucket).is_some_and(|at| since(*at) < LEASE) {
+            return Ok(());
+        }
+        let dirs = self.cuts(bucket, Cut(0)..Cut::LIVE).await?.into_iter().map(|cut| cut_dir(bucket, cut));
+        let opens: Vec<_> = [past_dir(bucket)].into_iter().chain(dirs).map(|gfid| (Fop::Open { gfid, flags: 0 }, Bytes::new())).collect();
+        for batch in opens.chunks(IN_FLIGHT_MAX) {
+            self.execute(batch).await?.into_iter().try_for_each(|result| except(Errno::ENOENT, result).map(drop))?;
+        }
+        confirmed.borrow_mut().insert(bucket, now());
+        Ok(())
     }
 
     pub async fn read_record(&self, parent: Gfid, name: &Bytes) -> Res<Option<Vec<u8>>> {

@@ -36,10 +36,11 @@ pub(crate) use preserve::Change;
 pub(crate) use trim::run as trim;
 
 use brickraft_brick::replica::{ReplicaError, Tenure};
-use brickraft_vocabulary::fop::Errno;
+use brickraft_vocabulary::fop::{Bucket, Errno};
 use brickraft_vocabulary::snapshot::Cut;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 use tokio::sync::watch;
 
 /// [`ReplicaError::Errno`] is final; other errors mean that the request is to be retried.
@@ -60,6 +61,8 @@ pub(crate) struct SnapshotState {
     /// While it is true, the core gets no changes from clients.
     is_held: watch::Sender<bool>,
     locks: locks::ObjectLocks,
+    /// See [`job::Job::confirm`].
+    confirmed: RefCell<BTreeMap<Bucket, Instant>>,
     saved: RefCell<needs::Saved>,
     /// The deleted snapshots of which no version is left.
     trimmed: RefCell<(Tenure, BTreeSet<Cut>)>,

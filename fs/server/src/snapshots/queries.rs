@@ -75,6 +75,7 @@ impl Reader<'_> {
         if job.has_left(gfid.bucket())? {
             return Err(error(Errno::EREMCHG));
         }
+        job.confirm(gfid.bucket()).await?;
         let diff = |cuts: &Range<Cut>| Diff { job, cuts: cuts.clone() };
         let (is_restricted, mut payload) = (self.admission.scope().is_some() || self.admission.squashes(), Bytes::new());
         let (cuts, answer) = match *query {

@@ -52,6 +52,7 @@ pub(super) async fn pass(job: &Job) -> Res {
                 result = result.and(trim_bucket(job, bucket, cut).await.inspect_err(|_| _ = trimmed.remove(&cut)));
             }
         }
+        result = result.and(remove_if_empty(job, bucket).await.inspect_err(|_| trimmed.clear()));
         next = bucket.0.checked_add(1).map(Bucket);
         task::yield_now().await;
     }
@@ -60,6 +61,7 @@ pub(super) async fn pass(job: &Job) -> Res {
 }
 
 async fn trim_bucket(job: &Job, bucket: Bucket, cut: Cut) -> Res {
+    job.confirm(bucket).await?;
     let (mut result, mut next) = (Ok(()), Some(0));
     while let Some(cookie) = next {
         let (began, mut by_object, page) = (now(), BTreeMap::<Gfid, Vec<Bytes>>::new(), job.list(cut_dir(bucket, cut), cookie).await?);
@@ -73,21 +75,21 @@ async fn trim_bucket(job: &Job, bucket: Bucket, cut: Cut) -> Res {
         task::sleep(since(began).min(LEASE)).await;
     }
     result?;
-    let past = past_dir(bucket);
-    except(Errno::ENOTEMPTY, job.apply([Fop::RmDir { parent: past, name: layout::cut_name(cut) }]).await)?.ok_or(ReplicaError::Busy)?;
-    if job.cuts(bucket, Cut(0)..Cut::LIVE).await?.is_empty() {
-        // A crash can leave a file that was retired while its last version went.
-        for gfid in job.list(retired_dir(bucket), 0).await?.0.into_iter().map(|entry| entry.gfid) {
-            let _lock = job.lock(gfid).await;
-            Trim { job, version: Version { gfid, cut } }.release_retired().await?;
-        }
-        let (name, top) = (layout::RETIRED_NAME.into(), layout::past_name(bucket));
-        let _lock = job.lock(past).await;
-        if job.cuts(bucket, Cut(0)..Cut::LIVE).await?.is_empty() {
-            job.apply([Fop::RmDir { parent: past, name }, Fop::RmDir { parent: Gfid::FAR, name: top }]).await?;
-        }
+    let remove = Fop::RmDir { parent: past_dir(bucket), name: layout::cut_name(cut) };
+    except(Errno::ENOTEMPTY, job.apply([remove]).await)?.ok_or(ReplicaError::Busy)
+}
+
+/// Removes the directories of a bucket that has no versions any more.
+async fn remove_if_empty(job: &Job, bucket: Bucket) -> Res {
+    let (past, retired) = (past_dir(bucket), retired_dir(bucket));
+    let _lock = job.lock(past).await;
+    if job.has_left(bucket)? || !job.cuts(bucket, Cut(0)..Cut::LIVE).await?.is_empty() || !job.exists(past).await? {
+        return Ok(());
     }
-    Ok(())
+    // A crash can leave a file that was retired while its last version went.
+    job.apply(job.list(retired, 0).await?.0.into_iter().map(|entry| Fop::Unlink { parent: retired, name: entry.name })).await?;
+    job.apply(job.exists(retired).await?.then(|| Fop::RmDir { parent: past, name: layout::RETIRED_NAME.into() })).await?;
+    job.apply([Fop::RmDir { parent: Gfid::FAR, name: layout::past_name(bucket) }]).await
 }
 
 /// The removal of one version.

@@ -5,11 +5,11 @@ use crate::store::BucketSet;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::listing::PAGE_BYTES;
 use brickraft_vocabulary::snapshot::Cut;
-use brickraft_vocabulary::snapshot::layout::{parse_cut_name, past_dir};
+use brickraft_vocabulary::snapshot::layout::{object_of, parse_cut_name, past_dir};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub struct CutIndex {
-    /// Only buckets that have any, each in ascending order.
+    /// Only buckets that have a [`past_dir`], each in ascending order.
     cuts: BTreeMap<Bucket, Vec<Cut>>,
     unknown: BucketSet,
     /// The first bytes of the buckets among which the empty ones are known.
@@ -25,7 +25,8 @@ impl Default for CutIndex {
 impl CutIndex {
     /// This disk has applied a change.
     pub fn note(&mut self, fop: &Fop) {
-        for (dir, _) in fop.names().filter(|(dir, _)| *dir == past_dir(dir.bucket())) {
+        let dirs = fop.names().filter_map(|(dir, name)| if dir == Gfid::FAR { object_of(name) } else { Some(dir) });
+        for dir in dirs.filter(|dir| *dir == past_dir(dir.bucket())) {
             self.cuts.remove(&dir.bucket());
             self.unknown.insert(dir.bucket());
         }
@@ -38,13 +39,13 @@ impl CutIndex {
     pub fn cuts(&mut self, cx: &mut Cx, bucket: Bucket) -> Result<&[Cut], Errno> {
         if !self.is_known(bucket) {
             let cuts = list_cuts(cx, past_dir(bucket))?;
-            self.cuts.extend((!cuts.is_empty()).then_some((bucket, cuts)));
+            self.cuts.extend((!cuts.is_empty() || cx.attr(past_dir(bucket)).is_ok()).then_some((bucket, cuts)));
             self.unknown.remove(bucket);
         }
         Ok(self.cuts.get(&bucket).map_or(&[], Vec::as_slice))
     }
 
-    /// The first bucket from `from` on that may have versions at a cut that `is_wanted`.
+    /// The first bucket from `from` on that may have versions at a cut that `is_wanted`, or is left without any.
     pub fn next_bucket(&mut self, cx: &mut Cx, from: Bucket, is_wanted: impl Fn(Cut) -> bool) -> Result<Option<Bucket>, Errno> {
         let unknown = self.unknown.next_from(from);
         if let Some([part, _]) = unknown.map(|bucket| bucket.0.to_be_bytes()).filter(|[part, _]| !self.scanned.contains(part)) {
@@ -54,7 +55,7 @@ impl CutIndex {
             self.scanned.insert(part);
         }
         let mut known = self.cuts.range(from..=unknown.unwrap_or(Bucket(u16::MAX)));
-        Ok(known.find(|(_, cuts)| cuts.iter().any(|cut| is_wanted(*cut))).map(|(bucket, _)| *bucket).or(unknown))
+        Ok(known.find(|(_, cuts)| cuts.is_empty() || cuts.iter().any(|cut| is_wanted(*cut))).map(|(bucket, _)| *bucket).or(unknown))
     }
 }
 
