@@ -40,8 +40,10 @@ pub(super) fn inherit(parsed: &Parsed) -> Result<Descriptors> {
     Descriptors::receive(std::io::stdin()).context("--inherit is for internal use: read descriptors from standard input")
 }
 
-fn mount_options(args: &MountArgs, parsed: &Parsed) -> MountOptions {
-    MountOptions { source: args.source.clone(), farewell: parsed.mount.farewell || !Record::is_possible(), ..parsed.mount.clone() }
+fn mount_options(args: &MountArgs, parsed: &Parsed, client: &VolumeClient) -> MountOptions {
+    let mut options = parsed.mount.clone();
+    options.flags.read_only |= client.is_snapshot();
+    MountOptions { source: args.source.clone(), farewell: options.farewell || !Record::is_possible(), ..options }
 }
 
 /// Mounts, and serves until the unmount.
@@ -68,7 +70,7 @@ pub(super) fn start(
         tracing::warn!("option idmap is ignored, because the volume squashes users");
     }
     let attach = if parsed.idmap && !squashes { Mount::resumable_with_idmap } else { Mount::resumable };
-    let mount = attach(client.clone(), dir, &mount_options(args, parsed), client.journal());
+    let mount = attach(client.clone(), dir, &mount_options(args, parsed, &client), client.journal());
     let mount = mount.with_context(|| format!("mount on {}", dir.display()))?;
     drop(turn);
     let (connection, words, supervisor) = (mount.connection().clone(), args.words(dir, args.tell_ready), inherited.take(Role::Supervisor));
@@ -92,7 +94,8 @@ pub(super) fn resume(args: &MountArgs, parsed: &Parsed, mut inherited: Descripto
     let network = client::network(Credential::find(parsed.credential.as_deref())?.map_or(Speaker::Anybody, Speaker::With));
     let client =
         Arc::new(VolumeClient::resume(network, parsed.client, &from.saved, store, &from.open_files()?).context("resume the volume")?);
-    let mount = Mount::resume(client.clone(), &dir, &mount_options(args, parsed), client.journal(), from).context("resume the mount")?;
+    let mount =
+        Mount::resume(client.clone(), &dir, &mount_options(args, parsed, &client), client.journal(), from).context("resume the mount")?;
     let (connection, words, supervisor) = (mount.connection().clone(), args.words(&dir, args.tell_ready), inherited.take(Role::Supervisor));
     let (number, writer) = (connection.number(), SingleWriter::new(&client, args, &dir, parsed)?);
     serve(mount, Handover { client, connection, words, journal, supervisor }, &args.read_source(parsed)?.1, writer, move || {

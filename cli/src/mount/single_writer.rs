@@ -44,7 +44,9 @@ fn lock(writer: &Mutex<Writer>) -> MutexGuard<'_, Writer> {
 impl SingleWriter {
     /// `None` if the option is not given or does not apply. It asks no server.
     pub(super) fn new(client: &Arc<VolumeClient>, args: &MountArgs, dir: &Path, parsed: &Parsed) -> Result<Option<Self>> {
-        let Some(host) = parsed.single_writer.as_ref().filter(|_| !parsed.mount.flags.read_only) else { return Ok(None) };
+        let Some(host) = parsed.single_writer.as_ref().filter(|_| !parsed.mount.flags.read_only && !client.is_snapshot()) else {
+            return Ok(None);
+        };
         let volume = client.volume().volume;
         if volume.format_level() < FormatLevel::V4 {
             tracing::warn!("other mounts can write too: single-writer needs format level 4 (brickraft volume upgrade {})", volume.name);

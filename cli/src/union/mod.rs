@@ -19,7 +19,7 @@ use brickraft_fs::fop::{Errno, Fop, Gfid, Reply};
 use brickraft_fs::fuse::{Caching, Mount, MountFlags, UnionMount, UnionMountOptions, identity, set_flags, set_point_flags};
 use brickraft_fs::union::{BranchChange, BranchConfig, BranchSource, Perm, Udba, Union, UnionConfig};
 use brickraft_fs::volume::Volume;
-use brickraft_fs::volume::VolumeClient;
+use brickraft_fs::volume::{VolumeClient, split_snapshot_source};
 use brickraft_management::client;
 use brickraft_management::speaker::Credential;
 use clap::{Args, Subcommand};
@@ -188,7 +188,9 @@ impl Volumes {
         servers.extend(self.options.backup.iter().cloned());
         let client = Arc::new(
             client::open(&servers, volume, self.options.client, Credential::find(None)?)
-                .with_context(|| format!("branch {server}:{volume}"))?,
+                .with_context(|| format!("branch {server}:{volume}"))?
+                // The snapshots of one branch are not those of the union, and would show files that it has deleted.
+                .without_snapshot_directories(),
         );
         lingering::wait_for(&Resource::Volume(client.volume().volume.id))?;
         open.insert(key, client.clone());
@@ -203,11 +205,16 @@ impl Volumes {
 
     /// A branch as the union takes it; `first` decides what it may do where nothing is said.
     fn branch(&self, spec: &BranchSpec, first: bool) -> Result<BranchConfig> {
-        let perm = spec.permission.unwrap_or(if first { Perm::RW } else { Perm::RO });
+        let mut perm = spec.permission.unwrap_or(if first { Perm::RW } else { Perm::RO });
         let source = match &spec.place {
             Place::Local(path) => BranchSource::Dir(path.clone()),
             Place::Volume { server, volume, sub } => {
+                let whole = format!("{volume}/{}", sub.to_string_lossy().trim_matches('/'));
+                let (volume, sub) = if split_snapshot_source(&whole).is_some() { (&whole, &PathBuf::new()) } else { (volume, sub) };
                 let client = self.client(server, volume)?;
+                if client.is_snapshot() {
+                    perm = spec.permission.unwrap_or(Perm::RO);
+                }
                 check_dir(&*client, sub).with_context(|| format!("branch {}", spec.place))?;
                 BranchSource::Volume { label: spec.place.to_string(), volume: client, subdir: sub.clone() }
             }

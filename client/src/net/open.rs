@@ -4,7 +4,7 @@ use super::network;
 use super::speaker::{Credential, Speaker};
 use brickraft_volume::network::{Network, Unanswered};
 use brickraft_volume::record::VolumeStatus;
-use brickraft_volume::{ClientOptions, OpenError, VolumeClient};
+use brickraft_volume::{ClientOptions, OpenError, VolumeClient, split_snapshot_source};
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -19,7 +19,11 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn open(servers: &[String], volume: &str, options: ClientOptions, credential: Option<Credential>) -> Result<VolumeClient, OpenError> {
     let speaker = credential.map_or(Speaker::Anybody, Speaker::With);
     let mut servers = servers.to_vec();
-    let first = first_to_serve(network(speaker.clone()).into(), &servers, volume)?;
+    let find = |source| first_to_serve(network(speaker.clone()).into(), &servers, source);
+    let first = match split_snapshot_source(volume) {
+        Some((_, source)) => find(source).or_else(|e| find(volume).or(Err(e)))?,
+        None => find(volume)?,
+    };
     servers.rotate_left(first);
     VolumeClient::open(network(speaker), &servers, volume, options)
 }

@@ -22,6 +22,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "unit tests run on real threads"))]
 
 mod about;
+mod browse;
 mod cache;
 pub mod check;
 mod clients;
@@ -91,6 +92,7 @@ use std::time::{Duration, Instant};
 use trouble::Told;
 use view::{Route, View};
 
+pub use browse::split_snapshot_source;
 pub use stack::VolumeClient;
 pub use subdirectory::path_error;
 pub use view::OpenError;

@@ -10,6 +10,7 @@ pub mod scrub;
 use crate::record::VolumeRecord;
 use crate::write_behind::Behind;
 use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::fop::NAME_BYTES_MAX;
 use brickraft_vocabulary::stripe::HEAD_BYTES_MIN;
 use foreign::Foreign;
 use hosts::Hosts;
@@ -89,6 +90,9 @@ const SHARD_BLOCK: &str = "features.shard-block-size";
 pub const QUOTA: &str = "features.quota";
 /// The soft limit of quotas that have none of their own.
 pub const SOFT_LIMIT: &str = "features.default-soft-limit";
+/// Directories show their snapshots, and under which name.
+const USS: &str = "features.uss";
+const SNAPSHOT_DIRECTORY: &str = "features.snapshot-directory";
 /// Nobody may change anything.
 pub const READ_ONLY: &str = "features.read-only";
 
@@ -142,6 +146,13 @@ pub const OPTIONS: &[Row] = &[
         kind: Kind::Switch,
         default: "off",
         text: "Reject all changes from mounts with EROFS, regardless of their mount options. Self-heal continues.",
+    },
+    Row { key: USS, kind: Kind::Switch, default: "on", text: "Show the snapshots of each directory in a hidden, read-only subdirectory." },
+    Row {
+        key: SNAPSHOT_DIRECTORY,
+        kind: Kind::Text,
+        default: ".snaps",
+        text: "Name of the subdirectory of features.uss. It must start with a dot.",
     },
     Row {
         key: QUOTA,
@@ -370,6 +381,11 @@ pub fn read(key: &str, value: &str) -> Result<Setting, OptionError> {
             if row.key == REJECT && value.contains('(') {
                 return Err(OptionError::Value(REJECT, format!("it applies to the whole volume; only {ALLOW} takes directories")));
             }
+            let is_dot_name =
+                value.starts_with('.') && value != ".." && !value.contains('/') && (2..=NAME_BYTES_MAX).contains(&value.len());
+            if row.key == SNAPSHOT_DIRECTORY && !is_dot_name {
+                return Err(OptionError::Value(row.key, "expected a file name that starts with a dot, such as .snaps".into()));
+            }
             Ok(Setting::Note(row.key.into(), value))
         }
         Found::Foreign(foreign) => {
@@ -537,6 +553,11 @@ impl<'a> Options<'a> {
     #[must_use]
     pub fn has_quotas(self) -> bool {
         self.is_on(QUOTA)
+    }
+
+    /// Whether directories show their snapshots under this name.
+    pub(crate) fn is_snapshot_directory(self, name: &[u8]) -> bool {
+        self.value(SNAPSHOT_DIRECTORY).as_bytes() == name && self.is_on(USS)
     }
 
     /// Whether `auth.allow` limits some hosts to a directory.

@@ -4,6 +4,7 @@ mod redelivery;
 mod resume;
 mod sync;
 
+use crate::browse::{Browser, open_source};
 use crate::distribute::{Distribute, add_space};
 use crate::network::Network;
 use crate::read_ahead::ReadAhead;
@@ -23,14 +24,14 @@ use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
 use brickraft_vocabulary::locks::Lock;
-use brickraft_vocabulary::steps::{Outcome, Step};
+use brickraft_vocabulary::steps::{Outcome, Step, one_by_one};
 use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::{Locked, Through};
 use brickraft_vocabulary::wire::NoAtime;
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
 
-type Groups = Distribute<WriteBehind<GroupClient>>;
+pub(crate) type Groups = Distribute<WriteBehind<GroupClient>>;
 
 /// The client of a volume: read-ahead over stripe over distribute over write-behind over the client of each replica group.
 ///
@@ -41,6 +42,7 @@ pub struct VolumeClient {
     groups: Arc<Groups>,
     stripe: Arc<Stripe<WriteBehind<GroupClient>>>,
     read_ahead: Arc<ReadAhead>,
+    browser: Browser,
     errors: Arc<WriteErrors>,
     closed: Once,
     /// It has started its sessions itself. A failure to resume those of another process must not end them.
@@ -51,15 +53,32 @@ pub struct VolumeClient {
 
 impl VolumeClient {
     /// Learns of `volume` from one of `servers` (`host:port`). With `VOLUME/DIRECTORY`, that directory is the client's [`Gfid::ROOT`].
+    /// `snaps/NAME/VOLUME[/DIRECTORY]` opens a snapshot, unless a volume named `snaps` has that directory.
     ///
     /// # Errors
     /// No server answers, or there is no such volume, or it is not started.
     pub fn open(network: Box<dyn Network>, servers: &[String], volume: &str, options: ClientOptions) -> Result<Self, OpenError> {
-        let mut client = Self::assemble(Arc::new(View::open(network.into(), servers, volume)?), options, Vec::new());
-        news::follow(&client.view, &client.groups, &client.read_ahead);
-        client.owns_sessions = true;
-        client.top = Top::find(&client.view, &client.groups, volume)?;
-        Ok(client)
+        let network: Arc<dyn Network> = network.into();
+        open_source(volume, |source, snapshot| {
+            let mut client = Self::assemble(Arc::new(View::open(Arc::clone(&network), servers, source)?), options, Vec::new());
+            news::follow(&client.view, &client.groups, &client.read_ahead);
+            client.owns_sessions = true;
+            client.top = Top::find(&client.view, &mut client.browser, source, snapshot)?;
+            Ok(client)
+        })
+    }
+
+    /// Whether it was opened on a snapshot.
+    #[must_use]
+    pub const fn is_snapshot(&self) -> bool {
+        self.browser.mounted.is_some()
+    }
+
+    /// The same client without `.snaps` in its directories.
+    #[must_use]
+    pub const fn without_snapshot_directories(mut self) -> Self {
+        self.browser.hides_index = true;
+        self
     }
 
     /// Builds the stack, without sending anything. `sessions` has the keys of those that are continued, by group.
@@ -86,7 +105,8 @@ impl VolumeClient {
             Distribute::new(Box::new(source), move |group| client(group, groups.clone())).with_errors(Arc::clone(&errors))
         });
         let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
-        Self { view, groups, stripe, read_ahead, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT), key }
+        let browser = Browser::new(Arc::clone(&view), Arc::clone(&groups));
+        Self { view, groups, stripe, read_ahead, browser, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT), key }
     }
 
     fn end_sessions(&self) {
@@ -148,7 +168,9 @@ impl Translator for VolumeClient {
         if matches!(fop, Fop::StatFs) {
             return self.stat_fs_as(caller, Gfid::ROOT);
         }
-        let outcome = self.top.parent(fop).unwrap_or_else(|| self.stripe.call(caller, &self.top.fop(fop), payload, handle));
+        let inner = self.top.fop(fop);
+        let live = || self.stripe.call(caller, &inner, payload, handle);
+        let outcome = self.top.parent(fop).unwrap_or_else(|| self.browser.call(caller, &inner, live));
         self.read_ahead.invalidate(fop);
         self.top.outward(outcome)
     }
@@ -161,10 +183,16 @@ impl Translator for VolumeClient {
                 _ => return Err(Errno::EIO),
             },
         };
-        Ok((Reply::StatFs(self.groups.router.within_quota(caller, self.top.inward(gfid), figures)?), Bytes::new()))
+        let gfid = if self.browser.owns(gfid) { self.top.0 } else { self.top.inward(gfid) };
+        Ok((Reply::StatFs(self.groups.router.within_quota(caller, gfid, figures)?), Bytes::new()))
     }
 
     fn compound_as(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Vec<Outcome> {
+        if steps.iter().any(|step| self.browser.needs(step)) {
+            return one_by_one(steps, payload, |_, fop, data, handle| {
+                caller.waits().and_then(|()| self.call_through_as(caller, fop, data, handle))
+            });
+        }
         let outcomes = self.stripe.compound(caller, &self.top.steps(steps), payload);
         steps.iter().filter_map(Step::fop).for_each(|fop| self.read_ahead.invalidate(fop));
         outcomes.into_iter().map(|outcome| self.top.outward(outcome)).collect()
@@ -177,11 +205,15 @@ impl Translator for VolumeClient {
     }
 
     fn submit_read(&self, caller: &Caller, gfid: Gfid, offset: u64, read: Box<dyn PendingRead>) {
+        if self.browser.shows(gfid) {
+            return read.complete(None);
+        }
         self.read_ahead.submit(&self.stripe, &caller.clone().non_blocking(true), (gfid, offset), read);
     }
 
     fn copy_range_as(&self, caller: &Caller, range: CopyRange) -> Result<u64, Errno> {
-        let copied = copy_range(self, caller, range, Some(&|part| self.stripe.copy_on_bricks(caller, part)));
+        let is_live = !self.browser.shows(range.from.0) && !self.browser.shows(range.to.0);
+        let copied = copy_range(self, caller, range, is_live.then_some(&|part| self.stripe.copy_on_bricks(caller, part)));
         self.read_ahead.invalidate(&Fop::Write { gfid: range.to.0, offset: range.to.1 });
         copied
     }
@@ -191,7 +223,12 @@ impl Translator for VolumeClient {
     }
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.groups.lock_as(caller, self.top.inward(gfid), lock, how)
+        match how {
+            _ if !self.browser.owns(gfid) => self.groups.lock_as(caller, self.top.inward(gfid), lock, how),
+            LockHow::Test => Ok(Locked::BarredBy(None)),
+            LockHow::GiveUp => Ok(Locked::None),
+            LockHow::Try | LockHow::Wait | LockHow::Again => Ok(Locked::In(0)),
+        }
     }
 
     fn keeps(&self, hold: u64) -> bool {
@@ -199,7 +236,7 @@ impl Translator for VolumeClient {
     }
 
     fn flush_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
-        self.stripe.flush(caller, gfid).and_then(|()| self.errors.take(gfid))
+        self.prepare_close_as(caller, gfid).and_then(|()| self.errors.take(gfid))
     }
 
     fn write_errors(&self) -> Option<&WriteErrors> {
@@ -207,7 +244,7 @@ impl Translator for VolumeClient {
     }
 
     fn prepare_close_as(&self, caller: &Caller, gfid: Gfid) -> Result<(), Errno> {
-        self.stripe.flush(caller, gfid)
+        if self.browser.owns(gfid) { Ok(()) } else { self.stripe.flush(caller, gfid) }
     }
 
     fn set_upper_cache(&self, cache: Weak<dyn UpperCache>) {
@@ -219,15 +256,15 @@ impl Translator for VolumeClient {
     }
 
     fn order_of(&self, dir: Gfid) -> Order {
-        self.groups.order_of(self.top.inward(dir))
+        self.browser.order_of(dir).unwrap_or_else(|| self.groups.order_of(self.top.inward(dir)))
     }
 
     fn undisturbed(&self) -> Option<Alone> {
-        self.groups.undisturbed()
+        self.groups.undisturbed().filter(|_| !self.browser.shows(self.top.0))
     }
 
     fn undisturbed_in(&self, dir: Gfid) -> Option<Alone> {
-        self.groups.undisturbed_in(self.top.inward(dir))
+        if self.browser.shows(dir) { None } else { self.groups.undisturbed_in(self.top.inward(dir)) }
     }
 
     fn sync_as(&self, caller: &Caller) -> Result<(), Errno> {

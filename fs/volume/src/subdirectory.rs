@@ -1,13 +1,11 @@
 //! Presents a subdirectory as [`Gfid::ROOT`]. This only translates; the servers enforce what a mount may reach.
 
-use crate::distribute::Distribute;
+use crate::browse::Browser;
 use crate::network::Unanswered;
 use crate::view::View;
-use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::project::split_source;
 use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
 use std::borrow::Cow;
 
@@ -18,10 +16,10 @@ pub(crate) struct Top(pub(crate) Gfid);
 impl Top {
     const WHOLE_VOLUME: Self = Self(Gfid::ROOT);
 
-    /// Finds the directory of `VOLUME[/DIRECTORY]`.
-    pub(crate) fn find(view: &View, groups: &Distribute<impl Translator>, source: &str) -> Result<Self, Unanswered> {
+    /// Finds the directory of `VOLUME[/DIRECTORY]`, in the `snapshot` if one is named.
+    pub(crate) fn find(view: &View, browser: &mut Browser, source: &str, snapshot: Option<&str>) -> Result<Self, Unanswered> {
         let (volume, path) = split_source(source);
-        if path == "/" {
+        if path == "/" && snapshot.is_none() {
             return Ok(Self::WHOLE_VOLUME);
         }
         let mut entry = Err(Unanswered::Unreachable("no server is known".into()));
@@ -31,11 +29,13 @@ impl Top {
             }
         }
         let (start, rest) = entry?;
-        match groups.walk_path(&Caller::process(), start, &rest) {
-            Ok(dirs) => Ok(Self(dirs[dirs.len() - 1])),
-            Err(e @ Errno::ENOTCONN) => Err(Unanswered::Unreachable(path_error(volume, path, e))),
-            Err(e) => Err(Unanswered::Refused(path_error(volume, path, e))),
-        }
+        browser.mount(snapshot, start, &rest).map(Self).map_err(|e| match (e, snapshot) {
+            (Errno::ENOTCONN, _) => Unanswered::Unreachable(path_error(volume, path, e)),
+            (Errno::ENOENT | Errno::ESTALE, Some(name)) => Unanswered::Refused(format!(
+                "volume {volume} has no snapshot {name} with the directory {path}; see brickraft volume snapshot info volume {volume}"
+            )),
+            _ => Unanswered::Refused(path_error(volume, path, e)),
+        })
     }
 
     /// The gfid that the servers know.

@@ -1,6 +1,7 @@
 //! What a client knows of its volume, and how it learns more.
 
 mod resume;
+mod snapshots;
 mod watch;
 
 use crate::ASK_AGAIN;
@@ -20,7 +21,7 @@ use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::journal::Journal;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::wire::{HAS_PROJECTS, NoAtime, SILENCE_MAX};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -83,6 +84,8 @@ struct Shared {
     /// See [`View::note_activity`].
     activity: Arc<Parker>,
     has_projects: AtomicBool,
+    /// See [`View::received_cut`]; 0: none. Every operation reads it.
+    received_cut: AtomicU32,
     journal: Journal,
 }
 
@@ -152,6 +155,7 @@ impl View {
             network,
             name: name.into(),
             has_projects: view.volume.options().has_quotas().into(),
+            received_cut: view.volume.received_cut().unwrap_or_default().0.into(),
             state: RwLock::new(State {
                 behind: view.volume.options().behind(),
                 view,
@@ -526,6 +530,7 @@ impl Shared {
                 (*route, moved) = (next, true);
             }
         }
+        self.note_received_cut(&view.volume);
         (state.behind, state.view) = (view.volume.options().behind(), view);
         self.save(&state);
         stale && !moved

@@ -123,7 +123,6 @@ pub const FOREIGN: &[Foreign] = &[
     is("features.trash", "off", "trash is not supported yet"),
     is("features.quota-deem-statfs", "on", "df always shows the limit of a directory"),
     is("features.inode-quota", "on", "features.quota covers limits on objects too"),
-    is("features.uss", "off", "volume snapshots are not supported yet"),
     // Who may what.
     is("server.ssl", "on", SERVERS_SSL),
     is("server.allow-insecure", "on", "client source ports are not checked; use auth.allow to restrict mounts"),

@@ -58,6 +58,7 @@ impl VolumeClient {
     fn save_tables(&self, is_handover: bool) {
         self.view.save();
         self.journal().set(TOP, (), || Some(self.top.0));
+        self.browser.save();
         self.errors.save(self.journal());
         self.groups.router.clients().for_each(|group| save_group(group, is_handover));
         self.groups.locks.save_locks(self.journal());
@@ -106,7 +107,8 @@ impl VolumeClient {
         }
         client.groups.locks.restore_locks(saved, |group, gfid, hold, locks| group.client().0.locks.inherit(gfid, hold, locks))?;
         client.groups.transactions.restore_intents(saved)?;
-        let surplus = client.restore_opens(&used, open, handover == Some(true))?;
+        let open = client.browser.restore(saved, open)?;
+        let surplus = client.restore_opens(&used, &open, handover == Some(true))?;
 
         // The journal must be current before the first request goes out.
         client.journal().set_store(store);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 type Piece = (Gfid, u64, usize);
 
 /// Where the `len` bytes from `at` on are, as far as the file goes.
-fn pieces(head: &Head, mut at: u64, len: u64) -> impl Iterator<Item = Piece> {
+pub(crate) fn pieces(head: &Head, mut at: u64, len: u64) -> impl Iterator<Item = Piece> {
     let end = at.saturating_add(len).min(head.attr.size);
     std::iter::from_fn(move || {
         let (extent, stop) = (at < end).then(|| head.layout.segment(at))?;
