@@ -43,6 +43,7 @@ struct State {
     access: Access,
     squash: Squash,
     read_only_since: Option<Instant>,
+    is_geo_target: bool,
 }
 
 /// The rights of one connection, shared between management and the brick's thread.
@@ -86,6 +87,11 @@ impl Rights {
     /// Changes which users are squashed.
     pub fn set_squash(&self, squash: Squash) {
         self.state().squash = squash;
+    }
+
+    /// At a target of geo-replication the live tree may hold half a round, so read-only connections can only read snapshots.
+    pub fn set_geo_target(&self, is_geo_target: bool) {
+        self.state().is_geo_target = is_geo_target;
     }
 
     /// Confines the connection to these projects; `None`: it may use the whole volume. Call it before access is given.
@@ -190,6 +196,7 @@ impl Admission {
         match self.rights.access() {
             Access::Full | Access::ReadOnly if names_hidden(fop) && !self.is_mover() => Some(ReplicaError::Errno(Errno::EPERM)),
             Access::Full => None,
+            Access::ReadOnly if self.rights.state().is_geo_target && reads_live_tree(fop) => Some(ReplicaError::Errno(Errno::EROFS)),
             Access::ReadOnly => needs_write_access(fop).then_some(ReplicaError::Errno(Errno::EROFS)),
             Access::Denied => Some(ReplicaError::Errno(Errno::EACCES)),
             Access::Unknown => Some(ReplicaError::Busy),
@@ -201,6 +208,11 @@ impl Admission {
         let in_grace = || self.rights.state().read_only_since.is_some_and(|since| brickraft_driver::since(since) < READ_ONLY_GRACE);
         self.refusal(fop).filter(|refusal| !(*refusal == ReplicaError::Errno(Errno::EROFS) && in_grace()))
     }
+}
+
+const fn reads_live_tree(fop: &Fop) -> bool {
+    matches!(fop, Fop::Lookup { .. } | Fop::GetAttr { .. } | Fop::ReadLink { .. } | Fop::Read { .. } | Fop::ReadDir { .. })
+        || matches!(fop, Fop::GetXattr { .. } | Fop::ListXattr { .. } | Fop::Lseek { .. } | Fop::Stripe { .. })
 }
 
 /// Whether a read-only file system refuses the operation.
