@@ -9,6 +9,7 @@ mod profile;
 mod quota;
 mod rebalance;
 mod recover;
+pub(crate) mod snapshot;
 mod top;
 mod upgrade;
 mod wait;
@@ -178,6 +179,9 @@ pub(crate) enum Volume {
         #[arg(hide = true, allow_negative_numbers = true)]
         words: Vec<String>,
     },
+    /// Take and manage snapshots of volumes and directories
+    #[command(subcommand)]
+    Snapshot(snapshot::Snapshot),
     /// Show operation counts and latencies per brick
     #[command(
         override_usage = "brickraft volume profile NAME start | info [peek | incremental [peek] | cumulative | clear] | stop",
@@ -294,6 +298,7 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
         Volume::Check { name, repair } => check::run(c, name, *repair),
         Volume::Scrub { name, wait } => health::scrub(c, name, wait.wait),
         Volume::Recover { name, words, dry_run } => recover::run(c, name, words, *dry_run),
+        Volume::Snapshot(command) => snapshot::run(c, command),
         Volume::Profile { name, words } => profile::run(c, name, words),
         Volume::Top { name, words } => top::run(c, name, words),
         Volume::Set { name, words } => options::set(c, name, words),

@@ -53,4 +53,6 @@ pub use flow_control::{Account, FlowControl};
 pub use node_lease::NodeLease;
 pub use replica::{Completions, Core, Files, Replica};
 pub use session_keys::{KeyCheck, SessionKeys};
+#[doc(hidden)]
+pub use snapshots::{SnapshotCall, SnapshotReport, Stage};
 pub use transport::{Connection, FileRange, HEADER_BYTES, Incoming, LoadedPages, Message, Outgoing, PageLoader};

@@ -1,10 +1,14 @@
 //! The connection on which the server speaks to a mount: new configurations of the group, lease recalls and heartbeats. A server that
 //! stops waits until its mounts have heard which brick is the next primary.
+//!
+//! During a snapshot's barrier, a recall of no buckets takes the place of the heartbeat. The mount keeps its leases, delivers its deferred
+//! changes, and writes through until the next heartbeat.
 
 use crate::admission::Admission;
 use crate::brick::{BrickServer, wall};
 use crate::transport::{Connection, Message};
 use brickraft_brick::replica::ReplicaEvent;
+use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_driver::task;
 use brickraft_vocabulary::leases::Recall;
 use brickraft_vocabulary::wire::{IDLE, NOT_YET, NOTICE, Notice, SILENCE_MAX};
@@ -35,15 +39,26 @@ impl BrickServer {
     async fn send_notices(&self, session: u64, host: &str, mut connection: Connection) -> io::Result<()> {
         let (mut config, mut stopping) = (self.config.subscribe(), self.stopping.subscribe());
         let recalls = self.leases.open_recall_channel(session, host);
-        let mut known_epoch = 0;
+        let (mut barriers, writer) = (self.snapshots.barrier.subscribe(), self.snapshots.writers.listen(session));
+        let current_barrier = || self.barrier().map(|barrier| barrier.id).filter(|_| !SnapshotMutation::SkipLeaseRecall.is_on());
+        // `told` is the barrier that the mount has last heard of.
+        let (mut known_epoch, mut told) = (0, None);
         for id in 1.. {
             let is_last = *stopping.borrow_and_update();
             let newer = (config.borrow().epoch > known_epoch).then(|| config.borrow().clone());
-            let recalled = if is_last || newer.is_some() { None } else { recalls.pending() };
+            let barrier = current_barrier();
+            // Recalls and a flush take turns, since either may wait for the other.
+            let is_barrier_due = told != barrier || (writer.flushed.get() != barrier && id % 2 == 0);
+            let recalled = if is_last || newer.is_some() || is_barrier_due { None } else { recalls.pending() };
+            let is_heartbeat = newer.is_none() && recalled.is_none();
+            if is_heartbeat && std::mem::replace(&mut told, barrier) != barrier {
+                writer.flushed.set(None);
+            }
             known_epoch = newer.as_ref().map_or(known_epoch, |config| config.epoch);
             let encode = |notice| Message::encode(id, &notice, Bytes::new());
             let notice = match (newer, &recalled) {
                 (Some(config), _) => encode(Notice::Group(config)),
+                (None, None) if barrier.is_some() => encode(Notice::GiveBack(Vec::new())),
                 (None, None) => encode(Notice::Alive),
                 (None, Some(recalled)) if recalled.objects.is_empty() => encode(Notice::GiveBack(recalled.buckets.clone())),
                 (None, Some(recalled)) => Message { id, head: Recall::encode(&recalled.objects).into(), payload: Bytes::new() },
@@ -53,6 +68,9 @@ impl BrickServer {
             if let Some(recalled) = recalled.filter(|_| answer.head != NOT_YET) {
                 recalls.answered(&recalled, &Recall::decode_answer(&answer.head));
             }
+            if is_heartbeat && answer.head != NOT_YET {
+                writer.flushed.set(barrier);
+            }
             if answer.head == IDLE {
                 recalls.suspend();
                 break;
@@ -61,11 +79,13 @@ impl BrickServer {
                 break;
             }
             self.deliver(ReplicaEvent::SessionAlive(session));
-            if recalls.pending().is_none() {
+            let seen = self.barrier().map(|barrier| barrier.id);
+            if recalls.pending().is_none() && [told, writer.flushed.get()] == [current_barrier(); 2] {
                 tokio::select! {
                     biased;
                     _ = config.wait_for(|config| config.epoch > known_epoch) => {}
                     () = recalls.changed() => {}
+                    _ = barriers.wait_for(|now| now.map(|now| now.id) != seen) => {}
                     _ = stopping.changed() => {}
                     () = task::sleep(until_heartbeat()) => {}
                 }

@@ -55,6 +55,9 @@ impl BrickServer {
         }
         let Connection { mut incoming, outgoing } = connection;
         let session = hello.session;
+        if hello.reclaims.as_ref().is_some_and(|buckets| !buckets.is_empty()) {
+            self.snapshots.writers.renewed(session, admission.host());
+        }
         self.admit(hello).await;
         let responses = &Rc::<Outbox>::default();
         let route = self.route(Sink::Remote(responses.clone()));
@@ -120,6 +123,7 @@ impl BrickServer {
 
     fn end_session(&self, session: u64) {
         self.open_files.forget(session);
+        self.snapshots.writers.forget(session);
         self.deliver(ReplicaEvent::SessionGone(session));
     }
 }
@@ -198,6 +202,9 @@ impl<'a> Reader<'a> {
         if self.admission.squashes() {
             self.executor().groups = user_groups::decode(head);
         }
+        if matches!(message, ClientMessage::Alone | ClientMessage::Here) {
+            self.server.admit_writer(self.session, self.admission.host()).await;
+        }
         match message {
             ClientMessage::Op { op, acked, retry, epoch, fence, fop } => {
                 self.operation(request, Position { op, acked, retry, epoch }, Through { fence, hold }, fop).await;
@@ -243,6 +250,8 @@ impl<'a> Reader<'a> {
 
     /// Saves what the changes of a request destroy. False: that takes long, and the client was told to send the request again.
     async fn preserve(&mut self, id: u64, changes: impl Iterator<Item = Change<'_>>) -> bool {
+        let mut changes = changes.peekable();
+        self.server.pass_barrier(changes.peek().copied()).await;
         let is_done = self.server.preserve_all(self.admission, self.session, changes).await;
         if !is_done {
             self.pipeline().drain().await;

@@ -139,12 +139,17 @@ impl Sessions {
         self.connections.range((session, Use::Requests)..=(session, Use::Registration)).next().is_some()
     }
 
+    /// Whether the brick has been the primary for so long that all mounts have come to it, except those that are cut off.
+    pub(crate) fn is_established(&self, now: Instant) -> bool {
+        self.primary_since(now) + LOST <= now
+    }
+
     /// Grants or renews the exclusive lease, if `session` is the only one.
     pub(crate) fn grant_exclusive(&mut self, now: Instant, session: u64) -> bool {
         let blocks = |event: Option<(u64, Instant)>, lasts| event.is_some_and(|(other, at)| other != session && now < at + lasts);
         let has_others = self.connections.keys().any(|&(other, _)| other != session);
         let is_blocked = has_others || blocks(self.lost, LOST) || blocks(self.exclusive, EXCLUSIVE_LEASE);
-        let is_granted = self.primary_since(now) + LOST <= now && !is_blocked;
+        let is_granted = self.is_established(now) && !is_blocked;
         if is_granted {
             self.exclusive = Some((session, now));
         }

@@ -4,7 +4,9 @@ use crate::agent_call::{AgentCall, detach};
 use crate::level::LevelRequest;
 use crate::pool::PoolRequest;
 use crate::protocol::Ask;
+use crate::snapshot::SnapshotRequest;
 use crate::writer::WriterRequest;
+use serde_json::Value;
 
 /// A request of any kind.
 pub enum Request {
@@ -12,6 +14,9 @@ pub enum Request {
     Agent(AgentCall),
     Level(LevelRequest),
     Pool(PoolRequest),
+    Snapshot(SnapshotRequest),
+    /// Its type belongs to the brick server, on which this crate does not depend.
+    BrickSnapshots(Value),
     Writer(WriterRequest),
 }
 
@@ -26,6 +31,14 @@ impl Request {
                 .map(Self::Level)
                 .or_else(|_| serde_json::from_slice(json).map(Self::Pool))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Writer))
+                .or_else(|_| serde_json::from_slice(json).map(Self::Snapshot))
+                .or_else(|e| {
+                    serde_json::from_slice(json)
+                        .ok()
+                        .filter(|call: &Value| call["ask"] == "brick-snapshots")
+                        .map(Self::BrickSnapshots)
+                        .ok_or(e)
+                })
                 .map_err(|_| format!("invalid request (is it from another version of brickraft?): {e}")),
         }
     }

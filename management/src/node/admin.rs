@@ -14,6 +14,7 @@ use super::controllers::mover::Rebalancer;
 use super::controllers::projects::ProjectSupervisor;
 use super::controllers::projects::labelling::Labeller;
 use super::controllers::projects::reports::Ledgers;
+use super::controllers::snapshots::coordinator::Coordinator;
 use super::security::{Caller, Clients, Keys, OpenPortWarning};
 use crate::protocol::Ask;
 use crate::survey::Survey;
@@ -55,7 +56,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 4],
+    _jobs: [Guard; 5],
 }
 
 impl Admin {
@@ -69,20 +70,22 @@ impl Admin {
         let local = Box::new(BrickService { bricks: bricks.clone(), clients: clients.clone(), port });
         let cx = Rc::new(Context { config, node, cluster_id, cluster: cluster.clone(), network, local });
         task::spawn(keys.clone().keep(node, cluster.clone()));
-        task::spawn(Rebalancer(cx.clone(), BTreeMap::new()).run());
         task::spawn(keeper::run(cx.config.clone(), node, bricks.clone()));
         let (load, records, ledgers) = (Recorder::of_bricks(bricks.clone()), Rc::default(), Rc::<Ledgers>::default());
+        let snapshots = Coordinator::new(cx.clone(), Rc::clone(&records));
+        task::spawn(Rebalancer(cx.clone(), BTreeMap::new(), snapshots.clone()).run());
         let labeller = Rc::new(Labeller { cx: cx.clone(), records: Rc::clone(&records), checked: Default::default() });
         let maintainer = Maintainer { cx: cx.clone(), bricks: bricks.clone(), labeller: labeller.clone(), threads: BTreeMap::new() };
         let _jobs = [
             task::spawn(maintainer.run()).guard(),
+            task::spawn(snapshots.clone().run()).guard(),
             task::spawn(Replacer::new(cx.clone()).run()).guard(),
             task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run()).guard(),
             task::spawn(ProjectSupervisor::new(labeller, bricks.clone(), ledgers.clone()).run_watching(Some(cluster.changes()))).guard(),
         ];
         let acceptor = Acceptor { cluster, keys: keys.clone(), bricks: bricks.clone(), clients: clients.clone() };
         let host = HostSurveyor { cx: cx.clone(), keys, bricks: bricks.clone(), clients: clients.clone(), ledgers: ledgers.clone(), load };
-        Rc::new(Self { cx, bricks, clients, ledgers, acceptor, commands: Commands::new(host, records), _jobs })
+        Rc::new(Self { cx, bricks, clients, ledgers, acceptor, commands: Commands::new(host, records, snapshots), _jobs })
     }
 
     /// Takes the bricks out of their groups and closes them. It does not wait for a disk that hangs.

@@ -14,10 +14,13 @@
 //! | `needs`, `preserve` | what a change destroys; holds it back until that is saved |
 //! | `save`, `blocks`, `map` | write a version's record and names, and its data |
 //! | `history`, `diff`, `queries` | read an object at a cut; list changes; answer clients |
+//! | `control`, `barrier`, `writers` | answer the coordinator; bring the group and its mounts to rest for a cut |
 //! | `markers`, `trim` | change the list of snapshots; remove the versions of deleted ones |
 //! | `job`, `locks` | talk to the core; keep jobs on one object apart |
 
+mod barrier;
 mod blocks;
+mod control;
 mod diff;
 mod history;
 mod job;
@@ -31,7 +34,10 @@ mod save;
 #[cfg(test)]
 mod tests;
 mod trim;
+mod writers;
 
+pub use barrier::Stage;
+pub use control::{SnapshotCall, SnapshotReport};
 pub(crate) use preserve::Change;
 pub(crate) use trim::run as trim;
 
@@ -60,6 +66,8 @@ fn except<T>(errno: Errno, result: Res<T>) -> Res<Option<T>> {
 pub(crate) struct SnapshotState {
     /// While it is true, the core gets no changes from clients.
     is_held: watch::Sender<bool>,
+    pub barrier: watch::Sender<Option<barrier::Barrier>>,
+    pub writers: writers::Writers,
     locks: locks::ObjectLocks,
     /// See [`job::Job::confirm`].
     confirmed: RefCell<BTreeMap<Bucket, Instant>>,

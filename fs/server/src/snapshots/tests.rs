@@ -181,7 +181,7 @@ impl Test {
             for _ in 0..self.below(120) {
                 self.change().await;
             }
-            markers::add(&self.job(), &[(cut, Marker::default())]).await.unwrap();
+            markers::add(&self.job(), &[(cut, Marker::default())], MarkerState::Pending).await.unwrap();
             let now = self.tree(Cut::LIVE).await;
             for (old, tree) in &snapshots {
                 assert!(self.tree(*old).await == *tree, "{old:?} has changed before {cut:?}");
@@ -189,7 +189,7 @@ impl Test {
             }
             snapshots.insert(cut, now);
             while let Some(&victim) = snapshots.keys().nth(self.below(6) as usize) {
-                markers::advance(&self.job(), victim, MarkerState::Deleted).await.unwrap();
+                markers::advance(&self.job(), &[victim], MarkerState::Deleted).await.unwrap();
                 snapshots.remove(&victim);
                 assert_eq!(self.at(victim, Fop::GetAttr { gfid: Gfid::ROOT }).await, Err(NO_SNAPSHOT));
                 // It runs beside the next changes and reads.
@@ -199,7 +199,7 @@ impl Test {
         }
         assert_eq!(self.call(Fop::Unlink { parent: MARKERS, name: "12".into() }, Bytes::new()).await, Err(Errno::EPERM));
         for cut in snapshots.into_keys() {
-            markers::advance(&self.job(), cut, MarkerState::Deleted).await.unwrap();
+            markers::advance(&self.job(), &[cut], MarkerState::Deleted).await.unwrap();
         }
         let (job, mut results) = (self.job(), Vec::new());
         while let Err(e) = trim::pass(&job).await {

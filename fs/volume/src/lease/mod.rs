@@ -39,6 +39,12 @@ pub(crate) trait LeaseHolder: Send + Sync {
     /// Gives up buckets, or else rights on objects, and waits a while for their deferred changes. False: some changes are still unconfirmed.
     fn recall(&self, buckets: &[Bucket], objects: &[Recall]) -> bool;
 
+    /// Stops deferring for a snapshot, and waits a while for all deferred changes. False: some are still unconfirmed.
+    fn begin_write_through(&self) -> bool;
+
+    /// The snapshot's barrier has ended, if there was one.
+    fn end_write_through(&self);
+
     /// The buckets with deferred changes that no primary has confirmed.
     fn unconfirmed(&self) -> Vec<Bucket>;
 }

@@ -170,9 +170,15 @@ impl Client {
                 self.view.learn(config);
                 self.view.note_activity();
             }
+            Ok(Notice::GiveBack(buckets)) if buckets.is_empty() => {
+                if self.lease_holder().is_some_and(|lease_holder| !lease_holder.begin_write_through()) {
+                    return NOT_YET.to_vec();
+                }
+            }
+            Ok(Notice::Alive) => drop(self.lease_holder().inspect(|lease_holder| lease_holder.end_write_through())),
             Ok(Notice::GiveBack(buckets)) => return self.recall(&buckets, &[]),
             // One that a later version sends is a sign of life at least.
-            Ok(Notice::Alive) | Err(_) => {}
+            Err(_) => {}
         }
         Vec::new()
     }

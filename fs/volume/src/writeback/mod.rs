@@ -96,6 +96,8 @@ pub(crate) struct State {
     /// The errors of deferred changes, by file.
     errors: Arc<WriteErrors>,
     suspended_until: Option<Instant>,
+    /// No change is deferred until then, because a snapshot is being taken. The cache stays in use.
+    write_through_until: Option<Instant>,
     credits: quota::Credits,
     has_sender: bool,
     /// The oldest operations of the queue are being replayed.
@@ -217,7 +219,8 @@ impl<V: LeaseClient> WriteBack<V> {
         let scope = self.usable_scope()?;
         self.validate_cache(scope, &mut state);
         self.note_use(&mut state);
-        if state.is_bypassed() {
+        let writes_through = state.write_through_until.is_some_and(|until| driver::now() < until);
+        if state.is_bypassed() || (writes_through && steps.iter().filter_map(Step::fop).any(is_change)) {
             return None;
         }
         let project = if self.volume.has_projects() { state.spend_credit(steps, payload.len()).ok()? } else { None };

@@ -10,7 +10,7 @@ use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, TimeSpec};
-use brickraft_vocabulary::leases::{Parts, Recall, Rights};
+use brickraft_vocabulary::leases::{DELIVERY, Parts, Recall, Rights};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::wire::SILENCE_MAX;
 use bytes::Bytes;
@@ -166,6 +166,17 @@ impl<V: LeaseClient> LeaseHolder for WriteBack<V> {
         state.queue.starving -= pauses;
         self.done.notify_all();
         !state.queue.blocks(&needs)
+    }
+
+    fn begin_write_through(&self) -> bool {
+        let began = driver::now();
+        // No barrier lasts that long. The limit matters only if the notice of its end is lost.
+        self.state().write_through_until = Some(began + 3 * DELIVERY);
+        self.wait_for_changes(|_| if driver::since(began) < SILENCE_MAX / 3 { Ok(()) } else { Err(Errno::EAGAIN) }).is_ok()
+    }
+
+    fn end_write_through(&self) {
+        self.state().write_through_until = None;
     }
 
     fn unconfirmed(&self) -> Vec<Bucket> {

@@ -1,5 +1,6 @@
 //! Checks the caller's rights, and passes each request to the part that answers it.
 
+use super::snapshots::SnapshotCommands;
 use super::survey::host::HostSurveyor;
 use super::{
     groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, survey, usage, volumes,
@@ -10,6 +11,7 @@ use crate::migrate::agent_call::{AgentCall, encode_answer};
 use crate::node::context::{Context, JoinFile, exists, join, value};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::projects::reports::Ledgers;
+use crate::node::controllers::snapshots::coordinator::Coordinator;
 use crate::node::security::{Caller, Clients, Keys, Proof, access, check_store_access, disclose, is_secure};
 use crate::pool::{POOL_KEY, PoolRequest};
 use crate::profile::What;
@@ -37,6 +39,7 @@ pub struct Commands {
     ledgers: Rc<Ledgers>,
     records: Rc<ProjectRecords>,
     surveyor: HostSurveyor,
+    snapshots: SnapshotCommands,
     usage: usage::UsageCache,
     migrations: migration::Migrations,
     /// Notified when the server must restart as a member of another cluster.
@@ -47,10 +50,12 @@ pub struct Commands {
 
 // The entry points box their futures, so that they are compiled in this crate and not again in each caller's.
 impl Commands {
-    pub fn new(surveyor: HostSurveyor, records: Rc<ProjectRecords>) -> Self {
+    pub fn new(surveyor: HostSurveyor, records: Rc<ProjectRecords>, coordinator: Rc<Coordinator>) -> Self {
         let (cx, keys, clients, ledgers) = (surveyor.cx.clone(), surveyor.keys.clone(), surveyor.clients.clone(), surveyor.ledgers.clone());
         let (usage, migrations, restart, one_at_a_time) = Default::default();
-        Self { cx, keys, clients, ledgers, records, surveyor, usage, migrations, restart, one_at_a_time }
+        let bricks = surveyor.bricks.clone();
+        let snapshots = SnapshotCommands { cx: cx.clone(), keys: keys.clone(), clients: clients.clone(), bricks, coordinator };
+        Self { cx, keys, clients, ledgers, records, surveyor, snapshots, usage, migrations, restart, one_at_a_time }
     }
 
     pub fn survey(&self) -> LocalFuture<'_, Result<Survey>> {
@@ -68,6 +73,12 @@ impl Commands {
                 Ok(Request::Writer(request)) => {
                     let state = Box::pin(writers::answer(&self.cx, &self.clients, request, caller)).await;
                     encode(state.and_then(value).map_err(|e| format!("{e:#}")))
+                }
+                Ok(Request::Snapshot(request)) => {
+                    encode(Box::pin(self.snapshots.answer(request, caller)).await.map_err(|e| format!("{e:#}")))
+                }
+                Ok(Request::BrickSnapshots(call)) => {
+                    encode(Box::pin(self.snapshots.call_brick(call, caller)).await.map_err(|e| format!("{e:#}")))
                 }
                 Err(invalid) => encode(Err(invalid)),
             };

@@ -15,6 +15,7 @@ mod recover;
 mod replace;
 pub mod replacer;
 mod secure;
+mod snapshots;
 mod successor;
 pub mod survey;
 mod usage;

@@ -145,6 +145,11 @@ pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {
             volume.status != VolumeStatus::Started,
             "Volume {name} has been started. Volume needs to be stopped before deletion (brickraft volume stop {name})"
         );
+        let snapshots = view.snapshots_of(&volume.id).ready().len();
+        ensure!(
+            snapshots == 0,
+            "Volume {name} has {snapshots} snapshot(s); delete them first (brickraft volume snapshot delete volume {name})"
+        );
         let bricks: Vec<BrickRecord> = view.bricks.values().filter(|b| b.volume == name).cloned().collect();
         let keys = (0..volume.groups.len()).map(|g| group_key(name, g)).chain(bricks.iter().map(|b| brick_key(b.id)));
         let changes = [volume_key(name)].into_iter().chain(keys).map(Change::Delete).collect();

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use brickraft_brick::replica::ConfigProposal;
 use brickraft_driver::task;
 use brickraft_engine::kv::types::{
-    Applied, Command, CommandResponse, Compare, CompareOp, CompareTarget, DeleteRangeRequest, Keyspace, OpResponse, PutRequest,
+    Applied, Command, CommandResponse, Compare, CompareOp, CompareTarget, DeleteRangeRequest, KeyValue, Keyspace, OpResponse, PutRequest,
     RangeRequest, TxnOp, TxnRequest,
 };
 use brickraft_engine::kv::{WatchOutput, WatchRequest};
@@ -104,8 +104,12 @@ impl Cluster {
     /// # Errors
     /// Without a majority.
     pub async fn read(&self) -> Result<ClusterView> {
-        let (answer, _) = self.member.range(Keyspace::System, &all_records(), false).await.map_err(explain)?;
-        Ok(build(&answer.kvs))
+        Ok(build(&self.range(&all_records()).await?))
+    }
+
+    /// A linearizable read of raw records.
+    pub(crate) async fn range(&self, request: &RangeRequest) -> Result<Vec<KeyValue>> {
+        Ok(self.member.range(Keyspace::System, request, false).await.map_err(explain)?.0.kvs)
     }
 
     /// Changes records if all expectations hold; false when one did not.
@@ -239,7 +243,7 @@ fn explain(e: MemberError) -> anyhow::Error {
 
 /// The view that records make.
 #[must_use]
-pub fn build(kvs: &[brickraft_engine::kv::types::KeyValue]) -> ClusterView {
+pub fn build(kvs: &[KeyValue]) -> ClusterView {
     let mut view = ClusterView::default();
     for kv in kvs {
         view.apply(&kv.key, Some(&kv.value), kv.mod_revision.0);

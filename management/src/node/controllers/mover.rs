@@ -3,6 +3,7 @@
 //!
 //! A new leader goes on where the earlier one was: the volume's record tells what was on its way.
 
+use super::snapshots::coordinator::Coordinator;
 use super::threads::{Assignment, Threads, assign};
 use crate::node::context::{Context, Progress, Worker, is_rebalancing};
 use crate::records::VolumeStatus;
@@ -23,20 +24,21 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 /// The source and target groups of a lane; `None` for the thread that plans.
 type Lane = Option<(usize, usize)>;
 
-pub struct Rebalancer(pub Rc<Context>, pub Threads<Lane, ()>);
+pub struct Rebalancer(pub Rc<Context>, pub Threads<Lane, ()>, pub Rc<Coordinator>);
 
 impl Worker for Rebalancer {
     const INTERVAL: Duration = Duration::from_secs(1);
     const STARTS_IDLE: bool = true;
 
     async fn work(&mut self) -> Result<Progress> {
-        let Self(cx, threads) = self;
+        let Self(cx, threads, snapshots) = self;
         let (view, mut wanted, mut progress) = (cx.cluster.view(), BTreeMap::new(), Progress::Idle);
         for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started && is_rebalancing(volume)) {
             let server_of = |group| Some(view.bricks.get(&view.group(&volume.name, group)?.primary)?.node);
             let unfinished = volume.rebalance.iter().flat_map(|r| &r.lanes).filter(|lane| lane.result.is_none());
             let own = unfinished.filter(|lane| server_of(lane.from) == Some(cx.node)).map(|lane| Some((lane.from, lane.to)));
-            wanted.extend(own.chain(cx.cluster.is_leader().then_some(None)).map(|lane| ((volume.name.clone(), lane), ())));
+            let plans = cx.cluster.is_leader() && snapshots.has_seeded(volume);
+            wanted.extend(own.chain(plans.then_some(None)).map(|lane| ((volume.name.clone(), lane), ())));
             progress = Progress::Throttled(ACTIVE_INTERVAL);
         }
         // A lane's thread outlives the lane while it holds files open, and the next lane does not wait for that.

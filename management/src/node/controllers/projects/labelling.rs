@@ -33,11 +33,14 @@ pub enum Job {
     Forget,
 }
 
-/// The edits that dissolve the projects with neither a limit nor a confined client.
+/// The edits that dissolve the projects with no limit, confined client or snapshot.
 fn retirements(records: &ProjectRecords, view: &ClusterView, volume: &VolumeRecord, projects: &Projects) -> Edits {
     let confined = records.with_pinned(&volume.id, confined_paths(view, volume));
     let is_needed = |project: &Project| project.limits().is_some() || (!project.is_displaced && confined.contains(&project.path));
-    let unneeded = projects.unsettled().filter(|(_, project)| project.phase != Phase::Dissolving && !is_needed(project));
+    let snapshots = view.snapshots_of(&volume.id);
+    let unneeded = projects
+        .unsettled()
+        .filter(|(id, project)| project.phase != Phase::Dissolving && !snapshots.needs_project(*id) && !is_needed(project));
     // No object has the root's label.
     unneeded.map(|(id, old)| (id, (id != ProjectId::ROOT).then(|| Project { phase: Phase::Dissolving, ..old.clone() }))).collect()
 }

@@ -53,7 +53,7 @@ impl Located {
         ensure!(old.is_none_or(|old| old.dir == dir), "{path} has the same project ID as another directory; recreate it");
         ensure!(
             old.is_some() || projects.count() < PROJECTS_MAX,
-            "{PROJECTS_MAX} directories have a quota or a confined client; remove some"
+            "{PROJECTS_MAX} directories have a quota, a snapshot or a confined client; remove some"
         );
         let phase = if id == ProjectId::ROOT || old.is_some_and(|old| old.phase == Phase::Ready) { Phase::Ready } else { Phase::Labelling };
         let parent = self.above.iter().rev().find_map(|dir| projects.on(*dir)).unwrap_or_default();
@@ -91,9 +91,13 @@ pub struct ProjectRecords {
 }
 
 impl ProjectRecords {
-    /// Keeps the project of a directory from being dissolved until a client is confined to it.
+    /// Keeps the project of a directory from being dissolved until a client is confined to it, or it has a snapshot.
     pub fn pin(&self, volume_id: &str, path: &str) {
         self.pinned.borrow_mut().insert((volume_id.to_owned(), path.to_owned()), now());
+    }
+
+    pub fn unpin(&self, volume_id: &str, path: &str) {
+        self.pinned.borrow_mut().remove(&(volume_id.to_owned(), path.to_owned()));
     }
 
     /// Adds the pinned paths to the `confined` ones, which need no pin any more.

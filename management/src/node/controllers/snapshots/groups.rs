@@ -1,0 +1,71 @@
+//! Calls the primaries of a volume.
+
+use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER};
+use crate::protocol::ANSWER_TIMEOUT;
+use crate::records::{ClusterView, VolumeRecord};
+use anyhow::{Context as _, Result, anyhow};
+use brickraft_brick::replica::BrickId;
+use brickraft_server::{SnapshotCall, SnapshotReport};
+use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
+
+/// A management request between servers.
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "ask", rename_all = "kebab-case")]
+pub enum BrickRequest {
+    BrickSnapshots { brick: BrickId, epoch: u64, call: SnapshotCall },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Primary {
+    pub group: usize,
+    pub brick: BrickId,
+    epoch: u64,
+}
+
+pub(super) fn primaries(view: &ClusterView, volume: &VolumeRecord) -> Vec<Primary> {
+    let primary = |group| {
+        let (brick, epoch) = view.group(&volume.name, group).map_or((0, 0), |config| (config.primary, config.epoch));
+        Primary { group, brick, epoch }
+    };
+    volume.group_numbers().map(primary).collect()
+}
+
+/// The groups of a volume as one view has them.
+pub(super) struct Groups<'a> {
+    pub cx: &'a Context,
+    pub view: &'a ClusterView,
+    pub volume: &'a VolumeRecord,
+    pub primaries: Vec<Primary>,
+}
+
+impl<'a> Groups<'a> {
+    pub fn of(cx: &'a Context, view: &'a ClusterView, volume: &'a VolumeRecord) -> Self {
+        Self { cx, view, volume, primaries: primaries(view, volume) }
+    }
+
+    pub async fn call(&self, &Primary { group, brick, epoch }: &Primary, call: SnapshotCall) -> Result<SnapshotReport> {
+        let (Self { cx, view, .. }, name) = (self, &self.volume.name);
+        let timeout = match call {
+            SnapshotCall::Enter { limit, .. } => limit + PEER_ALIVE,
+            SnapshotCall::Release { .. } => PEER_ALIVE,
+            SnapshotCall::Sync => ANSWER_TIMEOUT,
+            _ => PEER_ANSWER,
+        };
+        let record = view.bricks.get(&brick).with_context(|| format!("group {group} of volume {name} has no primary"))?;
+        let is_replaced =
+            |view: &ClusterView| view.group(name, group).is_some_and(|config| config.epoch > epoch && config.primary != brick);
+        let request = BrickRequest::BrickSnapshots { brick, epoch, call };
+        let answer = tokio::select! {
+            biased;
+            answer = cx.ask_json(view, record.node, &request, timeout) => answer,
+            true = cx.cluster.wait_for(timeout, &is_replaced) => Err(anyhow!("another brick has taken over")),
+        };
+        answer.map_err(|e| anyhow!("the replica group of {record} is not ready: {e:#} (brickraft volume status {name})"))
+    }
+
+    /// Calls all primaries at once, and returns at the first failure.
+    pub async fn call_all(&self, call: &SnapshotCall) -> Result<Vec<SnapshotReport>> {
+        try_join_all(self.primaries.iter().map(|primary| self.call(primary, call.clone()))).await
+    }
+}
