@@ -424,7 +424,7 @@ impl Dispatcher {
         if cx.role == Role::Secondary {
             report_suspects(cx);
         }
-        self.local.accounts.evict(|_| false);
+        self.local.accounts.evict(cx, |_| false);
         self.local.sync.tick(cx, self.in_flight() > 0);
         match &mut self.role {
             RoleState::Primary(primary) => {

@@ -14,7 +14,10 @@ use brickraft_vocabulary::fop::{Bucket, FALLOC_KEEP_SIZE, Fop, Gfid, Reply, SetA
 use brickraft_vocabulary::inspection::{BucketSizes, Inspection};
 use brickraft_vocabulary::project::{ProjectConfig, ProjectId};
 use brickraft_vocabulary::quota::Usage;
+use brickraft_vocabulary::snapshot::layout::{self, MARKERS};
+use brickraft_vocabulary::snapshot::{Cut, Marker, record};
 use brickraft_vocabulary::stripe::SizeOp;
+use bytes::Bytes;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -53,6 +56,11 @@ fn file(bucket: u16, n: u8) -> Gfid {
 fn add_file(w: &mut World, gfid: Gfid) {
     act(w, 0, create(Gfid::ROOT, &gfid.to_string(), gfid)).unwrap();
     act(w, 0, Fop::Write { gfid, offset: 1 << 16 }).unwrap();
+}
+
+fn request(w: &World, session: u64, fop: Fop, payload: Bytes) -> ClientRequest {
+    let (epoch, request) = (w.config.epoch, u64::MAX);
+    ClientRequest { payload, fop, epoch, conn: 0, request, session, op: 1, acked: 0, retry: false, fence: 0, hold: 0, time: None }
 }
 
 fn reported(w: &mut World) -> Usage {
@@ -165,20 +173,7 @@ fn unreserving_spares_data_that_was_written_into_the_range() {
     let (mut w, gfid) = (filled(1), file(1, 1));
     act(&mut w, 0, Fop::Fallocate { gfid, offset: 0, len: 3 << 16, mode: FALLOC_KEEP_SIZE }).unwrap();
     let (fop, payload) = SizeOp::Unreserve { start: 4096, end: 2 << 16 }.on(gfid);
-    let request = ClientRequest {
-        payload: payload.into(),
-        fop,
-        epoch: w.config.epoch,
-        conn: 0,
-        request: u64::MAX,
-        session: 99,
-        op: 1,
-        acked: 0,
-        retry: false,
-        fence: 0,
-        hold: 0,
-        time: None,
-    };
+    let request = request(&w, 99, fop, payload.into());
     let state = |w: &mut World| {
         [1, 2, 3].map(|brick| (core(w, brick).store().heal_read(gfid, 0, 1 << 20).unwrap(), core(w, brick).cx.attr(gfid).unwrap().mtime))
     };
@@ -187,6 +182,66 @@ fn unreserving_spares_data_that_was_written_into_the_range() {
     w.run_until("the answer", ms(5000), |w| matches!(core(w, w.config.primary).cx.sessions.known(99, 1), Known::Done(Ok(_))));
     assert!(state(&mut w) == before);
     assert_accounts(&mut w);
+}
+
+/// Does what a server does for a snapshot, and before the first overwrite of a file. The version's data is sparse.
+fn add_version(w: &mut World, gfid: Gfid) {
+    let (bucket, cut) = (gfid.bucket(), Cut(1));
+    let (past, versions) = (layout::past_dir(bucket), layout::cut_dir(bucket, cut));
+    let link = |parent, (name, target)| Fop::Symlink { parent, name, gfid: layout::new_gfid(parent), target, uid: 0, gid: 0 };
+    let data = layout::new_gfid(versions);
+    for fop in [
+        mkdir(Gfid::FAR, layout::MARKERS_NAME, MARKERS),
+        link(MARKERS, record::encode(&layout::cut_name(cut), &postcard::to_allocvec(&Marker::default()).unwrap()).remove(0)),
+        mkdir(Gfid::FAR, str::from_utf8(&layout::past_name(bucket)).unwrap(), past),
+        mkdir(past, layout::RETIRED_NAME, layout::retired_dir(bucket)),
+        mkdir(past, "1", versions),
+        link(versions, (layout::object_name(gfid), "record".into())),
+        Fop::Create { parent: versions, name: "data".into(), gfid: data, mode: 0o600, uid: 0, gid: 0, open: false },
+        Fop::Write { gfid: data, offset: 1 << 16 },
+    ] {
+        w.give(w.config.primary, ReplicaEvent::Client(request(w, 0, fop, ProjectId::ROOT.snapshots().label())));
+        w.run_for(ms(200));
+    }
+}
+
+#[test]
+fn versions_and_retired_files_are_charged_to_snapshots_on_every_brick() {
+    for has_quotas in [false, true] {
+        let (mut w, gfid) = (world(3, 1), file(5, 1));
+        let expect = |w: &mut World, blocks: i64, objects| {
+            w.run_for(timing().grace * 2);
+            w.settle();
+            has_quotas.then(|| count(w, 0));
+            assert_accounts(w);
+            for brick in 1..=3 {
+                let accounts = core(w, brick).parts.accounts();
+                assert_eq!(accounts.by_bucket[&(gfid.bucket(), ProjectId::ROOT.snapshots())], Usage { bytes: blocks * 4096, objects });
+                // As an eviction does.
+                accounts.entries.retain(|_, entry| !entry.label.is_snapshots());
+            }
+            let (space, is_counted) = core(w, w.config.primary).snapshots().unwrap().space();
+            assert_eq!((Vec::from_iter(space.into_values()), is_counted), (vec![Usage { bytes: blocks * 4096, objects }], true));
+        };
+        has_quotas.then(|| count(&mut w, usize::MAX));
+        add_file(&mut w, gfid);
+        let live = has_quotas.then(|| reported(&mut w));
+        // This brick gets the version from a heal.
+        w.stop(w.config.primary % 3 + 1);
+        act(&mut w, 0, Fop::Write { gfid, offset: 1 << 16 }).unwrap();
+        add_version(&mut w, gfid);
+        expect(&mut w, 1, 5);
+        act(&mut w, 0, Fop::Unlink { parent: Gfid::ROOT, name: gfid.to_string().into() }).unwrap();
+        expect(&mut w, 2, 6);
+        assert_eq!(has_quotas.then(|| reported(&mut w) + Usage { bytes: 4096, objects: 1 }), live);
+        w.crash(w.config.primary);
+        expect(&mut w, 2, 6);
+        act(&mut w, 0, layout::revive(gfid, Gfid::ROOT, "back".into())).unwrap();
+        expect(&mut w, 1, 5);
+        assert_eq!(has_quotas.then(|| reported(&mut w)), live);
+        act(&mut w, 0, Fop::Unlink { parent: layout::cut_dir(gfid.bucket(), Cut(1)), name: "data".into() }).unwrap();
+        expect(&mut w, 0, 4);
+    }
 }
 
 fn random_change(w: &mut World, files: &mut Vec<Gfid>) -> Fop {

@@ -6,12 +6,12 @@
 //! size, and its entry is only a cache. Entries of sparse, preallocated and unlinked files stay in memory, and so do those
 //! of objects with large extended attributes.
 //!
-//! Without projects the sums only guide a rebalance, which tolerates that drift. No label is read then, and sparse files are evicted too.
+//! Without projects the sums only guide a rebalance, which tolerates that drift. Sparse files are evicted too then, and labels are
+//! read only for [snapshots](super::snapshots).
 
 use super::count::Count;
 use super::origins::Origins;
 use super::quotas::Quotas;
-use super::read_label;
 use super::space::{allocated_bytes, reserved_end, unpaid, xattr_charge};
 use crate::replica::protocol::{flight::Flight, pipeline::Pipeline};
 use crate::replica::{Cx, RepOp, Role};
@@ -20,6 +20,7 @@ use brickraft_vocabulary::gate::Passage;
 use brickraft_vocabulary::pointer::POINTER_ID;
 use brickraft_vocabulary::project::{ProjectId, Projects};
 use brickraft_vocabulary::quota::{Usage, growth};
+use brickraft_vocabulary::snapshot::layout::is_marker;
 use brickraft_vocabulary::stripe::{XATTR_LAYOUT, is_chunk};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,7 +61,8 @@ impl Entry {
     pub fn dense(attr: &Attr, label: ProjectId) -> Self {
         let is_internal = attr.kind == FileKind::Symlink && attr.uid == POINTER_ID && label == ProjectId::ROOT;
         let size = if attr.kind == FileKind::File { attr.size } else { 0 };
-        let objects = i64::from(!is_internal && !is_chunk(attr.gfid) && !attr.gfid.is_per_group());
+        let is_visible = !is_internal && !is_chunk(attr.gfid) && !attr.gfid.is_per_group();
+        let objects = i64::from(if label.is_snapshots() { !is_marker(attr.gfid) } else { is_visible });
         Self {
             label,
             charge: Usage { objects, ..Usage::bytes(rounded(size)) },
@@ -139,6 +141,8 @@ pub struct Accounts {
     pub(super) count: Count,
     /// The configuration's `recount` that the sums belong to; `None`: the volume has no projects.
     pub(super) generation: Option<u64>,
+    /// Whether the brick may hold versions; `None`: not looked up yet.
+    pub(super) has_snapshots: Option<bool>,
     /// Objects that may differ from their entries: they are being written, or a change has ended without a result.
     pub(super) unsettled: BTreeSet<Gfid>,
     /// Objects that a heal has created and not named yet. Their entries cannot be evicted.
@@ -153,15 +157,11 @@ pub struct Accounts {
 
 impl Accounts {
     pub(super) const fn is_cache_only(&self, entry: &Entry) -> bool {
-        (entry.is_dense || self.generation.is_none()) && !entry.is_unlinked && entry.xattr_bytes == 0
-    }
-
-    pub(super) fn label(&self, cx: &mut Cx, gfid: Gfid) -> Result<ProjectId, Errno> {
-        if self.generation.is_some() { read_label(cx, gfid) } else { Ok(ProjectId::ROOT) }
+        (entry.is_dense || self.generation.is_none() || entry.label.is_snapshots()) && !entry.is_unlinked && entry.xattr_bytes == 0
     }
 
     /// The present entry of an object. `old`: its last one, if no extended attribute has changed since.
-    pub(super) fn measure(&self, cx: &mut Cx, attr: &Attr, old: Option<Entry>) -> Result<Entry, Errno> {
+    pub(super) fn measure(&mut self, cx: &mut Cx, attr: &Attr, old: Option<Entry>) -> Result<Entry, Errno> {
         let (label, xattr_bytes) = match old {
             Some(old) => (old.label, old.xattr_bytes),
             None => (self.label(cx, attr.gfid)?, self.generation.map_or(0, |_| xattr_charge(cx, attr.gfid, None))),
@@ -182,6 +182,9 @@ impl Accounts {
 
     pub fn insert(&mut self, gfid: Gfid, entry: Entry) -> Option<Entry> {
         let old = self.entries.insert(gfid, entry);
+        if entry.label.is_snapshots() {
+            self.has_snapshots = Some(true);
+        }
         if self.is_cache_only(&entry) && !old.is_some_and(|old| self.is_cache_only(&old)) {
             self.cached.push_back(gfid);
         }
@@ -203,9 +206,12 @@ impl Accounts {
             // It has lost its names outside of any operation, so it may or may not be charged.
             self.recount([attr.gfid.bucket()]);
         }
-        // An object that was counted and has no entry was charged as dense.
+        // An object that was counted and has no entry was charged as dense, unless it belongs to snapshots.
         let is_dense = self.generation.is_some() && self.count.has_passed(attr.gfid);
-        let entry = if is_dense { Entry::dense(attr, self.label(cx, attr.gfid)?) } else { self.measure(cx, attr, None)? };
+        let entry = match is_dense.then(|| self.label(cx, attr.gfid)).transpose()?.map(|label| Entry::dense(attr, label)) {
+            Some(dense) if !dense.label.is_snapshots() => dense,
+            known => self.measure(cx, attr, known)?,
+        };
         self.insert(attr.gfid, entry);
         Ok(entry)
     }
@@ -325,12 +331,15 @@ impl Accounts {
     }
 
     /// Evicts old entries.
-    pub fn evict(&mut self, is_changing: impl Fn(Gfid) -> bool) {
+    pub fn evict(&mut self, cx: &mut Cx, is_changing: impl Fn(Gfid) -> bool) {
         for _ in brickraft_driver::Limit::CachedAccounts.or(CACHED_MAX)..self.cached.len() {
             let Some(gfid) = self.cached.pop_front() else { break };
             if is_changing(gfid) || self.unsettled.contains(&gfid) {
                 self.cached.push_back(gfid);
-            } else if self.entries.get(&gfid).is_some_and(|entry| self.is_cache_only(entry)) {
+            } else if let Some(entry) = self.entries.get(&gfid).copied().filter(|entry| self.is_cache_only(entry)) {
+                if entry.is_sparse_snapshot() {
+                    self.refresh(cx, gfid, Some(entry));
+                }
                 self.entries.remove(&gfid);
             }
         }

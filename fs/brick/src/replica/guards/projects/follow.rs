@@ -2,11 +2,13 @@
 
 use super::accounts::{Accounts, Entry, affects_entry, changes_xattrs, optional};
 use super::count::is_out_of_sync;
+use super::snapshots::heals_snapshot;
 use crate::heal::{HealCall, STRANGER};
 use crate::replica::protocol::flight::Op;
 use crate::replica::{Cx, RepOp};
 use crate::store::DataDone;
 use brickraft_vocabulary::fop::{Fop, FopResult, Gfid, Reply};
+use brickraft_vocabulary::project::XATTR_LABEL;
 use std::collections::BTreeSet;
 
 /// If a heal has more objects waiting for their names, their buckets are counted after the heal instead.
@@ -65,6 +67,9 @@ impl Accounts {
     pub fn follow_heal<T>(&mut self, cx: &mut Cx, call: &HealCall, is_behind: bool, execute: impl FnOnce(&mut Cx) -> T) -> T {
         let mut objects = healed_by(cx, call);
         objects.dedup();
+        if heals_snapshot(call) {
+            self.has_snapshots = Some(true);
+        }
         if is_out_of_sync(cx) {
             // The count waits for the end of the heal, so the buckets that it has to visit need no entries.
             let uncounted: Vec<_> = objects.extract_if(.., |gfid| self.count.due.contains(gfid.bucket())).map(Gfid::bucket).collect();
@@ -128,7 +133,7 @@ impl Accounts {
     }
 
     /// Charges what an object takes now. One without an entry counts as new. See [`Self::measure`] for `old`.
-    fn refresh(&mut self, cx: &mut Cx, gfid: Gfid, old: Option<Entry>) {
+    pub(super) fn refresh(&mut self, cx: &mut Cx, gfid: Gfid, old: Option<Entry>) {
         match optional(cx.attr(gfid).and_then(|attr| self.measure(cx, &attr, old))) {
             Ok(entry) => self.update(cx, gfid, entry),
             Err(_) => self.recount([gfid.bucket()]),
@@ -151,7 +156,7 @@ fn charged_by(op: &Op, has_projects: bool) -> impl Iterator<Item = Gfid> {
         // With a second object, one is replaced.
         Some(Fop::Rename { .. }) => objects().count() == 1,
         Some(Fop::SetAttr { set, .. }) => set.size.is_none(),
-        Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) => !has_projects || !affects_entry(name),
+        Some(Fop::SetXattr { name, .. } | Fop::RemoveXattr { name, .. }) => name != XATTR_LABEL && (!has_projects || !affects_entry(name)),
         Some(Fop::Point { .. }) => true,
         fop => fop.is_some_and(|fop| fop.creates().is_some()),
     };

@@ -1,6 +1,6 @@
 //! The primary's part in [projects](brickraft_vocabulary::project): it labels new objects, and refuses renames and links between projects.
 //!
-//! `accounts`, `count`, `follow`, `space` and `saved` keep the usage, `quotas` enforces the limits, and `boundary` confines clients.
+//! `accounts`, `count`, `follow`, `space`, `snapshots` and `saved` keep the usage, `quotas` enforces the limits, and `boundary` confines clients.
 //! `origins` lets labelling find unlinked files. The mover copies labels as they are, and is exempt from the limits.
 
 pub mod accounts;
@@ -10,6 +10,7 @@ mod follow;
 mod origins;
 mod quotas;
 mod saved;
+mod snapshots;
 pub(super) mod space;
 
 use super::snapshots::names_hidden;
@@ -99,14 +100,17 @@ impl Guard for Accounts {
             Event::Completed(flight) if !flight.op.is_sync() => self.charge_result(cx, pipeline, flight),
             Event::GateChanged(_) => self.sum_open_buckets(cx),
             // A heal marks the buckets that it changes.
-            Event::Healed => self.recount(cx.store.dirty().iter()),
+            Event::Healed => {
+                self.has_snapshots = None;
+                self.recount(cx.store.dirty().iter());
+            }
             Event::Serving => {
                 self.settle(cx);
                 self.settle_unlinked(cx);
                 (self.totals, self.quotas) = Default::default();
                 self.sum_open_buckets(cx);
             }
-            Event::Tick => self.evict(|gfid| pipeline.is_changing(gfid)),
+            Event::Tick => self.evict(cx, |gfid| pipeline.is_changing(gfid)),
             _ => {}
         }
     }

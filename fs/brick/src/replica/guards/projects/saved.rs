@@ -34,7 +34,8 @@ impl Accounts {
         let Some(record) = record.filter(|record| record.mark == cx.meta.synced_epoch).or_else(|| of_new_brick(cx)) else { return this };
         let Ok(orphans) = cx.store.orphans() else { return this };
         (this.generation, this.count) = (record.generation, Count::of(BucketSet::new()));
-        (this.by_bucket, this.entries) = (record.sums.into_iter().collect(), record.entries.into_iter().collect());
+        this.by_bucket = record.sums.into_iter().collect();
+        record.entries.into_iter().for_each(|(gfid, entry)| _ = this.insert(gfid, entry));
         this.recount(record.uncounted.into_iter().chain(cx.store.dirty().iter()).chain(orphans.into_iter().map(Gfid::bucket)));
         this
     }
@@ -55,7 +56,7 @@ impl Accounts {
         self.settle_unlinked(cx);
         let (mut uncounted, mut entries) = (self.count.due.clone(), Vec::new());
         uncounted.extend(self.unsettled.iter().map(|gfid| gfid.bucket()));
-        for (gfid, entry) in self.entries.iter().filter(|(_, entry)| !self.is_cache_only(entry)) {
+        for (gfid, entry) in self.entries.iter().filter(|(_, entry)| !self.is_cache_only(entry) || entry.is_sparse_snapshot()) {
             // The removal of a nameless object does not make its bucket dirty.
             if entry.is_unlinked || entries.len() == ENTRIES_MAX {
                 uncounted.insert(gfid.bucket());
