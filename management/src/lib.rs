@@ -24,4 +24,4 @@ pub mod recovery;
 
 pub use brickraft_management_protocol::{address, client, level, profile, protocol, quota, records, snapshot, speaker, survey};
 #[doc(hidden)]
-pub use brickraft_management_protocol::{pool, writer};
+pub use brickraft_management_protocol::{geo, pool, writer};

@@ -579,7 +579,7 @@ impl<'a> Options<'a> {
     /// What a mount that is alone may put off.
     pub(crate) fn behind(self) -> Behind {
         Behind {
-            writes: self.is_on(WRITE_BEHIND) && !self.is_on(READ_ONLY),
+            writes: self.is_on(WRITE_BEHIND) && !self.is_read_only(),
             flushes: self.is_on(FLUSH_BEHIND),
             fetches: self.is_on(QUICK_READ),
             nearby: self.is_on(CHOOSE_LOCAL),
@@ -640,7 +640,7 @@ impl<'a> Options<'a> {
     /// Mounts may change nothing.
     #[must_use]
     pub fn is_read_only(self) -> bool {
-        self.is_on(READ_ONLY)
+        self.is_on(READ_ONLY) || self.0.contains_key(crate::record::GEO_KEY)
     }
 }
 

@@ -40,12 +40,14 @@ impl AgentCall {
     }
 }
 
-pub(crate) fn attach(json: &[u8], attachment: &[u8]) -> Vec<u8> {
+#[doc(hidden)]
+pub fn attach(json: &[u8], attachment: &[u8]) -> Vec<u8> {
     [json, &[0], attachment].concat()
 }
 
 /// The JSON, and the attachment if there is one.
-pub(crate) fn detach(message: &[u8]) -> (&[u8], &[u8]) {
+#[doc(hidden)]
+pub fn detach(message: &[u8]) -> (&[u8], &[u8]) {
     message.iter().position(|byte| *byte == 0).map_or((message, &[]), |at| (&message[..at], &message[at + 1..]))
 }
 

@@ -7,6 +7,8 @@ pub use brickraft_client::net::address;
 
 pub mod agent_call;
 pub mod client;
+#[doc(hidden)]
+pub mod geo;
 pub mod level;
 pub mod migration;
 #[doc(hidden)]

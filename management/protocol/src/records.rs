@@ -15,6 +15,7 @@
 //! | `migration/<volume>` | [`MigrationRecord`] |
 //! | `project/<volume id>/<id>` | [`Project`](brickraft_vocabulary::project::Project) |
 //! | `snapshot/<volume id>/<cut>` | [`SnapshotRecord`](crate::snapshot::SnapshotRecord) |
+//! | `geo/<volume id>` | one side of a geo-replication session |
 //! | `walk/<volume id>/<job>` | the position of a check or a labelling |
 //! | `writer/<volume id>/<path>`, `evicted/<volume id>` | the single writer of a directory, and the sessions of evicted ones |
 //!
@@ -248,6 +249,9 @@ pub struct ClusterView {
     /// The positions of long jobs by key.
     #[doc(hidden)]
     pub walks: BTreeMap<String, WalkRecord>,
+    /// The geo-replication sessions by volume id.
+    #[doc(hidden)]
+    pub geo: BTreeMap<String, crate::geo::Session>,
     /// The evicted writers by volume id.
     #[doc(hidden)]
     pub evicted: BTreeMap<String, Evicted>,
@@ -279,12 +283,13 @@ impl ClusterView {
                 rest.split_once('/').is_some_and(|(volume, cut)| self.set_snapshot(volume, cut.parse().ok().map(Cut), key, value))
             }
             "walk" => set(&mut self.walks, Some(key.to_owned()), key, value),
+            "geo" => set(&mut self.geo, Some(rest.to_owned()), key, value),
             "evicted" => set(&mut self.evicted, Some(rest.to_owned()), key, value),
             "brick" => set(&mut self.bricks, hex(rest), key, value),
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
         };
-        if !matches!(kind, "group" | "project" | "snapshot" | "walk" | "writer" | "evicted") {
+        if !matches!(kind, "group" | "project" | "snapshot" | "geo" | "walk" | "writer" | "evicted") {
             self.layout_revision = self.layout_revision.max(revision);
         }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.

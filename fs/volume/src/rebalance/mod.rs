@@ -308,7 +308,9 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
             }
         }
         let has_others = weights.iter().filter(|weight| **weight > 0).count() > 1;
-        let heavy = if has_others { self.heavy(volume, &mut bytes, least.max(1))? } else { Vec::new() };
+        // Dividing gives objects new gfids, and a target of geo-replication must keep those of its source.
+        let may_divide = has_others && !volume.options.contains_key(crate::record::GEO_KEY);
+        let heavy = if may_divide { self.heavy(volume, &mut bytes, least.max(1))? } else { Vec::new() };
         Ok((volume.buckets.rebalanced(&weights, &Loads::new(&bytes, free))?, heavy))
     }
 

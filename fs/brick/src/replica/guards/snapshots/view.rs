@@ -42,6 +42,12 @@ impl SnapshotView<'_> {
         self.cx.group.epoch
     }
 
+    /// What the file systems of all the group's bricks can hold.
+    #[must_use]
+    pub const fn limits(&self) -> crate::store::Limits {
+        self.cx.limits
+    }
+
     /// The group's gate.
     pub fn gate(&mut self) -> &Gate {
         self.cx.gate()
