@@ -22,6 +22,8 @@ pub mod node;
 mod racks;
 pub mod recovery;
 
-pub use brickraft_management_protocol::{address, client, level, profile, protocol, quota, records, snapshot, speaker, survey};
+pub use brickraft_management_protocol::{
+    address, client, level, profile, protocol, quota, records, snapshot, snapshot_job, speaker, survey,
+};
 #[doc(hidden)]
 pub use brickraft_management_protocol::{geo, pool, writer};

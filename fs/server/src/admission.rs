@@ -1,10 +1,12 @@
 //! What one connection of a mount may do. Cluster management derives it from the volume's options and updates it while the connection
 //! lives; the brick server applies it to each request.
 
+use crate::applying::Applying;
 use brickraft_brick::replica::{ReplicaError, is_change, names_hidden};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, Fop};
 use brickraft_vocabulary::project::ProjectId;
+use brickraft_vocabulary::snapshot::layout::{retired_dir, revived_by};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -43,6 +45,7 @@ struct State {
     access: Access,
     squash: Squash,
     read_only_since: Option<Instant>,
+    applying: Option<Arc<Applying>>,
     is_geo_target: bool,
 }
 
@@ -97,6 +100,11 @@ impl Rights {
     /// Confines the connection to these projects; `None`: it may use the whole volume. Call it before access is given.
     pub fn set_scope(&self, scope: Option<Arc<[ProjectId]>>) {
         self.state().scope = scope;
+    }
+
+    /// Changes what follows from the volume's appliers. Call it after [`Rights::set_squash`].
+    pub fn set_applying(&self, applying: Applying) {
+        self.state().applying = (applying != Applying::default()).then(|| Arc::new(applying));
     }
 
     /// Closes the connection.
@@ -154,6 +162,20 @@ impl Admission {
         (self.is_mover)()
     }
 
+    pub(crate) fn applying(&self) -> Option<Arc<Applying>> {
+        self.rights.state().applying.clone()
+    }
+
+    pub(crate) fn is_applier(&self) -> bool {
+        self.applying().is_some_and(|applying| applying.is_applier)
+    }
+
+    /// An applier may find and revive retired files.
+    fn may_name_hidden(&self, fop: &Fop) -> bool {
+        let finds_retired = matches!(fop, Fop::Lookup { parent, .. } if *parent == retired_dir(parent.bucket()));
+        self.is_mover() || (self.is_applier() && (finds_retired || revived_by(fop).is_some()))
+    }
+
     /// Runs `serve` until it ends or the connection is to be closed.
     pub(crate) async fn until_disconnected(&self, serve: impl Future<Output = std::io::Result<()>>) -> std::io::Result<()> {
         tokio::select! {
@@ -186,15 +208,16 @@ impl Admission {
         self.rights.state().squash.root.map(|anonymous| anonymous.gid).filter(|gid| *gid != 0)
     }
 
-    /// Whether the server has to check the permissions of `user` for `fop`.
+    /// Whether the server has to check the permissions of `user` for `fop`, or whether it uses a frozen project.
     pub(crate) fn checks(&self, user: Option<User>, fop: &Fop) -> bool {
-        self.squashes() && (self.anonymous(user) != Ok(None) || crate::root_group::is_checked(fop))
+        (self.squashes() && (self.anonymous(user) != Ok(None) || crate::root_group::is_checked(fop)))
+            || self.applying().is_some_and(|applying| !applying.frozen.is_empty())
     }
 
     /// The response to an operation that may not be executed.
     pub(crate) fn refusal(&self, fop: &Fop) -> Option<ReplicaError> {
         match self.rights.access() {
-            Access::Full | Access::ReadOnly if names_hidden(fop) && !self.is_mover() => Some(ReplicaError::Errno(Errno::EPERM)),
+            Access::Full | Access::ReadOnly if names_hidden(fop) && !self.may_name_hidden(fop) => Some(ReplicaError::Errno(Errno::EPERM)),
             Access::Full => None,
             Access::ReadOnly if self.rights.state().is_geo_target && reads_live_tree(fop) => Some(ReplicaError::Errno(Errno::EROFS)),
             Access::ReadOnly => needs_write_access(fop).then_some(ReplicaError::Errno(Errno::EROFS)),

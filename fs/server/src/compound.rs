@@ -183,6 +183,9 @@ impl<'a> CompoundExecutor<'a> {
     }
 
     async fn step(&mut self, user: Option<User>, position: Position, step: &Step, payload: Bytes) -> Answer {
+        if let Step::Late { fop, time, .. } = step {
+            self.server.check_time(self.admission, fop, *time)?;
+        }
         if let Step::Lease { bucket, writes } = step {
             let is_granted = self.server.may_lease(self.admission, self.session, Some(*bucket))
                 && self.server.leases.update(|table| table.grant_bucket(now(), self.session, *bucket, *writes));

@@ -22,6 +22,7 @@
 //! hung disk cannot block those threads.
 
 mod admission;
+mod applying;
 mod brick;
 mod compat;
 mod compound;
@@ -48,6 +49,7 @@ mod tests;
 mod transport;
 
 pub use admission::{Access, Admission, Rights, Squash};
+pub use applying::Applying;
 pub use brick::{BrickServer, Closed, Host, Status};
 pub use flow_control::{Account, FlowControl};
 pub use node_lease::NodeLease;

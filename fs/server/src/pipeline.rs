@@ -172,7 +172,8 @@ impl<'a> Pipeline<'a> {
                 _ => self.drain().await,
             }
             let (number, data, position) = (first + index as u64, payload.split_to(step.bytes()), position.step(index));
-            let check = || self.admission.deferred_refusal(fop).or_else(|| self.server.check_boundary(self.admission, fop, &data).err());
+            let allowed = || self.server.check_time(self.admission, fop, *time).and(self.server.check_boundary(self.admission, fop, &data));
+            let check = || self.admission.deferred_refusal(fop).or_else(|| allowed().err());
             let refusal = match check() {
                 None => self.server.preserve((self.session, position.op), (fop, &data)).await.err().or_else(check),
                 refusal => refusal,

@@ -91,7 +91,7 @@ impl BrickServer {
 
     /// Waits until the labels for `operations` are cached, and their quotas are decided.
     pub(crate) async fn prepare_projects(&self, admission: &Admission, session: u64, operations: impl Iterator<Item = Operation<'_>>) {
-        if !self.has_projects() {
+        if !self.has_projects() || admission.is_applier() {
             return;
         }
         let (is_confined, mut loads, mut growing) = (admission.scope().is_some(), Vec::new(), Vec::new());
@@ -134,6 +134,7 @@ impl BrickServer {
 
     /// Refuses an operation that reaches outside the connection's directories. The core must get it without a wait in between.
     pub(crate) fn check_boundary(&self, admission: &Admission, fop: &Fop, payload: &[u8]) -> Result<(), ReplicaError> {
+        self.check_frozen(admission, fop)?;
         let Some(scope) = admission.scope() else { return Ok(()) };
         self.core(|core| core.check_boundary(&scope, fop, payload)).unwrap_or(Err(ReplicaError::Busy))
     }

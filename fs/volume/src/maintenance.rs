@@ -25,8 +25,8 @@ pub const REST_MAX: Duration = Duration::from_millis(500);
 /// See the module's text. It caches and defers nothing. Its session ends when it is dropped.
 #[derive(Debug)]
 pub struct Maintenance {
-    view: Arc<View>,
-    groups: Distribute<GroupClient>,
+    pub(crate) view: Arc<View>,
+    pub(crate) groups: Distribute<GroupClient>,
     session: u64,
 }
 

@@ -21,6 +21,7 @@ pub mod recovery;
 #[doc(hidden)]
 pub mod request;
 pub mod snapshot;
+pub mod snapshot_job;
 pub mod speaker;
 pub mod survey;
 #[doc(hidden)]

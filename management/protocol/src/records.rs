@@ -16,6 +16,7 @@
 //! | `project/<volume id>/<id>` | [`Project`](brickraft_vocabulary::project::Project) |
 //! | `snapshot/<volume id>/<cut>` | [`SnapshotRecord`](crate::snapshot::SnapshotRecord) |
 //! | `geo/<volume id>` | one side of a geo-replication session |
+//! | `snapshot-job/<id>`, `snapshot-cursor/<id>` | a restore or clone ([`Job`]), and its position |
 //! | `walk/<volume id>/<job>` | the position of a check or a labelling |
 //! | `writer/<volume id>/<path>`, `evicted/<volume id>` | the single writer of a directory, and the sessions of evicted ones |
 //!
@@ -33,6 +34,7 @@ pub mod encoding;
 use crate::migration::MigrationRecord;
 use crate::pool::{POOL_KEY, PoolRecord};
 use crate::snapshot::Snapshots;
+use crate::snapshot_job::Job;
 use crate::writer::Evicted;
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
@@ -240,6 +242,8 @@ pub struct ClusterView {
     pub projects: BTreeMap<String, Arc<Projects>>,
     /// The snapshots by volume id. No entry is empty.
     pub snapshots: BTreeMap<String, Arc<Snapshots>>,
+    /// The restores and clones by id.
+    pub snapshot_jobs: BTreeMap<String, Job>,
     /// The volumes whose format level is too new for this program, by name. They are not in `volumes`.
     #[doc(hidden)]
     pub unsupported: BTreeMap<String, UnsupportedLevel>,
@@ -282,6 +286,7 @@ impl ClusterView {
             "snapshot" => {
                 rest.split_once('/').is_some_and(|(volume, cut)| self.set_snapshot(volume, cut.parse().ok().map(Cut), key, value))
             }
+            "snapshot-job" => set(&mut self.snapshot_jobs, Some(rest.to_owned()), key, value),
             "walk" => set(&mut self.walks, Some(key.to_owned()), key, value),
             "geo" => set(&mut self.geo, Some(rest.to_owned()), key, value),
             "evicted" => set(&mut self.evicted, Some(rest.to_owned()), key, value),
@@ -289,7 +294,7 @@ impl ClusterView {
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
         };
-        if !matches!(kind, "group" | "project" | "snapshot" | "geo" | "walk" | "writer" | "evicted") {
+        if !matches!(kind, "group" | "project" | "geo" | "walk" | "writer" | "evicted") && !kind.starts_with("snapshot") {
             self.layout_revision = self.layout_revision.max(revision);
         }
         // What could not be read keeps its old revision here, so that nobody puts an older record in its place.

@@ -108,7 +108,7 @@ pub use guards::locks::{HOLDS_MAX, WAITERS_MAX};
 pub use guards::projects::{Growth, ProjectControl, count::CountStep};
 #[doc(hidden)]
 pub use guards::snapshots::{FOR_MOVER, FOR_TRIM, markers::Markers, names_hidden, view::SnapshotView, view::Tenure};
-pub use guards::{migration::buckets, stripes::is_hidden_xattr};
+pub use guards::{fence::APPLIER_TIME, migration::buckets, stripes::is_hidden_xattr};
 pub use protocol::sessions::{REPLIES_MAX, SESSIONS_MAX};
 pub use recovery::history::{History, PRIMARIES_MAX, Position};
 pub use recovery::lineage::Conflict;

@@ -1,5 +1,6 @@
 //! What all other parts build on: the server's configuration and directory, the records, other servers, and the loop of background jobs.
 
+pub mod claims;
 pub mod clock;
 pub mod cluster;
 pub mod config;

@@ -9,6 +9,7 @@ use super::threads::{Assignment, Threads, assign};
 use super::walks::{Slot, delete_stale, group_checks};
 use crate::node::bricks::Bricks;
 use crate::node::bricks::lost_paths::LostPaths;
+use crate::node::context::claims::is_claimed;
 use crate::node::context::{Context, Progress, Worker};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::Result;
@@ -79,7 +80,7 @@ impl Worker for Maintainer {
             if let Some(intents) = abandoned.remove(&volume.name).filter(|intents| !intents.is_empty()) {
                 jobs.insert((volume.name.clone(), self.cx.node.to_string()), Job::Resolve(intents));
             }
-            for job in self.check_jobs(view, volume, leads) {
+            for job in self.check_jobs(view, volume, leads).into_iter().filter(|_| !is_claimed(volume)) {
                 let worker = if job.group == 0 { "check".to_owned() } else { format!("check-{}", job.group) };
                 jobs.insert((volume.name.clone(), worker), Job::Check(job));
             }

@@ -5,6 +5,7 @@
 
 use super::snapshots::coordinator::Coordinator;
 use super::threads::{Assignment, Threads, assign};
+use crate::node::context::claims::is_claimed;
 use crate::node::context::{Context, Progress, Worker, is_rebalancing};
 use crate::records::VolumeStatus;
 use anyhow::Result;
@@ -33,7 +34,9 @@ impl Worker for Rebalancer {
     async fn work(&mut self) -> Result<Progress> {
         let Self(cx, threads, snapshots) = self;
         let (view, mut wanted, mut progress) = (cx.cluster.view(), BTreeMap::new(), Progress::Idle);
-        for volume in view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started && is_rebalancing(volume)) {
+        for volume in
+            view.volumes.values().filter(|volume| volume.status == VolumeStatus::Started && is_rebalancing(volume) && !is_claimed(volume))
+        {
             let server_of = |group| Some(view.bricks.get(&view.group(&volume.name, group)?.primary)?.node);
             let unfinished = volume.rebalance.iter().flat_map(|r| &r.lanes).filter(|lane| lane.result.is_none());
             let own = unfinished.filter(|lane| server_of(lane.from) == Some(cx.node)).map(|lane| Some((lane.from, lane.to)));

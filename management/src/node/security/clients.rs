@@ -7,6 +7,7 @@
 use super::access::{Caller, check_certificate};
 use super::directories::Directories;
 use super::names::Names;
+use crate::node::context::claims::applying;
 use crate::node::context::{Cluster, Progress, WithLevel, Worker, exists};
 use crate::protocol::ClientStatus;
 use crate::records::{ClusterView, VolumeRecord};
@@ -103,6 +104,7 @@ impl Clients {
         // What needs no name resolution takes effect at once.
         for (client, rights, volume) in all() {
             rights.set_squash(squash(volume, client.session));
+            rights.set_applying(applying(view, volume, client.session));
             rights.set_geo_target(volume.received_cut().is_some());
             match check_certificate(&volume.name, volume.options(), &client.caller, view).and(self.check_session(view, volume, client)) {
                 Err(why) => deny(rights, &why.to_string()),
@@ -161,6 +163,7 @@ impl Clients {
         let view = self.cluster.view();
         if let Some(volume) = volume_of(&view, brick) {
             rights.set_squash(squash(volume, session));
+            rights.set_applying(applying(&view, volume, session));
             rights.set_geo_target(volume.received_cut().is_some());
             let verdict = self.check_session(&view, volume, &client).and(self.check_host(&view, volume, caller).await);
             let verdict = verdict.inspect_err(|why| tracing::warn!("refusing a mount's requests: {why}"));

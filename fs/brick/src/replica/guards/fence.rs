@@ -8,10 +8,18 @@
 use super::{Admission, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
-use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, XATTR_FENCE};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec, XATTR_FENCE};
 use brickraft_vocabulary::steps::ExpectedOwner;
 use brickraft_vocabulary::stripe::StripeOp;
 use bytes::Bytes;
+
+/// The time of the deferred operations with which an applier restores, clones or receives a snapshot. The brick's server refuses it from
+/// other sessions. An applier copies fences, layouts and labels as they are, and is exempt from quotas.
+pub const APPLIER_TIME: TimeSpec = TimeSpec { sec: -4, nsec: 0 };
+
+pub fn is_applier(r: &ClientRequest) -> bool {
+    r.time == Some(APPLIER_TIME)
+}
 
 /// Parses a fence's decimal number.
 fn parse(value: &[u8]) -> Option<u64> {
@@ -43,6 +51,7 @@ impl Guard for Fence {
 /// Refuses an outdated token, and a change that would lower the fence.
 fn check_token(cx: &mut Cx, r: &ClientRequest) -> Result<(), Errno> {
     match &r.fop {
+        _ if is_applier(r) => Ok(()),
         Fop::SetXattr { gfid, name, value, .. } if name.as_ref() == XATTR_FENCE => {
             let token = parse(value).filter(|&token| token != 0).ok_or(Errno::EINVAL)?;
             if token < fence(cx, *gfid)? { Err(Errno::ESTALE) } else { Ok(()) }

@@ -3,7 +3,7 @@
 //! To add a rule, implement the trait and list the guard in [`Guards::each`]. A new primary starts with new guards, so whatever must
 //! survive a failover belongs in the file system, where replication and heal treat it like any other data.
 
-mod fence;
+pub mod fence;
 mod intents;
 mod limits;
 pub mod locks;

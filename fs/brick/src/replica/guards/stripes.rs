@@ -5,10 +5,11 @@
 //! - It records how long each chunk must be before the file grows ([`ChunkSizes`]), and does not serve a head that is too short.
 //! - A deleted head stays as an orphan, and is reported until a server has removed its chunks.
 //!
-//! The mover copies heads as they are, and is exempt.
+//! The mover and appliers copy heads as they are, and are exempt.
 
+use super::fence::is_applier;
 use super::projects::space::{allocated, end_of_zeros};
-use super::{Admission, Guard};
+use super::{Admission, Event, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::store::extents::{round_up, subtract};
@@ -101,7 +102,7 @@ impl Guard for Stripes {
                 };
                 fop.map(|fop| (r.fop, r.payload) = (fop, Bytes::new()))
             }
-            _ if cx.is_mover(r) => Ok(()),
+            _ if cx.is_mover(r) || is_applier(r) => Ok(()),
             Fop::Write { gfid, offset } => prepare_write(cx, pipeline, gfid, offset, len, false),
             Fop::Fallocate { gfid, offset, len, .. } => prepare_write(cx, pipeline, gfid, offset, len, false),
             Fop::Append { gfid } => cx.attr(gfid).and_then(|attr| prepare_write(cx, pipeline, gfid, attr.size, len, true)),
@@ -116,7 +117,7 @@ impl Guard for Stripes {
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
         match r.fop {
             Fop::Stripe { gfid, ref op } => Some(self.answer_stripe_op(cx, gfid, op)),
-            _ if cx.is_mover(r) => None,
+            _ if cx.is_mover(r) || is_applier(r) => None,
             // The mount asks about the head itself.
             Fop::Read { .. } | Fop::Lseek { .. } if r.fence == UNCACHED => None,
             Fop::Read { gfid, .. } | Fop::Lseek { gfid, .. } if is_short_head(cx, gfid) => Some(Err(BAD_LAYOUT)),
@@ -134,6 +135,12 @@ impl Guard for Stripes {
                 Reply::Data(visible.flatten().copied().collect())
             })),
             _ => None,
+        }
+    }
+
+    fn observe(&mut self, _: &mut Cx, _: &mut Pipeline, event: Event<'_>) {
+        if let Event::Applied { request: ClientRequest { fop: Fop::Link { gfid, .. }, .. }, .. } = event {
+            self.deleted.remove(gfid);
         }
     }
 }

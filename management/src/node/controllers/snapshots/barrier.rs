@@ -2,6 +2,7 @@
 
 use super::groups::Groups;
 use super::records::to_marker;
+use crate::node::context::{claims::check_snapshot, exists};
 use crate::snapshot::SnapshotRecord;
 use anyhow::{Result, ensure};
 use brickraft_driver::{now, since, task};
@@ -59,6 +60,9 @@ impl Barrier {
             groups.call_all(&SnapshotCall::Enter { barrier, stage: Stage::Settle, limit }).await?;
         }
         groups.call_all(&SnapshotCall::Enter { barrier, stage: Stage::Hold, limit: limit.min(ALONE) }).await?;
+        // An applier may have begun since the snapshots were planned. While changes are held, it cannot complete a half-applied tree.
+        let view = groups.cx.cluster.view();
+        records.iter().try_for_each(|record| check_snapshot(&view, exists(&view, &record.volume)?, record))?;
         groups.call_all(&SnapshotCall::Mark { barrier, markers: records.iter().map(to_marker).collect() }).await.map(drop)
     }
 }

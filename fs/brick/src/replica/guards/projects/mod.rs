@@ -13,6 +13,7 @@ mod saved;
 mod snapshots;
 pub(super) mod space;
 
+use super::fence::is_applier;
 use super::snapshots::names_hidden;
 use super::{Admission, Event, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
@@ -133,10 +134,10 @@ impl Accounts {
 
     /// Checks a change whose turn has come, and makes a new object's label its payload. `behind`: the objects that lose or change a name.
     fn prepare(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, r: &mut ClientRequest, behind: &[Attr]) -> Result<(), Errno> {
-        // The server labels versions itself.
-        let is_version = names_hidden(&r.fop);
-        let is_exempt = cx.projects.is_none() || cx.is_mover(r) || is_version;
-        if let Some((parent, _)) = r.fop.creates().filter(|_| !is_version) {
+        // The server labels versions itself, and an applier its objects.
+        let is_labelled = names_hidden(&r.fop) || is_applier(r);
+        let is_exempt = cx.projects.is_none() || cx.is_mover(r) || is_labelled;
+        if let Some((parent, _)) = r.fop.creates().filter(|_| !is_labelled) {
             r.payload = if is_exempt { Bytes::new() } else { self.paying_label(cx, parent, &r.payload)?.label() };
         }
         for attr in behind {

@@ -1,0 +1,93 @@
+//! The work that an applier has found and not done yet. It does the newest work first, so the lists grow only with the depth of the tree.
+
+use brickraft_vocabulary::fop::{Bucket, Gfid};
+use brickraft_vocabulary::project::ProjectId;
+use brickraft_vocabulary::snapshot::query;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// What an applier has done so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Progress {
+    /// Names that were removed or created.
+    pub names: u64,
+    /// Files, directories and other objects that were created or updated.
+    pub objects: u64,
+    /// Bytes that were read from the source.
+    pub bytes: u64,
+}
+
+/// The position of an applier in one [`Plan`](super::Plan). The default is the start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    /// The work before it.
+    pub progress: Progress,
+    /// The projects whose objects have got another label.
+    pub relabelled: BTreeSet<ProjectId>,
+    pub(super) pass: Pass,
+    /// From here on this pass has not asked for changed buckets yet.
+    pub(super) next_bucket: Option<Bucket>,
+    pub(super) buckets: Vec<(Bucket, Option<query::Cursor>)>,
+    pub(super) dirs: Vec<Listing>,
+    pub(super) fills: Vec<Fill>,
+    /// Objects that the target lacked although the first state has them, since no path led to them then.
+    pub(super) absent: BTreeSet<Gfid>,
+}
+
+impl Cursor {
+    /// Whether the plan was carried out.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.pass == Pass::Done
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Pass {
+    #[default]
+    Start,
+    Detach,
+    Attach,
+    Update,
+    Done,
+}
+
+/// A directory with names to remove or create.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Listing {
+    pub dir: Gfid,
+    /// Only one of the two states has it, so all its names differ.
+    pub is_whole: bool,
+    pub at: Option<query::Cursor>,
+}
+
+impl Listing {
+    pub const fn new(dir: Gfid, is_whole: bool) -> Self {
+        Self { dir, is_whole, at: None }
+    }
+}
+
+/// What an object contains at the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Base {
+    Empty,
+    Unknown,
+    /// The source can tell which ranges differ.
+    Known,
+}
+
+/// An object that needs its content and attributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Fill {
+    pub gfid: Gfid,
+    pub base: Base,
+    /// The content before this offset is complete; `None`: nothing was done yet.
+    pub offset: Option<u64>,
+}
+
+impl Fill {
+    pub const fn new(gfid: Gfid, base: Base) -> Self {
+        Self { gfid, base, offset: None }
+    }
+}

@@ -1,0 +1,188 @@
+//! Finds the work of each pass, hands it out in batches, and stores the cursor.
+
+use super::cursor::{Base, Cursor, Fill, Listing, Pass};
+use super::source::{Reader, unreadable};
+use super::target::{Name, Target, leave};
+use super::{ApplyError, Observer, Plan, Res, Source, attach, detach, fill};
+use brickraft_driver::{now, since};
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid};
+use brickraft_vocabulary::snapshot::{Cut, query};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A checkpoint leaves the link idle for a sync and a few round trips.
+pub(super) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+/// A batch ends with the page that brings it to this many names or objects.
+const BATCH_MAX: usize = 1024;
+/// Pages that are asked for at once.
+const PAGES_MAX: usize = 256;
+/// A cursor with more directories does not fit into the store. A later one is stored instead.
+const STORED_DIRS_MAX: usize = 4096;
+
+/// Names, with what they stand for.
+pub(super) type Names = BTreeMap<Name, query::Target>;
+
+/// One attempt to carry out a plan.
+pub(super) struct Run<'a> {
+    pub plan: Plan,
+    pub source: Reader,
+    pub target: &'a mut Target,
+    pub cursor: Cursor,
+    pub observer: &'a mut dyn Observer,
+    last_checkpoint: Instant,
+    /// Pages to ask for next. Those that do not fit into a batch are asked for again.
+    width: usize,
+}
+
+/// The last items of a stack, the last one first.
+fn top<T: Copy>(stack: &[T], count: usize) -> Vec<T> {
+    stack.iter().rev().take(count).copied().collect()
+}
+
+impl Plan {
+    /// The two cuts, the earlier one first.
+    pub(super) fn cuts(&self) -> Range<Cut> {
+        self.from.min(self.to).unwrap_or_default()..self.from.max(self.to).unwrap_or_default()
+    }
+
+    /// The source changes with the target then, so it does not remember what a lost or interrupted step was about.
+    pub(super) fn is_from_live(&self) -> bool {
+        self.from == Some(Cut::LIVE)
+    }
+}
+
+impl<'a> Run<'a> {
+    pub fn start(target: &'a mut Target, source: Arc<dyn Source>, plan: Plan, cursor: Cursor, observer: &'a mut dyn Observer) -> Res<Self> {
+        target.await_claim()?;
+        let source = Reader { source, derivation: plan.derivation };
+        Ok(Self { plan, source, target, cursor, observer, last_checkpoint: now(), width: PAGES_MAX / 2 })
+    }
+
+    pub fn finish(mut self) -> Res<Cursor> {
+        while !self.cursor.is_done() {
+            self.drain()?;
+            self.next_pass()?;
+        }
+        Ok(self.cursor)
+    }
+
+    /// Does the work in the cursor, and all that it leads to in this pass.
+    pub fn drain(&mut self) -> Res {
+        loop {
+            self.observer.go_on().then_some(()).ok_or(ApplyError::Cancelled)?;
+            if !self.cursor.fills.is_empty() {
+                let batch = self.cursor.fills.split_off(self.cursor.fills.len().saturating_sub(2 * BATCH_MAX));
+                fill::fill(self, batch)?;
+            } else if !self.cursor.dirs.is_empty() {
+                self.next_names()?;
+            } else if !self.cursor.buckets.is_empty() {
+                self.next_objects()?;
+            } else if let Some(first) = self.cursor.next_bucket {
+                let (buckets, next) = self.source.changed_buckets(self.plan.cuts(), first)?;
+                (self.cursor.buckets, self.cursor.next_bucket) = (buckets.into_iter().rev().map(|bucket| (bucket, None)).collect(), next);
+            } else {
+                return Ok(());
+            }
+            if since(self.last_checkpoint) >= CHECKPOINT_INTERVAL && self.cursor.dirs.len() <= STORED_DIRS_MAX {
+                self.checkpoint()?;
+            }
+        }
+    }
+
+    fn checkpoint(&mut self) -> Res {
+        self.target.sync()?;
+        if !self.plan.is_from_live() {
+            self.observer.checkpoint(&self.cursor).map_err(ApplyError::Checkpoint)?;
+        }
+        self.last_checkpoint = now();
+        Ok(())
+    }
+
+    /// No step of a pass is repeated once the next pass has begun.
+    fn next_pass(&mut self) -> Res {
+        let Self { cursor, plan, target, .. } = self;
+        cursor.absent.clear();
+        cursor.pass = match (cursor.pass, plan.from) {
+            (Pass::Start, None) => {
+                let ((parent, name), gfid) = (target.parking(plan.root), plan.root);
+                target.run((gfid != Gfid::ROOT).then_some(Fop::MkDir { parent, name, gfid, mode: 0o700, uid: 0, gid: 0 }))?;
+                cursor.dirs.push(Listing::new(gfid, true));
+                Pass::Attach
+            }
+            (Pass::Start, Some(_)) => Pass::Detach,
+            (Pass::Detach, _) => Pass::Attach,
+            (Pass::Attach, Some(_)) => Pass::Update,
+            _ => Pass::Done,
+        };
+        cursor.next_bucket = plan.from.filter(|_| !cursor.is_done()).map(|_| Bucket(0));
+        if cursor.is_done() || cursor.progress.names > 0 { self.checkpoint() } else { Ok(()) }
+    }
+
+    /// How many pages of these sizes make a batch.
+    fn fit(&mut self, sizes: impl ExactSizeIterator<Item = usize>) -> usize {
+        let asked = sizes.len();
+        let count = sizes.scan(0, |sum, size| (std::mem::replace(sum, *sum + size) < BATCH_MAX).then_some(())).count();
+        self.width = if count < asked { count } else { PAGES_MAX.min(2 * self.width) };
+        count
+    }
+
+    /// Finds changed objects that both states have. The others are found by their names.
+    fn next_objects(&mut self) -> Res {
+        let buckets = top(&self.cursor.buckets, self.width);
+        let pages = self.source.changed_objects(self.plan.cuts(), &buckets)?;
+        let (count, mut changed) = (self.fit(pages.iter().map(|(page, _)| page.len())), BTreeSet::new());
+        self.cursor.buckets.truncate(self.cursor.buckets.len() - count);
+        for ((bucket, _), (page, next)) in buckets.into_iter().zip(pages).take(count) {
+            self.cursor.buckets.extend(next.map(|_| (bucket, next)));
+            changed.extend(page);
+        }
+        let updates = self.cursor.pass == Pass::Update;
+        let later = self.source.describe(Some(self.plan.cuts().end), &Vec::from_iter(changed))?.into_iter().flatten().map(|o| o.attr);
+        let objects: Vec<_> = later.filter(|attr| updates || attr.kind == FileKind::Dir).collect();
+        if !updates {
+            self.cursor.dirs.extend(objects.iter().map(|dir| Listing::new(dir.gfid, false)));
+            return Ok(());
+        }
+        // A file that has lost one of several names is still parked.
+        let files = objects.iter().filter(|attr| attr.kind != FileKind::Dir);
+        self.target.run_if_any(files.map(|file| leave(self.target.parking(file.gfid), file.gfid)).collect::<Vec<_>>())?;
+        // A source also lists objects to which no path or layout leads, and which were therefore never copied.
+        let present = self.target.has(objects.iter().map(|attr| attr.gfid))?;
+        self.cursor.fills.extend(objects.iter().zip(present).filter(|(_, has)| *has).map(|(attr, _)| Fill::new(attr.gfid, Base::Known)));
+        Ok(())
+    }
+
+    fn next_names(&mut self) -> Res {
+        let (attaches, Plan { from, to, .. }) = (self.cursor.pass == Pass::Attach, self.plan);
+        let ((cut, other), dirs) = (if attaches { (to, from) } else { (from, to) }, top(&self.cursor.dirs, self.width));
+        let pages = self.source.names(cut.unwrap_or_default(), other, &dirs)?;
+        let count = self.fit(pages.iter().map(|page| page.as_ref().map_or(0, |(names, _)| names.len())));
+        let (mut names, mut unfinished, mut finished) = (Names::new(), Vec::new(), Vec::new());
+        for (listing, page) in dirs.into_iter().zip(pages).take(count) {
+            // A dangling pointer can be removed, but not copied.
+            let (page, at) = page.or((!attaches).then(Default::default)).ok_or_else(|| unreadable(listing.dir, Errno::ENOENT))?;
+            names.extend(page.into_iter().map(|(name, target)| ((listing.dir, name), target)));
+            unfinished.extend(at.map(|_| Listing { at, ..listing }));
+            finished.extend((listing.is_whole && at.is_none()).then_some(listing.dir));
+        }
+        let objects: Vec<Gfid> = names.values().map(|(gfid, _)| *gfid).collect();
+        let in_both = objects.iter().zip(self.source.exist(other, &objects)?).filter(|(_, exists)| *exists).map(|(gfid, _)| *gfid);
+        let kept: BTreeSet<Gfid> = in_both.filter(|gfid| !self.cursor.absent.contains(gfid)).collect();
+        let present = self.target.has(kept.iter().copied().filter(|_| attaches))?;
+        if present.contains(&false) {
+            // Once they are created, only the cursor can tell that they need all their content.
+            self.cursor.absent.extend(kept.iter().zip(present).filter(|(_, has)| !has).map(|(gfid, _)| *gfid));
+            return self.checkpoint();
+        }
+        self.cursor.dirs.splice(self.cursor.dirs.len() - count.., unfinished);
+        self.cursor.progress.names += names.len() as u64;
+        if attaches {
+            self.cursor.fills.extend(finished.into_iter().map(|dir| Fill::new(dir, Base::Empty)));
+            return attach::attach(self, names, &kept);
+        }
+        detach::detach(self, names, &kept)?;
+        self.target.run_if_any(finished.into_iter().map(|dir| leave(self.target.parking(dir), dir)).collect::<Vec<_>>()).map(drop)
+    }
+}

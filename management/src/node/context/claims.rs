@@ -1,0 +1,53 @@
+//! What follows from the [claims](brickraft_volume::apply::claims) of appliers on a volume.
+
+use crate::records::{ClusterView, VolumeRecord};
+use crate::snapshot::SnapshotRecord;
+use crate::snapshot_job::{Job, JobKind, JobState};
+use anyhow::{Result, bail, ensure};
+use brickraft_server::Applying;
+use brickraft_vocabulary::project::ProjectId;
+use brickraft_volume::apply::{WHOLE_VOLUME, claims};
+
+/// Whether a part of the volume may be half applied. Checks and rebalances wait then.
+pub fn is_claimed(volume: &VolumeRecord) -> bool {
+    claims(volume).next().is_some()
+}
+
+/// The restores and clones that have begun to write to the volume.
+fn claimants<'a>(view: &'a ClusterView, volume: &VolumeRecord) -> impl Iterator<Item = &'a Job> {
+    claims(volume).filter_map(|(claim, _)| view.snapshot_jobs.get(claim.rsplit_once('-')?.1))
+}
+
+/// What the bricks have to enforce on a session.
+pub fn applying(view: &ClusterView, volume: &VolumeRecord, session: u64) -> Applying {
+    let mut applying = Applying::default();
+    applying.is_applier = session != 0 && claims(volume).any(|(_, applier)| applier == session);
+    if !applying.is_applier {
+        let restores = claimants(view, volume).filter(|job| job.kind == JobKind::Restore);
+        applying.frozen.extend(restores.map(|job| (job.project, job.safety.clone())));
+        applying.frozen.extend(volume.workers.get(WHOLE_VOLUME).map(|_| (ProjectId::ROOT, None)));
+        let done = view
+            .snapshot_jobs
+            .values()
+            .filter(|job| (job.kind, job.state, &job.target_id) == (JobKind::Restore, JobState::Done, &volume.id));
+        applying.restored.extend(done.filter_map(|job| Some((job.project, job.finished?.cast_signed()))));
+    }
+    applying
+}
+
+/// Refuses a snapshot that could contain a half-applied tree.
+pub fn check_snapshot(view: &ClusterView, volume: &VolumeRecord, snapshot: &SnapshotRecord) -> Result<()> {
+    let name = &volume.name;
+    ensure!(
+        !volume.workers.contains_key(WHOLE_VOLUME),
+        "volume {name} is receiving a clone or a round of geo-replication; try again later"
+    );
+    let (projects, own) = (view.projects_of(&volume.id), ProjectId::of(snapshot.dir));
+    let is_within = |inner, outer| projects.ancestry(inner).any(|id| id == outer);
+    for job in claimants(view, volume).filter(|job| job.safety.as_ref() != Some(&snapshot.name)) {
+        if is_within(job.project, own) || (job.kind == JobKind::Restore && is_within(own, job.project)) {
+            bail!("{job} is running; try again when it has ended (brickraft volume snapshot jobs {} --wait)", job.target);
+        }
+    }
+    Ok(())
+}
