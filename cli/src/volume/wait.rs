@@ -24,14 +24,23 @@ pub(crate) struct Wait {
 pub(super) fn until_over<T: DeserializeOwned>(
     c: &Context_,
     what: &str,
-    (ask, mut report): (&Ask, T),
+    (ask, report): (&Ask, T),
+    unfinished: impl Fn(&T) -> Option<Reading>,
+) -> Result<T> {
+    poll_until_over(what, (|| c.ask(ask), report), unfinished)
+}
+
+/// The same for any way to get a report.
+pub(super) fn poll_until_over<T, E: std::fmt::Display>(
+    what: &str,
+    (poll, mut report): (impl Fn() -> Result<T, E>, T),
     unfinished: impl Fn(&T) -> Option<Reading>,
 ) -> Result<T> {
     let (progress, mut heard) = (Progress::new(what), Instant::now());
     while let Some(reading) = unfinished(&report) {
         progress.tell(|| reading);
         std::thread::sleep(PAUSE);
-        match c.ask(ask) {
+        match poll() {
             Ok(next) => (report, heard) = (next, Instant::now()),
             Err(e) if heard.elapsed() >= SILENCE_MAX => bail!("{what}: cannot determine whether it has completed: {e}"),
             Err(_) => {}

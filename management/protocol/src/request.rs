@@ -5,6 +5,7 @@ use crate::level::LevelRequest;
 use crate::pool::PoolRequest;
 use crate::protocol::Ask;
 use crate::snapshot::SnapshotRequest;
+use crate::snapshot_job::{DiffRequest, JobRequest};
 use crate::writer::WriterRequest;
 use serde_json::Value;
 
@@ -12,6 +13,8 @@ use serde_json::Value;
 pub enum Request {
     Ask(Ask),
     Agent(AgentCall),
+    Diff(DiffRequest),
+    Job(JobRequest),
     Level(LevelRequest),
     Pool(PoolRequest),
     Snapshot(SnapshotRequest),
@@ -29,6 +32,8 @@ impl Request {
             Ok(ask) => Ok(Self::Ask(ask)),
             Err(e) => serde_json::from_slice(json)
                 .map(Self::Level)
+                .or_else(|_| serde_json::from_slice(json).map(Self::Diff))
+                .or_else(|_| serde_json::from_slice(json).map(Self::Job))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Pool))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Writer))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Snapshot))

@@ -14,6 +14,7 @@ use super::controllers::mover::Rebalancer;
 use super::controllers::projects::ProjectSupervisor;
 use super::controllers::projects::labelling::Labeller;
 use super::controllers::projects::reports::Ledgers;
+use super::controllers::snapshot_jobs::JobRunner;
 use super::controllers::snapshots::coordinator::Coordinator;
 use super::security::{Caller, Clients, Keys, OpenPortWarning};
 use crate::protocol::Ask;
@@ -56,7 +57,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 5],
+    _jobs: [Guard; 6],
 }
 
 impl Admin {
@@ -79,6 +80,7 @@ impl Admin {
         let _jobs = [
             task::spawn(maintainer.run()).guard(),
             task::spawn(snapshots.clone().run()).guard(),
+            task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),
             task::spawn(Replacer::new(cx.clone()).run()).guard(),
             task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run()).guard(),
             task::spawn(ProjectSupervisor::new(labeller, bricks.clone(), ledgers.clone()).run_watching(Some(cluster.changes()))).guard(),

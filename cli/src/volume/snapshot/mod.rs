@@ -1,5 +1,6 @@
 //! `volume snapshot`.
 
+pub(crate) mod jobs;
 pub(crate) mod manage;
 
 pub(crate) use manage::find;
@@ -18,6 +19,16 @@ pub(crate) enum Snapshot {
     Info(manage::Info),
     /// Delete snapshots; their space is freed in the background
     Delete(manage::Delete),
+    /// List the paths that have changed since a snapshot
+    Diff(jobs::Diff),
+    /// Return a volume or directory to a snapshot; that can be undone
+    Restore(jobs::Restore),
+    /// Copy a snapshot to a new volume or directory
+    Clone(jobs::CloneTo),
+    /// Show running and recent restores and clones
+    Jobs(jobs::Jobs),
+    /// Stop a restore or clone, and undo its work
+    Cancel(jobs::Cancel),
 }
 
 pub(crate) fn run(c: &Context_, command: &Snapshot) -> Result<()> {
@@ -26,5 +37,10 @@ pub(crate) fn run(c: &Context_, command: &Snapshot) -> Result<()> {
         Snapshot::List(list) => list.run(c).context("snapshot list: failed"),
         Snapshot::Info(info) => info.run(c).context("snapshot info: failed"),
         Snapshot::Delete(delete) => delete.run(c).context("snapshot delete: failed"),
+        Snapshot::Diff(diff) => diff.run(c).context("snapshot diff: failed"),
+        Snapshot::Restore(restore) => restore.run(c).context("snapshot restore: failed"),
+        Snapshot::Clone(clone) => clone.run(c).context("snapshot clone: failed"),
+        Snapshot::Jobs(jobs) => jobs.run(c).context("snapshot jobs: failed"),
+        Snapshot::Cancel(cancel) => cancel.run(c).context("snapshot cancel: failed"),
     }
 }

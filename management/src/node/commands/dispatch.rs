@@ -3,8 +3,8 @@
 use super::snapshots::SnapshotCommands;
 use super::survey::host::HostSurveyor;
 use super::{
-    groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, survey, usage, volumes,
-    writers,
+    groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, snapshot_diff,
+    snapshot_jobs, survey, usage, volumes, writers,
 };
 use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, encode_answer};
@@ -17,6 +17,7 @@ use crate::pool::{POOL_KEY, PoolRequest};
 use crate::profile::What;
 use crate::protocol::{Ask, JoinRequest, within_frame};
 use crate::racks::report::report;
+use crate::snapshot_job::{DiffRequest, JobRequest};
 use crate::survey::Survey;
 use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_brick::replica::AdminRequest;
@@ -40,6 +41,7 @@ pub struct Commands {
     records: Rc<ProjectRecords>,
     surveyor: HostSurveyor,
     snapshots: SnapshotCommands,
+    diffs: snapshot_diff::Diffs,
     usage: usage::UsageCache,
     migrations: migration::Migrations,
     /// Notified when the server must restart as a member of another cluster.
@@ -52,10 +54,10 @@ pub struct Commands {
 impl Commands {
     pub fn new(surveyor: HostSurveyor, records: Rc<ProjectRecords>, coordinator: Rc<Coordinator>) -> Self {
         let (cx, keys, clients, ledgers) = (surveyor.cx.clone(), surveyor.keys.clone(), surveyor.clients.clone(), surveyor.ledgers.clone());
-        let (usage, migrations, restart, one_at_a_time) = Default::default();
+        let (diffs, usage, migrations, restart, one_at_a_time) = Default::default();
         let bricks = surveyor.bricks.clone();
         let snapshots = SnapshotCommands { cx: cx.clone(), keys: keys.clone(), clients: clients.clone(), bricks, coordinator };
-        Self { cx, keys, clients, ledgers, records, surveyor, snapshots, usage, migrations, restart, one_at_a_time }
+        Self { cx, keys, clients, ledgers, records, surveyor, snapshots, diffs, usage, migrations, restart, one_at_a_time }
     }
 
     pub fn survey(&self) -> LocalFuture<'_, Result<Survey>> {
@@ -68,6 +70,8 @@ impl Commands {
             let answer = match Request::decode(request) {
                 Ok(Request::Agent(call)) => encode_answer(Box::pin(self.call_agent(call, caller)).await),
                 Ok(Request::Ask(ask)) => encode(self.answer(ask, caller, seen_by).await),
+                Ok(Request::Diff(request)) => encode(Box::pin(self.diff(request, caller)).await.map_err(|e| format!("{e:#}"))),
+                Ok(Request::Job(request)) => encode(Box::pin(self.snapshot_job(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Level(request)) => encode(Box::pin(self.set_level(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Pool(request)) => encode(Box::pin(self.dispatch_pool(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Writer(request)) => {
@@ -105,6 +109,23 @@ impl Commands {
     async fn call_agent(&self, call: AgentCall, caller: &Caller) -> Result<brickraft_migrate::Poll> {
         self.admit(&Ask::MigrationAgent { call: call.clone() }, caller).await?;
         self.migrations.route_agent_call(&self.cx, call, caller).await
+    }
+
+    async fn diff(&self, request: DiffRequest, caller: &Caller) -> Result<Value> {
+        self.snapshots.require_administrator(caller)?;
+        value(self.diffs.answer(&self.cx, &self.records, request).await?)
+    }
+
+    async fn snapshot_job(&self, request: JobRequest, caller: &Caller) -> Result<Value> {
+        self.snapshots.require_administrator(caller)?;
+        let _turn = match &request {
+            JobRequest::SnapshotClone { target, .. } => {
+                let name = split_source(target).0.to_owned();
+                self.admit(&Ask::VolumeCreate { name, replica: 1, bricks: Vec::new(), force: false }, caller).await?
+            }
+            _ => None,
+        };
+        value(snapshot_jobs::answer(&self.cx, &self.records, request).await?)
     }
 
     async fn set_level(&self, request: LevelRequest, caller: &Caller) -> Result<Value> {

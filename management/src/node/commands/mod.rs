@@ -15,6 +15,8 @@ mod recover;
 mod replace;
 pub mod replacer;
 mod secure;
+mod snapshot_diff;
+mod snapshot_jobs;
 mod snapshots;
 mod successor;
 pub mod survey;

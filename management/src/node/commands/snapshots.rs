@@ -22,7 +22,7 @@ pub struct SnapshotCommands {
 }
 
 impl SnapshotCommands {
-    fn require_administrator(&self, caller: &Caller) -> Result<()> {
+    pub fn require_administrator(&self, caller: &Caller) -> Result<()> {
         access::check(&Ask::CredentialList, caller, &self.cx.cluster.view(), &self.keys)
     }
 

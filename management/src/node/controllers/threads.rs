@@ -9,18 +9,19 @@ use brickraft_volume::network::Network;
 use brickraft_volume::rebalance::{Ledger, Trouble};
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-type Call = Box<dyn FnOnce(Cluster) -> LocalFuture<'static> + Send>;
+type Call = Box<dyn FnOnce(Rc<Context>) -> LocalFuture<'static> + Send>;
 
 /// The running threads, by volume and key, each with its current job. A thread holds the only weak reference to its job until it ends.
 pub type Threads<K, J> = BTreeMap<(String, K), Arc<Mutex<J>>>;
 
 /// Starts a thread for each `wanted` job that has none, updates the others' jobs, and tells the rest to end.
 pub fn assign<K: Ord + Clone + Send + 'static, J: Send + 'static>(
-    cx: &Context,
+    cx: &Rc<Context>,
     name: &str,
     threads: &mut Threads<K, J>,
     mut wanted: BTreeMap<(String, K), J>,
@@ -33,10 +34,10 @@ pub fn assign<K: Ord + Clone + Send + 'static, J: Send + 'static>(
     for ((volume, key), job) in wanted {
         let job = Arc::downgrade(threads.entry((volume.clone(), key.clone())).or_insert(Arc::new(Mutex::new(job))));
         let servers = cx.cluster.view().nodes.values().map(|node| node.address.clone()).collect();
-        let (network, cluster, (calls, mut queue)) = (cx.network.for_volumes(), cx.cluster.clone(), mpsc::unbounded_channel::<Call>());
+        let (network, cx, (calls, mut queue)) = (cx.network.for_volumes(), cx.clone(), mpsc::unbounded_channel::<Call>());
         task::spawn(async move {
             while let Some(call) = queue.recv().await {
-                call(cluster.clone()).await;
+                call(cx.clone()).await;
             }
         });
         let assignment = Assignment { volume, servers, job, calls, throttle: Cell::new(1) };
@@ -64,8 +65,13 @@ impl<J: Clone> Assignment<J> {
 
     /// Runs `work` on the management thread, and blocks.
     pub fn call<T: Send + 'static>(&self, work: impl AsyncFnOnce(Cluster) -> Result<T> + Send + 'static) -> Result<T, Trouble> {
+        self.call_with(async move |cx| work(cx.cluster.clone()).await)
+    }
+
+    /// The same for work that needs other servers.
+    pub fn call_with<T: Send + 'static>(&self, work: impl AsyncFnOnce(Rc<Context>) -> Result<T> + Send + 'static) -> Result<T, Trouble> {
         let (done, result) = brickraft_driver::sync::mpsc::channel();
-        let _ = self.calls.send(Box::new(move |cluster| Box::pin(async move { _ = done.send(work(cluster).await) })));
+        let _ = self.calls.send(Box::new(move |cx| Box::pin(async move { _ = done.send(work(cx).await) })));
         // Without an answer it is not known whether the record was changed.
         result.recv().unwrap_or_else(|_| Err(anyhow!("the server is shutting down"))).map_err(|e| Trouble::Record(e.to_string()))
     }

@@ -46,6 +46,11 @@ pub struct Located {
 }
 
 impl Located {
+    /// The project of what is created in it.
+    pub fn project(&self, projects: &Projects) -> ProjectId {
+        self.above.iter().chain([&self.dir]).rev().find_map(|dir| projects.on(*dir)).unwrap_or_default()
+    }
+
     /// Creates or updates the directory's record, and takes the path from any other.
     pub fn edits(&self, projects: &Projects, change: impl Fn(&mut Project)) -> Result<Edits> {
         let (id, dir, path) = (ProjectId::of(self.dir), self.dir, self.path.clone());
@@ -83,7 +88,7 @@ pub async fn check_upgraded(cx: &Context) -> Result<()> {
 
 #[derive(Default)]
 pub struct ProjectRecords {
-    pub(super) sessions: Sessions,
+    pub sessions: Sessions,
     /// Held from the reading of records until the view shows their change.
     editing: tokio::sync::Mutex<()>,
     /// By volume ID and path: when a directory was prepared for a confinement that has not been set yet.

@@ -22,7 +22,7 @@ const NAME: &str = "projects";
 /// The time for a committed record to reach the other servers.
 const PROPAGATION: Duration = Duration::from_millis(200);
 
-type Job = Box<dyn FnOnce(&Maintenance) + Send>;
+type Job = Box<dyn FnOnce(&Arc<Maintenance>) + Send>;
 
 struct Session {
     jobs: mpsc::Sender<Job>,
@@ -52,7 +52,7 @@ impl Sessions {
         &self,
         cx: &Context,
         volume: &VolumeRecord,
-        work: impl FnOnce(&Maintenance, &dyn Fn() -> bool) -> T + Send + 'static,
+        work: impl FnOnce(&Arc<Maintenance>, &dyn Fn() -> bool) -> T + Send + 'static,
     ) -> Result<T> {
         let (session, options) = (self.open(cx, volume).await?, volume.options());
         if (options.squash().is_on() || options.is_read_only()) && volume.workers.get(NAME) != Some(&session.id) {

@@ -1,0 +1,204 @@
+//! One attempt at a restore or clone. Each of its writes to the store requires that it still has the job's claim.
+//!
+//! A restore first claims its directory, and then takes the safety snapshot. Bricks freeze the directory at that snapshot's cut, so the
+//! applier starts from exactly its state.
+
+use super::{Transaction, conflicts, cursor_key, has_claim, reader_name, target};
+use crate::node::context::{Change, PEER_ALIVE, TRIES_MAX, unchanged};
+use crate::node::controllers::projects::records::ProjectRecords;
+use crate::node::controllers::snapshots::{create, find, hold};
+use crate::node::controllers::threads::Assignment;
+use crate::records::{ClusterView, volume_key};
+use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord};
+use crate::snapshot_job::{Job, JobKind, JobState};
+use anyhow::{Context as _, Result, bail, ensure};
+use brickraft_driver::{now, since, thread};
+use brickraft_engine::kv::types::RangeRequest;
+use brickraft_vocabulary::fop::Errno;
+use brickraft_vocabulary::leases::MARGIN;
+use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects, split_source};
+use brickraft_vocabulary::snapshot::query::Query;
+use brickraft_volume::apply::{Applier, ApplyError, Cursor, Observer, Plan, Source, WHOLE_VOLUME};
+use brickraft_volume::maintenance::Maintenance;
+use brickraft_volume::network::Network;
+use std::sync::Arc;
+
+/// The state in which a job ends, and why if it gives up by itself.
+type Ending = (JobState, Option<String>);
+
+/// The thread of the job with this id.
+pub fn run(network: Box<dyn Network>, assignment: &Assignment<JobState>, id: String) {
+    let Some(state) = assignment.job() else { return };
+    let mut attempt = Attempt { assignment, id, state, session: None };
+    let Some(error) = attempt.run(network).err().filter(|_| attempt.go_on()).map(|e| format!("{e:#}")) else { return };
+    let _ = attempt.update(|view, mut job, transaction| {
+        if job.error.replace(error.clone()).as_ref() != Some(&error) {
+            tracing::warn!("{job} is interrupted; will retry: {error}");
+            transaction.put_job(view, &job);
+        }
+        Ok(())
+    });
+    thread::sleep(PEER_ALIVE);
+}
+
+struct Attempt<'a> {
+    assignment: &'a Assignment<JobState>,
+    id: String,
+    /// It ends when the job has another state.
+    state: JobState,
+    /// The applier's session, once that has the claim.
+    session: Option<u64>,
+}
+
+impl Observer for Attempt<'_> {
+    fn go_on(&mut self) -> bool {
+        self.assignment.job() == Some(self.state)
+    }
+
+    fn checkpoint(&mut self, cursor: &Cursor) -> Result<(), String> {
+        let store = |view: &ClusterView, mut job: Job, transaction: &mut Transaction| {
+            (job.progress, job.error) = (cursor.progress, None);
+            transaction.put_job(view, &job);
+            transaction.changes.push(Change::Put(cursor_key(&job), serde_json::to_vec(cursor)?));
+            Ok(())
+        };
+        self.update(store).map(drop).map_err(|e| format!("{e:#}"))
+    }
+}
+
+impl Attempt<'_> {
+    /// Commits what `plan` adds to the transaction. Returns the view that it has seen.
+    fn update(&self, mut plan: impl FnMut(&ClusterView, Job, &mut Transaction) -> Result<()>) -> Result<ClusterView> {
+        for _ in 0..TRIES_MAX {
+            let view = self.assignment.call(async |cluster| cluster.read().await)?;
+            let job = view.snapshot_jobs.get(&self.id).filter(|job| job.state == self.state).context("the job has ended")?;
+            let volume = target(&view, job).context("the volume was deleted")?;
+            ensure!(self.session.is_none_or(|own| volume.workers.get(&job.claim()) == Some(&own)), "another server has taken over");
+            let expect = [job.key(), volume_key(&volume.name)].map(|key| unchanged(&view, &key)).into();
+            let mut transaction = Transaction { expect, changes: Vec::new() };
+            plan(&view, job.clone(), &mut transaction)?;
+            if self.assignment.call_with(async |cx| transaction.commit(&cx).await)? {
+                return Ok(view);
+            }
+        }
+        bail!("the volume keeps being changed concurrently")
+    }
+
+    fn run(&mut self, network: Box<dyn Network>) -> Result<()> {
+        // Other servers may not know yet that the volume was created or started.
+        let own = self.assignment.call_with(async |cx| Ok(cx.cluster.view().nodes.get(&cx.node).map(|node| node.address.clone())))?;
+        let applier = &mut Applier::open(network, own.as_slice(), &self.assignment.volume)?;
+        let view = self.update(|view, job, transaction| {
+            let mut volume = target(view, &job).context("the volume was deleted")?.clone();
+            let is_busy = volume.workers.contains_key(WHOLE_VOLUME)
+                || view.snapshot_jobs.values().any(|other| has_claim(view, other) && conflicts(view, &job, other));
+            ensure!(has_claim(view, &job) || !is_busy, "waiting for another restore or clone to end");
+            applier.claim(&mut volume, &job.claim())?;
+            transaction.put_volume(view, &volume);
+            Ok(())
+        })?;
+        self.session = Some(applier.client().session());
+        applier.await_claim()?;
+        let job = &view.snapshot_jobs[&self.id];
+        let snapshot = find(&view, &job.volume, &job.snapshot)?;
+        let ending = match job.kind {
+            JobKind::Restore => self.restore(applier, &view, job, snapshot)?,
+            _ if job.creates_volume() => self.clone_volume(applier, &view, job, snapshot)?,
+            _ => self.clone_directory(applier, job, snapshot)?,
+        };
+        self.update(|view, job, transaction| {
+            transaction.finish(view, job, ending.clone());
+            Ok(())
+        })?;
+        tracing::info!(snapshot = job.snapshot, state = ?ending.0, "{job} has ended");
+        Ok(())
+    }
+
+    fn cursor(&self, job: &Job) -> Result<Cursor> {
+        let request = RangeRequest { key: cursor_key(job).into(), ..RangeRequest::default() };
+        let stored = self.assignment.call(async move |cluster| cluster.range(&request).await)?;
+        stored.first().map_or_else(|| Ok(Cursor::default()), |kv| serde_json::from_slice(&kv.value).context("read the job's position"))
+    }
+
+    fn restore(&mut self, applier: &mut Applier, view: &ClusterView, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
+        let Job { volume, target, snapshot: name, .. } = job;
+        let safety_name = job.safety.clone().context("the job names no safety snapshot")?;
+        let taken = find(view, volume, &safety_name).ok().filter(|safety| safety.holds.contains(&job.to_string()));
+        if applier.client().is_gone(job.dir) {
+            let advice = format!("the directory was removed; to bring it back: brickraft volume snapshot clone {target} {name}");
+            return Ok((JobState::Cancelled, Some(advice)));
+        }
+        if self.state == JobState::Cancelling {
+            let undone = taken.map(|safety| applier.undo(safety.cut, &[&safety.projects[..], &snapshot.projects].concat(), self));
+            return Ok(undone.transpose().map(|_| (JobState::Cancelled, None))?);
+        }
+        let (mut new, volume, holder) = (NewSnapshot::new(&safety_name, &snapshot.path, Origin::Restore), volume.clone(), job.to_string());
+        (new.dir, new.description) = (Some(job.dir), format!("The state before snapshot {name} was restored"));
+        let safety = match taken {
+            Some(safety) => safety.clone(),
+            // A snapshot can appear after its request has failed, so it gets its hold only now.
+            None => self.assignment.call_with(async move |cx| hold(&cx, &volume, &create(&cx, &volume, new).await?.name, &holder).await)?,
+        };
+        let relabelled = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self)?.relabelled;
+        self.label(job, move |all| relabelled.iter().filter_map(|id| all.get(*id).cloned()).collect())
+    }
+
+    /// The new volume gets the source's present quotas.
+    fn clone_volume(&mut self, applier: &mut Applier, view: &ClusterView, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
+        applier.apply(self.source(applier, job, snapshot)?, Plan::replicate(None, snapshot.cut), self.cursor(job)?, self)?;
+        let all = view.volumes.get(&job.volume).map(|source| view.projects_of(&source.id)).unwrap_or_default();
+        let limited = all.iter().map(|(_, project)| project).filter(|project| project.limits().is_some());
+        let present: Vec<Project> = limited.filter(|project| !applier.client().is_gone(project.dir)).cloned().collect();
+        self.label(job, move |_| present.clone())
+    }
+
+    fn clone_directory(&mut self, applier: &mut Applier, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
+        let plan = Plan::clone_directory(snapshot.cut, snapshot.dir, u128::from_str_radix(&job.id, 16)?, job.project);
+        let (parent, name) = split_source(&job.target).1.rsplit_once('/').context("the target is no directory")?;
+        let (source, cursor) = (self.source(applier, job, snapshot)?, self.cursor(job)?);
+        if self.state == JobState::Cancelling && !(cursor.is_done() && applier.is_published(plan, job.dir, name)?) {
+            // A copy that is partly removed would pass for a published one.
+            self.checkpoint(&Cursor::default()).map_err(ApplyError::Checkpoint)?;
+            applier.discard(source, plan, self)?;
+            return Ok((JobState::Cancelled, None));
+        }
+        applier.apply(source, plan, cursor, self)?;
+        applier.publish(plan, job.dir, name)?;
+        // The parent may have got a quota meanwhile.
+        let (above, used) = (applier.client().walk_path(parent).unwrap_or_default(), job.project);
+        let project = move |all: &Projects| all.get(above.iter().rev().find_map(|dir| all.on(*dir)).filter(|id| *id != used)?).cloned();
+        self.label(job, move |all| project(all).into_iter().collect())
+    }
+
+    /// A client of the snapshot's volume, to which the options for mounts do not apply.
+    fn source(&self, applier: &Applier, job: &Job, snapshot: &SnapshotRecord) -> Result<Arc<dyn Source>> {
+        if job.volume == job.target_volume() {
+            return Ok(applier.client());
+        }
+        let network = self.assignment.call_with(async |cx| Ok(cx.network.for_volumes()))?;
+        let client = Maintenance::open(network, &self.assignment.servers, &job.volume)?;
+        self.update(|view, job, transaction| {
+            let mut source = view.volumes.get(&job.volume).context("the snapshot's volume was deleted")?.clone();
+            source.workers.insert(reader_name(&job), client.session());
+            transaction.put_volume(view, &source);
+            Ok(())
+        })?;
+        let (began, probe) = (now(), [Query::Describe(snapshot.cut, snapshot.dir)]);
+        while client.ask(&probe)? == [Err(Errno::EPERM)] && since(began) < PEER_ALIVE {
+            thread::sleep(MARGIN);
+        }
+        Ok(Arc::new(client))
+    }
+
+    /// The last step: has the trees of these projects labelled again, since the applier's labels may be from before they existed.
+    fn label(&self, job: &Job, projects: impl Fn(&Projects) -> Vec<Project> + Send + 'static) -> Result<Ending> {
+        let (volume_id, edit) = (job.target_id.clone(), |old: Project| match ProjectId::of(old.dir) {
+            id if id == ProjectId::ROOT || old.phase != Phase::Ready => (id, Some(old)),
+            id => (id, Some(Project { phase: Phase::Labelling, ..old })),
+        });
+        self.assignment.call_with(async move |cx| {
+            ProjectRecords::default().edit(&cx, &volume_id, |all| Ok(projects(all).into_iter().map(edit).collect())).await
+        })?;
+        Ok((JobState::Done, None))
+    }
+}
