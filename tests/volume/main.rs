@@ -12,6 +12,7 @@ mod export;
 mod faults;
 mod faulty_disks;
 mod figures;
+mod geo;
 mod grow;
 mod heal;
 mod hung_disk;

@@ -3,6 +3,7 @@
 mod bricks;
 mod check;
 mod detail;
+mod geo;
 mod health;
 mod options;
 mod profile;
@@ -182,6 +183,8 @@ pub(crate) enum Volume {
     /// Take and manage snapshots of volumes and directories
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
+    /// Keep a copy of a volume at another site, and switch between the two
+    GeoReplication(geo::Geo),
     /// Show operation counts and latencies per brick
     #[command(
         override_usage = "brickraft volume profile NAME start | info [peek | incremental [peek] | cumulative | clear] | stop",
@@ -299,6 +302,7 @@ pub(crate) fn run(c: &Context_, command: &Volume) -> Result<()> {
         Volume::Scrub { name, wait } => health::scrub(c, name, wait.wait),
         Volume::Recover { name, words, dry_run } => recover::run(c, name, words, *dry_run),
         Volume::Snapshot(command) => snapshot::run(c, command),
+        Volume::GeoReplication(arguments) => geo::run(c, arguments),
         Volume::Profile { name, words } => profile::run(c, name, words),
         Volume::Top { name, words } => top::run(c, name, words),
         Volume::Set { name, words } => options::set(c, name, words),

@@ -9,9 +9,9 @@ use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 
 /// Between two questions.
-const PAUSE: Duration = Duration::from_millis(500);
+pub(super) const PAUSE: Duration = Duration::from_millis(500);
 /// For so long there may be no answer: a server starts again, or a group gets another primary.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Wait {

@@ -27,6 +27,8 @@ mod browse;
 mod cache;
 pub mod check;
 mod clients;
+#[doc(hidden)]
+pub mod compare;
 mod compound;
 mod direct;
 mod distribute;

@@ -1,6 +1,7 @@
 //! Decodes the requests that a server receives.
 
 use crate::agent_call::{AgentCall, detach};
+use crate::geo::GeoRequest;
 use crate::level::LevelRequest;
 use crate::pool::PoolRequest;
 use crate::protocol::Ask;
@@ -15,6 +16,8 @@ pub enum Request {
     Agent(AgentCall),
     Diff(DiffRequest),
     Job(JobRequest),
+    /// With its attachment.
+    Geo(GeoRequest, Vec<u8>),
     Level(LevelRequest),
     Pool(PoolRequest),
     Snapshot(SnapshotRequest),
@@ -34,6 +37,7 @@ impl Request {
                 .map(Self::Level)
                 .or_else(|_| serde_json::from_slice(json).map(Self::Diff))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Job))
+                .or_else(|_| serde_json::from_slice(json).map(|request| Self::Geo(request, attachment.to_vec())))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Pool))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Writer))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Snapshot))

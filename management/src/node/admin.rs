@@ -7,6 +7,7 @@ use super::commands::dispatch::Commands;
 use super::commands::replacer::Replacer;
 use super::commands::survey::host::HostSurveyor;
 use super::context::{Cluster, Context, DiskCalls, Disks, Network, ServerConfig, Worker};
+use super::controllers::geo::{GeoSupervisor, side::Site};
 use super::controllers::history::Recorder;
 use super::controllers::keeper;
 use super::controllers::maintenance::Maintainer;
@@ -57,7 +58,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 6],
+    _jobs: [Guard; 7],
 }
 
 impl Admin {
@@ -77,7 +78,9 @@ impl Admin {
         task::spawn(Rebalancer(cx.clone(), BTreeMap::new(), snapshots.clone()).run());
         let labeller = Rc::new(Labeller { cx: cx.clone(), records: Rc::clone(&records), checked: Default::default() });
         let maintainer = Maintainer { cx: cx.clone(), bricks: bricks.clone(), labeller: labeller.clone(), threads: BTreeMap::new() };
+        let site = Site { cx: cx.clone(), keys: keys.clone(), projects: Rc::clone(&records) };
         let _jobs = [
+            task::spawn(GeoSupervisor(site, BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),
             task::spawn(maintainer.run()).guard(),
             task::spawn(snapshots.clone().run()).guard(),
             task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),

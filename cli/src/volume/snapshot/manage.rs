@@ -90,6 +90,11 @@ fn format_time(t: OffsetDateTime, [a, b, c]: [char; 3]) -> String {
     format!("{}{a}{:02}{a}{:02}{b}{:02}{c}{:02}{c}{:02}", t.year(), u8::from(t.month()), t.day(), t.hour(), t.minute(), t.second())
 }
 
+/// Prints seconds since 1970.
+pub(crate) fn utc(seconds: i64) -> String {
+    OffsetDateTime::from_unix_timestamp(seconds).map(|time| format_time(time, ['-', ' ', ':']) + " +0000").unwrap_or_default()
+}
+
 impl Create {
     pub(crate) fn run(&self, c: &Context_) -> Result<()> {
         ensure!(!self.name.is_empty(), "the snapshot's name is empty");

@@ -1,5 +1,6 @@
 //! Checks the caller's rights, and passes each request to the part that answers it.
 
+use super::geo::GeoCommands;
 use super::snapshots::SnapshotCommands;
 use super::survey::host::HostSurveyor;
 use super::{
@@ -9,6 +10,7 @@ use super::{
 use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, encode_answer};
 use crate::node::context::{Context, JoinFile, exists, join, value};
+use crate::node::controllers::geo::side::Site;
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::projects::reports::Ledgers;
 use crate::node::controllers::snapshots::coordinator::Coordinator;
@@ -42,6 +44,7 @@ pub struct Commands {
     surveyor: HostSurveyor,
     snapshots: SnapshotCommands,
     diffs: snapshot_diff::Diffs,
+    geo: GeoCommands,
     usage: usage::UsageCache,
     migrations: migration::Migrations,
     /// Notified when the server must restart as a member of another cluster.
@@ -56,8 +59,10 @@ impl Commands {
         let (cx, keys, clients, ledgers) = (surveyor.cx.clone(), surveyor.keys.clone(), surveyor.clients.clone(), surveyor.ledgers.clone());
         let (diffs, usage, migrations, restart, one_at_a_time) = Default::default();
         let bricks = surveyor.bricks.clone();
+        let site = Site { cx: cx.clone(), keys: keys.clone(), projects: records.clone() };
+        let geo = GeoCommands { site, bricks: bricks.clone(), receivers: Default::default() };
         let snapshots = SnapshotCommands { cx: cx.clone(), keys: keys.clone(), clients: clients.clone(), bricks, coordinator };
-        Self { cx, keys, clients, ledgers, records, surveyor, snapshots, diffs, usage, migrations, restart, one_at_a_time }
+        Self { cx, keys, clients, ledgers, records, surveyor, snapshots, diffs, geo, usage, migrations, restart, one_at_a_time }
     }
 
     pub fn survey(&self) -> LocalFuture<'_, Result<Survey>> {
@@ -72,6 +77,7 @@ impl Commands {
                 Ok(Request::Ask(ask)) => encode(self.answer(ask, caller, seen_by).await),
                 Ok(Request::Diff(request)) => encode(Box::pin(self.diff(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Job(request)) => encode(Box::pin(self.snapshot_job(request, caller)).await.map_err(|e| format!("{e:#}"))),
+                Ok(Request::Geo(request, attachment)) => Box::pin(self.geo.answer(request, attachment, caller)).await,
                 Ok(Request::Level(request)) => encode(Box::pin(self.set_level(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Pool(request)) => encode(Box::pin(self.dispatch_pool(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Writer(request)) => {

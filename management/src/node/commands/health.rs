@@ -1,6 +1,6 @@
 //! `volume status`, `heal`, `scrub`, `check`, `profile` and `top`.
 
-use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, brick_names, exists, not_started, select, started};
+use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, brick_names, check_not_replica, exists, not_started, select, started};
 use crate::node::security::who_may_mount;
 use crate::profile::{BrickProfile, Profile, What};
 use crate::protocol::{Ask, BrickDetail, BrickStatus, ClientStatus, HealReport, RunningBrick, VolumeStatusReport};
@@ -93,6 +93,9 @@ pub async fn volume_scrub(cx: &Context, name: &str) -> Result<HealReport> {
 pub async fn volume_check(cx: &Context, name: &str, repair: bool) -> Result<Check> {
     let edit = |volume: &mut VolumeRecord| {
         ensure!(volume.status == VolumeStatus::Started, not_started(name));
+        if repair {
+            check_not_replica(volume)?;
+        }
         let last = volume.check.take().unwrap_or(Check { findings: Some(Findings::default()), ..Check::default() });
         let is_enough = last.findings.is_none() && (last.repair || !repair);
         let check = if is_enough { last } else { Check { number: last.number + 1, repair, ..Check::default() } };

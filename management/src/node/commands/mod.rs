@@ -1,6 +1,7 @@
 //! The answers to management requests. A command keeps no state, unless it has a type of its own; its parameters name the parts it uses.
 
 pub mod dispatch;
+mod geo;
 mod groups;
 mod health;
 mod levels;

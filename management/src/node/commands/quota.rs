@@ -6,7 +6,7 @@
 use super::health::volume_clients;
 use super::levels::require_level_3;
 use super::secure::credential_create;
-use crate::node::context::{Context, exists};
+use crate::node::context::{Context, check_not_replica, exists};
 use crate::node::controllers::projects::labelling::confined_paths;
 use crate::node::controllers::projects::records::{Absence, ProjectRecords, check_upgraded};
 use crate::node::controllers::projects::reports::{Ledgers, RENAMED};
@@ -38,6 +38,9 @@ fn set_limit(project: &mut Project, resource: Resource, limit: Option<Limit>) {
 
 async fn volume_quota(cx: &Context, records: &ProjectRecords, ledgers: &Ledgers, name: &str, command: QuotaCommand) -> Result<Vec<Quota>> {
     let volume = &exists(&cx.cluster.view(), name)?.clone();
+    if !matches!(command, QuotaCommand::List { .. }) {
+        check_not_replica(volume)?;
+    }
     match command {
         QuotaCommand::Enable if volume.options().has_quotas() => {}
         QuotaCommand::Enable => {

@@ -1,7 +1,7 @@
 //! `cluster secure`, `cluster rotate` and `credential`: what changes the cluster's authority and who is known to it.
 
 use crate::node::context::{Change, Context, Expect, PEER_ANSWER, clock_s, unchanged};
-use crate::node::security::{AUTHORITIES_MAX, Keys, authority, keys};
+use crate::node::security::{AUTHORITIES_MAX, Keys, access, authority, keys};
 use crate::protocol::{Ask, Handover, Secret};
 use crate::records::{AUTHORITY_KEY, AuthorityRecord, ClusterView, ConfinementRecord, CredentialRecord, confinement_key, credential_key};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -154,7 +154,13 @@ pub async fn credential_list(cx: &Context) -> Result<Value> {
     let signs = view.authority().map_or(0, |a| a.generation);
     let one = |(name, c): (&String, &CredentialRecord)| {
         let directory = view.confinements.get(name).map(|only| format!("{}{}", only.volume, only.path));
-        json!({ "name": name, "read_only": c.read_only, "made": c.made, "old": c.generation < signs, "directory": directory })
+        let mut one =
+            json!({ "name": name, "read_only": c.read_only, "made": c.made, "old": c.generation < signs, "directory": directory });
+        if let Some(id) = view.confinements.get(name).and_then(access::receiving_volume) {
+            let volume = view.volumes.values().find(|volume| volume.id == id).map_or("a deleted volume", |volume| &volume.name);
+            (one["directory"], one["receive"]) = (Value::Null, volume.into());
+        }
+        one
     };
     Ok(view.credentials.iter().map(one).collect())
 }

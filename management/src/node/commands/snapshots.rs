@@ -4,7 +4,7 @@ use crate::node::bricks::Bricks;
 use crate::node::context::{Context, select, value};
 use crate::node::controllers::snapshots::coordinator::Coordinator;
 use crate::node::controllers::snapshots::groups::BrickRequest;
-use crate::node::controllers::snapshots::{create, current_view, delete};
+use crate::node::controllers::snapshots::{create, current_view, delete, with_all_holds};
 use crate::node::security::{Caller, Clients, Keys, Proof, access, is_secure};
 use crate::protocol::Ask;
 use crate::snapshot::{SnapshotRecord, SnapshotRequest};
@@ -49,7 +49,7 @@ impl SnapshotCommands {
         }
         let view = current_view(&self.cx).await?;
         let all = select(&view, volume)?.into_iter().filter_map(|volume| view.snapshots.get(&volume.id)).flat_map(|all| all.ready());
-        Ok(all.filter(|record| name.is_none_or(|name| record.name == name)).cloned().collect())
+        Ok(all.filter(|record| name.is_none_or(|name| record.name == name)).map(|record| with_all_holds(&view, record)).collect())
     }
 
     pub async fn call_brick(&self, request: Value, caller: &Caller) -> Result<Value> {

@@ -51,3 +51,15 @@ pub fn check_snapshot(view: &ClusterView, volume: &VolumeRecord, snapshot: &Snap
     }
     Ok(())
 }
+
+/// Whether geo-replication is applying or undoing a round. Snapshots wait for the end of that.
+pub fn is_receiving(view: &ClusterView, name: &str) -> bool {
+    view.volumes.get(name).is_some_and(|volume| volume.workers.contains_key(WHOLE_VOLUME))
+}
+
+/// Refuses while a restore or a clone may still write to the volume.
+pub fn check_no_jobs(view: &ClusterView, VolumeRecord { id, name, .. }: &VolumeRecord) -> Result<()> {
+    let is_idle = view.snapshot_jobs.values().all(|job| job.target_id != *id || job.is_finished());
+    ensure!(is_idle, "a restore or a clone is writing to volume {name} (brickraft volume snapshot jobs {name})");
+    Ok(())
+}

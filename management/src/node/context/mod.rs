@@ -25,5 +25,5 @@ pub(super) use platform::{Disks, LinkEvent, Network, PeerLink, ask_over};
 pub(super) use server::{Context, LocalService, PEER_ALIVE, PEER_ANSWER, random_id, value};
 pub(super) use tls::TlsFiles;
 pub(super) use url::{peer_address, sorted};
-pub(super) use volumes::{WithLevel, brick_names, exists, is_rebalancing, not_started, select, started};
+pub(super) use volumes::{WithLevel, brick_names, check_not_replica, exists, is_rebalancing, not_started, select, started};
 pub(super) use worker::{Progress, Worker};

@@ -1,6 +1,6 @@
 //! What management needs of its machine. [`super::local`] implements it for a real one, and the simulator for its own.
 
-use crate::protocol::{Ask, AskError, DiskDetail, Taken, answer_within, decode};
+use crate::protocol::{Ask, AskError, DiskDetail, Secret, Taken, answer_within, decode};
 use crate::records::{BrickRecord, ClusterView};
 use crate::recovery::{Examined, Label};
 use anyhow::Result;
@@ -92,6 +92,21 @@ pub trait PeerLink {
     fn send(&self, message: Message);
 }
 
+/// A management connection for several requests, one at a time. After an error or a cancelled call it is of no more use.
+pub trait Channel {
+    /// As [`Network::ask_json`].
+    fn call(&mut self, request: Vec<u8>) -> LocalFuture<'_, io::Result<Bytes>>;
+}
+
+/// Makes a new connection for each request.
+struct Reconnecting<'a, N: ?Sized>(&'a N, String);
+
+impl<N: Network + ?Sized> Channel for Reconnecting<'_, N> {
+    fn call(&mut self, request: Vec<u8>) -> LocalFuture<'_, io::Result<Bytes>> {
+        self.0.ask_json(&self.1, request)
+    }
+}
+
 /// The way to other servers, by their addresses (`host:port`).
 pub trait Network: Send + Sync {
     /// Sends a management request, and returns the JSON of `Result<Value, String>` that the server answers.
@@ -100,6 +115,12 @@ pub trait Network: Send + Sync {
     /// The same for an encoded request that is not an [`Ask`].
     fn ask_json<'a>(&'a self, _address: &'a str, _request: Vec<u8>) -> LocalFuture<'a, io::Result<Bytes>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
+
+    /// Connects as this server, or to another cluster with the text of a credential.
+    fn channel(&self, address: String, credential: Option<Secret>) -> LocalFuture<'_, io::Result<Box<dyn Channel + '_>>> {
+        let channel: Box<dyn Channel> = Box::new(Reconnecting(self, address));
+        Box::pin(std::future::ready(if credential.is_none() { Ok(channel) } else { Err(io::ErrorKind::Unsupported.into()) }))
     }
 
     /// Starts a link to a brick of the server `node`, on the calling thread's event loop. `on_event` is called from a task of its own.

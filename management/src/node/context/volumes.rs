@@ -2,10 +2,11 @@
 
 use crate::protocol::BrickName;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use brickraft_brick::replica::BrickId;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::rebalance::RebalanceState;
+use brickraft_volume::record::GEO_KEY;
 use serde::{Deserialize, Serialize};
 
 /// Volumes that the error for an unknown volume lists.
@@ -44,6 +45,15 @@ pub fn select(view: &ClusterView, name: Option<&str>) -> Result<Vec<VolumeRecord
 
 pub fn started<'a>(view: &'a ClusterView, name: &str) -> Result<&'a VolumeRecord> {
     Some(exists(view, name)?).filter(|volume| volume.status == VolumeStatus::Started).with_context(|| not_started(name))
+}
+
+/// Refuses a change that only a geo-replication target's source may make.
+pub fn check_not_replica(VolumeRecord { name, options, .. }: &VolumeRecord) -> Result<()> {
+    ensure!(
+        !options.contains_key(GEO_KEY),
+        "geo-replication keeps volume {name} read-only (brickraft volume geo-replication {name} status)"
+    );
+    Ok(())
 }
 
 pub fn is_rebalancing(volume: &VolumeRecord) -> bool {

@@ -1,5 +1,6 @@
 //! Background jobs that move the cluster towards its records. Each is a [`Worker`](super::context::Worker) that owns its state.
 
+pub mod geo;
 pub mod history;
 pub mod keeper;
 pub mod maintenance;

@@ -1,18 +1,23 @@
 //! Other servers over TCP, with TLS once the cluster is secure.
 
+use crate::node::context::platform::Channel;
 use crate::node::context::{LinkEvent, Network, PeerLink};
-use crate::protocol::{Ask, exchange, exchange_json};
+use crate::protocol::{Ask, Secret, exchange, exchange_json, within_frame};
 use crate::speaker::Speaker;
 use brickraft_driver::LocalFuture;
 use brickraft_engine::types::NodeId;
-use brickraft_net::frame::{Frame, Preface};
-use brickraft_net::identity::Pool;
+use brickraft_net::frame::{Frame, Preface, encode};
+use brickraft_net::identity::{Guard, Identity, Pool, explain};
 use brickraft_net::link::Link;
+use brickraft_net::server::greet_back;
+use brickraft_net::stream::Stream;
 use brickraft_server::Message;
 use brickraft_vocabulary::wire::BrickHello;
 use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
 /// Connects with the certificate of this server, or anonymously.
 pub struct Tcp(pub Option<Pool>);
@@ -24,6 +29,23 @@ impl Network for Tcp {
 
     fn ask_json<'a>(&'a self, address: &'a str, request: Vec<u8>) -> LocalFuture<'a, io::Result<Bytes>> {
         exchange_json(self.0.clone(), address, request)
+    }
+
+    fn channel(&self, address: String, credential: Option<Secret>) -> LocalFuture<'_, io::Result<Box<dyn Channel + '_>>> {
+        Box::pin(async move {
+            let tls = match credential {
+                Some(text) => Some(Identity::read(&text.0).and_then(|identity| identity.connector()).map_err(io::Error::other)?),
+                None => self.0.as_ref().filter(|pool| *pool.guard.borrow() != Guard::Open).map(|pool| pool.connector.clone()),
+            };
+            let socket = TcpStream::connect(&address).await?;
+            socket.set_nodelay(true)?;
+            let mut stream = Stream::Tcp(socket);
+            if let Some(tls) = tls {
+                stream = tls.connect(&address, stream).await.map_err(explain)?;
+            }
+            stream.write_all(&[&Preface::Management.bytes()[..], &encode(0, &[], 0)].concat()).await?;
+            Ok(Box::new(stream) as Box<dyn Channel>)
+        })
     }
 
     fn link(&self, address: &str, node: NodeId, hello: BrickHello, on_event: Box<dyn Fn(LinkEvent)>) -> Box<dyn PeerLink> {
@@ -38,6 +60,17 @@ impl Network for Tcp {
 
     fn for_volumes(&self) -> Box<dyn brickraft_volume::network::Network> {
         crate::client::network(self.0.clone().map_or(Speaker::Anybody, Speaker::Server))
+    }
+}
+
+impl Channel for Stream {
+    fn call(&mut self, request: Vec<u8>) -> LocalFuture<'_, io::Result<Bytes>> {
+        Box::pin(async move {
+            let frame = encode(1, &within_frame("request", request).map_err(io::Error::other)?, 0);
+            self.write_all(&frame).await?;
+            self.flush().await?;
+            Ok(greet_back(self).await?.head)
+        })
     }
 }
 

@@ -5,13 +5,27 @@
 
 use super::keys::Keys;
 use crate::protocol::Ask;
-use crate::records::{ClusterView, ConfinementRecord};
+use crate::records::{ClusterView, ConfinementRecord, VolumeRecord};
 use anyhow::{Result, bail, ensure};
 use brickraft_engine::types::NodeId;
 use brickraft_net::identity::{CREDENTIALS, Guard, Shown};
 use brickraft_volume::options::Options;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
+
+/// A credential for geo-replication is confined to this prefix and a volume's id. No volume has such a name, so no release lets it mount.
+const RECEIVES: &str = "receive:";
+const ONLY_SENDS: &str = "the credential can only send geo-replication to its volume";
+
+/// The confinement of a credential with which another cluster sends to `volume`.
+pub(crate) fn receive_only(volume: &VolumeRecord) -> ConfinementRecord {
+    ConfinementRecord { volume: format!("{RECEIVES}{}", volume.id), path: String::new() }
+}
+
+/// The volume id in the result of [`receive_only`].
+pub(crate) fn receiving_volume(only: &ConfinementRecord) -> Option<&str> {
+    only.volume.strip_prefix(RECEIVES)
+}
 
 /// Who opened a connection.
 #[derive(Clone, Debug)]
@@ -69,7 +83,7 @@ impl Caller {
             return Proof::Server(id);
         }
         match view.credentials.get(&shown.name) {
-            Some(record) if shown.unit == CREDENTIALS && record.serial == shown.serial => {
+            Some(record) if shown.unit == CREDENTIALS && record.serial == shown.serial && self.receives_into(view).is_none() => {
                 Proof::Credential { name: shown.name.clone(), read_only: record.read_only }
             }
             _ => Proof::None,
@@ -79,6 +93,13 @@ impl Caller {
     /// The directory that the caller's credential is limited to.
     pub(crate) fn confinement<'a>(&self, view: &'a ClusterView) -> Option<&'a ConfinementRecord> {
         view.confinements.get(&self.shown.as_ref().filter(|shown| shown.unit == CREDENTIALS)?.name)
+    }
+
+    /// The id of the volume to which the caller's credential may send. Such a credential is no [`Proof`] of anything else.
+    pub(crate) fn receives_into<'a>(&self, view: &'a ClusterView) -> Option<&'a str> {
+        let shown = self.shown.as_ref()?;
+        view.credentials.get(&shown.name).filter(|record| record.serial == shown.serial)?;
+        receiving_volume(self.confinement(view)?)
     }
 
     /// Whether this is the server with that id, as far as that must be proved.
@@ -156,6 +177,7 @@ pub fn check(ask: &Ask, caller: &Caller, view: &ClusterView, keys: &Keys) -> Res
         Proof::Master | Proof::Server(_) | Proof::Credential { read_only: false, .. } => Ok(()),
         Proof::Credential { .. } if requires(ask) == Requires::Credential => Ok(()),
         Proof::Credential { name, .. } => bail!("the credential {name} is read-only and cannot run this command"),
+        Proof::None if caller.receives_into(view).is_some() => bail!(ONLY_SENDS),
         Proof::None if caller.shown.is_some() => {
             bail!("the credential is no longer valid: it was revoked or recreated (brickraft credential list)")
         }
@@ -171,6 +193,7 @@ pub fn check(ask: &Ask, caller: &Caller, view: &ClusterView, keys: &Keys) -> Res
 /// # Errors
 /// What it needs.
 pub fn check_certificate(volume: &str, options: Options<'_>, caller: &Caller, view: &ClusterView) -> Result<()> {
+    ensure!(caller.receives_into(view).is_none(), "Volume {volume} may not be mounted: {ONLY_SENDS}");
     if !options.needs_certificate() {
         return Ok(());
     }

@@ -13,7 +13,7 @@ use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_net::hex;
 use brickraft_net::identity::{Guard, Identity, Pool, ends, validity};
-use brickraft_net::seal::KEY_BYTES;
+use brickraft_net::seal::{self, KEY_BYTES};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -119,6 +119,17 @@ impl Keys {
     #[must_use]
     pub fn sealing_key(&self) -> Option<[u8; KEY_BYTES]> {
         self.held().as_ref().and_then(|held| bytes(&held.sealing_key).ok())
+    }
+
+    /// Encrypts a secret for the store, so that only the cluster's servers can read it.
+    pub(crate) fn seal(&self, secret: &Secret) -> Result<Secret> {
+        let key = self.sealing_key().context("this server has not received the authority's key; use another one (--server)")?;
+        Ok(Secret(hex::encode(&seal::seal(&key, secret.0.as_bytes()))))
+    }
+
+    pub(crate) fn unseal(&self, sealed: &Secret) -> Result<Secret> {
+        let open = || String::from_utf8(seal::open(&self.sealing_key()?, &hex::decode(&sealed.0)?)?).ok();
+        open().map(Secret).context("this server's key does not open the stored credential; replace it (`create credential FILE force`)")
     }
 
     /// Notes what opens the authority's key, for this cluster.

@@ -1,5 +1,6 @@
 //! Removes file names from reports that anyone may request of a secured cluster.
 
+use crate::geo::Status;
 use crate::protocol::HealReport;
 use crate::survey::{Heal, Host, Survey};
 
@@ -32,6 +33,13 @@ impl Redact for HealReport {
                 redact_state(&mut heal.state);
             }
         }
+    }
+}
+
+impl Redact for Status {
+    fn redact(&mut self) {
+        redact_damage(self.error.as_mut_slice());
+        self.verified.iter_mut().for_each(|verdict| redact_damage(&mut verdict.differences));
     }
 }
 

@@ -1,7 +1,7 @@
 //! The leader's background jobs, which make labels and records agree. They follow from the records, so a new leader resumes them.
 
 use super::records::{Edits, ProjectRecords, of_removed_directory};
-use crate::node::context::{Context, Progress, Worker};
+use crate::node::context::{Context, Progress, Worker, check_not_replica};
 use crate::node::controllers::walks::Slot;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context as _, Result};
@@ -53,7 +53,7 @@ pub fn due(labeller: &Labeller, view: &ClusterView) -> Vec<(Job, String)> {
         match view.volumes.values().find(|volume| volume.id == *id) {
             // They may belong to a volume that this release cannot read.
             None => add(view.unsupported.is_empty().then_some(Job::Forget)),
-            Some(volume) if volume.status == VolumeStatus::Started => {
+            Some(volume) if volume.status == VolumeStatus::Started && check_not_replica(volume).is_ok() => {
                 add(volume.check.as_ref().filter(|_| labeller.owes_check(view, volume)).map(|check| Job::Check(check.number)));
                 add(retirements(&labeller.records, view, volume, projects).first().map(|_| Job::Retire));
                 projects.unsettled().for_each(|(id, project)| match project.phase {
@@ -81,7 +81,7 @@ impl Labeller {
     /// Whether a `volume check` is under way, and has not verified the labels yet.
     pub fn owes_check(&self, view: &ClusterView, volume: &VolumeRecord) -> bool {
         let running = volume.check.as_ref().filter(|check| check.findings.is_none() && view.projects.contains_key(&volume.id));
-        running.is_some_and(|check| self.checked.borrow().get(&volume.id) != Some(&check.number))
+        check_not_replica(volume).is_ok() && running.is_some_and(|check| self.checked.borrow().get(&volume.id) != Some(&check.number))
     }
 
     pub fn worker(self: Rc<Self>, job: Job, volume_id: String) -> impl Worker {

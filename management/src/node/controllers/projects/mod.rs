@@ -56,7 +56,12 @@ impl Worker for ProjectSupervisor {
 }
 
 /// Keeps a task running for up to `limit` of the `wanted` keys, and ends the other tasks.
-fn keep_running<K: Ord + Clone, W: Worker + 'static>(tasks: &mut BTreeMap<K, Guard>, wanted: Vec<K>, limit: usize, start: impl Fn(K) -> W) {
+pub fn keep_running<K: Ord + Clone, W: Worker + 'static>(
+    tasks: &mut BTreeMap<K, Guard>,
+    wanted: Vec<K>,
+    limit: usize,
+    start: impl Fn(K) -> W,
+) {
     tasks.retain(|key, _| wanted.contains(key));
     for key in wanted {
         if tasks.len() < limit {

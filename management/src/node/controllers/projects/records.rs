@@ -1,7 +1,7 @@
 //! Creates and changes the records of projects.
 
 use super::sessions::{JOBS_MAX, Sessions};
-use crate::node::context::{BATCH_MAX, Change, Context, Expect, PEER_ALIVE};
+use crate::node::context::{BATCH_MAX, Change, Context, Expect, PEER_ALIVE, check_not_replica};
 use crate::protocol::{Ask, AskError};
 use crate::records::{ClusterView, VolumeRecord, encoding, project_key};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -180,6 +180,11 @@ impl ProjectRecords {
         path: &str,
         change: impl Fn(&mut Project),
     ) -> Result<(Gfid, bool)> {
+        if let Err(refusal) = check_not_replica(volume) {
+            let projects = cx.cluster.view().projects_of(&volume.id);
+            let found = projects.at(path).and_then(|id| projects.get(id)).map(|project| (project.dir, project.phase == Phase::Ready));
+            return found.ok_or_else(|| refusal.context(format!("{path} has no quota, snapshot or confined client at the source")));
+        }
         if !cx.cluster.view().projects.contains_key(&volume.id) {
             check_upgraded(cx).await?;
         }

@@ -6,7 +6,7 @@ use super::barrier::Barrier;
 use super::groups::{Groups, Primary, primaries};
 use super::records::{self, current_view, in_state, put};
 use super::{plan, reconcile};
-use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX, Worker, started, unchanged};
+use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX, Worker, claims::is_receiving, started, unchanged};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
@@ -72,6 +72,7 @@ impl Coordinator {
         plan::check_syntax(&new)?;
         new.path = normalize(&new.path).map_err(Error::msg)?;
         let (cx, began, path) = (&self.cx, now(), new.path.clone());
+        cx.cluster.wait_for(ANSWER_TIMEOUT / 2, &|view| !is_receiving(view, name)).await;
         let is_new = |view: &ClusterView| plan::check_volume(view, name).is_ok() && super::find(view, name, &new.name).is_err();
         let view = if is_new(&cx.cluster.view()) { cx.cluster.view() } else { current_view(cx).await? };
         let volume = plan::check_volume(&view, name)?.clone();

@@ -37,6 +37,14 @@ pub fn find<'a>(view: &'a ClusterView, volume: &str, name: &str) -> Result<&'a S
     found.with_context(|| format!("Snapshot {name} of volume {volume} does not exist (brickraft volume snapshot list {volume})"))
 }
 
+/// Adds the hold of geo-replication, which follows from the session's record.
+pub fn with_all_holds(view: &ClusterView, record: &SnapshotRecord) -> SnapshotRecord {
+    let is_held = view.volumes.get(&record.volume).is_some_and(|volume| crate::geo::holds(view, &volume.id, &record.name));
+    let mut record = record.clone();
+    record.holds.extend(is_held.then(|| "geo-replication".into()));
+    record
+}
+
 /// Has the leader take a snapshot. After an error it may still appear.
 pub async fn create(cx: &Context, volume: &str, snapshot: NewSnapshot) -> Result<SnapshotRecord> {
     let (leader, request) =
@@ -52,7 +60,7 @@ pub async fn delete(cx: &Context, volume: &str, names: &[String]) -> Result<Vec<
         let view = current_view(cx).await?;
         let (volume, mut changed) = (exists(&view, volume)?, Vec::new());
         for record in view.snapshots_of(&volume.id).ready().into_iter().filter(|record| names.contains(&record.name)) {
-            if let Some(holder) = record.holds.first() {
+            if let Some(holder) = with_all_holds(&view, record).holds.first() {
                 bail!("Snapshot {} is in use by {holder}; wait until that ends, or stop it", record.name);
             }
             changed.push(records::in_state(record, SnapshotState::Deleting));

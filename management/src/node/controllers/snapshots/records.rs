@@ -17,7 +17,8 @@ type Details = (String, String, Gfid, String, Origin);
 /// A view with all writes to volumes, groups, projects and snapshots that have returned. Unlike a read, it parses no records.
 pub async fn current_view(cx: &Context) -> Result<Arc<ClusterView>> {
     let keys = cx.cluster.range(&RangeRequest { keys_only: true, ..all_records() }).await?;
-    let is_relevant = |key: &[u8]| ["snapshot/", "project/", "group/", "volume/"].iter().any(|kind| key.starts_with(kind.as_bytes()));
+    let is_relevant =
+        |key: &[u8]| ["snapshot/", "project/", "group/", "geo/", "volume/"].iter().any(|kind| key.starts_with(kind.as_bytes()));
     let newest = keys.iter().filter(|kv| is_relevant(&kv.key)).max_by_key(|kv| kv.mod_revision);
     let has_newest = |view: &ClusterView| newest.is_some_and(|kv| view.revision(&String::from_utf8_lossy(&kv.key)) >= kv.mod_revision.0);
     Ok(if cx.cluster.wait_for(MARGIN, &has_newest).await { cx.cluster.view() } else { Arc::new(cx.cluster.read().await?) })

@@ -1,0 +1,138 @@
+//! `volume geo-replication`, and the calls from the other side of a session.
+
+mod create;
+
+use super::secure::credential_create;
+use crate::geo::{Call, Command, GeoRequest, Point, Role, Round, Session, Status, attach, statuses};
+use crate::node::bricks::Bricks;
+use crate::node::context::{clock_s, exists, value};
+use crate::node::controllers::geo::limits;
+use crate::node::controllers::geo::link::Link;
+use crate::node::controllers::geo::receiver::Receivers;
+use crate::node::controllers::geo::side::{Side, Site};
+use crate::node::security::{Caller, access, check_store_access, disclose};
+use crate::protocol::Ask;
+use crate::records::ClusterView;
+use crate::snapshot::Origin;
+use anyhow::{Context as _, Result, ensure};
+use brickraft_volume::record::GEO_KEY;
+use serde_json::Value;
+use std::rc::Rc;
+
+pub struct GeoCommands {
+    pub site: Site,
+    pub bricks: Rc<Bricks>,
+    pub receivers: Receivers,
+}
+
+impl GeoCommands {
+    /// The encoded answer, with its attachment if it has one.
+    pub async fn answer(&self, request: GeoRequest, attachment: Vec<u8>, caller: &Caller) -> Vec<u8> {
+        let mut attached = None;
+        let result = self.dispatch(request, caller, (attachment, &mut attached)).await.map_err(|e| format!("{e:#}"));
+        let json = serde_json::to_vec(&result).expect("plain data");
+        if let Some(attached) = attached { attach(&json, &attached) } else { json }
+    }
+
+    async fn dispatch(&self, request: GeoRequest, caller: &Caller, attachments: Attachments<'_>) -> Result<Value> {
+        let Site { cx, keys, .. } = &self.site;
+        match (request, access::check(&Ask::CredentialList, caller, &cx.cluster.view(), keys)) {
+            (GeoRequest::GeoCall { volume, from, call }, administrator) => {
+                let id = exists(&cx.cluster.view(), &volume)?.id.clone();
+                match caller.receives_into(&cx.cluster.view()) {
+                    Some(only) => ensure!(only == id, "the credential is for another volume"),
+                    None => administrator?,
+                }
+                self.answer_call(&id, from, *call, caller, attachments).await
+            }
+            (GeoRequest::GeoStatus { volume }, administrator) => {
+                let view = cx.cluster.read().await?;
+                volume.as_ref().map(|name| exists(&view, name)).transpose()?;
+                let selected = statuses(&view, clock_s()).into_iter().filter(|status| volume.as_ref().is_none_or(|v| *v == status.volume));
+                value(Vec::from_iter(selected.map(|status| disclose(status, administrator.is_ok()))))
+            }
+            (_, Err(refusal)) => Err(refusal),
+            (GeoRequest::GeoLimits { brick }, _) => value(limits::of_primary(&self.bricks, brick).await?),
+            (GeoRequest::GeoCredential { volume, name, public_key }, _) => {
+                check_store_access(cx, &Ask::ClusterSecure { rotate: false }, caller)?;
+                let only = access::receive_only(exists(&cx.cluster.read().await?, &volume)?);
+                credential_create(cx, keys, &name, true, &public_key, Some(&only)).await
+            }
+            (GeoRequest::GeoCommand { volume, peer, command }, _) => {
+                value(Status::of(&volume, &Box::pin(self.command(&volume, peer.as_deref(), command)).await?, clock_s()))
+            }
+        }
+    }
+
+    async fn command(&self, name: &str, peer: Option<&str>, command: Command) -> Result<Session> {
+        let view = self.site.cx.cluster.read().await?;
+        let (volume, peer) = (exists(&view, name)?, peer.map(create::parse_peer).transpose()?);
+        let side = &self.site.side(&volume.id, |_| true);
+        match command {
+            Command::Create { credential, force } => {
+                return create::create(side, &view, peer.context("name the target as HOST::VOLUME")?, credential, force).await;
+            }
+            Command::Delete { force: true } if volume.options.contains_key(GEO_KEY) && !view.geo.contains_key(&volume.id) => {
+                return delete_lost(side, &view).await;
+            }
+            _ => {}
+        }
+        let session = side.session(&view)?;
+        ensure!(peer.is_none_or(|peer| peer.volume == session.peer.volume), "the session of volume {name} is with {}", session.peer);
+        let mut expected = session.clone();
+        match (&command, session.role) {
+            (Command::Promote { force: false }, Role::Target) => {
+                session.clone().obey(&command)?;
+                let yielded = Link::reach(side, &session.peer, &Call::Yield(side.position(session))).await;
+                yielded.context("the source has not handed over (if it is lost, use `promote force`)")?;
+            }
+            (Command::Resync, Role::Source | Role::Demoted) => expected = Link::greet(side, session).await?.2,
+            _ => {}
+        }
+        side.try_update(&|session, _| {
+            ensure!(session.term == expected.term, "a volume of the session was promoted meanwhile; try again");
+            session.obey(&command)
+        })
+        .await
+    }
+
+    /// The other side may be compromised. It can change this volume's files only while an operator has left it a target.
+    async fn answer_call(&self, id: &str, from: String, call: Call, caller: &Caller, attachments: Attachments<'_>) -> Result<Value> {
+        let sender = from.clone();
+        let side = &self.site.side(id, move |session| session.peer.volume_id == sender);
+        let session = match call {
+            Call::Attach { name, port, credential, limits } => {
+                let peer = create::source(side, caller, (name, from), port, credential)?;
+                Box::pin(create::attach(side, peer, &limits)).await?
+            }
+            Call::Hello(theirs) => side.update(&|session| session.meet(&theirs)).await?,
+            Call::Offer(offer) => self.receivers.accept(side, offer).await?,
+            Call::Cancel => side.update(&|session| session.attempt += 1).await?,
+            Call::Yield(theirs) => side.try_update(&|session, _| session.yield_to(&theirs)).await?,
+            Call::Poll(attempt) => return value(self.receivers.poll(id, attempt).await?),
+            Call::Relay { attempt, answered } => {
+                let next;
+                (next, *attachments.1) = self.receivers.relay(id, attempt, answered.zip(Some(attachments.0))).await?.unzip();
+                return value(next);
+            }
+        };
+        value(side.position(&session))
+    }
+}
+
+/// That of the request, and the place for that of the answer.
+type Attachments<'a> = (Vec<u8>, &'a mut Option<Vec<u8>>);
+
+/// `volume recover` rebuilds a volume and its snapshots, but not its session. A target returns to the last snapshot that it received.
+async fn delete_lost(side: &Side, view: &ClusterView) -> Result<Session> {
+    let (volume, snapshots) = (side.volume(view)?, view.snapshots_of(&side.volume_id));
+    let mut session = Session { role: Role::Deleting, ..Session::default() };
+    if volume.received_cut().is_some() {
+        let last = snapshots.ready().into_iter().rfind(|record| record.origin == Origin::Geo);
+        let last = last.context("its snapshots are not recovered yet; start the volume, and try again")?;
+        (session.base, session.round) =
+            (Some(Point { name: last.name.clone(), cut: last.cut, ..Point::default() }), Some(Round::default()));
+    }
+    ensure!(side.store(view, &session, volume.clone()).await?, "the volume was changed meanwhile; try again");
+    Ok(session)
+}
