@@ -198,6 +198,7 @@ fn parse(args: &[OsString]) -> Result<(Cli, bool), clap::Error> {
 /// Runs the command line; the process's exit code.
 pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) -> ExitCode {
     let mut args: Vec<OsString> = args.into_iter().collect();
+    volume::snapshot::aliases::expand(&mut args);
     let mut parsed = parse(&args);
     if parsed.as_ref().is_err_and(|e| e.kind() == ErrorKind::UnknownArgument)
         && let Some(reordered) = flag_order::command_first(Cli::command(), &args)

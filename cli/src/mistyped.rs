@@ -9,7 +9,7 @@ use std::num::{IntErrorKind, ParseIntError};
 const ELSEWHERE: &[(&str, &[&str], &str)] = &[
     ("volume", &["tier"], "not supported yet: volumes have no storage tiers"),
     ("volume", &["inode-quota"], "`brickraft volume quota NAME enable` covers limits on objects too"),
-    ("volume", &["statedump", "geo-replication"], "not supported yet; `brickraft volume status` shows the bricks"),
+    ("volume", &["statedump"], "not supported yet; `brickraft volume status` shows the bricks"),
     ("volume", &["clear-locks", "barrier"], "not supported yet"),
     ("volume", &["bitrot"], "use `brickraft volume scrub NAME` to verify file contents"),
     ("volume", &["sync"], "not needed: every server has the configuration of all volumes"),
@@ -121,6 +121,10 @@ fn hint(cli: &Command, args: &[String], e: &Error) -> String {
             let flag = flag.split('=').next().unwrap_or_default();
             did_you_mean(flag, flags.iter().map(String::as_str).filter(|other| *other != flag))
         }
+        (ErrorKind::UnknownArgument | ErrorKind::MissingRequiredArgument, ..) => match understood(cli, args, "").0.split_once(' ') {
+            Some(("snapshot", verb @ ("status" | "restore"))) => format!("; {}", crate::volume::snapshot::aliases::hint(verb)),
+            _ => String::new(),
+        },
         _ => String::new(),
     }
 }

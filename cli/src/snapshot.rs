@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 const FORMATS: [&str; 4] = ["simple", "table", "json", "fields"];
 
 #[derive(Debug, Subcommand)]
+#[command(after_help = "For the snapshots of volumes, see `brickraft volume snapshot`. Its other verbs also work here, as in GlusterFS.")]
 pub(crate) enum Snapshot {
     /// Save a snapshot of the store to a file
     Save {
@@ -91,9 +92,16 @@ pub(crate) fn run(command: &Snapshot) -> Result<()> {
         Snapshot::Status { file, skip_hash_check, write_out, everywhere } => {
             let default = is_called_as_etcd_tool().then_some("simple");
             status(file, *skip_hash_check, if everywhere.json { Some("json") } else { write_out.as_deref().or(default) })
+                .map_err(|e| with_hint(e, "status", file))
         }
-        Snapshot::Restore(args) => run_restore(args),
+        Snapshot::Restore(args) => run_restore(args).map_err(|e| with_hint(e, "restore", &args.file)),
     }
+}
+
+/// A bare word that names no file is probably the name of a volume's snapshot.
+fn with_hint(e: anyhow::Error, verb: &str, file: &Path) -> anyhow::Error {
+    let is_name = file.components().count() == 1 && !file.is_file() && file.extension().is_none_or(|extension| extension != "db");
+    if is_name && !is_called_as_etcd_tool() { anyhow!("{e:#}; {}", crate::volume::snapshot::aliases::hint(verb)) } else { e }
 }
 
 /// Whether this program runs under the name of one of etcd's tools, whose output scripts parse.

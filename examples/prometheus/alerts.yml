@@ -108,6 +108,24 @@ groups:
           summary: "p99 WAL fsync latency on {{ $labels.instance }} is {{ $value }} s"
           description: "Writes, elections and failovers are slow. Move --data-dir to a faster disk"
 
+      - alert: SnapshotScheduleFailing
+        expr: brickraft_snapshot_schedules_failing > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} snapshot schedules of volume {{ $labels.volume }} are failing"
+          description: "See brickraft volume snapshot schedule list {{ $labels.volume }}"
+
+      - alert: GeoReplicationFailing
+        expr: brickraft_geo_replication_failing > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Geo-replication of volume {{ $labels.volume }} is failing or falling behind"
+          description: "See brickraft volume geo-replication {{ $labels.volume }} status detail"
+
       - alert: UnionDown
         expr: brickraft_union_up == 0
         for: 3m

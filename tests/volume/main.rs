@@ -29,6 +29,7 @@ mod recovery;
 mod refusals;
 mod replace;
 mod scale;
+mod snapshot_admin;
 mod spared;
 mod spread;
 mod squash;

@@ -15,7 +15,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 const CTRL_C: &str = "# end it with Ctrl-C once it prints \"ready\"";
 
 /// The `sh` blocks of a text.
-fn blocks(text: &str) -> impl Iterator<Item = &str> {
+pub fn blocks(text: &str) -> impl Iterator<Item = &str> {
     text.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix("sh\n"))
 }
 

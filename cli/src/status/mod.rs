@@ -3,6 +3,8 @@
 mod here;
 mod text;
 
+pub(crate) use text::size;
+
 use super::Context_;
 use anyhow::Result;
 use brickraft_management::address::{host_of, is_loopback};
@@ -10,6 +12,7 @@ use brickraft_management::node::ServerConfig;
 use brickraft_management::node::join::is_member;
 use brickraft_management::pool::PoolReport;
 use brickraft_management::protocol::{Ask, AskError, ask_as, with_port};
+use brickraft_management::snapshot_report::SnapshotReport;
 use brickraft_management::survey::{Finding, Kind, Remedy, Severity, Survey, Verdict, is_packaged, judge, plain, start_line};
 use clap::Args;
 use here::Here;
@@ -39,6 +42,8 @@ struct Answer {
     survey: Survey,
     #[serde(skip_serializing_if = "Option::is_none")]
     pool: Option<PoolReport>,
+    #[serde(default, skip_serializing_if = "SnapshotReport::is_empty")]
+    snapshots: SnapshotReport,
     /// What the server has found in records that the survey does not include.
     #[serde(default, skip_serializing)]
     findings: Vec<Finding>,
@@ -46,7 +51,7 @@ struct Answer {
 
 impl Answer {
     fn verdict(&self) -> Verdict {
-        Verdict::of([judge(&self.survey).findings, self.findings.clone()].concat())
+        Verdict::of([judge(&self.survey).findings, self.findings.clone(), self.snapshots.findings()].concat())
     }
 }
 

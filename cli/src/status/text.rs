@@ -13,8 +13,9 @@ const HOSTS_MAX: usize = 4;
 /// `usual` is the server that is asked first.
 pub(super) fn report(r: &Report, usual: &str) -> String {
     let mut parts = vec![findings(&r.verdict.state, &r.verdict.findings)];
-    if let Some(Answer { survey, pool, .. }) = &r.cluster {
+    if let Some(Answer { survey, pool, snapshots, .. }) = &r.cluster {
         parts.extend([servers(survey), volumes(survey), heals(survey), moves(survey)]);
+        parts.extend(crate::volume::snapshot::status::sections(snapshots));
         parts.extend(pool.iter().flat_map(crate::racks::status));
     }
     parts.push(mounted(&r.mounted_here));
@@ -41,7 +42,7 @@ fn findings(state: &str, findings: &[Finding]) -> String {
     text
 }
 
-fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     crate::size::print(bytes, &[(1_000_000, " MB"), (1_000_000_000, " GB"), (1_000_000_000_000, " TB")])
 }
 

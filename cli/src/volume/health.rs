@@ -1,5 +1,6 @@
 //! `volume status`, `heal` and `scrub`.
 
+use super::snapshot;
 use super::wait::until_over;
 use crate::Context_;
 use crate::mistyped::did_you_mean;
@@ -17,7 +18,10 @@ const SCRUB: &str = "scrub";
 pub(super) fn status(c: &Context_, name: Option<&String>) -> Result<()> {
     let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: name.cloned() }).map_err(|e| anyhow!("volume status: {e}"))?;
     c.print.show(&volumes, |v| {
-        if v.is_empty() { "No started volumes present".into() } else { v.iter().map(status_text).collect::<Vec<_>>().join("\n") }
+        // Servers before 0.4.0 refuse the request.
+        let snapshots = snapshot::status::ask(c, name.map(String::as_str).filter(|name| *name != "all"), false).unwrap_or_default();
+        let parts = v.iter().map(status_text).chain([snapshot::status::with_findings(&snapshots)]);
+        if v.is_empty() { "No started volumes present".into() } else { parts.collect::<Vec<_>>().join("\n") }
     });
     Ok(())
 }

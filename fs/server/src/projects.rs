@@ -11,6 +11,7 @@ use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::project::ProjectConfig;
 use brickraft_vocabulary::quota::{GRANT_TERM, Grant, REFRESH, Report, growth};
 use brickraft_vocabulary::steps::Step;
+use brickraft_vocabulary::wire::LEASE;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
@@ -34,7 +35,8 @@ pub(crate) fn operations<'a>(steps: &'a [Step], mut payload: &'a [u8]) -> impl I
 
 #[derive(Default)]
 pub(crate) struct ProjectState {
-    /// Runs while the volume has projects or quotas.
+    has_projects: Cell<bool>,
+    /// Counts at full speed if the volume has projects, quotas or snapshots.
     counter: RefCell<Option<Guard>>,
     report_due: Notify,
     granted: Notify,
@@ -62,14 +64,14 @@ impl ProjectState {
 impl BrickServer {
     /// Takes the volume's projects; `None`: it has neither projects nor quotas. Call it before [`BrickServer::set_config`].
     pub fn set_projects(self: &Rc<Self>, config: Option<ProjectConfig>) {
-        if config.is_some() != self.has_projects() {
-            self.projects.counter.replace(config.is_some().then(|| task::spawn(count(Rc::downgrade(self))).guard()));
+        if self.projects.has_projects.replace(config.is_some()) != config.is_some() || self.projects.counter.borrow().is_none() {
+            self.projects.counter.replace(Some(task::spawn(count(Rc::downgrade(self))).guard()));
         }
         self.core(|core| core.configure(config));
     }
 
     pub(crate) fn has_projects(&self) -> bool {
-        self.projects.counter.borrow().is_some()
+        self.projects.has_projects.get()
     }
 
     /// Waits until a report for the leader is due; `None` if there is nothing to report then.
@@ -150,11 +152,12 @@ async fn count(server: Weak<BrickServer>) {
     while let Some(server) = server.upgrade() {
         step = server.core(|core| core.count_step(matches!(step, CountStep::Prefetch(_)))).unwrap_or(CountStep::Idle);
         let load = if let CountStep::Prefetch(ticket) = step { server.watch_prefetch(ticket) } else { None };
+        let pause = if server.has_projects() { REPORT_INTERVAL } else { LEASE };
         drop(server);
         match step {
             CountStep::Continue => task::yield_now().await,
             CountStep::Prefetch(_) => wait(load).await,
-            CountStep::Idle => task::sleep(REPORT_INTERVAL).await,
+            CountStep::Idle => task::sleep(pause).await,
         }
     }
 }

@@ -22,6 +22,10 @@ pub mod recovery;
 pub mod request;
 pub mod snapshot;
 pub mod snapshot_job;
+#[doc(hidden)]
+pub mod snapshot_policy;
+#[doc(hidden)]
+pub mod snapshot_report;
 pub mod speaker;
 pub mod survey;
 #[doc(hidden)]

@@ -17,6 +17,7 @@
 //! | `snapshot/<volume id>/<cut>` | [`SnapshotRecord`](crate::snapshot::SnapshotRecord) |
 //! | `geo/<volume id>` | one side of a geo-replication session |
 //! | `snapshot-job/<id>`, `snapshot-cursor/<id>` | a restore or clone ([`Job`]), and its position |
+//! | `snapshot-config/<volume id>`, `snapshot-schedule/<volume id>/<name>` | the limits and schedules of snapshots |
 //! | `walk/<volume id>/<job>` | the position of a check or a labelling |
 //! | `writer/<volume id>/<path>`, `evicted/<volume id>` | the single writer of a directory, and the sessions of evicted ones |
 //!
@@ -35,6 +36,7 @@ use crate::migration::MigrationRecord;
 use crate::pool::{POOL_KEY, PoolRecord};
 use crate::snapshot::Snapshots;
 use crate::snapshot_job::Job;
+use crate::snapshot_policy::{Schedule, SnapshotConfig};
 use crate::writer::Evicted;
 use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_engine::types::NodeId;
@@ -250,6 +252,11 @@ pub struct ClusterView {
     /// Racks, spares and maintenance.
     #[doc(hidden)]
     pub pool: PoolRecord,
+    /// The settings for snapshots by volume id.
+    #[doc(hidden)]
+    pub snapshot_configs: BTreeMap<String, SnapshotConfig>,
+    /// By key.
+    schedules: SharedMap<String, Schedule>,
     /// The positions of long jobs by key.
     #[doc(hidden)]
     pub walks: BTreeMap<String, WalkRecord>,
@@ -290,6 +297,8 @@ impl ClusterView {
             "walk" => set(&mut self.walks, Some(key.to_owned()), key, value),
             "geo" => set(&mut self.geo, Some(rest.to_owned()), key, value),
             "evicted" => set(&mut self.evicted, Some(rest.to_owned()), key, value),
+            "snapshot-config" => set(&mut self.snapshot_configs, Some(rest.to_owned()), key, value),
+            "snapshot-schedule" => self.set_schedule(key, value),
             "brick" => set(&mut self.bricks, hex(rest), key, value),
             "group" => set(&mut self.groups, Some(key.to_owned()), key, value),
             _ => false,
@@ -342,6 +351,19 @@ impl ClusterView {
         Arc::make_mut(self.snapshots.entry(volume.to_owned()).or_default()).set(cut, read.remove(&cut));
         self.snapshots.retain(|_, snapshots| snapshots.all().next().is_some());
         true
+    }
+
+    fn set_schedule(&mut self, key: &str, value: Option<&[u8]>) -> bool {
+        let mut read = BTreeMap::new();
+        let is_readable = set(&mut read, Some(()), key, value);
+        self.schedules.set(key.to_owned(), read.remove(&()));
+        is_readable
+    }
+
+    /// The snapshot schedules of all volumes, in no particular order.
+    #[doc(hidden)]
+    pub fn schedules(&self) -> impl Iterator<Item = &Schedule> {
+        self.schedules.iter().map(|(_, schedule)| schedule)
     }
 
     /// The snapshots of the volume with this id.

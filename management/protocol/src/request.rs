@@ -7,6 +7,7 @@ use crate::pool::PoolRequest;
 use crate::protocol::Ask;
 use crate::snapshot::SnapshotRequest;
 use crate::snapshot_job::{DiffRequest, JobRequest};
+use crate::snapshot_policy::PolicyRequest;
 use crate::writer::WriterRequest;
 use serde_json::Value;
 
@@ -20,6 +21,7 @@ pub enum Request {
     Geo(GeoRequest, Vec<u8>),
     Level(LevelRequest),
     Pool(PoolRequest),
+    Policy(PolicyRequest),
     Snapshot(SnapshotRequest),
     /// Its type belongs to the brick server, on which this crate does not depend.
     BrickSnapshots(Value),
@@ -39,6 +41,7 @@ impl Request {
                 .or_else(|_| serde_json::from_slice(json).map(Self::Job))
                 .or_else(|_| serde_json::from_slice(json).map(|request| Self::Geo(request, attachment.to_vec())))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Pool))
+                .or_else(|_| serde_json::from_slice(json).map(Self::Policy))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Writer))
                 .or_else(|_| serde_json::from_slice(json).map(Self::Snapshot))
                 .or_else(|e| {

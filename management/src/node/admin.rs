@@ -15,12 +15,15 @@ use super::controllers::mover::Rebalancer;
 use super::controllers::projects::ProjectSupervisor;
 use super::controllers::projects::labelling::Labeller;
 use super::controllers::projects::reports::Ledgers;
+use super::controllers::schedules::Scheduler;
 use super::controllers::snapshot_jobs::JobRunner;
 use super::controllers::snapshots::coordinator::Coordinator;
 use super::security::{Caller, Clients, Keys, OpenPortWarning};
 use crate::protocol::Ask;
+use crate::snapshot_report::SnapshotReport;
 use crate::survey::Survey;
 use anyhow::Result;
+use brickraft_driver::LocalFuture;
 use brickraft_driver::task::{self, Guard};
 use brickraft_engine::member::MemberHandle;
 use brickraft_engine::types::NodeId;
@@ -58,7 +61,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 7],
+    _jobs: [Guard; 8],
 }
 
 impl Admin {
@@ -85,6 +88,7 @@ impl Admin {
             task::spawn(snapshots.clone().run()).guard(),
             task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),
             task::spawn(Replacer::new(cx.clone()).run()).guard(),
+            task::spawn(Scheduler::new(cx.clone(), snapshots.clone()).run()).guard(),
             task::spawn(OpenPortWarning(cx.clone(), keys.clone()).run()).guard(),
             task::spawn(ProjectSupervisor::new(labeller, bricks.clone(), ledgers.clone()).run_watching(Some(cluster.changes()))).guard(),
         ];
@@ -131,6 +135,12 @@ impl Admin {
     /// The answer, or the text of the refusal. `seen_by` is our address as the asker uses it.
     pub async fn answer(&self, ask: Ask, caller: &Caller, seen_by: SocketAddr) -> Result<Value, String> {
         self.commands.answer(ask, caller, seen_by).await
+    }
+
+    /// The state of all snapshots and geo-replication sessions. It may name files.
+    #[doc(hidden)]
+    pub fn snapshot_report(&self) -> LocalFuture<'_, SnapshotReport> {
+        Box::pin(super::commands::survey::snapshots::report(&self.cx, None, false))
     }
 
     /// The state of the whole cluster, with each server's load in the last hour.

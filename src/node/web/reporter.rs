@@ -5,6 +5,7 @@ use crate::node::figures::Recorder;
 use crate::node::survey::clock_s;
 use crate::survey::{History, Survey, Verdict};
 use brickraft_engine::types::NodeId;
+use brickraft_management::snapshot_report::SnapshotReport;
 use brickraft_net::etcd::web::Report;
 use bytes::Bytes;
 use serde::Serialize;
@@ -20,6 +21,7 @@ struct ClusterReport {
     verdict: Verdict,
     /// `None`: nobody told the facts.
     cluster: Option<Survey>,
+    snapshots: Option<SnapshotReport>,
     /// False for a server that was started as `etcd`.
     has_bricks: bool,
 }
@@ -77,7 +79,8 @@ impl Reporter {
     async fn make(&mut self) -> Reports {
         // Others have a second to write a step down.
         let until = History::step(clock_s().saturating_sub(1));
-        let (verdict, mut cluster) = self.surveyor.survey().await;
+        let (verdict, facts) = self.surveyor.survey().await;
+        let (mut cluster, snapshots) = facts.unzip();
         for (server, told) in cluster.as_mut().map(Survey::take_loads).unwrap_or_default() {
             self.volumes.entry(server).or_default().update(told);
         }
@@ -93,7 +96,7 @@ impl Reporter {
             store: self.store.history(),
             volumes: has_bricks.then(|| History::sum(self.volumes.values())),
         };
-        Reports { cluster: json(&ClusterReport { verdict, cluster, has_bricks }), load: json(&load), ready: Instant::now() }
+        Reports { cluster: json(&ClusterReport { verdict, cluster, snapshots, has_bricks }), load: json(&load), ready: Instant::now() }
     }
 }
 

@@ -6,6 +6,7 @@ use crate::node::survey::survey_etcd;
 use crate::survey::{Finding, Kind, Remedy, Severity, Survey, Verdict, judge, judge_etcd};
 use anyhow::{Context, Result};
 use brickraft_engine::member::MemberHandle;
+use brickraft_management::snapshot_report::SnapshotReport;
 use brickraft_net::peers::PeerTls;
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,10 +17,12 @@ const ANSWER: Duration = Duration::from_secs(5);
 /// The reporter alone asks, and waits for its answer.
 const ASKED_MAX: usize = 1;
 
+type Facts = (Survey, SnapshotReport);
+
 /// The member's end of the way to the management thread.
-pub(in crate::node) type Asking = mpsc::Sender<oneshot::Sender<Result<Survey>>>;
+pub(in crate::node) type Asking = mpsc::Sender<oneshot::Sender<Result<Facts>>>;
 /// The other end.
-pub(in crate::node) type Asked = mpsc::Receiver<oneshot::Sender<Result<Survey>>>;
+pub(in crate::node) type Asked = mpsc::Receiver<oneshot::Sender<Result<Facts>>>;
 
 pub(in crate::node) fn channel() -> (Asking, Asked) {
     mpsc::channel(ASKED_MAX)
@@ -35,14 +38,16 @@ pub(in crate::node) enum Surveyor {
 
 impl Surveyor {
     /// The verdict, and the facts if there are any.
-    pub(super) async fn survey(&self) -> (Verdict, Option<Survey>) {
+    pub(super) async fn survey(&self) -> (Verdict, Option<Facts>) {
         match self {
             Self::Etcd(member, tls) => {
                 let survey = survey_etcd(member, tls.as_ref()).await;
-                (judge_etcd(&survey), Some(survey))
+                (judge_etcd(&survey), Some((survey, SnapshotReport::default())))
             }
             Self::Bricks(bricks) => match ask(bricks).await {
-                Ok(survey) => (judge(&survey), Some(survey)),
+                Ok((survey, snapshots)) => {
+                    (Verdict::of([judge(&survey).findings, snapshots.findings()].concat()), Some((survey, snapshots)))
+                }
                 Err(e) => {
                     let what = format!("Cluster state unknown: {e}");
                     let remedies = vec![Remedy::anywhere("brickraft --server ANOTHER-HOST status")];
@@ -54,7 +59,7 @@ impl Surveyor {
     }
 }
 
-async fn ask(bricks: &Asking) -> Result<Survey> {
+async fn ask(bricks: &Asking) -> Result<Facts> {
     let (to, answer) = oneshot::channel();
     // What is not sent is not answered either.
     let _ = bricks.try_send(to);
@@ -65,10 +70,10 @@ async fn ask(bricks: &Asking) -> Result<Survey> {
 pub(in crate::node) async fn answer(admin: Rc<Admin>, mut asked: Asked) {
     while let Some(to) = asked.recv().await {
         // Viewers are users of the store at most; they have no credential of the cluster.
-        let survey = admin.survey_with_load().await;
+        let (survey, snapshots) = tokio::join!(admin.survey_with_load(), admin.snapshot_report());
         let _ = to.send(survey.map(|survey| {
             let is_open = !survey.secure;
-            disclose(survey, is_open)
+            (disclose(survey, is_open), disclose(snapshots, is_open))
         }));
     }
 }

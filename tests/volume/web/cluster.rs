@@ -168,6 +168,8 @@ fn the_removal_of_bricks_shows_its_progress() {
     page.sees(".brick", &["h1:/srv/new"]);
     page.sees(".job", &["Rebalance of rep", "completed"]);
     assert!(!status(server).contains("Migrating volume"), "nothing is left to do");
+    brickraft(server, "volume snapshot create moved rep");
+    page.sees("#snapshots tr", &["rep", " old", "0 B"]);
 }
 
 fn the_plots_are_read_by_keyboard(page: &Browser) {

@@ -1,5 +1,6 @@
 //! `volume snapshot create`, `list`, `info` and `delete`.
 
+use super::status;
 use crate::Context_;
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_fs::project::{normalize, split_source};
@@ -127,18 +128,21 @@ impl List {
 impl Info {
     pub(crate) fn run(&self, c: &Context_) -> Result<()> {
         let (name, scope) = name_and_scope(&self.words).with_context(|| format!("usage: {INFO_USAGE}"))?;
-        select(c, name.filter(|name| *name != "all"), scope).map(|records| show(c, &records, info_text))
+        show(c, &select(c, name.filter(|name| *name != "all"), scope)?, info_text);
+        if let Some(scope) = scope.filter(|_| name.is_none() && !c.print.json) {
+            status::sections(&status::ask_below(c, scope)?).iter().for_each(|section| println!("\n{}", section.trim_end()));
+        }
+        Ok(())
     }
 }
 
 fn info_text(record: &SnapshotRecord) -> String {
     let SnapshotRecord { name, volume, id, path, created, description, origin, holds, .. } = record.clone();
-    let created = OffsetDateTime::from_unix_timestamp(created).map(|time| format_time(time, ['-', ' ', ':']) + " +0000");
     let rows = [
         ("Snapshot", name),
         ("Snap UUID", id),
         ("Description", description),
-        ("Created", created.unwrap_or_default()),
+        ("Created", utc(created)),
         ("Origin Volume name", volume),
         ("Directory", path),
         ("Taken by", json!(origin).as_str().unwrap_or_default().to_owned()),

@@ -454,7 +454,8 @@ impl<S: Disk> ProjectControl for ReplicaCore<S> {
     }
 
     fn count_step(&mut self, is_loaded: bool) -> CountStep {
-        let is_due = self.cx.projects.is_some() && !self.cx.dead && !self.cx.wiped;
+        let is_usable = !self.cx.dead && !self.cx.wiped;
+        let is_due = is_usable && (self.cx.projects.is_some() || self.parts.accounts().has_snapshots(&mut self.cx) == Ok(true));
         let step = if is_due { self.parts.accounts().count_next(&mut self.cx, is_loaded) } else { Ok(CountStep::Idle) };
         step.inspect_err(|e| tracing::debug!(%e, "cannot count the usage for quotas; retrying")).unwrap_or(CountStep::Idle)
     }

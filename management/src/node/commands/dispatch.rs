@@ -5,7 +5,7 @@ use super::snapshots::SnapshotCommands;
 use super::survey::host::HostSurveyor;
 use super::{
     groups, health, levels, migration, options, peers, placement, pool, quorum, quota, recover, replace, secure, snapshot_diff,
-    snapshot_jobs, survey, usage, volumes, writers,
+    snapshot_jobs, snapshot_policy, survey, usage, volumes, writers,
 };
 use crate::level::LevelRequest;
 use crate::migrate::agent_call::{AgentCall, encode_answer};
@@ -20,6 +20,7 @@ use crate::profile::What;
 use crate::protocol::{Ask, JoinRequest, within_frame};
 use crate::racks::report::report;
 use crate::snapshot_job::{DiffRequest, JobRequest};
+use crate::snapshot_policy::PolicyRequest;
 use crate::survey::Survey;
 use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_brick::replica::AdminRequest;
@@ -79,6 +80,7 @@ impl Commands {
                 Ok(Request::Job(request)) => encode(Box::pin(self.snapshot_job(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Geo(request, attachment)) => Box::pin(self.geo.answer(request, attachment, caller)).await,
                 Ok(Request::Level(request)) => encode(Box::pin(self.set_level(request, caller)).await.map_err(|e| format!("{e:#}"))),
+                Ok(Request::Policy(request)) => encode(Box::pin(self.dispatch_policy(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Pool(request)) => encode(Box::pin(self.dispatch_pool(request, caller)).await.map_err(|e| format!("{e:#}"))),
                 Ok(Request::Writer(request)) => {
                     let state = Box::pin(writers::answer(&self.cx, &self.clients, request, caller)).await;
@@ -160,12 +162,22 @@ impl Commands {
         }
     }
 
+    async fn dispatch_policy(&self, request: PolicyRequest, caller: &Caller) -> Result<Value> {
+        self.admit(&request.checked_as(), caller).await?;
+        snapshot_policy::answer(&self.surveyor, &self.records, request, async |volume| self.may_see_names(caller, volume).await).await
+    }
+
     async fn status(&self, caller: &Caller) -> Result<Value> {
-        let (view, mut survey) = (self.cx.cluster.view(), self.survey().await?);
+        let (view, snapshots) = (self.cx.cluster.view(), Box::pin(survey::snapshots::report(&self.cx, None, false)));
+        let (survey, snapshots) = futures_util::future::join(self.survey(), snapshots).await;
+        let (mut survey, may_see_names) = (survey?, self.may_see_names(caller, None).await);
         survey.take_loads();
-        let survey = disclose(survey, self.may_see_names(caller, None).await);
+        let survey = disclose(survey, may_see_names);
         let mut answer = value(&survey)?;
         answer["findings"] = value(quorum::findings(&view))?;
+        if !snapshots.is_empty() {
+            answer["snapshots"] = value(disclose(snapshots, may_see_names))?;
+        }
         if view.revision(POOL_KEY) != 0 || !view.volumes.is_empty() {
             answer["pool"] = value(report(&view, &survey))?;
         }

@@ -18,6 +18,7 @@ pub mod replacer;
 mod secure;
 mod snapshot_diff;
 mod snapshot_jobs;
+mod snapshot_policy;
 mod snapshots;
 mod successor;
 pub mod survey;

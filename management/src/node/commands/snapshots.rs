@@ -33,7 +33,11 @@ impl SnapshotCommands {
             (_, Err(refusal)) => return Err(refusal),
             (SnapshotRequest::SnapshotCreate { volume, snapshot }, _) => vec![match cx.remote_leader().await? {
                 Some(_) => create(cx, &volume, snapshot).await?,
-                None => self.coordinator.create(&volume, snapshot).await?,
+                None => {
+                    let created = self.coordinator.create(&volume, snapshot).await?;
+                    super::snapshot_policy::auto_delete(cx, &created).await;
+                    created
+                }
             }],
             (SnapshotRequest::SnapshotDelete { volume, names }, _) => delete(cx, &volume, &names).await?,
             _ => bail!("this request is not supported yet"),

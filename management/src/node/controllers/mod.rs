@@ -7,6 +7,7 @@ pub mod maintenance;
 pub mod mover;
 pub mod primaries;
 pub mod projects;
+pub mod schedules;
 pub mod snapshot_jobs;
 pub mod snapshots;
 pub mod threads;

@@ -10,6 +10,7 @@ use crate::node::bricks::Bricks;
 use crate::node::bricks::meter::counts::Counts;
 use crate::node::security::is_secure;
 use crate::records::{BrickRecord, ClusterView, VolumeStatus};
+use crate::snapshot_report::SnapshotReport;
 use brickraft_brick::replica::{BrickId, GroupInfo};
 use brickraft_driver::LocalFuture;
 use brickraft_engine::types::NodeId;
@@ -25,7 +26,7 @@ use std::time::{Duration, Instant};
 const LOOK: Duration = Duration::from_secs(1);
 /// With more mounts their figures are refreshed less often, so that the cost per second stays the same.
 const MOUNTS_PER_LOOK: usize = 1000;
-/// Between two looks at their disks.
+/// Between two looks at their disks, and at the snapshots.
 const LOOK_AT_DISKS: Duration = Duration::from_secs(10);
 
 /// What one server tells.
@@ -40,6 +41,7 @@ pub(super) struct Look {
     /// The last rebalance of each volume.
     pub(super) moves: Vec<(String, Rebalance)>,
     pub(super) quotas: Vec<crate::quota::NearLimit>,
+    pub(super) snapshots: Arc<SnapshotReport>,
     /// Volume, host and session.
     pub(super) mounts: BTreeSet<(String, IpAddr, u64)>,
     pub(super) passed: BTreeMap<Host, Passed>,
@@ -128,9 +130,10 @@ fn publish(admin: Weak<Admin>) -> LocalFuture<'static> {
         let Some(node) = admin.upgrade().map(|admin| admin.cx.node) else { return };
         let (disks, mut hosts, mut skipped) = (Rc::<Disks>::default(), Hosts::default(), 0);
         let mut looked_at_disks: Option<(Instant, usize)> = None;
+        let mut snapshots = Arc::default();
         while let Some(here) = admin.upgrade() {
             here.bricks.refresh().await;
-            let mut found = look(&here, &disks);
+            let mut found = Look { snapshots: Arc::clone(&snapshots), ..look(&here, &disks) };
             if let Some(last) = looks().get_mut(&node).filter(|last| skipped < last.mounts.len() / MOUNTS_PER_LOOK) {
                 (found.mounts, found.passed) = (std::mem::take(&mut last.mounts), std::mem::take(&mut last.passed));
                 (*last, skipped) = (found, skipped + 1);
@@ -144,6 +147,7 @@ fn publish(admin: Weak<Admin>) -> LocalFuture<'static> {
             if looked_at_disks.is_none_or(|(at, count)| at.elapsed() >= LOOK_AT_DISKS || count != running.len()) {
                 looked_at_disks = Some((Instant::now(), running.len()));
                 disks.ask(running);
+                snapshots = if here.cluster().is_leader() { here.snapshot_report().await.into() } else { Arc::default() };
             }
             drop(here);
             tokio::time::sleep(LOOK).await;

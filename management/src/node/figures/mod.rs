@@ -5,7 +5,7 @@
 //! | `disks.rs` | the room on the bricks' disks |
 //! | `hosts.rs` | what passed between bricks and the mounts of each host |
 //! | `look.rs` | a copy of all, once a second |
-//! | `page.rs` | `/metrics`, written from such copies |
+//! | `page.rs`, `snapshots.rs` | `/metrics`, written from such copies |
 //!
 //! Each brick's thread counts in its own meter (`bricks/meter`). The page is written on another thread, from copies.
 
@@ -13,6 +13,7 @@ mod disks;
 mod hosts;
 mod look;
 mod page;
+mod snapshots;
 
 pub use super::controllers::history::Recorder;
 pub use look::follow;

@@ -2,6 +2,7 @@
 
 use crate::geo::Status;
 use crate::protocol::HealReport;
+use crate::snapshot_report::SnapshotReport;
 use crate::survey::{Heal, Host, Survey};
 
 /// Stands in for free text, which may contain file names.
@@ -66,6 +67,21 @@ impl Redact for Survey {
             redact_damage(&mut group.damage);
             group.copies.iter_mut().filter_map(|copy| copy.heal.as_mut()).for_each(Redact::redact);
         }
+    }
+}
+
+impl Redact for SnapshotReport {
+    fn redact(&mut self) {
+        for volume in &mut self.volumes {
+            volume.scopes.clear();
+            redact_damage(volume.schedule_error.as_mut_slice());
+        }
+        for job in &mut self.jobs {
+            HIDDEN.clone_into(&mut job.snapshot);
+            job.target.truncate(job.target.find('/').unwrap_or(job.target.len()));
+            redact_damage(job.error.as_mut_slice());
+        }
+        self.geo_replication.iter_mut().for_each(|session| redact_damage(session.error.as_mut_slice()));
     }
 }
 

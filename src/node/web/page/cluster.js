@@ -132,15 +132,31 @@ function work(volumes) {
   return jobs.length > 0 && [el("h2", "Heal and rebalance"), el("ul.card", jobs)];
 }
 
+function table(head, rows) {
+  const row = (tag, cells) => el("tr", cells.map((cell) => el(tag, String(cell))));
+  return el("table", el("thead", row("th", head)), el("tbody", rows.map((cells) => row("td", cells))));
+}
+
+function snapshots({ volumes, jobs, geo_replication: sessions }) {
+  const section = (title, head, rows) => rows.length > 0 && [el("h2", title), el("div.card", table(head, rows))];
+  const age = (seconds) => (seconds === null ? "none" : `${duration(seconds)} old`);
+  const ofVolume = (v) => [v.volume, v.count, age(v.newest_age_s), size(v.used_bytes) + (v.is_counted ? "" : " or more"), v.deleting];
+  const ofJob = (j) => [`${j.kind} of ${j.snapshot}`, j.target, j.state, j.objects, size(j.bytes)];
+  const ofSession = (s) => [s.volume, s.role, s.peer, s.state, age(s.age_s)];
+  return [
+    section("Snapshots", ["Volume", "Count", "Newest", "Space", "Being deleted"], volumes.map(ofVolume)),
+    section("Restores and clones", ["Job", "Target", "State", "Objects", "Size"], jobs.map(ofJob)),
+    section("Geo-replication", ["Volume", "Role", "Peer", "State", "Target's data"], sessions.map(ofSession)),
+  ];
+}
+
 function mounts(volumes, at) {
   // `read` and `written` are as the servers see it.
   const all = volumes.flatMap((v) => v.mounts.map((m) => [m.host ?? m.address, v.name, duration(at - m.since), size(m.read), size(m.written)]));
-  const row = (tag, cells) => el("tr", cells.map((cell) => el(tag, cell)));
-  const rows = all.slice(0, MOUNTS_MAX).map((cells) => row("td", cells));
-  const table = el("table", el("thead", row("th", ["Host", "Volume", "Connected for", "Sent", "Received"])), el("tbody", rows));
+  const rows = all.slice(0, MOUNTS_MAX);
   return [
     el("h2", "Mounts ", all.length > rows.length && el("small", `the first ${rows.length} of ${all.length}`)),
-    el("div.card", all.length > 0 ? table : el("p.empty", "No mounts.")),
+    el("div.card", all.length > 0 ? table(["Host", "Volume", "Connected for", "Sent", "Received"], rows) : el("p.empty", "No mounts.")),
   ];
 }
 
@@ -154,5 +170,6 @@ export function drawCluster(report) {
   show(byId("servers"), servers.length > 0 && [el("h2", "Servers"), el("div.card.pool", tiles(servers, servers.map(server)))]);
   show(byId("volumes"), report.has_bricks && [el("h2", "Volumes"), drawn]);
   show(byId("work"), work(volumes));
+  show(byId("snapshots"), report.snapshots && snapshots(report.snapshots));
   show(byId("mounts"), volumes.length > 0 && mounts(volumes, at));
 }

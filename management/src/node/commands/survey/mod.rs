@@ -2,6 +2,7 @@
 
 mod etcd;
 pub(crate) mod host;
+pub(crate) mod snapshots;
 
 pub use crate::node::context::clock::clock_s;
 pub use etcd::survey_etcd;

@@ -5,9 +5,8 @@ use crate::node::context::claims::check_snapshot;
 use crate::node::context::{clock_s, started};
 use crate::node::controllers::walks::Slot;
 use crate::records::{ClusterView, VolumeRecord};
-use crate::snapshot::{
-    DESCRIPTION_BYTES_MAX, INTERNAL_SNAPSHOTS_MAX, NewSnapshot, SCOPE_SNAPSHOTS_MAX, SnapshotRecord, SnapshotState, VOLUME_SNAPSHOTS_MAX,
-};
+use crate::snapshot::{DESCRIPTION_BYTES_MAX, INTERNAL_SNAPSHOTS_MAX, NewSnapshot, SnapshotRecord, SnapshotState, VOLUME_SNAPSHOTS_MAX};
+use crate::snapshot_policy::Limits;
 use anyhow::{Result, bail, ensure};
 use brickraft_vocabulary::fop::{Gfid, NAME_BYTES_MAX};
 use brickraft_vocabulary::level::FormatLevel;
@@ -53,11 +52,6 @@ pub fn check_same(new: &NewSnapshot, old: &SnapshotRecord) -> Result<()> {
     Ok(())
 }
 
-/// How many snapshots a directory, or the volume as a whole, may have.
-const fn scope_limit(_view: &ClusterView, _volume: &VolumeRecord) -> usize {
-    SCOPE_SNAPSHOTS_MAX
-}
-
 /// The projects that a snapshot of this directory has to list.
 pub fn projects(view: &ClusterView, volume: &VolumeRecord, SnapshotRecord { dir, path, .. }: &SnapshotRecord) -> Result<Vec<ProjectId>> {
     let (all, top, name) = (view.projects_of(&volume.id), ProjectId::of(*dir), &volume.name);
@@ -88,7 +82,7 @@ pub fn record(view: &ClusterView, volume: &VolumeRecord, batch: &[SnapshotRecord
     let advice = format!("delete some (brickraft volume snapshot list {name})");
     let total_max = VOLUME_SNAPSHOTS_MAX + if new.origin.is_internal() { INTERNAL_SNAPSHOTS_MAX } else { 0 };
     ensure!(others().count() < total_max, "volume {name} and its directories have reached the limit of {total_max} snapshots; {advice}");
-    let (limit, scope) = (scope_limit(view, volume), record.path.trim_end_matches('/'));
+    let (limit, scope) = (Limits::of(view, &volume.id).hard_limit, record.path.trim_end_matches('/'));
     let in_scope = others().filter(|other| other.dir == record.dir && !other.origin.is_internal()).count();
     ensure!(new.origin.is_internal() || in_scope < limit, "{name}{scope} has reached the limit of {limit} snapshots; {advice}");
     check_snapshot(view, volume, &record)?;

@@ -20,16 +20,20 @@ impl Entry {
 }
 
 impl Accounts {
+    /// Whether the volume has ever had a snapshot.
+    pub fn has_snapshots(&mut self, cx: &mut Cx) -> Result<bool, Errno> {
+        match self.has_snapshots {
+            Some(known) => Ok(known),
+            None => Ok(*self.has_snapshots.insert(optional(cx.attr(MARKERS))?.is_some())),
+        }
+    }
+
     /// The id that an object is charged to. A volume that has no projects and never had a snapshot reads no label.
     pub(super) fn label(&mut self, cx: &mut Cx, gfid: Gfid) -> Result<ProjectId, Errno> {
         if self.generation.is_some() {
             return read_label(cx, gfid);
         }
-        let has_snapshots = match self.has_snapshots {
-            Some(known) => known,
-            None => *self.has_snapshots.insert(optional(cx.attr(MARKERS))?.is_some()),
-        };
-        let label = has_snapshots.then(|| read_label(cx, gfid)).transpose()?;
+        let label = self.has_snapshots(cx)?.then(|| read_label(cx, gfid)).transpose()?;
         Ok(label.filter(|label| label.is_snapshots()).unwrap_or(ProjectId::ROOT))
     }
 }
