@@ -7,6 +7,7 @@ mod bad_copies;
 mod bricks;
 mod coherence;
 mod crowd;
+mod cuts;
 mod damage;
 mod export;
 mod faults;

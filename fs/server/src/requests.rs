@@ -55,8 +55,8 @@ impl BrickServer {
         }
         let Connection { mut incoming, outgoing } = connection;
         let session = hello.session;
-        if hello.reclaims.as_ref().is_some_and(|buckets| !buckets.is_empty()) {
-            self.snapshots.writers.renewed(session, admission.host());
+        if hello.reclaims.is_some() {
+            self.snapshots.writers.introduced(session, admission.host());
         }
         self.admit(hello).await;
         let responses = &Rc::<Outbox>::default();

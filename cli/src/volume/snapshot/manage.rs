@@ -6,7 +6,7 @@ use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_fs::project::{normalize, split_source};
 use brickraft_management::snapshot::{NewSnapshot, Origin, SnapshotRecord, SnapshotRequest};
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 const CREATE_USAGE: &str = "brickraft volume snapshot create NAME VOLUME[/DIR] [no-timestamp] [description TEXT]";
@@ -79,11 +79,18 @@ fn name_and_scope(words: &[String]) -> Option<(Option<&str>, Option<&str>)> {
     }
 }
 
+/// A record without its internal identifiers.
+fn to_json(record: &SnapshotRecord) -> Value {
+    let SnapshotRecord { name, volume, id, cut, path, created, description, origin, holds, .. } = record;
+    json!({
+        "name": name, "volume": volume, "id": id, "cut": cut, "path": path, "created": created, "description": description,
+        "origin": origin, "holds": holds,
+    })
+}
+
 fn show(c: &Context_, records: &[SnapshotRecord], text: impl Fn(&SnapshotRecord) -> String) {
-    c.print.show(
-        &records,
-        |all| if all.is_empty() { "No snapshots present".into() } else { all.iter().map(|one| text(one) + "\n").collect() },
-    );
+    let text = if records.is_empty() { "No snapshots present".into() } else { records.iter().map(|one| text(one) + "\n").collect() };
+    c.print.show(&records.iter().map(to_json).collect::<Value>(), |_| text);
 }
 
 /// A time with these separators within the date, after it, and within the time of day.
@@ -113,7 +120,7 @@ impl Create {
             }
         }
         for record in send(c, &SnapshotRequest::SnapshotCreate { volume: volume.into(), snapshot })? {
-            c.print.show(&record, |record| format!("snapshot create: success: Snap {} created successfully", record.name));
+            c.print.show(&to_json(&record), |_| format!("snapshot create: success: Snap {} created successfully", record.name));
         }
         Ok(())
     }

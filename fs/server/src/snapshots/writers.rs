@@ -9,8 +9,8 @@ use std::time::Instant;
 
 #[derive(Default)]
 pub(crate) struct Writers {
-    /// The sessions that have had leases, each with its host and its last sign of life.
-    leased: RefCell<BTreeMap<u64, (String, Instant)>>,
+    /// The sessions that have had leases, each with its host and its last sign of life; `None` during its introduction.
+    leased: RefCell<BTreeMap<u64, (String, Option<Instant>)>>,
     /// [`Listener::flushed`] of each session's newest notice connection.
     listeners: RefCell<BTreeMap<u64, Weak<Cell<Option<u64>>>>>,
 }
@@ -35,13 +35,19 @@ impl Drop for Listener<'_> {
 impl Writers {
     pub(crate) fn listen(&self, session: u64) -> Listener<'_> {
         let flushed = Rc::default();
+        self.leased.borrow_mut().entry(session).and_modify(|(_, heard)| *heard = Some(now()));
         self.listeners.borrow_mut().insert(session, Rc::downgrade(&flushed));
         Listener { writers: self, session, flushed }
     }
 
-    /// A session has renewed its leases, or has reclaimed those of an earlier primary. It does so for as long as it has deferred changes.
+    /// A mount may bring changes from an earlier primary. It is silent for as long as the takeover lasts, so that time does not count.
+    pub(crate) fn introduced(&self, session: u64, host: &str) {
+        self.leased.borrow_mut().insert(session, (host.to_owned(), None));
+    }
+
+    /// A session has renewed its leases. It does so for as long as it has deferred changes.
     pub(crate) fn renewed(&self, session: u64, host: &str) {
-        self.leased.borrow_mut().entry(session).or_insert_with(|| (host.to_owned(), now())).1 = now();
+        self.leased.borrow_mut().entry(session).or_insert_with(|| (host.to_owned(), None)).1 = Some(now());
     }
 
     pub(crate) fn forget(&self, session: u64) {
@@ -55,8 +61,13 @@ impl Writers {
 
     /// The host of a mount that the barrier has to wait for. One that neither listens nor renews is idle or cut off.
     pub(super) fn awaited(&self, barrier: u64) -> Option<String> {
-        let (leased, now) = (self.leased.borrow(), now());
-        let is_done = |session, heard| self.has_flushed(session, barrier).unwrap_or(now >= heard + SILENCE_MAX);
-        leased.iter().find(|(session, (_, heard))| !is_done(**session, *heard)).map(|(_, (host, _))| host.clone())
+        let (mut leased, now) = (self.leased.borrow_mut(), now());
+        let mut awaited = None;
+        for (session, (host, heard)) in leased.iter_mut() {
+            if !self.has_flushed(*session, barrier).unwrap_or(now >= *heard.get_or_insert(now) + SILENCE_MAX) {
+                awaited = Some(host);
+            }
+        }
+        awaited.cloned()
     }
 }

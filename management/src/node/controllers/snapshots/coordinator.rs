@@ -99,7 +99,7 @@ impl Coordinator {
         let state = self.volumes.borrow_mut().entry(volume.id.clone()).or_default().clone();
         if !state.is_running.replace(true) {
             let (cx, name, id, barrier) = (self.cx.clone(), volume.name.clone(), volume.id.clone(), state.barrier.take());
-            task::spawn(VolumeTask { cx, name, id, barrier, state: state.clone() }.run());
+            task::spawn(VolumeTask { cx, projects: self.projects.clone(), name, id, barrier, state: state.clone() }.run());
         }
         state
     }
@@ -133,6 +133,7 @@ impl Worker for Rc<Coordinator> {
 
 struct VolumeTask {
     cx: Rc<Context>,
+    projects: Rc<ProjectRecords>,
     name: String,
     id: String,
     barrier: Barrier,
@@ -162,7 +163,9 @@ impl VolumeTask {
         for request in self.state.queue.borrow_mut().extract_if(.., is_over) {
             let _ = request.answer.send(Err(anyhow!("{e:#}")));
         }
-        task::sleep(MARGIN).await;
+        // Each attempt may pause the writers, so they become rarer.
+        let failing = self.state.queue.borrow().iter().filter_map(|request| request.first_failure).max().map(since);
+        task::sleep(MARGIN + failing.unwrap_or_default() / 3).await;
     }
 
     fn volume<'a>(&self, view: &'a ClusterView) -> Result<&'a VolumeRecord> {
@@ -178,20 +181,38 @@ impl VolumeTask {
         let view = current_view(&cx).await?;
         ensure!(cx.cluster.is_leader(), "another server has become the leader; try again");
         let groups = Groups::of(&cx, &view, self.volume(&view)?);
-        let Some(agreement) = reconcile::run(&groups, !state.is_durable.take()).await? else { return Ok(true) };
-        state.is_durable.set(true);
+        let is_recovering = !state.is_durable.take();
+        let Some(agreement) = reconcile::run(&groups, is_recovering).await? else { return Ok(true) };
         state.seeded.replace(groups.volume.groups.iter().flatten().copied().collect());
+        if is_recovering && let Err(e) = self.recover_projects(&groups).await {
+            tracing::warn!(volume = self.name, "cannot recreate the project of a directory that has snapshots: {e:#}");
+        }
+        state.is_durable.set(true);
         state.settled.replace((!agreement.is_trimming).then(|| (groups.primaries.clone(), view.snapshots_of(&self.id))));
         let batch = self.plan(&groups, waiting, agreement.highest);
         if batch.is_empty() {
             return Ok(false);
         }
         // The requests that arrive during the rest join the next batch.
-        if !self.barrier.rest().await && records::commit(&cx, &view, groups.volume, &batch).await? {
+        if !self.barrier.rest().await {
+            ensure!(records::commit(&cx, &view, groups.volume, &batch).await?, records::CONFLICT);
             self.barrier.cut(&groups, &batch).await?;
             self.commit(&groups, &batch).await?;
+            state.queue.borrow_mut().iter_mut().for_each(|request| request.first_failure = None);
         }
         Ok(true)
+    }
+
+    /// Recreates the projects that were lost with the store, for the directories that are still where their snapshots have them.
+    async fn recover_projects(&self, &Groups { cx, view, volume, .. }: &Groups<'_>) -> Result<()> {
+        let (snapshots, projects) = (view.snapshots_of(&self.id), view.projects_of(&self.id));
+        let lost = snapshots.ready().into_iter().filter(|record| !record.projects.is_empty() && projects.on(record.dir).is_none());
+        for (path, dir) in lost.map(|record| (&record.path, record.dir)).collect::<BTreeSet<_>>() {
+            if let Some(found) = self.projects.locate(cx, volume, path).await?.ok().filter(|found| found.dir == dir) {
+                self.projects.edit(cx, &self.id, |projects| found.edits(projects, |_| {})).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Answers those of the first `waiting` requests that are done or refused, and returns the records for some of the others.

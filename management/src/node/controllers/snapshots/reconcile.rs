@@ -6,7 +6,7 @@ use super::groups::{Groups, Primary};
 use super::records::{self, current_view, from_marker, in_state, to_marker};
 use crate::node::context::{BATCH_MAX, exists};
 use crate::snapshot::{SnapshotRecord, SnapshotState, Snapshots};
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use brickraft_server::{SnapshotCall, SnapshotReport};
 use brickraft_vocabulary::snapshot::{Cut, MarkerState};
 use futures_util::future::join_all;
@@ -83,7 +83,7 @@ async fn update_records(groups: &Groups<'_>, snapshots: &Snapshots, marks: &Mark
     for SnapshotRecord { volume, name, state, .. } in &changed {
         tracing::info!(volume, name, ?state, "updating a snapshot's record from the bricks");
     }
-    records::commit(groups.cx, groups.view, groups.volume, &changed).await?;
+    ensure!(records::commit(groups.cx, groups.view, groups.volume, &changed).await?, records::CONFLICT);
     Ok(!changed.is_empty() || !unknown.is_empty())
 }
 
@@ -103,6 +103,10 @@ async fn update_markers(
             Some(_) => published.push(cut),
             None => copied.extend(snapshots.get(cut).cloned()),
         }
+    }
+    if !copied.is_empty() && groups.volume.buckets.ranges.iter().any(|range| range.group == primary.group) {
+        let (volume, group, first) = (&groups.volume.name, primary.group, &copied[0].name);
+        tracing::warn!(volume, group, "the group has lost data: snapshot {first} and later ones show its files as they are now");
     }
     let mut calls = Vec::from_iter((!deleted.is_empty()).then_some(SnapshotCall::Delete(deleted)));
     calls.extend((!published.is_empty()).then_some(SnapshotCall::Publish(published)));
@@ -133,4 +137,24 @@ async fn forget(groups: &Groups<'_>, mut cuts: Vec<Cut>) -> Result<()> {
         records::remove(groups.cx, groups.view, &groups.volume.id, &cuts).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use SnapshotState::{Creating, Deleting, Ready};
+
+    #[test]
+    fn an_old_store_neither_deletes_a_ready_snapshot_nor_revives_a_deleted_one() {
+        for record in [None, Some(Creating), Some(Ready)] {
+            assert_eq!(next_state(record, Some(MarkerState::Ready)), Some(Ready));
+            assert_eq!([Some(MarkerState::Deleted), None].map(|mark| next_state(record, mark)), [record.map(|_| Deleting); 2]);
+        }
+    }
+
+    #[test]
+    fn after_a_crash_only_a_committed_cut_survives() {
+        let next = [Creating, Ready, Deleting].map(|record| next_state(Some(record), Some(MarkerState::Pending)));
+        assert_eq!(next, [Deleting, Ready, Deleting].map(Some));
+    }
 }

@@ -11,6 +11,8 @@ use brickraft_vocabulary::project::PROJECTS_MAX;
 use brickraft_vocabulary::snapshot::{Cut, Marker};
 use std::sync::Arc;
 
+pub const CONFLICT: &str = "the records of the snapshots were changed concurrently; try again";
+
 /// [`Marker::details`], in JSON: the UUID, the path, the directory, the description and the origin.
 type Details = (String, String, Gfid, String, Origin);
 
