@@ -1,18 +1,15 @@
 //! The Controller service. A volume's capacity is its quota, and a directory without one is a creation or deletion that was interrupted.
 
+use crate::clone::{self, Cloner, Source};
 use crate::id::{self, VolumeId};
 use crate::pb::access_mode::Mode;
 use crate::pool::Client;
 use crate::quota::Quotas;
-use crate::request::{self, Access, MULTI_WRITER, Map, Secret, missing, require};
+use crate::request::{self, Access, MULTI_WRITER, Map, Page, SIDECAR_PREFIX, Secret, missing, require};
 use crate::{Driver, Pool, pb, signed};
 use brickraft_management::speaker::Credential;
+use std::ops::RangeInclusive;
 use tonic::{Result, Status};
-
-/// The capacity of a volume whose request names none.
-const DEFAULT_BYTES: u64 = 1 << 30;
-/// A token for the next page is this and the last id, so it stays valid when volumes come and go.
-const TOKEN_PREFIX: &str = "after:";
 
 fn check_capabilities(capabilities: &[pb::VolumeCapability]) -> Result<()> {
     capabilities.iter().try_for_each(|capability| Access::parse(Some(capability)).map(drop))
@@ -26,7 +23,7 @@ impl Driver {
 
     /// The pool that a StorageClass's parameters choose.
     fn pool(&self, parameters: &Map) -> Result<&Pool> {
-        if let Some(key) = parameters.keys().find(|key| *key != "volume" && !key.starts_with("csi.storage.k8s.io/")) {
+        if let Some(key) = parameters.keys().find(|key| *key != "volume" && !key.starts_with(SIDECAR_PREFIX)) {
             return Err(Status::invalid_argument(format!("unknown parameter {key:?}; the only one is `volume`")));
         }
         let name = parameters.get("volume").map(String::as_str);
@@ -36,7 +33,16 @@ impl Driver {
 
     pub(crate) fn controller_get_capabilities(&self, _: pb::Empty) -> Result<pb::ControllerGetCapabilitiesResponse> {
         use pb::controller_rpc::Type;
-        let all = [Type::CreateDeleteVolume, Type::ListVolumes, Type::GetCapacity, Type::ExpandVolume, Type::SingleNodeMultiWriter];
+        let all = [
+            Type::CreateDeleteVolume,
+            Type::ListVolumes,
+            Type::GetCapacity,
+            Type::CreateDeleteSnapshot,
+            Type::ListSnapshots,
+            Type::CloneVolume,
+            Type::ExpandVolume,
+            Type::SingleNodeMultiWriter,
+        ];
         let capabilities = all.map(|kind| pb::ControllerCapability { rpc: Some(pb::ControllerRpc { r#type: kind.into() }) }).into();
         Ok(pb::ControllerGetCapabilitiesResponse { capabilities })
     }
@@ -45,35 +51,47 @@ impl Driver {
         require("name", &request.name)?;
         request.volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
         check_capabilities(&request.volume_capabilities)?;
-        if request.volume_content_source.is_some() {
-            return Err(Status::unimplemented("snapshots and clones are not supported yet; remove the claim's dataSource"));
-        }
         if !request.mutable_parameters.is_empty() {
             return Err(Status::invalid_argument("there are no mutable parameters; remove the claim's volumeAttributesClassName"));
         }
         let sizes = request::sizes(request.capacity_range.unwrap_or_default())?;
         let id = VolumeId::for_name(self.pool(&request.parameters)?, &request.name);
+        let source = request.volume_content_source.as_ref().map(|source| Source::parse(&self.config.pools, source, id.pool)).transpose()?;
         let secret = Secret::parse(&request.secrets)?;
         let _busy = self.volumes.acquire(&id.text)?;
-        let quotas = Quotas::connect(id.pool, self.credential(&secret))?;
-        // First, so that a caller who may not set quotas leaves no directory behind.
-        quotas.enable()?;
-        Client::open(id.pool, self.credential(&secret))?.create(&id)?;
-        let bytes = match quotas.get(id.path())? {
-            Some(bytes) if sizes.contains(&bytes) => bytes,
-            Some(bytes) => return Err(Status::already_exists(format!("{} exists with another capacity, {bytes} bytes", id.text))),
-            None if *sizes.start() == 0 => DEFAULT_BYTES.min(*sizes.end()),
-            None => *sizes.start(),
-        };
-        // Also if it is set: the request that set it may not have finished.
-        quotas.set(id.path(), bytes)?;
+        let bytes = self.provision(&id, source.as_ref(), &sizes, self.credential(&secret));
+        let bytes = if source.is_some() { bytes.map_err(clone::retriable) } else { bytes }?;
         let is_shared = request
             .volume_capabilities
             .iter()
             .filter_map(|capability| capability.access_mode)
             .any(|access| matches!(access.mode(), Mode::MultiNodeMultiWriter | Mode::MultiNodeReaderOnly));
         let volume_context = is_shared.then(|| (MULTI_WRITER.into(), "true".into())).into_iter().collect();
-        Ok(pb::CreateVolumeResponse { volume: Some(pb::Volume { capacity_bytes: signed(bytes), volume_id: id.text, volume_context }) })
+        let content_source = request.volume_content_source;
+        let volume = pb::Volume { capacity_bytes: signed(bytes), volume_id: id.text, volume_context, content_source };
+        Ok(pb::CreateVolumeResponse { volume: Some(volume) })
+    }
+
+    /// Creates a volume unless it exists, and returns its capacity.
+    fn provision(
+        &self,
+        id: &VolumeId<'_>,
+        source: Option<&Source<'_>>,
+        sizes: &RangeInclusive<u64>,
+        credential: Option<&Credential>,
+    ) -> Result<u64> {
+        let quotas = Quotas::connect(id.pool, credential)?;
+        // First, so that a caller who may not set quotas leaves no directory behind.
+        quotas.enable()?;
+        let client = Client::open(id.pool, credential)?;
+        if let Some(source) = source {
+            return Cloner { id, quotas: &quotas, client: &client, volumes: &self.volumes }.create(source, sizes);
+        }
+        if client.clone_record(id)?.is_some() {
+            return Err(Status::already_exists(format!("{} exists as the copy of a snapshot or volume", id.text)));
+        }
+        client.create(id)?;
+        quotas.provision(id, sizes)
     }
 
     pub(crate) fn delete_volume(&self, request: pb::DeleteVolumeRequest) -> Result<pb::Empty> {
@@ -91,7 +109,10 @@ impl Driver {
         let quotas = Quotas::connect(id.pool, self.credential(&secret))?;
         quotas.remove(id.path())?;
         quotas.evict_writer(&id)?;
-        Client::open(id.pool, self.credential(&secret))?.delete(name)?;
+        let client = Client::open(id.pool, self.credential(&secret))?;
+        // Before the files, so that a half-deleted directory is never taken for a finished clone.
+        Cloner { id: &id, quotas: &quotas, client: &client, volumes: &self.volumes }.discard()?;
+        client.delete(name)?;
         Ok(pb::Empty {})
     }
 
@@ -134,28 +155,15 @@ impl Driver {
     }
 
     pub(crate) fn list_volumes(&self, request: pb::ListVolumesRequest) -> Result<pb::ListVolumesResponse> {
-        let page = usize::try_from(request.max_entries).map_err(|_| Status::invalid_argument("max_entries must not be negative"))?;
-        let after = match request.starting_token.as_str() {
-            "" => "",
-            token => token.strip_prefix(TOKEN_PREFIX).ok_or_else(|| Status::aborted("invalid starting_token; list from the start"))?,
-        };
+        let page = Page::parse(request.max_entries, &request.starting_token)?;
         let mut volumes = Vec::new();
         for pool in &self.config.pools {
             for (path, bytes) in Quotas::connect(pool, self.credential.as_ref())?.all()? {
-                volumes.push(pb::Volume {
-                    capacity_bytes: signed(bytes),
-                    volume_id: format!("{}{path}", pool.name),
-                    volume_context: Map::new(),
-                });
+                volumes.push(pb::Volume { capacity_bytes: signed(bytes), volume_id: format!("{}{path}", pool.name), ..Default::default() });
             }
         }
-        volumes.retain(|volume| id::provisioned_name(&volume.volume_id).is_some() && volume.volume_id.as_str() > after);
-        volumes.sort_by(|a, b| a.volume_id.cmp(&b.volume_id));
-        let mut next_token = String::new();
-        if (1..volumes.len()).contains(&page) {
-            volumes.truncate(page);
-            next_token = format!("{TOKEN_PREFIX}{}", volumes[page - 1].volume_id);
-        }
+        volumes.retain(|volume| id::provisioned_name(&volume.volume_id).is_some());
+        let next_token = page.select(&mut volumes, |volume| &volume.volume_id);
         Ok(pb::ListVolumesResponse {
             entries: volumes.into_iter().map(|volume| pb::ListEntry { volume: Some(volume) }).collect(),
             next_token,

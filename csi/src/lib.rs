@@ -8,12 +8,15 @@
 //! | `server`, `authority` | gRPC on a Unix socket, and the Identity service |
 //! | `request`, `id`, `busy` | validation, volume ids, one call at a time for each volume |
 //! | `controller`, `pool`, `quota` | the Controller service, through the volume client and management requests |
+//! | `snapshots`, `clone`, `catalog` | its snapshots, and volumes that start as copies |
 //! | `node`, `stage`, `stats` | the Node service: one mount for each volume, and a bind mount for each pod |
 //! | `credentials`, `logs`, `upgrade` | background work for running mounts: new credentials, their logs, a new program |
 //! | [`host`] | running mount processes outside the driver's container |
 
 mod authority;
 mod busy;
+mod catalog;
+mod clone;
 mod controller;
 mod credentials;
 pub mod host;
@@ -24,6 +27,7 @@ mod pool;
 mod quota;
 mod request;
 mod server;
+mod snapshots;
 mod stage;
 mod stats;
 mod upgrade;
@@ -68,7 +72,7 @@ struct Driver {
     host: host::Host,
     credentials: credentials::Credentials,
     logs: logs::Logs,
-    /// Ids of the volumes that a call is changing.
+    /// Ids of the volumes and snapshots that a call is changing.
     volumes: busy::Busy,
     /// Target paths that a call is changing.
     targets: busy::Busy,

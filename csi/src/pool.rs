@@ -80,6 +80,11 @@ fn ignoring(kind: ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|e| if e.kind() == kind { Ok(()) } else { Err(e) })
 }
 
+/// A symbolic link, because that is created with its text in one step. No volume id has a colon.
+fn clone_record_path(id: &VolumeId<'_>) -> String {
+    format!("{}:source", id.path())
+}
+
 impl Client {
     pub(crate) fn open(pool: &Pool, credential: Option<&Credential>) -> Result<Self> {
         let mut builder = Builder::new(&format!("{}:/{}", pool.servers.join(","), pool.name)).timeout(OP_TIMEOUT).write_behind(false);
@@ -101,14 +106,14 @@ impl Client {
         })
     }
 
+    pub(crate) fn exists(&self, id: &VolumeId<'_>) -> Result<bool> {
+        self.require(id).map(|()| true).or_else(|e| if e.code() == Code::NotFound { Ok(false) } else { Err(e) })
+    }
+
     /// Creates a provisioned volume's directory durably, unless it exists. Any pod may write in it, and its parent keeps out the
     /// users of other mounts.
     pub(crate) fn create(&self, id: &VolumeId<'_>) -> Result<()> {
-        let made = [("/", PARENT, 0o700), (PARENT, id.path(), 0o777)].into_iter().try_for_each(|(parent, dir, mode)| {
-            ignoring(ErrorKind::AlreadyExists, self.0.create_dir_with_mode(dir, mode))?;
-            self.sync_dir(dir)?;
-            self.sync_dir(parent)
-        });
+        let made = self.create_parent().and_then(|()| self.create_dir(PARENT, id.path(), 0o777));
         made.map_err(|e| status(&format!("create {}", id.text), &e))
     }
 
@@ -119,9 +124,38 @@ impl Client {
             .map_err(|e| status(&format!("delete /{PARENT}/{name}"), &e))
     }
 
+    /// The text that is stored beside a provisioned volume, if that is a clone.
+    pub(crate) fn clone_record(&self, id: &VolumeId<'_>) -> Result<Option<String>> {
+        match self.0.read_link(clone_record_path(id)) {
+            Ok(text) => Ok(Some(text.to_string_lossy().into_owned())),
+            Err(e) if matches!(errno(&e), Errno::ENOENT | Errno::ENAMETOOLONG) => Ok(None),
+            Err(e) => Err(status(&format!("read the source of {}", id.text), &e)),
+        }
+    }
+
+    pub(crate) fn create_clone_record(&self, id: &VolumeId<'_>, text: &str) -> Result<()> {
+        let made = self.create_parent().and_then(|()| self.0.symlink(text, clone_record_path(id))).and_then(|()| self.sync_dir(PARENT));
+        made.map_err(|e| status(&format!("record the source of {}", id.text), &e))
+    }
+
+    pub(crate) fn remove_clone_record(&self, id: &VolumeId<'_>) -> Result<()> {
+        let removed = self.0.remove_file(clone_record_path(id)).and_then(|()| self.sync_dir(PARENT));
+        removed.map_err(|e| status(&format!("remove the record of the source of {}", id.text), &e))
+    }
+
     pub(crate) fn free_bytes(&self) -> Result<u64> {
         let space = self.0.statfs("/").map_err(|e| status("read the free space", &e))?;
         Ok(space.bavail.saturating_mul(space.frsize.into()))
+    }
+
+    fn create_parent(&self) -> io::Result<()> {
+        self.create_dir("/", PARENT, 0o700)
+    }
+
+    fn create_dir(&self, parent: &str, dir: &str, mode: u32) -> io::Result<()> {
+        ignoring(ErrorKind::AlreadyExists, self.0.create_dir_with_mode(dir, mode))?;
+        self.sync_dir(dir)?;
+        self.sync_dir(parent)
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {

@@ -20,6 +20,10 @@ pub(crate) type Map = HashMap<String, String>;
 const RESERVED_OPTIONS: [&str; 5] = ["bg", "remount", "credential", "subdir-mount", "single-writer"];
 /// In the context of a volume that has ReadWriteMany or ReadOnlyMany among its access modes. kubelet passes on only the first mode.
 pub(crate) const MULTI_WRITER: &str = "multi-writer";
+/// Starts the parameters that the sidecars add.
+pub(crate) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
+/// A token for the next page is this and the last id, so it stays valid when entries come and go.
+const TOKEN_PREFIX: &str = "after:";
 
 pub(crate) fn missing(field: &str) -> Status {
     Status::invalid_argument(format!("{field} is required"))
@@ -48,6 +52,35 @@ pub(crate) fn sizes(range: pb::CapacityRange) -> Result<RangeInclusive<u64>> {
         return Err(Status::out_of_range(format!("capacity_range: a volume has at most {LIMIT_MAX} bytes")));
     }
     Ok(range.required_bytes.unsigned_abs()..=most.unsigned_abs())
+}
+
+/// The part of a listing that a request asks for.
+pub(crate) struct Page<'a> {
+    /// 0: no limit.
+    entries_max: usize,
+    after: &'a str,
+}
+
+impl<'a> Page<'a> {
+    pub(crate) fn parse(max_entries: i32, starting_token: &'a str) -> Result<Self> {
+        let entries_max = usize::try_from(max_entries).map_err(|_| Status::invalid_argument("max_entries must not be negative"))?;
+        let after = match starting_token {
+            "" => "",
+            token => token.strip_prefix(TOKEN_PREFIX).ok_or_else(|| Status::aborted("invalid starting_token; list from the start"))?,
+        };
+        Ok(Self { entries_max, after })
+    }
+
+    /// Keeps the entries of this page, sorted by id. Returns the token for the next page, which is empty after the last.
+    pub(crate) fn select<T>(&self, entries: &mut Vec<T>, id: impl Fn(&T) -> &str) -> String {
+        entries.retain(|entry| id(entry) > self.after);
+        entries.sort_by(|a, b| id(a).cmp(id(b)));
+        if !(1..entries.len()).contains(&self.entries_max) {
+            return String::new();
+        }
+        entries.truncate(self.entries_max);
+        format!("{TOKEN_PREFIX}{}", id(&entries[self.entries_max - 1]))
+    }
 }
 
 /// A volume capability that the driver supports.

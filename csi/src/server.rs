@@ -102,6 +102,9 @@ service! { Controller:
     validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse,
     list_volumes(ListVolumesRequest) -> ListVolumesResponse,
     get_capacity(GetCapacityRequest) -> GetCapacityResponse,
+    create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse,
+    delete_snapshot(DeleteSnapshotRequest) -> Empty,
+    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse,
 }
 
 service! { Node:

@@ -30,6 +30,9 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses, volumesnapshots], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -85,6 +88,12 @@ spec:
         - name: resizer
           image: KUBERNETES_REGISTRY/sig-storage/csi-resizer:v1.14.0
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=120s, --handle-volume-inuse-error=false]
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+        # Without the snapshot CRDs it logs errors and waits for them.
+        - name: snapshotter
+          image: KUBERNETES_REGISTRY/sig-storage/csi-snapshotter:v8.3.0
+          args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=120s, --worker-threads=16]
           volumeMounts:
             - {name: socket, mountPath: /csi}
       volumes:

@@ -213,9 +213,8 @@ def controller_codes(plugin: Plugin) -> None:
         INVALID_ARGUMENT=without("name", "volume_capabilities") + invalid,
         ALREADY_EXISTS=[size(16), {"capacity_range": {"limit_bytes": MIB}}],
         OUT_OF_RANGE=[size((1 << 42) + 1)],
-        UNIMPLEMENTED=[{"volume_content_source": {}}],
     )
-    equal(plugin.channel.unary_unary("/csi.v1.Controller/CreateSnapshot").future(b"").code().name, "UNIMPLEMENTED")
+    equal(plugin.channel.unary_unary("/csi.v1.Controller/ControllerModifyVolume").future(b"").code().name, "UNIMPLEMENTED")
     expand, shrink = {"volume_id": ID, **size(4)}, {"capacity_range": {"limit_bytes": MIB}}
     expect(plugin, "ControllerExpandVolume", expand, INVALID_ARGUMENT=without(*expand), NOT_FOUND=UNKNOWN, OUT_OF_RANGE=[shrink])
     equal(plugin.call("ControllerExpandVolume", **expand).capacity_bytes, 8 * MIB)
@@ -279,7 +278,7 @@ def codes() -> None:
     equal(SOCKET.stat().st_mode & 0o777, 0o600)
     equal((plugin.call("GetPluginInfo").name, plugin.call("NodeGetInfo").node_id), ("brickraft.csi", "h1"))
     equal([(c.service.type, c.volume_expansion.type) for c in plugin.call("GetPluginCapabilities").capabilities], [(1, 0), (0, 1)])
-    equal([c.rpc.type for c in plugin.call("ControllerGetCapabilities").capabilities], [1, 3, 4, 9, 13])
+    equal([c.rpc.type for c in plugin.call("ControllerGetCapabilities").capabilities], [1, 3, 4, 5, 6, 7, 9, 13])
     equal([c.rpc.type for c in plugin.call("NodeGetCapabilities").capabilities], [1, 2, 4, 5])
     controller_codes(plugin)
     node_codes(plugin)

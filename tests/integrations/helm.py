@@ -100,6 +100,14 @@ def check_values() -> None:
         kubectl("create", "--dry-run=server", "--validate=strict", "-f-", stdin=text)
 
 
+def check_snapshots() -> None:
+    """The snapshotter and its class come with the snapshot CRDs, which this cluster lacks."""
+    crds = "--api-versions=snapshot.storage.k8s.io/v1"
+    for flags, expected in [([], (False, False)), ([crds], (True, True)), ([crds, "--set=volumeSnapshotClass.name="], (True, False))]:
+        text = run("helm", "template", *CHART, *flags)
+        equal(("csi-snapshotter" in text, "kind: VolumeSnapshotClass" in text), expected)
+
+
 def install() -> None:
     Path("new-program").write_bytes(Path(BRICKRAFT).read_bytes() + b"new")
     for image, program in [(OLD, BRICKRAFT), (NEW, WORK / "new-program")]:
@@ -223,7 +231,7 @@ def main() -> None:
     assert os.getppid() == 1, "run this through node.sh"
     steps = [kubelet.start, check_values, install, check_security, share_a_claim, upgrade, rotate_credential, replace_first_server]
     try:
-        for step in [*steps, stop_writers, restart_everything, reinstall, check_logs]:
+        for step in [check_snapshots, *steps, stop_writers, restart_everything, reinstall, check_logs]:
             print(time.strftime("%X"), step.__name__, flush=True)
             step()
     except BaseException:

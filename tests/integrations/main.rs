@@ -123,6 +123,21 @@ fn csi_credentials_come_from_secrets() {
 }
 
 #[test]
+fn csi_snapshots_outlive_their_claims_and_clones_belong_to_their_own_tenants() {
+    scenario("csi_snapshots", "life_cycle");
+}
+
+#[test]
+fn csi_an_interrupted_clone_is_finished_or_leaves_nothing() {
+    scenario("csi_snapshots", "interruptions");
+}
+
+#[test]
+fn csi_snapshot_requests_get_the_codes_of_the_specification() {
+    scenario("csi_snapshots", "codes");
+}
+
+#[test]
 #[ignore = "needs kube-apiserver"]
 fn csi_manifests_are_accepted_by_kube_apiserver() {
     scenario("manifests", "accepted");

@@ -63,6 +63,8 @@ def accepted() -> None:
                 brickraft(*container["args"], "--help")
     wait_for("the cluster role", lambda: controller_may(verb="create", resource="persistentvolumes"))
     wait_for("the role", lambda: controller_may(verb="update", group="coordination.k8s.io", resource="leases", namespace="brickraft"))
+    snapshots = {"group": "snapshot.storage.k8s.io", "resource": "volumesnapshotcontents"}
+    assert controller_may(verb="patch", subresource="status", **snapshots) and not controller_may(verb="create", **snapshots)
     assert not controller_may(verb="get", resource="secrets")
     keys = run("etcdctl", "--dial-timeout=60s", "--command-timeout=60s", "get", "--keys-only", "--prefix", "/registry/csidrivers/")
     equal(keys.split(), ["/registry/csidrivers/brickraft.csi"])

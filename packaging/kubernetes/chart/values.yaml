@@ -8,6 +8,8 @@ sidecars:
   registry: ""
   provisioner: sig-storage/csi-provisioner:v5.3.0
   resizer: sig-storage/csi-resizer:v1.14.0
+  # Runs only if the cluster has the snapshot CRDs.
+  snapshotter: sig-storage/csi-snapshotter:v8.3.0
   registrar: sig-storage/csi-node-driver-registrar:v2.14.0
   resources:
     requests: {cpu: 10m, memory: 32Mi}
@@ -60,3 +62,9 @@ storageClass:
   name: brickraft
   reclaimPolicy: Delete
   mountOptions: []
+
+# Created only if the cluster has the snapshot CRDs.
+volumeSnapshotClass:
+  # Empty: create none.
+  name: brickraft
+  deletionPolicy: Delete

@@ -6,6 +6,11 @@
 {{ required "set `sidecars.registry` to the Kubernetes project's image registry, or your mirror of it" .Values.sidecars.registry }}
 {{- end }}
 
+{{/* Empty unless the cluster has the snapshot CRDs. */}}
+{{- define "brickraft.snapshots" -}}
+{{ if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}true{{ end }}
+{{- end }}
+
 {{/* Takes the root context and a component's name. */}}
 {{- define "brickraft.labels" -}}
 {app.kubernetes.io/name: brickraft, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }}}

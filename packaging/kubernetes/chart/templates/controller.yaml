@@ -15,6 +15,9 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses, volumesnapshots], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -64,7 +67,11 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: credential, mountPath: /secret, readOnly: true}
-        {{- range $sidecar, $flag := dict "provisioner" "--worker-threads=16" "resizer" "--handle-volume-inuse-error=false" }}
+        {{- $sidecars := dict "provisioner" "--worker-threads=16" "resizer" "--handle-volume-inuse-error=false" }}
+        {{- if include "brickraft.snapshots" . }}
+        {{- $_ := set $sidecars "snapshotter" "--worker-threads=16" }}
+        {{- end }}
+        {{- range $sidecar, $flag := $sidecars }}
         - name: {{ $sidecar }}
           image: {{ include "brickraft.registry" $ }}/{{ get $.Values.sidecars $sidecar }}
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=120s, {{ $flag }}]

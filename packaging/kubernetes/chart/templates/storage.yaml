@@ -17,3 +17,12 @@ allowVolumeExpansion: true
 reclaimPolicy: {{ .Values.storageClass.reclaimPolicy }}
 mountOptions: {{ toJson .Values.storageClass.mountOptions }}
 {{- end }}
+{{- if and (include "brickraft.snapshots" .) .Values.volumeSnapshotClass.name }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ .Values.volumeSnapshotClass.name }}
+driver: brickraft.csi
+deletionPolicy: {{ .Values.volumeSnapshotClass.deletionPolicy }}
+{{- end }}
