@@ -6,7 +6,7 @@ use crate::flags::{self, Generic};
 use anyhow::{Context, Result, bail, ensure};
 use brickraft_fs::fuse::Transport;
 use brickraft_fs::union::{Perm, UnionConfig, bytes};
-use brickraft_fs::volume::ClientOptions;
+use brickraft_fs::volume::{ClientOptions, split_snapshot_source};
 use brickraft_management::protocol::with_port;
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -355,7 +355,9 @@ fn branches(text: &str) -> Result<Vec<BranchSpec>> {
             host = format!("{host}:{port}");
         }
         let (name, permission) = self::permission(words.next().with_context(hint)?)?;
-        let (volume, sub) = name.split_once('/').unwrap_or((&name, ""));
+        // Before any other absolute path, the first word is more likely a mistyped directory than a host.
+        let name = name.strip_prefix('/').filter(|source| split_snapshot_source(source).is_some()).unwrap_or(&name);
+        let (volume, sub) = name.split_once('/').unwrap_or((name, ""));
         ensure!(!volume.is_empty(), hint());
         out.push(BranchSpec { place: volume_place(&host, volume, sub)?, permission });
     }

@@ -5,9 +5,10 @@ use crate::mistyped::did_you_mean;
 use crate::print::{note, table};
 use anyhow::{Result, anyhow, bail, ensure};
 use brickraft_fs::volume::options::foreign::FOREIGN;
-use brickraft_fs::volume::options::{self, Found, NOTES, OPTIONS, OptionError};
+use brickraft_fs::volume::options::{self, Found, NOTES, OPTIONS, OptionError, USS};
 use brickraft_fs::volume::record::VolumeRecord;
 use brickraft_management::protocol::{Ask, VolumeInfo};
+use brickraft_management::snapshot::SnapshotRequest;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -101,6 +102,11 @@ pub(super) fn get(c: &Context_, name: &str, option: &str) -> Result<()> {
             },
         };
         options.retain(|other, _| *other == key);
+    }
+    if options.contains_key(USS) && !volume.options.contains_key(USS) {
+        // Older servers refuse the request, and so do secured ones for callers who may not know of snapshots.
+        let snapshots = SnapshotRequest::SnapshotList { volume: Some(name.to_owned()), name: None }.send(&c.speaker, &c.server);
+        options.insert(USS, if snapshots.unwrap_or_default().is_empty() { "off" } else { "on" }.into());
     }
     c.print.show(&options, |options| {
         let rows: Vec<Vec<String>> = options.iter().map(|(key, value)| vec![(*key).to_owned(), value.clone()]).collect();

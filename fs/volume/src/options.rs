@@ -90,8 +90,9 @@ const SHARD_BLOCK: &str = "features.shard-block-size";
 pub const QUOTA: &str = "features.quota";
 /// The soft limit of quotas that have none of their own.
 pub const SOFT_LIMIT: &str = "features.default-soft-limit";
-/// Directories show their snapshots, and under which name.
-const USS: &str = "features.uss";
+/// Directories show their snapshots.
+pub const USS: &str = "features.uss";
+/// Under which name.
 const SNAPSHOT_DIRECTORY: &str = "features.snapshot-directory";
 /// Nobody may change anything.
 pub const READ_ONLY: &str = "features.read-only";
@@ -147,7 +148,13 @@ pub const OPTIONS: &[Row] = &[
         default: "off",
         text: "Reject all changes from mounts with EROFS, regardless of their mount options. Self-heal continues.",
     },
-    Row { key: USS, kind: Kind::Switch, default: "on", text: "Show the snapshots of each directory in a hidden, read-only subdirectory." },
+    Row {
+        key: USS,
+        kind: Kind::Switch,
+        default: "on",
+        text: "Show the snapshots of each directory in a hidden, read-only subdirectory. Unless it is set, it is off until the \
+             volume has a snapshot.",
+    },
     Row {
         key: SNAPSHOT_DIRECTORY,
         kind: Kind::Text,

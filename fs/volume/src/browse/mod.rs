@@ -227,8 +227,9 @@ impl Browser {
     }
 
     fn read(&self, caller: &Caller, node: Node, fop: &Fop) -> Outcome {
-        // Snapshots are created and deleted without a recall.
-        caller.valid_until(driver::now() + if node.origin == Origin::Index { Duration::ZERO } else { LEASE });
+        // Snapshots are created and deleted without a recall. The servers check the rights of squashed users at each lookup.
+        let is_cached = node.origin != Origin::Index && !self.view.squashes();
+        caller.valid_until(driver::now() + if is_cached { LEASE } else { Duration::ZERO });
         let outcome = self.tree.answer(&self.reader(caller, node.cut), node, fop);
         if !matches!((&outcome, node.origin), (Err(NO_SNAPSHOT), Origin::Target | Origin::Received(_))) {
             return outcome;
