@@ -18,6 +18,7 @@ mod samples;
 mod scale;
 mod servers;
 mod sessions;
+mod snapshots;
 mod union;
 
 use clap::{Parser, Subcommand};
@@ -59,6 +60,8 @@ enum Command {
     Grow(grow::Options),
     /// How the cost of a start, failover, rejoin, check, scrub and rebalance grows with the number of files
     Scale(scale::Options),
+    /// What snapshots and geo-replication cost
+    Snapshots(snapshots::Options),
     /// Thousands of idle mounts on one server: its memory and CPU, and how another mount fares beside them
     Sessions(sessions::Options),
 }
@@ -79,6 +82,7 @@ impl Command {
             Self::Heal(options) => heal::run(&options),
             Self::Grow(options) => grow::run(&options),
             Self::Scale(options) => scale::run(&options),
+            Self::Snapshots(options) => snapshots::run(&options),
             Self::Sessions(options) => sessions::run(&options),
         }
     }

@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use std::fs;
 use std::time::{Duration, Instant};
 
-pub(super) const PACKAGES: Packages = &[
+pub(crate) const PACKAGES: Packages = &[
     ("/usr/bin/dbench", "dbench"),
     ("/usr/bin/fio", "fio"),
     ("/usr/bin/git", "git"),
@@ -34,7 +34,7 @@ enum Size {
 
 /// What to run in this scene.
 #[derive(Debug, Args)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     /// Only these rows of the apps scene
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(APPS.map(|app| app.name)))]
     rows: Vec<String>,
@@ -44,6 +44,10 @@ pub(super) struct Selection {
 }
 
 impl Selection {
+    pub(crate) const fn is_tiny(&self) -> bool {
+        matches!(self.size, Size::Tiny)
+    }
+
     pub(super) fn apps(&self) -> impl Iterator<Item = &'static App> {
         APPS.iter().filter(|app| self.rows.is_empty() || self.rows.iter().any(|row| row == app.name))
     }
@@ -89,8 +93,9 @@ impl App {
         Self { time_max, ..self }
     }
 
-    fn measure(&self) -> Result<f64> {
+    fn measure(&self, prepared: &mut dyn FnMut() -> Result<()>) -> Result<f64> {
         script(self.preparation, SCRIPT_MAX)?;
+        prepared()?;
         let began = Instant::now();
         let output = script(self.workload, self.time_max)?;
         let seconds = if self.prints_rate { 1.0 } else { began.elapsed().as_secs_f64() };
@@ -151,8 +156,8 @@ fn script(text: &str, time_max: Duration) -> Result<String> {
     sh_within(&format!(". /run/apps.sh; {text}"), time_max)
 }
 
-/// Prints a figure for each selected row, also for one that fails.
-pub(super) fn run([a, b]: &[String; 2], selection: &Selection) -> Result<()> {
+/// Prints a figure for each selected row, also for one that fails. Calls `prepared` before each workload.
+pub(super) fn run([a, b]: &[String; 2], selection: &Selection, prepared: &mut dyn FnMut() -> Result<()>) -> Result<()> {
     let data = "MIB=256 PG_SCALE=4 PACKAGES='email asyncio json logging xml encodings unittest multiprocessing importlib http urllib'";
     let (data, percent) = match selection.size {
         Size::Full => (data, 100),
@@ -165,7 +170,7 @@ pub(super) fn run([a, b]: &[String; 2], selection: &Selection) -> Result<()> {
     script("mount -t tmpfs none /dev/shm; make_inputs", SCRIPT_MAX)?;
     selection.apps().try_for_each(|app| {
         let began = Instant::now();
-        let result = app.measure();
+        let result = app.measure(prepared);
         let text = result.as_ref().map_or_else(|e| format!("{e:#}"), |rate| format!("{rate:.1}"));
         eprintln!("  {} ({:.1} s): {text}", app.name, began.elapsed().as_secs_f64());
         let rate = result.map_err(|e| if e.is::<TimedOut>() { Failure::TimedOut } else { Failure::Error });

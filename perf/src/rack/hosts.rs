@@ -15,6 +15,23 @@ pub(super) const CLIENTS: [usize; 2] = [11, 12];
 /// Where the turn's directory is mounted, so that scripts need no quoting.
 pub(super) const DIR: &str = "/run/rack";
 
+/// The file system of the bricks.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(crate) enum FileSystem {
+    Xfs,
+    Ext4,
+}
+
+impl FileSystem {
+    /// The command keeps an image's blocks allocated, and leaves no initialization to the background.
+    pub(crate) const fn mkfs(self) -> &'static str {
+        match self {
+            Self::Xfs => "mkfs.xfs -q -K",
+            Self::Ext4 => "mkfs.ext4 -q -b 4096 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0",
+        }
+    }
+}
+
 /// A script was killed at its time limit.
 #[derive(Debug, thiserror::Error)]
 #[error("timed out after {0:?}")]
@@ -78,7 +95,7 @@ pub(super) struct Rack {
 }
 
 impl Rack {
-    pub(super) fn build(setup: Setup, dir: &Path) -> Result<Self> {
+    pub(super) fn build(setup: Setup, file_system: FileSystem, dir: &Path) -> Result<Self> {
         sh(&format!("mount -t tmpfs none /run; mkdir {DIR}"))?;
         crate::command::run(Command::new("mount").arg("--bind").arg(dir).arg(DIR))?;
         sh("echo 127.0.0.1 localhost $(hostname) >/run/hosts; mount --bind /run/hosts /etc/hosts
@@ -94,7 +111,7 @@ impl Rack {
         let mut rack = Self { setup, bricks: Vec::new() };
         for number in 0..setup.servers * setup.spinning_disks.max(1) {
             let (image, disk) = (format!("/run/image{number}"), format!("{DIR}/disk{number}"));
-            sh(&format!("truncate -s 8G {image}; mkfs.xfs -q {image}"))?;
+            sh(&format!("truncate -s 8G {image}; {} {image}", file_system.mkfs()))?;
             let device = if setup.spinning_disks > 0 { slow_disk::attach(&image)? } else { image };
             sh(&format!("mkdir {disk}; mount -o loop,noatime {device} {disk}; mkdir {disk}/brick"))?;
             rack.bricks.push((number % setup.servers + 1, format!("{disk}/brick")));

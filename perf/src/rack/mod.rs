@@ -7,11 +7,12 @@ mod hosts;
 mod report;
 mod scenes;
 mod slow_disk;
+pub(crate) mod snapshots;
 mod systems;
 mod work;
 
 use crate::circumstances::{Circumstances, load_average};
-use crate::fs::system::{System, install};
+use crate::fs::system::{Packages, System, install};
 use crate::fs::turns;
 use crate::kv::{build, root};
 use crate::samples::{Failure, Samples};
@@ -22,6 +23,10 @@ use scenes::Scene;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
+
+pub(crate) use hosts::FileSystem;
+
+pub(crate) const PACKAGES: Packages = &[("/sbin/mkfs.xfs", "xfsprogs"), ("/sbin/tc", "iproute2"), ("/usr/bin/python3", "python3")];
 
 /// A turn that takes longer is killed.
 const TURN_SECONDS: &str = "400";
@@ -54,6 +59,10 @@ pub(crate) struct Turn {
     system: System,
     brickraft: PathBuf,
     dir: PathBuf,
+    #[arg(long, default_value = "xfs")]
+    file_system: FileSystem,
+    #[arg(long)]
+    snapshots: Option<snapshots::Schedule>,
     #[command(flatten)]
     selection: apps::Selection,
 }
@@ -66,18 +75,24 @@ pub(crate) fn name(value: &impl ValueEnum) -> String {
 /// Runs a turn in this process, and prints a line of JSON for each figure.
 pub(crate) fn turn(turn: &Turn) -> Result<()> {
     ensure!(std::process::id() == 1, "this is a part of `brickraft-perf rack`, which gives it namespaces of its own");
-    let rack = hosts::Rack::build(turn.scene.setup(), &turn.dir)?;
+    let rack = hosts::Rack::build(turn.scene.setup(), turn.file_system, &turn.dir)?;
     let mounts = systems::start(&rack, turn.system, &turn.brickraft)?;
-    work::run(&rack, &[0, rack.setup.reader].map(|number| mounts[number].clone()), &turn.selection)
+    work::run(&rack, &[0, rack.setup.reader].map(|number| mounts[number].clone()), turn)
 }
 
 /// The figures of a turn, and whether it has ended well.
-fn run_turn(scene: Scene, system: System, program: &Path, selection: &apps::Selection) -> Result<(Vec<work::Figure>, bool)> {
+fn run_turn(
+    scene: Scene,
+    system: System,
+    program: &Path,
+    selection: &apps::Selection,
+    flags: &[String],
+) -> Result<(Vec<work::Figure>, bool)> {
     let dir = tempfile::Builder::new().prefix("rack").tempdir()?;
     let mut command = Command::new("timeout");
     command.args(["-k", "5", TURN_SECONDS, "unshare", "--net", "--ipc", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     command.arg(std::env::current_exe()?).args(["rack-turn", &name(&scene), &name(&system)]).args([program, dir.path()]);
-    let output = command.args(selection.arguments()).stderr(Stdio::inherit()).output().context("run timeout")?;
+    let output = command.args(selection.arguments()).args(flags).stderr(Stdio::inherit()).output().context("run timeout")?;
     let mut figures: Vec<work::Figure> =
         String::from_utf8_lossy(&output.stdout).lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
     if scene == Scene::Apps {
@@ -93,7 +108,7 @@ fn run_turn(scene: Scene, system: System, program: &Path, selection: &apps::Sele
 pub(crate) fn run(options: &Options, samples: &mut Samples, mut save: impl FnMut(&Samples) -> Result<()>) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "rack makes namespaces and mounts: run it as root");
     ensure!(!options.systems.contains(&System::Ext4), "--systems: ext4 has no servers; choose from brickraft, gluster, moose and ceph");
-    install(&options.systems, &[("/sbin/mkfs.xfs", "xfsprogs"), ("/sbin/tc", "iproute2"), ("/usr/bin/python3", "python3")])?;
+    install(&options.systems, PACKAGES)?;
     let scenes = if options.only.is_empty() { Scene::value_variants() } else { &options.only };
     if scenes.contains(&Scene::Apps) {
         install(&[], apps::PACKAGES)?;
@@ -111,7 +126,7 @@ pub(crate) fn run(options: &Options, samples: &mut Samples, mut save: impl FnMut
             {
                 let (what, began) = (format!("{} in {}, round {round}", system.name(), name(&scene)), Instant::now());
                 eprintln!("{what}");
-                let (figures, succeeded) = run_turn(scene, system, &program, &options.selection)?;
+                let (figures, succeeded) = run_turn(scene, system, &program, &options.selection, &[])?;
                 eprintln!("  {} s in all", began.elapsed().as_secs());
                 failed.extend((!succeeded).then(|| format!("\nFailed: {what}.\n")));
                 for figure in figures {

@@ -23,7 +23,7 @@ pub(super) struct Table {
     samples: Samples,
 }
 
-fn ratio_cell(ratio: Option<f64>) -> String {
+pub(super) fn ratio_cell(ratio: Option<f64>) -> String {
     ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default()
 }
 

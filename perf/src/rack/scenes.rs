@@ -32,6 +32,8 @@ pub(crate) enum Scene {
     MetaAlone,
     /// Applications on four servers, with a round trip of 0.8 ms between mounts and servers
     Apps,
+    /// Geo-replication over 400 Mbit/s with a round trip of 50 ms (brickraft only)
+    Geo,
 }
 
 /// What is measured.
@@ -41,6 +43,7 @@ pub(super) enum Workload {
     OneFileAndTwelve,
     SmallFiles,
     Metadata,
+    Geo,
     Apps,
 }
 
@@ -93,6 +96,14 @@ impl Scene {
             Self::MetaIdle => Setup { reader: 0, ..meta },
             Self::MetaAlone => Setup { mounts: 1, reader: 0, ..meta },
             Self::Apps => Setup { workload: Workload::Apps, servers: 4, round_trip: Duration::from_micros(800), ..meta },
+            Self::Geo => Setup {
+                workload: Workload::Geo,
+                mounts: 1,
+                server_mbit: Some(10_000),
+                round_trip: Duration::from_millis(50),
+                tls: true,
+                ..link
+            },
         }
     }
 }

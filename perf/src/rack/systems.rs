@@ -13,7 +13,7 @@ use std::time::Duration;
 const SETTLE: Duration = Duration::from_secs(6);
 
 /// Repeats a command until the servers are ready for it.
-fn eventually(script: &str) -> Result<()> {
+pub(super) fn eventually(script: &str) -> Result<()> {
     until("a setup command succeeds", || sh(script))
 }
 
@@ -25,19 +25,26 @@ fn create_volume(rack: &Rack, command: &str, mut peers: impl Iterator<Item = usi
     sh(&format!("{command} volume start v"))
 }
 
+pub(super) fn start_server(host: usize) -> Result<()> {
+    let (on, address) = (on(host), address(host));
+    sh(&format!(
+        "{on} /run/bin-brickraft server --name h{host} --data-dir {DIR}/server{host} --listen-brick-addr {address}:24007 \
+         --listen-client-urls http://{address}:2379 --advertise-client-urls http://{address}:2379 \
+         --listen-peer-urls http://{address}:2380 --initial-advertise-peer-urls http://{address}:2380 >{DIR}/server{host}.log 2>&1 &"
+    ))
+}
+
+/// The prefix of a command for the server on this host.
+pub(super) fn brickraft_command(host: usize) -> String {
+    format!("{} /run/bin-brickraft --mode script --server {}", on(host), address(host))
+}
+
 /// Each of these returns the command that mounts the volume on a directory.
 fn brickraft(rack: &Rack, program: &Path) -> Result<String> {
     std::os::unix::fs::symlink(program, "/run/bin-brickraft")?;
     let hosts = (1..=rack.setup.servers).chain([WITNESS]);
-    for host in hosts.clone() {
-        let (on, address) = (on(host), address(host));
-        sh(&format!(
-            "{on} /run/bin-brickraft server --name h{host} --data-dir {DIR}/server{host} --listen-brick-addr {address}:24007 \
-             --listen-client-urls http://{address}:2379 --advertise-client-urls http://{address}:2379 \
-             --listen-peer-urls http://{address}:2380 --initial-advertise-peer-urls http://{address}:2380 >{DIR}/server{host}.log 2>&1 &"
-        ))?;
-    }
-    let command = format!("{} /run/bin-brickraft --mode script --server {}", on(1), address(1));
+    hosts.clone().try_for_each(start_server)?;
+    let command = brickraft_command(1);
     create_volume(rack, &command, hosts.skip(1))?;
     let mount = format!("/run/bin-brickraft mount {}:v", address(1));
     if !rack.setup.tls {

@@ -1,9 +1,9 @@
 //! The workloads of the rack. What one mount writes, the other reads and compares.
 
-use super::apps::{self, Selection};
 use super::hosts::{DIR, Rack, sh};
 use super::scenes::Workload;
 use super::slow_disk::{SEEK_US, set_slow};
+use super::{Turn, apps, snapshots};
 use crate::fs::volume::pattern;
 use crate::samples::Failure;
 use anyhow::{Context, Result, ensure};
@@ -37,7 +37,7 @@ impl Figure {
 }
 
 /// Times `work`, which returns how much it has done.
-fn measure(name: &str, limit: Option<f64>, work: impl FnOnce() -> Result<usize>) -> Result<()> {
+pub(super) fn measure(name: &str, limit: Option<f64>, work: impl FnOnce() -> Result<usize>) -> Result<()> {
     let began = Instant::now();
     let rate = work().context(name.to_owned())? as f64 / began.elapsed().as_secs_f64();
     eprintln!("  {name}: {rate:.1}");
@@ -120,13 +120,14 @@ fn metadata([a, b]: &[String; 2]) -> Result<()> {
 }
 
 /// Runs the scene's workload.
-pub(super) fn run(rack: &Rack, mounts: &[String; 2], selection: &Selection) -> Result<()> {
+pub(super) fn run(rack: &Rack, mounts: &[String; 2], turn: &Turn) -> Result<()> {
     let one_file = || large_files(rack, mounts, "one file", 1, 256);
     match rack.setup.workload {
         Workload::OneFile => one_file(),
         Workload::OneFileAndTwelve => large_files(rack, mounts, "12 files", 12, 24).and_then(|()| one_file()),
         Workload::SmallFiles => small_files(rack, mounts),
         Workload::Metadata => metadata(mounts),
-        Workload::Apps => apps::run(mounts, selection),
+        Workload::Apps => snapshots::with_schedule(turn.snapshots, |prepared| apps::run(mounts, &turn.selection, prepared)),
+        Workload::Geo => snapshots::replicate(rack, &turn.selection),
     }
 }

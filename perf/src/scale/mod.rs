@@ -17,7 +17,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Entries of a directory in the tree. One file in so many has content.
-const FANOUT: u64 = 100;
+pub(crate) const FANOUT: u64 = 100;
 const CONTENT: [u8; 4096] = [b's'; 4096];
 const WRITES_PER_SECOND: u32 = 25;
 /// The size that the results are extrapolated to.
@@ -55,7 +55,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Shape {
+pub(crate) enum Shape {
     /// Directories of 100 entries
     Tree,
     /// One directory
@@ -63,7 +63,7 @@ enum Shape {
 }
 
 impl Shape {
-    fn directory_of(self, file: u64) -> String {
+    pub(crate) fn directory_of(self, file: u64) -> String {
         match self {
             Self::Tree => format!("{}/{}", file / FANOUT / FANOUT, file / FANOUT % FANOUT),
             Self::Flat => "flat".into(),
@@ -102,15 +102,19 @@ fn report(shape: Shape, step: Step, (first, base): (u64, Cost), (files, cost): (
     }
 }
 
+/// Runs this command again in namespaces of its own, with `--isolated PROGRAM`.
+pub(crate) fn run_isolated(program: &Path) -> Result<()> {
+    ensure!(program.is_file(), "{} is not a file", program.display());
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]).arg(std::env::current_exe()?);
+    crate::command::run(command.args(std::env::args_os().skip(1)).arg("--isolated").arg(program.canonicalize()?))
+}
+
 pub(crate) fn run(options: &Options) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "namespaces and loop devices need root");
     ensure!(options.sizes.is_sorted_by(|a, b| a < b), "--sizes must ascend");
     let Some(program) = &options.isolated else {
-        let program = options.brickraft.clone().map_or_else(|| build(&root().join("target")), Ok)?;
-        ensure!(program.is_file(), "{} is not a file", program.display());
-        let mut command = Command::new("unshare");
-        command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]).arg(std::env::current_exe()?);
-        return crate::command::run(command.args(std::env::args_os().skip(1)).arg("--isolated").arg(program.canonicalize()?));
+        return run_isolated(&options.brickraft.clone().map_or_else(|| build(&root().join("target")), Ok)?);
     };
     crate::command::run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
     print_row("shape", "step", "files", COLUMNS.map(String::from));
