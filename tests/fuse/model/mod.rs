@@ -1,5 +1,6 @@
 //! A seeded tester with ext4 as the model. Several users make random system calls through one to three mounts, and each result must equal
 //! that of the same call on ext4. Meanwhile a server fails or the volume grows, and mounts are handed over and mounted again.
+//! Most rounds also take and delete snapshots, which must keep showing the model as it was.
 //!
 //! A run has rounds with consecutive seeds, each on a new cluster. A seed fixes the layout, the calls and the faults, but not their timing.
 //! The calls come one at a time; `coherence.rs` has a race.
@@ -23,6 +24,7 @@ mod generate;
 mod listing;
 mod mapping;
 mod round;
+mod snapshot;
 mod system;
 
 use round::Round;

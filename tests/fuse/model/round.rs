@@ -1,8 +1,9 @@
 //! One seed: chooses each step, runs it on the model and on the volume, and compares.
 
-use super::calls::{Call, Files, Io, Metadata, Slot, Target, Value, XATTRS};
+use super::calls::{Call, Files, Io, Metadata, Slot, Target, Value};
 use super::generate::{FILES, Generator, TOP_DIRS, USERS};
 use super::listing::{Listing, names};
+use super::snapshot::{Snapshot, reading_calls};
 use super::system::{Layout, System};
 use crate::users::as_user;
 use rustix::fs::{Mode, OFlags, RenameFlags};
@@ -14,6 +15,8 @@ use std::os::unix::fs::MetadataExt;
 const STEPS: usize = 1200;
 const DESCRIPTORS_MAX: usize = 10;
 const LISTINGS_MAX: usize = 3;
+const SNAPSHOTS_MAX: usize = 3;
+const STEPS_PER_SNAPSHOT: usize = 200;
 /// Long names that nothing changes. They take more than one reply of the servers.
 const FILLERS: usize = 400;
 /// Lines of the history that a failure prints.
@@ -42,6 +45,7 @@ pub struct Round {
     unknown_mtimes: BTreeSet<u64>,
     /// A server has failed or the volume has grown.
     is_disturbed: bool,
+    snapshots: Vec<Snapshot>,
     // Closed before the system is unmounted.
     listings: BTreeMap<usize, Listing>,
     on_model: Files,
@@ -56,14 +60,28 @@ impl Round {
         let options = random.pick(&["rw", "rw", "noio_uring", "dirsync"]);
         let layout = Layout { mounts: 1 + (seed % 3) as usize, groups: if seed.is_multiple_of(2) { 1 } else { 3 }, options };
         println!("seed {seed}: {layout:?}");
-        let (history, descriptors, unknown_mtimes, listings, on_model, on_volume) = Default::default();
+        let (history, descriptors, unknown_mtimes, snapshots, listings, on_model, on_volume) = Default::default();
         let system = System::start(program, layout);
-        Self { seed, random, history, mount: 0, descriptors, unknown_mtimes, is_disturbed: false, listings, on_model, on_volume, system }
+        Self {
+            seed,
+            random,
+            history,
+            mount: 0,
+            descriptors,
+            unknown_mtimes,
+            is_disturbed: false,
+            snapshots,
+            listings,
+            on_model,
+            on_volume,
+            system,
+        }
     }
 
     pub fn run(mut self, is_time_up: impl Fn() -> bool) {
         self.populate();
         let (fault_at, mut killed) = (STEPS / 3 + self.random.below(STEPS / 3), None);
+        let takes_snapshots = self.seed % 5 != 3 && self.system.supports_snapshots();
         for step in (0..STEPS).take_while(|_| !is_time_up()) {
             if step == fault_at {
                 killed = self.disturb();
@@ -73,6 +91,9 @@ impl Round {
             } else if killed.is_none() && self.random.one_in(STEPS / 2) {
                 self.remount();
             }
+            if takes_snapshots && step % STEPS_PER_SNAPSHOT == STEPS_PER_SNAPSHOT / 2 {
+                self.rotate_snapshots(step / STEPS_PER_SNAPSHOT);
+            }
             self.step();
         }
         self.compare_tree(".");
@@ -80,6 +101,30 @@ impl Round {
         killed.into_iter().for_each(|server| self.system.boot(server));
         self.mount_again();
         self.compare_tree(".");
+        (0..self.snapshots.len()).for_each(|number| self.check_snapshot(number));
+    }
+
+    /// Takes a snapshot and checks one, which is then deleted if there are too many. The seed's calls do not depend on this.
+    fn rotate_snapshots(&mut self, turn: usize) {
+        let mut random = Generator::new(self.seed.rotate_left(8) ^ turn as u64);
+        for slot in self.slots(|open| open.has_dirty_pages) {
+            self.call(0, &Call::Io(Target::Descriptor(slot), Io::Msync));
+        }
+        let name = self.system.take_snapshot();
+        self.note(format!("snapshot {name} is taken"));
+        self.snapshots.push(Snapshot::record(name, self.system.model(), random.pick(&USERS[1..]), &self.unknown_mtimes));
+        let number = random.below(self.snapshots.len());
+        self.check_snapshot(number);
+        if self.snapshots.len() > SNAPSHOTS_MAX {
+            let name = self.snapshots.remove(number).name;
+            self.note(format!("snapshot {name} is deleted"));
+            self.system.delete_snapshot(&name);
+        }
+    }
+
+    fn check_snapshot(&mut self, number: usize) {
+        self.note(format!("snapshot {} is read", self.snapshots[number].name));
+        self.snapshots[number].check(self.system.root(self.mount), self.system.model());
     }
 
     fn note(&mut self, line: String) {
@@ -324,13 +369,10 @@ impl Round {
     }
 
     fn compare_tree(&mut self, path: &str) {
-        let (object, target) = (fs::symlink_metadata(self.system.model().join(path)).expect("lstat"), || Target::Path(path.to_owned()));
-        if object.is_symlink() {
-            return self.call(0, &Call::Readlink(path.to_owned()));
-        }
-        XATTRS.map(Metadata::GetXattr).into_iter().chain([Metadata::Stat]).for_each(|call| self.call(0, &Call::Metadata(target(), call)));
-        if object.is_file() {
-            return self.call(0, &Call::Io(target(), Io::Read(0, object.len() as usize + 1)));
+        let object = fs::symlink_metadata(self.system.model().join(path)).expect("lstat");
+        reading_calls(path, &object).iter().for_each(|call| self.call(0, call));
+        if !object.is_dir() {
+            return;
         }
         let [expected, found] = [self.system.model(), self.system.root(self.mount)].map(|root| names(&root.join(path)));
         assert!(expected == found, "only one side has these names in {path}: {:?}", Vec::from_iter(expected.symmetric_difference(&found)));
@@ -360,7 +402,7 @@ fn summary(result: &Result<Value>) -> String {
     }
 }
 
-fn difference(expected: &Result<Value>, found: &Result<Value>) -> String {
+pub fn difference(expected: &Result<Value>, found: &Result<Value>) -> String {
     let both = format!("ext4 gives {}, the volume {}", summary(expected), summary(found));
     let (Ok(Value::Data(expected)), Ok(Value::Data(found))) = (expected, found) else { return both };
     let mut wrong = (0..expected.len().min(found.len())).filter(|at| expected[*at] != found[*at]);

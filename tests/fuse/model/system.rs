@@ -1,10 +1,11 @@
 //! The volume under test with its mounts, and the ext4 beside it.
 
-use crate::cluster::{Cluster, Mount};
-use crate::support::{Unmount, command, run};
+use crate::cluster::{Cluster, Mount, PATIENCE};
+use crate::support::{BRICKRAFT, Unmount, command, output, run, text, unique, wait_for};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 
 /// With several groups, a file is striped from here on.
 pub const HEAD_BYTES: u64 = 4 << 20;
@@ -22,6 +23,8 @@ pub struct System {
     mounts: Vec<Mount>,
     model: Unmount,
     cluster: Cluster,
+    /// A server that has not been killed.
+    survivor: usize,
     pub layout: Layout,
 }
 
@@ -47,7 +50,7 @@ impl System {
         run(command(["mount", "-o", "loop,nobarrier"]).args([&image, &model.0]));
         fs::remove_dir(model.0.join("lost+found")).expect("rmdir");
         let mounts = (0..layout.mounts).map(|n| cluster.mount(VOLUME, &format!("mount{n}"), layout.options)).collect();
-        Self { mounts, model, cluster, layout }
+        Self { mounts, model, cluster, survivor: 0, layout }
     }
 
     pub fn model(&self) -> &Path {
@@ -62,6 +65,7 @@ impl System {
     pub fn kill_primary(&mut self) -> usize {
         let server = self.cluster.in_sync(VOLUME) % 3;
         self.cluster.kill(&[server]);
+        self.survivor = (server + 1) % 3;
         server
     }
 
@@ -72,6 +76,30 @@ impl System {
     /// Adds a group, which starts a rebalance.
     pub fn grow(&self) {
         with_bricks(&self.cluster, &["volume", "add-brick", VOLUME], self.layout.groups..self.layout.groups + 1);
+    }
+
+    fn snapshot_command(&self, words: &[&str]) -> Command {
+        let server = format!("--server=127.0.0.{}", self.survivor + 1);
+        self.cluster.in_network(&[&[&self.cluster.program, "--mode=script", &server, "volume", "snapshot"], words].concat())
+    }
+
+    /// A program that has the command also creates volumes of a level with snapshots.
+    pub fn supports_snapshots(&self) -> bool {
+        self.cluster.program == BRICKRAFT || output(&mut self.snapshot_command(&["--help"])).status.success()
+    }
+
+    /// Returns its name. The command may fail during a failover or a rebalance.
+    pub fn take_snapshot(&self) -> String {
+        wait_for("a snapshot", PATIENCE, || {
+            let name = unique("s");
+            let result = output(&mut self.snapshot_command(&["create", &name, VOLUME, "no-timestamp"]));
+            print!("{}", text(&result.stderr));
+            result.status.success().then_some(name)
+        })
+    }
+
+    pub fn delete_snapshot(&self, name: &str) {
+        run(&mut self.snapshot_command(&["delete", name]));
     }
 
     /// Replaces a mount's process. Descriptors stay open.

@@ -82,6 +82,10 @@ impl Cluster {
         &self.lab.hosts[2]
     }
 
+    pub const fn groups(&self) -> usize {
+        self.layout.groups
+    }
+
     pub fn mount_point(&self) -> PathBuf {
         self.client().path(self.client().dir.join("mnt"))
     }

@@ -1,13 +1,14 @@
 //! A seeded tester for real servers on faulty disks. tests/README.md lists its variables.
 //!
 //! A seed is one cluster, and some rounds for each [`Fault`]. After each round, the mount and both copies must have all that was
-//! synced. Unsynced changes may be lost only in files whose writer got an error.
+//! synced. Unsynced changes may be lost only in files whose writer got an error. Most rounds also take and delete [`snapshots`].
 
 mod cluster;
 mod device;
 mod faults;
 mod model;
 mod rot;
+mod snapshots;
 mod upgrade;
 mod workload;
 
@@ -18,6 +19,7 @@ use faults::Fault;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
+use snapshots::{Attempt, Snapshots};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::mpsc;
@@ -38,6 +40,8 @@ fn variable(name: &str) -> Option<String> {
 struct Tester {
     cluster: Cluster,
     workers: [Worker; DIRECTORIES.len()],
+    takes_snapshots: bool,
+    snapshots: Snapshots,
     /// Makes the choices that do not depend on timing.
     rng: SmallRng,
 }
@@ -60,7 +64,23 @@ impl Tester {
             (0..STEPS / 3).for_each(|_| worker.step(&mount));
             worker.sync(&mount);
         }
-        Self { cluster, workers, rng }
+        Self { cluster, workers, takes_snapshots: !seed.is_multiple_of(3), snapshots: Snapshots::default(), rng }
+    }
+
+    /// One round in six has no snapshots.
+    fn rotate_snapshots(&mut self, round: usize, fault: Fault) {
+        let has_snapshots = round % 6 != 5;
+        if has_snapshots {
+            self.snapshots.take(&self.cluster, &self.workers, round);
+        }
+        // A trim writes to versions, and this fault needs idle files.
+        if fault != Fault::Rot {
+            self.snapshots.keep(&mut self.cluster, if has_snapshots { 2 } else { 0 });
+        }
+        // A snapshot syncs all bricks, which can hide a missing flush.
+        if has_snapshots && fault != Fault::Unmount && self.cluster.rng.random() {
+            self.snapshots.attempt = Some(Attempt::new(&self.cluster, format!("during-{round}")));
+        }
     }
 
     fn round(&mut self, round: usize, fault: Fault) {
@@ -78,6 +98,9 @@ impl Tester {
             rot::flip_bits_in_closed_regions(&mut self.cluster);
         }
         self.cluster.rng = SmallRng::seed_from_u64(self.rng.random());
+        if self.takes_snapshots && snapshots::are_supported(&self.cluster) {
+            self.rotate_snapshots(round, fault);
+        }
         self.cluster.devices.iter().for_each(|device| device.set(if is_slow { SLOW } else { Behavior::default() }));
         self.work(fault, victim);
         let failed: Vec<_> = self.workers.iter().flat_map(|worker| &worker.files).filter(|file| file.is_in_doubt).collect();
@@ -93,7 +116,7 @@ impl Tester {
         self.cluster.wait_in_sync();
         if fault.flips_bits() {
             self.cluster.mount();
-            self.check(&self.cluster.mount_point(), "a mount of the damaged copies");
+            self.check_mount("a mount of the damaged copies");
             self.cluster.unmount();
             rot::scrub(&self.cluster);
         }
@@ -104,9 +127,10 @@ impl Tester {
             self.cluster.wait_in_sync();
         }
         self.check_copies("in sync");
+        snapshots::compare_copies(&self.cluster);
         self.cluster.mount();
         let mount = self.cluster.mount_point();
-        self.check(&mount, "a new mount");
+        self.check_mount("a new mount");
         self.workers.iter_mut().for_each(|worker| worker.remove_doubtful(&mount));
     }
 
@@ -119,11 +143,16 @@ impl Tester {
             let deadline = Instant::now() + Duration::from_secs(8);
             (0..count).for_each(|_| _ = steps.recv_timeout(deadline.saturating_duration_since(Instant::now())));
         };
+        let mut attempt = self.snapshots.attempt.as_mut();
+        let [snapshot_worker, snapshot_step] = [self.workers.len(), STEPS].map(|end| self.cluster.rng.random_range(0..end));
         std::thread::scope(|scope| {
-            for worker in &mut self.workers {
-                let stepped = stepped.clone();
+            for (number, worker) in self.workers.iter_mut().enumerate() {
+                let (stepped, mut attempt) = (stepped.clone(), attempt.take_if(|_| number == snapshot_worker));
                 scope.spawn(move || {
-                    for _ in 0..STEPS {
+                    for step in 0..STEPS {
+                        if let Some(attempt) = attempt.take_if(|_| step == snapshot_step) {
+                            attempt.run(worker, fault.allows_errors());
+                        }
                         worker.step(mount);
                         let _ = stepped.send(());
                     }
@@ -152,14 +181,19 @@ impl Tester {
         for host in BOTH {
             self.cluster.drop_caches(host);
             let (root, messages) = self.cluster.copy(host);
-            self.check(&root, &format!("{messages}the copy on h{}, {when}", host + 1));
+            check(&self.workers, &root, &format!("{messages}the copy on h{}, {when}", host + 1));
         }
     }
 
-    fn check(&self, root: &Path, place: &str) {
-        let faults: Vec<_> = self.workers.iter().flat_map(|worker| worker.check(root)).collect();
-        assert!(faults.is_empty(), "{place}: {} files are wrong:\n{}", faults.len(), crate::lab::head(&faults.join("\n")));
+    fn check_mount(&mut self, place: &str) {
+        check(&self.workers, &self.cluster.mount_point(), place);
+        self.snapshots.check(&self.cluster.mount_point(), place);
     }
+}
+
+fn check(workers: &[Worker], root: &Path, place: &str) {
+    let faults: Vec<_> = workers.iter().flat_map(|worker| worker.check(root)).collect();
+    assert!(faults.is_empty(), "{place}: {} files are wrong:\n{}", faults.len(), crate::lab::head(&faults.join("\n")));
 }
 
 fn run_seed(seed: u64, mut faults: Vec<Fault>, deadline: Instant) {

@@ -22,6 +22,7 @@ pub fn has_file_data(blocks: &[u8]) -> bool {
 }
 
 /// What an unsynced change has replaced.
+#[derive(Clone)]
 struct Undo {
     size: usize,
     offset: usize,
@@ -29,7 +30,7 @@ struct Undo {
 }
 
 /// One file. A change is recorded here before it is tried.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Model {
     /// Relative to the volume's root.
     pub name: String,

@@ -28,6 +28,7 @@ enum Op {
 }
 
 /// The only user of a directory.
+#[derive(Clone)]
 pub struct Worker {
     pub dir: &'static str,
     pub files: Vec<Model>,
@@ -101,6 +102,18 @@ impl Worker {
             }
         }
         sync_path(&mount.join(self.dir)).expect("sync the directory");
+    }
+
+    /// From now on, the files that are in doubt must stay as they are below `root`.
+    pub fn settle_doubtful(&mut self, root: &Path) {
+        for file in Vec::from_iter(self.files.extract_if(.., |file| file.is_in_doubt)) {
+            for (name, content) in file.names().filter_map(|name| Some((name, fs::read(root.join(name)).ok()?))) {
+                let mut settled = Model::new(name.clone());
+                settled.write(0, &content);
+                settled.synced();
+                self.files.push(settled);
+            }
+        }
     }
 
     /// What is wrong with this directory below `root`.
