@@ -308,6 +308,12 @@ impl Lab {
         run(&mut command(["ip", "-n", &self.hosts[host].netns.name, "link", "set", "eth0", "up"]));
     }
 
+    /// Limits the rate at which a host receives.
+    pub fn limit_link(&self, host: usize, mbit: u32) {
+        let shaper = format!("qdisc replace dev {} root tbf rate {mbit}mbit burst 128k latency 50ms", self.ports[host]);
+        run(command(["tc", "-n", &self.switch.name]).args(shaper.split(' ')));
+    }
+
     /// What `volume status rep` says of each brick, asked of h3: it has no brick and stays.
     pub fn states(&self) -> Vec<String> {
         let answer = output(self.hosts[2].command([&*self.hosts[2].program, "--json", "volume", "status", "rep"]).args(Vec::<&str>::new()));

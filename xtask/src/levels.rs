@@ -41,6 +41,8 @@ const LONG_VARIANTS: &[&str] = &[
     "pjdfstest",
     "pythons_etcd3",
     "replace::",
+    "snapshot_stress::limits",
+    "snapshot_stress::postgres",
     "the_gluster_lab",
 ];
 

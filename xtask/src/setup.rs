@@ -15,6 +15,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("rsync", "rsync"),
     ("dbench", "dbench"),
     ("sqlite3", "sqlite3"),
+    ("pg_ctlcluster", "postgresql"),
     ("git", "git"),
     ("getfattr", "attr"),
     ("mkfs.ext4", "e2fsprogs"),
@@ -67,12 +68,13 @@ pub(crate) const SOAK_PACKAGES: &[(&str, &str)] = &[
 const PLUGINS: [&str; 2] = ["nfs-ganesha-vfs", "samba-vfs-modules"];
 
 /// Packages that enable network services, with their units. The tests start their own instances, in network namespaces.
-const SERVICES: [(&str, &[&str]); 6] = [
+const SERVICES: [(&str, &[&str]); 7] = [
     ("containerd", &["containerd"]),
     ("etcd-server", &["etcd"]),
     ("glusterfs-server", &["glusterd", "glustereventsd"]),
     ("rpcbind", &["rpcbind.socket", "rpcbind"]),
     ("nfs-ganesha", &["nfs-ganesha"]),
+    ("postgresql", &["postgresql"]),
     ("samba", &["smbd", "nmbd", "samba-ad-dc"]),
 ];
 
