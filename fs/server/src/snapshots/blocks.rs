@@ -13,8 +13,9 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Long work is done in steps of so many blocks, between which others can use the file.
-pub(super) const STEP_BLOCKS_MAX: usize = if cfg!(test) { 4 } else { 512 };
+/// Long work is done in steps of so many blocks, between which others can use the file. A step must fit into a client's timeout on a
+/// slow disk, and into the reserve of a small one.
+pub(super) const STEP_BLOCKS_MAX: usize = if cfg!(test) { 4 } else { 64 };
 /// Bytes of one file that are in memory at once.
 const BUFFERED_BYTES_MAX: usize = 4 << 20;
 

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Weak;
+use tokio::sync::Semaphore;
 
 /// Versions that are trimmed at once.
 const VERSIONS_MAX: usize = 16;
@@ -62,13 +63,13 @@ pub(super) async fn pass(job: &Job) -> Res {
 
 async fn trim_bucket(job: &Job, bucket: Bucket, cut: Cut) -> Res {
     job.confirm(bucket).await?;
-    let (mut result, mut next) = (Ok(()), Some(0));
+    let (mut result, mut next, copying) = (Ok(()), Some(0), Semaphore::new(STEP_BLOCKS_MAX));
     while let Some(cookie) = next {
         let (began, mut by_object, page) = (now(), BTreeMap::<Gfid, Vec<Bytes>>::new(), job.list(cut_dir(bucket, cut), cookie).await?);
         for entry in page.0 {
             by_object.entry(object_of(&entry.name).ok_or(error(Errno::EINVAL))?).or_default().push(entry.name);
         }
-        let trims = by_object.into_iter().map(|(gfid, names)| Trim { job, version: Version { gfid, cut } }.run(names));
+        let trims = by_object.into_iter().map(|(gfid, names)| Trim { job, version: Version { gfid, cut } }.run(names, &copying));
         let results: Vec<Res> = futures_util::stream::iter(trims).buffer_unordered(VERSIONS_MAX).collect().await;
         (result, next) = (result.and(results.into_iter().collect()), page.1);
         // Clients get at least half of the time.
@@ -103,21 +104,21 @@ impl Trim<'_> {
         History { job: self.job, gfid: self.version.gfid }
     }
 
-    /// Removes the record, and then these `names` of the version's parts.
-    async fn run(self, names: Vec<Bytes>) -> Res {
+    /// Removes the record, and then these `names` of the version's parts. `copying` limits the blocks that take space twice.
+    async fn run(self, names: Vec<Bytes>, copying: &Semaphore) -> Res {
         let Self { job, version } = self;
         let (parent, mut lock) = (version.dir(), job.lock(version.gfid).await);
         if job.look(version.find()).await?.is_some() {
             if let Some((heir, object)) = self.prepare_heir().await? {
                 // Writers get the lock between the steps of the first pass. The second merges what they have saved meanwhile.
                 let (mut position, mut was_unlocked) = (0, false);
-                while let Some(next) = self.merge_step(heir, &object, position, !was_unlocked).await? {
+                while let Some(next) = self.merge_step(heir, &object, position, !was_unlocked, copying).await? {
                     drop(lock);
                     (lock, position, was_unlocked) = (job.lock(version.gfid).await, next, true);
                 }
                 let mut next = was_unlocked.then_some(0);
                 while let Some(position) = next {
-                    next = self.merge_step(heir, &object, position, true).await?;
+                    next = self.merge_step(heir, &object, position, true, copying).await?;
                 }
             }
             let was_retired = self.release_retired().await?;
@@ -177,7 +178,7 @@ impl Trim<'_> {
 
     /// Merges some names, or some blocks from `position` on. Returns the next position, unless the pass has ended.
     /// `is_final`: no writer had the lock during this pass.
-    async fn merge_step(&self, heir: Version, object: &Object, position: u64, is_final: bool) -> Res<Option<u64>> {
+    async fn merge_step(&self, heir: Version, object: &Object, position: u64, is_final: bool, copying: &Semaphore) -> Res<Option<u64>> {
         let Self { job, version } = *self;
         if object.attr.kind == FileKind::Dir {
             return Ok(self.move_names(Some((heir, object))).await?.then_some(0));
@@ -195,15 +196,19 @@ impl Trim<'_> {
             let blocks = map.blocks_from(from, STEP_BLOCKS_MAX).await?;
             next = blocks.last().filter(|_| blocks.len() == STEP_BLOCKS_MAX).map(|last| last + 1);
             for block in blocks {
+                if missing.len() == STEP_BLOCKS_MAX {
+                    next = Some(block);
+                    break;
+                }
                 missing.extend((block * layout::BLOCK_BYTES < writer.map.floor && !writer.map.has(block).await?).then_some(block));
             }
             task::yield_now().await;
         }
+        let _space = copying.acquire_many(missing.len() as u32).await;
         writer.save(missing.iter().copied().collect()).await?;
-        match next {
-            Some(_) => self.free_blocks(heir, &missing).await?,
-            None if is_final => writer.lower_floor(map.floor).await?,
-            None => {}
+        self.free_blocks(heir, &missing).await?;
+        if next.is_none() && is_final {
+            writer.lower_floor(map.floor).await?;
         }
         Ok(next)
     }
