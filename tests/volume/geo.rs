@@ -68,7 +68,7 @@ fn two_sites() -> Lab {
     sh(
         h1,
         "mnt",
-        "mkdir -p a/b c team; echo 1 > a/b/f; ln a/b/f c/link; ln -s a s; chown 7 c; head -c 9M /dev/urandom > a/big; : > team/f",
+        "mkdir -p a/b c team; echo 1 > a/b/f; ln a/b/f c/link; ln -s a s; chown 7 c; dd if=/dev/urandom of=a/big bs=1M count=6; : > team/f",
     );
     sh(h1, ".", "brickraft volume quota rep enable; brickraft volume quota rep limit-usage /team 1MB");
     follow(&lab, "Setting it up");
@@ -77,15 +77,17 @@ fn two_sites() -> Lab {
     lab
 }
 
-/// Starts a round that cannot end before `unthrottle`, and waits until the target has applied a part of it.
-fn begin_slow_round(lab: &Lab, file: &str) {
+/// Starts a round that takes half a minute, and waits until the target has applied a part of it. Returns the source's tree.
+fn begin_slow_round(lab: &Lab, file: &str) -> String {
     let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
-    sh(h1, "mnt", &format!("head -c 8M /dev/urandom > {file}; tc qdisc add dev eth0 root tbf rate 2mbit burst 64k latency 1s"));
+    sh(h1, "mnt", &format!("dd if=/dev/urandom of={file} bs=1M count=4; tc qdisc add dev eth0 root tbf rate 1mbit burst 256k latency 1s"));
+    let source = tree(h1, "rep");
     geo(h1, "rep config interval 1s");
     wait_for("a part of the round", HEAL, || {
         (0..2).find(|group| h2.path(h2.brick(&format!("copy{group}"))).join(file).symlink_metadata().is_ok())
     });
     geo(h1, "rep config interval 1h");
+    source
 }
 
 fn unthrottle(host: &Host) {
@@ -100,8 +102,7 @@ fn a_second_site_takes_over_and_hands_back_without_a_full_copy() {
     let sent = tree(&lab.hosts[0], "rep");
 
     sh(&lab.hosts[0], "mnt", "rm -r b; mv c a/c");
-    begin_slow_round(&lab, "unsent");
-    let unsent = tree(&lab.hosts[0], "rep");
+    let unsent = begin_slow_round(&lab, "unsent");
     lab.hosts[0].unmount("mnt");
     lab.hosts[0].kill();
     unthrottle(&lab.hosts[0]);
@@ -140,14 +141,19 @@ fn rounds_resume_and_the_credential_can_only_receive() {
     lab.hosts[1].ok(&words("volume snapshot create own copy no-timestamp"));
     let first = tree(&lab.hosts[1], "copy");
     for (victim, command) in [(1, "rep sync"), (0, "rep sync force")] {
-        begin_slow_round(&lab, &format!("file{victim}"));
+        let source = begin_slow_round(&lab, &format!("file{victim}"));
+        lab.hosts[1].ok(&words(&format!("volume snapshot schedule add during{victim} copy daily --keep 2")));
         lab.hosts[victim].kill();
         lab.hosts[victim].start();
         geo(&lab.hosts[0], "rep pause");
         unthrottle(&lab.hosts[0]);
         geo(&lab.hosts[0], command);
         geo(&lab.hosts[0], "rep resume");
-        assert_eq!(tree(&lab.hosts[1], "copy"), tree(&lab.hosts[0], "rep"));
+        let h2 = &lab.hosts[1];
+        let scheduled = wait_for("the snapshot that was due during the round", HEAL, || {
+            h2.ok(&words("volume snapshot list")).lines().find(|name| name.starts_with(&format!("during{victim}"))).map(str::to_owned)
+        });
+        assert_eq!(tree(h2, &format!("/snaps/{scheduled}/copy")), source);
     }
     let [h1, h2] = &lab.hosts[..] else { panic!("two hosts") };
     assert_eq!(tree(h2, "/snaps/own/copy"), first);

@@ -54,7 +54,7 @@ pub fn check_snapshot(view: &ClusterView, volume: &VolumeRecord, snapshot: &Snap
 
 /// Whether geo-replication is applying or undoing a round. Snapshots wait for the end of that.
 pub fn is_receiving(view: &ClusterView, name: &str) -> bool {
-    view.volumes.get(name).is_some_and(|volume| volume.workers.contains_key(WHOLE_VOLUME))
+    view.volumes.get(name).is_some_and(|volume| volume.received_cut().is_some() && volume.workers.contains_key(WHOLE_VOLUME))
 }
 
 /// Refuses while a restore or a clone may still write to the volume.

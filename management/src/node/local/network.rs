@@ -69,7 +69,9 @@ impl Channel for Stream {
             let frame = encode(1, &within_frame("request", request).map_err(io::Error::other)?, 0);
             self.write_all(&frame).await?;
             self.flush().await?;
-            Ok(greet_back(self).await?.head)
+            let closed =
+                |e: io::Error| if e.kind() == io::ErrorKind::UnexpectedEof { io::Error::other("the connection was closed") } else { e };
+            Ok(greet_back(self).await.map_err(closed)?.head)
         })
     }
 }

@@ -5,7 +5,7 @@ use super::quotas;
 use super::side::{Side, printable};
 use super::tunnel::{RemoteSource, Tunnel};
 use crate::geo::{Offer, Outcome, Point, Role, Round, Session, Verdict};
-use crate::node::context::{PEER_ANSWER, Worker};
+use crate::node::context::{PEER_ANSWER, Worker, clock_s};
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::ClusterView;
 use crate::snapshot::SnapshotState;
@@ -192,5 +192,6 @@ fn resumable<'a>(session: &'a Session, offer: &Offer) -> Option<&'a Round> {
 
 /// The target's own snapshots can be taken only between rounds, so a round lets them go first.
 fn owes_snapshots(view: &ClusterView, volume_id: &str) -> bool {
-    view.snapshots_of(volume_id).all().any(|record| record.state == SnapshotState::Creating)
+    view.schedules().any(|schedule| schedule.volume_id == volume_id && schedule.error.is_none() && schedule.next <= clock_s())
+        || view.snapshots_of(volume_id).all().any(|record| record.state == SnapshotState::Creating)
 }

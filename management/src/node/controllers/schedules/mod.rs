@@ -6,6 +6,7 @@
 pub mod cron;
 
 use super::snapshots::{self, coordinator::Coordinator};
+use crate::node::context::claims::is_receiving;
 use crate::node::context::{BATCH_MAX, Change, Context, Progress, Worker, clock_s, started, unchanged};
 use crate::records::ClusterView;
 use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord};
@@ -83,7 +84,7 @@ impl Worker for Runner {
         self.attempts.retain(|_, minute| *minute == now / 60);
         let may_run = |old: &&Schedule| old.volume_id == volume.id && (old.error.is_none() || !self.attempts.contains_key(&old.name));
         let due: Vec<_> = before.schedules().filter(may_run).filter_map(|old| Some((old, due(old, now)?))).collect();
-        if due.is_empty() {
+        if due.is_empty() || is_receiving(&before, &self.volume) {
             return Ok(Progress::Idle);
         }
         // Concurrent requests share one pause of the writers.
