@@ -31,6 +31,7 @@ mod refusals;
 mod replace;
 mod scale;
 mod snapshot_admin;
+mod snapshot_stress;
 mod spared;
 mod spread;
 mod squash;
