@@ -113,9 +113,5 @@ pub async fn local_space(bricks: &Bricks, ids: &[BrickId], with_scopes: bool) ->
         let projects = usage.iter().filter(|_| with_scopes).map(|(id, usage)| (*id, space(usage))).collect();
         Some(GroupSpace { brick, total: usage.values().map(space).sum(), projects, is_counted })
     };
-    join_all(bricks.all().iter().map(|brick| brick.id).filter(|id| ids.contains(id)).map(|id| ask(id)))
-        .await
-        .into_iter()
-        .flatten()
-        .collect()
+    join_all(bricks.all().iter().filter(|brick| ids.contains(&brick.id)).map(|brick| ask(brick.id))).await.into_iter().flatten().collect()
 }

@@ -13,6 +13,7 @@ use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord};
 use crate::snapshot_policy::{ALL_VOLUMES, Schedule, config_key};
 use anyhow::Result;
 use brickraft_driver::task::{self, Guard};
+use brickraft_vocabulary::snapshot::Cut;
 use cron::Cron;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,7 +96,7 @@ impl Worker for Runner {
         .await;
         let view = snapshots::current_view(cx).await?;
         runs.retain(|(old, ..)| view.revision(&old.key()) == before.revision(&old.key()));
-        let taken = runs.iter().filter_map(|(old, _, created)| Some((*old, created.as_ref().ok()?)));
+        let taken = runs.iter().map(|(old, _, created)| (*old, created.as_ref().ok().map(|new| new.cut)));
         let expired = expired(&view.snapshots_of(&volume.id).ready(), taken);
         let pruned = if expired.is_empty() { Ok(Vec::new()) } else { snapshots::delete(cx, &volume.name, &expired).await };
         let mut updates = Vec::new();
@@ -136,8 +137,13 @@ fn due(schedule: &Schedule, now: u64) -> Option<(u64, u64)> {
 }
 
 /// The snapshots that are too many now that each schedule has `taken` a new one. Held ones wait for a later run.
-fn expired<'a>(oldest_first: &[&SnapshotRecord], taken: impl Iterator<Item = (&'a Schedule, &'a SnapshotRecord)>) -> Vec<String> {
-    let mut left: BTreeMap<_, _> = taken.map(|(schedule, new)| ((&*schedule.name, &*new.path), (new.cut, schedule.keep))).collect();
+///
+/// A run that has taken none still deletes what earlier runs have left over. At the limit it could otherwise never succeed again.
+fn expired<'a>(oldest_first: &[&SnapshotRecord], taken: impl Iterator<Item = (&'a Schedule, Option<Cut>)>) -> Vec<String> {
+    let mut left: BTreeMap<_, _> = taken
+        .filter(|(schedule, new)| new.is_some() || schedule.last.is_some())
+        .map(|(schedule, new)| ((&*schedule.name, &*schedule.path), new.map_or((Cut::LIVE, schedule.keep + 1), |cut| (cut, schedule.keep))))
+        .collect();
     let mut expired = Vec::new();
     for old in oldest_first.iter().rev().filter(|old| old.origin == Origin::Schedule) {
         let owner = old.name.rsplit_once(SEPARATOR).and_then(|(name, _)| left.get_mut(&(name, &*old.path)));
@@ -158,7 +164,6 @@ fn timestamp(time: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickraft_vocabulary::snapshot::Cut;
 
     #[test]
     fn each_slot_runs_once_whatever_the_clock_does() {
@@ -195,9 +200,17 @@ mod tests {
             |((name, path, origin), cut)| SnapshotRecord::new("v", NewSnapshot::new(name, path, origin), Cut(cut), Default::default());
         let mut all: Vec<_> = all.into_iter().zip(1..).map(record).collect();
         all[0].holds.insert("clone".into());
-        let prune = |keep, new: usize| {
-            expired(&Vec::from_iter(&all), [(&Schedule { name: "a".into(), keep, ..Schedule::default() }, &all[new])].into_iter())
+        let prune = |keep, new: u32| {
+            expired(
+                &Vec::from_iter(&all),
+                [(
+                    &Schedule { name: "a".into(), path: "/".into(), keep, last: Some(0), ..Schedule::default() },
+                    (new > 0).then_some(Cut(new)),
+                )]
+                .into_iter(),
+            )
         };
-        assert_eq!([prune(1, 6), prune(2, 6), prune(3, 6), prune(1, 1)], [vec!["a_GMT-4", "a_GMT-9"], vec!["a_GMT-9"], vec![], vec![]]);
+        assert_eq!([prune(1, 7), prune(2, 7), prune(3, 7), prune(1, 2)], [vec!["a_GMT-4", "a_GMT-9"], vec!["a_GMT-9"], vec![], vec![]]);
+        assert_eq!([prune(2, 0), prune(3, 0)], [vec!["a_GMT-9"], vec![]], "a failed run keeps the full count");
     }
 }
