@@ -29,6 +29,7 @@ mod racks;
 mod recovery;
 mod refusals;
 mod replace;
+mod restore;
 mod scale;
 mod snapshot_admin;
 mod snapshot_stress;

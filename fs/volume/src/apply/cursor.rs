@@ -33,6 +33,8 @@ pub struct Cursor {
     pub(super) fills: Vec<Fill>,
     /// Objects that the target lacked although the first state has them, since no path led to them then.
     pub(super) absent: BTreeSet<Gfid>,
+    /// Directories that have stayed parked, since no path leads to them in the second state. An unfinished clone is one.
+    pub(super) strays: BTreeSet<Gfid>,
 }
 
 impl Cursor {

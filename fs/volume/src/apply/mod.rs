@@ -219,9 +219,7 @@ impl Applier {
     /// See [`ApplyError`].
     pub fn discard(&mut self, source: Arc<dyn Source>, plan: Plan, observer: &mut dyn Observer) -> Res {
         assert!(plan.derivation.is_some(), "only derived gfids are known to belong to the copy");
-        let (own, original) = (self.client(), Reader { source, derivation: plan.derivation });
-        let removal = Plan { from: Some(Cut::LIVE), to: None, derivation: None, ..plan };
-        let mut run = Run::start(&mut self.target, own, removal, Cursor::default(), observer)?;
+        let (mut run, original) = (Run::removal(&mut self.target, observer)?, Reader { source, derivation: plan.derivation });
         sweep::sweep(&mut run, |_, objects| original.exist(plan.to, objects))?;
         self.target.sync()
     }

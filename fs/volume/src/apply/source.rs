@@ -7,6 +7,7 @@ use crate::parallel::in_parallel;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, Gfid, if_any};
 use brickraft_vocabulary::project::ProjectId;
+use brickraft_vocabulary::snapshot::layout::is_hidden;
 use brickraft_vocabulary::snapshot::query::{Answer, Answered, Cursor, Query, Target};
 use brickraft_vocabulary::snapshot::{Cut, Object};
 use brickraft_vocabulary::stripe::{ChunkSizes, Layout, XATTR_LAYOUT, is_chunk};
@@ -92,6 +93,18 @@ pub(super) fn unreadable(gfid: Gfid, e: Errno) -> ApplyError {
     ApplyError::Failed(format!("read object {gfid} of the snapshot"), e)
 }
 
+/// Refuses an answer that would lead the applier to the target's gate, intents or versions.
+fn check((answer, payload): (Answer, Bytes)) -> Answered {
+    let is_internal = |gfid: &Gfid| gfid.is_per_group() || is_hidden(*gfid);
+    let is_faulty = match &answer {
+        Answer::Object(object) => is_internal(&object.attr.gfid),
+        Answer::Entries(page, _) => page.iter().any(|(_, (gfid, _), _)| is_internal(gfid)),
+        Answer::Names(page, _) => page.iter().flat_map(|(_, old, new)| old.iter().chain(new)).any(|(gfid, _)| is_internal(gfid)),
+        _ => false,
+    };
+    if is_faulty { Err(Errno::EINVAL) } else { Ok((answer, payload)) }
+}
+
 /// Items, and the position of the next ones.
 pub(super) type Page<T> = (Vec<T>, Option<Cursor>);
 
@@ -113,7 +126,7 @@ impl Reader {
         let ask = move |_: &Caller, some: &Vec<Query>| Some(source.ask(some)?).filter(|all| all.len() == some.len()).ok_or(Errno::EIO);
         let answers = in_parallel(&Caller::process(), queries.chunks(QUERIES_MAX).map(<[_]>::to_vec).collect(), ask);
         let answers = answers.into_iter().collect::<Result<Vec<_>, _>>().map_err(|e| ApplyError::Failed("read the snapshot".into(), e))?;
-        let parsed = answers.into_iter().flatten().map(|answer| parse(answer)?.ok_or(Errno::EIO));
+        let parsed = answers.into_iter().flatten().map(|answer| parse(answer.and_then(check))?.ok_or(Errno::EIO));
         parsed.zip(&queries).map(|(parsed, query)| parsed.map_err(|e| unreadable(query.subject(), e))).collect()
     }
 

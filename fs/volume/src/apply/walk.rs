@@ -2,10 +2,10 @@
 
 use super::cursor::{Base, Cursor, Fill, Listing, Pass};
 use super::source::{Reader, unreadable};
-use super::target::{Name, Target, leave};
+use super::target::{Name, Target, leave, lookup};
 use super::{ApplyError, Observer, Plan, Res, Source, attach, detach, fill};
 use brickraft_driver::{now, since};
-use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid};
+use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Fop, Gfid, Reply};
 use brickraft_vocabulary::snapshot::{Cut, query};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,6 +20,8 @@ const BATCH_MAX: usize = 1024;
 const PAGES_MAX: usize = 256;
 /// A cursor with more directories does not fit into the store. A later one is stored instead.
 const STORED_DIRS_MAX: usize = 4096;
+/// A source that leads to more directories at once is faulty.
+const PENDING_MAX: usize = 1 << 22;
 
 /// Names, with what they stand for.
 pub(super) type Names = BTreeMap<Name, query::Target>;
@@ -60,10 +62,21 @@ impl<'a> Run<'a> {
         Ok(Self { plan, source, target, cursor, observer, last_checkpoint: now(), width: PAGES_MAX / 2 })
     }
 
+    /// A run that removes the parked directories in its cursor, with all that the target has below them.
+    pub fn removal(target: &'a mut Target, observer: &'a mut dyn Observer) -> Res<Self> {
+        let (own, plan) = (target.client.clone(), Plan { to: None, ..Plan::restore(Cut::LIVE, Cut::LIVE) });
+        Self::start(target, own, plan, Cursor::default(), observer)
+    }
+
     pub fn finish(mut self) -> Res<Cursor> {
         while !self.cursor.is_done() {
             self.drain()?;
             self.next_pass()?;
+        }
+        if !self.cursor.strays.is_empty() {
+            let mut removal = Run::removal(self.target, self.observer)?;
+            removal.cursor.dirs.extend(self.cursor.strays.iter().map(|dir| Listing::new(*dir, true)));
+            removal.drain().and_then(|()| removal.target.sync())?;
         }
         Ok(self.cursor)
     }
@@ -72,7 +85,9 @@ impl<'a> Run<'a> {
     pub fn drain(&mut self) -> Res {
         loop {
             self.observer.go_on().then_some(()).ok_or(ApplyError::Cancelled)?;
-            if !self.cursor.fills.is_empty() {
+            if self.cursor.dirs.len() + self.cursor.absent.len() > PENDING_MAX {
+                return Err(ApplyError::Failed("walk the snapshot, whose tree has no end".into(), Errno::E2BIG));
+            } else if !self.cursor.fills.is_empty() {
                 let batch = self.cursor.fills.split_off(self.cursor.fills.len().saturating_sub(2 * BATCH_MAX));
                 fill::fill(self, batch)?;
             } else if !self.cursor.dirs.is_empty() {
@@ -141,16 +156,19 @@ impl<'a> Run<'a> {
         let updates = self.cursor.pass == Pass::Update;
         let later = self.source.describe(Some(self.plan.cuts().end), &Vec::from_iter(changed))?.into_iter().flatten().map(|o| o.attr);
         let objects: Vec<_> = later.filter(|attr| updates || attr.kind == FileKind::Dir).collect();
-        if !updates {
-            self.cursor.dirs.extend(objects.iter().map(|dir| Listing::new(dir.gfid, false)));
-            return Ok(());
+        if updates {
+            // A file that has lost one of several names is still parked.
+            let parked = self.target.run_if_any(Vec::from_iter(objects.iter().map(|attr| match attr.kind {
+                FileKind::Dir => lookup(self.target.parking(attr.gfid)),
+                _ => leave(self.target.parking(attr.gfid), attr.gfid),
+            })))?;
+            self.cursor.strays.extend(parked.iter().flatten().filter_map(Reply::object));
         }
-        // A file that has lost one of several names is still parked.
-        let files = objects.iter().filter(|attr| attr.kind != FileKind::Dir);
-        self.target.run_if_any(files.map(|file| leave(self.target.parking(file.gfid), file.gfid)).collect::<Vec<_>>())?;
         // A source also lists objects to which no path or layout leads, and which were therefore never copied.
         let present = self.target.has(objects.iter().map(|attr| attr.gfid))?;
-        self.cursor.fills.extend(objects.iter().zip(present).filter(|(_, has)| *has).map(|(attr, _)| Fill::new(attr.gfid, Base::Known)));
+        for gfid in objects.iter().zip(present).filter(|(_, has)| *has).map(|(attr, _)| attr.gfid) {
+            if updates { self.cursor.fills.push(Fill::new(gfid, Base::Known)) } else { self.cursor.dirs.push(Listing::new(gfid, false)) }
+        }
         Ok(())
     }
 
@@ -179,6 +197,7 @@ impl<'a> Run<'a> {
         self.cursor.dirs.splice(self.cursor.dirs.len() - count.., unfinished);
         self.cursor.progress.names += names.len() as u64;
         if attaches {
+            objects.iter().for_each(|gfid| _ = self.cursor.absent.remove(gfid));
             self.cursor.fills.extend(finished.into_iter().map(|dir| Fill::new(dir, Base::Empty)));
             return attach::attach(self, names, &kept);
         }

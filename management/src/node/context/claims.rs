@@ -13,9 +13,9 @@ pub fn is_claimed(volume: &VolumeRecord) -> bool {
     claims(volume).next().is_some()
 }
 
-/// The restores and clones that have begun to write to the volume.
-fn claimants<'a>(view: &'a ClusterView, volume: &VolumeRecord) -> impl Iterator<Item = &'a Job> {
-    claims(volume).filter_map(|(claim, _)| view.snapshot_jobs.get(claim.rsplit_once('-')?.1))
+/// The restores that have begun to write to the volume.
+fn restores<'a>(view: &'a ClusterView, volume: &VolumeRecord) -> impl Iterator<Item = &'a Job> {
+    claims(volume).filter_map(|(claim, _)| view.snapshot_jobs.get(claim.rsplit_once('-')?.1)).filter(|job| job.kind == JobKind::Restore)
 }
 
 /// What the bricks have to enforce on a session.
@@ -23,8 +23,7 @@ pub fn applying(view: &ClusterView, volume: &VolumeRecord, session: u64) -> Appl
     let mut applying = Applying::default();
     applying.is_applier = session != 0 && claims(volume).any(|(_, applier)| applier == session);
     if !applying.is_applier {
-        let restores = claimants(view, volume).filter(|job| job.kind == JobKind::Restore);
-        applying.frozen.extend(restores.map(|job| (job.project, job.safety.clone())));
+        applying.frozen.extend(restores(view, volume).map(|job| (job.project, job.safety.clone())));
         applying.frozen.extend(volume.workers.get(WHOLE_VOLUME).map(|_| (ProjectId::ROOT, None)));
         let done = view
             .snapshot_jobs
@@ -35,7 +34,7 @@ pub fn applying(view: &ClusterView, volume: &VolumeRecord, session: u64) -> Appl
     applying
 }
 
-/// Refuses a snapshot that could contain a half-applied tree.
+/// Refuses a snapshot that could contain a half-applied tree. The clone of a directory is harmless, since no path leads to it yet.
 pub fn check_snapshot(view: &ClusterView, volume: &VolumeRecord, snapshot: &SnapshotRecord) -> Result<()> {
     let name = &volume.name;
     ensure!(
@@ -44,8 +43,8 @@ pub fn check_snapshot(view: &ClusterView, volume: &VolumeRecord, snapshot: &Snap
     );
     let (projects, own) = (view.projects_of(&volume.id), ProjectId::of(snapshot.dir));
     let is_within = |inner, outer| projects.ancestry(inner).any(|id| id == outer);
-    for job in claimants(view, volume).filter(|job| job.safety.as_ref() != Some(&snapshot.name)) {
-        if is_within(job.project, own) || (job.kind == JobKind::Restore && is_within(own, job.project)) {
+    for job in restores(view, volume).filter(|job| job.safety.as_ref() != Some(&snapshot.name)) {
+        if is_within(job.project, own) || is_within(own, job.project) {
             bail!("{job} is running; try again when it has ended (brickraft volume snapshot jobs {} --wait)", job.target);
         }
     }
