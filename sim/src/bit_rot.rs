@@ -12,7 +12,6 @@ use crate::os::trace::event;
 use crate::os::{self, chance, pick, random};
 use crate::server::brick_disk::BrickDisk;
 use crate::server::network::CORRUPTS;
-use crate::server::server_of;
 use crate::workload::Workload;
 use crate::workload::syscalls::{Mount, Result};
 use crate::world::{VOLUME, World};
@@ -99,8 +98,7 @@ impl File {
 }
 
 async fn disks(world: &World) -> Vec<BrickDisk> {
-    let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
-    operator::layout().await.iter().flatten().map(disk).collect()
+    operator::layout().await.iter().flatten().map(|brick| world.disk(brick)).collect()
 }
 
 /// Scrubs until all copies are right, and waits until their regions are closed.

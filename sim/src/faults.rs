@@ -5,12 +5,13 @@ use crate::os::trace::event;
 use crate::os::{self, Host, chance, net, pick, random, random_ms};
 use crate::promises::Promise::{Continuity, Delivery, NoErrors, Retention};
 use crate::promises::{restore_all, suspend};
+use crate::server::brick_disk::HEALED;
 use crate::server::member::Speed;
 use crate::server::{Server, server_of};
 use crate::world::World;
 use brickraft_brick::replica::ReplicaTiming;
 use brickraft_driver::task::{sleep, timeout};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ pub enum Fault {
     PowerCut,
     /// Of all servers, and perhaps of the mounts' hosts.
     PowerCutAll,
+    /// Failovers in quick succession: a crash or a power cut of all, and then a crash of another server while a brick is healed.
+    InterruptedHeal,
     /// SIGSTOP for a server.
     Pause,
     PauseMount,
@@ -159,6 +162,7 @@ impl Injection<'_> {
             Fault::PowerCut => self.power_cut(vec![server.host]).await,
             Fault::PowerCutAll if chance(0.3) => self.power_cut(world.hosts()).await,
             Fault::PowerCutAll => self.power_cut(world.servers.iter().map(|server| server.host).collect()).await,
+            Fault::InterruptedHeal => self.interrupt_heal().await,
             Fault::Pause => pause(server.process()).await,
             Fault::PauseMount => pause(pick(&world.mounts).process()).await,
             Fault::KillMount | Fault::Remount => self.end_mount(fault == Fault::Remount).await,
@@ -214,6 +218,27 @@ impl Injection<'_> {
             self.world.power_off(host);
         }
         self.boot(&hosts).await;
+    }
+
+    async fn interrupt_heal(&self) {
+        let (servers, mut healed) = (&self.world.servers, HEALED.with(tokio::sync::watch::Sender::subscribe));
+        Fault::PowerCutAll.suspend_promises(false);
+        let first = async {
+            if chance(0.5) {
+                self.crash(std::slice::from_ref(self.server)).await;
+            } else {
+                self.power_cut(servers.iter().map(|server| server.host).collect()).await;
+            }
+        };
+        let second = async {
+            let _ = timeout(os::ms(10_000), healed.changed()).await;
+            let others: Vec<_> = servers.iter().filter(|server| server.host != *healed.borrow()).cloned().collect();
+            sleep(random_ms(0, *pick(&[0, 3]))).await;
+            let victim = pick(&others);
+            event!("server {} crashes", victim.index);
+            self.crash(std::slice::from_ref(victim)).await;
+        };
+        join(first, second).await;
     }
 
     async fn end_mount(&self, cleanly: bool) {

@@ -1,6 +1,7 @@
 //! The process of a mount: the real volume client, with applications as its threads.
 
-use crate::checks::every_task_ends;
+use crate::checks::the_system_recovers::RECOVERY_MAX;
+use crate::checks::{every_task_ends, require};
 use crate::os::trace::event;
 use crate::os::{self, Host, Process, block_on, chance, ms, random};
 use crate::server::network::Network;
@@ -22,23 +23,34 @@ thread_local! {
 
 /// Mounts the volume in the running process; tries until that works or the process is dead.
 pub fn open(write_behind: bool) -> Option<Mount> {
+    open_source(VOLUME, write_behind)
+}
+
+fn open_source(source: &str, write_behind: bool) -> Option<Mount> {
+    let began = os::elapsed();
     let mut servers: Vec<String> = (0..SERVERS).map(address).collect();
     while os::current_process().is_alive() {
         servers.rotate_left(random(0..SERVERS));
         let options = ClientOptions { write_behind, ..ClientOptions::default() };
-        match VolumeClient::open(Box::new(Network), &servers, &format!("{VOLUME}{}", DIRECTORY.get()), options) {
+        match VolumeClient::open(Box::new(Network), &servers, &format!("{source}{}", DIRECTORY.get()), options) {
             Ok(client) => return Some(Mount::new(client)),
-            Err(_) => sleep(ms(200)),
+            Err(e) => require!(os::elapsed() - began < RECOVERY_MAX, "cannot mount {source}: {e}"),
         }
+        sleep(ms(200));
     }
     None
 }
 
 /// Mounts the volume on `host`, runs `work`, and unmounts it.
 pub async fn visit<T: 'static>(host: Host, work: impl FnOnce(&Rc<Mount>) -> T + 'static) -> T {
+    visit_source(host, VOLUME.to_owned(), work).await
+}
+
+/// The same for another volume, or a snapshot.
+pub async fn visit_source<T: 'static>(host: Host, source: String, work: impl FnOnce(&Rc<Mount>) -> T + 'static) -> T {
     let (process, (done, result)) = (os::spawn_process(host, "visitor"), oneshot::channel());
     os::spawn_thread(process, "main", move || {
-        let Some(mount) = open(true).map(Rc::new) else { return };
+        let Some(mount) = open_source(&source, true).map(Rc::new) else { return };
         let result = work(&mount);
         mount.client.close();
         let _ = done.send(result);
@@ -97,13 +109,16 @@ impl MountPoint {
         let ((stop, mut stopped), (done, unmounted)) = (watch::channel(()), oneshot::channel());
         self.running.replace(Some(Running { process, stop, unmounted }));
         os::spawn_thread(process, "main", move || {
-            let Some(mount) = open(write_behind).map(Rc::new) else { return };
+            let volume = workload.model.as_ref().map_or(VOLUME, |model| model.volume.get());
+            let Some(mount) = open_source(volume, write_behind).map(Rc::new) else { return };
             let (working, mut ended) = mpsc::channel::<()>(1);
             for thread in 0..threads + usize::from(chance(0.5)) {
                 let (mount, workload, working, stopped) = (mount.clone(), workload.clone(), working.clone(), stopped.clone());
                 os::spawn_thread(process, &format!("application{thread}"), move || {
                     let go_on = || process.is_alive() && stopped.has_changed().is_ok();
-                    if thread == threads {
+                    if let Some(model) = &workload.model {
+                        model.run(&mount, index, go_on);
+                    } else if thread == threads {
                         workload.watch(&mount, go_on);
                     } else {
                         Application::new(&workload, &mount, index, thread).run(go_on);

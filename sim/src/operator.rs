@@ -10,10 +10,12 @@ use brickraft_driver::task::sleep;
 use brickraft_management::protocol::{Ask, PeerStatus, RebalanceReport, VolumeInfo, VolumeStatusReport};
 use brickraft_management::recovery::Report;
 use brickraft_volume::rebalance::RebalanceState;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::time::Duration;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,16 +31,16 @@ pub struct Operator {
     bricks_made: Cell<usize>,
 }
 
-async fn ask_server<T: DeserializeOwned>(server: usize, request: &Ask) -> Result<T, String> {
+async fn ask_server<T: DeserializeOwned>(server: usize, request: &impl Serialize) -> Result<T, String> {
     ask(&address(server), request, ANSWER_TIMEOUT).await.map_err(|e| e.to_string())
 }
 
-pub async fn query<T: DeserializeOwned>(request: &Ask) -> Result<T, String> {
+pub async fn query<T: DeserializeOwned>(request: &impl Serialize) -> Result<T, String> {
     ask_server(random(0..SERVERS), request).await
 }
 
 /// Sends a command to one of the first [`SERVERS`] servers.
-pub async fn command(request: Ask) -> Result<(), String> {
+pub async fn command(request: impl Serialize + Debug) -> Result<(), String> {
     event!("command {request:?}");
     query::<Value>(&request).await.map(drop).inspect_err(|why| event!("the command fails: {why}"))
 }
@@ -47,15 +49,19 @@ fn name() -> String {
     VOLUME.to_owned()
 }
 
-async fn try_layout() -> Result<Layout, String> {
-    let info: Vec<VolumeInfo> = query(&Ask::VolumeInfo { name: Some(name()) }).await?;
+async fn try_layout(volume: &str) -> Result<Layout, String> {
+    let info: Vec<VolumeInfo> = query(&Ask::VolumeInfo { name: Some(volume.into()) }).await?;
     let VolumeInfo { volume, bricks } = &info[0];
     let brick = |id: &u64| bricks.iter().find(|brick| brick.id == *id).expect("each brick has a record").name.clone();
     Ok(volume.groups.iter().filter(|group| !group.is_empty()).map(|group| group.iter().map(brick).collect()).collect())
 }
 
 pub async fn layout() -> Layout {
-    eventually("volume info", async || try_layout().await).await
+    layout_of(VOLUME).await
+}
+
+pub async fn layout_of(volume: &str) -> Layout {
+    eventually("volume info", async || try_layout(volume).await).await
 }
 
 /// The primary of one of the groups.
@@ -77,9 +83,11 @@ async fn bricks_in_state(state: &str) -> Result<Vec<String>, String> {
 /// The groups' epochs, if `server` reaches a majority and sees every brick in sync.
 async fn healthy_epochs(server: usize) -> Result<Vec<u64>, String> {
     ask_server::<Value>(server, &Ask::VolumeList).await?;
-    let status: Vec<VolumeStatusReport> = ask_server(server, &Ask::VolumeStatus { name: Some(name()) }).await?;
-    let healthy = status[0].bricks.iter().all(|brick| brick.online && matches!(&*brick.state, "primary" | "in sync"));
-    if healthy { Ok(status[0].epochs.clone()) } else { Err(format!("{:?}", status[0].bricks)) }
+    let status: Vec<VolumeStatusReport> = ask_server(server, &Ask::VolumeStatus { name: None }).await?;
+    let bricks: Vec<_> = status.iter().flat_map(|volume| &volume.bricks).collect();
+    let healthy = bricks.iter().all(|brick| brick.online && matches!(&*brick.state, "primary" | "in sync"));
+    let has_volume = status.iter().any(|volume| volume.name == VOLUME);
+    if healthy && has_volume { Ok(status.iter().flat_map(|volume| volume.epochs.clone()).collect()) } else { Err(format!("{bricks:?}")) }
 }
 
 async fn try_healthy() -> Result<(), String> {
@@ -113,8 +121,11 @@ pub async fn recover() {
 
 /// Repeats a command until the layout shows its effect. One that timed out may have had it.
 async fn change_layout(mut request: impl FnMut() -> Ask, done: impl Fn(&Layout) -> bool) {
-    eventually("a change of the volume's bricks", async || if done(&try_layout().await?) { Ok(()) } else { command(request()).await })
-        .await;
+    eventually(
+        "a change of the volume's bricks",
+        async || if done(&try_layout(VOLUME).await?) { Ok(()) } else { command(request()).await },
+    )
+    .await;
 }
 
 /// Starts to move data by `request`, and waits for the end.
@@ -139,10 +150,17 @@ pub async fn create_on(servers: usize, bricks: Vec<String>, replica: usize) {
         peers => Err(format!("{peers:?}")),
     })
     .await;
-    let create = Ask::VolumeCreate { name: name(), replica, bricks, force: false };
-    for request in [create, Ask::VolumeStart { name: name(), force: true }] {
-        eventually("the new volume", async || command(request.clone()).await).await;
-    }
+    create_volume(VOLUME, bricks, replica).await;
+}
+
+async fn create_volume(volume: &str, bricks: Vec<String>, replica: usize) {
+    let create = Ask::VolumeCreate { name: volume.into(), replica, bricks, force: false };
+    eventually("the new volume", async || command(&create).await).await;
+    start(volume).await;
+}
+
+pub async fn start(volume: &str) {
+    eventually("the start of a volume", async || command(Ask::VolumeStart { name: volume.into(), force: true }).await).await;
 }
 
 /// How many primaries each server has.

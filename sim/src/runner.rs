@@ -4,7 +4,7 @@ use crate::checks::{Violation, first_violation};
 use crate::faults::Fault;
 use crate::os::{self, Scheduler, net, trace};
 use crate::scenario::{self, Scenario};
-use brickraft_driver::mutation::{ChecksumMutation, LeaseMutation, Mutation};
+use brickraft_driver::mutation::{ChecksumMutation, LeaseMutation, Mutation, SnapshotMutation};
 use std::cell::Cell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,6 +23,7 @@ pub enum Bug {
     General(Mutation),
     Lease(LeaseMutation),
     Checksum(ChecksumMutation),
+    Snapshot(SnapshotMutation),
 }
 
 impl Bug {
@@ -33,6 +34,7 @@ impl Bug {
             .map(Self::General)
             .chain(LeaseMutation::ALL.iter().copied().map(Self::Lease))
             .chain(ChecksumMutation::ALL.iter().copied().map(Self::Checksum))
+            .chain(SnapshotMutation::ALL.iter().copied().map(Self::Snapshot))
             .collect()
     }
 
@@ -42,6 +44,7 @@ impl Bug {
             Self::General(mutation) => mutation.enable(),
             Self::Lease(mutation) => mutation.enable(),
             Self::Checksum(mutation) => mutation.enable(),
+            Self::Snapshot(mutation) => mutation.enable(),
         }
     }
 }
@@ -52,6 +55,7 @@ impl fmt::Debug for Bug {
             Self::General(mutation) => mutation.fmt(f),
             Self::Lease(mutation) => mutation.fmt(f),
             Self::Checksum(mutation) => mutation.fmt(f),
+            Self::Snapshot(mutation) => mutation.fmt(f),
         }
     }
 }
@@ -139,7 +143,11 @@ impl Run {
 /// The faults that are likely to reveal a mutation; none: any run may. Skipping the seeds without them only saves time.
 const fn revealing_faults(bug: Bug) -> &'static [Fault] {
     use Fault::{Checkpoint, Crash, FullDisk, Isolate, OldBrickAllDown, PowerCut, PowerCutAll, Reset, Split};
-    let Bug::General(mutation) = bug else { return &[] };
+    let mutation = match bug {
+        Bug::General(mutation) => mutation,
+        Bug::Snapshot(SnapshotMutation::SkipSavedBlockSync | SnapshotMutation::SkipSnapshotSync) => return &[PowerCutAll],
+        _ => return &[],
+    };
     match mutation {
         Mutation::CommitWithoutMajority => &[Isolate, Split],
         Mutation::AckBeforeSecondary => &[Crash, PowerCut, Isolate, Split],

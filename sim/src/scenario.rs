@@ -6,10 +6,10 @@ use crate::faults::{Fault, draw, episode};
 use crate::mount::{MountPoint, visit};
 use crate::operator::{self, Layout};
 use crate::os::trace::event;
-use crate::os::{self, elapsed, ms, net, pick, random, random_ms};
+use crate::os::{self, chance, elapsed, ms, net, pick, random, random_ms};
 use crate::promises::Since;
-use crate::server::server_of;
 use crate::sharing;
+use crate::snapshots::{self, catalog::Catalog};
 use crate::workload::Workload;
 use crate::world::World;
 use brickraft_brick::store::SimStore;
@@ -73,10 +73,12 @@ pub enum Scenario {
     RoundTrips,
     /// Spares replace a disk and a server while the leader fails: see [`crate::racks`].
     Racks,
+    /// Snapshots of a busy volume, with every fault: see [`crate::snapshots`].
+    Snapshots,
 }
 
 /// Those that are listed twice are drawn twice as often.
-const FAULTS: &[Fault] = {
+pub const FAULTS: &[Fault] = {
     use Fault::*;
     &[
         Crash,
@@ -138,6 +140,7 @@ impl Scenario {
         Self::SharedFile,
         Self::RoundTrips,
         Self::Racks,
+        Self::Snapshots,
     ];
 
     fn groups(self) -> usize {
@@ -176,6 +179,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::BusyDirectory => return crate::busy_directory::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::Racks => return crate::racks::play().await,
+        Scenario::Snapshots => return snapshots::play(wanted).await,
         Scenario::LargePool => return crate::large_pool::play().await,
         Scenario::Striping => return crate::striping::play().await,
         Scenario::SharedDirectory => return sharing::play::<sharing::directory::Directory>().await,
@@ -205,10 +209,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         // All promises are in force again meanwhile.
         operator::wait_for_failback(&first).await;
     }
-    for faults in &episodes {
-        sleep(random_ms(300, 2_000)).await;
-        episode(&world, faults).await;
-    }
+    run_episodes(&world, &episodes).await;
     sleep(random_ms(0, 1_000)).await;
     world.unmount_all().await;
 
@@ -239,22 +240,37 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
     join_all(processes.into_iter().map(|process| every_task_ends::check_exit(process, "a server"))).await;
 }
 
+/// Some runs take a snapshot before each episode, and delete them all after the last.
+async fn run_episodes(world: &World, episodes: &[Vec<Fault>]) {
+    let mut catalog = chance(0.2).then(Catalog::new);
+    for faults in episodes {
+        sleep(random_ms(300, 2_000)).await;
+        if let Some(catalog) = &mut catalog {
+            catalog.take("", None).await;
+        }
+        episode(world, faults).await;
+    }
+    while let Some(catalog) = catalog.as_mut().filter(|catalog| !catalog.snapshots.is_empty()) {
+        catalog.verify_all().await;
+        catalog.delete_any().await;
+    }
+}
+
 /// Waits until no brick `keeps` something, for at most [`QUIET_MAX`].
 pub async fn wait_for_bricks(world: &World, layout: &Layout, keeps: fn(&mut SimStore) -> bool) {
-    let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
     let deadline = elapsed() + QUIET_MAX;
-    while elapsed() < deadline && layout.iter().flatten().any(|brick| keeps(&mut disk(brick).state().store)) {
+    while elapsed() < deadline && layout.iter().flatten().any(|brick| keeps(&mut world.disk(brick).state().store)) {
         sleep(ms(500)).await;
     }
 }
 
 /// Checks that the copies are equal, and hold only what is `reachable`.
 pub async fn check_bricks(world: &World, layout: &Layout, reachable: &BTreeSet<Gfid>) {
-    let disk = |brick: &String| world.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk");
+    wait_for_bricks(world, layout, nothing_is_left_over::keeps_snapshots).await;
     wait_for_bricks(world, layout, nothing_is_left_over::keeps_orphans).await;
     let inspect = |brick: &String| {
-        nothing_is_left_over::check_brick(brick, &mut disk(brick).state().store);
-        (brick.clone(), copies_are_equal::objects(&mut disk(brick).state().store))
+        nothing_is_left_over::check_brick(brick, &mut world.disk(brick).state().store);
+        (brick.clone(), copies_are_equal::objects(&mut world.disk(brick).state().store))
     };
     let groups: Vec<Vec<_>> = layout.iter().map(|group| group.iter().map(inspect).collect()).collect();
     groups.iter().for_each(|group| copies_are_equal::check(group));

@@ -34,6 +34,7 @@ mod scenario;
 mod server;
 mod shared_names;
 mod sharing;
+mod snapshots;
 mod split_brain;
 mod stale_copy;
 mod streaming;

@@ -34,6 +34,7 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::SharedFile, 100),
     (Scenario::RoundTrips, 4),
     (Scenario::Racks, 10),
+    (Scenario::Snapshots, 200),
 ];
 
 fn is_soak() -> bool {
@@ -105,6 +106,7 @@ const fn revealing_scenario(bug: Bug) -> Scenario {
     let mutation = match bug {
         Bug::General(mutation) => mutation,
         Bug::Lease(LeaseMutation::KeepRecalledRange | LeaseMutation::GrantOverlappingRange) => return Scenario::SharedFile,
+        Bug::Snapshot(_) => return Scenario::Snapshots,
         Bug::Checksum(_) => return Scenario::BitRot,
         Bug::Lease(_) => return Scenario::SharedDirectory,
     };

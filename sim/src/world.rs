@@ -3,12 +3,13 @@
 use crate::mount::MountPoint;
 use crate::operator::{self, Operator};
 use crate::os::{self, Host, chance, net, pick};
-use crate::server::{SERVERS, Server, servers};
+use crate::server::brick_disk::BrickDisk;
+use crate::server::{SERVERS, Server, server_of, servers};
 use crate::workload::keys::KeyClients;
 use crate::workload::{MOUNTS_MAX, Workload};
 use std::rc::Rc;
 
-/// The one volume.
+/// The volume that every scenario has.
 pub const VOLUME: &str = "v";
 
 pub struct World {
@@ -43,6 +44,11 @@ impl World {
         hosts.sort_unstable();
         hosts.dedup();
         hosts
+    }
+
+    /// The disk of the brick `HOST:/DIR`.
+    pub fn disk(&self, brick: &str) -> BrickDisk {
+        self.servers[server_of(brick)].disks().get(brick).expect("each brick has a disk")
     }
 
     pub fn has_mount(&self, host: Host) -> bool {

@@ -21,13 +21,18 @@ pub struct Object {
 
 /// All objects in a brick's index, with or without a name.
 pub fn objects(store: &mut SimStore) -> BTreeMap<Gfid, Object> {
+    gfids(store).into_iter().map(|gfid| (gfid, object(store, gfid))).collect()
+}
+
+/// Their gfids.
+pub fn gfids(store: &mut SimStore) -> Vec<Gfid> {
     let mut gfids = vec![Gfid::ROOT, Gfid::FAR];
     for part in 0..=u8::MAX {
         for bucket in store.heal_filled(part).expect("list buckets") {
             gfids.extend(store.heal_objects(bucket, None, usize::MAX).expect("list a bucket"));
         }
     }
-    gfids.into_iter().map(|gfid| (gfid, object(store, gfid))).collect()
+    gfids
 }
 
 fn object(store: &mut SimStore, gfid: Gfid) -> Object {
@@ -48,11 +53,17 @@ fn object(store: &mut SimStore, gfid: Gfid) -> Object {
 
 /// `group` has the name and the objects of each brick.
 pub fn check(group: &[(String, BTreeMap<Gfid, Object>)]) {
+    let difference = compare(group).err();
+    require!(difference.is_none(), "{}", difference.unwrap_or_default());
+}
+
+/// The error describes the first difference.
+pub fn compare(group: &[(String, BTreeMap<Gfid, Object>)]) -> Result<(), String> {
     let (first, expected) = &group[0];
     for (name, objects) in group {
-        for gfid in expected.keys().chain(objects.keys()) {
-            let (a, b) = (expected.get(gfid), objects.get(gfid));
-            require!(a == b, "the copies of {gfid} differ: {first} has {a:?}, {name} has {b:?}");
+        if let Some(gfid) = expected.keys().chain(objects.keys()).find(|gfid| expected.get(gfid) != objects.get(gfid)) {
+            return Err(format!("the copies of {gfid} differ: {first} has {:?}, {name} has {:?}", expected.get(gfid), objects.get(gfid)));
         }
     }
+    Ok(())
 }

@@ -15,6 +15,8 @@ pub mod no_wrong_byte;
 pub mod nothing_is_left_over;
 pub mod operations_are_atomic;
 pub mod quotas_hold;
+pub mod snapshots_are_consistent;
+pub mod snapshots_never_change;
 pub mod synced_data_survives;
 pub mod tenants_are_confined;
 pub mod the_system_recovers;

@@ -5,7 +5,7 @@ use crate::os::{elapsed, ms};
 use brickraft_driver::task::sleep;
 use std::time::Duration;
 
-const RECOVERY_MAX: Duration = Duration::from_secs(90);
+pub const RECOVERY_MAX: Duration = Duration::from_secs(90);
 
 /// Repeats `attempt` until it succeeds.
 pub async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T {

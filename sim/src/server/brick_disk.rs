@@ -19,10 +19,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// How often a hung call looks whether the disk works again.
 const HUNG_POLL: Duration = os::ms(50);
+
+thread_local! {
+    /// The host on which a heal has last changed a brick.
+    pub static HEALED: watch::Sender<os::Host> = watch::Sender::new(os::Host(0));
+}
 
 /// What is on a disk, and how it behaves.
 #[derive(Clone)]
@@ -144,9 +149,14 @@ impl OpenBrick {
         self.disk.wait();
         self.in_memory(work)
     }
+
+    fn healing<T>(&mut self, work: impl FnOnce(&mut SimStore) -> T) -> T {
+        HEALED.with(|healed| healed.send_replace(os::current_process().host()));
+        self.on_disk(work)
+    }
 }
 
-/// Passes methods on through [`OpenBrick::in_memory`] or [`OpenBrick::on_disk`].
+/// Passes methods on through one of the three above.
 macro_rules! forward {
     ($how:ident: $(fn $name:ident($($arg:ident: $type:ty),*) -> $result:ty;)*) => {
         $(fn $name(&mut self, $($arg: $type),*) -> $result {
@@ -288,20 +298,22 @@ impl HealStore for OpenBrick {
         fn heal_make(gfid: Gfid, kind: FileKind, rdev: u64, target: Option<&[u8]>) -> Res<()>;
         fn heal_place_dir(gfid: Gfid, parent: Gfid, name: &[u8]) -> Res<Option<Place>>;
         fn heal_to_limbo(gfid: Gfid) -> Res<Option<Place>>;
-        fn heal_link(parent: Gfid, name: &[u8], gfid: Gfid) -> Res<()>;
-        fn heal_unlink(parent: Gfid, name: &[u8]) -> Res<()>;
         fn heal_set_attr(gfid: Gfid, attr: &ExactAttr) -> Res<()>;
         fn heal_set_xattr(gfid: Gfid, name: &[u8], value: Option<&[u8]>) -> Res<()>;
-        fn heal_write(gfid: Gfid, offset: u64, data: &Bytes) -> Res<()>;
         fn heal_punch(gfid: Gfid, offset: u64, len: u64) -> Res<()>;
         fn heal_allocated(gfid: Gfid, offset: u64, end: u64) -> Res<(Ranges, Option<u64>)>;
         fn heal_reserve(gfid: Gfid, offset: u64, len: u64) -> Res<()>;
         fn heal_truncate(gfid: Gfid, size: u64) -> Res<()>;
-        fn heal_remove(gfid: Gfid) -> Res<()>;
         fn heal_flush(gfid: Gfid) -> Res<()>;
         fn heal_orphan(gfid: Gfid) -> Res<()>;
         fn heal_signature(gfid: Gfid) -> Res<Option<Bytes>>;
         fn heal_set_signature(gfid: Gfid, value: Option<&[u8]>) -> Res<()>;
+    }
+    forward! { healing:
+        fn heal_link(parent: Gfid, name: &[u8], gfid: Gfid) -> Res<()>;
+        fn heal_unlink(parent: Gfid, name: &[u8]) -> Res<()>;
+        fn heal_write(gfid: Gfid, offset: u64, data: &Bytes) -> Res<()>;
+        fn heal_remove(gfid: Gfid) -> Res<()>;
     }
     forward! { in_memory:
         fn heal_filled(part: u8) -> Res<Vec<Bucket>>;

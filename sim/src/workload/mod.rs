@@ -17,6 +17,7 @@ use crate::checks::acknowledged_or_error::check_error;
 use crate::checks::namespace_is_a_tree;
 use crate::os::{chance, elapsed, ms, pick, random, random_ms};
 use crate::promises::Since;
+use crate::snapshots::model::Model;
 use brickraft_driver::thread::sleep;
 use brickraft_vocabulary::fop::Gfid;
 use files::{File, Writer, sync_dir};
@@ -109,6 +110,8 @@ pub struct Workload {
     replaced: RefCell<Vec<Rc<Replaced>>>,
     races: Races,
     grants: Grants,
+    /// Its applications run instead of the actions.
+    pub model: Option<Rc<Model>>,
 }
 
 impl std::fmt::Display for Workload {
@@ -141,12 +144,17 @@ impl Workload {
             replaced,
             races: Races::default(),
             grants: Grants::default(),
+            model: None,
         }
     }
 
     /// Only moves things between directories.
     pub fn renames() -> Self {
         Self { actions: vec![Action::Move], scatters: true, is_in_step: true, ..Self::random(false) }
+    }
+
+    pub fn of_model(model: Rc<Model>) -> Self {
+        Self { model: Some(model), ..Self::random(false) }
     }
 
     fn next_number(&self) -> u64 {

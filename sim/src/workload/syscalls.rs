@@ -140,6 +140,11 @@ impl Mount {
         Ok(self.make(Fop::MkDir { parent, name: name(entry), gfid, mode: 0o755, uid: 0, gid: 0 })?.gfid)
     }
 
+    pub fn symlink(&self, parent: Gfid, entry: &str, target: Bytes) -> Result<()> {
+        let gfid = Gfid::in_bucket(parent.bucket(), brickraft_driver::random());
+        self.make(Fop::Symlink { parent, name: name(entry), gfid, target, uid: 0, gid: 0 }).map(drop)
+    }
+
     /// With `O_EXCL` and mode 0.
     pub fn create(&self, parent: Gfid, entry: &str) -> Result<Descriptor> {
         let gfid = Gfid::in_bucket(parent.bucket(), brickraft_driver::random());

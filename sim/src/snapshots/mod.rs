@@ -1,0 +1,191 @@
+//! Scenarios for snapshots and what is built on them. In this one the operator takes, reads and deletes snapshots of a busy volume, before
+//! and during every kind of fault.
+
+pub mod catalog;
+mod change;
+pub mod model;
+pub mod tree;
+
+use crate::checks::the_system_recovers::eventually;
+use crate::checks::{copies_are_equal, nothing_is_left_over, snapshots_are_consistent, snapshots_never_change};
+use crate::faults::{Fault, draw, episode};
+use crate::mount::{MountPoint, visit, visit_source};
+use crate::operator;
+use crate::os::trace::event;
+use crate::os::{chance, elapsed, ms, net, pick, random, random_ms};
+use crate::promises::Since;
+use crate::scenario::{FAULTS, check_bricks, wait_for_bricks};
+use crate::workload::Workload;
+use crate::world::{VOLUME, World};
+use brickraft_brick::heal::HealStore;
+use brickraft_driver::task::sleep;
+use brickraft_vocabulary::fop::FileKind;
+use catalog::{Catalog, Snapshot};
+use change::Change;
+use futures_util::future::join;
+use model::{Model, SCOPES};
+use std::rc::Rc;
+use tree::Tree;
+
+/// The operator deletes a snapshot when there are so many.
+const SNAPSHOTS_MAX: usize = 4;
+
+/// A volume with its applications and snapshots.
+struct Fixture {
+    world: Rc<World>,
+    model: Rc<Model>,
+    catalog: Catalog,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        let model = Rc::new(Model::new());
+        let world = Rc::new(World::new(Workload::of_model(model.clone())));
+        world.keys.stop();
+        world.start_volume(*pick(&[1, 2, 2, 3]), *pick(&[1, 2, 2, 2, 2, 2, 3])).await;
+        let fixture = Self { world, model: model.clone(), catalog: Catalog::new() };
+        visit(fixture.catalog.host, move |mount| model.prepare(mount)).await.expect("nothing has failed");
+        fixture
+    }
+
+    /// Starts the applications unless they run, and gives them some time.
+    async fn work(&self) {
+        self.world.mounts.iter().for_each(MountPoint::start);
+        self.model.burst();
+        sleep(random_ms(100, 1_500)).await;
+    }
+
+    async fn take(&mut self) -> Rc<Snapshot> {
+        self.model.burst();
+        sleep(random_ms(0, 30)).await;
+        self.catalog.take(pick::<&str>(&SCOPES), Some(&self.model)).await
+    }
+
+    /// Mounts `source` and reads its directory `from` as `top`, while the system is healthy.
+    async fn read(&self, source: &str, from: &str, top: &'static str) -> Tree {
+        event!("reading {source}{from}");
+        let (from, since) = (from.to_owned(), Since::now());
+        match visit_source(self.catalog.host, source.to_owned(), move |mount| Tree::read(mount, &from, top)).await {
+            Ok(tree) => tree,
+            Err(error) => {
+                snapshots_never_change::check_error(source, &error, since);
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Stops the applications, and returns what the volume holds. Afterwards the model is exact.
+    async fn quiesce(&self) -> Tree {
+        self.world.unmount_all().await;
+        net::expire_half_open();
+        let volume = self.model.volume.get();
+        wait_for_bricks(&self.world, &operator::layout_of(volume).await, nothing_is_left_over::keeps_intents).await;
+        let tree = self.read(volume, "", "").await;
+        self.model.timeline("", elapsed()).iter().for_each(|now| snapshots_are_consistent::check("the live volume", &tree, now));
+        self.model.load(&tree);
+        tree
+    }
+
+    async fn use_snapshots(&mut self) {
+        for _ in 0..random(1..=3) {
+            self.model.burst();
+            sleep(random_ms(0, *pick(&[30, 1_500]))).await;
+            match (random(0..3), self.catalog.snapshots.len()) {
+                (0, 2..) | (_, SNAPSHOTS_MAX..) => self.catalog.delete_any().await,
+                (1, _) => self.catalog.verify(vec![self.catalog.any()]).await,
+                _ => _ = self.take().await,
+            }
+        }
+    }
+
+    /// Waits for trimming to end, with equal copies of all versions.
+    async fn compare_copies(&self) {
+        for group in operator::layout().await {
+            let objects = |brick: &String| (brick.clone(), copies_are_equal::objects(&mut self.world.disk(brick).state().store));
+            eventually("equal copies", async || copies_are_equal::compare(&group.iter().map(objects).collect::<Vec<_>>())).await;
+        }
+    }
+
+    /// Flips a bit in one copy of every file: live and retired ones, saved blocks and maps.
+    async fn rot(&self) {
+        // Regions that a crash has left open have no valid checksums until then.
+        sleep(ms(10_000)).await;
+        for group in operator::layout().await.iter().filter(|group| group.len() > 1) {
+            let objects = copies_are_equal::objects(&mut self.world.disk(&group[0]).state().store);
+            for (&gfid, object) in objects.iter().filter(|(_, object)| object.attr.kind == FileKind::File && object.attr.size > 0) {
+                let (brick, from) = (pick(group), if chance(0.5) { 0 } else { random(0..object.attr.size) });
+                let disk = self.world.disk(brick);
+                let store = &mut disk.state().store;
+                if let Ok(Some((offset, _))) = store.heal_next_data(gfid, from) {
+                    event!("{gfid} rots at {offset} on {brick}");
+                    store.damage_flip(gfid, offset, random(0..8)).and_then(|()| store.heal_flush(gfid)).expect("it has data there");
+                }
+            }
+        }
+    }
+
+    /// Removes all files of the live volume.
+    async fn remove_files(&self) {
+        let mut tree = self.quiesce().await;
+        let removals: Vec<_> = Change::remove_all(&tree).into_iter().filter(|change| change.kind != FileKind::Dir).collect();
+        removals.iter().for_each(|change| change.apply(&mut tree));
+        let remove = visit(self.catalog.host, move |mount| removals.iter().try_for_each(|change| change.execute(mount)));
+        remove.await.expect("the system is healthy");
+        self.model.load(&tree);
+    }
+
+    /// Deletes the snapshots in any order. Then the bricks must hold only the live tree.
+    async fn finish(mut self) {
+        let tree = self.quiesce().await;
+        while !self.catalog.snapshots.is_empty() {
+            self.catalog.verify_all().await;
+            self.catalog.delete_any().await;
+            sleep(random_ms(0, 2_500)).await;
+        }
+        self.check_bricks(VOLUME, &tree).await;
+    }
+
+    async fn check_bricks(&self, volume: &str, tree: &Tree) {
+        check_bricks(&self.world, &operator::layout_of(volume).await, &tree.0.values().map(|entry| entry.id).collect()).await;
+    }
+}
+
+/// The faults of one episode.
+fn draw_faults() -> Vec<Fault> {
+    draw(&[FAULTS, &[Fault::ChangeGroupCount; 10], &[Fault::InterruptedHeal; 4], &[Fault::ReplaceBrick]].concat())
+}
+
+/// The main function of the operator's process. It does nothing if `wanted` names faults and no episode begins with one of them.
+pub async fn play(wanted: &[Fault]) {
+    let episodes: Vec<_> = (0..random(1..=3)).map(|_| draw_faults()).collect();
+    if !wanted.is_empty() && !episodes.iter().any(|faults| wanted.contains(&faults[0])) {
+        return;
+    }
+    let mut fixture = Fixture::start().await;
+    let world = fixture.world.clone();
+    for faults in episodes {
+        for _ in 0..if fixture.catalog.snapshots.is_empty() { 3 } else { 1 } {
+            fixture.work().await;
+            fixture.take().await;
+        }
+        // An old copy that starts alone serves what it has, until the volume is recovered.
+        if faults == [Fault::OldBrickAllDown] {
+            episode(&world, &faults).await;
+        } else {
+            join(episode(&world, &faults), fixture.use_snapshots()).await;
+        }
+        fixture.catalog.verify_all().await;
+        if !fixture.model.is_exact() {
+            fixture.quiesce().await;
+        }
+    }
+    world.unmount_all().await;
+    fixture.compare_copies().await;
+    if chance(0.25) {
+        fixture.rot().await;
+        fixture.work().await;
+        // That also removes the damage which no read has met.
+        fixture.remove_files().await;
+    }
+    fixture.finish().await;
+}

@@ -1,0 +1,148 @@
+//! Applications that change a tree, and every state that it has had.
+//!
+//! The tree has a few *areas*. All mounts change all areas, but each area has one change at a time. So its states form a sequence,
+//! whichever mounts and groups they involve, while changes in different areas overlap.
+
+use super::change::{Action, Change, finish_unlinked};
+use super::tree::{Tree, is_within};
+use crate::checks::require;
+use crate::checks::snapshots_are_consistent::{State, Timeline};
+use crate::os::trace::note;
+use crate::os::{chance, elapsed, pick, random_ms};
+use crate::promises::Promise::{Delivery, NoErrors, Retention};
+use crate::promises::Since;
+use crate::workload::syscalls::{Descriptor, Mount, Result};
+use crate::world::VOLUME;
+use brickraft_driver::thread::sleep;
+use brickraft_vocabulary::fop::{FileKind, Gfid};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+const AREAS: [&str; 3] = ["/t/a", "/c", "/t/b"];
+/// The directories of which snapshots are taken. No change crosses their boundaries.
+pub const SCOPES: [&str; 5] = ["", "", "", "/t", "/t/a"];
+/// The changes that fill each area at first.
+const FIRST_CHANGES: usize = 30;
+/// The changes of a [burst](Model::burst).
+const BURST_CHANGES: usize = 40;
+
+#[derive(Default)]
+struct Area {
+    is_locked: Cell<bool>,
+    states: RefCell<Vec<State>>,
+}
+
+impl Area {
+    fn tree(&self) -> Rc<Tree> {
+        self.states.borrow().last().expect("it was loaded").tree.clone()
+    }
+
+    fn execute(&self, mount: &Mount, change: &Change) -> Result<()> {
+        let (mut tree, previous) = (Tree::clone(&self.tree()), self.states.borrow().len() - 1);
+        change.apply(&mut tree);
+        self.states.borrow_mut().push(State { tree: Rc::new(tree), from: elapsed(), until: Duration::MAX });
+        let (began, result) = (elapsed(), change.execute(mount));
+        note!("from {began:.6?}: {change:?} -> {result:?}");
+        let mut states = self.states.borrow_mut();
+        result.map(|()| states[previous].until = elapsed()).inspect_err(|_| _ = states.pop())
+    }
+}
+
+pub struct Model {
+    /// The volume that new mounts change.
+    pub volume: Cell<&'static str>,
+    /// The threads of a killed mount may keep those of an earlier load.
+    areas: RefCell<[Rc<Area>; AREAS.len()]>,
+    loaded: Cell<Since>,
+    /// The probability that a mount leaves its usual area, and so takes another mount's leases.
+    sharing: f64,
+    burst: Cell<usize>,
+}
+
+impl Model {
+    pub fn new() -> Self {
+        let (areas, burst) = Default::default();
+        Self { volume: Cell::new(VOLUME), areas, loaded: Cell::new(Since::now()), sharing: *pick(&[0.0, 0.1, 1.0]), burst }
+    }
+
+    /// Creates the areas and fills them.
+    pub fn prepare(&self, mount: &Mount) -> Result<()> {
+        for path in ["/t".to_owned()].into_iter().chain(AREAS.iter().flat_map(|area| ["", "/k"].map(|name| format!("{area}{name}")))) {
+            // A directory that is created at the top gets a bucket of its own.
+            let ((parent, name), first_name) = (path.rsplit_once('/').expect("an absolute path"), path.replace('/', "-"));
+            let dir = mount.mkdir(Gfid::ROOT, &first_name)?;
+            mount.rename((Gfid::ROOT, &first_name), (mount.resolve(parent)?, name), 0)?;
+            chance(0.2).then(|| mount.spread(dir)).transpose()?;
+        }
+        self.load(&Tree::read(mount, "", "").map_err(|(_, errno)| errno)?);
+        let mut unlinked = None;
+        (0..FIRST_CHANGES * AREAS.len()).for_each(|step| self.step(mount, step % AREAS.len(), &mut unlinked));
+        unlinked.into_iter().for_each(|file| mount.close(file));
+        AREAS.iter().try_for_each(|area| mount.fsync(&mut mount.open_dir(area)?))
+    }
+
+    /// Starts again from what the volume holds. Nothing is mounted.
+    pub fn load(&self, volume: &Tree) {
+        self.loaded.set(Since::now());
+        self.areas.replace(AREAS.map(|path| {
+            let mut tree = volume.subtree(path);
+            tree.0.values_mut().for_each(|entry| entry.mtime = None);
+            let state = State { tree: Rc::new(tree), from: Duration::ZERO, until: Duration::MAX };
+            Rc::new(Area { states: RefCell::new(vec![state]), ..Area::default() })
+        }));
+    }
+
+    /// False from a fault that may lose changes until the next load.
+    pub fn is_exact(&self) -> bool {
+        self.loaded.get().kept(&[Delivery, Retention, NoErrors])
+    }
+
+    /// The states of the areas in `scope` from `began` until now, if they are known.
+    pub fn timeline(&self, scope: &str, began: Duration) -> Option<Timeline> {
+        let states = |area: &Area| area.states.borrow().iter().filter(|state| state.until >= began).cloned().collect();
+        let areas = AREAS.into_iter().zip(self.areas.borrow().clone()).filter(|(path, _)| is_within(path, scope));
+        self.is_exact().then(|| areas.map(|(path, area)| (path, states(&area))).collect())
+    }
+
+    /// The next changes follow each other closely.
+    pub fn burst(&self) {
+        self.burst.set(BURST_CHANGES);
+    }
+
+    /// One thread of an application on mount number `index`.
+    pub fn run(&self, mount: &Mount, index: usize, go_on: impl Fn() -> bool) {
+        let (mut unlinked, mut area) = (None, index);
+        while go_on() {
+            if self.burst.get() > 0 || chance(0.03) {
+                if chance(0.3) {
+                    area = if chance(self.sharing) { crate::os::random(0..AREAS.len()) } else { index };
+                }
+                self.step(mount, area, &mut unlinked);
+            }
+            sleep(random_ms(0, if self.burst.get() > 0 { 4 } else { 20 }));
+        }
+        unlinked.into_iter().for_each(|file| finish_unlinked(mount, file));
+    }
+
+    /// `unlinked`: a file that this thread has kept open beyond its last name.
+    fn step(&self, mount: &Mount, area: usize, unlinked: &mut Option<Descriptor>) {
+        unlinked.take_if(|_| chance(0.1)).into_iter().for_each(|file| finish_unlinked(mount, file));
+        let area = self.areas.borrow()[area].clone();
+        if area.is_locked.replace(true) {
+            return;
+        }
+        self.burst.set(self.burst.get().saturating_sub(1));
+        for change in Change::draw(&area.tree()) {
+            let (tree, is_unlink) = (area.tree(), matches!(change, Change { kind: FileKind::File, action: Action::Remove, .. }));
+            if is_unlink && unlinked.is_none() && tree.paths_of(tree.0[&change.path].id).len() == 1 && chance(0.5) {
+                *unlinked = change.open(mount).ok();
+            }
+            if let Err(errno) = area.execute(mount, &change) {
+                require!(!self.is_exact(), "{change:?} failed without a cause: {errno}");
+                break;
+            }
+        }
+        area.is_locked.set(false);
+    }
+}
