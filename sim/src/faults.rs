@@ -69,7 +69,7 @@ pub enum Fault {
 
 impl Fault {
     /// Whether others may overlap it. A restored copy is safe only while the rest of the system is whole.
-    const fn may_overlap(self) -> bool {
+    pub const fn may_overlap(self) -> bool {
         !matches!(self, Self::OldBrick | Self::OldBrickAllDown | Self::OldDataDir | Self::Remount | Self::Checkpoint)
     }
 

@@ -43,11 +43,19 @@ fn open_source(source: &str, write_behind: bool) -> Option<Mount> {
 
 /// Mounts the volume on `host`, runs `work`, and unmounts it.
 pub async fn visit<T: 'static>(host: Host, work: impl FnOnce(&Rc<Mount>) -> T + 'static) -> T {
-    visit_source(host, VOLUME.to_owned(), work).await
+    let (process, result) = run_visitor(host, VOLUME.to_owned(), work).await;
+    every_task_ends::check_exit(process, "a mount").await;
+    result
 }
 
-/// The same for another volume, or a snapshot.
+/// The same for any volume or snapshot. It does not wait for the process to exit, which takes seconds.
 pub async fn visit_source<T: 'static>(host: Host, source: String, work: impl FnOnce(&Rc<Mount>) -> T + 'static) -> T {
+    let (process, result) = run_visitor(host, source, work).await;
+    brickraft_driver::task::spawn(every_task_ends::check_exit(process, "a mount"));
+    result
+}
+
+async fn run_visitor<T: 'static>(host: Host, source: String, work: impl FnOnce(&Rc<Mount>) -> T + 'static) -> (Process, T) {
     let (process, (done, result)) = (os::spawn_process(host, "visitor"), oneshot::channel());
     os::spawn_thread(process, "main", move || {
         let Some(mount) = open_source(&source, true).map(Rc::new) else { return };
@@ -55,9 +63,7 @@ pub async fn visit_source<T: 'static>(host: Host, source: String, work: impl FnO
         mount.client.close();
         let _ = done.send(result);
     });
-    let result = result.await.expect("nothing kills a visitor");
-    every_task_ends::check_exit(process, "a mount").await;
-    result
+    (process, result.await.expect("nothing kills a visitor"))
 }
 
 /// Runs `work` in `count` threads of this process, and waits for them. It gets the thread's number.
@@ -143,7 +149,9 @@ impl MountPoint {
         drop(stop);
         every_task_ends::check_returns("an unmount", unmounted).await;
         event!("mount {} is unmounted", self.index);
-        every_task_ends::check_exit(process, "a mount").await;
+        let exit = every_task_ends::check_exit(process, "a mount");
+        // Runs with a model unmount often, and would spend most of their time here.
+        if self.workload.model.is_some() { drop(brickraft_driver::task::spawn(exit)) } else { exit.await }
     }
 
     /// As SIGKILL.

@@ -204,6 +204,11 @@ impl Operator {
         create_on(SERVERS, (0..groups).flat_map(|_| self.new_group(replica)).collect(), replica).await;
     }
 
+    /// The same for a further volume.
+    pub async fn create_named(&self, volume: &str, groups: usize, replica: usize) {
+        create_volume(volume, (0..groups).flat_map(|_| self.new_group(replica)).collect(), replica).await;
+    }
+
     /// `replace-brick`, or with a single copy `add-brick`.
     pub async fn replace_brick(&self) {
         let layout = layout().await;

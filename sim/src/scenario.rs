@@ -75,6 +75,10 @@ pub enum Scenario {
     Racks,
     /// Snapshots of a busy volume, with every fault: see [`crate::snapshots`].
     Snapshots,
+    /// Restores and clones, with faults: see [`crate::snapshots::restore`].
+    Restore,
+    /// A second volume that follows the first and takes over: see [`crate::snapshots::geo`].
+    GeoReplication,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -141,6 +145,8 @@ impl Scenario {
         Self::RoundTrips,
         Self::Racks,
         Self::Snapshots,
+        Self::Restore,
+        Self::GeoReplication,
     ];
 
     fn groups(self) -> usize {
@@ -180,6 +186,8 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::Racks => return crate::racks::play().await,
         Scenario::Snapshots => return snapshots::play(wanted).await,
+        Scenario::Restore => return snapshots::restore::play().await,
+        Scenario::GeoReplication => return snapshots::geo::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
         Scenario::Striping => return crate::striping::play().await,
         Scenario::SharedDirectory => return sharing::play::<sharing::directory::Directory>().await,

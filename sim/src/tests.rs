@@ -3,7 +3,7 @@
 use crate::runner::{Bug, Outcome, Run, in_parallel};
 use crate::scenario::Scenario;
 #[cfg(debug_assertions)]
-use brickraft_driver::mutation::{LeaseMutation, Mutation};
+use brickraft_driver::mutation::{LeaseMutation, Mutation, SnapshotMutation};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -34,7 +34,9 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::SharedFile, 100),
     (Scenario::RoundTrips, 4),
     (Scenario::Racks, 10),
-    (Scenario::Snapshots, 200),
+    (Scenario::Snapshots, 150),
+    (Scenario::Restore, 100),
+    (Scenario::GeoReplication, 50),
 ];
 
 fn is_soak() -> bool {
@@ -106,6 +108,7 @@ const fn revealing_scenario(bug: Bug) -> Scenario {
     let mutation = match bug {
         Bug::General(mutation) => mutation,
         Bug::Lease(LeaseMutation::KeepRecalledRange | LeaseMutation::GrantOverlappingRange) => return Scenario::SharedFile,
+        Bug::Snapshot(SnapshotMutation::SkipChangedBlocks) => return Scenario::Restore,
         Bug::Snapshot(_) => return Scenario::Snapshots,
         Bug::Checksum(_) => return Scenario::BitRot,
         Bug::Lease(_) => return Scenario::SharedDirectory,
@@ -129,8 +132,13 @@ const fn revealing_scenario(bug: Bug) -> Scenario {
 
 /// Most seeds catch these. The others are tried only in a soak run.
 #[cfg(debug_assertions)]
-const QUICK_MUTATIONS: &[Mutation] =
-    &[Mutation::SkipReadIndex, Mutation::ServeAfterLease, Mutation::TwoCommitPoints, Mutation::IgnoreBoundary];
+const QUICK_MUTATIONS: &[Bug] = &[
+    Bug::General(Mutation::SkipReadIndex),
+    Bug::General(Mutation::ServeAfterLease),
+    Bug::General(Mutation::TwoCommitPoints),
+    Bug::General(Mutation::IgnoreBoundary),
+    Bug::Snapshot(SnapshotMutation::DestroyDeletedFile),
+];
 
 /// Any change to the product changes what a seed does, so this searches, up to many times the seeds that a catch usually takes.
 /// A seed that catches a mutation must be clean without it.
@@ -139,7 +147,7 @@ const QUICK_MUTATIONS: &[Mutation] =
 #[test]
 fn each_mutation_is_caught() {
     let catches = number("SIM_CATCHES").unwrap_or(1);
-    let mutations = if is_soak() { Bug::all() } else { QUICK_MUTATIONS.iter().copied().map(Bug::General).collect() };
+    let mutations = if is_soak() { Bug::all() } else { QUICK_MUTATIONS.to_vec() };
     let mutations = choice("SIM_MUTATION", &Bug::all()).map_or(mutations, |chosen| vec![chosen]);
     let missed = in_parallel(mutations.into_iter(), |mutation| {
         let scenario = choice("SIM_SCENARIO", Scenario::ALL).unwrap_or(revealing_scenario(mutation));

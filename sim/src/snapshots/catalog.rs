@@ -94,12 +94,15 @@ impl Catalog {
     /// Reads snapshots through `.snaps`, and now and then one through its own mount.
     pub async fn verify(&self, mut snapshots: Vec<Rc<Snapshot>>) {
         if let Some(snapshot) = snapshots.pop_if(|_| DIRECTORY.get().is_empty() && chance(0.3)) {
-            visit_source(self.host, format!("snaps/{}/{VOLUME}{}", snapshot.name, snapshot.scope), move |mount| snapshot.verify(mount, "")).await;
+            visit_source(self.host, format!("snaps/{}/{VOLUME}{}", snapshot.name, snapshot.scope), move |mount| snapshot.verify(mount, ""))
+                .await;
         }
         if !snapshots.is_empty() {
             let path = |snapshot: &Snapshot| format!("{}/.snaps/{}", snapshot.scope, snapshot.name);
-            crate::mount::visit(self.host, move |mount| snapshots.iter().for_each(|snapshot| snapshot.verify(mount, &path(snapshot))))
-                .await;
+            visit_source(self.host, VOLUME.into(), move |mount| {
+                snapshots.iter().for_each(|snapshot| snapshot.verify(mount, &path(snapshot)))
+            })
+            .await;
         }
     }
 

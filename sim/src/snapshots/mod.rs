@@ -3,13 +3,15 @@
 
 pub mod catalog;
 mod change;
+pub mod geo;
 pub mod model;
+pub mod restore;
 pub mod tree;
 
 use crate::checks::the_system_recovers::eventually;
 use crate::checks::{copies_are_equal, nothing_is_left_over, snapshots_are_consistent, snapshots_never_change};
 use crate::faults::{Fault, draw, episode};
-use crate::mount::{MountPoint, visit, visit_source};
+use crate::mount::{MountPoint, visit_source};
 use crate::operator;
 use crate::os::trace::event;
 use crate::os::{chance, elapsed, ms, net, pick, random, random_ms};
@@ -19,12 +21,14 @@ use crate::workload::Workload;
 use crate::world::{VOLUME, World};
 use brickraft_brick::heal::HealStore;
 use brickraft_driver::task::sleep;
+use brickraft_management::protocol::Ask;
 use brickraft_vocabulary::fop::FileKind;
 use catalog::{Catalog, Snapshot};
 use change::Change;
 use futures_util::future::join;
 use model::{Model, SCOPES};
 use std::rc::Rc;
+use std::time::Duration;
 use tree::Tree;
 
 /// The operator deletes a snapshot when there are so many.
@@ -42,9 +46,11 @@ impl Fixture {
         let model = Rc::new(Model::new());
         let world = Rc::new(World::new(Workload::of_model(model.clone())));
         world.keys.stop();
+        // The changes of a distant mount stay deferred for longer than a snapshot takes.
+        world.mounts.iter().skip(1).filter(|_| chance(0.4)).for_each(|mount| net::set_distant(mount.host));
         world.start_volume(*pick(&[1, 2, 2, 3]), *pick(&[1, 2, 2, 2, 2, 2, 3])).await;
         let fixture = Self { world, model: model.clone(), catalog: Catalog::new() };
-        visit(fixture.catalog.host, move |mount| model.prepare(mount)).await.expect("nothing has failed");
+        visit_source(fixture.catalog.host, VOLUME.into(), move |mount| model.prepare(mount)).await.expect("nothing has failed");
         fixture
     }
 
@@ -57,8 +63,14 @@ impl Fixture {
 
     async fn take(&mut self) -> Rc<Snapshot> {
         self.model.burst();
-        sleep(random_ms(0, 30)).await;
-        self.catalog.take(pick::<&str>(&SCOPES), Some(&self.model)).await
+        sleep(random_ms(0, 60)).await;
+        let scope = *pick(&SCOPES);
+        if !scope.is_empty() && self.catalog.snapshots.iter().all(|snapshot| snapshot.scope != scope) {
+            self.model.relabels_until.set(Duration::MAX);
+        }
+        let snapshot = self.catalog.take(scope, Some(&self.model)).await;
+        self.model.relabels_until.set(self.model.relabels_until.get().min(elapsed()));
+        snapshot
     }
 
     /// Mounts `source` and reads its directory `from` as `top`, while the system is healthy.
@@ -86,6 +98,18 @@ impl Fixture {
         tree
     }
 
+    /// Runs `job`, most often with an episode that begins at about the same time.
+    async fn during_faults<T>(&self, job: impl Future<Output = T>) -> T {
+        let faults = draw_faults();
+        let disturb = async {
+            sleep(random_ms(0, *pick(&[100, 1_000]))).await;
+            if faults[0].may_overlap() && chance(0.8) {
+                episode(&self.world, &faults).await;
+            }
+        };
+        join(job, disturb).await.0
+    }
+
     async fn use_snapshots(&mut self) {
         for _ in 0..random(1..=3) {
             self.model.burst();
@@ -108,8 +132,9 @@ impl Fixture {
 
     /// Flips a bit in one copy of every file: live and retired ones, saved blocks and maps.
     async fn rot(&self) {
-        // Regions that a crash has left open have no valid checksums until then.
-        sleep(ms(10_000)).await;
+        // Checksums that a power cut or a full disk has lost return with the next scrub (docs/checksums.md).
+        eventually("a scrub", async || operator::command(Ask::VolumeScrub { name: VOLUME.into() }).await).await;
+        sleep(ms(5_000)).await;
         for group in operator::layout().await.iter().filter(|group| group.len() > 1) {
             let objects = copies_are_equal::objects(&mut self.world.disk(&group[0]).state().store);
             for (&gfid, object) in objects.iter().filter(|(_, object)| object.attr.kind == FileKind::File && object.attr.size > 0) {
@@ -129,7 +154,8 @@ impl Fixture {
         let mut tree = self.quiesce().await;
         let removals: Vec<_> = Change::remove_all(&tree).into_iter().filter(|change| change.kind != FileKind::Dir).collect();
         removals.iter().for_each(|change| change.apply(&mut tree));
-        let remove = visit(self.catalog.host, move |mount| removals.iter().try_for_each(|change| change.execute(mount)));
+        let remove =
+            visit_source(self.catalog.host, VOLUME.into(), move |mount| removals.iter().try_for_each(|change| change.execute(mount)));
         remove.await.expect("the system is healthy");
         self.model.load(&tree);
     }

@@ -8,13 +8,14 @@ use super::tree::{Tree, is_within};
 use crate::checks::require;
 use crate::checks::snapshots_are_consistent::{State, Timeline};
 use crate::os::trace::note;
-use crate::os::{chance, elapsed, pick, random_ms};
+use crate::os::{chance, elapsed, ms, pick, random_ms};
 use crate::promises::Promise::{Delivery, NoErrors, Retention};
 use crate::promises::Since;
+use crate::workload::MOUNTS_MAX;
 use crate::workload::syscalls::{Descriptor, Mount, Result};
 use crate::world::VOLUME;
-use brickraft_driver::thread::sleep;
-use brickraft_vocabulary::fop::{FileKind, Gfid};
+use brickraft_driver::{task, thread::sleep};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,8 +25,8 @@ const AREAS: [&str; 3] = ["/t/a", "/c", "/t/b"];
 pub const SCOPES: [&str; 5] = ["", "", "", "/t", "/t/a"];
 /// The changes that fill each area at first.
 const FIRST_CHANGES: usize = 30;
-/// The changes of a [burst](Model::burst).
-const BURST_CHANGES: usize = 40;
+/// The changes of each mount in a [burst](Model::burst).
+const BURST_CHANGES: usize = 16;
 
 #[derive(Default)]
 struct Area {
@@ -57,13 +58,24 @@ pub struct Model {
     loaded: Cell<Since>,
     /// The probability that a mount leaves its usual area, and so takes another mount's leases.
     sharing: f64,
-    burst: Cell<usize>,
+    burst: [Cell<usize>; MOUNTS_MAX],
+    is_paused: Cell<bool>,
+    /// While a directory becomes a project, renames and links in it can fail with `EXDEV` (docs/tenants.md).
+    pub relabels_until: Cell<Duration>,
 }
 
 impl Model {
     pub fn new() -> Self {
-        let (areas, burst) = Default::default();
-        Self { volume: Cell::new(VOLUME), areas, loaded: Cell::new(Since::now()), sharing: *pick(&[0.0, 0.1, 1.0]), burst }
+        let (areas, burst, is_paused, relabels_until) = Default::default();
+        Self {
+            volume: Cell::new(VOLUME),
+            areas,
+            loaded: Cell::new(Since::now()),
+            sharing: *pick(&[0.0, 0.1, 1.0]),
+            burst,
+            is_paused,
+            relabels_until,
+        }
     }
 
     /// Creates the areas and fills them.
@@ -77,12 +89,12 @@ impl Model {
         }
         self.load(&Tree::read(mount, "", "").map_err(|(_, errno)| errno)?);
         let mut unlinked = None;
-        (0..FIRST_CHANGES * AREAS.len()).for_each(|step| self.step(mount, step % AREAS.len(), &mut unlinked));
+        (0..FIRST_CHANGES * AREAS.len()).for_each(|step| _ = self.step(mount, step % AREAS.len(), &mut unlinked));
         unlinked.into_iter().for_each(|file| mount.close(file));
         AREAS.iter().try_for_each(|area| mount.fsync(&mut mount.open_dir(area)?))
     }
 
-    /// Starts again from what the volume holds. Nothing is mounted.
+    /// Starts again from what the volume holds. The applications have ended or are paused.
     pub fn load(&self, volume: &Tree) {
         self.loaded.set(Since::now());
         self.areas.replace(AREAS.map(|path| {
@@ -105,44 +117,64 @@ impl Model {
         self.is_exact().then(|| areas.map(|(path, area)| (path, states(&area))).collect())
     }
 
-    /// The next changes follow each other closely.
+    /// The next changes follow each other closely. It ends a pause.
     pub fn burst(&self) {
-        self.burst.set(BURST_CHANGES);
+        self.burst.iter().for_each(|left| left.set(BURST_CHANGES));
+        self.is_paused.set(false);
+    }
+
+    /// Returns when the last change has reached the bricks of a healthy system.
+    pub async fn pause(&self) {
+        self.is_paused.set(true);
+        while self.areas.borrow().iter().any(|area| area.is_locked.get()) {
+            task::sleep(ms(10)).await;
+        }
+        task::sleep(ms(200)).await;
     }
 
     /// One thread of an application on mount number `index`.
     pub fn run(&self, mount: &Mount, index: usize, go_on: impl Fn() -> bool) {
-        let (mut unlinked, mut area) = (None, index);
+        let (mut unlinked, mut area, burst) = (None, index, &self.burst[index]);
         while go_on() {
-            if self.burst.get() > 0 || chance(0.03) {
+            if self.is_paused.get() {
+                while self.is_paused.get() && go_on() {
+                    sleep(ms(50));
+                }
+                // A restore may have given it a name again.
+                unlinked.take().into_iter().for_each(|file| mount.close(file));
+            } else if burst.get() > 0 || chance(0.05) {
                 if chance(0.3) {
                     area = if chance(self.sharing) { crate::os::random(0..AREAS.len()) } else { index };
                 }
-                self.step(mount, area, &mut unlinked);
+                if self.step(mount, area, &mut unlinked) {
+                    burst.set(burst.get().saturating_sub(1));
+                }
             }
-            sleep(random_ms(0, if self.burst.get() > 0 { 4 } else { 20 }));
+            sleep(random_ms(0, if burst.get() > 0 { 6 } else { 40 }));
         }
         unlinked.into_iter().for_each(|file| finish_unlinked(mount, file));
     }
 
-    /// `unlinked`: a file that this thread has kept open beyond its last name.
-    fn step(&self, mount: &Mount, area: usize, unlinked: &mut Option<Descriptor>) {
+    /// Returns false if the area is in use. `unlinked`: a file that this thread has kept open beyond its last name.
+    fn step(&self, mount: &Mount, area: usize, unlinked: &mut Option<Descriptor>) -> bool {
         unlinked.take_if(|_| chance(0.1)).into_iter().for_each(|file| finish_unlinked(mount, file));
         let area = self.areas.borrow()[area].clone();
         if area.is_locked.replace(true) {
-            return;
+            return false;
         }
-        self.burst.set(self.burst.get().saturating_sub(1));
         for change in Change::draw(&area.tree()) {
             let (tree, is_unlink) = (area.tree(), matches!(change, Change { kind: FileKind::File, action: Action::Remove, .. }));
             if is_unlink && unlinked.is_none() && tree.paths_of(tree.0[&change.path].id).len() == 1 && chance(0.5) {
                 *unlinked = change.open(mount).ok();
             }
+            let began = elapsed();
             if let Err(errno) = area.execute(mount, &change) {
-                require!(!self.is_exact(), "{change:?} failed without a cause: {errno}");
+                let is_relabelled = errno == Errno::EXDEV && began <= self.relabels_until.get();
+                require!(is_relabelled || !self.is_exact(), "{change:?} failed without a cause: {errno}");
                 break;
             }
         }
         area.is_locked.set(false);
+        true
     }
 }
