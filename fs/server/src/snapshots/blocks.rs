@@ -25,6 +25,18 @@ pub(super) fn runs(blocks: &[u64], blocks_max: usize) -> impl Iterator<Item = Ra
     runs.map(|run| run[0] * BLOCK_BYTES..(run[0] + run.len() as u64) * BLOCK_BYTES)
 }
 
+/// Pages of zeros stay holes. If they were written, they would take space, and get no new checksum after a power cut has lost theirs.
+fn nonzero_parts(data: &[u8]) -> Vec<Range<usize>> {
+    const PAGE_BYTES: usize = brickraft_vocabulary::checksum::BLOCK_BYTES as usize;
+    let mut parts: Vec<Range<usize>> = Vec::new();
+    for (start, page) in (0..).step_by(PAGE_BYTES).zip(data.chunks(PAGE_BYTES)).filter(|(_, page)| **page != [0; PAGE_BYTES][..page.len()])
+    {
+        let first = parts.pop_if(|last| last.end == start).map_or(start, |last| last.start);
+        parts.push(first..start + page.len());
+    }
+    parts
+}
+
 /// The caller holds the object's lock, and the version has its record.
 pub(super) struct BlockWriter<'a> {
     job: &'a Job,
@@ -80,7 +92,9 @@ impl<'a> BlockWriter<'a> {
         }
         for range in runs(blocks, PAYLOAD_BYTES_MAX / BLOCK_BYTES as usize) {
             let data = source.read(range.start..range.end.min(size)).await?;
-            batch.extend(data.iter().any(|byte| *byte != 0).then_some((Fop::Write { gfid, offset: range.start }, data)));
+            for part in nonzero_parts(&data) {
+                batch.push((Fop::Write { gfid, offset: range.start + part.start as u64 }, data.slice(part)));
+            }
             if batch.iter().map(|(_, data)| data.len()).sum::<usize>() >= BUFFERED_BYTES_MAX {
                 self.job.change(std::mem::take(&mut batch)).await?;
             }
