@@ -83,7 +83,7 @@ impl<'a> CompoundExecutor<'a> {
 
     /// Has the core execute an operation of `session`. Session 0 is the server itself.
     async fn execute(&mut self, session: u64, position: Position, through: Through, fop: Fop, payload: Bytes) -> Answer {
-        self.server.preserve((session, position.op), (&fop, &payload)).await?;
+        self.server.preserve(self.admission, (session, position.op), (&fop, &payload)).await?;
         if session == self.session {
             self.server.check_boundary(self.admission, &fop, &payload)?;
         }

@@ -175,7 +175,7 @@ impl<'a> Pipeline<'a> {
             let allowed = || self.server.check_time(self.admission, fop, *time).and(self.server.check_boundary(self.admission, fop, &data));
             let check = || self.admission.deferred_refusal(fop).or_else(|| allowed().err());
             let refusal = match check() {
-                None => self.server.preserve((self.session, position.op), (fop, &data)).await.err().or_else(check),
+                None => self.server.preserve(self.admission, (self.session, position.op), (fop, &data)).await.err().or_else(check),
                 refusal => refusal,
             };
             if self.failure().is_some() {

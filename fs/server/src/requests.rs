@@ -50,7 +50,8 @@ impl BrickServer {
     /// # Errors
     /// The connection's own, or `InvalidData` if the mount breaks the protocol.
     pub async fn serve_requests(self: &Rc<Self>, hello: &ClientHello, admission: &Admission, connection: Connection) -> io::Result<()> {
-        if admission.is_denied() {
+        // Session 0 is the server itself.
+        if admission.is_denied() || hello.session == 0 {
             return admission.until_disconnected(Box::pin(deny(connection))).await;
         }
         let Connection { mut incoming, outgoing } = connection;
@@ -249,10 +250,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Saves what the changes of a request destroy. False: that takes long, and the client was told to send the request again.
-    async fn preserve(&mut self, id: u64, changes: impl Iterator<Item = Change<'_>>) -> bool {
+    async fn preserve(&mut self, id: u64, user: Option<User>, changes: impl Iterator<Item = Change<'_>>) -> bool {
         let mut changes = changes.peekable();
         self.server.pass_barrier(changes.peek().copied()).await;
-        let is_done = self.server.preserve_all(self.admission, self.session, changes).await;
+        let is_done = self.server.preserve_all(self.admission, (self.session, user), changes).await;
         if !is_done {
             self.pipeline().drain().await;
             self.pipeline().fail(ReplicaError::Busy);
@@ -299,7 +300,7 @@ impl<'a> Reader<'a> {
             let answer = Box::pin(self.server.answer_snapshot_queries(self.admission, who, position.epoch, &payload)).await;
             return self.answer(id, answer);
         }
-        if !self.preserve(id, [(&fop, &payload[..])].into_iter()).await {
+        if !self.preserve(id, user, [(&fop, &payload[..])].into_iter()).await {
             return;
         }
         let planned = Operations::one(&fop, payload.len());
@@ -312,7 +313,7 @@ impl<'a> Reader<'a> {
             self.answer(id, answer);
             return permit.finish();
         }
-        if let Err(e) = self.server.preserve((self.session, position.op), (&fop, &payload)).await {
+        if let Err(e) = self.server.preserve(self.admission, (self.session, position.op), (&fop, &payload)).await {
             self.reply(id, Err(e));
             return permit.finish();
         }
@@ -333,7 +334,7 @@ impl<'a> Reader<'a> {
         steps.iter().for_each(|step| self.window.reserve(id, step.answer_bytes()));
         self.server.prefetch_for(self.session, &planned).await;
         self.server.prepare_projects(self.admission, self.session, operations(steps, &payload)).await;
-        if !self.preserve(id, operations(steps, &payload).map(|(fop, payload, _)| (fop, payload))).await {
+        if !self.preserve(id, user, operations(steps, &payload).map(|(fop, payload, _)| (fop, payload))).await {
             return;
         }
         let mut permit = self.server.permit(self.admission, self.session, &planned).await;

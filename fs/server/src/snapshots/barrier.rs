@@ -121,6 +121,9 @@ impl BrickServer {
         if let Some(host) = self.snapshots.writers.awaited(id).filter(|_| !SnapshotMutation::SkipLeaseRecall.is_on()) {
             return Err(format!("a mount on {host} has not delivered its changes").into());
         }
+        if stage == Stage::Flush && self.snapshots.saved.borrow().delays_cut() {
+            return Err("a large file is being truncated, and its data is still being saved for the last snapshot".into());
+        }
         let job = Job::new(self)?;
         if job.view(|view| Ok(view.is_gate_changing() || !view.gate().closed.is_empty()))? {
             return Err("a rebalance is in the middle of a step".into());

@@ -101,7 +101,7 @@ impl Job {
         self.view(|view| Ok(view.cuts(bucket)?.iter().copied().filter(|cut| within.contains(cut)).collect()))
     }
 
-    /// Has the core compare a bucket's directories of versions with a second brick, at most once a second. A version that this disk has
+    /// Has the core compare a bucket's directories of versions with a second brick, at most once in a lease period. A version that this disk has
     /// lost would look like an object that has not changed. A repair ends the tenure.
     pub async fn confirm(&self, bucket: Bucket) -> Res {
         let confirmed = &self.server.snapshots.confirmed;
@@ -119,6 +119,11 @@ impl Job {
 
     pub async fn read_record(&self, parent: Gfid, name: &Bytes) -> Res<Option<Vec<u8>>> {
         self.server.prefetch(&Fop::Lookup { parent, name: name.clone() }).await;
+        // A page of names asks each snapshot about each of them, and other requests must not wait for all that.
+        let lookups = &self.server.snapshots.lookups;
+        if lookups.replace(lookups.get().wrapping_add(1)) == u8::MAX {
+            task::yield_now().await;
+        }
         self.view(|view| record::read(|query| view.query(query), parent, name))
     }
 

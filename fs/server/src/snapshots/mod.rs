@@ -44,7 +44,7 @@ pub(crate) use trim::run as trim;
 use brickraft_brick::replica::{ReplicaError, Tenure};
 use brickraft_vocabulary::fop::{Bucket, Errno};
 use brickraft_vocabulary::snapshot::Cut;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 use tokio::sync::watch;
@@ -69,6 +69,9 @@ pub(crate) struct SnapshotState {
     pub barrier: watch::Sender<Option<barrier::Barrier>>,
     pub writers: writers::Writers,
     locks: locks::ObjectLocks,
+    lookups: Cell<u8>,
+    /// The version of the index in which the last trim has left nothing to do.
+    trimmed_index: Cell<Option<u64>>,
     /// See [`job::Job::confirm`].
     confirmed: RefCell<BTreeMap<Bucket, Instant>>,
     saved: RefCell<needs::Saved>,

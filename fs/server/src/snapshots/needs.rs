@@ -2,7 +2,9 @@
 
 use brickraft_brick::replica::{Tenure, changes, named_objects};
 use brickraft_driver::mutation::SnapshotMutation;
+use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, Fop, Gfid, SetAttr};
+use brickraft_vocabulary::leases::DELIVERY;
 use brickraft_vocabulary::pointer::bucket_of_name;
 use brickraft_vocabulary::snapshot::Cut;
 use brickraft_vocabulary::snapshot::layout::{BLOCK_BYTES, is_hidden};
@@ -10,6 +12,7 @@ use brickraft_vocabulary::stripe::SizeOp;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Instant;
 
 /// Entries of the cache. It is emptied when it has more.
 const CACHED_MAX: usize = 1 << 18;
@@ -83,6 +86,8 @@ pub(super) struct Saved {
     /// Names and discards.
     pub done: BTreeSet<(Gfid, Need)>,
     pub discarding: BTreeMap<(Gfid, Need), Discarding>,
+    /// The discards that were under way at the last cut, and when one of them last made progress.
+    restarted: (BTreeSet<(Gfid, Need)>, Option<Instant>),
     /// The words of maps, by their number.
     pub words: BTreeMap<(Gfid, u64), u64>,
 }
@@ -90,8 +95,18 @@ pub(super) struct Saved {
 impl Saved {
     pub fn revalidate(&mut self, valid_for: (Tenure, Cut)) {
         if self.valid_for != valid_for {
-            *self = Self { valid_for, ..Self::default() };
+            *self = Self { valid_for, restarted: (std::mem::take(&mut self.discarding).into_keys().collect(), None), ..Self::default() };
         }
+    }
+
+    pub fn note_progress(&mut self, key: (Gfid, Need), at: Discarding) {
+        self.restarted.1 = self.restarted.0.contains(&key).then(now).or(self.restarted.1);
+        self.discarding.insert(key, at);
+    }
+
+    /// Each cut makes a discard start again. The second one has to wait, or frequent snapshots would keep it from ever ending.
+    pub fn delays_cut(&self) -> bool {
+        self.restarted.1.is_some_and(|at| since(at) < DELIVERY / 4) && self.restarted.0.iter().any(|key| self.discarding.contains_key(key))
     }
 
     pub fn evict(&mut self) {

@@ -8,6 +8,8 @@ use crate::admission::Admission;
 use crate::brick::BrickServer;
 use brickraft_brick::replica::{FOR_MOVER, ReplicaError, changes};
 use brickraft_driver::{now, since, task};
+use brickraft_vocabulary::acl::WRITE;
+use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Fop, Gfid, Reply};
 use brickraft_vocabulary::pointer::bucket_of_name;
 use brickraft_vocabulary::snapshot::Cut;
@@ -29,7 +31,7 @@ impl BrickServer {
     }
 
     /// Waits until the core may have operation `op` of `session`. It must get it without another wait in between.
-    pub(crate) async fn preserve(self: &Rc<Self>, (session, op): (u64, u64), change: Change<'_>) -> Res {
+    pub(crate) async fn preserve(self: &Rc<Self>, admission: &Admission, (session, op): (u64, u64), change: Change<'_>) -> Res {
         while changes(change.0) {
             if *self.snapshots.is_held.borrow() {
                 let _ = Box::pin(self.snapshots.is_held.subscribe().wait_for(|is_held| !is_held)).await;
@@ -38,6 +40,14 @@ impl BrickServer {
             if !self.has_snapshots() || self.snapshot_view(|view| view.has_executed(session, op)) == Some(true) {
                 break;
             }
+            // Any client can write a gate, but only the real mover may skip the saving.
+            if session != 0
+                && self.snapshot_view(|view| view.gate().mover) == Some(session)
+                && !admission.is_mover()
+                && !needs(change.0, change.1).is_empty()
+            {
+                return Err(error(Errno::ESTALE));
+            }
             let Some(round) = Round::plan(self, session, &[change])? else { break };
             Box::pin(round.run()).await?;
         }
@@ -45,14 +55,23 @@ impl BrickServer {
     }
 
     /// Saves for all changes of a request at once, and leaves errors to [`Self::preserve`]. Returns false if a large truncation or
-    /// punch is still making progress after a second, which the client must hear before it times out.
-    pub(crate) async fn preserve_all(self: &Rc<Self>, admission: &Admission, session: u64, all: impl Iterator<Item = Change<'_>>) -> bool {
+    /// punch is still making progress after a while, which the client must hear before it times out.
+    pub(crate) async fn preserve_all(
+        self: &Rc<Self>,
+        admission: &Admission,
+        (session, user): (u64, Option<User>),
+        all: impl Iterator<Item = Change<'_>>,
+    ) -> bool {
         let mut all = all.filter(|(fop, _)| changes(fop)).peekable();
         if all.peek().is_none() || !self.has_snapshots() {
             return true;
         }
         let is_allowed =
             |(fop, payload): &Change<'_>| admission.refusal(fop).is_none() && self.check_boundary(admission, fop, payload).is_ok();
+        // The permissions of squashed users are checked later, and a refused truncation must not copy the file.
+        let is_unchecked =
+            |(gfid, need): &(Gfid, Need)| matches!(need, Need::Discard(..)) && !self.open_files.allows(session, *gfid, WRITE);
+        let all = all.filter(|(fop, payload)| admission.anonymous(user) == Ok(None) || !needs(fop, payload).iter().any(is_unchecked));
         let (all, began) = (all.filter(is_allowed).collect::<Vec<_>>(), now());
         while let Ok(Some(round)) = Round::plan(self, session, &all) {
             if since(began) > LEASE && round.needs.iter().any(|(_, need)| matches!(need, Need::Discard(..))) {

@@ -76,7 +76,8 @@ impl Saver<'_> {
         self.add_names(&mut batch, version, &object, &needs).await?;
         job.change(batch).await?;
         let size = if object.attr.kind == FileKind::File { object.attr.size } else { 0 };
-        round.saved(|saved| _ = saved.floors.entry(*gfid).or_insert(size));
+        // After a trim the heir is an older version, which may be shorter.
+        round.saved(|saved| _ = saved.floors.entry(*gfid).and_modify(|floor| *floor = size.min(*floor)).or_insert(size));
         needs.retain(|need| matches!(*need, Need::Overwrite(start, _) | Need::Discard(start, _) if start < size));
         if needs.is_empty() { Ok(()) } else { self.save_data(BlockWriter::open(job, version, &object).await?, needs).await }
     }
@@ -118,7 +119,7 @@ impl Saver<'_> {
         writer.save(blocks).await?;
         for (key, end, at) in discards {
             if at.offset < end.min(floor) {
-                round.saved(|saved| saved.discarding.insert(key, at));
+                round.saved(|saved| saved.note_progress(key, at));
                 continue;
             }
             // Appends save nothing, and could fill the holes that a truncation has cut off.

@@ -218,3 +218,21 @@ fn snapshots_and_diffs_match_the_live_tree() {
         task::run_event_loop(Box::pin(run)).unwrap();
     }
 }
+
+#[test]
+fn a_write_goes_on_after_its_version_was_merged_into_a_shorter_one() {
+    let run = async {
+        let (mut test, gfid) = (Test { brick: Fixture::new().await, random: 0, dirs: Vec::new(), files: Vec::new() }, Gfid([7; 16]));
+        let create = Fop::Create { parent: Gfid::ROOT, name: "f".into(), gfid, mode: 0o600, uid: 0, gid: 0, open: false };
+        test.call(create, Bytes::new()).await.unwrap();
+        for cut in [Cut(1), Cut(2)] {
+            markers::add(&test.job(), &[(cut, Marker::default())], MarkerState::Ready).await.unwrap();
+            test.call(Fop::Append { gfid }, "more".into()).await.unwrap();
+        }
+        markers::advance(&test.job(), &[Cut(2)], MarkerState::Deleted).await.unwrap();
+        trim::pass(&test.job()).await.unwrap();
+        let write = test.call(Fop::Write { gfid, offset: 1 }, "x".into());
+        assert!(matches!(task::timeout(std::time::Duration::from_secs(30), write).await, Ok(Ok(_))));
+    };
+    task::run_event_loop(Box::pin(run)).unwrap();
+}

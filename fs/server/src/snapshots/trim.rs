@@ -44,6 +44,10 @@ pub(super) async fn pass(job: &Job) -> Res {
     let _lock = job.lock(Gfid::FAR).await;
     let deleted: BTreeSet<Cut> =
         job.markers(|all| all.iter().filter(|(_, state, _)| *state == MarkerState::Deleted).map(|(cut, ..)| cut).collect())?;
+    let (state, index) = (&job.server.snapshots, job.view(|view| Ok(view.index_version()))?);
+    if state.trimmed_index.get() == Some(index) && *state.trimmed.borrow() == (job.tenure, deleted.clone()) {
+        return Ok(());
+    }
     let (mut result, mut next, mut trimmed) = (Ok(()), (!deleted.is_empty()).then_some(Bucket(0)), deleted.clone());
     while let Some(from) = next
         && let Some(bucket) = job.view(|view| view.next_bucket(from, |cut| deleted.contains(&cut)))?
@@ -57,7 +61,8 @@ pub(super) async fn pass(job: &Job) -> Res {
         next = bucket.0.checked_add(1).map(Bucket);
         task::yield_now().await;
     }
-    job.server.snapshots.trimmed.replace((job.tenure, trimmed));
+    state.trimmed_index.set(result.is_ok().then_some(index));
+    state.trimmed.replace((job.tenure, trimmed));
     result
 }
 

@@ -38,8 +38,11 @@ fn retirements(records: &ProjectRecords, view: &ClusterView, volume: &VolumeReco
     let confined = records.with_pinned(&volume.id, confined_paths(view, volume));
     let is_needed = |project: &Project| project.limits().is_some() || (!project.is_displaced && confined.contains(&project.path));
     let snapshots = view.snapshots_of(&volume.id);
+    // In a snapshot of the volume, only a nested project's record shows that its objects are within a tenant's directory.
+    let keeps_nested = snapshots.all().any(|snapshot| snapshot.projects.is_empty());
     let unneeded = projects
         .unsettled()
+        .filter(|(_, project)| !keeps_nested || project.parent == ProjectId::ROOT)
         .filter(|(id, project)| project.phase != Phase::Dissolving && !snapshots.needs_project(*id) && !is_needed(project));
     // No object has the root's label.
     unneeded.map(|(id, old)| (id, (id != ProjectId::ROOT).then(|| Project { phase: Phase::Dissolving, ..old.clone() }))).collect()

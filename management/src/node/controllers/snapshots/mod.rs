@@ -81,11 +81,6 @@ pub async fn hold(cx: &Context, volume: &str, name: &str, holder: &str) -> Resul
     change_holds(cx, volume, name, |holds| holds.insert(holder.to_owned())).await?
 }
 
-/// Ends a hold, if it exists.
-pub async fn release(cx: &Context, volume: &str, name: &str, holder: &str) -> Result<()> {
-    change_holds(cx, volume, name, |holds| holds.remove(holder)).await.map(drop)
-}
-
 /// `edit` returns whether it has changed anything. The inner error says that the snapshot does not exist.
 async fn change_holds(
     cx: &Context,

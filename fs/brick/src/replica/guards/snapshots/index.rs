@@ -12,13 +12,15 @@ pub struct CutIndex {
     /// Only buckets that have a [`past_dir`], each in ascending order.
     cuts: BTreeMap<Bucket, Vec<Cut>>,
     unknown: BucketSet,
+    /// Counts the changes.
+    pub version: u64,
     /// The first bytes of the buckets among which the empty ones are known.
     scanned: BTreeSet<u8>,
 }
 
 impl Default for CutIndex {
     fn default() -> Self {
-        Self { cuts: BTreeMap::new(), unknown: BucketSet::full(), scanned: BTreeSet::new() }
+        Self { cuts: BTreeMap::new(), unknown: BucketSet::full(), version: 0, scanned: BTreeSet::new() }
     }
 }
 
@@ -27,6 +29,7 @@ impl CutIndex {
     pub fn note(&mut self, fop: &Fop) {
         let dirs = fop.names().filter_map(|(dir, name)| if dir == Gfid::FAR { object_of(name) } else { Some(dir) });
         for dir in dirs.filter(|dir| *dir == past_dir(dir.bucket())) {
+            self.version += 1;
             self.cuts.remove(&dir.bucket());
             self.unknown.insert(dir.bucket());
         }

@@ -81,6 +81,12 @@ impl SnapshotView<'_> {
         self.primary.guards.snapshots.markers(self.cx)
     }
 
+    /// It changes when a bucket gains or loses a cut.
+    #[must_use]
+    pub const fn index_version(&self) -> u64 {
+        self.primary.guards.snapshots.index.version
+    }
+
     /// Whether [`Self::cuts`] needs no disk.
     #[must_use]
     pub fn knows_cuts(&self, bucket: Bucket) -> bool {
