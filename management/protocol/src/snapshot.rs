@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+/// Part of the refusal after which the command waits, and asks again.
+pub const STILL_LABELLING: &str = "are still being labelled for its first snapshot";
 /// The default limit on the snapshots of one directory, or of the volume as a whole.
 pub const SCOPE_SNAPSHOTS_MAX: usize = 256;
 /// The snapshots of all scopes of a volume.

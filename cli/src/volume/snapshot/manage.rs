@@ -4,7 +4,7 @@ use super::status;
 use crate::Context_;
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_fs::project::{normalize, split_source};
-use brickraft_management::snapshot::{NewSnapshot, Origin, SnapshotRecord, SnapshotRequest};
+use brickraft_management::snapshot::{NewSnapshot, Origin, STILL_LABELLING, SnapshotRecord, SnapshotRequest};
 use clap::Args;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
@@ -119,7 +119,18 @@ impl Create {
                 _ => bail!("unexpected {word:?}; usage: {CREATE_USAGE}"),
             }
         }
-        for record in send(c, &SnapshotRequest::SnapshotCreate { volume: volume.into(), snapshot })? {
+        let request = SnapshotRequest::SnapshotCreate { volume: volume.into(), snapshot };
+        let created = loop {
+            match send(c, &request) {
+                // The server has waited for as long as one request may.
+                Err(e) if format!("{e:#}").contains(STILL_LABELLING) => {
+                    eprintln!("waiting: the directory's files {STILL_LABELLING}");
+                    std::thread::sleep(std::time::Duration::from_secs(1));
+                }
+                result => break result?,
+            }
+        };
+        for record in created {
             c.print.show(&to_json(&record), |_| format!("snapshot create: success: Snap {} created successfully", record.name));
         }
         Ok(())

@@ -56,6 +56,12 @@ fn begin(run: &mut Run<'_>, items: &[&Item]) -> Res {
         let present = old.filter(|_| !run.plan.is_from_live()).and_then(|old| chunks(&old).ok()).unwrap_or_default();
         added.extend(chunks(new)?.difference(&present).map(|chunk| ((Gfid::FAR, far_name(*chunk, fill.gfid)), (*chunk, FileKind::File))));
     }
+    if run.plan.is_in_place {
+        // A directory can come back with the label of a project that has dissolved since.
+        let tops = items.iter().filter(|(fill, new)| fill.base != Base::Known && ProjectId::of(fill.gfid) == new.label.project);
+        let above = run.source.describe(run.plan.to, &Vec::from_iter(tops.filter_map(|(_, new)| new.parent)))?;
+        run.cursor.relabelled.extend(above.into_iter().flatten().map(|dir| dir.label.project));
+    }
     // XFS would fill holes with the space that it preallocates for a growing file.
     let large = items.iter().filter(|(_, new)| new.attr.kind == FileKind::File && new.attr.size > PAYLOAD_BYTES_MAX as u64);
     run.target

@@ -18,8 +18,8 @@ pub(super) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const BATCH_MAX: usize = 1024;
 /// Pages that are asked for at once.
 const PAGES_MAX: usize = 256;
-/// A cursor with more directories does not fit into the store. A later one is stored instead.
-const STORED_DIRS_MAX: usize = 4096;
+/// A cursor with more directories or files does not fit into the store. A later one is stored instead.
+const STORED_MAX: usize = 4096;
 /// A source that leads to more directories at once is faulty.
 const PENDING_MAX: usize = 1 << 22;
 
@@ -100,7 +100,7 @@ impl<'a> Run<'a> {
             } else {
                 return Ok(());
             }
-            if since(self.last_checkpoint) >= CHECKPOINT_INTERVAL && self.cursor.dirs.len() <= STORED_DIRS_MAX {
+            if since(self.last_checkpoint) >= CHECKPOINT_INTERVAL && self.cursor.dirs.len().max(self.cursor.fills.len()) <= STORED_MAX {
                 self.checkpoint()?;
             }
         }

@@ -48,7 +48,7 @@ impl Tree {
             }
             (Fop::GetAttr { .. }, _) => Reply::Attr(self.show(reader, node, reader.attr(gfid)?)?),
             // The name was looked up before the volume became a target. The next lookup ties the file to a snapshot.
-            (Fop::Open { .. }, Origin::Target) => return Err(Errno::ESTALE),
+            (Fop::Open { .. } | Fop::Read { .. } | Fop::Lseek { .. }, Origin::Target) => return Err(Errno::ESTALE),
             (&Fop::Open { flags, .. }, _) => {
                 reader.call(Fop::Open { gfid, flags })?;
                 self.aliases.count_open(self.aliases.register(node)?, 1);

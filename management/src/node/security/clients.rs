@@ -21,6 +21,7 @@ use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::{normalize, split_source};
 use brickraft_vocabulary::wire::USERS;
 use brickraft_volume::options::{ALLOW, REJECT};
+use brickraft_volume::rebalance::Rebalance;
 use std::cell::RefCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -173,7 +174,9 @@ impl Clients {
             rights.admit(verdict.map_or(Access::Denied, |_| access(volume, session)));
         }
         let (records, check) = (self.cluster.changes(), self.features_check(brick, session, rights.clone()));
-        let is_mover = move || volume_of(&records.borrow(), brick).is_some_and(|volume| is_mover(volume, session));
+        // A mover that was stopped still removes its unfinished copy, with the versions in it.
+        let is_named = move |rebalance: &Rebalance| rebalance.mover == session || rebalance.lanes.iter().any(|lane| lane.mover == session);
+        let is_mover = move || volume_of(&records.borrow(), brick).and_then(|volume| volume.rebalance.as_ref()).is_some_and(is_named);
         Ok(Admission::new(rights, is_mover).on_features(check).with_host(caller.address.to_string()))
     }
 

@@ -6,6 +6,7 @@ use super::secure::credential_create;
 use crate::geo::{Call, Command, GeoRequest, Point, Role, Round, Session, Status, attach, statuses};
 use crate::node::bricks::Bricks;
 use crate::node::context::{clock_s, exists, value};
+use crate::node::controllers::geo::clients::Reader;
 use crate::node::controllers::geo::limits;
 use crate::node::controllers::geo::link::Link;
 use crate::node::controllers::geo::receiver::Receivers;
@@ -15,6 +16,7 @@ use crate::protocol::Ask;
 use crate::records::ClusterView;
 use crate::snapshot::Origin;
 use anyhow::{Context as _, Result, ensure};
+use brickraft_volume::apply::WHOLE_VOLUME;
 use brickraft_volume::record::GEO_KEY;
 use serde_json::Value;
 use std::rc::Rc;
@@ -89,7 +91,12 @@ impl GeoCommands {
             (Command::Resync, Role::Source | Role::Demoted) => expected = Link::greet(side, session).await?.2,
             _ => {}
         }
-        side.try_update(&|session, _| {
+        side.try_update(&|session, volume| {
+            // A resync can be given up until it begins to change files.
+            let is_forced = matches!(command, Command::Delete { force: true } | Command::Promote { force: true });
+            if is_forced && session.role == Role::Resyncing && !volume.workers.contains_key(WHOLE_VOLUME) {
+                session.role = Role::Superseded;
+            }
             ensure!(session.term == expected.term, "a volume of the session was promoted meanwhile; try again");
             session.obey(&command)
         })
@@ -108,7 +115,13 @@ impl GeoCommands {
             Call::Hello(theirs) => side.update(&|session| session.meet(&theirs)).await?,
             Call::Offer(offer) => self.receivers.accept(side, offer).await?,
             Call::Cancel => side.update(&|session| session.attempt += 1).await?,
-            Call::Yield(theirs) => side.try_update(&|session, _| session.yield_to(&theirs)).await?,
+            Call::Yield(theirs) => {
+                let session = side.read().await?;
+                if let Some(base) = session.common().filter(|_| session.role == Role::Demoted && !session.sync.is_pending()) {
+                    ensure!(!Reader::new(side).await?.has_changed(base.cut).await?, "it has unsent changes; run `demote` there again");
+                }
+                side.try_update(&|session, _| session.yield_to(&theirs)).await?
+            }
             Call::Poll(attempt) => return value(self.receivers.poll(id, attempt).await?),
             Call::Relay { attempt, answered } => {
                 let next;

@@ -146,10 +146,17 @@ impl Attempt {
             let round = session.round.get_or_insert_with(|| fresh.clone());
             round.is_abandoned |= round.snapshot.id != fresh.snapshot.id;
         };
-        let (writer, mut session) = Writer::claim(side, &begin).await?;
+        let (mut writer, mut session) = Writer::claim(side, &begin).await?;
         if resumable(&session, offer).is_none() {
             writer.undo(&session).await?;
-            session = side.update(&|session| session.round = Some(fresh.clone())).await?;
+            // The tree is whole, so a waiting rebalance gets its turn. The round may need the space.
+            side.try_update(&|session, volume| {
+                session.round = None;
+                release(volume, WHOLE_VOLUME);
+                Ok(())
+            })
+            .await?;
+            (writer, session) = Writer::claim(side, &begin).await?;
         }
         let start = session.round.and_then(|round| round.cursor).map(Cursor::deserialize).transpose()?.unwrap_or_default();
         let (plan, first) = (Plan::replicate(offer.from, offer.snapshot.cut), start.clone());

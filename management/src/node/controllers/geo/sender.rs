@@ -41,7 +41,10 @@ pub async fn step(side: &Side, known: &Session) -> Result<()> {
         })
         .await?;
     } else if session.verifies {
-        verify(side, link, theirs, &session).await?;
+        // It would start over, and rounds would wait for it again.
+        if let Err(e) = verify(side, link, theirs, &session).await {
+            side.update(&|session| (session.verifies, session.error) = (false, Some(printable(&format!("verify: {e:#}"))))).await?;
+        }
     } else if is_due(&session) {
         send(side, link, theirs).await?;
     }

@@ -2,11 +2,12 @@
 
 use super::clients::{Reader, Writer};
 use super::side::Side;
-use crate::geo::{Role, Session};
+use crate::geo::{Role, Round, Session};
 use crate::node::context::claims::check_no_jobs;
+use crate::node::context::is_rebalancing;
 use crate::node::controllers::snapshots;
 use crate::snapshot::{NewSnapshot, Origin};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use brickraft_volume::apply::{WHOLE_VOLUME, release};
 
 /// Applies `edit` once the live tree equals the base.
@@ -26,7 +27,9 @@ async fn settle(side: &Side, differs: bool, edit: &dyn Fn(&mut Session)) -> Resu
 }
 
 pub async fn promote(side: &Side) -> Result<()> {
-    settle(side, side.read().await?.round.is_some(), &|session| session.role = Role::Source).await
+    // A round is due at once, so that the old source hears of the new term.
+    let first = Round { revision: super::quotas::revision(&side.cx.cluster.view(), &side.volume_id), ..Round::new(None, 0) };
+    settle(side, side.read().await?.round.is_some(), &|session| (session.role, session.round) = (Role::Source, Some(first.clone()))).await
 }
 
 pub async fn resync(side: &Side) -> Result<()> {
@@ -35,7 +38,11 @@ pub async fn resync(side: &Side) -> Result<()> {
     let Some((name, base)) = session.unsent.as_ref().zip(session.base.as_ref()) else {
         return settle(side, false, &|session| session.role = Role::Target).await;
     };
-    check_no_jobs(&view, side.volume(&view)?)?;
+    let record = side.volume(&view)?;
+    check_no_jobs(&view, record)?;
+    // They were planned for a source, and may change gfids or names.
+    let is_busy = is_rebalancing(record) || record.check.as_ref().is_some_and(|check| check.repair && check.findings.is_none());
+    ensure!(!is_busy || record.workers.contains_key(WHOLE_VOLUME), "waiting for the volume's rebalance or repair to end");
     // It comes first, because it also makes mounts deliver their deferred changes.
     if view.snapshots_of(&side.volume_id).named(name).is_none() {
         let mut new = NewSnapshot::new(name, "/", Origin::Restore);

@@ -14,10 +14,10 @@ use crate::snapshot_job::{Job, JobKind, JobState};
 use anyhow::{Context as _, Result, bail, ensure};
 use brickraft_driver::{now, since, thread};
 use brickraft_engine::kv::types::RangeRequest;
-use brickraft_vocabulary::fop::Errno;
+use brickraft_vocabulary::fop::{Errno, if_any};
 use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::project::{Phase, Project, ProjectId, Projects, split_source};
-use brickraft_vocabulary::snapshot::query::Query;
+use brickraft_vocabulary::snapshot::query::{Answer, Query};
 use brickraft_volume::apply::{Applier, ApplyError, Cursor, Observer, Plan, Source, WHOLE_VOLUME};
 use brickraft_volume::maintenance::Maintenance;
 use brickraft_volume::network::Network;
@@ -132,6 +132,19 @@ impl Attempt<'_> {
             let undone = taken.map(|safety| applier.undo(safety.cut, &[&safety.projects[..], &snapshot.projects].concat(), self));
             return Ok(undone.transpose().map(|_| (JobState::Cancelled, None))?);
         }
+        // The operator has confirmed a path, and the snapshot follows its directory.
+        if taken.is_none() && snapshot.path != "/" {
+            match applier.client().walk_path(&snapshot.path) {
+                Ok(found) if found.last() == Some(&job.dir) => {}
+                Ok(_) | Err(Errno::ENOENT | Errno::ENOTDIR) => {
+                    return Ok((
+                        JobState::Cancelled,
+                        Some(format!("the directory was renamed; move it back to {target}, or clone {name}")),
+                    ));
+                }
+                Err(e) => return Err(e.into()),
+            }
+        }
         let (mut new, volume, holder) = (NewSnapshot::new(&safety_name, &snapshot.path, Origin::Restore), volume.clone(), job.to_string());
         (new.dir, new.description) = (Some(job.dir), format!("The state before snapshot {name} was restored"));
         let safety = match taken {
@@ -139,7 +152,14 @@ impl Attempt<'_> {
             // A snapshot can appear after its request has failed, so it gets its hold only now.
             None => self.assignment.call_with(async move |cx| hold(&cx, &volume, &create(&cx, &volume, new).await?.name, &holder).await)?,
         };
-        let relabelled = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self)?.relabelled;
+        let mut relabelled = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self)?.relabelled;
+        // A deleted directory can come back from a time before it was a project.
+        let projects = view.projects_of(&job.target_id);
+        let dirs = Vec::from_iter(projects.iter().filter(|(id, _)| projects.ancestry(*id).any(|above| above == job.project)));
+        let queries = Vec::from_iter(dirs.iter().map(|(_, project)| Query::Describe(snapshot.cut, project.dir)));
+        for ((id, _), answer) in dirs.into_iter().zip(applier.client().ask(&queries)?) {
+            relabelled.extend(matches!(if_any(answer)?, Some((Answer::Object(dir), _)) if dir.label.project != id).then_some(id));
+        }
         self.label(job, move |all| relabelled.iter().filter_map(|id| all.get(*id).cloned()).collect())
     }
 
@@ -160,10 +180,19 @@ impl Attempt<'_> {
             // A copy that is partly removed would pass for a published one.
             self.checkpoint(&Cursor::default()).map_err(ApplyError::Checkpoint)?;
             applier.discard(source, plan, self)?;
-            return Ok((JobState::Cancelled, None));
+            return Ok((JobState::Cancelled, job.error.clone()));
         }
         applier.apply(source, plan, cursor, self)?;
-        applier.publish(plan, job.dir, name)?;
+        let published = applier.publish(plan, job.dir, name);
+        // The parent is gone or the name is taken, which no retry changes.
+        if let Err(e @ ApplyError::Failed(_, Errno::ENOENT | Errno::EEXIST)) = &published {
+            self.update(|view, mut job, transaction| {
+                (job.state, job.error) = (JobState::Cancelling, Some(e.to_string()));
+                transaction.put_job(view, &job);
+                Ok(())
+            })?;
+        }
+        published?;
         // The parent may have got a quota meanwhile.
         let (above, used) = (applier.client().walk_path(parent).unwrap_or_default(), job.project);
         let project = move |all: &Projects| all.get(above.iter().rev().find_map(|dir| all.on(*dir)).filter(|id| *id != used)?).cloned();

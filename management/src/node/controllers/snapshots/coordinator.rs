@@ -10,7 +10,7 @@ use crate::node::context::{Context, PEER_ALIVE, PEER_ANSWER, Progress, TRIES_MAX
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
-use crate::snapshot::{NewSnapshot, SnapshotRecord, SnapshotState, Snapshots, VOLUME_SNAPSHOTS_MAX, snapshot_key};
+use crate::snapshot::{NewSnapshot, STILL_LABELLING, SnapshotRecord, SnapshotState, Snapshots, VOLUME_SNAPSHOTS_MAX, snapshot_key};
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::{now, since, task};
@@ -81,7 +81,7 @@ impl Coordinator {
         if needs_project {
             self.projects.pin(&volume.id, &path);
             let (dir, is_ready) = self.projects.make_project(cx, &volume, &path, |_| {}).await?;
-            ensure!(is_ready, "the files in {path} are still being labelled for its first snapshot; try again later");
+            ensure!(is_ready, "the files in {path} {STILL_LABELLING}; try again later");
             new.dir = Some(dir);
         }
         let ((answer, answered), state) = (oneshot::channel(), self.start(&volume));

@@ -5,7 +5,9 @@ use crate::node::context::claims::check_snapshot;
 use crate::node::context::{clock_s, started};
 use crate::node::controllers::walks::Slot;
 use crate::records::{ClusterView, VolumeRecord};
-use crate::snapshot::{DESCRIPTION_BYTES_MAX, INTERNAL_SNAPSHOTS_MAX, NewSnapshot, SnapshotRecord, SnapshotState, VOLUME_SNAPSHOTS_MAX};
+use crate::snapshot::{
+    DESCRIPTION_BYTES_MAX, INTERNAL_SNAPSHOTS_MAX, NewSnapshot, STILL_LABELLING, SnapshotRecord, SnapshotState, VOLUME_SNAPSHOTS_MAX,
+};
 use crate::snapshot_policy::Limits;
 use anyhow::{Result, bail, ensure};
 use brickraft_vocabulary::fop::{Gfid, NAME_BYTES_MAX};
@@ -58,10 +60,7 @@ pub fn projects(view: &ClusterView, volume: &VolumeRecord, SnapshotRecord { dir,
     if *dir == Gfid::ROOT {
         return Ok(Vec::new());
     }
-    ensure!(
-        all.get(top).is_some_and(|project| project.phase == Phase::Ready),
-        "the files in {path} are still being labelled for its first snapshot; try again later"
-    );
+    ensure!(all.get(top).is_some_and(|project| project.phase == Phase::Ready), "the files in {path} {STILL_LABELLING}; try again later");
     let below = all.iter().filter(|(_, project)| project.parent != ProjectId::ROOT && all.ancestry(project.parent).any(|id| id == top));
     let mut nested: Vec<ProjectId> = below.map(|(id, _)| id).chain([top]).collect();
     nested.sort_unstable();
