@@ -143,11 +143,7 @@ impl Run {
 /// The faults that are likely to reveal a mutation; none: any run may. Skipping the seeds without them only saves time.
 const fn revealing_faults(bug: Bug) -> &'static [Fault] {
     use Fault::{Checkpoint, Crash, FullDisk, Isolate, OldBrickAllDown, PowerCut, PowerCutAll, Reset, Split};
-    let mutation = match bug {
-        Bug::General(mutation) => mutation,
-        Bug::Snapshot(SnapshotMutation::SkipSavedBlockSync | SnapshotMutation::SkipSnapshotSync) => return &[PowerCutAll],
-        _ => return &[],
-    };
+    let Bug::General(mutation) = bug else { return &[] };
     match mutation {
         Mutation::CommitWithoutMajority => &[Isolate, Split],
         Mutation::AckBeforeSecondary => &[Crash, PowerCut, Isolate, Split],

@@ -75,6 +75,8 @@ pub enum Scenario {
     Racks,
     /// Snapshots of a busy volume, with every fault: see [`crate::snapshots`].
     Snapshots,
+    /// A snapshot of deferred writes, and a power cut: see [`crate::snapshots::unsynced`].
+    UnsyncedSnapshot,
     /// Restores and clones, with faults: see [`crate::snapshots::restore`].
     Restore,
     /// A second volume that follows the first and takes over: see [`crate::snapshots::geo`].
@@ -145,6 +147,7 @@ impl Scenario {
         Self::RoundTrips,
         Self::Racks,
         Self::Snapshots,
+        Self::UnsyncedSnapshot,
         Self::Restore,
         Self::GeoReplication,
     ];
@@ -185,7 +188,8 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::BusyDirectory => return crate::busy_directory::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::Racks => return crate::racks::play().await,
-        Scenario::Snapshots => return snapshots::play(wanted).await,
+        Scenario::Snapshots => return snapshots::play().await,
+        Scenario::UnsyncedSnapshot => return snapshots::unsynced::play().await,
         Scenario::Restore => return snapshots::restore::play().await,
         Scenario::GeoReplication => return snapshots::geo::play().await,
         Scenario::LargePool => return crate::large_pool::play().await,
@@ -254,7 +258,7 @@ async fn run_episodes(world: &World, episodes: &[Vec<Fault>]) {
     for faults in episodes {
         sleep(random_ms(300, 2_000)).await;
         if let Some(catalog) = &mut catalog {
-            catalog.take("", None).await;
+            catalog.take("", |_| None).await;
         }
         episode(world, faults).await;
     }

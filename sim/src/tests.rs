@@ -35,6 +35,7 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::RoundTrips, 4),
     (Scenario::Racks, 10),
     (Scenario::Snapshots, 150),
+    (Scenario::UnsyncedSnapshot, 30),
     (Scenario::Restore, 100),
     (Scenario::GeoReplication, 50),
 ];
@@ -109,6 +110,9 @@ const fn revealing_scenario(bug: Bug) -> Scenario {
         Bug::General(mutation) => mutation,
         Bug::Lease(LeaseMutation::KeepRecalledRange | LeaseMutation::GrantOverlappingRange) => return Scenario::SharedFile,
         Bug::Snapshot(SnapshotMutation::SkipChangedBlocks) => return Scenario::Restore,
+        Bug::Snapshot(SnapshotMutation::SkipLeaseRecall | SnapshotMutation::SkipSavedBlockSync | SnapshotMutation::SkipSnapshotSync) => {
+            return Scenario::UnsyncedSnapshot;
+        }
         Bug::Snapshot(_) => return Scenario::Snapshots,
         Bug::Checksum(_) => return Scenario::BitRot,
         Bug::Lease(_) => return Scenario::SharedDirectory,
@@ -138,6 +142,7 @@ const QUICK_MUTATIONS: &[Bug] = &[
     Bug::General(Mutation::TwoCommitPoints),
     Bug::General(Mutation::IgnoreBoundary),
     Bug::Snapshot(SnapshotMutation::DestroyDeletedFile),
+    Bug::Snapshot(SnapshotMutation::SkipLeaseRecall),
 ];
 
 /// Any change to the product changes what a seed does, so this searches, up to many times the seeds that a catch usually takes.

@@ -1,6 +1,5 @@
 //! The snapshots that the operator has taken, and what each must hold.
 
-use super::model::Model;
 use super::tree::Tree;
 use crate::checks::snapshots_are_consistent::{self, Timeline};
 use crate::checks::the_system_recovers::eventually;
@@ -15,6 +14,7 @@ use crate::world::VOLUME;
 use brickraft_management::snapshot::{NewSnapshot, Origin, SnapshotRecord, SnapshotRequest};
 use std::cell::OnceCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 pub struct Snapshot {
     pub name: String,
@@ -63,13 +63,13 @@ impl Catalog {
     }
 
     /// Repeats the command until it succeeds. An attempt that failed may have taken the snapshot.
-    pub async fn take(&mut self, scope: &'static str, model: Option<&Model>) -> Rc<Snapshot> {
+    pub async fn take(&mut self, scope: &'static str, timeline_since: impl FnOnce(Duration) -> Option<Timeline>) -> Rc<Snapshot> {
         self.taken += 1;
         let (name, began) = (format!("s{}", self.taken), elapsed());
         let snapshot = NewSnapshot::new(&name, if scope.is_empty() { "/" } else { scope }, Origin::User);
         let request = SnapshotRequest::SnapshotCreate { volume: VOLUME.into(), snapshot };
         eventually("a snapshot", async || command(&request).await).await;
-        self.add(name, scope, model.and_then(|model| model.timeline(scope, began))).await
+        self.add(name, scope, timeline_since(began)).await
     }
 
     /// Adds a snapshot that exists. Without a timeline it is read at once, so that later damage shows.

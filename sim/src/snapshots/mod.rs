@@ -7,6 +7,7 @@ pub mod geo;
 pub mod model;
 pub mod restore;
 pub mod tree;
+pub mod unsynced;
 
 use crate::checks::the_system_recovers::eventually;
 use crate::checks::{copies_are_equal, nothing_is_left_over, snapshots_are_consistent, snapshots_never_change};
@@ -68,7 +69,7 @@ impl Fixture {
         if !scope.is_empty() && self.catalog.snapshots.iter().all(|snapshot| snapshot.scope != scope) {
             self.model.relabels_until.set(Duration::MAX);
         }
-        let snapshot = self.catalog.take(scope, Some(&self.model)).await;
+        let snapshot = self.catalog.take(scope, |began| self.model.timeline(scope, began)).await;
         self.model.relabels_until.set(self.model.relabels_until.get().min(elapsed()));
         snapshot
     }
@@ -181,15 +182,12 @@ fn draw_faults() -> Vec<Fault> {
     draw(&[FAULTS, &[Fault::ChangeGroupCount; 10], &[Fault::InterruptedHeal; 4], &[Fault::ReplaceBrick]].concat())
 }
 
-/// The main function of the operator's process. It does nothing if `wanted` names faults and no episode begins with one of them.
-pub async fn play(wanted: &[Fault]) {
-    let episodes: Vec<_> = (0..random(1..=3)).map(|_| draw_faults()).collect();
-    if !wanted.is_empty() && !episodes.iter().any(|faults| wanted.contains(&faults[0])) {
-        return;
-    }
+/// The main function of the operator's process.
+pub async fn play() {
     let mut fixture = Fixture::start().await;
     let world = fixture.world.clone();
-    for faults in episodes {
+    for _ in 0..random(1..=3) {
+        let faults = draw_faults();
         for _ in 0..if fixture.catalog.snapshots.is_empty() { 3 } else { 1 } {
             fixture.work().await;
             fixture.take().await;

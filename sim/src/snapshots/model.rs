@@ -28,22 +28,33 @@ const FIRST_CHANGES: usize = 30;
 /// The changes of each mount in a [burst](Model::burst).
 const BURST_CHANGES: usize = 16;
 
+/// A directory that has one change at a time.
 #[derive(Default)]
-struct Area {
+pub struct Area {
     is_locked: Cell<bool>,
     states: RefCell<Vec<State>>,
 }
 
 impl Area {
+    pub fn new(mut tree: Tree) -> Self {
+        tree.0.values_mut().for_each(|entry| entry.mtime = None);
+        let state = State { tree: Rc::new(tree), from: Duration::ZERO, until: Duration::MAX };
+        Self { states: RefCell::new(vec![state]), ..Self::default() }
+    }
+
+    pub fn states_since(&self, began: Duration) -> Vec<State> {
+        self.states.borrow().iter().filter(|state| state.until >= began).cloned().collect()
+    }
+
     fn tree(&self) -> Rc<Tree> {
         self.states.borrow().last().expect("it was loaded").tree.clone()
     }
 
-    fn execute(&self, mount: &Mount, change: &Change) -> Result<()> {
+    pub fn record(&self, change: &Change, execute: impl FnOnce() -> Result<()>) -> Result<()> {
         let (mut tree, previous) = (Tree::clone(&self.tree()), self.states.borrow().len() - 1);
         change.apply(&mut tree);
         self.states.borrow_mut().push(State { tree: Rc::new(tree), from: elapsed(), until: Duration::MAX });
-        let (began, result) = (elapsed(), change.execute(mount));
+        let (began, result) = (elapsed(), execute());
         note!("from {began:.6?}: {change:?} -> {result:?}");
         let mut states = self.states.borrow_mut();
         result.map(|()| states[previous].until = elapsed()).inspect_err(|_| _ = states.pop())
@@ -97,12 +108,7 @@ impl Model {
     /// Starts again from what the volume holds. The applications have ended or are paused.
     pub fn load(&self, volume: &Tree) {
         self.loaded.set(Since::now());
-        self.areas.replace(AREAS.map(|path| {
-            let mut tree = volume.subtree(path);
-            tree.0.values_mut().for_each(|entry| entry.mtime = None);
-            let state = State { tree: Rc::new(tree), from: Duration::ZERO, until: Duration::MAX };
-            Rc::new(Area { states: RefCell::new(vec![state]), ..Area::default() })
-        }));
+        self.areas.replace(AREAS.map(|path| Rc::new(Area::new(volume.subtree(path)))));
     }
 
     /// False from a fault that may lose changes until the next load.
@@ -112,9 +118,8 @@ impl Model {
 
     /// The states of the areas in `scope` from `began` until now, if they are known.
     pub fn timeline(&self, scope: &str, began: Duration) -> Option<Timeline> {
-        let states = |area: &Area| area.states.borrow().iter().filter(|state| state.until >= began).cloned().collect();
         let areas = AREAS.into_iter().zip(self.areas.borrow().clone()).filter(|(path, _)| is_within(path, scope));
-        self.is_exact().then(|| areas.map(|(path, area)| (path, states(&area))).collect())
+        self.is_exact().then(|| areas.map(|(path, area)| (path, area.states_since(began))).collect())
     }
 
     /// The next changes follow each other closely. It ends a pause.
@@ -168,7 +173,7 @@ impl Model {
                 *unlinked = change.open(mount).ok();
             }
             let began = elapsed();
-            if let Err(errno) = area.execute(mount, &change) {
+            if let Err(errno) = area.record(&change, || change.execute(mount)) {
                 let is_relabelled = errno == Errno::EXDEV && began <= self.relabels_until.get();
                 require!(is_relabelled || !self.is_exact(), "{change:?} failed without a cause: {errno}");
                 break;
