@@ -49,9 +49,10 @@ fn each_of_many_tenants_has_its_own_snapshot() {
     start_volume(&mut lab, 2, 1);
     let host = &lab.hosts[0];
     let mnt = host.mount("h1", "rep", "mnt");
+    tenants.iter().for_each(|n| fs::create_dir(mnt.join(format!("t{n}"))).expect("mkdir"));
     let snapshot_and_change = |&n: &usize| {
         let dir = mnt.join(format!("t{n}"));
-        fs::create_dir(&dir).and_then(|()| fs::write(dir.join("file"), content(n, 100))).expect("write");
+        fs::write(dir.join("file"), content(n, 100)).expect("write");
         create(host, &format!("s{n}"), &format!("rep/t{n}"));
         fs::write(dir.join("file"), "changed").expect("overwrite");
     };
