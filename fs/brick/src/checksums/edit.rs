@@ -104,7 +104,10 @@ impl FileSums<'_, dyn SumStore + '_> {
         if let Edit::Write { offset, data } = edit {
             self.overwrite(offset, data, &mut update)?;
         } else if start < end {
-            let whole = start.div_ceil(BLOCK_BYTES)..if end >= self.size { END_BLOCK } else { end / BLOCK_BYTES };
+            // A punch that ends inside the last block leaves it allocated, so it still needs a checksum.
+            let keeps_last = end == self.size
+                && matches!(edit, Edit::Zero { offset, len, .. } if offset.saturating_add(len) < end.next_multiple_of(BLOCK_BYTES));
+            let whole = start.div_ceil(BLOCK_BYTES)..if end >= self.size && !keeps_last { END_BLOCK } else { end / BLOCK_BYTES };
             let head_end = end.min(whole.start * BLOCK_BYTES);
             for part in [start..head_end, whole.end.saturating_mul(BLOCK_BYTES).max(head_end)..end].into_iter().filter(|p| !p.is_empty()) {
                 self.overwrite(part.start, &ZEROS[..(part.end - part.start) as usize], &mut update)?;

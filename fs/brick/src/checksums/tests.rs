@@ -128,6 +128,16 @@ fn every_change_keeps_the_checksums_on_a_disk_and_a_deletion_removes_them() {
 }
 
 #[test]
+fn a_last_block_that_a_punch_only_zeroes_is_still_verified() {
+    let mut brick = simulated();
+    brick.write(0, vec![1; 51]);
+    let punch = Fop::Fallocate { gfid: brick.gfid, offset: 0, len: 2000, mode: FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE };
+    brick.checksums.apply(&mut brick.store, &punch, &OpCtx::default(), &[]).unwrap();
+    brick.store.damage_flip(brick.gfid, 0, 2).unwrap();
+    assert_eq!(brick.states(), [BlockState::Bad]);
+}
+
+#[test]
 fn neither_a_power_cut_nor_a_full_disk_makes_a_block_bad() {
     for seed in 0..if std::env::var_os("BRICKRAFT_SOAK").is_some() { 3000 } else { 150 } {
         let (mut brick, rng) = (simulated(), &mut SmallRng::seed_from_u64(seed));
