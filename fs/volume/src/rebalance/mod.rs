@@ -273,9 +273,13 @@ impl<'a, V: Translator, L: Ledger> Mover<'a, V, L> {
         let (client, parent) = (self.group(group)?, Gfid::FAR);
         let (name, gfid) = (Bytes::from(next_name(self.session)), Gfid::in_bucket(Gfid::FAR.bucket(), driver::random()));
         let (target, uid, gid) = (Bytes::from(gate.to_string()), POINTER_ID, POINTER_ID);
-        match client.call_as(&Caller::process(), &Fop::Unlink { parent, name: name.clone() }, &[]) {
-            Ok(_) | Err(Errno::ENOENT) => {}
-            Err(e) => return Err(e.into()),
+        for polls in 0.. {
+            match client.call_as(&Caller::process(), &Fop::Unlink { parent, name: name.clone() }, &[]) {
+                Ok(_) | Err(Errno::ENOENT) => break,
+                // A read-only volume refuses a new mover until the group's server has seen the record that names it.
+                Err(Errno::EROFS) if polls < BUSY_POLLS_MAX => thread::sleep(POLL),
+                Err(e) => return Err(e.into()),
+            }
         }
         client.call_as(&Caller::process(), &Fop::Symlink { parent, name: name.clone(), gfid, target, uid, gid }, &[])?;
         let rename = Fop::Rename { parent, name, new_parent: parent, new_name: Bytes::from_static(GATE), flags: 0 };
