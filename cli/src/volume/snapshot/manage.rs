@@ -125,7 +125,7 @@ impl Create {
                 // The server has waited for as long as one request may.
                 Err(e) if format!("{e:#}").contains(STILL_LABELLING) => {
                     eprintln!("waiting: the directory's files {STILL_LABELLING}");
-                    std::thread::sleep(std::time::Duration::from_secs(1));
+                    std::thread::sleep(crate::volume::wait::PAUSE);
                 }
                 result => break result?,
             }

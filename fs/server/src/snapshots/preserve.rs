@@ -40,13 +40,13 @@ impl BrickServer {
             if !self.has_snapshots() || self.snapshot_view(|view| view.has_executed(session, op)) == Some(true) {
                 break;
             }
-            // Any client can write a gate, but only the real mover may skip the saving.
+            // Any client can write a gate, but only the real mover may skip the saving. Its record may still be on the way.
             if session != 0
                 && self.snapshot_view(|view| view.gate().mover) == Some(session)
                 && !admission.is_mover()
                 && !needs(change.0, change.1).is_empty()
             {
-                return Err(error(Errno::ESTALE));
+                return Err(ReplicaError::Busy);
             }
             let Some(round) = Round::plan(self, session, &[change])? else { break };
             Box::pin(round.run()).await?;
