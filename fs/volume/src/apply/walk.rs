@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A checkpoint leaves the link idle for a sync and a few round trips.
-pub(super) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// A batch ends with the page that brings it to this many names or objects.
 const BATCH_MAX: usize = 1024;
 /// Pages that are asked for at once.
