@@ -2,6 +2,7 @@
 
 mod deb;
 mod levels;
+mod log;
 mod prerequisites;
 mod process;
 mod programs;

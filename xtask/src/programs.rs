@@ -1,5 +1,6 @@
 //! Builds test programs with Cargo and runs them, each in its package's directory as `cargo test` does.
 
+use crate::log::{Log, panics};
 use crate::prerequisites;
 use crate::process::{cargo_with_nice, nice, read_lines, status, stdout, timed};
 use crate::report::Report;
@@ -7,8 +8,8 @@ use crate::targets::{Target, Workspace};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
 /// How to build.
@@ -105,21 +106,20 @@ pub(crate) struct Program<'a> {
 }
 
 impl Program<'_> {
-    /// Runs it with the terminal as its output.
+    /// Runs it, and prints its output as it comes.
     pub(crate) fn run(&self, run: Run) {
-        run.report.record(self.execute(&self.target.label, run, None));
+        let label = &self.target.label;
+        run.report.record(Log::create(label).and_then(|log| log.follow(|| self.execute(label, run, &log))));
     }
 
-    /// Runs it and returns its output, which is also in a file below target/logs. A pipe would stay open as long as any daemon
-    /// that a test left behind.
+    /// Runs it and returns its output.
     pub(crate) fn run_captured(&self, title: &str, run: Run) -> String {
-        let log = PathBuf::from(format!("target/logs/{}.log", title.replace(['/', ' '], "-")));
-        let _ = fs::remove_file(&log);
-        run.report.record(self.execute(title, run, Some(&log)));
-        fs::read(&log).map(|output| format!("xtask: output of {title}\n{}", String::from_utf8_lossy(&output))).unwrap_or_default()
+        let Some(log) = run.report.record(Log::create(title)) else { return String::new() };
+        run.report.record(self.execute(title, run, &log));
+        Some(log.text()).filter(|text| !text.is_empty()).map(|text| format!("xtask: output of {title}\n{text}")).unwrap_or_default()
     }
 
-    fn execute(&self, title: &str, run: Run, log: Option<&Path>) -> Result<()> {
+    fn execute(&self, title: &str, run: Run, log: &Log) -> Result<()> {
         let tests = self.select(run)?;
         if tests.is_empty() {
             return Ok(());
@@ -135,13 +135,10 @@ impl Program<'_> {
             // Unoptimized futures are large.
             command.env("RUST_MIN_STACK", (8 << 20).to_string());
         }
-        if let Some(log) = log {
-            let file = fs::create_dir_all("target/logs").and_then(|()| File::create(log)).context("create a file in target/logs")?;
-            command.stdout(file.try_clone()?).stderr(file);
-        }
-        eprintln!("xtask: running {title}{}", log.map(|log| format!(" > {}", log.display())).unwrap_or_default());
+        command.stdout(log.file.try_clone()?).stderr(log.file.try_clone()?);
+        eprintln!("xtask: running {title} > {}", log.path.display());
         let status = timed(title, || status(&mut command))?;
-        ensure!(status.success(), "tests of {title} failed ({status})");
+        ensure!(status.success(), "tests of {title} failed ({status}){}", panics(&log.text()));
         Ok(())
     }
 
