@@ -100,11 +100,11 @@ impl Bricks {
         files.map(|file| file.len().min(file.blocks() * 512)).sum()
     }
 
-    /// Whether a file or one of its chunks does not match its checksums.
-    fn is_damaged(&self, head: &Path, layout: &Layout) -> io::Result<bool> {
+    /// The results of [`PlainBrick::verify`] for a file and its chunks.
+    fn verify(&self, head: &Path, layout: &Layout) -> io::Result<BTreeSet<Option<bool>>> {
         let chunks = layout.live().flat_map(|extent| extent.chunks()).filter_map(|chunk| self.find(chunk));
         let brick_of = |path: &Path| self.all.iter().find(|brick| path.starts_with(brick.path())).ok_or(io::ErrorKind::NotFound);
-        chunks.chain([head.to_owned()]).try_fold(false, |found, path| Ok(found || brick_of(&path)?.is_damaged(&copy::open(&path)?)?))
+        chunks.chain([head.to_owned()]).map(|path| brick_of(&path)?.verify(&copy::open(&path)?)).collect()
     }
 
     /// Where an object lies that another group names.
@@ -276,11 +276,15 @@ impl Export<'_> {
             joined?;
             return Err(io::Error::other(format!("a chunk or the head is missing or too short; the rest is in {}", partial.display())));
         }
-        if meta.is_file() && self.bricks.is_damaged(&from, &layout.0)? {
+        let verdicts = if meta.is_file() { self.bricks.verify(&from, &layout.0)? } else { BTreeSet::new() };
+        if verdicts.contains(&Some(false)) {
             let damaged = to.with_file_name(format!("{gfid}.damaged"));
             std::fs::rename(to, &damaged)?;
             let hint = "export it from another brick of its group";
             return Err(io::Error::other(format!("it does not match its checksum: {hint}. This copy is in {}", damaged.display())));
+        }
+        if verdicts.contains(&None) {
+            tracing::warn!("{}: it was written recently, and its checksums differ; compare it with another brick's copy", to.display());
         }
         if !unreserved.is_empty() {
             self.reservations.push((to.to_owned(), unreserved));

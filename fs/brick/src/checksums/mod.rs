@@ -30,7 +30,7 @@ use crate::replica::Disk;
 use crate::store::{DataDone, DataOp, OpCtx, SumPart, SumSource, SumStore};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid, Reply, SEEK_DATA, SEEK_HOLE};
 use edit::{Edit, Update};
 use file::FileSums;
 use generations::Generations;
@@ -102,6 +102,20 @@ impl Checksums {
     /// The checksums that the pieces of a read must have; `None` if this brick keeps none. `EIO`: it reaches the end of a file of the wrong size.
     pub fn sums_for_read(&mut self, store: &mut dyn Disk, gfid: Gfid, offset: u64, len: usize) -> Res<Option<Vec<u32>>> {
         self.is_on.then(|| self.file(store, gfid)?.0.sums_for_read(offset, len as u64)).transpose()
+    }
+
+    /// As [`Fop::Lseek`], but a hole where data should be counts as data. So a copy reads it, which repairs it, instead of skipping it.
+    pub fn seek(&mut self, store: &mut dyn Disk, gfid: Gfid, offset: u64, whence: u32) -> FopResult {
+        let found = store.query(&Fop::Lseek { gfid, offset, whence });
+        let Ok((mut file, _)) = self.file(store, gfid) else { return found };
+        let corrected = match (whence, &found) {
+            (SEEK_DATA, Ok(_) | Err(Errno::ENXIO)) => file.lost_data(offset)?,
+            (SEEK_HOLE, &Ok(Reply::Offset(hole))) if file.lost_data(hole)? == Some(hole) => {
+                Some(file.size.min((hole / BLOCK_BYTES + calls::WINDOW_BLOCKS) * BLOCK_BYTES))
+            }
+            _ => None,
+        };
+        corrected.map_or(found, |offset| Ok(Reply::Offset(offset)))
     }
 
     /// Whether the file's size is not the recorded one, and `fop` depends on it. The file is noted as damaged in any case.
@@ -317,8 +331,7 @@ fn note_wrong_size(file: &FileSums<'_, dyn SumStore + '_>, suspects: &mut Suspec
 
 /// Notes those of these blocks whose checksums are wrong or missing, and their regions if they are in doubt.
 fn note_suspects(file: &mut FileSums<'_, dyn SumStore + '_>, suspects: &mut Suspects, first: u64, blocks: &[Block]) -> Res<()> {
-    for (number, _) in (first..).zip(blocks).filter(|(number, block)| !block.has_sum_for(block.actual) && !file.in_flight.contains(number))
-    {
+    for (number, _) in (first..).zip(blocks).filter(|(number, block)| block.needs_sum() && !file.in_flight.contains(number)) {
         suspects.add(file.gfid, number..number + 1);
     }
     let end = first + blocks.len() as u64;

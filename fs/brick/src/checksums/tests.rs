@@ -3,8 +3,10 @@
 use super::calls::{BlockCall, Fix, Patch};
 use super::layout::{REGION_BLOCKS, blocks_of_region};
 use super::*;
+use crate::heal::blocks::{Reconciled, Reconciler};
+use crate::heal::{Side, Step, Work};
 use crate::store::{BrickMeta, DirStore, SimStore};
-use brickraft_vocabulary::checksum::matches;
+use brickraft_vocabulary::checksum::{NO_SUM, SUM_OF_ZEROS, matches};
 use brickraft_vocabulary::fop::{Bucket, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, TimeSpec};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -135,6 +137,17 @@ fn a_last_block_that_a_punch_only_zeroes_is_still_verified() {
     brick.checksums.apply(&mut brick.store, &punch, &OpCtx::default(), &[]).unwrap();
     brick.store.damage_flip(brick.gfid, 0, 2).unwrap();
     assert_eq!(brick.states(), [BlockState::Bad]);
+}
+
+#[test]
+fn zeros_without_a_checksum_get_one_unless_they_are_a_hole() {
+    let mut brick = simulated();
+    brick.store.heal_write(brick.gfid, 2 * BLOCK_BYTES, &vec![0; BLOCK_BYTES as usize].into()).unwrap();
+    let mut reconciler = Reconciler::new(brick.gfid, Side::Local, Reconciled::new(0..3));
+    let mut executor = HealExecutor { checksums: &mut brick.checksums, store: &mut brick.store };
+    while reconciler.step(Time::default(), &mut |call| executor.execute(call)) == Step::More {}
+    let sums = brick.checksums.sums_for_read(&mut brick.store, brick.gfid, 0, 3 * BLOCK_BYTES as usize);
+    assert_eq!(sums, Ok(Some(vec![NO_SUM, NO_SUM, SUM_OF_ZEROS])));
 }
 
 #[test]

@@ -30,15 +30,22 @@ pub struct Block {
     pub state: BlockState,
     /// Its region was open at a crash.
     pub in_doubt: bool,
+    /// It has neither data on the disk nor a checksum.
+    pub is_hole: bool,
 }
 
 impl Block {
     /// What lies beyond the end of a file.
-    pub const HOLE: Self = Self { stored: NO_SUM, actual: SUM_OF_ZEROS, state: BlockState::Unverified, in_doubt: false };
+    pub const HOLE: Self = Self { stored: NO_SUM, actual: SUM_OF_ZEROS, state: BlockState::Unverified, in_doubt: false, is_hole: true };
 
-    /// Whether its stored checksum fits this content. Zeros need none.
+    /// Whether its stored checksum fits this content. Zeros fit a missing one.
     pub const fn has_sum_for(&self, actual: u32) -> bool {
         actual != NO_SUM && (self.stored == actual || (self.stored == NO_SUM && actual == SUM_OF_ZEROS))
+    }
+
+    /// Whether its checksum is wrong or missing. Zeros that are stored on the disk can rot, so they should have one too.
+    pub const fn needs_sum(&self) -> bool {
+        !self.is_hole && (self.stored == NO_SUM || self.stored != self.actual)
     }
 }
 
@@ -65,6 +72,7 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
     /// Compares the actual checksums of the blocks from `first` on with the stored ones.
     pub fn compare(&mut self, first: u64, actual: &[u32]) -> Res<Vec<Block>> {
         let (mut blocks, expected_end) = (Vec::with_capacity(actual.len()), self.wrong_size().map(|size| size.div_ceil(BLOCK_BYTES)));
+        let mut hole_end = 0;
         for (region, part) in by_region(first..first + actual.len() as u64) {
             let (_, in_doubt) = self.state(region)?;
             for (block, stored) in part.clone().zip(self.sums(part)?) {
@@ -77,7 +85,11 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
                     _ if in_doubt => BlockState::Doubtful,
                     _ => BlockState::Bad,
                 };
-                blocks.push(Block { stored, actual, state, in_doubt });
+                let may_be_hole = (stored, actual) == (NO_SUM, SUM_OF_ZEROS);
+                if may_be_hole && block >= hole_end {
+                    hole_end = self.store.next_in_content(self.gfid, block * BLOCK_BYTES)?.unwrap_or(u64::MAX) / BLOCK_BYTES;
+                }
+                blocks.push(Block { stored, actual, state, in_doubt, is_hole: may_be_hole && block < hole_end });
             }
         }
         Ok(blocks)
@@ -89,6 +101,16 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
         let data = if block < end { self.store.next_in_content(self.gfid, block * BLOCK_BYTES)? } else { None };
         let data = data.map(|offset| offset / BLOCK_BYTES);
         Ok(self.next_summed(block..data.unwrap_or(end))?.or(data))
+    }
+
+    /// In the hole at `offset`: the first byte from there on that should be data.
+    pub fn lost_data(&mut self, offset: u64) -> Res<Option<u64>> {
+        if offset >= self.size {
+            return Ok(None);
+        }
+        let first = offset / BLOCK_BYTES;
+        let end = self.store.next_in_content(self.gfid, first * BLOCK_BYTES)?.map_or(self.block_count(), |data| data / BLOCK_BYTES);
+        Ok(self.next_summed(first..end)?.map(|block| offset.max(block * BLOCK_BYTES)))
     }
 
     /// The checksums that the pieces of a read must have. A block of which it has only a part is verified here.

@@ -120,7 +120,7 @@ impl Copies {
                 }
                 Verdict::Use(winner) => {
                     let sum = found[winner].actual;
-                    let outdated = self.indexes().filter(|&index| found[index].actual != sum || !found[index].has_sum_for(sum));
+                    let outdated = self.indexes().filter(|&index| found[index].actual != sum || found[index].needs_sum());
                     outdated.for_each(|index| repairs[index].push((number, found, sum)));
                 }
                 Verdict::Lost => state.is_lost = true,
@@ -271,7 +271,7 @@ mod tests {
                 _ if stored == actual => vec![BlockState::Good],
                 _ => vec![BlockState::Bad, BlockState::Doubtful],
             };
-            states.into_iter().map(move |state| Block { stored, actual, state, in_doubt: state == BlockState::Doubtful })
+            states.into_iter().map(move |state| Block { stored, actual, state, in_doubt: state == BlockState::Doubtful, is_hole: false })
         })
     }
 

@@ -49,6 +49,7 @@ pub fn damaged_blocks(cx: &mut Cx, fop: &Fop, data: &[u8]) -> Option<FileBlocks>
 pub fn query(cx: &mut Cx, fop: &Fop) -> FopResult {
     let call = match *fop {
         _ if !cx.checksums.is_on() => return cx.store.query(fop),
+        Fop::Lseek { gfid, offset, whence } => return cx.checksums.seek(&mut cx.store, gfid, offset, whence),
         Fop::Inspect { gfid, query: Inspection::Sums { offset, end } } if offset.is_multiple_of(CHUNK_BYTES) => {
             HealCall::Sums { gfid, offset, end }
         }

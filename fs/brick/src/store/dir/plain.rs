@@ -2,7 +2,8 @@
 
 use super::namespace::far::{self, far_overflow_path};
 use super::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
-use super::{own, sums::PlainFile, sys, sys::At, sys::LIST_BYTES_MAX};
+use super::sums::{GENERATIONS_FILE, PlainFile};
+use super::{durability::history::HistoryFile, own, sys, sys::At, sys::LIST_BYTES_MAX};
 use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_CHECKSUMS, XATTR_GFID};
 use brickraft_vocabulary::checksum::{self, BLOCK_BYTES};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
@@ -72,6 +73,15 @@ impl PlainBrick {
         let Some(gfid) = At::Fd(file).gfid().map_err(io_error)? else { return Ok(Some(true)) };
         let verdict = crate::checksums::verify_file(&mut PlainFile::open(&private, gfid, file)?, gfid).map_err(io_error)?;
         Ok(if verdict == Some(false) || crate::heal::scrub::is_damaged(file)? { Some(false) } else { verdict })
+    }
+
+    /// Whether it has open regions, in which [`Self::verify`] cannot prove damage.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn has_open_regions(&self) -> std::io::Result<bool> {
+        let record = HistoryFile::peek_at(&File::open(&self.private)?, GENERATIONS_FILE).unwrap_or_default();
+        Ok(crate::checksums::had_open_regions(&record))
     }
 
     /// Whether a file of a former brick differs from what its attributes record: its size, its signature, and the checksums of a small
