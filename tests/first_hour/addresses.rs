@@ -1,6 +1,6 @@
 //! Host names and addresses on machines as they are installed: Debian's /etc/hosts, and IPv6 only.
 
-use crate::support::{BRICKRAFT, Daemon, Netns, command, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, Daemon, Netns, command, output, run, run_unmount, text, wait_for};
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -65,7 +65,7 @@ impl Machine {
         self.ok(&format!("mount {source} {mnt} -o log-file={}", self.path("mount.log")));
         run(&mut self.command(&["sh", "-c", "echo content > $0/file && sync $0/file", &mnt]));
         meanwhile();
-        run(&mut self.command(&["umount", &mnt]));
+        run_unmount(&mut self.command(&["umount", &mnt]));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Small disks, disks of their own, and servers that are down or have a wrong clock.
 
 use crate::support::dev::enter;
-use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, output, run, run_unmount, text, wait_for};
 use std::path::Path;
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ fn doctor_finds_the_disk_behind_a_symbolic_link() {
     std::os::unix::fs::symlink(&disk.0, &link).expect("link");
     let said = text(&output(enter(&net, [BRICKRAFT, "doctor", "--data-dir"]).arg(&link)).stdout);
     // `Unmount` does not find a name with a space in the mount table.
-    run(command(["umount"]).arg(&disk.0));
+    run_unmount(command(["umount"]).arg(&disk.0));
     assert!(said.contains(&format!("tmpfs on {}", disk.0.display())), "{said}");
 }
 

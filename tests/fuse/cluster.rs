@@ -1,7 +1,7 @@
 //! Three servers as processes of their own, each with a disk that can lose power.
 
 use crate::support::dev::enter;
-use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, output, run, run_unmount, text, wait_for};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl Cluster {
         servers.iter().for_each(|n| drop(run(command(["xfs_io", "-x", "-c", "shutdown"]).arg(self.disk(*n)))));
         self.kill(servers);
         for &n in servers {
-            wait_for("the disk is free", PATIENCE, || output(command(["umount"]).arg(self.disk(n))).status.success().then_some(()));
+            run_unmount(command(["umount"]).arg(self.disk(n)));
             // A mount namespace that another test has made keeps a copy of the mount, and a new mount would get the same dead
             // superblock. Removing the mount point detaches all copies.
             fs::remove_dir(self.disk(n)).and_then(|()| fs::create_dir(self.disk(n))).expect("replace the mount point");
@@ -158,8 +158,7 @@ impl Cluster {
 impl Mount {
     /// Unmounts, and waits until the process has ended.
     pub fn unmount(&mut self) {
-        // A process that another test forks has this test's descriptors until it executes its program.
-        wait_for("the unmount", PATIENCE, || output(command(["umount"]).arg(&self.dir)).status.success().then_some(()));
+        run_unmount(command(["umount"]).arg(&self.dir));
         // This detaches the copies in the mount namespaces of other tests, which would keep the process alive.
         fs::remove_dir(&self.dir).and_then(|()| fs::create_dir(&self.dir)).expect("replace the mount point");
         assert!(self.process.ended_well(PATIENCE), "{}", self.process.log());

@@ -1,7 +1,7 @@
 //! What outlives restarts, crashes of the whole process, and the end of a mount.
 
 use crate::support::dev::{Dev, enter};
-use crate::support::{BRICKRAFT, Daemon, Unmount, command, output, run, wait_for};
+use crate::support::{BRICKRAFT, Daemon, Unmount, command, output, run, run_unmount, wait_for};
 use std::fs::{self, File};
 use std::io::Write;
 use std::time::Duration;
@@ -85,7 +85,7 @@ fn a_mount_of_its_own_can_be_killed_and_unmounted() {
     client.kill();
     drop(f);
     assert_eq!(fs::read_to_string(dev.mnt().join("synced")).expect("through the other mount"), "safe");
-    run(command(["umount"]).arg(&dir));
+    run_unmount(command(["umount"]).arg(&dir));
 
     // In the background, as mount(8) leaves it; a second one on the same point is refused.
     let mount = || {
@@ -103,7 +103,7 @@ fn a_mount_of_its_own_can_be_killed_and_unmounted() {
     let second = mount();
     assert!(!second.status.success());
     assert!(String::from_utf8_lossy(&second.stderr).contains("already mounted"), "{second:?}");
-    run(command(["umount"]).arg(&dir));
+    run_unmount(command(["umount"]).arg(&dir));
     let pattern = dir.to_str().expect("plain path").to_owned();
     wait_for("the client's end", Duration::from_secs(10), || {
         let processes = fs::read_dir("/proc").expect("proc").filter_map(Result::ok);

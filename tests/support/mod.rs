@@ -48,6 +48,15 @@ pub fn output(command: &mut Command) -> Output {
     command.stdin(Stdio::null()).output().unwrap_or_else(|e| panic!("{command:?}: {e}"))
 }
 
+/// Runs a command that unmounts, and repeats it while the mount is busy. A process that another test forks has this test's descriptors until
+/// it executes its program, and may wait there for a mount whose server is down.
+#[track_caller]
+pub fn run_unmount(command: &mut Command) {
+    let attempt = || Some(output(command)).filter(|said| !text(&said.stderr).contains("target is busy"));
+    let said = wait_for("the mount is not busy", Duration::from_secs(90), attempt);
+    assert!(said.status.success(), "{command:?} failed: {}\n{}", said.status, text(&said.stderr));
+}
+
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -2,7 +2,7 @@
 
 use crate::links::Links;
 use crate::stack::{fingerprint, names};
-use crate::support::{Unmount, command, output, run, text, unique, wait_for};
+use crate::support::{Unmount, command, output, run, run_unmount, text, unique, wait_for};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -215,5 +215,5 @@ fn boot(make_plain: impl Fn(&Path), make_python: impl Fn(&Path)) {
     assert_eq!(container.run(&["/usr/local/bin/tool"]), "installed\n");
     assert_eq!(container.run(&["python3", "-c", "print(\"hello\")"]), "hello\n");
     container.stop();
-    run(command(["umount"]).arg(&test));
+    run_unmount(command(["umount"]).arg(&test));
 }

@@ -1,7 +1,7 @@
 //! Mounting, unmounting and mounting again, and the words that mount(8) says.
 
 use crate::stack::{Stack, System, own_mounts};
-use crate::support::{BRICKRAFT, Unmount, command, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, Unmount, command, output, run, run_unmount, text, wait_for};
 use rustix::mount::UnmountFlags;
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -85,7 +85,7 @@ fn umount_returns_when_all_is_on_the_branch_and_nobody_has_it_open() {
             stack.unmount();
         }
         // At once, and not busy.
-        run(command(["umount"]).arg(stack.upper()));
+        run_unmount(command(["umount"]).arg(stack.upper()));
         let right_then = fs::read(&image).expect("read");
         wait_for("the end of its process", Duration::from_secs(10), || (!is_there(&pid)).then_some(()));
         assert!(fs::read(&image).expect("read") == right_then, "{options}: something was written after both were unmounted");
@@ -133,7 +133,7 @@ fn a_remount_is_let_through_and_the_next_umount_waits_again() {
     // It lives on where else it is mounted.
     stack.unmount();
     fs::write(second.join("file"), "y").expect("write");
-    run(command(["umount"]).arg(&second));
+    run_unmount(command(["umount"]).arg(&second));
     stack.mount_with(",volatile");
     assert_eq!(fs::read_to_string(stack.mnt().join("file")).expect("read"), "y");
 }

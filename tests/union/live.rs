@@ -2,7 +2,7 @@
 
 use crate::links::Links;
 use crate::stack::{Stack, System};
-use crate::support::{BRICKRAFT, command, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, command, output, run, run_unmount, text, wait_for};
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -97,7 +97,7 @@ fn branches_come_and_go_while_it_is_mounted() {
             .arg(&mnt),
     );
     assert!(!asked.status.success(), "anybody may change a union");
-    run(command(["umount"]).arg(&mnt));
+    run_unmount(command(["umount"]).arg(&mnt));
     assert!(!fs::read_to_string("/proc/self/mounts").expect("mounts").contains(mnt.to_str().expect("path")));
 }
 
@@ -193,7 +193,7 @@ fn what_is_mounted_inside_a_branch_does_not_show_be_it_the_union_itself() {
     assert_eq!(names, ["./after", "./before", "./mp"]);
     fs::write(union.join("mp/file"), "x").expect("write");
     assert_eq!(fs::read_to_string(u.join("mp/file")).expect("copied up"), "x");
-    run(command(["umount"]).arg(&union));
+    run_unmount(command(["umount"]).arg(&union));
 }
 
 #[test]

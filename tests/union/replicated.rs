@@ -3,7 +3,7 @@
 use crate::container::{Container, plain_root, python_root};
 use crate::lab::Lab;
 use crate::stack::fingerprint;
-use crate::support::{BRICKRAFT, command, output, run, text};
+use crate::support::{BRICKRAFT, command, output, run, run_unmount, text};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::fs::{self, File, OpenOptions};
@@ -73,7 +73,7 @@ fn the_container_outlives_a_brick_server() {
     assert_eq!(container.run(&["cat", "/var/lib/log"]), want);
     container.run(&["python3", "-c", "import os; os.remove('/etc/motd'); open('/etc/new', 'w').write('written with one server')"]);
     container.stop();
-    run(lab.hosts[2].command(["umount"]).arg(&test));
+    run_unmount(lab.hosts[2].command(["umount"]).arg(&test));
 
     assert_eq!(fingerprint(&python), before, "the read-only branch changed");
     lab.hosts[primary].start();
@@ -170,7 +170,7 @@ fn a_lazy_copy_on_a_volume_outlives_a_brick_server() {
     write_some([&file, &model], &mut rng, HUGE, WRITES / 3);
     drop(file);
     assert_same(&path, &model_path, 7, "while it is mounted");
-    run(lab.hosts[2].command(["umount"]).arg(&mnt));
+    run_unmount(lab.hosts[2].command(["umount"]).arg(&mnt));
     lab.whole();
     mount(&lab);
     assert_same(&path, &model_path, 1, "mounted anew");
@@ -179,7 +179,7 @@ fn a_lazy_copy_on_a_volume_outlives_a_brick_server() {
     let kib = lab.brick_dir(1).join("huge").metadata().expect("the copy").blocks() / 2;
     assert!(kib < u64::from(WRITES) * 2 * 128, "{kib} KiB lie on the brick");
     assert_eq!(run(lab.hosts[2].command([BRICKRAFT, "union", "complete"]).arg(&mnt)), "1 file completed\n");
-    run(lab.hosts[2].command(["umount"]).arg(&mnt));
+    run_unmount(lab.hosts[2].command(["umount"]).arg(&mnt));
     lab.bricks_become_equal();
     assert_same(&lab.brick_dir(primary).join("huge"), &model_path, 1, "the brick that was away, completed");
 }

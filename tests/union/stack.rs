@@ -1,11 +1,10 @@
 //! Branches in a directory of their own, and a union over them: ours or another system's.
 
-use crate::support::{BRICKRAFT, Unmount, command, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, Unmount, command, output, run, run_unmount};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 /// What is mounted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,11 +92,7 @@ impl Stack {
     pub fn unmount(&self) {
         let mut umount = command([if self.system == System::Ours { BRICKRAFT } else { "umount" }]);
         umount.arg0(if self.system == System::Ours { "umount.fuse.aufs" } else { "umount" }).arg(self.mnt());
-        // A child that another test is starting has copies of all our descriptors until it has begun its program.
-        let said = wait_for("the mount is not busy", Duration::from_secs(3), || {
-            Some(output(&mut umount)).filter(|said| !text(&said.stderr).contains("target is busy"))
-        });
-        assert!(said.status.success(), "umount: {}", text(&said.stderr));
+        run_unmount(&mut umount);
     }
 
     #[track_caller]

@@ -4,6 +4,7 @@ use crate::grow::settled;
 use crate::lab::{HEAL, Lab};
 use crate::support::{BRICKRAFT, command, output, repeated, text, wait_for};
 use crate::writer::write_durably;
+use brickraft_fs::store::PlainBrick;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -21,6 +22,12 @@ fn mount(lab: &Lab) -> PathBuf {
     lab.hosts[2].mount("h3", "rep", "mnt")
 }
 
+/// Afterwards all writes to the brick are durable, and damage no longer passes for an interrupted write.
+pub fn wait_for_closed_regions(brick: &Path) {
+    let brick = PlainBrick::look(brick).expect("a brick");
+    wait_for("the regions are closed", HEAL, || (!brick.has_open_regions().expect("read")).then_some(()));
+}
+
 /// A volume with these files. It has no background scrub, so only what a test does finds damage.
 fn with_files(files: &[(&str, usize)]) -> Lab {
     let lab = Lab::with_volume();
@@ -29,8 +36,8 @@ fn with_files(files: &[(&str, usize)]) -> Lab {
     let mnt = mount(&lab);
     files.iter().for_each(|(name, len)| write_durably(&mnt.join(name), &content(*len)).expect("write"));
     lab.hosts[2].unmount("mnt");
-    // Until the regions are closed, so that no crash excuses their damage.
-    std::thread::sleep(std::time::Duration::from_secs(3));
+    lab.whole();
+    (0..2).for_each(|host| wait_for_closed_regions(&lab.brick_dir(host)));
     lab
 }
 
@@ -117,6 +124,7 @@ fn a_read_takes_each_block_from_a_good_copy_and_repairs_the_other() {
 fn an_export_names_a_damaged_file_and_a_move_repairs_it() {
     let files = [("small", 100), ("large", LARGE), ("whole", LARGE)];
     let lab = with_files(&files);
+    lab.hosts[2].ok(&["volume", "reset", "rep", "features.expiry-time"]);
     write_durably(&mount(&lab).join("cut"), &content(9_000)).expect("write");
     lab.hosts[2].unmount("mnt");
     let brick = lab.brick_dir(lab.primary());
@@ -128,6 +136,7 @@ fn an_export_names_a_damaged_file_and_a_move_repairs_it() {
     let all = text(&said.stdout) + &text(&said.stderr);
     assert!(said.status.code() == Some(1) && all.contains("large: it does not match its checksum"), "{all}");
     assert_eq!(files.map(|(name, _)| to.join(name).exists()), [false, false, true]);
+    assert!(all.contains("cut: it was written recently") && to.join("cut").exists(), "{all}");
 
     let [old, new] = ["brick", "second"].map(|name| [0, 1].map(|host| lab.hosts[host].brick_name(name)));
     lab.hosts[2].ok(&["volume", "add-brick", "rep", &new[0], &new[1]]);

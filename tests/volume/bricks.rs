@@ -4,7 +4,7 @@ mod content;
 mod file_systems;
 
 use crate::lab::Lab;
-use crate::support::{run, text, wait_for};
+use crate::support::{run, run_unmount, text, wait_for};
 use std::fs;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn a_brick_stays_down_while_its_disk_is_missing() {
 
     lab.hosts[1].kill();
     let disk = lab.hosts[1].dir.join("disk");
-    run(lab.hosts[1].command(["umount"]).arg(&disk));
+    run_unmount(lab.hosts[1].command(["umount"]).arg(&disk));
     let below = lab.hosts[1].path(disk.join("brick"));
     fs::create_dir(&below).expect("make a directory in the brick's place");
     lab.hosts[1].start();

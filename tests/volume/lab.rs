@@ -4,7 +4,7 @@
 //! names and its mounts, and the test sees its files through `/proc/PID/root`. When that process and those in the
 //! namespace are gone, so is everything that was mounted.
 
-use crate::support::{BRICKRAFT, Daemon, Netns, command, output, run, text, unique, wait_for};
+use crate::support::{BRICKRAFT, Daemon, Netns, command, output, run, run_unmount, text, unique, wait_for};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -175,7 +175,7 @@ impl Host {
     /// Unmounts as the package's umount helper does: everything is written when this returns.
     #[track_caller]
     pub fn unmount(&self, on: &str) {
-        run(self.command([BRICKRAFT, "mount", "--umount", "none"]).arg(self.dir.join(on)));
+        run_unmount(self.command([BRICKRAFT, "mount", "--umount", "none"]).arg(self.dir.join(on)));
     }
 
     /// The processes on this host besides its holder and its server.

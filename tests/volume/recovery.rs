@@ -5,6 +5,7 @@
 use crate::lab::{HEAL, Lab};
 use crate::support::{BRICKRAFT, Daemon, output, run, text, wait_for};
 use crate::writer::write_durably;
+use brickraft_fs::{replica::History, store::PlainBrick};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
@@ -167,12 +168,19 @@ impl Site {
         files(self.lab.hosts[host].path(dir))
     }
 
+    /// The bricks record their position in the background.
+    fn wait_past_backup(&self, host: usize) {
+        let history = |host: usize, dir: &str| History::decode(&PlainBrick::look(&self.lab.hosts[host].path(dir)).ok()?.history().ok()?);
+        let old = history(host, "/srv/backup").unwrap_or_default();
+        let is_past = |host| history(host, "/srv/brick").is_some_and(|new| !old.covers(&new));
+        wait_for("the bricks have recorded their position", HEAL, || (0..2).all(is_past).then_some(()));
+    }
+
     /// Copies h1's brick, writes a file, and puts the copy back after a crash of all. h1 and h3 start and serve.
     fn restore_old_brick(&mut self, missing: &str) {
         self.sh(0, "cp -a /srv/brick /srv/backup");
         self.write(missing);
-        // The bricks record their position in the background.
-        std::thread::sleep(Duration::from_secs(1));
+        self.wait_past_backup(0);
         self.kill(&ALL);
         self.sh(0, "rm -r /srv/brick && mv /srv/backup /srv/brick");
         [0, 2].into_iter().for_each(|host| self.start(host));
@@ -271,7 +279,7 @@ fn an_old_copy_never_overwrites_a_newer_one() {
     // A backup copied over the running brick.
     site.sh(1, "cp -a /srv/brick /srv/backup");
     site.write("live");
-    std::thread::sleep(Duration::from_secs(1));
+    site.wait_past_backup(1);
     site.sh(1, "rsync -aHX --checksum --delete /srv/backup/ /srv/brick/");
     wait_for("the file is back", HEAL, || site.lab.hosts[1].path("/srv/brick/live").exists().then_some(()));
     site.says("WELL");

@@ -33,10 +33,14 @@ pub fn scrub(cluster: &Cluster) {
     BOTH.into_iter().for_each(|host| cluster.drop_caches(host));
     // Its exit status reports the damage. The checks decide whether that was repaired.
     cluster.client().output(&["volume", "scrub", "rep", "--wait"]);
-    // Until the status is current, and the repairs are durable.
+    // Until the status is current.
     std::thread::sleep(Duration::from_secs(2));
     wait_for("the repairs end", HEAL, || (!text(&cluster.client().output(&["status"]).stdout).contains("changed on")).then_some(()));
     cluster.wait_in_sync();
+    // A power cut may follow, which must not undo the repairs.
+    for host in BOTH {
+        rustix::fs::syncfs(File::open(cluster.disk(host)).expect("open")).expect("sync");
+    }
 }
 
 fn flip_on(cluster: &mut Cluster, host: usize, only_closed: bool) -> usize {
