@@ -1,5 +1,6 @@
-//! Snapshots under a database, on full disks, and at their limits.
+//! Snapshots under a database, on full or damaged disks, and at their limits.
 
+mod damage;
 mod full_disk;
 mod limits;
 mod postgres;

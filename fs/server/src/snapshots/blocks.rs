@@ -4,7 +4,8 @@ use super::history::{Content, History};
 use super::job::{Job, Request};
 use super::map::BlockMap;
 use super::save::version_label;
-use super::{Res, error};
+use super::{Res, error, except};
+use brickraft_brick::replica::ReplicaError;
 use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SetAttr};
 use brickraft_vocabulary::snapshot::Object;
@@ -25,7 +26,7 @@ pub(super) fn runs(blocks: &[u64], blocks_max: usize) -> impl Iterator<Item = Ra
     runs.map(|run| run[0] * BLOCK_BYTES..(run[0] + run.len() as u64) * BLOCK_BYTES)
 }
 
-/// Pages of zeros stay holes. If they were written, they would take space, and get no new checksum after a power cut has lost theirs.
+/// Pages of zeros stay holes, which take no space.
 fn nonzero_parts(data: &[u8]) -> Vec<Range<usize>> {
     const PAGE_BYTES: usize = brickraft_vocabulary::checksum::BLOCK_BYTES as usize;
     let mut parts: Vec<Range<usize>> = Vec::new();
@@ -86,6 +87,11 @@ impl<'a> BlockWriter<'a> {
                 _ if !self.map.blocks_from(0, 1).await?.is_empty() => return Err(error(Errno::EIO)),
                 _ => (self.create(&mut batch, Part::Data), 0),
             };
+        // A map that only this disk has lost must not make saved blocks look unsaved. The core confirms `ENOENT` with a second brick.
+        let find_map = Fop::Lookup { parent: self.version.dir(), name: self.version.name(Part::Map) };
+        if stored_size > 0 && self.map.file.is_none() && except(Errno::ENOENT, self.job.call(find_map).await)?.is_some() {
+            return Err(ReplicaError::Busy);
+        }
         // A saved block never lies beyond the end, so a short read shows damage.
         if stored_size < size {
             batch.push((Fop::SetAttr { gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } }, Bytes::new()));

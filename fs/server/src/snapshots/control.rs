@@ -99,7 +99,12 @@ impl BrickServer {
                     report.markers.extend(wanted.contains(&cut).then(|| (cut, marker.clone())));
                 }
             })?,
-            (SnapshotCall::Copy(all), Ok(job)) => markers::add(&job, &all, MarkerState::Ready).await?,
+            (SnapshotCall::Copy(all), Ok(job)) => {
+                let added = markers::add(&job, &all, MarkerState::Ready).await;
+                // The cache notices only a new highest cut.
+                self.snapshots.saved.take();
+                added?;
+            }
             (SnapshotCall::Publish(cuts), Ok(job)) => _ = markers::advance(&job, &cuts, MarkerState::Ready).await?,
             (SnapshotCall::Delete(cuts), Ok(job)) => {
                 let unknown = markers::advance(&job, &cuts, MarkerState::Deleted).await?;

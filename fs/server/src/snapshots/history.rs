@@ -191,7 +191,7 @@ impl<'a> Content<'a> {
 
     /// `range` lies within the size at the cut, and fits into one request.
     pub async fn read(&mut self, range: Range<u64>) -> Res<Bytes> {
-        let History { job, gfid } = self.history;
+        let job = self.history.job;
         let (mut blocks, mut floor, mut parts) = (blocks_of(range.start, range.end).collect::<Vec<_>>(), range.end, Vec::new());
         let clip = |run: Range<u64>, floor: u64| Some(run.start.max(range.start)..run.end.min(floor)).filter(|run| !run.is_empty());
         for (index, &(version, size)) in self.versions.iter().enumerate() {
@@ -213,7 +213,7 @@ impl<'a> Content<'a> {
             floor = floor.min(self.maps[index].floor);
         }
         for run in runs(&blocks, usize::MAX).filter_map(|run| clip(run, floor)) {
-            parts.push((run.start, except(Errno::ENOENT, job.read(gfid, run).await)?.ok_or(error(Errno::EIO))?));
+            parts.push((run.start, except(Errno::ENOENT, self.read_live(run).await)?.ok_or(error(Errno::EIO))?));
         }
         let len = (range.end - range.start) as usize;
         if let Some((_, whole)) = parts.pop_if(|(_, data)| data.len() == len) {
@@ -222,6 +222,19 @@ impl<'a> Content<'a> {
         let mut all = vec![0; len];
         parts.iter().for_each(|(offset, data)| all[(offset - range.start) as usize..][..data.len()].copy_from_slice(data));
         Ok(all.into())
+    }
+
+    /// The core leaves a short chunk to the mount, which cannot notice it once it is padded. An open repairs it, or fails.
+    async fn read_live(&self, range: Range<u64>) -> Res<Bytes> {
+        let History { job, gfid } = self.history;
+        let data = job.read(gfid, range.clone()).await?;
+        if data.len() as u64 == range.end - range.start {
+            return Ok(data);
+        }
+        if job.view(|view| Ok(view.has_wrong_size(gfid)))? {
+            job.call(Fop::Open { gfid, flags: 0 }).await?;
+        }
+        job.read(gfid, range).await
     }
 
     /// As lseek(2) in a file of this `size`. Only what is a hole in the live file and in all versions counts as one.

@@ -94,8 +94,15 @@ pub(super) struct Saved {
 
 impl Saved {
     pub fn revalidate(&mut self, valid_for: (Tenure, Cut)) {
-        if self.valid_for != valid_for {
-            *self = Self { valid_for, restarted: (std::mem::take(&mut self.discarding).into_keys().collect(), None), ..Self::default() };
+        if self.valid_for == valid_for {
+            return;
+        }
+        let old = std::mem::replace(self, Self { valid_for, ..Self::default() });
+        // Each step of a rebalance ends the tenure, and a long discard must outlast that.
+        if (old.valid_for.0.primary, old.valid_for.1) == (valid_for.0.primary, valid_for.1) {
+            (self.discarding, self.restarted) = (old.discarding, old.restarted);
+        } else {
+            self.restarted.0 = old.discarding.into_keys().collect();
         }
     }
 

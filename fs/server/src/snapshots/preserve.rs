@@ -77,7 +77,8 @@ impl BrickServer {
             if since(began) > LEASE && round.needs.iter().any(|(_, need)| matches!(need, Need::Discard(..))) {
                 return false;
             }
-            if Box::pin(round.run()).await.is_err() {
+            let tenure = round.job.tenure;
+            if Box::pin(round.run()).await.is_err() && Job::new(self).is_ok_and(|job| job.tenure == tenure) {
                 break;
             }
         }

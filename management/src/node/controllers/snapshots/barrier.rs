@@ -10,7 +10,7 @@ use brickraft_server::{SnapshotCall, SnapshotReport, Stage};
 use brickraft_vocabulary::leases::DELIVERY;
 use brickraft_vocabulary::wire::{ALONE, LEASE};
 use futures_util::future::join_all;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Between two cuts, writers run for this many times as long as the first has disturbed them.
 const REST_FACTOR: u32 = 4;
@@ -25,11 +25,11 @@ pub struct Barrier {
 }
 
 impl Barrier {
-    /// Waits until the next cut may begin. False: it need not wait.
-    pub async fn rest(&self) -> bool {
-        let Some(until) = self.rests_until.filter(|until| now() < *until) else { return false };
-        task::sleep_until(until).await;
-        true
+    /// Waits until the next cut may begin. Returns how long that took, unless it need not wait.
+    pub async fn rest(&self) -> Option<Duration> {
+        let rest = self.rests_until?.checked_duration_since(now()).filter(|rest| !rest.is_zero())?;
+        task::sleep(rest).await;
+        Some(rest)
     }
 
     /// Adds the pending markers of `records` to all groups at one moment, and makes the state of that moment durable.

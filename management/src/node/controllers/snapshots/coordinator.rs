@@ -194,7 +194,10 @@ impl VolumeTask {
             return Ok(false);
         }
         // The requests that arrive during the rest join the next batch.
-        if !self.barrier.rest().await {
+        if let Some(rest) = self.barrier.rest().await {
+            // The rest is no part of the time for retries.
+            state.queue.borrow_mut().iter_mut().flat_map(|request| &mut request.first_failure).for_each(|at| *at += rest);
+        } else {
             ensure!(records::commit(&cx, &view, groups.volume, &batch).await?, records::CONFLICT);
             self.barrier.cut(&groups, &batch).await?;
             self.commit(&groups, &batch).await?;

@@ -46,14 +46,14 @@ pub(super) async fn run(groups: &Groups<'_>, must_sync: bool) -> Result<Option<A
     if is_complete && update_records(groups, &snapshots, &marks).await? {
         return Ok(None);
     }
-    marks.retain(|_, state| *state == MarkerState::Deleted || is_complete);
+    marks.retain(|_, state| *state != MarkerState::Pending || is_complete);
     for record in snapshots.all() {
         match record.state {
             SnapshotState::Deleting => _ = marks.insert(record.cut, MarkerState::Deleted),
             _ => _ = marks.entry(record.cut).and_modify(|state| *state = MarkerState::Ready.max(*state)),
         }
     }
-    // While a group is down, the others only hear of deletions.
+    // While a group is down, the others hear only of snapshots that are ready or deleted somewhere.
     let update = async |(primary, report): (&Primary, Result<SnapshotReport>)| {
         let report = report?;
         update_markers(groups, primary, &report, (&snapshots, &marks), must_sync && is_complete).await.map(|()| report)
