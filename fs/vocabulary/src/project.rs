@@ -43,8 +43,7 @@ impl ProjectId {
     /// The inverse of [`ProjectId::label`]: the id that an object with this label is charged to.
     #[must_use]
     pub fn from_label(label: &[u8]) -> Self {
-        let label = crate::snapshot::Label::decode(label);
-        if label.is_retired { label.project.snapshots() } else { label.project }
+        crate::snapshot::Label::decode(label).account()
     }
 
     /// The id that is charged for what only this project's snapshots have. It counts against no quota.

@@ -94,6 +94,12 @@ impl Label {
         Self { project: ProjectId(u64::from_be_bytes(*project)), born: Cut(rest & Cut::LIVE.0), is_retired: rest > Cut::LIVE.0 }
     }
 
+    /// The id that is charged for the object.
+    #[must_use]
+    pub const fn account(self) -> ProjectId {
+        if self.is_retired { self.project.snapshots() } else { self.project }
+    }
+
     /// At most 12 bytes, which fit into an ext4 inode of 256 bytes beside the gfid.
     #[must_use]
     pub fn encode(self) -> Bytes {

@@ -163,7 +163,13 @@ impl Rebalance {
     /// Whether this session is the volume's mover, or that of a lane.
     #[must_use]
     pub fn is_run_by(&self, session: u64) -> bool {
-        self.state == RebalanceState::Running && (self.mover == session || self.lanes.iter().any(|lane| lane.mover == session))
+        self.state == RebalanceState::Running && self.has_mover(session)
+    }
+
+    /// The same, in any state.
+    #[must_use]
+    pub fn has_mover(&self, session: u64) -> bool {
+        self.mover == session || self.lanes.iter().any(|lane| lane.mover == session)
     }
 
     /// Records what this session is copying.

@@ -175,7 +175,7 @@ impl Clients {
         }
         let (records, check) = (self.cluster.changes(), self.features_check(brick, session, rights.clone()));
         // A mover that was stopped still removes its unfinished copy, with the versions in it.
-        let is_named = move |rebalance: &Rebalance| rebalance.mover == session || rebalance.lanes.iter().any(|lane| lane.mover == session);
+        let is_named = move |rebalance: &Rebalance| rebalance.has_mover(session);
         let is_mover = move || volume_of(&records.borrow(), brick).and_then(|volume| volume.rebalance.as_ref()).is_some_and(is_named);
         Ok(Admission::new(rights, is_mover).on_features(check).with_host(caller.address.to_string()))
     }

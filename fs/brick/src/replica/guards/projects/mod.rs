@@ -190,11 +190,7 @@ fn relabel(cx: &mut Cx, gfid: Gfid, op: ProjectOp) -> Result<Fop, Errno> {
 }
 
 pub fn read_label(cx: &mut Cx, gfid: Gfid) -> Result<ProjectId, Errno> {
-    match cx.store.query(&Fop::GetXattr { gfid, name: Bytes::from_static(XATTR_LABEL) }) {
-        Ok(Reply::Data(label)) => Ok(ProjectId::from_label(&label)),
-        Ok(_) | Err(Errno::ENODATA) => Ok(ProjectId::ROOT),
-        Err(e) => Err(e),
-    }
+    Ok(super::snapshots::read_label(cx, gfid)?.account())
 }
 
 fn resolve(cx: &Cx, label: ProjectId) -> ProjectId {
