@@ -6,14 +6,20 @@ use super::catalog::{delete, list};
 use super::tree::Tree;
 use crate::checks::the_system_recovers::eventually;
 use crate::checks::{snapshots_are_consistent, snapshots_never_change};
+use crate::mount::visit_source;
 use crate::operator::{self, command, query};
 use crate::os::{chance, elapsed, ms, pick, random, random_ms};
+use crate::promises::Since;
 use crate::server::address;
 use crate::world::VOLUME;
 use brickraft_driver::task::sleep;
 use brickraft_management::geo::{Command, GeoRequest, Status};
+use brickraft_management::snapshot::{NewSnapshot, Origin, SnapshotRequest};
+use futures_util::future::join;
 
 const SECOND: &str = "second";
+/// A snapshot that the first target takes for itself.
+const OWN: &str = "own";
 
 /// Waits until the status of a volume's session `is_wanted`. `None`: it has none.
 async fn wait_for(volume: &str, is_wanted: fn(&Status) -> bool) -> Option<Status> {
@@ -46,12 +52,14 @@ struct Sites {
     fixture: Fixture,
     source: &'static str,
     target: &'static str,
+    /// The content of [`OWN`], once it is taken.
+    own: Option<Tree>,
 }
 
 impl Sites {
     /// A mount of the target must show the source's snapshot of the last complete round.
     async fn check_target(&self) -> Tree {
-        let Self { fixture, source, target } = self;
+        let Self { fixture, source, target, .. } = self;
         let base = status(target).await.snapshot;
         let id = list(target).await.into_iter().find(|record| Some(&record.name) == base.as_ref()).expect("the target has its base").id;
         let name = list(source).await.into_iter().find(|record| record.id == id).expect("the source has the base").name;
@@ -60,7 +68,19 @@ impl Sites {
         found
     }
 
-    async fn round(&self) {
+    /// Reads the target's own snapshot while a round changes the live tree. Its mounts read the last complete round in the same way.
+    async fn check_own(&self) {
+        let Some(expected) = self.own.clone() else { return };
+        sleep(random_ms(0, 1_000)).await;
+        let (what, since) = ("the target's own snapshot", Since::now());
+        match visit_source(self.fixture.catalog.host, format!("snaps/{OWN}/{SECOND}"), |mount| Tree::read(mount, "", "")).await {
+            Ok(found) => snapshots_never_change::check(what, &found, &expected),
+            Err(error) => snapshots_never_change::check_error(what, &error, since),
+        }
+    }
+
+    /// Returns what the target has afterwards.
+    async fn round(&self) -> Tree {
         let fixture = &self.fixture;
         fixture.work().await;
         let sync = async {
@@ -69,12 +89,13 @@ impl Sites {
             run(self.source, Command::Sync).await;
             fixture.model.timeline("", began)
         };
-        let timeline = fixture.during_faults(sync).await;
+        let (timeline, ()) = fixture.during_faults(join(sync, self.check_own())).await;
         let found = self.check_target().await;
         timeline.iter().for_each(|timeline| snapshots_are_consistent::check("the target", &found, timeline));
         if !fixture.model.is_exact() {
             fixture.quiesce().await;
         }
+        found
     }
 
     /// Stops a round, most often while the target applies it.
@@ -98,7 +119,7 @@ impl Sites {
 
     /// Promotes the target, and moves the applications there.
     async fn fail_over(&mut self, force: bool) {
-        let Self { ref fixture, source, target } = *self;
+        let Self { ref fixture, source, target, .. } = *self;
         fixture.work().await;
         let last = fixture.quiesce().await;
         fixture.model.pause().await;
@@ -137,10 +158,11 @@ pub async fn play() {
     fixture.world.operator.create_named(SECOND, random(1..=3), 2).await;
     operator::wait_until_healthy().await;
     run(VOLUME, Command::Create { credential: None, force: false }).await;
-    let mut sites = Sites { fixture, source: VOLUME, target: SECOND };
-    for _ in 0..2 {
-        sites.round().await;
-    }
+    let mut sites = Sites { fixture, source: VOLUME, target: SECOND, own: None };
+    sites.own = Some(sites.round().await);
+    let request = SnapshotRequest::SnapshotCreate { volume: SECOND.into(), snapshot: NewSnapshot::new(OWN, "/", Origin::User) };
+    eventually("a snapshot of the target", async || command(&request).await).await;
+    sites.round().await;
     for _ in 0..random(1..=2) {
         if chance(0.7) {
             sites.interrupt_round().await;
@@ -148,7 +170,7 @@ pub async fn play() {
         sites.fail_over(chance(if sites.source == VOLUME { 0.8 } else { 0.2 })).await;
     }
 
-    let (received, Sites { fixture, source, target }) = (sites.check_target().await, sites);
+    let (received, Sites { fixture, source, target, .. }) = (sites.check_target().await, sites);
     fixture.quiesce().await;
     for volume in [source, target] {
         if wait_for(volume, |status| !status.busy).await.is_some() {

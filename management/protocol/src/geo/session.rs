@@ -192,8 +192,9 @@ impl Session {
     #[must_use]
     pub fn holds(&self, name: &str) -> bool {
         let points = self.base.iter().chain(self.round.iter().map(|round| &round.snapshot));
-        let unsent = self.unsent.iter().filter(|_| self.role == Role::Resyncing);
-        points.map(|point| &point.name).chain(&self.previous).chain(unsent).any(|held| held == name)
+        // An undo may need the space of the previous one.
+        let previous = self.previous.iter().filter(|_| self.role == Role::Target);
+        points.map(|point| &point.name).chain(previous).any(|held| held == name)
     }
 
     /// Whether a source may work on rounds.
@@ -208,6 +209,16 @@ impl Session {
         self.previous = self.base.replace(round.snapshot).filter(|_| self.role == Role::Target).map(|old| old.name);
         (self.rounds, self.last_round_bytes, self.error) = (self.rounds + 1, round.bytes, None);
         if self.sync == SyncState::Sending {
+            self.sync = if self.role == Role::Demoted { SyncState::Waiting } else { SyncState::Done };
+        }
+    }
+
+    /// As [`Self::meet`], if the volume is known to be unchanged since the round's snapshot. Only that ends a demotion, because a server may
+    /// have accepted a write before it heard of it.
+    pub fn meet_unchanged(&mut self, theirs: &Position) {
+        let was_sending = self.sync == SyncState::Sending;
+        self.meet(theirs);
+        if was_sending && self.sync == SyncState::Waiting {
             self.sync = SyncState::Done;
         }
     }
@@ -362,7 +373,10 @@ mod tests {
         source.meet(&before);
         source.yield_to(&before).expect_err("that round began earlier");
         (source.round, source.sync) = (Some(Round::new(Some("c".into()), 0)), SyncState::Sending);
-        source.meet(&after);
+        let mut unchecked = source.clone();
+        unchecked.meet(&after);
+        unchecked.yield_to(&after).expect_err("a write may have followed the snapshot");
+        source.meet_unchanged(&after);
         source.yield_to(&before).expect_err("another base");
         for _ in 0..2 {
             source.yield_to(&after).expect("it has everything");

@@ -76,14 +76,8 @@ async fn send(side: &Side, link: Link<'_>, theirs: Position) -> Result<()> {
     let (reader, mut offer) = (Reader::new(side).await?, offer(&session, theirs, &round.snapshot));
     quotas::add_to(&mut offer, side, round.revision)?;
     let Outcome::Received(theirs) = serve(side, link, &reader, offer).await? else { bail!("the target has not received the round") };
-    // A server may have accepted a write before it heard of the demotion.
-    let needs_another = session.role == Role::Demoted && reader.has_changed(round.snapshot.cut).await?;
-    side.update(&|session| {
-        session.sync = if needs_another && session.sync.is_pending() { SyncState::Waiting } else { session.sync };
-        session.meet(&theirs);
-    })
-    .await
-    .map(drop)
+    let is_unchanged = session.role == Role::Demoted && !reader.has_changed(round.snapshot.cut).await?;
+    side.update(&|session| if is_unchanged { session.meet_unchanged(&theirs) } else { session.meet(&theirs) }).await.map(drop)
 }
 
 async fn verify(side: &Side, link: Link<'_>, theirs: Position, session: &Session) -> Result<()> {

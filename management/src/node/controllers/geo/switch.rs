@@ -39,10 +39,15 @@ pub async fn resync(side: &Side) -> Result<()> {
         return settle(side, false, &|session| session.role = Role::Target).await;
     };
     let record = side.volume(&view)?;
+    // The operator may have deleted the unsent changes since, to make room.
+    if record.workers.contains_key(WHOLE_VOLUME) {
+        let is_kept = view.snapshots_of(&side.volume_id).named(name).is_some();
+        return settle(side, true, &|session| (session.role, session.unsent) = (Role::Target, is_kept.then(|| name.clone()))).await;
+    }
     check_no_jobs(&view, record)?;
     // They were planned for a source, and may change gfids or names.
     let is_busy = is_rebalancing(record) || record.check.as_ref().is_some_and(|check| check.repair && check.findings.is_none());
-    ensure!(!is_busy || record.workers.contains_key(WHOLE_VOLUME), "waiting for the volume's rebalance or repair to end");
+    ensure!(!is_busy, "waiting for the volume's rebalance or repair to end");
     // It comes first, because it also makes mounts deliver their deferred changes.
     if view.snapshots_of(&side.volume_id).named(name).is_none() {
         let mut new = NewSnapshot::new(name, "/", Origin::Restore);
