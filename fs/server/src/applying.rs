@@ -70,11 +70,14 @@ impl BrickServer {
     }
 
     /// Checks the time of a deferred operation. It refuses a replaced applier, and what a mount that was cut off did before a restore.
+    /// A lookup stands in for a change of that name which the mount replays in several steps.
     pub(crate) fn check_time(&self, admission: &Admission, fop: &Fop, time: TimeSpec) -> Result<(), ReplicaError> {
         if time == APPLIER_TIME {
             return if admission.is_applier() { Ok(()) } else { Err(ReplicaError::Errno(Errno::EPERM)) };
         }
-        let Some(applying) = admission.applying().filter(|_| time.sec > 0 && changes(fop)) else { return Ok(()) };
+        let Some(applying) = admission.applying().filter(|_| time.sec > 0 && (changes(fop) || matches!(fop, Fop::Lookup { .. }))) else {
+            return Ok(());
+        };
         // The time of the restore is from another server's clock, so a recent change is never refused.
         let recent = brickraft_driver::wall().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(BUCKET_LEASE).as_secs();
         let mut later = applying.restored.iter().filter(|(_, restored)| time.sec < recent.cast_signed().min(*restored));

@@ -28,6 +28,8 @@ pub enum JobKind {
 pub enum JobState {
     /// It runs, or waits for its turn.
     Running,
+    /// A restore deletes its safety snapshot, and continues without it.
+    Forced,
     /// It is undoing its work.
     Cancelling,
     /// The target is complete and durable.
@@ -58,7 +60,7 @@ pub struct Job {
     pub project: ProjectId,
     /// The target's volume was started only for this job.
     pub stops_volume: bool,
-    /// The snapshot of the state before a restore.
+    /// The snapshot of the state before a restore, unless the restore was forced.
     pub safety: Option<String>,
     /// How far it is.
     pub state: JobState,
@@ -70,6 +72,8 @@ pub struct Job {
     pub started: u64,
     /// When it ended.
     pub finished: Option<u64>,
+    /// When this job or an earlier one last restored the target. The bricks refuse changes that a mount has deferred before.
+    pub restored: Option<u64>,
 }
 
 impl Job {
@@ -93,6 +97,7 @@ impl Job {
             error: None,
             started,
             finished: None,
+            restored: None,
         }
     }
 
@@ -142,6 +147,8 @@ impl std::fmt::Display for Job {
 pub enum JobRequest {
     /// Starts a restore, unless the same one is running.
     SnapshotRestore { volume: String, name: String },
+    /// Makes the unfinished restore of this snapshot [`JobState::Forced`].
+    SnapshotForceRestore { volume: String, name: String },
     /// Starts a clone to a new `VOLUME` or a new `VOLUME/DIRECTORY`, unless the same one is running.
     SnapshotClone { volume: String, name: String, target: String },
     /// The job of a target, or all unfinished and recent jobs.

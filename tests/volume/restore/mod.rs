@@ -206,3 +206,27 @@ fn an_interrupted_restore_freezes_only_its_tenant_and_is_cancelled_or_resumed() 
     snapshot(host, &format!("restore {}", restore["safety"].as_str().expect("a name")));
     cloned.assert_at(&copy);
 }
+
+#[test]
+fn what_a_disconnected_mount_has_deferred_does_not_change_a_restored_tree() {
+    let lab = Lab::with_volume();
+    let (host, mnt) = (&lab.hosts[0], &lab.hosts[2].mount_with("h1,h2", "rep", "mnt", "op-timeout=4"));
+    sh(mnt, "echo 1 > removed; echo 2 > renamed; sync -f .");
+    snapshot(host, "create s rep no-timestamp");
+    let state = State::of(mnt);
+    // The lease must outlast the cable.
+    wait_for("changes are deferred", HEAL, || {
+        sh(mnt, "touch removed renamed; sleep 1; touch removed renamed; ls -l");
+        lab.pull_cable(2);
+        let changed = fs::remove_file(mnt.join("removed")).and_then(|()| fs::rename(mnt.join("renamed"), mnt.join("new")));
+        changed.inspect_err(|_| lab.connect(2)).ok()
+    });
+    fs::File::open(mnt).and_then(|dir| dir.sync_all()).expect_err("the mount is cut off");
+    snapshot(host, "restore s");
+    lab.connect(2);
+    wait_for("the mount has caught up", HEAL, || fs::File::open(mnt).and_then(|dir| dir.sync_all()).ok());
+    wait_for("the mount reports its loss", HEAL, || {
+        fs::read_to_string(lab.hosts[2].dir.join("mnt.log")).ok().filter(|log| log.contains("Stale file"))
+    });
+    state.assert_at(&host.mount("h1", "rep", "mnt"));
+}

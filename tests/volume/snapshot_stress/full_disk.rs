@@ -2,7 +2,7 @@
 
 use super::{MIB, assert_content, content, create, delete, start_volume, wait_in_sync, write_durably};
 use crate::lab::{HEAL, Host, Lab};
-use crate::support::{run, wait_for};
+use crate::support::{BRICKRAFT, run, wait_for};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -92,4 +92,30 @@ fn a_full_ext4_keeps_its_snapshots_and_can_delete_them() {
 fn a_full_xfs_keeps_its_snapshots_and_can_delete_them() {
     // By default XFS allocates ahead of growing files, so its free space comes and goes.
     fill_and_free("mkfs.xfs", "loop,allocsize=4k");
+}
+
+#[test]
+fn a_restore_that_fills_the_disk_is_cancelled_or_forced() {
+    let mut lab = Lab::of(2);
+    lab.hosts.iter().for_each(|host| use_small_disk(host, "mkfs.ext4 -b 4096 -m 0", "loop"));
+    start_volume(&mut lab, 1, 2);
+    let host = &lab.hosts[0];
+    let (mnt, [old, new]) = (host.mount("h1", "rep", "mnt"), [0, 1].map(|version| content(version, 22 * MIB)));
+    write_durably(&mnt.join("image"), 0, &old).expect("write");
+    create(host, "good", "rep");
+    fs::create_dir(mnt.join("later")).and_then(|()| write_durably(&mnt.join("later/note"), 0, b"note")).expect("write");
+    write_durably(&mnt.join("image"), 0, &new).expect("overwrite");
+
+    let snapshot =
+        |line: &str| run(&mut host.command(["timeout", "120", BRICKRAFT, "volume", "snapshot"].into_iter().chain(line.split(' '))));
+    for (way_out, expected, names) in [("cancel rep", &new, 2), ("restore good --no-undo", &old, 1)] {
+        snapshot("restore good --no-wait");
+        wait_for("the disk is full", HEAL, || snapshot("jobs").contains("--no-undo").then_some(()));
+        snapshot(way_out);
+        assert_content(&mnt.join("image"), expected);
+        assert_content(&mnt.join(".snaps/good/image"), &old);
+        assert_eq!(fs::read_dir(&mnt).expect("list").count(), names);
+        host.ok(&["volume", "check", "rep"]);
+        snapshot("list rep").lines().filter(|name| name.starts_with("before-restore")).for_each(|name| delete(host, name));
+    }
 }

@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::json;
 
 const DIFF_USAGE: &str = "brickraft volume snapshot diff NAME [LATER] [volume VOLUME]";
-const RESTORE_USAGE: &str = "brickraft volume snapshot restore NAME [volume VOLUME] [--no-wait]";
+const RESTORE_USAGE: &str = "brickraft volume snapshot restore NAME [volume VOLUME] [--no-wait] [--no-undo]";
 const CLONE_USAGE: &str = "brickraft volume snapshot clone TARGET NAME [volume VOLUME] [--no-wait]";
 
 #[derive(Clone, Debug, Args)]
@@ -35,6 +35,9 @@ pub(crate) struct Restore {
     /// Return once the restore has started
     #[arg(long)]
     no_wait: bool,
+    /// Continue a restore that has filled the disk, and delete the snapshot that would undo it
+    #[arg(long)]
+    no_undo: bool,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -138,10 +141,13 @@ impl Restore {
     pub(crate) fn run(&self, c: &Context_) -> Result<()> {
         let SnapshotRecord { volume, name, path, .. } = snapshot(c, &self.name, &self.words, RESTORE_USAGE)?;
         let scope = format!("{volume}{}", path.trim_end_matches('/'));
-        if !c.confirm(&format!("{scope} will return to snapshot {name}. Stop the programs that use it. Do you still want to continue?"))? {
+        let warning = if self.no_undo { "All later changes will be lost for good" } else { "Stop the programs that use it" };
+        if !c.confirm(&format!("{scope} will return to snapshot {name}. {warning}. Do you still want to continue?"))? {
             return Ok(());
         }
-        start(c, &JobRequest::SnapshotRestore { volume, name }, !self.no_wait, |Job { volume, snapshot, safety, .. }| {
+        let request =
+            if self.no_undo { JobRequest::SnapshotForceRestore { volume, name } } else { JobRequest::SnapshotRestore { volume, name } };
+        start(c, &request, !self.no_wait, |Job { volume, snapshot, safety, .. }| {
             let undo = safety.iter().map(|safety| format!("\nTo undo it: brickraft volume snapshot restore {safety} volume {volume}"));
             format!("Snapshot restore: {snapshot}: Snap restored successfully{}", undo.collect::<String>())
         })
@@ -179,6 +185,7 @@ impl Cancel {
         ensure!(job.state == JobState::Cancelled, "{job} is already complete");
         let next =
             job.creates_volume().then(|| format!("\nThe volume is incomplete. To delete it: brickraft volume delete {}", job.target));
+        let next = next.or(job.error.as_ref().map(|why| format!("; {why}")));
         c.print.show(&job, |job| format!("snapshot cancel: success: {job} was cancelled{}", next.unwrap_or_default()));
         Ok(())
     }

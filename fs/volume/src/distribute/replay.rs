@@ -159,6 +159,11 @@ impl<V: Translator> Replay<'_, V> {
     fn apply(&self, op: &Undelivered<'_>, is_retry: bool) -> Result<(), Errno> {
         let (groups, caller, has_pointers) = (&self.groups, self.caller, !self.groups.router.is_plain());
         let at = op.fop.names().next().map(|(parent, name)| At { parent, name }).filter(|at| !at.parent.is_per_group());
+        // These can become several requests without the original time, by which the servers refuse what is older than a restore.
+        if let (Fop::Rename { .. } | Fop::Leave { .. } | Fop::MkDir { .. }, Some(at)) = (op.fop, at) {
+            let fop = &Fop::Lookup { parent: at.parent, name: at.name.clone() };
+            if_any(self.send(at.parent, &Undelivered { fop, data: &[], ..*op }))?;
+        }
         match (op.fop, at) {
             (Fop::Open { .. } | Fop::Release { .. }, _) => self.count_open(op.fop),
             (&Fop::Append { gfid }, _) if (op.is_in_doubt || is_retry) && self.is_appended(gfid, op)? => self.sync(gfid),

@@ -3,7 +3,7 @@
 use super::volumes::{volume_create, volume_delete};
 use crate::node::context::{Change, Context, TRIES_MAX, clock_s, exists, started};
 use crate::node::controllers::projects::records::ProjectRecords;
-use crate::node::controllers::snapshot_jobs::Transaction;
+use crate::node::controllers::snapshot_jobs::{Transaction, held_safety};
 use crate::node::controllers::snapshots::find;
 use crate::protocol::ANSWER_TIMEOUT;
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
@@ -60,7 +60,17 @@ pub async fn answer(cx: &Context, records: &ProjectRecords, request: JobRequest)
             return Ok(all);
         }
         JobRequest::SnapshotJobs { target: Some(target) } => job_of(&view, &normalize_target(&target)?).cloned(),
-        JobRequest::SnapshotCancel { target } => cancel(cx, &normalize_target(&target)?).await?,
+        JobRequest::SnapshotCancel { target } => set_state(cx, &normalize_target(&target)?, |_, _| Ok(JobState::Cancelling)).await?,
+        JobRequest::SnapshotForceRestore { volume, name } => {
+            let target = normalize_target(&(volume.clone() + &find(&view, &volume, &name)?.path))?;
+            let refusal = || format!("--no-undo continues a restore that is under way; restore {name} without it first");
+            let force = |view: &ClusterView, job: &Job| {
+                let has_begun = job.safety.is_none() || held_safety(view, job).is_some();
+                ensure!((job.kind, &job.snapshot) == (JobKind::Restore, &name) && has_begun, refusal());
+                Ok(JobState::Forced)
+            };
+            Some(set_state(cx, &target, force).await?.filter(|job| !job.is_finished()).with_context(refusal)?)
+        }
         JobRequest::SnapshotRestore { volume, name } => {
             let snapshot = find(&view, &volume, &name)?;
             let mut job =
@@ -145,6 +155,9 @@ async fn submit(cx: &Context, mut job: Job, prepare: impl Fn(&mut VolumeRecord))
         // Even unchanged, it keeps two requests for one target apart.
         transaction.put_volume(&view, &volume);
         job_of(&view, &job.target).inspect(|last| transaction.add(&view, &last.key(), Change::Delete(last.key())));
+        job.restored = job_of(&view, &job.target)
+            .filter(|last| (&last.target_id, last.dir) == (&job.target_id, job.dir))
+            .and_then(|last| last.restored);
         transaction.set_hold(&view, &job, &job.snapshot, true);
         transaction.put_job(&view, &job);
         if transaction.commit(cx).await? {
@@ -154,15 +167,19 @@ async fn submit(cx: &Context, mut job: Job, prepare: impl Fn(&mut VolumeRecord))
     bail!("Volume {} keeps being changed concurrently; try again", job.target_volume())
 }
 
-async fn cancel(cx: &Context, target: &str) -> Result<Option<Job>> {
+/// Changes the state of the target's job, unless that is finished.
+async fn set_state(cx: &Context, target: &str, next: impl Fn(&ClusterView, &Job) -> Result<JobState>) -> Result<Option<Job>> {
     for _ in 0..TRIES_MAX {
         let (view, mut transaction) = (cx.cluster.read().await?, Transaction::default());
         let mut job = job_of(&view, target).cloned();
-        if let Some(job) = job.as_mut().filter(|job| job.state == JobState::Running) {
-            (job.state, job.error) = (JobState::Cancelling, None);
+        if let Some(job) = job.as_mut().filter(|job| !job.is_finished())
+            && let state = next(&view, job)?
+            && state != job.state
+        {
+            (job.state, job.error) = (state, None);
             transaction.put_job(&view, job);
         }
-        if transaction.commit(cx).await.context("record the cancellation")? {
+        if transaction.commit(cx).await.context("record the job's state")? {
             return Ok(job);
         }
     }

@@ -23,13 +23,12 @@ pub fn applying(view: &ClusterView, volume: &VolumeRecord, session: u64) -> Appl
     let mut applying = Applying::default();
     applying.is_applier = session != 0 && claims(volume).any(|(_, applier)| applier == session);
     if !applying.is_applier {
-        applying.frozen.extend(restores(view, volume).map(|job| (job.project, job.safety.clone())));
+        applying
+            .frozen
+            .extend(restores(view, volume).map(|job| (job.project, job.safety.clone().filter(|_| job.state != JobState::Forced))));
         applying.frozen.extend(volume.workers.get(WHOLE_VOLUME).map(|_| (ProjectId::ROOT, None)));
-        let done = view
-            .snapshot_jobs
-            .values()
-            .filter(|job| (job.kind, job.state, &job.target_id) == (JobKind::Restore, JobState::Done, &volume.id));
-        applying.restored.extend(done.filter_map(|job| Some((job.project, job.finished?.cast_signed()))));
+        let jobs = view.snapshot_jobs.values().filter(|job| job.target_id == volume.id);
+        applying.restored.extend(jobs.filter_map(|job| Some((job.project, job.restored?.cast_signed()))));
     }
     applying
 }

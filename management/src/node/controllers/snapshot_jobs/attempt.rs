@@ -3,7 +3,7 @@
 //! A restore first claims its directory, and then takes the safety snapshot. Bricks freeze the directory at that snapshot's cut, so the
 //! applier starts from exactly its state.
 
-use super::{Transaction, conflicts, cursor_key, has_claim, reader_name, target};
+use super::{Transaction, conflicts, cursor_key, has_claim, held_safety, reader_name, target};
 use crate::node::context::{Change, PEER_ALIVE, TRIES_MAX, unchanged};
 use crate::node::controllers::projects::records::ProjectRecords;
 use crate::node::controllers::snapshots::{create, find, hold};
@@ -21,6 +21,7 @@ use brickraft_vocabulary::snapshot::query::{Answer, Query};
 use brickraft_volume::apply::{Applier, ApplyError, Cursor, Observer, Plan, Source, WHOLE_VOLUME};
 use brickraft_volume::maintenance::Maintenance;
 use brickraft_volume::network::Network;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The state in which a job ends, and why if it gives up by itself.
@@ -102,6 +103,7 @@ impl Attempt<'_> {
         let job = &view.snapshot_jobs[&self.id];
         let snapshot = find(&view, &job.volume, &job.snapshot)?;
         let ending = match job.kind {
+            JobKind::Restore if self.state == JobState::Forced => self.force_restore(applier, &view, job, snapshot)?,
             JobKind::Restore => self.restore(applier, &view, job, snapshot)?,
             _ if job.creates_volume() => self.clone_volume(applier, &view, job, snapshot)?,
             _ => self.clone_directory(applier, job, snapshot)?,
@@ -122,8 +124,10 @@ impl Attempt<'_> {
 
     fn restore(&mut self, applier: &mut Applier, view: &ClusterView, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
         let Job { volume, target, snapshot: name, .. } = job;
-        let safety_name = job.safety.clone().context("the job names no safety snapshot")?;
-        let taken = find(view, volume, &safety_name).ok().filter(|safety| safety.holds.contains(&job.to_string()));
+        let Some(safety_name) = job.safety.clone() else {
+            return Ok((JobState::Cancelled, Some(format!("it is partly restored; run: brickraft volume check {volume} --repair"))));
+        };
+        let taken = held_safety(view, job);
         if applier.client().is_gone(job.dir) {
             let advice = format!("the directory was removed; to bring it back: brickraft volume snapshot clone {target} {name}");
             return Ok((JobState::Cancelled, Some(advice)));
@@ -152,7 +156,35 @@ impl Attempt<'_> {
             // A snapshot can appear after its request has failed, so it gets its hold only now.
             None => self.assignment.call_with(async move |cx| hold(&cx, &volume, &create(&cx, &volume, new).await?.name, &holder).await)?,
         };
-        let mut relabelled = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self)?.relabelled;
+        let applied = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self);
+        if let Err(e @ ApplyError::Failed(_, Errno::ENOSPC)) = &applied {
+            bail!(
+                "{e}; delete other snapshots, cancel it, or run: brickraft volume snapshot restore {name} volume {} --no-undo",
+                job.volume
+            );
+        }
+        self.label_restored(applier, view, job, snapshot, applied?.relabelled)
+    }
+
+    /// Without the safety snapshot, what the restore replaces need not be kept.
+    fn force_restore(&mut self, applier: &mut Applier, view: &ClusterView, job: &Job, snapshot: &SnapshotRecord) -> Result<Ending> {
+        self.update(|view, job, transaction| transaction.discard_safety(view, job))?;
+        let all = view.projects_of(&job.target_id);
+        let nested = BTreeSet::from_iter(all.iter().map(|(id, _)| id).filter(|id| all.ancestry(*id).any(|above| above == job.project)));
+        let covered = nested.iter().chain(&snapshot.projects).copied().filter(|_| job.project != ProjectId::ROOT);
+        applier.undo(snapshot.cut, &Vec::from_iter(covered), self)?;
+        // No cursor has recorded the labels that interrupted attempts have changed.
+        self.label(job, move |all| nested.iter().filter_map(|id| all.get(*id).cloned()).collect())
+    }
+
+    fn label_restored(
+        &self,
+        applier: &Applier,
+        view: &ClusterView,
+        job: &Job,
+        snapshot: &SnapshotRecord,
+        mut relabelled: BTreeSet<ProjectId>,
+    ) -> Result<Ending> {
         // A deleted directory can come back from a time before it was a project.
         let projects = view.projects_of(&job.target_id);
         let dirs = Vec::from_iter(projects.iter().filter(|(id, _)| projects.ancestry(*id).any(|above| above == job.project)));

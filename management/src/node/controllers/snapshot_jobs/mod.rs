@@ -4,9 +4,9 @@ mod attempt;
 
 use super::snapshots::{find, put};
 use super::threads::{Threads, assign};
-use crate::node::context::{BATCH_MAX, Change, Context, Expect, Progress, Worker, clock_s, unchanged};
+use crate::node::context::{BATCH_MAX, Change, Context, Expect, Progress, Worker, clock_s, exists, unchanged};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus, volume_key};
-use crate::snapshot::snapshot_key;
+use crate::snapshot::{SnapshotRecord, SnapshotState, snapshot_key};
 use crate::snapshot_job::{Job, JobKind, JobState};
 use anyhow::Result;
 use brickraft_vocabulary::wire::LEASE;
@@ -38,6 +38,11 @@ fn has_claim(view: &ClusterView, job: &Job) -> bool {
     target(view, job).is_some_and(|volume| volume.workers.contains_key(&job.claim()))
 }
 
+/// A restore's safety snapshot, from the time at which the restore may have changed files.
+pub fn held_safety<'a>(view: &'a ClusterView, job: &Job) -> Option<&'a SnapshotRecord> {
+    find(view, &job.volume, job.safety.as_ref()?).ok().filter(|safety| safety.holds.contains(&job.to_string()))
+}
+
 /// Changes that take effect only if their records are as the view has them.
 #[derive(Default)]
 pub struct Transaction {
@@ -67,6 +72,17 @@ impl Transaction {
         }
     }
 
+    /// Deletes a restore's safety snapshot, unless a clone still reads it.
+    fn discard_safety(&mut self, view: &ClusterView, mut job: Job) -> Result<()> {
+        let Some(name) = job.safety.take() else { return Ok(()) };
+        let (volume, mut snapshot) = (exists(view, &job.volume)?, find(view, &job.volume, &name)?.clone());
+        snapshot.holds.remove(&job.to_string());
+        snapshot.state = if snapshot.holds.is_empty() { SnapshotState::Deleting } else { snapshot.state };
+        self.add(view, &snapshot_key(&volume.id, snapshot.cut), put(volume, &snapshot));
+        self.put_job(view, &job);
+        Ok(())
+    }
+
     /// Ends a job with its claim and holds. An incomplete volume keeps a claim without a session, so it can never be used.
     fn finish(&mut self, view: &ClusterView, mut job: Job, (state, error): (JobState, Option<String>)) {
         if let Some(mut volume) = target(view, &job).cloned() {
@@ -83,6 +99,7 @@ impl Transaction {
         job.safety.iter().chain([&job.snapshot]).for_each(|name| self.set_hold(view, &job, name, false));
         job.safety.take_if(|name| find(view, &job.volume, name).is_err());
         (job.state, job.error, job.finished) = (state, error, Some(clock_s()));
+        job.restored = job.finished.filter(|_| (job.kind, state) == (JobKind::Restore, JobState::Done)).or(job.restored);
         self.put_job(view, &job);
         self.changes.push(Change::Delete(cursor_key(&job)));
     }

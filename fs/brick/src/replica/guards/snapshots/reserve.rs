@@ -1,6 +1,7 @@
 //! Deleting a file saves a version, and deleting a snapshot merges versions. Both need space, so writes may not take the last of it.
 
 use super::{FOR_TRIM, is_own};
+use crate::replica::guards::{fence::is_applier, projects::space::allocated_bytes};
 use crate::replica::{ClientRequest, Cx};
 use brickraft_vocabulary::fop::{Errno, FALLOC_PUNCH_HOLE, Fop, Reply, StatFs};
 use brickraft_vocabulary::snapshot::layout::is_hidden;
@@ -35,13 +36,28 @@ impl Reserve {
                 stat_fs(cx).map(|fs| take((fs.bavail.saturating_mul(fs.frsize.into()), if fs.files == 0 { u64::MAX } else { fs.ffree })))?
             }
         };
-        self.room.map(drop).ok_or(Errno::ENOSPC)
+        if self.room.is_some() || (is_applier(r) && is_needed_for_undo(cx, r)?) { Ok(()) } else { Err(Errno::ENOSPC) }
+    }
+}
+
+/// A restore or a round that has filled the disk must be able to undo its work. So it may overwrite allocated data, and use half of the
+/// reserve to recreate directories.
+fn is_needed_for_undo(cx: &mut Cx, r: &ClientRequest) -> Result<bool, Errno> {
+    let len = r.payload.len() as u64;
+    match r.fop {
+        Fop::Write { gfid, offset } => Ok(allocated_bytes(cx, gfid, offset, offset.saturating_add(len))? >= len),
+        _ => without_reserve(cx, 2).map(|fs| fs.bavail > 0 && (fs.ffree > 0 || fs.files == 0)),
     }
 }
 
 /// The disk's figures without the reserve.
 pub fn stat_fs(cx: &mut Cx) -> Result<StatFs, Errno> {
+    without_reserve(cx, 1)
+}
+
+fn without_reserve(cx: &mut Cx, divisor: u64) -> Result<StatFs, Errno> {
     let Reply::StatFs(fs) = cx.store.query(&Fop::StatFs)? else { return Err(Errno::EIO) };
     let blocks = (fs.blocks / SHARE).min(BYTES_MAX / u64::from(fs.frsize.max(1)));
-    Ok(StatFs { bavail: fs.bavail.saturating_sub(blocks), ffree: fs.ffree.saturating_sub((fs.files / SHARE).min(INODES_MAX)), ..fs })
+    let inodes = (fs.files / SHARE).min(INODES_MAX);
+    Ok(StatFs { bavail: fs.bavail.saturating_sub(blocks / divisor), ffree: fs.ffree.saturating_sub(inodes / divisor), ..fs })
 }
