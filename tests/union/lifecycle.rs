@@ -85,7 +85,7 @@ fn umount_returns_when_all_is_on_the_branch_and_nobody_has_it_open() {
             stack.unmount();
         }
         // At once, and not busy.
-        run_unmount(command(["umount"]).arg(stack.upper()));
+        run(command(["umount"]).arg(stack.upper()));
         let right_then = fs::read(&image).expect("read");
         wait_for("the end of its process", Duration::from_secs(10), || (!is_there(&pid)).then_some(()));
         assert!(fs::read(&image).expect("read") == right_then, "{options}: something was written after both were unmounted");

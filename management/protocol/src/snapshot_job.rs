@@ -34,7 +34,7 @@ pub enum JobState {
     Cancelling,
     /// The target is complete and durable.
     Done,
-    /// Its work was undone.
+    /// Its work was undone, unless it was forced.
     Cancelled,
 }
 

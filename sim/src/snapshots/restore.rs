@@ -55,11 +55,11 @@ async fn restore(fixture: &mut Fixture, snapshot: &Snapshot) -> Option<Rc<Snapsh
         Some(safety) => Some(fixture.catalog.add(safety, scope, model.timeline(scope, elapsed())).await),
         None => None,
     };
+    fixture.catalog.verify_all().await;
     let Some(expected) = (state == JobState::Done).then_some(snapshot).or(undo.as_deref()) else {
         fixture.quiesce().await;
         return None;
     };
-    fixture.catalog.verify_all().await;
 
     let tree = if model.is_exact() { fixture.read(VOLUME, "", "").await } else { fixture.quiesce().await };
     let expected = expected.tree.get().expect("it was read");

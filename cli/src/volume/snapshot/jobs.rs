@@ -180,6 +180,12 @@ impl Jobs {
 
 impl Cancel {
     pub(crate) fn run(&self, c: &Context_) -> Result<()> {
+        let present = send(c, &JobRequest::SnapshotJobs { target: Some(self.target.clone()) }, false)?;
+        if present.iter().any(|job| job.state == JobState::Forced)
+            && !c.confirm("It will stay partly restored. Do you still want to continue?")?
+        {
+            return Ok(());
+        }
         let job = send(c, &JobRequest::SnapshotCancel { target: self.target.clone() }, true)?.pop();
         let job = job.with_context(|| format!("{} has no restore or clone (brickraft volume snapshot jobs)", self.target))?;
         ensure!(job.state == JobState::Cancelled, "{job} is already complete");

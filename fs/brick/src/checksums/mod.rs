@@ -109,8 +109,8 @@ impl Checksums {
         let found = store.query(&Fop::Lseek { gfid, offset, whence });
         let Ok((mut file, _)) = self.file(store, gfid) else { return found };
         let corrected = match (whence, &found) {
-            (SEEK_DATA, Ok(_) | Err(Errno::ENXIO)) => file.lost_data(offset)?,
-            (SEEK_HOLE, &Ok(Reply::Offset(hole))) if file.lost_data(hole)? == Some(hole) => {
+            (SEEK_DATA, Ok(_) | Err(Errno::ENXIO)) => file.lost_data(offset, u64::MAX)?,
+            (SEEK_HOLE, &Ok(Reply::Offset(hole))) if file.lost_data(hole, 1)?.is_some() => {
                 Some(file.size.min((hole / BLOCK_BYTES + calls::WINDOW_BLOCKS) * BLOCK_BYTES))
             }
             _ => None,

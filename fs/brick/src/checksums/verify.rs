@@ -103,14 +103,14 @@ impl<S: SumSource + ?Sized> FileSums<'_, S> {
         Ok(self.next_summed(block..data.unwrap_or(end))?.or(data))
     }
 
-    /// In the hole at `offset`: the first byte from there on that should be data.
-    pub fn lost_data(&mut self, offset: u64) -> Res<Option<u64>> {
+    /// In the hole at `offset`: the first byte that should be data, within so many blocks.
+    pub fn lost_data(&mut self, offset: u64, blocks_max: u64) -> Res<Option<u64>> {
         if offset >= self.size {
             return Ok(None);
         }
         let first = offset / BLOCK_BYTES;
         let end = self.store.next_in_content(self.gfid, first * BLOCK_BYTES)?.map_or(self.block_count(), |data| data / BLOCK_BYTES);
-        Ok(self.next_summed(first..end)?.map(|block| offset.max(block * BLOCK_BYTES)))
+        Ok(self.next_summed(first..end.min(first.saturating_add(blocks_max)))?.map(|block| offset.max(block * BLOCK_BYTES)))
     }
 
     /// The checksums that the pieces of a read must have. A block of which it has only a part is verified here.

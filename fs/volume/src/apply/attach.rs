@@ -108,9 +108,10 @@ pub(super) fn attach(run: &mut Run<'_>, names: Names, kept: &BTreeSet<Gfid>) -> 
     for (name, object) in names {
         let what = || format!("read \"{}\" in directory {} of the snapshot", name.1.escape_ascii(), run.source.map(name.0));
         let new = (!kept.contains(&object.0)).then(|| objects.next().flatten().ok_or_else(|| ApplyError::Failed(what(), Errno::ENOENT)));
-        // An undo has no alternative, so a chunk or an object that was already lost stays lost.
-        if !(run.plan.is_from_live() && matches!(new, Some(Err(_)))) {
-            links.push(Link::new(run.target, run.plan, name, object, new.transpose()?));
+        match new.transpose() {
+            // An undo has no alternative, so a chunk or an object that was already lost stays lost.
+            Err(e) if run.plan.is_from_live() => tracing::warn!("skipping what the snapshot has lost: {e}"),
+            new => links.push(Link::new(run.target, run.plan, name, object, new?)),
         }
     }
     for (kind, fill) in link_all(run.target, &links, run.plan.is_from_live())? {

@@ -67,6 +67,8 @@ pub async fn answer(cx: &Context, records: &ProjectRecords, request: JobRequest)
             let force = |view: &ClusterView, job: &Job| {
                 let has_begun = job.safety.is_none() || held_safety(view, job).is_some();
                 ensure!((job.kind, &job.snapshot) == (JobKind::Restore, &name) && has_begun, refusal());
+                let is_unshared = held_safety(view, job).is_none_or(|safety| safety.holds.len() == 1);
+                ensure!(is_unshared, "another job uses the snapshot that undoes {job} (brickraft volume snapshot jobs)");
                 Ok(JobState::Forced)
             };
             Some(set_state(cx, &target, force).await?.filter(|job| !job.is_finished()).with_context(refusal)?)

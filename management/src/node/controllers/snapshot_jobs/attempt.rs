@@ -11,7 +11,7 @@ use crate::node::controllers::threads::Assignment;
 use crate::records::{ClusterView, volume_key};
 use crate::snapshot::{NewSnapshot, Origin, SnapshotRecord};
 use crate::snapshot_job::{Job, JobKind, JobState};
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use brickraft_driver::{now, since, thread};
 use brickraft_engine::kv::types::RangeRequest;
 use brickraft_vocabulary::fop::{Errno, if_any};
@@ -40,6 +40,17 @@ pub fn run(network: Box<dyn Network>, assignment: &Assignment<JobState>, id: Str
         Ok(())
     });
     thread::sleep(PEER_ALIVE);
+}
+
+/// Adds what to do if a restore has filled the disk. Its files cannot be deleted meanwhile.
+fn advise(Job { snapshot, volume, state, .. }: &Job, error: Error) -> Error {
+    match (error.downcast_ref(), state) {
+        (Some(ApplyError::Failed(_, Errno::ENOSPC)), JobState::Forced) => anyhow!("{error}; delete the snapshots after {snapshot}"),
+        (Some(ApplyError::Failed(_, Errno::ENOSPC)), _) => {
+            anyhow!("{error}; delete other snapshots, or run: brickraft volume snapshot restore {snapshot} volume {volume} --no-undo")
+        }
+        _ => error,
+    }
 }
 
 struct Attempt<'a> {
@@ -103,8 +114,10 @@ impl Attempt<'_> {
         let job = &view.snapshot_jobs[&self.id];
         let snapshot = find(&view, &job.volume, &job.snapshot)?;
         let ending = match job.kind {
-            JobKind::Restore if self.state == JobState::Forced => self.force_restore(applier, &view, job, snapshot)?,
-            JobKind::Restore => self.restore(applier, &view, job, snapshot)?,
+            JobKind::Restore if self.state == JobState::Forced => {
+                self.force_restore(applier, &view, job, snapshot).map_err(|e| advise(job, e))?
+            }
+            JobKind::Restore => self.restore(applier, &view, job, snapshot).map_err(|e| advise(job, e))?,
             _ if job.creates_volume() => self.clone_volume(applier, &view, job, snapshot)?,
             _ => self.clone_directory(applier, job, snapshot)?,
         };
@@ -157,12 +170,6 @@ impl Attempt<'_> {
             None => self.assignment.call_with(async move |cx| hold(&cx, &volume, &create(&cx, &volume, new).await?.name, &holder).await)?,
         };
         let applied = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self);
-        if let Err(e @ ApplyError::Failed(_, Errno::ENOSPC)) = &applied {
-            bail!(
-                "{e}; delete other snapshots, cancel it, or run: brickraft volume snapshot restore {name} volume {} --no-undo",
-                job.volume
-            );
-        }
         self.label_restored(applier, view, job, snapshot, applied?.relabelled)
     }
 

@@ -74,12 +74,15 @@ impl Transaction {
 
     /// Deletes a restore's safety snapshot, unless a clone still reads it.
     fn discard_safety(&mut self, view: &ClusterView, mut job: Job) -> Result<()> {
-        let Some(name) = job.safety.take() else { return Ok(()) };
+        let name = job.safety.take();
+        // A forced restore has no checkpoints, which would clear the error of the last attempt.
+        job.error = None;
+        self.put_job(view, &job);
+        let Some(name) = name else { return Ok(()) };
         let (volume, mut snapshot) = (exists(view, &job.volume)?, find(view, &job.volume, &name)?.clone());
         snapshot.holds.remove(&job.to_string());
         snapshot.state = if snapshot.holds.is_empty() { SnapshotState::Deleting } else { snapshot.state };
         self.add(view, &snapshot_key(&volume.id, snapshot.cut), put(volume, &snapshot));
-        self.put_job(view, &job);
         Ok(())
     }
 

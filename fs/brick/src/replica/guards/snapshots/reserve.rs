@@ -40,8 +40,8 @@ impl Reserve {
     }
 }
 
-/// A restore or a round that has filled the disk must be able to undo its work. So it may overwrite allocated data, and use half of the
-/// reserve to recreate directories.
+/// A restore or a round that has filled the disk must be able to undo its work. So any applier may overwrite allocated data, and use half
+/// of the reserve to create objects.
 fn is_needed_for_undo(cx: &mut Cx, r: &ClientRequest) -> Result<bool, Errno> {
     let len = r.payload.len() as u64;
     match r.fop {
