@@ -1,12 +1,12 @@
-//! Copies the data of many files as one stream: small files share a read, many reads are in flight, and the writes are in order.
+//! Copies the data of many files as one stream: small files share a read, and many reads are in flight.
 
 use super::cursor::Base;
 use super::fill::Item;
 use super::source::{QUERIES_MAX, Reader, unreadable};
 use super::target::Writer;
 use super::walk::{CHECKPOINT_INTERVAL, Run};
+use super::window::ReadWindow;
 use super::{ApplyError, Res};
-use brickraft_driver::thread::{self, JoinHandle};
 use brickraft_driver::{now, since};
 use brickraft_vocabulary::fop::{
     Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, PAYLOAD_BYTES_MAX, Reply, SEEK_DATA, SEEK_HOLE,
@@ -18,8 +18,6 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Reads in flight. They fill 5 Gbit/s at a round trip of 50 ms.
-const READS_MAX: usize = 32;
 /// Ranges that are planned at once.
 const SPANS_MAX: usize = 8192;
 /// The smallest hole.
@@ -54,13 +52,12 @@ pub(super) fn copy(run: &mut Run<'_>, items: &[Item]) -> Res<Vec<Option<u64>>> {
     let mut copier = Copier { source, cut, items, spans: VecDeque::new(), rest: vec![None; items.len()], is_sparse };
     copier.plan(if run.plan.is_in_place { cut..Cut::LIVE } else { run.plan.cuts() })?;
     while copier.find_holes()? {}
-    let (mut writer, mut reads, began) = (run.target.writer(), VecDeque::new(), now());
+    let (mut writer, mut reads, began) = (run.target.writer(), ReadWindow::new(), now());
     let mut stream = || loop {
-        while reads.len() < READS_MAX && !copier.spans.is_empty() && since(began) < CHECKPOINT_INTERVAL {
-            reads.push_back(copier.start_read()?);
+        while reads.has_room() && !copier.spans.is_empty() && since(began) < CHECKPOINT_INTERVAL {
+            copier.start_read(&mut reads)?;
         }
-        let Some((spans, read)) = reads.pop_front() else { return Ok(()) };
-        let data = read.join().unwrap_or_else(|_| Err(ApplyError::Failed("read the snapshot".into(), Errno::EIO)))?;
+        let Some((spans, data)) = reads.take().transpose()? else { return Ok(()) };
         run.cursor.progress.bytes += data.iter().map(|data| data.len() as u64).sum::<u64>();
         copier.write(&mut writer, spans, data)?;
         run.observer.go_on().then_some(()).ok_or(ApplyError::Cancelled)?;
@@ -131,7 +128,7 @@ impl Copier<'_> {
     }
 
     /// Takes as many spans as one request can read.
-    fn start_read(&mut self) -> Res<(Vec<Span>, JoinHandle<Res<Vec<Bytes>>>)> {
+    fn start_read(&mut self, reads: &mut ReadWindow<(Vec<Span>, Vec<Bytes>)>) -> Res {
         let (mut spans, mut queries, mut room) = (Vec::new(), Vec::new(), PAYLOAD_BYTES_MAX as u64);
         while let Some(&mut (index, ref mut range, kind)) = self.spans.front_mut() {
             let (offset, len) =
@@ -150,8 +147,7 @@ impl Copier<'_> {
             }
         }
         let source = self.source.clone();
-        let read = thread::spawn("apply-read", move || source.ask(queries.into_iter(), |answer| Ok(Some(answer?.1))));
-        Ok((spans, read.map_err(|e| ApplyError::Failed("start a thread".into(), e.into()))?))
+        reads.start(move || Ok((spans, source.ask(queries.into_iter(), |answer| Ok(Some(answer?.1)))?)))
     }
 
     fn write(&self, writer: &mut Writer<'_>, spans: Vec<Span>, data: Vec<Bytes>) -> Res {

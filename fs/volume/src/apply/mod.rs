@@ -20,6 +20,7 @@ mod source;
 mod sweep;
 mod target;
 mod walk;
+mod window;
 
 pub use cursor::{Cursor, Progress};
 pub use diff::{Difference, diff};

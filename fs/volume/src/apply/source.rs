@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// Queries in one call of [`Source::ask`].
 pub(super) const QUERIES_MAX: usize = 128;
 
-/// A volume with snapshots. Up to 32 threads use it at once.
+/// A volume with snapshots. Up to 64 threads use it at once.
 pub trait Source: Send + Sync {
     /// One answer for each query. The buckets of a [`Query::ChangedBuckets`] may be in several groups.
     ///
