@@ -1,6 +1,6 @@
 //! Branches in a directory of their own, and a union over them: ours or another system's.
 
-use crate::support::{BRICKRAFT, Unmount, command, output, run, run_unmount};
+use crate::support::{BRICKRAFT, Unmount, command, run, run_unmount};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

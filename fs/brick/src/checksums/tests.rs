@@ -4,7 +4,7 @@ use super::calls::{BlockCall, Fix, Patch};
 use super::layout::{REGION_BLOCKS, blocks_of_region};
 use super::*;
 use crate::heal::blocks::{Reconciled, Reconciler};
-use crate::heal::{Side, Step, Work};
+use crate::heal::{HealStore, Side, Step, Work};
 use crate::store::{BrickMeta, DirStore, SimStore};
 use brickraft_vocabulary::checksum::{NO_SUM, SUM_OF_ZEROS, matches};
 use brickraft_vocabulary::fop::{Bucket, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, TimeSpec};
