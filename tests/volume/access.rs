@@ -270,6 +270,7 @@ fn mounts_show_the_certificate_that_the_volume_asks_for() {
     crate::writer::write_durably(&mounted.join("file"), b"changed").expect("write with the one that is allowed");
     h1.ok(&["credential", "revoke", "good"]);
     let asked = Instant::now();
-    fs::write(mounted.join("file"), "again").expect_err("a revoked credential is good for nothing");
+    // Under a lease the mount may defer a write, so only its fsync is sure to reach a server.
+    crate::writer::write_durably(&mounted.join("file"), b"again").expect_err("a revoked credential is good for nothing");
     assert!(asked.elapsed() < AT_ONCE, "it hangs for {:?}", asked.elapsed());
 }

@@ -104,6 +104,14 @@ fn differences(cluster: &Cluster, group: usize) -> Option<String> {
     // The markers, and each bucket's versions (FORMAT.md).
     names.iter().filter(|name| *name == "snapshots" || dirs.iter().any(|dir| dir.join(name).join("retired").exists())).find_map(|name| {
         let result = output(command(["diff", "-rq", "--no-dereference"]).args(dirs.iter().map(|dir| dir.join(name))));
-        (!result.status.success()).then(|| text(&[result.stdout, result.stderr].concat()))
+        let said = text(&[result.stdout, result.stderr].concat());
+        (!result.status.success()).then(|| describe_first_pair(&said).unwrap_or_default() + &said)
     })
+}
+
+/// The differing bytes and the checksum headers of the first two files that diff(1) has named.
+fn describe_first_pair(said: &str) -> Option<String> {
+    let (first, second) = said.lines().find_map(|line| line.strip_prefix("Files ")?.strip_suffix(" differ")?.split_once(" and "))?;
+    let script = r#"cmp -l "$@" | head -3; stat -c '%s bytes, changed %z' "$@"; getfattr -e hex -dm brickraft "$@" | grep ="#;
+    Some(text(&output(&mut command(["sh", "-c", script, "sh", first, second])).stdout))
 }
