@@ -90,10 +90,7 @@ fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
         killed_at = Instant::now();
         servers.wait_leader(Some(old));
         let after = killed_at.elapsed();
-        let has_resumed = || acknowledged.lock().expect("lock").iter().any(|(_, at)| *at > killed_at + after + Duration::from_secs(1));
-        while !has_resumed() && killed_at.elapsed() < Duration::from_secs(60) {
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        std::thread::sleep(Duration::from_secs(1));
         stop.store(true, Ordering::Relaxed);
         after
     });

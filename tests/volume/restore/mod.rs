@@ -214,7 +214,7 @@ fn what_a_disconnected_mount_has_deferred_does_not_change_a_restored_tree() {
     sh(mnt, "echo 1 > removed; echo 2 > renamed; sync -f .");
     snapshot(host, "create s rep no-timestamp");
     let state = State::of(mnt);
-    // The lease must outlast the cable.
+    // Changes are deferred only if the lease is still valid after the disconnection.
     wait_for("changes are deferred", HEAL, || {
         sh(mnt, "touch removed renamed; sleep 1; touch removed renamed; ls -l");
         lab.pull_cable(2);

@@ -169,8 +169,15 @@ impl Attempt<'_> {
             // A snapshot can appear after its request has failed, so it gets its hold only now.
             None => self.assignment.call_with(async move |cx| hold(&cx, &volume, &create(&cx, &volume, new).await?.name, &holder).await)?,
         };
-        let applied = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self);
-        self.label_restored(applier, view, job, snapshot, applied?.relabelled)
+        let mut relabelled = applier.apply(applier.client(), Plan::restore(safety.cut, snapshot.cut), self.cursor(job)?, self)?.relabelled;
+        // A deleted directory can come back from a time before it was a project.
+        let projects = view.projects_of(&job.target_id);
+        let dirs = Vec::from_iter(projects.iter().filter(|(id, _)| projects.ancestry(*id).any(|above| above == job.project)));
+        let queries = Vec::from_iter(dirs.iter().map(|(_, project)| Query::Describe(snapshot.cut, project.dir)));
+        for ((id, _), answer) in dirs.into_iter().zip(applier.client().ask(&queries)?) {
+            relabelled.extend(matches!(if_any(answer)?, Some((Answer::Object(dir), _)) if dir.label.project != id).then_some(id));
+        }
+        self.label(job, move |all| relabelled.iter().filter_map(|id| all.get(*id).cloned()).collect())
     }
 
     /// Without the safety snapshot, what the restore replaces need not be kept.
@@ -182,24 +189,6 @@ impl Attempt<'_> {
         applier.undo(snapshot.cut, &Vec::from_iter(covered), self)?;
         // No cursor has recorded the labels that interrupted attempts have changed.
         self.label(job, move |all| nested.iter().filter_map(|id| all.get(*id).cloned()).collect())
-    }
-
-    fn label_restored(
-        &self,
-        applier: &Applier,
-        view: &ClusterView,
-        job: &Job,
-        snapshot: &SnapshotRecord,
-        mut relabelled: BTreeSet<ProjectId>,
-    ) -> Result<Ending> {
-        // A deleted directory can come back from a time before it was a project.
-        let projects = view.projects_of(&job.target_id);
-        let dirs = Vec::from_iter(projects.iter().filter(|(id, _)| projects.ancestry(*id).any(|above| above == job.project)));
-        let queries = Vec::from_iter(dirs.iter().map(|(_, project)| Query::Describe(snapshot.cut, project.dir)));
-        for ((id, _), answer) in dirs.into_iter().zip(applier.client().ask(&queries)?) {
-            relabelled.extend(matches!(if_any(answer)?, Some((Answer::Object(dir), _)) if dir.label.project != id).then_some(id));
-        }
-        self.label(job, move |all| relabelled.iter().filter_map(|id| all.get(*id).cloned()).collect())
     }
 
     /// The new volume gets the source's present quotas.

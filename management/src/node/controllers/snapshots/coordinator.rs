@@ -195,7 +195,7 @@ impl VolumeTask {
         }
         // The requests that arrive during the rest join the next batch.
         if let Some(rest) = self.barrier.rest().await {
-            // The rest is no part of the time for retries.
+            // This pause does not count against the retry deadline.
             state.queue.borrow_mut().iter_mut().flat_map(|request| &mut request.first_failure).for_each(|at| *at += rest);
         } else {
             ensure!(records::commit(&cx, &view, groups.volume, &batch).await?, records::CONFLICT);
