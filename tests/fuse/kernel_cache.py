@@ -79,20 +79,41 @@ def names_and_attributes():
         check(ours / "file", None)
 
 
+def acl_with(rights):
+    """An ACL that gives user 1234 these rights. They do not show in the mode."""
+    entries = [(1, 7, -1), (2, rights, 1234), (4, 0, -1), (16, 5, -1), (32, 0, -1)]
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+
 def acls():
     """An ACL changes but the mode does not, and fstat(2) renews the attributes before the next permission check."""
     (THEIRS / "guarded").mkdir()
     directory = os.open(OURS / "guarded", os.O_RDONLY)
     for rights, idle in [(5, 0), (0, 0), (5, 0), (0, 0.6)]:
         time.sleep(idle)
-        entries = [(1, 7, -1), (2, rights, 1234), (4, 0, -1), (16, 5, -1), (32, 0, -1)]
-        acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
-        os.setxattr(THEIRS / "guarded", "system.posix_acl_access", acl)
+        os.setxattr(THEIRS / "guarded", "system.posix_acl_access", acl_with(rights))
         for _ in range(4):
             os.fstat(directory)
         os.seteuid(1234)
         assert os.access(".", os.R_OK, dir_fd=directory, effective_ids=True) == bool(rights), (rights, idle)
         os.seteuid(0)
+
+
+def acls_under_new_names():
+    """The kernel finds an inode that it has cached under another name. The attributes had expired, so there was nothing to recall."""
+    top = os.open(OURS, os.O_RDONLY)
+    (THEIRS / "access0").touch()
+    (THEIRS / "default0").mkdir()
+    for number, rights in enumerate([5, 0, 5, 0], 1):
+        for kind in ["access", "default"]:
+            os.rename(THEIRS / f"{kind}{number - 1}", THEIRS / f"{kind}{number}")
+            os.setxattr(THEIRS / f"{kind}{number}", f"system.posix_acl_{kind}", acl_with(rights))
+        os.seteuid(1234)
+        assert os.access(f"access{number}", os.R_OK, dir_fd=top, effective_ids=True) == bool(rights), number
+        os.seteuid(0)
+        os.stat(OURS / f"default{number}")
+        assert os.getxattr(OURS / f"default{number}", "system.posix_acl_default") == acl_with(rights), number
+        time.sleep(1.3)
 
 
 def racing_appends():

@@ -17,5 +17,5 @@ fn open_files_and_working_directories_follow_another_mount() {
 
 #[test]
 fn cached_names_attributes_and_acls_are_never_stale() {
-    check(&["names_and_attributes", "acls", "racing_appends"]);
+    check(&["names_and_attributes", "acls", "acls_under_new_names", "racing_appends"]);
 }

@@ -112,12 +112,22 @@ impl Edge {
     /// it asks for each time: a write takes the right away, at the servers.
     fn attr_ttl(&self, caller: &Caller, attr: &Attr) -> Duration {
         let set_id = attr.kind == FileKind::File && attr.mode & (SET_UID | SET_GID) != 0;
+        let lease = caller.exclusive_lease();
         // A recall could void a reply that the kernel needs: see `kernel_cache`.
-        if set_id || (caller.exclusive_lease().is_none() && self.nodes.is_changed(attr)) {
+        // Expired attributes make the kernel drop its ACLs before it checks permissions.
+        if set_id || (lease.is_none() && self.nodes.is_changed(attr)) || self.nodes.has_stale_acl(attr, lease) {
             Duration::ZERO
         } else {
             caller.cache_timeout(self.options.attribute_timeout)
         }
+    }
+
+    /// Whether only a stale ACL keeps the kernel from caching `attr`. The notification that drops it also voids the reply, so it has to
+    /// wait for a reply without news.
+    pub(super) fn should_drop_acl(&self, caller: &Caller, attr: &Attr) -> bool {
+        self.nodes.has_stale_acl(attr, caller.exclusive_lease())
+            && !self.nodes.is_changed(attr)
+            && !caller.cache_timeout(self.options.attribute_timeout).is_zero()
     }
 
     pub(super) fn stat(&self, attr: Attr, ttl: Duration) -> Stat {

@@ -4,6 +4,7 @@
 //! live objects share those bits, the later one gets the next free id. A live file that goes to another bucket keeps its id.
 //! An inode number is the last 64 bits, which never change.
 
+mod acls;
 mod resume;
 
 use super::permissions::Ownership;
@@ -68,8 +69,8 @@ struct Node {
     access: Option<[u32; 3]>,
     /// The ctime in that reply.
     ctime: Option<TimeSpec>,
-    /// What `ctime` was when the kernel read the access ACL.
-    acl: Option<TimeSpec>,
+    /// Set while the kernel may have cached an ACL.
+    acl: Option<acls::CachedAcl>,
     /// Of a directory: since when this mount had been alone as the kernel began to keep its listing, and whose cookies that has.
     listed: Option<(Instant, Order)>,
 }
@@ -231,17 +232,6 @@ impl Nodes {
     /// Whether this is the ctime that the kernel was last told.
     pub(super) fn has_ctime(&self, ino: INodeNo, ctime: TimeSpec) -> bool {
         self.live.lock().expect("no panic holds it").get(&ino.0).is_some_and(|node| node.ctime == Some(ctime))
-    }
-
-    /// The kernel reads an object's access ACL, and caches it.
-    pub(super) fn reads_acl(&self, ino: INodeNo) {
-        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.acl = node.acl.or(node.ctime));
-    }
-
-    /// Whether the object has changed since then. If so, the caller must invalidate the ACL.
-    pub(super) fn take_stale_acl(&self, ino: INodeNo) -> bool {
-        let mut live = self.live.lock().expect("no panic holds it");
-        live.get_mut(&ino.0).is_some_and(|node| node.acl.take_if(|ctime| Some(*ctime) != node.ctime).is_some())
     }
 
     /// The group of an object that had the set-group-id bit when it was last seen.

@@ -9,7 +9,7 @@ use super::ring::Length;
 use super::seek;
 use super::serve::Call;
 use super::wire::{Listing, opcode};
-use brickraft_vocabulary::acl::XATTR_ACCESS;
+use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid, RENAME_EXCHANGE, Reply, StatFs};
 use brickraft_vocabulary::steps::Step;
@@ -270,10 +270,11 @@ impl FileSystem for Edge {
         if attr.kind == FileKind::Dir && attr.ctime != attr.mtime && !self.nodes.has_ctime(ino, attr.ctime) {
             self.cache.dirs.follow(caller, ino)?;
         }
+        let drops_acl = self.should_drop_acl(caller, &attr);
         let told = self.told((caller, ticket), attr);
         self.nodes.told(caller.exclusive_lease(), ino, changes, told.attr.mtime);
-        // The kernel trusts its ACL for as long as the attributes, but stat(2) renews only those.
-        if !told.ttl.is_zero() && caller.exclusive_lease().is_none() && self.nodes.take_stale_acl(ino) {
+        if drops_acl {
+            self.nodes.forget_acl(ino);
             let _ = self.cache.notifier.expire_attributes(ino);
         }
         Ok(told)
@@ -336,8 +337,8 @@ impl FileSystem for Edge {
 
     fn get_xattr(&self, asker: Asker, ino: INodeNo, name: &[u8]) -> Res<Data> {
         let caller = &asker.caller();
-        if name == XATTR_ACCESS {
-            self.nodes.reads_acl(ino);
+        if matches!(name, XATTR_ACCESS | XATTR_DEFAULT) {
+            self.nodes.reads_acl(ino, self.volume.undisturbed_in(self.nodes.gfid(ino)?));
         }
         let value = self.on_object(caller, ino, |gfid| self.call_data(caller, &Fop::GetXattr { gfid, name: Bytes::copy_from_slice(name) }));
         // `ls -l` asks each file for its label, unless it hears that the file system has none.

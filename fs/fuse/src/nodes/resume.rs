@@ -41,7 +41,7 @@ impl Nodes {
                     owner: None,
                     access: None,
                     ctime: None,
-                    acl: None,
+                    acl: Some(Default::default()),
                     label: None,
                     listed: None,
                 },
