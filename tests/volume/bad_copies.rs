@@ -181,3 +181,20 @@ fn files_that_are_not_ours_survive_a_heal_and_the_deletion_of_the_volume() {
     let kept = output(command(["sh", "-c", "cat lost+found/file lost+found/*/0-by-hand/file"]).current_dir(&brick));
     assert_eq!(text(&kept.stdout), "lost+foundby-hand");
 }
+
+#[test]
+fn both_scrubs_repair_a_deleted_file_that_is_still_open() {
+    let lab = with_files(&[("file", LARGE)]);
+    let path = mount(&lab).join("file");
+    let _open = open(&path);
+    fs::remove_file(&path).expect("remove");
+    let orphan = |host| lab.brick_dir(host).join(".brickraft/orphans").read_dir().ok()?.next()?.ok().map(|entry| entry.path());
+    let copies = [0, 1].map(|host| wait_for("the orphan", HEAL, || orphan(host)));
+    lab.hosts[2].ok(&["volume", "set", "rep", "features.scrub-freq", "minute"]);
+    for scrub in [&["volume", "scrub", "rep"][..], &["volume", "set", "rep", "features.bitrot", "on"]] {
+        rot(&copies[0], 5);
+        rot(&copies[1], 900_000);
+        lab.hosts[2].ok(scrub);
+        wait_for("the repair", HEAL, || copies.iter().all(|copy| fs::read(copy).expect("read") == content(LARGE)).then_some(()));
+    }
+}

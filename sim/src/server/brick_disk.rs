@@ -284,6 +284,7 @@ impl HealStore for OpenBrick {
     forward! { on_disk:
         fn heal_objects(bucket: Bucket, after: Option<Gfid>, max: usize) -> Res<Vec<Gfid>>;
         fn heal_stat(gfid: Gfid) -> Res<(Attr, Option<Place>)>;
+        fn heal_orphans() -> Res<Vec<Gfid>>;
         fn heal_cursor(pass: Pass) -> Bytes;
         fn heal_set_cursor(pass: Pass, record: &[u8]) -> ();
         fn heal_readlink(gfid: Gfid) -> Res<Bytes>;

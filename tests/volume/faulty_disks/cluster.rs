@@ -170,8 +170,9 @@ impl Cluster {
 
     /// All files, chunks and companions on a host's bricks, relative to [`Self::disk`].
     pub fn objects(&self, host: usize) -> Vec<String> {
-        let found =
-            output(command(["find", ".", "-regex", r".*/\.brickraft/\(index\|sums\)/.*", "-type", "f"]).current_dir(self.disk(host)));
+        let found = output(
+            command(["find", ".", "-regex", r".*/\.brickraft/\(index\|orphans\|sums\)/.*", "-type", "f"]).current_dir(self.disk(host)),
+        );
         text(&found.stdout).lines().map(str::to_owned).collect()
     }
 

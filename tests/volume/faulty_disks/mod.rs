@@ -215,7 +215,7 @@ fn synced_data_survives_faulty_disks() {
     let faults = variable("FAULTS").map_or(Some(Fault::ALL.to_vec()), |names| names.split(',').map(named).collect());
     let faults = faults.unwrap_or_else(|| panic!("BRICKRAFT_TESTER_FAULTS: choose from {:?}", Fault::ALL));
     let others: String =
-        ["BINARY", "FAULTS"].iter().filter_map(|name| Some(format!("BRICKRAFT_TESTER_{name}={} ", variable(name)?))).collect();
+        ["BINARY", "FAULTS", "FLIPS"].iter().filter_map(|name| Some(format!("BRICKRAFT_TESTER_{name}={} ", variable(name)?))).collect();
     for seed in number("SEED").unwrap_or(1).. {
         assert!(
             catch_unwind(AssertUnwindSafe(|| run_seed(seed, faults.clone(), deadline))).is_ok(),

@@ -47,7 +47,7 @@ fn flip_on(cluster: &mut Cluster, host: usize, only_closed: bool) -> usize {
     let (disk, all) = (cluster.disk(host), cluster.objects(host));
     let mut own: Vec<_> = all.iter().filter(|path| path.bytes().last().is_some_and(|digit| usize::from(digit) % 2 == host)).collect();
     own.shuffle(&mut cluster.rng);
-    let flip = |object: &String| {
+    let mut flip = |object: &String| {
         let ((brick, _), (_, gfid)) = (object.split_once("/.brickraft/")?, object.rsplit_once('/')?);
         let is_proven = || {
             let file = File::open(disk.join(all.iter().find(|path| path.contains("/index/") && path.ends_with(gfid))?)).ok()?;
@@ -60,7 +60,8 @@ fn flip_on(cluster: &mut Cluster, host: usize, only_closed: bool) -> usize {
             _ => flip_bit(cluster, host, &path, || !only_closed || is_proven() == Some(true)),
         }
     };
-    own.into_iter().filter_map(flip).take(FLIPS_MAX).count()
+    let count = super::variable("FLIPS").map_or(FLIPS_MAX, |count| count.parse().expect("BRICKRAFT_TESTER_FLIPS is a number"));
+    own.into_iter().filter(|object| flip(object).is_some()).take(count).inspect(|object| eprintln!("    h{} {object}", host + 1)).count()
 }
 
 /// On the device, the file system's own checksum would notice it.

@@ -33,6 +33,10 @@ impl Span {
         self.last.is_some_and(|last| last < gfid)
     }
 
+    pub fn contains(self, gfid: Gfid) -> bool {
+        self.after < Some(gfid) && !self.ends_before(gfid)
+    }
+
     /// Drops the bounds that lie in other buckets.
     pub fn within(self, bucket: Bucket) -> Self {
         let [after, last] = [self.after, self.last].map(|bound| bound.filter(|gfid| gfid.bucket() == bucket));

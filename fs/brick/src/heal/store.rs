@@ -35,6 +35,10 @@ pub trait HealStore {
     /// The bucket's objects in ascending order, after `after`, at most `max`. One that the index names but whose
     /// directory is not there any more (removed behind our back) is listed too.
     fn heal_objects(&mut self, bucket: Bucket, after: Option<Gfid>, max: usize) -> Result<Vec<Gfid>, Errno>;
+    /// The objects that are kept without a name. No bucket lists them.
+    fn heal_orphans(&mut self) -> Result<Vec<Gfid>, Errno> {
+        Ok(Vec::new())
+    }
     /// Attributes (`nlink` without the index link) and, of a directory, its place. `ENOENT` when the index's
     /// directory is not there, or is another one.
     fn heal_stat(&mut self, gfid: Gfid) -> Result<(Attr, Option<Place>), Errno>;

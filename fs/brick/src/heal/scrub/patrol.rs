@@ -269,13 +269,13 @@ enum Look {
 /// `rest`: the time after which a file is signed; `None` with block checksums.
 fn look<S: HealStore + ?Sized>(store: &mut S, gfid: Gfid, wall: TimeSpec, rest: Option<Duration>) -> Look {
     let Ok((attr, _)) = store.heal_stat(gfid) else { return Look::Nothing };
-    if attr.kind != FileKind::File || attr.nlink == 0 {
+    if attr.kind != FileKind::File {
         return Look::Nothing;
     }
     let Ok(valid) = stored::load(store, gfid) else { return Look::Busy };
     let job = Job { gfid, size: attr.size, mtime: attr.mtime, signed: valid, has_block_sums: rest.is_none() };
     let Some(rest) = rest else { return Look::Signed(job) };
-    if attr.size == 0 {
+    if attr.size == 0 || attr.nlink == 0 {
         return Look::Nothing;
     }
     // Users set mtimes as they like.

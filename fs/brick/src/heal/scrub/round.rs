@@ -42,6 +42,8 @@ pub(super) struct Round {
     /// The filled buckets that are not listed to their end.
     buckets: VecDeque<Bucket>,
     page: VecDeque<Gfid>,
+    /// The orphans that are left; `None` until they are listed. They come first, because they may get a name behind the cursor.
+    orphans: Option<Vec<Gfid>>,
 }
 
 impl Round {
@@ -74,6 +76,9 @@ impl Round {
 
     /// The next object; the previous one counts as done. `None`: this step has found none.
     pub fn next<S: HealStore + ?Sized>(&mut self, store: &mut S, defer: Defer<'_, S>) -> Option<Gfid> {
+        if let Some(orphan) = self.orphans.get_or_insert_with(|| store.heal_orphans().unwrap_or_default()).pop() {
+            return Some(orphan);
+        }
         if self.page.is_empty() {
             self.list(store, defer);
         }

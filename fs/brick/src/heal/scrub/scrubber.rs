@@ -132,7 +132,7 @@ impl Scrubber {
     }
 
     /// One that signs, and also repairs the files that do not match their signatures. That needs no freeze.
-    /// With a `leg`, the plan must be empty.
+    /// With a `leg`, the plan must have only nameless objects.
     pub(crate) fn repairing(plan: HealPlan, leg: Option<Leg>) -> Self {
         Self::with(plan, true, true, BTreeMap::new(), leg)
     }
@@ -195,8 +195,10 @@ impl Scrub {
     }
 
     async fn run(mut self, leg: Option<Leg>) -> Result<(), Errno> {
+        let mut orphans = self.cx.plan.nameless.clone();
         if let Some(leg) = leg {
             leg.enter(&mut self.cx).await?;
+            orphans.retain(|gfid| self.cx.span.contains(*gfid));
         }
         let items: Vec<Gfid> = self.cx.plan.items.keys().copied().filter(|g| !self.cx.planned(*g)).collect();
         let buckets = filled(&self.cx).await?;
@@ -208,7 +210,18 @@ impl Scrub {
         for gfid in items {
             units.push(self.item(gfid)).await?;
         }
+        for gfid in orphans {
+            units.push(self.orphan(gfid)).await?;
+        }
         units.drain().await
+    }
+
+    /// One that only one brick has is being removed.
+    async fn orphan(&self, gfid: Gfid) -> Result<(), Errno> {
+        match (self.cx.stat(Side::Local, gfid).await?, self.cx.stat(Side::Remote, gfid).await?) {
+            (local @ Some(_), remote @ Some(_)) => self.pair(gfid, local, remote).await,
+            _ => Ok(()),
+        }
     }
 
     fn unit_done(&self) {

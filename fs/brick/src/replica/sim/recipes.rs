@@ -498,6 +498,21 @@ fn open_content(w: &mut World, gfid: Gfid) -> Vec<Vec<u8>> {
     found
 }
 
+#[test]
+fn a_scrub_repairs_an_orphan() {
+    for victim in [1, 2] {
+        let mut w = world(2, 1);
+        act(&mut w, 0, write(0)).unwrap();
+        let written = wrote(&w, 0);
+        act(&mut w, 0, Fop::Open { gfid: register(0), flags: 2 }).unwrap();
+        act(&mut w, 0, Fop::Unlink { parent: Gfid::ROOT, name: "r0".into() }).unwrap();
+        scrub(&mut w, crate::replica::AdminRequest::Scrub);
+        w.nodes.get_mut(&victim).unwrap().core.as_mut().unwrap().store().damage_flip(register(0), 3, 1).unwrap();
+        scrub(&mut w, crate::replica::AdminRequest::Scrub);
+        assert_eq!(open_content(&mut w, register(0)), [written.clone(), written], "victim {victim}");
+    }
+}
+
 /// A file that is open on a volume and has no name is a file like others: a brick that comes back has it, as it is now.
 #[test]
 fn a_brick_that_joins_has_open_files_without_a_name_too() {

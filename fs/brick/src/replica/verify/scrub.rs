@@ -116,7 +116,7 @@ impl Scrubs {
         let mut left = cx.others();
         let (None, Some(peer)) = (&self.running, left.pop()) else { return false };
         let leg = walker.map(|walker| begin_leg(cx, walker));
-        let stage = Stage::Scanning(heals.open(peer, 0, Scrubber::repairing(plan.clone(), leg.clone())));
+        let stage = Stage::Scanning(heals.open(peer, 0, scanner(cx, &plan, leg.clone())));
         let (healers, suspects) = Default::default();
         self.running = Some(Scrub { peer, left, plan, leg, stage, healers, suspects, began: cx.now, healed: 0, left_out: false, precedes });
         self.is_settled = false;
@@ -220,6 +220,12 @@ pub fn forget_cursor(cx: &mut Cx) {
     }
 }
 
+/// No bucket lists the orphans. They are still read, and a link or a snapshot may keep them for good.
+fn scanner(cx: &mut Cx, plan: &HealPlan, leg: Option<Leg>) -> Scrubber {
+    let nameless = if leg.as_ref().is_some_and(|leg| !leg.start.is_done()) { cx.store.orphans().unwrap_or_default() } else { Vec::new() };
+    Scrubber::repairing(HealPlan { nameless, ..plan.clone() }, leg)
+}
+
 fn begin_leg(cx: &mut Cx, start: Walker) -> Leg {
     let (mut leg, record) = (Leg::new(start, cx.now), postcard::to_allocvec(&start).expect("plain data"));
     cx.store.heal_set_cursor(Pass::Scrub, &record);
@@ -265,7 +271,7 @@ impl Scrub {
             }
             let Some(peer) = self.left.pop() else { return false };
             self.peer = peer;
-            Stage::Scanning(pipeline.heals.open(peer, 0, Scrubber::repairing(self.plan.clone(), self.leg.clone())))
+            Stage::Scanning(pipeline.heals.open(peer, 0, scanner(cx, &self.plan, self.leg.clone())))
         };
         true
     }

@@ -26,6 +26,10 @@ impl HealStore for DirStore {
         }
     }
 
+    fn heal_orphans(&mut self) -> Res<Vec<Gfid>> {
+        self.index.orphans()
+    }
+
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
         repair::stat(&mut self.index, gfid)
     }

@@ -38,7 +38,7 @@ use brickraft_engine::io::ring::FileOp;
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, FileKind, Fop, FopResult, Gfid, Reply};
 use bytes::Bytes;
 use lifecycle::private_name;
-use namespace::index::{Index, leaf_path, open_bucket};
+use namespace::index::{Index, open_bucket};
 use namespace::{attributes, create, foreign, listing, query, remove, sweep};
 use prefetch::Prefetcher;
 use queue::{IoQueue, Job};
@@ -107,10 +107,11 @@ impl DirStore {
     /// # Errors
     /// `ENOENT`, `EINVAL` for what is no file, or the disk's.
     pub fn open_to_read(&mut self, gfid: Gfid) -> Result<File, Errno> {
-        if sys::kind(&self.index.indexed_leaf(gfid)?.ok_or(Errno::ENOENT)?) != FileKind::File {
+        let (path, stat) = self.index.leaf(gfid)?;
+        if sys::kind(&stat) != FileKind::File {
             return Err(Errno::EINVAL);
         }
-        sys::open_file(self.index.private(), &leaf_path(gfid))
+        sys::open_file(self.index.private(), &path)
     }
 
     /// Whether the directory at our path is the one we hold, with our identity in it.

@@ -61,6 +61,10 @@ impl HealStore for SimStore {
             .collect())
     }
 
+    fn heal_orphans(&mut self) -> Res<Vec<Gfid>> {
+        crate::store::BrickStore::orphans(self)
+    }
+
     fn heal_stat(&mut self, gfid: Gfid) -> Res<(Attr, Option<Place>)> {
         let node = self.tree.get(gfid)?;
         Ok((node.attr(gfid), node.place.clone()))
