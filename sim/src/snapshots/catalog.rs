@@ -84,7 +84,12 @@ impl Catalog {
     }
 
     pub async fn delete_any(&mut self) {
-        delete(VOLUME, vec![self.snapshots.remove(random(0..self.snapshots.len())).name.clone()]).await;
+        delete(VOLUME, vec![self.remove_any().name.clone()]).await;
+    }
+
+    /// Forgets a snapshot that the caller deletes.
+    pub fn remove_any(&mut self) -> Rc<Snapshot> {
+        self.snapshots.remove(random(0..self.snapshots.len()))
     }
 
     pub fn any(&self) -> Rc<Snapshot> {

@@ -24,6 +24,7 @@ use brickraft_brick::heal::HealStore;
 use brickraft_driver::task::sleep;
 use brickraft_management::protocol::Ask;
 use brickraft_vocabulary::fop::FileKind;
+use brickraft_vocabulary::snapshot::layout::{is_hidden, is_marker};
 use catalog::{Catalog, Snapshot};
 use change::Change;
 use futures_util::future::join;
@@ -66,12 +67,22 @@ impl Fixture {
         self.model.burst();
         sleep(random_ms(0, 60)).await;
         let scope = *pick(&SCOPES);
-        if !scope.is_empty() && self.catalog.snapshots.iter().all(|snapshot| snapshot.scope != scope) {
+        if self.is_directory_without_snapshot(scope) {
             self.model.relabels_until.set(Duration::MAX);
         }
         let snapshot = self.catalog.take(scope, |began| self.model.timeline(scope, began)).await;
         self.model.relabels_until.set(self.model.relabels_until.get().min(elapsed()));
         snapshot
+    }
+
+    async fn delete_any(&mut self) {
+        let snapshot = self.catalog.remove_any();
+        self.model.may_dissolve.set(self.model.may_dissolve.get() || self.is_directory_without_snapshot(snapshot.scope));
+        catalog::delete(VOLUME, vec![snapshot.name.clone()]).await;
+    }
+
+    fn is_directory_without_snapshot(&self, scope: &str) -> bool {
+        !scope.is_empty() && self.catalog.snapshots.iter().all(|snapshot| snapshot.scope != scope)
     }
 
     /// Mounts `source` and reads its directory `from` as `top`, while the system is healthy.
@@ -116,7 +127,7 @@ impl Fixture {
             self.model.burst();
             sleep(random_ms(0, *pick(&[30, 1_500]))).await;
             match (random(0..3), self.catalog.snapshots.len()) {
-                (0, 2..) | (_, SNAPSHOTS_MAX..) => self.catalog.delete_any().await,
+                (0, 2..) | (_, SNAPSHOTS_MAX..) => self.delete_any().await,
                 (1, _) => self.catalog.verify(vec![self.catalog.any()]).await,
                 _ => _ = self.take().await,
             }
@@ -148,6 +159,27 @@ impl Fixture {
                 }
             }
         }
+    }
+
+    /// One brick of each group loses records, maps and saved blocks. The applications continue until a scrub has restored the rest.
+    async fn lose_versions(&self) {
+        for brick in operator::layout().await.iter().filter(|group| group.len() > 1).map(|group| pick(group)) {
+            let disk = self.world.disk(brick);
+            let store = &mut disk.state().store;
+            let objects = copies_are_equal::objects(store);
+            for (&dir, object) in objects.iter().filter(|(gfid, _)| is_hidden(**gfid) && !is_marker(**gfid)) {
+                for (name, gfid) in &object.entries {
+                    if is_hidden(*gfid) && objects[gfid].attr.kind != FileKind::Dir && chance(0.3) {
+                        event!("{brick} loses {name:?} in {dir}");
+                        store.damage_remove(dir, name).expect("it was listed");
+                    }
+                }
+            }
+        }
+        self.work().await;
+        self.world.unmount_all().await;
+        eventually("a scrub", async || operator::command(Ask::VolumeScrub { name: VOLUME.into() }).await).await;
+        self.compare_copies().await;
     }
 
     /// Removes all files of the live volume.
@@ -210,6 +242,8 @@ pub async fn play() {
         fixture.work().await;
         // That also removes the damage which no read has met.
         fixture.remove_files().await;
+    } else if chance(0.5) {
+        fixture.lose_versions().await;
     }
     fixture.finish().await;
 }

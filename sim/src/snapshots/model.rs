@@ -73,11 +73,13 @@ pub struct Model {
     is_paused: Cell<bool>,
     /// While a directory becomes a project, renames and links in it can fail with `EXDEV` (docs/tenants.md).
     pub relabels_until: Cell<Duration>,
+    /// The same holds at some time after a directory's last snapshot is deleted.
+    pub may_dissolve: Cell<bool>,
 }
 
 impl Model {
     pub fn new() -> Self {
-        let (areas, burst, is_paused, relabels_until) = Default::default();
+        let (areas, burst, is_paused, relabels_until, may_dissolve) = Default::default();
         Self {
             volume: Cell::new(VOLUME),
             areas,
@@ -86,6 +88,7 @@ impl Model {
             burst,
             is_paused,
             relabels_until,
+            may_dissolve,
         }
     }
 
@@ -174,7 +177,7 @@ impl Model {
             }
             let began = elapsed();
             if let Err(errno) = area.record(&change, || change.execute(mount)) {
-                let is_relabelled = errno == Errno::EXDEV && began <= self.relabels_until.get();
+                let is_relabelled = errno == Errno::EXDEV && (began <= self.relabels_until.get() || self.may_dissolve.get());
                 require!(is_relabelled || !self.is_exact(), "{change:?} failed without a cause: {errno}");
                 break;
             }

@@ -1,9 +1,18 @@
 //! What only the primary's disk has lost is never saved into a snapshot.
 
 use super::{MIB, assert_content, content, create, start_volume, wait_in_sync, write_durably};
-use crate::lab::Lab;
-use crate::support::{command, run};
+use crate::lab::{HEAL, Lab};
+use crate::support::{command, run, wait_for};
 use std::fs::File;
+use std::path::{Path, PathBuf};
+
+/// The directories of the primaries, once all bricks are in sync.
+fn primary_bricks(lab: &Lab, groups: usize) -> Vec<PathBuf> {
+    wait_in_sync(&lab.hosts[0]);
+    let status = lab.hosts[0].json(&["volume", "status", "rep"]);
+    let primaries = (0..2 * groups).filter(|n| status[0]["bricks"][n]["state"] == "primary");
+    primaries.map(|n| lab.hosts[n % 2].path(lab.hosts[n % 2].brick(&format!("g{}", n / 2)))).collect()
+}
 
 /// Runs `script` on each group's primary, between two changes of a file that a snapshot has.
 fn survives(groups: usize, len: usize, script: &str, change: impl FnOnce(&File) -> std::io::Result<()>) {
@@ -16,11 +25,7 @@ fn survives(groups: usize, len: usize, script: &str, change: impl FnOnce(&File) 
     create(host, "before", "rep");
     (0..len).step_by(MIB).for_each(|offset| write_durably(&mnt.join("file"), offset, b"changed").expect("write"));
     let file = File::options().write(true).open(mnt.join("file")).expect("open");
-    wait_in_sync(host);
-    let status = host.json(&["volume", "status", "rep"]);
-    let primaries = (0..2 * groups).filter(|n| status[0]["bricks"][n]["state"] == "primary");
-    let bricks = primaries.map(|n| lab.hosts[n % 2].path(lab.hosts[n % 2].brick(&format!("g{}", n / 2))));
-    assert_ne!(run(command(["sh", "-ec", script, "sh"]).args(bricks)), "", "nothing was damaged");
+    assert_ne!(run(command(["sh", "-ec", script, "sh"]).args(primary_bricks(&lab, groups))), "", "nothing was damaged");
     change(&file).and_then(|()| file.sync_all()).expect("change");
     assert_content(&mnt.join(".snaps/before/file"), &data);
 }
@@ -37,6 +42,35 @@ fn a_lost_map_does_not_replace_saved_blocks() {
 }
 
 #[test]
+fn lost_blocks_are_repaired_before_more_are_saved() {
+    survives(1, MIB, r#"find "$@" -name '*.data' -print -delete"#, |file| file.set_len(0));
+}
+
+#[test]
 fn a_truncation_saves_data_that_the_primary_has_as_a_hole() {
     survives(1, MIB, r#"find "$1/file" -print -exec fallocate -p -o 256k -l 256k {} +"#, |file| file.set_len(0));
+}
+
+#[test]
+fn lost_records_are_not_saved_again_from_the_live_state() {
+    let mut lab = Lab::of(2);
+    start_volume(&mut lab, 1, 2);
+    let host = &lab.hosts[0];
+    let mnt = host.mount("h1", "rep", "mnt");
+    let shell = |dir: &Path, script: &str| run(command(["sh", "-ec", script]).current_dir(dir));
+    let losses = ["-type l -regex '.*/[0-9a-f]*'", "-type l -name name", "-name '*.names'", "-name '*.data' -o -name '*.map'"];
+    for lost in losses {
+        shell(&mnt, "echo old > file; echo old > name");
+        create(host, "before", "rep");
+        shell(&mnt, "echo changed 1<> file; echo changed > new; mv new name; sync -f .");
+        // The primary forgets what it has saved when it sees a new cut.
+        shell(&mnt, "mkdir -p other");
+        create(host, "other", "rep/other");
+        let versions = primary_bricks(&lab, 1)[0].join(".brickraft/far");
+        assert_ne!(shell(&versions, &format!(r"find . -path ./snapshots -prune -o \( {lost} \) -prune -print -exec rm -r {{}} +")), "");
+        shell(&mnt, "echo 'changed again' 1<> file; rm name; sync -f .");
+        assert_eq!(shell(&mnt, "cat .snaps/before/file .snaps/before/name"), "old\nold\n", "{lost}");
+        host.ok(&["volume", "snapshot", "delete", "all"]);
+        wait_for("the trim", HEAL, || shell(&versions, "ls -I snapshots").is_empty().then_some(()));
+    }
 }

@@ -4,8 +4,7 @@ use super::history::{Content, History};
 use super::job::{Job, Request};
 use super::map::BlockMap;
 use super::save::version_label;
-use super::{Res, error, except};
-use brickraft_brick::replica::ReplicaError;
+use super::{Res, error};
 use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, SetAttr};
 use brickraft_vocabulary::snapshot::Object;
@@ -80,20 +79,14 @@ impl<'a> BlockWriter<'a> {
     async fn copy(&mut self, blocks: &[u64]) -> Res {
         let (mut batch, size) = (Vec::new(), self.object.attr.size);
         let mut source = Content::open(History { job: self.job, gfid: self.version.gfid }, self.version.cut).await?;
-        let (gfid, stored_size) =
-            match self.job.look(Fop::Lookup { parent: self.version.dir(), name: self.version.name(Part::Data) }).await? {
-                Some(Reply::Attr(attr)) => (attr.gfid, attr.size),
-                // A new file would turn the lost blocks into zeros.
-                _ if !self.map.blocks_from(0, 1).await?.is_empty() => return Err(error(Errno::EIO)),
-                _ => (self.create(&mut batch, Part::Data), 0),
-            };
-        // A map that only this disk has lost must not make saved blocks look unsaved. The core confirms `ENOENT` with a second brick.
-        let find_map = Fop::Lookup { parent: self.version.dir(), name: self.version.name(Part::Map) };
-        if stored_size > 0 && self.map.file.is_none() && except(Errno::ENOENT, self.job.call(find_map).await)?.is_some() {
-            return Err(ReplicaError::Busy);
-        }
+        let gfid = match self.job.find(self.version.dir(), self.version.name(Part::Data)).await? {
+            Some(gfid) => gfid,
+            // A new file would turn the lost blocks into zeros.
+            None if !self.map.blocks_from(0, 1).await?.is_empty() => return Err(error(Errno::EIO)),
+            None => self.create(&mut batch, Part::Data),
+        };
         // A saved block never lies beyond the end, so a short read shows damage.
-        if stored_size < size {
+        if !matches!(self.job.look(Fop::GetAttr { gfid }).await?, Some(Reply::Attr(stored)) if stored.size >= size) {
             batch.push((Fop::SetAttr { gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } }, Bytes::new()));
         }
         for range in runs(blocks, PAYLOAD_BYTES_MAX / BLOCK_BYTES as usize) {

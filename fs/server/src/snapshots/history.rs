@@ -65,7 +65,7 @@ impl History<'_> {
         let (Some(oldest), covering) = (oldest, covering.filter(|cut| label.born < *cut)) else { return Ok(None) };
         let first = oldest.max(Cut(covering.unwrap_or(label.born).0 + 1));
         for cut in self.job.cuts(self.gfid.bucket(), first..before).await?.into_iter().rev() {
-            if self.job.look(self.version(cut).find()).await?.is_some() {
+            if self.job.has_version(self.version(cut)).await? {
                 return Ok(Some(self.version(cut)));
             }
         }

@@ -7,11 +7,12 @@ use brickraft_brick::replica::{ClientRequest, Markers, ReplicaError, ReplicaEven
 use brickraft_driver::{now, since, task};
 use brickraft_vocabulary::fop::{Bucket, DirEntry, Errno, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::intent::UNCACHED;
-use brickraft_vocabulary::snapshot::layout::{cut_dir, new_gfid, past_dir};
+use brickraft_vocabulary::snapshot::layout::{Version, cut_dir, new_gfid, object_name, past_dir};
 use brickraft_vocabulary::snapshot::{Cut, record};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::LEASE;
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
 use std::ops::Range;
 use std::rc::Rc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, mpsc};
@@ -30,6 +31,8 @@ pub(super) struct Job {
     pub tenure: Tenure,
     /// `FOR_MOVER` or `FOR_TRIM`.
     pub purpose: Option<TimeSpec>,
+    /// Set for jobs that change versions. If they trusted a name that only this disk has lost, they would damage all copies.
+    pub confirms_missing: bool,
 }
 
 impl BrickServer {
@@ -42,7 +45,7 @@ impl BrickServer {
 impl Job {
     pub fn new(server: &Rc<BrickServer>) -> Res<Self> {
         let tenure = server.snapshot_view(|view| view.tenure()).flatten().ok_or(ReplicaError::Busy)?;
-        Ok(Self { server: server.clone(), tenure, purpose: None })
+        Ok(Self { server: server.clone(), tenure, purpose: None, confirms_missing: false })
     }
 
     pub fn view<T>(&self, work: impl FnOnce(&mut SnapshotView<'_>) -> Result<T, Errno>) -> Res<T> {
@@ -76,8 +79,32 @@ impl Job {
         except(Errno::ENOENT, self.view(|view| view.query(&query)))
     }
 
+    /// The object with this name. See [`Self::confirms_missing`].
     pub async fn find(&self, parent: Gfid, name: Bytes) -> Res<Option<Gfid>> {
-        Ok(self.look(Fop::Lookup { parent, name }).await?.and_then(|found| found.object()))
+        let lookup = Fop::Lookup { parent, name };
+        match self.look(lookup.clone()).await? {
+            Some(found) => Ok(found.object()),
+            None => self.confirm_missing(lookup).await.map(|()| None),
+        }
+    }
+
+    /// Those of the names that a directory lacks.
+    pub async fn missing(&self, parent: Gfid, names: Vec<Bytes>) -> Res<Vec<Bytes>> {
+        let lookups = futures_util::stream::iter(&names).map(|name| self.find(parent, name.clone()));
+        let found: Vec<_> = lookups.buffered(IN_FLIGHT_MAX).try_collect().await?;
+        Ok(names.into_iter().zip(found).filter(|(_, found)| found.is_none()).map(|(name, _)| name).collect())
+    }
+
+    pub async fn has_version(&self, version: Version) -> Res<bool> {
+        Ok(self.find(version.dir(), object_name(version.gfid)).await?.is_some())
+    }
+
+    /// The core asks a second brick. If that has the name, the repair of this disk ends the tenure.
+    async fn confirm_missing(&self, lookup: Fop) -> Res {
+        if self.confirms_missing && self.view(|view| Ok(view.may_have_lost(&lookup)))? {
+            except(Errno::ENOENT, Box::pin(self.call(lookup)).await)?;
+        }
+        Ok(())
     }
 
     pub async fn exists(&self, gfid: Gfid) -> Res<bool> {
@@ -124,7 +151,13 @@ impl Job {
         if lookups.replace(lookups.get().wrapping_add(1)) == u8::MAX {
             task::yield_now().await;
         }
-        self.view(|view| record::read(|query| view.query(query), parent, name))
+        // Any link of a long record can be missing.
+        let mut failed = None;
+        let value = self.view(|view| record::read(|query| view.query(query).inspect_err(|_| failed = Some(query.clone())), parent, name));
+        if let Some(lookup @ Fop::Lookup { .. }) = failed {
+            self.confirm_missing(lookup).await?;
+        }
+        value
     }
 
     /// Adds the creation of a record to `batch`. If the record is long, that first executes the batch with its other links.

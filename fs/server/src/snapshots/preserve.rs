@@ -97,7 +97,7 @@ pub(super) struct Round {
 impl Round {
     /// `None`: everything is saved.
     fn plan(server: &Rc<BrickServer>, session: u64, all: &[Change<'_>]) -> Res<Option<Self>> {
-        let mut job = Job::new(server)?;
+        let mut job = Job { confirms_missing: true, ..Job::new(server)? };
         let cut = job.markers(|markers| markers.iter().next_back().map(|(cut, ..)| cut).unwrap_or_default())?;
         let (mut saved, mut missing) = (server.snapshots.saved.borrow_mut(), BTreeSet::new());
         saved.revalidate((job.tenure, cut));

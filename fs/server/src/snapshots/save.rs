@@ -11,6 +11,7 @@ use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::layout::{self, BLOCK_BYTES, Part, Version};
 use brickraft_vocabulary::snapshot::{Cut, Object};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use std::collections::BTreeSet;
 
 /// The label of an object's versions.
@@ -30,17 +31,26 @@ pub(super) async fn add_version(job: &Job, batch: &mut Vec<Request>, version: Ve
     if !job.exists(version.dir()).await? || !job.exists(layout::retired_dir(bucket)).await? {
         // A trim removes the first two under this lock, if there is no third.
         let _lock = job.lock(past).await;
-        job.change(dirs.map(|(parent, name, gfid)| (mkdir(parent, name, gfid), label.clone())).into()).await?;
+        let found = try_join_all(dirs.iter().map(|(parent, name, _)| job.find(*parent, name.clone()))).await?;
+        let missing = dirs.into_iter().zip(found).filter(|(_, found)| found.is_none());
+        job.change(missing.map(|((parent, name, gfid), _)| (mkdir(parent, name, gfid), label.clone())).collect()).await?;
     }
     job.add_record(batch, (version.dir(), &layout::object_name(version.gfid)), &encode_object(object), &version_label(object)).await
 }
 
-/// Adds the creation of a version's directory of names to `batch`, unless it exists.
-pub(super) async fn add_names_dir(job: &Job, batch: &mut Vec<Request>, version: Version, object: &Object) -> Res {
-    if !job.exists(version.names_dir()).await? {
-        batch.push((mkdir(version.dir(), version.name(Part::Names), version.names_dir()), version_label(object)));
+/// Those of `names` that a version lacks. If it has no directory of names yet, its creation is added to `batch`.
+pub(super) async fn unsaved_names(
+    job: &Job,
+    batch: &mut Vec<Request>,
+    version: Version,
+    object: &Object,
+    names: Vec<Bytes>,
+) -> Res<Vec<Bytes>> {
+    if names.is_empty() || job.find(version.dir(), version.name(Part::Names)).await?.is_some() {
+        return job.missing(version.names_dir(), names).await;
     }
-    Ok(())
+    batch.push((mkdir(version.dir(), version.name(Part::Names), version.names_dir()), version_label(object)));
+    Ok(names)
 }
 
 pub(super) struct Saver<'a> {
@@ -84,15 +94,10 @@ impl Saver<'_> {
 
     async fn add_names(&self, batch: &mut Vec<Request>, version: Version, object: &Object, needs: &[Need]) -> Res {
         let (job, dir) = (&self.round.job, version.names_dir());
-        let mut names = needs.iter().filter_map(|need| if let Need::Name(name) = need { Some(name) } else { None }).peekable();
-        if names.peek().is_some() {
-            add_names_dir(job, batch, version, object).await?;
-        }
-        for name in names {
-            if job.find(dir, name.clone()).await?.is_none() {
-                let target = target_of(job.look(Fop::Lookup { parent: self.gfid, name: name.clone() }).await?);
-                job.add_record(batch, (dir, name), &postcard::to_allocvec(&target).expect("plain data"), &version_label(object)).await?;
-            }
+        let names = needs.iter().filter_map(|need| if let Need::Name(name) = need { Some(name.clone()) } else { None });
+        for name in unsaved_names(job, batch, version, object, names.collect()).await? {
+            let target = target_of(job.look(Fop::Lookup { parent: self.gfid, name: name.clone() }).await?);
+            job.add_record(batch, (dir, &name), &postcard::to_allocvec(&target).expect("plain data"), &version_label(object)).await?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use super::blocks::{BlockWriter, STEP_BLOCKS_MAX, runs};
 use super::history::History;
 use super::job::Job;
 use super::map::BlockMap;
-use super::save::{add_names_dir, add_version};
+use super::save::{add_version, unsaved_names};
 use super::{Res, error, except};
 use crate::brick::BrickServer;
 use brickraft_brick::replica::{FOR_TRIM, ReplicaError};
@@ -28,7 +28,7 @@ const VERSIONS_MAX: usize = 16;
 pub(crate) async fn run(server: Weak<BrickServer>) {
     let mut last_error = None;
     while let Some(job) = server.upgrade().map(|server| Job::new(&server)) {
-        let result = async { pass(&Job { purpose: Some(FOR_TRIM), ..job? }).await };
+        let result = async { pass(&Job { purpose: Some(FOR_TRIM), confirms_missing: true, ..job? }).await };
         if let Err(ReplicaError::Errno(e)) = Box::pin(result).await
             && last_error.replace(e) != Some(e)
         {
@@ -113,7 +113,7 @@ impl Trim<'_> {
     async fn run(self, names: Vec<Bytes>, copying: &Semaphore) -> Res {
         let Self { job, version } = self;
         let (parent, mut lock) = (version.dir(), job.lock(version.gfid).await);
-        if job.look(version.find()).await?.is_some() {
+        if job.has_version(version).await? {
             if let Some((heir, object)) = self.prepare_heir().await? {
                 // Writers get the lock between the steps of the first pass. The second merges what they have saved meanwhile.
                 let (mut position, mut was_unlocked) = (0, false);
@@ -151,7 +151,7 @@ impl Trim<'_> {
             return Ok(false);
         }
         for other in job.cuts(gfid.bucket(), Cut(0)..Cut::LIVE).await?.into_iter().filter(|other| *other != cut) {
-            if job.look(self.history().version(other).find()).await?.is_some() {
+            if job.has_version(self.history().version(other)).await? {
                 return Ok(true);
             }
         }
@@ -233,11 +233,15 @@ impl Trim<'_> {
     /// Removes a page of saved names, after the heir has got those that it lacks. Returns whether there are more.
     async fn move_names(&self, heir: Option<(Version, &Object)>) -> Res<bool> {
         let (job, parent) = (self.job, self.version.names_dir());
+        if job.find(self.version.dir(), self.version.name(Part::Names)).await?.is_none() {
+            return Ok(false);
+        }
         let ((entries, next), mut batch) = (job.list(parent, 0).await?, Vec::new());
         if let Some((heir, object)) = heir.filter(|_| !entries.is_empty()) {
-            add_names_dir(job, &mut batch, heir, object).await?;
-            let parent = heir.names_dir();
-            batch.extend(entries.iter().map(|entry| (Fop::Link { gfid: entry.gfid, parent, name: entry.name.clone() }, Bytes::new())));
+            let records = BTreeMap::from_iter(entries.iter().map(|entry| (entry.name.clone(), entry.gfid)));
+            for name in unsaved_names(job, &mut batch, heir, object, entries.iter().map(|entry| entry.name.clone()).collect()).await? {
+                batch.push((Fop::Link { gfid: records[&name], parent: heir.names_dir(), name }, Bytes::new()));
+            }
             job.change(batch).await?;
         }
         job.apply(entries.into_iter().map(|entry| Fop::Unlink { parent, name: entry.name })).await?;

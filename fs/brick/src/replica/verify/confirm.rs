@@ -164,9 +164,12 @@ impl Confirmer {
             }
             Purpose::Confirm { request, mine, by_name: false } => {
                 let (has_changed, agrees) = (cx.store.query(&probe.fop) != mine, agree(&mine, &theirs));
+                // Directories of versions are seldom idle, and a repair compares again under its lock.
+                let is_own_lookup = request.session == 0 && matches!(request.fop, Fop::Lookup { .. });
+                let is_changing = !is_own_lookup && named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid));
                 if (has_changed || !agrees || matches!(theirs, Err(e) if e != Errno::ENOENT)) && !cx.check_intact() {
                     pipeline.busy(cx, &request);
-                } else if agrees || has_changed || named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid)) {
+                } else if agrees || has_changed || is_changing {
                     // An object that is being changed differs for a moment, which is no damage.
                     return Some(Resume::Confirmed(request));
                 } else {

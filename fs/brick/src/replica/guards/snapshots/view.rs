@@ -36,6 +36,12 @@ impl SnapshotView<'_> {
         self.primary.is_serving().then_some(Tenure { primary, generation })
     }
 
+    /// Whether another brick may have a name that this disk does not find.
+    #[must_use]
+    pub fn may_have_lost(&self, lookup: &Fop) -> bool {
+        self.cx.group.in_sync.len() > 1 && !self.primary.confirmer.hints.never_existed(lookup)
+    }
+
     /// The group's epoch.
     #[must_use]
     pub const fn epoch(&self) -> u64 {

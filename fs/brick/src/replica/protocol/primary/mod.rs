@@ -30,7 +30,7 @@ pub struct Primary {
     pub checkpoints: Checkpoints,
     pub joins: Joins,
     scrubs: Scrubs,
-    confirmer: Confirmer,
+    pub confirmer: Confirmer,
     repairs: Repairs,
     blocks: BlockRepairs,
     /// Clients wait until it has ended.
