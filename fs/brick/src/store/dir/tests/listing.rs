@@ -42,7 +42,7 @@ fn file_handles_search_the_listing_that_a_worker_has_read() {
     cold::wait(b.store(), 1);
     // Only another read of the directory would find it.
     let planted = Gfid::in_bucket(BUCKET, [0xff; 14]);
-    sys::create_file(b.store().index.private(), &leaf_path(planted), 0o600).unwrap();
+    sys::create_file(b.store().index.private(), &crate::store::dir::namespace::index::leaf_path(planted), 0o600).unwrap();
     for gfid in all.into_iter().rev() {
         assert_eq!(b.store().query(&handle(gfid)), Ok(Reply::Objects(vec![(gfid, FileKind::File, false)])));
     }
