@@ -200,7 +200,8 @@ fn it_fits_a_telephone(page: &Browser) {
         page.click(&format!("nav a[href='#{view}']"));
         page.sees(&format!("#{view}-view"), &[part]);
         let widest = "Math.max(...[...document.querySelectorAll('body *')].map(e => e.getBoundingClientRect().right))";
-        wait_for(&format!("{view} fits"), PATIENCE, || (page.eval(widest) == TELEPHONE.0).then_some(()));
+        let what = format!("{view} fits (width {}, text {})", page.eval(widest), page.eval("document.body.innerText"));
+        wait_for(&what, PATIENCE, || (page.eval(widest) == TELEPHONE.0).then_some(()));
     }
     page.picture("telephone");
 }
