@@ -123,7 +123,7 @@ impl Edge {
     }
 
     /// Whether only a stale ACL keeps the kernel from caching `attr`. The notification that drops it also voids the reply, so it has to
-    /// wait for a reply without news.
+    /// wait for a reply whose attributes the kernel already has.
     pub(super) fn should_drop_acl(&self, caller: &Caller, attr: &Attr) -> bool {
         self.nodes.has_stale_acl(attr, caller.exclusive_lease())
             && !self.nodes.is_changed(attr)

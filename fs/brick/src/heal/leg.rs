@@ -33,6 +33,7 @@ impl Span {
         self.last.is_some_and(|last| last < gfid)
     }
 
+    /// Whether the object is in this range.
     pub fn contains(self, gfid: Gfid) -> bool {
         self.after < Some(gfid) && !self.ends_before(gfid)
     }

@@ -216,7 +216,7 @@ impl Scrub {
         units.drain().await
     }
 
-    /// One that only one brick has is being removed.
+    /// Compares an orphan. It is skipped if either brick lacks it, since its removal may be in flight.
     async fn orphan(&self, gfid: Gfid) -> Result<(), Errno> {
         match (self.cx.stat(Side::Local, gfid).await?, self.cx.stat(Side::Remote, gfid).await?) {
             (local @ Some(_), remote @ Some(_)) => self.pair(gfid, local, remote).await,
