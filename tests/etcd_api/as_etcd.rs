@@ -32,7 +32,10 @@ impl Host {
     }
 
     fn start(&self, args: &[&str]) -> Daemon {
-        let mut daemon = Daemon::spawn(self.etcd(args), &self.path(&format!("log{}", args.len())));
+        let log = self.path(&format!("log{}", args.len()));
+        // An earlier process has left its own "ready" line.
+        let _ = std::fs::remove_file(&log);
+        let mut daemon = Daemon::spawn(self.etcd(args), &log);
         daemon.wait_line("ready to serve client requests", Duration::from_secs(60));
         daemon
     }

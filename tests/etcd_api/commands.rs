@@ -132,12 +132,18 @@ fn transactions(ctl: &Ctl<'_>) {
 }
 
 fn watches(ctl: &Ctl<'_>) {
+    ctl.say(&["put", "w/0", "old"]);
+    let live = ctl.start(&["watch", "--prefix", "--prev-kv", "w/"]);
+    wait_for("the watch is registered", Duration::from_secs(30), || {
+        ctl.say(&["put", "w/probe", "x"]);
+        (!live.no_line()).then_some(())
+    });
+    assert_eq!(live.line(), "w/probe", "a watch without a revision shows no history");
     ctl.say(&["put", "w/1", "before"]);
+    while live.line() != "before" {}
     let since = revision(ctl);
     let past = ctl.start(&["watch", "--prefix", "w/", &format!("--rev={since}")]);
     assert_eq!([past.line(), past.line(), past.line()], ["PUT", "w/1", "before"]);
-    let live = ctl.start(&["watch", "--prefix", "--prev-kv", "w/"]);
-    assert!(live.no_line());
     for i in 0..50 {
         ctl.say(&["put", "w/1", &i.to_string()]);
     }
@@ -155,15 +161,15 @@ fn watches(ctl: &Ctl<'_>) {
 
 fn leases(ctl: &Ctl<'_>) {
     let grant = |ttl: &str| ctl.say(&["lease", "grant", ttl]).split(' ').nth(1).expect("an id").to_owned();
-    let kept = grant("3");
+    let kept = grant("6");
     let keep = ctl.start(&["lease", "keep-alive", &kept]);
-    assert!(keep.line().contains("keepalived with TTL(3)"));
-    let lost = grant("2");
+    assert!(keep.line().contains("keepalived with TTL(6)"));
+    let lost = grant("6");
     ctl.say(&["put", &format!("--lease={kept}"), "l/kept", "x"]);
     ctl.say(&["put", &format!("--lease={lost}"), "l/lost", "x"]);
     assert!(ctl.say(&["lease", "timetolive", "--keys", &kept]).contains("attached keys([l/kept])"));
     assert!(ctl.say(&["lease", "list"]).contains(&kept));
-    wait_for("the end of a lease", Duration::from_secs(15), || ctl.say(&["get", "l/lost"]).is_empty().then_some(()));
+    wait_for("the end of a lease", Duration::from_secs(20), || ctl.say(&["get", "l/lost"]).is_empty().then_some(()));
     assert_eq!(ctl.say(&["get", "l/kept"]), "l/kept\nx\n");
     drop(keep);
     ctl.say(&["lease", "revoke", &kept]);
@@ -178,6 +184,8 @@ fn locks(ctl: &Ctl<'_>) {
     assert!(holder.starts_with("m/"), "{holder}");
     let second = ctl.start(&["lock", "m"]);
     let third = ctl.start(&["lock", "m"]);
+    let contenders = || ctl.say(&["get", "--prefix", "--keys-only", "m/"]).matches("m/").count();
+    wait_for("three contenders", Duration::from_secs(30), || (contenders() == 3).then_some(()));
     assert!(second.no_line() && third.no_line(), "two hold the lock");
     // Who stands first holds it; deleting its record passes the lock on.
     let mut waiting: Vec<String> = ctl

@@ -96,7 +96,7 @@ fn changes_that_could_cost_the_majority_are_refused() {
     s.ctl_refused(0, &["member", "add", "m3", &urls(3)], "etcdserver: re-configuration failed due to not enough started members");
     let unstarted = s.id(0, "");
     s.ctl(0, &["member", "update", &unstarted, &urls(5)]);
-    assert!(s.members(1).iter().any(|m| m["peerURLs"][0] == peer(5).as_str()));
+    wait_for("m1 has applied the update", PATIENCE, || s.members(1).into_iter().find(|m| m["peerURLs"][0] == peer(5).as_str()));
     s.ctl(0, &["member", "update", &unstarted, &urls(2)]);
     s.start(2, &["--initial-cluster", &cluster(&[0, 1, 2]), "--initial-cluster-state=existing"]);
     wait_for("all started", PATIENCE, || s.members(0).iter().all(|m| m["name"].is_string()).then_some(()));

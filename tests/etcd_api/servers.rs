@@ -48,6 +48,8 @@ impl Servers {
             s.start(i, &["--initial-cluster", &cluster(&members)]);
         }
         s.wait_leader(&members);
+        // A minority may still be starting.
+        members.iter().for_each(|&i| drop(s.ctl_in_time(i, &["get", "any"])));
         s
     }
 
@@ -162,9 +164,9 @@ impl Servers {
 
     /// The id of the member of that name, as etcdctl wants it.
     pub fn id(&self, via: usize, name: &str) -> String {
-        let members = self.members(via);
-        let found =
-            members.iter().find(|m| m["name"].as_str().unwrap_or_default() == name).unwrap_or_else(|| panic!("{name} in {members:?}"));
+        // The list is local, and may lag behind a change at another member.
+        let find = || self.members(via).into_iter().find(|m| m["name"].as_str().unwrap_or_default() == name);
+        let found = wait_for(&format!("m{via} knows {name:?}"), PATIENCE, find);
         format!("{:x}", found["ID"].as_u64().expect("an id"))
     }
 

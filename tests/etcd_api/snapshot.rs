@@ -1,6 +1,7 @@
 //! Alarms, backups, and clusters that are made out of backups.
 
 use crate::servers::{PATIENCE, Servers, client, cluster, host, peer};
+use crate::support::status::bricks_in_sync;
 use crate::support::{Unmount, output, run, text, wait_for};
 use std::path::Path;
 
@@ -73,6 +74,7 @@ fn a_backup_restores_to_clusters_of_one_and_of_three() {
     let granted = s.ctl(0, &["lease", "grant", "6000"]);
     let lease = granted.split(' ').nth(1).expect("an id").to_owned();
     s.ctl(1, &["put", "key/leased", "x", &format!("--lease={lease}")]);
+    s.wait_keys(0, "key/", 51);
     let revision = s.status(0)["header"]["revision"].as_u64().expect("a revision");
 
     let theirs = s.dir.path().join("theirs.db");
@@ -215,10 +217,7 @@ fn a_restored_cluster_finds_its_volumes() {
     });
     run(&mut asked(&s, &["volume", "start", "rep"]));
     let whole = |s: &Servers| {
-        wait_for("both bricks in sync", PATIENCE, || {
-            let status = text(&output(&mut asked(s, &["volume", "status", "rep"])).stdout);
-            (status.contains("primary") && status.contains("in sync")).then_some(())
-        });
+        wait_for("both bricks in sync", PATIENCE, || bricks_in_sync(&output(&mut asked(s, &["--json", "volume", "status", "rep"])).stdout));
     };
     whole(&s);
     {

@@ -1,7 +1,8 @@
 //! Three servers as processes of their own, each with a disk that can lose power.
 
 use crate::support::dev::enter;
-use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, output, run, run_unmount, text, wait_for};
+use crate::support::status::bricks_in_sync;
+use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, memory_disk, output, run, run_unmount, wait_for};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -46,6 +47,7 @@ impl Cluster {
             cluster.mount_disk(n);
             cluster.disks.push(Unmount(disk));
         }
+        cluster.disks.push(memory_disk(cluster.dir.path().join("stores")));
         cluster.boot(&[0, 1, 2]);
         cluster.brickraft(&["peer", "probe", "127.0.0.2"]);
         cluster.brickraft(&["peer", "probe", "127.0.0.3"]);
@@ -64,7 +66,7 @@ impl Cluster {
         for &n in servers {
             let (host, log) = (format!("127.0.0.{}", n + 1), self.dir.path().join(format!("server{n}.log")));
             let mut c = enter(&self.netns, [self.program.as_str(), "server", "--name", &format!("s{n}"), "--data-dir"]);
-            c.arg(self.dir.path().join(format!("data{n}"))).arg(format!("--listen-brick-addr={host}:24007"));
+            c.arg(self.dir.path().join(format!("stores/{n}"))).arg(format!("--listen-brick-addr={host}:24007"));
             c.args(["listen-client", "advertise-client"].map(|flag| format!("--{flag}-urls=http://{host}:2379")));
             c.args(["listen-peer", "initial-advertise-peer"].map(|flag| format!("--{flag}-urls=http://{host}:2380")));
             self.servers[n] = Some(Daemon::spawn(c, &log));
@@ -132,9 +134,7 @@ impl Cluster {
             let status = output(
                 enter(&self.netns, [self.program.as_str(), "--json", "volume", "status", name]).env("BRICKRAFT_SERVER", "127.0.0.3"),
             );
-            let volumes: serde_json::Value = serde_json::from_str(&text(&status.stdout)).ok()?;
-            let states: Vec<_> = volumes[0]["bricks"].as_array()?.iter().map(|brick| &brick["state"]).collect();
-            states.iter().position(|state| *state == "primary").filter(|_| states.iter().all(|s| *s == "primary" || *s == "in sync"))
+            bricks_in_sync(&status.stdout)?.iter().position(|brick| brick["state"] == "primary")
         })
     }
 

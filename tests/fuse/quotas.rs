@@ -35,6 +35,7 @@ fn usage_becomes(cluster: &Cluster, path: &str, bytes: u64, objects: Option<u64>
             return;
         }
         assert!(began.elapsed() < PATIENCE, "expected {bytes} bytes and {objects:?} objects: {listed}");
+        std::thread::sleep(std::time::Duration::from_millis(250));
     }
 }
 

@@ -101,8 +101,7 @@ impl Dev {
     #[track_caller]
     pub fn assert_bricks_equal(&self) {
         super::wait_for("both bricks in sync", Duration::from_secs(60), || {
-            let status = self.brickraft(&["volume", "status", "dev"]);
-            (status.contains("primary") && status.contains("in sync")).then_some(())
+            super::status::bricks_in_sync(self.brickraft(&["--json", "volume", "status", "dev"]).as_bytes())
         });
         let rsync = output(&mut command([
             "rsync",

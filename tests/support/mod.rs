@@ -4,6 +4,7 @@
 
 pub mod dev;
 pub mod posix;
+pub mod status;
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
@@ -234,4 +235,11 @@ impl Drop for Unmount {
             std::thread::sleep(Duration::from_millis(20));
         }
     }
+}
+
+/// Mounts a tmpfs for the data directories of servers, in tests of volumes. Each new member writes and syncs 128 MiB of log segments.
+/// On a shared disk that delays the fsyncs of concurrent tests enough to cause elections and failovers.
+pub fn memory_disk(dir: PathBuf) -> Unmount {
+    run(command(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=20g", "memory"]).arg(&dir));
+    Unmount(dir)
 }

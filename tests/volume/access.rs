@@ -47,12 +47,6 @@ pub fn refused(host: &Host, words: &[&str], expected: &str) {
     assert!(said.contains(expected) && said.trim_end().lines().count() == 1, "{words:?}: {said}");
 }
 
-fn in_sync(host: &Host) -> bool {
-    let status = host.json(&["volume", "status", "rep"]);
-    let bricks = status[0]["bricks"].as_array().cloned().unwrap_or_default();
-    bricks.len() == 2 && bricks.iter().all(|b| matches!(b["state"].as_str(), Some("primary" | "in sync")))
-}
-
 /// Whether h1 goes on listening to a stranger who greets it as h2's brick does.
 fn listens_to_a_recording(lab: &Lab) -> bool {
     let info = lab.hosts[0].json(&["volume", "info", "rep"]);
@@ -204,7 +198,7 @@ fn a_new_authority_takes_over_while_all_runs() {
     // Both kinds of certificates are good, also on connections that are made anew.
     assert!(lab.hosts[0].server().stop(Duration::from_secs(30)), "the server did not end well");
     lab.hosts[0].start();
-    wait_for("both bricks are in sync", crate::lab::HEAL, || in_sync(&lab.hosts[1]).then_some(()));
+    lab.hosts[1].wait_in_sync("rep");
     writer.goes_on(20);
     let [h1, h2, stranger] = &lab.hosts[..] else { panic!("three hosts") };
     stranger.ok(&["--server", "h1", "--credential", &old, "volume", "start", "rep", "force"]);
@@ -249,6 +243,8 @@ fn mounts_show_the_certificate_that_the_volume_asks_for() {
     h1.ok(&["volume", "set", "rep", "client.ssl", "on"]);
     assert!(h1.ok(&["volume", "status", "rep"]).contains("May mount: clients with a credential"));
     let asked = Instant::now();
+    // Under its lease the mount could still defer a write.
+    wait_for("the mount's lease ends", AT_ONCE, || fs::read(plain.join("file")).err());
     let gone = fs::write(plain.join("file"), "changed").expect_err("a mount without a certificate goes on");
     assert!(asked.elapsed() < AT_ONCE, "it hangs for {:?}: {gone}", asked.elapsed());
     outside.unmount("mnt");

@@ -94,7 +94,7 @@ fn a_recovered_volume_has_its_snapshots_and_reuses_no_number() {
     let before = host.json(&words("volume snapshot list"));
     host.unmount("mnt");
     host.kill();
-    fs::remove_dir_all(host.dir.join("data")).expect("lose the store");
+    fs::remove_dir_all(&host.data).expect("lose the store");
     host.start();
     host.ok(&["volume", "recover", "v", &host.brick_name("a"), "force"]);
     wait_for("the record is back", HEAL, || (host.json(&words("volume snapshot list")) == before).then_some(()));

@@ -15,6 +15,7 @@ fn with_tree() -> (Lab, PathBuf) {
     let mnt = lab.hosts[2].mount("h1", "rep", "mnt");
     run(command(["cp", "-a"]).arg(&tree).arg(&mnt));
     lab.hosts[2].unmount("mnt");
+    lab.whole();
     (lab, tree)
 }
 

@@ -20,6 +20,7 @@ setfattr -n user.colour -v blue d7 d7/file 2>/dev/null || true
 setfacl -m u:1234:r,g:7:rx d8 d8/file 2>/dev/null || true
 touch -d '2001-02-03 04:05:06.789' d1/data d9 d6
 rm d10/file; rmdir d11/deep 2>/dev/null || true
+find . -type d,f -exec sync {} +
 ";
 
 /// What rsync would have to change.

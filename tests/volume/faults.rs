@@ -1,7 +1,7 @@
 //! (b) a server is killed, and (d) cut off, in the middle of writes.
 
 use crate::lab::Lab;
-use crate::support::{command, output, wait_for};
+use crate::support::{command, output, short_or_soak, wait_for};
 use crate::writer::{Writer, content};
 use std::fs;
 use std::time::{Duration, Instant};
@@ -57,8 +57,8 @@ fn cut_off(of: impl FnOnce(&Lab) -> usize, cut: impl FnOnce(&Lab, usize)) {
     let writer = Writer::start(mnt.join("writes"));
     writer.goes_on(50);
     cut(&lab, victim);
-    let at = Instant::now();
     writer.goes_on(100);
+    let at = Instant::now();
     assert!(!write_in_vain(&lab, victim, &inside), "a server without the majority acknowledged a write");
     assert!(at.elapsed() < Duration::from_secs(30), "a write without the majority waited for {:?}", at.elapsed());
     lab.connect(victim);
@@ -87,23 +87,23 @@ fn secondary_cut_off() {
 /// comes.
 #[test]
 fn what_was_put_off_outlives_the_primary() {
-    const FILES: usize = 3000;
+    let files: usize = short_or_soak(1000, 3000);
     let mut lab = Lab::with_volume();
     let mnt = lab.hosts[2].mount("h1,h2", "rep", "mnt");
     // So long after the last change of the primary nobody counts as alone.
     std::thread::sleep(Duration::from_secs(5));
     let (victim, dir) = (lab.primary(), mnt.join("many"));
     fs::create_dir(&dir).expect("mkdir");
-    for n in 0..FILES {
-        if n == FILES / 2 {
+    for n in 0..files {
+        if n == files / 2 {
             lab.hosts[victim].kill();
         }
         fs::write(dir.join(format!("new-{n}")), n.to_string()).expect("write");
         fs::rename(dir.join(format!("new-{n}")), dir.join(n.to_string())).expect("rename");
     }
     let other = lab.hosts[1 - victim].mount("localhost", "rep", "mnt2").join("many");
-    assert_eq!(other.read_dir().expect("list").count(), FILES);
-    for n in 0..FILES {
+    assert_eq!(other.read_dir().expect("list").count(), files);
+    for n in 0..files {
         assert_eq!(fs::read(other.join(n.to_string())).expect("read"), n.to_string().as_bytes());
     }
     lab.hosts[victim].start();

@@ -1,7 +1,7 @@
 //! A volume gets room and loses some while it is used.
 
 use crate::lab::{HEAL, Lab};
-use crate::support::{BRICKRAFT, command, fsx, run, short_or_soak, text, wait_for};
+use crate::support::{BRICKRAFT, command, fsx, run, short_or_soak, text};
 use crate::tree;
 use crate::writer::Writer;
 use std::fs;
@@ -79,10 +79,7 @@ fn a_volume_grows_and_shrinks_under_load_while_servers_are_killed() {
                 std::thread::sleep(std::time::Duration::from_secs(4));
                 lab.hosts[host].kill();
                 lab.hosts[host].start();
-                wait_for("all bricks are in sync", HEAL, || {
-                    let states = lab.states();
-                    states.iter().all(|s| s == "primary" || s == "in sync").then_some(())
-                });
+                lab.hosts[2].wait_in_sync("rep");
             }
             settled(&lab);
         });

@@ -42,14 +42,15 @@ fn rotten(of: impl FnOnce(&Lab) -> usize, [level, attribute, report]: [&str; 3])
 const BLOCKS: [&str; 3] = ["4", "trusted.brickraft.ck", "was repaired"];
 const SIGNATURES: [&str; 3] = ["3", "trusted.brickraft.sum", "scrub: 1 objects differ"];
 
+/// The cases run together, because each mostly waits for the next round of the background scrub.
 #[test]
-fn bits_of_the_primary_rot_and_nobody_types_a_command() {
-    std::thread::scope(|scope| [BLOCKS, SIGNATURES].map(|kind| drop(scope.spawn(move || rotten(Lab::primary, kind)))));
-}
-
-#[test]
-fn bits_of_the_secondary_rot_and_nobody_types_a_command() {
-    std::thread::scope(|scope| [BLOCKS, SIGNATURES].map(|kind| drop(scope.spawn(move || rotten(|lab| 1 - lab.primary(), kind)))));
+fn the_background_scrub_repairs_bit_rot_on_either_copy() {
+    std::thread::scope(|scope| {
+        for kind in [BLOCKS, SIGNATURES] {
+            scope.spawn(move || rotten(Lab::primary, kind));
+            scope.spawn(move || rotten(|lab| 1 - lab.primary(), kind));
+        }
+    });
 }
 
 /// While a brick's server is down, every page tells how much waits for it, and none does once it is healed.

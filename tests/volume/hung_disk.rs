@@ -62,7 +62,7 @@ fn hung_disks_hold_up_neither_other_volumes_nor_a_restart() {
     let bricks = [0, 1].map(|n| format!("{}:{}", lab.hosts[n].name, lab.hosts[n].dir.join("healthy").display()));
     lab.hosts[0].ok(&["volume", "create", "healthy", "replica", "2", &bricks[0], &bricks[1], "force"]);
     lab.hosts[0].ok(&["volume", "start", "healthy"]);
-    let (hung, healthy) = (lab.hosts[2].mount("h3", "rep", "mnt"), lab.hosts[2].mount("h3", "healthy", "mnt2"));
+    let (hung, healthy) = (lab.hosts[2].mount_with("h3", "rep", "mnt", "op-timeout=600"), lab.hosts[2].mount("h3", "healthy", "mnt2"));
     let writer = Writer::start(healthy.join("writes"));
     // Declared first, so that it is dropped after the thaw: the process cannot end before.
     let mut stopped;
@@ -77,8 +77,7 @@ fn hung_disks_hold_up_neither_other_volumes_nor_a_restart() {
     let state = format!("/proc/{}/status", stopped.pid());
     wait_for("the server has stopped", HEAL, || fs::read_to_string(&state).ok()?.contains("State:\tZ").then_some(()));
     lab.hosts[0].start();
-    let is_whole = |volume: &serde_json::Value| volume[0]["bricks"].as_array().is_some_and(|all| all.iter().all(is_in_sync));
-    wait_for("the healthy volume is whole again", HEAL, || is_whole(&lab.hosts[2].json(&["volume", "status", "healthy"])).then_some(()));
+    lab.hosts[2].wait_in_sync("healthy");
     writer.goes_on(20);
     writer.finish().assert_no_error();
 
@@ -87,8 +86,4 @@ fn hung_disks_hold_up_neither_other_volumes_nor_a_restart() {
     blocked.join().expect("no panic").expect("the change that waited for the disks succeeds");
     lab.bricks_become_equal();
     assert!(lab.brick_dir(0).join("dir").is_dir());
-}
-
-fn is_in_sync(brick: &serde_json::Value) -> bool {
-    brick["state"] == "primary" || brick["state"] == "in sync"
 }

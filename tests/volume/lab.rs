@@ -4,7 +4,8 @@
 //! names and its mounts, and the test sees its files through `/proc/PID/root`. When that process and those in the
 //! namespace are gone, so is everything that was mounted.
 
-use crate::support::{BRICKRAFT, Daemon, Netns, command, output, run, run_unmount, text, unique, wait_for};
+use crate::support::status::bricks_in_sync;
+use crate::support::{BRICKRAFT, Daemon, Netns, Unmount, command, memory_disk, output, run, run_unmount, text, unique, wait_for};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -25,6 +26,8 @@ pub struct Host {
     pub program: String,
     /// The host's own directory; the disk is mounted on `disk` in it, in the host's mount namespace only.
     pub dir: PathBuf,
+    /// The server's data directory.
+    pub data: PathBuf,
     server: Option<Daemon>,
     holder: Child,
     netns: Netns,
@@ -32,14 +35,14 @@ pub struct Host {
 }
 
 impl Host {
-    fn new(number: usize, dir: PathBuf, hosts: &str) -> Self {
+    fn new(number: usize, dir: PathBuf, data: PathBuf, hosts: &str) -> Self {
         let netns = Netns::new();
         let etc = Path::new("/etc/netns").join(&netns.name);
         fs::create_dir_all(&etc).expect("make /etc/netns");
         fs::write(etc.join("hosts"), hosts).expect("write the host's names");
         // Nothing listens there unless a test does, so unknown names fail at once.
         fs::write(etc.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:20 attempts:1\n").expect("write the resolver's settings");
-        for sub in ["disk", "mnt", "mnt2", "data"] {
+        for sub in ["disk", "mnt", "mnt2"] {
             fs::create_dir_all(dir.join(sub)).expect("make the host's directories");
         }
         let mut holder = netns
@@ -50,7 +53,7 @@ impl Host {
             .expect("start the host");
         let mut line = String::new();
         BufReader::new(holder.stdout.take().expect("piped")).read_line(&mut line).expect("the host is up");
-        let host = Self { name: format!("h{number}"), program: BRICKRAFT.to_owned(), dir, server: None, holder, netns, etc };
+        let host = Self { name: format!("h{number}"), program: BRICKRAFT.to_owned(), dir, data, server: None, holder, netns, etc };
         host.new_disk();
         host
     }
@@ -103,7 +106,7 @@ impl Host {
     }
 
     pub fn start(&mut self) {
-        let server = self.command([&self.program, "server", "--data-dir", self.dir.join("data").to_str().expect("plain path")]);
+        let server = self.command([&self.program, "server", "--data-dir", self.data.to_str().expect("plain path")]);
         let log = self.dir.join("server.log");
         // A server that starts again appends: what it said before must not be taken for its being ready.
         let before = fs::read_to_string(&log).unwrap_or_default().matches("\nready").count();
@@ -134,7 +137,7 @@ impl Host {
         self.kill();
         run(self.command(["umount", "-l"]).arg(self.dir.join("disk")));
         fs::remove_file(self.dir.join("disk.img")).expect("remove the disk");
-        fs::remove_dir_all(self.dir.join("data")).expect("remove the data directory");
+        fs::remove_dir_all(&self.data).expect("remove the data directory");
     }
 
     /// A `brickraft` command that must succeed.
@@ -152,6 +155,27 @@ impl Host {
 
     pub fn output(&self, words: &[&str]) -> Output {
         output(self.command([&*self.program, "--mode", "script"]).args(words))
+    }
+
+    /// Waits until all bricks of a volume run and are in sync.
+    #[track_caller]
+    pub fn wait_in_sync(&self, volume: &str) {
+        self.wait_for_bricks(volume, |_| true);
+    }
+
+    /// The same, and until they are the expected bricks.
+    #[track_caller]
+    pub fn wait_for_bricks(&self, volume: &str, are_expected: impl Fn(&[Value]) -> bool) {
+        let started = std::time::Instant::now();
+        loop {
+            let status = self.output(&["--json", "volume", "status", volume]).stdout;
+            if bricks_in_sync(&status).is_some_and(|bricks| are_expected(&bricks)) {
+                return;
+            }
+            let heals = || text(&self.output(&["volume", "heal", volume, "info"]).stdout);
+            assert!(started.elapsed() < HEAL, "the expected bricks are not in sync: {}\n{}", text(&status), head(&heals()));
+            std::thread::sleep((started.elapsed() / 4).clamp(Duration::from_millis(200), Duration::from_millis(750)));
+        }
     }
 
     /// Mounts `volume` by way of `via` on the host's directory `on`; the directory as the test sees it.
@@ -226,6 +250,7 @@ pub struct Lab {
     pub hosts: Vec<Host>,
     switch: Netns,
     ports: Vec<String>,
+    stores: Unmount,
     _dir: tempfile::TempDir,
 }
 
@@ -243,9 +268,10 @@ impl Lab {
         run(&mut command(["ip", "-n", &switch.name, "link", "set", "sw", "up"]));
         let names: String = (1..=hosts).map(|n| format!("10.77.0.{n} h{n}\n")).collect();
         let names = format!("127.0.0.1 localhost\n{names}");
-        let mut lab = Self { hosts: Vec::new(), switch, ports: Vec::new(), _dir: dir };
+        let stores = memory_disk(dir.path().join("stores"));
+        let mut lab = Self { hosts: Vec::new(), switch, ports: Vec::new(), stores, _dir: dir };
         for n in 1..=hosts {
-            let host = Host::new(n, lab._dir.path().join(format!("h{n}")), &names);
+            let host = Host::new(n, lab._dir.path().join(format!("h{n}")), lab.stores.0.join(format!("h{n}")), &names);
             let (ns, sw, port) = (host.netns.name.clone(), lab.switch.name.clone(), format!("p{n}"));
             run(&mut command(["ip", "-n", &sw, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &ns]));
             run(&mut command(["ip", "-n", &sw, "link", "set", &port, "master", "sw", "up"]));
@@ -331,16 +357,7 @@ impl Lab {
     /// The same with as many bricks.
     #[track_caller]
     pub fn whole_with(&self, bricks: usize) {
-        let mut last = Vec::new();
-        let started = std::time::Instant::now();
-        loop {
-            last.clone_from(&self.states());
-            if last.len() == bricks && last.iter().all(|s| s == "primary" || s == "in sync") {
-                return;
-            }
-            assert!(started.elapsed() < HEAL, "bricks are not in sync: {last:?}");
-            std::thread::sleep((started.elapsed() / 4).clamp(Duration::from_millis(200), Duration::from_millis(750)));
-        }
+        self.hosts[2].wait_for_bricks("rep", |found| found.len() == bricks);
     }
 
     /// The host (0 or 1) whose brick is primary.

@@ -72,7 +72,7 @@ fn features_need_their_level() {
 fn the_level_survives_changes_of_bricks_and_of_the_store() {
     let mut lab = lab_at(3);
     let host = &mut lab.hosts[0];
-    let (data, backup) = (host.dir.join("data"), host.dir.join("backup"));
+    let (data, backup) = (host.data.clone(), host.data.with_extension("backup"));
     ok(host, "volume stop v");
     host.kill();
     run(host.command(["cp", "-a"]).arg(&data).arg(&backup));

@@ -97,10 +97,11 @@ fn ranges(a: &Path, b: &Path) {
 }
 
 fn deadlock(one: &Path, two: &Path) {
+    let both_hold = std::sync::Barrier::new(2);
     let take = |dir: &Path, first: &str, then: &str| {
         let (first, then) = (open(&dir.join(first)), open(&dir.join(then)));
         fcntl_lock(&first, FlockOperation::LockExclusive).expect("the first");
-        std::thread::sleep(Duration::from_millis(500));
+        both_hold.wait();
         let second = fcntl_lock(&then, FlockOperation::LockExclusive);
         fcntl_lock(&first, FlockOperation::Unlock).and_then(|()| fcntl_lock(&then, FlockOperation::Unlock)).expect("unlock");
         second

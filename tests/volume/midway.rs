@@ -13,6 +13,7 @@ fn a_listing_goes_on_at_another_brick() {
     let mnt = lab.hosts[2].mount("h1,h2", "rep", "mnt");
     names.iter().for_each(|name| drop(File::create(mnt.join(name)).expect("create")));
     lab.hosts[2].unmount("mnt");
+    lab.whole();
     let mut listing = fs::read_dir(lab.hosts[2].mount("h1,h2", "rep", "mnt2")).expect("open the directory");
     let mut entries: Vec<_> = listing.by_ref().take(500).collect();
     let primary = lab.primary();

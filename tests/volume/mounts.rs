@@ -254,6 +254,8 @@ fn who_waits_for_a_volume_can_leave() {
     let mut open = File::open(&file).expect("open");
     let ls = |dir: &Path| output(command(["timeout", "-s", "KILL", "10", "ls"]).arg(dir));
     dev.brickraft(&["--mode", "script", "volume", "stop", "dev"]);
+    // The bricks close after the command has returned.
+    wait_for("the mount notices", Duration::from_secs(30), || (!ls(&second.dir).status.success()).then_some(()));
     for _ in 0..2 {
         let refused = ls(&second.dir);
         assert_eq!(refused.status.code(), Some(2), "a stopped volume: an error, at once: {refused:?}");

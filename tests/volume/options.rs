@@ -98,7 +98,7 @@ fn read_only(host: &Host, mnt: &Path) {
     let (file, other) = (mnt.join("file"), mnt.join("other"));
     let open = File::options().write(true).open(&file).expect("open");
     set(host, "read-only", "on");
-    becomes("nothing can be made", Errno::ROFS, || fs::write(&other, ""));
+    becomes("nothing can be made", Errno::ROFS, || fs::write(mnt.join("probe"), ""));
     let changes: [(&str, io::Result<()>); 9] = [
         ("open", File::options().write(true).open(&file).map(drop)),
         ("write", io::Write::write_all(&mut &open, b"x")),

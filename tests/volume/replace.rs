@@ -1,40 +1,20 @@
 //! Servers and bricks that are replaced, added and removed while their volume is written to.
 
+use crate::hung_disk::Frozen;
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::{run, text, wait_for};
-use crate::writer::Writer;
+use crate::writer::{Writer, write_durably};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
-
-/// The bricks of `rep` with their states, as `host` tells them.
-fn bricks(host: &Host) -> Vec<(String, String)> {
-    let answer = host.output(&["volume", "status", "rep", "--json"]);
-    let volumes: Value = serde_json::from_slice(&answer.stdout).unwrap_or_default();
-    let text = |v: &Value| v.as_str().unwrap_or("?").to_owned();
-    volumes[0]["bricks"].as_array().into_iter().flatten().map(|b| (text(&b["name"]), text(&b["state"]))).collect()
-}
 
 /// Waits until `wanted` are the bricks of `rep`, all in sync.
 #[track_caller]
 pub fn whole(host: &Host, wanted: &[&str]) {
-    let started = Instant::now();
-    loop {
-        let found = bricks(host);
-        let names: BTreeSet<&str> = found.iter().map(|(name, _)| name.as_str()).collect();
-        if names == wanted.iter().copied().collect() && found.iter().all(|(_, state)| matches!(state.as_str(), "primary" | "in sync")) {
-            return;
-        }
-        assert!(
-            started.elapsed() < HEAL,
-            "{wanted:?} are not in sync: {found:?}\n{}",
-            text(&host.output(&["volume", "heal", "rep", "info"]).stdout)
-        );
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let wanted: BTreeSet<&str> = wanted.iter().copied().collect();
+    host.wait_for_bricks("rep", |found| wanted == found.iter().filter_map(|brick| brick["name"].as_str()).collect());
 }
 
 /// The members of the store, by id; all of them vote and answer.
@@ -70,6 +50,7 @@ fn a_volume_outlives_all_servers_that_it_was_made_on() {
     for lost in 0..3 {
         writer.goes_on(20);
         let heir = lost + 3;
+        whole(&lab.hosts[lost + 1], &[&names[0], &names[1]]);
         lab.hosts[lost].lose();
         same_disk(&lab.hosts[heir], &lab.hosts[lost]);
         lab.hosts[heir].start();
@@ -99,6 +80,7 @@ fn an_empty_server_at_a_lost_ones_address_takes_its_place() {
     let mnt = lab.hosts[2].mount("h1,h2", "rep", "mnt");
     let writer = Writer::start(mnt.join("written"));
     writer.goes_on(20);
+    lab.whole();
     lab.hosts[0].lose();
     writer.goes_on(20);
     lab.hosts[0].new_disk();
@@ -122,9 +104,12 @@ fn a_replacement_that_was_cut_off_is_taken_up_by_another_server() {
     let mnt = lab.hosts[2].mount("h2,h3", "rep", "mnt");
     let writer = Writer::start(mnt.join("written"));
     writer.goes_on(20);
+    lab.whole();
     lab.hosts[0].lose();
     same_disk(&lab.hosts[3], &lab.hosts[0]);
     lab.hosts[3].start();
+    // The command cannot finish before it is cut off.
+    let frozen = Frozen::new(&lab.hosts[3]);
     let words = ["peer", "replace", "h1", "h4"];
     let mut cut_off = lab.hosts[1].command([&*lab.hosts[1].program]).args(words).stderr(Stdio::null()).spawn().expect("ask h2");
     wait_for("h4 is on its way in", HEAL, || {
@@ -132,6 +117,7 @@ fn a_replacement_that_was_cut_off_is_taken_up_by_another_server() {
         pool.as_array()?.iter().any(|m| m["node"]["host"] == "h4").then_some(())
     });
     lab.hosts[1].kill();
+    drop(frozen);
     assert!(!cut_off.wait().expect("the command ends").success(), "it was done before it could be cut off");
     lab.hosts[1].start();
     wait_for("the replacement ends", HEAL, || lab.hosts[2].output(&words).status.success().then_some(()));
@@ -152,7 +138,7 @@ fn bricks_are_replaced_added_and_removed_under_load() {
     let h3 = &lab.hosts[2];
     let [a, b, c] = [0, 1, 2].map(|n: usize| lab.hosts[n].brick_name("brick"));
     let mnt = h3.mount("h3", "rep", "mnt");
-    fs::write(mnt.join("kept"), vec![7; 1 << 20]).expect("write");
+    write_durably(&mnt.join("kept"), &vec![7; 1 << 20]).expect("write");
     let writer = Writer::start(mnt.join("written"));
     let replace = |old: &str, new: &str| h3.ok(&["volume", "replace-brick", "rep", old, new, "commit", "force"]);
 

@@ -118,6 +118,7 @@ fn snapshots_have_their_own_space_and_deleted_files_free_the_quota() {
     let script = format!("{}; {}; brickraft snapshot create all rep; rm mnt/gone; {}", fill("gone", 2), fill("image", 8), fill("image", 1));
     sh(&lab.hosts[2], &script);
     let before = uses(&lab.hosts[2], 3);
+    lab.whole();
     let primary = lab.primary();
     lab.hosts[primary].kill();
     let host = &lab.hosts[2];

@@ -76,6 +76,7 @@ fn sh(dir: &Path, script: &str) -> String {
 fn a_striped_file_behaves_like_any_other_and_its_space_is_freed() {
     let (lab, [a, b]) = start();
     let mut content = fill(&a.join("big"), 34);
+    lab.whole_with(6);
     assert_eq!(striped_mib(&lab), [10; 3]);
     assert_content(&b.join("big"), &content);
     assert_eq!(b.join("big").metadata().expect("stat").blocks() * 512 / MIB, 34);
@@ -179,6 +180,7 @@ fn what_was_read_ahead_does_not_hide_a_later_write() {
 fn a_chunk_is_read_from_its_other_copy_and_is_an_error_when_both_are_gone() {
     let (mut lab, [a, b]) = start();
     let content = fill(&a.join("big"), 10);
+    lab.whole_with(6);
     lab.hosts[1].kill();
     assert_content(&b.join("big"), &content);
     lab.hosts[2].unmount("mnt");
@@ -209,6 +211,7 @@ fn cut(path: &Path, size: u64) {
 fn a_short_chunk_is_repaired_from_its_other_copy_and_else_never_becomes_a_hole() {
     let (lab, [a, b]) = start();
     let content = fill(&a.join("big"), 13);
+    lab.whole_with(6);
     let cut_chunk = |group, copy| cut(&chunks(&brick(&lab, group, copy))[0], MIB);
     cut_chunk(1, 0);
     cut_chunk(2, 1);
@@ -306,6 +309,7 @@ fn a_rotten_chunk_is_read_from_its_other_copy_or_reported_by_the_path_of_its_fil
     let dir = mount();
     fs::create_dir_all(&dir).expect("mkdir");
     let content = fill(&dir.join("disk"), 16);
+    lab.whole_with(6);
     let read_after_rot = |offsets: [u64; 2]| {
         host.unmount("mnt");
         for (n, copy) in (0..3).flat_map(|n| [(n, 0), (n, 1)]) {

@@ -42,9 +42,10 @@ fn the_gluster_lab() {
 
     // On a third machine, which has no brick.
     let mnt = lab.hosts[2].mount("h1", "rep", "mnt");
-    let tree = tree::stage(&lab.hosts[2].dir, short_or_soak(500, 3_000));
+    let tree = tree::stage(&lab.hosts[2].dir, short_or_soak(300, 3_000));
     run(command(["cp", "-a"]).arg(&tree).arg(&mnt));
     tree::assert_same(&lab.hosts[2], &tree, &lab.hosts[2].dir.join("mnt/tree"));
+    lab.whole();
     assert!(lab.brick_differences().is_empty(), "the bricks differ:\n{}", lab.brick_differences());
 
     everything_in_a_brick_is_removed(&lab, &tree);

@@ -162,7 +162,7 @@ fn an_interrupted_restore_freezes_only_its_tenant_and_is_cancelled_or_resumed() 
         // Each of these stops another pass.
         sh(top, &[format!("rm stuck/old{round}"), format!("touch stuck/new{round}"), "touch stuck".into()][(round + round / 3) % 3]);
         let (new, stuck) = (State::of(top), directory_with(host, "landmark"));
-        sh(top, "sync -f .");
+        sh(top, "sync stuck stuck/*");
         run(command(["chattr", "+i"]).arg(&stuck));
         snapshot(host, &format!("restore s{round} --no-wait"));
         await_job(host, "v/t", |job| job["error"].as_str().is_some_and(|error| error.contains("not permitted")));
@@ -189,7 +189,7 @@ fn an_interrupted_restore_freezes_only_its_tenant_and_is_cancelled_or_resumed() 
         }
     }
     let host = &lab.hosts[0];
-    sh(&mnt, "touch other/dir/parent; sync -f .");
+    sh(&mnt, "touch other/dir/parent; sync other/dir/parent other/dir");
     let (parent, copy) = (directory_with(host, "parent"), mnt.join("other/dir/copy"));
     run(command(["chattr", "+i"]).arg(&parent));
     for is_cancelled in [true, false] {
@@ -211,11 +211,13 @@ fn an_interrupted_restore_freezes_only_its_tenant_and_is_cancelled_or_resumed() 
 fn what_a_disconnected_mount_has_deferred_does_not_change_a_restored_tree() {
     let lab = Lab::with_volume();
     let (host, mnt) = (&lab.hosts[0], &lab.hosts[2].mount_with("h1,h2", "rep", "mnt", "op-timeout=4"));
-    sh(mnt, "echo 1 > removed; echo 2 > renamed; sync -f .");
+    sh(mnt, "echo 1 > removed; echo 2 > renamed; sync removed renamed .");
     snapshot(host, "create s rep no-timestamp");
     let state = State::of(mnt);
     // Changes are deferred only if the lease is still valid after the disconnection.
     wait_for("changes are deferred", HEAL, || {
+        // After a failed attempt the mount must reconnect first.
+        fs::File::open(mnt).and_then(|dir| dir.sync_all()).ok()?;
         sh(mnt, "touch removed renamed; sleep 1; touch removed renamed; ls -l");
         lab.pull_cable(2);
         let changed = fs::remove_file(mnt.join("removed")).and_then(|()| fs::rename(mnt.join("renamed"), mnt.join("new")));

@@ -1,6 +1,6 @@
 //! What only the primary's disk has lost is never saved into a snapshot.
 
-use super::{MIB, assert_content, content, create, start_volume, wait_in_sync, write_durably};
+use super::{MIB, assert_content, content, create, start_volume, write_durably};
 use crate::lab::{HEAL, Lab};
 use crate::support::{command, run, wait_for};
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// The directories of the primaries, once all bricks are in sync.
 fn primary_bricks(lab: &Lab, groups: usize) -> Vec<PathBuf> {
-    wait_in_sync(&lab.hosts[0]);
+    lab.hosts[0].wait_in_sync("rep");
     let status = lab.hosts[0].json(&["volume", "status", "rep"]);
     let primaries = (0..2 * groups).filter(|n| status[0]["bricks"][n]["state"] == "primary");
     primaries.map(|n| lab.hosts[n % 2].path(lab.hosts[n % 2].brick(&format!("g{}", n / 2)))).collect()
@@ -62,13 +62,13 @@ fn lost_records_are_not_saved_again_from_the_live_state() {
     for lost in losses {
         shell(&mnt, "echo old > file; echo old > name");
         create(host, "before", "rep");
-        shell(&mnt, "echo changed 1<> file; echo changed > new; mv new name; sync -f .");
+        shell(&mnt, "echo changed 1<> file; echo changed > new; mv new name; sync file name .");
         // The primary forgets what it has saved when it sees a new cut.
         shell(&mnt, "mkdir -p other");
         create(host, "other", "rep/other");
         let versions = primary_bricks(&lab, 1)[0].join(".brickraft/far");
         assert_ne!(shell(&versions, &format!(r"find . -path ./snapshots -prune -o \( {lost} \) -prune -print -exec rm -r {{}} +")), "");
-        shell(&mnt, "echo 'changed again' 1<> file; rm name; sync -f .");
+        shell(&mnt, "echo 'changed again' 1<> file; rm name; sync file .");
         assert_eq!(shell(&mnt, "cat .snaps/before/file .snaps/before/name"), "old\nold\n", "{lost}");
         host.ok(&["volume", "snapshot", "delete", "all"]);
         wait_for("the trim", HEAL, || shell(&versions, "ls -I snapshots").is_empty().then_some(()));

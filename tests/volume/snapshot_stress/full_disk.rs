@@ -1,6 +1,6 @@
 //! On a full disk writes fail, snapshots stay intact, and deleting frees space.
 
-use super::{MIB, assert_content, content, create, delete, start_volume, wait_in_sync, write_durably};
+use super::{MIB, assert_content, content, create, delete, start_volume, write_durably};
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::{BRICKRAFT, run, wait_for};
 use std::fs::{self, File};
@@ -80,7 +80,7 @@ fn fill_and_free(mkfs: &str, options: &str) {
     snapshots.iter().for_each(|(name, _)| delete(host, name));
     wait_for_space("all snapshots' space is free", 32);
     write_durably(&image, 0, &data).expect("write");
-    wait_in_sync(host);
+    host.wait_in_sync("rep");
 }
 
 #[test]

@@ -77,6 +77,7 @@ fn a_truncation_may_save_old_data_for_longer_than_the_op_timeout() {
     let mnt = host.mount("h1", "rep", "mnt");
     write_durably(&mnt.join("large"), 0, &data).expect("write");
     create(host, "before", "rep");
+    host.wait_in_sync("rep");
 
     // The old data goes to the second copy at 5 MB/s, as if its disk were slow.
     (0..2).for_each(|host| lab.limit_link(host, 40));

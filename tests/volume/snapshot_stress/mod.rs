@@ -5,8 +5,8 @@ mod full_disk;
 mod limits;
 mod postgres;
 
-use crate::lab::{HEAL, Host, Lab};
-use crate::support::{repeated, wait_for};
+use crate::lab::{Host, Lab};
+use crate::support::repeated;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -24,14 +24,7 @@ fn start_volume(lab: &mut Lab, groups: usize, copies: usize) {
     host.ok(&[&["volume", "create", "rep"], replica, &Vec::from_iter(bricks.iter().map(String::as_str))].concat());
     host.ok(&["volume", "set", "rep", "features.shard-block-size", "4MB"]);
     host.ok(&["volume", "start", "rep"]);
-    wait_in_sync(host);
-}
-
-fn wait_in_sync(host: &Host) {
-    wait_for("the bricks are in sync", HEAL, || {
-        let status = host.json(&["volume", "status", "rep"]);
-        status[0]["bricks"].as_array()?.iter().all(|brick| brick["state"] == "primary" || brick["state"] == "in sync").then_some(())
-    });
+    host.wait_in_sync("rep");
 }
 
 #[track_caller]
