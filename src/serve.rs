@@ -8,6 +8,7 @@ use brickraft_management::node::ServerConfig;
 use brickraft_management::node::url::Url;
 use std::io::Write as _;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -33,6 +34,8 @@ fn start(config: &ServerConfig, signals: &Stop) -> Result<Node> {
 
 /// Runs the server until it is stopped or fails.
 pub(crate) fn run(config: &ServerConfig) -> Result<()> {
+    // Once an upgrade has replaced the file, the kernel reports a path that does not exist.
+    let program = std::env::current_exe().context("find the path of this executable");
     let signals = Stop::install()?;
     if config.listen_brick.is_some() {
         bound_start_up()?;
@@ -74,7 +77,7 @@ pub(crate) fn run(config: &ServerConfig) -> Result<()> {
             None => {}
             Some(Ended::Restart) => {
                 node.stop();
-                return restart();
+                return restart(&program?);
             }
             Some(Ended::Stopped) => return Ok(()),
             Some(Ended::Failed(why)) => bail!("{why}"),
@@ -115,8 +118,7 @@ fn tell_service_manager() {
 }
 
 /// Executes this program again with the same flags, to start as a member of the cluster that it joined.
-fn restart() -> Result<()> {
-    let program = std::env::current_exe().context("find the path of this executable")?;
+fn restart(program: &Path) -> Result<()> {
     let mut args = std::env::args_os();
     let mut command = std::process::Command::new(program);
     if let Some(name) = args.next() {

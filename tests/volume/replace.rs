@@ -2,7 +2,7 @@
 
 use crate::hung_disk::Frozen;
 use crate::lab::{HEAL, Host, Lab};
-use crate::support::{run, text, wait_for};
+use crate::support::{BRICKRAFT, command, run, text, wait_for};
 use crate::writer::{Writer, write_durably};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -182,4 +182,17 @@ fn bricks_are_replaced_added_and_removed_under_load() {
     written.assert_kept(&mnt);
     written.assert_kept(&lab.brick_dir(0));
     written.assert_kept(&lab.brick_dir(1));
+}
+
+#[test]
+fn a_server_joins_after_its_program_was_replaced() {
+    let mut lab = Lab::of(2);
+    let program = lab.hosts[1].dir.join("brickraft").display().to_string();
+    let install = || run(&mut command(["install", BRICKRAFT, &program]));
+    install();
+    lab.hosts[1].program.clone_from(&program);
+    lab.hosts.iter_mut().for_each(Host::start);
+    install();
+    lab.hosts[0].ok(&["peer", "probe", "h2"]);
+    assert_eq!(members(&lab.hosts[0]).len(), 2);
 }

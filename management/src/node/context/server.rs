@@ -72,8 +72,12 @@ impl Context {
 
     /// Whether a server answers at its address, as itself.
     pub async fn is_up(&self, view: &ClusterView, node: NodeId) -> bool {
+        // A new server takes commands before it has stored its own record.
+        if node == self.node {
+            return true;
+        }
         let Some(record) = view.nodes.get(&node) else { return false };
-        node == self.node || self.ask::<Whoami>(&record.address, &Ask::Whoami, PEER_ALIVE).await.is_ok_and(|them| them.member_id == node)
+        self.ask::<Whoami>(&record.address, &Ask::Whoami, PEER_ALIVE).await.is_ok_and(|them| them.member_id == node)
     }
 
     /// Waits for an election to end. Returns the leader, unless that is this server.
