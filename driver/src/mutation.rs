@@ -166,4 +166,6 @@ mutations! {
     SkipSnapshotSync,
     /// A diff leaves out overwritten blocks.
     SkipChangedBlocks,
+    /// A delayed request frees a chunk that a restore has brought back.
+    ReclaimAfterRestore,
 }

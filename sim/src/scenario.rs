@@ -81,6 +81,8 @@ pub enum Scenario {
     Restore,
     /// A second volume that follows the first and takes over: see [`crate::snapshots::geo`].
     GeoReplication,
+    /// A restore overtakes the removal of a chunk: see [`crate::snapshots::stalled_reclaim`].
+    StalledReclaim,
 }
 
 /// Those that are listed twice are drawn twice as often.
@@ -150,6 +152,7 @@ impl Scenario {
         Self::UnsyncedSnapshot,
         Self::Restore,
         Self::GeoReplication,
+        Self::StalledReclaim,
     ];
 
     fn groups(self) -> usize {
@@ -189,6 +192,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::RenameRace => return crate::rename_race::play().await,
         Scenario::Racks => return crate::racks::play().await,
         Scenario::Snapshots => return snapshots::play().await,
+        Scenario::StalledReclaim => return snapshots::stalled_reclaim::play().await,
         Scenario::UnsyncedSnapshot => return snapshots::unsynced::play().await,
         Scenario::Restore => return snapshots::restore::play().await,
         Scenario::GeoReplication => return snapshots::geo::play().await,

@@ -36,6 +36,7 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::Racks, 10),
     (Scenario::Snapshots, 150),
     (Scenario::UnsyncedSnapshot, 30),
+    (Scenario::StalledReclaim, 10),
     (Scenario::Restore, 100),
     (Scenario::GeoReplication, 50),
 ];
@@ -113,6 +114,7 @@ const fn revealing_scenario(bug: Bug) -> Scenario {
         Bug::Snapshot(SnapshotMutation::SkipLeaseRecall | SnapshotMutation::SkipSavedBlockSync | SnapshotMutation::SkipSnapshotSync) => {
             return Scenario::UnsyncedSnapshot;
         }
+        Bug::Snapshot(SnapshotMutation::ReclaimAfterRestore) => return Scenario::StalledReclaim,
         Bug::Snapshot(_) => return Scenario::Snapshots,
         Bug::Checksum(_) => return Scenario::BitRot,
         Bug::Lease(_) => return Scenario::SharedDirectory,

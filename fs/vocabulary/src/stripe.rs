@@ -7,11 +7,15 @@
 //!
 //! - An extent is added only where the head has no data, and after its chunks are durable. So a missing chunk is always an error.
 //! - An extent only ever shrinks, and its id is never used again. So a write under an outdated layout lands where nobody reads.
+//!
+//! A restore does bring extents back, so the changes that free their space carry a [`ReclaimTicket`].
 
+mod reclaim;
 mod sizes;
 
 use crate::fop::{Attr, Bucket, Errno, Fop, Gfid};
 use bytes::Bytes;
+pub use reclaim::ReclaimTicket;
 use serde::{Deserialize, Serialize};
 pub use sizes::{Checkpoint, ChunkSizes, Column, Measured, SizeOp};
 

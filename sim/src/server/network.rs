@@ -14,6 +14,7 @@ use brickraft_management::protocol::{Ask, BRICK_PORT, CONNECT_TIMEOUT};
 use brickraft_net::frame::Preface;
 use brickraft_server::{Incoming, Message, Outgoing};
 use brickraft_vocabulary::fop::{Gfid, StatFs};
+use brickraft_vocabulary::stripe::ReclaimTicket;
 use brickraft_vocabulary::wire::{BrickHello, ClientHello, FEATURES, NoticeHello, SessionHello};
 use brickraft_volume::network::{self as client, Unanswered};
 use brickraft_volume::record::VolumeView;
@@ -64,6 +65,8 @@ pub async fn serve(admin: Rc<Admin>) {
 thread_local! {
     /// Whether bits flip in some payloads, as they do in a faulty network card.
     pub static CORRUPTS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    /// Stalls the thread that sends the next request with a [`ReclaimTicket`], until the sender is dropped.
+    pub static RECLAIM_STALL: std::cell::RefCell<Option<tokio::sync::oneshot::Receiver<()>>> = const { std::cell::RefCell::new(None) };
 }
 
 fn in_transit(payload: Bytes) -> Bytes {
@@ -215,6 +218,9 @@ impl client::Connection for Stream {
     }
 
     fn send(&mut self, head: &[u8], payload: &[u8], _: &mut dyn FnMut(Duration) -> bool) -> io::Result<()> {
+        if let Some(resumed) = ReclaimTicket::decode(payload).and_then(|_| RECLAIM_STALL.take()) {
+            let _ = block_on(resumed);
+        }
         self.id += 1;
         self.socket.send(Packet { id: self.id, head: Bytes::copy_from_slice(head), payload: in_transit(Bytes::copy_from_slice(payload)) })
     }

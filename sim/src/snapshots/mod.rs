@@ -6,6 +6,7 @@ mod change;
 pub mod geo;
 pub mod model;
 pub mod restore;
+pub mod stalled_reclaim;
 pub mod tree;
 pub mod unsynced;
 

@@ -78,6 +78,8 @@ impl<'a> Run<'a> {
             removal.cursor.dirs.extend(self.cursor.strays.iter().map(|dir| Listing::new(*dir, true)));
             removal.drain().and_then(|()| removal.target.sync())?;
         }
+        // This revokes the tickets of those who have read a head in its earlier state, and are about to free its chunks.
+        self.target.await_claim()?;
         Ok(self.cursor)
     }
 

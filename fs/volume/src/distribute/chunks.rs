@@ -3,6 +3,8 @@
 //! A chunk is a plain file in its group's `FAR`, named after itself and its head. So heal and rebalance need not know of striping.
 //! Chunks are trimmed or removed only on the evidence of their head, and after that evidence is durable.
 
+mod reclaim;
+
 use super::BACKGROUND;
 use super::locks::Locks;
 use super::placement::Placement;
@@ -12,11 +14,11 @@ use super::routing::requests::{Fenced, is_unanswered, sync};
 use super::unexpected;
 use crate::parallel::in_parallel;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, SetAttr, if_any};
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::pointer::{POINTER_ID, far_name};
 use brickraft_vocabulary::steps::{Outcome, Step};
-use brickraft_vocabulary::stripe::{BAD_LAYOUT, Column, Head, StripeOp, UNIT, chunk_gfid};
+use brickraft_vocabulary::stripe::{BAD_LAYOUT, Head, StripeOp, UNIT, chunk_gfid};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Through;
 use std::sync::Arc;
@@ -176,36 +178,6 @@ impl<V: Translator> Chunks<V> {
     pub(crate) fn remove_chunk(&self, caller: &Caller, file: Gfid, chunk: Gfid) -> Result<(), Errno> {
         if_any(self.router.send(caller, chunk, (Fop::Unlink { parent: Gfid::FAR, name: far_name(chunk, file) }, UNCACHED)))?;
         self.router.send(caller, chunk, sync(Gfid::FAR)).map(drop)
-    }
-
-    /// Ends a chunk where its extent ends. That also frees reserved space, but may extend the chunk, so a short one is left as it is.
-    fn trim_chunk(&self, caller: &Caller, file: Gfid, column: Column<'_>) -> Result<(), Errno> {
-        let (gfid, size) = (column.gfid(), column.share_of(u64::MAX));
-        let required = self.sized_head(caller, file)?.sizes.required(column);
-        if self.repaired_size(caller, gfid)? < required {
-            return Ok(());
-        }
-        let set = SetAttr { size: Some(size), ..SetAttr::default() };
-        self.router.send_all(caller, gfid, &[(Fop::SetAttr { gfid, set }, UNCACHED), fsync(gfid)]).map(drop)
-    }
-
-    /// Frees the space that a truncated or deleted file no longer needs in its chunks. It can be repeated, by anybody.
-    pub(crate) fn reclaim(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
-        let Some(head) = if_any(self.durable_head(caller, file))? else { return Ok(()) };
-        // A group that is down does not keep the others from freeing their space.
-        let mut result = Ok(());
-        for extent in &head.layout.extents {
-            for column in extent.columns() {
-                if head.is_deleted || !extent.is_live() {
-                    result = result.and(self.remove_chunk(caller, file, column.gfid()));
-                } else if extent.has_garbage {
-                    result = result.and(if_any(self.trim_chunk(caller, file, column)).map(drop));
-                }
-            }
-        }
-        result?;
-        let last = if head.is_deleted { StripeOp::Destroy } else { StripeOp::Trimmed { version: head.layout.version } };
-        if_any(self.router.send(caller, file, (last.on(file), UNCACHED))).map(drop)
     }
 
     /// The striped files among these, also those with a damaged layout.

@@ -13,7 +13,7 @@ use super::{Admission, Event, Guard};
 use crate::replica::protocol::pipeline::Pipeline;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::store::extents::{round_up, subtract};
-use brickraft_driver::mutation::Mutation;
+use brickraft_driver::mutation::{Mutation, SnapshotMutation};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{
     Attr, Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FileKind, Fop, FopResult, Gfid, Reply, SEEK_DATA, SetAttr,
@@ -21,8 +21,10 @@ use brickraft_vocabulary::fop::{
 use brickraft_vocabulary::intent::UNCACHED;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::XATTR_LABEL;
+use brickraft_vocabulary::snapshot::layout::retired_dir;
 use brickraft_vocabulary::stripe::{
-    BAD_LAYOUT, ChunkSizes, EXTENTS_MAX, HEAD_BYTES_MIN, Head, Layout, SizeOp, StripeOp, WRONG_LAYOUT, XATTR_LAYOUT, is_chunk,
+    BAD_LAYOUT, ChunkSizes, EXTENTS_MAX, HEAD_BYTES_MIN, Head, Layout, ReclaimTicket, SizeOp, StripeOp, WRONG_LAYOUT, XATTR_LAYOUT,
+    is_chunk,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -88,11 +90,14 @@ impl Record {
 pub struct Stripes {
     /// Orphans that only remain because they are striped.
     deleted: BTreeMap<Gfid, Deleted>,
+    /// The [`ticket_clock`] at the takeover, or at an applier's last probe. Only later tickets can free space.
+    revoked_at: u64,
 }
 
 impl Guard for Stripes {
     /// Checks a change against the file's layout, adapts the layout to it, and replaces a [`Fop::Stripe`] by what is to be replicated.
     fn admit(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, r: &mut ClientRequest, _: &[Attr]) -> Admission {
+        self.check_reclaim_ticket(cx, r).map_err(ReplicaError::Errno)?;
         let len = r.payload.len() as u64;
         match r.fop {
             Fop::Stripe { gfid, ref op } => {
@@ -117,6 +122,11 @@ impl Guard for Stripes {
     fn answer(&mut self, cx: &mut Cx, r: &ClientRequest) -> Option<FopResult> {
         match r.fop {
             Fop::Stripe { gfid, ref op } => Some(self.answer_stripe_op(cx, gfid, op)),
+            // An applier sends this probe to every group before and after its work.
+            Fop::Lookup { parent, .. } if is_applier(r) && parent == retired_dir(parent.bucket()) => {
+                self.revoked_at = ticket_clock(cx);
+                None
+            }
             _ if cx.is_mover(r) || is_applier(r) => None,
             // The mount asks about the head itself.
             Fop::Read { .. } | Fop::Lseek { .. } if r.fence == UNCACHED => None,
@@ -138,18 +148,33 @@ impl Guard for Stripes {
         }
     }
 
-    fn observe(&mut self, _: &mut Cx, _: &mut Pipeline, event: Event<'_>) {
-        if let Event::Applied { request: ClientRequest { fop: Fop::Link { gfid, .. }, .. }, .. } = event {
-            self.deleted.remove(gfid);
+    fn observe(&mut self, cx: &mut Cx, _: &mut Pipeline, event: Event<'_>) {
+        match event {
+            Event::Applied { request: ClientRequest { fop: Fop::Link { gfid, .. }, .. }, .. } => _ = self.deleted.remove(gfid),
+            Event::Serving => self.revoked_at = ticket_clock(cx),
+            _ => {}
         }
     }
 }
 
+/// Milliseconds from an origin that no other process has.
+fn ticket_clock(cx: &Cx) -> u64 {
+    (cx.brick ^ cx.recorded(cx.brick)).wrapping_add(cx.now.since(Time(0)).as_millis() as u64)
+}
+
 impl Stripes {
+    /// Enforces the request's [`ReclaimTicket`], if it has one.
+    fn check_reclaim_ticket(&self, cx: &Cx, r: &ClientRequest) -> Result<(), Errno> {
+        let can_have_one = matches!(
+            r.fop,
+            Fop::Unlink { .. } | Fop::SetAttr { .. } | Fop::Stripe { op: StripeOp::Trimmed { .. } | StripeOp::Destroy, .. }
+        );
+        let ticket = ReclaimTicket::decode(&r.payload).filter(|_| can_have_one && !SnapshotMutation::ReclaimAfterRestore.is_on());
+        if ticket.is_none_or(|ticket| ticket.is_valid(self.revoked_at, ticket_clock(cx))) { Ok(()) } else { Err(WRONG_LAYOUT) }
+    }
+
     fn answer_stripe_op(&self, cx: &mut Cx, gfid: Gfid, op: &StripeOp) -> FopResult {
-        // Milliseconds from an origin that no other process has.
-        let origin = cx.brick ^ cx.recorded(cx.brick);
-        let clock = origin.wrapping_add(cx.now.since(Time(0)).as_millis() as u64);
+        let clock = ticket_clock(cx);
         match *op {
             StripeOp::Get => {
                 let (attr, is_deleted) = (cx.attr(gfid)?, self.deleted.contains_key(&gfid));
