@@ -126,7 +126,7 @@ fn a_secure_cluster_is_changed_by_its_masters_alone() {
     lab.hosts[2].ok(&["volume", "start", "rep", "force"]);
     writer.finish().assert_no_error();
     for host in &lab.hosts {
-        let access = host.dir.join("data/access");
+        let access = host.data.join("access");
         let mode = |path: &Path| fs::metadata(path).expect("look").permissions().mode() & 0o777;
         assert_eq!(mode(&access), 0o700);
         for file in fs::read_dir(&access).expect("read").flatten() {

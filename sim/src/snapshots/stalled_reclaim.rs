@@ -52,16 +52,18 @@ pub async fn play() {
     });
     check_result(written.await);
     let mut catalog = Catalog::new();
-    // The first truncation removes the chunks, and the second trims them.
-    for size in [0, 8 * MIB as u64 + 1_000] {
+    // The first truncation removes the chunks, and the second trims them. After a deletion a server removes them.
+    for size in [Some(0), Some(8 * MIB as u64 + 1_000), None] {
         let (snapshot, (resume, resumed)) = (catalog.take("", |_| Some(Vec::new())).await, tokio::sync::oneshot::channel());
         RECLAIM_STALL.set(Some(resumed));
         let operator = async {
             eventually("the stall", async || RECLAIM_STALL.with_borrow(Option::is_none).then_some(()).ok_or("no request".to_owned())).await;
             restore(&snapshot.name).await;
             drop(resume);
+            sleep(ms(1_000)).await;
         };
-        check_result(join(with_file(move |mount, file| mount.truncate(file, size)), operator).await.0);
+        let change = with_file(move |mount, file| size.map_or_else(|| mount.unlink(Gfid::ROOT, "f"), |size| mount.truncate(file, size)));
+        check_result(join(change, operator).await.0);
         check_result(with_file(|mount, file| check(mount, file, &[vec![0; 8 * MIB], vec![7; 4 * MIB]].concat())).await);
     }
 }
