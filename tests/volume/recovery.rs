@@ -247,7 +247,7 @@ fn a_volume_survives_the_loss_of_its_records() {
     site.says("WELL");
     site.write("third");
     site.restore_snapshot(&members);
-    let said = site.says("newer than the store's records");
+    let said = site.says("newer than the store's records, which were restored");
     assert!(said.starts_with("IN DANGER") && said.contains("brickraft volume recover rep") && !said.contains("being healed"), "{said}");
     site.follow("An old snapshot");
     site.has("first second third");

@@ -218,7 +218,8 @@ fn what_a_disconnected_mount_has_deferred_does_not_change_a_restored_tree() {
     wait_for("changes are deferred", HEAL, || {
         // After a failed attempt the mount must reconnect first.
         fs::File::open(mnt).and_then(|dir| dir.sync_all()).ok()?;
-        sh(mnt, "touch removed renamed; sleep 1; touch removed renamed; ls -l");
+        // The mount must know all names. Unless the directory has changed, the kernel answers the listing from its own cache.
+        sh(mnt, "touch removed renamed; sleep 1; for f in removed renamed; do mv $f tmp; mv tmp $f; done; sync .; ls -l");
         lab.pull_cable(2);
         let changed = fs::remove_file(mnt.join("removed")).and_then(|()| fs::rename(mnt.join("renamed"), mnt.join("new")));
         changed.inspect_err(|_| lab.connect(2)).ok()
