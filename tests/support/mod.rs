@@ -238,7 +238,7 @@ impl Drop for Unmount {
 }
 
 /// Mounts a tmpfs for the data directories of servers, in tests of volumes. Each new member writes and syncs 128 MiB of log segments.
-/// On a shared disk that delays the fsyncs of concurrent tests enough to cause elections and failovers.
+/// On a shared disk that delays the fsyncs of concurrent tests.
 pub fn memory_disk(dir: PathBuf) -> Unmount {
     run(command(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=20g", "memory"]).arg(&dir));
     Unmount(dir)

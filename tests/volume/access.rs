@@ -198,7 +198,7 @@ fn a_new_authority_takes_over_while_all_runs() {
     // Both kinds of certificates are good, also on connections that are made anew.
     assert!(lab.hosts[0].server().stop(Duration::from_secs(30)), "the server did not end well");
     lab.hosts[0].start();
-    lab.hosts[1].wait_in_sync("rep");
+    lab.hosts[1].wait_for_bricks("rep", |bricks| bricks.len() == 2);
     writer.goes_on(20);
     let [h1, h2, stranger] = &lab.hosts[..] else { panic!("three hosts") };
     stranger.ok(&["--server", "h1", "--credential", &old, "volume", "start", "rep", "force"]);

@@ -255,9 +255,8 @@ fn who_waits_for_a_volume_can_leave() {
     let ls = |dir: &Path| output(command(["timeout", "-s", "KILL", "10", "ls"]).arg(dir));
     dev.brickraft(&["--mode", "script", "volume", "stop", "dev"]);
     // The bricks close after the command has returned.
-    wait_for("the mount notices", Duration::from_secs(30), || (!ls(&second.dir).status.success()).then_some(()));
-    for _ in 0..2 {
-        let refused = ls(&second.dir);
+    let first = wait_for("the mount notices", Duration::from_secs(30), || Some(ls(&second.dir)).filter(|said| !said.status.success()));
+    for refused in [first, ls(&second.dir)] {
         assert_eq!(refused.status.code(), Some(2), "a stopped volume: an error, at once: {refused:?}");
     }
     assert!(second.client.log().contains("volume dev was stopped"), "{}", second.client.log());
