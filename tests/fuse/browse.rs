@@ -65,7 +65,9 @@ fn users_get_their_files_back_and_cannot_change_them() {
 
 #[test]
 fn striped_files_keep_their_data_and_holes_and_a_lost_chunk_is_an_error() {
-    let cluster = volume(1);
+    // XFS preallocates a varying amount past the end of a growing file, and keeps it when a write skips over it.
+    let cluster = Cluster::start_on(["ext4"; 3]);
+    cluster.create("v", 1, ALL);
     let _mount = cluster.mount("v", "a", "rw");
     shell(
         &cluster,
@@ -73,7 +75,7 @@ fn striped_files_keep_their_data_and_holes_and_a_lost_chunk_is_an_error() {
         for file in big a/changed a/deleted; do echo end | dd of=$file bs=1M seek=60 conv=notrunc; done
         snapshot s v; rm a/deleted; dd if=/dev/zero of=a/changed bs=1M seek=7 count=4
         cmp big a/.snaps/s/changed; cp a/.snaps/s/deleted a/copy; sync a/copy; cmp big a/copy
-        for file in a/.snaps/s/deleted a/copy; do used=$(du -m $file | cut -f1); (( used >= 19 && used < 30 )); done
+        for file in a/.snaps/s/deleted a/copy; do test $(du -m $file | cut -f1) = 20; done
         snapshot t v
         find disk1/v -type f -size +2M -perm 666 -exec truncate -s 1M {} +
         fails Input/output md5sum a/.snaps/t/copy; fails Input/output cp a/.snaps/t/copy out"#,
