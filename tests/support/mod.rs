@@ -35,6 +35,13 @@ pub fn unique(prefix: &str) -> String {
     format!("{prefix}{:x}x{}", std::process::id() & 0xf_ffff, NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
+/// Locks a setting of the whole machine until the result is dropped. Tests may run in separate processes, so a mutex would not do.
+pub fn lock_machine(setting: &str) -> std::fs::File {
+    let file = std::fs::File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{setting}.lock"))).expect("create a lock file");
+    file.lock().expect("flock");
+    file
+}
+
 /// Runs a command to its end; panics with everything it said when it fails.
 #[track_caller]
 pub fn run(command: &mut Command) -> String {

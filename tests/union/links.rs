@@ -1,18 +1,17 @@
 //! mount(8)'s helpers in /sbin, as the README has them installed, for as long as a test needs them.
 
-use crate::support::{BRICKRAFT, unique};
+use crate::support::{BRICKRAFT, lock_machine, unique};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 const NAMES: [&str; 3] = ["mount.aufs", "mount.fuse.aufs", "mount.brickraft.union"];
 
-/// How many tests use them, and what was there before.
-static USERS: Mutex<(usize, Vec<Option<PathBuf>>)> = Mutex::new((0, Vec::new()));
-
 /// The links are there while one of these lives.
-pub struct Links;
+pub struct Links {
+    before: [Option<PathBuf>; 3],
+    _lock: fs::File,
+}
 
 fn place(name: &str, target: &Path) {
     let link = Path::new("/sbin").join(name);
@@ -22,27 +21,20 @@ fn place(name: &str, target: &Path) {
 
 impl Links {
     pub fn install() -> Self {
-        let mut users = USERS.lock().expect("no test panicked in here");
-        if users.0 == 0 {
-            users.1 = NAMES.iter().map(|name| fs::read_link(Path::new("/sbin").join(name)).ok()).collect();
-            NAMES.iter().for_each(|name| place(name, Path::new(BRICKRAFT)));
-        }
-        users.0 += 1;
-        Self
+        let _lock = lock_machine("mount-helpers");
+        let before = NAMES.map(|name| fs::read_link(Path::new("/sbin").join(name)).ok());
+        NAMES.iter().for_each(|name| place(name, Path::new(BRICKRAFT)));
+        Self { before, _lock }
     }
 }
 
 impl Drop for Links {
     fn drop(&mut self) {
-        let Ok(mut users) = USERS.lock() else { return };
-        users.0 -= 1;
-        if users.0 == 0 {
-            for (name, before) in NAMES.iter().zip(std::mem::take(&mut users.1)) {
-                match before {
-                    // One that an interrupted run left behind is not the user's.
-                    Some(target) if target != Path::new(BRICKRAFT) => place(name, &target),
-                    _ => drop(fs::remove_file(Path::new("/sbin").join(name))),
-                }
+        for (name, before) in NAMES.iter().zip(&self.before) {
+            match before {
+                // One that an interrupted run left behind is not the user's.
+                Some(target) if target != Path::new(BRICKRAFT) => place(name, target),
+                _ => drop(fs::remove_file(Path::new("/sbin").join(name))),
             }
         }
     }

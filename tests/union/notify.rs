@@ -1,19 +1,20 @@
 //! `udba=notify`, which is the default: what others change in a branch shows at once, although names and attributes live for a day in the kernel.
 
 use crate::stack::{Stack, System};
-use crate::support::{BRICKRAFT, Unmount, command, run, wait_for};
+use crate::support::{BRICKRAFT, Unmount, command, lock_machine, run, wait_for};
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::Duration;
 
 /// Below the second after which it would show without being told, and with room for a busy machine.
 const AT_ONCE: Duration = Duration::from_millis(800);
 
 /// Held while the host's limit on queued events is lowered, and by a mount that must not get that limit.
-pub static QUEUE_LIMIT: Mutex<()> = Mutex::new(());
+pub fn lock_queue_limit() -> fs::File {
+    lock_machine("fanotify-queue")
+}
 
 fn attribute(dir: &Path, name: &str) -> String {
     run(command(["getfattr", "--only-values", "-n", &format!("user.brickraft.{name}")]).arg(dir))
@@ -135,7 +136,7 @@ fn directories_that_others_make_move_and_hide_show_at_once() {
 
 #[test]
 fn names_live_on_and_own_changes_are_no_news() {
-    let usual_limit = QUEUE_LIMIT.lock();
+    let usual_limit = lock_queue_limit();
     let stack = Stack::ours();
     drop(usual_limit);
     let mnt = stack.mnt();
@@ -179,7 +180,7 @@ fn lost_events_make_it_forget_everything() {
     let stack = Stack::new(System::Ours);
     let (l, mnt) = (stack.lower(), stack.mnt());
     let usual = fs::read_to_string(LIMIT).expect("the limit");
-    let lowered_limit = QUEUE_LIMIT.lock();
+    let lowered_limit = lock_queue_limit();
     // Read when a mount is made.
     fs::write(LIMIT, "20").expect("set the limit");
     stack.mount();

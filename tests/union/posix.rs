@@ -8,7 +8,7 @@ use crate::support::{command, short_or_soak};
 
 fn count(system: System, more: &str) -> Counts {
     let stack = Stack::new(system);
-    let usual_limit = crate::notify::QUEUE_LIMIT.lock();
+    let usual_limit = crate::notify::lock_queue_limit();
     stack.mount_with(more);
     drop(usual_limit);
     let counts = pjdfstest(|suite| command([suite]), &stack.mnt(), &stack.path("pjdfstest.toml"), &[]);

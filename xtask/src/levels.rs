@@ -1,12 +1,12 @@
 //! The three levels of testing: what each builds, and what runs beside what.
 
-use crate::process::{cargo, cargo_with_nice, run, timed};
+use crate::process::{cargo, cargo_with_nice, join, run, timed};
 use crate::programs::{Build, Program, Run};
 use crate::report::Report;
 use crate::targets::{Target, Workspace};
 use crate::{prerequisites, setup};
 use anyhow::{Context, Result, ensure};
-use std::thread::{self, ScopedJoinHandle};
+use std::thread;
 
 /// It has no deadlines in real time, so it runs beside the others at a lower priority.
 const SIMULATOR: &str = "sim";
@@ -195,11 +195,6 @@ fn is_simulator(program: &Program) -> bool {
 /// Runs a program beside others, and prints its output in one piece.
 fn print_after(program: &Program, run: Run) {
     print!("{}", program.run_captured(&program.target.label, run));
-}
-
-/// A thread's result; its panic is ours.
-fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use anyhow::{Context, Result, ensure};
 use std::cell::Cell;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Mutex;
+use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 /// The unit of times in /proc.
@@ -42,6 +44,23 @@ pub(crate) fn nice(increment: u8) -> Command {
 /// Runs a command to its end.
 pub(crate) fn status(command: &mut Command) -> Result<ExitStatus> {
     wait(spawn(command)?)
+}
+
+/// Calls `work` for each item, on this many threads. The results are in no order, and the CPU time of commands counts for the caller.
+pub(crate) fn in_parallel<T: Sync, R: Send>(items: &[T], threads: usize, work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let queue = Mutex::new(items.iter());
+    let worker = || (Vec::from_iter(std::iter::from_fn(|| queue.lock().ok()?.next()).map(&work)), CPU.get());
+    let (results, times): (Vec<_>, Vec<_>) = thread::scope(|scope| {
+        let workers: Vec<_> = (0..threads.max(1)).map(|_| scope.spawn(worker)).collect();
+        workers.into_iter().map(join).unzip()
+    });
+    CPU.set(CPU.get() + times.iter().sum());
+    results.into_iter().flatten().collect()
+}
+
+/// A thread's result; its panic is ours.
+pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Runs a command that must succeed.
@@ -83,7 +102,7 @@ fn wait(mut child: Child) -> Result<ExitStatus> {
             CPU.set(CPU.get() + cpu);
             break;
         }
-        std::thread::sleep((began.elapsed() / 8).clamp(TICK, 25 * TICK));
+        thread::sleep((began.elapsed() / 8).clamp(TICK, 25 * TICK));
     }
     Ok(child.wait()?)
 }
@@ -112,4 +131,12 @@ pub(crate) fn timed<T>(phase: &str, work: impl FnOnce() -> T) -> T {
 /// Prints the line of a phase that ends now.
 pub(crate) fn print_times(phase: &str, began: Instant, cpu: Duration) {
     eprintln!("xtask: {phase}: {} s, {} s of CPU time", began.elapsed().as_secs(), cpu.as_secs());
+}
+
+#[test]
+fn each_item_is_run_once_and_beside_another() {
+    let pair = std::sync::Barrier::new(2);
+    let mut results = in_parallel(&[1, 2, 3, 4], 2, |item| (pair.wait(), item * 10).1);
+    results.sort_unstable();
+    assert_eq!(results, [10, 20, 30, 40]);
 }

@@ -2,7 +2,7 @@
 
 use crate::log::{Log, panics};
 use crate::prerequisites;
-use crate::process::{cargo_with_nice, nice, read_lines, status, stdout, timed};
+use crate::process::{cargo_with_nice, in_parallel, nice, read_lines, status, stdout, timed};
 use crate::report::Report;
 use crate::targets::{Target, Workspace};
 use anyhow::{Context, Result, ensure};
@@ -11,6 +11,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+
+/// Each whole-system test gets a process and a mount namespace of its own. Otherwise the children of one test inherit the descriptors
+/// and mounts of all others: they keep those busy, flush their files, and hang while one of them is stopped.
+const ISOLATED: [&str; 6] = ["unshare", "--mount", "sh", "-c", r#"mount --mkdir -t tmpfs netns /run/netns && exec "$@""#, "sh"];
 
 /// How to build.
 #[derive(Clone, Copy, Default)]
@@ -125,21 +129,36 @@ impl Program<'_> {
             return Ok(());
         }
         run.report.count(tests.len());
+        let threads = std::env::var("RUST_TEST_THREADS").ok().and_then(|threads| threads.parse().ok());
+        let threads = threads.unwrap_or(run.threads_per_core * std::thread::available_parallelism().map_or(1, usize::from));
+        let execute = |tests: &&[String]| {
+            let mut command = self.command(tests, run);
+            command.env("RUST_TEST_THREADS", threads.to_string()).stdout(log.file.try_clone()?).stderr(log.file.try_clone()?);
+            let status = status(&mut command)?;
+            ensure!(status.success(), "{}{status}", if let [test] = tests { format!("{test}: ") } else { String::new() });
+            Ok(())
+        };
+        let batches: Vec<_> = tests.chunks(if self.target.is_system() { 1 } else { tests.len() }).collect();
+        eprintln!("xtask: running {title} > {}", log.path.display());
+        let results = timed(title, || in_parallel(&batches, threads, execute));
+        let failures: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
+        ensure!(failures.is_empty(), "tests of {title} failed ({}){}", failures.join("; "), panics(&log.text()));
+        Ok(())
+    }
+
+    /// One process that runs these tests.
+    fn command(&self, tests: &[String], run: Run) -> Command {
         let mut command = nice(run.nice);
-        command.arg(&self.executable).args(["--include-ignored", "--exact"]).args(tests);
-        command.current_dir(&self.target.package_dir).env("CARGO_MANIFEST_DIR", &self.target.package_dir);
-        let threads = run.threads_per_core * std::thread::available_parallelism().map_or(1, usize::from);
-        let env = run.env.iter().cloned().chain([("RUST_TEST_THREADS", threads.to_string())]);
-        command.envs(env.filter(|(name, _)| std::env::var_os(name).is_none()));
-        if !self.target.is_system() {
+        if self.target.is_system() {
+            command.args(ISOLATED);
+        } else {
             // Unoptimized futures are large.
             command.env("RUST_MIN_STACK", (8 << 20).to_string());
         }
-        command.stdout(log.file.try_clone()?).stderr(log.file.try_clone()?);
-        eprintln!("xtask: running {title} > {}", log.path.display());
-        let status = timed(title, || status(&mut command))?;
-        ensure!(status.success(), "tests of {title} failed ({status}){}", panics(&log.text()));
-        Ok(())
+        command.arg(&self.executable).args(["--include-ignored", "--exact"]).args(tests);
+        command.current_dir(&self.target.package_dir).env("CARGO_MANIFEST_DIR", &self.target.package_dir);
+        command.envs(run.env.iter().filter(|(name, _)| std::env::var_os(name).is_none()).cloned());
+        command
     }
 
     /// Whether the filters select this test of it.
