@@ -154,6 +154,8 @@ fn a_mount_that_was_idle_while_the_volume_ran_full_does_not_defer_writes() {
     std::thread::sleep(Duration::from_secs(6));
     let room = rustix::fs::statvfs(cluster.disk(0)).expect("statvfs");
     run(command(["fallocate", "-l", &(room.f_bavail * room.f_frsize - (512 << 10)).to_string()]).arg(cluster.disk(0).join("ballast")));
+    // A measurement is valid for half a second, and `brickraft status` in another test would cause a new one.
+    std::thread::sleep(Duration::from_secs(1));
     file.metadata().expect("stat");
     assert_eq!(file.write_all(&DATA.repeat(20)).map_err(|e| e.kind()), Err(std::io::ErrorKind::StorageFull));
 }
