@@ -77,7 +77,7 @@ fn striped_files_keep_their_data_and_holes_and_a_lost_chunk_is_an_error() {
         cmp big a/.snaps/s/changed; cp a/.snaps/s/deleted a/copy; sync a/copy; cmp big a/copy
         for file in a/.snaps/s/deleted a/copy; do test $(du -m $file | cut -f1) = 20; done
         snapshot t v
-        find disk1/v -type f -size +2M -perm 666 -exec truncate -s 1M {} +
+        find disk1/v -ignore_readdir_race -type f -size +2M -perm 666 -exec truncate -c -s 1M {} +
         fails Input/output md5sum a/.snaps/t/copy; fails Input/output cp a/.snaps/t/copy out"#,
     );
 }

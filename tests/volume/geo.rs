@@ -178,7 +178,14 @@ fn rounds_resume_and_the_credential_can_only_receive() {
     until(h1, "the refusal", |status| status["error"].as_str().is_some_and(|error| error.contains("revoked")));
     geo(h1, &format!("rep h2::copy create credential {file} force"));
     geo(h1, "rep sync");
-    sh(h1, ".", &format!("grep -A2 'BEGIN PRIVATE' {file} | tail -1 | grep . > key; ! grep -rqFf key data server.log"));
+    sh(
+        h1,
+        ".",
+        &format!(
+            "grep -A2 'BEGIN PRIVATE' {file} | tail -1 | grep . > key; grep -rqFf key {:?} server.log || status=$?; test $status = 1",
+            h1.data
+        ),
+    );
 }
 
 #[test]

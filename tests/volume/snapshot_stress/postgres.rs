@@ -154,22 +154,30 @@ fn a_database_is_consistent_at_a_target_whose_source_died_during_a_round() {
     let file = credential(target, "source", &["--receive", "copy"]);
     source.ok(&["volume", "geo-replication", "rep", "h3::copy", "create", "credential", &file]);
 
+    let touch = || run(source.command(["touch"]).arg(source.dir.join("mnt/stuck")));
+    touch();
     let database = Database::start(source, "mnt/pg", 5432, &[]);
     let _pgbench = database.pgbench();
     let sync = ["volume", "geo-replication", "rep", "sync"];
     database.wait_for_transactions(30);
     let transactions = database.transactions_during(|| _ = source.ok(&sync));
 
-    // The next round has several MB, so over this link it is far from its end when it first overwrites data.
+    // Attributes are set after all contents, so the next round overwrites data but cannot end. The slow link delays its retry.
+    let chattr =
+        |flag| run(&mut target.command(["find", &target.brick(""), "-type", "f", "-name", "stuck", "-exec", "chattr", flag, "{}", "+"]));
+    chattr("+i");
+    touch();
     database.wait_for_transactions(200);
     database.sql("checkpoint");
     lab.limit_link(2, 4);
     let is_changed = || ["g0", "g1"].iter().any(|brick| has_overwritten_data(target, brick));
     assert!(!is_changed());
     let _round = Daemon::spawn(source.command([BRICKRAFT].iter().chain(&sync)), &source.dir.join("sync.log"));
-    wait_for("the round overwrites data at the target", HEAL, || is_changed().then_some(()));
+    wait_for("the round is stuck", HEAL, || target.ok(&["volume", "geo-replication", "status"]).contains("not permitted").then_some(()));
     servers.iter_mut().for_each(Daemon::kill);
     output(source.command(["kill", "-9"]).args(source.others().iter().map(u32::to_string)));
+    chattr("-i");
+    assert!(is_changed());
     let status = target.json(&["volume", "geo-replication", "status"]);
     assert_eq!(status[0]["in_round"], true, "{status}");
 
