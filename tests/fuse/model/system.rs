@@ -73,9 +73,10 @@ impl System {
         self.cluster.boot(&[server]);
     }
 
-    /// Adds a group, which starts a rebalance.
+    /// Adds a group, and starts a rebalance.
     pub fn grow(&self) {
         with_bricks(&self.cluster, &["volume", "add-brick", VOLUME], self.layout.groups..self.layout.groups + 1);
+        self.cluster.brickraft(&["volume", "rebalance", VOLUME, "start"]);
     }
 
     fn snapshot_command(&self, words: &[&str]) -> Command {
