@@ -144,7 +144,7 @@ pub fn names(dir: &Path) -> Vec<PathBuf> {
 
 /// What a branch holds, byte for byte: contents, owners, modes, times, links, extended attributes.
 pub fn fingerprint(dir: &Path) -> String {
-    let line = "find . -printf '%p %y %m %U %G %s %T@ %l %n\\n' | LC_ALL=C sort; find . -type f -print0 | LC_ALL=C sort -z | xargs -0r sha256sum; \
+    let line = "find . -printf '%p %y %m %U %G %s %T@ %l %n\\n' | LC_ALL=C sort; find . -type f -print0 | LC_ALL=C sort -z | xargs -0r cksum; \
                 getfattr -Rdhm - -e hex . 2>/dev/null";
     run(command(["sh", "-c", line]).current_dir(dir))
 }
