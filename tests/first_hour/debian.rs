@@ -3,16 +3,13 @@
 #[path = "../../xtask/src/deb.rs"]
 mod deb;
 
-use crate::support::{BRICKRAFT, Netns, Unmount, command, output, run, text, wait_for};
+use crate::support::{BRICKRAFT, Netns, Unmount, command, output, run, text, unpack_debian, wait_for};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 use std::time::Duration;
-
-/// Where `cargo xtask setup` puts it.
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/debian/bookworm.tar");
 
 /// What a boot or a command may take on a busy machine before it counts as hanging.
 pub const PATIENCE: Duration = Duration::from_secs(180);
@@ -37,11 +34,9 @@ impl Debian {
     /// It lies in memory: writing several roots to the disk would stall the fsyncs of every server on the machine.
     pub fn unpack(name: &'static str) -> Self {
         let dir = tempfile::Builder::new().prefix("debian-").tempdir().expect("temporary directory");
-        assert!(Path::new(ARCHIVE).exists(), "{ARCHIVE} is missing: run `cargo xtask setup`");
         run(command(["mount", "-t", "tmpfs", "-o", "size=8G,mode=755", "debian"]).arg(dir.path()));
         let debian = Self { name, netns: Netns::new(), is_booted: false, _memory: Unmount(dir.path().into()), dir };
-        fs::create_dir(debian.root()).expect("mkdir");
-        run(command(["tar", "-xf", ARCHIVE, "-C"]).arg(debian.root()));
+        unpack_debian(&debian.root());
         // debootstrap took these from the machine that it ran on.
         debian.run(&format!("echo {name} > /etc/hostname; : > /etc/resolv.conf; : > /etc/apt/sources.list"));
         debian

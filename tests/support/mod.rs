@@ -228,6 +228,14 @@ pub fn fsx_with(file: &Path, artifacts: &Path, seconds: u64, configuration: &str
     assert_eq!(ended.status.code(), Some(124), "fsx -S {seed}: {}\n{}{}", ended.status, text(&ended.stdout), text(&ended.stderr));
 }
 
+/// Creates `root` with the small Debian that `cargo xtask setup` has built.
+pub fn unpack_debian(root: &Path) {
+    const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/debian/bookworm.tar");
+    assert!(Path::new(ARCHIVE).exists(), "{ARCHIVE} is missing: run `cargo xtask setup`");
+    std::fs::create_dir(root).expect("mkdir");
+    run(command(["tar", "-xf", ARCHIVE, "-C"]).arg(root));
+}
+
 /// Unmounts when dropped, whatever became of the test.
 pub struct Unmount(pub PathBuf);
 

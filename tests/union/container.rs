@@ -2,7 +2,7 @@
 
 use crate::links::Links;
 use crate::stack::{fingerprint, names};
-use crate::support::{Unmount, command, output, run, run_unmount, text, unique, wait_for};
+use crate::support::{Unmount, command, output, run, run_unmount, text, unique, unpack_debian, wait_for};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -49,7 +49,7 @@ pub fn python_root(dir: &Path) {
 
 /// A whole small Debian, as the plain root.
 fn debian_root(dir: &Path) {
-    run(command(["debootstrap", "--variant=minbase", "bookworm"]).arg(dir));
+    unpack_debian(dir);
     fs::write(dir.join("etc/hostname"), "plain\n").expect("write");
     fs::remove_file(dir.join("etc/motd")).expect("remove");
 }
