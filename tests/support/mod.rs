@@ -37,7 +37,7 @@ pub fn unique(prefix: &str) -> String {
 
 /// Locks a setting of the whole machine until the result is dropped. Tests may run in separate processes, so a mutex would not do.
 pub fn lock_machine(setting: &str) -> std::fs::File {
-    let file = std::fs::File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{setting}.lock"))).expect("create a lock file");
+    let file = std::fs::File::create(format!("/run/brickraft-test-{setting}.lock")).expect("create a lock file");
     file.lock().expect("flock");
     file
 }

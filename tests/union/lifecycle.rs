@@ -128,8 +128,10 @@ fn a_remount_is_let_through_and_the_next_umount_waits_again() {
         run(command(["mount", "-i", "-o", &format!("remount,{flag}")]).arg(stack.mnt()));
         assert_eq!(fs::write(stack.mnt().join("file"), "x").is_ok(), flag == "rw");
     }
-    run(&mut command(["sync"]));
+    run(command(["sync", "--file-system"]).arg(stack.mnt()));
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
+    // This also waits for all that other programs have written, so it has no deadline.
+    run(&mut command(["sync"]));
     // It lives on where else it is mounted.
     stack.unmount();
     fs::write(second.join("file"), "y").expect("write");

@@ -179,8 +179,8 @@ fn lost_events_make_it_forget_everything() {
     const LIMIT: &str = "/proc/sys/fs/fanotify/max_queued_events";
     let stack = Stack::new(System::Ours);
     let (l, mnt) = (stack.lower(), stack.mnt());
-    let usual = fs::read_to_string(LIMIT).expect("the limit");
     let lowered_limit = lock_queue_limit();
+    let usual = fs::read_to_string(LIMIT).expect("the limit");
     // Read when a mount is made.
     fs::write(LIMIT, "20").expect("set the limit");
     stack.mount();
