@@ -121,6 +121,7 @@ impl VolumeClient {
                 }
             })?;
         }
+        client.stripe.inherit(&open);
         for group in client.groups.router.clients() {
             group.client().0.listen()?;
             group.client().0.return_inherited_delegations();

@@ -33,6 +33,7 @@ use brickraft_vocabulary::volume::Through;
 use bytes::Bytes;
 pub(crate) use read::pieces;
 pub(crate) use sizes::DIRECT;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -58,6 +59,8 @@ pub(crate) struct Stripe<V> {
     errors: Arc<WriteErrors>,
     files: Mutex<Lru<Gfid, Arc<Mutex<FileState>>>>,
     checkpoints: checkpoints::Schedule,
+    /// Open files whose chunks may have errors from the previous process of the mount.
+    inherited: Mutex<BTreeSet<Gfid>>,
     /// A striped file was met, perhaps before this mount heard that the volume has several groups.
     has_met_stripes: AtomicBool,
 }
@@ -99,6 +102,7 @@ impl<V: Translator> Stripe<V> {
             errors,
             files: Mutex::new(Lru::new(FILES_MAX)),
             checkpoints: checkpoints::Schedule::default(),
+            inherited: Mutex::default(),
             has_met_stripes: AtomicBool::new(false),
         }
     }

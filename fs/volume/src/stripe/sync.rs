@@ -181,8 +181,26 @@ impl<V: Translator> Stripe<V> {
         chunks.iter().filter_map(|chunk| self.errors.take(*chunk).err()).for_each(|e| self.errors.record(file, e));
     }
 
+    /// Takes over the `open` files of the previous process. Its errors name chunks, and only a layout tells which file they belong to.
+    pub(crate) fn inherit(&self, open: &[Gfid]) {
+        if self.is_active() && self.errors.at_unmount().is_err() {
+            lock(&self.inherited).extend(open);
+        }
+    }
+
+    fn forward_inherited_errors(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
+        if lock(&self.inherited).contains(&file) {
+            if let Some(head) = if_any(self.groups.chunks.head(caller, file))? {
+                self.forward_errors(file, &head.layout.chunks().collect::<Vec<_>>());
+            }
+            lock(&self.inherited).remove(&file);
+        }
+        Ok(())
+    }
+
     /// See [`Translator::prepare_close_as`].
     pub(crate) fn flush(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
+        self.forward_inherited_errors(caller, file)?;
         if let Some(state) = self.known_state(file) {
             self.doubt_chunks(file);
             let before = lock(&state).unsynced.clone();
