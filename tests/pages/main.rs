@@ -72,6 +72,7 @@ fn unsafe_code_stands_where_the_architecture_says() {
                     "perf/src/path/ring.rs",
                     "perf/src/rack/delay.rs",
                     "sim/src/os/scheduler.rs",
+                    "fs/fuse/src/kernel_cache/raise_size.rs",
                     "tests/fuse/model/mapping.rs"
                 ]
                 .contains(&&*place),

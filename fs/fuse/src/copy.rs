@@ -27,6 +27,6 @@ impl Edge {
         self.nodes.changes(ino);
         self.dirs.note_change();
         // The kernel raises its size, as after a write.
-        copied.inspect(|copied| drop(self.cache.files.transfer(ino, to + copied)))
+        copied.inspect(|copied| self.cache.content.files.get(ino).iter().for_each(|file| file.extended(to + copied)))
     }
 }

@@ -204,7 +204,10 @@ fn dispatch(device: &Arc<OwnedFd>, dispatcher: &Arc<Dispatcher>, buffer: &mut [u
     } else if dispatcher.needs_a_thread(call) {
         answer_later(device, dispatcher, call, request(), reply);
     } else {
-        reply.send(dispatcher.answer(call, payload, len).map(|bytes| &payload[..bytes]));
+        match dispatcher.answer(call, payload, len) {
+            Err(ELSEWHERE) if call.may_wait_for_pages() => answer_later(device, dispatcher, call, [&header[..], op].concat().into(), reply),
+            answer => reply.send(answer.map(|bytes| &payload[..bytes])),
+        }
     }
 }
 

@@ -66,7 +66,7 @@ impl Edge {
     ) -> Self {
         let locks = Arc::new(Locks::new(Arc::clone(&volume), waiters_max).resumable(journal, pause));
         let (nodes, dirs, handles) = (Arc::new(Nodes::new(journal)), Dirs::new(journal), Handles::new(journal));
-        let (maps_direct, cache) = (AtomicBool::default(), KernelCache::new(&volume, &nodes, pause));
+        let (maps_direct, cache) = (AtomicBool::default(), KernelCache::new(&volume, &nodes, pause, &options));
         let files = options.flags.no_atime || options.flags.read_only;
         volume.set_no_atime(NoAtime { files, dirs: files || options.flags.no_dir_atime });
         let retries = Retries::new(Arc::clone(&volume));
@@ -110,12 +110,13 @@ impl Edge {
 
     /// How long the kernel may use the attributes that it is told now. Those of a program that runs with its owner's rights
     /// it asks for each time: a write takes the right away, at the servers.
-    fn attr_ttl(&self, caller: &Caller, attr: &Attr) -> Duration {
+    fn attr_ttl(&self, caller: &Caller, attr: &Attr, is_entry: bool) -> Duration {
+        let has_stale_pages = attr.kind == FileKind::File && !self.cache.content.announce(attr, is_entry);
         let set_id = attr.kind == FileKind::File && attr.mode & (SET_UID | SET_GID) != 0;
         let lease = caller.exclusive_lease();
         // A recall could void a reply that the kernel needs: see `kernel_cache`.
         // Expired attributes make the kernel drop its ACLs before it checks permissions.
-        if set_id || (lease.is_none() && self.nodes.is_changed(attr)) || self.nodes.has_stale_acl(attr, lease) {
+        if set_id || has_stale_pages || (lease.is_none() && self.nodes.is_changed(attr)) || self.nodes.has_stale_acl(attr, lease) {
             Duration::ZERO
         } else {
             caller.cache_timeout(self.options.attribute_timeout)
@@ -136,7 +137,7 @@ impl Edge {
 
     /// The attributes, and for how long the kernel may keep them.
     pub(super) fn told(&self, (caller, ticket): Answer<'_>, attr: Attr) -> Stat {
-        let wanted = Ttl { name: Duration::ZERO, attributes: self.attr_ttl(caller, &attr) };
+        let wanted = Ttl { name: Duration::ZERO, attributes: self.attr_ttl(caller, &attr, false) };
         self.nodes.seen(&attr);
         let ttl = self.cache.timeouts.grant(ticket, attr.gfid, None, wanted, caller.exclusive_lease().is_some());
         self.stat(attr, ttl.attributes)
@@ -147,6 +148,7 @@ impl Edge {
     /// fetches the right one, and drops the pages.
     pub(super) fn told_after_setattr(&self, (caller, ticket): Answer<'_>, ino: INodeNo, mut attr: Attr) -> Stat {
         self.nodes.reset_owner(ino, &attr);
+        self.cache.content.setattr(ino, &attr);
         if attr.kind == FileKind::File && attr.size > 0 && !self.nodes.has_mtime(ino, attr.mtime) {
             attr.mtime.nsec ^= 1;
             caller.answered_under(None);
@@ -162,7 +164,7 @@ impl Edge {
 
     /// Without a `parent` the name is cached only under the exclusive lease. That suits new files, which other mounts often take away.
     pub(super) fn entry(&self, (caller, ticket): Answer<'_>, parent: Option<Gfid>, attr: Attr) -> Entry {
-        let wanted = Ttl { name: caller.name_timeout(self.options.entry_timeout), attributes: self.attr_ttl(caller, &attr) };
+        let wanted = Ttl { name: caller.name_timeout(self.options.entry_timeout), attributes: self.attr_ttl(caller, &attr, true) };
         let (ino, place) = (self.nodes.looked_up(&attr), parent.map(|parent| (parent, attr.kind == FileKind::Dir)));
         let ttl = self.cache.timeouts.grant(ticket, attr.gfid, place, wanted, caller.exclusive_lease().is_some());
         Entry { ino, generation: generation(attr.gfid), name_ttl: ttl.name, stat: self.stat(attr, ttl.attributes) }
@@ -268,16 +270,14 @@ impl Edge {
         let (writes, maps) = (flags.intersects(OFlags::RWMODE | OFlags::CREATE), flags & OFlags::RWMODE == OFlags::RDWR);
         let may_be_sync = flags.intersects(OFlags::SYNC) || self.options.flags.sync;
         let handle = Handle { ino, opener: asker.acts_as(), token: 0, writes, maps, is_direct: past_cache, may_be_sync, errors };
-        self.cache.files.opened(ino, (flags & OFlags::RWMODE != OFlags::WRONLY).then_some(asker.acts_as()), maps);
+        self.cache.content.files.opened(ino, (flags & OFlags::RWMODE != OFlags::WRONLY).then_some((asker.pid, asker.acts_as())), maps);
         Open::new(FileHandle(self.handles.open(handle)), if past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() })
     }
 
-    /// The kernel's pages and size of a file that was just opened match `attr`.
-    pub(super) fn confirm_pages(&self, (caller, ticket): Answer<'_>, ino: INodeNo, attr: &Attr) {
-        if self.cache.timeouts.is_overtaken(ticket, attr.gfid, None) {
-            caller.answered_under(None);
-        }
-        self.cache.files.confirm(ino, caller, attr);
+    /// Validates the pages of a file that was just opened with `attr`. Returns whether the kernel may keep them.
+    pub(super) fn confirm_pages(&self, (caller, ticket): Answer<'_>, ino: INodeNo, attr: &Attr) -> bool {
+        let is_leased = || !caller.cache_timeout(Duration::MAX).is_zero() && !self.cache.timeouts.is_overtaken(ticket, attr.gfid, None);
+        self.cache.content.open(ino, attr, is_leased)
     }
 
     pub(super) fn sync_file(&self, caller: &Caller, (ino, fh): File, data_only: bool) -> Result<(), Errno> {

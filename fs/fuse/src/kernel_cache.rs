@@ -2,9 +2,9 @@
 //!
 //! | cached | for | on a recall |
 //! |---|---|---|
-//! | attributes | the lease | They are invalidated, which takes no lock. read(2) then revalidates the pages. |
+//! | attributes | the lease | They are invalidated, which takes no lock. read(2) then sends a GETATTR. |
 //! | names (`timeouts`) | a fraction of the lease | The other mount waits until they have expired. |
-//! | pages and sizes of open files (`open_files`) | ever | The pages are dropped, and the file is polled. |
+//! | pages and sizes of open files (`refresh`) | ever | A worker drops the pages. Readers and lock grants wait for it. |
 //! | paths of working directories (`moved_dirs`) | ever | The directory is looked up under its new name. |
 //!
 //! Names are not invalidated. That would take the directory's lock, which a request that waits for the other mount may hold, and a
@@ -13,48 +13,57 @@
 //! Each notification makes the kernel discard the attributes in replies that are in flight, and their system calls continue with the old
 //! size, pages and mode. So attributes that are new to the kernel get no timeout, and thus need no notification.
 
+mod mappings;
 mod moved_dirs;
 mod notifier;
 mod open_files;
+mod pages;
+mod raise_size;
+mod refresh;
 mod timeouts;
+mod validity;
 
+pub(super) use refresh::Trigger;
 pub(super) use timeouts::{Ticket, Ttl};
+pub(super) use validity::Validity;
 
+use super::MountOptions;
 use super::nodes::Nodes;
 use super::pause::Pause;
 use brickraft_vocabulary::fop::{Bucket, Errno};
-use brickraft_vocabulary::invalidation::{Invalidation, UpperCache};
+use brickraft_vocabulary::invalidation::{Invalidation, PageLeases, UpperCache};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::wire::LEASE;
 use fuser::INodeNo;
 use moved_dirs::MovedDirs;
 use notifier::Notifier;
-use open_files::OpenFiles;
+use refresh::Refresher;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, OnceLock};
-use std::thread::{self, Thread};
+use std::sync::{Arc, Weak};
+use std::thread;
 use std::time::{Duration, Instant};
 use timeouts::{Recalled, Timeouts};
 
 /// The time that the kernel gets to apply a reply or a notification. A timeout counts from when the waiting process runs again.
 const MARGIN: Duration = LEASE.checked_div(4).expect("not zero");
+/// The time between two looks for leases that have ended without a recall.
+const POLL: Duration = LEASE.checked_div(2).expect("not zero");
 
 /// See the module's text.
 pub(super) struct KernelCache {
     pub(super) timeouts: Timeouts,
-    pub(super) files: OpenFiles,
+    pub(super) content: Refresher,
     pub(super) dirs: MovedDirs,
     pub(super) notifier: Arc<Notifier>,
     nodes: Arc<Nodes>,
-    poller: OnceLock<Thread>,
 }
 
 impl KernelCache {
-    pub(super) fn new(volume: &Arc<dyn Translator>, nodes: &Arc<Nodes>, pause: &Arc<Pause>) -> Arc<Self> {
+    pub(super) fn new(volume: &Arc<dyn Translator>, nodes: &Arc<Nodes>, pause: &Arc<Pause>, options: &MountOptions) -> Arc<Self> {
         let notifier = Arc::new(Notifier::new(pause));
-        let (files, dirs) = (OpenFiles::new(volume, nodes, &notifier), MovedDirs::new(volume, nodes, &notifier));
-        Arc::new(Self { timeouts: Timeouts::new(Instant::now()), files, dirs, notifier, nodes: Arc::clone(nodes), poller: OnceLock::new() })
+        let (content, dirs) = (Refresher::new(volume, nodes, &notifier, options), MovedDirs::new(volume, nodes, &notifier));
+        Arc::new(Self { timeouts: Timeouts::new(Instant::now()), content, dirs, notifier, nodes: Arc::clone(nodes) })
     }
 
     /// Starts to follow the leases of `volume`, for the file system whose `st_dev` is `number`. The thread ends with this object.
@@ -62,23 +71,22 @@ impl KernelCache {
         self.notifier.connect(device, number);
         let cache = Arc::downgrade(self);
         volume.set_upper_cache(cache.clone());
-        let poller = thread::Builder::new().name("revalidate".into()).spawn(move || {
-            while let Some(wait) = cache.upgrade().map(|cache| cache.poll()) {
-                thread::park_timeout(wait);
+        thread::Builder::new().name("revalidate".into()).spawn(move || {
+            super::waiters::dedicate_thread();
+            while cache.upgrade().map(|cache| cache.poll()).is_some() {
+                thread::sleep(POLL);
             }
         })?;
-        self.poller.get_or_init(|| poller.thread().clone());
         Ok(())
     }
 
-    /// Revalidates what has no timeout, since a lease can end without a recall. Returns when to call it again.
-    fn poll(&self) -> Duration {
+    /// Revalidates what has no timeout, since a lease can end without a recall.
+    fn poll(&self) {
         self.timeouts.prune(Instant::now());
-        if self.notifier.is_paused() {
-            return LEASE;
+        if !self.notifier.is_suspended() {
+            self.dirs.poll();
+            self.content.poll(POLL / 4);
         }
-        self.dirs.poll();
-        self.files.poll()
     }
 
     /// Invalidates attributes, and returns how long anything of `recalled` may remain in use.
@@ -111,6 +119,7 @@ impl UpperCache for KernelCache {
         let now = Instant::now();
         // This comes first: a node that is added later gets no timeout.
         let recalled: Vec<_> = objects.iter().map(|object| self.timeouts.recall(object, now)).collect();
+        let mut files = Vec::new();
         for (object, ino) in objects.iter().filter_map(|object| Some((object, self.nodes.id_of(object.gfid)?))) {
             if self.nodes.is_dir(ino) {
                 tracing::debug!(dir = %object.gfid, bucket = ?object.gfid.bucket(), "lease recalled");
@@ -120,10 +129,12 @@ impl UpperCache for KernelCache {
                 if object.names {
                     self.dirs.recalled(ino);
                 }
-            } else if self.files.recalled(ino, object.content, now + MARGIN) {
-                self.poller.get().into_iter().for_each(Thread::unpark);
+            } else if let Some(file) = self.content.files.get(ino).filter(|_| object.content) {
+                file.recall(&self.notifier, object.names);
+                files.push(file);
             }
         }
+        files.iter().for_each(|file| file.wait_if_idle(now + MARGIN));
         recalled.into_iter().map(|recalled| self.expire(recalled, now + MARGIN)).collect()
     }
 
@@ -131,8 +142,11 @@ impl UpperCache for KernelCache {
         tracing::debug!(?buckets, "leases recalled");
         let (now, buckets) = (Instant::now(), buckets.iter().copied().collect());
         let recalled = self.timeouts.recall_buckets(&buckets, now);
-        self.files.buckets_recalled(&buckets);
-        self.poller.get().into_iter().for_each(Thread::unpark);
+        // Few files of a bucket change, so their pages stay until a refresh shows which.
         self.expire(recalled, now + MARGIN)
+    }
+
+    fn attach(&self, leases: Weak<dyn PageLeases>) {
+        self.content.leases.get_or_init(|| leases);
     }
 }

@@ -35,6 +35,7 @@ mod seek;
 mod serve;
 mod set_id;
 mod union;
+mod waiters;
 mod wire;
 
 use attach::What;

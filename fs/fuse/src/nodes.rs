@@ -7,6 +7,7 @@
 mod acls;
 mod resume;
 
+use super::kernel_cache::Validity;
 use super::permissions::Ownership;
 use super::set_id::SET_GID;
 use brickraft_vocabulary::caller::Alone;
@@ -87,16 +88,14 @@ struct Content {
     /// The attributes since the last write.
     written: Option<Box<(Attr, Alone)>>,
     written_at: Option<Instant>,
-    /// mtime and ctime of what the kernel's pages hold, unless this mount has changed the file since.
-    paged: Option<(TimeSpec, TimeSpec)>,
+    /// The validity of the kernel's pages at the last close. `None`: it has none.
+    pages: Option<Box<Validity>>,
     /// The mtime in the last reply of any kind.
     mtime: Option<TimeSpec>,
     /// The size in that reply.
     size: u64,
     /// Changes that began or ended.
     changes: u64,
-    /// The kernel may have pages from the mount's previous process, even with writes that were lost.
-    is_inherited: bool,
 }
 
 impl Nodes {
@@ -261,15 +260,15 @@ impl Nodes {
         Some(before)
     }
 
-    /// Whether the kernel's pages are right for a file that is opened with these attributes; if not, it is to drop them. It does so by
-    /// itself when it is told another mtime; but that may have been set back.
-    pub(super) fn has_pages_of(&self, ino: INodeNo, attr: &Attr) -> bool {
-        let now = Some((attr.mtime, attr.ctime));
-        self.live
-            .lock()
-            .expect("no panic holds it")
-            .get_mut(&ino.0)
-            .is_some_and(|node| (std::mem::replace(&mut node.content.paged, now) == now) & !std::mem::take(&mut node.content.is_inherited))
+    /// Of a closed file: the validity of its pages if the kernel may have any, and the size that it was last told.
+    pub(super) fn cached_content(&self, ino: INodeNo) -> (Option<Validity>, u64) {
+        let live = self.live.lock().expect("no panic holds it");
+        live.get(&ino.0).map_or((None, 0), |node| (node.content.pages.as_deref().copied(), node.content.size))
+    }
+
+    /// A file was closed for the last time.
+    pub(super) fn keep_pages(&self, ino: INodeNo, validity: Option<Validity>) {
+        self.live.lock().expect("no panic holds it").entry(ino.0).and_modify(|node| node.content.pages = validity.map(Box::new));
     }
 
     /// Whether the kernel's listing of a directory is right still, for who opens it now; from now on it is.
@@ -406,7 +405,7 @@ impl Index {
 
 impl Content {
     fn change(&mut self) -> u64 {
-        (self.written, self.paged) = (None, None);
+        self.written = None;
         self.changes += 1;
         self.changes
     }
@@ -449,9 +448,6 @@ impl Node {
             self.dir = Some(Box::new(attr.clone()));
         } else {
             (self.content.told, self.content.mtime, self.content.size) = (None, Some(attr.mtime), attr.size);
-            if self.content.paged.is_none_or(|(mtime, _)| mtime != attr.mtime) {
-                self.content.paged = Some((attr.mtime, attr.ctime));
-            }
         }
     }
 }
@@ -539,22 +535,6 @@ mod tests {
         assert_eq!(nodes.looked_up(&attr(a)), ino_a);
         assert_eq!([false, true].map(|small| inode_number(Gfid::ROOT, small)), [1, 1]);
         assert!(inode_number(a, true) > 1 && inode_number(b, true) <= u32::MAX.into() && inode_number(a, false) != inode_number(b, false));
-    }
-
-    #[test]
-    fn pages_outlive_a_close_while_nobody_changes_the_file() {
-        let nodes = Nodes::default();
-        let at = |nsec| TimeSpec { sec: 1, nsec };
-        let file = |mtime, ctime| Attr { kind: FileKind::File, mtime: at(mtime), ctime: at(ctime), ..attr(Gfid([9; 16])) };
-        let ino = nodes.looked_up(&file(1, 1));
-        let right = |mtime, ctime| nodes.has_pages_of(ino, &file(mtime, ctime));
-        assert_eq!([right(1, 1), right(2, 2), right(2, 2)], [true, false, true]);
-        nodes.writes(ino);
-        assert!(!right(2, 2), "it was written here");
-        nodes.seen(&file(3, 3));
-        assert!(right(3, 3), "the kernel has dropped them");
-        nodes.seen(&file(3, 4));
-        assert!(!right(3, 4), "it was changed, and its time set back");
     }
 
     #[test]

@@ -3,11 +3,13 @@
 use super::edge::{Edge, attr_of, forgo_recallable, unexpected};
 use super::filesystem::{Asker, Change, Data, Entry, File, FileLock, FileSystem, Later, LockRequest, Lookup, Name, Open, Res, Stat, Write};
 use super::handles::FENCE_IOCTL;
-use super::locks::F_UNLCK;
+use super::kernel_cache::Trigger;
+use super::locks::{F_UNLCK, F_WRLCK};
 use super::permissions::Restricted;
 use super::ring::Length;
 use super::seek;
 use super::serve::Call;
+use super::waiters;
 use super::wire::{Listing, opcode};
 use brickraft_vocabulary::acl::{XATTR_ACCESS, XATTR_DEFAULT};
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
@@ -16,7 +18,7 @@ use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::PendingRead;
 use bytes::Bytes;
 use fuser::{FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, WriteFlags};
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -249,21 +251,18 @@ impl FileSystem for Edge {
     }
 
     fn getattr(&self, asker: Asker, ino: INodeNo, reads: bool) -> Res<Stat> {
-        if let Some(attr) = reads.then(|| self.nodes.unchanged(ino)).flatten() {
+        if let Some(attr) = reads.then(|| self.nodes.unchanged(ino)).flatten().filter(|_| !self.cache.content.needs_refresh(ino)) {
             return Ok(self.stat(attr, Duration::ZERO));
         }
         let (caller, ticket) = (&if reads { asker.caller().reading() } else { asker.caller() }, self.ticket());
-        let _serving = self.cache.files.getattr(caller, ino)?;
         let changes = self.nodes.changes_of(ino);
-        let attr = match self.on_object(caller, ino, |gfid| self.call_attr(caller, &Fop::GetAttr { gfid })) {
+        let fetch = || self.on_object(caller, ino, |gfid| self.call_attr(caller, &Fop::GetAttr { gfid }));
+        let attr = match self.cache.content.getattr(caller, ino, if reads { Trigger::Read } else { Trigger::Stat }, fetch) {
             Err(Errno::ENOENT) => return self.nodes.removed_dir(ino).map(|attr| self.stat(attr, Duration::ZERO)).ok_or(Errno::ENOENT),
             attr => attr?,
         };
         if let Some(before) = reads.then(|| self.nodes.as_before(caller.exclusive_lease(), ino, changes, &attr)).flatten() {
             return Ok(self.stat(before, Duration::ZERO));
-        }
-        if reads {
-            self.cache.files.deliver_size(caller, ino, &attr)?;
         }
         self.note_use(asker, ino, &attr);
         // A rename changes only the ctime. The kernel checks a directory's permissions just before it resolves `..` there.
@@ -381,14 +380,8 @@ impl FileSystem for Edge {
         })?;
         let mut open = self.open_file(asker, ino, flags, errors);
         let Some(Ok((Reply::Attr(attr), _))) = &attr else { return Ok(open) };
-        if self.nodes.has_pages_of(ino, attr) {
+        if self.confirm_pages((caller, ticket), ino, attr) {
             open.flags |= FopenFlags::FOPEN_KEEP_CACHE;
-        }
-        if self.nodes.has_size(ino, attr.size) {
-            self.confirm_pages((caller, ticket), ino, attr);
-        } else if !flags.contains(OFlags::WRONLY) {
-            // The open may have repaired a copy that had lost its end, and the kernel reads only up to the size that it has.
-            let _ = self.cache.notifier.expire_attributes(ino);
         }
         Ok(open)
     }
@@ -399,7 +392,12 @@ impl FileSystem for Edge {
 
     fn submit_read(&self, asker: Asker, (ino, fh): File, offset: u64, read: Box<dyn PendingRead>) {
         match self.nodes.gfid(ino) {
-            Ok(gfid) => self.volume.submit_read(&self.opener(asker, fh), gfid, offset, self.cache.counted(ino, read)),
+            Ok(gfid) => self.volume.submit_read(
+                &self.opener(asker, fh),
+                gfid,
+                offset,
+                self.cache.content.files.counted(ino, asker.pid, offset, read),
+            ),
             Err(_) => read.complete(None),
         }
     }
@@ -407,7 +405,7 @@ impl FileSystem for Edge {
     fn read(&self, asker: Asker, (ino, fh): File, offset: u64, into: &mut [u8]) -> Res<usize> {
         let caller = &self.opener(asker, fh);
         let gfid = self.nodes.gfid(ino)?;
-        let _serving = self.cache.files.transfer(ino, 0);
+        let _transfer = self.cache.content.files.read(ino, asker.pid, offset..offset.saturating_add(into.len() as u64));
         if let Some(len) = self.volume.read_direct_as(caller, gfid, offset, into) {
             return Ok(len);
         }
@@ -425,11 +423,11 @@ impl FileSystem for Edge {
         if syncs {
             caller.waits()?;
         }
-        let result = self.nodes.gfid(ino).and_then(|gfid| {
+        let result = self.cache.content.write((ino, asker.pid), write, data.len(), || {
+            let gfid = self.nodes.gfid(ino)?;
             // Only the primary knows where the end is. What comes from mapped pages has its place.
             let appends = write.flags.contains(OFlags::APPEND) && !write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
             let fop = if appends { Fop::Append { gfid } } else { Fop::Write { gfid, offset: write.offset } };
-            let _serving = self.cache.files.transfer(ino, write.offset.saturating_add(data.len() as u64));
             let begun = self.nodes.writes(ino);
             let sheds = write.how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID).then(|| (gfid, self.keeps_set_gid(asker, ino)));
             match self.change(caller, &fop, data, self.through(Some(write.handle)), sheds)? {
@@ -477,7 +475,7 @@ impl FileSystem for Edge {
         let released = object.and_then(|gfid| self.done(caller, &Fop::Release { gfid }));
         if released != Err(ELSEWHERE) {
             self.handles.close(fh.0);
-            self.cache.files.closed(ino);
+            self.cache.content.files.closed(ino);
         }
         released
     }
@@ -495,6 +493,9 @@ impl FileSystem for Edge {
             self.change(caller, &fop, &[], self.through(Some(fh)), (!asker.is_root()).then(|| (gfid, self.keeps_set_gid(asker, ino))))
         });
         self.nodes.changes(ino);
+        if result.is_ok() && mode & FallocateFlags::KEEP_SIZE.bits() == 0 {
+            self.cache.content.files.get(ino).iter().for_each(|file| file.extended(span.0.saturating_add(span.1)));
+        }
         result.map(drop)
     }
 
@@ -534,18 +535,31 @@ impl FileSystem for Edge {
         Ok(self.locks.test(caller, &self.wanted(asker, request)?)?.unwrap_or(FileLock { kind: F_UNLCK, pid: 0, ..request.lock }))
     }
 
+    /// Taking a lock twice has no effect, so the request may be repeated after the grant.
     fn set_lock(&self, asker: Asker, request: LockRequest) -> Res<()> {
-        let caller = &asker.caller();
+        let (caller, (ino, fh), FileLock { start, end, kind, .. }) = (&asker.caller(), request.file, request.lock);
+        if kind != F_WRLCK {
+            self.cache.content.unlocking(caller, ino, start..end.saturating_add(1))?;
+        }
         let (tell, told) = std::sync::mpsc::channel();
         self.locks.set(caller, self.wanted(asker, request)?, false, move |outcome| tell.send(outcome).unwrap_or_default());
-        told.recv().unwrap_or(Err(Errno::EIO))
+        told.recv().unwrap_or(Err(Errno::EIO))?;
+        if kind == F_UNLCK { Ok(()) } else { self.cache.content.locked(&self.opener(asker, fh), ino, kind == F_WRLCK) }
     }
 
     fn wait_for_lock(&self, asker: Asker, request: LockRequest, reply: Later<()>) {
-        let caller = &asker.caller();
-        match self.wanted(asker, request) {
-            Ok(wanted) => self.locks.set(caller, wanted, true, reply),
-            Err(e) => reply(Err(e)),
-        }
+        let ((ino, fh), FileLock { start, end, kind, .. }) = (request.file, request.lock);
+        let (cache, locks, opener) = (Arc::clone(&self.cache), Arc::clone(&self.locks), self.opener(asker, fh));
+        let (wanted, same_cache) = (self.wanted(asker, request), Arc::clone(&cache));
+        let write_back =
+            move || if kind == F_WRLCK { Ok(()) } else { same_cache.content.unlocking(&asker.caller(), ino, start..end.saturating_add(1)) };
+        let answer = move |outcome: Res<()>| match outcome {
+            Ok(()) if kind != F_UNLCK => waiters::run(move || cache.content.locked(&opener, ino, kind == F_WRLCK), reply),
+            _ => reply(outcome),
+        };
+        waiters::run(write_back, move |written| match written.and(wanted) {
+            Ok(wanted) => locks.set(&asker.caller(), wanted, true, answer),
+            Err(e) => answer(Err(e)),
+        });
     }
 }

@@ -117,7 +117,7 @@ impl Mount {
         edge.handles.restore(saved)?;
         edge.dirs.restore(saved)?;
         edge.locks.restore(saved)?;
-        edge.handles.all().iter().for_each(|handle| edge.cache.files.opened(handle.ino, Some(handle.opener), handle.maps));
+        edge.handles.all().iter().for_each(|handle| edge.cache.content.files.opened(handle.ino, Some((0, handle.opener)), handle.maps));
         edge.cache.timeouts.inherit(std::time::Instant::now());
         edge.cache.start(&*edge.volume, &device, settings.number)?;
         let handover = saved.single(PARKED)?;
@@ -204,6 +204,7 @@ impl Connection {
     #[must_use]
     pub fn pause(&self) -> Paused<'_> {
         let farewell = self.dispatcher.farewell.pause();
+        self.edge.cache.notifier.suspend();
         self.dispatcher.pause.begin();
         Paused { connection: self, _farewell: farewell }
     }
@@ -237,6 +238,7 @@ impl Paused<'_> {
 impl Drop for Paused<'_> {
     fn drop(&mut self) {
         self.connection.journal.set(PARKED, (), || None);
+        self.connection.edge.cache.notifier.resume();
         self.connection.dispatcher.pause.end();
     }
 }

@@ -247,14 +247,14 @@ impl Ring {
 fn attempt(dispatcher: &Dispatcher, FuseRequest { header, op, payload, len }: FuseRequest<'_>) -> Option<(i32, usize)> {
     match dispatcher.answer(Call::new(header, op), payload, len) {
         Ok(bytes) => Some((0, bytes)),
-        Err(ELSEWHERE) if !caller::may_wait() => None,
+        Err(ELSEWHERE) if !caller::may_wait() || Call::new(header, op).may_wait_for_pages() => None,
         Err(e) => Some((errno(e).code(), 0)),
     }
 }
 
 /// Serves a request in a thread that may block. Returns it with its reply, or `None` if it goes back later through `returns`.
 fn finish(dispatcher: &Dispatcher, mut entry: FuseEntry, returns: &Arc<FuseReturns>) -> Option<FuseEntry> {
-    if dispatcher.needs_a_thread(Call::new(entry.header(), entry.op())) {
+    if dispatcher.needs_a_thread(Call::new(entry.header(), entry.op())) || !entry.answer(|request| attempt(dispatcher, request)) {
         let (header, op) = (*entry.header(), *entry.op());
         let mut kept = Kept(Some((entry, Arc::clone(returns))));
         let pause = Arc::clone(&dispatcher.pause);
@@ -264,7 +264,6 @@ fn finish(dispatcher: &Dispatcher, mut entry: FuseEntry, returns: &Arc<FuseRetur
         });
         return None;
     }
-    entry.answer(|request| attempt(dispatcher, request));
     Some(entry)
 }
 

@@ -6,6 +6,7 @@ use super::counters::Counters;
 use super::farewell::Farewell;
 use super::filesystem::{Asker, Change, File, FileLock, FileSystem, LockRequest, Lookup, Res, Write};
 use super::pause::{FILLER_XATTR, Pause};
+use super::waiters;
 use super::wire::{Head, Listing, Numbers, Out, cut, handle_of, names, opcode, set_attr};
 use brickraft_vocabulary::caller::{ELSEWHERE, User};
 use brickraft_vocabulary::fop::{Errno, FileKind, PAYLOAD_BYTES_MAX};
@@ -21,6 +22,8 @@ const GETATTR_FH: u32 = 1;
 const LK_FLOCK: u32 = 1;
 const OPEN_KILL_SUIDGID: u32 = 1;
 const SETXATTR_ACL_KILL_SGID: u32 = 1;
+/// `fuse_attr_out`.
+const ATTR_OUT_BYTES: usize = 104;
 /// The most that one COPY_FILE_RANGE copies: its reply has 32 bits.
 const COPY_BYTES_MAX: u64 = 1 << 30;
 
@@ -70,6 +73,11 @@ impl<'a> Call<'a> {
             SETXATTR => self.op.u32(4) == 0,
             _ => true,
         }
+    }
+
+    /// Whether it goes to [`Dispatcher::answer_later`] if even a thread that may block gets [`ELSEWHERE`].
+    pub(super) const fn may_wait_for_pages(&self) -> bool {
+        matches!(self.opcode, opcode::GETATTR | opcode::SETLK)
     }
 
     /// For requests whose structure begins with a handle.
@@ -169,6 +177,18 @@ impl Dispatcher {
         };
         if call.opcode == opcode::SETLKW {
             return self.fs.wait_for_lock(call.asker, call.lock(), Box::new(move |taken| reply(taken.map(|()| &[][..]))));
+        }
+        let (fs, Call { asker, ino, .. }) = (Arc::clone(&self.fs), call);
+        if call.opcode == opcode::SETLK {
+            let request = call.lock();
+            return waiters::spawn(move || reply(fs.set_lock(asker, request).map(|()| &[][..])));
+        }
+        if call.opcode == opcode::GETATTR {
+            let (reads, mut body) = (call.op.u32(0) & GETATTR_FH != 0, [0; ATTR_OUT_BYTES]);
+            return waiters::spawn(move || {
+                let len = fs.getattr(asker, ino, reads).map(|stat| Out::new(&mut body).attr_out(&stat).len());
+                reply(len.map(|len| &body[..len]));
+            });
         }
         let (offset, whence) = call.seek();
         let reply = move |found: Res<u64>| {

@@ -5,7 +5,8 @@
 //! whole group, which is never recalled.
 
 use crate::fop::{Bucket, Gfid};
-use std::time::Duration;
+use std::sync::Weak;
+use std::time::{Duration, Instant};
 
 /// What another mount is about to change of one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,4 +39,45 @@ pub trait UpperCache: Send + Sync {
 
     /// Drops all objects of these buckets, and the names in their directories.
     fn invalidate_buckets(&self, buckets: &[Bucket]) -> Duration;
+
+    /// Called once, when the cache is registered. A lease can end without a recall, so a cache of file data has to consult `leases`.
+    fn attach(&self, _leases: Weak<dyn PageLeases>) {}
+}
+
+/// How much of a file a mount has leased. Each level includes the earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Coverage {
+    /// The ranges that it has read or written in this epoch.
+    Ranges,
+    /// All content, and so the size.
+    File,
+    /// No other mount has opened, locked or written the file since the lease was granted.
+    Unshared,
+    /// It is the only mount of the file's group.
+    Group,
+}
+
+/// The lease on a file's cached data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PageLease {
+    /// If it is the same at two times, no other mount has changed the data that was read or written in between.
+    pub epoch: (Instant, u64),
+    /// What is leased at present.
+    pub coverage: Coverage,
+}
+
+impl PageLease {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(epoch: (Instant, u64), coverage: Coverage) -> Self {
+        Self { epoch, coverage }
+    }
+}
+
+/// A client's leases on single files.
+pub trait PageLeases: Send + Sync {
+    /// The lease on a file, if there is one. It asks no server.
+    fn page_lease(&self, file: Gfid) -> Option<PageLease>;
 }

@@ -248,6 +248,7 @@ impl Translator for VolumeClient {
     }
 
     fn set_upper_cache(&self, cache: Weak<dyn UpperCache>) {
+        cache.upgrade().inspect(|cache| cache.attach(Arc::<Groups>::downgrade(&self.groups)));
         self.view.upper_cache().get_or_init(|| (cache, self.top.0));
     }
 

@@ -1,131 +1,145 @@
-//! The pages and sizes of open files. sendfile(2), splice(2), copy_file_range(2) and mappings use them without revalidation.
+//! The state of open files, and the workers that drop their pages.
 //!
-//! Files that are open for reading are polled. The client's cache answers, and keeps the lease, so that a change begins with a recall.
-//! That drops the pages, and the next poll brings the new size. A poll recalls the writer's lease in turn, so polls back off while the
-//! file keeps changing.
-//!
-//! Dropping pages voids the GETATTR of a read(2) that has just begun, which then uses the pages and the size that the kernel has. So such
-//! a reply waits until the pages are gone, and until the kernel has the new size from a stat(2).
+//! Dropping takes page locks, which READs and WRITEs hold while they wait for other mounts. So those never wait for a drop, and a recall
+//! waits only while the file is idle. Readers wait instead (`refresh`).
 
+use super::mappings::Mappings;
 use super::notifier::Notifier;
-use super::{KernelCache, MARGIN};
-use crate::edge::attr_of;
-use crate::filesystem::Res;
+use super::pages::{Pages, WHOLE, Work};
+use super::validity::Validity;
 use crate::nodes::Nodes;
-use brickraft_vocabulary::caller::{Caller, User};
-use brickraft_vocabulary::fop::{Attr, Bucket, Fop, TimeSpec};
-use brickraft_vocabulary::translator::{PendingRead, Translator};
-use brickraft_vocabulary::wire::LEASE;
+use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::translator::PendingRead;
 use fuser::INodeNo;
-use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// The time between two polls of an unchanged file, which keeps its lease from expiring.
-const POLL: Duration = LEASE.checked_div(2).expect("not zero");
-/// See [`OpenFile::delay`].
-const BACKOFF_MAX: u32 = 7;
+/// Workers beyond which a recall leaves the drop to the next reader or poll.
+const WORKERS_MAX: usize = 64;
 
-struct OpenFile {
-    handles: usize,
-    /// The user who last opened it for reading.
-    reader: Option<User>,
-    /// It may have dirty mapped pages.
-    may_map: bool,
-    /// The mtime and size that the kernel's pages and size are known to match.
-    version: Option<(TimeSpec, u64)>,
-    /// Until then only this mount can have changed that version.
-    leased: Option<Instant>,
-    /// The same for as long as the exclusive lease lasts that began then.
-    exclusive: Option<Instant>,
-    /// A recall has come since the last poll began.
-    is_recalled: bool,
-    /// A recall could not drop the pages. The mtime cannot stand in for that, since the writer may restore it.
-    must_drop: bool,
-    /// The last poll failed. Such files come last, so that a hung group does not delay the others.
-    has_failed: bool,
-    due: Instant,
-    backoff: u32,
-    /// READs, WRITEs and GETATTRs that are being served. Dropping pages would wait for the first two, and void the third.
-    requests: usize,
-    /// When the kernel has applied the reply to the last GETATTR.
-    settled: Instant,
-    /// Until then a GETATTR may arrive that began before pages were dropped.
-    voids_until: Instant,
+/// What is known of the kernel's inode.
+#[derive(Default)]
+pub(super) struct State {
+    /// The thread and the user that last opened it for reading.
+    pub(super) reader: Option<(u32, User)>,
+    pub(super) pages: Pages,
+    pub(super) validity: Validity,
+    pub(super) mappings: Mappings,
+    /// The kernel's size is at most this, apart from writes in flight.
+    pub(super) size_max: u64,
+    /// Counts the events that may lower the size. A size that was fetched before one must not be stored.
+    pub(super) truncations: u64,
+    /// The mode, owner and group that the kernel has applied.
+    pub(super) access: Option<[u32; 3]>,
+    /// When a poll last had to ask the servers.
+    pub(super) polled: Option<Instant>,
+    has_worker: bool,
+}
+
+impl State {
+    /// The kernel applies a reply with this size, which may be lower than its own.
+    pub(super) const fn truncated(&mut self, size: u64) {
+        self.truncations += 1;
+        self.pages.truncated(size);
+    }
+}
+
+/// A file with at least one handle.
+pub(crate) struct OpenFile {
+    pub(super) ino: INodeNo,
+    state: Mutex<State>,
+    /// A drop has ended, or a transfer has begun or ended while there is a worker.
+    changed: Condvar,
 }
 
 impl OpenFile {
-    /// The time from a recall to the next poll: at most four times [`POLL`].
-    fn delay(&self) -> Duration {
-        POLL * 4 / (1 << (BACKOFF_MAX - self.backoff))
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic holds it")
     }
 
-    /// Returns whether the next poll has moved.
-    fn recall(&mut self, now: Instant) -> bool {
-        (self.leased, self.exclusive) = (None, None);
-        let is_first = !std::mem::replace(&mut self.is_recalled, true);
-        if is_first {
-            self.due = now + self.delay();
-            self.backoff = BACKOFF_MAX.min(self.backoff + 1);
-        }
-        is_first && self.reader.is_some()
+    /// Waits while `condition` holds, for at most `limit`.
+    pub(super) fn wait_while(&self, limit: Duration, condition: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+        self.changed.wait_timeout_while(self.state(), limit, |state| condition(state)).expect("no panic holds it").0
     }
 
-    fn is_leased(&self, now: Instant) -> bool {
-        self.leased.is_some_and(|until| now < until)
-    }
-
-    /// The kernel matches `attr`, which `caller` was told.
-    fn confirm(&mut self, caller: &Caller, attr: &Attr, now: Instant) {
-        self.version = Some((attr.mtime, attr.size));
-        if !self.is_recalled {
-            self.leased = Some(now + caller.cache_timeout(LEASE));
-            self.exclusive = caller.exclusive_lease().map(|lease| lease.since);
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        change(&mut state);
+        if state.has_worker {
+            self.changed.notify_all();
         }
     }
 
-    /// The offset from which the kernel's pages may differ from a file with these attributes.
-    fn stale_from(&self, attr: &Attr, now: Instant) -> Option<u64> {
-        match self.version {
-            _ if self.must_drop => Some(0),
-            _ if self.is_leased(now) => None,
-            Some((mtime, size)) if mtime == attr.mtime => (size != attr.size).then_some(size.min(attr.size)),
-            _ => Some(0),
+    /// Starts a worker if pages are stale, unless a handover has begun.
+    pub(super) fn start_drop(self: &Arc<Self>, notifier: &Arc<Notifier>) {
+        let (mut state, file) = (self.state(), Arc::clone(self));
+        if state.pages.is_stale() && !state.has_worker {
+            state.has_worker = notifier.start_worker(move |kernel| file.drop_pages(kernel));
         }
     }
-}
 
-/// See the module's text.
-pub(crate) struct OpenFiles {
-    files: Mutex<HashMap<INodeNo, OpenFile>>,
-    volume: Arc<dyn Translator>,
-    nodes: Arc<Nodes>,
-    notifier: Arc<Notifier>,
-}
-
-/// A request for an open file is being served while this lives.
-pub(crate) struct Serving<'a> {
-    files: &'a OpenFiles,
-    ino: INodeNo,
-    is_getattr: bool,
-}
-
-impl Drop for Serving<'_> {
-    fn drop(&mut self) {
-        self.files.update(self.ino, |file| {
-            file.requests = file.requests.saturating_sub(1);
-            if self.is_getattr {
-                file.settled = Instant::now() + MARGIN;
+    fn drop_pages(&self, kernel: &Notifier) {
+        let mut state = self.state();
+        while state.pages.is_stale() && !kernel.is_suspended() {
+            // Not even SIGKILL ends the kernel's wait for a page lock, so the known transfers are awaited here.
+            let begun = state.pages.begun;
+            state = self.changed.wait_while(state, |state| state.pages.ended < begun).expect("no panic holds it");
+            let (Work { range, growth, number }, truncations) = (state.pages.take_work(), state.truncations);
+            drop(state);
+            // These fail only if the inode or the mount is gone, and the pages with it.
+            range.into_iter().for_each(|range| _ = kernel.drop_pages(self.ino, range));
+            let growth =
+                growth.filter(|_| self.state().truncations == truncations).inspect(|growth| _ = kernel.grow(self.ino, growth.clone()));
+            state = self.state();
+            if let Some(growth) = growth.filter(|_| state.truncations != truncations) {
+                // It may have undone a truncation. The waiting refreshes start again, and lower the size.
+                (state.size_max, state.validity.has_size) = (state.size_max.max(growth.end), false);
+                state.truncations += 1;
             }
-        });
+            state.pages.dropped = number;
+            self.changed.notify_all();
+        }
+        state.has_worker = false;
+    }
+
+    /// Another mount is about to change the content, or may `remove` the file.
+    pub(super) fn recall(self: &Arc<Self>, notifier: &Arc<Notifier>, remove: bool) {
+        let mut state = self.state();
+        state.pages.invalidate(WHOLE);
+        state.mappings.has_other_writer |= !remove;
+        if state.reader.is_some() && notifier.workers() < WORKERS_MAX {
+            drop(state);
+            self.start_drop(notifier);
+        }
+    }
+
+    /// Lets a recall wait for the drop, so that mappings and sendfile(2) of an idle file show the change at once.
+    pub(super) fn wait_if_idle(&self, deadline: Instant) {
+        let limit = deadline.saturating_duration_since(Instant::now());
+        drop(self.wait_while(limit, |state| state.has_worker && !state.pages.is_busy()));
+    }
+
+    /// The kernel raises its size after a change through this mount.
+    pub(crate) fn extended(&self, size: u64) {
+        self.update(|state| state.size_max = state.size_max.max(size));
+    }
+}
+
+/// A READ or WRITE is being served while this lives.
+pub(crate) struct Transfer(pub(super) Arc<OpenFile>);
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.0.update(|state| state.pages.ended += 1);
     }
 }
 
 /// A submitted READ, which is being served until it completes.
 struct CountedRead {
-    cache: Arc<KernelCache>,
-    ino: INodeNo,
     read: Box<dyn PendingRead>,
+    _transfer: Option<Transfer>,
 }
 
 impl PendingRead for CountedRead {
@@ -134,194 +148,85 @@ impl PendingRead for CountedRead {
     }
 
     fn complete(self: Box<Self>, len: Option<usize>) {
-        drop(Serving { files: &self.cache.files, ino: self.ino, is_getattr: false });
         self.read.complete(len);
     }
 }
 
-impl KernelCache {
-    /// [`OpenFiles::transfer`] for a submitted READ.
-    pub(crate) fn counted(self: &Arc<Self>, ino: INodeNo, read: Box<dyn PendingRead>) -> Box<dyn PendingRead> {
-        match self.files.update(ino, |file| file.requests += 1) {
-            Some(()) => Box::new(CountedRead { cache: Arc::clone(self), ino, read }),
-            None => read,
-        }
-    }
+/// Each open file with the number of its handles.
+type Table = HashMap<INodeNo, (Arc<OpenFile>, usize)>;
+
+/// The open files of a mount. The [`Validity`] of a closed file stays with its node.
+pub(crate) struct OpenFiles {
+    files: Mutex<Table>,
+    nodes: Arc<Nodes>,
 }
 
 impl OpenFiles {
-    pub(super) fn new(volume: &Arc<dyn Translator>, nodes: &Arc<Nodes>, notifier: &Arc<Notifier>) -> Self {
-        Self { files: Mutex::default(), volume: Arc::clone(volume), nodes: Arc::clone(nodes), notifier: Arc::clone(notifier) }
+    pub(super) fn new(nodes: &Arc<Nodes>) -> Self {
+        Self { files: Mutex::default(), nodes: Arc::clone(nodes) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<INodeNo, OpenFile>> {
+    fn lock(&self) -> MutexGuard<'_, Table> {
         self.files.lock().expect("no panic holds it")
     }
 
-    fn update<T>(&self, ino: INodeNo, change: impl FnOnce(&mut OpenFile) -> T) -> Option<T> {
-        self.lock().get_mut(&ino).map(change)
+    pub(crate) fn get(&self, ino: INodeNo) -> Option<Arc<OpenFile>> {
+        self.lock().get(&ino).map(|(file, _)| Arc::clone(file))
     }
 
-    /// Counts a handle. `reader` is its user, unless it is write-only.
-    pub(crate) fn opened(&self, ino: INodeNo, reader: Option<User>, may_map: bool) {
-        let (mut files, now) = (self.lock(), Instant::now());
-        let file = files.entry(ino).or_insert(OpenFile {
-            handles: 0,
-            reader,
-            may_map,
-            version: None,
-            leased: None,
-            exclusive: None,
-            is_recalled: false,
-            must_drop: false,
-            has_failed: false,
-            due: now + POLL / 2,
-            backoff: 0,
-            requests: 0,
-            settled: now,
-            voids_until: now,
+    /// The file, if it was opened for reading.
+    pub(super) fn readable(&self, ino: INodeNo) -> Option<Arc<OpenFile>> {
+        self.get(ino).filter(|file| file.state().reader.is_some())
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<OpenFile>> {
+        self.lock().values().map(|(file, _)| Arc::clone(file)).collect()
+    }
+
+    /// Counts a handle. `reader` is its thread and user, unless it is write-only.
+    pub(crate) fn opened(&self, ino: INodeNo, reader: Option<(u32, User)>, may_map: bool) {
+        let mut files = self.lock();
+        let (file, handles) = files.entry(ino).or_insert_with(|| {
+            let (validity, size_max) = self.nodes.cached_content(ino);
+            let state = State {
+                pages: Pages::new(validity.is_some(), size_max),
+                validity: validity.unwrap_or_default(),
+                size_max,
+                ..State::default()
+            };
+            (Arc::new(OpenFile { ino, state: Mutex::new(state), changed: Condvar::new() }), 0)
         });
-        (file.handles, file.reader) = (file.handles + 1, reader.or(file.reader));
-        file.may_map |= may_map;
-    }
-
-    /// The kernel's pages and size of a file that is being opened match `attr`, which `caller` was told.
-    pub(crate) fn confirm(&self, ino: INodeNo, caller: &Caller, attr: &Attr) {
-        self.update(ino, |file| file.confirm(caller, attr, Instant::now()));
+        *handles += 1;
+        let mut state = file.state();
+        state.reader = reader.or(state.reader);
+        state.mappings.are_allowed |= may_map;
     }
 
     pub(crate) fn closed(&self, ino: INodeNo) {
         let mut files = self.lock();
-        let Some(file) = files.get_mut(&ino) else { return };
-        file.handles -= 1;
-        if file.handles == 0 {
-            files.remove(&ino);
+        let Some((_, handles)) = files.get_mut(&ino) else { return };
+        *handles -= 1;
+        if *handles == 0
+            && let Some((file, _)) = files.remove(&ino)
+        {
+            let state = file.state();
+            let validity = if state.pages.is_stale() { Validity::default() } else { state.validity };
+            self.nodes.keep_pages(ino, (!state.pages.is_empty()).then_some(validity));
         }
     }
 
-    /// A READ or WRITE begins. A write raises the kernel's size to `size`.
-    pub(crate) fn transfer(&self, ino: INodeNo, size: u64) -> Option<Serving<'_>> {
-        self.update(ino, |file| {
-            file.requests += 1;
-            file.version = file.version.map(|(mtime, known)| (mtime, known.max(size)));
-        })?;
-        Some(Serving { files: self, ino, is_getattr: false })
+    pub(super) fn transfer(&self, ino: INodeNo) -> Option<Transfer> {
+        self.get(ino).inspect(|file| file.update(|state| state.pages.begin_transfer())).map(Transfer)
     }
 
-    /// A GETATTR begins. If pages are being dropped, the kernel may discard the reply and read what is left, so a reader waits.
-    pub(crate) fn getattr(&self, caller: &Caller, ino: INodeNo) -> Res<Option<Serving<'_>>> {
-        let serving = self.update(ino, |file| file.requests += 1).map(|()| Serving { files: self, ino, is_getattr: true });
-        if serving.is_some() && caller.is_reading() && self.notifier.has_job(ino) {
-            caller.waits()?;
-            self.notifier.wait(ino, Instant::now() + LEASE);
-        }
-        Ok(serving)
+    /// A READ begins.
+    pub(crate) fn read(&self, ino: INodeNo, thread: u32, range: Range<u64>) -> Option<Transfer> {
+        self.transfer(ino).inspect(|transfer| transfer.0.state().pages.note_read(thread, range))
     }
 
-    /// A reader's GETATTR is about to be answered with `attr`. Makes sure that the kernel gets the size.
-    pub(crate) fn deliver_size(&self, caller: &Caller, ino: INodeNo, attr: &Attr) -> Res<()> {
-        let now = Instant::now();
-        let may_be_lost = self.update(ino, |file| now < file.voids_until) == Some(true) && !self.nodes.has_size(ino, attr.size);
-        if let Some(path) = may_be_lost.then(|| self.nodes.path_of(attr.gfid)).flatten() {
-            caller.waits()?;
-            self.notifier.wait(ino, now + LEASE);
-            self.notifier.start(ino, move |kernel| _ = kernel.stat(&path));
-            self.notifier.wait(ino, now + LEASE);
-        }
-        Ok(())
-    }
-
-    /// Starts [`Notifier::drop_pages`]. Returns false if that is not possible now.
-    fn drop_pages(&self, file: &mut OpenFile, ino: INodeNo, start: u64, last: Option<(u64, u8)>) -> bool {
-        file.voids_until = Instant::now() + LEASE;
-        self.notifier.start(ino, move |kernel| _ = kernel.drop_pages(ino, start, last))
-    }
-
-    /// Handles a recall, waiting no longer than `deadline`. Returns whether the next poll has moved.
-    pub(super) fn recalled(&self, ino: INodeNo, content: bool, deadline: Instant) -> bool {
-        let recall = |file: &mut OpenFile| {
-            let now = Instant::now();
-            let drops = content && file.reader.is_some() && file.is_leased(now) && file.requests == 0;
-            let is_dropping = drops && self.drop_pages(file, ino, 0, None);
-            file.must_drop |= content && !is_dropping;
-            (is_dropping, file.recall(now))
-        };
-        let (is_dropping, has_moved) = self.update(ino, recall).unwrap_or_default();
-        if is_dropping {
-            self.notifier.wait(ino, deadline);
-        }
-        has_moved
-    }
-
-    /// Few files of a recalled bucket change, so their pages stay until a poll shows which.
-    pub(super) fn buckets_recalled(&self, buckets: &HashSet<Bucket>) {
-        let (now, is_affected) = (Instant::now(), |ino| self.nodes.gfid(ino).is_ok_and(|gfid| buckets.contains(&gfid.bucket())));
-        self.lock().iter_mut().filter(|(ino, _)| is_affected(**ino)).for_each(|(_, file)| _ = file.recall(now));
-    }
-
-    /// Polls the files that are due, the most overdue first, for at most a fifth of the time. Returns when to call it again.
-    pub(super) fn poll(&self) -> Duration {
-        let began = Instant::now();
-        // Files that are nearly due come along, which bounds the number of rounds.
-        let is_due = |file: &OpenFile| file.due <= if file.is_recalled { began } else { began + POLL / 4 };
-        let mut due: Vec<_> = self
-            .lock()
-            .iter()
-            .filter(|(_, file)| is_due(file))
-            .filter_map(|(ino, file)| Some(((file.has_failed, file.due), *ino, file.reader?)))
-            .collect();
-        due.sort_unstable_by_key(|(due, ..)| *due);
-        for (_, ino, user) in due {
-            let has_failed = self.revalidate(ino, user).is_none();
-            self.update(ino, |file| file.has_failed = has_failed);
-            if began.elapsed() > POLL / 4 {
-                return POLL;
-            }
-        }
-        let next = self.lock().values().filter(|file| file.reader.is_some()).map(|file| file.due).fold(began + POLL, Instant::min);
-        next.saturating_duration_since(Instant::now()).max(began.elapsed() * 4)
-    }
-
-    fn revalidate(&self, ino: INodeNo, user: User) -> Option<()> {
-        let (exclusive, was_recalled) = self.update(ino, |file| {
-            // This stands if the poll fails or brings no lease.
-            file.due = Instant::now() + POLL * 4;
-            (file.exclusive, std::mem::take(&mut file.is_recalled))
-        })?;
-        let gfid = self.nodes.gfid(ino).ok()?;
-        if exclusive.is_some() && exclusive == self.volume.undisturbed_in(gfid).map(|lease| lease.since) {
-            return Some(());
-        }
-        let (caller, fop, changes) = (&Caller::new(0, user).reading(), Fop::GetAttr { gfid }, self.nodes.changes_of(ino));
-        let ask = |caller: &Caller, fop: &Fop| caller.within(LEASE * 2, || self.volume.call_as(caller, fop, &[])).ok();
-        let attr = attr_of(&fop, ask(caller, &fop)?.0).ok()?;
-        let is_alone = exclusive.is_some() && exclusive == caller.exclusive_lease().map(|lease| lease.since);
-        let (stale_from, may_map) =
-            self.update(ino, |file| (file.stale_from(&attr, Instant::now()).filter(|_| !is_alone), file.may_map))?;
-        let last = match attr.size.checked_sub(1).filter(|_| stale_from.is_some() && !may_map) {
-            Some(offset) => Some((offset, *ask(&Caller::new(0, user), &Fop::Read { gfid, offset, len: 1 })?.1.first()?)),
-            None => None,
-        };
-        self.update(ino, |file| {
-            let now = Instant::now();
-            if let Some(start) = stale_from {
-                // The stored byte could replace a newer one in a dirty page.
-                let last = last.filter(|_| !file.may_map);
-                // A change through this mount may have outdated the last byte.
-                let is_quiet = file.requests == 0 && file.settled <= now && changes == self.nodes.changes_of(ino);
-                if !(is_quiet && self.drop_pages(file, ino, start, last)) {
-                    file.due = now + file.delay().max(MARGIN);
-                    file.backoff = BACKOFF_MAX.min(file.backoff + 1);
-                    return;
-                }
-                file.must_drop &= start != 0;
-            } else if !was_recalled && !file.is_recalled {
-                file.backoff /= 2;
-            }
-            file.confirm(caller, &attr, now);
-            if file.is_leased(now) {
-                file.due = now + POLL;
-            }
-        })
+    /// The same for a submitted READ.
+    pub(crate) fn counted(&self, ino: INodeNo, thread: u32, offset: u64, mut read: Box<dyn PendingRead>) -> Box<dyn PendingRead> {
+        let _transfer = self.read(ino, thread, offset..offset.saturating_add(read.buffer().len() as u64));
+        Box::new(CountedRead { read, _transfer })
     }
 }

@@ -27,7 +27,8 @@ impl Nodes {
         for (number, (gfid, lookups, dir, place, set_gid_group)) in saved.rows(NODES)? {
             index.ids.insert(identity(gfid), number);
             index.dirs.extend(place.clone().map(|place| (place, number)));
-            let content = Content { is_inherited: true, ..Content::default() };
+            // The kernel may have any pages, even with writes that were lost.
+            let content = Content { pages: Some(Box::default()), ..Content::default() };
             live.insert(
                 number,
                 Node {

@@ -46,7 +46,7 @@ impl MetadataCache {
         object.layout.take_if(|_| lost.contains(&Parts::LAYOUT));
         if let Some(range) = lost.span() {
             object.has_size &= object.attr.as_ref().is_some_and(|attr| range.end <= attr.size);
-            (object.vouched, object.page_mtime, object.is_new, object.was_opened, object.was_read) = Default::default();
+            (object.vouched, object.page_mtime, object.page_epoch, object.is_new, object.was_opened, object.was_read) = Default::default();
             (object.dir.is_whole, object.dir.next, object.dir.order, object.dir.made, object.dir.misses) = Default::default();
         }
     }
@@ -83,7 +83,7 @@ impl MetadataCache {
 
     /// The kernel may have pages of a file that no lease covers, or that lack an append.
     pub(crate) fn expire_pages(&mut self, gfid: Gfid) {
-        self.objects.entry(gfid).and_modify(|object| object.page_mtime = None);
+        self.objects.entry(gfid).and_modify(|object| (object.page_mtime, object.page_epoch) = (None, None));
     }
 
     /// The answer for [`Caller::reading`], if it is not the exact attributes. It lets the kernel keep its pages while this mount writes

@@ -4,6 +4,7 @@
 //! ends ([`MetadataCache::touch`]). A reply is cached only for objects that have no change in flight, and no stamp later than its request.
 
 mod leased;
+mod pages;
 mod requests;
 mod shown;
 mod tree_order;
@@ -85,6 +86,7 @@ pub(crate) struct Object {
     has_size: bool,
     /// The mtime under which the kernel's pages are valid. All of them are leased.
     page_mtime: Option<TimeSpec>,
+    page_epoch: Option<pages::PageEpoch>,
     /// When the servers told them last.
     seen: Option<Instant>,
     /// It has no extended attributes at all.

@@ -32,6 +32,8 @@ pub(crate) struct Begun {
     behind: Vec<Option<Gfid>>,
     /// What its renames move.
     moved: Vec<Option<Name>>,
+    /// See [`MetadataCache::begin_transfer`].
+    unleased: Vec<std::sync::Arc<()>>,
 }
 
 impl Begun {
@@ -48,6 +50,7 @@ impl MetadataCache {
             if let Step::DropSetId { gfid, .. } = step {
                 begun.named.push(*gfid);
             }
+            begun.unleased.extend(self.begin_transfer(step));
             let Some(fop) = step.fop() else { continue };
             begun.named.extend(changed(fop).or(if let Fop::Leave { gfid, .. } = fop { Some(*gfid) } else { None }));
             match names_of(fop) {

@@ -52,7 +52,7 @@ impl<V: Translator> Router<V> {
     }
 
     /// The group that has an object, and the names in it if it is a directory.
-    pub(super) fn home(&self, gfid: Gfid) -> usize {
+    pub(crate) fn home(&self, gfid: Gfid) -> usize {
         self.map.known().table.group_of(gfid.bucket())
     }
 
