@@ -180,6 +180,77 @@ check_cluster_backup() {
     cluster_stop
 }
 
+# Since 0.4.0: checksums, snapshots and geo-replication. Servers 4 and 5 are two clusters, with the volumes `origin` and `mirror`.
+sites_image() { mkdir -p c origin mirror past; mount -o loop sites.img c; }
+sites_start() { servers=(); server 4; server 5; }
+site() { br --server "127.0.0.$1" "${@:2}"; }
+geo() { site 4 volume geo-replication origin "$@"; }
+# with_mount SITE:VOLUME DIR COMMAND...
+with_mount() { "$program" mount -f "127.0.0.$1" "$2" >> mount.log 2>&1 & mounted=$!; wait_for mountpoint "$2"; "${@:3}"; detach "$2"; }
+# Snapshots and copies list their names in another order.
+by_name() { awk '/^# file: / { file = $0 } { print file, $0 }' | sort; }
+same_tree() { tree "$1" | by_name | diff <(by_name < "$2.txt") - || fail "$1 differs from $2.txt"; }
+take() { site 4 volume snapshot create "$1" origin no-timestamp description "kept $1"; tree origin > "$1.txt"; }
+history() {
+    site 4 volume snapshot list origin | grep -ow 'first\|second\|tenant'
+    site 4 volume snapshot info first | grep -o 'kept first'
+    site 4 volume snapshot diff first second | sort
+    site 4 volume snapshot schedule list | grep -ow yearly | sort -u
+    geo config | grep -i interval
+}
+fill_origin() {
+    fill_groups origin; fill_stripes origin/large; units 30 30 > origin/guarded; mkdir origin/home; numbers 1 99 > origin/home/file
+    take first
+    change_stripes origin/large; rm -r origin/d3; mv origin/d4 origin/d5/; chmod 600 origin/holes; echo more >> origin/docs/long
+    site 4 volume snapshot create tenant origin/home no-timestamp
+    take second
+    geo sync
+    # The next release has to send these.
+    rm origin/large/sparse origin/home/file; mv origin/d6 origin/renamed; echo unsent | write_at origin/docs/long 70000
+    tree origin > origin.txt
+}
+make_sites() {
+    truncate -s 4G sites.img; mkfs.ext4 -q -N 16384 -O ^has_journal sites.img; sites_image; sites_start
+    site 4 volume create origin replica 2 $(bricks origin 4a 4b 4c 4d) force; site 4 volume set origin features.shard-block-size 4MB
+    site 5 volume create mirror $(bricks mirror 5a) force
+    site 4 volume start origin; site 5 volume start mirror; site 4 cluster secure; site 5 cluster secure
+    site 5 credential create site4 --receive mirror --output /srv/site4.credential
+    wait_for geo 127.0.0.5::mirror create credential /srv/site4.credential
+    geo config interval 7m
+    site 4 volume snapshot schedule add yearly origin '0 0 1 1 *' --keep 2
+    with_mount 4:origin origin fill_origin
+    history > history.txt
+    cluster_stop; fstrim c; wait_for umount c
+}
+# Damages another block in each copy. Only the release's checksums can tell which blocks are right.
+rot() {
+    local copy offset=1000
+    for copy in c/origin.*/guarded; do
+        touch -r "$copy" times; echo rot | write_at "$copy" $offset; touch -r times "$copy"; offset=$((offset + 500000))
+    done
+}
+change_origin() {
+    same_tree origin origin
+    numbers 1 99 | cmp - origin/home/.snaps/tenant/file || fail "the snapshot of a directory is not as it was"
+    units 40 41 | write_at origin/large/dense 7000000; rm -r origin/d7
+    tree origin > changed.txt
+}
+check_sites() {
+    wait_for umount c; sites_image; rot; sites_start
+    wait_for site 4 volume snapshot diff first second
+    history | diff history.txt - || fail "the snapshots or the session are not as they were"
+    with_mount 5:mirror mirror same_tree mirror second
+    with_mount 4:origin origin change_origin
+    for name in first second; do with_mount 4:/snaps/$name/origin past same_tree past $name; done
+    geo sync; geo verify
+    with_mount 5:mirror mirror same_tree mirror changed
+    # The old versions also work at the newest format level.
+    wait_for site 4 volume upgrade origin
+    site 4 volume snapshot delete second; site 4 volume snapshot restore first
+    with_mount 4:origin origin same_tree origin first
+    cluster_stop
+}
+
 case $what in
 make)
     mkdir m u
@@ -202,10 +273,13 @@ make)
     union_stop
     wait_for umount b; sleep 1
     make_cluster
-    tar --xattrs --xattrs-include='*' --acls --sparse --hole-detection=raw -cJf "$archive" dev backup.db branches.img cluster.{db,img} ./*.txt
+    if br volume geo-replication --help > /dev/null 2>&1; then make_sites; fi
+    tar --xattrs --xattrs-include='*' --acls --sparse --hole-detection=raw -cJf "$archive" dev backup.db cluster.db *.img ./*.txt
     ;;
 check)
     tar --xattrs --xattrs-include='*' --acls -xJf "$archive"
+    # tar does not keep the hard links of a FIFO.
+    for brick in dev/brick-?; do find "$brick/.brickraft" -type p -exec ln -f "$brick/pipe" {} ';'; done
     mkdir -p m u; image
     for round in first second; do
         dev_start
@@ -221,6 +295,7 @@ check)
         union_stop
     done
     if [ -e cluster.img ]; then check_cluster; check_cluster_backup; fi
+    if [ -e sites.img ]; then check_sites; fi
     "$program" snapshot restore /srv/backup.db --data-dir /srv/restored --name m0 --initial-cluster m0=http://127.0.0.1:2380 \
         --initial-advertise-peer-urls http://127.0.0.1:2380 > restore.log 2>&1 || fail "$(tail -1 restore.log)"
     "$program" server --name m0 --data-dir /srv/restored > server.log 2>&1 &

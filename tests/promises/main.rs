@@ -37,7 +37,8 @@ fn for_each_release(ending: &str, check: fn(&Path)) {
 }
 
 /// A cluster's members, bricks, a backup, and a union's branches with whiteouts, renamed directories and lazy copies. Since 0.2.0 also a
-/// secured cluster with volumes of several groups, and its backup. Since 0.3.0 also striped files and quotas.
+/// secured cluster with volumes of several groups, and its backup. Since 0.3.0 also striped files and quotas. Since 0.4.0 also
+/// checksums, snapshots, and a geo-replication session between two clusters.
 #[test]
 fn data_of_each_release_opens_whole() {
     for_each_release(".tar.xz", |archive| {

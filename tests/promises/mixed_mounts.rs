@@ -41,15 +41,19 @@ fn assert_coherent(mounts: &[PathBuf]) {
 #[ignore = "needs the released programs"]
 fn released_and_new_mounts_see_each_others_changes() {
     let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(1));
-    let [second, third] = ["70ebca2", "a127980"].map(|commit| unpack(commit, dir.path()));
-    assert_coherent(&start(&mut lab.hosts[0], &["--format-level", "2"], [BRICKRAFT, &second, BRICKRAFT, &third]));
+    let [second, third, fourth] = ["70ebca2", "a127980", "a20f4cc"].map(|commit| unpack(commit, dir.path()));
+    assert_coherent(&start(&mut lab.hosts[0], &["--format-level", "2"], [BRICKRAFT, &second, BRICKRAFT, &third, &fourth]));
 }
 
 #[test]
 #[ignore = "needs the released programs"]
 fn on_a_released_server_mounts_see_each_others_changes() {
+    ["a127980", "a20f4cc"].into_iter().for_each(share_a_released_server);
+}
+
+fn share_a_released_server(commit: &str) {
     let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(1));
-    let old = unpack("a127980", dir.path());
+    let old = unpack(commit, dir.path());
     old.clone_into(&mut lab.hosts[0].program);
     assert_coherent(&start(&mut lab.hosts[0], &[], [BRICKRAFT, &old, BRICKRAFT]));
 }
@@ -58,9 +62,14 @@ fn on_a_released_server_mounts_see_each_others_changes() {
 #[test]
 #[ignore = "needs the released programs"]
 fn a_remount_takes_over_a_released_mount() {
+    take_over("a127980", "3");
+    take_over("a20f4cc", "4");
+}
+
+fn take_over(commit: &str, level: &str) {
     let (dir, mut lab) = (tempfile::tempdir().expect("make a directory"), Lab::of(1));
     let host = &mut lab.hosts[0];
-    let mounts = start(host, &["--format-level", "3"], [&unpack("a127980", dir.path()), BRICKRAFT]);
+    let mounts = start(host, &["--format-level", level], [&unpack(commit, dir.path()), BRICKRAFT]);
     let writer = Writer::start(mounts[0].join("written"));
     writer.goes_on(20);
     let mut script = host.command(["python3", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fuse/remount.py"), BRICKRAFT]);

@@ -62,6 +62,8 @@ both 'volume quota v limit-usage /dir 10MB' 'volume quota v limit-objects /dir 1
 is_counted() { ! br volume quota v list 2>&1 | grep -i count; }
 wait_for is_counted
 both 'volume quota v list' 'volume quota v list-objects' 'volume reset v auth.allow'
+show "br stats m --json | grep -oP '^  \"\w+\"'"
+show "br stats m --metrics | grep '^# TYPE'"
 umount m
 
 both 'snapshot save s.db' 'snapshot status s.db'
@@ -77,6 +79,26 @@ show 'br volume add-brick v 127.0.0.{2,3}:/srv/w$((++n)) force'
 wait_for in_sync v
 br volume rebalance v start --wait >&2
 both 'volume rebalance v status'
+if br volume snapshot --help > /dev/null 2>&1; then
+    for name in from to; do br volume create $name 127.0.0.1:/srv/$name force && br volume start $name; done >&2
+    wait_for br volume check from
+    show 'br volume snapshot create one from no-timestamp description text'
+    show 'br volume snapshot create two from no-timestamp --json # fields'
+    both 'volume snapshot '{'diff one two','config from',jobs}
+    show 'br volume snapshot list from'
+    show "br volume snapshot info one | sed '/UUID/s/:.*//'"
+    for verb in 'list from' 'info one' 'status from'; do show "br volume snapshot $verb --json # fields"; done
+    show 'br volume snapshot delete one'
+    show 'br volume snapshot delete two --json # fields'
+    wait_for br volume geo-replication from 127.0.0.1::to create
+    both 'volume geo-replication from '{sync,verify,config}
+    show 'br volume geo-replication from status --json # fields'
+    show 'br volume snapshot schedule add daily from daily --keep 2'
+    show 'br volume snapshot schedule list --json # fields'
+    both 'peer set 127.0.0.3 rack a' 'peer maintenance 127.0.0.3 0'
+    show 'br pool spare list'
+    show 'br pool spare list --json # fields'
+fi
 show 'br volume stop v'
 show 'br volume delete v'
 show 'br volume info v; [ $? = 1 ]'

@@ -3,12 +3,16 @@
 use crate::lab::{HEAL, Host, Lab};
 use crate::support::{BRICKRAFT, command, output, run, text, wait_for};
 use crate::writer::{Writer, Written};
+use brickraft_fs::level::FormatLevel;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Names the directory that holds each released program as `brickraft-COMMIT.zst`.
 const RELEASED: &str = "BRICKRAFT_RELEASED";
+/// The releases in their order. Each has added one format level.
+const RELEASES: [&str; 4] = ["fa8ef5c", "70ebca2", "a127980", "a20f4cc"];
+const NEWEST: usize = FormatLevel::NEWEST.number() as usize;
 
 /// Unpacks the program of the release `commit` into `dir`.
 pub fn unpack(commit: &str, dir: &Path) -> String {
@@ -125,8 +129,8 @@ fn a_cluster_is_upgraded_and_then_its_volume() {
     let (h3, writer) = (&lab.hosts[2], Writer::start(new_mount.join("during")));
     assert!(h3.ok(&["volume", "info", "mixed"]).contains("Format Level: 3"));
     h3.unmount("mnt");
-    wait_for_output(h3, &["volume", "upgrade", "rep"], "raised from 1 to 4");
-    assert!(refused_mount(h3, &old, "rep").contains("format level 4"));
+    wait_for_output(h3, &["volume", "upgrade", "rep"], &format!("raised from 1 to {NEWEST}"));
+    assert!(refused_mount(h3, &old, "rep").contains(&format!("format level {NEWEST}")));
 
     // The volume goes on without the brick of a server that is rolled back.
     restart(&mut lab.hosts[1], &old);
@@ -136,6 +140,38 @@ fn a_cluster_is_upgraded_and_then_its_volume() {
     for written in written.into_iter().chain([writer.finish()]) {
         written.assert_no_error();
         written.assert_kept(&new_mount);
+    }
+    lab.bricks_become_equal();
+}
+
+/// From 0.4.0, with a snapshot at each step, and back for one server.
+#[test]
+#[ignore = "needs the released programs"]
+fn a_cluster_with_snapshots_is_upgraded() {
+    let dir = tempfile::tempdir().expect("make a directory");
+    let old = unpack("a20f4cc", dir.path());
+    let mut lab = released_cluster(&old);
+    let (rep, taken) = (Mounts::start(&mut lab, 2, "rep"), std::cell::Cell::new(0));
+    let step = |lab: &Lab| {
+        lab.whole();
+        rep.go_on();
+        let name = format!("s{}", taken.replace(taken.get() + 1));
+        fs::write(rep.old.join("step"), &name).and_then(|()| File::open(rep.old.join("step"))?.sync_all()).expect("write");
+        wait_for_output(&lab.hosts[1], &["volume", "snapshot", "create", &name, "rep", "no-timestamp"], "success");
+    };
+    step(&lab);
+    upgrade(&mut lab, step);
+    for program in [&old, BRICKRAFT] {
+        restart(&mut lab.hosts[0], program);
+        step(&lab);
+    }
+    let (new_mount, written, h3) = (rep.new.clone(), rep.finish(), &lab.hosts[2]);
+    assert!(h3.ok(&["volume", "info", "rep"]).contains("Format Level: 4"));
+    h3.unmount("mnt");
+    wait_for_output(h3, &["volume", "upgrade", "rep"], &NEWEST.to_string());
+    written.iter().for_each(|written| written.assert_kept(&new_mount));
+    for name in (0..taken.get()).map(|number| format!("s{number}")) {
+        assert_eq!(wait_for(&name, HEAL, || fs::read_to_string(new_mount.join(".snaps").join(&name).join("step")).ok()), name);
     }
     lab.bricks_become_equal();
 }
@@ -150,29 +186,30 @@ fn a_rollback_is_safe_or_refused() {
     // Before 0.3.0, a server needs a probe to learn its address.
     host.ok(&["peer", "probe", "h2"]);
     host.ok(&["peer", "detach", "h2"]);
-    let volumes = ["v1", "v2", "v3", "v4"];
-    for (volume, level) in volumes.into_iter().zip(["1", "2", "3", "3"]) {
-        host.ok(&["volume", "create", volume, &host.brick_name(volume), "--format-level", level]);
+    let volumes = Vec::from_iter((1..=NEWEST).map(|level| format!("v{level}")));
+    let newest = &*volumes[NEWEST - 1];
+    for (volume, level) in volumes.iter().zip((1..NEWEST).chain([3])) {
+        host.ok(&["volume", "create", volume, &host.brick_name(volume), "--format-level", &level.to_string()]);
         host.ok(&["volume", "start", volume]);
         fs::write(host.mount("h1", volume, "mnt").join("file"), volume).expect("write");
         host.unmount("mnt");
     }
-    host.ok(&["volume", "quota", "v4", "enable"]);
-    host.ok(&["volume", "quota", "v4", "limit-objects", "/", "777"]);
-    host.ok(&["volume", "upgrade", "v4"]);
-    let [first, second, third] = ["fa8ef5c", "70ebca2", "a127980"].map(|commit| unpack(commit, dir.path()));
-    assert!(refusal(host, &third, &["brick", "export", "--to", &host.brick("out"), &host.brick("v4")]).contains("version 4"));
-    for (program, level) in [(&*third, 3), (&*second, 2), (&*first, 1), (BRICKRAFT, 4)] {
+    host.ok(&["volume", "quota", newest, "enable"]);
+    host.ok(&["volume", "quota", newest, "limit-objects", "/", "777"]);
+    host.ok(&["volume", "upgrade", newest]);
+    let released = RELEASES.map(|commit| unpack(commit, dir.path()));
+    assert!(refusal(host, &released[2], &["brick", "export", "--to", &host.brick("out"), &host.brick("v4")]).contains("version 4"));
+    for (program, level) in (1..=released.len()).rev().map(|level| (&*released[level - 1], level)).chain([(BRICKRAFT, NEWEST)]) {
         restart(host, program);
-        let volume = volumes[level - 1];
+        let volume = &*volumes[level - 1];
         wait_for_output(host, &["volume", "status", volume], "primary");
         assert_eq!(host.json(&["volume", "list"]), serde_json::json!(volumes[..level]));
         assert_eq!(fs::read_to_string(host.mount("h1", volume, "mnt").join("file")).expect("read"), volume);
         host.unmount("mnt");
     }
-    wait_for_output(host, &["volume", "quota", "v4", "list-objects"], "777");
-    for (program, volume) in [(first, "v2"), (second, "v3"), (third, "v4")] {
-        assert!(refused_mount(host, &program, volume).contains("format level"));
+    wait_for_output(host, &["volume", "quota", newest, "list-objects"], "777");
+    for (program, volume) in released.iter().zip(&volumes[1..]) {
+        assert!(refused_mount(host, program, volume).contains("format level"));
     }
 }
 

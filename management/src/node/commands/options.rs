@@ -16,6 +16,9 @@ use std::time::Duration;
 const OPTIONS_MAX: usize = 64;
 /// How long the volume's root directory may take to get its owner.
 const OWNED: Duration = Duration::from_secs(5);
+/// What earlier releases accepted in `volume set all`, before these options had an effect.
+const ACCEPTED_FOR_ALL: [(&str, &str); 4] =
+    [(options::QUORUM_TYPE, "auto"), (options::QUOTA, "off"), (options::SHARD, "off"), (options::USS, "off")];
 
 pub async fn volume_set(cx: &Context, name: &str, typed: &[(String, String)]) -> Result<Value> {
     ensure!(!typed.is_empty(), "no option given");
@@ -29,9 +32,11 @@ pub async fn volume_set(cx: &Context, name: &str, typed: &[(String, String)]) ->
         settings.iter().filter_map(|s| if let Setting::Note(key, value) = s { Some((key, value)) } else { None }).collect();
     // GlusterFS's word for options of the whole cluster.
     if name == "all" {
-        // Earlier releases accept this default here.
-        let is_default = set.iter().all(|(key, value)| *key == options::QUORUM_TYPE && *value == "auto");
-        ensure!(is_default, "options are set per volume; specify its name (brickraft volume list)");
+        for (key, value) in set {
+            let is_accepted = ACCEPTED_FOR_ALL.contains(&(key.as_str(), value.as_str()));
+            ensure!(is_accepted, "options are set per volume; specify its name (brickraft volume list)");
+            notes.push(format!("{key} has no effect: it is set per volume (brickraft volume set NAME {key} {value})"));
+        }
         return Ok(json!({ "warning": note(&notes) }));
     }
     if let Some((key, _)) = set.iter().find(|(key, value)| needs_level_3(key, value)) {
