@@ -97,10 +97,18 @@ impl Builder {
         if [identity.user.uid, identity.user.gid].contains(&u32::MAX) {
             return Err(invalid(anyhow::anyhow!("{} is not a valid user or group id", u32::MAX)));
         }
+        let timeout = self.options.op_timeout;
         let volume = net::open(&servers, &volume, self.options, credential).map_err(|e| match e {
             OpenError::Unanswered(Unanswered::Refused(_)) => io::Error::new(ErrorKind::ConnectionRefused, e),
             _ => io::Error::new(ErrorKind::NotConnected, e),
         })?;
-        Ok(Client::new(Session { volume, identity, umask, follows_symlinks: self.follows_symlinks, directory_moves: Default::default() }))
+        Ok(Client::new(Session {
+            volume,
+            identity,
+            timeout,
+            umask,
+            follows_symlinks: self.follows_symlinks,
+            directory_moves: Default::default(),
+        }))
     }
 }

@@ -13,8 +13,8 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::SystemTime;
+use std::sync::{Arc, mpsc};
+use std::time::{Instant, SystemTime};
 
 /// A connection to a volume. Its methods behave like the functions of [`std::fs`] with the same names.
 ///
@@ -39,8 +39,21 @@ impl Client {
     }
 
     /// [Syncs](Self::sync) and drops the client. A plain drop can only log errors.
+    ///
+    /// Unlike a drop, it waits for unreachable servers only for [`Builder::timeout`]. After `NotConnected`, a thread keeps trying to
+    /// deliver the changes for as long as the process lives.
     pub fn close(self) -> io::Result<()> {
-        self.sync()
+        self.close_with(())
+    }
+
+    /// The same, and drops `other`, which may wait for the servers too.
+    pub(crate) fn close_with(self, other: impl Send + 'static) -> io::Result<()> {
+        let (began, timeout, synced) = (Instant::now(), self.0.timeout, self.sync());
+        let (done, ended) = mpsc::channel::<()>();
+        // If no thread can be started, the drop happens here.
+        let _ = std::thread::Builder::new().name("brickraft-close".into()).spawn(move || drop((other, self, done)));
+        let _ = ended.recv_timeout(if synced.is_ok() { timeout } else { timeout.saturating_sub(began.elapsed()) });
+        synced
     }
 
     /// Runs `work` on the object at `path`, and again if another client has replaced it meanwhile.

@@ -12,11 +12,14 @@ use brickraft_volume::VolumeClient;
 use bytes::Bytes;
 use std::fmt;
 use std::sync::Mutex;
+use std::time::Duration;
 
 /// What a client's clones, files and listings share.
 pub(crate) struct Session {
     pub(crate) volume: VolumeClient,
     pub(crate) identity: Identity,
+    /// See [`crate::Builder::timeout`].
+    pub(crate) timeout: Duration,
     pub(crate) umask: u32,
     pub(crate) follows_symlinks: bool,
     /// Held while a directory changes its parent, like the kernel's rename mutex, so that two moves cannot make a cycle.

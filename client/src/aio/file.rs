@@ -1,5 +1,6 @@
 //! Open files whose operations are futures.
 
+use super::locks::{self, Turns};
 use super::pool::Pool;
 use crate::file::{Extent, try_lock_result};
 use crate::{LockKind, Metadata};
@@ -19,6 +20,7 @@ pub struct File {
     /// `None` once it is closed.
     blocking: Option<Arc<crate::File>>,
     pool: Arc<Pool>,
+    lock_turns: Turns,
 }
 
 struct SubmittedRead {
@@ -46,7 +48,7 @@ fn filled(mut buffer: Vec<u8>, read: impl FnOnce(&mut [u8]) -> io::Result<usize>
 
 impl File {
     pub(super) fn new(blocking: crate::File, pool: Arc<Pool>) -> Self {
-        Self { blocking: Some(Arc::new(blocking)), pool }
+        Self { blocking: Some(Arc::new(blocking)), pool, lock_turns: Turns::default() }
     }
 
     fn blocking(&self) -> &Arc<crate::File> {
@@ -104,24 +106,37 @@ impl File {
         fn set_times(; accessed: Option<SystemTime>, modified: Option<SystemTime>) -> ();
         fn sync_all() -> ();
         fn sync_data() -> ();
-        fn unlock() -> ();
-        fn unlock_range(; range: Range<u64>) -> ();
+    }
+
+    /// See [`crate::File::unlock`].
+    pub async fn unlock(&self) -> io::Result<()> {
+        let turn = self.lock_turns.take(None).await;
+        self.run(move |file| file.unlock().map(|()| drop(turn))).await
+    }
+
+    /// See [`crate::File::unlock_range`].
+    pub async fn unlock_range(&self, range: Range<u64>) -> io::Result<()> {
+        let turn = self.lock_turns.take(Some(range.clone())).await;
+        self.run(move |file| file.unlock_range(range).map(|()| drop(turn))).await
     }
 
     async fn request_lock(&self, extent: Extent, kind: LockKind, how: LockHow) -> io::Result<bool> {
-        self.run(move |file| file.request_lock(extent, kind, how)).await
+        locks::request(&self.pool, (self.blocking(), &self.lock_turns), extent, kind, how).await
     }
 
     async fn wait_for_lock(&self, extent: Extent, kind: LockKind) -> io::Result<()> {
         let mut is_granted = self.request_lock(extent.clone(), kind, LockHow::Try).await?;
         while !is_granted {
-            let _turn = self.pool.lock_waits.acquire().await;
             is_granted = self.request_lock(extent.clone(), kind, LockHow::Wait).await?;
         }
         Ok(())
     }
 
     /// See [`crate::File::lock`].
+    ///
+    /// If the future of this or another locking call is dropped, the file's locks return to what they were, in the background. Only a
+    /// cancelled downgrade stays, if somebody else has got a shared lock meanwhile. Calls on overlapping ranges of one `File` take
+    /// turns, so poll or drop one while you await the next.
     pub async fn lock(&self) -> io::Result<()> {
         self.wait_for_lock(None, LockKind::Exclusive).await
     }
@@ -151,8 +166,12 @@ impl File {
         try_lock_result(self.request_lock(Some(range), kind, LockHow::Try).await)
     }
 
-    /// See [`crate::File::close`]. If a cancelled call is still running, the file is closed when that ends.
+    /// See [`crate::File::close`]. It waits for cancelled locking calls. If another cancelled call is still
+    /// running, the file is closed when that ends.
     pub async fn close(mut self) -> io::Result<()> {
+        for extent in [None, Some(0..u64::MAX)] {
+            self.lock_turns.take(extent).await;
+        }
         let file = self.blocking.take();
         self.pool.run(move || file.and_then(Arc::into_inner).map_or(Ok(()), crate::File::close)).await
     }

@@ -1,7 +1,7 @@
 //! The same operations as futures, for any executor.
 //!
 //! [`File::read_at`] usually needs no thread. Other calls run on up to 32 threads that belong to the connection. A call whose future is
-//! dropped may still take effect, even after later calls.
+//! dropped may still take effect, even after later calls. Locking is the exception: see [`File::lock`].
 //!
 //! ```no_run
 //! # async fn example() -> std::io::Result<()> {
@@ -26,6 +26,7 @@ macro_rules! offload {
 }
 
 mod file;
+mod locks;
 mod pool;
 
 pub use file::File;
@@ -38,6 +39,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
+
+/// Not on the pool, whose drop waits for its jobs: a future that is dropped, as after a timeout, must not wait for the servers.
+async fn on_own_thread<T: Send + 'static>(name: &str, call: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().name(name.into()).spawn(move || drop(done.send(call())))?;
+    result.await.map_err(io::Error::other)?
+}
 
 /// The asynchronous form of [`crate::Client`].
 ///
@@ -57,16 +65,13 @@ impl Client {
 
     /// See [`Builder::connect`].
     pub async fn connect_with(builder: Builder) -> io::Result<Self> {
-        // Not on the pool: a future that is dropped, as after a timeout, must not wait for the servers.
-        let (done, result) = tokio::sync::oneshot::channel();
-        std::thread::Builder::new().name("brickraft-connect".into()).spawn(move || drop(done.send(builder.connect())))?;
-        Ok(Self { blocking: result.await.map_err(io::Error::other)??, pool: Pool::new() })
+        Ok(Self { blocking: on_own_thread("brickraft-connect", move || builder.connect()).await?, pool: Pool::new() })
     }
 
     /// See [`crate::Client::close`].
     pub async fn close(self) -> io::Result<()> {
         let Self { blocking, pool } = self;
-        pool.run(move || blocking.close()).await
+        on_own_thread("brickraft-close", move || blocking.close_with(pool)).await
     }
 
     async fn run<T: Send + 'static>(&self, call: impl FnOnce(&crate::Client) -> io::Result<T> + Send + 'static) -> io::Result<T> {

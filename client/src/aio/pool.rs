@@ -16,7 +16,7 @@ const LOCK_WAITS_MAX: usize = THREADS_MAX / 2;
 
 #[derive(Default)]
 struct State {
-    /// At most [`CALLS_MAX`], and one for each file that was dropped.
+    /// At most [`CALLS_MAX`], and one for each file or lock request that was dropped.
     jobs: VecDeque<Box<dyn FnOnce() + Send>>,
     threads: Vec<JoinHandle<()>>,
     idle: usize,
@@ -50,12 +50,16 @@ impl Queue {
 pub(super) struct Pool {
     queue: Arc<Queue>,
     calls: Arc<Semaphore>,
-    pub(super) lock_waits: Semaphore,
+    pub(super) lock_waits: Arc<Semaphore>,
 }
 
 impl Pool {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { queue: Arc::default(), calls: Arc::new(Semaphore::new(CALLS_MAX)), lock_waits: Semaphore::new(LOCK_WAITS_MAX) })
+        Arc::new(Self {
+            queue: Arc::default(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            lock_waits: Arc::new(Semaphore::new(LOCK_WAITS_MAX)),
+        })
     }
 
     /// Fails if there is no thread, and none can be started.

@@ -3,8 +3,9 @@
 use super::guard;
 use crate::error::{Result, ensure};
 use crate::session::Session;
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
-use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
+use brickraft_vocabulary::locks::{Held, Lock, LockTable, WHOLE_FILE};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 use std::ops::Range;
@@ -29,12 +30,14 @@ pub(super) struct Locks {
     owner: u64,
     /// The hold of the range locks, and that of the file lock. `Some(0)`: one was requested, and is not known to be granted.
     holds: Mutex<[Option<u64>; 2]>,
+    /// What was granted and not released, all in hold 0.
+    table: Mutex<LockTable>,
 }
 
 impl Locks {
     pub(super) fn new(gfid: Gfid) -> Self {
         static OWNERS: AtomicU64 = AtomicU64::new(1);
-        Self { gfid, owner: OWNERS.fetch_add(1, Ordering::Relaxed), holds: Mutex::default() }
+        Self { gfid, owner: OWNERS.fetch_add(1, Ordering::Relaxed), holds: Mutex::default(), table: Mutex::default() }
     }
 
     /// The hold that writes rely on; 0: none. A lost hold stays until the file is closed, so that its writes keep failing.
@@ -59,6 +62,7 @@ impl Locks {
                 // Earlier locks may have been lost during the request.
                 ensure(hold == 0 || session.volume.keeps(hold), Errno::EIO)?;
                 guard(&self.holds)[usize::from(lock.flock)] = Some(granted);
+                guard(&self.table).take(self.gfid, Held { hold: 0, lock })?;
                 Ok(true)
             }
             Err(Errno::EAGAIN) => Ok(false),
@@ -66,17 +70,40 @@ impl Locks {
         }
     }
 
-    pub(super) fn release(&self, session: &Session, extent: Extent) -> Result<()> {
+    pub(super) fn release(&self, session: &Session, caller: &Caller, extent: Extent) -> Result<()> {
         let lock = self.describe(extent, LockKind::Shared)?;
         // Held during the request, so that a lock which another thread gets meanwhile is recorded afterwards.
         let hold = &mut guard(&self.holds)[usize::from(lock.flock)];
-        if hold.is_some() && session.volume.lock_as(&session.caller(), self.gfid, lock, LockHow::GiveUp)? == Locked::None {
+        guard(&self.table).give_up(self.gfid, &Held { hold: 0, lock });
+        if hold.is_some() && session.volume.lock_as(caller, self.gfid, lock, LockHow::GiveUp)? == Locked::None {
             hold.take_if(|hold| *hold == 0 || session.volume.keeps(*hold));
         }
         Ok(())
     }
 
-    pub(super) fn release_all(&self, session: &Session) -> Result<()> {
-        self.release(session, None).and(self.release(session, Some(0..u64::MAX)))
+    /// The granted locks, by their first byte.
+    pub(super) fn held(&self) -> Vec<Lock> {
+        let mut held: Vec<Lock> = guard(&self.table).of(0).map(|(_, lock)| lock).collect();
+        held.sort_by_key(|lock| lock.start);
+        held
+    }
+
+    /// Gives the locks of `before` their kind back within `extent`, and releases the gaps between them.
+    pub(super) fn restore(&self, session: &Session, extent: Extent, before: &[Lock]) -> Result<()> {
+        let Lock { flock, mut start, end, .. } = self.describe(extent, LockKind::Shared)?;
+        let release =
+            |gap: Range<u64>| if gap.is_empty() { Ok(()) } else { self.release(session, &session.caller(), (!flock).then_some(gap)) };
+        let mut result = Ok(());
+        for lock in before.iter().filter(|lock| lock.flock == flock) {
+            let kept = lock.start.max(start)..lock.end.min(end) + 1;
+            if !kept.is_empty() {
+                result = result.and(release(start..kept.start));
+                start = kept.end;
+                let kind = if lock.exclusive { LockKind::Exclusive } else { LockKind::Shared };
+                let granted = self.acquire(session, (!flock).then_some(kept), kind, LockHow::Try);
+                result = result.and(granted.and_then(|granted| ensure(granted, Errno::EAGAIN)));
+            }
+        }
+        result.and(release(start..end + 1))
     }
 }

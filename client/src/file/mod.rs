@@ -14,6 +14,7 @@ use crate::session::{Session, attr_of};
 use brickraft_vocabulary::copy::CopyRange;
 use brickraft_vocabulary::errseq::Cursor;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, LockHow, PAYLOAD_BYTES_MAX, Reply, SetAttr};
+use brickraft_vocabulary::locks::Lock;
 use brickraft_vocabulary::steps::{Step, without_set_id};
 use brickraft_vocabulary::translator::{PendingRead, Translator};
 use brickraft_vocabulary::volume::Through;
@@ -24,7 +25,10 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
+
+/// How long each further request of a close may take, after one has used up the timeout.
+const LATE_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub(crate) fn guard<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -136,7 +140,7 @@ impl File {
 
     /// Releases the lock on the file.
     pub fn unlock(&self) -> io::Result<()> {
-        self.locks.release(&self.session, None).at("unlock", &self.path)
+        self.locks.release(&self.session, &self.session.caller(), None).at("unlock", &self.path)
     }
 
     /// Waits for a lock on a range of bytes, like fcntl(2)'s `F_OFD_SETLKW`. Such locks are independent of [`Self::lock`].
@@ -151,7 +155,7 @@ impl File {
 
     /// Releases the locks on a range.
     pub fn unlock_range(&self, range: Range<u64>) -> io::Result<()> {
-        self.locks.release(&self.session, Some(range)).at("unlock", &self.path)
+        self.locks.release(&self.session, &self.session.caller(), Some(range)).at("unlock", &self.path)
     }
 
     /// Closes the file as a drop does, and reports writes that are known to have failed. It does not sync.
@@ -166,10 +170,16 @@ impl File {
         let (session, gfid) = (&self.session, self.attr.gfid);
         let flush = || session.volume.prepare_close_as(&session.caller(), gfid).and(session.errors().at_close(gfid, *guard(&self.errors)));
         let flushed = if self.options.writes() { flush() } else { Ok(()) };
-        let unlocked = self.locks.release_all(session);
+        let (caller, began) = (session.caller(), Instant::now());
+        let bounded = |request: &dyn Fn() -> Result<()>| {
+            let is_late = flushed == Err(Errno::ENOTCONN) || began.elapsed() >= session.timeout;
+            if is_late { caller.within(LATE_REQUEST_TIMEOUT, request) } else { request() }
+        };
+        let unlock = |extent: Extent| bounded(&|| self.locks.release(session, &caller, extent.clone()));
+        let unlocked = unlock(None).and(unlock(Some(0..u64::MAX)));
         if self.attr.kind == FileKind::File {
             // A server that misses this closes the file at the end of the session.
-            let _ = session.call(&Fop::Release { gfid });
+            let _ = bounded(&|| session.volume.call_as(&caller, &Fop::Release { gfid }, &[]).map(drop));
         }
         flushed.and(unlocked).at("close", &self.path)
     }
@@ -186,6 +196,15 @@ impl File {
     pub(crate) fn request_lock(&self, extent: Extent, kind: LockKind, how: LockHow) -> io::Result<bool> {
         let is_allowed = extent.is_none() || if kind == LockKind::Shared { self.options.read } else { self.options.writes() };
         ensure(is_allowed, Errno::EBADF).and_then(|()| self.locks.acquire(&self.session, extent, kind, how)).at("lock", &self.path)
+    }
+
+    pub(crate) fn held_locks(&self) -> Vec<Lock> {
+        self.locks.held()
+    }
+
+    /// Returns `extent` to an earlier result of [`Self::held_locks`].
+    pub(crate) fn restore_locks(&self, extent: Extent, before: &[Lock]) -> io::Result<()> {
+        self.locks.restore(&self.session, extent, before).at("undo a cancelled lock on", &self.path)
     }
 
     fn wait_for_lock(&self, extent: Extent, kind: LockKind) -> io::Result<()> {
