@@ -1,6 +1,7 @@
 //! A mount's figures, as its process sends them and `--json` prints them. The two ends may be of different releases.
 
 use brickraft_engine::histogram::HistogramView;
+use brickraft_fs::volume::stats::CONFLICT_COST;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -80,9 +81,10 @@ impl Report {
         self
     }
 
-    /// Keeps the `count` paths with the most conflicts, in descending order.
+    /// Keeps the `count` paths whose conflicts cost most, in descending order: the time waited, and a round trip for each conflict.
     pub(super) fn with_top_paths(mut self, count: usize) -> Self {
-        self.paths.sort_by_key(|path| std::cmp::Reverse(path.conflicts.count()));
+        let cost = |path: &ContendedPath| path.conflicts.wait_seconds + path.conflicts.count() as f64 * CONFLICT_COST.as_secs_f64();
+        self.paths.sort_by(|a, b| cost(b).total_cmp(&cost(a)));
         self.paths.truncate(count);
         self
     }
@@ -129,6 +131,13 @@ mod tests {
         };
         let operations = [("read".into(), Operation { latencies: latencies.clone(), errors: count })].into();
         Report { operations, round_trips: latencies, cache_hits: count, paths: paths.iter().map(path).collect(), ..Report::default() }
+    }
+
+    #[test]
+    fn one_long_wait_ranks_above_many_short_conflicts() {
+        let mut all = report(0, &[("frequent", 50), ("slow", 0)]);
+        all.paths[1].conflicts = Conflicts { recalls: 0, waits: 1, wait_seconds: 2.0 };
+        assert_eq!(all.with_top_paths(1).paths[0].gfid.as_deref(), Some("slow"));
     }
 
     #[test]

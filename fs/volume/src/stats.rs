@@ -19,6 +19,9 @@ const OTHER_HOSTS: &str = "other";
 const OBJECTS_MAX: usize = 1024;
 /// Enough for any IP address.
 const HOST_CHARS_MAX: usize = 64;
+/// What a conflict counts for in a ranking, besides the time that it was waited for: about a round trip.
+#[doc(hidden)]
+pub const CONFLICT_COST: Duration = Duration::from_millis(1);
 
 /// The collector, shared by the clients of all groups.
 #[derive(Debug, Default)]
@@ -62,7 +65,7 @@ pub struct Snapshot {
     pub deferred: u64,
     /// All conflicts, by the host's address. Hosts after the first 64 are summed up as `other`.
     pub hosts: BTreeMap<String, Conflicts>,
-    /// The most frequent and the most recent conflicts, by object and host. `None` stands for leases on a whole bucket or group.
+    /// The most costly and the most recent conflicts, by object and host. `None` stands for leases on a whole bucket or group.
     pub objects: BTreeMap<(Option<Gfid>, String), Conflicts>,
 }
 
@@ -147,11 +150,12 @@ impl Contention {
         }
     }
 
-    /// Keeps the most recent half, so that a new hot spot gets in, and the most frequent quarter, so that a scan does not push one out.
+    /// Keeps the most recent half, so that a new hot spot gets in, and the most costly quarter, so that a scan does not push one out.
     fn evict(&mut self) {
         let mut all: Vec<_> = std::mem::take(&mut self.objects).into_iter().collect();
         all.sort_unstable_by_key(|(_, (_, last))| *last);
-        all[..OBJECTS_MAX / 2].sort_by_key(|(_, (conflicts, _))| conflicts.recalls + conflicts.waits);
+        all[..OBJECTS_MAX / 2]
+            .sort_by_key(|(_, (c, _))| c.waited.as_micros() + u128::from(c.recalls + c.waits) * CONFLICT_COST.as_micros());
         self.objects = all.into_iter().skip(OBJECTS_MAX / 4).collect();
     }
 }
@@ -164,9 +168,9 @@ mod tests {
     fn a_scan_by_many_hosts_keeps_the_bounds_the_totals_and_the_hot_spot() {
         let (stats, gfid) = (Stats::default(), |n: u128| Gfid(n.to_be_bytes()));
         (0..3).for_each(|_| stats.waited(gfid(0), "hot", Duration::from_secs(1)));
-        (1..=5000).for_each(|n| stats.recalled(Some(gfid(n)), &n.to_string()));
+        (1..=5000).flat_map(|n| [n; 4]).for_each(|n| stats.recalled(Some(gfid(n)), &n.to_string()));
         let Snapshot { hosts, objects, .. } = stats.snapshot();
-        assert_eq!((hosts.len(), hosts.values().map(|host| host.recalls).sum()), (HOSTS_MAX + 1, 5000_u64));
+        assert_eq!((hosts.len(), hosts.values().map(|host| host.recalls).sum()), (HOSTS_MAX + 1, 20_000_u64));
         assert!(objects.len() <= OBJECTS_MAX && objects.contains_key(&(Some(gfid(5000)), "5000".into())));
         assert_eq!(objects[&(Some(gfid(0)), "hot".into())], Conflicts { recalls: 0, waits: 3, waited: Duration::from_secs(3) });
     }
