@@ -11,6 +11,7 @@ use crate::server::{Server, server_of};
 use crate::world::World;
 use brickraft_brick::replica::ReplicaTiming;
 use brickraft_driver::task::{sleep, timeout};
+use brickraft_net::tcp::SilenceLimit;
 use futures_util::future::{join, join_all};
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,6 +27,8 @@ pub enum Fault {
     CrashAll,
     /// Of one server's host.
     PowerCut,
+    /// The host of a server or a mount loses power, and returns under its name at a new address.
+    Vanish,
     /// Of all servers, and perhaps of the mounts' hosts.
     PowerCutAll,
     /// Failovers in quick succession: a crash or a power cut of all, and then a crash of another server while a brick is healed.
@@ -79,7 +82,7 @@ impl Fault {
 
     /// Whether a brick that it hits is opened again, and so forgets which operations it has carried out.
     const fn restarts_bricks(self) -> bool {
-        matches!(self, Self::Crash | Self::PowerCut | Self::FailingDisk | Self::RestartInTurn | Self::HungDisk)
+        matches!(self, Self::Crash | Self::PowerCut | Self::Vanish | Self::FailingDisk | Self::RestartInTurn | Self::HungDisk)
     }
 
     /// Suspends the promises that it may break. `redundant`: it is the only fault, and each group has another brick in sync.
@@ -160,6 +163,7 @@ impl Injection<'_> {
             Fault::Crash => self.crash(std::slice::from_ref(server)).await,
             Fault::CrashAll => self.crash(&world.servers).await,
             Fault::PowerCut => self.power_cut(vec![server.host]).await,
+            Fault::Vanish => self.vanish(if chance(0.8) { server.host } else { pick(&world.mounts).host }).await,
             Fault::PowerCutAll if chance(0.3) => self.power_cut(world.hosts()).await,
             Fault::PowerCutAll => self.power_cut(world.servers.iter().map(|server| server.host).collect()).await,
             Fault::InterruptedHeal => self.interrupt_heal().await,
@@ -218,6 +222,14 @@ impl Injection<'_> {
             self.world.power_off(host);
         }
         self.boot(&hosts).await;
+    }
+
+    /// It lasts until the connections to the old address have timed out.
+    async fn vanish(&self, host: Host) {
+        self.hit(host);
+        self.world.power_off(host);
+        net::change_address(host);
+        join(self.boot(&[host]), sleep(SilenceLimit::SHORT.duration())).await;
     }
 
     async fn interrupt_heal(&self) {

@@ -93,7 +93,7 @@ pub const FAULTS: &[Fault] = {
         Crash,
         CrashAll,
         PowerCut,
-        PowerCut,
+        Vanish,
         PowerCutAll,
         PowerCutAll,
         Pause,

@@ -13,10 +13,11 @@ use brickraft_management::node::ServerConfig;
 use brickraft_management::node::cluster::{Change, all_records, build, succeeded, transaction};
 use brickraft_management::node::url::Url;
 use brickraft_management::records::{BrickRecord, ClusterView, brick_key, node_key};
+use brickraft_net::tcp::{self, SilenceLimit};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 
 /// How long one member may take to make the changes.
 const ATTEMPT: Duration = Duration::from_secs(3);
@@ -111,7 +112,9 @@ async fn forward(from: &str, to: &str) {
         while let Ok((mut here, _)) = listener.accept().await {
             let to = to.clone();
             tokio::spawn(async move {
-                if let Ok(mut there) = TcpStream::connect(to).await {
+                if tcp::configure(&here, SilenceLimit::LONG).is_ok()
+                    && let Ok(mut there) = tcp::connect(&to).await
+                {
                     let _ = tokio::io::copy_bidirectional(&mut here, &mut there).await;
                 }
             });

@@ -44,6 +44,7 @@ mod support;
 mod tenants;
 mod traffic;
 mod tree;
+mod vanished;
 mod walk;
 mod warnings;
 mod web;

@@ -5,13 +5,13 @@ use anyhow::{Context, Result, anyhow, ensure};
 use brickraft_management::address::bracketed;
 use brickraft_management::protocol::ANSWER_TIMEOUT;
 use brickraft_net::stream::Stream;
+use brickraft_net::tcp;
 use brickraft_net::tls::{Connector, Trust};
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tokio::net::TcpStream;
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// A Secret holds up to 1 MiB, in base64.
@@ -44,7 +44,7 @@ fn call(method: Method, secret: &str, body: String) -> Result<Value> {
 }
 
 async fn send(address: &str, tls: &Connector, request: Request<String>) -> Result<Value> {
-    let stream = tls.connect(address, Stream::Tcp(TcpStream::connect(address).await?)).await?;
+    let stream = tls.connect(address, Stream::Tcp(tcp::connect(address).await?)).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await?.into_parts();

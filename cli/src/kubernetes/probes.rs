@@ -50,6 +50,9 @@ pub(super) fn is_needed(c: &Context_, service: &str) -> Result<bool> {
 /// Opens an HTTP/2 connection, and waits for the header of the driver's first frame.
 pub(super) fn driver_alive(socket: &Path) -> Result<()> {
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    let greet = |mut stream: UnixStream| stream.write_all(PREFACE_AND_SETTINGS).and_then(|()| stream.read_exact(&mut [0; 9]));
+    let greet = |mut stream: UnixStream| {
+        stream.set_read_timeout(Some(brickraft_management::protocol::ANSWER_TIMEOUT))?;
+        stream.write_all(PREFACE_AND_SETTINGS).and_then(|()| stream.read_exact(&mut [0; 9]))
+    };
     UnixStream::connect(socket).and_then(greet).with_context(|| format!("connect to the driver at {}", socket.display()))
 }

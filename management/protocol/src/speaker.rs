@@ -5,9 +5,9 @@ use brickraft_client::net::speaker::connector;
 pub use brickraft_client::net::speaker::{CREDENTIAL, Credential, Speaker, socket_name};
 use brickraft_net_transport::identity::{Pool, explain, first_contact};
 use brickraft_net_transport::stream::Stream;
+use brickraft_net_transport::tcp;
 use std::cell::RefCell;
 use std::io;
-use tokio::net::TcpStream;
 
 thread_local! {
     /// The server whose thread this is: each has one of its own for bricks and management.
@@ -40,8 +40,7 @@ pub(crate) async fn connect_as(pool: Option<&Pool>, address: &str, ask: &Ask) ->
         Ask::Entrust(_) => Some(first_contact().map_err(io::Error::other)?),
         _ => pool.and_then(connector),
     };
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
+    let stream = tcp::connect(address).await?;
     match tls {
         None => Ok(Stream::Tcp(stream)),
         Some(tls) => tls.connect(address, Stream::Tcp(stream)).await.map_err(explain),

@@ -2,6 +2,7 @@
 
 use super::pb::etcdserverpb as pb;
 use brickraft_net_transport::stream::Stream;
+use brickraft_net_transport::tcp::{self, SilenceLimit};
 use brickraft_net_transport::tls::Connector;
 use hyper_util::rt::TokioIo;
 use std::error::Error as _;
@@ -12,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Uri};
 use tonic::{Request, Status};
@@ -126,9 +127,7 @@ async fn open(unix: bool, address: String, tls: Option<Connector>, broken: Broke
     let (stream, host) = if unix {
         (Stream::Unix(UnixStream::connect(&address).await?), "localhost:0")
     } else {
-        let stream = TcpStream::connect(&address).await?;
-        stream.set_nodelay(true)?;
-        (Stream::Tcp(stream), address.as_str())
+        (Stream::Tcp(tcp::connect(&address).await?), address.as_str())
     };
     let stream = match tls {
         Some(tls) => tls.connect(host, stream).await?,
@@ -236,7 +235,8 @@ impl Client {
         let channel = Channel::from_shared(format!("http://{authority}")).map_err(|e| failed(e.to_string()))?.origin(origin);
         let channel = match dial.request_timeout {
             Some(timeout) => channel.timeout(timeout),
-            None => channel,
+            // A request of any length still ends if the server's process hangs.
+            None => channel.http2_keep_alive_interval(SilenceLimit::SHORT.duration()).keep_alive_timeout(SilenceLimit::LONG.duration()),
         };
         let (unix, address, broken) = (target.unix, target.address.to_owned(), Broken::default());
         let note = broken.clone();

@@ -4,6 +4,7 @@
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::{PutRequest, RangeRequest};
 use brickraft_net_transport::stream::Stream;
+use brickraft_net_transport::tcp;
 use brickraft_net_transport::tls::Connector;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -13,7 +14,6 @@ use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use std::time::Duration;
 use thiserror::Error;
-use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// The largest answer of the v2 API that is read.
@@ -95,7 +95,7 @@ impl Registry {
     }
 
     async fn connect(self) -> std::io::Result<TokioIo<Stream>> {
-        let stream = Stream::Tcp(TcpStream::connect(&self.address).await?);
+        let stream = Stream::Tcp(tcp::connect(&self.address).await?);
         Ok(TokioIo::new(match &self.tls {
             Some(tls) => tls.connect(&self.address, stream).await?,
             None => stream,

@@ -6,6 +6,7 @@
 
 use crate::frame::{HEADER_BYTES, Header, Preface, encode};
 use crate::identity::explain;
+use crate::tcp::{self, SilenceLimit};
 use crate::tls::Connector;
 use brickraft_driver::buffer::Buffer;
 use bytes::{Bytes, BytesMut};
@@ -115,7 +116,9 @@ fn patiently(mut go_on: impl FnMut(Duration) -> bool) -> impl FnMut(io::Error) -
     let started = Instant::now();
     move |e| match e.kind() {
         io::ErrorKind::Interrupted => Ok(()),
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut if go_on(started.elapsed()) => Ok(()),
+        // The kernel has ended the connection. To callers, `TimedOut` means that their own time is up.
+        io::ErrorKind::TimedOut => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the host has stopped answering")),
+        io::ErrorKind::WouldBlock if go_on(started.elapsed()) => Ok(()),
         io::ErrorKind::WouldBlock => Err(io::ErrorKind::TimedOut.into()),
         _ => Err(e),
     }
@@ -147,8 +150,9 @@ impl Connection {
     /// The last attempt's; `PermissionDenied` when a certificate is refused.
     pub fn open_with(address: &str, tls: Option<&Connector>, preface: Preface, hello: &[u8], timeout: Duration) -> io::Result<Self> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address}: no such host"));
+        let limit = if preface == Preface::Management { SilenceLimit::LONG } else { SilenceLimit::SHORT };
         for addr in crate::resolver::resolve(address)? {
-            match Self::open_one(address, addr, tls, timeout).and_then(|socket| Self::begin(socket, preface, hello)) {
+            match Self::open_one(address, addr, tls, timeout, limit).and_then(|socket| Self::begin(socket, preface, hello)) {
                 Ok(c) => return Ok(c),
                 Err(e) => last = e,
             }
@@ -166,9 +170,9 @@ impl Connection {
         Self::begin(Socket::Unix(stream), preface, hello)
     }
 
-    fn open_one(address: &str, addr: SocketAddr, tls: Option<&Connector>, timeout: Duration) -> io::Result<Socket> {
+    fn open_one(address: &str, addr: SocketAddr, tls: Option<&Connector>, timeout: Duration, limit: SilenceLimit) -> io::Result<Socket> {
         let stream = TcpStream::connect_timeout(&addr, timeout)?;
-        stream.set_nodelay(true)?;
+        tcp::configure(&stream, limit)?;
         stream.set_read_timeout(Some(WAIT_SLICE))?;
         stream.set_write_timeout(Some(WAIT_SLICE))?;
         match tls {

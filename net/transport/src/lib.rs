@@ -21,6 +21,7 @@ pub mod resolver;
 pub mod seal;
 pub mod server;
 pub mod stream;
+pub mod tcp;
 pub mod tls;
 #[cfg(feature = "server")]
 pub mod traffic;

@@ -4,6 +4,7 @@
 
 use crate::frame::{Frame, HEADER_BYTES, Preface, encode, seal, write_all};
 use crate::stream::Stream;
+use crate::tcp::{self, SilenceLimit};
 use crate::tls::Connector;
 use crate::traffic::PeerTraffic;
 use bytes::Bytes;
@@ -11,7 +12,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
@@ -21,8 +21,8 @@ pub const LINK_QUEUE_MAX: usize = 8192;
 const BATCH_FRAMES_MAX: usize = 64;
 /// Waits between two attempts to connect: from the first to the last, doubling.
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
-/// How long one attempt to connect may take.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an address may take to answer. A new attempt resolves the name again, and does not back off as TCP does.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What happens to a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,15 +123,16 @@ async fn run(far: Far, mut frames: mpsc::Receiver<Parts>, on_event: impl Fn(Link
             }
             Err(e) => tracing::trace!(%address, %e, "link: connect"),
         }
+        // These would never be sent, and can be large.
+        while frames.try_recv().is_ok() {}
         tokio::time::sleep(wait).await;
         wait = (wait * 2).min(RETRY.1);
     }
 }
 
 async fn connect(far: &Far) -> io::Result<Stream> {
-    let attempt = async {
-        let stream = TcpStream::connect(&far.address).await?;
-        stream.set_nodelay(true)?;
+    let stream = tcp::connect_with(&far.address, CONNECT_TIMEOUT, SilenceLimit::SHORT).await?;
+    let greet = async {
         if far.preface == Preface::Brick {
             crate::congestion::apply(&stream);
         }
@@ -144,7 +145,7 @@ async fn connect(far: &Far) -> io::Result<Stream> {
         stream.flush().await?;
         Ok(stream)
     };
-    tokio::time::timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    tokio::time::timeout(SilenceLimit::SHORT.duration(), greet).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Sends until the connection breaks or the owner is gone.

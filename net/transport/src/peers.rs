@@ -10,6 +10,7 @@ use crate::link::{Link, LinkEvent};
 use crate::peer_pages;
 use crate::server::{first_bytes, greet_back, greeting, meet};
 use crate::stream::Stream;
+use crate::tcp::{self, SilenceLimit};
 use crate::tls::{Acceptor, Connector};
 use crate::traffic::{PeerTraffic, Traffic};
 use announcement::Announcement;
@@ -173,8 +174,7 @@ impl Tls {
 
 /// Connects to a member.
 async fn connect(address: &PeerAddress, tls: Option<&PeerTls>) -> io::Result<Stream> {
-    let stream = TcpStream::connect(&address.address).await?;
-    stream.set_nodelay(true)?;
+    let stream = tcp::connect(&address.address).await?;
     match tls {
         _ if !address.tls => Ok(Stream::Tcp(stream)),
         Some(tls) => tls.connector.connect(&address.address, Stream::Tcp(stream)).await,
@@ -420,7 +420,7 @@ async fn accept(me: Rc<Me>, port: PeerPort, received: mpsc::Sender<(NodeId, Peer
 
 async fn receive(me: &Me, stream: TcpStream, tls: bool, received: &mpsc::Sender<(NodeId, PeerMessage)>) -> std::io::Result<()> {
     let refuse = |why: String| Err(std::io::Error::new(std::io::ErrorKind::PermissionDenied, why));
-    stream.set_nodelay(true)?;
+    tcp::configure(&stream, SilenceLimit::LONG)?;
     let mut stream = match (&me.tls.told, tls) {
         (Some(ours), true) => me.shake(ours, stream).await?,
         (None, true) => return refuse("no TLS certificate is configured".into()),

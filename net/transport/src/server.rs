@@ -2,6 +2,7 @@
 
 use crate::frame::{Frame, FrameReader, HEADER_BYTES, Preface, encode, write_some};
 use crate::stream::{ReadHalf, Stream, WriteHalf};
+use crate::tcp::{self, SilenceLimit};
 use crate::tls::Acceptor;
 use bytes::Bytes;
 use std::io;
@@ -36,7 +37,7 @@ pub struct Accepted {
 /// The connection's own, `TimedOut`, or TLS where there is no certificate to answer with.
 pub async fn meet(stream: Stream, tls: Option<&Acceptor>) -> io::Result<Stream> {
     let Stream::Tcp(tcp) = &stream else { return Ok(stream) };
-    tcp.set_nodelay(true)?;
+    tcp::configure(tcp, SilenceLimit::LONG)?;
     let mut first = [0];
     tokio::time::timeout(PREFACE_TIMEOUT, tcp.peek(&mut first)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     match tls {

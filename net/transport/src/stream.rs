@@ -1,5 +1,6 @@
 //! The sockets that we speak through, as one type: TCP or Unix, plain or TLS.
 
+use crate::tcp::{SilenceLimit, configure};
 use std::io;
 use std::os::fd::AsFd;
 use std::pin::Pin;
@@ -30,7 +31,7 @@ impl From<UnixListener> for Listener {
 }
 
 impl Listener {
-    /// The next connection; a TCP one sends without delay.
+    /// The next connection; a TCP one is [configured](configure).
     ///
     /// # Errors
     /// The socket's own: too many open files, a connection that was given up.
@@ -38,7 +39,7 @@ impl Listener {
         match self {
             Self::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
-                stream.set_nodelay(true)?;
+                configure(&stream, SilenceLimit::LONG)?;
                 Ok(Stream::Tcp(stream))
             }
             Self::Unix(listener) => listener.accept().await.map(|(stream, _)| Stream::Unix(stream)),

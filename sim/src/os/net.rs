@@ -1,10 +1,12 @@
 //! A network of TCP connections that carry whole messages.
 //!
-//! As with TCP, a connection delivers in order or breaks, and a partition only delays. A dead process closes its connections and refuses
-//! new ones. A host without power says nothing; once it is back, it resets each old connection on which the peer sends.
+//! As with TCP, a connection delivers in order or breaks, and a short partition only delays. A dead process closes its connections and refuses
+//! new ones. A host without power says nothing; once it is back, it resets each old connection on which the peer sends, unless it
+//! has a new address. An end that hears nothing for its [`SilenceLimit`] breaks, and its peer is not told.
 
 use super::{Host, Process, chance, current_process, elapsed, random, random_ms, trace, wake_at};
 use brickraft_driver::task::sleep;
+use brickraft_net::tcp::SilenceLimit;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -47,6 +49,26 @@ struct End {
     reader: Option<Waker>,
     /// The peer's host lost power, and no reset has come yet. True: this end has sent since.
     peer_lost: Option<bool>,
+    /// The peer's address is no longer in use, so no reset will come.
+    peer_moved: bool,
+    limit: SilenceLimit,
+    /// When this end breaks, if the peer stays silent.
+    expires: Option<Duration>,
+}
+
+impl End {
+    fn begin_silence(&mut self) {
+        let expires = *self.expires.get_or_insert(elapsed() + self.limit.duration());
+        self.reader.iter().for_each(|reader| wake_at(expires, reader.clone()));
+    }
+
+    fn has_expired(&self) -> bool {
+        self.expires.is_some_and(|at| at <= elapsed())
+    }
+
+    fn is_between(&self, a: Host, b: Host) -> bool {
+        [(a, b), (b, a)].contains(&(self.host, self.peer))
+    }
 }
 
 #[derive(Default)]
@@ -59,6 +81,8 @@ struct Network {
     off: BTreeSet<Host>,
     slow: BTreeSet<Host>,
     distant: BTreeSet<Host>,
+    /// How often each host has changed its address.
+    moves: BTreeMap<Host, u8>,
     has_jitter: bool,
 }
 
@@ -98,11 +122,29 @@ impl Network {
         }
     }
 
+    /// Removes an end without telling its peer. What it had sent and has not arrived is lost.
+    fn forget(&mut self, id: u64) {
+        let Some(end) = self.ends.remove(&id) else { return };
+        end.reader.into_iter().for_each(Waker::wake);
+        let Some(peer) = self.ends.get_mut(&(id ^ 1)) else { return };
+        let cut = self.cut.contains(&(end.host, peer.host));
+        peer.unread.retain(|(at, _)| !cut && *at <= elapsed());
+        peer.peer_lost = Some(!end.unread.is_empty());
+        peer.begin_silence();
+    }
+
+    fn forget_if_expired(&mut self, id: u64) {
+        if self.ends.get(&id).is_some_and(End::has_expired) {
+            self.forget(id);
+        }
+    }
+
     fn select(&self, wanted: impl Fn(&End) -> bool) -> Vec<u64> {
         self.ends.iter().filter(|(_, end)| wanted(end)).map(|(id, _)| *id).collect()
     }
 
     fn poll_recv(&mut self, id: u64, cx: &Context<'_>) -> Poll<Option<Packet>> {
+        self.forget_if_expired(id);
         let Some(end) = self.ends.get_mut(&id) else { return Poll::Ready(None) };
         match end.unread.front_mut().filter(|_| !self.cut.contains(&(end.peer, end.host))) {
             Some((at, _)) if *at > elapsed() => wake_at(*at, cx.waker().clone()),
@@ -112,6 +154,9 @@ impl Network {
                 return Poll::Ready(end.unread.pop_front().and_then(|(_, packet)| packet));
             }
             None => {}
+        }
+        if let Some(expires) = end.expires.filter(|_| !end.reader.as_ref().is_some_and(|reader| reader.will_wake(cx.waker()))) {
+            wake_at(expires, cx.waker().clone());
         }
         end.reader = Some(cx.waker().clone());
         Poll::Pending
@@ -147,6 +192,7 @@ impl Socket {
             if net.ends.get(&(id ^ 1)).is_some_and(|peer| peer.unread.len() >= UNREAD_MAX) {
                 net.close(id);
             }
+            net.forget_if_expired(id);
             let end = net.ends.get_mut(&id).ok_or(ErrorKind::BrokenPipe)?;
             if end.unread.front().is_some_and(|(at, packet)| packet.is_none() && *at <= elapsed()) {
                 return Err(ErrorKind::BrokenPipe.into());
@@ -155,6 +201,7 @@ impl Socket {
             trace::add_bytes(&packet.payload);
             match &mut end.peer_lost {
                 None => net.deliver(id ^ 1, Some(packet), Duration::ZERO),
+                Some(_) if end.peer_moved => {}
                 Some(sent) if net.off.contains(&end.peer) => *sent = true,
                 Some(_) => net.deliver(id, None, Duration::ZERO),
             }
@@ -178,13 +225,13 @@ pub fn listen(port: u16) -> mpsc::UnboundedReceiver<Socket> {
 }
 
 /// Connects, for as long as it takes. The error is `ConnectionRefused`.
-pub async fn connect(to: Host, port: u16) -> io::Result<Socket> {
+pub async fn connect(to: Host, port: u16, limit: SilenceLimit) -> io::Result<Socket> {
     let process = current_process();
-    let from = process.host();
+    let (from, resolved) = (process.host(), moves(to));
     loop {
         sleep(NETWORK.with_borrow(|net| net.latency(from, to) * 2)).await;
         let reachable = |net: &Network| !net.off.contains(&to) && !net.cut.contains(&(from, to)) && !net.cut.contains(&(to, from));
-        if !process.is_alive() || NETWORK.with_borrow(reachable) {
+        if !process.is_alive() || (NETWORK.with_borrow(reachable) && moves(to) == resolved) {
             break;
         }
         sleep(SYN_RETRY).await;
@@ -194,8 +241,21 @@ pub async fn connect(to: Host, port: u16) -> io::Result<Socket> {
     let id = NETWORK.with_borrow_mut(|net| {
         net.connections += 1;
         let id = net.connections * 2;
-        for (id, process, host, peer) in [(id, process, from, to), (id + 1, server, to, from)] {
-            net.ends.insert(id, End { process, host, peer, unread: VecDeque::new(), reader: None, peer_lost: None });
+        for (id, process, host, peer, limit) in [(id, process, from, to, limit), (id + 1, server, to, from, SilenceLimit::LONG)] {
+            net.ends.insert(
+                id,
+                End {
+                    process,
+                    host,
+                    peer,
+                    unread: VecDeque::new(),
+                    reader: None,
+                    peer_lost: None,
+                    peer_moved: false,
+                    limit,
+                    expires: None,
+                },
+            );
         }
         id
     });
@@ -216,14 +276,7 @@ pub(super) fn close_all(process: Process) {
 pub fn power_off(host: Host) {
     NETWORK.with_borrow_mut(|net| {
         net.off.insert(host);
-        for id in net.select(|end| end.host == host) {
-            let Some(end) = net.ends.remove(&id) else { continue };
-            end.reader.into_iter().for_each(Waker::wake);
-            let Some(peer) = net.ends.get_mut(&(id ^ 1)) else { continue };
-            let cut = net.cut.contains(&(host, peer.host));
-            peer.unread.retain(|(at, _)| !cut && *at <= elapsed());
-            peer.peer_lost = Some(!end.unread.is_empty());
-        }
+        net.select(|end| end.host == host).into_iter().for_each(|id| net.forget(id));
     });
 }
 
@@ -231,14 +284,27 @@ pub fn power_off(host: Host) {
 pub fn power_on(host: Host) {
     NETWORK.with_borrow_mut(|net| {
         if net.off.remove(&host) {
-            net.select(|end| end.peer == host && end.peer_lost == Some(true))
+            net.select(|end| end.peer == host && end.peer_lost == Some(true) && !end.peer_moved)
                 .into_iter()
                 .for_each(|id| net.deliver(id, None, random_ms(0, 800)));
         }
     });
 }
 
-/// Breaks the idle connections whose peer lost power, which would otherwise stay open without end.
+/// Gives a host without power a new address. Its name leads there, but its old connections and attempts to connect lead nowhere.
+pub fn change_address(host: Host) {
+    NETWORK.with_borrow_mut(|net| {
+        *net.moves.entry(host).or_default() += 1;
+        net.ends.values_mut().filter(|end| end.peer == host).for_each(|end| end.peer_moved = true);
+    });
+}
+
+/// How often the host has changed its address.
+pub fn moves(host: Host) -> u8 {
+    NETWORK.with_borrow(|net| net.moves.get(&host).copied().unwrap_or(0))
+}
+
+/// Breaks the idle connections whose peer is gone, to save simulating the rest of their [`SilenceLimit`].
 pub fn expire_half_open() {
     NETWORK
         .with_borrow_mut(|net| net.select(|end| end.peer_lost.is_some()).into_iter().for_each(|id| net.deliver(id, None, Duration::ZERO)));
@@ -258,13 +324,21 @@ pub fn reset(host: Host, probability: f64) {
 
 /// Nothing passes from `from` to `to` until [`mend`].
 pub fn cut(from: Host, to: Host) {
-    NETWORK.with_borrow_mut(|net| net.cut.insert((from, to)));
+    NETWORK.with_borrow_mut(|net| {
+        net.cut.insert((from, to));
+        // One end misses the data, and the other the acknowledgements.
+        net.ends.values_mut().filter(|end| end.is_between(from, to)).for_each(End::begin_silence);
+    });
 }
 
 /// Ends a [`cut`]. What was held up arrives with the next retransmission of each connection.
 pub fn mend(from: Host, to: Host) {
     NETWORK.with_borrow_mut(|net| {
+        net.select(End::has_expired).into_iter().for_each(|id| net.forget(id));
         net.cut.remove(&(from, to));
+        if !net.cut.contains(&(to, from)) {
+            net.ends.values_mut().filter(|end| end.is_between(from, to) && end.peer_lost.is_none()).for_each(|end| end.expires = None);
+        }
         for end in net.ends.values_mut().filter(|end| (end.peer, end.host) == (from, to) && !end.unread.is_empty()) {
             let retransmitted = elapsed() + random_ms(0, 300);
             end.unread.iter_mut().for_each(|(at, _)| *at = retransmitted.max(*at));

@@ -4,13 +4,14 @@ use crate::os::net::{self, Packet, Socket};
 use crate::os::{Host, ms};
 use brickraft_driver::task::{Guard, sleep, spawn, timeout};
 use brickraft_net::link::LinkEvent;
+use brickraft_net::tcp::SilenceLimit;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// The first and the longest wait between two attempts.
 const RETRY: (Duration, Duration) = (ms(20), ms(500));
-const CONNECT_TIMEOUT: Duration = ms(1000);
+const CONNECT_TIMEOUT: Duration = ms(2000);
 
 /// The sending end. Dropping it closes the connection.
 pub struct Link {
@@ -26,7 +27,7 @@ impl Link {
         let task = spawn(async move {
             let mut wait = RETRY.0;
             loop {
-                match timeout(CONNECT_TIMEOUT, net::connect(host, port)).await {
+                match timeout(CONNECT_TIMEOUT, net::connect(host, port, SilenceLimit::SHORT)).await {
                     Ok(Ok(socket)) => {
                         wait = RETRY.0;
                         let _ = socket.send(hello.clone());

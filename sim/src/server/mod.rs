@@ -43,7 +43,7 @@ pub fn ip(host: Host) -> IpAddr {
 /// The address that servers see. `auth.allow` never confines a loopback address, so tenants get one of the range for documentation.
 fn source_ip(host: Host) -> IpAddr {
     let is_tenant = host.0 >= FIRST_HOST + SERVERS && !crate::mount::DIRECTORY.get().is_empty();
-    if is_tenant { Ipv4Addr::new(192, 0, 2, host.0 as u8).into() } else { ip(host) }
+    if is_tenant { Ipv4Addr::new(192, 0, 2, host.0 as u8).into() } else { Ipv4Addr::new(127, os::net::moves(host), 2, host.0 as u8).into() }
 }
 
 fn host_of(ip: IpAddr) -> Host {

@@ -12,6 +12,7 @@ use brickraft_management::node::admin::Admin;
 use brickraft_management::node::platform::{self, LinkEvent, PeerLink};
 use brickraft_management::protocol::{Ask, BRICK_PORT, CONNECT_TIMEOUT};
 use brickraft_net::frame::Preface;
+use brickraft_net::tcp::SilenceLimit;
 use brickraft_server::{Incoming, Message, Outgoing};
 use brickraft_vocabulary::fop::{Gfid, StatFs};
 use brickraft_vocabulary::stripe::ReclaimTicket;
@@ -35,7 +36,8 @@ fn greeting(preface: Preface, hello: &impl Serialize) -> Packet {
 }
 
 async fn connect(address: &str, greeting: Packet, limit: Duration) -> io::Result<Socket> {
-    let socket = timeout(limit, net::connect(host_at(address).ok_or(ErrorKind::InvalidInput)?, BRICK_PORT)).await??;
+    let silence = if greeting.payload == Preface::Management.bytes()[..] { SilenceLimit::LONG } else { SilenceLimit::SHORT };
+    let socket = timeout(limit, net::connect(host_at(address).ok_or(ErrorKind::InvalidInput)?, BRICK_PORT, silence)).await??;
     socket.send(greeting)?;
     Ok(socket)
 }

@@ -11,13 +11,13 @@ use brickraft_net::identity::{Guard, Identity, Pool, explain};
 use brickraft_net::link::Link;
 use brickraft_net::server::greet_back;
 use brickraft_net::stream::Stream;
+use brickraft_net::tcp;
 use brickraft_server::Message;
 use brickraft_vocabulary::wire::BrickHello;
 use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 
 /// Connects with the certificate of this server, or anonymously.
 pub struct Tcp(pub Option<Pool>);
@@ -37,9 +37,7 @@ impl Network for Tcp {
                 Some(text) => Some(Identity::read(&text.0).and_then(|identity| identity.connector()).map_err(io::Error::other)?),
                 None => self.0.as_ref().filter(|pool| *pool.guard.borrow() != Guard::Open).map(|pool| pool.connector.clone()),
             };
-            let socket = TcpStream::connect(&address).await?;
-            socket.set_nodelay(true)?;
-            let mut stream = Stream::Tcp(socket);
+            let mut stream = Stream::Tcp(tcp::connect(&address).await?);
             if let Some(tls) = tls {
                 stream = tls.connect(&address, stream).await.map_err(explain)?;
             }
