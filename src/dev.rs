@@ -127,6 +127,7 @@ fn default_dir() -> Result<PathBuf> {
 
 /// Makes the directory, and gives its full name; what a killed run left mounted there is taken away.
 fn prepare_mount_point(dir: &Path) -> Result<PathBuf> {
+    brickraft_cli::ensure_responsive(dir)?;
     if is_disconnected(dir) {
         detach(dir).with_context(|| format!("unmount the dead mount on {}", dir.display()))?;
     }

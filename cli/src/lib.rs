@@ -30,6 +30,7 @@ mod mistyped;
 mod mount;
 mod peer;
 mod print;
+mod probe;
 mod progress;
 mod racks;
 mod secure;
@@ -60,6 +61,8 @@ use std::process::ExitCode;
 pub use dev::DevArgs;
 pub use etcd::run as run_as_etcd;
 pub use mount::{helper as mount_helper, is_dead};
+#[doc(hidden)]
+pub use probe::ensure_responsive;
 pub use stats::StatsSocket;
 pub use union::{helper as union_helper, is_helper as is_union_helper};
 
@@ -198,6 +201,9 @@ fn parse(args: &[OsString]) -> Result<(Cli, bool), clap::Error> {
 /// Runs the command line; the process's exit code.
 pub fn run(args: impl IntoIterator<Item = OsString>, launcher: &dyn Launcher) -> ExitCode {
     let mut args: Vec<OsString> = args.into_iter().collect();
+    if args.first().is_some_and(|name| name == probe::PROGRAM) {
+        return probe::run(&args);
+    }
     volume::snapshot::aliases::expand(&mut args);
     let mut parsed = parse(&args);
     if parsed.as_ref().is_err_and(|e| e.kind() == ErrorKind::UnknownArgument)

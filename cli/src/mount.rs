@@ -252,6 +252,7 @@ pub(super) fn dead(dir: &Path) -> anyhow::Error {
 
 /// The directory to mount on, or that something is mounted on, by its real name.
 pub(super) fn mount_point(dir: &Path) -> Result<PathBuf> {
+    crate::probe::ensure_responsive(dir)?;
     let look = |dir: PathBuf| {
         rustix::fs::statfs(&dir)?;
         dir.metadata().map(|found| (dir, found))

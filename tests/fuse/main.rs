@@ -10,6 +10,7 @@ mod durability;
 mod fencing;
 mod fsx;
 mod groups;
+mod hung;
 mod kernel_cache;
 mod mixed_disks;
 mod model;

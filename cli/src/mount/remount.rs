@@ -57,7 +57,10 @@ pub(crate) fn run(args: &RemountArgs, print: Printer) -> Result<()> {
     let Some(dir) = &args.dir else { return remount_all(print) };
     // Resolving the path may have to wait for the servers.
     let mounted = match mounted_on(dir)? {
-        None => mounted_on(&dir.canonicalize().with_context(|| format!("mount point {}", dir.display()))?)?,
+        None => {
+            crate::probe::ensure_responsive(dir)?;
+            mounted_on(&dir.canonicalize().with_context(|| format!("mount point {}", dir.display()))?)?
+        }
         found => found,
     };
     let mounted = mounted.with_context(|| format!("nothing is mounted on {}: name the mount point of a volume", dir.display()))?;

@@ -1,11 +1,9 @@
 //! Volumes and unions that are mounted on this host.
 
-use crate::mount::is_dead;
-use crate::union::told_branches;
-use brickraft_fs::fuse::{Mount, Mounted, UnionMount, is_disconnected, mounts};
-use brickraft_management::survey::look as look_at;
+use crate::probe::{self, Question, Stage};
+use brickraft_fs::fuse::{Mounted, UnionMount, mounts};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// How long a mount may take to say that it is there. Those whose servers are gone wait for them.
@@ -35,8 +33,7 @@ impl Here {
 
 /// All of them. Those that hang take [`PATIENCE`] together.
 pub(super) fn look() -> Vec<Here> {
-    let ours = |m: &Mounted| [Mount::TYPE, UnionMount::TYPE].contains(&m.kind.as_str()) || m.kind.ends_with("/brickraft");
-    let found: Vec<Mounted> = mounts().unwrap_or_default().into_iter().filter(ours).collect();
+    let found: Vec<Mounted> = mounts().unwrap_or_default().into_iter().filter(probe::is_ours).collect();
     std::thread::scope(|scope| {
         let looking: Vec<_> = found.iter().map(|m| scope.spawn(|| one(m))).collect();
         looking.into_iter().filter_map(|looked| looked.join().ok()).collect()
@@ -47,25 +44,13 @@ fn one(mounted: &Mounted) -> Here {
     let on = mounted.point.clone();
     // A union's source is a word that means nothing.
     let volume = Some(mounted.source.clone()).filter(|source| mounted.kind != UnionMount::TYPE && source.contains(':'));
-    let (branches, trouble) = match volume {
-        Some(_) => (Vec::new(), look_at(&on, PATIENCE, volume_trouble).unwrap_or_else(|| Some("waiting for its servers".into()))),
-        None => match look_at(&on, PATIENCE, told_branches) {
-            Some(Ok(branches)) => (branches.unwrap_or_default().into_iter().map(|(branch, may)| format!("{branch}={may}")).collect(), None),
-            Some(Err(e)) => (Vec::new(), Some(format!("{e:#}"))),
-            None => (Vec::new(), Some("not responding".into())),
-        },
+    let answer = match probe::ask(&on, if volume.is_some() { Question::Servers } else { Question::Branches }, PATIENCE) {
+        Ok(Stage::Answered(answer)) => answer,
+        Ok(Stage::Responded) if volume.is_some() => Err("waiting for its servers".into()),
+        Ok(_) => Err("not responding".into()),
+        Err(e) => Err(format!("not checked: {e:#}")),
     };
-    Here { on, volume, branches, trouble }
-}
-
-/// Asked is for the room, which the kernel remembers nothing of.
-fn volume_trouble(dir: &Path) -> Option<String> {
-    let e = rustix::fs::statvfs(dir).err()?;
-    Some(match is_dead(Some(e.raw_os_error())) {
-        true if is_disconnected(dir) => format!("its process has exited: umount {}", dir.display()),
-        true => "its volume is stopped, deleted or unreachable".into(),
-        false => e.to_string(),
-    })
+    Here { on, volume, trouble: answer.as_ref().err().cloned(), branches: answer.unwrap_or_default() }
 }
 
 #[cfg(test)]

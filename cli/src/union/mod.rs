@@ -93,9 +93,11 @@ enum UnionCommand {
 
 pub(crate) fn run(args: &UnionArgs, print: Printer) -> Result<()> {
     if let Some(UnionCommand::List { dir }) = &args.command {
+        crate::probe::ensure_responsive(dir)?;
         return list(dir, print);
     }
     if let Some(UnionCommand::Complete { dir, path }) = &args.command {
+        crate::probe::ensure_responsive(dir)?;
         return complete::complete(dir, path.as_deref(), print);
     }
     if let Some(UnionCommand::Metrics) = &args.command {

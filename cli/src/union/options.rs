@@ -340,6 +340,7 @@ fn branches(text: &str) -> Result<Vec<BranchSpec>> {
     while let Some(word) = words.next() {
         let (first, permission) = permission(word)?;
         ensure!(!first.is_empty(), "branches {text}: empty branch");
+        crate::probe::ensure_responsive(first.as_ref())?;
         if first.starts_with(['/', '.']) || Path::new(&first).is_dir() {
             out.push(BranchSpec { place: local(&first)?, permission });
             continue;
