@@ -63,6 +63,8 @@ pub enum Io {
     Fallocate(FallocateFlags, u64, usize),
     Fsync,
     Msync,
+    /// Takes a lock and releases it.
+    Lock,
 }
 
 impl Io {
@@ -89,30 +91,38 @@ struct OpenFile {
 pub struct Files(BTreeMap<Slot, OpenFile>);
 
 impl Files {
+    /// A path starts at `root`, or with `@SLOT/` at an open directory, as in openat(2).
+    pub fn resolve(&self, root: &Path, path: &str) -> PathBuf {
+        match path.strip_prefix('@').and_then(|rest| rest.split_once('/')) {
+            Some((slot, rest)) => self.path(root, &Target::Descriptor(slot.parse().expect("a slot"))).join(rest),
+            None => root.join(path),
+        }
+    }
+
     /// A path to `target`. That of a descriptor leads straight to its inode, as in fchmod(2): the file system sees no lookup.
     pub fn path(&self, root: &Path, target: &Target) -> PathBuf {
         match target {
-            Target::Path(path) => root.join(path),
+            Target::Path(path) => self.resolve(root, path),
             Target::Descriptor(slot) => format!("/proc/self/fd/{}", self.0[slot].fd.as_raw_fd()).into(),
         }
     }
 
     pub fn execute(&mut self, root: &Path, call: &Call) -> Result<Value> {
         match call {
-            Call::Open(slot, path, flags, mode) => drop(self.0.insert(*slot, OpenFile::new(&root.join(path), *flags, *mode)?)),
+            Call::Open(slot, path, flags, mode) => drop(self.0.insert(*slot, OpenFile::new(&self.resolve(root, path), *flags, *mode)?)),
             Call::Close(slot) => drop(self.0.remove(slot)),
-            Call::Mkdir(path, mode) => fs::mkdir(root.join(path), *mode)?,
-            Call::Symlink(text, path) => fs::symlink(text, root.join(path))?,
-            Call::Link(from, to) => fs::link(root.join(from), root.join(to))?,
-            Call::Rename(from, to, flags) => fs::renameat_with(CWD, root.join(from), CWD, root.join(to), *flags)?,
-            Call::Unlink(path) => fs::unlink(root.join(path))?,
-            Call::Rmdir(path) => fs::rmdir(root.join(path))?,
-            Call::Readlink(path) => return Ok(Value::Data(fs::readlink(root.join(path), Vec::new())?.into_bytes())),
+            Call::Mkdir(path, mode) => fs::mkdir(self.resolve(root, path), *mode)?,
+            Call::Symlink(text, path) => fs::symlink(text, self.resolve(root, path))?,
+            Call::Link(from, to) => fs::link(self.resolve(root, from), self.resolve(root, to))?,
+            Call::Rename(from, to, flags) => fs::renameat_with(CWD, self.resolve(root, from), CWD, self.resolve(root, to), *flags)?,
+            Call::Unlink(path) => fs::unlink(self.resolve(root, path))?,
+            Call::Rmdir(path) => fs::rmdir(self.resolve(root, path))?,
+            Call::Readlink(path) => return Ok(Value::Data(fs::readlink(self.resolve(root, path), Vec::new())?.into_bytes())),
             Call::Metadata(target, call) => return metadata(&self.path(root, target), call),
             Call::Io(Target::Descriptor(slot), io) => return self.0.get_mut(slot).ok_or(Errno::BADF)?.execute(*io),
             Call::Io(Target::Path(path), io) => {
                 let flags = if io.writes() || matches!(io, Io::Load(..)) { OFlags::RDWR } else { OFlags::RDONLY };
-                let mut file = OpenFile::new(&root.join(path), flags, Mode::empty())?;
+                let mut file = OpenFile::new(&self.resolve(root, path), flags, Mode::empty())?;
                 return file.execute(*io).and_then(|value| file.execute(Io::Msync).map(|_| value));
             }
         }
@@ -193,6 +203,7 @@ impl OpenFile {
             }
             Io::Truncate(size) => fs::ftruncate(fd, size)?,
             Io::Fallocate(flags, offset, len) => fs::fallocate(fd, flags, offset, len as u64)?,
+            Io::Lock => fs::flock(fd, fs::FlockOperation::LockExclusive).and_then(|()| fs::flock(fd, fs::FlockOperation::Unlock))?,
             Io::Fsync => fs::fsync(fd)?,
             Io::Msync => self.mapping.as_ref().map_or(Ok(()), Mapping::sync)?,
         }

@@ -1,6 +1,6 @@
 //! Random calls. They use few names, so that users and mounts meet at the same objects.
 
-use super::calls::{Call, Io, Metadata, SET_TIME_MAX, Slot, XATTRS};
+use super::calls::{Call, Io, Metadata, SET_TIME_MAX, Slot, Target, XATTRS};
 use super::system::HEAD_BYTES;
 use crate::users::SHARED_GROUP;
 use rand::rngs::StdRng;
@@ -44,7 +44,7 @@ impl Generator {
         }
     }
 
-    fn subdir(&mut self) -> String {
+    pub fn subdir(&mut self) -> String {
         format!("{}/{}", self.dir(), self.pick(&SUBDIRS))
     }
 
@@ -82,6 +82,21 @@ impl Generator {
         }
     }
 
+    /// A call on a name in the open directory `slot`.
+    pub fn relative(&mut self, slot: Slot) -> Call {
+        let [file, dir] = [self.pick(&FILES), self.pick(&SUBDIRS)].map(|name| format!("@{slot}/{name}"));
+        match self.below(10) {
+            0 => Call::Mkdir(dir, self.mode()),
+            1 => Call::Rmdir(dir),
+            2..4 => Call::Link(self.path(), file),
+            4 => Call::Rename(self.path(), file, RenameFlags::empty()),
+            5 => Call::Rename(file, self.path(), RenameFlags::empty()),
+            6 => Call::Unlink(file),
+            7 => Call::Io(Target::Path(file), Io::Read(0, 5000)),
+            _ => Call::Metadata(Target::Path(file), self.metadata()),
+        }
+    }
+
     /// An ACL with a named user and a named group.
     fn acl(&mut self) -> Vec<u8> {
         let mut acl = 2_u32.to_le_bytes().to_vec();
@@ -116,8 +131,8 @@ impl Generator {
         (near + self.below(12_000) as u64).saturating_sub(8000)
     }
 
-    /// A call on a file of `size` bytes. sendfile and mmap need `current_pages`.
-    pub fn io(&mut self, size: u64, current_pages: bool) -> Io {
+    /// A call on a file of `size` bytes.
+    pub fn io(&mut self, size: u64) -> Io {
         let len_max = self.pick(&[100, 5000, 5000, 20_000, 200_000]);
         let (offset, len, first) = (self.offset(size), 1 + self.below(len_max), self.0.random());
         let (mapped, punch) = (len.min(size.saturating_sub(offset) as usize), FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE);
@@ -127,9 +142,9 @@ impl Generator {
             7..9 => Io::Truncate(offset),
             9 => Io::Fallocate(self.pick(&[FallocateFlags::empty(), FallocateFlags::ZERO_RANGE, punch]), offset, len),
             10 => self.pick(&[Io::Fsync, Io::Msync]),
-            11..14 if current_pages => Io::Sendfile(offset, len),
-            14..17 if current_pages && mapped > 0 => Io::Load(offset, mapped),
-            17..20 if current_pages && mapped > 0 => Io::Store(offset, mapped, first),
+            11..14 => Io::Sendfile(offset, len),
+            14..17 if mapped > 0 => Io::Load(offset, mapped),
+            17..20 if mapped > 0 => Io::Store(offset, mapped, first),
             _ => Io::Read(offset, len),
         }
     }

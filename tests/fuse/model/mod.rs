@@ -3,12 +3,13 @@
 //! Most rounds also take and delete snapshots, which must keep showing the model as it was.
 //!
 //! A run has rounds with consecutive seeds, each on a new cluster. A seed fixes the layout, the calls and the faults, but not their timing.
-//! The calls come one at a time; `coherence.rs` has a race.
+//! The calls come one at a time; `tests/integrations/concurrent` has the races.
+//!
+//! sendfile and mappings must show another mount's changes at once after an open or a lock, and otherwise after a while.
+//! Paths start at the root or at an open directory, which another mount may have moved. `kernel_cache.py` tests `..`.
 //!
 //! Left out, because they are not supported yet:
 //!
-//! - sendfile and mmap through a descriptor that was open while another mount changed the file's content. The kernel keeps old pages.
-//! - Paths relative to an open directory, which another mount may have moved. All paths start at the root.
 //! - Rights that a user gains through another mount, when used through an older descriptor. The kernel refuses the call by itself until it
 //!   has refreshed the attributes, so the tester calls fstat first. It does not do so for rights that were lost.
 //! - Reading an ACL through such a descriptor without an fstat. The kernel answers from its cache.

@@ -5,12 +5,14 @@ use super::generate::{FILES, Generator, TOP_DIRS, USERS};
 use super::listing::{Listing, names};
 use super::snapshot::{Snapshot, reading_calls};
 use super::system::{Layout, System};
+use crate::cluster::PATIENCE;
 use crate::users::as_user;
 use rustix::fs::{Mode, OFlags, RenameFlags};
 use rustix::io::{Errno, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
 
 const STEPS: usize = 1200;
 const DESCRIPTORS_MAX: usize = 10;
@@ -29,7 +31,7 @@ struct Descriptor {
     user: u32,
     /// In the model.
     inode: u64,
-    /// No other mount has changed the content since it was opened.
+    /// No other mount has changed the content since it was opened or locked.
     has_current_pages: bool,
     has_dirty_pages: bool,
 }
@@ -193,9 +195,9 @@ impl Round {
         self.mount = mount;
     }
 
-    fn io(&mut self, target: Target, has_current_pages: bool) -> Call {
+    fn io(&mut self, target: Target) -> Call {
         match self.in_model(&target).filter(fs::Metadata::is_file) {
-            Some(file) => Call::Io(target, self.random.io(file.len(), has_current_pages)),
+            Some(file) => Call::Io(target, self.random.io(file.len())),
             None => Call::Io(target, Io::Read(0, 1)),
         }
     }
@@ -208,7 +210,7 @@ impl Round {
             let call = match self.random.below(4) {
                 0 => Call::Rename(path, self.random.path(), RenameFlags::empty()),
                 1 => Call::Metadata(Target::Path(path), self.random.metadata()),
-                _ => self.io(Target::Path(path), true),
+                _ => self.io(Target::Path(path)),
             };
             self.call(0, &call);
         }
@@ -233,6 +235,61 @@ impl Round {
             let call = Call::Metadata(Target::Descriptor(slot), self.random.metadata());
             self.call(user, &call);
         }
+    }
+
+    /// Moves an open directory through the next mount, and then works in it.
+    fn move_while_open(&mut self, slot: Slot) {
+        let (mount, from, to) = (self.mount, self.random.subdir(), self.random.subdir());
+        self.close(slot);
+        self.call(0, &Call::Mkdir(from.clone(), Mode::from_raw_mode(0o777)));
+        self.call(0, &Call::Open(slot, from.clone(), OFlags::DIRECTORY, Mode::empty()));
+        if !self.descriptors.contains_key(&slot) {
+            return;
+        }
+        self.switch_to((mount + 1) % self.system.layout.mounts);
+        let flags = if self.system.model().join(&to).exists() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
+        self.call(0, &Call::Rename(from, to, flags));
+        self.switch_to(mount);
+        for _ in 0..5 {
+            let (user, call) = (self.random.user(), self.random.relative(slot));
+            self.call(user, &call);
+        }
+    }
+
+    /// Overwrites and extends a mapped file through the next mount, and then uses its pages.
+    fn write_while_mapped(&mut self, slot: Slot) {
+        let (mount, path, len) = (self.mount, self.random.path(), 1 + self.random.below(10_000));
+        let on_descriptor = |io| Call::Io(Target::Descriptor(slot), io);
+        self.close(slot);
+        self.call(0, &Call::Open(slot, path.clone(), OFlags::RDWR | OFlags::CREATE, Mode::from_raw_mode(0o666)));
+        if !self.descriptors.contains_key(&slot) {
+            return;
+        }
+        self.call(0, &on_descriptor(Io::Write(0, len, 1)));
+        self.call(0, &on_descriptor(Io::Load(0, len)));
+        self.switch_to((mount + 1) % self.system.layout.mounts);
+        self.call(0, &Call::Io(Target::Path(path), Io::Write(0, 2 * len, 2)));
+        self.switch_to(mount);
+        for _ in 0..2 {
+            let io = self.random.pick(&[Io::Sendfile(0, 3 * len), Io::Load(0, 2 * len), Io::Store(len as u64, 1, 3)]);
+            self.lock_and_call(0, &on_descriptor(io));
+        }
+    }
+
+    /// The descriptor through which `call` uses pages that another mount has outdated, and that the kernel does not revalidate.
+    fn with_outdated_pages(&self, call: &Call) -> Option<Slot> {
+        let Call::Io(Target::Descriptor(slot), Io::Sendfile(..) | Io::Load(..) | Io::Store(..)) = call else { return None };
+        (!self.descriptors[slot].has_current_pages).then_some(*slot)
+    }
+
+    /// Takes a lock before each store into outdated pages, and before most reads of them.
+    fn lock_and_call(&mut self, user: u32, call: &Call) {
+        if let Some(slot) = self.with_outdated_pages(call)
+            && (matches!(call, Call::Io(_, Io::Store(..))) || !self.random.one_in(3))
+        {
+            self.call(user, &Call::Io(Target::Descriptor(slot), Io::Lock));
+        }
+        self.call(user, call);
     }
 
     fn step(&mut self) {
@@ -266,9 +323,12 @@ impl Round {
                 user = open.filter(|_| self.random.one_in(3)).map_or(user, |open| open.user);
                 Call::Metadata(target, self.random.metadata())
             }
-            _ => self.io(target, open.is_none_or(|open| open.has_current_pages)),
+            66 => return self.move_while_open(slot),
+            67 => return self.write_while_mapped(slot),
+            _ if open.is_some() && self.in_model(&target).is_some_and(|object| object.is_dir()) => self.random.relative(slot),
+            _ => self.io(target),
         };
-        self.call(user, &call);
+        self.lock_and_call(user, &call);
     }
 
     /// Continues the listing with this number, or begins one of `path`.
@@ -297,13 +357,14 @@ impl Round {
 
     /// For each listing, its names that `call` would add or remove.
     fn listed_names(&self, call: &Call) -> Vec<Vec<String>> {
+        let resolve = |path: &str| self.on_model.resolve(self.system.model(), path);
         let paths = match call {
-            Call::Open(_, path, ..) if !self.system.model().join(path).exists() => vec![path],
+            Call::Open(_, path, ..) if !resolve(path).exists() => vec![path],
             Call::Mkdir(path, _) | Call::Symlink(_, path) | Call::Link(_, path) | Call::Unlink(path) | Call::Rmdir(path) => vec![path],
             Call::Rename(from, to, _) => vec![from, to],
             _ => Vec::new(),
         };
-        let names_in = |listing: &Listing| paths.iter().filter_map(|path| listing.name_of(&self.system.model().join(path))).collect();
+        let names_in = |listing: &Listing| paths.iter().filter_map(|path| listing.name_of(&resolve(path))).collect();
         self.listings.values().map(names_in).collect()
     }
 
@@ -329,8 +390,13 @@ impl Round {
             let _ = fs::metadata(self.on_volume.path(root, target));
         }
         let mut found = as_user(user, || self.on_volume.execute(root, call));
+        let deadline = Instant::now() + PATIENCE;
+        while found != expected && self.with_outdated_pages(call).is_some() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(20));
+            found = as_user(user, || self.on_volume.execute(root, call));
+        }
         if let (Call::Rename(from, to, _), Err(Errno::STALE), 2..) = (call, &found, self.system.layout.mounts) {
-            [from, to].into_iter().for_each(|path| drop(fs::symlink_metadata(root.join(path))));
+            [from, to].into_iter().for_each(|path| drop(fs::symlink_metadata(self.on_volume.resolve(root, path))));
             found = as_user(user, || self.on_volume.execute(root, call));
         }
         if let (Ok(Value::Stat { mtime: ours, .. }), Ok(Value::Stat { mtime: theirs, .. })) = (&mut found, &mut expected)
@@ -353,6 +419,10 @@ impl Round {
             Call::Open(slot, _, flags, _) => {
                 self.descriptors.insert(*slot, Descriptor { mount, user, inode, has_current_pages: true, has_dirty_pages: false });
                 flags.contains(OFlags::TRUNC)
+            }
+            Call::Io(Target::Descriptor(slot), Io::Lock) => {
+                self.descriptors.entry(*slot).and_modify(|open| open.has_current_pages = true);
+                false
             }
             Call::Io(target, io) => {
                 if let (Target::Descriptor(slot), Io::Store(..) | Io::Msync) = (target, io) {
