@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 CACHE = Path(__file__).resolve().parents[2] / "target/guest"
-MODULES = ["virtio_pci", "virtio_blk", "9pnet_virtio", "9p", "crc32c_generic", "ext4", "xfs", "fuse", "loop"]
+MODULES = ["virtio_pci", "virtio_blk", "9pnet_virtio", "9p", "crc32c_generic", "ext4", "xfs", "fuse", "loop", "bridge", "veth"]
 STATUS = "guest: exit code "
 INIT = """#!/busybox sh
 set -e
@@ -30,6 +30,7 @@ mount -t proc none proc
 mount -t sysfs none sys
 mount -t cgroup2 none sys/fs/cgroup
 mount -t devtmpfs none dev
+mkdir dev/shm
 mount -t tmpfs none run
 mount -t tmpfs none var/log
 mount -t ext4 dev/vda var/tmp

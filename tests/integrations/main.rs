@@ -1,6 +1,7 @@
 //! Other software with ours: Kubernetes, NFS-Ganesha, Samba, and the data of etcd and GlusterFS. The scenarios are in the Python files
 //! beside this one, so the CSI driver is tested with another gRPC implementation than its own. `library` has applications.
 
+mod concurrent;
 mod kernels;
 mod library;
 #[path = "../support/mod.rs"]

@@ -18,8 +18,9 @@ const CONCURRENT: [&str; 2] = ["tests/promises", "tests/suites"];
 const DOCTESTED: &[&str] = &["brickraft-client", "brickraft-engine"];
 
 /// The seeded testers on real processes: program, and test.
-const TESTERS: [(&str, &str); 2] = [
+const TESTERS: [(&str, &str); 3] = [
     ("tests/fuse", "model::random_calls_give_the_same_results_as_on_ext4"),
+    ("tests/integrations", "concurrent::hosts_that_share_files_lose_no_update"),
     ("tests/volume", "faulty_disks::synced_data_survives_faulty_disks"),
 ];
 
