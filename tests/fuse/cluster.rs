@@ -78,6 +78,10 @@ impl Cluster {
         }
     }
 
+    pub fn pid(&self, server: usize) -> u32 {
+        self.servers[server].as_ref().expect("it runs").pid()
+    }
+
     pub fn signal(&self, servers: &[usize], signal: &str) {
         servers.iter().filter_map(|n| self.servers[*n].as_ref()).for_each(|server| server.signal(signal));
     }

@@ -190,10 +190,39 @@ def loss_is_reported():
             return
 
 
+def close_reports_lost_chunk_writes(server):
+    """Writes to a chunk wait for a frozen server while the head has them. Kills the process then, until that has lost one."""
+    offsets = [n << 20 for n in (12, 13, 14)]
+    for attempt in range(10):
+        path = f"{here}/striped{attempt}"
+        writer = create(path, bytes(15 << 20))
+
+        def write(values):
+            for value in values:
+                for at in offsets:
+                    os.pwrite(writer, bytes([value]), at)
+                time.sleep(0.03)
+
+        # These earn the leases under which later writes are deferred.
+        write([1] * 10)
+        os.kill(server, signal.SIGSTOP)
+        writing = pool.submit(write, [2, 3, 4])
+        time.sleep(0.5)
+        kill(lambda: pool.submit(lambda: (time.sleep(0.2), os.kill(server, signal.SIGCONT))))
+        writing.result()
+        error, data = error_of(os.close, writer), content(path)
+        if any(data[at] != 4 for at in offsets):
+            assert error == errno.EIO, error
+            return print("lost chunk writes in attempt", attempt)
+    raise AssertionError("no write was lost")
+
+
 try:
     for step in steps:
         if step == "lose":
             loss_is_reported()
+        elif step.startswith("freeze="):
+            close_reports_lost_chunk_writes(int(step.removeprefix("freeze=")))
         else:
             state_survives({"kill": kill, "remount": remount}[step])
             load_survives({"kill": kill, "remount": remount}[step])

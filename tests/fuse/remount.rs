@@ -4,9 +4,7 @@ use crate::cluster::{Cluster, Mount, PATIENCE};
 use crate::support::dev::Dev;
 use crate::support::{BRICKRAFT, Unmount, command, output, run, text, wait_for};
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// A volume of three groups, a copy of the program to upgrade to, and a mount that is left alone.
 struct Setup {
@@ -51,35 +49,9 @@ fn a_remount_keeps_open_files_locks_and_writes() {
 #[test]
 fn a_supervised_mount_survives_kills_and_reports_lost_writes() {
     let setup = Setup::new();
-    let mut mount = setup.exercise("supervise", &["remount", "kill", "lose"]);
+    let mut mount = setup.exercise("supervise", &["remount", "kill", "lose", &format!("freeze={}", setup.cluster.pid(2))]);
     assert!(mount.process.stop(PATIENCE), "{}", mount.process.log());
     assert_eq!(fs::read_dir(&mount.dir).expect("SIGTERM has unmounted it").count(), 0);
-}
-
-#[test]
-fn close_reports_the_writes_to_chunks_that_a_crash_has_lost() {
-    let cluster = Cluster::start();
-    cluster.create("v", 1, &[0, 1]);
-    let mount = cluster.mount("v", "mnt", "supervise");
-    let (path, offsets, pid) = (mount.dir.join("striped"), [12 << 20, 13 << 20], remount(&mount.dir));
-    let file = fs::File::create(&path).expect("create");
-    let write = |byte| offsets.iter().try_for_each(|at| file.write_all_at(&[byte], *at));
-    file.write_all_at(&vec![0; 14 << 20], 0).and_then(|()| file.sync_all()).and_then(|()| write(1)).expect("write");
-    // The head's server keeps answering. The last write waits in the mount, behind an unanswered one.
-    cluster.signal(&[1], "STOP");
-    let written = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| (2..=4).try_for_each(|byte| write(byte).map(|()| std::thread::sleep(Duration::from_millis(30)))));
-        std::thread::sleep(Duration::from_millis(500));
-        run(&mut command(["kill", "-KILL", &pid]));
-        cluster.signal(&[1], "CONT");
-        writer.join().expect("no panic")
-    });
-    // Rust ignores the result of close(2).
-    let closed = command(["python3", "-c", "import os; os.close(0)"]).stdin(file).output().expect("run");
-    let content = fs::read(path).expect("read");
-    let is_lost = offsets.iter().any(|at| content[*at as usize] != 4);
-    println!("lost: {is_lost}, written: {written:?}");
-    assert!(!is_lost || written.is_err() || text(&closed.stderr).contains("[Errno 5]"), "{closed:?}");
 }
 
 #[test]

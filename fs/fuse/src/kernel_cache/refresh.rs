@@ -174,9 +174,7 @@ impl Refresher {
         }
         let target = state.pages.stale;
         drop(state);
-        if !self.await_drop(caller, file, target)? {
-            return Ok(Some(attr));
-        }
+        self.await_drop(caller, file, target)?;
         let mut state = file.state();
         if state.truncations != truncations {
             return Ok(None);
@@ -193,10 +191,10 @@ impl Refresher {
         Ok(self.notifier.stat(file.ino, target))
     }
 
-    /// Waits until `target` drops are done. False if they have stalled.
-    fn await_drop(&self, caller: &Caller, file: &Arc<OpenFile>, target: u64) -> Res<bool> {
+    /// Waits until `target` drops are done.
+    fn await_drop(&self, caller: &Caller, file: &Arc<OpenFile>, target: u64) -> Res<()> {
         if file.state().pages.dropped >= target {
-            return Ok(true);
+            return Ok(());
         }
         let (_permit, began) = (self.waiters.admit(caller)?, Instant::now());
         let (mut progressed, mut transfers) = (began, 0);
@@ -204,7 +202,7 @@ impl Refresher {
             file.start_drop(&self.notifier);
             let state = file.wait_while(INTERRUPT_POLL, |state| state.pages.dropped < target);
             if state.pages.dropped >= target {
-                return Ok(true);
+                return Ok(());
             }
             if std::mem::replace(&mut transfers, state.pages.ended) < state.pages.begun {
                 progressed = Instant::now();
@@ -216,9 +214,13 @@ impl Refresher {
             if caller.is_interrupted(false) || caller.limit(|| true).is_some_and(|limit| began.elapsed() > limit) {
                 return Err(Errno::EINTR);
             }
-            if progressed.elapsed() > if self.waiters.may_fill_a_ring() { CROWDED_STALL_MAX } else { STALL_MAX } {
-                tracing::warn!(path = ?self.path(file.ino), "the kernel has not dropped a file's outdated pages; a read may return old data");
-                return Ok(false);
+            // The READ that holds a page lock may be queued behind the waiters. Those that try again are queued behind it.
+            if progressed.elapsed() > CROWDED_STALL_MAX && self.waiters.may_fill_a_ring() {
+                return Err(Errno::EINTR);
+            }
+            if progressed.elapsed() > STALL_MAX {
+                tracing::warn!(path = ?self.path(file.ino), "the kernel has not dropped a file's outdated pages; reads fail with EIO");
+                return Err(Errno::EIO);
             }
         }
     }
