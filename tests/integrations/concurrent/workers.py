@@ -71,6 +71,7 @@ class Workers:
 
         def child() -> None:
             random.seed(seed)
+            os.setsid()
             os.umask(0)
             with open(self.history_file, "ab", buffering=0) as file:
                 load.fs, load.host, load.rank = host.access(host.path), host.name, rank
@@ -94,7 +95,7 @@ class Workers:
         self.join()
 
     def start(self) -> None:
-        # A lost lock fences its user. With few users, one process's loss would hide the missing fence of another.
+        # Each has its own session and a random user, or the fence after one's lost lock would hide another's missing fence.
         for rank, control in enumerate(self.controls):
             self.fork(rank, lambda: work(self.load, control, self.cluster.slowdown), FIRST_UID + random.randrange(1000))
 
