@@ -21,24 +21,24 @@ fn vacancy(session: &Session, at: &Location, kind: FileKind) -> Result<(Gfid, By
 }
 
 /// Creates a file with this gfid, which the volume may move to another bucket, and opens it.
-pub(crate) fn create_file(session: &Session, at: &Location, gfid: Gfid, mut mode: u32) -> Result<Attr> {
+pub(crate) fn create_file(session: &Session, at: &Location, gfid: Gfid, mut mode: u32, is_exclusive: bool) -> Result<Attr> {
     let ((parent, name), User { uid, gid }) = (vacancy(session, at, FileKind::File)?, session.identity.user);
     if is_set_gid_program(mode) && at.dir().mode & SET_GID != 0 && !session.identity.acts_as_member(at.dir().gid) {
         mode &= !SET_GID;
     }
-    session.make(Fop::Create { parent, name, gfid, mode: mode & 0o7777, uid, gid, open: true })
+    session.make(Fop::Create { parent, name, gfid, mode: mode & 0o7777, uid, gid, open: true }, is_exclusive)
 }
 
 pub(crate) fn create_dir(session: &Session, path: &Path, mode: u32) -> Result<()> {
     let (parent, name) = vacancy(session, &locate(session, path, Follow::Never)?, FileKind::Dir)?;
     let (gfid, User { uid, gid }) = (Gfid::in_bucket(Gfid::directory_bucket(parent, &name), random()), session.identity.user);
-    session.make(Fop::MkDir { parent, name, gfid, mode: mode & 0o1777, uid, gid }).map(drop)
+    session.make(Fop::MkDir { parent, name, gfid, mode: mode & 0o1777, uid, gid }, true).map(drop)
 }
 
 pub(crate) fn symlink(session: &Session, target: &Path, link: &Path) -> Result<()> {
     let (target, User { uid, gid }) = (checked_path(target)?, session.identity.user);
     let (parent, name) = vacancy(session, &locate(session, link, Follow::Never)?, FileKind::Symlink)?;
-    session.make(Fop::Symlink { parent, name, gfid: Gfid::in_bucket(parent.bucket(), random()), target, uid, gid }).map(drop)
+    session.make(Fop::Symlink { parent, name, gfid: Gfid::in_bucket(parent.bucket(), random()), target, uid, gid }, true).map(drop)
 }
 
 pub(crate) fn hard_link(session: &Session, original: &Path, link: &Path) -> Result<()> {

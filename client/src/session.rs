@@ -70,8 +70,8 @@ impl Session {
     }
 
     /// Creates an object, with the umask and with what it inherits from its directory.
-    pub(crate) fn make(&self, fop: Fop) -> Result<Attr> {
-        attr_of(self.volume.in_order_as(&self.caller(), &[Step::Make { fop, umask: self.umask }], &[]))
+    pub(crate) fn make(&self, fop: Fop, is_exclusive: bool) -> Result<Attr> {
+        attr_of(self.volume.in_order_as(&self.caller().exclusive(is_exclusive), &[Step::Make { fop, umask: self.umask }], &[]))
     }
 
     /// The step that precedes a change of a file's content or owner.

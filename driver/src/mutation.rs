@@ -132,6 +132,12 @@ mutations! {
     AcceptRecalledGrant,
     /// A removal does not recall the right to cache the object's names.
     KeepRemovedName,
+    /// A primary does not wait for the holders of the exclusive lease, or of an earlier primary's leases.
+    IgnoreRoster,
+    /// The deferred changes of a revoked session are applied unchecked.
+    IgnoreRevocation,
+    /// A process that has lost a lock goes on changing other files.
+    IgnoreLostLock,
 }
 
 mutations! {

@@ -49,6 +49,8 @@ pub enum Scenario {
     IdleMount,
     /// A mount with deferred changes is paused or cut off: see [`crate::absent_mount`].
     AbsentMount,
+    /// The same while another mount changes its files: see [`crate::revocation`].
+    Revocation,
     /// Three mounts that work in one directory, and one fault: see [`crate::busy_directory`].
     BusyDirectory,
     /// Two groups, two mounts and no fault: see [`crate::rename_race`].
@@ -136,6 +138,7 @@ impl Scenario {
         Self::TreeScan,
         Self::IdleMount,
         Self::AbsentMount,
+        Self::Revocation,
         Self::BusyDirectory,
         Self::RenameRace,
         Self::Resume,
@@ -187,6 +190,7 @@ pub async fn play(scenario: Scenario, wanted: &[Fault]) {
         Scenario::Streaming => return crate::streaming::play().await,
         Scenario::IdleMount => return crate::idle_mount::play().await,
         Scenario::AbsentMount => return crate::absent_mount::play().await,
+        Scenario::Revocation => return crate::revocation::play().await,
         Scenario::TreeScan => return crate::tree_scan::play().await,
         Scenario::BusyDirectory => return crate::busy_directory::play().await,
         Scenario::RenameRace => return crate::rename_race::play().await,

@@ -28,6 +28,7 @@ mod promises;
 mod racks;
 mod rename_race;
 mod resume;
+mod revocation;
 mod round_trips;
 mod runner;
 mod scenario;

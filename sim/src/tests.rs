@@ -22,6 +22,7 @@ const SEEDS: &[(Scenario, u64)] = &[
     (Scenario::TreeScan, 12),
     (Scenario::IdleMount, 12),
     (Scenario::AbsentMount, 12),
+    (Scenario::Revocation, 200),
     (Scenario::BusyDirectory, 20),
     (Scenario::RenameRace, 10),
     (Scenario::Resume, 24),
@@ -117,6 +118,9 @@ const fn revealing_scenario(bug: Bug) -> Scenario {
         Bug::Snapshot(SnapshotMutation::ReclaimAfterRestore) => return Scenario::StalledReclaim,
         Bug::Snapshot(_) => return Scenario::Snapshots,
         Bug::Checksum(_) => return Scenario::BitRot,
+        Bug::Lease(LeaseMutation::IgnoreRoster | LeaseMutation::IgnoreRevocation | LeaseMutation::IgnoreLostLock) => {
+            return Scenario::Revocation;
+        }
         Bug::Lease(_) => return Scenario::SharedDirectory,
     };
     match mutation {

@@ -8,6 +8,7 @@ pub(crate) use text::size;
 use super::Context_;
 use anyhow::Result;
 use brickraft_management::address::{host_of, is_loopback};
+use brickraft_management::incident::Incident;
 use brickraft_management::node::ServerConfig;
 use brickraft_management::node::join::is_member;
 use brickraft_management::pool::PoolReport;
@@ -44,6 +45,8 @@ struct Answer {
     pool: Option<PoolReport>,
     #[serde(default, skip_serializing_if = "SnapshotReport::is_empty")]
     snapshots: SnapshotReport,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    incidents: Vec<Incident>,
     /// What the server has found in records that the survey does not include.
     #[serde(default, skip_serializing)]
     findings: Vec<Finding>,

@@ -4,6 +4,7 @@ use super::here::Here;
 use super::{Answer, Report};
 use crate::print::table;
 use brickraft_fs::volume::rebalance::RebalanceState;
+use brickraft_management::incident::Incident;
 use brickraft_management::survey::{BrickState, Finding, Heal, Server, Severity, Survey, Volume};
 use std::collections::BTreeSet;
 
@@ -13,8 +14,8 @@ const HOSTS_MAX: usize = 4;
 /// `usual` is the server that is asked first.
 pub(super) fn report(r: &Report, usual: &str) -> String {
     let mut parts = vec![findings(&r.verdict.state, &r.verdict.findings)];
-    if let Some(Answer { survey, pool, snapshots, .. }) = &r.cluster {
-        parts.extend([servers(survey), volumes(survey), heals(survey), moves(survey)]);
+    if let Some(Answer { survey, pool, snapshots, incidents, .. }) = &r.cluster {
+        parts.extend([reported(incidents), servers(survey), volumes(survey), heals(survey), moves(survey)]);
         parts.extend(crate::volume::snapshot::status::sections(snapshots));
         parts.extend(pool.iter().flat_map(crate::racks::status));
     }
@@ -40,6 +41,14 @@ fn findings(state: &str, findings: &[Finding]) -> String {
         lines.filter(|line| typed.insert(line.clone())).for_each(|line| text.push_str(&line));
     }
     text
+}
+
+fn reported(incidents: &[Incident]) -> String {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let line = |Incident { time, volume, host, what }: &Incident| {
+        format!("-  {} min ago, a mount of {volume} on {host}: {what}\n", now.saturating_sub(*time) / 60)
+    };
+    incidents.iter().map(line).collect()
 }
 
 pub(crate) fn size(bytes: u64) -> String {

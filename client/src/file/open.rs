@@ -91,7 +91,7 @@ impl OpenOptions {
                 let gfid = Gfid::in_bucket(at.dir().gfid.bucket(), brickraft_driver::random());
                 // Taken first, so that the file reports a failure of its deferred creation.
                 let errors = session.errors().open(gfid);
-                return match create_file(session, &at, gfid, self.mode.unwrap_or(0o666)) {
+                return match create_file(session, &at, gfid, self.mode.unwrap_or(0o666), self.create_new) {
                     Err(Errno::EEXIST) if !self.create_new => Err(Errno::ESTALE),
                     created => Ok(File::new(session, path, created?, self, errors)),
                 };

@@ -7,6 +7,7 @@ use brickraft_net_transport::client::Connection;
 use brickraft_net_transport::frame::Preface;
 use brickraft_net_transport::resolver::resolve;
 use brickraft_vocabulary::fop::{Gfid, StatFs};
+use brickraft_vocabulary::session::{HeartbeatHello, Tagged};
 use brickraft_vocabulary::wire::{ClientHello, FEATURES, NoticeHello, SessionHello};
 use brickraft_volume::network::{self, Network, Unanswered};
 use brickraft_volume::record::VolumeView;
@@ -28,11 +29,14 @@ struct Tcp(Speaker);
 
 impl Tcp {
     fn open(&self, address: &str, preface: Preface, hello: &impl Serialize, timeout: Duration) -> io::Result<Stream> {
-        let hello = postcard::to_allocvec(hello).expect("plain data");
+        self.open_encoded(address, preface, &postcard::to_allocvec(hello).expect("plain data"), timeout)
+    }
+
+    fn open_encoded(&self, address: &str, preface: Preface, hello: &[u8], timeout: Duration) -> io::Result<Stream> {
         let connection = match &self.0 {
-            Speaker::With(credential) => credential.connect(address, preface, &hello, timeout),
-            Speaker::Server(pool) => Connection::open_with(address, connector(pool).as_ref(), preface, &hello, timeout),
-            Speaker::Anybody | Speaker::User => Connection::open(address, preface, &hello, timeout),
+            Speaker::With(credential) => credential.connect(address, preface, hello, timeout),
+            Speaker::Server(pool) => Connection::open_with(address, connector(pool).as_ref(), preface, hello, timeout),
+            Speaker::Anybody | Speaker::User => Connection::open(address, preface, hello, timeout),
         };
         connection.map(Stream)
     }
@@ -93,6 +97,10 @@ impl Network for Tcp {
 
     fn session(&self, address: &str, hello: &SessionHello, timeout: Duration) -> io::Result<Box<dyn network::Notices>> {
         Ok(Box::new(self.open(address, Preface::Session, hello, timeout)?))
+    }
+
+    fn heartbeats(&self, address: &str, hello: &HeartbeatHello, timeout: Duration) -> io::Result<Box<dyn network::Connection>> {
+        Ok(Box::new(self.open_encoded(address, Preface::Session, &hello.encode(), timeout)?))
     }
 
     fn notices(&self, address: &str, hello: &NoticeHello, timeout: Duration) -> io::Result<Box<dyn network::Notices>> {

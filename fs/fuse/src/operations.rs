@@ -171,7 +171,7 @@ impl FileSystem for Edge {
     /// kernel can say whether the caller may open it. It looks the name up anew on this answer, checks, opens and truncates.
     fn create(&self, asker: Asker, (parent, name): Name<'_>, (mode, umask): (u32, u32), flags: OFlags) -> Res<(Entry, Open)> {
         let (asker, owner) = self.idmap.creator(asker);
-        let (caller, ticket) = (&asker.caller(), self.ticket());
+        let (caller, ticket) = (&asker.caller().exclusive(flags.contains(OFlags::EXCL)), self.ticket());
         let parent = self.dir_to_change(parent)?;
         let (name, mode, User { uid, gid }) = (Bytes::copy_from_slice(name), mode & 0o7777, owner);
         for _ in 0..CREATE_TRIES {

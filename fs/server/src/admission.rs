@@ -87,6 +87,10 @@ impl Rights {
         }
     }
 
+    pub(crate) fn squashes(&self) -> bool {
+        self.state().squash != Squash::default()
+    }
+
     /// Changes which users are squashed.
     pub fn set_squash(&self, squash: Squash) {
         self.state().squash = squash;
@@ -154,6 +158,14 @@ impl Admission {
         self.rights.access() == Access::Denied
     }
 
+    pub(crate) fn may_read(&self) -> bool {
+        matches!(self.rights.access(), Access::Full | Access::ReadOnly)
+    }
+
+    pub(crate) fn rights(&self) -> Arc<Rights> {
+        self.rights.clone()
+    }
+
     pub(crate) fn scope(&self) -> Option<Arc<[ProjectId]>> {
         self.rights.state().scope.clone()
     }
@@ -187,7 +199,7 @@ impl Admission {
 
     /// Whether some users are squashed. A kernel may cache only what is the same for all of its users.
     pub(crate) fn squashes(&self) -> bool {
-        self.rights.state().squash != Squash::default()
+        self.rights.squashes()
     }
 
     /// The anonymous user that `user` counts as, if any.

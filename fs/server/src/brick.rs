@@ -123,12 +123,14 @@ struct Open {
 pub struct BrickServer {
     pub(crate) id: BrickId,
     pub(crate) clock: Clock,
-    node_lease: Arc<NodeLease>,
+    pub(crate) me: Weak<Self>,
+    pub(crate) node_lease: Arc<NodeLease>,
     open: RefCell<Option<Open>>,
     sinks: RefCell<BTreeMap<u64, Sink>>,
     last_number: Cell<u64>,
     pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) sessions: RefCell<Sessions>,
+    pub(crate) roster: crate::roster::RosterState,
     pub(crate) leases: Rc<LeaseManager>,
     pub(crate) open_files: OpenFiles,
     pub(crate) projects: crate::projects::ProjectState,
@@ -156,7 +158,9 @@ impl BrickServer {
                 task::sleep(EXPIRY_INTERVAL).await;
             }
         });
-        Rc::new(Self {
+        Rc::new_cyclic(|me| Self {
+            me: me.clone(),
+            roster: Default::default(),
             id,
             clock,
             node_lease,
@@ -197,6 +201,7 @@ impl BrickServer {
     /// Closes the brick. Mounts stay connected, and are told to retry.
     pub fn close(&self) {
         drop(self.open.take());
+        self.follow_tenure();
         for sink in self.sinks.borrow().values() {
             if let Sink::Pipeline(collector) = sink {
                 collector.fail(ReplicaError::Busy);
@@ -219,7 +224,9 @@ impl BrickServer {
         if *self.config.borrow() != *config {
             self.config.send_replace(config.clone());
         }
+        self.follow_tenure();
         self.deliver(ReplicaEvent::Config(config.clone()));
+        self.review_roster();
     }
 
     /// Gives the core an event and carries out its outputs; false if the brick is closed.
@@ -230,6 +237,9 @@ impl BrickServer {
         let lease = self.node_lease.until(open.core.group().epoch);
         if std::mem::replace(&mut open.lease, lease) != lease {
             open.core.handle(now, wall, ReplicaEvent::Lease(lease));
+        }
+        if matches!(event, ReplicaEvent::ProposalDone { committed: Some(false), .. }) {
+            self.roster.set_handing_over(false);
         }
         open.host.observe_event(now, &event);
         open.core.handle(now, wall, event);
@@ -272,7 +282,12 @@ impl BrickServer {
             ReplicaOutput::ToPeer { to, msg, payload } => {
                 open.host.send_to_peer(to, Message::encode(0, &msg, payload).with_checksum(open.core.format_level()))
             }
-            ReplicaOutput::Propose(proposal) => open.host.propose(proposal),
+            ReplicaOutput::Propose(proposal) => {
+                if proposal.new.primary != self.id {
+                    self.roster.set_handing_over(true);
+                }
+                open.host.propose(proposal);
+            }
             ReplicaOutput::Admin { id, info } => _ = open.admin.remove(&id)?.send(info),
             ReplicaOutput::Left { .. } => open.leaving.drain(..).for_each(|to| _ = to.send(())),
             ReplicaOutput::Recreate => return Some(Closed::Emptied),

@@ -10,11 +10,12 @@ use crate::admission::Admission;
 use crate::brick::{BrickServer, Response, Route, Sink};
 use crate::leases::Operations;
 use crate::root_group::{Credentials, GroupCheck};
+use crate::roster::Fence;
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::{now, task};
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::copy::is_source;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply, TimeSpec};
 use brickraft_vocabulary::steps::{Outcome, Step, fits};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::SeveralAnswer;
@@ -60,6 +61,8 @@ pub(crate) struct CompoundExecutor<'a> {
     route: Route,
     responses: mpsc::UnboundedReceiver<Response>,
     last_request: u64,
+    /// Set while a deferred operation of a revoked session runs, with its time.
+    fenced: Option<(Fence, TimeSpec)>,
     /// The supplementary groups that came with the current request.
     pub groups: Option<Vec<u32>>,
     /// The core has not answered the last operation, which may still be in flight.
@@ -76,6 +79,7 @@ impl<'a> CompoundExecutor<'a> {
             admission,
             responses,
             last_request: 0,
+            fenced: None,
             groups: None,
             has_timed_out: false,
         }
@@ -87,9 +91,11 @@ impl<'a> CompoundExecutor<'a> {
         if session == self.session {
             self.server.check_boundary(self.admission, &fop, &payload)?;
         }
+        let (fence, time) = self.fenced.filter(|_| session == self.session).unzip();
+        fence.map_or(Ok(()), |fence| self.server.check_fence(fence, position.op, &fop, payload.len()))?;
         self.last_request += 1;
         let request = position.request((self.route.conn, self.last_request), session, through, fop, payload);
-        if !self.server.deliver(ReplicaEvent::Client(request)) {
+        if !self.server.deliver(ReplicaEvent::Client(ClientRequest { time, ..request })) {
             return Err(ReplicaError::Busy);
         }
         loop {
@@ -202,11 +208,25 @@ impl<'a> CompoundExecutor<'a> {
         match step.settle(answers).map_err(ReplicaError::Errno)? {
             // The request's own permit does not cover this change of the mode, since it is rarely needed.
             Some(fop) if step.fop().is_none() => {
-                let permit = Box::pin(self.server.permit(self.admission, self.session, &Operations::one(&fop, 0))).await;
+                let permit = Box::pin(self.server.permit(self.admission, self.session, &Operations::one(&fop, 0))).await?;
                 self.operation(user, position, step.through(), fop, payload).await.inspect(|_| permit.finish())
             }
             Some(fop) => self.operation(user, position, step.through(), fop, payload).await,
             None => Ok((Reply::Done, Bytes::new())),
+        }
+    }
+
+    /// The same, but a deferred operation is checked against the `fence`.
+    async fn fenced_step(&mut self, user: Option<User>, position: Position, fence: Option<Fence>, step: &Step, payload: Bytes) -> Answer {
+        let late = if let Step::Late { fop, time, .. } = step { fence.map(|fence| (fence, fop, *time)) } else { None };
+        self.fenced = late.map(|(fence, _, time)| (fence, time));
+        let answer = self.step(user, position, step, payload).await;
+        self.fenced = None;
+        match (answer, late) {
+            (Err(ReplicaError::Errno(e)), Some((fence, fop, _))) => {
+                Err(ReplicaError::Errno(self.server.fence_dependents(fence, fop, e).await?))
+            }
+            (answer, _) => answer,
         }
     }
 
@@ -215,6 +235,7 @@ impl<'a> CompoundExecutor<'a> {
         &mut self,
         user: Option<User>,
         position: Position,
+        fence: Option<Fence>,
         steps: &[Step],
         mut payload: Bytes,
     ) -> (SeveralAnswer, Bytes) {
@@ -232,7 +253,7 @@ impl<'a> CompoundExecutor<'a> {
             }
             let answer = match listings.pop_front() {
                 Some(listing) => listing,
-                None => self.step(user, position.step(index), step, payload.split_to(step.bytes())).await,
+                None => self.fenced_step(user, position.step(index), fence, step, payload.split_to(step.bytes())).await,
             };
             match answer {
                 Ok(done) => outcomes.push(split_payload(Ok(done), &mut data)),

@@ -48,7 +48,7 @@ impl RecallChannel {
     }
 
     /// False if the session has opened a newer channel.
-    fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.manager.recall_channels.borrow().get(&self.session).is_some_and(|wake| Rc::ptr_eq(wake, &self.wake))
     }
 
@@ -88,9 +88,10 @@ impl LeaseManager {
     }
 
     /// The same for a change that may let waiting requests run.
-    pub(crate) fn release(&self, change: impl FnOnce(&mut LeaseTable)) {
-        self.update(change);
+    pub(crate) fn release<T>(&self, change: impl FnOnce(&mut LeaseTable) -> T) -> T {
+        let result = self.update(change);
         self.released.notify_waiters();
+        result
     }
 
     pub(crate) fn open_recall_channel(self: &Rc<Self>, session: u64, host: &str) -> RecallChannel {

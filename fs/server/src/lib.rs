@@ -16,6 +16,7 @@
 //! | `projects` | confines connections to their directories, and holds writers back until the quota allows them |
 //! | `snapshots` | saves the old state before a change, and serves it |
 //! | `node_lease` | tells the brick until when it may serve |
+//! | `roster` | grants sessions, waits for absent mounts, and fences revoked ones |
 //! | `replica`, `directory` | hide the type of the disk; adapt a brick in a directory |
 //!
 //! [`Rights`], [`FlowControl`] and [`NodeLease`] are shared with other threads. None of their locks is held during a disk access, so a
@@ -40,6 +41,7 @@ mod projects;
 mod replica;
 mod requests;
 mod root_group;
+mod roster;
 mod session_keys;
 mod sessions;
 mod snapshots;
@@ -54,6 +56,8 @@ pub use brick::{BrickServer, Closed, Host, Status};
 pub use flow_control::{Account, FlowControl};
 pub use node_lease::NodeLease;
 pub use replica::{Completions, Core, Files, Replica};
+#[doc(hidden)]
+pub use roster::{HeartbeatTable, REVOCATION_PREFIX, RecordChange, SessionStore};
 pub use session_keys::{KeyCheck, SessionKeys};
 #[doc(hidden)]
 pub use snapshots::{SnapshotCall, SnapshotReport, Stage};

@@ -1,5 +1,6 @@
 //! The connection on which the server speaks to a mount: new configurations of the group, lease recalls and heartbeats. A server that
-//! stops waits until its mounts have heard which brick is the next primary.
+//! stops waits until its mounts have heard which brick is the next primary. While a session sends heartbeats to the server, none are
+//! needed here.
 //!
 //! During a snapshot's barrier, a recall of no buckets takes the place of the heartbeat. The mount keeps its leases, delivers its deferred
 //! changes, and writes through until the next heartbeat.
@@ -11,6 +12,7 @@ use brickraft_brick::replica::ReplicaEvent;
 use brickraft_driver::mutation::SnapshotMutation;
 use brickraft_driver::task;
 use brickraft_vocabulary::leases::Recall;
+use brickraft_vocabulary::session::{SessionNotice, Tagged};
 use brickraft_vocabulary::wire::{IDLE, NOT_YET, NOTICE, Notice, SILENCE_MAX};
 use bytes::Bytes;
 use std::io;
@@ -33,12 +35,12 @@ impl BrickServer {
         if admission.is_denied() {
             return Ok(());
         }
-        admission.until_disconnected(self.send_notices(session, admission.host(), connection)).await
+        admission.until_disconnected(self.send_notices(session, admission, connection)).await
     }
 
-    async fn send_notices(&self, session: u64, host: &str, mut connection: Connection) -> io::Result<()> {
+    async fn send_notices(&self, session: u64, admission: &Admission, mut connection: Connection) -> io::Result<()> {
         let (mut config, mut stopping) = (self.config.subscribe(), self.stopping.subscribe());
-        let recalls = self.leases.open_recall_channel(session, host);
+        let (recalls, channel) = (self.leases.open_recall_channel(session, admission.host()), self.roster.open_channel(session, admission));
         let (mut barriers, writer) = (self.snapshots.barrier.subscribe(), self.snapshots.writers.listen(session));
         let current_barrier = || self.barrier().map(|barrier| barrier.id).filter(|_| !SnapshotMutation::SkipLeaseRecall.is_on());
         // `told` is the barrier that the mount has last heard of.
@@ -49,8 +51,9 @@ impl BrickServer {
             let barrier = current_barrier();
             // Recalls and a flush take turns, since either may wait for the other.
             let is_barrier_due = told != barrier || (writer.flushed.get() != barrier && id % 2 == 0);
-            let recalled = if is_last || newer.is_some() || is_barrier_due { None } else { recalls.pending() };
-            let is_heartbeat = newer.is_none() && recalled.is_none();
+            let must_renew = !is_last && newer.is_none() && told == barrier && channel.must_renew.take();
+            let recalled = if is_last || must_renew || newer.is_some() || is_barrier_due { None } else { recalls.pending() };
+            let is_heartbeat = newer.is_none() && recalled.is_none() && !must_renew;
             if is_heartbeat && std::mem::replace(&mut told, barrier) != barrier {
                 writer.flushed.set(None);
             }
@@ -58,6 +61,7 @@ impl BrickServer {
             let encode = |notice| Message::encode(id, &notice, Bytes::new());
             let notice = match (newer, &recalled) {
                 (Some(config), _) => encode(Notice::Group(config)),
+                _ if must_renew => Message { id, head: SessionNotice::Renew.encode().into(), payload: Bytes::new() },
                 (None, None) if barrier.is_some() => encode(Notice::GiveBack(Vec::new())),
                 (None, None) => encode(Notice::Alive),
                 (None, Some(recalled)) if recalled.objects.is_empty() => encode(Notice::GiveBack(recalled.buckets.clone())),
@@ -81,13 +85,22 @@ impl BrickServer {
             self.deliver(ReplicaEvent::SessionAlive(session));
             let seen = self.barrier().map(|barrier| barrier.id);
             if recalls.pending().is_none() && [told, writer.flushed.get()] == [current_barrier(); 2] {
+                let heartbeat = async {
+                    task::sleep(until_heartbeat()).await;
+                    while seen.is_none() && recalls.is_current() && self.roster.has_heartbeats(session) {
+                        task::sleep(until_heartbeat()).await;
+                    }
+                };
                 tokio::select! {
                     biased;
                     _ = config.wait_for(|config| config.epoch > known_epoch) => {}
                     () = recalls.changed() => {}
                     _ = barriers.wait_for(|now| now.map(|now| now.id) != seen) => {}
                     _ = stopping.changed() => {}
-                    () = task::sleep(until_heartbeat()) => {}
+                    () = channel.wake.notified() => {}
+                    // The mount sends nothing unasked, so this is the end of the connection.
+                    _ = connection.incoming.next() => break,
+                    () = heartbeat => {}
                 }
             }
         }

@@ -15,6 +15,7 @@ use crate::transport::Message;
 use brickraft_brick::replica::{ClientRequest, ReplicaError, ReplicaEvent};
 use brickraft_driver::task;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::session::Conditions;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
 use brickraft_vocabulary::wire::SeveralAnswer;
@@ -157,6 +158,7 @@ impl<'a> Pipeline<'a> {
             permit.finish();
             return self.collector.respond(id, &Err(error), Bytes::new());
         }
+        let was_revoked = self.server.fence(self.session, Conditions::default()).is_some();
         let first = self.collector.begin(id, steps.len(), permit);
         for (index, step) in steps.iter().enumerate() {
             let Step::Late { fop, time, .. } = step else { unreachable!("the caller has checked") };
@@ -178,6 +180,10 @@ impl<'a> Pipeline<'a> {
                 None => self.server.preserve(self.admission, (self.session, position.op), (fop, &data)).await.err().or_else(check),
                 refusal => refusal,
             };
+            // The session was revoked while the request waited. Its retry is checked for conflicts.
+            if !was_revoked && self.server.fence(self.session, Conditions::default()).is_some() {
+                self.fail(ReplicaError::Busy);
+            }
             if self.failure().is_some() {
                 return;
             }

@@ -103,6 +103,7 @@ pub trait Core: ProjectControl {
         false
     }
     fn set_sync_interval(&mut self, _interval: Option<Duration>) {}
+    fn set_lock_expiry(&mut self, _expiry: Duration, _awaits_mounts: bool) {}
     #[doc(hidden)]
     fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
         None
@@ -209,6 +210,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn set_sync_interval(&mut self, interval: Option<Duration>) {
         Self::set_sync_interval(self, interval);
+    }
+    fn set_lock_expiry(&mut self, expiry: Duration, awaits_mounts: bool) {
+        Self::set_lock_expiry(self, expiry, awaits_mounts);
     }
     fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
         Self::snapshots(self)

@@ -21,6 +21,7 @@ use brickraft_vocabulary::fop::{Errno, Fop, Reply};
 use brickraft_vocabulary::inspection::Inspection;
 use brickraft_vocabulary::leases::LeaseRequest;
 use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::session::{Conditions, SessionRequest, Tagged};
 use brickraft_vocabulary::snapshot::STILL_SAVING;
 use brickraft_vocabulary::steps::{Step, fits};
 use brickraft_vocabulary::user_groups;
@@ -166,6 +167,7 @@ struct Request {
     no_atime: NoAtime,
     payload: Bytes,
     leases: Option<LeaseRequest>,
+    conditions: Conditions,
 }
 
 /// Reads and dispatches the requests of one connection.
@@ -197,9 +199,15 @@ impl<'a> Reader<'a> {
 
     /// Breaks when the mount ends its session.
     async fn dispatch(&mut self, Message { id, head, payload }: Message) -> io::Result<ControlFlow<()>> {
-        let (leases, head) = LeaseRequest::decode(&head).map_err(|e| invalid("lease request", e))?;
+        if let (Some(request), _) = SessionRequest::split(&head).map_err(|e| invalid("session request", e))? {
+            let reply = Box::pin(self.server.answer_session_request(self.admission, self.session, request)).await;
+            self.responses.push(Message { id, head: reply.encode().into(), payload: Bytes::new() });
+            return Ok(ControlFlow::Continue(()));
+        }
+        let (conditions, head) = Conditions::split(&head).map_err(|e| invalid("conditions", e))?;
+        let (leases, head) = LeaseRequest::decode(head).map_err(|e| invalid("lease request", e))?;
         let (message, Behind { hold, user }, no_atime) = ClientMessage::read_with(head).map_err(|e| invalid("request", e))?;
-        let request = Request { id, user, no_atime, payload, leases };
+        let request = Request { id, user, no_atime, payload, leases, conditions: conditions.unwrap_or_default() };
         if self.admission.squashes() {
             self.executor().groups = user_groups::decode(head);
         }
@@ -228,6 +236,7 @@ impl<'a> Reader<'a> {
                 self.server.sessions.borrow_mut().goodbye(self.session);
                 self.server.leases.release(|table| table.leave(self.session));
                 self.server.end_session(self.session);
+                Box::pin(self.server.release_session(self.session, None)).await;
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -255,11 +264,16 @@ impl<'a> Reader<'a> {
         self.server.pass_barrier(changes.peek().copied()).await;
         let is_done = self.server.preserve_all(self.admission, (self.session, user), changes).await;
         if !is_done {
-            self.pipeline().drain().await;
-            self.pipeline().fail(ReplicaError::Busy);
-            self.respond(id, &ServerMessage::Err(ReplicaError::Busy), STILL_SAVING.into());
+            self.refuse_sequence(id, ReplicaError::Busy, STILL_SAVING.into()).await;
         }
         is_done
+    }
+
+    /// Has the mount retry a request, and those that follow it in its pipeline.
+    async fn refuse_sequence(&mut self, id: u64, error: ReplicaError, payload: Bytes) {
+        self.pipeline().drain().await;
+        self.pipeline().fail(error.clone());
+        self.respond(id, &ServerMessage::Err(error), payload);
     }
 
     /// A mount learns of projects when it renews its leases, so it defers nothing for long without knowing of them.
@@ -276,7 +290,9 @@ impl<'a> Reader<'a> {
     }
 
     fn grant_exclusive(&self) -> bool {
-        self.server.may_lease(self.admission, self.session, None) && self.server.sessions.borrow_mut().grant_exclusive(now(), self.session)
+        self.server.may_lease(self.admission, self.session, None)
+            && self.server.roster.has_only(self.session)
+            && self.server.sessions.borrow_mut().grant_exclusive(now(), self.session)
     }
 
     fn renew_leases(&self, id: u64) {
@@ -290,7 +306,7 @@ impl<'a> Reader<'a> {
     }
 
     async fn operation(&mut self, request: Request, position: Position, through: Through, fop: Fop) {
-        let Request { id, user, no_atime, payload, .. } = request;
+        let Request { id, user, no_atime, payload, conditions, .. } = request;
         self.window.reserve(id, fop.answer_bytes());
         if let Some(refusal) = self.admission.refusal(&fop) {
             return self.reply(id, Err(refusal));
@@ -303,10 +319,13 @@ impl<'a> Reader<'a> {
         if !self.preserve(id, user, [(&fop, &payload[..])].into_iter()).await {
             return;
         }
-        let planned = Operations::one(&fop, payload.len());
+        let planned = Operations::one(&fop, payload.len()).under(conditions);
         self.server.prefetch_for(self.session, &planned).await;
         self.server.prepare_projects(self.admission, self.session, [(&fop, &payload[..], false)].into_iter()).await;
-        let permit = self.server.permit(self.admission, self.session, &planned).await;
+        let permit = match self.server.permit(self.admission, self.session, &planned).await {
+            Ok(permit) => permit,
+            Err(e) => return self.reply(id, Err(e)),
+        };
         self.server.core(|core| core.files().prepare_atime(&fop, no_atime));
         if self.admission.checks(user, &fop) || self.admission.scope().is_some() {
             let answer = Box::pin(self.executor().operation(user, position, through, fop, payload)).await;
@@ -327,9 +346,9 @@ impl<'a> Reader<'a> {
     }
 
     async fn compound(&mut self, request: Request, position: Position, steps: &[Step]) {
-        let Request { id, user, no_atime, payload, mut leases } = request;
+        let Request { id, user, no_atime, payload, mut leases, conditions } = request;
         leases.iter_mut().for_each(|leases| self.server.restrict_leases(self.admission, self.session, leases));
-        let planned = Operations::compound(steps, leases.as_ref().filter(|_| !position.retry));
+        let planned = Operations::compound(steps, leases.as_ref().filter(|_| !position.retry)).under(conditions);
         let fops = steps.iter().filter_map(Step::fop);
         steps.iter().for_each(|step| self.window.reserve(id, step.answer_bytes()));
         self.server.prefetch_for(self.session, &planned).await;
@@ -337,18 +356,22 @@ impl<'a> Reader<'a> {
         if !self.preserve(id, user, operations(steps, &payload).map(|(fop, payload, _)| (fop, payload))).await {
             return;
         }
-        let mut permit = self.server.permit(self.admission, self.session, &planned).await;
+        let mut permit = match self.server.permit(self.admission, self.session, &planned).await {
+            Ok(permit) => permit,
+            Err(e) => return self.refuse_sequence(id, e, Bytes::new()).await,
+        };
+        let fence = self.server.fence(self.session, conditions);
         self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
         let is_deferred = !steps.is_empty() && steps.iter().all(Step::is_late) && fits(steps, payload.len());
         // The executor filters lists of objects for a confined client.
         let lists = || steps.iter().any(|step| matches!(step.fop(), Some(Fop::Objects { .. })));
-        if is_deferred && self.admission.anonymous(user) == Ok(None) && !lists() {
+        if is_deferred && fence.is_none() && self.admission.anonymous(user) == Ok(None) && !lists() {
             return self.pipeline().submit(id, position, steps, payload, permit).await;
         }
         self.pipeline().drain().await;
         let (outcomes, data) = match self.pipeline().failure() {
             Some(error) => (Err(error), Bytes::new()),
-            None => Box::pin(self.executor().compound(user, position, steps, payload)).await,
+            None => Box::pin(self.executor().compound(user, position, fence, steps, payload)).await,
         };
         if let Err(error) = &outcomes {
             self.pipeline().fail(error.clone());

@@ -1,5 +1,7 @@
 //! The mounts that use a brick, the exclusive lease, and the grace period of a new primary.
 //!
+//! These timers are all that volumes below format level 5 have. From that level on, the [roster](crate::roster) makes requests wait.
+//!
 //! A brick's only mount gets the exclusive lease, for [`ALONE`] at a time: nobody else can change what its kernel caches. A mount that
 //! connects meanwhile is not served until that lease has expired.
 //!
@@ -144,12 +146,16 @@ impl Sessions {
         self.primary_since(now) + LOST <= now
     }
 
-    /// Grants or renews the exclusive lease, if `session` is the only one.
-    pub(crate) fn grant_exclusive(&mut self, now: Instant, session: u64) -> bool {
+    /// Whether `session` may have the exclusive lease.
+    pub(crate) fn is_only_mount(&self, now: Instant, session: u64) -> bool {
         let blocks = |event: Option<(u64, Instant)>, lasts| event.is_some_and(|(other, at)| other != session && now < at + lasts);
         let has_others = self.connections.keys().any(|&(other, _)| other != session);
-        let is_blocked = has_others || blocks(self.lost, LOST) || blocks(self.exclusive, EXCLUSIVE_LEASE);
-        let is_granted = self.is_established(now) && !is_blocked;
+        self.is_established(now) && !(has_others || blocks(self.lost, LOST) || blocks(self.exclusive, EXCLUSIVE_LEASE))
+    }
+
+    /// Grants or renews the exclusive lease, if `session` is the only one.
+    pub(crate) fn grant_exclusive(&mut self, now: Instant, session: u64) -> bool {
+        let is_granted = self.is_only_mount(now, session);
         if is_granted {
             self.exclusive = Some((session, now));
         }

@@ -69,6 +69,10 @@ pub struct Caller {
     may_wait: bool,
     must_finish: bool,
     is_closing: bool,
+    is_exclusive: bool,
+    /// See [`Caller::lock_scope`].
+    lock_scope: Cell<Option<u64>>,
+    replay_of: Option<usize>,
     purpose: Purpose,
     /// See [`Caller::within`].
     limit: Cell<Option<Duration>>,
@@ -117,6 +121,9 @@ impl Caller {
             may_wait: true,
             must_finish: false,
             is_closing: false,
+            is_exclusive: false,
+            lock_scope: Cell::new(None),
+            replay_of: None,
             purpose: Purpose::Attributes,
             limit: Cell::new(None),
             validity,
@@ -134,6 +141,40 @@ impl Caller {
     #[must_use]
     pub const fn closing(self) -> Self {
         Self { is_closing: true, ..self }
+    }
+
+    /// A caller that creates a file with `O_EXCL`, and so relies on being the only one to succeed.
+    #[must_use]
+    pub const fn exclusive(self, is_exclusive: bool) -> Self {
+        Self { is_exclusive, ..self }
+    }
+
+    /// See [`Caller::exclusive`].
+    #[must_use]
+    pub const fn is_exclusive(&self) -> bool {
+        self.is_exclusive
+    }
+
+    /// Identifies the locks on which the caller's changes rely, if there are any.
+    #[doc(hidden)]
+    pub const fn lock_scope(&self) -> Option<u64> {
+        self.lock_scope.get()
+    }
+
+    #[doc(hidden)]
+    pub fn set_lock_scope(&self, scope: Option<u64>) {
+        self.lock_scope.set(scope);
+    }
+
+    /// A copy that replays changes which were deferred for this group.
+    #[doc(hidden)]
+    pub fn replaying(&self, group: usize) -> Self {
+        Self { replay_of: Some(group), ..self.clone() }
+    }
+
+    #[doc(hidden)]
+    pub const fn replay_of(&self) -> Option<usize> {
+        self.replay_of
     }
 
     /// A caller that resolves a path, and asks again for attributes that it may not cache. It may get old times,

@@ -1,14 +1,15 @@
 //! Leases: what a mount may cache and defer while others use the volume too.
 //!
 //! A lease has a scope, [`Rights`] and an expiry. Scopes nest: the group, a bucket, an object, a range of its bytes. Leases come with the
-//! replies that show or change their objects, and one renewal extends all leases of a session by [`LEASE`].
+//! replies that show or change their objects, and last as long as their [session](crate::session). Below format level 5, one renewal
+//! extends all leases of a session by [`LEASE`].
 //!
 //! Before a request runs, the primary recalls the rights that conflict with its [`Footprint`]. The holder delivers its deferred changes to
 //! that object, and keeps everything else. A holder that does not answer loses its leases when they expire. There is no back-off: each
 //! recall follows a request that has earned the lease, so contention at most doubles the messages.
 //!
 //! The [`LeaseTable`] is bounded. It records a reader of many objects as a reader of their bucket, and splits an object off again when
-//! another mount changes it. The group's only mount holds all of it and needs no entries (`fs/server/src/sessions.rs`).
+//! another mount changes it. The group's only mount holds all of it and needs no entries (`fs/server/src/roster`).
 
 mod compat;
 mod footprint;
@@ -24,6 +25,7 @@ mod tests;
 
 pub use compat::{Leases, Touched, objects};
 pub use footprint::{Footprint, Resolver};
+pub use holders::Liveness;
 pub use in_flight::Ticket;
 pub use messages::{LeaseReply, LeaseRequest, Recall, SPLIT_LEASES, WANTED_MAX};
 pub use rights::{Parts, Rights, Scope};

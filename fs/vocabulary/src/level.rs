@@ -22,8 +22,10 @@ impl FormatLevel {
     pub const V3: Self = Self(3);
     /// Release 0.4.0, the first that states its level.
     pub const V4: Self = Self(4);
+    /// Release 0.5.0: sessions that fence the late changes of a mount.
+    pub const V5: Self = Self(5);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self::V4;
+    pub const NEWEST: Self = Self::V5;
 
     /// The level with this number.
     #[must_use]

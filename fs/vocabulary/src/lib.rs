@@ -45,6 +45,8 @@ pub mod pointer;
 pub mod project;
 pub mod quota;
 pub mod roam;
+#[doc(hidden)]
+pub mod session;
 pub mod shared_map;
 pub mod snapshot;
 pub mod steps;

@@ -36,6 +36,9 @@ impl Client {
         if let Err(e) = self.listen() {
             tracing::warn!(%e, "cannot start the thread that receives the servers' notices");
         }
+        if self.grant.is_enrolled() {
+            self.renew_soon();
+        }
         Ok(features)
     }
 
@@ -45,7 +48,9 @@ impl Client {
         self.idle.lock().expect("no panic holds it").clear();
         // Nothing more is deferred under the leases of another one.
         self.exclusive.turn_to(route.life());
-        let mut connection = self.connect(route, self.lease_holder().map(|lease_holder| lease_holder.unconfirmed()))?;
+        // With a session they are reported when the primary asks, which knows whether they are still protected.
+        let reclaims = self.lease_holder().map(|holder| if self.view.has_sessions() { Vec::new() } else { holder.unconfirmed() });
+        let mut connection = self.connect(route, reclaims)?;
         // A server whose brick hangs also closes connections. Only one that answers an operation and then hangs up is an old one.
         if self.session.has_hung_up(route.life()) {
             let ticket = self.session.begin(1);

@@ -30,10 +30,13 @@ mod clients;
 #[doc(hidden)]
 pub mod compare;
 mod compound;
+mod conditions;
 mod direct;
 mod distribute;
+mod incidents;
 mod introduction;
 mod lease;
+mod lock_fence;
 mod locks;
 pub mod maintenance;
 pub mod network;
@@ -153,6 +156,8 @@ struct Client {
     listener: Mutex<lease::Listener>,
     server_sessions: Arc<ServerSessions>,
     exclusive: ExclusiveLease,
+    grant: lease::GroupGrant,
+    clock: conditions::PrimaryClock,
     /// Gives leases back.
     lease_holder: OnceLock<Weak<dyn LeaseHolder>>,
     view: Arc<View>,
@@ -200,6 +205,8 @@ impl GroupClient {
             me: me.clone(),
             listener: Mutex::default(),
             exclusive: ExclusiveLease::default(),
+            grant: Default::default(),
+            clock: Default::default(),
             lease_holder: OnceLock::new(),
             view,
             idle: Mutex::default(),
@@ -221,7 +228,10 @@ impl Client {
     }
 
     fn carry_out(&self, caller: &Caller, fop: &Fop, payload: &[u8], handle: Through) -> Outcome {
-        self.carry_out_numbered(caller, self.session.begin(1).opening([fop]).op(), false, fop, payload, handle)
+        let asked = fop.hold().map(|hold| (hold, driver::now()));
+        let outcome = self.carry_out_numbered(caller, self.session.begin(1).opening([fop]).op(), false, fop, payload, handle);
+        asked.filter(|_| outcome.is_ok()).inspect(|(hold, time)| self.locks.confirm(*hold, self.confirmation(*time)));
+        outcome
     }
 
     /// The same under a number of the session's; `sent`: it may have been carried out before.
@@ -344,6 +354,13 @@ impl Client {
         payload: &[u8],
         deadline: Instant,
     ) -> Result<Result<(T, Bytes), Errno>, Again> {
+        if caller.can_cache() && self.view.has_sessions() {
+            self.renew_if_missing(caller, route);
+        }
+        let mut prefix = match self.conditions(caller, route, message)? {
+            Ok(conditions) => conditions,
+            Err(e) => return Ok(Err(e)),
+        };
         let mut connection = self.connection(route)?;
         // An answer counts only once its operation has ended, so the renewal does not rely on one that came with a long transfer.
         if matches!(message, ClientMessage::Op { fop: Fop::StatFs, .. }) {
@@ -358,7 +375,8 @@ impl Client {
             Some(groups) => user_groups::encode(message, hold, user, no_atime, &groups),
             None => message.encode_with(hold, user, no_atime),
         };
-        let head = if let Some(leases) = leases { [leases.encode(), head].concat() } else { head };
+        prefix.extend(leases.map(LeaseRequest::encode).unwrap_or_default());
+        let head = if prefix.is_empty() { head } else { [prefix, head].concat() };
         let (head, data) = connection.call(&head, payload, &mut self.patience(caller, route, deadline)).map_err(|e| {
             tracing::debug!(%e, brick = route.primary, "connection lost");
             Again::Broken
@@ -388,6 +406,7 @@ impl Client {
             }
             Err(ReplicaError::Busy) if data == brickraft_vocabulary::snapshot::STILL_SAVING => Err(Again::Saving),
             Err(ReplicaError::NoLease | ReplicaError::Busy) => {
+                self.clock.forget();
                 self.view.refresh_slowly(route.version);
                 Err(Again::Later)
             }
@@ -396,7 +415,7 @@ impl Client {
     }
 
     /// Asks whether this mount is the only one, when it is time. Only if an operation is carried out after that was the answer
-    /// the primary's.
+    /// the primary's. From format level 5 on, the session's grant says it.
     fn ask_if_alone(
         &self,
         caller: &Caller,
@@ -405,7 +424,7 @@ impl Client {
         deadline: Instant,
     ) -> Result<Option<Answer>, Again> {
         let features = self.session.features(route.life()).unwrap_or(0);
-        if features == 0 || !caller.can_cache() {
+        if features == 0 || !caller.can_cache() || self.view.has_sessions() {
             return Ok(None);
         }
         let Some(asked) = self.exclusive.question(route.life()) else { return Ok(None) };
@@ -558,6 +577,22 @@ impl LeaseClient for GroupClient {
 
     fn lock_unshared(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         self.0.lock(caller, gfid, lock, how, true)
+    }
+
+    fn has_session(&self) -> bool {
+        self.0.view.has_sessions()
+    }
+
+    fn note_use(&self) {
+        self.0.session.note_use();
+    }
+
+    fn may_defer(&self, buckets: &[Bucket]) -> bool {
+        !self.has_session() || self.0.grant.may_defer(buckets)
+    }
+
+    fn widen_scope(&self, caller: &Caller, buckets: &[Bucket]) {
+        self.0.widen_scope(caller, buckets);
     }
 
     fn has_upper_cache(&self) -> bool {

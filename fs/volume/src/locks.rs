@@ -7,6 +7,7 @@ mod delegation;
 
 use crate::Again;
 use crate::Client;
+use crate::lock_fence::{Confirmation, IsRecent};
 use crate::view::Route;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
@@ -24,8 +25,9 @@ const POLL: Duration = Duration::from_millis(25);
 /// The locks themselves are saved by `distribute`.
 const HOLD: Table<(), u64> = Table::new("hold");
 
+/// The second mutex is held while releases are repeated.
 #[derive(Debug, Default)]
-pub(super) struct Locks(Mutex<State>);
+pub(super) struct Locks(Mutex<State>, Mutex<()>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -34,6 +36,10 @@ struct State {
     table: LockTable,
     /// How often the locks were said again. What another primary gave meanwhile may be missing there.
     said: u64,
+    /// The last sign that the primary keeps the hold.
+    confirmed: Option<Confirmation>,
+    /// Releases that no primary has confirmed. No lock is taken while there are any, which bounds them.
+    unreleased: Vec<(Gfid, Lock)>,
     delegations: delegation::Delegations,
     journal: Journal,
 }
@@ -67,9 +73,14 @@ impl Locks {
         self.state().hold == hold
     }
 
+    pub(super) fn confirm(&self, hold: u64, confirmation: Confirmation) {
+        let mut state = self.state();
+        state.confirmed = state.confirmed.max(Some(confirmation).filter(|_| state.hold == hold));
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         let state = self.state();
-        state.table.of(state.hold).next().is_none()
+        state.table.of(state.hold).next().is_none() && state.unreleased.is_empty()
     }
 
     /// The hold to lock in, and how often locks were said again by now.
@@ -96,7 +107,7 @@ impl Locks {
         if hold != 0 && state.hold == hold {
             let lost = state.table.of(hold).count();
             state.table.end(hold);
-            state.hold = 0;
+            (state.hold, state.confirmed, state.unreleased) = Default::default();
             state.journal.set(HOLD, (), || None);
             state.delegations.doubt();
             if lost > 0 {
@@ -134,6 +145,7 @@ impl Client {
         }
         // The servers must hear that it lives.
         self.listen()?;
+        self.repeat_releases(caller)?;
         loop {
             let (hold, said) = self.locks.begin();
             match self.carry_out(caller, &Fop::Lock { gfid, hold, lock, how }, &[], Through::default()) {
@@ -161,10 +173,66 @@ impl Client {
             match self.carry_out(caller, &Fop::Lock { gfid, hold, lock, how: LockHow::GiveUp }, &[], Through::default()) {
                 Ok(_) => {}
                 Err(Errno::ESTALE) => self.locks.lose(hold),
-                Err(e) => tracing::warn!(%gfid, %e, "cannot reach a server to release a lock"),
+                Err(e) => {
+                    tracing::warn!(%gfid, %e, "cannot reach a server to release a lock");
+                    self.release_later(gfid, lock);
+                }
             }
         }
         if rest { Locked::In(hold) } else { Locked::None }
+    }
+
+    /// The session may outlast the outage, and would keep the lock for ever.
+    fn release_later(&self, gfid: Gfid, lock: Lock) {
+        let (mut state, client) = (self.locks.state(), self.me.clone());
+        if state.unreleased.is_empty() {
+            let _ = thread::spawn("unlock", move || {
+                while client.upgrade().is_some_and(|client| !client.is_closed() && client.repeat_releases(&Caller::process()).is_err()) {
+                    thread::sleep(crate::ASK_AGAIN);
+                }
+            });
+        }
+        state.unreleased.push((gfid, lock));
+    }
+
+    fn repeat_releases(&self, caller: &Caller) -> Result<(), Errno> {
+        let began = driver::now();
+        while !self.locks.state().unreleased.is_empty() {
+            let Ok(_repeating) = self.locks.1.try_lock() else {
+                (!caller.is_interrupted(self.session.is_stalled())).then_some(()).ok_or(Errno::EINTR)?;
+                (driver::since(began) < self.options.op_timeout).then_some(()).ok_or(Errno::ENOTCONN)?;
+                thread::sleep(POLL);
+                continue;
+            };
+            let next = Some(self.locks.state()).and_then(|state| Some((state.hold, *state.unreleased.first()?)));
+            let Some((hold, (gfid, lock))) = next else { break };
+            match self.carry_out(caller, &Fop::Lock { gfid, hold, lock, how: LockHow::GiveUp }, &[], Through::default()) {
+                Err(e @ (Errno::ENOTCONN | Errno::EINTR)) => return Err(e),
+                _ => self.locks.state().unreleased.retain(|other| *other != (gfid, lock)),
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn confirmation(&self, time: Instant) -> Confirmation {
+        Confirmation { time, lasts: self.view.lock_timeout() }
+    }
+
+    /// Asks the primary whether it keeps `hold`, unless its last word is recent. `ESTALE`: it does not.
+    pub(super) fn confirm_hold(&self, caller: &Caller, hold: u64, is_recent: IsRecent<'_>) -> Result<Confirmation, Errno> {
+        let known = Some(self.locks.state()).filter(|state| state.hold == hold).ok_or(Errno::ESTALE)?.confirmed;
+        if let Some(known) = known.filter(is_recent) {
+            return Ok(known);
+        }
+        caller.waits()?;
+        let asked = self.confirmation(driver::now());
+        match self.carry_out(caller, &Fop::KeepLocks { hold }, &[], Through::default()) {
+            // The locks of a removed group are claimed at their new home.
+            Ok(_) | Err(Errno::EREMCHG) => {}
+            Err(Errno::ESTALE) => self.locks.lose(hold),
+            Err(e) => return Err(e),
+        }
+        self.locks.keeps(hold).then_some(asked).ok_or(Errno::ESTALE)
     }
 
     /// What a primary of the last release cannot say.

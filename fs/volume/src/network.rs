@@ -2,6 +2,7 @@
 
 use crate::record::VolumeView;
 use brickraft_vocabulary::fop::{Gfid, StatFs};
+use brickraft_vocabulary::session::HeartbeatHello;
 use brickraft_vocabulary::wire::{ClientHello, NoticeHello, SessionHello};
 use bytes::Bytes;
 use std::fmt::Debug;
@@ -65,6 +66,12 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// # Errors
     /// It cannot be reached within the time.
     fn session(&self, _address: &str, _hello: &SessionHello, _timeout: Duration) -> io::Result<Box<dyn Notices>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// A connection for heartbeats. Without one, each group renews its grant by itself.
+    #[doc(hidden)]
+    fn heartbeats(&self, _address: &str, _hello: &HeartbeatHello, _timeout: Duration) -> io::Result<Box<dyn Connection>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

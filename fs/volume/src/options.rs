@@ -11,6 +11,7 @@ use crate::record::VolumeRecord;
 use crate::write_behind::Behind;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::fop::NAME_BYTES_MAX;
+use brickraft_vocabulary::session::SessionTimeout;
 use brickraft_vocabulary::stripe::HEAD_BYTES_MIN;
 use foreign::Foreign;
 use hosts::Hosts;
@@ -70,6 +71,7 @@ pub const REJECT: &str = "auth.reject";
 /// What a group keeps free of new files.
 const MIN_FREE: &str = "cluster.min-free-disk";
 /// How soon bricks make changes durable without an fsync.
+const SESSION_TIMEOUT: &str = "network.session-timeout";
 const SYNC_INTERVAL: &str = "storage.sync-interval";
 const XFS_BATCH_FSYNC: &str = "storage.xfs-batch-fsync";
 /// What a mount that is alone may put off.
@@ -279,6 +281,13 @@ pub const OPTIONS: &[Row] = &[
     },
     Row { key: scrub::EVERY, kind: Kind::Words(scrub::ROUNDS), default: "weekly", text: "How often all files are verified." },
     Row { key: scrub::RATE, kind: Kind::Words(scrub::THROTTLES), default: "lazy", text: "Scrub rate per brick: 16, 64 or 256 MiB/s." },
+    Row {
+        key: SESSION_TIMEOUT,
+        kind: Kind::Number(2, 45),
+        default: "10",
+        text: "Seconds for which a mount may be cut off and keep its locks and deferred changes. Others wait for those meanwhile. \
+             Mounts send ten heartbeats in this time.",
+    },
     Row {
         key: SYNC_INTERVAL,
         kind: Kind::Number(0, 3600),
@@ -548,6 +557,11 @@ impl<'a> Options<'a> {
     #[must_use]
     pub fn sync_interval(self) -> Option<std::time::Duration> {
         self.value(SYNC_INTERVAL).parse().ok().filter(|seconds| *seconds > 0).map(std::time::Duration::from_secs)
+    }
+
+    #[doc(hidden)]
+    pub fn session_timeout(self) -> SessionTimeout {
+        self.value(SESSION_TIMEOUT).parse().map(SessionTimeout).unwrap_or_default()
     }
 
     /// Whether bricks on XFS end a group commit with a single fsync.

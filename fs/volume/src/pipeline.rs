@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 /// Data in flight. Each brick of a chain holds one request before it passes it on; the rest covers 400 Mbit/s for 100 ms.
-const WINDOW_BYTES_MAX: usize = 8 << 20;
+pub(crate) const WINDOW_BYTES_MAX: usize = 8 << 20;
 /// Operations in flight. A brick remembers the outcomes of 1,024 for retries.
 const WINDOW_STEPS_MAX: usize = 3 * LATE_MAX;
 
@@ -70,7 +70,8 @@ impl<'a> Window<'a> {
             true => ClientMessage::Several { first, acked, retry: false, epoch, steps },
             false => ClientMessage::Following { first, acked, epoch, steps },
         };
-        let head = message.encode_with(0, self.caller.user(), client.view.no_atime());
+        let mut head = client.conditions(&self.caller, route, &message)?.map_err(|_| Again::Broken)?;
+        head.extend(message.encode_with(0, self.caller.user(), client.view.no_atime()));
         connection.send(&head, &request.payload, &mut client.patience(&self.caller, route, deadline)).map_err(|_| Again::Broken)
     }
 

@@ -33,13 +33,14 @@ type Groups = BTreeMap<BrickId, Group>;
 #[derive(Debug)]
 pub(super) struct ServerSessions {
     pub(super) key: SessionKey,
+    pub(super) heartbeats: Arc<crate::lease::Heartbeats>,
     /// By address. Each entry has a thread, which removes it when it ends.
     servers: Mutex<BTreeMap<String, Groups>>,
 }
 
 impl ServerSessions {
     pub(super) fn new(key: SessionKey) -> Arc<Self> {
-        Arc::new(Self { key, servers: Mutex::default() })
+        Arc::new(Self { key, heartbeats: Arc::default(), servers: Mutex::default() })
     }
 
     fn servers(&self) -> MutexGuard<'_, BTreeMap<String, Groups>> {

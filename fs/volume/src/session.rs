@@ -9,6 +9,7 @@ use brickraft_vocabulary::fop::{Fop, Gfid};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::key::SessionKey;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// A primary that hung up so often is one of the last release: it does not know the question.
@@ -21,6 +22,8 @@ pub(super) struct Session {
     pub(super) id: u64,
     pub(super) key: SessionKey,
     state: Mutex<State>,
+    /// The cache has answered since the last [`Session::is_idle`].
+    was_used: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +71,7 @@ impl Drop for Ticket<'_> {
 
 impl Session {
     pub(super) fn new(key: SessionKey) -> Self {
-        Self { id: key.session(), key, state: Mutex::default() }
+        Self { id: key.session(), key, state: Mutex::default(), was_used: AtomicBool::default() }
     }
 
     pub(super) fn begin(&self, operations: usize) -> Ticket<'_> {
@@ -105,10 +108,15 @@ impl Session {
         state.alive = served.then(driver::now).or(state.alive);
     }
 
+    pub(super) fn note_use(&self) {
+        self.was_used.store(true, Ordering::Relaxed);
+    }
+
     /// Whether nothing is open, and no operation has begun for [`IDLE_AFTER`]. It has to be asked regularly.
     pub(super) fn is_idle(&self) -> bool {
         let state = &mut *self.state.lock().expect("no panic holds it");
-        state.quiet.take_if(|(op, _)| *op != state.last_op || !state.under_way.is_empty() || !state.open.is_empty());
+        let was_used = self.was_used.swap(false, Ordering::Relaxed);
+        state.quiet.take_if(|(op, _)| was_used || *op != state.last_op || !state.under_way.is_empty() || !state.open.is_empty());
         driver::since(state.quiet.get_or_insert((state.last_op, driver::now())).1) >= IDLE_AFTER
     }
 

@@ -4,6 +4,7 @@ mod redelivery;
 mod resume;
 mod sync;
 
+use crate::about::is_change;
 use crate::browse::{Browser, open_source};
 use crate::distribute::{Distribute, add_space};
 use crate::network::Network;
@@ -64,6 +65,7 @@ impl VolumeClient {
             news::follow(&client.view, &client.groups, &client.read_ahead);
             client.owns_sessions = true;
             client.top = Top::find(&client.view, &mut client.browser, source, snapshot)?;
+            client.view.top().get_or_init(|| client.top.0);
             Ok(client)
         })
     }
@@ -104,9 +106,19 @@ impl VolumeClient {
             let (source, groups) = (redelivery::table_source(Arc::clone(&view), groups.clone()), groups.clone());
             Distribute::new(Box::new(source), move |group| client(group, groups.clone())).with_errors(Arc::clone(&errors))
         });
+        view.lock_fence().attach(&groups);
         let (stripe, read_ahead) = (Arc::new(Stripe::new(Arc::clone(&groups), Arc::clone(&errors))), Arc::default());
         let browser = Browser::new(Arc::clone(&view), Arc::clone(&groups));
         Self { view, groups, stripe, read_ahead, browser, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT), key }
+    }
+
+    /// A change needs the locks that its process relies on.
+    fn check_locks<'a>(&self, caller: &Caller, fops: impl IntoIterator<Item = &'a Fop>) -> Result<(), Errno> {
+        if fops.into_iter().any(is_change) { self.view.lock_fence().enter(caller) } else { Ok(()) }
+    }
+
+    fn outward(&self, caller: &Caller, outcome: Outcome) -> Outcome {
+        self.top.outward(outcome).map_err(|e| self.view.lock_fence().explain(caller, e))
     }
 
     fn end_sessions(&self) {
@@ -168,11 +180,12 @@ impl Translator for VolumeClient {
         if matches!(fop, Fop::StatFs) {
             return self.stat_fs_as(caller, Gfid::ROOT);
         }
+        self.check_locks(caller, [fop])?;
         let inner = self.top.fop(fop);
         let live = || self.stripe.call(caller, &inner, payload, handle);
         let outcome = self.top.parent(fop).unwrap_or_else(|| self.browser.call(caller, &inner, live));
         self.read_ahead.invalidate(fop);
-        self.top.outward(outcome)
+        self.outward(caller, outcome)
     }
 
     fn stat_fs_as(&self, caller: &Caller, gfid: Gfid) -> Outcome {
@@ -193,9 +206,12 @@ impl Translator for VolumeClient {
                 caller.waits().and_then(|()| self.call_through_as(caller, fop, data, handle))
             });
         }
+        if let Err(e) = self.check_locks(caller, steps.iter().filter_map(Step::fop)) {
+            return vec![Err(e)];
+        }
         let outcomes = self.stripe.compound(caller, &self.top.steps(steps), payload);
         steps.iter().filter_map(Step::fop).for_each(|fop| self.read_ahead.invalidate(fop));
-        outcomes.into_iter().map(|outcome| self.top.outward(outcome)).collect()
+        outcomes.into_iter().map(|outcome| self.outward(caller, outcome)).collect()
     }
 
     fn read_direct_as(&self, caller: &Caller, gfid: Gfid, offset: u64, into: &mut [u8]) -> Option<usize> {
@@ -212,6 +228,7 @@ impl Translator for VolumeClient {
     }
 
     fn copy_range_as(&self, caller: &Caller, range: CopyRange) -> Result<u64, Errno> {
+        self.view.lock_fence().enter(caller)?;
         let is_live = !self.browser.shows(range.from.0) && !self.browser.shows(range.to.0);
         let copied = copy_range(self, caller, range, is_live.then_some(&|part| self.stripe.copy_on_bricks(caller, part)));
         self.read_ahead.invalidate(&Fop::Write { gfid: range.to.0, offset: range.to.1 });
@@ -224,7 +241,7 @@ impl Translator for VolumeClient {
 
     fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
         match how {
-            _ if !self.browser.owns(gfid) => self.groups.lock_as(caller, self.top.inward(gfid), lock, how),
+            _ if !self.browser.owns(gfid) => self.view.lock_fence().lock(&self.groups, caller, self.top.inward(gfid), lock, how),
             LockHow::Test => Ok(Locked::BarredBy(None)),
             LockHow::GiveUp => Ok(Locked::None),
             LockHow::Try | LockHow::Wait | LockHow::Again => Ok(Locked::In(0)),

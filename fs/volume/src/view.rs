@@ -6,6 +6,7 @@ mod watch;
 
 use crate::ASK_AGAIN;
 use crate::distribute::{Known, SMALL_VOLUME_GROUPS_MAX};
+use crate::lock_fence::LockFence;
 use crate::network::{Network, Unanswered};
 use crate::polling::{Backoff, FAILOVER, sample};
 use crate::record::{VolumeStatus, VolumeView};
@@ -84,6 +85,10 @@ struct Shared {
     /// See [`View::note_activity`].
     activity: Arc<Parker>,
     has_projects: AtomicBool,
+    has_sessions: AtomicBool,
+    lock_fence: LockFence,
+    /// The directory that is mounted.
+    top: OnceLock<Gfid>,
     /// See [`View::received_cut`]; 0: none. Every operation reads it.
     received_cut: AtomicU32,
     journal: Journal,
@@ -155,6 +160,9 @@ impl View {
             network,
             name: name.into(),
             has_projects: view.volume.options().has_quotas().into(),
+            has_sessions: (view.volume.format_level() >= FormatLevel::V5).into(),
+            lock_fence: LockFence::default(),
+            top: OnceLock::new(),
             received_cut: view.volume.received_cut().unwrap_or_default().0.into(),
             state: RwLock::new(State {
                 behind: view.volume.options().behind(),
@@ -189,6 +197,25 @@ impl View {
 
     pub(super) fn has_projects(&self) -> bool {
         self.shared.has_projects.load(Ordering::Relaxed)
+    }
+
+    /// Whether the volume's format level has [sessions](brickraft_vocabulary::session).
+    pub(super) fn has_sessions(&self) -> bool {
+        self.shared.has_sessions.load(Ordering::Relaxed)
+    }
+
+    /// For how long a primary keeps the locks of a silent mount, at least.
+    pub(super) fn lock_timeout(&self) -> Duration {
+        let option = || self.shared.state.read().expect("no panic holds it").view.volume.options().session_timeout().duration();
+        if self.has_sessions() { option().max(SILENCE_MAX) } else { SILENCE_MAX }
+    }
+
+    pub(super) fn lock_fence(&self) -> &LockFence {
+        &self.shared.lock_fence
+    }
+
+    pub(super) fn top(&self) -> &OnceLock<Gfid> {
+        &self.shared.top
     }
 
     pub(super) fn troubles(&self) -> &TroubleLog {
@@ -530,6 +557,7 @@ impl Shared {
                 (*route, moved) = (next, true);
             }
         }
+        self.has_sessions.fetch_or(view.volume.format_level() >= FormatLevel::V5, Ordering::Relaxed);
         self.note_received_cut(&view.volume);
         (state.behind, state.view) = (view.volume.options().behind(), view);
         self.save(&state);

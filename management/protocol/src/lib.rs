@@ -9,6 +9,8 @@ pub mod agent_call;
 pub mod client;
 #[doc(hidden)]
 pub mod geo;
+#[doc(hidden)]
+pub mod incident;
 pub mod level;
 pub mod migration;
 #[doc(hidden)]

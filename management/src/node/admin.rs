@@ -16,6 +16,7 @@ use super::controllers::projects::ProjectSupervisor;
 use super::controllers::projects::labelling::Labeller;
 use super::controllers::projects::reports::Ledgers;
 use super::controllers::schedules::Scheduler;
+use super::controllers::sessions::SessionCleaner;
 use super::controllers::snapshot_jobs::JobRunner;
 use super::controllers::snapshots::coordinator::Coordinator;
 use super::security::{Caller, Clients, Keys, OpenPortWarning};
@@ -61,7 +62,7 @@ pub struct Admin {
     pub(super) ledgers: Rc<Ledgers>,
     acceptor: Acceptor,
     commands: Commands,
-    _jobs: [Guard; 8],
+    _jobs: [Guard; 9],
 }
 
 impl Admin {
@@ -85,6 +86,7 @@ impl Admin {
         let _jobs = [
             task::spawn(GeoSupervisor(site, BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),
             task::spawn(maintainer.run()).guard(),
+            task::spawn(SessionCleaner { cluster: cluster.clone(), compacted: 0 }.run()).guard(),
             task::spawn(snapshots.clone().run()).guard(),
             task::spawn(JobRunner(cx.clone(), BTreeMap::new()).run_watching(Some(cluster.changes()))).guard(),
             task::spawn(Replacer::new(cx.clone()).run()).guard(),

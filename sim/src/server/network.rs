@@ -15,6 +15,7 @@ use brickraft_net::frame::Preface;
 use brickraft_net::tcp::SilenceLimit;
 use brickraft_server::{Incoming, Message, Outgoing};
 use brickraft_vocabulary::fop::{Gfid, StatFs};
+use brickraft_vocabulary::session::{HeartbeatHello, Tagged};
 use brickraft_vocabulary::stripe::ReclaimTicket;
 use brickraft_vocabulary::wire::{BrickHello, ClientHello, FEATURES, NoticeHello, SessionHello};
 use brickraft_volume::network::{self as client, Unanswered};
@@ -169,6 +170,10 @@ impl client::Network for Network {
 
     fn session(&self, address: &str, hello: &SessionHello, limit: Duration) -> io::Result<Box<dyn client::Notices>> {
         Ok(Stream::open(address, greeting(Preface::Session, hello), limit)?)
+    }
+
+    fn heartbeats(&self, address: &str, hello: &HeartbeatHello, limit: Duration) -> io::Result<Box<dyn client::Connection>> {
+        Ok(Stream::open(address, Packet { head: hello.encode().into(), ..greeting(Preface::Session, &()) }, limit)?)
     }
 
     fn notices(&self, address: &str, hello: &NoticeHello, limit: Duration) -> io::Result<Box<dyn client::Notices>> {

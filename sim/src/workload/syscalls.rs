@@ -145,7 +145,7 @@ impl Mount {
         self.make(Fop::Symlink { parent, name: name(entry), gfid, target, uid: 0, gid: 0 }).map(drop)
     }
 
-    /// With `O_EXCL` and mode 0.
+    /// With mode 0. It fails if the name exists, but may be deferred like a creation without `O_EXCL`.
     pub fn create(&self, parent: Gfid, entry: &str) -> Result<Descriptor> {
         let gfid = Gfid::in_bucket(parent.bucket(), brickraft_driver::random());
         let errors = self.cursor(gfid);

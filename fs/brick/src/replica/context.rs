@@ -51,6 +51,10 @@ pub struct Context<S: ?Sized> {
     pub group: GroupConfig,
     /// The in-sync bricks that a change needs.
     pub quorum: usize,
+    /// How long a silent mount keeps its locks.
+    pub lock_expiry: std::time::Duration,
+    /// Mounts of an earlier primary may still return in time.
+    pub awaits_mounts: bool,
     pub role: Role,
     pub lease: Time,
     pub format_level: FormatLevel,
@@ -92,6 +96,8 @@ impl<S: Disk> Context<S> {
             rng,
             group: GroupConfig::default(),
             quorum: 0,
+            lock_expiry: std::time::Duration::ZERO,
+            awaits_mounts: false,
             role: Role::Outsider,
             lease: Time(0),
             // A core that is never told a level writes only what 0.3.0 reads.

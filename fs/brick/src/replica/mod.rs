@@ -297,6 +297,11 @@ impl<S: Disk> ReplicaCore<S> {
         self.parts.local.sync.interval = interval;
     }
 
+    /// Sets how long a silent mount keeps its locks, and whether mounts of an earlier primary may still return in time.
+    pub const fn set_lock_expiry(&mut self, expiry: Duration, awaits_mounts: bool) {
+        (self.cx.lock_expiry, self.cx.awaits_mounts) = (expiry, awaits_mounts);
+    }
+
     /// The brick's role, configuration, heals and damage reports.
     #[must_use]
     pub fn info(&self) -> GroupInfo {

@@ -3,18 +3,20 @@
 use super::LeaseManager;
 use crate::admission::Admission;
 use crate::brick::BrickServer;
-use brickraft_brick::replica::{changes, named_objects};
+use brickraft_brick::replica::{ReplicaError, changes, named_objects};
 use brickraft_driver::{now, since, task};
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
 use brickraft_vocabulary::gate::Gate;
 use brickraft_vocabulary::leases::{DELIVERY, Footprint, LeaseReply, LeaseRequest, MARGIN, Parts, Rights, Ticket};
 use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::session::Conditions;
 use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::stripe::StripeOp;
-use brickraft_vocabulary::wire::LEASE;
+use brickraft_vocabulary::wire::{LEASE, NOTICE};
 use bytes::Bytes;
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Instant;
 
 /// What a permit is for.
 pub(crate) struct Operations<'a> {
@@ -22,16 +24,21 @@ pub(crate) struct Operations<'a> {
     fops: Vec<(&'a Fop, usize)>,
     is_deferred: bool,
     leases: Option<&'a LeaseRequest>,
+    conditions: Conditions,
 }
 
 impl<'a> Operations<'a> {
     pub(crate) fn one(fop: &'a Fop, len: usize) -> Self {
-        Self { fops: vec![(fop, len)], is_deferred: false, leases: None }
+        Self { fops: vec![(fop, len)], is_deferred: false, leases: None, conditions: Conditions::default() }
     }
 
     pub(crate) fn compound(steps: &'a [Step], leases: Option<&'a LeaseRequest>) -> Self {
         let fops = steps.iter().filter_map(|step| Some((step.fop()?, step.bytes()))).collect();
-        Self { fops, is_deferred: steps.iter().all(Step::is_late), leases }
+        Self { fops, is_deferred: steps.iter().all(Step::is_late), leases, conditions: Conditions::default() }
+    }
+
+    pub(crate) fn under(self, conditions: Conditions) -> Self {
+        Self { conditions, ..self }
     }
 
     /// The names that they change. Those of deferred operations are protected by a lease on their directory.
@@ -58,6 +65,13 @@ impl Permit {
         !self.ticket.is_empty() || !self.names.is_empty()
     }
 
+    /// Tells the mount for which object and session the request has waited.
+    fn note_wait(&mut self, holder: Option<(Gfid, u64)>, began: Instant) {
+        if let (Some(reply), Some((gfid, holder))) = (&mut self.reply, holder) {
+            reply.waited = Some((gfid, self.manager.table().host(holder).into(), since(began)));
+        }
+    }
+
     /// The request was executed, or never will be.
     pub(crate) fn finish(mut self) {
         self.is_running = false;
@@ -81,15 +95,23 @@ impl Drop for Permit {
 impl BrickServer {
     /// False while another session has locked names there: a mount that cached them would miss how that ends.
     pub(crate) fn may_lease(&self, admission: &Admission, session: u64, bucket: Option<Bucket>) -> bool {
-        !admission.squashes() && self.core(|core| core.may_lease(session, bucket)) != Some(false)
+        !admission.squashes()
+            && self.core(|core| core.may_lease(session, bucket)) != Some(false)
+            && self.roster_blocker(session, true, bucket.map(std::iter::once)).is_none()
     }
 
-    /// Waits until no other session holds a lease that conflicts with the operations.
-    pub(crate) async fn permit(&self, admission: &Admission, session: u64, operations: &Operations<'_>) -> Permit {
+    /// Waits until no other session holds a lease that conflicts with the operations. After an error the mount has to retry.
+    pub(crate) async fn permit(&self, admission: &Admission, session: u64, operations: &Operations<'_>) -> Result<Permit, ReplicaError> {
+        let moves_buckets = operations.fops.iter().any(|(fop, _)| new_barrier(fop).is_some()) && admission.is_mover();
+        if moves_buckets {
+            self.roster.reload().await?;
+        }
+        let has_changes = operations.fops.iter().any(|(fop, _)| changes(fop));
         let (manager, began, mut names_deadline) = (&self.leases, now(), None);
         let (ticket, reply) = (manager.update(|table| table.ticket(session)), operations.leases.map(|_| Box::default()));
         let mut permit = Permit { manager: manager.clone(), ticket, is_running: false, names: Vec::new(), reply };
         let footprint = loop {
+            self.roster.loaded().await?;
             // After a wait, other objects may be behind the names.
             let (mut footprint, is_resolved) = self.footprint(admission, session, operations);
             // During a takeover the request would wait in the core anyway.
@@ -104,12 +126,33 @@ impl BrickServer {
             }
             // The other request is stuck, and may put any object there.
             busy.iter().for_each(|(dir, _)| footprint.insert(dir.bucket(), &Rights::ALL));
-            let Some(wait) = manager.update(|table| table.resolve(now(), &mut permit.ticket, &footprint)) else { break footprint };
+            // Leases of an earlier primary did not conflict with each other.
+            let is_leased = operations.is_deferred && has_changes && operations.conditions.replay_of.is_none() && self.may_defer(session);
+            let buckets = (!moves_buckets).then(|| footprint.uses.keys().map(|scope| scope.bucket));
+            if let Some(holder) = self.roster_blocker(session, has_changes, buckets).filter(|_| !is_leased) {
+                let _ = Box::pin(task::timeout(MARGIN / 2, manager.released.notified())).await;
+                permit.note_wait(footprint.uses.keys().find_map(|scope| Some((scope.object?, holder))), began);
+                continue;
+            }
+            let Some(wait) = manager.update(|table| table.resolve(now(), &mut permit.ticket, &footprint)) else {
+                if operations.conditions.deadline.is_some_and(|deadline| self.uptime() >= deadline) {
+                    return Err(ReplicaError::Busy);
+                }
+                // A rebalance moves objects, but does not change them.
+                let is_tracked = has_changes && self.has_revocations() && !admission.is_mover();
+                // Its footprint is only a guess.
+                if is_tracked && !is_resolved {
+                    return Err(ReplicaError::Busy);
+                }
+                match is_tracked.then(|| self.track_changes(session, &footprint, &operations.fops)).flatten() {
+                    Some(serial) => self.roster.committed(serial, NOTICE).await?,
+                    None => break footprint,
+                }
+                continue;
+            };
             let released = || Box::pin(task::timeout(wait.until.saturating_duration_since(now()), manager.released.notified()));
             while released().await.is_ok() && manager.table().still_waits(&wait) {}
-            if let (Some(reply), Some((gfid, holder))) = (&mut permit.reply, wait.holder) {
-                reply.waited = Some((gfid, manager.table().host(holder).into(), since(began)));
-            }
+            permit.note_wait(wait.holder, began);
             names_deadline.take_if(|_| busy.is_empty());
         };
         permit.names = operations.names().filter(|name| manager.changing_names.borrow_mut().insert(name.clone())).collect();
@@ -119,12 +162,12 @@ impl BrickServer {
         if let Some(reply) = &mut permit.reply {
             reply.unlinked = footprint.unlinked;
         }
-        permit
+        Ok(permit)
     }
 
     /// Whether the objects behind an operation's names matter: to other sessions, or to a mount that caches them.
     fn resolves(&self, session: u64, fop: &Fop, operations: &Operations<'_>) -> bool {
-        self.leases.table().may_conflict(session, changes(fop)) || (changes(fop) && operations.leases.is_some())
+        self.leases.table().may_conflict(session, changes(fop)) || (changes(fop) && (operations.leases.is_some() || self.has_revocations()))
     }
 
     /// Calls `load` with the queries that [`Self::permit`] will make.

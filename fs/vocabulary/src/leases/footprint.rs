@@ -76,6 +76,11 @@ impl Footprint {
         self.insert(gfid, rights);
     }
 
+    /// The parts that are changed.
+    pub fn changes(&self) -> impl Iterator<Item = (Scope, &Parts)> {
+        self.uses.iter().filter(|(scope, used)| used.writes() && !self.guessed.contains(scope)).map(|(scope, used)| (*scope, &used.write))
+    }
+
     /// Adds an operation with `len` bytes of data.
     pub fn add(&mut self, fop: &Fop, len: usize, resolve: Resolver<'_>) {
         let (gfid, rights) = match *fop {

@@ -15,8 +15,27 @@ pub(super) struct Pending {
     pub waiter: Option<(u64, Instant)>,
 }
 
+/// When a holder's leases may be taken without its answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Liveness {
+    /// After its last renewal has run out. It has no [session](crate::session) grant.
+    #[default]
+    Timed,
+    /// Never: its heartbeats arrive.
+    Active,
+    /// At once, since its heartbeats are overdue.
+    Lapsed {
+        /// Its rights to write stay until its session is revoked.
+        may_have_changes: bool,
+    },
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Holder {
+    pub liveness: Liveness,
+    /// When it has last delivered deferred changes.
+    pub delivered: Option<Instant>,
     /// It changes whenever the session loses a lease without having returned it.
     pub term: u64,
     pub host: String,
@@ -37,7 +56,7 @@ impl Holder {
     }
 
     pub fn is_current(&self, now: Instant) -> bool {
-        self.expiry().is_some_and(|expiry| now < expiry)
+        self.liveness == Liveness::Active || self.expiry().is_some_and(|expiry| now < expiry)
     }
 
     /// When a lease that was recalled at `since` may be revoked. A writer gets time to deliver its deferred changes.

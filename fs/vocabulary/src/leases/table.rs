@@ -4,7 +4,7 @@
 //! [leases](LeaseTable::grant), and [finishes](LeaseTable::finish).
 
 use super::compat::Backoff;
-use super::holders::Holders;
+use super::holders::{Holders, Liveness};
 use super::in_flight::InFlight;
 use super::policy::{self, Offer};
 use super::registry::{Extent, OBJECT_LEASES_MAX, Registry};
@@ -107,6 +107,39 @@ impl LeaseTable {
         }
     }
 
+    /// Sets the state of a session's grant. Returns its term, as [`Self::renew`] does.
+    pub fn set_liveness(&mut self, now: Instant, session: u64, liveness: Liveness) -> u64 {
+        let holder = self.holders.entry(session);
+        (holder.liveness, holder.until) = (liveness, holder.until.max(Some(now)));
+        holder.term
+    }
+
+    /// A session has given up leases that this table did not list. Others wait for its deferred changes in these buckets.
+    pub fn inherit(&mut self, now: Instant, session: u64, buckets: &[Bucket]) {
+        self.set_liveness(now, session, Liveness::Active);
+        self.revoke_all(session);
+        for &bucket in buckets {
+            self.registry.join(session, bucket, Extent::Reclaimed);
+            self.registry.set_written(session, bucket.into(), Some(now));
+        }
+        self.recall_all(session);
+    }
+
+    /// Takes all leases of a session, and returns those with a right to write.
+    pub fn revoke_session(&mut self, now: Instant, session: u64) -> Vec<Scope> {
+        let written = self.registry.written_by(session).map(|(scope, _)| *scope).collect();
+        self.set_liveness(now, session, Liveness::Timed);
+        self.revoke_all(session);
+        written
+    }
+
+    /// Whether a request has waited for a session for `limit`, during which that has delivered nothing.
+    #[must_use]
+    pub fn is_stalled(&self, now: Instant, session: u64, limit: Duration) -> bool {
+        let quiet = self.holders.all.get(&session).filter(|holder| holder.delivered.is_none_or(|last| now >= last + limit));
+        quiet.is_some_and(|holder| holder.pending.values().filter_map(|pending| pending.waiter).any(|(_, since)| now >= since + limit))
+    }
+
     /// A session has ended.
     pub fn leave(&mut self, session: u64) {
         self.revoke_all(session);
@@ -124,7 +157,9 @@ impl LeaseTable {
         let unused = if self.registry.object_leases >= OBJECT_LEASES_MAX / 4 { LEASE } else { DELIVERY };
         for session in self.holders.all.keys().copied().collect::<Vec<_>>() {
             let (has_leases, holder) = (self.registry.buckets_of(session).next().is_some(), &self.holders.all[&session]);
-            if !(holder.listens || holder.is_current(now) || holder.is_suspended && has_leases) {
+            if holder.liveness != Liveness::Timed {
+                self.recall_unused(now, session, unused);
+            } else if !(holder.listens || holder.is_current(now) || holder.is_suspended && has_leases) {
                 self.leave(session);
             } else if has_leases && holder.expiry().is_none_or(|expiry| now >= expiry + IDLE_MAX) {
                 self.revoke_all(session);
@@ -185,7 +220,9 @@ impl LeaseTable {
     #[must_use]
     pub fn still_waits(&self, wait: &Wait) -> bool {
         wait.holder.is_some_and(|(gfid, session)| {
-            self.holders.all.get(&session).is_some_and(|holder| holder.listens && holder.pending.contains_key(&gfid.into()))
+            self.holders.all.get(&session).is_some_and(|holder| {
+                holder.listens && !matches!(holder.liveness, Liveness::Lapsed { .. }) && holder.pending.contains_key(&gfid.into())
+            })
         })
     }
 
@@ -264,7 +301,18 @@ impl LeaseTable {
         let deadline = self.holders.entry(holder).deadline(since, member.writes > 0);
         // Nothing is cached under a reclaimed lease, so renewals do not extend it.
         let deadline = if member.extent == Extent::Reclaimed { deadline.min(Some(since + DELIVERY)) } else { deadline };
-        let deadline = deadline.filter(|deadline| now < *deadline);
+        let deadline = match self.holders.entry(holder).liveness {
+            Liveness::Timed => deadline.filter(|deadline| now < *deadline),
+            Liveness::Lapsed { may_have_changes } if !may_have_changes || member.writes == 0 => None,
+            // Other leases in the bucket protect deferred changes, but this one does not.
+            Liveness::Lapsed { .. } if scope.object.is_some() && used.is_none() => {
+                self.registry.remove(holder, scope.object?, &Rights::ALL);
+                self.holders.entry(holder).pending.remove(&scope);
+                self.holders.start_term(holder);
+                return None;
+            }
+            Liveness::Active | Liveness::Lapsed { .. } => Some(now + LEASE),
+        };
         if deadline.is_none() {
             self.revoke(holder, scope.bucket);
         }
@@ -274,6 +322,9 @@ impl LeaseTable {
     /// A request begins to run. A mount that has deferred a creation holds the new object, as it holds the directory.
     pub fn start(&mut self, now: Instant, ticket: &mut Ticket, footprint: &Footprint, asks_for_leases: bool) {
         let session = ticket.session;
+        if footprint.is_deferred && !ticket.is_empty() {
+            self.holders.all.entry(session).and_modify(|holder| holder.delivered = Some(now));
+        }
         for &(dir, gfid) in footprint.created.iter().filter(|_| footprint.is_deferred) {
             if self.is_writer(session, dir) {
                 self.registry.split(gfid, true);

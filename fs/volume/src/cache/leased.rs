@@ -35,6 +35,7 @@ impl MetadataCache {
         let rights = rights.without(&Rights::exclusive(if keeps_range { Parts::CONTENT } else { Parts::NONE }));
         self.time += 1;
         self.leases.recall(gfid, &rights, self.time);
+        self.publish(gfid);
         let (Some(object), lost) = (self.objects.get_mut(&gfid), rights.read) else { return };
         if lost.contains(&Parts::PERMISSIONS) {
             (object.attr, object.project, object.dir.plain, object.is_bare, object.lacks, object.text) = Default::default();
@@ -67,7 +68,7 @@ impl MetadataCache {
             .collect()
     }
 
-    fn target(&self, dir: Gfid, name: &Bytes) -> Option<Gfid> {
+    pub(crate) fn target(&self, dir: Gfid, name: &Bytes) -> Option<Gfid> {
         if dir == Gfid::FAR { self.far(name) } else { self.name(dir, name).map(|name| name.gfid) }
     }
 

@@ -144,6 +144,8 @@ pub(crate) struct Vouched {
 #[derive(Debug, Default)]
 struct Dir {
     names: HashMap<Bytes, Name>,
+    /// This mount has created it and not synced it, and has had all rights on it since.
+    is_private: bool,
     /// There are no others.
     is_whole: bool,
     /// Where a listing goes on that will make them whole.
@@ -509,6 +511,7 @@ impl MetadataCache {
         let Some(object) = self.leased_entry(attr.gfid, &Parts::ALL) else { return };
         (object.is_bare, object.is_new, object.has_size, object.seen) = (true, true, true, Some(driver::now()));
         if attr.kind == FileKind::Dir {
+            object.dir.is_private = true;
             (object.dir.is_whole, object.dir.order, object.dir.plain) = (true, Some(Vec::new()), Some(attr.clone()));
         }
     }
@@ -516,6 +519,15 @@ impl MetadataCache {
     /// Size, blocks and links of a directory without names, as the bricks' file systems have them.
     pub(crate) const fn size_of_new_dirs(&self) -> Option<(u64, u64, u32)> {
         self.new_dirs
+    }
+
+    /// Whether no other mount has used a directory, or been told that it can rely on it.
+    pub(crate) fn is_private(&self, dir: Gfid) -> bool {
+        self.object(dir).is_some_and(|object| object.dir.is_private)
+    }
+
+    pub(crate) fn publish(&mut self, dir: Gfid) {
+        self.objects.entry(dir).and_modify(|object| object.dir.is_private = false);
     }
 
     pub(crate) fn is_empty_dir(&self, dir: Gfid) -> bool {

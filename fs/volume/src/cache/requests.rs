@@ -247,7 +247,9 @@ impl MetadataCache {
                 if matches!(fop, Fop::MkDir { .. }) {
                     self.new_dirs = Some((attr.size, attr.blocks, attr.nlink));
                     let is_plain = self.plain_dir(*dir).is_some() && self.leases.covers(*dir, &Parts::PERMISSIONS, began);
+                    let is_private = self.leases.has(*gfid, &brickraft_vocabulary::leases::Rights::ALL);
                     let new = &mut self.entry(*gfid).dir;
+                    new.is_private = is_private;
                     (new.is_whole, new.order, new.plain) = (true, Some(Vec::new()), is_plain.then(|| attr.clone()));
                 }
             }

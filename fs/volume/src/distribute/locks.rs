@@ -138,6 +138,11 @@ impl<V: Translator> Locks<V> {
         found.is_some_and(|(_, file)| self.is_kept(file))
     }
 
+    /// The group that has those locks, and their hold there.
+    pub(crate) fn place_of(&self, number: u64) -> Option<(usize, u64)> {
+        self.state().numbered(number).map(|(_, file)| (file.group, file.hold))
+    }
+
     fn is_kept(&self, file: File) -> bool {
         file.hold == 0 || self.router.group(file.group).is_ok_and(|group| group.keeps(file.hold))
     }

@@ -21,6 +21,7 @@ mod locks;
 mod namespace;
 mod placement;
 mod pointers;
+pub(crate) mod put_aside;
 pub(crate) mod relabel;
 pub(crate) mod replay;
 mod routing;

@@ -11,6 +11,7 @@ use brickraft_driver::collections::HashSet;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, RENAME_KEEP_PARENT, Reply, TimeSpec, if_any};
 use brickraft_vocabulary::intent::UNCACHED;
+use brickraft_vocabulary::session::CONFLICT;
 use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::translator::Translator;
 use bytes::Bytes;
@@ -28,14 +29,25 @@ pub(crate) struct Undelivered<'a> {
     pub(crate) end: u64,
     /// It may have been executed.
     pub(crate) is_in_doubt: bool,
+    /// Its group has refused it as a conflict.
+    pub(crate) is_conflict: bool,
 }
 
 impl Undelivered<'_> {
     /// The object that it creates, changes or moves.
-    fn object(&self) -> Option<Gfid> {
+    pub(crate) fn object(&self) -> Option<Gfid> {
         match self.fop {
             Fop::Fsync { gfid, .. } | Fop::Leave { gfid, .. } => Some(*gfid),
             fop => about(fop).or(fop.creates().map(|(_, new)| new)).or(self.renamed.first().copied()),
+        }
+    }
+
+    /// The file and the offset of its data.
+    pub(super) fn written(&self) -> Option<(Gfid, u64)> {
+        match *self.fop {
+            Fop::Write { gfid, offset } => Some((gfid, offset)),
+            Fop::Append { gfid } => Some((gfid, self.end.saturating_sub(self.data.len() as u64))),
+            _ => None,
         }
     }
 
@@ -70,6 +82,7 @@ impl<V: Translator> Replay<'_, V> {
         };
         let unlinked: HashSet<Gfid> = all.iter().filter_map(Undelivered::unlinked).collect();
         let replay = |(op, is_executed): (&Undelivered<'_>, bool)| {
+            (!op.is_conflict).then_some(()).ok_or(CONFLICT)?;
             let result = if is_executed { Ok(()) } else { self.persist(|is_retry| self.apply(op, is_retry)) };
             if let (&Fop::Create { gfid, open: true, .. }, Ok(())) = (op.fop, result) {
                 self.persist(|_| self.count_open(&Fop::Open { gfid, flags: OFlags::PATH.bits() }))?;
@@ -82,7 +95,7 @@ impl<V: Translator> Replay<'_, V> {
     }
 
     /// Repeats `attempt` until the right group has answered. Its argument says whether an earlier attempt got no response.
-    fn persist<T>(&self, attempt: impl Fn(bool) -> Result<T, Errno>) -> Result<T, Errno> {
+    pub(super) fn persist<T>(&self, attempt: impl Fn(bool) -> Result<T, Errno>) -> Result<T, Errno> {
         let mut is_retry = false;
         loop {
             let was_plain = self.groups.router.is_plain();
@@ -122,7 +135,7 @@ impl<V: Translator> Replay<'_, V> {
     }
 
     /// A change whose response was lost is not tracked as unsynced, so it is made durable instead.
-    fn sync(&self, gfid: Gfid) -> Result<(), Errno> {
+    pub(super) fn sync(&self, gfid: Gfid) -> Result<(), Errno> {
         match if_any(self.groups.router.send(self.caller, gfid, (Fop::Fsync { gfid, data_only: false }, UNCACHED))) {
             // A group below its quorum has synced the copies that it has.
             Err(Errno::EROFS) => Ok(()),
@@ -145,7 +158,7 @@ impl<V: Translator> Replay<'_, V> {
 
     fn is_appended(&self, gfid: Gfid, op: &Undelivered<'_>) -> Result<bool, Errno> {
         let read = Fop::Read { gfid, offset: op.end.saturating_sub(op.data.len() as u64), len: op.data.len() as u32 };
-        Ok(self.groups.call_as(self.caller, &read, &[])?.1 == op.data)
+        Ok(if_any(self.groups.call_as(self.caller, &read, &[]))?.is_some_and(|(_, found)| found == op.data))
     }
 
     /// Opens and releases stay with the origin, where the mount counts them. It reopens moved files when it adopts the new table.
@@ -160,25 +173,36 @@ impl<V: Translator> Replay<'_, V> {
         let (groups, caller, has_pointers) = (&self.groups, self.caller, !self.groups.router.is_plain());
         let at = op.fop.names().next().map(|(parent, name)| At { parent, name }).filter(|at| !at.parent.is_per_group());
         // These can become several requests without the original time, by which the servers refuse what is older than a restore.
-        if let (Fop::Rename { .. } | Fop::Leave { .. } | Fop::MkDir { .. }, Some(at)) = (op.fop, at) {
-            let fop = &Fop::Lookup { parent: at.parent, name: at.name.clone() };
-            if_any(self.send(at.parent, &Undelivered { fop, data: &[], ..*op }))?;
+        // Nor would those be checked for conflicts.
+        if let (Fop::Rename { .. } | Fop::Leave { .. } | Fop::MkDir { .. }, Some(_)) = (op.fop, at) {
+            let names = op.fop.names().map(|(parent, name)| (parent, Fop::Lookup { parent, name: name.clone() }));
+            let objects = op.renamed.first().copied().into_iter().chain(op.unlinked()).map(|gfid| (gfid, Fop::GetAttr { gfid }));
+            for (subject, fop) in names.chain(objects) {
+                if_any(self.send(subject, &Undelivered { fop: &fop, data: &[], ..*op }))?;
+            }
         }
+        // Within one bucket, the check and the change are one request.
+        let bucket = at.map(|at| at.parent.bucket());
+        let mut involved = op.fop.names().map(|(dir, _)| dir).chain(op.object()).chain(op.unlinked());
+        let is_split = has_pointers && involved.any(|gfid| Some(gfid.bucket()) != bucket);
+        let whole =
+            |at: At<'_>| (!is_split).then(|| self.send(at.parent, op)).filter(|sent| !matches!(sent, Err(Errno::EREMOTE | Errno::ENOENT)));
         match (op.fop, at) {
             (Fop::Open { .. } | Fop::Release { .. }, _) => self.count_open(op.fop),
             (&Fop::Append { gfid }, _) if (op.is_in_doubt || is_retry) && self.is_appended(gfid, op)? => self.sync(gfid),
             (_, Some(at)) if is_retry && self.has_new_name(op)? => self.sync(at.parent),
             (Fop::Rename { .. }, Some(at)) if self.find(op, at)?.is_none() => self.has_new_name(op)?.then_some(()).ok_or(Errno::ENOENT),
-            (Fop::Rename { new_parent, new_name, flags, .. }, Some(at)) if has_pointers => {
+            (Fop::Rename { new_parent, new_name, flags, .. }, Some(at)) if has_pointers => whole(at).unwrap_or_else(|| {
                 groups.namespace.rename(caller, at, At { parent: *new_parent, name: new_name }, flags & !RENAME_KEEP_PARENT)
-            }
+            }),
             // It was deferred while the volume had one group.
             (Fop::MkDir { gfid, .. }, Some(at)) if has_pointers && gfid.bucket() != at.parent.bucket() => {
                 groups.namespace.create_with_gfid(caller, at, op.fop.clone())
             }
             (Fop::Leave { .. }, Some(at)) => {
                 let (parent, name, is_dir) = (at.parent, Bytes::clone(at.name), self.find(op, at)?.ok_or(Errno::ENOENT)? == FileKind::Dir);
-                groups.namespace.remove(caller, at, &if is_dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } })
+                let remove = if is_dir { Fop::RmDir { parent, name } } else { Fop::Unlink { parent, name } };
+                whole(at).unwrap_or_else(|| groups.namespace.remove(caller, at, &remove))
             }
             _ => self.send(at.map(|at| at.parent).or(op.object()).ok_or(Errno::EINVAL)?, op),
         }

@@ -8,7 +8,7 @@ use brickraft_vocabulary::caller::Alone;
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::wire::{ALONE, LEASE};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// What a primary has answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,6 +17,20 @@ pub(crate) struct Answer {
     leases: Option<(Alone, u64)>,
     /// The write verifier under which `alone` was granted.
     verifier: u64,
+}
+
+impl Answer {
+    /// The same with another end.
+    pub(crate) fn until(self, until: Instant) -> Self {
+        let leases = self.leases.map(|(time, term)| (Alone { until, ..time }, term));
+        Self { alone: self.alone.map(|time| Alone { until, ..time }), leases, ..self }
+    }
+}
+
+/// What is left of a lease, and at most `limit`. The kernel caches names for that long, and no recall reaches them.
+fn remainder(lease: Alone, limit: Duration) -> Option<Alone> {
+    let now = driver::now();
+    (now < lease.until).then(|| Alone { until: lease.until.min(now + limit), ..lease })
 }
 
 /// See the module's text.
@@ -36,6 +50,15 @@ struct State {
     leases: Option<(Alone, u64)>,
     /// When the last operation was sent that a primary has carried out.
     served: Option<Instant>,
+    /// Until when the kernel may cache answers under leases that were given up.
+    cached: Option<Instant>,
+}
+
+impl State {
+    fn cached_until(&self) -> Option<Instant> {
+        let held = [self.alone.and_then(|time| remainder(time, ALONE)), self.leases.and_then(|(time, _)| remainder(time, LEASE))];
+        held.into_iter().flatten().map(|time| time.until).max().max(self.cached)
+    }
 }
 
 impl ExclusiveLease {
@@ -47,7 +70,14 @@ impl ExclusiveLease {
     pub(crate) fn turn_to(&self, of: (BrickId, u64)) {
         let mut state = self.state();
         if state.of != of {
-            *state = State { of, alone: state.alone, verifier: state.verifier, served: state.served, ..State::default() };
+            *state = State {
+                of,
+                alone: state.alone,
+                verifier: state.verifier,
+                served: state.served,
+                cached: state.cached_until(),
+                ..State::default()
+            };
         }
     }
 
@@ -98,6 +128,30 @@ impl ExclusiveLease {
         }
     }
 
+    /// The primary has accepted a heartbeat that was `sent` then.
+    pub(crate) fn extend(&self, of: (BrickId, u64), sent: Instant, lease: Duration) {
+        let state = &mut *self.state();
+        if state.of == of {
+            state.served = state.served.max(Some(sent));
+            let held = state.alone.iter_mut().chain(state.leases.as_mut().map(|(time, _)| time));
+            held.for_each(|time| time.until = time.until.max(sent + lease));
+        }
+    }
+
+    /// Ends all leases. Returns how long the kernel may still cache answers under them.
+    pub(crate) fn give_up(&self) -> Duration {
+        let mut state = self.state();
+        (state.cached, state.alone, state.leases) = (state.cached_until(), None, None);
+        state.cached.map_or(Duration::ZERO, |until| until.saturating_duration_since(driver::now()))
+    }
+
+    /// Lets the leases run out now.
+    pub(crate) fn suspend(&self) {
+        let state = &mut *self.state();
+        state.cached = state.cached_until();
+        state.alone.iter_mut().chain(state.leases.as_mut().map(|(time, _)| time)).for_each(|time| time.until = driver::now());
+    }
+
     /// Whether it was alone when it was last told.
     pub(crate) fn was_alone(&self) -> bool {
         self.state().alone.is_some()
@@ -109,7 +163,7 @@ impl ExclusiveLease {
         if Mutation::CacheAfterLease.is_on() {
             return Some(Alone { until: driver::now() + LEASE, ..leases });
         }
-        (driver::now() < leases.until).then_some(leases)
+        remainder(leases, LEASE)
     }
 
     /// Milliseconds since then.
@@ -119,7 +173,7 @@ impl ExclusiveLease {
 
     /// The time in which this mount is the only one, if it is.
     pub(crate) fn alone(&self) -> Option<Alone> {
-        self.state().alone.filter(|alone| driver::now() < alone.until)
+        remainder(self.state().alone?, ALONE)
     }
 }
 

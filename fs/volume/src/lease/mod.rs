@@ -4,6 +4,8 @@
 
 mod ahead;
 mod exclusive;
+mod grant;
+mod heartbeats;
 mod holdings;
 mod notices;
 mod renewal;
@@ -11,6 +13,8 @@ mod spare;
 
 pub(crate) use ahead::LeaseAhead;
 pub(crate) use exclusive::{Answer, ExclusiveLease};
+pub(crate) use grant::GroupGrant;
+pub(crate) use heartbeats::Heartbeats;
 pub(crate) use holdings::{Holdings, LeaseScope};
 pub(crate) use notices::Listener;
 pub(crate) use renewal::{IDLE_AFTER, RENEW_INTERVAL, Renew, Renewal};
@@ -53,6 +57,22 @@ pub(crate) trait LeaseHolder: Send + Sync {
 pub(crate) trait LeaseClient: Translator {
     /// The time in which leases hold that were given since it began.
     fn leases(&self) -> Option<Alone>;
+
+    /// Whether heartbeats keep the leases. Below format level 5, only requests renew them.
+    fn has_session(&self) -> bool {
+        false
+    }
+
+    /// The leases are in use, although there may be no requests.
+    fn note_use(&self) {}
+
+    /// Whether these buckets are in the session's write scope.
+    fn may_defer(&self, _buckets: &[Bucket]) -> bool {
+        true
+    }
+
+    /// Asks for them.
+    fn widen_scope(&self, _caller: &Caller, _buckets: &[Bucket]) {}
 
     /// Whether recalls reach the callers' cache, so that it may keep answers under leases on objects.
     fn has_upper_cache(&self) -> bool {

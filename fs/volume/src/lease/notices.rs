@@ -15,7 +15,8 @@ use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Gfid};
 use brickraft_vocabulary::invalidation::Invalidation;
 use brickraft_vocabulary::leases::{DELIVERY, MARGIN, Parts, Recall};
-use brickraft_vocabulary::wire::{IDLE, LEASE, NOT_YET, Notice, NoticeHello, SERVER_SESSIONS, SILENCE_MAX};
+use brickraft_vocabulary::session::{SessionNotice, Tagged};
+use brickraft_vocabulary::wire::{IDLE, LEASE, NOT_YET, NOTICE, Notice, NoticeHello, SERVER_SESSIONS, SILENCE_MAX};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -70,7 +71,7 @@ impl Client {
         }
     }
 
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.session.is_idle() && self.locks.is_empty()
     }
 
@@ -94,7 +95,7 @@ impl Client {
     fn suspend(&self, route: &Route) -> bool {
         // With this lock held, whoever ends the session or opens a connection sees the outcome.
         let mut listener = self.listener();
-        if !self.primary_has(SERVER_SESSIONS) || !self.server_sessions.register(self, route) {
+        if self.grant.is_enrolled() || !self.primary_has(SERVER_SESSIONS) || !self.server_sessions.register(self, route) {
             return false;
         }
         self.close_idle_connections();
@@ -165,6 +166,9 @@ impl Client {
         if let Some(objects) = Recall::decode(head) {
             return self.recall(&[], &objects);
         }
+        if let Some(SessionNotice::Renew) = SessionNotice::decode(head) {
+            self.renew_soon();
+        }
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => {
                 self.view.learn(config);
@@ -187,10 +191,21 @@ impl Client {
 /// Answers the notices on one connection until it is lost or the primary changes; true if there was any. `None`: the client was closed or
 /// suspended.
 fn serve(here: &impl Fn() -> Option<Arc<Client>>, route: &Route, notices: &mut dyn Notices) -> Option<bool> {
-    let mut has_heard = false;
+    let (mut has_heard, mut alive, mut patience) = (false, driver::now(), SILENCE_MAX);
     loop {
-        let said = notices.next(SILENCE_MAX);
+        let said = notices.next(patience);
         let client = here()?;
+        // The primary says nothing while its server answers heartbeats.
+        if said.is_ok() || (client.view.has_sessions() && client.has_leases()) {
+            alive = driver::now();
+            client.session.heard();
+        }
+        let is_quiet = said.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::TimedOut);
+        patience = if is_quiet { NOTICE } else { SILENCE_MAX };
+        if is_quiet && driver::since(alive) < SILENCE_MAX && client.view.life() == route.life() {
+            client.view.note_activity();
+            continue;
+        }
         let answer = said.map(|head| client.notice(&head));
         if !client.is_idle() {
             client.view.note_activity();

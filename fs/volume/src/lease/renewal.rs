@@ -1,4 +1,5 @@
-//! The thread that renews the leases while a group is in use.
+//! The thread that measures the free space while a group is written. Below format level 5 that request also renews the leases, so it
+//! is sent during any use.
 //!
 //! It is separate from the sender, so that a long transfer does not let the leases expire, and a renewal does not leave the link idle.
 

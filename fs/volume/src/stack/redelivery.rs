@@ -1,19 +1,26 @@
 //! Connects each group's write-behind to the other groups, for changes whose buckets moved while they were deferred.
 
 use super::Groups;
-use crate::ASK_AGAIN;
+use crate::about::is_change;
+use crate::distribute::put_aside::manifest;
 use crate::distribute::replay::{Replay, Undelivered};
 use crate::distribute::{Distribute, Known};
 use crate::view::View;
+use crate::{ASK_AGAIN, incidents};
 use brickraft_driver::sync::Mutex;
 use brickraft_driver::thread;
 use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow};
 use brickraft_vocabulary::locks::Lock;
+use brickraft_vocabulary::session::{CONFLICT, IncidentKind};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::{Locked, Through};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
+
+/// Paths that a report names.
+const NAMED_MAX: usize = 5;
 
 fn newest(view: &View, search: Option<u64>) -> Known {
     search.map_or_else(|| view.known(), |version| view.known_after(version))
@@ -39,7 +46,7 @@ pub(super) fn table_source(view: Arc<View>, groups: Weak<Groups>) -> impl Fn(Opt
     }
 }
 
-/// Replays operations of the group `origin` by the newest table.
+/// Replays operations of the group `origin` by the newest table. Changes that can no longer be made are put aside, and fail with `EIO`.
 pub(super) fn replay(
     view: &Arc<View>,
     groups: &Arc<Groups>,
@@ -57,7 +64,45 @@ pub(super) fn replay(
     };
     let (source, shared) = (Arc::clone(view), Arc::clone(groups));
     let unqueued = move |number| Unqueued { groups: Arc::clone(&shared), number };
-    Replay { groups: Distribute::new(Box::new(move |search| newest(&source, search)), unqueued), caller, origin, should_retry }.run(all)
+    let (fence, newest) = (view.lock_fence(), Distribute::new(Box::new(move |search| newest(&source, search)), unqueued));
+    let replay =
+        Replay { groups: newest, caller: &caller.replaying(origin), origin, should_retry: &|| !fence.is_lost(caller) && should_retry() };
+    let (mut results, mut refused) = (replay.run(all), Vec::new());
+    for (op, result) in all.iter().zip(&mut results).filter(|(op, _)| is_change(op.fop)) {
+        let is_overtaken = match *result {
+            Err(Errno::ENOTCONN) => fence.is_lost(caller),
+            Err(Errno::ENOENT) => !matches!(op.fop, Fop::Leave { .. }),
+            result => matches!(result, Err(CONFLICT | Errno::EEXIST)),
+        };
+        if is_overtaken {
+            *result = Err(Errno::EIO);
+            refused.push(op);
+        }
+    }
+    if !refused.is_empty() {
+        fence.note_failure(caller);
+        let top = view.top().get().copied().unwrap_or(Gfid::ROOT);
+        put_aside(&Replay { caller: &Caller::new(0, caller.user()), should_retry, ..replay }, groups, top, &refused);
+    }
+    results
+}
+
+fn put_aside(replay: &Replay<'_, Unqueued>, groups: &Groups, top: Gfid, changes: &[&Undelivered<'_>]) {
+    let objects = changes.iter().flat_map(|change| change.fop.names().map(|(dir, _)| dir).chain(crate::about::about(change.fop)));
+    let manifest = manifest(changes, incidents::paths(groups, objects));
+    let paths: BTreeSet<&str> = manifest.iter().flat_map(|line| [&line["path"], &line["to"]]).filter_map(|path| path.as_str()).collect();
+    let place = match replay.put_aside(top, changes, &manifest) {
+        Ok(name) => format!("They are in lost+found/{name} at the top of the mount"),
+        Err(e) => format!("They are lost, because they could not be saved in lost+found: {e}"),
+    };
+    replay.groups.transactions.settle_all(crate::distribute::OPTIONAL);
+    let text = format!(
+        "{} deferred changes were not applied, because other mounts took over while this one was out of contact. {place}. Affected: {:?}{}",
+        changes.len(),
+        paths.iter().take(NAMED_MAX).collect::<Vec<_>>(),
+        if paths.len() > NAMED_MAX { " and more" } else { "" },
+    );
+    incidents::report(groups, top, IncidentKind::Conflict, text);
 }
 
 /// One of the mount's groups without its queue and cache.

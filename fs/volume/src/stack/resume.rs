@@ -62,6 +62,7 @@ impl VolumeClient {
         self.errors.save(self.journal());
         self.groups.router.clients().for_each(|group| save_group(group, is_handover));
         self.groups.locks.save_locks(self.journal());
+        self.view.lock_fence().save(self.journal());
         self.groups.transactions.save_intents(self.journal());
     }
 
@@ -98,6 +99,8 @@ impl VolumeClient {
         let used: Vec<usize> = (0..count).filter(|group| keys[*group].is_some()).collect();
         let (mut client, handover) = (Self::assemble(Arc::new(view), options, keys), saved.single(HANDOVER)?);
         client.top.0 = saved.single(TOP)?.ok_or_else(|| io::Error::other("the mount's journal names no directory"))?;
+        client.view.top().get_or_init(|| client.top.0);
+        client.view.lock_fence().restore(saved)?;
         client.errors.restore(saved)?;
         for &number in &used {
             let (group, saved) = (client.group(number)?, saved.of_group(number));

@@ -201,7 +201,7 @@ impl Primary {
             nearby: true,
             direct: true,
         });
-        mount.writeback.measure_room();
+        mount.writeback.measure_room(&Caller::new(0, Default::default()));
         mount
     }
 }

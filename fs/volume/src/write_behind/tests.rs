@@ -118,7 +118,7 @@ fn mount_of(client: Client, may: bool) -> (WriteBehind<Lone>, Arc<Says>) {
         nearby: may,
         direct: may,
     });
-    volume.writeback.measure_room();
+    volume.writeback.measure_room(&Caller::new(0, Default::default()));
     (volume, says)
 }
 
@@ -389,7 +389,7 @@ fn without_room_everything_waits_and_the_servers_are_not_asked_without_end() {
     let servers = Servers::new(1);
     let (volume, says) = mount(&servers, true);
     says.is_full.store(true, Ordering::Relaxed);
-    volume.writeback.measure_room();
+    volume.writeback.measure_room(&Caller::new(0, Default::default()));
     for n in 0..10 {
         let (gfid, create) = file(n);
         volume.in_order(&[create], &[]).unwrap();

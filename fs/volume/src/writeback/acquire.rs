@@ -36,6 +36,7 @@ impl<V: LeaseClient> WriteBack<V> {
             return Some(self.ask(caller, &[Step::plain(Fop::GetAttr { gfid })], &[], &[]).is_ok());
         }
         match single(steps)? {
+            (fop, ..) if self.state().is_open_claim(caller, fop) => None,
             (fop @ Fop::MkDir { .. }, ..) if self.lease_spare_buckets(caller, fop) => Some(true),
             (Fop::Read { gfid, .. }, ..) if is_chunk(*gfid) => Some(self.lease_chunk(caller, *gfid)),
             (fop @ (Fop::Write { gfid, .. } | Fop::Append { gfid }), through, _) if through == Through::default() => {
@@ -79,9 +80,11 @@ impl<V: LeaseClient> WriteBack<V> {
 
     /// Locks behind all deferred changes, under a delegation if no other mount uses the file.
     pub(crate) fn lock_as(&self, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
-        self.settle(caller, &Needs::all())?;
+        // Nobody would repeat a release that fails.
+        let settled = self.settle(caller, &Needs::all());
+        settled.or_else(|e| if how == LockHow::GiveUp && caller.may_wait() { Ok(()) } else { Err(e) })?;
         // A non-blocking caller can use a delegation, but not ask for the lease that it needs.
-        if caller.may_wait() {
+        if caller.may_wait() && settled.is_ok() {
             self.lease_for_locks(caller, gfid);
         }
         let unshared = self.leased_state().is_some_and(|mut state| {

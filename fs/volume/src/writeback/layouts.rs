@@ -61,7 +61,7 @@ impl State {
                 if stays_synced {
                     self.cache.learn_synced(gfid, changed);
                 }
-                if starts_unit || !self.queue.merge_commit(gfid, (id, end), (caller.user(), time), changed) {
+                if starts_unit || !self.queue.merge_commit(gfid, (id, end), (super::queue::Author::of(caller), time), changed) {
                     self.defer(caller, op.clone().on(gfid), &[], time, changed);
                 }
                 caller.answered_under(None);

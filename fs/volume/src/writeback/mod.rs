@@ -7,10 +7,9 @@
 //! With several mounts the same holds for each object ([`crate::lease`], [`brickraft_vocabulary::leases`]): a right to read allows caching, and a
 //! right to write allows deferring.
 //!
-//! - **Order.** The servers get deferred changes in order. Any other request waits for the deferred changes to the same objects.
-//! - **Other mounts.** A new mount is admitted when the exclusive lease has expired, and the holder stops deferring shortly before that. A
-//!   conflicting request waits until the lease is recalled ([`sync`]). A new primary is told which buckets have
-//!   deferred changes, and keeps other mounts out of them until those have arrived.
+//! - **Order.** The servers get the deferred changes of each object and directory in order. Any other request waits for the deferred changes to the same objects.
+//! - **Other mounts.** A conflicting request waits until the lease is recalled ([`sync`]). After the exclusive lease or a failover, the
+//!   primary is told which buckets have deferred changes, and keeps other mounts out of them until those have arrived.
 //! - **Errors.** A change is deferred only if the servers should not refuse it: the name is free, the disk has room, and the same kind of
 //!   change has succeeded in that directory. If it fails anyway, fsync and close report it ([`WriteErrors`]) and deferring pauses.
 //! - **Outages and moves.** A change stays in the queue until a group has taken or refused it ([`redelivery`]), also after the unmount.
@@ -19,6 +18,7 @@
 
 mod acquire;
 mod clock;
+mod eligibility;
 mod layouts;
 mod predict;
 mod queue;
@@ -100,6 +100,7 @@ pub(crate) struct State {
     write_through_until: Option<Instant>,
     credits: quota::Credits,
     has_sender: bool,
+    window: sender::SendWindow,
     /// The oldest operations of the queue are being replayed.
     is_replaying: bool,
     /// The group had been removed at the last replay, so it has executed no later request.
@@ -201,6 +202,7 @@ impl<V: LeaseClient> WriteBack<V> {
     /// Answers from the cache or defers a change, if the leases allow that. It may ask for quota credit first.
     pub(crate) fn answer(&self, caller: &Caller, steps: &[Step], payload: &[u8]) -> Option<Vec<Outcome>> {
         self.answer_now(caller, steps, payload)
+            .or_else(|| self.prepare_deferral(&caller.clone(), steps, payload.len()).then(|| self.answer_now(caller, steps, payload))?)
             .or_else(|| self.fetch_credit(&caller.clone(), steps, payload.len()).then(|| self.answer_now(caller, steps, payload))?)
     }
 
@@ -222,6 +224,9 @@ impl<V: LeaseClient> WriteBack<V> {
         let writes_through = state.write_through_until.is_some_and(|until| driver::now() < until);
         if state.is_bypassed() || (writes_through && steps.iter().filter_map(Step::fop).any(is_change)) {
             return None;
+        }
+        if let Some(change) = eligibility::change_of(steps) {
+            (!state.is_open_claim(caller, change) && self.volume.may_defer(&state.buckets_of(change))).then(|| self.room.note_use())?;
         }
         let project = if self.volume.has_projects() { state.spend_credit(steps, payload.len()).ok()? } else { None };
         let was_empty = state.queue.is_empty();
@@ -304,15 +309,17 @@ impl<V: LeaseClient> WriteBack<V> {
         self.wake_sender(&mut state);
     }
 
-    /// Measures the free space if that is due, which renews the leases. Returns when it is due next.
+    /// Measures the free space if that is due. Without a session, that renews the leases. Returns when it is due next.
     pub(crate) fn renew(&self) -> Instant {
+        if self.volume.has_session() && !self.room.was_used() {
+            return driver::now() + RENEW_INTERVAL;
+        }
         let recent = self.room.measured().filter(|measured| driver::since(*measured) < RENEW_INTERVAL);
-        recent.unwrap_or_else(|| self.measure_room()) + RENEW_INTERVAL
+        recent.unwrap_or_else(|| self.measure_room(&Caller::new(0, User::default()))) + RENEW_INTERVAL
     }
 
     /// Returns when the request was sent.
-    pub(crate) fn measure_room(&self) -> Instant {
-        let caller = &Caller::new(0, User::default());
+    pub(crate) fn measure_room(&self, caller: &Caller) -> Instant {
         let (asked, used) = (driver::now(), self.room.used());
         let free = match self.volume.call_as(caller, &Fop::StatFs, &[]) {
             Ok((Reply::StatFs(free), _)) => Some(free),

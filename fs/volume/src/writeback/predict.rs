@@ -2,7 +2,7 @@
 
 use super::State;
 use super::clock::next_ctime;
-use super::queue::{Deferred, Needs};
+use super::queue::{Author, Deferred, Needs};
 use super::room::Room;
 use crate::about::is_change;
 use crate::cache::{Accuracy, Name};
@@ -66,10 +66,9 @@ impl State {
         if self.is_closed && matches!(fop, Fop::Release { .. }) {
             return;
         }
-        let user = caller.user();
-        if !self.queue.extend(&fop, payload, user, time, changed) {
+        if !self.queue.extend(&fop, payload, Author::of(caller), time, changed) {
             let data = copy.unwrap_or_else(|| Buffer::concat(&[payload]));
-            self.queue.push(Deferred { fop, data, user, time, changed, also: Vec::new(), end: 0 });
+            self.queue.push(Deferred { data, changed, ..Deferred::new(caller, fop, time) });
         }
     }
 
@@ -376,7 +375,12 @@ impl State {
             None => self.cache.touch(moved.gfid),
         };
         let also = [Some(moved), replaced].into_iter().flatten().map(|name| name.gfid).collect();
-        self.queue.push(Deferred { fop: fop.clone(), data: Buffer::default(), user: caller.user(), time, changed: 0, also, end: 0 });
+        let mut deferred = Deferred { also, follows_all: moved.kind == FileKind::Dir, ..Deferred::new(caller, fop.clone(), time) };
+        // If it arrives after a revocation, another mount may have taken the name.
+        if let (Fop::Rename { flags, .. }, true) = (&mut deferred.fop, is_free) {
+            *flags |= RENAME_NOREPLACE;
+        }
+        self.queue.push(deferred);
         Some(plain(Reply::Done))
     }
 
@@ -393,7 +397,7 @@ impl State {
                 _ => {}
             }
         }
-        self.queue.dirty.confirm(batch, self.queue.confirmed());
+        self.queue.dirty.confirm(batch);
     }
 
     fn refused(&mut self, deferred: &Deferred, e: Errno) {

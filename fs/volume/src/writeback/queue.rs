@@ -1,6 +1,7 @@
 //! What was deferred, in order, and what waits for it.
 
 mod ranges;
+mod urgent;
 
 pub(super) use ranges::DirtyRanges;
 
@@ -8,7 +9,7 @@ use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::collections::HashMap;
-use brickraft_vocabulary::caller::User;
+use brickraft_vocabulary::caller::{Caller, User};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
@@ -31,12 +32,33 @@ const LOOKS_BACK_MAX: usize = 32;
 /// Objects and names that a line of the log lists.
 const DESCRIBED_MAX: usize = 20;
 
+/// For whom an operation is sent. A request has one author.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Author {
+    pub(super) user: User,
+    /// See [`Caller::lock_scope`]. It matters only for changes.
+    lock_scope: Option<u64>,
+}
+
+impl Author {
+    pub(super) fn of(caller: &Caller) -> Self {
+        Self { user: caller.user(), lock_scope: caller.lock_scope() }
+    }
+
+    /// No process waits for its requests, so nothing interrupts them.
+    pub(super) fn caller(self) -> Caller {
+        let caller = Caller::new(0, self.user);
+        caller.set_lock_scope(self.lock_scope);
+        caller
+    }
+}
+
 /// An operation that was deferred.
 #[derive(Debug)]
 pub(super) struct Deferred {
     pub(super) fop: Fop,
     pub(super) data: Buffer,
-    pub(super) user: User,
+    pub(super) author: Author,
     pub(super) time: TimeSpec,
     /// When its object was last changed: with it, or before.
     pub(super) changed: u64,
@@ -44,9 +66,19 @@ pub(super) struct Deferred {
     pub(super) also: Vec<Gfid>,
     /// Of an append: the file's size afterwards.
     pub(super) end: u64,
+    /// It renames a directory, and so must not overtake the data of any file below that.
+    pub(super) follows_all: bool,
+    /// Set by the queue: its number among the changes, and whether it was [expedited](Queue::expedite).
+    pub(super) number: u64,
+    pub(super) is_urgent: bool,
 }
 
 impl Deferred {
+    pub(super) fn new(caller: &Caller, fop: Fop, time: TimeSpec) -> Self {
+        let (data, changed, also, end, follows_all, number, is_urgent) = Default::default();
+        Self { fop, data, author: Author::of(caller), time, changed, also, end, follows_all, number, is_urgent }
+    }
+
     pub(super) const fn is_change(&self) -> bool {
         !matches!(self.fop, Fop::Open { .. } | Fop::Release { .. } | Fop::Fsync { .. })
     }
@@ -61,7 +93,7 @@ impl Deferred {
 pub(super) struct Batch {
     operations: Vec<Deferred>,
     bytes: usize,
-    pub(super) user: User,
+    pub(super) author: Author,
 }
 
 impl Batch {
@@ -101,6 +133,7 @@ pub(crate) struct Needs {
     range: Option<(Gfid, Range<u64>)>,
     names: Vec<(Gfid, Bytes)>,
     buckets: Vec<Bucket>,
+    lock_scope: Option<u64>,
 }
 
 /// The directory and the object that an operation touches; `None`: there may be others.
@@ -203,6 +236,11 @@ impl Needs {
         Self { range: Some((gfid, range)), ..Self::default() }
     }
 
+    /// The changes that rely on these locks.
+    pub(crate) fn lock_scope(scope: u64) -> Self {
+        Self { lock_scope: Some(scope), ..Self::default() }
+    }
+
     pub(super) fn buckets(buckets: &[Bucket]) -> Self {
         Self { buckets: buckets.to_vec(), ..Self::default() }
     }
@@ -220,9 +258,12 @@ pub(crate) struct Queue {
     touched: HashMap<Gfid, usize>,
     /// How many of them make, take or move a name.
     names: HashMap<(Gfid, Bytes), usize>,
-    /// Counts the changes that were deferred, and those that the servers have answered: that is in the same order.
+    /// How many of them rely on the locks of a scope.
+    lock_scopes: HashMap<u64, usize>,
+    /// Counts the changes that were deferred. The servers have answered all up to `confirmed`, and these later ones.
     changes: u64,
     confirmed: u64,
+    overtaking: BTreeSet<u64>,
     /// The last change of each object, if it came after the one that is `forgotten`.
     changed: HashMap<Gfid, u64>,
     forgotten: u64,
@@ -259,6 +300,7 @@ impl Queue {
     /// Whether something has not been done that `needs` waits for.
     pub(crate) fn blocks(&self, needs: &Needs) -> bool {
         (needs.all && self.sent + self.waiting.len() > 0)
+            || needs.lock_scope.is_some_and(|scope| self.lock_scopes.contains_key(&scope))
             || (needs.all_names && !self.names.is_empty())
             || needs.objects.iter().any(|gfid| self.touched.contains_key(gfid))
             || needs.range.as_ref().is_some_and(|(gfid, range)| self.ranges.overlaps(*gfid, range))
@@ -311,9 +353,11 @@ impl Queue {
         buckets.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    pub(super) fn push(&mut self, deferred: Deferred) {
+    pub(super) fn push(&mut self, mut deferred: Deferred) {
+        deferred.author.lock_scope.inspect(|scope| *self.lock_scopes.entry(*scope).or_default() += 1);
         if deferred.is_change() {
             self.changes += 1;
+            deferred.number = self.changes;
             self.dirty.add(&deferred, self.changes);
             self.changed.extend(deferred.touches().map(|gfid| (gfid, self.changes)));
         }
@@ -330,7 +374,7 @@ impl Queue {
 
     /// Adds a write to the last one, if it goes on where that ends: one that comes in small pieces costs the servers no more than in large ones.
     /// The same for the owner, mode and times of one file.
-    pub(super) fn extend(&mut self, fop: &Fop, payload: &[u8], user: User, time: TimeSpec, changed: u64) -> bool {
+    pub(super) fn extend(&mut self, fop: &Fop, payload: &[u8], author: Author, time: TimeSpec, changed: u64) -> bool {
         let Some(last) = self.waiting.back_mut() else { return false };
         let goes_on = match (fop, &last.fop) {
             (Fop::Write { gfid, offset }, Fop::Write { gfid: before, offset: start }) => {
@@ -340,7 +384,7 @@ impl Queue {
             (Fop::SetAttr { gfid, .. }, Fop::SetAttr { gfid: before, .. }) => gfid == before,
             _ => false,
         };
-        if !goes_on || last.user != user || last.data.len() + payload.len() > PAYLOAD_BYTES_MAX {
+        if !goes_on || last.author != author || last.data.len() + payload.len() > PAYLOAD_BYTES_MAX {
             return false;
         }
         if let (Fop::SetAttr { set: new, .. }, Fop::SetAttr { set, .. }) = (fop, &mut last.fop) {
@@ -365,9 +409,9 @@ impl Queue {
     }
 
     /// Merges a commit into the file's last operation, if that is a commit of the same extent.
-    pub(super) fn merge_commit(&mut self, gfid: Gfid, (id, end): (u64, u64), (user, time): (User, TimeSpec), changed: u64) -> bool {
+    pub(super) fn merge_commit(&mut self, gfid: Gfid, (id, end): (u64, u64), (author, time): (Author, TimeSpec), changed: u64) -> bool {
         let last = self.waiting.iter_mut().rev().take(LOOKS_BACK_MAX).find(|deferred| deferred.touches().any(|other| other == gfid));
-        let Some(last) = last.filter(|last| last.user == user) else { return false };
+        let Some(last) = last.filter(|last| last.author == author) else { return false };
         match &mut last.fop {
             Fop::Stripe { op: StripeOp::Commit { id: same, end: before, .. }, .. } if *same == id => *before = end.max(*before),
             _ => return false,
@@ -399,39 +443,50 @@ impl Queue {
         false
     }
 
+    fn next_author(&self) -> Author {
+        let lock_scope = self.waiting.iter().take(LATE_MAX).find(|deferred| deferred.is_change()).and_then(|first| first.author.lock_scope);
+        Author { lock_scope, ..self.waiting.front().map(|first| first.author).unwrap_or_default() }
+    }
+
     /// The next ones that fit into one request. With those in flight they are no more than one request could hold, so a failover has
     /// to repeat no more.
     fn next_batch(&self) -> impl Iterator<Item = &Deferred> {
-        let (user, mut bytes) = (self.waiting.front().map(|deferred| deferred.user), 0);
+        let (author, is_urgent, mut bytes) = (self.next_author(), self.has_urgent(), 0);
         let fits = move |(number, deferred): &(usize, &Deferred)| {
             bytes += deferred.data.len();
             // Where all bricks died together, a rename that is said again is only taken for done among the first ones.
             let is_sure = *number < STEPS_MAX || !matches!(deferred.fop, Fop::Rename { .. });
-            Some(deferred.user) == user && bytes <= PAYLOAD_BYTES_MAX && is_sure
+            let is_same = deferred.author == author || (deferred.author.user == author.user && !deferred.is_change());
+            is_same && deferred.is_urgent == is_urgent && bytes <= PAYLOAD_BYTES_MAX && is_sure
         };
         (self.sent..LATE_MAX).zip(&self.waiting).take_while(fits).map(|(_, deferred)| deferred)
     }
 
-    /// Whether the next batch may join those of `user` that are in flight.
-    pub(super) fn can_follow(&self, user: User) -> bool {
-        self.next_batch().next().is_some_and(|first| first.user == user) && !self.next_batch().any(is_fsync)
+    /// Whether the next batch may join those of `author` that are in flight.
+    pub(super) fn can_follow(&self, author: Author) -> bool {
+        self.next_batch().next().is_some() && self.next_author() == author && !self.next_batch().any(is_fsync)
     }
 
     /// The next batch. Its operations count until [`Queue::done`].
     pub(super) fn take(&mut self) -> Option<Batch> {
         let operations_max = if self.next_batch().any(is_fsync) { LATE_MAX } else { PIPELINED_MAX };
         let count = self.next_batch().take(operations_max).count();
+        let author = (count > 0).then(|| self.next_author())?;
         let operations: Vec<Deferred> = self.waiting.drain(..count).collect();
-        let user = operations.first()?.user;
         let bytes: usize = operations.iter().map(|deferred| deferred.data.len()).sum();
         (self.sent, self.sent_bytes, self.bytes) = (self.sent + count, self.sent_bytes + bytes, self.bytes - bytes);
-        Some(Batch { operations, bytes, user })
+        Some(Batch { operations, bytes, author })
     }
 
     /// The oldest batch in flight, with `bytes` of data, was answered.
     pub(super) fn done(&mut self, batch: &[Deferred], bytes: usize) {
         (self.sent, self.sent_bytes) = (self.sent - batch.len(), self.sent_bytes - bytes);
-        self.confirmed += batch.iter().filter(|deferred| deferred.is_change()).count() as u64;
+        for change in batch.iter().filter(|deferred| deferred.is_change()) {
+            self.overtaking.insert(change.number);
+            while self.overtaking.remove(&(self.confirmed + 1)) {
+                self.confirmed += 1;
+            }
+        }
         if self.changed.len() > CHANGED_MAX {
             self.changed.retain(|_, change| *change > self.confirmed);
             self.forgotten = self.confirmed;
@@ -441,6 +496,7 @@ impl Queue {
 
     fn leave(&mut self, deferred: &Deferred) {
         self.ranges.remove(deferred);
+        deferred.author.lock_scope.inspect(|scope| count_down(&mut self.lock_scopes, *scope));
         deferred.touches().for_each(|gfid| count_down(&mut self.touched, gfid));
         names(&deferred.fop).for_each(|name| count_down(&mut self.names, name));
     }
@@ -459,21 +515,20 @@ mod tests {
     use super::*;
 
     fn fill(queue: &mut Queue, fop: &Fop) {
-        let (user, time) = (User::default(), TimeSpec::default());
         while queue.has_room(0) {
-            queue.push(Deferred { fop: fop.clone(), data: Buffer::default(), user, time, changed: 0, also: Vec::new(), end: 0 });
+            queue.push(Deferred::new(&Caller::process(), fop.clone(), TimeSpec::default()));
         }
     }
 
     #[test]
     fn a_read_depends_only_on_the_writes_that_overlap_it() {
-        let (mut queue, gfid, user, time) = (Queue::default(), Gfid([7; 16]), User::default(), TimeSpec::default());
+        let (mut queue, gfid, caller, time) = (Queue::default(), Gfid([7; 16]), &Caller::process(), TimeSpec::default());
         let reads = [0..10, 19..20, 29..40, 30..40];
         let blocked = |queue: &Queue| reads.clone().map(|range| queue.blocks(&Needs::range(gfid, range)));
         let watches = reads.clone().map(|range| queue.ranges.watch(gfid, range));
         let (fop, data) = (Fop::Write { gfid, offset: 10 }, Buffer::concat(&[&[0; 10]]));
-        queue.push(Deferred { fop, data, user, time, changed: 0, also: Vec::new(), end: 0 });
-        assert!(queue.extend(&Fop::Write { gfid, offset: 20 }, &[0; 10], user, time, 0));
+        queue.push(Deferred { data, ..Deferred::new(caller, fop, time) });
+        assert!(queue.extend(&Fop::Write { gfid, offset: 20 }, &[0; 10], Author::of(caller), time, 0));
         let batch = queue.take().expect("one write");
         assert_eq!(blocked(&queue), [false, true, true, false]);
         queue.done(&batch.operations, 20);

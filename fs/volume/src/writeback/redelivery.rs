@@ -2,15 +2,16 @@
 //! [replayed](crate::distribute::replay). Meanwhile nothing more is deferred, and callers that depend on them wait up to their timeout.
 
 use super::WriteBack;
-use super::queue::Deferred;
+use super::queue::{Author, Deferred};
 use crate::ClientOptions;
 use crate::distribute::replay::Undelivered;
 use crate::lease::LeaseClient;
 use crate::unsynced::with_data;
 use brickraft_driver as driver;
-use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Reply};
 use brickraft_vocabulary::pipeline::Request;
+use brickraft_vocabulary::session::CONFLICT;
 use brickraft_vocabulary::steps::{Outcome, Step};
 use bytes::Bytes;
 
@@ -26,7 +27,7 @@ pub(super) struct Sent {
 
 /// A removal misses its name if a rebalance has replaced that with a pointer.
 const fn is_undelivered(deferred: &Deferred, outcome: &Outcome) -> bool {
-    matches!(outcome, Err(Errno::ENOTCONN | Errno::EREMCHG | Errno::EREMOTE))
+    matches!(outcome, Err(Errno::ENOTCONN | Errno::EREMCHG | Errno::EREMOTE | CONFLICT))
         || matches!((&deferred.fop, outcome), (Fop::Leave { .. }, Err(Errno::ENOENT)))
 }
 
@@ -38,12 +39,15 @@ impl Sent {
 
 impl<V: LeaseClient> WriteBack<V> {
     /// Replays the first undelivered operation of `batches` and all later ones that failed, since they may depend on it.
-    pub(super) fn redeliver(&self, user: User, mut batches: Vec<Sent>) {
+    pub(super) fn redeliver(&self, author: Author, mut batches: Vec<Sent>) {
         let is_removed = self.volume.is_removed();
         let was_removed = {
             let mut state = self.state();
             if state.suspended_until.is_none_or(|from| from <= driver::now()) && state.queue.has_changes() {
-                tracing::warn!("a group is unreachable or its files have moved; retrying {}", state.queue.describe());
+                tracing::warn!(
+                    "a group is unreachable, its files have moved, or the session has expired; retrying {}",
+                    state.queue.describe()
+                );
             }
             state.is_replaying = true;
             std::mem::replace(&mut state.is_removed, is_removed)
@@ -55,12 +59,20 @@ impl<V: LeaseClient> WriteBack<V> {
                 if is_undelivered(deferred, outcome) || (outcome.is_err() && !places.is_empty()) {
                     let is_in_doubt = *outcome == Err(Errno::ENOTCONN) || (is_removed && !was_removed);
                     let Deferred { fop, time, also, end, .. } = deferred;
-                    undelivered.push(Undelivered { fop, data, time: *time, renamed: also, end: *end, is_in_doubt });
+                    undelivered.push(Undelivered {
+                        fop,
+                        data,
+                        time: *time,
+                        renamed: also,
+                        end: *end,
+                        is_in_doubt,
+                        is_conflict: *outcome == Err(CONFLICT),
+                    });
                     places.push(outcome);
                 }
             }
         }
-        let results = self.replayer.get().map(|replay| replay(&Caller::new(0, user), &undelivered)).unwrap_or_default();
+        let results = self.replayer.get().map(|replay| replay(&author.caller(), &undelivered)).unwrap_or_default();
         places.into_iter().zip(results).for_each(|(place, result)| *place = result.map(|()| (Reply::Done, Bytes::new())));
         let mut state = self.state();
         batches.iter().for_each(|sent| state.ended(&sent.operations, &sent.request, &sent.outcomes));

@@ -7,7 +7,7 @@ use crate::lease::LeaseClient;
 use brickraft_driver::mutation::Mutation;
 use brickraft_driver::sync::MutexGuard;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid};
 use brickraft_vocabulary::leases::{LeaseReply, LeaseRequest, Rights};
 use brickraft_vocabulary::steps::{Outcome, Step};
 use brickraft_vocabulary::volume::Through;
@@ -15,6 +15,19 @@ use std::collections::BTreeSet;
 
 pub(crate) fn last_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
     outcomes.pop().unwrap_or(Err(Errno::EIO))
+}
+
+impl State {
+    /// The rename of a file waits only for its directories and files, if the cache knows those.
+    fn needs_of_rename(&self, fop: &Fop) -> Option<Needs> {
+        let mut objects = matches!(fop, Fop::Rename { .. }).then(Vec::new)?;
+        for (dir, name) in fop.names() {
+            let known = self.cache.name(dir, name);
+            let is_simple = known.map_or_else(|| self.cache.lacks_name(dir, name), |known| known.is_plain() && known.kind != FileKind::Dir);
+            is_simple.then(|| objects.extend([dir].into_iter().chain(known.map(|known| known.gfid))))?;
+        }
+        Some(Needs::objects(objects))
+    }
 }
 
 impl<V: LeaseClient> WriteBack<V> {
@@ -46,7 +59,8 @@ impl<V: LeaseClient> WriteBack<V> {
     /// Asks the servers, once they have done what was deferred before. `wanted` are leases beyond those that come with the reply.
     pub(crate) fn ask(&self, caller: &Caller, steps: &[Step], payload: &[u8], wanted: &[(Gfid, Rights)]) -> Result<Vec<Outcome>, Errno> {
         caller.waits()?;
-        self.ask_now(caller, self.settled(caller, &Needs::of(steps), None)?, steps, payload, wanted)
+        let needs = single(steps).and_then(|(fop, ..)| self.state().needs_of_rename(fop)).unwrap_or_else(|| Needs::of(steps));
+        self.ask_now(caller, self.settled(caller, &needs, None)?, steps, payload, wanted)
     }
 
     /// The same for a request that need not wait. `state` is still locked, so nothing was deferred since that was found.

@@ -31,10 +31,10 @@ impl Dirty {
         }
     }
 
-    /// The changes up to `confirmed` were answered, and their errors recorded.
-    pub(super) fn confirm(&mut self, batch: &[Deferred], confirmed: u64) {
-        for gfid in batch.iter().flat_map(Deferred::touches) {
-            if self.objects.get(&gfid).is_some_and(|last| *last <= confirmed) {
+    /// These operations were answered, and their errors recorded.
+    pub(super) fn confirm(&mut self, batch: &[Deferred]) {
+        for (gfid, number) in batch.iter().flat_map(|change| change.touches().map(|gfid| (gfid, change.number))) {
+            if self.objects.get(&gfid).is_some_and(|last| *last <= number) {
                 self.objects.remove(&gfid);
                 self.journal.set(DIRTY, gfid, || None);
             }

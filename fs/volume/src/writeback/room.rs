@@ -21,6 +21,8 @@ pub(crate) struct Room(Mutex<State>);
 struct State {
     /// When the last measurement was requested.
     measured: Option<Instant>,
+    /// A change has relied on it, so the next one is likely to be needed.
+    was_used: bool,
     /// Bytes that this mount has written or allocated so far.
     used: u64,
     /// How far `used` may grow.
@@ -38,6 +40,18 @@ impl Room {
 
     pub(crate) fn used(&self) -> u64 {
         self.state().used
+    }
+
+    pub(super) fn note_use(&self) {
+        self.state().was_used = true;
+    }
+
+    pub(super) fn was_used(&self) -> bool {
+        self.state().was_used
+    }
+
+    pub(super) fn is_outdated(&self) -> bool {
+        self.measured().is_none_or(|measured| driver::since(measured) >= AGE_MAX)
     }
 
     pub(super) fn is_ample(&self) -> bool {
@@ -58,6 +72,6 @@ impl Room {
         let free = free.filter(|free| free.files == 0 || free.ffree >= RESERVE_INODES);
         let spare = free.map_or(0, |free| free.bavail.saturating_mul(free.frsize.into()).saturating_sub(RESERVE_BYTES));
         let mut state = self.state();
-        (state.measured, state.limit) = (Some(asked), used.saturating_add(spare));
+        (state.measured, state.limit, state.was_used) = (Some(asked), used.saturating_add(spare), false);
     }
 }

@@ -5,7 +5,6 @@ use super::redelivery::Sent;
 use super::{LINGER, State, WriteBack};
 use crate::lease::{IDLE_AFTER, LeaseClient};
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::caller::Caller;
 use brickraft_vocabulary::fop::PAYLOAD_BYTES_MAX;
 use brickraft_vocabulary::pipeline::Request;
 use std::collections::VecDeque;
@@ -16,6 +15,26 @@ use std::time::Duration;
 const STREAM_GAP_MAX: Duration = Duration::from_millis(20);
 /// A batch that only closes files waits this many times [`LINGER`]: nothing is lost with it.
 const CLOSE_LINGERS_MAX: usize = 8;
+
+/// The data in flight is kept to what arrives in this time, since a recall has to wait behind it.
+const TRANSIT_MAX: Duration = Duration::from_secs(1);
+
+/// No batch is sent while so many bytes are in flight.
+#[derive(Debug)]
+pub(super) struct SendWindow(usize);
+
+impl Default for SendWindow {
+    fn default() -> Self {
+        Self(2 * PAYLOAD_BYTES_MAX)
+    }
+}
+
+impl SendWindow {
+    fn adapt(&mut self, confirmed: usize, transit: Duration) {
+        self.0 =
+            if transit < TRANSIT_MAX { self.0 + confirmed } else { self.0 / 2 }.clamp(PAYLOAD_BYTES_MAX, crate::pipeline::WINDOW_BYTES_MAX);
+    }
+}
 
 /// Whether the next batch may wait for more operations.
 fn is_filling(state: &mut State) -> bool {
@@ -34,6 +53,7 @@ impl State {
 impl<V: LeaseClient> WriteBack<V> {
     /// Keeps the leases renewed for a while. Afterwards the sender runs, or write-behind is bypassed.
     pub(crate) fn note_use(&self, state: &mut State) {
+        self.volume.note_use();
         self.start_sender(state);
         if let Err(e) = self.renewal.note_use() {
             state.spawn_failed("lease-renewal", &e);
@@ -81,7 +101,7 @@ impl<V: LeaseClient> WriteBack<V> {
         }
         state.is_lingering = false;
         let Some(batch) = self.take_batch(&mut state) else { return true };
-        let has_backlog = (state.queue.can_follow(batch.user) || batch.is_bulk()) && batch.fsyncs() == 0;
+        let has_backlog = (state.queue.can_follow(batch.author) || batch.is_bulk()) && batch.fsyncs() == 0;
         drop(state);
         if has_backlog {
             self.stream(batch)
@@ -100,13 +120,12 @@ impl<V: LeaseClient> WriteBack<V> {
     }
 
     fn send(&self, batch: Batch) {
-        let (fsyncs, user, (operations, request)) = (batch.fsyncs(), batch.user, batch.into_request());
+        let (fsyncs, author, (operations, request)) = (batch.fsyncs(), batch.author, batch.into_request());
         let began = driver::now();
-        // No process waits for this request, so nothing interrupts it.
-        let outcomes = self.request(&Caller::new(0, user), &request.steps, &request.payload);
+        let outcomes = self.request(&author.caller(), &request.steps, &request.payload);
         let sent = Sent { operations, request, outcomes };
         if sent.needs_replay() {
-            return self.redeliver(user, vec![sent]);
+            return self.redeliver(author, vec![sent]);
         }
         let mut state = self.state();
         state.ended(&sent.operations, &sent.request, &sent.outcomes);
@@ -122,40 +141,44 @@ impl<V: LeaseClient> WriteBack<V> {
 
     /// Keeps several batches in flight, for as long as the next one is ready before the last one is confirmed.
     fn stream(&self, first: Batch) {
-        let user = first.user;
-        let (mut pipeline, tracker) = (self.volume.pipeline(Caller::new(0, user)), self.unsynced.track_stream());
-        let (mut next, mut in_flight, mut undelivered) = (Some(first), VecDeque::new(), Vec::new());
+        let author = first.author;
+        let (mut pipeline, tracker) = (self.volume.pipeline(author.caller()), self.unsynced.track_stream());
+        let (mut next, mut in_flight, mut undelivered, mut bytes) = (Some(first), VecDeque::new(), Vec::new(), 0);
         loop {
             let expects_more = next.as_ref().is_some_and(Batch::is_bulk);
             if let Some((operations, request)) = next.take().map(Batch::into_request) {
-                in_flight.push_back((operations, self.volume.verifier()));
+                in_flight.push_back((operations, self.volume.verifier(), driver::now()));
+                bytes += request.payload.len();
                 pipeline.send(request);
             } else {
-                let Some(((operations, verifier), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else {
+                let Some(((operations, verifier, sent), (request, outcomes))) = in_flight.pop_front().zip(pipeline.receive()) else {
                     break;
                 };
                 let Request { steps, payload } = &request;
-                tracker.note((user, verifier), steps, payload, &outcomes);
+                bytes -= payload.len();
+                tracker.note((author.user, verifier), steps, payload, &outcomes);
                 let batch = Sent { operations, request, outcomes };
                 if batch.needs_replay() || !undelivered.is_empty() {
                     undelivered.push(batch);
                     continue;
                 }
                 let mut state = self.state();
+                state.window.adapt(batch.request.payload.len(), driver::since(sent));
                 state.ended(&batch.operations, &batch.request, &batch.outcomes);
                 self.done.notify_all();
             }
             let may_send = pipeline.has_room() && !tracker.must_end(&self.volume);
             let mut state = self.state();
+            let may_send = may_send && bytes < state.window.0 + if state.queue.has_urgent() { PAYLOAD_BYTES_MAX } else { 0 };
             if may_send && expects_more {
                 (state, _) = self.work.wait_timeout_while(state, STREAM_GAP_MAX, is_filling).expect("no panic holds it");
             }
-            let is_ready = may_send && (state.queue.is_full() || state.waiting > 0) && state.queue.can_follow(user);
+            let is_ready = may_send && (state.queue.is_full() || state.waiting > 0) && state.queue.can_follow(author);
             next = is_ready.then(|| self.take_batch(&mut state)).flatten();
         }
         drop((pipeline, tracker));
         if !undelivered.is_empty() {
-            self.redeliver(user, undelivered);
+            self.redeliver(author, undelivered);
         }
     }
 }

@@ -25,6 +25,7 @@ impl<V: LeaseClient> WriteBack<V> {
     /// Executes the fsync that `steps` consist of. It leaves the errors of earlier changes to be taken.
     pub(crate) fn fsync(&self, caller: &Caller, (gfid, data_only): (Gfid, bool), steps: &[Step]) -> Outcome {
         caller.waits()?;
+        self.state().cache.publish(gfid);
         let asked = self.state().cache.now();
         if !self.sync_with_changes(caller, gfid, &Fop::Fsync { gfid, data_only })? {
             self.ask(caller, steps, &[], &[]).and_then(last_outcome)?;
@@ -67,6 +68,7 @@ impl<V: LeaseClient> WriteBack<V> {
             return Ok(state);
         }
         caller.waits()?;
+        state.queue.expedite(needs);
         state.waiting += 1;
         self.wake_sender(&mut state);
         let (mut killed, limit) = (false, caller.limit(|| self.volume.is_stalled()).map(|limit| driver::now() + limit));

@@ -12,6 +12,7 @@ use brickraft_net::identity::Guard;
 use brickraft_server::{BrickServer, Connection, Message};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::level::FormatLevel;
+use brickraft_vocabulary::session::{HeartbeatHello, Tagged};
 use brickraft_vocabulary::wire::{BrickHello, ClientHello, IDLE_NOTICE, Notice, NoticeHello, SILENCE_MAX, SessionHello, greeting_level};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -59,7 +60,13 @@ impl Acceptor {
                         _ => server.serve_direct_reads(session, &admission, connection).await,
                     })
                 }
-                Preface::Session => self.accept_session(hello, caller, adopt).await,
+                Preface::Session => match HeartbeatHello::decode(hello) {
+                    Some(HeartbeatHello(key)) => {
+                        task::spawn(super::heartbeats::serve(Rc::downgrade(&self.bricks), key.session(), adopt()?));
+                        Ok(())
+                    }
+                    None => self.accept_session(hello, caller, adopt).await,
+                },
                 Preface::Brick => self.accept_peer(hello, caller, adopt),
                 Preface::Management | Preface::Member | Preface::Members => Err(invalid("members must connect to the peer port".into())),
             }

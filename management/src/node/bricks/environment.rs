@@ -22,6 +22,7 @@ pub(super) struct Environment {
     pub(super) records: watch::Receiver<Arc<ClusterView>>,
     pub(super) proposals: mpsc::Sender<Proposal>,
     pub(super) raises: mpsc::Sender<Raise>,
+    pub(super) store_calls: mpsc::Sender<super::session_store::StoreCall>,
     pub(super) disks: DiskCalls,
     pub(super) network: Arc<dyn Network>,
     /// Whether servers use TLS among each other.

@@ -6,7 +6,7 @@ use super::threads::BrickThread;
 use crate::recovery::Examined;
 use brickraft_brick::replica::BrickId;
 use brickraft_driver::LocalFuture;
-use brickraft_server::{BrickServer, NodeLease, Status};
+use brickraft_server::{BrickServer, HeartbeatTable, NodeLease, Status};
 use brickraft_vocabulary::level::FormatLevel;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -45,6 +45,7 @@ pub(super) struct Shared {
     meter: Mutex<Option<Meter>>,
     lost_paths: Arc<LostPaths>,
     pub(super) lease: Arc<NodeLease>,
+    pub(super) heartbeats: Arc<HeartbeatTable>,
     /// The server stops, so the brick is not opened again.
     pub(super) is_stopping: AtomicBool,
     /// The highest format level that the brick is known to have; 0 until its disk was read.

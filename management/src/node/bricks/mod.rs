@@ -6,6 +6,7 @@
 //! | `mod.rs`, `threads.rs` | the management thread | start and end a thread for each brick that the records place here |
 //! | `handle.rs` | the management thread | reaches one brick, and reads what it has published |
 //! | `service.rs`, `connections.rs` | the management thread | answer requests about bricks, and hand connections to them |
+//! | `heartbeats.rs`, `session_store.rs` | the management thread | extend mounts' sessions, and keep them in the store |
 //! | `watchdog.rs` | the management thread | takes a brick out of its group when it hangs or has failed |
 //! | `runner.rs`, `scrub.rs` | the brick's thread | open the brick, link it to its group, and scrub it |
 //! | `level.rs` | the brick's thread | keeps the brick's format level and the record's equal |
@@ -14,6 +15,7 @@ pub(super) mod connections;
 mod environment;
 pub(super) mod failover;
 mod handle;
+mod heartbeats;
 mod level;
 pub(in crate::node) mod lost_paths;
 pub(super) mod meter;
@@ -21,6 +23,7 @@ mod profile;
 mod runner;
 mod scrub;
 pub(super) mod service;
+mod session_store;
 mod threads;
 mod watchdog;
 
@@ -76,12 +79,15 @@ impl Bricks {
         task::spawn(commit_proposals(cluster.clone(), proposed));
         let (raises, requested) = mpsc::channel(PROPOSALS_MAX);
         task::spawn(commit_raises(cluster.clone(), requested));
+        let (store_calls, calls) = mpsc::channel(PROPOSALS_MAX);
+        task::spawn(session_store::serve_calls(cluster.clone(), calls));
         let env = Environment {
             node,
             clock: cluster.member().clock(),
             records: cluster.changes(),
             proposals,
             raises,
+            store_calls,
             disks,
             network,
             security: pool.guard.clone(),

@@ -6,6 +6,7 @@ use super::handle::{Job, Shared, State};
 use super::level::LevelKeeper;
 use super::meter::Meter;
 use super::scrub::Scrubber;
+use super::session_store::BrickSessionStore;
 use crate::node::context::{LinkEvent, PeerLink, Worker};
 use crate::records::{BrickRecord, ClusterView, VolumeStatus, group_key};
 use crate::recovery::Label;
@@ -193,6 +194,8 @@ impl Runner {
             _scrub: task::spawn(scrubber.run()).guard(),
         });
         self.open.replace(Rc::downgrade(&open));
+        let sessions = BrickSessionStore::new(self.env.clone(), record.clone(), volume.id.clone());
+        self.server.set_session_store(Rc::new(sessions), self.shared.heartbeats.clone());
         self.server.open(replica, open);
         self.shared.publish(&self.server);
     }
@@ -213,6 +216,7 @@ impl Runner {
             self.update_links(&open, config, view);
         }
         if let Some(volume) = view.volumes.get(&record.volume) {
+            self.server.set_session_timeout(volume.options().session_timeout());
             self.server.with_core(|core, _, _| core.set_quorum(volume.quorum()));
             self.server.with_core(|core, _, _| core.set_format_level(volume.format_level()));
             self.server.with_core(|core, _, _| core.set_region_expiry(volume.options().expiry_time()));

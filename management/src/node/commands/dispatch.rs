@@ -175,6 +175,10 @@ impl Commands {
         let survey = disclose(survey, may_see_names);
         let mut answer = value(&survey)?;
         answer["findings"] = value(quorum::findings(&view))?;
+        let incidents = crate::node::controllers::sessions::incidents(&self.cx.cluster).await.unwrap_or_default();
+        if may_see_names && !incidents.is_empty() {
+            answer["incidents"] = value(incidents.into_iter().map(|(incident, _)| incident).collect::<Vec<_>>())?;
+        }
         if !snapshots.is_empty() {
             answer["snapshots"] = value(disclose(snapshots, may_see_names))?;
         }

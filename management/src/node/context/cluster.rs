@@ -59,10 +59,10 @@ impl Change {
     }
 }
 
-/// Asks for all records.
+/// Asks for all records of the view.
 #[must_use]
 pub fn all_records() -> RangeRequest {
-    RangeRequest { key: Bytes::from_static(b"\0"), range_end: Bytes::from_static(b"\0"), ..RangeRequest::default() }
+    RangeRequest { key: Bytes::from_static(b"\0"), range_end: super::session_records::FIRST_KEY.into(), ..RangeRequest::default() }
 }
 
 /// The cluster store.

@@ -10,6 +10,7 @@ pub mod join;
 pub mod lookup;
 pub mod platform;
 mod server;
+pub mod session_records;
 pub mod tls;
 pub mod url;
 mod volumes;

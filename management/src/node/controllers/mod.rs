@@ -8,6 +8,7 @@ pub mod mover;
 pub mod primaries;
 pub mod projects;
 pub mod schedules;
+pub mod sessions;
 pub mod snapshot_jobs;
 pub mod snapshots;
 pub mod threads;

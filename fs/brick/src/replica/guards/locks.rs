@@ -7,7 +7,7 @@
 //! - A new primary knows the holds from those rows, and waits until each has come back or [`GRACE`] is over: mounts say their
 //!   locks again before anything else, and nobody gets another one meanwhile. Then it ends the holds that have not.
 //! - When all bricks were started anew the rows are lost too. Anybody may come back then, so all of the time is waited for.
-//! - A hold that is silent for [`SILENT`] ends when somebody wants what it has locked, not before.
+//! - A hold that is silent for its session's timeout ends when somebody wants what it has locked, not before.
 //! - What a mount writes by right of a lock names its hold, and is refused once that has ended.
 //! - Locks follow a file to another group through a [`Lock::reservation`] there.
 
@@ -29,10 +29,10 @@ pub const HOLDS_MAX: usize = 4096;
 pub const WAITERS_MAX: usize = 4096;
 /// A blocked request is answered after this time and sent again, because its caller may have been interrupted.
 const WAIT_MAX: Duration = Duration::from_millis(250);
-/// How long a new primary waits for mounts with locks.
+/// How long a new primary waits at least for mounts with locks. Below format level 5 it has no roster that could tell it more.
 const GRACE: Duration = Duration::from_secs(6);
-/// Mounts send a heartbeat each second. After this time without one, their locks may be revoked.
-const SILENT: Duration = Duration::from_secs(4);
+/// Locks outlast a silence of this length with any timeout, because the tickets of striped files and released mounts rely on that.
+const EXPIRY_MIN: Duration = Duration::from_secs(4);
 /// After a stall of this length the brick cannot tell which mounts were silent.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -133,8 +133,8 @@ impl Locks {
         false
     }
 
-    fn is_in_grace(&self, now: Time) -> bool {
-        self.since.is_none_or(|since| now < since.after(GRACE))
+    fn is_in_grace(&self, cx: &Cx) -> bool {
+        cx.awaits_mounts || self.since.is_none_or(|since| cx.now < since.after(GRACE))
     }
 
     /// Queues a request for [`Self::advance`]. `access`: whether the gate and the intents allow it.
@@ -192,7 +192,7 @@ impl Locks {
     /// Whether mounts may still bring locks that an earlier primary gave. `or_unknown`: also those of holds that no brick remembers.
     pub fn expects_locks(&self, cx: &Cx, or_unknown: bool) -> bool {
         let expected = self.expected.clone().unwrap_or_else(|| earlier_holds(cx));
-        self.is_in_grace(cx.now) && expected.into_iter().any(|hold| or_unknown || hold != BEFORE_LOSS)
+        self.is_in_grace(cx) && expected.into_iter().any(|hold| or_unknown || hold != BEFORE_LOSS)
     }
 
     /// Answers the requests that can be decided. Returns whether it made progress.
@@ -228,7 +228,7 @@ impl Locks {
 
     /// Loads the holds of earlier primaries, and ends those that were not reclaimed within the grace period.
     fn expect_holds(&mut self, cx: &mut Cx, pipeline: &mut Pipeline) {
-        let is_in_grace = self.is_in_grace(cx.now);
+        let is_in_grace = self.is_in_grace(cx);
         let expected = self.expected.get_or_insert_with(|| earlier_holds(cx));
         if is_in_grace {
             return;
@@ -297,7 +297,7 @@ impl Locks {
             return Some(Err(Errno::EAGAIN));
         }
         let heard = |h: &Hold| self.heard.get(&h.session).map_or(h.heard, |&session| session.max(h.heard));
-        let silent = |held: &&Held| self.holds.get(&held.hold).is_none_or(|h| cx.now.since(heard(h)) >= SILENT);
+        let silent = |held: &&Held| self.holds.get(&held.hold).is_none_or(|h| cx.now.since(heard(h)) >= cx.lock_expiry.max(EXPIRY_MIN));
         let has_reservation = self.table.reservations(gfid).any(|held| held.hold == wanted.hold);
         let reserved: Vec<&Held> = self.table.reservations(gfid).filter(|_| !has_reservation).collect();
         let gone: BTreeSet<u64> =

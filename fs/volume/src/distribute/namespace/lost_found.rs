@@ -18,7 +18,7 @@ const NAMES_MAX: usize = 100;
 impl<V: Translator> Namespace<V> {
     /// Gives the object with the name `link` in `FAR` a name in `/lost+found`. False: it has one by now, or is gone.
     pub(crate) fn adopt(&self, caller: &Caller, object: Gfid, kind: FileKind, link: &Bytes) -> Result<bool, Errno> {
-        let (dir, is_dir) = (self.lost_and_found(caller)?, kind == FileKind::Dir);
+        let (dir, is_dir) = (self.lost_and_found(caller, Gfid::ROOT)?, kind == FileKind::Dir);
         self.transactions.retry(caller, || {
             if self.router.holder(caller, object, (Gfid::FAR, link.clone()), UNCACHED)? != Some(object)
                 || self.pointers.has_pointer(caller, link, kind)?
@@ -44,10 +44,10 @@ impl<V: Translator> Namespace<V> {
         })
     }
 
-    /// Finds or creates the directory.
-    fn lost_and_found(&self, caller: &Caller) -> Result<Gfid, Errno> {
+    /// Finds or creates the directory in `top`.
+    pub(crate) fn lost_and_found(&self, caller: &Caller, top: Gfid) -> Result<Gfid, Errno> {
         for number in 0..NAMES_MAX {
-            let (parent, name) = (Gfid::ROOT, Bytes::from(if number == 0 { "lost+found".into() } else { format!("lost+found.{number}") }));
+            let (parent, name) = (top, Bytes::from(if number == 0 { "lost+found".into() } else { format!("lost+found.{number}") }));
             let gfid = Gfid::in_bucket(Gfid::directory_bucket(parent, &name), driver::random());
             let at = At { parent, name: &name };
             if self.look_for(caller, at)?.is_none() {

@@ -1,0 +1,246 @@
+//! What has changed since a session was revoked, and which of its deferred changes conflict with that.
+//!
+//! New names are not tracked, because a deferred creation or rename fails by itself if its name is taken. Nor are new objects, which the
+//! session cannot know. When there are too many marks they cover whole buckets, and in the end everything.
+
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid};
+use brickraft_vocabulary::intent::Intent;
+use brickraft_vocabulary::leases::{Footprint, Parts};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// Marks of single objects and names. As many may follow for buckets.
+const MARKS_MAX: usize = 2048;
+/// Marks of one object's ranges, before all of its content counts as changed.
+const RANGE_MARKS_MAX: usize = 64;
+/// New objects that are told apart from old ones.
+const CREATED_MAX: usize = 16_384;
+
+/// Finds the object behind a name.
+pub(crate) type Lookup<'a> = &'a dyn Fn(Gfid, &Bytes) -> Option<Gfid>;
+
+/// Where a revoked session may have deferred changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Watched {
+    /// Sorted and disjoint.
+    pub buckets: Vec<RangeInclusive<u16>>,
+    pub objects: BTreeSet<Gfid>,
+}
+
+impl Watched {
+    fn has_bucket(&self, Bucket(bucket): Bucket) -> bool {
+        self.buckets.get(self.buckets.partition_point(|range| *range.end() < bucket)).is_some_and(|range| range.contains(&bucket))
+    }
+
+    fn has(&self, gfid: Gfid) -> bool {
+        self.objects.contains(&gfid) || self.has_bucket(gfid.bucket())
+    }
+}
+
+/// One fact of a [`ChangeSet`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Mark {
+    /// These parts were changed.
+    Object(Gfid, Parts),
+    /// The name was removed or replaced.
+    Name(Gfid, Bytes),
+    Bucket(Bucket),
+    Everything,
+    /// The session has delivered the creation of this object, and may have more changes for it.
+    Watch(Gfid),
+}
+
+/// See the module's text.
+#[derive(Debug, Default)]
+pub(super) struct ChangeSet {
+    watched: Watched,
+    /// Each with its number of marks.
+    objects: BTreeMap<Gfid, (Parts, usize)>,
+    names: BTreeSet<(Gfid, Bytes)>,
+    buckets: BTreeSet<Bucket>,
+    is_everything: bool,
+    marks: usize,
+    /// Not stored: without it, more is marked than necessary.
+    created: BTreeSet<Gfid>,
+}
+
+/// The names that an operation may remove or replace, now or as a later step of its transaction.
+fn removed_names(fop: &Fop) -> Vec<(Gfid, Bytes)> {
+    let removes = matches!(fop, Fop::Unlink { .. } | Fop::RmDir { .. } | Fop::Leave { .. } | Fop::Rename { .. });
+    let locked = Intent::recorded_by(fop).and_then(|intent| intent.slot().map(|slot| (slot.parent, slot.name.clone())));
+    fop.names().filter(|_| removes).map(|(dir, name)| (dir, name.clone())).chain(locked).filter(|(dir, _)| !dir.is_per_group()).collect()
+}
+
+/// The objects that a deferred change names, each with the parts that it writes.
+fn written(fop: &Fop, len: usize) -> impl Iterator<Item = (Gfid, Parts)> {
+    let mut footprint = Footprint::new(true, None);
+    footprint.add(fop, len, &|_| Some(Err(Errno::ENOENT)));
+    footprint.uses.into_iter().filter_map(|(scope, used)| Some((scope.object.filter(|_| used.writes())?, used.write)))
+}
+
+impl ChangeSet {
+    pub fn new(watched: Watched) -> Self {
+        Self { watched, ..Self::default() }
+    }
+
+    pub const fn is_everything(&self) -> bool {
+        self.is_everything
+    }
+
+    fn has_bucket(&self, bucket: Bucket) -> bool {
+        self.is_everything || self.buckets.contains(&bucket)
+    }
+
+    fn changed(&self, gfid: Gfid) -> Parts {
+        if self.has_bucket(gfid.bucket()) { Parts::ALL } else { self.objects.get(&gfid).map_or(Parts::NONE, |(parts, _)| parts.clone()) }
+    }
+
+    fn has_name(&self, dir: Gfid, name: &Bytes) -> bool {
+        self.has_bucket(dir.bucket()) || self.names.contains(&(dir, name.clone()))
+    }
+
+    /// Adds a mark. Returns the one to store, which may cover more, or `None` if it is no news.
+    pub fn insert(&mut self, mark: Mark) -> Option<Mark> {
+        let mark = match mark {
+            _ if self.is_everything => return None,
+            Mark::Object(gfid, parts) if self.changed(gfid).contains(&parts) => return None,
+            Mark::Name(dir, name) if self.has_name(dir, &name) => return None,
+            Mark::Bucket(bucket) if self.has_bucket(bucket) => return None,
+            Mark::Watch(gfid) if self.watched.has(gfid) => return None,
+            _ if self.marks >= 2 * MARKS_MAX => Mark::Everything,
+            Mark::Object(gfid, _) | Mark::Name(gfid, _) if self.marks >= MARKS_MAX => Mark::Bucket(gfid.bucket()),
+            Mark::Object(gfid, parts) if self.objects.get(&gfid).is_some_and(|(_, count)| *count >= RANGE_MARKS_MAX) => {
+                Mark::Object(gfid, parts.with(&Parts::CONTENT))
+            }
+            mark => mark,
+        };
+        self.apply(mark.clone());
+        Some(mark)
+    }
+
+    /// Adds a stored mark as it is.
+    pub fn apply(&mut self, mark: Mark) {
+        self.marks += 1;
+        match mark {
+            Mark::Object(gfid, parts) => {
+                let (known, count) = self.objects.entry(gfid).or_default();
+                (*known, *count) = (parts.with(known), *count + 1);
+            }
+            Mark::Name(dir, name) => _ = self.names.insert((dir, name)),
+            Mark::Bucket(bucket) => _ = self.buckets.insert(bucket),
+            Mark::Everything => *self = Self { is_everything: true, ..Self::default() },
+            Mark::Watch(gfid) => _ = self.watched.objects.insert(gfid),
+        }
+    }
+
+    /// The marks for a request of another session.
+    pub fn marks_of(&mut self, footprint: &Footprint, fops: &[(&Fop, usize)], lookup: Lookup<'_>) -> Vec<Mark> {
+        if self.created.len() >= CREATED_MAX {
+            self.created.clear();
+        }
+        self.created.extend(footprint.created.iter().map(|(_, new)| *new).filter(|new| self.watched.has(*new)));
+        let is_old = |gfid| !self.created.contains(&gfid);
+        let has_any = |bucket| self.watched.has_bucket(bucket) || self.watched.objects.iter().any(|gfid| gfid.bucket() == bucket);
+        let objects = footprint.changes().filter_map(|(scope, parts)| match scope.object {
+            Some(gfid) => (self.watched.has(gfid) && is_old(gfid)).then(|| Mark::Object(gfid, parts.clone())),
+            None => has_any(scope.bucket).then_some(Mark::Bucket(scope.bucket)),
+        });
+        let names = fops.iter().flat_map(|(fop, _)| removed_names(fop));
+        let names = names.filter(|(dir, name)| self.watched.has(*dir) && lookup(*dir, name).is_some_and(is_old));
+        objects.chain(names.map(|(dir, name)| Mark::Name(dir, name))).collect()
+    }
+
+    /// Whether a deferred operation with `len` bytes of data would destroy a newer change.
+    ///
+    /// A replay that needs several requests first asks with a lookup for each name, and a `GetAttr` for each object.
+    pub fn conflicts(&self, fop: &Fop, len: usize, lookup: Lookup<'_>) -> bool {
+        let overlaps = |gfid, parts: &Parts| !self.changed(gfid).within(parts).is_empty();
+        let is_changed = |gfid| overlaps(gfid, &Parts::ALL);
+        let has_changed_name = || fop.names().any(|(dir, name)| self.has_name(dir, name) || lookup(dir, name).is_some_and(is_changed));
+        match *fop {
+            _ if fop.creates().is_some() => fop.names().any(|(dir, name)| self.names.contains(&(dir, name.clone()))),
+            Fop::Leave { gfid, .. } => is_changed(gfid) || has_changed_name(),
+            Fop::Rename { .. } | Fop::Lookup { .. } => has_changed_name(),
+            Fop::GetAttr { gfid } => is_changed(gfid),
+            Fop::SetAttr { gfid, ref set } if set.size.is_none() && set.mtime.is_none() => overlaps(gfid, &Parts::PERMISSIONS),
+            // Writers of different ranges share the attributes. The data of a commit is checked at its chunk.
+            Fop::Write { .. } => written(fop, len).any(|(gfid, parts)| overlaps(gfid, &parts.within(&Parts::CONTENT))),
+            Fop::Stripe { gfid, ref op } => !op.is_query() && overlaps(gfid, &Parts::LAYOUT),
+            _ => written(fop, len).any(|(gfid, parts)| overlaps(gfid, &parts)),
+        }
+    }
+
+    /// Whether a deferred change has failed with this error because of newer changes.
+    pub fn explains(&self, fop: &Fop, error: Errno) -> bool {
+        let is_removed = || written(fop, 1).any(|(gfid, _)| self.changed(gfid).contains(&Parts::LINKS));
+        matches!(error, Errno::EEXIST | Errno::ENOTEMPTY) || (matches!(error, Errno::ENOENT | Errno::ESTALE) && is_removed())
+    }
+}
+
+/// The marks that make the dependents of a refused change conflict too.
+pub(super) fn dependents(fop: &Fop) -> Vec<Mark> {
+    let objects = written(fop, 1).map(|(gfid, _)| gfid).filter(|gfid| fop.names().all(|(dir, _)| dir != *gfid));
+    objects.map(|gfid| Mark::Object(gfid, Parts::ALL)).chain(fop.names().map(|(dir, name)| Mark::Name(dir, name.clone()))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickraft_vocabulary::fop::{FileKind, Reply};
+
+    const DIR: Gfid = Gfid([3; 16]);
+    const FILE: Gfid = Gfid([4; 16]);
+
+    fn lookup(_: Gfid, name: &Bytes) -> Option<Gfid> {
+        (name == "file").then_some(FILE)
+    }
+
+    fn after(changes: impl IntoIterator<Item = Fop>) -> ChangeSet {
+        let mut set = ChangeSet::new(Watched { buckets: vec![0..=u16::MAX], ..Watched::default() });
+        for fop in changes {
+            let mut footprint = Footprint::default();
+            footprint.add(&fop, 10, &|query| {
+                let to = query.names().find_map(|(dir, name)| lookup(dir, name));
+                Some(to.map(|to| Reply::Pointer { pointer: to, to, kind: FileKind::File }).ok_or(Errno::ENOENT))
+            });
+            set.marks_of(&footprint, &[(&fop, 10)], &lookup).into_iter().for_each(|mark| drop(set.insert(mark)));
+        }
+        set
+    }
+
+    fn rename(to: &'static str) -> Fop {
+        Fop::Rename { parent: DIR, name: "new".into(), new_parent: DIR, new_name: to.into(), flags: 0 }
+    }
+
+    fn create(gfid: Gfid) -> Fop {
+        Fop::Create { parent: DIR, name: "new".into(), gfid, mode: 0, uid: 0, gid: 0, open: false }
+    }
+
+    #[test]
+    fn only_what_would_destroy_a_newer_change_conflicts() {
+        let write = |offset| Fop::Write { gfid: FILE, offset };
+        let late = [write(5), write(10), rename("file"), Fop::Leave { parent: DIR, name: "file".into(), gfid: FILE }, rename("other")];
+        let conflicts = |newer: Fop| late.each_ref().map(|fop| after([newer.clone()]).conflicts(fop, 10, &lookup));
+        assert_eq!(conflicts(write(0)), [true, false, true, true, false]);
+        assert_eq!(conflicts(rename("file")), [true, true, true, true, false]);
+        assert_eq!(conflicts(create(Gfid([5; 16]))), [false; 5]);
+    }
+
+    #[test]
+    fn the_dependents_of_a_refused_creation_conflict() {
+        let (mut set, new) = (after([]), Gfid([5; 16]));
+        dependents(&create(new)).into_iter().for_each(|mark| drop(set.insert(mark)));
+        let late = [Fop::Append { gfid: new }, rename("other"), Fop::Append { gfid: FILE }];
+        assert_eq!(late.map(|fop| set.conflicts(&fop, 1, &lookup)), [true, true, false]);
+    }
+
+    #[test]
+    fn too_many_changes_of_old_objects_make_everything_conflict() {
+        let files = || (0..3 * MARKS_MAX as u16).map(|n| Gfid::in_bucket(Bucket(n), [9; 14]));
+        let is_conflict = |set: ChangeSet| set.conflicts(&Fop::Append { gfid: FILE }, 1, &lookup);
+        assert!(!is_conflict(after(files().flat_map(|gfid| [create(gfid), Fop::Append { gfid }]))));
+        assert!(is_conflict(after(files().map(|gfid| Fop::Append { gfid }))));
+    }
+}

@@ -1,0 +1,105 @@
+//! The roster's part in a request: it waits for absent members, records changes for revoked ones, and checks their deferred changes.
+
+use super::conflicts::{Mark, dependents};
+use super::revocations::Revocation;
+use super::store::WriteQueue;
+use crate::brick::BrickServer;
+use brickraft_brick::replica::{ReplicaError, changes};
+use brickraft_driver::mutation::LeaseMutation;
+use brickraft_driver::now;
+use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply};
+use brickraft_vocabulary::leases::Footprint;
+use brickraft_vocabulary::session::{CONFLICT, Conditions};
+use brickraft_vocabulary::wire::NOTICE;
+use bytes::Bytes;
+
+/// Names the revocation against which a request's deferred operations are checked.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Fence {
+    session: u64,
+    origin: usize,
+    is_replay: bool,
+}
+
+impl BrickServer {
+    /// A session that a request has to wait for, although the lease table does not say so. `None` stands for all buckets.
+    pub(crate) fn roster_blocker(&self, session: u64, changes: bool, buckets: Option<impl Iterator<Item = Bucket> + Clone>) -> Option<u64> {
+        let mut roster = self.roster.get()?;
+        roster.recall_group(|holder| holder != session).inspect(|holder| self.roster.ask_to_renew(*holder));
+        roster.blocker(now(), session, changes, buckets)
+    }
+
+    /// Whether a session's deferred changes are still protected, by leases of this primary or an earlier one.
+    pub(crate) fn may_defer(&self, session: u64) -> bool {
+        self.roster.get().is_some_and(|roster| roster.may_defer(session))
+    }
+
+    pub(crate) fn has_revocations(&self) -> bool {
+        self.roster.get().is_some_and(|roster| !roster.revocations.0.is_empty())
+    }
+
+    fn object_behind(&self, parent: Gfid, name: &Bytes) -> Option<Gfid> {
+        match self.core(|core| core.look(&Fop::Lookup { parent, name: name.clone() }))??.ok()? {
+            Reply::Pointer { to, .. } => Some(to),
+            reply => reply.object(),
+        }
+    }
+
+    /// Adds a request's changes to the revocations of other sessions. It must not run before the returned serial number is committed.
+    pub(crate) fn track_changes(&self, session: u64, footprint: &Footprint, fops: &[(&Fop, usize)]) -> Option<u64> {
+        let (roster, mut serial) = (&mut *self.roster.get()?, 0);
+        for (_, revocation) in roster.revocations.0.iter_mut().filter(|((revoked, _), _)| *revoked != session) {
+            let marks = revocation.changes.marks_of(footprint, fops, &|dir, name| self.object_behind(dir, name));
+            if !marks.is_empty() || revocation.changes.is_everything() {
+                revocation.mark(&mut roster.queue, marks);
+                serial = serial.max(revocation.serial);
+            }
+        }
+        (serial > roster.queue.committed).then_some(serial)
+    }
+
+    /// `None` unless the session is revoked.
+    pub(crate) fn fence(&self, session: u64, conditions: Conditions) -> Option<Fence> {
+        let roster = self.roster.get().filter(|_| !LeaseMutation::IgnoreRevocation.is_on())?;
+        let origin = conditions.replay_of.unwrap_or_else(|| roster.store.group());
+        roster.revocations.0.contains_key(&(session, origin)).then_some(Fence {
+            session,
+            origin,
+            is_replay: conditions.replay_of.is_some(),
+        })
+    }
+
+    fn with_revocation<T>(&self, fence: Fence, work: impl FnOnce(&mut Revocation, &mut WriteQueue) -> T) -> Result<T, ReplicaError> {
+        let roster = &mut *self.roster.get().ok_or(ReplicaError::Busy)?;
+        Ok(work(roster.revocations.0.get_mut(&(fence.session, fence.origin)).ok_or(ReplicaError::Busy)?, &mut roster.queue))
+    }
+
+    /// Refuses a deferred operation that conflicts. The core must get it without a wait in between.
+    pub(crate) fn check_fence(&self, fence: Fence, op: u64, fop: &Fop, len: usize) -> Result<(), ReplicaError> {
+        let known = self.core(|core| core.snapshots().and_then(|mut view| view.tenure().map(|_| view.has_executed(fence.session, op))));
+        if known.flatten().ok_or(ReplicaError::Busy)? || !(changes(fop) || fence.is_replay) {
+            return Ok(());
+        }
+        self.with_revocation(fence, |revocation, queue| {
+            if revocation.changes.conflicts(fop, len, &|dir, name| self.object_behind(dir, name)) {
+                return Err(ReplicaError::Errno(CONFLICT));
+            }
+            revocation.mark(queue, fop.creates().map(|(_, new)| Mark::Watch(new)).into_iter().collect());
+            Ok(())
+        })?
+    }
+
+    /// A deferred operation has failed. If that is a conflict, its dependents are fenced too before the mount hears of it.
+    pub(crate) async fn fence_dependents(&self, fence: Fence, fop: &Fop, error: Errno) -> Result<Errno, ReplicaError> {
+        let serial = self.with_revocation(fence, |revocation, queue| {
+            (error == CONFLICT || revocation.changes.explains(fop, error)).then(|| {
+                revocation.mark(queue, dependents(fop));
+                revocation.serial
+            })
+        })?;
+        match serial {
+            Some(serial) => self.roster.committed(serial, NOTICE).await.map(|()| CONFLICT),
+            None => Ok(error),
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! The sessions that have a grant in this group, and how each gets, keeps and loses it. Times are arguments.
+
+use super::conflicts::Watched;
+use super::heartbeats::HeartbeatTable;
+use super::revocations::Revocations;
+use super::store::{SessionStore, WriteQueue, member_prefix};
+use brickraft_driver::mutation::LeaseMutation;
+use brickraft_driver::random;
+use brickraft_vocabulary::fop::Bucket;
+use brickraft_vocabulary::leases::{LeaseTable, Liveness, MARGIN};
+use brickraft_vocabulary::session::{Grant, Renew, SessionReply, SessionTimeout, WriteScope};
+use brickraft_vocabulary::wire::ALONE;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Further sessions work without leases.
+const MEMBERS_MAX: usize = 16_384;
+/// A session with more leases is revoked by their buckets.
+const WATCHED_OBJECTS_MAX: usize = 8192;
+
+/// What the next primary must know of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    timeout: SessionTimeout,
+    scope: WriteScope,
+}
+
+/// All that a grant depends on. When any of it changes, heartbeats no longer extend the grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Terms {
+    pub timeout: SessionTimeout,
+    pub has_projects: bool,
+    pub may_lease: bool,
+    pub is_only_mount: bool,
+    pub hears_recalls: bool,
+}
+
+/// What a member holds, if the lease table does not say it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Unlisted {
+    /// The exclusive lease.
+    Group,
+    /// That lease, and it has been asked for a report.
+    Recalled,
+    /// The leases of an earlier primary.
+    Inherited,
+}
+
+#[derive(Debug)]
+struct Member {
+    record: Record,
+    /// The serial number of that record, and what may be granted until it is committed.
+    serial: u64,
+    durable: Option<Record>,
+    id: u64,
+    heard: Instant,
+    lease: Duration,
+    /// Those of its grant, and whether that has the whole scope. `None`: it has to renew.
+    terms: Option<(Terms, bool)>,
+    is_active: bool,
+}
+
+impl Member {
+    fn new(record: Record, serial: u64, now: Instant) -> Self {
+        let lease = record.timeout.lease() + MARGIN;
+        Self { record, serial, durable: None, id: random(), heard: now, lease, terms: None, is_active: false }
+    }
+}
+
+/// The outcome of [`Roster::review`].
+#[derive(Default)]
+pub(super) struct Review {
+    /// These have sent a heartbeat since the last one.
+    pub alive: Vec<u64>,
+    pub must_renew: Vec<u64>,
+    pub has_lapses: bool,
+}
+
+/// See the module's text.
+pub(super) struct Roster {
+    pub store: Rc<dyn SessionStore>,
+    pub queue: WriteQueue,
+    pub revocations: Revocations,
+    heartbeats: Arc<HeartbeatTable>,
+    members: BTreeMap<u64, Member>,
+    unlisted: BTreeMap<u64, Unlisted>,
+    /// Until when the kernels of members that have reported may use their caches.
+    cached: BTreeMap<u64, Instant>,
+    /// Silence counts from then, because the brick could not take renewals before.
+    pub listening_since: Instant,
+}
+
+impl Roster {
+    /// `records` are those that earlier primaries have left.
+    pub fn new(store: Rc<dyn SessionStore>, heartbeats: Arc<HeartbeatTable>, records: &[(String, Vec<u8>)], since: Instant) -> Self {
+        let member = |(key, value): &(String, Vec<u8>)| {
+            let record = postcard::from_bytes(value).unwrap_or_else(|_| Record { scope: WriteScope::Group, ..Record::default() });
+            Some((u64::from_str_radix(key, 16).ok()?, Member::new(record, 0, since)))
+        };
+        let members: BTreeMap<_, _> = records.iter().filter_map(member).collect();
+        let unlisted = members.keys().map(|session| (*session, Unlisted::Inherited)).collect();
+        let (queue, revocations, cached) = Default::default();
+        Self { store, queue, revocations, heartbeats, members, unlisted, cached, listening_since: since }
+    }
+
+    fn key(&self, session: u64) -> String {
+        format!("{}{session:016x}", member_prefix(self.store.group()))
+    }
+
+    pub fn has_others(&self, session: u64) -> bool {
+        self.members.keys().any(|other| *other != session)
+    }
+
+    /// Whether members of an earlier primary have neither returned nor expired.
+    pub fn has_absentees(&self) -> bool {
+        self.unlisted.values().any(|held| *held == Unlisted::Inherited)
+    }
+
+    pub fn may_defer(&self, session: u64) -> bool {
+        self.members.get(&session).is_some_and(|member| !member.record.scope.is_empty())
+    }
+
+    /// Takes what a renewal gives up and asks for. Returns the serial number of a new record, or the reply if there can be no grant.
+    pub fn enrol(
+        &mut self,
+        now: Instant,
+        table: &mut LeaseTable,
+        session: u64,
+        request: &Renew,
+        terms: Terms,
+    ) -> Result<u64, SessionReply> {
+        let (key, own) = (self.key(session), (session, self.store.group()));
+        if let Some(revocation) = self.revocations.0.get(&own) {
+            if request.previous != revocation.id || request.report.as_ref().is_none_or(|report| !report.unconfirmed.is_empty()) {
+                return Err(SessionReply::Recalled(revocation.id));
+            }
+            self.revocations.remove(&mut self.queue, own);
+        }
+        let mut record = Record { timeout: terms.timeout, scope: WriteScope::default() };
+        record.scope.add(&request.scope);
+        let has_room = self.members.len() < MEMBERS_MAX;
+        let Some(member) = self.members.get_mut(&session) else {
+            let serial = has_room.then(|| self.queue.put(key, &record)).ok_or(SessionReply::Later)?;
+            self.members.insert(session, Member::new(record, serial, now));
+            return Ok(serial);
+        };
+        if request.previous != member.id {
+            record.scope.add(&member.record.scope);
+        } else if let Some(report) = &request.report
+            && self.unlisted.remove(&session).is_some()
+        {
+            self.cached.extend((!report.cached.is_zero()).then(|| (session, now + report.cached.min(ALONE) + 2 * MARGIN)));
+            (member.heard, member.is_active) = (now, true);
+            table.inherit(now, session, &report.unconfirmed);
+        }
+        if record == member.record || member.serial > self.queue.committed {
+            return Ok(0);
+        }
+        let old = std::mem::replace(&mut member.record, record);
+        let scope = if member.record.scope.contains(&old.scope) { old.scope } else { WriteScope::default() };
+        member.durable = (old.timeout == terms.timeout).then_some(Record { scope, ..old });
+        member.serial = self.queue.put(key, &member.record);
+        Ok(member.serial)
+    }
+
+    /// Answers a renewal after [`Self::enrol`].
+    pub fn grant(&mut self, now: Instant, table: &mut LeaseTable, session: u64, terms: Terms) -> SessionReply {
+        let terms = Terms { is_only_mount: terms.is_only_mount && !self.has_others(session), ..terms };
+        if !terms.is_only_mount {
+            self.recall_group(|holder| holder == session);
+        }
+        let Some(member) = self.members.get_mut(&session) else { return SessionReply::Later };
+        if self.unlisted.get(&session).is_some_and(|held| *held != Unlisted::Group) {
+            return SessionReply::Recalled(member.id);
+        }
+        let is_saved = member.serial <= self.queue.committed;
+        let record = if is_saved { Some(member.record.clone()) } else { member.durable.clone() };
+        let Some(Record { timeout, scope }) = record.filter(|_| !table.is_stalled(now, session, terms.timeout.duration())) else {
+            return SessionReply::Later;
+        };
+        // The mount may miss this reply, and rely on a longer lease from before a change of the option.
+        let remaining = (self.heartbeats.close(session).unwrap_or(member.heard) + member.lease).saturating_duration_since(now);
+        (member.id, member.heard, member.lease) = (random(), now, remaining.max(timeout.lease() + MARGIN));
+        (member.terms, member.is_active) = (Some((terms, is_saved)), true);
+        if terms.hears_recalls {
+            self.heartbeats.open(session, member.id, now, timeout.lease());
+        }
+        if !terms.may_lease {
+            table.recall_all(session);
+        }
+        self.unlisted.extend(terms.is_only_mount.then_some((session, Unlisted::Group)));
+        let term = Some(table.set_liveness(now, session, Liveness::Active)).filter(|_| !terms.is_only_mount);
+        SessionReply::Granted(Grant { id: member.id, term, scope, timeout, has_projects: terms.has_projects })
+    }
+
+    /// Recalls the exclusive lease from a session that `is_meant`, and returns that.
+    pub fn recall_group(&mut self, is_meant: impl Fn(u64) -> bool) -> Option<u64> {
+        let (&holder, held) = self.unlisted.iter_mut().next().filter(|(holder, held)| **held == Unlisted::Group && is_meant(**holder))?;
+        *held = Unlisted::Recalled;
+        self.stop_extending(holder);
+        Some(holder)
+    }
+
+    fn stop_extending(&mut self, session: u64) {
+        if let Some(member) = self.members.get_mut(&session) {
+            (member.heard, member.terms) = (self.heartbeats.close(session).unwrap_or(member.heard), None);
+        }
+    }
+
+    /// The brick is about to hand over to another primary.
+    pub fn stop_extending_all(&mut self) {
+        self.members.keys().copied().collect::<Vec<_>>().into_iter().for_each(|session| self.stop_extending(session));
+    }
+
+    /// Another session that may have cached or deferred something which the lease table does not show. `None` stands for any bucket.
+    pub fn blocker(&self, now: Instant, session: u64, changes: bool, buckets: Option<impl Iterator<Item = Bucket> + Clone>) -> Option<u64> {
+        let blocks = |Member { record: Record { scope, .. }, heard, lease, .. }: &Member| {
+            let is_in_scope = || buckets.clone().is_none_or(|mut buckets| buckets.any(|bucket| scope.has(bucket)));
+            (changes && (now < *heard + *lease || *scope == WriteScope::Group)) || (!scope.is_empty() && is_in_scope())
+        };
+        let unlisted = self.unlisted.keys().filter(|other| **other != session && self.members.get(other).is_some_and(blocks));
+        let cached = self.cached.iter().filter(|(other, until)| changes && **other != session && now < **until).map(|(other, _)| other);
+        unlisted.chain(cached).next().copied().filter(|_| !LeaseMutation::IgnoreRoster.is_on())
+    }
+
+    /// A session gives up the grant with this id, or else ends.
+    pub fn release(&mut self, now: Instant, table: &mut LeaseTable, session: u64, id: Option<u64>) {
+        if id.is_none() {
+            self.cached.remove(&session);
+            self.revocations.remove(&mut self.queue, (session, self.store.group()));
+        }
+        if self.members.get(&session).is_some_and(|member| id.is_none_or(|id| id == member.id)) {
+            self.remove(now, table, session);
+        }
+    }
+
+    fn remove(&mut self, now: Instant, table: &mut LeaseTable, session: u64) {
+        self.heartbeats.close(session);
+        self.members.remove(&session);
+        self.unlisted.remove(&session);
+        self.queue.delete(self.key(session));
+        table.set_liveness(now, session, Liveness::Timed);
+    }
+
+    /// The brick no longer is the primary. The records stay for the next one.
+    pub fn abandon(self, now: Instant, table: &mut LeaseTable) {
+        for session in self.members.into_keys() {
+            self.heartbeats.close(session);
+            table.revoke_session(now, session);
+        }
+    }
+
+    /// Takes note of heartbeats, of their absence, and of new terms. To be called periodically.
+    pub fn review(&mut self, now: Instant, table: &mut LeaseTable, terms_of: impl Fn(u64) -> Terms) -> Review {
+        let (mut review, mut expired, is_single) = (Review::default(), Vec::new(), self.members.len() == 1);
+        for (&session, member) in &mut self.members {
+            if let Some(heard) = self.heartbeats.heard(session).filter(|heard| *heard > member.heard) {
+                member.heard = heard;
+                review.alive.push(session);
+            }
+            let (terms, has_lapsed) = (terms_of(session), now >= member.heard + member.lease);
+            let terms = Terms { is_only_mount: terms.is_only_mount && is_single, ..terms };
+            let is_outdated = member.terms != Some((terms, member.serial <= self.queue.committed));
+            if has_lapsed || is_outdated || table.is_stalled(now, session, terms.timeout.duration()) {
+                review.must_renew.push(session);
+            }
+            if has_lapsed && std::mem::take(&mut member.is_active) {
+                table.set_liveness(now, session, Liveness::Lapsed { may_have_changes: !member.record.scope.is_empty() });
+                review.has_lapses = true;
+            }
+            expired
+                .extend((has_lapsed && now >= member.heard.max(self.listening_since) + member.record.timeout.expiry()).then_some(session));
+        }
+        review.must_renew.iter().for_each(|session| self.stop_extending(*session));
+        review.has_lapses |= !expired.is_empty();
+        expired.into_iter().for_each(|session| self.expire(now, table, session));
+        self.cached.retain(|_, until| now < *until);
+        self.revocations.stop_tracking_old(&mut self.queue);
+        review
+    }
+
+    fn expire(&mut self, now: Instant, table: &mut LeaseTable, session: u64) {
+        let (written, mut watched) = (table.revoke_session(now, session), Watched::default());
+        let ranges = |buckets: &BTreeSet<Bucket>| buckets.iter().map(|bucket| bucket.0..=bucket.0).collect();
+        watched.buckets = match &self.members[&session].record.scope {
+            scope if !scope.is_empty() && !self.unlisted.contains_key(&session) => {
+                let is_listed = written.len() <= WATCHED_OBJECTS_MAX;
+                watched.objects = written.iter().filter_map(|scope| scope.object.filter(|_| is_listed)).collect();
+                ranges(&written.iter().filter(|scope| !is_listed || scope.object.is_none()).map(|scope| scope.bucket).collect())
+            }
+            WriteScope::Buckets(buckets) => ranges(buckets),
+            WriteScope::Group => self.store.buckets(),
+        };
+        if watched != Watched::default() {
+            tracing::warn!(session = format_args!("{session:016x}"), host = table.host(session), "revoked the leases of a silent mount");
+            self.revocations.add(&mut self.queue, (session, self.store.group()), watched);
+        }
+        self.remove(now, table, session);
+    }
+}

@@ -1,0 +1,226 @@
+//! Stops the changes of processes that have lost a lock, because a lock also protects other files than its own.
+//!
+//! The processes of one POSIX session (setsid(2)) form a *scope*: a script and its commands, or a service and its workers. Callers
+//! whose process is unknown, such as the library's, form one scope together. While a scope has locks, its changes are sent only after a
+//! recent confirmation of those, and under a [deadline](crate::conditions). Once a lock is lost, its deferred changes are put aside, and
+//! new ones fail with `EIO` until that lock is released. The release reports the loss too.
+
+use crate::stack::Groups;
+use crate::writeback::Needs;
+use brickraft_driver::mutation::LeaseMutation;
+use brickraft_driver::sync::{Mutex, MutexGuard};
+use brickraft_driver::{self as driver, thread};
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
+use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
+use brickraft_vocabulary::journal::{Journal, Saved, Table};
+use brickraft_vocabulary::locks::Lock;
+use brickraft_vocabulary::session::IncidentKind;
+use brickraft_vocabulary::translator::Translator;
+use brickraft_vocabulary::volume::Locked;
+use nix::unistd::{Pid, getsid};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+/// A file, a lock owner, and whether it uses flock(2).
+type Owner = (Gfid, u64, bool);
+
+const HOLDERS: Table<Owner, Holder> = Table::new("lock-holder");
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Holder {
+    scope: u64,
+    pid: u32,
+    /// What [`Locked::In`] has said.
+    hold: u64,
+}
+
+/// Locks were held at `time`, and nobody else gets them within `lasts`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Confirmation {
+    pub time: Instant,
+    pub lasts: Duration,
+}
+
+/// Whether a confirmation is recent enough.
+pub(crate) type IsRecent<'a> = &'a dyn Fn(&Confirmation) -> bool;
+
+#[derive(Debug, Default)]
+struct Scope {
+    holders: usize,
+    /// The oldest of its locks.
+    confirmed: Option<Confirmation>,
+    is_lost: bool,
+    /// A deferred change has failed, which the next release reports.
+    has_failed: bool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    holders: BTreeMap<Owner, Holder>,
+    scopes: BTreeMap<u64, Scope>,
+    /// Counts the holders that were added.
+    additions: u64,
+    journal: Journal,
+}
+
+impl State {
+    fn add(&mut self, owner: Owner, holder: Holder, confirmed: Option<Confirmation>) {
+        // A new lock does not make up for one that its owner has lost.
+        if !self.holders.contains_key(&owner) {
+            let scope = self.scopes.entry(holder.scope).or_insert_with(|| Scope { confirmed, ..Scope::default() });
+            (scope.holders, scope.confirmed) = (scope.holders + 1, scope.confirmed.min(confirmed));
+            self.journal.set(HOLDERS, owner, || Some(holder));
+            self.holders.insert(owner, holder);
+            self.additions += 1;
+        }
+    }
+
+    fn remove(&mut self, owner: Owner) -> Option<()> {
+        let id = self.holders.remove(&owner)?.scope;
+        self.journal.set(HOLDERS, owner, || None);
+        let scope = self.scopes.get_mut(&id)?;
+        (scope.holders, scope.is_lost) = (scope.holders - 1, false);
+        (scope.holders == 0).then(|| drop(self.scopes.remove(&id)))
+    }
+}
+
+fn scope_of(caller: &Caller) -> u64 {
+    let thread = i32::try_from(caller.thread()).ok().filter(|thread| *thread != 0);
+    thread.and_then(|thread| getsid(Some(Pid::from_raw(thread))).ok()).map_or(u64::MAX, |session| session.as_raw().unsigned_abs().into())
+}
+
+/// See the module's text.
+#[derive(Debug, Default)]
+pub(crate) struct LockFence {
+    groups: OnceLock<Weak<Groups>>,
+    state: Mutex<State>,
+}
+
+impl LockFence {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic holds it")
+    }
+
+    pub(crate) fn attach(&self, groups: &Arc<Groups>) {
+        self.groups.get_or_init(|| Arc::downgrade(groups));
+    }
+
+    pub(crate) fn save(&self, journal: &Journal) {
+        let mut state = self.state();
+        state.journal = journal.clone();
+        state.holders.iter().for_each(|(owner, holder)| journal.set(HOLDERS, *owner, || Some(*holder)));
+    }
+
+    pub(crate) fn restore(&self, saved: &Saved) -> std::io::Result<()> {
+        saved.rows(HOLDERS).map(|rows| rows.into_iter().for_each(|(owner, holder)| self.state().add(owner, holder, None)))
+    }
+
+    /// Takes, tests or releases a lock. A release first delivers the changes that relied on it, in all groups.
+    pub(crate) fn lock(&self, groups: &Groups, caller: &Caller, gfid: Gfid, lock: Lock, how: LockHow) -> Result<Locked, Errno> {
+        let owner = (gfid, lock.owner, lock.flock);
+        let releasing = self.state().holders.get(&owner).copied().filter(|_| how == LockHow::GiveUp);
+        let Some(holder) = releasing else {
+            let answer = groups.lock_as(caller, gfid, lock, how)?;
+            if let (Locked::In(hold), LockHow::Try | LockHow::Wait) = (answer, how) {
+                let confirmed = confirm_hold(groups, &caller.clone().non_blocking(true), hold, &|_| true).ok();
+                self.state().add(owner, Holder { scope: scope_of(caller), pid: lock.pid, hold }, confirmed);
+            }
+            return Ok(answer);
+        };
+        let delivered = groups.router.clients().try_for_each(|group| group.settle(caller, &Needs::lock_scope(holder.scope)));
+        let answer = if delivered == Err(ELSEWHERE) { Err(ELSEWHERE) } else { groups.lock_as(caller, gfid, lock, how) };
+        if answer == Err(ELSEWHERE) {
+            return answer;
+        }
+        let (is_kept, mut state) = (groups.keeps(holder.hold), self.state());
+        let has_failed = state.scopes.get_mut(&holder.scope).is_some_and(|scope| std::mem::take(&mut scope.has_failed));
+        if !matches!(answer, Ok(Locked::In(_))) {
+            state.remove(owner);
+        }
+        if is_kept && !has_failed { delivered.and(answer) } else { Err(Errno::EIO) }
+    }
+
+    /// Begins a change: gives the caller its scope, and checks that scope's locks.
+    pub(crate) fn enter(&self, caller: &Caller) -> Result<(), Errno> {
+        let has_locks = !self.state().scopes.is_empty() && !LeaseMutation::IgnoreLostLock.is_on();
+        let scope = has_locks.then(|| scope_of(caller)).filter(|scope| self.state().scopes.contains_key(scope));
+        caller.set_lock_scope(scope);
+        // Sooner than the sender would, which other processes wait for too.
+        scope.map_or(Ok(()), |scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
+    }
+
+    /// Until when nobody else gets a scope's locks, by a confirmation `after` that time. `None`: it has released them.
+    pub(crate) fn valid_until(&self, caller: &Caller, scope: u64, after: Option<Instant>) -> Result<Option<Instant>, Errno> {
+        let confirmed = self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 2 && Some(known.time) >= after)?;
+        Ok(confirmed.map(|confirmed| confirmed.time + confirmed.lasts))
+    }
+
+    pub(crate) fn is_lost(&self, caller: &Caller) -> bool {
+        caller.lock_scope().is_some_and(|scope| self.state().scopes.get(&scope).is_some_and(|scope| scope.is_lost))
+    }
+
+    /// The error for a change that was not sent again.
+    pub(crate) fn explain(&self, caller: &Caller, error: Errno) -> Errno {
+        if error == Errno::ENOTCONN && self.is_lost(caller) { Errno::EIO } else { error }
+    }
+
+    pub(crate) fn note_failure(&self, caller: &Caller) {
+        if let Some(scope) = caller.lock_scope() {
+            self.state().scopes.entry(scope).and_modify(|scope| scope.has_failed = true);
+        }
+    }
+
+    fn confirm(&self, caller: &Caller, id: u64, is_recent: IsRecent<'_>) -> Result<Option<Confirmation>, Errno> {
+        let state = self.state();
+        match state.scopes.get(&id) {
+            None => return Ok(None),
+            Some(scope) if scope.is_lost => return Err(Errno::EIO),
+            Some(scope) if scope.confirmed.as_ref().is_some_and(is_recent) => return Ok(scope.confirmed),
+            Some(_) => {}
+        }
+        let holders: Vec<_> =
+            state.holders.iter().filter(|(_, holder)| holder.scope == id).map(|(owner, holder)| (*owner, *holder)).collect();
+        let (additions, mut oldest) = (state.additions, None::<Confirmation>);
+        drop(state);
+        let groups = self.groups.get().and_then(Weak::upgrade).ok_or(Errno::ENOTCONN)?;
+        for (owner, holder) in holders {
+            match confirm_hold(&groups, &caller.clone(), holder.hold, is_recent) {
+                Ok(confirmed) => oldest = Some(oldest.map_or(confirmed, |oldest| oldest.min(confirmed))),
+                Err(Errno::ESTALE) => self.lose(&groups, owner, holder)?,
+                Err(e) => return Err(e),
+            }
+        }
+        let mut state = self.state();
+        if state.additions == additions {
+            state.scopes.entry(id).and_modify(|scope| scope.confirmed = oldest);
+        }
+        Ok(oldest)
+    }
+
+    /// Fails unless the lock was released meanwhile.
+    fn lose(&self, groups: &Arc<Groups>, owner @ (file, ..): Owner, holder: Holder) -> Result<(), Errno> {
+        let State { holders, scopes, .. } = &mut *self.state();
+        let Some(scope) = scopes.get_mut(&holder.scope).filter(|_| holders.get(&owner) == Some(&holder)) else { return Ok(()) };
+        scope.confirmed = None;
+        if !std::mem::replace(&mut scope.is_lost, true) {
+            let (groups, pid) = (Arc::clone(groups), holder.pid);
+            let _ = thread::spawn("incident", move || {
+                let path = crate::incidents::paths(&groups, [file]).into_values().collect::<String>();
+                let text = format!(
+                    "process {pid} lost its lock on {path} while the mount was out of contact. Its changes, and those of the processes \
+                     in its session, fail with EIO until it unlocks or closes that file"
+                );
+                crate::incidents::report(&groups, file, IncidentKind::LostLock, text);
+            });
+        }
+        Err(Errno::EIO)
+    }
+}
+
+/// `ESTALE`: the locks are lost.
+fn confirm_hold(groups: &Groups, caller: &Caller, number: u64, is_recent: IsRecent<'_>) -> Result<Confirmation, Errno> {
+    let (group, hold) = groups.locks.place_of(number).ok_or(Errno::ESTALE)?;
+    groups.router.group(group)?.client().0.confirm_hold(caller, hold, is_recent)
+}
