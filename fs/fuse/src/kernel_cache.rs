@@ -30,7 +30,7 @@ pub(super) use validity::Validity;
 use super::MountOptions;
 use super::nodes::Nodes;
 use super::pause::Pause;
-use brickraft_vocabulary::fop::{Bucket, Errno};
+use brickraft_vocabulary::fop::{Bucket, Errno, Gfid};
 use brickraft_vocabulary::invalidation::{Invalidation, PageLeases, UpperCache};
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::wire::LEASE;
@@ -115,6 +115,10 @@ impl KernelCache {
 }
 
 impl UpperCache for KernelCache {
+    fn path(&self, gfid: Gfid) -> Option<String> {
+        Some(std::path::Path::new("/").join(self.nodes.path_of(gfid)?).to_string_lossy().into_owned())
+    }
+
     fn invalidate(&self, objects: &[Invalidation]) -> Vec<Duration> {
         let now = Instant::now();
         // This comes first: a node that is added later gets no timeout.

@@ -71,12 +71,21 @@ pub struct Caller {
     is_closing: bool,
     is_exclusive: bool,
     /// See [`Caller::lock_scope`].
-    lock_scope: Cell<Option<u64>>,
+    lock_scope: Cell<Option<LockScope>>,
     replay_of: Option<usize>,
     purpose: Purpose,
     /// See [`Caller::within`].
     limit: Cell<Option<Duration>>,
     validity: Cell<Validity>,
+}
+
+/// Processes that rely on each other's locks.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LockScope {
+    pub id: u32,
+    /// How often they had lost a lock when the change began. It must not take effect after a further loss.
+    pub losses: u32,
 }
 
 /// What a caller needs of an object's attributes.
@@ -157,12 +166,12 @@ impl Caller {
 
     /// Identifies the locks on which the caller's changes rely, if there are any.
     #[doc(hidden)]
-    pub const fn lock_scope(&self) -> Option<u64> {
+    pub const fn lock_scope(&self) -> Option<LockScope> {
         self.lock_scope.get()
     }
 
     #[doc(hidden)]
-    pub fn set_lock_scope(&self, scope: Option<u64>) {
+    pub fn set_lock_scope(&self, scope: Option<LockScope>) {
         self.lock_scope.set(scope);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! An answer may be cached for as long as its [`Caller`](crate::caller::Caller) says, which is never longer than the lease. If the lease is
 //! recalled before that, the cache is told before the lease is returned. Without such a cache, answers are valid only under the lease on the
-//! whole group, which is never recalled.
+//! whole group, whose recall waits until they have expired.
 
 use crate::fop::{Bucket, Gfid};
 use std::sync::Weak;
@@ -39,6 +39,11 @@ pub trait UpperCache: Send + Sync {
 
     /// Drops all objects of these buckets, and the names in their directories.
     fn invalidate_buckets(&self, buckets: &[Bucket]) -> Duration;
+
+    /// The path below the mount by which applications have last used an object, for messages to people.
+    fn path(&self, _gfid: Gfid) -> Option<String> {
+        None
+    }
 
     /// Called once, when the cache is registered. A lease can end without a recall, so a cache of file data has to consult `leases`.
     fn attach(&self, _leases: Weak<dyn PageLeases>) {}

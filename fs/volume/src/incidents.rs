@@ -14,11 +14,17 @@ fn ask(groups: &Groups, group: usize, request: &SessionRequest) -> Option<Sessio
     (0..ATTEMPTS_MAX).find_map(|_| client.ask_session(&Caller::process(), &client.view.route(), request).ok())
 }
 
-/// The path of each object within the volume, or its gfid where its primary finds none.
+/// The path of each object as the kernel knows it, or else as its primary does, or else its gfid.
 pub(crate) fn paths(groups: &Groups, objects: impl IntoIterator<Item = Gfid>) -> BTreeMap<Gfid, String> {
     let mut paths: BTreeMap<_, _> = objects.into_iter().map(|gfid| (gfid, format!("<gfid:{gfid}>"))).collect();
     let mut by_group = BTreeMap::<usize, Vec<Gfid>>::new();
-    paths.keys().for_each(|gfid| by_group.entry(groups.router.home(*gfid)).or_default().push(*gfid));
+    let cache = groups.router.clients().next().and_then(|group| group.client().0.view.upper_cache().get());
+    for (gfid, path) in &mut paths {
+        match cache.and_then(|(cache, top)| cache.upgrade()?.path(if gfid == top { Gfid::ROOT } else { *gfid })) {
+            Some(known) => *path = known,
+            None => by_group.entry(groups.router.home(*gfid)).or_default().push(*gfid),
+        }
+    }
     for (group, objects) in by_group {
         for objects in objects.chunks(PATHS_MAX) {
             let Some(SessionReply::Paths(found)) = ask(groups, group, &SessionRequest::Paths(objects.to_vec())) else { break };

@@ -10,7 +10,7 @@ use crate::writeback::Needs;
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
+use brickraft_vocabulary::caller::{Caller, ELSEWHERE, LockScope};
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
 use brickraft_vocabulary::locks::Lock;
@@ -30,7 +30,7 @@ const HOLDERS: Table<Owner, Holder> = Table::new("lock-holder");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Holder {
-    scope: u64,
+    scope: u32,
     pid: u32,
     /// What [`Locked::In`] has said.
     hold: u64,
@@ -59,13 +59,20 @@ struct Scope {
 #[derive(Debug, Default)]
 struct State {
     holders: BTreeMap<Owner, Holder>,
-    scopes: BTreeMap<u64, Scope>,
+    scopes: BTreeMap<u32, Scope>,
+    /// See [`LockScope::losses`].
+    losses: BTreeMap<u32, u32>,
+    has_put_aside: bool,
     /// Counts the holders that were added.
     additions: u64,
     journal: Journal,
 }
 
 impl State {
+    fn current(&self, id: u32) -> LockScope {
+        LockScope { id, losses: self.losses.get(&id).copied().unwrap_or(0) }
+    }
+
     fn add(&mut self, owner: Owner, holder: Holder, confirmed: Option<Confirmation>) {
         // A new lock does not make up for one that its owner has lost.
         if !self.holders.contains_key(&owner) {
@@ -86,9 +93,9 @@ impl State {
     }
 }
 
-fn scope_of(caller: &Caller) -> u64 {
+fn scope_of(caller: &Caller) -> u32 {
     let thread = i32::try_from(caller.thread()).ok().filter(|thread| *thread != 0);
-    thread.and_then(|thread| getsid(Some(Pid::from_raw(thread))).ok()).map_or(u64::MAX, |session| session.as_raw().unsigned_abs().into())
+    thread.and_then(|thread| getsid(Some(Pid::from_raw(thread))).ok()).map_or(u32::MAX, |session| session.as_raw().unsigned_abs())
 }
 
 /// See the module's text.
@@ -146,19 +153,20 @@ impl LockFence {
     pub(crate) fn enter(&self, caller: &Caller) -> Result<(), Errno> {
         let has_locks = !self.state().scopes.is_empty() && !LeaseMutation::IgnoreLostLock.is_on();
         let scope = has_locks.then(|| scope_of(caller)).filter(|scope| self.state().scopes.contains_key(scope));
+        let scope = scope.map(|id| self.state().current(id));
         caller.set_lock_scope(scope);
         // Sooner than the sender would, which other processes wait for too.
         scope.map_or(Ok(()), |scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
     }
 
     /// Until when nobody else gets a scope's locks, by a confirmation `after` that time. `None`: it has released them.
-    pub(crate) fn valid_until(&self, caller: &Caller, scope: u64, after: Option<Instant>) -> Result<Option<Instant>, Errno> {
+    pub(crate) fn valid_until(&self, caller: &Caller, scope: LockScope, after: Option<Instant>) -> Result<Option<Instant>, Errno> {
         let confirmed = self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 2 && Some(known.time) >= after)?;
         Ok(confirmed.map(|confirmed| confirmed.time + confirmed.lasts))
     }
 
     pub(crate) fn is_lost(&self, caller: &Caller) -> bool {
-        caller.lock_scope().is_some_and(|scope| self.state().scopes.get(&scope).is_some_and(|scope| scope.is_lost))
+        caller.lock_scope().is_some_and(|scope| self.state().current(scope.id) != scope)
     }
 
     /// The error for a change that was not sent again.
@@ -166,15 +174,27 @@ impl LockFence {
         if error == Errno::ENOTCONN && self.is_lost(caller) { Errno::EIO } else { error }
     }
 
+    /// Whether this mount has ever put changes aside.
+    pub(crate) fn has_put_aside(&self) -> bool {
+        self.state().has_put_aside
+    }
+
     pub(crate) fn note_failure(&self, caller: &Caller) {
+        self.state().has_put_aside = true;
         if let Some(scope) = caller.lock_scope() {
-            self.state().scopes.entry(scope).and_modify(|scope| scope.has_failed = true);
+            self.state().scopes.entry(scope.id).and_modify(|scope| scope.has_failed = true);
         }
     }
 
-    fn confirm(&self, caller: &Caller, id: u64, is_recent: IsRecent<'_>) -> Result<Option<Confirmation>, Errno> {
+    fn confirm(
+        &self,
+        caller: &Caller,
+        began @ LockScope { id, .. }: LockScope,
+        is_recent: IsRecent<'_>,
+    ) -> Result<Option<Confirmation>, Errno> {
         let state = self.state();
         match state.scopes.get(&id) {
+            _ if state.current(id) != began => return Err(Errno::EIO),
             None => return Ok(None),
             Some(scope) if scope.is_lost => return Err(Errno::EIO),
             Some(scope) if scope.confirmed.as_ref().is_some_and(is_recent) => return Ok(scope.confirmed),
@@ -201,10 +221,11 @@ impl LockFence {
 
     /// Fails unless the lock was released meanwhile.
     fn lose(&self, groups: &Arc<Groups>, owner @ (file, ..): Owner, holder: Holder) -> Result<(), Errno> {
-        let State { holders, scopes, .. } = &mut *self.state();
+        let State { holders, scopes, losses, .. } = &mut *self.state();
         let Some(scope) = scopes.get_mut(&holder.scope).filter(|_| holders.get(&owner) == Some(&holder)) else { return Ok(()) };
         scope.confirmed = None;
         if !std::mem::replace(&mut scope.is_lost, true) {
+            *losses.entry(holder.scope).or_default() += 1;
             let (groups, pid) = (Arc::clone(groups), holder.pid);
             let _ = thread::spawn("incident", move || {
                 let path = crate::incidents::paths(&groups, [file]).into_values().collect::<String>();

@@ -20,7 +20,7 @@ use brickraft_driver::sync::Once;
 use brickraft_vocabulary::caller::{Alone, Caller};
 use brickraft_vocabulary::copy::{CopyRange, copy_range};
 use brickraft_vocabulary::errseq::WriteErrors;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, LockHow, Reply};
+use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, LockHow, Reply};
 use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::key::SessionKey;
 use brickraft_vocabulary::listing::Order;
@@ -117,6 +117,21 @@ impl VolumeClient {
         if fops.into_iter().any(is_change) { self.view.lock_fence().enter(caller) } else { Ok(()) }
     }
 
+    /// A rename or link must not publish a file whose data was put aside, unless the application has been told.
+    fn check_source(&self, caller: &Caller, fop: &Fop) -> Result<(), Errno> {
+        let source = match fop {
+            Fop::Rename { parent, name, .. } if self.view.lock_fence().has_put_aside() => {
+                self.call_as(&caller.clone(), &Fop::Lookup { parent: *parent, name: name.clone() }, &[])?.0
+            }
+            Fop::Link { gfid, .. } if self.view.lock_fence().has_put_aside() => return self.errors.take(*gfid),
+            _ => return Ok(()),
+        };
+        match source {
+            Reply::Attr(attr) if attr.kind == FileKind::File => self.errors.take(attr.gfid),
+            _ => Ok(()),
+        }
+    }
+
     fn outward(&self, caller: &Caller, outcome: Outcome) -> Outcome {
         self.top.outward(outcome).map_err(|e| self.view.lock_fence().explain(caller, e))
     }
@@ -181,6 +196,7 @@ impl Translator for VolumeClient {
             return self.stat_fs_as(caller, Gfid::ROOT);
         }
         self.check_locks(caller, [fop])?;
+        self.check_source(caller, fop)?;
         let inner = self.top.fop(fop);
         let live = || self.stripe.call(caller, &inner, payload, handle);
         let outcome = self.top.parent(fop).unwrap_or_else(|| self.browser.call(caller, &inner, live));

@@ -2,6 +2,7 @@
 //!
 //! The directory has a file for each file that was written, with the data at its offsets, and `manifest.jsonl` with a line for each change.
 
+use super::BACKGROUND;
 use super::replay::{Replay, Undelivered};
 use brickraft_driver as driver;
 use brickraft_vocabulary::fop::{Errno, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply};
@@ -39,7 +40,7 @@ pub(crate) fn manifest(changes: &[&Undelivered<'_>], mut paths: BTreeMap<Gfid, S
 }
 
 impl<V: Translator> Replay<'_, V> {
-    /// Saves `changes` durably below the directory `top`, for the caller's user. Returns the name of their directory.
+    /// Saves `changes` below the directory `top`, for the caller's user. Returns the name of their directory.
     pub(crate) fn put_aside(&self, top: Gfid, changes: &[&Undelivered<'_>], manifest: &[Value]) -> Result<String, Errno> {
         let text: String = manifest.iter().map(|line| format!("{line}\n")).collect();
         let mut files = BTreeMap::<String, Vec<(u64, &[u8])>>::new();
@@ -52,17 +53,18 @@ impl<V: Translator> Replay<'_, V> {
             let name = format!("conflict-{seconds}-{:08x}", driver::random::<u32>());
             let lost_found = self.groups.namespace.lost_and_found(self.caller, top)?;
             let dir = self.create_private(lost_found, &name, true)?;
+            let mut saved = vec![dir, lost_found, top];
             for (name, pieces) in &files {
                 let gfid = self.create_private(dir, name, false)?;
                 for &(offset, data) in pieces {
                     let (reply, _) = self.groups.call_as(self.caller, &Fop::Write { gfid, offset }, data)?;
                     matches!(reply, Reply::Written { len, .. } if len as usize == data.len()).then_some(()).ok_or(Errno::ENOSPC)?;
                 }
-                self.sync(gfid)?;
+                saved.push(gfid);
             }
-            for gfid in [dir, lost_found, top] {
-                self.groups.call_as(self.caller, &Fop::Fsync { gfid, data_only: false }, &[])?;
-            }
+            // An intent of this mount can delay an fsync, and may itself wait for this replay. The bricks' periodic sync remains.
+            self.groups.transactions.settle_all(BACKGROUND);
+            let _ = self.caller.within(BACKGROUND, || saved.into_iter().rev().try_for_each(|gfid| self.sync(gfid)));
             Ok(name)
         })
     }

@@ -95,7 +95,6 @@ fn put_aside(replay: &Replay<'_, Unqueued>, groups: &Groups, top: Gfid, changes:
         Ok(name) => format!("They are in lost+found/{name} at the top of the mount"),
         Err(e) => format!("They are lost, because they could not be saved in lost+found: {e}"),
     };
-    replay.groups.transactions.settle_all(crate::distribute::OPTIONAL);
     let text = format!(
         "{} deferred changes were not applied, because other mounts took over while this one was out of contact. {place}. Affected: {:?}{}",
         changes.len(),

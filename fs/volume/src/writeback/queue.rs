@@ -9,7 +9,7 @@ use super::resume::Dirty;
 use crate::about::{Names, about, names_of};
 use brickraft_driver::buffer::Buffer;
 use brickraft_driver::collections::HashMap;
-use brickraft_vocabulary::caller::{Caller, User};
+use brickraft_vocabulary::caller::{Caller, LockScope, User};
 use brickraft_vocabulary::fop::{Bucket, Fop, Gfid, PAYLOAD_BYTES_MAX, Reply, TimeSpec};
 use brickraft_vocabulary::pipeline::Request;
 use brickraft_vocabulary::steps::{LATE_MAX, Outcome, STEPS_MAX, Step};
@@ -37,7 +37,7 @@ const DESCRIBED_MAX: usize = 20;
 pub(super) struct Author {
     pub(super) user: User,
     /// See [`Caller::lock_scope`]. It matters only for changes.
-    lock_scope: Option<u64>,
+    lock_scope: Option<LockScope>,
 }
 
 impl Author {
@@ -133,7 +133,7 @@ pub(crate) struct Needs {
     range: Option<(Gfid, Range<u64>)>,
     names: Vec<(Gfid, Bytes)>,
     buckets: Vec<Bucket>,
-    lock_scope: Option<u64>,
+    lock_scope: Option<u32>,
 }
 
 /// The directory and the object that an operation touches; `None`: there may be others.
@@ -237,7 +237,7 @@ impl Needs {
     }
 
     /// The changes that rely on these locks.
-    pub(crate) fn lock_scope(scope: u64) -> Self {
+    pub(crate) fn lock_scope(scope: u32) -> Self {
         Self { lock_scope: Some(scope), ..Self::default() }
     }
 
@@ -259,7 +259,7 @@ pub(crate) struct Queue {
     /// How many of them make, take or move a name.
     names: HashMap<(Gfid, Bytes), usize>,
     /// How many of them rely on the locks of a scope.
-    lock_scopes: HashMap<u64, usize>,
+    lock_scopes: HashMap<u32, usize>,
     /// Counts the changes that were deferred. The servers have answered all up to `confirmed`, and these later ones.
     changes: u64,
     confirmed: u64,
@@ -354,7 +354,7 @@ impl Queue {
     }
 
     pub(super) fn push(&mut self, mut deferred: Deferred) {
-        deferred.author.lock_scope.inspect(|scope| *self.lock_scopes.entry(*scope).or_default() += 1);
+        deferred.author.lock_scope.inspect(|scope| *self.lock_scopes.entry(scope.id).or_default() += 1);
         if deferred.is_change() {
             self.changes += 1;
             deferred.number = self.changes;
@@ -496,7 +496,7 @@ impl Queue {
 
     fn leave(&mut self, deferred: &Deferred) {
         self.ranges.remove(deferred);
-        deferred.author.lock_scope.inspect(|scope| count_down(&mut self.lock_scopes, *scope));
+        deferred.author.lock_scope.inspect(|scope| count_down(&mut self.lock_scopes, scope.id));
         deferred.touches().for_each(|gfid| count_down(&mut self.touched, gfid));
         names(&deferred.fop).for_each(|name| count_down(&mut self.names, name));
     }

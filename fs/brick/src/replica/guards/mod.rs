@@ -6,6 +6,7 @@
 pub mod fence;
 mod intents;
 mod limits;
+mod links;
 pub mod locks;
 pub mod migration;
 pub mod projects;
@@ -90,6 +91,7 @@ impl Guards {
             .or_else(|| call(&mut Mover { migration: &mut self.migration, locks: &self.locks }))
             .or_else(|| call(&mut self.locks))
             .or_else(|| call(&mut Fence))
+            .or_else(|| call(&mut links::ExclusiveLinks))
             .or_else(|| call(&mut self.accounts))
             .or_else(|| call(&mut self.stripes))
             .or_else(|| call(&mut Relabel))

@@ -9,7 +9,7 @@ impl Needs {
     fn includes(&self, deferred: &Deferred) -> bool {
         deferred.touches().any(|gfid| self.buckets.contains(&gfid.bucket()))
             || names(&deferred.fop).any(|name| self.all_names || self.names.contains(&name))
-            || (self.lock_scope.is_some() && deferred.author.lock_scope == self.lock_scope)
+            || deferred.author.lock_scope.is_some_and(|scope| Some(scope.id) == self.lock_scope)
     }
 }
 
