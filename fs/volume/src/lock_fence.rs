@@ -142,7 +142,7 @@ impl LockFence {
             return answer;
         }
         let (is_kept, mut state) = (groups.keeps(holder.hold), self.state());
-        let has_failed = state.scopes.get_mut(&holder.scope).is_some_and(|scope| std::mem::take(&mut scope.has_failed));
+        let has_failed = state.scopes.get_mut(&holder.scope).is_some_and(|scope| std::mem::take(&mut scope.has_failed) || scope.is_lost);
         if !matches!(answer, Ok(Locked::In(_))) {
             state.remove(owner);
         }
@@ -242,6 +242,9 @@ impl LockFence {
 
 /// `ESTALE`: the locks are lost.
 fn confirm_hold(groups: &Groups, caller: &Caller, number: u64, is_recent: IsRecent<'_>) -> Result<Confirmation, Errno> {
-    let (group, hold) = groups.locks.place_of(number).ok_or(Errno::ESTALE)?;
-    groups.router.group(group)?.client().0.confirm_hold(caller, hold, is_recent)
+    let (file, group, hold, used) = groups.locks.place_of(number).ok_or(Errno::ESTALE)?;
+    let client = &groups.router.group(group)?.client().0;
+    let confirmed = client.confirm_hold(caller, hold, is_recent)?;
+    // The old group keeps the locks of a file that has moved, although they no longer bar anybody.
+    if client.view.has_missed_move(caller, file, used)? { Err(Errno::ESTALE) } else { Ok(confirmed) }
 }

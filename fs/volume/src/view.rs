@@ -9,6 +9,7 @@ use crate::distribute::{Known, SMALL_VOLUME_GROUPS_MAX};
 use crate::lock_fence::LockFence;
 use crate::network::{Network, Unanswered};
 use crate::polling::{Backoff, FAILOVER, sample};
+use crate::rebalance::TABLE_DELAY_MAX;
 use crate::record::{VolumeStatus, VolumeView};
 use crate::stats::Stats;
 use crate::trouble::TroubleLog;
@@ -16,7 +17,8 @@ use crate::write_behind::Behind;
 use brickraft_driver::sync::{Condvar, Mutex, RwLock, mpsc};
 use brickraft_driver::thread::Parker;
 use brickraft_driver::{self as driver, thread};
-use brickraft_vocabulary::fop::{Gfid, StatFs};
+use brickraft_vocabulary::caller::Caller;
+use brickraft_vocabulary::fop::{Errno, Gfid, StatFs};
 use brickraft_vocabulary::group::{BrickId, GroupConfig};
 use brickraft_vocabulary::invalidation::UpperCache;
 use brickraft_vocabulary::journal::Journal;
@@ -107,6 +109,9 @@ struct State {
     answered: Vec<String>,
     service: Service,
     no_atime: NoAtime,
+    /// When a server has last shown the bucket table, and when it showed a new one after too long a time to claim moved locks.
+    table_seen: Instant,
+    missed_move: Option<Instant>,
 }
 
 /// Whether clients may use the volume, as far as it is known.
@@ -172,6 +177,8 @@ impl View {
                 answered: Vec::new(),
                 service: Service::Open,
                 no_atime: NoAtime::default(),
+                table_seen: driver::now(),
+                missed_move: None,
             }),
             asking: Mutex::new(driver::now()),
             refusal: Mutex::default(),
@@ -208,6 +215,16 @@ impl View {
     pub(super) fn lock_timeout(&self) -> Duration {
         let option = || self.shared.state.read().expect("no panic holds it").view.volume.options().session_timeout().duration();
         if self.has_sessions() { option().max(SILENCE_MAX) } else { SILENCE_MAX }
+    }
+
+    /// Whether a file that was locked in this group `since` then has moved while the mount was out of contact.
+    pub(super) fn has_missed_move(&self, caller: &Caller, file: Gfid, since: Instant) -> Result<bool, Errno> {
+        let state = || self.shared.state.read().expect("no panic holds it");
+        let is_recent = || driver::since(state().table_seen.max(since)) < TABLE_DELAY_MAX / 2;
+        if !is_recent() {
+            caller.waits().map(|()| self.ask_unless(is_recent))?;
+        }
+        Ok(!self.is_home_of(file) && state().missed_move > Some(since))
     }
 
     pub(super) fn lock_fence(&self) -> &LockFence {
@@ -523,6 +540,8 @@ impl Shared {
         if told < known {
             return true;
         }
+        let unseen = driver::since(std::mem::replace(&mut state.table_seen, driver::now()));
+        state.missed_move = (told > known && unseen >= TABLE_DELAY_MAX).then(driver::now).or(state.missed_move);
         let stale = !is_newer(&new, &state.view) && told == known && new.groups.len() <= state.view.groups.len();
         if stale && is_newer(&state.view, &new) {
             return true;

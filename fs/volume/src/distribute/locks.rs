@@ -138,9 +138,9 @@ impl<V: Translator> Locks<V> {
         found.is_some_and(|(_, file)| self.is_kept(file))
     }
 
-    /// The group that has those locks, and their hold there.
-    pub(crate) fn place_of(&self, number: u64) -> Option<(usize, u64)> {
-        self.state().numbered(number).map(|(_, file)| (file.group, file.hold))
+    /// Their file, the group that has them, their hold there, and when they were last asked for.
+    pub(crate) fn place_of(&self, number: u64) -> Option<(Gfid, usize, u64, Instant)> {
+        self.state().numbered(number).map(|(gfid, file)| (gfid, file.group, file.hold, file.used))
     }
 
     fn is_kept(&self, file: File) -> bool {
@@ -221,7 +221,7 @@ impl<V: Translator> Locks<V> {
             state.lose(gfid);
         }
         let file = state.file(gfid, to);
-        (file.group, file.hold, file.is_moving) = (to, claimed.unwrap_or(0), false);
+        (file.group, file.hold, file.is_moving, file.used) = (to, claimed.unwrap_or(0), false, driver::now());
         state.save(gfid);
         drop(state);
         if let Ok(group) = self.router.group(old.group) {
