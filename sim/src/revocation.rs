@@ -121,10 +121,13 @@ fn check(mount: &Mount, plan: &Plan, (deferred, is_clean): (usize, bool), is_sho
     }
     require!(!is_short || (is_clean && saved.is_empty()), "a short cut has caused an error, or put this aside: {saved}");
     require!(content(mount, dir, "ledger")?.as_deref() == Some("newer"), "a change under a lost lock has taken effect");
+    let mut has_refused_file = false;
     for (name, change, is_rewritten) in &plan[..deferred] {
         let found = content(mount, dir, name)?;
+        has_refused_file |= *change == Change::Create && *is_rewritten;
+        let is_kept = has_refused_file && *change == Change::Remove && found.is_some();
         require!(!is_rewritten || found.as_deref() == Some("newer"), "a late {change:?} has left {found:?} in {name}");
-        if !is_short && (*is_rewritten || uses_lock) {
+        if !is_short && (*is_rewritten || uses_lock || is_kept) {
             let is_saved =
                 saved.contains(&format!("late {name}")) || (matches!(change, Change::Remove | Change::Replace) && saved.contains(name));
             require!(!is_clean && is_saved, "the {change:?} of {name} was not reported, or is not in {saved}");

@@ -144,6 +144,12 @@ impl Locks {
         self.handles().get(&handle).and_then(|owners| owners.iter().map(|o| o.hold).find(|&hold| hold != 0)).unwrap_or(0)
     }
 
+    /// `EIO` if `handle` has lost a lock. What it reads next may not fit what it has read before.
+    pub(super) fn check_kept(&self, handle: u64) -> Result<(), Errno> {
+        let hold = self.hold_of(handle);
+        if hold == 0 || self.volume.keeps(hold) { Ok(()) } else { Err(Errno::EIO) }
+    }
+
     /// How long to wait for the next RELEASE that may end locks of the same file. `owner`: only that one's count.
     fn next_close(handles: &HashMap<u64, Vec<Owner>>, wanted: &Wanted, owner: Option<u64>, asked: Instant) -> Option<Duration> {
         let others = handles.iter().filter(|(handle, _)| **handle != wanted.handle).flat_map(|(_, owners)| owners);
@@ -224,9 +230,9 @@ impl Locks {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
             return answer(Err(Errno::ENOLCK));
         }
-        let locks = Arc::clone(self);
+        let (locks, user) = (Arc::clone(self), caller.user());
         let wait = move || {
-            answer(locks.wait(&wanted, lock));
+            answer(locks.wait(&wanted, lock, user));
             locks.waiting.fetch_sub(1, Ordering::AcqRel);
         };
         if let Err(e) = brickraft_vocabulary::roam::spawn("lock", wait) {
@@ -250,9 +256,8 @@ impl Locks {
         killed::is_interrupted(wanted.thread) || self.interrupted.lock().expect("no panic holds it").contains(&wanted.unique)
     }
 
-    fn wait(&self, wanted: &Wanted, lock: Lock) -> Result<(), Errno> {
-        // Whoever has the file open may lock it.
-        let caller = &Caller::new(wanted.thread, User::default());
+    fn wait(&self, wanted: &Wanted, lock: Lock, user: User) -> Result<(), Errno> {
+        let caller = &Caller::new(wanted.thread, user);
         loop {
             match self.take(caller, wanted, lock, LockHow::Wait) {
                 Err(Errno::EAGAIN) if self.is_interrupted(wanted) => return Err(Errno::EINTR),

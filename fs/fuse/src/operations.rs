@@ -391,7 +391,7 @@ impl FileSystem for Edge {
     }
 
     fn submit_read(&self, asker: Asker, (ino, fh): File, offset: u64, read: Box<dyn PendingRead>) {
-        match self.nodes.gfid(ino) {
+        match self.locks.check_kept(fh.0).and(self.nodes.gfid(ino)) {
             Ok(gfid) => self.volume.submit_read(
                 &self.opener(asker, fh),
                 gfid,
@@ -407,12 +407,12 @@ impl FileSystem for Edge {
         let gfid = self.nodes.gfid(ino)?;
         let _transfer = self.cache.content.files.read(ino, asker.pid, offset..offset.saturating_add(into.len() as u64));
         if let Some(len) = self.volume.read_direct_as(caller, gfid, offset, into) {
-            return Ok(len);
+            return self.locks.check_kept(fh.0).and(Ok(len));
         }
         let len = u32::try_from(into.len()).expect("a request's payload");
         let (_, data) = self.volume.call_as(caller, &Fop::Read { gfid, offset, len }, &[])?;
         into.get_mut(..data.len()).ok_or(Errno::EIO)?.copy_from_slice(&data);
-        Ok(data.len())
+        self.locks.check_kept(fh.0).and(Ok(data.len()))
     }
 
     fn write(&self, asker: Asker, ino: INodeNo, write: Write, data: &[u8]) -> Res<u32> {

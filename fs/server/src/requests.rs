@@ -360,6 +360,7 @@ impl<'a> Reader<'a> {
             Ok(permit) => permit,
             Err(e) => return self.refuse_sequence(id, e, Bytes::new()).await,
         };
+        self.server.revoke_if_unknown(self.admission, self.session, conditions, steps);
         let fence = self.server.fence(self.session, conditions);
         self.server.core(|core| fops.for_each(|fop| core.files().prepare_atime(fop, no_atime)));
         let is_deferred = !steps.is_empty() && steps.iter().all(Step::is_late) && fits(steps, payload.len());

@@ -1,19 +1,21 @@
 //! Stops the changes of processes that have lost a lock, because a lock also protects other files than its own.
 //!
-//! The processes of one POSIX session (setsid(2)) form a *scope*: a script and its commands, or a service and its workers. Callers
-//! whose process is unknown, such as the library's, form one scope together. While a scope has locks, its changes are sent only after a
-//! recent confirmation of those, and under a [deadline](crate::conditions). Once a lock is lost, its deferred changes are put aside, and
-//! new ones fail with `EIO` until that lock is released. The release reports the loss too.
+//! A user's locks form a *scope*. It covers that user's changes, and those of other users in the holder's POSIX session (setsid(2)), such
+//! as a service's workers. Nothing narrower sees a daemon that has inherited its lock, or the write-back of a mapping.
+//!
+//! While a scope has locks, its changes are sent only after a recent confirmation of those, and under a [deadline](crate::conditions).
+//! Once a lock is lost, its deferred changes are put aside, and new ones fail with `EIO` until its owner has unlocked the whole file.
 
 use crate::stack::Groups;
-use crate::writeback::Needs;
+use crate::writeback::{Needs, count_down};
+use brickraft_driver::collections::HashMap;
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE, LockScope};
 use brickraft_vocabulary::fop::{Errno, Gfid, LockHow};
 use brickraft_vocabulary::journal::{Journal, Saved, Table};
-use brickraft_vocabulary::locks::Lock;
+use brickraft_vocabulary::locks::{Lock, WHOLE_FILE};
 use brickraft_vocabulary::session::IncidentKind;
 use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
@@ -32,6 +34,7 @@ const HOLDERS: Table<Owner, Holder> = Table::new("lock-holder");
 struct Holder {
     scope: u32,
     pid: u32,
+    session: Option<i32>,
     /// What [`Locked::In`] has said.
     hold: u64,
 }
@@ -48,10 +51,11 @@ pub(crate) type IsRecent<'a> = &'a dyn Fn(&Confirmation) -> bool;
 
 #[derive(Debug, Default)]
 struct Scope {
-    holders: usize,
+    /// How many of its holders are in each POSIX session.
+    sessions: HashMap<Option<i32>, usize>,
     /// The oldest of its locks.
     confirmed: Option<Confirmation>,
-    is_lost: bool,
+    lost: Option<Owner>,
     /// A deferred change has failed, which the next release reports.
     has_failed: bool,
 }
@@ -73,11 +77,18 @@ impl State {
         LockScope { id, losses: self.losses.get(&id).copied().unwrap_or(0) }
     }
 
+    fn scope_of(&self, caller: &Caller) -> Option<LockScope> {
+        let own = (!self.scopes.is_empty()).then(|| caller.user().uid)?;
+        let by_session = || session_of(caller).and_then(|id| self.scopes.iter().find(|(_, scope)| scope.sessions.contains_key(&Some(id))));
+        self.scopes.get_key_value(&own).or_else(by_session).map(|(id, _)| self.current(*id))
+    }
+
     fn add(&mut self, owner: Owner, holder: Holder, confirmed: Option<Confirmation>) {
         // A new lock does not make up for one that its owner has lost.
         if !self.holders.contains_key(&owner) {
             let scope = self.scopes.entry(holder.scope).or_insert_with(|| Scope { confirmed, ..Scope::default() });
-            (scope.holders, scope.confirmed) = (scope.holders + 1, scope.confirmed.min(confirmed));
+            scope.confirmed = scope.confirmed.min(confirmed);
+            *scope.sessions.entry(holder.session).or_default() += 1;
             self.journal.set(HOLDERS, owner, || Some(holder));
             self.holders.insert(owner, holder);
             self.additions += 1;
@@ -85,17 +96,18 @@ impl State {
     }
 
     fn remove(&mut self, owner: Owner) -> Option<()> {
-        let id = self.holders.remove(&owner)?.scope;
+        let Holder { scope: id, session, .. } = self.holders.remove(&owner)?;
         self.journal.set(HOLDERS, owner, || None);
         let scope = self.scopes.get_mut(&id)?;
-        (scope.holders, scope.is_lost) = (scope.holders - 1, false);
-        (scope.holders == 0).then(|| drop(self.scopes.remove(&id)))
+        count_down(&mut scope.sessions, session);
+        scope.lost.take_if(|lost| *lost == owner);
+        scope.sessions.is_empty().then(|| drop(self.scopes.remove(&id)))
     }
 }
 
-fn scope_of(caller: &Caller) -> u32 {
-    let thread = i32::try_from(caller.thread()).ok().filter(|thread| *thread != 0);
-    thread.and_then(|thread| getsid(Some(Pid::from_raw(thread))).ok()).map_or(u32::MAX, |session| session.as_raw().unsigned_abs())
+fn session_of(caller: &Caller) -> Option<i32> {
+    let thread = i32::try_from(caller.thread()).ok().filter(|thread| *thread != 0)?;
+    getsid(Some(Pid::from_raw(thread))).ok().map(Pid::as_raw)
 }
 
 /// See the module's text.
@@ -132,7 +144,7 @@ impl LockFence {
             let answer = groups.lock_as(caller, gfid, lock, how)?;
             if let (Locked::In(hold), LockHow::Try | LockHow::Wait) = (answer, how) {
                 let confirmed = confirm_hold(groups, &caller.clone().non_blocking(true), hold, &|_| true).ok();
-                self.state().add(owner, Holder { scope: scope_of(caller), pid: lock.pid, hold }, confirmed);
+                self.state().add(owner, Holder { scope: caller.user().uid, session: session_of(caller), pid: lock.pid, hold }, confirmed);
             }
             return Ok(answer);
         };
@@ -142,8 +154,10 @@ impl LockFence {
             return answer;
         }
         let (is_kept, mut state) = (groups.keeps(holder.hold), self.state());
-        let has_failed = state.scopes.get_mut(&holder.scope).is_some_and(|scope| std::mem::take(&mut scope.has_failed) || scope.is_lost);
-        if !matches!(answer, Ok(Locked::In(_))) {
+        let is_kept = is_kept && state.scopes.get(&holder.scope).is_none_or(|scope| scope.lost != Some(owner));
+        let has_failed = state.scopes.get_mut(&holder.scope).is_some_and(|scope| std::mem::take(&mut scope.has_failed));
+        // The owner of lost ranges may believe that it still has some of them.
+        if !matches!(answer, Ok(Locked::In(_))) && (is_kept || (lock.start == 0 && lock.end >= WHOLE_FILE)) {
             state.remove(owner);
         }
         if is_kept && !has_failed { delivered.and(answer) } else { Err(Errno::EIO) }
@@ -151,12 +165,20 @@ impl LockFence {
 
     /// Begins a change: gives the caller its scope, and checks that scope's locks.
     pub(crate) fn enter(&self, caller: &Caller) -> Result<(), Errno> {
-        let has_locks = !self.state().scopes.is_empty() && !LeaseMutation::IgnoreLostLock.is_on();
-        let scope = has_locks.then(|| scope_of(caller)).filter(|scope| self.state().scopes.contains_key(scope));
-        let scope = scope.map(|id| self.state().current(id));
+        let scope = self.state().scope_of(caller).filter(|_| !LeaseMutation::IgnoreLostLock.is_on());
         caller.set_lock_scope(scope);
         // Sooner than the sender would, which other processes wait for too.
         scope.map_or(Ok(()), |scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
+    }
+
+    /// A file was read. Afterwards [`Translator::keeps`] tells whether its locks held until then.
+    pub(crate) fn note_read(&self, caller: &Caller, file: Gfid) -> Result<(), Errno> {
+        let hold = self.state().holders.range((file, 0, false)..=(file, u64::MAX, true)).next().map(|(_, holder)| holder.hold);
+        let Some((hold, groups)) = hold.and_then(|hold| Some((hold, self.groups.get()?.upgrade()?))) else { return Ok(()) };
+        match confirm_hold(&groups, &caller.clone(), hold, &|known| driver::since(known.time) < known.lasts / 2) {
+            Ok(_) | Err(Errno::ESTALE) => Ok(()),
+            Err(e) => Err(e),
+        }
     }
 
     /// Until when nobody else gets a scope's locks, by a confirmation `after` that time. `None`: it has released them.
@@ -196,7 +218,7 @@ impl LockFence {
         match state.scopes.get(&id) {
             _ if state.current(id) != began => return Err(Errno::EIO),
             None => return Ok(None),
-            Some(scope) if scope.is_lost => return Err(Errno::EIO),
+            Some(scope) if scope.lost.is_some() => return Err(Errno::EIO),
             Some(scope) if scope.confirmed.as_ref().is_some_and(is_recent) => return Ok(scope.confirmed),
             Some(_) => {}
         }
@@ -224,14 +246,14 @@ impl LockFence {
         let State { holders, scopes, losses, .. } = &mut *self.state();
         let Some(scope) = scopes.get_mut(&holder.scope).filter(|_| holders.get(&owner) == Some(&holder)) else { return Ok(()) };
         scope.confirmed = None;
-        if !std::mem::replace(&mut scope.is_lost, true) {
+        if scope.lost.replace(owner).is_none() {
             *losses.entry(holder.scope).or_default() += 1;
             let (groups, pid) = (Arc::clone(groups), holder.pid);
             let _ = thread::spawn("incident", move || {
                 let path = crate::incidents::paths(&groups, [file]).into_values().collect::<String>();
                 let text = format!(
-                    "process {pid} lost its lock on {path} while the mount was out of contact. Its changes, and those of the processes \
-                     in its session, fail with EIO until it unlocks or closes that file"
+                    "process {pid} lost its lock on {path} while the mount was out of contact. The changes of its user on that mount \
+                     fail with EIO until it unlocks or closes that file"
                 );
                 crate::incidents::report(&groups, file, IncidentKind::LostLock, text);
             });

@@ -201,6 +201,9 @@ impl Translator for VolumeClient {
         let live = || self.stripe.call(caller, &inner, payload, handle);
         let outcome = self.top.parent(fop).unwrap_or_else(|| self.browser.call(caller, &inner, live));
         self.read_ahead.invalidate(fop);
+        if let (Fop::Read { gfid, .. }, Ok(_)) = (fop, &outcome) {
+            self.view.lock_fence().note_read(caller, *gfid)?;
+        }
         self.outward(caller, outcome)
     }
 

@@ -3,6 +3,7 @@
 //! New names are not tracked, because a deferred creation or rename fails by itself if its name is taken. Nor are new objects, which the
 //! session cannot know. When there are too many marks they cover whole buckets, and in the end everything.
 
+use brickraft_brick::replica::changes;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid};
 use brickraft_vocabulary::intent::Intent;
 use brickraft_vocabulary::leases::{Footprint, Parts};
@@ -17,6 +18,9 @@ const MARKS_MAX: usize = 2048;
 const RANGE_MARKS_MAX: usize = 64;
 /// New objects that are told apart from old ones.
 const CREATED_MAX: usize = 16_384;
+
+/// Ancestors that are checked for a move.
+const DEPTH_MAX: usize = 256;
 
 /// Finds the object behind a name.
 pub(crate) type Lookup<'a> = &'a dyn Fn(Gfid, &Bytes) -> Option<Gfid>;
@@ -50,6 +54,8 @@ pub(super) enum Mark {
     Everything,
     /// The session has delivered the creation of this object, and may have more changes for it.
     Watch(Gfid),
+    /// A new file was refused. It may be the copy of one that the session removes next.
+    KeepFiles,
 }
 
 /// See the module's text.
@@ -61,6 +67,7 @@ pub(super) struct ChangeSet {
     names: BTreeSet<(Gfid, Bytes)>,
     buckets: BTreeSet<Bucket>,
     is_everything: bool,
+    keeps_files: bool,
     marks: usize,
     /// Not stored: without it, more is marked than necessary.
     created: BTreeSet<Gfid>,
@@ -109,6 +116,7 @@ impl ChangeSet {
             Mark::Name(dir, name) if self.has_name(dir, &name) => return None,
             Mark::Bucket(bucket) if self.has_bucket(bucket) => return None,
             Mark::Watch(gfid) if self.watched.has(gfid) => return None,
+            Mark::KeepFiles if self.keeps_files => return None,
             _ if self.marks >= 2 * MARKS_MAX => Mark::Everything,
             Mark::Object(gfid, _) | Mark::Name(gfid, _) if self.marks >= MARKS_MAX => Mark::Bucket(gfid.bucket()),
             Mark::Object(gfid, parts) if self.objects.get(&gfid).is_some_and(|(_, count)| *count >= RANGE_MARKS_MAX) => {
@@ -131,6 +139,7 @@ impl ChangeSet {
             Mark::Name(dir, name) => _ = self.names.insert((dir, name)),
             Mark::Bucket(bucket) => _ = self.buckets.insert(bucket),
             Mark::Everything => *self = Self { is_everything: true, ..Self::default() },
+            Mark::KeepFiles => self.keeps_files = true,
             Mark::Watch(gfid) => _ = self.watched.objects.insert(gfid),
         }
     }
@@ -143,8 +152,14 @@ impl ChangeSet {
         self.created.extend(footprint.created.iter().map(|(_, new)| *new).filter(|new| self.watched.has(*new)));
         let is_old = |gfid| !self.created.contains(&gfid);
         let has_any = |bucket| self.watched.has_bucket(bucket) || self.watched.objects.iter().any(|gfid| gfid.bucket() == bucket);
+        // The footprint has all of a renamed file, but its content is the same.
+        let renamed = match fops.iter().filter(|(fop, _)| changes(fop)).collect::<Vec<_>>()[..] {
+            [(Fop::Rename { parent, name, .. }, _)] if self.watched != Watched::default() => lookup(*parent, name),
+            _ => None,
+        };
         let objects = footprint.changes().filter_map(|(scope, parts)| match scope.object {
-            Some(gfid) => (self.watched.has(gfid) && is_old(gfid)).then(|| Mark::Object(gfid, parts.clone())),
+            Some(gfid) => (self.watched.has(gfid) && is_old(gfid))
+                .then(|| Mark::Object(gfid, if renamed == Some(gfid) { Parts::LINKS } else { parts.clone() })),
             None => has_any(scope.bucket).then_some(Mark::Bucket(scope.bucket)),
         });
         let names = fops.iter().flat_map(|(fop, _)| removed_names(fop));
@@ -158,10 +173,19 @@ impl ChangeSet {
     pub fn conflicts(&self, fop: &Fop, len: usize, lookup: Lookup<'_>) -> bool {
         let overlaps = |gfid, parts: &Parts| !self.changed(gfid).within(parts).is_empty();
         let is_changed = |gfid| overlaps(gfid, &Parts::ALL);
-        let has_changed_name = || fop.names().any(|(dir, name)| self.has_name(dir, name) || lookup(dir, name).is_some_and(is_changed));
+        // Whoever has moved a directory relies on what was in it.
+        let has_moved = |dir| {
+            let above = |dir: &Gfid| (!dir.is_top()).then(|| lookup(*dir, &"..".into()))?;
+            std::iter::successors(Some(dir), above)
+                .take(DEPTH_MAX)
+                .filter_map(|dir| self.objects.get(&dir))
+                .any(|(parts, _)| parts.contains(&Parts::LINKS))
+        };
+        let has_changed_name =
+            || fop.names().any(|(dir, name)| self.has_name(dir, name) || has_moved(dir) || lookup(dir, name).is_some_and(is_changed));
         match *fop {
             _ if fop.creates().is_some() => fop.names().any(|(dir, name)| self.names.contains(&(dir, name.clone()))),
-            Fop::Leave { gfid, .. } => is_changed(gfid) || has_changed_name(),
+            Fop::Leave { gfid, .. } => self.keeps_files || is_changed(gfid) || has_changed_name(),
             Fop::Rename { .. } | Fop::Lookup { .. } => has_changed_name(),
             Fop::GetAttr { gfid } => is_changed(gfid),
             Fop::SetAttr { gfid, ref set } if set.size.is_none() && set.mtime.is_none() => overlaps(gfid, &Parts::PERMISSIONS),
@@ -182,7 +206,12 @@ impl ChangeSet {
 /// The marks that make the dependents of a refused change conflict too.
 pub(super) fn dependents(fop: &Fop) -> Vec<Mark> {
     let objects = written(fop, 1).map(|(gfid, _)| gfid).filter(|gfid| fop.names().all(|(dir, _)| dir != *gfid));
-    objects.map(|gfid| Mark::Object(gfid, Parts::ALL)).chain(fop.names().map(|(dir, name)| Mark::Name(dir, name.clone()))).collect()
+    let copies = matches!(fop, Fop::Create { .. }).then_some(Mark::KeepFiles);
+    objects
+        .map(|gfid| Mark::Object(gfid, Parts::ALL))
+        .chain(copies)
+        .chain(fop.names().map(|(dir, name)| Mark::Name(dir, name.clone())))
+        .collect()
 }
 
 #[cfg(test)]
@@ -194,7 +223,7 @@ mod tests {
     const FILE: Gfid = Gfid([4; 16]);
 
     fn lookup(_: Gfid, name: &Bytes) -> Option<Gfid> {
-        (name == "file").then_some(FILE)
+        (name == "file").then_some(FILE).or((name == "dir").then_some(DIR))
     }
 
     fn after(changes: impl IntoIterator<Item = Fop>) -> ChangeSet {
@@ -226,14 +255,23 @@ mod tests {
         assert_eq!(conflicts(write(0)), [true, false, true, true, false]);
         assert_eq!(conflicts(rename("file")), [true, true, true, true, false]);
         assert_eq!(conflicts(create(Gfid([5; 16]))), [false; 5]);
+        let moved =
+            |parent, name: &'static str| Fop::Rename { parent, name: name.into(), new_parent: parent, new_name: "old".into(), flags: 0 };
+        assert_eq!(conflicts(moved(DIR, "file")), [false, false, true, true, false]);
+        assert_eq!(conflicts(moved(Gfid::ROOT, "dir")), [false, false, true, true, true]);
     }
 
     #[test]
     fn the_dependents_of_a_refused_creation_conflict() {
         let (mut set, new) = (after([]), Gfid([5; 16]));
         dependents(&create(new)).into_iter().for_each(|mark| drop(set.insert(mark)));
-        let late = [Fop::Append { gfid: new }, rename("other"), Fop::Append { gfid: FILE }];
-        assert_eq!(late.map(|fop| set.conflicts(&fop, 1, &lookup)), [true, true, false]);
+        let late = [
+            Fop::Append { gfid: new },
+            rename("other"),
+            Fop::Append { gfid: FILE },
+            Fop::Leave { parent: DIR, name: "file".into(), gfid: FILE },
+        ];
+        assert_eq!(late.map(|fop| set.conflicts(&fop, 1, &lookup)), [true, true, false, true]);
     }
 
     #[test]

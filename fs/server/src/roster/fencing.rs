@@ -3,13 +3,15 @@
 use super::conflicts::{Mark, dependents};
 use super::revocations::Revocation;
 use super::store::WriteQueue;
-use crate::brick::BrickServer;
+use crate::admission::Admission;
+use crate::brick::{BrickServer, wall};
 use brickraft_brick::replica::{ReplicaError, changes};
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_driver::now;
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, Gfid, Reply};
 use brickraft_vocabulary::leases::Footprint;
 use brickraft_vocabulary::session::{CONFLICT, Conditions};
+use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::wire::NOTICE;
 use bytes::Bytes;
 
@@ -56,6 +58,18 @@ impl BrickServer {
             }
         }
         (serial > roster.queue.committed).then_some(serial)
+    }
+
+    /// Revokes a session that has no write scope, but brings changes from longer ago than its timeout.
+    pub(crate) fn revoke_if_unknown(&self, admission: &Admission, session: u64, conditions: Conditions, steps: &[Step]) {
+        let Some(mut roster) = self.roster.get().filter(|roster| !roster.may_defer(session)) else { return };
+        let old = 1..wall().sec - i64::from(self.roster.timeout.get().0);
+        let is_replay = conditions.replay_of.is_some();
+        let is_old = |step: &Step| matches!(step, Step::Late { fop, time, .. } if (changes(fop) || is_replay) && old.contains(&time.sec));
+        let is_own = conditions.replay_of.is_none_or(|origin| origin == roster.store.group());
+        if is_own && steps.iter().any(is_old) && !admission.is_mover() && !admission.is_applier() {
+            roster.revoke_unknown(session);
+        }
     }
 
     /// `None` unless the session is revoked.

@@ -1,6 +1,6 @@
 //! The sessions that have a grant in this group, and how each gets, keeps and loses it. Times are arguments.
 
-use super::conflicts::Watched;
+use super::conflicts::{Mark, Watched};
 use super::heartbeats::HeartbeatTable;
 use super::revocations::Revocations;
 use super::store::{SessionStore, WriteQueue, member_prefix};
@@ -133,6 +133,14 @@ impl Roster {
         terms: Terms,
     ) -> Result<u64, SessionReply> {
         let (key, own) = (self.key(session), (session, self.store.group()));
+        // A former member has expired with nothing to protect, or its records are lost.
+        if request.previous != 0 && !request.scope.is_empty() && !self.members.contains_key(&session) {
+            match &request.report {
+                Some(report) if !report.unconfirmed.is_empty() => self.revoke_unknown(session),
+                None if !self.revocations.0.contains_key(&own) => return Err(SessionReply::Recalled(request.previous)),
+                _ => {}
+            }
+        }
         if let Some(revocation) = self.revocations.0.get(&own) {
             if request.previous != revocation.id || request.report.as_ref().is_none_or(|report| !report.unconfirmed.is_empty()) {
                 return Err(SessionReply::Recalled(revocation.id));
@@ -164,6 +172,16 @@ impl Roster {
         member.durable = (old.timeout == terms.timeout).then_some(Record { scope, ..old });
         member.serial = self.queue.put(key, &member.record);
         Ok(member.serial)
+    }
+
+    /// A session has deferred changes that no record covers, because the store was restored or the volume upgraded in its absence.
+    /// Nobody has tracked what changed meanwhile, so everything conflicts.
+    pub fn revoke_unknown(&mut self, session: u64) {
+        let own = (session, self.store.group());
+        if !self.revocations.0.contains_key(&own) {
+            self.revocations.add(&mut self.queue, own, Watched::default());
+            self.revocations.0.entry(own).and_modify(|new| new.mark(&mut self.queue, vec![Mark::Everything]));
+        }
     }
 
     /// Answers a renewal after [`Self::enrol`].

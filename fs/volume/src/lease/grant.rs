@@ -7,7 +7,7 @@ use crate::{Again, Client};
 use brickraft_driver::sync::{Mutex, MutexGuard};
 use brickraft_driver::{self as driver, thread};
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::Bucket;
+use brickraft_vocabulary::fop::{Bucket, Fop};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::leases::DELIVERY;
 use brickraft_vocabulary::session::{Grant, Renew, Report, SessionReply, SessionRequest, SessionTimeout, Tagged, WriteScope};
@@ -135,6 +135,10 @@ impl Client {
             match self.ask_session(caller, route, &SessionRequest::Renew(request))? {
                 SessionReply::Granted(grant) => return self.accept_grant(route, sent, grant),
                 SessionReply::Recalled(id) => {
+                    // The report ends a new primary's wait for locks. Only an operation shows whether this is the one that knows them.
+                    if !self.locks.is_empty() {
+                        self.tell(&Caller::process(), route, 0, &[Fop::StatFs], driver::now() + ATTEMPT_MAX)?;
+                    }
                     self.grant.state().id = id;
                     let cached = self.exclusive.give_up().max(self.session.inherited_cache());
                     report = Some(Report { unconfirmed: self.unconfirmed(), cached });

@@ -82,7 +82,7 @@ impl SessionStore for BrickSessionStore {
         let what: String = text.chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX).collect();
         tracing::warn!(volume = self.brick.volume, host, "a mount reports: {what}");
         let incident = Incident { time: clock_s(), volume: self.brick.volume.clone(), host: host.into(), what };
-        let change = Change::put(format!("{INCIDENTS}{}:{session:016x}:{}", self.volume_id, kind as u8), &incident);
+        let change = Change::put(format!("{INCIDENTS}{}:{session:016x}:{}:{}", self.volume_id, kind as u8, incident.time), &incident);
         if let Ok(permit) = self.reports.clone().try_acquire_owned() {
             drop(self.call(async move |cluster| (cluster.commit(&[], vec![change]).await, permit)));
         }

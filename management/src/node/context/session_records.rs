@@ -8,7 +8,7 @@ use brickraft_engine::kv::types::RangeRequest;
 pub const FIRST_KEY: &str = "~";
 /// Followed by a volume's id, a colon, and a key of [`brickraft_server::SessionStore`].
 pub const SESSIONS: &str = "~session:";
-/// Followed by a volume's id, a session and a kind, with colons in between.
+/// Followed by a volume's id, a session, a kind and a time, with colons in between.
 pub const INCIDENTS: &str = "~incident:";
 
 /// Asks for the records whose keys begin with `prefix`.

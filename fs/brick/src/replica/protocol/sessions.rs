@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 
 /// Most outcomes that are kept for one session. A client may have at most this many unanswered operations.
 pub const REPLIES_MAX: usize = 1024;
+/// Words of [`Session::evicted`], for a million operations.
+const EVICTED_WORDS_MAX: usize = 16_384;
 /// Most sessions; beyond, the one that was idle for the longest is forgotten.
 pub const SESSIONS_MAX: usize = 16_384;
 
@@ -18,6 +20,8 @@ struct Session {
     replies: BTreeMap<u64, FopResult>,
     /// The client has the answers of everything up to this op.
     acked: u64,
+    /// A bitmap of the later ops whose outcomes did not fit. An op that has waited for a lease meanwhile is not among them, and can still run.
+    evicted: BTreeMap<u64, u64>,
     open: BTreeMap<Gfid, u32>,
     used: u64,
     /// When a primary last sent a change of its.
@@ -85,6 +89,7 @@ impl Sessions {
         if acked > s.acked {
             s.acked = acked;
             super::secondary::remove_through(&mut s.replies, acked);
+            while s.evicted.first_entry().filter(|word| *word.key() < acked / 64).map(|word| word.remove()).is_some() {}
         }
     }
 
@@ -137,7 +142,7 @@ impl Sessions {
         let Some(s) = self.sessions.get(&session) else { return Known::New };
         match s.replies.get(&op) {
             Some(reply) => Known::Done(reply.clone()),
-            None if op <= s.acked => Known::Forgotten,
+            None if op <= s.acked || s.evicted.get(&(op / 64)).is_some_and(|bits| bits >> (op % 64) & 1 == 1) => Known::Forgotten,
             None => Known::New,
         }
     }
@@ -154,7 +159,12 @@ impl Sessions {
         if s.replies.len() > REPLIES_MAX
             && let Some((op, _)) = s.replies.pop_first()
         {
-            s.acked = s.acked.max(op);
+            *s.evicted.entry(op / 64).or_default() |= 1 << (op % 64);
+        }
+        if s.evicted.len() > EVICTED_WORDS_MAX
+            && let Some((word, _)) = s.evicted.pop_first()
+        {
+            s.acked = s.acked.max(word * 64 + 63);
         }
     }
 
@@ -168,7 +178,8 @@ impl Sessions {
         let seen = self.sessions.iter().filter(|(_, s)| s.seen || !s.replies.is_empty());
         let sessions = seen.map(|(&session, s)| {
             let done = s.replies.iter().filter_map(|(&op, r)| r.as_ref().ok().map(|reply| (op, reply.clone())));
-            SessionReplies { session, acked: s.acked, doubtful: s.doubtful, replies: done.collect() }
+            let last_evicted = s.evicted.last_key_value().map_or(0, |(word, bits)| word * 64 + u64::from(bits.ilog2()));
+            SessionReplies { session, acked: s.acked.max(last_evicted), doubtful: s.doubtful, replies: done.collect() }
         });
         ReplyTable { lost: self.lost, sessions: sessions.collect() }
     }
@@ -258,6 +269,13 @@ mod tests {
         s.ack(7, 1);
         assert_eq!((s.known(7, 1), s.known(7, 3), s.known(8, 1)), (Known::Forgotten, Known::New, Known::New));
         assert_eq!(s.table().sessions.len(), 1, "op 2 alone is not acknowledged");
+    }
+
+    #[test]
+    fn an_op_that_many_have_overtaken_can_still_run() {
+        let mut s = Sessions::default();
+        (2..3 * REPLIES_MAX as u64).for_each(|op| s.remember(7, op, Ok(Reply::Done)));
+        assert_eq!((s.known(7, 1), s.known(7, 2)), (Known::New, Known::Forgotten));
     }
 
     #[test]
