@@ -21,7 +21,7 @@ use brickraft_vocabulary::translator::Translator;
 use brickraft_vocabulary::volume::Locked;
 use nix::unistd::{Pid, getsid};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -66,6 +66,8 @@ struct State {
     scopes: BTreeMap<u32, Scope>,
     /// See [`LockScope::losses`].
     losses: BTreeMap<u32, u32>,
+    /// Owners that are releasing a lost lock. close(2) does not wait for that, so they fence nothing any more.
+    ending: BTreeSet<Owner>,
     has_put_aside: bool,
     /// Counts the holders that were added.
     additions: u64,
@@ -93,6 +95,11 @@ impl State {
             self.holders.insert(owner, holder);
             self.additions += 1;
         }
+    }
+
+    /// An owner begins to unlock the whole file.
+    fn begin_release(&mut self, owner: Owner, scope: u32) {
+        self.ending.extend(self.scopes.get_mut(&scope).and_then(|scope| scope.lost.take_if(|lost| *lost == owner)));
     }
 
     fn remove(&mut self, owner: Owner) -> Option<()> {
@@ -148,16 +155,21 @@ impl LockFence {
             }
             return Ok(answer);
         };
+        let is_whole = lock.start == 0 && lock.end >= WHOLE_FILE;
+        if is_whole {
+            self.state().begin_release(owner, holder.scope);
+        }
         let delivered = groups.router.clients().try_for_each(|group| group.settle(caller, &Needs::lock_scope(holder.scope)));
         let answer = if delivered == Err(ELSEWHERE) { Err(ELSEWHERE) } else { groups.lock_as(caller, gfid, lock, how) };
         if answer == Err(ELSEWHERE) {
             return answer;
         }
         let (is_kept, mut state) = (groups.keeps(holder.hold), self.state());
-        let is_kept = is_kept && state.scopes.get(&holder.scope).is_none_or(|scope| scope.lost != Some(owner));
+        let is_kept =
+            !state.ending.remove(&owner) && is_kept && state.scopes.get(&holder.scope).is_none_or(|scope| scope.lost != Some(owner));
         let has_failed = state.scopes.get_mut(&holder.scope).is_some_and(|scope| std::mem::take(&mut scope.has_failed));
         // The owner of lost ranges may believe that it still has some of them.
-        if !matches!(answer, Ok(Locked::In(_))) && (is_kept || (lock.start == 0 && lock.end >= WHOLE_FILE)) {
+        if !matches!(answer, Ok(Locked::In(_))) && (is_kept || is_whole) {
             state.remove(owner);
         }
         if is_kept && !has_failed { delivered.and(answer) } else { Err(Errno::EIO) }
@@ -222,8 +234,8 @@ impl LockFence {
             Some(scope) if scope.confirmed.as_ref().is_some_and(is_recent) => return Ok(scope.confirmed),
             Some(_) => {}
         }
-        let holders: Vec<_> =
-            state.holders.iter().filter(|(_, holder)| holder.scope == id).map(|(owner, holder)| (*owner, *holder)).collect();
+        let holders = state.holders.iter().filter(|(owner, holder)| holder.scope == id && !state.ending.contains(owner));
+        let holders: Vec<_> = holders.map(|(owner, holder)| (*owner, *holder)).collect();
         let (additions, mut oldest) = (state.additions, None::<Confirmation>);
         drop(state);
         let groups = self.groups.get().and_then(Weak::upgrade).ok_or(Errno::ENOTCONN)?;
@@ -235,6 +247,9 @@ impl LockFence {
             }
         }
         let mut state = self.state();
+        if state.current(id) != began {
+            return Err(Errno::EIO);
+        }
         if state.additions == additions {
             state.scopes.entry(id).and_modify(|scope| scope.confirmed = oldest);
         }
@@ -243,8 +258,9 @@ impl LockFence {
 
     /// Fails unless the lock was released meanwhile.
     fn lose(&self, groups: &Arc<Groups>, owner @ (file, ..): Owner, holder: Holder) -> Result<(), Errno> {
-        let State { holders, scopes, losses, .. } = &mut *self.state();
-        let Some(scope) = scopes.get_mut(&holder.scope).filter(|_| holders.get(&owner) == Some(&holder)) else { return Ok(()) };
+        let State { holders, scopes, losses, ending, .. } = &mut *self.state();
+        let is_held = holders.get(&owner) == Some(&holder) && !ending.contains(&owner);
+        let Some(scope) = scopes.get_mut(&holder.scope).filter(|_| is_held) else { return Ok(()) };
         scope.confirmed = None;
         if scope.lost.replace(owner).is_none() {
             *losses.entry(holder.scope).or_default() += 1;

@@ -411,7 +411,7 @@ fn small_files_are_prefetched_across_directories_while_they_are_read() {
 }
 
 #[test]
-fn renames_are_deferred_again_after_another_mount_has_listed_the_directory() {
+fn in_a_shared_directory_removals_are_deferred_and_renames_are_not() {
     let (primary, mounts) = mounts_with_tree();
     let parent = children(&mounts[1], Gfid::ROOT)[0];
     children(&mounts[1], parent);
@@ -420,7 +420,10 @@ fn renames_are_deferred_again_after_another_mount_has_listed_the_directory() {
         mounts[0].call(&Fop::Rename { parent, name, new_parent: parent, new_name, flags: 0 }, &[]).unwrap();
     };
     let requests = requests_during(&primary, || (0..200).for_each(rename));
-    assert!(requests < 100, "{requests} requests for 200 renames");
+    assert!(requests >= 200, "a rename is a claim, but 200 took {requests} requests");
+    let unlink = |n: usize| drop(mounts[0].call(&Fop::Unlink { parent, name: Bytes::from((n + FILES).to_string()) }, &[]).unwrap());
+    let requests = requests_during(&primary, || (0..200).for_each(unlink));
+    assert!(requests < 100, "{requests} requests for 200 removals");
 }
 
 #[test]
