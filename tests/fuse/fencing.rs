@@ -50,3 +50,18 @@ fn a_holder_that_was_paused_past_its_lease_writes_no_more() {
     assert_eq!(fs::read_to_string(&there).expect("read"), "plainte this\n");
     dev.assert_bricks_equal();
 }
+
+#[test]
+fn a_lost_lock_fences_its_user_until_close() {
+    let dev = Dev::start();
+    let second = dev.dir.path().join("second");
+    fs::create_dir(&second).expect("mkdir");
+    fs::write(dev.mnt().join("lock"), "").expect("write");
+    let _unmount = Unmount(second.clone());
+    let mut mount = enter(&dev.netns, [BRICKRAFT, "mount", "--foreground", "127.0.0.2:dev"]);
+    mount.arg(&second);
+    let client = Daemon::spawn(mount, &dev.dir.path().join("mount.log"));
+    wait_for("the mount", Duration::from_secs(20), || second.join("lock").exists().then_some(()));
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuse/lost_lock.py");
+    run(command(["python3"]).arg(script).arg(&second).arg(client.pid().to_string()).arg(dev.mnt()).arg(dev.daemon.pid().to_string()));
+}
