@@ -421,9 +421,9 @@ fn in_a_shared_directory_removals_are_deferred_and_renames_are_not() {
     };
     let requests = requests_during(&primary, || (0..200).for_each(rename));
     assert!(requests >= 200, "a rename is a claim, but 200 took {requests} requests");
-    let unlink = |n: usize| drop(mounts[0].call(&Fop::Unlink { parent, name: Bytes::from((n + FILES).to_string()) }, &[]).unwrap());
-    let requests = requests_during(&primary, || (0..200).for_each(unlink));
-    assert!(requests < 100, "{requests} requests for 200 removals");
+    let unlink = |n: usize| drop(mounts[0].call(&Fop::Unlink { parent, name: Bytes::from(n.to_string()) }, &[]).unwrap());
+    let requests = requests_during(&primary, || (200..200 + FILES).for_each(unlink));
+    assert!(requests < FILES / 2, "{requests} requests for {FILES} removals");
 }
 
 #[test]
