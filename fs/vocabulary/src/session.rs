@@ -147,7 +147,7 @@ pub enum SessionRequest {
     Clock,
     /// Asks for the paths of objects, for messages to people.
     Paths(Vec<Gfid>),
-    /// A text for `brickraft status`. It replaces the session's last one of this kind.
+    /// A text for `brickraft status`.
     Incident(IncidentKind, String),
 }
 
