@@ -258,7 +258,8 @@ impl ChangeSet {
         let weight = bytes.saturating_add((objects + parts) as u64 * 4096);
         // A round should leave at most three quarters of what the round before it left.
         let shrinks = self.last_weight.is_none_or(|last| weight <= last / 4 * 3);
-        self.stalled = if shrinks || small { self.stalled / 2 } else { (self.stalled + 1).min(8) };
+        // Rounds that shrink because of the throttle would grow again without it.
+        self.stalled = if small { 0 } else { (self.stalled + u32::from(!shrinks)).min(8) };
         self.last_weight = Some(weight);
         small
     }
@@ -295,13 +296,13 @@ impl ChangeSet {
         true
     }
 
-    /// By how much writers should be slowed, in 256ths of the time: 0 while rounds shrink, doubling with each that does
-    /// not, 255 at most. The caller delays each change by that share of the time its round takes.
+    /// By how much writers should be slowed, in 256ths of the time: 0 while rounds shrink. The first that does not takes a
+    /// quarter of their time, and each further one half of the rest. The caller delays each change by that share of the time.
     #[must_use]
     pub fn throttle(&self) -> u8 {
         match self.stalled {
             0 => 0,
-            n => u8::try_from((1u32 << n.min(8)) - 1).unwrap_or(u8::MAX),
+            n => u8::try_from(256 - (384u32 >> n)).unwrap_or(u8::MAX),
         }
     }
 }
@@ -402,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn writers_are_slowed_only_while_rounds_do_not_shrink() {
+    fn writers_are_slowed_from_a_round_that_does_not_shrink_until_the_last() {
         let mut set = ChangeSet::new(ChangeLimits::default());
         let mut round = |mib: u64| {
             set.note_data(gfid(1, 1), 0, mib << 20);
@@ -410,7 +411,7 @@ mod tests {
             set.take();
             set.throttle()
         };
-        assert_eq!((round(1000), round(500), round(490), round(480)), (0, 0, 1, 3));
-        assert_eq!((round(100), round(1)), (1, 0));
+        assert_eq!((round(1000), round(500), round(490), round(480)), (0, 0, 64, 160));
+        assert_eq!((round(100), round(1)), (160, 0));
     }
 }

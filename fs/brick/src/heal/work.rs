@@ -3,7 +3,7 @@
 
 use super::calls::{ExactAttr, HealCall, OBJECTS_MAX, ObjectInfo};
 use super::comparison::copy_verified;
-use super::cx::Cx;
+use super::cx::{Cx, lock};
 use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
@@ -13,6 +13,7 @@ use super::wire::{self, Side, Window};
 use brickraft_copy::attr_differs;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
 
 /// Buckets, or groups of single objects, under way.
 const UNITS_MAX: usize = 16;
@@ -67,14 +68,7 @@ async fn settle(cx: &Cx) -> Result<(), Errno> {
             continue;
         }
         let gone = std::mem::take(&mut cx.state().gone);
-        let mut named = Vec::new();
-        for gfid in &gone {
-            match remove(cx, *gfid).await {
-                // Its names may lie in a directory that goes too, later.
-                Err(Errno::ENOTEMPTY) => named.push(*gfid),
-                other => cx.set_aside(*gfid, other)?,
-            }
-        }
+        let named = remove_all(cx, gone.iter().copied().collect()).await?;
         if named.len() < gone.len() {
             cx.state().gone.extend(named);
         } else if !gone.is_empty() {
@@ -90,6 +84,31 @@ async fn settle(cx: &Cx) -> Result<(), Errno> {
     }
     cx.counts().unresolved += 1;
     Ok(())
+}
+
+/// Returns the objects that still have names, which may lie in a directory that is removed later.
+///
+/// Files are removed concurrently, or writers of temporary files would outrun the heal.
+async fn remove_all(cx: &Cx, objects: Vec<Gfid>) -> Result<Vec<Gfid>, Errno> {
+    let named = &Mutex::new(Vec::new());
+    let remove_one = |gfid| async move {
+        let removed = remove(cx, gfid).await;
+        if removed != Err(Errno::ENOTEMPTY) {
+            return cx.set_aside(gfid, removed);
+        }
+        lock(named).push(gfid);
+        Ok(())
+    };
+    for part in objects.chunks(ITEMS_MAX) {
+        // An unreadable object must fail alone.
+        let found = cx.stats(cx.target, part.to_vec()).await.unwrap_or_default();
+        let is_leaf = |index: &usize| found.get(*index).is_some_and(|info| info.as_ref().is_none_or(|info| info.place.is_none()));
+        let (leaves, others): (Vec<_>, Vec<_>) = (0..part.len()).partition(is_leaf);
+        for (indices, width) in [(others, 1), (leaves, ITEMS_MAX)] {
+            Window::run_all(width, indices.into_iter().map(|index| remove_one(part[index]))).await?;
+        }
+    }
+    Ok(std::mem::take(&mut lock(named)))
 }
 
 /// Keeps the set of directories to be finished within its bound.

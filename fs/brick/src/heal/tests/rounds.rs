@@ -71,3 +71,18 @@ fn the_same_seed_heals_by_the_same_calls() {
     };
     assert_eq!(trace(5), trace(5));
 }
+
+#[test]
+fn temporary_files_do_not_cost_a_round_trip_each() {
+    let (mut source, mut target, mut round_trips) = (Model::new(), Model::new(), 0);
+    let mut healer = Healer::new(Direction::Push, HealPlan::objects((1000..2000u128).map(|number| Gfid(number.to_be_bytes()))));
+    while healer.finished().is_none() {
+        while healer.step(NOW, &mut |c| execute(&mut source, c)) == Step::More {}
+        while let Some((id, call)) = healer.poll_call() {
+            healer.on_return(id, execute(&mut target, &call));
+        }
+        round_trips += 1;
+    }
+    assert_eq!(healer.finished(), Some(Ok(())));
+    assert!(round_trips < 200, "{round_trips}");
+}
