@@ -7,8 +7,10 @@ use crate::server::network::ask;
 use crate::server::{SERVERS, address, brick_name, server_of};
 use crate::world::VOLUME;
 use brickraft_driver::task::sleep;
+use brickraft_management::level::LevelRequest;
 use brickraft_management::protocol::{Ask, PeerStatus, RebalanceReport, VolumeInfo, VolumeStatusReport};
 use brickraft_management::recovery::Report;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_volume::rebalance::RebalanceState;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -145,12 +147,22 @@ async fn move_data(request: Ask) {
 
 /// Waits for a pool of so many servers, then creates the volume on `bricks` and starts it.
 pub async fn create_on(servers: usize, bricks: Vec<String>, replica: usize) {
+    wait_for_pool(servers).await;
+    create_volume(VOLUME, bricks, replica).await;
+}
+
+async fn wait_for_pool(servers: usize) {
     eventually("the servers to register", async || match query::<Vec<PeerStatus>>(&Ask::PoolList).await? {
         peers if peers.len() == servers => Ok(()),
         peers => Err(format!("{peers:?}")),
     })
     .await;
-    create_volume(VOLUME, bricks, replica).await;
+}
+
+/// Raises the volume to the newest format level.
+pub async fn upgrade() {
+    let upgrade = LevelRequest::VolumeUpgrade { name: name(), level: None, force: false, dry_run: false };
+    eventually("the upgrade", async || command(&upgrade).await).await;
 }
 
 async fn create_volume(volume: &str, bricks: Vec<String>, replica: usize) {
@@ -202,6 +214,15 @@ impl Operator {
     /// Creates the volume and starts it.
     pub async fn create(&self, groups: usize, replica: usize) {
         create_on(SERVERS, (0..groups).flat_map(|_| self.new_group(replica)).collect(), replica).await;
+    }
+
+    /// The same at this format level.
+    pub async fn create_at(&self, level: FormatLevel, groups: usize, replica: usize) {
+        wait_for_pool(SERVERS).await;
+        let bricks = (0..groups).flat_map(|_| self.new_group(replica)).collect();
+        let create = LevelRequest::VolumeCreateAtLevel { name: name(), replica, bricks, force: false, level };
+        eventually("the new volume", async || command(&create).await).await;
+        start(VOLUME).await;
     }
 
     /// The same for a further volume.

@@ -1,10 +1,11 @@
 //! A directed scenario for fencing. A mount is cut off and goes on changing files, perhaps under a lock. Another mount rewrites some of
-//! them, while servers fail and buckets move. Its changes must stay. The first mount's others must arrive, and the rest be put aside and
-//! reported. A cut that is shorter than the session must have no effect.
+//! them, while servers fail, buckets move, or the volume gets level 5.
+//! Its changes must stay. The first mount's others must arrive, and the rest be put aside and reported.
+//! A cut that is shorter than the session must have no effect.
 
 use crate::checks::require;
 use crate::mount::{open, visit};
-use crate::operator::wait_until_healthy;
+use crate::operator::{upgrade, wait_until_healthy};
 use crate::os::trace::event;
 use crate::os::{self, Host, chance, elapsed, ms, net, pick, random_ms};
 use crate::workload::Workload;
@@ -12,6 +13,7 @@ use crate::workload::syscalls::{Descriptor, Mount, Result, caller};
 use crate::world::World;
 use brickraft_driver::{task, thread};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, if_any};
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::translator::Translator;
 use futures_util::future::{join, join3};
 use std::rc::Rc;
@@ -159,7 +161,10 @@ fn set_links(host: Host, servers: &[Host], set: fn(Host, Host)) {
 /// The main function of the operator's process.
 pub async fn play() {
     let (world, absent, other) = (World::new(Workload::random(false)), os::add_host(), os::add_host());
-    world.start_volume(*pick(&[1, 1, 2]), 2).await;
+    let misses_upgrade = chance(0.25);
+    world.servers.iter().for_each(|server| server.start());
+    world.operator.create_at(if misses_upgrade { FormatLevel::V4 } else { FormatLevel::NEWEST }, *pick(&[1, 1, 2]), 2).await;
+    wait_until_healthy().await;
     let changes = [Change::Overwrite, Change::Append, Change::Create, Change::Remove, Change::Replace];
     let plan: Plan = (0..FILES).map(|number| (format!("file{number}"), *pick(&changes), chance(0.5))).collect();
     let (is_short, uses_lock, (cut, is_cut)) = (chance(0.25), chance(0.3), oneshot::channel());
@@ -173,10 +178,14 @@ pub async fn play() {
     let meanwhile = async {
         is_cut.await.expect("nothing has failed before the cut");
         task::sleep(ms(600)).await;
+        if misses_upgrade {
+            upgrade().await;
+            task::sleep(ms(500)).await;
+        }
         let rewrite = visit(other, move |mount| other_mount(mount, &second, uses_lock).expect("no call may fail"));
         if is_short {
             let mend = async {
-                task::sleep(random_ms(500, 8_500)).await;
+                task::sleep(random_ms(500, if misses_upgrade { 5_000 } else { 8_500 })).await;
                 set_links(absent, &servers, net::mend);
             };
             let fail_over = async { world.servers.iter().take(1).filter(|_| chance(0.4)).for_each(|server| server.kill(false)) };

@@ -251,6 +251,9 @@ impl BrickServer {
         while let Some(ticket) = open.core.poll_prefetched() {
             open.prefetches.remove(&ticket).map(|waiter| waiter.send(()));
         }
+        if open.core.hold_records().is_some_and(|records| records.pending().next().is_some()) {
+            self.roster.holds_changed.notify_one();
+        }
         if open.core.next_timeout() < open.timer_due {
             open.reschedule.notify_one();
         }

@@ -2,7 +2,7 @@
 
 use brickraft_brick::heal::scrub::{Job, Next, Pace};
 use brickraft_brick::replica::{
-    Conflict, Disk, GroupConfig, GroupInfo, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput, SnapshotView,
+    Conflict, Disk, GroupConfig, GroupInfo, HoldRecords, ProjectControl, ReplicaCore, ReplicaEvent, ReplicaOutput, SnapshotView,
 };
 use brickraft_brick::store::SimStore;
 use brickraft_engine::types::Time;
@@ -104,6 +104,10 @@ pub trait Core: ProjectControl {
     }
     fn set_sync_interval(&mut self, _interval: Option<Duration>) {}
     fn set_lock_expiry(&mut self, _expiry: Duration, _awaits_mounts: bool) {}
+    #[doc(hidden)]
+    fn hold_records(&mut self) -> Option<&mut HoldRecords> {
+        None
+    }
     #[doc(hidden)]
     fn snapshots(&mut self) -> Option<SnapshotView<'_>> {
         None
@@ -210,6 +214,9 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     }
     fn set_sync_interval(&mut self, interval: Option<Duration>) {
         Self::set_sync_interval(self, interval);
+    }
+    fn hold_records(&mut self) -> Option<&mut HoldRecords> {
+        Some(Self::hold_records(self))
     }
     fn set_lock_expiry(&mut self, expiry: Duration, awaits_mounts: bool) {
         Self::set_lock_expiry(self, expiry, awaits_mounts);

@@ -230,6 +230,7 @@ impl<'a> Reader<'a> {
                 self.admission.report_features(features);
                 self.reply_with_projects(id, Reply::Session { version: VERSION, features: FEATURES });
             }
+            ClientMessage::Alone | ClientMessage::Here if self.server.roster.is_in_use() => self.reply(id, Err(ReplicaError::Busy)),
             ClientMessage::Alone => self.reply(id, if self.grant_exclusive() { Ok(Reply::Done) } else { Err(ReplicaError::Busy) }),
             ClientMessage::Here => self.renew_leases(id),
             ClientMessage::Goodbye => {
@@ -290,9 +291,7 @@ impl<'a> Reader<'a> {
     }
 
     fn grant_exclusive(&self) -> bool {
-        self.server.may_lease(self.admission, self.session, None)
-            && self.server.roster.has_only(self.session)
-            && self.server.sessions.borrow_mut().grant_exclusive(now(), self.session)
+        self.server.may_lease(self.admission, self.session, None) && self.server.sessions.borrow_mut().grant_exclusive(now(), self.session)
     }
 
     fn renew_leases(&self, id: u64) {

@@ -141,6 +141,12 @@ impl Sessions {
         self.connections.range((session, Use::Requests)..=(session, Use::Registration)).next().is_some()
     }
 
+    /// The sessions that are not idle, each with whether it was the last to get the exclusive lease.
+    pub(crate) fn active(&self) -> Vec<(u64, bool)> {
+        let active = self.connections.keys().filter(|(_, kind)| *kind == Use::Requests);
+        active.map(|&(session, _)| (session, self.exclusive.is_some_and(|(holder, _)| holder == session))).collect()
+    }
+
     /// Whether the brick has been the primary for so long that all mounts have come to it, except those that are cut off.
     pub(crate) fn is_established(&self, now: Instant) -> bool {
         self.primary_since(now) + LOST <= now

@@ -71,7 +71,7 @@ impl Admin {
     pub fn start(parts: Parts) -> Rc<Self> {
         let Parts { config, node, cluster_id, member, keys, disks, network } = parts;
         let (cluster, port) = (Cluster::follow(member), config.brick_port());
-        let bricks = Bricks::start(node, cluster.clone(), keys.pool(), DiskCalls::new(disks), network.clone());
+        let bricks = Bricks::start(node, cluster.clone(), keys.pool(), DiskCalls::new(disks), network.clone(), config.force_new_cluster);
         let clients = Clients::start(cluster.clone(), bricks.flow_control().clone());
         let local = Box::new(BrickService { bricks: bricks.clone(), clients: clients.clone(), port });
         let cx = Rc::new(Context { config, node, cluster_id, cluster: cluster.clone(), network, local });

@@ -1,6 +1,6 @@
 //! `snapshot restore`: the data directory of a new cluster's member, out of a backup.
 
-use super::context::{all_records, build, join, sorted};
+use super::context::{all_records, build, join, session_records, sorted};
 use crate::files::{free_name, make_private};
 use crate::records::ClusterView;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -157,6 +157,7 @@ fn make(
     make_private(&log).with_context(|| format!("create {}", log.display()))?;
     let store = Store::open(&member.join(join::STORE), CACHE_BYTES).map_err(|e| anyhow!("{e}"))?;
     let identity = identify(fill(&store, member)?);
+    session_records::discard(&store)?;
     let (all, _) = store.range(Keyspace::System, &all_records()).map_err(|e| anyhow!("{e}"))?;
     let io = DiskIo::open(&log).with_context(|| format!("open the log's directory {}", log.display()))?;
     let options = Refound { bump_revision: plan.bump_revision, mark_compacted: plan.mark_compacted, ..Refound::default() };

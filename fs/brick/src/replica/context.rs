@@ -55,6 +55,7 @@ pub struct Context<S: ?Sized> {
     pub lock_expiry: std::time::Duration,
     /// Mounts of an earlier primary may still return in time.
     pub awaits_mounts: bool,
+    pub hold_records: super::HoldRecords,
     pub role: Role,
     pub lease: Time,
     pub format_level: FormatLevel,
@@ -98,6 +99,7 @@ impl<S: Disk> Context<S> {
             quorum: 0,
             lock_expiry: std::time::Duration::ZERO,
             awaits_mounts: false,
+            hold_records: Default::default(),
             role: Role::Outsider,
             lease: Time(0),
             // A core that is never told a level writes only what 0.3.0 reads.

@@ -104,6 +104,8 @@ mod format_page;
 mod sim;
 
 pub use crate::touches::{is_change, named_objects};
+#[doc(hidden)]
+pub use guards::hold_records::HoldRecords;
 pub use guards::locks::{HOLDS_MAX, WAITERS_MAX};
 pub use guards::projects::{Growth, ProjectControl, count::CountStep};
 #[doc(hidden)]
@@ -300,6 +302,12 @@ impl<S: Disk> ReplicaCore<S> {
     /// Sets how long a silent mount keeps its locks, and whether mounts of an earlier primary may still return in time.
     pub const fn set_lock_expiry(&mut self, expiry: Duration, awaits_mounts: bool) {
         (self.cx.lock_expiry, self.cx.awaits_mounts) = (expiry, awaits_mounts);
+    }
+
+    /// For the server, which stores them.
+    #[doc(hidden)]
+    pub const fn hold_records(&mut self) -> &mut HoldRecords {
+        &mut self.cx.hold_records
     }
 
     /// The brick's role, configuration, heals and damage reports.

@@ -139,9 +139,9 @@ impl BrickServer {
                     return Err(ReplicaError::Busy);
                 }
                 // A rebalance moves objects, but does not change them.
-                let is_tracked = has_changes && self.has_revocations() && !admission.is_mover();
+                let is_tracked = self.has_revocations() && !admission.is_mover();
                 // Its footprint is only a guess.
-                if is_tracked && !is_resolved {
+                if is_tracked && has_changes && !is_resolved {
                     return Err(ReplicaError::Busy);
                 }
                 match is_tracked.then(|| self.track_changes(session, &footprint, &operations.fops)).flatten() {

@@ -16,6 +16,8 @@ use std::ops::RangeInclusive;
 const MARKS_MAX: usize = 2048;
 /// Marks of one object's ranges, before all of its content counts as changed.
 const RANGE_MARKS_MAX: usize = 64;
+/// Files whose reads are marked, before all count as read.
+const READ_MARKS_MAX: usize = 256;
 /// New objects that are told apart from old ones.
 const CREATED_MAX: usize = 16_384;
 
@@ -56,6 +58,10 @@ pub(super) enum Mark {
     Watch(Gfid),
     /// A new file was refused. It may be the copy of one that the session removes next.
     KeepFiles,
+    /// Another session has opened or read this file, or any.
+    Read(Option<Gfid>),
+    /// A new name was refused. It may have been a lock, whose winner relies on the files that it has read.
+    LostName,
 }
 
 /// See the module's text.
@@ -68,6 +74,8 @@ pub(super) struct ChangeSet {
     buckets: BTreeSet<Bucket>,
     is_everything: bool,
     keeps_files: bool,
+    read: BTreeSet<Option<Gfid>>,
+    has_lost_name: bool,
     marks: usize,
     /// Not stored: without it, more is marked than necessary.
     created: BTreeSet<Gfid>,
@@ -104,6 +112,10 @@ impl ChangeSet {
         if self.has_bucket(gfid.bucket()) { Parts::ALL } else { self.objects.get(&gfid).map_or(Parts::NONE, |(parts, _)| parts.clone()) }
     }
 
+    fn was_read(&self, file: Option<Gfid>) -> bool {
+        self.read.contains(&None) || self.read.contains(&file)
+    }
+
     fn has_name(&self, dir: Gfid, name: &Bytes) -> bool {
         self.has_bucket(dir.bucket()) || self.names.contains(&(dir, name.clone()))
     }
@@ -117,6 +129,9 @@ impl ChangeSet {
             Mark::Bucket(bucket) if self.has_bucket(bucket) => return None,
             Mark::Watch(gfid) if self.watched.has(gfid) => return None,
             Mark::KeepFiles if self.keeps_files => return None,
+            Mark::LostName if self.has_lost_name => return None,
+            Mark::Read(file) if self.was_read(file) => return None,
+            Mark::Read(file) => Mark::Read(file.filter(|_| self.read.len() < READ_MARKS_MAX)),
             _ if self.marks >= 2 * MARKS_MAX => Mark::Everything,
             Mark::Object(gfid, _) | Mark::Name(gfid, _) if self.marks >= MARKS_MAX => Mark::Bucket(gfid.bucket()),
             Mark::Object(gfid, parts) if self.objects.get(&gfid).is_some_and(|(_, count)| *count >= RANGE_MARKS_MAX) => {
@@ -130,7 +145,7 @@ impl ChangeSet {
 
     /// Adds a stored mark as it is.
     pub fn apply(&mut self, mark: Mark) {
-        self.marks += 1;
+        self.marks += usize::from(!matches!(mark, Mark::Read(_)));
         match mark {
             Mark::Object(gfid, parts) => {
                 let (known, count) = self.objects.entry(gfid).or_default();
@@ -140,6 +155,8 @@ impl ChangeSet {
             Mark::Bucket(bucket) => _ = self.buckets.insert(bucket),
             Mark::Everything => *self = Self { is_everything: true, ..Self::default() },
             Mark::KeepFiles => self.keeps_files = true,
+            Mark::LostName => self.has_lost_name = true,
+            Mark::Read(file) => _ = self.read.insert(file),
             Mark::Watch(gfid) => _ = self.watched.objects.insert(gfid),
         }
     }
@@ -164,14 +181,18 @@ impl ChangeSet {
         });
         let names = fops.iter().flat_map(|(fop, _)| removed_names(fop));
         let names = names.filter(|(dir, name)| self.watched.has(*dir) && lookup(*dir, name).is_some_and(is_old));
-        objects.chain(names.map(|(dir, name)| Mark::Name(dir, name))).collect()
+        let read =
+            fops.iter().filter_map(|(fop, _)| if let Fop::Open { gfid, .. } | Fop::Read { gfid, .. } = fop { Some(*gfid) } else { None });
+        let read = read.filter(|gfid| self.watched.has(*gfid) && is_old(*gfid)).map(|gfid| Mark::Read(Some(gfid)));
+        objects.chain(names.map(|(dir, name)| Mark::Name(dir, name))).chain(read).collect()
     }
 
     /// Whether a deferred operation with `len` bytes of data would destroy a newer change.
     ///
     /// A replay that needs several requests first asks with a lookup for each name, and a `GetAttr` for each object.
     pub fn conflicts(&self, fop: &Fop, len: usize, lookup: Lookup<'_>) -> bool {
-        let overlaps = |gfid, parts: &Parts| !self.changed(gfid).within(parts).is_empty();
+        let overlaps =
+            |gfid, parts: &Parts| (self.has_lost_name && self.was_read(Some(gfid))) || !self.changed(gfid).within(parts).is_empty();
         let is_changed = |gfid| overlaps(gfid, &Parts::ALL);
         // Whoever has moved a directory relies on what was in it.
         let has_moved = |dir| {
@@ -210,6 +231,7 @@ pub(super) fn dependents(fop: &Fop) -> Vec<Mark> {
     objects
         .map(|gfid| Mark::Object(gfid, Parts::ALL))
         .chain(copies)
+        .chain(fop.creates().map(|_| Mark::LostName))
         .chain(fop.names().map(|(dir, name)| Mark::Name(dir, name.clone())))
         .collect()
 }
@@ -272,6 +294,17 @@ mod tests {
             Fop::Leave { parent: DIR, name: "file".into(), gfid: FILE },
         ];
         assert_eq!(late.map(|fop| set.conflicts(&fop, 1, &lookup)), [true, true, false, true]);
+    }
+
+    #[test]
+    fn what_the_winner_of_a_name_has_read_conflicts() {
+        let mut set = after([Fop::Open { gfid: FILE, flags: 0 }]);
+        let conflicts =
+            |set: &ChangeSet| [rename("file"), Fop::Append { gfid: FILE }, rename("other")].map(|fop| set.conflicts(&fop, 1, &lookup));
+        assert_eq!(conflicts(&set), [false; 3]);
+        let lock = Fop::MkDir { parent: DIR, name: "lock".into(), gfid: Gfid([5; 16]), mode: 0, uid: 0, gid: 0 };
+        dependents(&lock).into_iter().for_each(|mark| drop(set.insert(mark)));
+        assert_eq!(conflicts(&set), [true, true, false]);
     }
 
     #[test]

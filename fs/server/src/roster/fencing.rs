@@ -4,7 +4,7 @@ use super::conflicts::{Mark, dependents};
 use super::revocations::Revocation;
 use super::store::WriteQueue;
 use crate::admission::Admission;
-use crate::brick::{BrickServer, wall};
+use crate::brick::BrickServer;
 use brickraft_brick::replica::{ReplicaError, changes};
 use brickraft_driver::mutation::LeaseMutation;
 use brickraft_driver::now;
@@ -47,7 +47,7 @@ impl BrickServer {
         }
     }
 
-    /// Adds a request's changes to the revocations of other sessions. It must not run before the returned serial number is committed.
+    /// Adds a request's changes and reads to the revocations of other sessions. It must not run before the returned serial number is committed.
     pub(crate) fn track_changes(&self, session: u64, footprint: &Footprint, fops: &[(&Fop, usize)]) -> Option<u64> {
         let (roster, mut serial) = (&mut *self.roster.get()?, 0);
         for (_, revocation) in roster.revocations.0.iter_mut().filter(|((revoked, _), _)| *revoked != session) {
@@ -60,14 +60,13 @@ impl BrickServer {
         (serial > roster.queue.committed).then_some(serial)
     }
 
-    /// Revokes a session that has no write scope, but brings changes from longer ago than its timeout.
+    /// Revokes a session that has no write scope, but brings deferred changes.
     pub(crate) fn revoke_if_unknown(&self, admission: &Admission, session: u64, conditions: Conditions, steps: &[Step]) {
         let Some(mut roster) = self.roster.get().filter(|roster| !roster.may_defer(session)) else { return };
-        let old = 1..wall().sec - i64::from(self.roster.timeout.get().0);
         let is_replay = conditions.replay_of.is_some();
-        let is_old = |step: &Step| matches!(step, Step::Late { fop, time, .. } if (changes(fop) || is_replay) && old.contains(&time.sec));
+        let is_deferred = |step: &Step| matches!(step, Step::Late { fop, time, .. } if (changes(fop) || is_replay) && time.sec != 0);
         let is_own = conditions.replay_of.is_none_or(|origin| origin == roster.store.group());
-        if is_own && steps.iter().any(is_old) && !admission.is_mover() && !admission.is_applier() {
+        if is_own && steps.iter().any(is_deferred) && !admission.is_mover() && !admission.is_applier() {
             roster.revoke_unknown(session);
         }
     }

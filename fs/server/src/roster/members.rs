@@ -106,11 +106,22 @@ impl Roster {
         Self { store, queue, revocations, heartbeats, members, unlisted, cached, listening_since: since }
     }
 
+    /// Enrols the sessions that were active when the volume was upgraded, each with whether it may have the exclusive lease.
+    pub fn adopt(&mut self, now: Instant, table: &mut LeaseTable, sessions: &[(u64, bool)], timeout: SessionTimeout) {
+        for &(session, is_exclusive) in sessions {
+            let record = Record { timeout, scope: WriteScope::Group };
+            let serial = self.queue.put(self.key(session), &record);
+            self.members.insert(session, Member { is_active: true, ..Member::new(record, serial, now) });
+            self.unlisted.extend(is_exclusive.then_some((session, Unlisted::Recalled)));
+            table.set_liveness(now, session, Liveness::Active);
+        }
+    }
+
     fn key(&self, session: u64) -> String {
         format!("{}{session:016x}", member_prefix(self.store.group()))
     }
 
-    pub fn has_others(&self, session: u64) -> bool {
+    fn has_others(&self, session: u64) -> bool {
         self.members.keys().any(|other| *other != session)
     }
 

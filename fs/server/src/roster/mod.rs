@@ -7,6 +7,7 @@
 mod conflicts;
 mod fencing;
 mod heartbeats;
+mod holds;
 mod members;
 mod revocations;
 mod store;
@@ -54,6 +55,9 @@ pub(crate) struct RosterState {
     /// There is something to read or commit, and that has been done.
     work: Notify,
     progress: Notify,
+    pub(crate) holds_changed: Notify,
+    /// The brick is the primary below format level 5.
+    has_timed_leases: Cell<bool>,
 }
 
 impl RosterState {
@@ -85,9 +89,9 @@ impl RosterState {
         self.store.get().is_some_and(|(_, heartbeats)| heartbeats.heard(session).is_some())
     }
 
-    /// False while other sessions may have grants.
-    pub(crate) fn has_only(&self, session: u64) -> bool {
-        self.get().map_or_else(|| self.tenure.borrow().is_none(), |roster| !roster.has_others(session))
+    /// Whether leases need a grant, so that the renewals of earlier format levels are refused.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.tenure.borrow().is_some()
     }
 
     /// Waits for the store until `is_done`.

@@ -5,10 +5,13 @@ use brickraft_vocabulary::session::IncidentKind;
 use serde::Serialize;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 /// The size of one transaction, in records and in bytes.
-const BATCH_RECORDS_MAX: usize = 64;
+pub(super) const BATCH_RECORDS_MAX: usize = 64;
 const BATCH_BYTES_MAX: usize = 256 << 10;
+/// The pause after a call that has failed.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The start of the keys of revocations. Eight hexadecimal digits of their time in seconds since 1970 follow.
 pub const REVOCATION_PREFIX: &str = "revoked:";
 

@@ -1,9 +1,11 @@
 //! The roster's life while the brick is the primary: it is loaded, reviewed periodically, and its changes are committed.
 
 use super::RosterState;
+use super::holds::record_holds;
 use super::members::Roster;
-use super::store::{REVOCATION_PREFIX, member_prefix};
+use super::store::{RETRY_INTERVAL, REVOCATION_PREFIX, member_prefix};
 use crate::brick::BrickServer;
+use crate::leases::LeaseManager;
 use brickraft_brick::replica::{ReplicaError, ReplicaEvent};
 use brickraft_driver::now;
 use brickraft_driver::task::{self, Guard};
@@ -25,7 +27,9 @@ pub(super) struct Tenure {
     is_handing_over: bool,
     /// How many reads of the revocations were asked for, and how many of those are done.
     reads: (u64, u64),
-    _tasks: [Guard; 2],
+    /// The volume was upgraded, and these are yet to be [adopted](Roster::adopt).
+    upgraded: Vec<(u64, bool)>,
+    _tasks: [Guard; 3],
 }
 
 impl RosterState {
@@ -58,12 +62,14 @@ impl RosterState {
     }
 
     /// Does what is due with the store, or waits for work. `None`: the store has failed.
-    async fn synchronize(&self) -> Option<()> {
+    async fn synchronize(&self, leases: &LeaseManager) -> Option<()> {
         let ((store, heartbeats), (since, (wanted, done))) = (self.store.get()?, self.tenure().map(|tenure| (tenure.since, tenure.reads))?);
         let Some(batch) = self.get().map(|roster| roster.queue.batch()) else {
             let (members, revoked) = tokio::join!(biased; store.read(member_prefix(store.group())), store.read(REVOCATION_PREFIX.into()));
             let mut roster = Roster::new(store.clone(), heartbeats.clone(), &members?, since);
             roster.revocations.merge(&mut roster.queue, revoked?, None);
+            let upgraded = std::mem::take(&mut self.tenure()?.upgraded);
+            leases.update(|table| roster.adopt(now(), table, &upgraded, self.timeout.get()));
             self.roster.replace(Some(roster));
             return Some(());
         };
@@ -86,17 +92,23 @@ impl BrickServer {
     /// Begins or ends the tenure, as the configuration and the brick's state require.
     pub(crate) fn follow_tenure(&self) {
         let (state, epoch) = (&self.roster, self.config.borrow().epoch);
-        let is_due = self.config.borrow().primary == self.id && self.core(|core| core.format_level()) >= Some(FormatLevel::V5);
+        let level = self.core(|core| core.format_level()).filter(|_| self.config.borrow().primary == self.id);
+        let is_due = level >= Some(FormatLevel::V5);
+        let is_upgrade = state.has_timed_leases.replace(level.is_some() && !is_due);
         // Another brick may have been the primary in an epoch that was skipped.
         if state.tenure.borrow_mut().take_if(|tenure| !is_due || epoch > tenure.epoch + 1).is_some() {
             state.roster.take().into_iter().for_each(|roster| self.leases.release(|table| roster.abandon(now(), table)));
+            self.hold_records(|records| records.reset(false));
             state.progress.notify_waiters();
         }
-        if let Some(((_, heartbeats), server)) = state.store.get().filter(|_| is_due).zip(self.me.upgrade()) {
+        if let Some(((store, heartbeats), server)) = state.store.get().filter(|_| is_due).zip(self.me.upgrade()) {
             let mut tenure = state.tenure.borrow_mut();
             let tenure = tenure.get_or_insert_with(|| {
-                let _tasks = [task::spawn(synchronize(server.clone())).guard(), task::spawn(review(server)).guard()];
-                Tenure { since: now(), epoch, reviewed: now(), is_handing_over: false, reads: (0, 0), _tasks }
+                self.hold_records(|records| records.reset(true));
+                let holds = task::spawn(record_holds(server.clone(), store.clone())).guard();
+                let upgraded = if is_upgrade { self.sessions.borrow().active() } else { Vec::new() };
+                let _tasks = [holds, task::spawn(synchronize(server.clone())).guard(), task::spawn(review(server)).guard()];
+                Tenure { since: now(), epoch, reviewed: now(), is_handing_over: false, reads: (0, 0), upgraded, _tasks }
             });
             tenure.is_handing_over &= std::mem::replace(&mut tenure.epoch, epoch) == epoch;
             heartbeats.set_epoch(epoch);
@@ -137,9 +149,9 @@ impl BrickServer {
 
 async fn synchronize(server: Rc<BrickServer>) {
     loop {
-        match server.roster.synchronize().await {
+        match server.roster.synchronize(&server.leases).await {
             Some(()) => server.roster.progress.notify_waiters(),
-            None => task::sleep(MARGIN / 2).await,
+            None => task::sleep(RETRY_INTERVAL).await,
         }
     }
 }

@@ -126,6 +126,12 @@ impl Client {
     /// The caller holds [`GroupGrant::renewing`].
     fn renew(&self, caller: &Caller, route: &Route) -> Result<(), Again> {
         self.exclusive.turn_to(route.life());
+        // Changes that were deferred before an upgrade need a scope too.
+        let is_first = self.grant.state().id == 0;
+        if is_first && !self.unconfirmed().is_empty() {
+            let mut state = self.grant.state();
+            (state.wanted, state.needed) = (WriteScope::Group, Some(driver::now()));
+        }
         let mut report = None;
         for _ in 0..2 {
             let (sent, mut state) = (driver::now(), self.grant.state());

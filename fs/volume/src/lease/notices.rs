@@ -167,7 +167,8 @@ impl Client {
             return self.recall(&[], &objects);
         }
         if let Some(SessionNotice::Renew) = SessionNotice::decode(head) {
-            self.renew_soon();
+            // The volume may just have been upgraded.
+            if self.view.has_sessions() { self.renew_soon() } else { self.view.refresh_slowly(self.view.route().version) }
         }
         match postcard::from_bytes(head) {
             Ok(Notice::Group(config)) => {

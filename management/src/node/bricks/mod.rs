@@ -73,14 +73,21 @@ pub struct Bricks {
 }
 
 impl Bricks {
-    /// Runs the bricks that the records place on this server, from now on.
-    pub(super) fn start(node: NodeId, cluster: Cluster, pool: &Pool, disks: DiskCalls, network: Arc<dyn Network>) -> Rc<Self> {
+    /// Runs the bricks that the records place on this server, from now on. `is_forced`: it has `--force-new-cluster`.
+    pub(super) fn start(
+        node: NodeId,
+        cluster: Cluster,
+        pool: &Pool,
+        disks: DiskCalls,
+        network: Arc<dyn Network>,
+        is_forced: bool,
+    ) -> Rc<Self> {
         let (proposals, proposed) = mpsc::channel(PROPOSALS_MAX);
         task::spawn(commit_proposals(cluster.clone(), proposed));
         let (raises, requested) = mpsc::channel(PROPOSALS_MAX);
         task::spawn(commit_raises(cluster.clone(), requested));
         let (store_calls, calls) = mpsc::channel(PROPOSALS_MAX);
-        task::spawn(session_store::serve_calls(cluster.clone(), calls));
+        task::spawn(session_store::serve_calls(cluster.clone(), calls, is_forced));
         let env = Environment {
             node,
             clock: cluster.member().clock(),

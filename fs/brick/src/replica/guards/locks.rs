@@ -6,7 +6,8 @@
 //!
 //! - A new primary knows the holds from those rows, and waits until each has come back or [`GRACE`] is over: mounts say their
 //!   locks again before anything else, and nobody gets another one meanwhile. Then it ends the holds that have not.
-//! - When all bricks were started anew the rows are lost too. Anybody may come back then, so all of the time is waited for.
+//! - When all bricks were started anew the rows are lost too. All of the time is waited for then. Only holds with a
+//!   [record](super::hold_records) may come back, or below format level 5, anybody.
 //! - A hold that is silent for its session's timeout ends when somebody wants what it has locked, not before.
 //! - What a mount writes by right of a lock names its hold, and is refused once that has ended.
 //! - Locks follow a file to another group through a [`Lock::reservation`] there.
@@ -199,7 +200,7 @@ impl Locks {
     pub fn advance(&mut self, cx: &mut Cx, pipeline: &mut Pipeline) -> bool {
         let is_idle = self.waiting.is_empty() && self.holds.values().all(|h| h.state == State::Active);
         // Without a lease another brick may be the primary, and may be granting locks.
-        if is_idle || cx.now >= cx.lease {
+        if is_idle || cx.now >= cx.lease || cx.hold_records.are_loading() {
             return false;
         }
         self.expect_holds(cx, pipeline);
@@ -207,8 +208,8 @@ impl Locks {
         for (&hold, h) in self.holds.iter_mut().filter(|(_, h)| h.state == State::Expired) {
             (h.state, h.seq, moved) = (State::Ending, pipeline.announce_hold(cx, hold, true), true);
         }
-        let ended: Vec<_> =
-            self.holds.iter().filter(|(_, h)| h.state == State::Ending && pipeline.is_complete(h.seq)).map(|(&id, _)| id).collect();
+        let replicated = self.holds.iter().filter(|(_, h)| h.state == State::Ending && pipeline.is_complete(h.seq)).map(|(&id, _)| id);
+        let ended: Vec<_> = replicated.filter(|&hold| cx.hold_records.ensure(hold, false)).collect();
         for hold in ended {
             self.holds.remove(&hold);
             self.table.end(hold);
@@ -248,19 +249,19 @@ impl Locks {
         }
         let expected = self.expected.as_mut()?;
         let Some(h) = self.holds.get(&hold) else {
-            let known = expected.contains(&hold);
-            if again && !known && !expected.contains(&BEFORE_LOSS) {
+            let may_reclaim = expected.contains(&hold) || (expected.contains(&BEFORE_LOSS) && !cx.hold_records.are_kept());
+            if again && !may_reclaim {
                 return Some(Err(Errno::ESTALE));
             }
             if self.holds.len() >= HOLDS_MAX {
                 return Some(Err(Errno::ENOLCK));
             }
-            let seq = if known { 0 } else { pipeline.announce_hold(cx, hold, false) };
+            let seq = if cx.sessions.holds().any(|known| known == hold) { 0 } else { pipeline.announce_hold(cx, hold, false) };
             self.holds.insert(hold, Hold { session: r.session, heard: cx.now, seq, state: State::Active, follows_moves: r.hold == hold });
             self.heard.insert(r.session, cx.now);
             return self.decide(cx, pipeline, r);
         };
-        if h.state != State::Active || !pipeline.is_complete(h.seq) {
+        if h.state != State::Active || !cx.hold_records.ensure(hold, true) || !pipeline.is_complete(h.seq) {
             return None;
         }
         if !again {
@@ -334,6 +335,10 @@ impl Locks {
         if deaf {
             self.holds.values_mut().for_each(|h| h.heard = now);
         }
+        // Holds from before an upgrade have no record yet.
+        if cx.hold_records.take_is_new() {
+            self.holds.iter().filter(|(_, h)| h.state == State::Active).for_each(|(&hold, _)| _ = cx.hold_records.ensure(hold, true));
+        }
         let is_settled = self.is_settled();
         for Waiting { request, .. } in self.waiting.extract_if(.., |w| now.since(w.since) >= WAIT_MAX) {
             if is_settled && matches!(request.fop, Fop::Lock { how: LockHow::Wait, .. }) {
@@ -378,7 +383,7 @@ pub const fn is_lock(fop: &Fop) -> bool {
 fn earlier_holds(cx: &Cx) -> BTreeSet<u64> {
     // Before its first change of configuration a group had no other primary.
     let is_lost = cx.sessions.is_lost() && cx.group.epoch > 1 && !cx.sessions.has_ended(BEFORE_LOSS);
-    cx.sessions.holds().chain(is_lost.then_some(BEFORE_LOSS)).collect()
+    cx.sessions.holds().chain(cx.hold_records.stored()).chain(is_lost.then_some(BEFORE_LOSS)).collect()
 }
 
 fn answer_lock(cx: &mut Cx, r: &ClientRequest, result: FopResult) {

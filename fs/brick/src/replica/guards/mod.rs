@@ -4,6 +4,7 @@
 //! survive a failover belongs in the file system, where replication and heal treat it like any other data.
 
 pub mod fence;
+pub mod hold_records;
 mod intents;
 mod limits;
 mod links;

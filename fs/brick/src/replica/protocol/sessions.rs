@@ -89,7 +89,7 @@ impl Sessions {
         if acked > s.acked {
             s.acked = acked;
             super::secondary::remove_through(&mut s.replies, acked);
-            while s.evicted.first_entry().filter(|word| *word.key() < acked / 64).map(|word| word.remove()).is_some() {}
+            (acked / 64).checked_sub(1).inspect(|word| super::secondary::remove_through(&mut s.evicted, *word));
         }
     }
 
