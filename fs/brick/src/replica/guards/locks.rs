@@ -218,6 +218,12 @@ impl Locks {
         for waiting in std::mem::take(&mut self.waiting) {
             match self.decide(cx, pipeline, &waiting.request) {
                 Some(result) => {
+                    // The mount abandons such a hold. A request that is still in flight could leave a lock in it for ever.
+                    if let (Fop::Lock { hold, how: LockHow::Again, .. }, Err(_)) = (&waiting.request.fop, &result)
+                        && !cx.sessions.has_ended(*hold)
+                    {
+                        self.end(cx, pipeline, *hold);
+                    }
                     answer_lock(cx, &waiting.request, result);
                     moved = true;
                 }
@@ -235,9 +241,13 @@ impl Locks {
             return;
         }
         for hold in std::mem::take(expected) {
-            let seq = pipeline.announce_hold(cx, hold, true);
-            self.holds.insert(hold, Hold { session: 0, heard: cx.now, seq, state: State::Ending, follows_moves: false });
+            self.end(cx, pipeline, hold);
         }
+    }
+
+    fn end(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, hold: u64) {
+        let seq = pipeline.announce_hold(cx, hold, true);
+        self.holds.insert(hold, Hold { session: 0, heard: cx.now, seq, state: State::Ending, follows_moves: false });
     }
 
     /// The answer, or `None` for now.
