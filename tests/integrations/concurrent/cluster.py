@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import time
 from dataclasses import dataclass
@@ -92,12 +93,30 @@ class Cluster:
         self.volume("start")
         self.wait_until_in_sync()
 
-    def boot(self, server: str) -> None:
+    def restart(self, backup: Path | None) -> None:
+        for process in self.servers.values():
+            process.kill()
+        for server in SERVERS:
+            self.servers.pop(server).wait()
+            if backup:
+                shutil.rmtree(f"/run/{server}")
+                members = ",".join(f"{member}=http://{member}:2380" for member in SERVERS)
+                flags = [f"--name={server}", f"--data-dir=/run/{server}", f"--initial-advertise-peer-urls=http://{server}:2380"]
+                self.run(self.program, "snapshot", "restore", backup, *flags, f"--initial-cluster={members}")
+        self.boot(*SERVERS)
+        self.wait_until_in_sync()
+
+    def boot(self, *servers: str) -> None:
+        for server in servers:
+            self.spawn_server(server)
+        for server in servers:
+            self.wait_for(server, lambda: self.run(self.program, "--server", server, "peer", "status", check=False), 0.2)
+
+    def spawn_server(self, server: str) -> None:
         flags = [f"--name={server}", f"--data-dir=/run/{server}", f"--listen-brick-addr={server}:24007"]
         flags += [f"--{flag}-client-urls=http://{server}:2379" for flag in ["listen", "advertise"]]
         flags += [f"--{flag}-peer-urls=http://{server}:2380" for flag in ["listen", "initial-advertise"]]
         self.servers[server] = self.spawn(server, self.program, "server", *flags)
-        self.wait_for(server, lambda: self.run(self.program, "--server", server, "peer", "status", check=False), 0.2)
 
     def next_group(self) -> list[str]:
         self.groups += 1

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Callable, Iterator
 
-from cluster import Cluster, Failure, Host
+from cluster import SERVERS, Cluster, Failure, Host
 from history import NO_OUTAGE, Outage
 from workers import Control, Workers
 
@@ -40,6 +40,12 @@ class Phase:
         for control in self.controls(self.others):
             control.is_paused = is_paused
 
+    def close_files(self, hosts: list[Host]) -> None:
+        for control in self.controls(hosts):
+            control.must_reopen = True
+        for workers in self.workloads:
+            self.cluster.wait_for(f"{workers.name} to sync and close its files", lambda: not any(it.must_reopen for it in workers.on(hosts)))
+
     def run(self, fault: Callable[["Phase"], None]) -> None:
         self.pause_others(self.starts_alone)
         for workers in self.workloads:
@@ -57,6 +63,21 @@ def cut(phase: Phase) -> Iterator[None]:
     phase.cluster.run("ip", "link", "set", phase.victim.name, "nomaster")
     yield
     phase.cluster.run("ip", "link", "set", phase.victim.name, "master", "lan")
+
+
+@contextmanager
+def cut_with_restart(phase: Phase, restores: bool) -> Iterator[None]:
+    """Before the cut ends all servers restart, perhaps with a backup of the store from its beginning."""
+    cluster, backup = phase.cluster, phase.cluster.work / "backup"
+    with cut(phase):
+        cluster.run(cluster.program, "--endpoints", f"{SERVERS[0]}:2379", "snapshot", "save", backup)
+        yield
+        # A restore would rightly fence the others too.
+        phase.pause_others(True)
+        phase.close_files(phase.others)
+        time.sleep(2 * cluster.slowdown)
+        cluster.restart(backup if restores else None)
+    phase.pause_others(False)
 
 
 @contextmanager
@@ -90,10 +111,7 @@ def beyond_session(phase: Phase, cause: AbstractContextManager) -> None:
         phase.let_work(phase.others, 1)
     # The old descriptors are used first.
     phase.let_work([phase.victim], 0.3)
-    controls = phase.controls([phase.victim])
-    for control in controls:
-        control.must_reopen = True
-    phase.cluster.wait_for(f"{phase.victim.name} to sync and close its files", lambda: not any(control.must_reopen for control in controls))
+    phase.close_files([phase.victim])
     phase.outage = Outage(phase.victim.name, began, time.monotonic())
 
 
@@ -132,5 +150,7 @@ FAULTS: dict[str, Callable[[Phase], None]] = {
     "rebalance": rebalance,
     "short-cut": lambda phase: within_session(phase, cut(phase)),
     "long-freeze": lambda phase: beyond_session(phase, freeze(phase)),
+    "long-cut-restart": lambda phase: beyond_session(phase, cut_with_restart(phase, restores=False)),
+    "long-cut-restore": lambda phase: beyond_session(phase, cut_with_restart(phase, restores=True)),
     "none": lambda phase: phase.let_work(phase.cluster.hosts, 2),
 }

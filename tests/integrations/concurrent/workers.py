@@ -41,13 +41,13 @@ def guarded(load: Workload, action: Callable[[], None]) -> bool:
 
 def work(load: Workload, control: Control, slowdown: int) -> None:
     while not control.must_stop:
-        if control.is_paused:
-            time.sleep(0.05 * slowdown)
-            continue
         if control.must_reopen:
             guarded(load, load.sync)
             guarded(load, load.close)
             control.must_reopen = False
+        if control.is_paused:
+            time.sleep(0.05 * slowdown)
+            continue
         guarded(load, load.step)
         control.steps += 1
         if random.random() < 0.02 and load.descriptors:
