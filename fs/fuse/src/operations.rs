@@ -419,14 +419,15 @@ impl FileSystem for Edge {
         let caller = &self.opener(asker, write.handle);
         let past_cache = write.flags.intersects(PAST_CACHE);
         // The kernel follows an O_SYNC write with an fsync, except on a handle that bypasses its cache.
-        let syncs = write.flags.bits() & O_DSYNC != 0 && self.handles.get(write.handle.0).is_some_and(|handle| handle.is_direct);
+        let is_direct = || self.handles.get(write.handle.0).is_some_and(|handle| handle.is_direct);
+        let syncs = write.flags.bits() & O_DSYNC != 0 && is_direct();
         if syncs {
             caller.waits()?;
         }
-        let result = self.cache.content.write((ino, asker.pid), write, data.len(), || {
+        // Only the primary knows where the end is. What comes from mapped pages has its place.
+        let appends = write.flags.contains(OFlags::APPEND) && !write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let send = || {
             let gfid = self.nodes.gfid(ino)?;
-            // Only the primary knows where the end is. What comes from mapped pages has its place.
-            let appends = write.flags.contains(OFlags::APPEND) && !write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
             let fop = if appends { Fop::Append { gfid } } else { Fop::Write { gfid, offset: write.offset } };
             let begun = self.nodes.writes(ino);
             let sheds = write.how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID).then(|| (gfid, self.keeps_set_gid(asker, ino)));
@@ -439,7 +440,9 @@ impl FileSystem for Edge {
                 }
                 (other, _) => Err(unexpected(&fop, &other)),
             }
-        });
+        };
+        let serve = || self.cache.content.write((ino, asker.pid), write, data.len(), send);
+        let result = if appends && is_direct() { self.cache.content.append(caller, ino, write.offset, serve) } else { serve() };
         if result != Err(ELSEWHERE) && (past_cache || result.is_err()) {
             self.nodes.changes(ino);
         }

@@ -29,6 +29,8 @@ from workloads import WORKLOADS
 NAMESPACES = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 # These also run in each phase in which a session expires, unless workloads run alone.
 NEED_FENCING = ["ledger", "mkdir"]
+# Not supported yet: a reply cache that outlasts all bricks of a group (docs/promises/volumes.md).
+NEED_REPLY_CACHE = ["append", "link", "rename", "queue"]
 SHORT_SESSION_SECONDS = 6
 
 
@@ -92,6 +94,8 @@ def run_round(args: argparse.Namespace, work: Path, deadline: float) -> bool:
         chosen = set(itertools.islice(turns, args.per_phase))
         if fault.startswith("long") and args.per_phase > 1:
             chosen |= {(name, False) for name in NEED_FENCING if name in args.workloads}
+        if fault.endswith(("restart", "restore")):
+            chosen = {variant for variant in chosen if variant[0] not in NEED_REPLY_CACHE}
         for name, is_striped in sorted(chosen):
             phase.workloads.append(Workers(cluster, WORKLOADS[name], f"{number}-{name}{'-striped' * is_striped}", is_striped))
             phase.workloads[-1].create(phase.victim if phase.victim in cluster.mounts() else cluster.mounts()[0])

@@ -283,9 +283,8 @@ class Append(Overwrite):
         self.fs.append(self.file("append"), b"<%d %08d %s\n" % (key, value, b"x" * random.randrange(100)))
 
     def get(self, key: int) -> int:
-        # A read that overlaps an append can see zeros in its place (docs/limits.md). Only what precedes them counts, so the history
-        # still shows if they hide an append that had returned.
-        data = self.read_all(self.file("read")).partition(b"\0")[0]
+        if 0 in (data := self.read_all(self.file("read"))):
+            raise Corrupt(f"zeros at {data.index(0)} of {len(data)} bytes")
         _, found, rest = data.rpartition(b"\n")[0].rpartition(b"<%d " % key)
         return parse_number(rest[:8]) if found else 0
 

@@ -42,6 +42,8 @@ pub(super) struct Pages {
     /// The number of READs and WRITEs that have begun, and ended.
     pub(super) begun: u64,
     pub(super) ended: u64,
+    /// There has been a READ.
+    pub(super) is_read: bool,
     /// The READs since the last buffered write, each with its thread.
     reads: Vec<(u32, Range<u64>)>,
 }
@@ -101,7 +103,13 @@ impl Pages {
             let merged = self.reads.drain(..).reduce(|a, b| (if a.0 == b.0 { a.0 } else { SEVERAL_THREADS }, hull(a.1, b.1)));
             self.reads.extend(merged);
         }
+        self.is_read = true;
         self.reads.push((thread, range));
+    }
+
+    /// Whether a READ has reached this offset since the last write.
+    pub(super) fn take_reads_from(&mut self, offset: u64) -> bool {
+        self.reads.drain(..).any(|(_, read)| offset < read.end)
     }
 
     /// A buffered write has been applied. The kernel unlocks its pages before it sends the WRITE, so they may have been dropped, and

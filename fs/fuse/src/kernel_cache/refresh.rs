@@ -299,6 +299,21 @@ impl Refresher {
         written
     }
 
+    /// Wraps an append that bypasses the cache, and so holds no page lock. Its reply raises the size, which would expose the zeros at the
+    /// end of a last page that was just read. So it waits until that page is dropped.
+    pub(crate) fn append(&self, caller: &Caller, ino: INodeNo, offset: u64, write: impl FnOnce() -> Res<u32>) -> Res<u32> {
+        let Some(file) = self.files.readable(ino).filter(|file| file.state().pages.is_read) else { return write() };
+        caller.waits()?;
+        let (written, mut state) = (write()?, file.state());
+        let (was_read, target) = (state.pages.take_reads_from(offset), state.pages.stale);
+        drop(state);
+        if was_read {
+            // The data is written, so the request must neither fail nor be served again.
+            let _ = self.await_drop(caller, &file, target);
+        }
+        Ok(written)
+    }
+
     /// A lock has been granted. Fails only with [`ELSEWHERE`], since the lock is held either way.
     pub(crate) fn locked(&self, caller: &Caller, ino: INodeNo, is_write_lock: bool) -> Res<()> {
         let Some(file) = self.files.readable(ino) else { return Ok(()) };
