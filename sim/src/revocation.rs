@@ -93,6 +93,14 @@ fn absent_mount(mount: &Mount, plan: &Plan, uses_lock: bool, cut_off: impl FnOnc
     }
     let synced = std::iter::repeat_with(|| mount.client.sync_as(&caller())).find(|result| *result != Err(Errno::ENOTCONN));
     mount.unlock(&lock, 1);
+    for (name, change, _) in plan[..deferred].iter().filter(|(.., is_rewritten)| *is_rewritten && !uses_lock && synced != Some(Ok(()))) {
+        let disputed = match change {
+            Change::Create => name.clone(),
+            Change::Replace => format!("{name}.late"),
+            _ => continue,
+        };
+        require!(mount.unlink(dir, &disputed) == Err(Errno::EIO), "{disputed} could be removed although its {change:?} was put aside");
+    }
     bystander.inspect(|bystander| bystander.client.close());
     Ok((deferred, is_clean && synced == Some(Ok(()))))
 }

@@ -9,10 +9,9 @@ use crate::{Again, Client};
 use brickraft_driver as driver;
 use brickraft_driver::sync::Mutex;
 use brickraft_vocabulary::caller::Caller;
-use brickraft_vocabulary::fop::Errno;
+use brickraft_vocabulary::fop::{Errno, Fop};
 use brickraft_vocabulary::group::BrickId;
 use brickraft_vocabulary::session::{Conditions, SessionReply, SessionRequest, Tagged};
-use brickraft_vocabulary::steps::Step;
 use brickraft_vocabulary::wire::ClientMessage;
 use std::time::{Duration, Instant};
 
@@ -37,12 +36,14 @@ impl PrimaryClock {
     }
 }
 
-fn has_change(message: &ClientMessage) -> bool {
-    match message {
-        ClientMessage::Op { fop, .. } => is_change(fop),
-        ClientMessage::Several { steps, .. } | ClientMessage::Following { steps, .. } => steps.iter().filter_map(Step::fop).any(is_change),
-        _ => false,
-    }
+/// The operations of a message, each with whether it was deferred.
+fn operations(message: &ClientMessage) -> impl Iterator<Item = (&Fop, bool)> {
+    let (single, steps) = match message {
+        ClientMessage::Op { fop, .. } => (Some((fop, false)), &[][..]),
+        ClientMessage::Several { steps, .. } | ClientMessage::Following { steps, .. } => (None, &steps[..]),
+        _ => (None, &[][..]),
+    };
+    single.into_iter().chain(steps.iter().filter_map(|step| Some((step.fop()?, step.is_late()))))
 }
 
 impl Client {
@@ -59,8 +60,13 @@ impl Client {
 
     /// What precedes `message` on the wire. If its locks are lost it fails with `ENOTCONN`, since an earlier attempt may have succeeded.
     pub(crate) fn conditions(&self, caller: &Caller, route: &Route, message: &ClientMessage) -> Result<Result<Vec<u8>, Errno>, Again> {
+        // It may have waited for deferred changes that were then put aside.
+        let mut direct = operations(message).filter(|(_, is_deferred)| !is_deferred && caller.replay_of().is_none());
+        if let Err(e) = direct.try_for_each(|(fop, _)| self.view.disputes().check(fop)) {
+            return Ok(Err(e));
+        }
         let (mut conditions, has_sessions) = (Conditions { deadline: None, replay_of: caller.replay_of() }, self.view.has_sessions());
-        if let Some(scope) = caller.lock_scope().filter(|_| has_change(message)) {
+        if let Some(scope) = caller.lock_scope().filter(|_| operations(message).any(|(fop, _)| is_change(fop))) {
             let reading = if has_sessions { self.read_clock(caller, route)? } else { None };
             let on_server = |until: Instant| reading.map_or(Duration::ZERO, |at| at.shown + until.saturating_duration_since(at.received));
             match self.view.lock_fence().valid_until(caller, scope, reading.map(|reading| reading.received)) {

@@ -32,6 +32,7 @@ pub mod compare;
 mod compound;
 mod conditions;
 mod direct;
+mod disputes;
 mod distribute;
 mod incidents;
 mod introduction;

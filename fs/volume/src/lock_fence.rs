@@ -68,7 +68,6 @@ struct State {
     losses: BTreeMap<u32, u32>,
     /// Owners that are releasing a lost lock. close(2) does not wait for that, so they fence nothing any more.
     ending: BTreeSet<Owner>,
-    has_put_aside: bool,
     /// Counts the holders that were added.
     additions: u64,
     journal: Journal,
@@ -208,13 +207,7 @@ impl LockFence {
         if error == Errno::ENOTCONN && self.is_lost(caller) { Errno::EIO } else { error }
     }
 
-    /// Whether this mount has ever put changes aside.
-    pub(crate) fn has_put_aside(&self) -> bool {
-        self.state().has_put_aside
-    }
-
     pub(crate) fn note_failure(&self, caller: &Caller) {
-        self.state().has_put_aside = true;
         if let Some(scope) = caller.lock_scope() {
             self.state().scopes.entry(scope.id).and_modify(|scope| scope.has_failed = true);
         }

@@ -17,7 +17,7 @@ use crate::view::{OpenError, View};
 use crate::write_behind::WriteBehind;
 use crate::{ClientOptions, GroupClient, news};
 use brickraft_driver::sync::Once;
-use brickraft_vocabulary::caller::{Alone, Caller};
+use brickraft_vocabulary::caller::{Alone, Caller, ELSEWHERE};
 use brickraft_vocabulary::copy::{CopyRange, copy_range};
 use brickraft_vocabulary::errseq::WriteErrors;
 use brickraft_vocabulary::fop::{Errno, FileKind, Fop, Gfid, LockHow, Reply};
@@ -112,18 +112,24 @@ impl VolumeClient {
         Self { view, groups, stripe, read_ahead, browser, errors, closed: Once::new(), owns_sessions: false, top: Top(Gfid::ROOT), key }
     }
 
-    /// A change needs the locks that its process relies on.
-    fn check_locks<'a>(&self, caller: &Caller, fops: impl IntoIterator<Item = &'a Fop>) -> Result<(), Errno> {
-        if fops.into_iter().any(is_change) { self.view.lock_fence().enter(caller) } else { Ok(()) }
+    /// A change needs the locks that its process relies on, and must not build on changes that were put aside.
+    fn check_changes<'a>(&self, caller: &Caller, mut fops: impl Iterator<Item = &'a Fop> + Clone) -> Result<(), Errno> {
+        if !fops.clone().any(is_change) {
+            return Ok(());
+        }
+        self.view.lock_fence().enter(caller)?;
+        let check = |fop| {
+            let source = self.check_source(caller, fop);
+            if source == Err(ELSEWHERE) { source } else { source.and(self.view.disputes().check(&self.top.fop(fop))) }
+        };
+        if self.view.disputes().have_occurred() { fops.try_for_each(check) } else { Ok(()) }
     }
 
     /// A rename or link must not publish a file whose data was put aside, unless the application has been told.
     fn check_source(&self, caller: &Caller, fop: &Fop) -> Result<(), Errno> {
         let source = match fop {
-            Fop::Rename { parent, name, .. } if self.view.lock_fence().has_put_aside() => {
-                self.call_as(&caller.clone(), &Fop::Lookup { parent: *parent, name: name.clone() }, &[])?.0
-            }
-            Fop::Link { gfid, .. } if self.view.lock_fence().has_put_aside() => return self.errors.take(*gfid),
+            Fop::Rename { parent, name, .. } => self.call_as(&caller.clone(), &Fop::Lookup { parent: *parent, name: name.clone() }, &[])?.0,
+            Fop::Link { gfid, .. } => return self.errors.take(*gfid),
             _ => return Ok(()),
         };
         match source {
@@ -195,8 +201,7 @@ impl Translator for VolumeClient {
         if matches!(fop, Fop::StatFs) {
             return self.stat_fs_as(caller, Gfid::ROOT);
         }
-        self.check_locks(caller, [fop])?;
-        self.check_source(caller, fop)?;
+        self.check_changes(caller, [fop].into_iter())?;
         let inner = self.top.fop(fop);
         let live = || self.stripe.call(caller, &inner, payload, handle);
         let outcome = self.top.parent(fop).unwrap_or_else(|| self.browser.call(caller, &inner, live));
@@ -225,7 +230,7 @@ impl Translator for VolumeClient {
                 caller.waits().and_then(|()| self.call_through_as(caller, fop, data, handle))
             });
         }
-        if let Err(e) = self.check_locks(caller, steps.iter().filter_map(Step::fop)) {
+        if let Err(e) = self.check_changes(caller, steps.iter().filter_map(Step::fop)) {
             return vec![Err(e)];
         }
         let outcomes = self.stripe.compound(caller, &self.top.steps(steps), payload);
@@ -247,10 +252,11 @@ impl Translator for VolumeClient {
     }
 
     fn copy_range_as(&self, caller: &Caller, range: CopyRange) -> Result<u64, Errno> {
-        self.view.lock_fence().enter(caller)?;
+        let write = Fop::Write { gfid: range.to.0, offset: range.to.1 };
+        self.check_changes(caller, [&write].into_iter())?;
         let is_live = !self.browser.shows(range.from.0) && !self.browser.shows(range.to.0);
         let copied = copy_range(self, caller, range, is_live.then_some(&|part| self.stripe.copy_on_bricks(caller, part)));
-        self.read_ahead.invalidate(&Fop::Write { gfid: range.to.0, offset: range.to.1 });
+        self.read_ahead.invalidate(&write);
         copied
     }
 

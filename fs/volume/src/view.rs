@@ -5,6 +5,7 @@ mod snapshots;
 mod watch;
 
 use crate::ASK_AGAIN;
+use crate::disputes::Disputes;
 use crate::distribute::{Known, SMALL_VOLUME_GROUPS_MAX};
 use crate::lock_fence::LockFence;
 use crate::network::{Network, Unanswered};
@@ -89,6 +90,7 @@ struct Shared {
     has_projects: AtomicBool,
     has_sessions: AtomicBool,
     lock_fence: LockFence,
+    disputes: Disputes,
     /// The directory that is mounted.
     top: OnceLock<Gfid>,
     /// See [`View::received_cut`]; 0: none. Every operation reads it.
@@ -167,6 +169,7 @@ impl View {
             has_projects: view.volume.options().has_quotas().into(),
             has_sessions: (view.volume.format_level() >= FormatLevel::V5).into(),
             lock_fence: LockFence::default(),
+            disputes: Disputes::default(),
             top: OnceLock::new(),
             received_cut: view.volume.received_cut().unwrap_or_default().0.into(),
             state: RwLock::new(State {
@@ -229,6 +232,10 @@ impl View {
 
     pub(super) fn lock_fence(&self) -> &LockFence {
         &self.shared.lock_fence
+    }
+
+    pub(super) fn disputes(&self) -> &Disputes {
+        &self.shared.disputes
     }
 
     pub(super) fn top(&self) -> &OnceLock<Gfid> {

@@ -163,6 +163,11 @@ impl ChangeSet {
 
     /// The marks for a request of another session.
     pub fn marks_of(&mut self, footprint: &Footprint, fops: &[(&Fop, usize)], lookup: Lookup<'_>) -> Vec<Mark> {
+        // No deferred change overwrites a project's label.
+        let mut changing = fops.iter().filter(|(fop, _)| changes(fop)).peekable();
+        if changing.peek().is_some() && changing.all(|(fop, _)| matches!(fop, Fop::Project { .. })) {
+            return Vec::new();
+        }
         if self.created.len() >= CREATED_MAX {
             self.created.clear();
         }
@@ -240,6 +245,7 @@ pub(super) fn dependents(fop: &Fop) -> Vec<Mark> {
 mod tests {
     use super::*;
     use brickraft_vocabulary::fop::{FileKind, Reply};
+    use brickraft_vocabulary::project::ProjectOp;
 
     const DIR: Gfid = Gfid([3; 16]);
     const FILE: Gfid = Gfid([4; 16]);
@@ -277,6 +283,7 @@ mod tests {
         assert_eq!(conflicts(write(0)), [true, false, true, true, false]);
         assert_eq!(conflicts(rename("file")), [true, true, true, true, false]);
         assert_eq!(conflicts(create(Gfid([5; 16]))), [false; 5]);
+        assert_eq!(conflicts(ProjectOp::Relabel { from: Default::default(), to: Default::default() }.on(FILE)), [false; 5]);
         let moved =
             |parent, name: &'static str| Fop::Rename { parent, name: name.into(), new_parent: parent, new_name: "old".into(), flags: 0 };
         assert_eq!(conflicts(moved(DIR, "file")), [false, false, true, true, false]);

@@ -82,7 +82,10 @@ pub(super) fn replay(
     if !refused.is_empty() {
         fence.note_failure(caller);
         let top = view.top().get().copied().unwrap_or(Gfid::ROOT);
-        put_aside(&Replay { caller: &Caller::new(0, caller.user()), should_retry, ..replay }, groups, top, &refused);
+        let replay = Replay { caller: &Caller::new(0, caller.user()), should_retry, ..replay };
+        // The holder of a lost lock gets errors anyway.
+        view.disputes().add(refused.iter().filter(|_| !fence.is_lost(caller)).filter_map(|op| replay.disputed_name(op)).collect());
+        put_aside(&replay, groups, top, &refused);
     }
     results
 }
