@@ -79,6 +79,8 @@ pub(super) struct ChangeSet {
     marks: usize,
     /// Not stored: without it, more is marked than necessary.
     created: BTreeSet<Gfid>,
+    /// Objects whose creation the session has delivered since, and which nobody else has changed. Not stored either.
+    private: BTreeSet<Gfid>,
 }
 
 /// The names that an operation may remove or replace, now or as a later step of its transaction.
@@ -104,6 +106,11 @@ impl ChangeSet {
         self.is_everything
     }
 
+    /// The session creates this object now. So it has no newer change, even if everything else counts as changed.
+    pub fn note_private(&mut self, gfid: Gfid) {
+        self.private.extend((self.private.len() < CREATED_MAX).then_some(gfid));
+    }
+
     fn has_bucket(&self, bucket: Bucket) -> bool {
         self.is_everything || self.buckets.contains(&bucket)
     }
@@ -122,6 +129,9 @@ impl ChangeSet {
 
     /// Adds a mark. Returns the one to store, which may cover more, or `None` if it is no news.
     pub fn insert(&mut self, mark: Mark) -> Option<Mark> {
+        if let Mark::Object(gfid, _) = &mark {
+            self.private.remove(gfid);
+        }
         let mark = match mark {
             _ if self.is_everything => return None,
             Mark::Object(gfid, parts) if self.changed(gfid).contains(&parts) => return None,
@@ -168,6 +178,12 @@ impl ChangeSet {
         if changing.peek().is_some() && changing.all(|(fop, _)| matches!(fop, Fop::Project { .. })) {
             return Vec::new();
         }
+        for (scope, _) in footprint.changes() {
+            match scope.object {
+                Some(gfid) => _ = self.private.remove(&gfid),
+                None => self.private.retain(|gfid| gfid.bucket() != scope.bucket),
+            }
+        }
         if self.created.len() >= CREATED_MAX {
             self.created.clear();
         }
@@ -209,7 +225,16 @@ impl ChangeSet {
         };
         let has_changed_name =
             || fop.names().any(|(dir, name)| self.has_name(dir, name) || has_moved(dir) || lookup(dir, name).is_some_and(is_changed));
+        let is_private = |gfid| self.is_everything && self.private.contains(&gfid);
         match *fop {
+            Fop::Write { gfid, .. } | Fop::Append { gfid } | Fop::SetAttr { gfid, .. } | Fop::Leave { gfid, .. } if is_private(gfid) => {
+                false
+            }
+            Fop::Rename { parent, ref name, new_parent, ref new_name, .. }
+                if lookup(parent, name).is_some_and(is_private) && lookup(new_parent, new_name).is_none_or(is_private) =>
+            {
+                false
+            }
             _ if fop.creates().is_some() => fop.names().any(|(dir, name)| self.names.contains(&(dir, name.clone()))),
             Fop::Leave { gfid, .. } => self.keeps_files || is_changed(gfid) || has_changed_name(),
             Fop::Rename { .. } | Fop::Lookup { .. } => has_changed_name(),
@@ -312,6 +337,19 @@ mod tests {
         let lock = Fop::MkDir { parent: DIR, name: "lock".into(), gfid: Gfid([5; 16]), mode: 0, uid: 0, gid: 0 };
         dependents(&lock).into_iter().for_each(|mark| drop(set.insert(mark)));
         assert_eq!(conflicts(&set), [true, true, false]);
+    }
+
+    #[test]
+    fn new_files_arrive_although_everything_counts_as_changed() {
+        let (mut set, mut footprint, append) = (after([]), Footprint::default(), Fop::Append { gfid: FILE });
+        let publish = |to: &'static str| Fop::Rename { parent: DIR, name: "file".into(), new_parent: DIR, new_name: to.into(), flags: 0 };
+        let conflicts = |set: &ChangeSet| [&append, &publish("free"), &publish("dir")].map(|fop| set.conflicts(fop, 1, &lookup));
+        set.insert(Mark::Everything);
+        set.note_private(FILE);
+        assert_eq!(conflicts(&set), [false, false, true]);
+        footprint.add(&append, 1, &|_| None);
+        set.marks_of(&footprint, &[(&append, 1)], &lookup);
+        assert_eq!(conflicts(&set), [true; 3]);
     }
 
     #[test]

@@ -97,7 +97,13 @@ impl BrickServer {
             if revocation.changes.conflicts(fop, len, &|dir, name| self.object_behind(dir, name)) {
                 return Err(ReplicaError::Errno(CONFLICT));
             }
-            revocation.mark(queue, fop.creates().map(|(_, new)| Mark::Watch(new)).into_iter().collect());
+            if let Some((_, gfid)) = fop.creates() {
+                revocation.mark(queue, vec![Mark::Watch(gfid)]);
+                // It may be the retry of an old creation.
+                if self.core(|core| core.look(&Fop::GetAttr { gfid })) == Some(Some(Err(Errno::ENOENT))) {
+                    revocation.changes.note_private(gfid);
+                }
+            }
             Ok(())
         })?
     }

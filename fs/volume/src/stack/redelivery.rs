@@ -99,7 +99,8 @@ fn put_aside(replay: &Replay<'_, Unqueued>, groups: &Groups, top: Gfid, changes:
         Err(e) => format!("They are lost, because they could not be saved in lost+found: {e}"),
     };
     let text = format!(
-        "{} deferred changes were not applied, because other mounts took over while this one was out of contact. {place}. Affected: {:?}{}",
+        "{} deferred changes were not applied, because other mounts may have made newer ones while this one was out of contact. \
+         {place}. Affected: {:?}{}",
         changes.len(),
         paths.iter().take(NAMED_MAX).collect::<Vec<_>>(),
         if paths.len() > NAMED_MAX { " and more" } else { "" },
