@@ -102,6 +102,14 @@ impl Locks {
         state.table.take(gfid, new).map(|()| true)
     }
 
+    /// The ranges of `wanted` that its owner has not locked yet.
+    fn new_parts(&self, gfid: Gfid, wanted: Held) -> Vec<Lock> {
+        let mut rest = LockTable::default();
+        rest.take(gfid, wanted).expect("an empty table has room");
+        self.state().table.on(gfid).iter().for_each(|held| rest.give_up(gfid, held));
+        rest.on(gfid).iter().map(|held| held.lock).collect()
+    }
+
     fn lose(&self, hold: u64) {
         let mut state = self.state();
         if hold != 0 && state.hold == hold {
@@ -156,6 +164,11 @@ impl Client {
                     }
                 }
                 Err(Errno::ESTALE) => self.locks.lose(hold),
+                Err(e @ (Errno::ENOTCONN | Errno::EINTR)) if how != LockHow::Test => {
+                    // The primary may have granted it.
+                    self.locks.new_parts(gfid, Held { hold, lock }).into_iter().for_each(|part| self.release_later(gfid, part));
+                    return Err(e);
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -285,6 +298,15 @@ impl Client {
 mod tests {
     use super::*;
     use brickraft_vocabulary::locks::WHOLE_FILE;
+
+    #[test]
+    fn an_unanswered_request_releases_only_what_its_owner_did_not_have() {
+        let (locks, gfid) = (Locks::default(), Gfid([3; 16]));
+        let (hold, said) = locks.begin();
+        let held = |owner, start, end| Held { hold, lock: Lock { owner, flock: false, exclusive: false, start, end, pid: 1 } };
+        assert_eq!([held(1, 0, 4), held(2, 5, 9)].map(|held| locks.took(gfid, held, said)), [Ok(true); 2]);
+        assert_eq!(locks.new_parts(gfid, held(1, 0, 9)), [held(1, 5, 9).lock]);
+    }
 
     #[test]
     fn a_lock_is_asked_for_again_when_the_primary_changed_meanwhile() {
