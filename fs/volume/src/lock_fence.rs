@@ -84,6 +84,14 @@ impl State {
         self.scopes.get_key_value(&own).or_else(by_session).map(|(id, _)| self.current(*id))
     }
 
+    /// The write-back of a mapping has no thread, and root may have opened its file for any user.
+    fn scopes_of(&self, caller: &Caller) -> Vec<LockScope> {
+        match !self.scopes.is_empty() && caller.thread() == 0 && caller.user().uid == 0 {
+            true => self.scopes.keys().map(|id| self.current(*id)).collect(),
+            false => self.scope_of(caller).into_iter().collect(),
+        }
+    }
+
     fn add(&mut self, owner: Owner, holder: Holder, confirmed: Option<Confirmation>) {
         // A new lock does not make up for one that its owner has lost.
         if !self.holders.contains_key(&owner) {
@@ -176,10 +184,10 @@ impl LockFence {
 
     /// Begins a change: gives the caller its scope, and checks that scope's locks.
     pub(crate) fn enter(&self, caller: &Caller) -> Result<(), Errno> {
-        let scope = self.state().scope_of(caller).filter(|_| !LeaseMutation::IgnoreLostLock.is_on());
-        caller.set_lock_scope(scope);
+        let scopes = if LeaseMutation::IgnoreLostLock.is_on() { Vec::new() } else { self.state().scopes_of(caller) };
+        caller.set_lock_scope(scopes.first().copied());
         // Sooner than the sender would, which other processes wait for too.
-        scope.map_or(Ok(()), |scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
+        scopes.into_iter().try_for_each(|scope| self.confirm(caller, scope, &|known| driver::since(known.time) < known.lasts / 4).map(drop))
     }
 
     /// A file was read. Afterwards [`Translator::keeps`] tells whether its locks held until then.
