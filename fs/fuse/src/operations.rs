@@ -442,7 +442,11 @@ impl FileSystem for Edge {
             }
         };
         let serve = || self.cache.content.write((ino, asker.pid), write, data.len(), send);
-        let result = if appends && is_direct() { self.cache.content.append(caller, ino, write.offset, serve) } else { serve() };
+        let result = match past_cache || write.how.contains(WriteFlags::FUSE_WRITE_CACHE) {
+            false => self.cache.content.write_buffered(caller, ino, serve),
+            true if appends && is_direct() => self.cache.content.append(caller, ino, write.offset, serve),
+            true => serve(),
+        };
         if result != Err(ELSEWHERE) && (past_cache || result.is_err()) {
             self.nodes.changes(ino);
         }

@@ -63,9 +63,10 @@ class History:
 
 
 def errors(history: History) -> Violations:
-    """The only permitted error is EIO, on a host that has lost its session."""
+    """Only a host that has lost its session may get errors: EIO, or that a file which it had open is gone."""
     for error in history.of("error"):
-        if error.key != "EIO" or not history.is_in_outage(error):
+        is_gone = error.key in ("ENOENT", "ESTALE") and "read_all" in str(error.value)
+        if not (error.key == "EIO" or is_gone) or not history.is_in_outage(error):
             yield error.key, str(error)
 
 

@@ -198,6 +198,25 @@ class Mapped(Fcntl):
         self.fs.store(self.file(), b"%08d" % value, self.offset(key))
 
 
+class Mixed(Mapped):
+    """A counter is written with pwrite, and then its page through the mapping. Meanwhile others read it without the lock."""
+
+    CAN_STRIPE = False
+
+    def prepare(self) -> None:
+        super().prepare()
+        Numbers.put(self, self.keys, 0)
+
+    def step(self) -> None:
+        for key in range(self.keys):
+            self.fs.pread(self.file(), 8, self.offset(key))
+        super().step()
+
+    def put(self, key: int, value: int) -> None:
+        Numbers.put(self, key, value)
+        self.fs.store(self.file(), b"mapped", self.offset(key) + 8)
+
+
 class Sendfile(Flock):
     """The counter is the number of entries that sendfile finds in a growing file, so a lock must make both pages and size current."""
 
@@ -428,5 +447,5 @@ class Queue(Claims):
 
 WORKLOADS = {
     kind.__name__.lower(): kind
-    for kind in [Fcntl, Flock, Mapped, Sendfile, Ledger, Overwrite, Replace, Append, Records, Mkdir, Exclusive, Link, Rename, Queue]
+    for kind in [Fcntl, Flock, Mapped, Mixed, Sendfile, Ledger, Overwrite, Replace, Append, Records, Mkdir, Exclusive, Link, Rename, Queue]
 }

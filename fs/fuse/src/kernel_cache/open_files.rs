@@ -11,6 +11,7 @@ use crate::nodes::Nodes;
 use brickraft_vocabulary::caller::User;
 use brickraft_vocabulary::translator::PendingRead;
 use fuser::INodeNo;
+use rustix::thread::{Pid, gettid};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -18,6 +19,13 @@ use std::time::{Duration, Instant};
 
 /// Workers beyond which a recall leaves the drop to the next reader or poll.
 const WORKERS_MAX: usize = 64;
+/// A worker that sleeps in the kernel for so long while no transfer is served waits for a page that a write has locked.
+const BLOCKED_AFTER: Duration = Duration::from_millis(5);
+
+fn is_runnable(thread: Pid) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/self/task/{}/stat", thread.as_raw_nonzero())).unwrap_or_default();
+    stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('R'))
+}
 
 /// What is known of the kernel's inode.
 #[derive(Default)]
@@ -36,6 +44,8 @@ pub(super) struct State {
     /// When a poll last had to ask the servers.
     pub(super) polled: Option<Instant>,
     has_worker: bool,
+    /// The worker's thread, while it is in the kernel.
+    dropping_thread: Option<Pid>,
 }
 
 impl State {
@@ -87,6 +97,7 @@ impl OpenFile {
             let begun = state.pages.begun;
             state = self.changed.wait_while(state, |state| state.pages.ended < begun).expect("no panic holds it");
             let (Work { range, growth, number }, truncations) = (state.pages.take_work(), state.truncations);
+            state.dropping_thread = Some(gettid());
             drop(state);
             // These fail only if the inode or the mount is gone, and the pages with it.
             range.into_iter().for_each(|range| _ = kernel.drop_pages(self.ino, range));
@@ -98,7 +109,7 @@ impl OpenFile {
                 (state.size_max, state.validity.has_size) = (state.size_max.max(growth.end), false);
                 state.truncations += 1;
             }
-            state.pages.dropped = number;
+            (state.pages.dropped, state.dropping_thread) = (number, None);
             self.changed.notify_all();
         }
         state.has_worker = false;
@@ -119,6 +130,19 @@ impl OpenFile {
     pub(super) fn wait_if_idle(&self, deadline: Instant) {
         let limit = deadline.saturating_duration_since(Instant::now());
         drop(self.wait_while(limit, |state| state.has_worker && !state.pages.is_busy()));
+    }
+
+    /// Waits until `target` drops are done, unless the worker is blocked. A stream of reads can hide that until the `deadline`.
+    pub(super) fn wait_unless_blocked(&self, target: u64, deadline: Instant) {
+        let (is_due, mut asleep_at) = (|state: &State| state.has_worker && state.pages.dropped < target, None);
+        while let Some(state) = Some(self.wait_while(BLOCKED_AFTER, is_due)).filter(|state| is_due(state)) {
+            let (thread, progress) = (state.dropping_thread.filter(|_| !state.pages.is_busy()), (state.pages.begun, state.pages.dropped));
+            drop(state);
+            let now = thread.filter(|thread| !is_runnable(*thread)).map(|_| progress);
+            if std::mem::replace(&mut asleep_at, now) == now && now.is_some() || Instant::now() >= deadline {
+                return;
+            }
+        }
     }
 
     /// The kernel raises its size after a change through this mount.

@@ -314,6 +314,23 @@ impl Refresher {
         Ok(written)
     }
 
+    /// Wraps a buffered write. If a page may have been read again without its data, it waits for the drop, because the writer's mappings
+    /// and sendfile(2) would not. The wait is limited, since the write itself keeps its last page locked if that was not cached.
+    pub(crate) fn write_buffered(&self, caller: &Caller, ino: INodeNo, write: impl FnOnce() -> Res<u32>) -> Res<u32> {
+        let Some(file) = self.files.readable(ino) else { return write() };
+        let is_shared = || !covers(self.lease(ino), Coverage::Group);
+        if Some(file.state()).is_some_and(|state| state.pages.is_read && state.pages.has_drops_since_write()) && is_shared() {
+            caller.waits()?;
+        }
+        let written = write()?;
+        let target = std::mem::take(&mut file.state().pages.lacks_write_until);
+        if let Some(_permit) = (target != 0 && is_shared()).then(|| self.waiters.admit(caller).ok()).flatten() {
+            file.start_drop(&self.notifier);
+            file.wait_unless_blocked(target, Instant::now() + CROWDED_STALL_MAX);
+        }
+        Ok(written)
+    }
+
     /// A lock has been granted. Fails only with [`ELSEWHERE`], since the lock is held either way.
     pub(crate) fn locked(&self, caller: &Caller, ino: INodeNo, is_write_lock: bool) -> Res<()> {
         let Some(file) = self.files.readable(ino) else { return Ok(()) };
