@@ -416,7 +416,10 @@ impl FileSystem for Edge {
     }
 
     fn write(&self, asker: Asker, ino: INodeNo, write: Write, data: &[u8]) -> Res<u32> {
-        let caller = &self.opener(asker, write.handle);
+        let is_mapped = write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        // Any thread may write pages back. Without one, root's changes depend on the locks of all users.
+        let is_anonymous = is_mapped && self.handles.opener(write.handle.0).is_some_and(|user| user.uid == 0);
+        let caller = &self.opener(Asker { pid: if is_anonymous { 0 } else { asker.pid }, ..asker }, write.handle);
         let past_cache = write.flags.intersects(PAST_CACHE);
         // The kernel follows an O_SYNC write with an fsync, except on a handle that bypasses its cache.
         let is_direct = || self.handles.get(write.handle.0).is_some_and(|handle| handle.is_direct);
@@ -425,7 +428,7 @@ impl FileSystem for Edge {
             caller.waits()?;
         }
         // Only the primary knows where the end is. What comes from mapped pages has its place.
-        let appends = write.flags.contains(OFlags::APPEND) && !write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let appends = write.flags.contains(OFlags::APPEND) && !is_mapped;
         let send = || {
             let gfid = self.nodes.gfid(ino)?;
             let fop = if appends { Fop::Append { gfid } } else { Fop::Write { gfid, offset: write.offset } };
@@ -442,7 +445,7 @@ impl FileSystem for Edge {
             }
         };
         let serve = || self.cache.content.write((ino, asker.pid), write, data.len(), send);
-        let result = match past_cache || write.how.contains(WriteFlags::FUSE_WRITE_CACHE) {
+        let result = match past_cache || is_mapped {
             false => self.cache.content.write_buffered(caller, ino, serve),
             true if appends && is_direct() => self.cache.content.append(caller, ino, write.offset, serve),
             true => serve(),

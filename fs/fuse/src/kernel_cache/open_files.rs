@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 /// Workers beyond which a recall leaves the drop to the next reader or poll.
 const WORKERS_MAX: usize = 64;
 /// A worker that sleeps in the kernel for so long while no transfer is served waits for a page that a write has locked.
-const BLOCKED_AFTER: Duration = Duration::from_millis(5);
+const BLOCKED_AFTER: Duration = Duration::from_millis(20);
 
 fn is_runnable(thread: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/self/task/{}/stat", thread.as_raw_nonzero())).unwrap_or_default();
@@ -43,6 +43,8 @@ pub(super) struct State {
     pub(super) access: Option<[u32; 3]>,
     /// When a poll last had to ask the servers.
     pub(super) polled: Option<Instant>,
+    /// Pages that were read have lost their lease.
+    pub(super) was_shared: bool,
     has_worker: bool,
     /// The worker's thread, while it is in the kernel.
     dropping_thread: Option<Pid>,
@@ -119,6 +121,7 @@ impl OpenFile {
     pub(super) fn recall(self: &Arc<Self>, notifier: &Arc<Notifier>, remove: bool) {
         let mut state = self.state();
         state.pages.invalidate(WHOLE);
+        state.was_shared = true;
         state.mappings.has_other_writer |= !remove;
         if state.reader.is_some() && notifier.workers() < WORKERS_MAX {
             drop(state);

@@ -44,8 +44,6 @@ pub(super) struct Pages {
     pub(super) ended: u64,
     /// There has been a READ.
     pub(super) is_read: bool,
-    /// [`Self::dropped`] at the last buffered write.
-    dropped_at_write: u64,
     /// A buffered write may be missing from its pages until this drop.
     pub(super) lacks_write_until: u64,
     /// The READs since the last buffered write, each with its thread.
@@ -120,14 +118,9 @@ impl Pages {
     /// read again by another thread without the new data. The inode lock limits that to the time since the previous write.
     pub(super) fn note_write(&mut self, thread: Option<u32>, range: Range<u64>) {
         if self.reads.drain(..).any(|(reader, read)| Some(reader) != thread && read.start < range.end && range.start < read.end) {
-            self.lacks_write_until = if self.has_drops_since_write() { self.stale + 1 } else { 0 };
             self.invalidate(range);
+            self.lacks_write_until = self.stale;
         }
-        self.dropped_at_write = self.dropped;
-    }
-
-    pub(super) const fn has_drops_since_write(&self) -> bool {
-        self.dropped_at_write < self.stale
     }
 }
 

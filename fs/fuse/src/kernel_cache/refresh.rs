@@ -59,6 +59,7 @@ fn has_new_access(state: &State, attr: &Attr) -> bool {
 fn validate(state: &mut State, attr: &Attr, lease: Option<PageLease>, is_stable: bool) {
     let (is_leased, holds) = (state.validity.is_leased(lease), state.validity.holds(lease, attr));
     if !holds {
+        state.was_shared |= state.pages.is_read;
         state.pages.invalidate(WHOLE);
     }
     state.pages.has_size &= holds;
@@ -317,14 +318,12 @@ impl Refresher {
     /// Wraps a buffered write. If a page may have been read again without its data, it waits for the drop, because the writer's mappings
     /// and sendfile(2) would not. The wait is limited, since the write itself keeps its last page locked if that was not cached.
     pub(crate) fn write_buffered(&self, caller: &Caller, ino: INodeNo, write: impl FnOnce() -> Res<u32>) -> Res<u32> {
-        let Some(file) = self.files.readable(ino) else { return write() };
-        let is_shared = || !covers(self.lease(ino), Coverage::Group);
-        if Some(file.state()).is_some_and(|state| state.pages.is_read && state.pages.has_drops_since_write()) && is_shared() {
-            caller.waits()?;
-        }
+        let is_contended = |file: &Arc<OpenFile>| Some(file.state()).is_some_and(|state| state.pages.is_read && state.was_shared);
+        let Some(file) = self.files.get(ino).filter(is_contended) else { return write() };
+        caller.waits()?;
         let written = write()?;
         let target = std::mem::take(&mut file.state().pages.lacks_write_until);
-        if let Some(_permit) = (target != 0 && is_shared()).then(|| self.waiters.admit(caller).ok()).flatten() {
+        if let Some(_permit) = (target != 0).then(|| self.waiters.admit(caller).ok()).flatten() {
             file.start_drop(&self.notifier);
             file.wait_unless_blocked(target, Instant::now() + CROWDED_STALL_MAX);
         }
