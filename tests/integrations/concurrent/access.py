@@ -80,7 +80,7 @@ class Mount:
         """Stores at the start of a page, and calls msync."""
         with self.mapped(fd, os.pwrite(self.buffer, data, 0), offset) as memory:
             os.preadv(self.buffer, [memory], 0)
-        self.mappings[fd].flush(offset, len(data))
+        self.mappings[fd].flush(offset - offset % mmap.PAGESIZE, offset % mmap.PAGESIZE + len(data))
 
 
 class Library:

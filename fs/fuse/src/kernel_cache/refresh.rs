@@ -318,12 +318,15 @@ impl Refresher {
     /// Wraps a buffered write. If a page may have been read again without its data, it waits for the drop, because the writer's mappings
     /// and sendfile(2) would not. The wait is limited, since the write itself keeps its last page locked if that was not cached.
     pub(crate) fn write_buffered(&self, caller: &Caller, ino: INodeNo, write: impl FnOnce() -> Res<u32>) -> Res<u32> {
-        let is_contended = |file: &Arc<OpenFile>| Some(file.state()).is_some_and(|state| state.pages.is_read && state.was_shared);
-        let Some(file) = self.files.get(ino).filter(is_contended) else { return write() };
-        caller.waits()?;
-        let written = write()?;
-        let target = std::mem::take(&mut file.state().pages.lacks_write_until);
-        if let Some(_permit) = (target != 0).then(|| self.waiters.admit(caller).ok()).flatten() {
+        let Some(file) = self.files.readable(ino) else { return write() };
+        let is_shared = !covers(self.lease(ino), Coverage::Unshared) || file.state().was_shared;
+        if is_shared && file.state().pages.is_read {
+            caller.waits()?;
+        }
+        let (written, mut state) = (write()?, file.state());
+        let (target, is_shared) = (std::mem::take(&mut state.pages.lacks_write_until), is_shared || state.was_shared);
+        drop(state);
+        if let Some(_permit) = (target != 0 && is_shared).then(|| self.waiters.admit(caller).ok()).flatten() {
             file.start_drop(&self.notifier);
             file.wait_unless_blocked(target, Instant::now() + CROWDED_STALL_MAX);
         }
