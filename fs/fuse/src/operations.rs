@@ -448,6 +448,7 @@ impl FileSystem for Edge {
         let result = match past_cache || is_mapped {
             false => self.cache.content.write_buffered(caller, ino, serve),
             true if appends && is_direct() => self.cache.content.append(caller, ino, write.offset, serve),
+            true if appends => serve().inspect(|_| self.cache.content.note_cached_append(ino)),
             true => serve(),
         };
         if result != Err(ELSEWHERE) && (past_cache || result.is_err()) {

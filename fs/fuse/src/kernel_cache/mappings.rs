@@ -51,6 +51,11 @@ impl Mappings {
     /// Notes the writeback of mapped pages. Returns true once, if it may overwrite another mount's data.
     pub(super) const fn written_back(&mut self) -> bool {
         self.are_known = true;
+        self.should_warn()
+    }
+
+    /// True once, if another mount writes the file.
+    pub(super) const fn should_warn(&mut self) -> bool {
         self.has_other_writer && !std::mem::replace(&mut self.has_warned, true)
     }
 }

@@ -315,6 +315,13 @@ impl Refresher {
         Ok(written)
     }
 
+    /// An append has passed through the page cache, because `O_APPEND` was set after the open.
+    pub(crate) fn note_cached_append(&self, ino: INodeNo) {
+        if self.files.get(ino).is_some_and(|file| file.state().mappings.should_warn()) {
+            tracing::warn!(path = ?self.path(ino), "appended records can interleave with those of another mount; open the file with O_APPEND");
+        }
+    }
+
     /// Wraps a buffered write. If a page may have been read again without its data, it waits for the drop, because the writer's mappings
     /// and sendfile(2) would not. The wait is limited, since the write itself keeps its last page locked if that was not cached.
     pub(crate) fn write_buffered(&self, caller: &Caller, ino: INodeNo, write: impl FnOnce() -> Res<u32>) -> Res<u32> {
