@@ -69,12 +69,9 @@ impl<V: Translator> Replay<'_, V> {
         })
     }
 
-    /// The old name of a refused rename, or the name of a refused creation, and the object that has it.
-    pub(crate) fn disputed_name(&self, change: &Undelivered<'_>) -> Option<((Gfid, Bytes), Gfid)> {
-        let (parent, name) =
-            change.fop.names().next().filter(|(dir, _)| !dir.is_per_group() && !matches!(change.fop, Fop::Leave { .. }))?;
-        let (found, _) = self.persist(|_| self.groups.call_as(self.caller, &Fop::Lookup { parent, name: name.clone() }, &[])).ok()?;
-        Some(((parent, name.clone()), found.object()?))
+    /// The object that has a name at the servers.
+    pub(crate) fn look_up(&self, parent: Gfid, name: &Bytes) -> Option<Gfid> {
+        self.persist(|_| self.groups.call_as(self.caller, &Fop::Lookup { parent, name: name.clone() }, &[])).ok()?.0.object()
     }
 
     fn create_private(&self, parent: Gfid, name: &str, is_dir: bool) -> Result<Gfid, Errno> {

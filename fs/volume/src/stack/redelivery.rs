@@ -84,7 +84,8 @@ pub(super) fn replay(
         let top = view.top().get().copied().unwrap_or(Gfid::ROOT);
         let replay = Replay { caller: &Caller::new(0, caller.user()), should_retry, ..replay };
         // The holder of a lost lock gets errors anyway.
-        view.disputes().add(refused.iter().filter(|_| !fence.is_lost(caller)).filter_map(|op| replay.disputed_name(op)).collect());
+        let unreported = refused.iter().filter(|_| !fence.is_lost(caller)).map(|op| op.fop);
+        view.disputes().add(unreported, |dir, name| replay.look_up(dir, name));
         put_aside(&replay, groups, top, &refused);
     }
     results
