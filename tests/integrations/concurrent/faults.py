@@ -37,7 +37,10 @@ class Phase:
             self.cluster.wait_for(f"progress of {workers.name} on {host.name}", has_progressed)
 
     def pause_others(self, is_paused: bool) -> None:
-        for control in self.controls(self.others):
+        self.pause(self.others, is_paused)
+
+    def pause(self, hosts: list[Host], is_paused: bool) -> None:
+        for control in self.controls(hosts):
             control.is_paused = is_paused
 
     def close_files(self, hosts: list[Host]) -> None:
@@ -136,7 +139,12 @@ def rebalance(phase: Phase) -> None:
     cluster.volume("add-brick", *cluster.next_group(), "force")
     cluster.wait_until_in_sync()
     cluster.volume("rebalance", "start")
-    cluster.wait_for("the rebalance", lambda: "in progress" not in cluster.volume("rebalance", "status"), 0.5)
+    has_ended, limit = lambda: "in progress" not in cluster.volume("rebalance", "status"), time.monotonic() + cluster.patience / 4
+    cluster.wait_for("the rebalance", lambda: has_ended() or time.monotonic() > limit, 0.5)
+    # A volume's first rebalance can need minutes to scan a directory in which mounts keep making directories.
+    phase.pause(cluster.hosts, True)
+    cluster.wait_for("the rebalance of an idle volume", has_ended, 0.5)
+    phase.pause(cluster.hosts, False)
     if "completed" not in (status := cluster.volume("rebalance", "status")):
         raise Failure(status)
 
