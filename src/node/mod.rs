@@ -212,7 +212,7 @@ fn run_management(
             .await
             .with_context(|| format!("listen on {address} for bricks and management (--listen-brick-addr)"))?;
         let keys = member.keys.context("a member with bricks has keys")?;
-        let admin = Admin::start(Parts {
+        let parts = Parts {
             config: config.clone(),
             node: member.id,
             cluster_id: member.cluster_id,
@@ -220,7 +220,11 @@ fn run_management(
             disks: Arc::new(LocalDisks::new(&config.data_dir)),
             network: Arc::new(Tcp(Some(keys.pool().clone()))),
             keys,
-        });
+        };
+        tokio::time::timeout(30 * config.election_timeout, parts.discard_outdated_sessions())
+            .await
+            .context("--force-new-cluster: the store accepts no changes; see the log, and start with that flag again")?;
+        let admin = Admin::start(parts);
         spawn_local(figures::follow(Rc::downgrade(&admin)));
         spawn_local(web::answer(admin.clone(), asked));
         let _ = started.send(Ok(()));

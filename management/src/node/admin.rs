@@ -65,13 +65,22 @@ pub struct Admin {
     _jobs: [Guard; 9],
 }
 
+impl Parts {
+    /// Deletes the records of mounts' sessions after `--force-new-cluster`, since the survivor may have lagged behind.
+    pub async fn discard_outdated_sessions(&self) {
+        while self.config.force_new_cluster && self.member.propose(super::context::session_records::deletion()).await.is_err() {
+            task::sleep(self.config.election_timeout / 10).await;
+        }
+    }
+}
+
 impl Admin {
     /// Starts following the records on this thread's event loop: the bricks, the server's lease, failover and rebalance.
     #[must_use]
     pub fn start(parts: Parts) -> Rc<Self> {
         let Parts { config, node, cluster_id, member, keys, disks, network } = parts;
         let (cluster, port) = (Cluster::follow(member), config.brick_port());
-        let bricks = Bricks::start(node, cluster.clone(), keys.pool(), DiskCalls::new(disks), network.clone(), config.force_new_cluster);
+        let bricks = Bricks::start(node, cluster.clone(), keys.pool(), DiskCalls::new(disks), network.clone());
         let clients = Clients::start(cluster.clone(), bricks.flow_control().clone());
         let local = Box::new(BrickService { bricks: bricks.clone(), clients: clients.clone(), port });
         let cx = Rc::new(Context { config, node, cluster_id, cluster: cluster.clone(), network, local });

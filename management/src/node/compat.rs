@@ -60,7 +60,7 @@ impl Bricks {
     fn start_in(&self, data_dir: &Path) -> &Rc<bricks::Bricks> {
         let start = || {
             let (disks, network) = (DiskCalls::new(Arc::new(LocalDisks::new(data_dir))), Arc::new(Tcp(Some(self.pool.clone()))));
-            let bricks = bricks::Bricks::start(self.node, self.cluster.clone(), &self.pool, disks, network, false);
+            let bricks = bricks::Bricks::start(self.node, self.cluster.clone(), &self.pool, disks, network);
             bricks.extend_lease(self.lease.get());
             (bricks, Homes::new(data_dir))
         };

@@ -74,20 +74,13 @@ pub struct Bricks {
 
 impl Bricks {
     /// Runs the bricks that the records place on this server, from now on. `is_forced`: it has `--force-new-cluster`.
-    pub(super) fn start(
-        node: NodeId,
-        cluster: Cluster,
-        pool: &Pool,
-        disks: DiskCalls,
-        network: Arc<dyn Network>,
-        is_forced: bool,
-    ) -> Rc<Self> {
+    pub(super) fn start(node: NodeId, cluster: Cluster, pool: &Pool, disks: DiskCalls, network: Arc<dyn Network>) -> Rc<Self> {
         let (proposals, proposed) = mpsc::channel(PROPOSALS_MAX);
         task::spawn(commit_proposals(cluster.clone(), proposed));
         let (raises, requested) = mpsc::channel(PROPOSALS_MAX);
         task::spawn(commit_raises(cluster.clone(), requested));
         let (store_calls, calls) = mpsc::channel(PROPOSALS_MAX);
-        task::spawn(session_store::serve_calls(cluster.clone(), calls, is_forced));
+        task::spawn(session_store::serve_calls(cluster.clone(), calls));
         let env = Environment {
             node,
             clock: cluster.member().clock(),

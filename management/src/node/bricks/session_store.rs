@@ -7,7 +7,6 @@ use crate::records::{BrickRecord, group_key};
 use brickraft_driver::{LocalFuture, task};
 use brickraft_management_protocol::incident::Incident;
 use brickraft_server::{RecordChange, SessionStore};
-use brickraft_vocabulary::leases::MARGIN;
 use brickraft_vocabulary::session::IncidentKind;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -21,11 +20,7 @@ const REPORTS_MAX: usize = 8;
 /// Work for the management thread.
 pub(super) type StoreCall = Box<dyn FnOnce(Cluster) -> LocalFuture<'static> + Send>;
 
-pub(super) async fn serve_calls(cluster: Cluster, mut calls: mpsc::Receiver<StoreCall>, is_forced: bool) {
-    // The survivor of a cluster may have lagged behind.
-    while is_forced && cluster.member().propose(session_records::deletion()).await.is_err() {
-        task::sleep(MARGIN).await;
-    }
+pub(super) async fn serve_calls(cluster: Cluster, mut calls: mpsc::Receiver<StoreCall>) {
     while let Some(call) = calls.recv().await {
         task::spawn(call(cluster.clone()));
     }
