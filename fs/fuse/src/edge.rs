@@ -271,6 +271,9 @@ impl Edge {
         let may_be_sync = flags.intersects(OFlags::SYNC) || self.options.flags.sync;
         let handle = Handle { ino, opener: asker.acts_as(), token: 0, writes, maps, is_direct: past_cache, may_be_sync, errors };
         self.cache.content.files.opened(ino, (flags & OFlags::RWMODE != OFlags::WRONLY).then_some((asker.pid, asker.acts_as())), maps);
+        if past_cache || flags.contains(OFlags::DIRECT) {
+            self.cache.content.files.get(ino).inspect(|file| file.note_direct_io());
+        }
         Open::new(FileHandle(self.handles.open(handle)), if past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() })
     }
 

@@ -17,10 +17,13 @@ mod mappings;
 mod moved_dirs;
 mod notifier;
 mod open_files;
+mod overlaps;
+mod page_drop;
 mod pages;
 mod raise_size;
 mod refresh;
 mod timeouts;
+mod transfers;
 mod validity;
 
 pub(super) use refresh::Trigger;

@@ -392,12 +392,9 @@ impl FileSystem for Edge {
 
     fn submit_read(&self, asker: Asker, (ino, fh): File, offset: u64, read: Box<dyn PendingRead>) {
         match self.locks.check_kept(fh.0).and(self.nodes.gfid(ino)) {
-            Ok(gfid) => self.volume.submit_read(
-                &self.opener(asker, fh),
-                gfid,
-                offset,
-                self.cache.content.files.counted(ino, asker.pid, offset, read),
-            ),
+            Ok(gfid) => self.cache.content.submit_read((ino, asker.pid), offset, read, |read| {
+                self.volume.submit_read(&self.opener(asker, fh), gfid, offset, read);
+            }),
             Err(_) => read.complete(None),
         }
     }
@@ -405,14 +402,16 @@ impl FileSystem for Edge {
     fn read(&self, asker: Asker, (ino, fh): File, offset: u64, into: &mut [u8]) -> Res<usize> {
         let caller = &self.opener(asker, fh);
         let gfid = self.nodes.gfid(ino)?;
-        let _transfer = self.cache.content.files.read(ino, asker.pid, offset..offset.saturating_add(into.len() as u64));
-        if let Some(len) = self.volume.read_direct_as(caller, gfid, offset, into) {
-            return self.locks.check_kept(fh.0).and(Ok(len));
-        }
-        let len = u32::try_from(into.len()).expect("a request's payload");
-        let (_, data) = self.volume.call_as(caller, &Fop::Read { gfid, offset, len }, &[])?;
-        into.get_mut(..data.len()).ok_or(Errno::EIO)?.copy_from_slice(&data);
-        self.locks.check_kept(fh.0).and(Ok(data.len()))
+        let len = self.cache.content.read(caller, (ino, offset), into, |into| {
+            if let Some(len) = self.volume.read_direct_as(caller, gfid, offset, into) {
+                return Ok(len);
+            }
+            let len = u32::try_from(into.len()).expect("a request's payload");
+            let (_, data) = self.volume.call_as(caller, &Fop::Read { gfid, offset, len }, &[])?;
+            into.get_mut(..data.len()).ok_or(Errno::EIO)?.copy_from_slice(&data);
+            Ok(data.len())
+        })?;
+        self.locks.check_kept(fh.0).and(Ok(len))
     }
 
     fn write(&self, asker: Asker, ino: INodeNo, write: Write, data: &[u8]) -> Res<u32> {
@@ -429,7 +428,7 @@ impl FileSystem for Edge {
         }
         // Only the primary knows where the end is. What comes from mapped pages has its place.
         let appends = write.flags.contains(OFlags::APPEND) && !is_mapped;
-        let send = || {
+        let send = |data: &[u8]| {
             let gfid = self.nodes.gfid(ino)?;
             let fop = if appends { Fop::Append { gfid } } else { Fop::Write { gfid, offset: write.offset } };
             let begun = self.nodes.writes(ino);
@@ -444,9 +443,9 @@ impl FileSystem for Edge {
                 (other, _) => Err(unexpected(&fop, &other)),
             }
         };
-        let serve = || self.cache.content.write((ino, asker.pid), write, data.len(), send);
+        let serve = || self.cache.content.write(ino, write, data, send);
         let result = match past_cache || is_mapped {
-            false => self.cache.content.write_buffered(caller, ino, serve),
+            false => self.cache.content.write_buffered(caller, (ino, write.offset), data, serve),
             true if appends && is_direct() => self.cache.content.append(caller, ino, write.offset, serve),
             true if appends => serve().inspect(|_| self.cache.content.note_cached_append(ino)),
             true => serve(),

@@ -348,6 +348,26 @@ class Records(Workload):
             self.record("get", index, began, int(data.startswith(self.content(index), self.start + index * self.BYTES)))
 
 
+class Rewrite(Workload):
+    """One process truncates a file and writes it again, as cp does. Readers may find it short, but not padded with zeros."""
+
+    # Tolerated for each process, since a preempted reader can still see zeros (docs/limits.md).
+    PADDED_READS_MAX = 3
+    padded_reads = 0
+
+    def step(self) -> None:
+        if self.rank == 0:
+            with self.opened("file", "create") as fd:
+                self.fs.pwrite(fd, b"x" * 4096 * random.randrange(1, 4), 0)
+        elif 0 in (data := self.read("file")):
+            self.padded_reads += 1
+            if self.padded_reads > self.PADDED_READS_MAX:
+                raise Corrupt(f"zeros at {data.index(0)} of {len(data)} bytes")
+
+    def inspect(self) -> None:
+        self.record("digest", None, monotonic(), zlib.crc32(self.read("file")))
+
+
 class Claims(Workload):
     """All processes claim the same names in the same order."""
 
@@ -447,5 +467,6 @@ class Queue(Claims):
 
 WORKLOADS = {
     kind.__name__.lower(): kind
-    for kind in [Fcntl, Flock, Mapped, Mixed, Sendfile, Ledger, Overwrite, Replace, Append, Records, Mkdir, Exclusive, Link, Rename, Queue]
+    for kind in [Fcntl, Flock, Mapped, Mixed, Sendfile, Ledger, Overwrite, Replace, Append, Records]
+    + [Mkdir, Exclusive, Link, Rename, Queue, Rewrite]
 }

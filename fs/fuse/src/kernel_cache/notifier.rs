@@ -8,7 +8,7 @@ use brickraft_engine::io::uring::bare;
 use brickraft_vocabulary::fop::Errno;
 use brickraft_vocabulary::roam;
 use fuser::INodeNo;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, StatxFlags, makedev, open, openat2, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, Statx, StatxFlags, makedev, open, openat2, statx};
 use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
@@ -28,6 +28,7 @@ const DESCRIPTORS_MAX: usize = 1024;
 const STATS_MAX: usize = 64;
 
 /// The ways to reach an open file.
+#[derive(Clone)]
 pub(super) struct StatTarget {
     /// Its `st_ino`.
     pub(super) number: u64,
@@ -35,6 +36,10 @@ pub(super) struct StatTarget {
     pub(super) threads: [u32; 2],
     /// Its last known path below the root of the mount.
     pub(super) path: Option<PathBuf>,
+}
+
+fn stat(file: &OwnedFd, how: AtFlags) -> rustix::io::Result<Statx> {
+    statx(file, "", AtFlags::EMPTY_PATH | how, StatxFlags::BASIC_STATS)
 }
 
 /// Opens the descriptors of a thread whose file has this `st_ino`.
@@ -115,7 +120,7 @@ impl Notifier {
         self.workers.load(SeqCst)
     }
 
-    /// Starts a thread that drops pages. Returns false if that is not possible now.
+    /// Starts a thread that drops pages or asks for a size. Returns false if that is not possible now.
     pub(super) fn start_worker(self: &Arc<Self>, work: impl FnOnce(&Self) + Send + 'static) -> bool {
         let (_jobs, notifier) = (self.jobs(), Arc::clone(self));
         let run = move || {
@@ -185,8 +190,22 @@ impl Notifier {
         told.try_recv().unwrap_or(false)
     }
 
-    fn stat_until_applied(&self, target: &StatTarget) -> io::Result<bool> {
-        let stat = |file: &OwnedFd, how| statx(file, "", AtFlags::EMPTY_PATH | how, StatxFlags::BASIC_STATS);
+    /// Starts the same, unless the node has a job, and gives it a moment.
+    pub(super) fn start_stat(self: &Arc<Self>, ino: INodeNo, target: StatTarget) {
+        self.start(ino, move |kernel| drop(bare::carry_out(|| kernel.stat_until_applied(&target))));
+        self.wait(ino, Instant::now() + Duration::from_millis(1));
+    }
+
+    /// The size that the kernel has for a file, if the file can be reached.
+    pub(super) fn size(self: &Arc<Self>, target: StatTarget) -> Option<u64> {
+        let (tell, told) = std::sync::mpsc::channel();
+        self.start_worker(move |kernel| {
+            let _ = tell.send(bare::carry_out(|| Ok(stat(&kernel.find(&target)?, AtFlags::STATX_DONT_SYNC)?.stx_size)));
+        });
+        told.recv_timeout(JOB_WAIT_MAX).ok()?.ok()
+    }
+
+    fn find(&self, target: &StatTarget) -> io::Result<OwnedFd> {
         let is_target = |file: &OwnedFd| {
             stat(file, AtFlags::STATX_DONT_SYNC).is_ok_and(|found| {
                 (Some(makedev(found.stx_dev_major, found.stx_dev_minor)), found.stx_ino) == (self.number(), target.number)
@@ -194,7 +213,11 @@ impl Notifier {
         };
         let by_descriptor = target.threads.into_iter().flat_map(|thread| descriptors(thread, target.number));
         let by_path = target.path.iter().filter_map(|path| self.open_path(path).ok());
-        let file = by_descriptor.chain(by_path).find(is_target).ok_or(io::ErrorKind::NotFound)?;
+        Ok(by_descriptor.chain(by_path).find(is_target).ok_or(io::ErrorKind::NotFound)?)
+    }
+
+    fn stat_until_applied(&self, target: &StatTarget) -> io::Result<bool> {
+        let file = self.find(target)?;
         for _ in 0..STATS_MAX {
             let (told, kept) = (stat(&file, AtFlags::STATX_FORCE_SYNC)?, stat(&file, AtFlags::STATX_DONT_SYNC)?);
             if kept.stx_size <= told.stx_size && (kept.stx_mode, kept.stx_uid, kept.stx_gid) == (told.stx_mode, told.stx_uid, told.stx_gid)

@@ -1,17 +1,16 @@
 //! The state of open files, and the workers that drop their pages.
 //!
-//! Dropping takes page locks, which READs and WRITEs hold while they wait for other mounts. So those never wait for a drop, and a recall
+//! Dropping takes page locks, which READs and WRITEs hold while they wait for other mounts. So a recall
 //! waits only while the file is idle. Readers wait instead (`refresh`).
 
 use super::mappings::Mappings;
 use super::notifier::Notifier;
+use super::overlaps::Overlaps;
 use super::pages::{Pages, WHOLE, Work};
 use super::validity::Validity;
 use crate::nodes::Nodes;
 use brickraft_vocabulary::caller::User;
-use brickraft_vocabulary::translator::PendingRead;
 use fuser::INodeNo;
-use rustix::thread::{Pid, gettid};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -19,13 +18,6 @@ use std::time::{Duration, Instant};
 
 /// Workers beyond which a recall leaves the drop to the next reader or poll.
 const WORKERS_MAX: usize = 64;
-/// A worker that sleeps in the kernel for so long while no transfer is served waits for a page that a write has locked.
-const BLOCKED_AFTER: Duration = Duration::from_millis(20);
-
-fn is_runnable(thread: Pid) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/self/task/{}/stat", thread.as_raw_nonzero())).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('R'))
-}
 
 /// What is known of the kernel's inode.
 #[derive(Default)]
@@ -33,21 +25,24 @@ pub(super) struct State {
     /// The thread and the user that last opened it for reading.
     pub(super) reader: Option<(u32, User)>,
     pub(super) pages: Pages,
+    pub(super) overlaps: Overlaps,
     pub(super) validity: Validity,
     pub(super) mappings: Mappings,
     /// The kernel's size is at most this, apart from writes in flight.
     pub(super) size_max: u64,
+    /// The same from before a reply that lowers the size, until the kernel is known to have applied it.
+    pub(super) size_before_truncation: u64,
     /// Counts the events that may lower the size. A size that was fetched before one must not be stored.
     pub(super) truncations: u64,
     /// The mode, owner and group that the kernel has applied.
     pub(super) access: Option<[u32; 3]>,
     /// When a poll last had to ask the servers.
     pub(super) polled: Option<Instant>,
-    /// Pages that were read have lost their lease.
-    pub(super) was_shared: bool,
+    /// A handle bypasses the cache, so a transfer may hold no page lock.
+    pub(super) has_direct_io: bool,
     has_worker: bool,
-    /// The worker's thread, while it is in the kernel.
-    dropping_thread: Option<Pid>,
+    /// The threads in [`OpenFile::wait_while`].
+    waiters: usize,
 }
 
 impl State {
@@ -62,7 +57,7 @@ impl State {
 pub(crate) struct OpenFile {
     pub(super) ino: INodeNo,
     state: Mutex<State>,
-    /// A drop has ended, or a transfer has begun or ended while there is a worker.
+    /// A drop has ended, or a transfer has begun or ended.
     changed: Condvar,
 }
 
@@ -73,15 +68,28 @@ impl OpenFile {
 
     /// Waits while `condition` holds, for at most `limit`.
     pub(super) fn wait_while(&self, limit: Duration, condition: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
-        self.changed.wait_timeout_while(self.state(), limit, |state| condition(state)).expect("no panic holds it").0
+        let mut state = self.state();
+        state.waiters += 1;
+        state = self.changed.wait_timeout_while(state, limit, |state| condition(state)).expect("no panic holds it").0;
+        state.waiters -= 1;
+        state
     }
 
-    fn update(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.state();
-        change(&mut state);
-        if state.has_worker {
+    fn notify(&self, state: &State) {
+        if state.has_worker || state.waiters > 0 {
             self.changed.notify_all();
         }
+    }
+
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state();
+        self.notify(&state);
+        change(&mut state)
+    }
+
+    /// A handle that bypasses the cache has been opened.
+    pub(crate) fn note_direct_io(&self) {
+        self.state().has_direct_io = true;
     }
 
     /// Starts a worker if pages are stale, unless a handover has begun.
@@ -99,7 +107,6 @@ impl OpenFile {
             let begun = state.pages.begun;
             state = self.changed.wait_while(state, |state| state.pages.ended < begun).expect("no panic holds it");
             let (Work { range, growth, number }, truncations) = (state.pages.take_work(), state.truncations);
-            state.dropping_thread = Some(gettid());
             drop(state);
             // These fail only if the inode or the mount is gone, and the pages with it.
             range.into_iter().for_each(|range| _ = kernel.drop_pages(self.ino, range));
@@ -111,7 +118,7 @@ impl OpenFile {
                 (state.size_max, state.validity.has_size) = (state.size_max.max(growth.end), false);
                 state.truncations += 1;
             }
-            (state.pages.dropped, state.dropping_thread) = (number, None);
+            state.pages.dropped = number;
             self.changed.notify_all();
         }
         state.has_worker = false;
@@ -121,7 +128,6 @@ impl OpenFile {
     pub(super) fn recall(self: &Arc<Self>, notifier: &Arc<Notifier>, remove: bool) {
         let mut state = self.state();
         state.pages.invalidate(WHOLE);
-        state.was_shared = true;
         state.mappings.has_other_writer |= !remove;
         if state.reader.is_some() && notifier.workers() < WORKERS_MAX {
             drop(state);
@@ -135,17 +141,25 @@ impl OpenFile {
         drop(self.wait_while(limit, |state| state.has_worker && !state.pages.is_busy()));
     }
 
-    /// Waits until `target` drops are done, unless the worker is blocked. A stream of reads can hide that until the `deadline`.
-    pub(super) fn wait_unless_blocked(&self, target: u64, deadline: Instant) {
-        let (is_due, mut asleep_at) = (|state: &State| state.has_worker && state.pages.dropped < target, None);
-        while let Some(state) = Some(self.wait_while(BLOCKED_AFTER, is_due)).filter(|state| is_due(state)) {
-            let (thread, progress) = (state.dropping_thread.filter(|_| !state.pages.is_busy()), (state.pages.begun, state.pages.dropped));
-            drop(state);
-            let now = thread.filter(|thread| !is_runnable(*thread)).map(|_| progress);
-            if std::mem::replace(&mut asleep_at, now) == now && now.is_some() || Instant::now() >= deadline {
-                return;
-            }
+    fn begin(self: &Arc<Self>, state: &mut State, range: Range<u64>) -> Transfer {
+        state.pages.begin_transfer();
+        state.overlaps.begin(state.pages.begun, range);
+        Transfer { file: Arc::clone(self), number: state.pages.begun }
+    }
+
+    pub(super) fn begin_write(self: &Arc<Self>, range: Range<u64>) -> Transfer {
+        self.update(|state| self.begin(state, range))
+    }
+
+    /// `None`: it has to wait for a buffered write.
+    pub(super) fn begin_read(self: &Arc<Self>, thread: u32, range: Range<u64>) -> Option<Transfer> {
+        let mut state = self.state();
+        if state.overlaps.is_being_written(&range) {
+            return None;
         }
+        state.overlaps.note_read(thread, range.clone());
+        self.notify(&state);
+        Some(self.begin(&mut state, range))
     }
 
     /// The kernel raises its size after a change through this mount.
@@ -155,27 +169,17 @@ impl OpenFile {
 }
 
 /// A READ or WRITE is being served while this lives.
-pub(crate) struct Transfer(pub(super) Arc<OpenFile>);
+pub(super) struct Transfer {
+    pub(super) file: Arc<OpenFile>,
+    number: u64,
+}
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        self.0.update(|state| state.pages.ended += 1);
-    }
-}
-
-/// A submitted READ, which is being served until it completes.
-struct CountedRead {
-    read: Box<dyn PendingRead>,
-    _transfer: Option<Transfer>,
-}
-
-impl PendingRead for CountedRead {
-    fn buffer(&mut self) -> &mut [u8] {
-        self.read.buffer()
-    }
-
-    fn complete(self: Box<Self>, len: Option<usize>) {
-        self.read.complete(len);
+        self.file.update(|state| {
+            state.pages.ended += 1;
+            state.overlaps.end(self.number);
+        });
     }
 }
 
@@ -240,20 +244,5 @@ impl OpenFiles {
             let validity = if state.pages.is_stale() { Validity::default() } else { state.validity };
             self.nodes.keep_pages(ino, (!state.pages.is_empty()).then_some(validity));
         }
-    }
-
-    pub(super) fn transfer(&self, ino: INodeNo) -> Option<Transfer> {
-        self.get(ino).inspect(|file| file.update(|state| state.pages.begin_transfer())).map(Transfer)
-    }
-
-    /// A READ begins.
-    pub(crate) fn read(&self, ino: INodeNo, thread: u32, range: Range<u64>) -> Option<Transfer> {
-        self.transfer(ino).inspect(|transfer| transfer.0.state().pages.note_read(thread, range))
-    }
-
-    /// The same for a submitted READ.
-    pub(crate) fn counted(&self, ino: INodeNo, thread: u32, offset: u64, mut read: Box<dyn PendingRead>) -> Box<dyn PendingRead> {
-        let _transfer = self.read(ino, thread, offset..offset.saturating_add(read.buffer().len() as u64));
-        Box::new(CountedRead { read, _transfer })
     }
 }

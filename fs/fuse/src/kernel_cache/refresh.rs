@@ -16,15 +16,14 @@ use super::open_files::{OpenFile, OpenFiles, State};
 use super::pages::WHOLE;
 use crate::MountOptions;
 use crate::edge::attr_of;
-use crate::filesystem::{Res, Write};
+use crate::filesystem::Res;
 use crate::nodes::{Nodes, inode_number};
 use crate::waiters::Waiters;
 use brickraft_vocabulary::caller::{Caller, ELSEWHERE};
-use brickraft_vocabulary::fop::{Attr, Errno, Fop};
+use brickraft_vocabulary::fop::{Attr, Errno, Fop, Gfid};
 use brickraft_vocabulary::invalidation::{Coverage, PageLease, PageLeases};
 use brickraft_vocabulary::translator::Translator;
-use fuser::{INodeNo, WriteFlags};
-use rustix::fs::OFlags;
+use fuser::INodeNo;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -32,10 +31,10 @@ use std::time::{Duration, Instant};
 /// The time between two refreshes of a file without a lease. Each may recall a writer's lease.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a waiting request looks for a signal or a handover.
-const INTERRUPT_POLL: Duration = Duration::from_millis(20);
+pub(super) const INTERRUPT_POLL: Duration = Duration::from_millis(20);
 /// How long a drop is awaited while no transfer of its file is being served, and the same if the waiters may be the cause.
 const STALL_MAX: Duration = Duration::from_secs(60);
-const CROWDED_STALL_MAX: Duration = Duration::from_secs(2);
+pub(super) const CROWDED_STALL_MAX: Duration = Duration::from_secs(2);
 /// How often a refresh starts again because of a truncation.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -43,7 +42,7 @@ const fn access_of(attr: &Attr) -> [u32; 3] {
     [attr.mode, attr.uid, attr.gid]
 }
 
-fn covers(lease: Option<PageLease>, coverage: Coverage) -> bool {
+pub(super) fn covers(lease: Option<PageLease>, coverage: Coverage) -> bool {
     lease.is_some_and(|lease| lease.coverage >= coverage)
 }
 
@@ -59,7 +58,6 @@ fn has_new_access(state: &State, attr: &Attr) -> bool {
 fn validate(state: &mut State, attr: &Attr, lease: Option<PageLease>, is_stable: bool) {
     let (is_leased, holds) = (state.validity.is_leased(lease), state.validity.holds(lease, attr));
     if !holds {
-        state.was_shared |= state.pages.is_read;
         state.pages.invalidate(WHOLE);
     }
     state.pages.has_size &= holds;
@@ -84,8 +82,8 @@ pub(crate) struct Refresher {
     pub(crate) files: OpenFiles,
     pub(super) leases: OnceLock<Weak<dyn PageLeases>>,
     volume: Arc<dyn Translator>,
-    nodes: Arc<Nodes>,
-    notifier: Arc<Notifier>,
+    pub(super) nodes: Arc<Nodes>,
+    pub(super) notifier: Arc<Notifier>,
     waiters: Waiters,
     ino32: bool,
 }
@@ -103,7 +101,7 @@ impl Refresher {
         }
     }
 
-    fn lease(&self, ino: INodeNo) -> Option<PageLease> {
+    pub(super) fn lease(&self, ino: INodeNo) -> Option<PageLease> {
         let gfid = self.nodes.gfid(ino).ok()?;
         match self.volume.undisturbed_in(gfid) {
             Some(exclusive) => Some(PageLease::new((exclusive.since, 0), Coverage::Group)),
@@ -158,6 +156,7 @@ impl Refresher {
             let is_applied = self.stat(caller, file, &attr)?;
             if is_applied || trigger == Trigger::Read {
                 let mut state = file.state();
+                state.size_before_truncation = state.size_before_truncation.max(if is_applied { 0 } else { size_max });
                 state.size_max = if state.size_max == size_max { attr.size } else { state.size_max };
                 (state.access, truncations) = (Some(access_of(&attr)), truncations + 1);
                 state.truncated(attr.size);
@@ -187,13 +186,16 @@ impl Refresher {
     /// Has the kernel fetch and apply the attributes. False if the file cannot be reached.
     fn stat(&self, caller: &Caller, file: &OpenFile, attr: &Attr) -> Res<bool> {
         let _permit = self.waiters.admit(caller)?;
+        Ok(self.notifier.stat(file.ino, self.stat_target(caller, file, attr.gfid)))
+    }
+
+    pub(super) fn stat_target(&self, caller: &Caller, file: &OpenFile, gfid: Gfid) -> StatTarget {
         let threads = [caller.thread(), file.state().reader.map_or(0, |(thread, _)| thread)];
-        let target = StatTarget { number: inode_number(attr.gfid, self.ino32), threads, path: self.nodes.path_of(attr.gfid) };
-        Ok(self.notifier.stat(file.ino, target))
+        StatTarget { number: inode_number(gfid, self.ino32), threads, path: self.nodes.path_of(gfid) }
     }
 
     /// Waits until `target` drops are done.
-    fn await_drop(&self, caller: &Caller, file: &Arc<OpenFile>, target: u64) -> Res<()> {
+    pub(super) fn await_drop(&self, caller: &Caller, file: &Arc<OpenFile>, target: u64) -> Res<()> {
         if file.state().pages.dropped >= target {
             return Ok(());
         }
@@ -226,7 +228,7 @@ impl Refresher {
         }
     }
 
-    fn path(&self, ino: INodeNo) -> std::path::PathBuf {
+    pub(super) fn path(&self, ino: INodeNo) -> std::path::PathBuf {
         self.nodes.gfid(ino).ok().and_then(|gfid| self.nodes.path_of(gfid)).unwrap_or_default()
     }
 
@@ -263,81 +265,9 @@ impl Refresher {
     pub(crate) fn setattr(&self, ino: INodeNo, attr: &Attr) {
         let Some(file) = self.files.get(ino) else { return };
         let mut state = file.state();
+        state.size_before_truncation = state.size_before_truncation.max(state.size_max);
         (state.size_max, state.access) = (attr.size, Some(access_of(attr)));
         state.truncated(attr.size);
-    }
-
-    /// Serves a WRITE of `len` bytes with `send`, which returns how many were written.
-    pub(crate) fn write(&self, (ino, thread): (INodeNo, u32), write: Write, len: usize, send: impl FnOnce() -> Res<u32>) -> Res<u32> {
-        let Some(transfer) = self.files.transfer(ino) else { return send() };
-        let (file, range) = (&transfer.0, write.offset..write.offset.saturating_add(len as u64));
-        let is_mapped = write.how.contains(WriteFlags::FUSE_WRITE_CACHE);
-        // An append bypasses the last page. A reader may learn the new size before the append has returned.
-        let appends = !is_mapped && write.flags.contains(OFlags::APPEND);
-        if appends {
-            file.state().pages.invalidate(range.start..WHOLE.end);
-        }
-        let written = send();
-        // All threads of other pid namespaces have the id 0.
-        let thread = (thread != 0 || covers(self.lease(ino), Coverage::Unshared)).then_some(thread);
-        let mut state = file.state();
-        state.validity.written();
-        state.size_max = state.size_max.max(written.map_or(0, |len| range.start.saturating_add(len.into())));
-        match written {
-            Err(ELSEWHERE) => {}
-            _ if appends || written.map(|len| len as usize) != Ok(len) => state.pages.invalidate(range.start..WHOLE.end),
-            _ if is_mapped || write.flags.contains(OFlags::DIRECT) => {}
-            _ => state.pages.note_write(thread, range),
-        }
-        if is_mapped && state.mappings.written_back() {
-            drop(state);
-            tracing::warn!(
-                path = ?self.path(ino),
-                "a file is written through a shared mapping here, and by another mount; updates are lost unless each writer locks whole \
-                 pages, which SQLite's WAL mode and numpy.memmap do not"
-            );
-        }
-        written
-    }
-
-    /// Wraps an append that bypasses the cache, and so holds no page lock. Its reply raises the size, which would expose the zeros at the
-    /// end of a last page that was just read. So it waits until that page is dropped.
-    pub(crate) fn append(&self, caller: &Caller, ino: INodeNo, offset: u64, write: impl FnOnce() -> Res<u32>) -> Res<u32> {
-        let Some(file) = self.files.readable(ino).filter(|file| file.state().pages.is_read) else { return write() };
-        caller.waits()?;
-        let (written, mut state) = (write()?, file.state());
-        let (was_read, target) = (state.pages.take_reads_from(offset), state.pages.stale);
-        drop(state);
-        if was_read {
-            // The data is written, so the request must neither fail nor be served again.
-            let _ = self.await_drop(caller, &file, target);
-        }
-        Ok(written)
-    }
-
-    /// An append has passed through the page cache, because `O_APPEND` was set after the open.
-    pub(crate) fn note_cached_append(&self, ino: INodeNo) {
-        if self.files.get(ino).is_some_and(|file| file.state().mappings.should_warn()) {
-            tracing::warn!(path = ?self.path(ino), "appended records can interleave with those of another mount; open the file with O_APPEND");
-        }
-    }
-
-    /// Wraps a buffered write. If a page may have been read again without its data, it waits for the drop, because the writer's mappings
-    /// and sendfile(2) would not. The wait is limited, since the write itself keeps its last page locked if that was not cached.
-    pub(crate) fn write_buffered(&self, caller: &Caller, ino: INodeNo, write: impl FnOnce() -> Res<u32>) -> Res<u32> {
-        let Some(file) = self.files.readable(ino) else { return write() };
-        let is_shared = !covers(self.lease(ino), Coverage::Unshared) || file.state().was_shared;
-        if is_shared && file.state().pages.is_read {
-            caller.waits()?;
-        }
-        let (written, mut state) = (write()?, file.state());
-        let (target, is_shared) = (std::mem::take(&mut state.pages.lacks_write_until), is_shared || state.was_shared);
-        drop(state);
-        if let Some(_permit) = (target != 0 && is_shared).then(|| self.waiters.admit(caller).ok()).flatten() {
-            file.start_drop(&self.notifier);
-            file.wait_unless_blocked(target, Instant::now() + CROWDED_STALL_MAX);
-        }
-        Ok(written)
     }
 
     /// A lock has been granted. Fails only with [`ELSEWHERE`], since the lock is held either way.
