@@ -2,6 +2,7 @@
 //! beside this one, so the CSI driver is tested with another gRPC implementation than its own. `library` has applications.
 
 mod concurrent;
+mod damage;
 mod kernels;
 mod library;
 #[path = "../support/mod.rs"]

@@ -12,6 +12,7 @@ from typing import Callable
 from access import Library, Mount
 from workloads import HEAD_BYTES
 
+NAMESPACES = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 SERVERS = ["192.0.2.1", "192.0.2.2", "192.0.2.3"]
 VOLUME = "v"
 SOURCE = f"{','.join(SERVERS)}:{VOLUME}"
@@ -72,16 +73,22 @@ class Cluster:
                 raise Failure(f"waited {self.patience} s for {what}")
             time.sleep(interval * self.slowdown)
 
-    def start(self, groups: int, session_seconds: int) -> None:
+    def create_network(self) -> None:
         self.run("mount", "-t", "tmpfs", "-o", "mode=755", "none", "/run")
         self.run("ip", "link", "set", "lo", "up")
         # Without an address of its own, the bridge would change it when a port leaves.
         self.run("ip", "link", "add", "lan", "address", "02:00:00:00:00:01", "up", "type", "bridge")
         for server in SERVERS:
             self.run("ip", "address", "add", f"{server}/24", "dev", "lan")
-            self.boot(server)
+
+    def form_pool(self) -> None:
+        self.boot(*SERVERS)
         for server in SERVERS[1:]:
             self.run(self.program, "--server", SERVERS[0], "peer", "probe", server)
+
+    def start(self, groups: int, session_seconds: int) -> None:
+        self.create_network()
+        self.form_pool()
         self.volume("create", "replica", 2, *(brick for _ in range(groups) for brick in self.next_group()), "force")
         for option in [("cluster.min-free-disk", "0%"), ("features.shard", "on"), ("features.shard-block-size", f"{HEAD_BYTES >> 20}MB")]:
             self.volume("set", *option)

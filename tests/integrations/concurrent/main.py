@@ -20,13 +20,12 @@ from collections import Counter
 from pathlib import Path
 from typing import Callable, Collection
 
-from cluster import DEFAULT_SESSION_SECONDS, Cluster, has_fuse_over_io_uring
+from cluster import DEFAULT_SESSION_SECONDS, NAMESPACES, Cluster, has_fuse_over_io_uring
 from faults import FAULTS, Phase
 from history import History, violations
 from workers import Workers
 from workloads import WORKLOADS
 
-NAMESPACES = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 # These also run in each phase in which a session expires, unless workloads run alone.
 NEED_FENCING = ["ledger", "mkdir"]
 # Not supported yet: a reply cache that outlasts all bricks of a group (docs/promises/volumes.md).

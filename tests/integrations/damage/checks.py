@@ -1,0 +1,146 @@
+"""What must hold after damage. The kinds of violation:
+
+wrong, missing, error   a read differs from the model, finds no such name, or fails although a good copy is reachable
+spread                  an object has changed or vanished on a brick that was not damaged
+unrepaired              the copies differ after a scrub, and `status` does not say why
+alarm                   damage is reported where there is none
+stuck                   a server has exited, or a command has failed or hung
+"""
+
+import errno
+from concurrent.futures import ThreadPoolExecutor
+from typing import Iterator, NamedTuple
+
+from cluster import VOLUME
+from model import Model
+from specimens import change, differences
+from targets import SHARED, objects, walk
+from testbed import MOUNT, VICTIM, Testbed, Unmountable, directory
+
+USES = ["read", "change", "heal", "scrub", "rebalance"]
+Copy = dict[str, dict[str, object]]
+
+
+class Violation(NamedTuple):
+    owner: str
+    kind: str
+    detail: str
+
+
+def read_copy(brick: str) -> Copy:
+    return {path: entry.replicated() for path, entry in objects(walk(directory(brick))).items()}
+
+
+def changed(before: Copy, after: Copy) -> Iterator[tuple[str, str]]:
+    for path in sorted(before.keys() | after.keys()):
+        if path not in before or path not in after:
+            yield path, "is extra" if path in after else "is gone"
+        elif parts := {part for part, _ in before[path].items() ^ after[path].items()}:
+            yield path, f"differs in {', '.join(sorted(parts))}"
+
+
+class Checks:
+    def __init__(self, bed: Testbed, model: Model, damaged: set[str], is_decidable: bool, must_drain: bool = False) -> None:
+        """Call this before the damage. Unless `is_decidable`, the `damaged` specimens may answer EIO."""
+        self.bed, self.model, self.damaged, self.is_decidable = bed, model, damaged, is_decidable
+        # Whether a heal without damage can prove its deletions, and so keeps nothing aside.
+        self.must_drain = must_drain
+        self.good = {brick: read_copy(brick) for brick in bed.bricks(0) if brick != bed.victim}
+        # Specimens whose content is unknown, because a change has failed.
+        self.unknown: set[str] = set()
+
+    def allows_eio(self, owner: str) -> bool:
+        return not self.is_decidable and bool({owner, SHARED} & self.damaged)
+
+    def read(self, when: str, skipped: frozenset[str] = frozenset()) -> Iterator[Violation]:
+        trees = [it for it in self.model.expected() if it[0] not in skipped | self.unknown]
+        with self.bed.mounted(), ThreadPoolExecutor(8) as pool:
+            results = [(owner, pool.submit(list, differences(top, tree, self.allows_eio(owner)))) for owner, top, tree in trees]
+            for owner, result in results:
+                yield from (Violation(owner, kind, f"{when}, {detail}") for kind, detail in result.result())
+
+    def change(self) -> Iterator[Violation]:
+        with self.bed.mounted():
+            for name in self.model.features:
+                try:
+                    for path in [f"{name}/it", name]:
+                        change(MOUNT / path, like := self.model.root / path)
+                        change(like, like)
+                except OSError as error:
+                    self.unknown.add(name)
+                    if not (self.allows_eio(name) and error.errno == errno.EIO):
+                        yield Violation(name, "error", f"a change: {error.strerror}")
+
+    def job(self, command: str, *words: str) -> Iterator[Violation]:
+        done = self.bed.attempt("volume", command, VOLUME, *words, "--wait")
+        if done.returncode and self.bed.status()["verdict"]["state"] == "well" and not self.bed.alarms():
+            yield Violation(SHARED, "stuck", f"{command} fails while status is WELL: {done.stderr}")
+
+    def use(self, use: str) -> Iterator[Violation]:
+        if use == "change":
+            yield from self.change()
+        elif use == "heal" and self.good:
+            yield from self.job("heal", "full")
+        elif use == "scrub":
+            yield from self.job("scrub")
+        elif use == "rebalance":
+            self.bed.volume("add-brick", *self.bed.bricks(self.bed.groups), "force")
+            self.bed.groups += 1
+            self.bed.settle()
+            yield from self.job("rebalance", "start")
+        yield from self.read("at first")
+
+    def reported(self) -> frozenset[str]:
+        """The owners whose lasting damage `status` admits. A report about one specimen does not excuse another."""
+        status = self.bed.status()
+        if status["verdict"]["state"] == "well" or not self.damaged:
+            return frozenset()
+        if SHARED in self.damaged or not self.bed.is_in_sync():
+            findings = {it["kind"] for it in status["verdict"]["findings"] if it["severity"] != "note"}
+            print(f"  the repair is not checked, since status reports: {', '.join(sorted(findings))}", flush=True)
+            return frozenset([SHARED, *self.model.labels.buckets.values()])
+        text = str(status).replace("-", "")
+        return frozenset(owner for gfid, (owner, _) in self.model.labels.known.items() if owner != SHARED and (gfid in text or owner in text))
+
+    def compare_copies(self, has_changed: bool, reported: frozenset[str]) -> Iterator[Violation]:
+        victim = read_copy(self.bed.victim)
+        for brick, before in self.good.items():
+            for path, how in changed(before, after := read_copy(brick)):
+                owner, label = self.model.labels.of(path)
+                # A brick that was away catches up with the notes.
+                if not has_changed and not path.endswith("/new.note" if how == "is extra" else "/old.note"):
+                    yield Violation(owner, "spread", f"{label} {how} on a good brick")
+            for path, how in changed(after, victim):
+                owner, label = self.model.labels.of(path)
+                if owner not in reported:
+                    yield Violation(owner, "unrepaired", f"{label} {how}")
+
+    def after_use(self, use: str) -> Iterator[Violation]:
+        bed = self.bed
+        if away := set(bed.copies) - set(bed.servers):
+            bed.boot(*away)
+            self.bed.settle()
+        yield from self.job("scrub")
+        if not self.damaged:
+            yield from (Violation(SHARED, "alarm", alarm) for alarm in bed.alarms())
+            if self.must_drain:
+                held = [directory(brick) / ".brickraft/held" for brick in bed.bricks(0)]
+                bed.wait_for("held/ to drain", lambda: not any(entry.gfid for it in held for entry in walk(it).values()), 1)
+        yield from self.compare_copies(use in ("change", "rebalance"), reported := self.reported())
+        # Otherwise the copies are equal, and one of them speaks for all.
+        if reported or not self.good:
+            yield from self.read("after a scrub")
+        if self.good and SHARED not in reported:
+            others = [brick for group in range(bed.groups) for brick in bed.bricks(group) if not brick.startswith(f"{VICTIM}:")]
+            bed.volume("remove-brick", "replica", 1, *others, "force")
+            yield from self.read("from the repaired brick alone", reported)
+
+    def run(self, use: str) -> Iterator[Violation]:
+        self.bed.settle()
+        try:
+            yield from self.use(use)
+        except Unmountable:
+            if not (self.allows_eio(SHARED) and self.reported()):
+                raise
+            return
+        yield from self.after_use(use)

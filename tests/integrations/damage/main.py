@@ -1,0 +1,183 @@
+"""Damages one copy of a volume in every way that it can enumerate, and checks that nothing is lost. Needs root.
+
+sample, pairs, full   damage to what a walk of a brick finds; see plans.py. `full` takes weeks without filters
+blocks                damage to each used metadata block of an ext4 and an XFS image, with and without fsck
+power-cuts            power cuts under load, without damage
+
+Each round has a new cluster. Filters are lists of shell patterns, separated by commas. checks.py explains the kinds of violation.
+"""
+
+import argparse
+import os
+import pickle
+import random
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter, defaultdict
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Callable, Iterator
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "concurrent"))
+
+from blocks import FSCK, damage_block, save_cluster
+from checks import Violation
+from cluster import NAMESPACES
+from damages import DAMAGES
+from plans import PLANS, SAMPLE
+from power_cuts import cut_power
+from scenarios import SCENARIOS, Case, Scenario, damage_files, owner_of, survey
+from targets import SHARED
+
+ROUND_SECONDS_MAX = 900
+CUTS_PER_ROUND = 10
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("program", type=os.path.abspath, help="the brickraft program to test")
+    parser.add_argument("mode", choices=[*PLANS, "blocks", "power-cuts"])
+    parser.add_argument("--target", default="*", help="FEATURE:PATH:PART, as --list prints them")
+    parser.add_argument("--damage", default="*", help=",".join(DAMAGES))
+    for field, values in zip(Scenario._fields, zip(*SCENARIOS)):
+        parser.add_argument(f"--{field}", default="*", help=",".join(map(str, dict.fromkeys(values))))
+    parser.add_argument("--list", action="store_true", help="only print the cases")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--rounds", type=int, help="at most so many for each level or file system")
+    parser.add_argument("--cuts", type=int, default=100)
+    parser.add_argument("--saved", type=Path, help="the directory of an earlier run of `blocks`, to use its images")
+    return parser.parse_args()
+
+
+def run_job(work: Path) -> None:
+    """Runs a round as the init of its namespaces. The results are saved as they come, in case it hangs."""
+    assert os.getpid() == 1, "a round needs namespaces of its own"
+    function, arguments = pickle.loads((work / "job").read_bytes())
+
+    def save(result: Case | Violation) -> None:
+        with open(work / "results", "ab") as file:
+            pickle.dump(result, file)
+
+    try:
+        for result in function(*arguments):
+            save(result)
+    except Exception as error:
+        (work / "tester.log").write_text(traceback.format_exc())
+        save(Violation(SHARED, "stuck", f"{type(error).__name__}: {error}"))
+    # A normal exit would wait for hung threads.
+    os._exit(0)
+
+
+class Tester:
+    def __init__(self, args: argparse.Namespace) -> None:
+        self.args, self.work, self.rounds = args, Path(tempfile.mkdtemp(prefix="brickraft-damage-")), 0
+        self.counts: dict[str, Counter[str]] = defaultdict(Counter)
+        self.failures = 0
+
+    def selects(self, item: Case | Scenario) -> bool:
+        fields = ["target", "damage"] if isinstance(item, Case) else item._fields
+        return all(any(fnmatchcase(str(getattr(item, it)), pattern) for pattern in getattr(self.args, it).split(",")) for it in fields)
+
+    def run(self, title: str, function: Callable[..., Iterator[Case | Violation]], *arguments: object) -> tuple[list[Case], list[Violation]]:
+        self.rounds += 1
+        (work := self.work / str(self.rounds)).mkdir()
+        (work / "job").write_bytes(pickle.dumps((function, (self.args.program, work, *arguments))))
+        (work / "results").touch()
+        print(f"round {self.rounds}: {title}", flush=True)
+        began, results = time.monotonic(), list[Case | Violation]()
+        try:
+            subprocess.run([*NAMESPACES, sys.executable, "-B", __file__, "--job", work], timeout=ROUND_SECONDS_MAX, check=True)
+        except subprocess.SubprocessError as error:
+            results.append(Violation(SHARED, "stuck", f"the round has ended with {type(error).__name__}"))
+        with open(work / "results", "rb") as file:
+            while file.peek(1):
+                results.append(pickle.load(file))
+        cases, violations = [it for it in results if isinstance(it, Case)], [it for it in results if isinstance(it, Violation)]
+        print(f"  {len(cases)} cases, {time.monotonic() - began:.0f} s")
+        shutil.rmtree(work / "model" if violations else work, ignore_errors=True)
+        return cases, violations
+
+    def report(self, kind: str, violations: list[Violation], *replay: str) -> None:
+        """Counts one case. Its line has the first violation of each kind."""
+        first = {it.kind: " ".join(it.detail.split())[:200] for it in reversed(violations)}
+        self.counts[kind].update(first.keys() or ["ok"])
+        if first:
+            self.failures += 1
+            print(f"  BAD {'; '.join(f'{name}: {detail}' for name, detail in first.items())} | $REPLAY {shlex.join(replay)}")
+
+    def select_cases(self, cases: list[Case]) -> list[Case]:
+        cases = list(filter(self.selects, cases))
+        if self.args.list:
+            print(*(f"{case.target} {case.damage}" for case in cases), sep="\n")
+        return [] if self.args.list else cases
+
+    def damage_files(self, scenario: Scenario, cases: list[Case]) -> None:
+        flags = [f"--{field}={value}" for field, value in scenario._asdict().items()]
+        applied, violations = self.run(" ".join(flags), damage_files, scenario, cases)
+        for number, case in enumerate(cases):
+            kind = f"{case.feature}:{case.label}"
+            if case not in applied:
+                self.counts[kind]["not applied"] += 1
+                continue
+            # Where several shared files are damaged, none of them can be blamed.
+            own = [it for it in violations if len(cases) == 1 or it.owner == owner_of(number, case) != SHARED]
+            violations = [it for it in violations if it not in own]
+            self.report(kind, own, "full", f"--target={case.target}", f"--damage={case.damage}", *flags)
+        self.report("the rest of the volume", violations, *(word for word in sys.argv[1:] if os.path.abspath(word) != self.args.program))
+
+    def files(self) -> None:
+        scenarios = list(filter(self.selects, SCENARIOS))
+        if self.args.mode == "sample":
+            scenarios = SAMPLE if scenarios == SCENARIOS else random.sample(scenarios, min(len(scenarios), len(SAMPLE)))
+        for level in sorted({it.level for it in scenarios}, reverse=True):
+            cases, violations = self.run(f"survey of level {level}", survey, level)
+            self.report("survey", violations, "full", "--list", f"--level={level}")
+            plan = PLANS[self.args.mode]([it for it in scenarios if it.level == level], self.select_cases(cases))
+            for scenario, batch in list(plan)[: self.args.rounds]:
+                self.damage_files(scenario, batch)
+
+    def blocks(self) -> None:
+        for file_system in FSCK:
+            if not (saved := (self.args.saved or self.work).resolve() / file_system).exists():
+                saved.mkdir(parents=True)
+                cases, violations = self.run(f"survey of {file_system}", save_cluster, saved, file_system)
+                self.report("survey", violations, "blocks", "--list")
+                (saved / "cases").write_bytes(pickle.dumps(cases))
+            cases = self.select_cases(pickle.loads((saved / "cases").read_bytes()))
+            for case in random.sample(cases, len(cases))[: self.args.rounds]:
+                flags = [f"--target={case.target}", f"--damage={case.damage}"]
+                _, violations = self.run(" ".join(flags), damage_block, saved, case)
+                self.report(f"{case.target.split('/')[0]}:{case.part}", violations, "blocks", f"--saved={saved.parent}", *flags)
+
+    def power_cuts(self) -> None:
+        for seed, done in enumerate(range(0, self.args.cuts, CUTS_PER_ROUND), self.args.seed):
+            cuts = min(CUTS_PER_ROUND, self.args.cuts - done)
+            _, violations = self.run(f"{cuts} power cuts", cut_power, seed, cuts)
+            self.report("power cuts", violations, "power-cuts", f"--seed={seed}", f"--cuts={cuts}")
+
+
+def main() -> None:
+    if sys.argv[1:2] == ["--job"]:
+        return run_job(Path(sys.argv[2]))
+    tester = Tester(args := parse_arguments())
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    os.umask(0o022)
+    random.seed(args.seed)
+    print(f"REPLAY='python3 -Bu {sys.argv[0]} {args.program}'")
+    {"blocks": tester.blocks, "power-cuts": tester.power_cuts}.get(args.mode, tester.files)()
+    for kind, counts in sorted(tester.counts.items()):
+        print(f"{kind:48}", ", ".join(f"{count} {name}" for name, count in counts.most_common()))
+    if tester.failures:
+        sys.exit(f"{tester.failures} cases have failed. The logs of their rounds are in {tester.work}")
+    shutil.rmtree(tester.work)
+    if not args.list and not any(counts["ok"] for kind, counts in tester.counts.items() if kind not in ("survey", "the rest of the volume")):
+        sys.exit("no case was applied: check the filters")
+
+
+if __name__ == "__main__":
+    main()

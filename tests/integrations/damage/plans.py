@@ -1,0 +1,72 @@
+"""Chooses the cases of each round."""
+
+import itertools
+import random
+from typing import Callable, Hashable, Iterable, Iterator, TypeVar
+
+from damages import DAMAGES
+from scenarios import LEVELS, Case, Scenario
+from targets import SHARED
+
+T = TypeVar("T")
+Plan = Iterator[tuple[Scenario, list[Case]]]
+CASES_MAX = 150
+# Without damage there must be no alarm. An unreadable inode may take the brick offline, which would hide other damage.
+APART = {"none", "unreadable"}
+SAMPLE = [
+    Scenario("primary", "power-cut", "read", 3, LEVELS[0]),
+    Scenario("secondary", "dirty", "scrub", 2, LEVELS[0]),
+]
+# These destroyed all copies in 0.4.0. They are in each scenario of the sample.
+REGRESSIONS = [
+    Case("large", "it", "inode", "remove"),
+    Case("large", "it", "inode", "revert"),
+    Case("striped", "it", "trusted.brickraft-stripes", "remove"),
+]
+
+
+def cover(items: list[T], traits: Callable[[T], Iterable[Hashable]]) -> list[T]:
+    """Few items that have all traits between them."""
+    pending, chosen = [(item, set(traits(item))) for item in random.sample(items, len(items))], []
+    while pending:
+        item, covered = max(pending, key=lambda it: len(it[1]))
+        chosen.append(item)
+        pending = [(other, rest - covered) for other, rest in pending if rest - covered]
+    return chosen
+
+
+def batches(scenario: Scenario, cases: list[Case]) -> Plan:
+    """What all specimens share gets a round for each case."""
+    cases = list(filter(scenario.admits, cases))
+    for damages in [{"none"}, set(DAMAGES) - APART, {"unreadable"}]:
+        own = [case for case in cases if case.feature != SHARED and case.damage in damages]
+        yield from ((scenario, own[start : start + CASES_MAX]) for start in range(0, len(own), CASES_MAX))
+    yield from ((scenario, [case]) for case in cases if case.feature == SHARED)
+
+
+def full(scenarios: list[Scenario], cases: list[Case]) -> Plan:
+    for scenario in scenarios:
+        yield from batches(scenario, cases)
+
+
+def pairs(scenarios: list[Scenario], cases: list[Case]) -> Plan:
+    """Each case of a specimen meets each pair of values of a scenario. A case that needs its own round meets one scenario."""
+    yield from full(cover(scenarios, lambda it: itertools.combinations(enumerate(it), 2)), [it for it in cases if it.feature != SHARED])
+    for case in cases:
+        if case.feature == SHARED and (possible := [it for it in scenarios if it.admits(case)]):
+            yield random.choice(possible), [case]
+
+
+def sample(scenarios: list[Scenario], cases: list[Case]) -> Plan:
+    """Each entry of each specimen, and each damage to each part, once. Then all of the brick's own files but its identity, together."""
+    own = [case for case in cases if case.feature != SHARED and case.damage not in APART]
+    chosen = cover([case for case in own if case not in REGRESSIONS], lambda case: [case[:2], case[2:]])
+    for number, scenario in enumerate(scenarios):
+        yield from batches(scenario, chosen[number :: len(scenarios)] + [case for case in own if case in REGRESSIONS])
+    files = cover([case for case in cases if case.feature == SHARED and case.part == "data" and case.label != "brick"], lambda it: [it.label])
+    files += [case for case in cases if case == Case("small", "it", "inode", "unreadable")]
+    if files := list(filter(scenarios[0].admits, files)):
+        yield scenarios[0], files
+
+
+PLANS = {plan.__name__: plan for plan in [sample, pairs, full]}

@@ -1,0 +1,207 @@
+"""A round of damage to files: the brick's role, the moment, and the first use afterwards."""
+
+import itertools
+import re
+import signal
+import stat
+import time
+from collections import defaultdict
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Iterator, NamedTuple
+
+from checks import USES, Checks, Violation
+from damages import Target
+from model import Model
+from specimens import FEATURES
+from targets import SHARED, Listing, not_found, walk
+from testbed import ADMIN, BLOCK_BYTES, PEER, SYNC_SECONDS, VICTIM, Testbed, directory, image
+
+# "clean" and "dirty": while the brick runs, after and before a checkpoint.
+MOMENTS = {
+    "primary": ["clean", "dirty", "stopped", "power-cut", "takeover"],
+    "secondary": ["clean", "dirty", "stopped", "power-cut", "takeover"],
+    "survivor": ["dirty", "stopped", "power-cut", "mid-heal"],
+    "returning": ["stopped", "power-cut", "mid-heal"],
+}
+LEVELS = [5, 4]
+SEALED_LEVEL = 5
+
+
+class Case(NamedTuple):
+    feature: str
+    label: str
+    part: str
+    damage: str
+
+    @property
+    def target(self) -> str:
+        return f"{self.feature}:{self.label}:{self.part}"
+
+
+class Scenario(NamedTuple):
+    role: str
+    moment: str
+    use: str
+    copies: int
+    level: int
+
+    @property
+    def is_alone(self) -> bool:
+        return self.copies == 1 or self.role == "survivor"
+
+    def servers(self) -> list[str]:
+        # The store keeps its majority while a survivor's two peers are away.
+        third = PEER if self.role == "survivor" else ADMIN
+        return ([PEER, VICTIM, third] if self.role == "secondary" else [VICTIM, PEER, third])[: self.copies]
+
+    def admits(self, case: Case) -> bool:
+        if case.damage == "unreadable":
+            # The image is changed while it is unmounted.
+            return self.moment in ("stopped", "power-cut")
+        # Without seals or a second copy, only data can be verified.
+        return case.part == "data" or case.damage == "none" or self.level >= SEALED_LEVEL or not self.is_alone
+
+
+SCENARIOS = [
+    Scenario(role, moment, use, copies, level)
+    for role, moments in MOMENTS.items()
+    for moment, use, copies, level in itertools.product(moments, USES, [2, 3, 1], LEVELS)
+    if copies > 1 or (role == "primary" and moment != "takeover" and use != "heal")
+]
+
+
+def control(feature: str) -> str:
+    """The name of a specimen that is never damaged."""
+    return f"intact_{feature}"
+
+
+def owner_of(number: int, case: Case) -> str:
+    return SHARED if case.feature == SHARED else f"case{number:04}"
+
+
+class Round:
+    def __init__(self, program: str, work: Path, scenario: Scenario, features: dict[str, str]) -> None:
+        self.scenario, self.bed, self.model = scenario, Testbed(program, work, scenario.servers()), Model(work / "model", features)
+        self.unreadable: list[int] = []
+        self.bed.create("ext4", scenario.level)
+        # This leaves its attribute on the brick.
+        self.bed.volume("scrub", "--wait", check=scenario.copies > 1)
+        for _ in self.model.fill(self.bed):
+            self.earlier = self.model.labels.assign(self.walk())
+
+    def walk(self) -> Listing:
+        return walk(directory(self.bed.victim))
+
+    def targets(self) -> dict[tuple[str, str], Target]:
+        entries, links, deleted = self.model.labels.assign(listing := self.walk()), defaultdict(list), defaultdict(list)
+        for entry in listing.values():
+            links[entry.inode.st_ino].append(entry.path)
+        for entry in self.earlier.values():
+            if entry.gfid and stat.S_ISREG(entry.inode.st_mode) and not entry.path.exists():
+                deleted[entry.path.parent].append(entry)
+        found = {}
+        for (owner, label), entry in entries.items():
+            earlier, other = self.earlier.get((owner, label)), entries.get((control(self.model.features.get(owner, SHARED)), label))
+            found[owner, label] = Target(entry, links[entry.inode.st_ino], earlier, deleted[entry.path], other, self.unreadable.append)
+        return found
+
+    def take_role(self) -> None:
+        bed, (role, moment, *_) = self.bed, self.scenario
+        if role in ("survivor", "returning"):
+            self.model.replace_notes(bed, "old")
+        # Damage that undoes what a brick has not synced, or hits an open region of the only copy, looks like a power cut.
+        if self.scenario.is_alone:
+            bed.volume("set", "features.expiry-time", 1)
+            time.sleep(5)
+        elif moment == "power-cut":
+            time.sleep(2 * SYNC_SECONDS)
+        if role == "returning" and moment == "power-cut":
+            bed.cut_power(VICTIM)
+        elif role in ("survivor", "returning"):
+            bed.end(signal.SIGTERM, PEER if role == "survivor" else VICTIM)
+        bed.wait_until_in_sync()
+        assert (bed.brick_states().get(bed.victim) == "primary") == (role in ("primary", "survivor")), f"the brick is not the {role}"
+        if moment == "clean":
+            bed.wait_for_checkpoint()
+        elif role in ("survivor", "returning") or moment in ("power-cut", "takeover"):
+            self.model.replace_notes(bed, "new")
+
+    @contextmanager
+    def moment(self) -> Iterator[None]:
+        bed, (role, moment, *_) = self.bed, self.scenario
+        if moment == "mid-heal":
+            bed.spawn_server(returning := PEER if role == "survivor" else VICTIM)
+            brick = directory(bed.bricks(0)[bed.copies.index(returning)])
+            bed.wait_for("the heal to begin", lambda: any(brick.glob(".brickraft/far/*/new.note")), 0.005)
+            bed.send(signal.SIGSTOP, *bed.servers)
+            yield
+            bed.send(signal.SIGCONT, *bed.servers)
+        elif role == "returning":
+            yield
+            bed.boot(VICTIM)
+        elif moment == "stopped":
+            bed.volume("stop")
+            bed.detach(VICTIM)
+            bed.attach(VICTIM)
+            yield
+            bed.start_volume()
+        elif moment == "power-cut":
+            bed.cut_power(*(running := list(bed.servers)))
+            yield
+            bed.boot(*running)
+        else:
+            yield
+            if moment == "takeover":
+                bed.end(signal.SIGKILL, bed.copies[0])
+                bed.settle()
+                bed.boot(bed.copies[0])
+
+    def break_inode_checksums(self) -> None:
+        self.bed.detach(VICTIM)
+        for number in self.unreadable:
+            place = self.bed.run("debugfs", "-R", f"imap <{number}>", image(VICTIM))
+            block, offset = re.findall(r"block (\d+), offset (\w+)", place)[0]
+            with open(image(VICTIM), "r+b") as file:
+                # This overwrites the access time.
+                file.seek(int(block) * BLOCK_BYTES + int(offset, 16) + 8)
+                file.write(b"\1\2\3\4")
+        self.bed.attach(VICTIM)
+
+
+def survey(program: str, work: Path, level: int) -> Iterator[Case | Violation]:
+    """Yields the cases that a brick of this level offers."""
+    features = {name: feature for feature in FEATURES for name in [feature, control(feature)]}
+    run = Round(program, work, Scenario("primary", "dirty", "read", 2, level), features)
+    for (owner, label), target in sorted(run.targets().items()):
+        # The specimens' own directories are all alike.
+        if owner in (*FEATURES, SHARED) and (owner == "directory" or not re.fullmatch(r"far/top\.ID|index/.*/top\.dir", label)):
+            yield from (Case(owner, label, *action) for action in target.actions())
+    yield from (Case(feature, "it", "entry", "none") for feature in FEATURES)
+    for name in not_found(run.walk()):
+        if name != "trusted.brickraft.ck" or level < SEALED_LEVEL:
+            yield Violation(SHARED, "uncovered", f"FORMAT.md has {name}, which the workload does not create")
+
+
+def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]) -> Iterator[Case | Violation]:
+    """Also yields the cases that were applied: some targets do not exist at every moment."""
+    owners = {case: owner_of(number, case) for number, case in enumerate(cases)}
+    features = {owner: case.feature for case, owner in owners.items() if owner != SHARED}
+    intact = FEATURES if SHARED in owners.values() else [case.feature for case in cases if case.damage == "swap"]
+    run = Round(program, work, scenario, features | {control(feature): feature for feature in intact})
+    run.take_role()
+    # Two copies without seals can tie.
+    is_decidable = not scenario.is_alone and (scenario.level >= SEALED_LEVEL or scenario.copies > 2)
+    damaged = {owner for case, owner in owners.items() if case.damage != "none"}
+    checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=scenario.level >= SEALED_LEVEL)
+    with run.moment():
+        targets = run.targets()
+        for case, owner in owners.items():
+            if case.damage == "none":
+                yield case
+            elif (target := targets.get((owner, case.label))) and (case.part, case.damage) in target.actions():
+                target.apply(case.part, case.damage)
+                yield case
+        if run.unreadable:
+            run.break_inode_checksums()
+    yield from checks.run(scenario.use)
