@@ -15,7 +15,7 @@ use super::policy::Candidate;
 use super::search::Found;
 use super::slot::{Own, Slot};
 use super::whiteout::{keeping_times, leftovers, mark_layer_impure};
-use brickraft_vocabulary::fop::{Errno, FileKind, SetAttr};
+use brickraft_vocabulary::fop::{Errno, FileKind, RENAME_NOREPLACE, SetAttr};
 use brickraft_vocabulary::roam;
 use std::sync::Arc;
 use std::time::Instant;
@@ -48,10 +48,17 @@ impl Waits {
         }
     }
 
-    /// Puts it in its place. An unnamed one takes nobody else's: `EEXIST`.
-    fn end(&self, target: &Slot, own: &Own, dir: &Handle, name: &[u8]) -> Res<()> {
+    /// Puts it in its place. It takes nobody else's: `EEXIST`. A directory may replace an empty one.
+    fn end(&self, target: &Slot, own: &Own, dir: &Handle, name: &[u8], kind: FileKind) -> Res<()> {
         match self {
-            Self::InWork(temp) => target.branch.rename(&own.work, temp, dir, name, 0),
+            Self::InWork(temp) => {
+                let rename = |flags| target.branch.rename(&own.work, temp, dir, name, flags);
+                match rename(if kind == FileKind::Dir { 0 } else { RENAME_NOREPLACE }) {
+                    // NFS takes no flags.
+                    Err(Errno::EINVAL) => rename(0),
+                    result => result,
+                }
+            }
             Self::Unnamed(handle) => target.branch.link(At::Open(handle), dir, name),
         }
     }
@@ -135,7 +142,7 @@ impl Union {
         if becomes_top {
             mark_layer_impure(place)?;
         }
-        let placed = keeping_times(slot, &place.dir, || copy.waits.end(slot, &own, &place.dir, name));
+        let placed = keeping_times(slot, &place.dir, || copy.waits.end(slot, &own, &place.dir, name, stat.kind));
         if let Err(e) = placed {
             copy.waits.discard(slot, &own);
             return Err(e);
@@ -241,6 +248,13 @@ impl Union {
         let mut dir = parent.dir_mut()?;
         let current = if dir.dead { Found::Nothing(None) } else { self.search(&dir.layers, dir.limit, name)? };
         if !matches!(&current, Found::File(f) if f.stat.id == lower.id) {
+            // Another union has copied it up first. Changes to a nameless copy would be lost without an error.
+            if let Found::File(f) = &current
+                && node.names().iter().any(|(p, n)| p.ino == parent.ino && n == name)
+                && self.numbers.carried(&*f.slot.branch, f.spot.at(), f.stat.ino, f.stat.id)?.is_some()
+            {
+                return Err(Errno::ESTALE);
+            }
             node.drop_name(parent, name);
             return Ok(false);
         }
@@ -249,7 +263,7 @@ impl Union {
         let own = target.own()?;
         let mut file = node.file_mut()?;
         let record = self.make_record(target, copy.waits.at(&own), node.ino, lower)?;
-        if let Err(e) = keeping_times(target, &place, || copy.waits.end(target, &own, &place, name)) {
+        if let Err(e) = keeping_times(target, &place, || copy.waits.end(target, &own, &place, name, lower.kind)) {
             if let Some(record) = &record {
                 self.drop_record(target, record);
             }

@@ -4,7 +4,7 @@
 use super::Res;
 use super::branch::{At, Handle, Open, Stat};
 use super::core::Union;
-use super::lazy::{self, Lazy};
+use super::lazy::Lazy;
 use super::names::{OPAQUE, XATTR_DEVICE, XATTR_IMPURE, XATTR_NUMBER, XATTR_REDIRECT, is_private, overlay_word, whiteout};
 use super::node::{Layer, Marks, Spot};
 use super::numbers;
@@ -202,7 +202,7 @@ impl Union {
         let spot = Spot::Name(layer.dir.clone(), name.into());
         // One that somebody moved into a directory that looks as if nothing was copied up into it.
         let moved = || -> Res<bool> {
-            let ask = !layer.marks.impure && lazy::may_lack_data(&stat);
+            let ask = !layer.marks.impure && self.lazy.may_lack_data(slot, &stat);
             Ok(ask && self.numbers.carried(&*slot.branch, at, stat.ino, stat.id)?.is_some_and(|c| c.lazily))
         };
         let lazy = if carried.is_some_and(|c| c.lazily) || moved()? { self.lazy_of(slot, at, &stat)? } else { None };

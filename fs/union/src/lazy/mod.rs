@@ -32,7 +32,7 @@
 //! - Bits are kept in memory and go to the disk in batches after the data, so a write costs no sync. A bit that is lost
 //!   shows the lower file, which is what was synced last.
 //! - The number that a copied-up file carries says that there may be a mark, so a lookup of any other costs no call more;
-//!   reads and writes of all others have one branch more. The exception is sparse files of 1 MiB and more in directories
+//!   reads and writes of all others have one branch more. The exception is files that are sparse or reach `lazy-cpup`, in directories
 //!   that are not impure: somebody may have moved them there.
 //! - A bitmap does not outlive its file, since both the making and the removal hold the file by a second name in the work
 //!   directory, where the sweep finds it. Where it does all the same (a full disk, or somebody removes the file in its
@@ -76,8 +76,6 @@ const PENDING_BLOCKS_MAX: u64 = 4096;
 const DIRTY_FILES_MAX: usize = 128;
 /// The most blocks that a file is cut into: its bitmap has 16 MiB. Of larger files the blocks are larger.
 const BLOCKS_MAX: u64 = 1 << 27;
-/// Sparse files of this size are asked for a mark where no others are.
-const ASKED_BYTES_MIN: u64 = 1 << 20;
 /// Bytes of one step when a block is filled.
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
@@ -329,11 +327,12 @@ impl LazyFiles {
     pub(super) fn close_lowers(&self) {
         lock(&self.lowers).clear();
     }
-}
 
-/// Whether a file is so large, and takes so little space, that it may well be a lazy copy. Few others are.
-pub(super) fn may_lack_data(stat: &Stat) -> bool {
-    stat.kind == FileKind::File && stat.size >= ASKED_BYTES_MIN && stat.blocks.saturating_mul(512) < stat.size
+    /// Whether a file may be a lazy copy. Its attributes can take as much space as it lacks, so not each one looks sparse.
+    pub(super) fn may_lack_data(&self, slot: &Slot, stat: &Stat) -> bool {
+        let is_eligible = || stat.size >= self.bytes_min.load(Ordering::Acquire) && slot.writable();
+        stat.kind == FileKind::File && (stat.blocks.saturating_mul(512) < stat.size || is_eligible())
+    }
 }
 
 impl Union {

@@ -398,3 +398,16 @@ fn hard_linked_lower_files_are_copied_whole_and_links_of_copies_share_it() {
     assert_eq!(d.on_disk(), (vec![], vec![]));
     assert_eq!(content(&union, ino).unwrap()[..17], [b"2", &text(17)[1..]].concat(), "it is still open");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_small_copy_that_was_moved_in_its_branch_shows_no_zeros() {
+    let d = dirs();
+    let union = d.union();
+    union.write(walk(&union, "d/f").unwrap(), 0, b"a", false).unwrap();
+    union.close();
+    fs::create_dir(d.upper.join("plain")).unwrap();
+    fs::rename(d.upper.join("d/f"), d.upper.join("plain/f")).unwrap();
+    let union = d.union();
+    assert_eq!(content(&union, walk(&union, "plain/f").unwrap()).unwrap(), text(100));
+}

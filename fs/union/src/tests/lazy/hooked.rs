@@ -12,6 +12,7 @@ pub(crate) enum Call<'a> {
     GetXattr(&'a [u8]),
     SetXattr(&'a [u8], usize),
     Link,
+    Rename,
     /// Offset and length.
     Write(u64, usize),
     /// After it was done.
@@ -106,6 +107,7 @@ impl Branch for Hooked {
     }
 
     fn rename(&self, dir: &Handle, name: &[u8], new_dir: &Handle, new_name: &[u8], flags: u32) -> Res<()> {
+        self.call(Call::Rename)?;
         self.inner.rename(dir, name, new_dir, new_name, flags)
     }
 

@@ -75,3 +75,24 @@ fn threads_lose_nothing_of_each_other_s() {
         assert_eq!(on_disk(&*cut), (vec![], vec![]), "run {run}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn the_later_of_two_simultaneous_copy_ups_fails_and_replaces_nothing() {
+    use super::hooked::{Call, Hooked};
+    for len in [0, 10, 100] {
+        let (shared, lower) = (tempfile::tempdir().unwrap(), Arc::new(SimBranch::new(2)));
+        crate::tests::put(&*lower, "/f", FileKind::File, &text(len));
+        let hooked = Hooked::new(Arc::new(crate::branch::LocalBranch::open(shared.path()).unwrap()));
+        let open = |upper| Union::open(lazily(vec![upper, sim_branch("lower", &lower, Perm::RO)])).unwrap();
+        let (first, second) = (open(dir_branch(shared.path(), Perm::RW)), open(hooked.config("upper", Perm::RW)));
+        let write = |union: &Union, offset, data: &[u8]| {
+            let ino = walk(union, "f")?;
+            union.write(ino, offset, data, false).and_then(|_| union.fsync(ino, false))
+        };
+        hooked.once(|call| matches!(call, Call::Rename | Call::Link), move || write(&first, 0, b"1"));
+        assert_eq!(write(&second, 1, b"2"), Err(Errno::ESTALE), "{len} bytes");
+        write(&second, 1, b"2").unwrap();
+        assert_eq!(content(&second, walk(&second, "f").unwrap()).unwrap()[..2], *b"12", "{len} bytes");
+    }
+}
