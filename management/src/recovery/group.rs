@@ -45,6 +45,12 @@ impl<'a> Group<'a> {
         self.current().is_some_and(|config| [disk.held, disk.offered].iter().any(|incarnation| config.holds(disk.brick, *incarnation)))
     }
 
+    /// Whether `disk` may have served without `source`, and has no history to disprove it. A lost history is unknown, not old.
+    fn may_hide_changes(&self, disk: &Examined, source: &Examined) -> bool {
+        let is_unknown = disk.history.last().is_none() && !disk.history.is_healing() && source.history.last().is_some();
+        is_unknown && (self.current().is_none() || self.is_complete(disk))
+    }
+
     /// `None`: there is no copy, or the copies have diverged and none was chosen.
     pub fn decide(&self) -> Option<Decision<'a>> {
         let covers_all = |c: &&Candidate<'_>| self.candidates.iter().all(|other| c.disk.history.covers(&other.disk.history));
@@ -116,6 +122,13 @@ impl<'a> Group<'a> {
         if decision.complete {
             return losses;
         }
+        losses.extend(self.candidates.iter().filter(|c| self.may_hide_changes(c.disk, disk)).map(|c| {
+            format!(
+                "the history of {0} is missing or damaged, so it may have synced changes that {name} lacks. They would be overwritten; to \
+                 keep them, add `source-brick {0}`",
+                c.name
+            )
+        }));
         let later = disk.history.changed_at().map_or_else(|| "later changes".into(), |at| format!("changes after {}", utc(at)));
         let is_stale = self.current().is_some() && !self.candidates.iter().any(|c| self.is_complete(c.disk));
         if is_stale {

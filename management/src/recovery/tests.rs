@@ -92,6 +92,20 @@ fn an_outdated_copy_can_be_promoted_when_the_newer_one_is_lost() {
 }
 
 #[test]
+fn a_brick_that_lost_its_history_is_not_overwritten_without_force() {
+    let mut view = store(&[&[1, 2]]);
+    let found = [with(disk(1, &view, 6, &[]), |disk| disk.outdated = true), disk(2, &view, 6, &[(1, 9)])];
+    let both = view.group("v", 0).expect("a group").clone();
+    put(&mut view, &group_key("v", 0), &both.without(&[2]));
+    for records in [&view, &ClusterView::default()] {
+        let losses = plan("v", records, &found).expect("a plan").report.losses;
+        assert!(losses.concat().contains("source-brick h1:/b"), "{losses:?}");
+    }
+    put(&mut view, &group_key("v", 0), &both.without(&[1]));
+    assert!(plan("v", &view, &found).expect("a plan").report.losses.is_empty(), "the records show that it is stale");
+}
+
+#[test]
 fn the_newest_copy_wins_whatever_the_store_says() {
     let (view, none) = (store(&[&[1, 2]]), ClusterView::default());
     let found = [disk(1, &view, 5, &[(1, 9)]), disk(2, &view, 8, &[(1, 9), (2, 3)])];
