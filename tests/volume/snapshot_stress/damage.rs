@@ -1,9 +1,11 @@
 //! What only the primary's disk has lost is never saved into a snapshot.
 
-use super::{MIB, assert_content, content, create, start_volume, write_durably};
+use super::{MIB, assert_content, content, create, delete, start_volume, write_durably};
+use crate::bad_copies::rot;
 use crate::lab::{HEAL, Lab};
 use crate::support::{command, run, wait_for};
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// The directories of the primaries, once all bricks are in sync.
@@ -72,5 +74,37 @@ fn lost_records_are_not_saved_again_from_the_live_state() {
         assert_eq!(shell(&mnt, "cat .snaps/before/file .snaps/before/name"), "old\nold\n", "{lost}");
         host.ok(&["volume", "snapshot", "delete", "all"]);
         wait_for("the trim", HEAL, || shell(&versions, "ls -I snapshots").is_empty().then_some(()));
+    }
+}
+
+#[test]
+fn a_block_without_a_good_copy_can_be_overwritten_and_stays_an_error_in_snapshots() {
+    for copies in [1, 2] {
+        let (mut lab, data) = (Lab::of(2), content(0, 300_000));
+        start_volume(&mut lab, 1, copies);
+        let host = &lab.hosts[0];
+        let mnt = host.mount("h1", "rep", "mnt");
+        write_durably(&mnt.join("file"), 0, &data).expect("write");
+        create(host, "older", "rep");
+        write_durably(&mnt.join("file"), 200_000, b"changed").expect("write");
+        create(host, "newer", "rep");
+        let bricks: Vec<_> = lab.hosts[..copies].iter().map(|host| host.path(host.brick("g0"))).collect();
+        bricks.iter().for_each(|brick| rot(&brick.join("file"), 5000));
+        File::create(mnt.join("file")).and_then(|file| file.sync_all()).expect("truncate");
+        let check = |snapshot: &str| {
+            let (file, mut page) = (File::open(mnt.join(".snaps").join(snapshot).join("file")).expect("open"), [0; 4096]);
+            let error = file.read_exact_at(&mut page, 4096).expect_err("lost data was served");
+            assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
+            assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(4096)), Ok(4096), "a copy would skip it");
+            for offset in [0, 8192, 65_536] {
+                file.read_exact_at(&mut page, offset as u64).expect("the pages beside it were saved");
+                assert!(page == data[offset..][..4096]);
+            }
+        };
+        check("newer");
+        delete(host, "newer");
+        let maps = || run(command(["sh", "-c", "find .brickraft/far -name '*.map' || true"]).current_dir(&bricks[0])).lines().count();
+        wait_for("the merge", HEAL, || (maps() == 1).then_some(()));
+        check("older");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::history::{Content, History};
 use super::job::{Job, Request};
-use super::map::BlockMap;
+use super::map::{BlockMap, LOSS_BYTES};
 use super::save::version_label;
 use super::{Res, error};
 use brickraft_driver::mutation::SnapshotMutation;
@@ -35,6 +35,19 @@ fn nonzero_parts(data: &[u8]) -> Vec<Range<usize>> {
         parts.push(first..start + page.len());
     }
     parts
+}
+
+/// Reads what is left of a damaged range, and adds the offsets of the rest to `lost`. That is filled with ones, since a reader skips a
+/// hole without getting the error.
+async fn salvage(source: &mut Content<'_>, range: Range<u64>, lost: &mut Vec<u64>) -> Res<Bytes> {
+    let mut data = vec![0xff; (range.end - range.start) as usize];
+    for (offset, unit) in range.step_by(LOSS_BYTES as usize).zip(data.chunks_mut(LOSS_BYTES as usize)) {
+        match source.read_unless_lost(offset..offset + unit.len() as u64).await? {
+            Some(good) => unit.copy_from_slice(&good),
+            None => lost.push(offset),
+        }
+    }
+    Ok(data.into())
 }
 
 /// The caller holds the object's lock, and the version has its record.
@@ -77,7 +90,7 @@ impl<'a> BlockWriter<'a> {
     }
 
     async fn copy(&mut self, blocks: &[u64]) -> Res {
-        let (mut batch, size) = (Vec::new(), self.object.attr.size);
+        let (mut batch, mut lost, size) = (Vec::new(), Vec::new(), self.object.attr.size);
         let mut source = Content::open(History { job: self.job, gfid: self.version.gfid }, self.version.cut).await?;
         let gfid = match self.job.find(self.version.dir(), self.version.name(Part::Data)).await? {
             Some(gfid) => gfid,
@@ -90,7 +103,11 @@ impl<'a> BlockWriter<'a> {
             batch.push((Fop::SetAttr { gfid, set: SetAttr { size: Some(size), ..SetAttr::default() } }, Bytes::new()));
         }
         for range in runs(blocks, PAYLOAD_BYTES_MAX / BLOCK_BYTES as usize) {
-            let data = source.read(range.start..range.end.min(size)).await?;
+            let range = range.start..range.end.min(size);
+            let data = match source.read_unless_lost(range.clone()).await? {
+                Some(data) => data,
+                None => Box::pin(salvage(&mut source, range.clone(), &mut lost)).await?,
+            };
             for part in nonzero_parts(&data) {
                 batch.push((Fop::Write { gfid, offset: range.start + part.start as u64 }, data.slice(part)));
             }
@@ -98,7 +115,16 @@ impl<'a> BlockWriter<'a> {
                 self.job.change(std::mem::take(&mut batch)).await?;
             }
         }
-        self.sync(batch, gfid).await
+        self.sync(batch, gfid).await?;
+        for &offset in &lost {
+            self.map.set_lost(offset).await?;
+        }
+        if !lost.is_empty() {
+            self.commit().await?;
+            let Version { gfid, cut } = self.version;
+            tracing::warn!(%gfid, cut = cut.0, pages = lost.len(), "data without a good copy was not saved; snapshots give EIO there");
+        }
+        Ok(())
     }
 
     async fn commit(&mut self) -> Res {

@@ -191,7 +191,16 @@ impl<'a> Content<'a> {
 
     /// `range` lies within the size at the cut, and fits into one request.
     pub async fn read(&mut self, range: Range<u64>) -> Res<Bytes> {
-        let job = self.history.job;
+        self.read_unless_lost(range).await?.ok_or(error(Errno::EIO))
+    }
+
+    /// `None`: a part of the range is lost for good. Errors may pass.
+    pub async fn read_unless_lost(&mut self, range: Range<u64>) -> Res<Option<Bytes>> {
+        let History { job, gfid } = self.history;
+        let unless_lost = |file, read: Res<Bytes>| match read {
+            Err(e) if e == error(Errno::EIO) && job.view(|view| Ok(view.may_record_loss(file)))? => Ok(None),
+            read => read.map(Some),
+        };
         let (mut blocks, mut floor, mut parts) = (blocks_of(range.start, range.end).collect::<Vec<_>>(), range.end, Vec::new());
         let clip = |run: Range<u64>, floor: u64| Some(run.start.max(range.start)..run.end.min(floor)).filter(|run| !run.is_empty());
         for (index, &(version, size)) in self.versions.iter().enumerate() {
@@ -206,22 +215,28 @@ impl<'a> Content<'a> {
                 if self.maps[index].has(block).await? { &mut saved } else { &mut blocks }.push(block);
             }
             for run in runs(&saved, usize::MAX).filter_map(|run| clip(run, floor.min(size))) {
+                if self.maps[index].has_loss(&run).await? {
+                    return Ok(None);
+                }
                 let file = job.find(version.dir(), version.name(Part::Data)).await?.ok_or(error(Errno::EIO))?;
-                let data = Some(job.read(file, run.clone()).await?).filter(|data| data.len() as u64 == run.end - run.start);
+                let Some(data) = unless_lost(file, job.read(file, run.clone()).await)? else { return Ok(None) };
+                let data = Some(data).filter(|data| data.len() as u64 == run.end - run.start);
                 parts.push((run.start, data.ok_or(error(Errno::EIO))?));
             }
             floor = floor.min(self.maps[index].floor);
         }
         for run in runs(&blocks, usize::MAX).filter_map(|run| clip(run, floor)) {
-            parts.push((run.start, except(Errno::ENOENT, self.read_live(run).await)?.ok_or(error(Errno::EIO))?));
+            let read = unless_lost(gfid, self.read_live(run.clone()).await);
+            let Some(data) = except(Errno::ENOENT, read)?.ok_or(error(Errno::EIO))? else { return Ok(None) };
+            parts.push((run.start, data));
         }
         let len = (range.end - range.start) as usize;
         if let Some((_, whole)) = parts.pop_if(|(_, data)| data.len() == len) {
-            return Ok(whole);
+            return Ok(Some(whole));
         }
         let mut all = vec![0; len];
         parts.iter().for_each(|(offset, data)| all[(offset - range.start) as usize..][..data.len()].copy_from_slice(data));
-        Ok(all.into())
+        Ok(Some(all.into()))
     }
 
     /// The core leaves a short chunk to the mount, which cannot notice it once it is padded. An open repairs it, or fails.

@@ -1,14 +1,18 @@
 //! Which blocks of a file a version has. Holes cannot tell that, because a heal turns zeros into holes.
 //!
 //! The map is a sparse file of little-endian words. The first is the complement of the *floor*, and the others have a bit for each block.
+//! The words after those have a bit for each 4 KiB of the file that was *lost*: it had no good copy when its block was saved.
 //! Bits are only ever set, so any mixture of old and new sectors is true.
 
 use super::Res;
 use super::job::{Job, Request};
 use brickraft_vocabulary::fop::{Fop, Gfid, SEEK_DATA};
-use brickraft_vocabulary::snapshot::layout::{Part, Version};
+use brickraft_vocabulary::snapshot::layout::{BLOCK_BYTES, Part, Version};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
+/// The unit in which data is recorded as lost.
+pub(super) const LOSS_BYTES: u64 = brickraft_vocabulary::checksum::BLOCK_BYTES;
 const PAGE_BYTES: u64 = 4096;
 const PAGE_WORDS: u64 = PAGE_BYTES / 8;
 
@@ -17,6 +21,8 @@ pub(super) struct BlockMap<'a> {
     pub file: Option<Gfid>,
     /// From this offset on, what the version has no block for was zeros. It is at most the version's size.
     pub floor: u64,
+    /// Where the bits of saved blocks end, and those of lost data begin.
+    first_loss_bit: u64,
     pages: BTreeMap<u64, Vec<u64>>,
     dirty: BTreeSet<u64>,
 }
@@ -30,7 +36,8 @@ const fn place(block: u64) -> (u64, usize) {
 impl<'a> BlockMap<'a> {
     pub async fn open(job: &'a Job, version: Version, size: u64) -> Res<Self> {
         let file = job.find(version.dir(), version.name(Part::Map)).await?;
-        let mut map = Self { job, file, floor: size, pages: BTreeMap::new(), dirty: BTreeSet::new() };
+        let first_loss_bit = size.div_ceil(BLOCK_BYTES).next_multiple_of(64);
+        let mut map = Self { job, file, floor: size, first_loss_bit, pages: BTreeMap::new(), dirty: BTreeSet::new() };
         map.floor = size.min(!map.page(0).await?[0]);
         Ok(map)
     }
@@ -45,14 +52,33 @@ impl<'a> BlockMap<'a> {
     }
 
     pub async fn has(&mut self, block: u64) -> Res<bool> {
-        let (page, word) = place(block);
-        Ok(self.page(page).await?[word] >> (block % 64) & 1 == 1)
+        Ok(block < self.first_loss_bit && self.bit(block).await?)
+    }
+
+    async fn bit(&mut self, number: u64) -> Res<bool> {
+        let (page, word) = place(number);
+        Ok(self.page(page).await?[word] >> (number % 64) & 1 == 1)
+    }
+
+    /// Whether any of these bytes of saved blocks is lost.
+    pub async fn has_loss(&mut self, bytes: &Range<u64>) -> Res<bool> {
+        for unit in bytes.start / LOSS_BYTES..bytes.end.div_ceil(LOSS_BYTES) {
+            if self.bit(self.first_loss_bit + unit).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// This must be durable before the bit of the block at `offset` is written.
+    pub async fn set_lost(&mut self, offset: u64) -> Res {
+        self.set(self.first_loss_bit + offset / LOSS_BYTES).await
     }
 
     /// Up to `max` of its blocks from `block` on.
     pub async fn blocks_from(&mut self, mut block: u64, max: usize) -> Res<Vec<u64>> {
         let mut found = Vec::new();
-        while let Some(file) = self.file.filter(|_| found.len() < max)
+        while let Some(file) = self.file.filter(|_| found.len() < max && block < self.first_loss_bit)
             && let Some(offset) = self.job.seek(file, place(block).0 * PAGE_BYTES, SEEK_DATA).await?
         {
             let first_word = offset / PAGE_BYTES * PAGE_WORDS;
@@ -63,6 +89,7 @@ impl<'a> BlockMap<'a> {
             }
             block = (first_word + PAGE_WORDS - 1) * 64;
         }
+        found.retain(|block| *block < self.first_loss_bit);
         found.truncate(max);
         Ok(found)
     }
@@ -70,7 +97,8 @@ impl<'a> BlockMap<'a> {
     /// The words of bits that were loaded and are not zero, by their number.
     pub fn words(&self) -> impl Iterator<Item = (u64, u64)> {
         let all = self.pages.iter().flat_map(|(page, words)| (page * PAGE_WORDS..).zip(words));
-        all.filter(|(number, word)| *number > 0 && **word != 0).map(|(number, word)| (number - 1, *word))
+        all.filter(|(number, word)| (1..=self.first_loss_bit / 64).contains(number) && **word != 0)
+            .map(|(number, word)| (number - 1, *word))
     }
 
     pub async fn set(&mut self, block: u64) -> Res {

@@ -8,6 +8,7 @@ use crate::replica::protocol::{primary::Primary, sessions::Known};
 use crate::replica::{Cx, changes};
 use brickraft_vocabulary::fop::{Bucket, Errno, Fop, FopResult, Gfid};
 use brickraft_vocabulary::gate::Gate;
+use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::project::ProjectId;
 use brickraft_vocabulary::snapshot::layout::revived_by;
 use brickraft_vocabulary::snapshot::{Cut, Label};
@@ -127,6 +128,15 @@ impl SnapshotView<'_> {
     /// Whether a file's size differs from the one in its checksums.
     pub fn has_wrong_size(&mut self, gfid: Gfid) -> bool {
         self.cx.checksums.has_wrong_size(&mut self.cx.store, gfid, &Fop::Open { gfid, flags: 0 })
+    }
+
+    /// Whether a version may record a file's unreadable pages as lost: it has bad blocks that no member of the group can supply.
+    /// Programs below format level 5 would ignore that record.
+    #[must_use]
+    pub fn may_record_loss(&self, gfid: Gfid) -> bool {
+        let (group, suspects) = (&self.cx.group, &self.cx.checksums.suspects);
+        let is_lost = suspects.is_lost(gfid) || (group.members.len() == 1 && suspects.damaged_files().contains(&gfid));
+        is_lost && group.in_sync.len() == group.members.len() && self.cx.format_level >= FormatLevel::V5
     }
 
     /// Whether `project` lies within one of the projects `scope`.
