@@ -91,7 +91,7 @@ fn what_waits_for_a_brick_is_told_everywhere() {
     let mut plain = Daemon::spawn(lab.hosts[2].command(["sh", "-c", &line]), &lab.hosts[2].dir.join("plain.log"));
     plain.wait_line(&format!("heal rep: waiting for {}", lab.hosts[away].brick_name("brick")), HEAL);
     wait_for("a bar", HEAL, || bar.log().contains("] waiting for h").then_some(()));
-    assert!(!lab.hosts[2].output(&["volume", "scrub", "rep", "--wait"]).status.success(), "there is no copy to compare with");
+    assert!(!lab.hosts[2].output(&["volume", "scrub", "rep", "--wait"]).status.success(), "one copy was not scrubbed");
     lab.hosts[away].start();
     for waits in [&mut bar, &mut plain] {
         assert!(waits.ended_well(HEAL) && waits.log().matches("Status: in sync").count() == 2, "{}", waits.log());

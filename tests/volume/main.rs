@@ -5,6 +5,7 @@ mod access;
 mod adopt;
 mod bad_copies;
 mod bricks;
+mod clean_stop;
 mod coherence;
 mod crowd;
 mod cuts;

@@ -6,14 +6,11 @@ use crate::Context_;
 use crate::mistyped::did_you_mean;
 use crate::print::table;
 use crate::progress::Reading;
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail};
 use brickraft_fs::replica::{BrickId, Conflict, GroupInfo, HealInfo};
 use brickraft_management::protocol::{Ask, HealReport, VolumeStatusReport};
 use serde_json::Value;
 use std::time::Duration;
-
-/// The state of a brick that is being compared.
-const SCRUB: &str = "scrub";
 
 pub(super) fn status(c: &Context_, name: Option<&String>) -> Result<()> {
     let volumes: Vec<VolumeStatusReport> = c.ask(&Ask::VolumeStatus { name: name.cloned() }).map_err(|e| anyhow!("volume status: {e}"))?;
@@ -30,14 +27,9 @@ pub(super) fn scrub(c: &Context_, name: &str, wait: bool) -> Result<()> {
     let report: HealReport =
         c.ask(&Ask::VolumeScrub { name: name.to_owned() }).map_err(|e| anyhow!("volume scrub: {name}: failed: {e}"))?;
     if wait {
-        let began = report.groups.iter().all(|g| g.heals.iter().any(|h| h.state == SCRUB));
-        ensure!(
-            began,
-            "volume scrub: {name}: failed: a replica group has fewer than two bricks in sync, or is being healed: brickraft volume \
-             heal {name} info"
-        );
-        return follow(c, SCRUB, report);
+        return super::scrub::wait(c, &report);
     }
+    super::scrub::check_started(&report)?;
     c.print.show(&report, |r| {
         format!("volume scrub: {name}: success: `brickraft volume heal {name} info` shows the progress\n{}", heal_text(r))
     });
@@ -67,7 +59,7 @@ pub(super) fn heal(c: &Context_, name: &str, words: &[String], wait: bool) -> Re
     };
     let report: HealReport = c.ask(&ask).map_err(|e| anyhow!("volume heal: {name}: failed: {e}"))?;
     if wait {
-        return follow(c, "heal", report);
+        return follow(c, report);
     }
     c.print.show(&report, |r| match ask {
         Ask::VolumeHealInfo { .. } => match words[..] {
@@ -98,8 +90,8 @@ fn diverged(c: &Context_, name: &str) -> Result<()> {
 }
 
 /// Stays until all copies are in sync and none is being compared, and shows them then.
-fn follow(c: &Context_, verb: &str, report: HealReport) -> Result<()> {
-    let (what, ask) = (format!("{verb} {}", report.name), Ask::VolumeHealInfo { name: report.name.clone() });
+fn follow(c: &Context_, report: HealReport) -> Result<()> {
+    let (what, ask) = (format!("heal {}", report.name), Ask::VolumeHealInfo { name: report.name.clone() });
     c.print.show(&until_over(c, &what, (&ask, report), unfinished)?, heal_text);
     Ok(())
 }
@@ -111,9 +103,13 @@ fn unfinished(r: &HealReport) -> Option<Reading> {
     let Some(heal) = last.heals.first().filter(|_| last.connected) else {
         return Some(Reading { note: format!("waiting for {}", last.name), ..Reading::default() });
     };
+    Some(reading(&last.name, heal))
+}
+
+pub(super) fn reading(brick: &str, heal: &HealInfo) -> Reading {
     let (done, left) = heal.done_and_left();
-    let (elapsed, note) = (Some(Duration::from_micros(heal.elapsed_us)), format!("{}: {}", last.name, heal.state));
-    Some(Reading { done, total: Some(done + left), bytes: heal.bytes, elapsed, note })
+    let (elapsed, note) = (Some(Duration::from_micros(heal.elapsed_us)), format!("{brick}: {}", heal.state));
+    Reading { done, total: Some(done + left), bytes: heal.bytes, elapsed, note }
 }
 
 fn status_text(v: &VolumeStatusReport) -> String {
@@ -166,18 +162,21 @@ impl Seen<'_> {
     }
 }
 
+pub(super) fn brick_name(r: &HealReport, id: BrickId) -> String {
+    r.bricks.iter().find(|b| b.id == id).map_or_else(|| format!("{id:016x}"), |b| b.name.clone())
+}
+
 fn bricks(r: &HealReport) -> Vec<Seen<'_>> {
-    let name = |id| r.bricks.iter().find(|b| b.id == id).map_or_else(|| format!("{id:016x}"), |b| b.name.clone());
     let of = |g: &'_ GroupInfo, brick: BrickId| (g.config.in_sync.contains(&brick), !g.away.contains(&brick));
     let each = r.groups.iter().flat_map(|g| g.config.members.iter().map(move |brick| (g, *brick)));
     let seen = each.map(|(g, brick)| {
         let (in_sync, connected) = of(g, brick);
-        Seen { name: name(brick), in_sync, connected, heals: g.heals.iter().filter(|h| h.brick == brick).collect() }
+        Seen { name: brick_name(r, brick), in_sync, connected, heals: g.heals.iter().filter(|h| h.brick == brick).collect() }
     });
     seen.collect()
 }
 
-fn heal_text(r: &HealReport) -> String {
+pub(super) fn heal_text(r: &HealReport) -> String {
     let mut text = String::new();
     for b in bricks(r) {
         text.push_str(&format!("Brick {}\n", b.name));

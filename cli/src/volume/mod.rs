@@ -10,6 +10,7 @@ mod profile;
 mod quota;
 mod rebalance;
 mod recover;
+mod scrub;
 pub(crate) mod snapshot;
 mod top;
 mod upgrade;

@@ -33,6 +33,10 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an operation of the server's own may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the brick of a stopped volume may take to sync its disk.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Between two checks whether it has.
+const SHUTDOWN_PAUSE: Duration = Duration::from_millis(5);
 /// How often expired leases are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -206,6 +210,20 @@ impl BrickServer {
             if let Sink::Pipeline(collector) = sink {
                 collector.fail(ReplicaError::Busy);
             }
+        }
+    }
+
+    /// Closes the brick at once, and then makes its state durable, so that its next start is no crash recovery. It stays in its group.
+    pub async fn shut_down(&self) {
+        let Some(mut core) = self.open.take().map(|open| open.core) else { return };
+        self.close();
+        let synced = async {
+            while !core.poll_shutdown() {
+                task::sleep(SHUTDOWN_PAUSE).await;
+            }
+        };
+        if task::timeout(SHUTDOWN_TIMEOUT, synced).await.is_err() {
+            tracing::warn!("a brick could not sync its disk before it stopped; it will start as after a crash");
         }
     }
 

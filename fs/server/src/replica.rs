@@ -102,6 +102,9 @@ pub trait Core: ProjectControl {
     fn prepare_close(&mut self) -> bool {
         false
     }
+    fn poll_shutdown(&mut self) -> bool {
+        true
+    }
     fn set_sync_interval(&mut self, _interval: Option<Duration>) {}
     fn set_lock_expiry(&mut self, _expiry: Duration, _awaits_mounts: bool) {}
     #[doc(hidden)]
@@ -201,6 +204,10 @@ impl<S: Disk + Files> Core for ReplicaCore<S> {
     fn prepare_close(&mut self) -> bool {
         Self::prepare_close(self);
         true
+    }
+
+    fn poll_shutdown(&mut self) -> bool {
+        Self::poll_shutdown(self)
     }
 
     fn set_format_level(&mut self, level: FormatLevel) {

@@ -26,6 +26,8 @@ pub enum Pass {
     Patrol,
     /// The comparison of its group's bricks.
     Scrub,
+    /// No position, but the number of bad blocks that all passes and reads have found.
+    ErrorCount,
 }
 
 /// The primitives. Errors are `ENOENT` where the object or the parent is not there, `EIO` where the disk fails.

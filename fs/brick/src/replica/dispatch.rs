@@ -12,6 +12,7 @@ use super::verify::{
     blocks::{report_suspects, send_recent_regions},
     integrity::Integrity,
     regions::RegionCloser,
+    scrub_outcome::ScrubOutcome,
 };
 use super::{AdminRequest, BrickId, Cx, GroupConfig, GroupInfo, Identity, PeerMsg, ReplicaError, ReplicaEvent, ReplicaOutput, Role};
 use crate::checksums::{
@@ -73,6 +74,7 @@ pub struct Dispatcher {
     pub local: LocalCopy,
     checkpoints: LocalCheckpoints,
     pub regions: RegionCloser,
+    scrub_outcome: ScrubOutcome,
     heal_server: HealServer,
     limits: MemberLimits,
     proposer: Proposer,
@@ -88,12 +90,13 @@ impl Dispatcher {
             limits: MemberLimits::load(cx.brick, &mut cx.store),
             local: LocalCopy {
                 lineage: Lineage::new(&cx.store.history()),
-                integrity: Integrity::new(seed),
+                integrity: Integrity::new(cx, seed),
                 sync: PeriodicSync::default(),
                 accounts: Accounts::load(cx),
             },
             checkpoints: LocalCheckpoints::default(),
             regions: RegionCloser::default(),
+            scrub_outcome: ScrubOutcome::default(),
             heal_server: HealServer::default(),
             proposer: Proposer::default(),
             ticked: Time(0),
@@ -446,7 +449,7 @@ impl Dispatcher {
             cx.dead = true;
         }
         let may_stop = cx.leaving && (cx.role == Role::Outsider || (cx.others().is_empty() && self.in_flight() == 0));
-        if !may_stop || (cx.closing && !(self.checkpoints.finish(cx) && self.regions.finish(cx))) {
+        if !may_stop || (cx.closing && !self.finish_closing(cx)) {
             return;
         }
         if cx.role == Role::Outsider {
@@ -457,6 +460,29 @@ impl Dispatcher {
             self.local.lineage.save(cx);
             cx.submit(DataTask::LeaveSync, DataOp::SyncAll);
         }
+    }
+
+    /// See [`super::ReplicaCore::poll_shutdown`].
+    pub fn poll_shutdown(&mut self, cx: &mut Cx) -> bool {
+        (cx.closing, cx.role) = (true, Role::Outsider);
+        let group = cx.group.clone();
+        self.change_role(cx, &group);
+        self.reap(cx);
+        cx.journal.end_event(&mut cx.store);
+        if cx.dead || cx.wiped {
+            return true;
+        }
+        let is_done = self.finish_closing(cx);
+        if is_done {
+            self.local.lineage.save(cx);
+        }
+        is_done
+    }
+
+    /// Makes the final checkpoint and closes all regions. Returns whether that has ended.
+    fn finish_closing(&mut self, cx: &mut Cx) -> bool {
+        self.local.integrity.save_error_count(cx);
+        self.checkpoints.finish(cx) && self.regions.finish(cx)
     }
 
     /// Any in-sync brick serves direct reads, outside the order: the client knows that the file has not changed since the primary answered.
@@ -493,7 +519,12 @@ impl Dispatcher {
         if request == AdminRequest::Heal {
             cx.other_members().into_iter().for_each(|brick| cx.send_config(brick));
         }
+        if !cx.wiped {
+            // The reply that shows the end of a scrub must have its findings.
+            self.local.integrity.refresh(cx);
+        }
         let mut info = self.info(cx);
+        self.scrub_outcome.report(cx, request, &mut info);
         for heal in info.heals.iter_mut().filter(|h| h.entries > 0) {
             heal.files = self.as_primary(|p| p.joins.missed_paths(cx, heal.brick));
         }

@@ -116,6 +116,8 @@ pub use recovery::history::{History, PRIMARIES_MAX, Position};
 pub use recovery::lineage::Conflict;
 pub use touched::{changes, touched};
 pub use types::*;
+#[doc(hidden)]
+pub use verify::scrub_outcome::{SCRUB_ABANDONED, SCRUB_INTERRUPTED, SCRUB_REFUSED};
 
 use crate::heal::HealStore;
 use crate::heal::scrub::{Job, Next, Pace};
@@ -294,6 +296,12 @@ impl<S: Disk> ReplicaCore<S> {
         self.cx.closing = true;
     }
 
+    /// Stops a brick that stays in its group's in-sync set, as when the whole volume stops: waits for its writes, makes a checkpoint and
+    /// closes its regions. Call this until it returns true. After the first call, hand in no event and carry out no output.
+    pub fn poll_shutdown(&mut self) -> bool {
+        self.cx.dead || self.parts.poll_shutdown(&mut self.cx)
+    }
+
     /// Sets the time within which changes become durable. `None`, the initial value, leaves that to the kernel's writeback.
     pub fn set_sync_interval(&mut self, interval: Option<Duration>) {
         self.parts.local.sync.interval = interval;
@@ -399,10 +407,10 @@ impl<S: Disk> ReplicaCore<S> {
         self.cx.checksums.scrubbed(&mut self.cx.store, gfid, first, sums).ok()?
     }
 
-    /// The bad blocks that were found since the brick was opened.
+    /// The bad blocks that were found since the brick was created.
     #[must_use]
     pub const fn checksum_errors(&self) -> u64 {
-        self.cx.checksums.suspects.errors()
+        self.parts.local.integrity.total_errors(self.cx.checksums.suspects.errors())
     }
 
     /// Starts to read what `fop` needs, if [`ReplicaCore::look`] or another direct use of the store would wait for the disk.

@@ -123,7 +123,7 @@ impl Runner {
 
     async fn open_or_close(self: &Rc<Self>) {
         let view = self.env.view();
-        let Some(record) = self.wanted(&view) else { return self.close(&view) };
+        let Some(record) = self.wanted(&view) else { return self.close(&view).await };
         if self.server.is_open() || self.failed_at.get().is_some_and(|at| self.env.clock.now().since(at) < REOPEN) {
             return;
         }
@@ -135,10 +135,15 @@ impl Runner {
         }
     }
 
-    fn close(&self, view: &ClusterView) {
+    async fn close(&self, view: &ClusterView) {
         if self.server.is_open() {
+            // A brick that is reset or removed may have a failing disk, and a command waits for its directory.
+            if view.bricks.get(&self.id).is_some_and(|record| record.node == self.env.node && !record.reset) {
+                self.server.shut_down().await;
+            } else {
+                self.server.close();
+            }
             tracing::info!(brick = format_args!("{:016x}", self.id), "brick stopped");
-            self.server.close();
         }
         self.failed_at.set(None);
         *self.shared.state() = match view.bricks.get(&self.id).filter(|record| record.reset) {

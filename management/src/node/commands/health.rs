@@ -6,9 +6,14 @@ use crate::profile::{BrickProfile, Profile, What};
 use crate::protocol::{Ask, BrickDetail, BrickStatus, ClientStatus, HealReport, RunningBrick, VolumeStatusReport};
 use crate::records::{ClusterView, VolumeRecord, VolumeStatus};
 use anyhow::{Context as _, Result, ensure};
-use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo};
+use brickraft_brick::replica::{AdminRequest, BrickId, GroupInfo, SCRUB_REFUSED};
+use brickraft_driver::{now, since, task};
 use brickraft_volume::check::{Check, Findings};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long `volume scrub` waits for heals and repairs that keep it from starting.
+const SCRUB_START: Duration = Duration::from_secs(5);
 
 pub async fn volume_status(cx: &Context, name: Option<&str>) -> Result<Vec<VolumeStatusReport>> {
     let view = cx.cluster.view();
@@ -70,12 +75,18 @@ pub async fn running_bricks(cx: &Context, view: &ClusterView, bricks: Vec<BrickI
 pub async fn ask_primaries(cx: &Context, name: &str, request: AdminRequest) -> Result<HealReport> {
     let view = cx.cluster.read().await?;
     let volume = started(&view, name)?;
-    let mut groups: Vec<GroupInfo> = Vec::new();
+    let (mut groups, asked) = (Vec::new(), now());
     for g in volume.group_numbers() {
         let config = view.group(name, g).context("the record of a replica group is missing")?;
         let brick = view.bricks.get(&config.primary).context("the group's primary is not known")?;
-        let ask = Ask::BrickAdmin { brick: brick.id, request };
-        groups.push(cx.ask_node(&view, brick.node, ask, PEER_ANSWER).await.with_context(|| format!("{brick} (primary)"))?);
+        groups.push(loop {
+            let ask = Ask::BrickAdmin { brick: brick.id, request };
+            let info: GroupInfo = cx.ask_node(&view, brick.node, ask, PEER_ANSWER).await.with_context(|| format!("{brick} (primary)"))?;
+            if info.damage.iter().all(|line| line != SCRUB_REFUSED) || since(asked) >= SCRUB_START {
+                break info;
+            }
+            task::sleep(Duration::from_millis(100)).await;
+        });
     }
     Ok(HealReport { name: name.to_owned(), bricks: brick_names(&view, volume.groups.concat()), groups })
 }

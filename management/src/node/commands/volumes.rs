@@ -1,6 +1,6 @@
 //! `volume create`, `start`, `stop`, `delete`, `info`, and what a mount asks.
 
-use super::health::{volume_clients, volume_status};
+use super::health::{running_bricks, volume_clients, volume_status};
 use super::levels::initial_level;
 use super::options::{apply_root_owner, note};
 use super::placement::{REPLICA_MAX, check_placement, new_volume, place_bricks, prepare_bricks, release_bricks};
@@ -12,7 +12,7 @@ use crate::node::security::who_may_mount;
 use crate::protocol::{BrickStatus, ClientStatus, VolumeInfo, VolumeView};
 use crate::records::{BrickRecord, ClusterView, VolumeRecord, VolumeStatus, brick_key, group_key, node_key, volume_key};
 use anyhow::{Context as _, Result, bail, ensure};
-use brickraft_brick::replica::GroupConfig;
+use brickraft_brick::replica::{BrickId, GroupConfig};
 use brickraft_driver::task;
 use brickraft_engine::types::NodeId;
 use brickraft_vocabulary::level::FormatLevel;
@@ -26,6 +26,8 @@ use std::time::Duration;
 const START: Duration = Duration::from_secs(8);
 /// How many of those that do not come up it names.
 const LATE_NAMED_MAX: usize = 10;
+/// How long `volume stop` waits for the bricks to sync their disks.
+const STOP: Duration = Duration::from_secs(8);
 
 pub async fn volume_create(
     cx: &Context,
@@ -128,12 +130,29 @@ pub async fn volume_stop(cx: &Context, name: &str) -> Result<Value> {
     let stop = |volume: &mut VolumeRecord| {
         ensure!(volume.status == VolumeStatus::Started, "Volume {name} is not in the started state");
         volume.status = VolumeStatus::Stopped;
-        Ok(())
+        Ok(volume.groups.concat())
     };
-    cx.cluster.change_volume(name, stop).await?;
+    let bricks = cx.cluster.change_volume(name, stop).await?;
     let hosts = ClientStatus::hosts(&clients);
     let warning = hosts.map(|hosts| format!("it is mounted on {hosts}: calls fail there until it is started again"));
-    Ok(json!({ "warning": warning }))
+    let notes: Vec<String> = warning.into_iter().chain(wait_until_closed(cx, &bricks).await).collect();
+    Ok(json!({ "warning": note(&notes) }))
+}
+
+/// Waits for those bricks of a stopped volume whose servers answer. Returns a warning if some are still open.
+async fn wait_until_closed(cx: &Context, bricks: &[BrickId]) -> Option<String> {
+    let (asked, mut open) = (brickraft_driver::now(), bricks.to_vec());
+    loop {
+        let running = running_bricks(cx, &cx.cluster.view(), open.clone()).await;
+        open.retain(|id| running.get(id).is_some_and(|brick| brick.error.is_none() || brick.stalled_ms > 0));
+        if open.is_empty() {
+            return None;
+        }
+        if brickraft_driver::since(asked) >= STOP {
+            return Some(format!("{} of its bricks are still syncing; their servers log `brick stopped` when that ends", open.len()));
+        }
+        task::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 pub async fn volume_delete(cx: &Context, name: &str) -> Result<Value> {

@@ -4,7 +4,7 @@ use crate::checksums::HealExecutor;
 use crate::checksums::calls::{BlockCall, Fix};
 use crate::heal::repair_call::RepairCall;
 use crate::heal::scrub::{Job, Next, Pace, Patrol};
-use crate::heal::{HealCall, HealResult};
+use crate::heal::{HealCall, HealResult, Pass};
 use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{Cx, Role};
@@ -32,11 +32,36 @@ pub struct Integrity {
     lost: BTreeMap<Gfid, String>,
     /// The store's last report of files that it has set aside.
     set_aside: Option<String>,
+    /// Checksum errors from before the brick was opened.
+    earlier_errors: u64,
+    /// The total that is stored.
+    saved_errors: u64,
 }
 
 impl Integrity {
-    pub fn new(seed: u64) -> Self {
-        Self { patrol: Patrol::new(seed), prefetch: None, lost: BTreeMap::new(), set_aside: None }
+    pub fn new(cx: &mut Cx, seed: u64) -> Self {
+        let errors = postcard::from_bytes(&cx.store.heal_cursor(Pass::ErrorCount)).unwrap_or(0);
+        Self {
+            patrol: Patrol::new(seed),
+            prefetch: None,
+            lost: BTreeMap::new(),
+            set_aside: None,
+            earlier_errors: errors,
+            saved_errors: errors,
+        }
+    }
+
+    /// The checksum errors in the brick's lifetime.
+    pub const fn total_errors(&self, since_opened: u64) -> u64 {
+        self.earlier_errors.saturating_add(since_opened)
+    }
+
+    /// Stores the total, without a sync.
+    pub fn save_error_count(&mut self, cx: &mut Cx) {
+        let total = self.total_errors(cx.checksums.suspects.errors());
+        if std::mem::replace(&mut self.saved_errors, total) != total {
+            cx.store.heal_set_cursor(Pass::ErrorCount, &postcard::to_allocvec(&total).expect("plain data"));
+        }
     }
 
     /// The files in these buckets need new signatures.
@@ -47,8 +72,8 @@ impl Integrity {
     /// The number of damaged files, and the reports that hold as long as their cause.
     pub fn status(&self, cx: &Cx) -> (u64, Vec<String>) {
         let lost = self.lost.values().map(|path| format!("{NO_GOOD_COPY}: {path}"));
-        let errors = Some(cx.checksums.suspects.errors()).filter(|errors| *errors > 0);
-        let errors = errors.map(|errors| format!("checksum errors on brick {:016x} since it was started: {errors}", cx.brick));
+        let errors = Some(self.total_errors(cx.checksums.suspects.errors())).filter(|errors| *errors > 0);
+        let errors = errors.map(|errors| format!("checksum errors on brick {:016x} since it was created: {errors}", cx.brick));
         let damaged = self.patrol.rotten() + cx.checksums.suspects.damaged_files().len();
         (damaged as u64, self.set_aside.iter().cloned().chain(lost).chain(errors).collect())
     }
@@ -108,6 +133,7 @@ impl Integrity {
 
     /// Updates the reports: forgets the damaged files that were replaced or removed, and looks for what was set aside.
     pub fn refresh(&mut self, cx: &mut Cx) {
+        self.save_error_count(cx);
         let news: Vec<_> = cx.checksums.suspects.take_news().into_iter().take(NAMED_MAX).collect();
         for ((_, is_repaired), path) in news.iter().zip(paths(cx, &news.iter().map(|(gfid, _)| *gfid).collect::<Vec<_>>())) {
             let what = if *is_repaired { "was repaired" } else { "does not match its checksum" };

@@ -7,3 +7,4 @@ pub mod integrity;
 pub mod regions;
 pub mod repair;
 pub mod scrub;
+pub mod scrub_outcome;

@@ -241,5 +241,6 @@ const fn cursor_xattr(pass: Pass) -> &'static [u8] {
     match pass {
         Pass::Patrol => b"trusted.brickraft.patrol",
         Pass::Scrub => b"trusted.brickraft.scrub",
+        Pass::ErrorCount => b"trusted.brickraft.errors",
     }
 }
