@@ -121,6 +121,10 @@ class Checks:
             bed.boot(*away)
             self.bed.settle()
         yield from self.job("scrub")
+        if self.is_decidable and SHARED not in self.damaged:
+            bed.settle()
+            if not bed.is_in_sync():
+                yield Violation(SHARED, "unrepaired", "damage to single objects keeps a whole brick out of sync")
         if not self.damaged:
             yield from (Violation(SHARED, "alarm", alarm) for alarm in bed.alarms())
             if self.must_drain:

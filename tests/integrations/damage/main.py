@@ -123,6 +123,7 @@ class Tester:
             kind = f"{case.feature}:{case.label}"
             if case not in applied:
                 self.counts[kind]["not applied"] += 1
+                print(f"  not applied: {case.target} {case.damage}")
                 continue
             # Where several shared files are damaged, none of them can be blamed.
             own = [it for it in violations if len(cases) == 1 or it.owner == owner_of(number, case) != SHARED]

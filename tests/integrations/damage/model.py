@@ -59,8 +59,8 @@ class Model:
                 bed.volume("quota", "enable")
                 bed.volume("quota", "limit-usage", f"/{PROJECT}", "1GB")
             steps = self.begin(bed, early := [name for name, feature in self.features.items() if feature == "snapshot"])
-            if early:
-                bed.snapshot(SNAPSHOT)
+            # Objects have a project label only after a snapshot.
+            bed.snapshot(SNAPSHOT)
             self.in_snapshot = {name: describe(self.root / name) for name in early}
             steps += self.begin(bed, [name for name in self.features if name not in early])
         yield

@@ -193,6 +193,9 @@ def damage_files(program: str, work: Path, scenario: Scenario, cases: list[Case]
     # Two copies without seals can tie.
     is_decidable = not scenario.is_alone and (scenario.level >= SEALED_LEVEL or scenario.copies > 2)
     damaged = {owner for case, owner in owners.items() if case.damage != "none"}
+    if any(case.damage == "unreadable" for case in cases):
+        # It may take fsck to bring the brick back.
+        damaged.add(SHARED)
     checks = Checks(run.bed, run.model, damaged, is_decidable, must_drain=scenario.level >= SEALED_LEVEL)
     with run.moment():
         targets = run.targets()
