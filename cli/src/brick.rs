@@ -1,4 +1,6 @@
-//! `brick export`.
+//! `brick export`, and the dispatch of `brick held`.
+
+mod held;
 
 use super::Context_;
 use super::progress::{Progress, Reading};
@@ -25,10 +27,15 @@ pub(crate) enum Brick {
         #[arg(required = true, value_name = "BRICK_DIRECTORY")]
         bricks: Vec<PathBuf>,
     },
+    /// List what repairs have put aside on a brick, or copy one object back; no server is needed
+    Held(held::Held),
 }
 
 pub(crate) fn run(c: &Context_, command: &Brick) -> Result<()> {
-    let Brick::Export { to, bricks } = command;
+    let (to, bricks) = match command {
+        Brick::Export { to, bricks } => (to, bricks),
+        Brick::Held(held) => return held.run(c).map_err(|e| e.context("brick held")),
+    };
     ensure!(rustix::process::geteuid().is_root(), "brick export: must be run as root (sudo)");
     if let Some(named) = bricks.iter().find(|b| !b.exists() && b.to_string_lossy().contains(":/")) {
         bail!("brick export: {}: name a directory on this machine, without a host", named.display());

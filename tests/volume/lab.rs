@@ -392,7 +392,7 @@ impl Lab {
         }
     }
 
-    /// What is different between the two bricks, as rsync lists it. (Content signatures are each brick's own.)
+    /// What is different between the two bricks, as rsync lists it. (Checksums and seals are each brick's own.)
     pub fn brick_differences(&self) -> String {
         let from = format!("{}/", self.brick_dir(0).display());
         let options = [
@@ -403,6 +403,7 @@ impl Lab {
             "--exclude=/lost+found",
             "--filter=-x trusted.brickraft.sum",
             "--filter=-x trusted.brickraft.ck",
+            "--filter=-x trusted.brickraft.gfid",
         ];
         // A recent rsync follows no link of /proc to its destination, so the second host compares.
         let to = format!("{}/", self.hosts[1].brick("brick"));

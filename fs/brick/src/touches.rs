@@ -21,13 +21,6 @@ pub(crate) enum Touch {
     Range { start: u64, end: u64 },
 }
 
-impl Touch {
-    /// Whether the object's mtime is the operation's time afterwards.
-    pub const fn sets_mtime(self) -> bool {
-        matches!(self, Self::Names | Self::Make | Self::Write { .. })
-    }
-}
-
 /// The objects that an operation names. What stands behind a name that it takes away or moves is found out when its turn comes.
 pub(crate) fn touches(fop: &Fop) -> impl Iterator<Item = (Gfid, Touch)> + use<> {
     let one = |gfid: &Gfid, touch| [Some((*gfid, touch)), None];

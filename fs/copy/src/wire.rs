@@ -35,6 +35,9 @@ struct Queues {
     /// Calls without an answer.
     open: BTreeSet<u64>,
     returned: BTreeMap<u64, HealResult>,
+    /// Encoded messages that are no `HealCall`. `None`: nobody delivers them.
+    messages: Option<VecDeque<(u64, Side, Bytes)>>,
+    answers: BTreeMap<u64, Bytes>,
     locked: bool,
     progress: bool,
 }
@@ -80,26 +83,61 @@ impl Wire {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks a brick and waits for its answer.
-    pub async fn call(&self, side: Side, call: HealCall) -> HealResult {
+    /// Waits for room in the window, and returns the id of a new call.
+    async fn begin_call(&self) -> u64 {
         std::future::poll_fn(|_| {
             let q = self.queues();
             let close = q.open.first().is_none_or(|oldest| q.next_id - oldest < SPREAD_MAX * self.window as u64 / WINDOW_MAX as u64);
             if q.open.len() < self.window && close { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
-        let id = {
-            let mut q = self.queues();
-            q.next_id += 1;
-            q.progress = true;
-            let id = q.next_id;
-            q.open.insert(id);
-            match side {
-                Side::Local => q.local.push_back((id, call)),
-                Side::Remote => q.remote.push_back((id, call)),
-            }
-            id
-        };
+        let mut q = self.queues();
+        q.next_id += 1;
+        q.progress = true;
+        let id = q.next_id;
+        q.open.insert(id);
+        id
+    }
+
+    /// Sends an encoded message and waits for its answer. `None` unless [`Self::allow_messages`] was called.
+    #[doc(hidden)]
+    pub async fn exchange(&self, side: Side, message: Bytes) -> Option<Bytes> {
+        self.queues().messages.as_ref()?;
+        let id = self.begin_call().await;
+        self.queues().messages.as_mut()?.push_back((id, side, message));
+        let answer = std::future::poll_fn(|_| self.queues().answers.remove(&id).map_or(Poll::Pending, Poll::Ready)).await;
+        self.queues().progress = true;
+        Some(answer)
+    }
+
+    /// The caller delivers the messages of [`Self::exchange`] from now on.
+    #[doc(hidden)]
+    pub fn allow_messages(&self) {
+        self.queues().messages.get_or_insert_default();
+    }
+
+    /// The next of those, with the id of its answer.
+    #[doc(hidden)]
+    pub fn pop_message(&self) -> Option<(u64, Side, Bytes)> {
+        self.queues().messages.as_mut()?.pop_front()
+    }
+
+    /// Delivers the answer to one.
+    #[doc(hidden)]
+    pub fn put_answer(&self, id: u64, answer: Bytes) {
+        let mut q = self.queues();
+        q.open.remove(&id);
+        q.answers.insert(id, answer);
+        q.progress = true;
+    }
+
+    /// Asks a brick and waits for its answer.
+    pub async fn call(&self, side: Side, call: HealCall) -> HealResult {
+        let id = self.begin_call().await;
+        match side {
+            Side::Local => self.queues().local.push_back((id, call)),
+            Side::Remote => self.queues().remote.push_back((id, call)),
+        }
         std::future::poll_fn(|_| {
             let mut q = self.queues();
             let Some(result) = q.returned.remove(&id) else { return Poll::Pending };

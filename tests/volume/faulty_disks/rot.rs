@@ -3,7 +3,7 @@
 use super::cluster::{BOTH, Cluster, drop_cache};
 use crate::lab::HEAL;
 use crate::support::{command, output, text, wait_for};
-use brickraft_fs::store::{PlainBrick, XATTR_CHECKSUMS};
+use brickraft_fs::store::{PlainBrick, XATTR_CHECKSUMS, XATTR_GFID};
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
@@ -67,9 +67,11 @@ fn flip_on(cluster: &mut Cluster, host: usize, only_closed: bool) -> usize {
 /// On the device, the file system's own checksum would notice it.
 fn flip_in_header(cluster: &mut Cluster, path: &Path) -> Option<()> {
     let mut header = [0_u8; 256];
-    let len = getxattr(path, XATTR_CHECKSUMS, &mut header).ok()?;
-    header[cluster.rng.random_range(0..len)] ^= 1 << cluster.rng.random_range(0..8);
-    setxattr(path, XATTR_CHECKSUMS, &header[..len], XattrFlags::REPLACE).ok()
+    // A short header is in the seal's record.
+    let (name, range) = getxattr(path, XATTR_CHECKSUMS, &mut header).map_or((XATTR_GFID, 41..48), |len| (XATTR_CHECKSUMS, 0..len));
+    let len = getxattr(path, name, &mut header).ok().filter(|len| *len >= range.end)?;
+    header[cluster.rng.random_range(range)] ^= 1 << cluster.rng.random_range(0..8);
+    setxattr(path, name, &header[..len], XattrFlags::REPLACE).ok()
 }
 
 /// A file's extents, in sectors: the first and the last in the file, and the first on the device.

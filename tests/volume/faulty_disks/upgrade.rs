@@ -104,7 +104,12 @@ fn a_cluster_is_upgraded_in_use_with_power_cuts_and_its_old_data_gets_checksums(
         let lacks_sums = |object: &String| {
             let path = tester.cluster.disk(host).join(object);
             let header = rustix::fs::getxattr(&path, brickraft_fs::store::XATTR_CHECKSUMS, &mut [0; 256]);
-            object.contains("/index/") && header.is_err() && fs::read(path).is_ok_and(|data| data.iter().any(|byte| *byte != 0))
+            let mut record = [0_u8; 256];
+            let is_in_seal = rustix::fs::getxattr(&path, brickraft_fs::store::XATTR_GFID, &mut record).is_ok() && record[16] & 15 != 0;
+            object.contains("/index/")
+                && header.is_err()
+                && !is_in_seal
+                && fs::read(path).is_ok_and(|data| data.iter().any(|byte| *byte != 0))
         };
         wait_for("the old files have checksums", HEAL, || (!tester.cluster.objects(host).iter().any(lacks_sums)).then_some(()));
     }

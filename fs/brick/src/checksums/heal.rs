@@ -9,6 +9,7 @@ use crate::heal::repair_call::{RepairCall, keeping_attributes};
 use crate::heal::scrub::stored;
 use crate::heal::{self, CALL_BYTES_MAX, CHUNK_BYTES, HealCall, HealResult, HealReturn};
 use crate::replica::Disk;
+use crate::store::seals::Stamp;
 use brickraft_copy::ranges::subtract;
 use brickraft_vocabulary::checksum::{BLOCK_BYTES, NO_SUM};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
@@ -25,6 +26,9 @@ impl HealExecutor<'_> {
     /// As [`heal::execute`]. A bad block counts as one that the disk cannot read.
     pub fn execute(&mut self, call: &HealCall) -> HealResult {
         let plain = |store: &mut dyn Disk| heal::execute(store, call);
+        if let Some(seals) = self.store.seals().filter(|_| !call.is_query()) {
+            *seals.stamp() = if BlockCall::decode(call).is_some() { Stamp::Keep } else { Stamp::Unknown };
+        }
         if !self.checksums.is_on || RepairCall::decode(call).is_some() {
             return plain(self.store);
         }

@@ -27,6 +27,7 @@ pub use suspects::{FileBlocks, Suspects};
 pub use verify::{Block, BlockState, sums_of};
 
 use crate::replica::Disk;
+use crate::store::seals::Stamp;
 use crate::store::{DataDone, DataOp, OpCtx, SumPart, SumSource, SumStore};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::checksum::BLOCK_BYTES;
@@ -58,6 +59,7 @@ struct Write {
     op: DataOp,
     generation: u32,
     prepared: Prepared,
+    stamp: Option<Stamp>,
 }
 
 /// See the module's text.
@@ -163,7 +165,8 @@ impl Checksums {
                     (Prepared::NeedsSync(part), Some(sums)) => sums.submit_sync_part(token, *gfid, *part),
                     _ => store.submit(token, op.clone()),
                 }
-                self.writes.insert(token, Write { op, generation: self.generations.current(), prepared });
+                let stamp = store.seals().map(|seals| *seals.stamp());
+                self.writes.insert(token, Write { op, generation: self.generations.current(), prepared, stamp });
             }
             Err(error) => self.refused.push((token, DataDone::Write(Err(error)))),
         }
@@ -175,7 +178,8 @@ impl Checksums {
         while std::mem::take(&mut has_submitted) && out.is_empty() {
             store.reap(out);
             out.retain_mut(|(token, done)| {
-                let Some(Write { op, prepared, .. }) = self.writes.remove(token) else { return true };
+                let Some(Write { op, prepared, stamp, .. }) = self.writes.remove(token) else { return true };
+                store.seals().into_iter().zip(stamp).for_each(|(seals, stamp)| *seals.stamp() = stamp);
                 match (&*done, &op) {
                     (DataDone::Synced(Ok(())), _) => {
                         self.submit(store, *token, op);

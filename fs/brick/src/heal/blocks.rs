@@ -2,6 +2,7 @@
 
 use super::calls::{HealCall, ObjectInfo};
 use super::cx::Cx;
+use super::judge::{Candidate, Integrity, Standing, judge};
 use super::task::{Task, Work};
 use super::wire::{PROTOCOL, Side, Wire};
 use crate::checksums::calls::{BlockCall, Fix, Patch, Report, WINDOW_BLOCKS};
@@ -13,39 +14,35 @@ use bytes::Bytes;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-/// Which of two copies has a block's content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    /// The copy with this index.
-    Use(usize),
-    /// Neither. Both are kept.
-    Lost,
-    /// They differ, and no checksum speaks against either. Both are kept.
-    Conflict,
-}
-
-/// For two copies that are in sync.
-fn decide(copies: [Block; 2]) -> Verdict {
+/// Two copies of a block that are in sync. `are_covered`: all data of both files should have checksums.
+fn current_copies(copies: [Block; 2], are_covered: bool) -> [Candidate<u32>; 2] {
     use BlockState::{Bad, Doubtful, Good, Unverified};
-    let [a, b] = copies;
-    let first = |test: &dyn Fn(Block, Block) -> bool| (0..2).find(|&index| test(copies[index], copies[1 - index]));
-    if a.state == b.state && matches!(a.state, Good | Unverified) && a.actual != b.actual {
-        // Disks lose data far more often than they fill holes.
-        return first(&|_, other| other.state == Unverified && other.actual == SUM_OF_ZEROS).map_or(Verdict::Conflict, Verdict::Use);
-    }
-    let winner = first(&|this, _| this.state == Good)
-        .or_else(|| first(&|this, other| other.state == Bad && other.stored != NO_SUM && this.actual == other.stored))
-        .or_else(|| {
-            first(&|this, other| this.state == Unverified && (other.state != Bad || this.actual == other.actual || other.stored == NO_SUM))
-        })
-        .or_else(|| first(&|this, other| this.state == Doubtful && other.in_doubt));
-    winner.map_or(Verdict::Lost, Verdict::Use)
+    [(0, Standing::Source), (1, Standing::Current)].map(|(index, standing)| {
+        let (this, other) = (copies[index], copies[1 - index]);
+        // The checksum of a bad block still speaks for or against the other copy.
+        let expected = Some(other.stored).filter(|stored| other.state == Bad && *stored != NO_SUM);
+        let integrity = match this.state {
+            Good => Integrity::Verified,
+            _ if expected == Some(this.actual) => Integrity::Unverified,
+            Unverified if expected.is_none() || this.actual == other.actual => Integrity::Unverified,
+            Doubtful if other.in_doubt => Integrity::Doubtful,
+            _ => Integrity::Damaged,
+        };
+        // Disks lose data far more often than they fill holes, but lost data would have left its checksum.
+        let is_absent =
+            this.state == Unverified && this.actual == SUM_OF_ZEROS && !(this.is_hole && are_covered && !this.in_doubt && !other.in_doubt);
+        Candidate::new((!is_absent).then_some(this.actual), integrity, standing)
+    })
 }
 
-/// Whether the target of a heal, which may be outdated, has the content of the source's bad block. If both hold the same and the target's
-/// matches, it is the source's checksum that is damaged.
-fn can_repair_source(source: Block, target: Block) -> bool {
-    target.actual != NO_SUM && (target.actual == source.stored || (target.actual == source.actual && target.has_sum_for(target.actual)))
+/// The source's bad block, and that of the target of a heal. If both hold the same and the target's matches, it is the source's
+/// checksum that is damaged.
+fn bad_and_stale_copy(source: Block, target: Block) -> [Candidate<u32>; 2] {
+    let recorded = if target.actual == source.actual && target.has_sum_for(target.actual) { source.actual } else { source.stored };
+    [
+        Candidate { recorded: Some(recorded), ..Candidate::new(Some(source.actual), Integrity::Damaged, Standing::Source) },
+        Candidate::new(Some(target.actual).filter(|sum| *sum != NO_SUM), Integrity::Unverified, Standing::Stale),
+    ]
 }
 
 /// One file on two bricks. Both sides are the local one if no other copy is in sync.
@@ -109,22 +106,21 @@ impl Copies {
         for (number, found) in pairs(window.start, &reports).filter(|_| !has_wrong_size) {
             // A heal gives checksums to old data as it finds it, so they prove nothing against a copy that has none yet.
             let is_old = |index: usize| !reports[index].is_covered && found[index].state == BlockState::Unverified;
-            match decide(found) {
-                Verdict::Use(winner)
-                    if found[winner].state == BlockState::Doubtful && found[1 - winner].in_doubt && state.has_more_copies =>
-                {
+            let copies = current_copies(found, reports.iter().all(|report| report.is_covered));
+            match judge(&copies).map(|verdict| verdict.winner()) {
+                Some(winner) if found[winner].state == BlockState::Doubtful && found[1 - winner].in_doubt && state.has_more_copies => {
                     state.is_deferred = true
                 }
-                Verdict::Use(winner) if is_old(1 - winner) && ![SUM_OF_ZEROS, found[winner].actual].contains(&found[1 - winner].actual) => {
+                Some(winner) if is_old(1 - winner) && ![SUM_OF_ZEROS, found[winner].actual].contains(&found[1 - winner].actual) => {
                     state.has_conflict = true;
                 }
-                Verdict::Use(winner) => {
+                Some(winner) => {
                     let sum = found[winner].actual;
                     let outdated = self.indexes().filter(|&index| found[index].actual != sum || found[index].needs_sum());
                     outdated.for_each(|index| repairs[index].push((number, found, sum)));
                 }
-                Verdict::Lost => state.is_lost = true,
-                Verdict::Conflict => state.has_conflict = true,
+                None if copies.iter().all(|copy| copy.integrity == Integrity::Damaged) => state.is_lost = true,
+                None => state.has_conflict = true,
             }
         }
         state.read_blocks = reports[0].blocks.len() as u64;
@@ -143,7 +139,7 @@ impl Copies {
     async fn salvage(&self, window: Range<u64>) -> Result<(), Errno> {
         let reports = self.check(&window).await?;
         let repairs = pairs(window.start, &reports)
-            .filter(|&(_, [source, target])| source.state == BlockState::Bad && can_repair_source(source, target));
+            .filter(|&(_, [source, target])| source.state == BlockState::Bad && judge(&bad_and_stale_copy(source, target)).is_some());
         self.transfer(0, &repairs.map(|(number, found)| (number, found, found[1].actual)).collect::<Vec<_>>()).await?;
         let blocks: Vec<_> = pairs(window.start, &self.check(&window).await?).collect();
         let is_bad = |(_, [source, _]): &(u64, [Block; 2])| source.state == BlockState::Bad;

@@ -5,6 +5,7 @@ use super::healer::{ChangedNames, Direction, HealPlan, Progress};
 use super::leg::Span;
 use super::loss::{Loss, Restored};
 use super::wire::{self, Side, Wire};
+use crate::store::seals::Evidence;
 use brickraft_copy::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Errno, Gfid};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,12 @@ pub(super) struct State {
     pub gone: BTreeSet<Gfid>,
     /// Names that the source lost: the object, the directory that they were in, the name.
     pub lost: BTreeSet<(Gfid, Gfid, NameEntry)>,
+    /// Names that the source lacks although the seals of their directories count them.
+    pub missed_by_seal: BTreeSet<(Gfid, NameEntry)>,
+    /// The source's directories that have got names back.
+    pub refilled: BTreeSet<Gfid>,
+    /// The source's directories that are being compared whole, once they are verified.
+    pub listed: BTreeMap<Gfid, Evidence>,
 }
 
 #[derive(Clone)]
@@ -45,6 +52,8 @@ pub(super) struct Cx {
     /// Limits the plan's buckets to one leg of a pass.
     pub span: Span,
     pub loss: Loss,
+    /// The two bricks are in sync, so any difference is damage.
+    pub is_repair: bool,
     pub restored: Restored,
     state: Arc<Mutex<State>>,
     counts: Arc<Mutex<Progress>>,
@@ -71,6 +80,7 @@ impl Cx {
             plan: Arc::new(plan),
             span: Span::default(),
             loss: Loss::Ignore,
+            is_repair: false,
             restored: Restored::default(),
             state: Arc::default(),
             counts,
@@ -122,7 +132,16 @@ impl Cx {
     }
 
     pub async fn stat(&self, side: Side, gfid: Gfid) -> Result<Option<ObjectInfo>, Errno> {
-        Ok(self.stats(side, vec![gfid]).await?.pop().flatten())
+        let stat = async |side| Ok(self.stats(side, vec![gfid]).await?.pop().flatten());
+        let (found, other) = (stat(side).await, if side == self.source { self.target } else { self.source });
+        if found == Err(Errno::EIO)
+            && let Ok(Some(ObjectInfo { place: Some(Place::At { parent, name }), .. })) = stat(other).await
+        {
+            // A lookup restores a directory's damaged index entry.
+            let _ = self.wire.call(side, HealCall::Lookup { parent, name }).await;
+            return stat(side).await;
+        }
+        found
     }
 
     /// Whether the plan or a later leg reaches the whole object anyway.

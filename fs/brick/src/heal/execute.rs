@@ -82,7 +82,8 @@ fn query<S: HealStore + ?Sized>(store: &mut S, call: &HealCall) -> HealResult {
             let after = gfids.last().copied();
             let mut objects = Vec::with_capacity(gfids.len());
             for gfid in gfids {
-                objects.push((gfid, stat(store, gfid)?));
+                // The caller asks again for an object without attributes, so that a damaged one fails alone.
+                objects.push((gfid, stat(store, gfid).or_else(|e| if e == Errno::EIO { Ok(None) } else { Err(e) })?));
             }
             HealReturn::Objects { objects, after: if end { None } else { after } }
         }

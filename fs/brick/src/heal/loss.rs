@@ -13,6 +13,7 @@ use super::calls::{ExactAttr, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::{Cx, OBJECTS_MAX, lock};
 use super::tree::{heal_entries, link, take_away};
 use super::wire::{self, Part};
+use brickraft_copy::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Errno, Gfid, NAME_BYTES_MAX};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -33,7 +34,7 @@ pub enum Loss {
     /// The heal fails ([`Progress::refused`](super::Progress::refused)) instead of taking such a thing away: another brick is to
     /// make the source whole first.
     Refuse,
-    /// It comes back from the target: names, and of directories the attributes. Of a file the source still has the content.
+    /// It comes back from the target: names, and of directories the attributes. A file's content comes back only if the source lacks it.
     Restore,
 }
 
@@ -45,7 +46,8 @@ pub(super) async fn is_lost(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<boo
     }
     // A file's other names are as lost as its first. And one whose directory was lost may have been moved out of it by hand.
     let named = [gfid, dir].iter().any(|object| lock(&cx.restored).contains(object));
-    let lost = !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named }).await?)?.is_empty();
+    let is_missed = cx.state().missed_by_seal.contains(&(dir, found.clone()));
+    let lost = is_missed || !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named }).await?)?.is_empty();
     if lost && cx.loss == Loss::Refuse {
         cx.counts().refused = true;
         return Err(Errno::EBUSY);
@@ -101,6 +103,12 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     } else {
         None
     };
+    if !found.is_dir && cx.stat(cx.source, gfid).await?.is_none() {
+        let copy = cx.stat(cx.target, gfid).await?.ok_or(Errno::ENOENT)?;
+        if let Err(e) = Copier::new(cx.wire.clone(), cx.target, Purpose::Heal).copy(&copy, None, &[]).await {
+            return cx.ask(HealCall::Remove { gfid }).await.and(Err(e));
+        }
+    }
     // Users may have removed the directory that it was in, or made something else of its name.
     let parent = if cx.stat(cx.source, dir).await?.is_some() { dir } else { Gfid::ROOT };
     let mut name = found.name.clone();
@@ -116,6 +124,8 @@ pub(super) async fn bring_back(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<
     cx.counts().objects_restored += 1;
     lock(&cx.restored).insert(gfid);
     cx.touch(parent);
+    cx.state().refilled.insert(parent);
+    cx.state().missed_by_seal.remove(&(dir, found.clone()));
     if found.is_dir {
         names_below(cx, gfid).await?;
     }

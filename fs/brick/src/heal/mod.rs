@@ -56,14 +56,18 @@
 pub(crate) mod blocks;
 mod changes;
 mod comparison;
+pub(crate) mod copies;
 mod cx;
 mod execute;
 mod filled;
 mod healer;
+pub(crate) mod judge;
 mod leg;
 mod loss;
+mod proof;
 pub(crate) mod repair_call;
 pub mod scrub;
+pub(crate) mod seals;
 mod store;
 mod task;
 #[cfg(test)]

@@ -89,6 +89,10 @@ impl Task {
         }
     }
 
+    pub(crate) const fn wire(&self) -> &Wire {
+        &self.wire
+    }
+
     pub(super) const fn finished(&self) -> Option<Result<(), Errno>> {
         self.outcome
     }

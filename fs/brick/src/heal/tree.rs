@@ -7,6 +7,8 @@
 use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::Cx;
 use super::loss::{bring_back, bring_back_dir, is_lost, remember};
+use super::proof::review_removals;
+use super::seals;
 use super::wire::{self, Side, Window};
 use super::work::limit_touched;
 use brickraft_vocabulary::fop::{Errno, Gfid};
@@ -137,18 +139,45 @@ pub(super) async fn look_up(cx: &Cx, side: Side, dir: Gfid, names: Vec<&Bytes>) 
     Ok(there)
 }
 
+/// The target's entries that the source lacks.
+fn surplus<'a>(wanted: &Names, found: &'a Names) -> Vec<&'a NameEntry> {
+    found.values().filter(|entry| wanted.get(&entry.name) != Some(entry)).collect()
+}
+
+/// An entry that is foreign on one brick only may have lost its gfid, which an inspection restores. True: that may have happened.
+async fn identify_foreign(cx: &Cx, wanted: &Names, found: &Names) -> Result<bool, Errno> {
+    let mut has_restored = false;
+    for (side, own, other) in [(cx.source, wanted, found), (cx.target, found, wanted)] {
+        for entry in own.values() {
+            if let Some(known) = other.get(&entry.name).filter(|known| entry.gfid == STRANGER && known.gfid != STRANGER) {
+                has_restored |= seals::inspect(cx, side, known.gfid, false).await?.is_broken();
+            }
+        }
+    }
+    Ok(has_restored)
+}
+
 /// Makes the names of a directory equal: first takes away, then adds. `merge`: only adds.
 pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), Errno> {
     let (mut wanted, mut wanted_next) = some_entries(cx, cx.source, dir, 0).await?;
     let (mut found, mut found_next) = some_entries(cx, cx.target, dir, 0).await?;
     let mut changed = false;
     if (wanted_next, found_next) == (0, 0) {
+        if identify_foreign(cx, &wanted, &found).await? {
+            (wanted, found) = (some_entries(cx, cx.source, dir, 0).await?.0, some_entries(cx, cx.target, dir, 0).await?.0);
+        }
+        if !merge {
+            review_removals(cx, dir, surplus(&wanted, &found), true).await?;
+        }
         changed |= take_away_others(cx, dir, &wanted, &found, merge).await?;
         changed |= add_missing(cx, dir, &wanted, &found, merge).await?;
     } else {
         // Too many to be held: the other brick is asked for the names of one part after the other.
         loop {
             let there = look_up(cx, cx.source, dir, found.keys().collect()).await?;
+            if !merge {
+                review_removals(cx, dir, surplus(&there, &found), true).await?;
+            }
             changed |= take_away_others(cx, dir, &there, &found, merge).await?;
             if found_next == 0 {
                 break;
@@ -165,6 +194,7 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
             (wanted, wanted_next) = some_entries(cx, cx.source, dir, wanted_next).await?;
         }
     }
+    cx.state().listed.remove(&dir);
     if changed {
         cx.touch(dir);
         cx.healed();
@@ -178,6 +208,9 @@ pub(super) async fn heal_names(cx: &Cx, dir: Gfid, names: &BTreeSet<Bytes>) -> R
     for part in names.iter().collect::<Vec<_>>().chunks(NAMES_MAX) {
         let wanted = look_up(cx, cx.source, dir, part.to_vec()).await?;
         let found = look_up(cx, cx.target, dir, part.to_vec()).await?;
+        if !review_removals(cx, dir, surplus(&wanted, &found), false).await? {
+            break;
+        }
         changed |= take_away_others(cx, dir, &wanted, &found, false).await?;
         changed |= add_missing(cx, dir, &wanted, &found, false).await?;
     }

@@ -8,8 +8,11 @@ use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::restore;
+use super::proof::{pass_on_damage, verify_source};
+use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
+use crate::store::seals::SealCall;
 use brickraft_copy::attr_differs;
 use brickraft_vocabulary::fop::{Bucket, Errno, FileKind, Gfid};
 use std::collections::{BTreeMap, VecDeque};
@@ -51,6 +54,10 @@ pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
     }
     units.drain().await?;
     settle(cx).await?;
+    let refilled = std::mem::take(&mut cx.state().refilled);
+    for dir in refilled {
+        cx.set_aside(dir, seals::renew_names(cx, cx.source, dir).await)?;
+    }
     finish_dirs(cx).await
 }
 
@@ -120,11 +127,11 @@ pub(super) async fn limit_touched(cx: &Cx) -> Result<(), Errno> {
 async fn finish_dirs(cx: &Cx) -> Result<(), Errno> {
     let touched: Vec<_> = std::mem::take(&mut cx.state().touched).into_iter().collect();
     for part in touched.chunks(ITEMS_MAX) {
-        let source = cx.stats(cx.source, part.to_vec()).await?;
-        let target = cx.stats(cx.target, part.to_vec()).await?;
+        let (source, target) = (stat_each(cx, cx.source, part).await?, stat_each(cx, cx.target, part).await?);
         for (s, t) in source.iter().zip(&target) {
             if let (Some(s), Some(t)) = (s, t)
                 && attr_differs(&s.attr, &t.attr)
+                && !seals::inspect(cx, cx.source, s.attr.gfid, false).await.is_ok_and(|found| found.is_broken())
             {
                 let call = HealCall::SetAttr { gfid: s.attr.gfid, attr: ExactAttr::from(&s.attr) };
                 let set = cx.tell(call).await.map(drop);
@@ -160,7 +167,12 @@ impl<'a> Lister<'a> {
                 return Err(wire::PROTOCOL);
             }
             (self.span.after, self.end) = (after, after.is_none_or(|gfid| self.span.last.is_some_and(|last| gfid >= last)));
-            self.page.extend(objects.into_iter().filter(|(gfid, _)| !self.span.ends_before(*gfid)));
+            for (gfid, mut info) in objects.into_iter().filter(|(gfid, _)| !self.span.ends_before(*gfid)) {
+                if info.is_none() {
+                    self.cx.set_aside(gfid, self.cx.stat(self.side, gfid).await.map(|found| info = found))?;
+                }
+                self.page.push_back((gfid, info));
+            }
         }
         Ok(self.page.front().map(|(g, _)| *g))
     }
@@ -273,10 +285,22 @@ fn unit_done(cx: &Cx) {
     counts.units_left = counts.units_left.saturating_sub(1);
 }
 
+/// An object that cannot be read is set aside, and looks absent. Its removal fails, since that asks again.
+async fn stat_each(cx: &Cx, side: Side, gfids: &[Gfid]) -> Result<Vec<Option<ObjectInfo>>, Errno> {
+    let all = cx.stats(side, gfids.to_vec()).await;
+    if all != Err(Errno::EIO) {
+        return all;
+    }
+    let mut infos = vec![None; gfids.len()];
+    for (gfid, info) in gfids.iter().zip(&mut infos) {
+        cx.set_aside(*gfid, cx.stat(side, *gfid).await.map(|found| *info = found))?;
+    }
+    Ok(infos)
+}
+
 async fn heal_items(cx: &Cx, items: Vec<(Gfid, HealItem)>, unit: bool) -> Result<(), Errno> {
     let gfids: Vec<_> = items.iter().map(|(g, _)| *g).collect();
-    let source = cx.stats(cx.source, gfids.clone()).await?;
-    let target = cx.stats(cx.target, gfids).await?;
+    let (source, target) = (stat_each(cx, cx.source, &gfids).await?, stat_each(cx, cx.target, &gfids).await?);
     let mut dirs = Vec::new();
     let mut files = Window::new(OBJECTS_IN_FLIGHT_MAX);
     for (((gfid, item), s), t) in items.into_iter().zip(source).zip(target) {
@@ -309,13 +333,29 @@ async fn heal_pair(cx: &Cx, gfid: Gfid, source: Option<ObjectInfo>, target: Opti
         return Ok(());
     }
     cx.counts().objects_checked += 1;
-    let healed = if source.attr.kind == FileKind::Dir {
+    if source.attr.kind == FileKind::Dir {
         limit_touched(cx).await?;
-        heal_dir(cx, &source, target.as_ref(), &item).await
+    }
+    cx.set_aside(gfid, heal_object(cx, source, target, &item).await)
+}
+
+async fn heal_object(cx: &Cx, mut source: ObjectInfo, mut target: Option<ObjectInfo>, item: &HealItem) -> Result<(), Errno> {
+    let gfid = source.attr.gfid;
+    let damage = if item.merge && target.is_some() { None } else { verify_source(cx, &mut source, target.as_ref()).await? };
+    // The target's link text is damaged. Its names return when their directories are compared.
+    if damage.is_none()
+        && target.as_ref().is_some_and(|target| target.target != source.target)
+        && seals::inspect(cx, cx.target, gfid, false).await?.is_broken()
+    {
+        seals::call(cx, cx.target, SealCall::Disown { gfid }).await?;
+        target = None;
+    }
+    if source.attr.kind == FileKind::Dir {
+        heal_dir(cx, &source, target.as_ref(), item).await?;
     } else {
-        copy_verified(cx, &source, target.as_ref(), &item.data).await
-    };
-    cx.set_aside(gfid, healed)
+        copy_verified(cx, &source, target.as_ref(), &item.data).await?;
+    }
+    if let Some(digests) = damage { pass_on_damage(cx, gfid, digests).await } else { Ok(()) }
 }
 
 async fn heal_dir(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, item: &HealItem) -> Result<(), Errno> {
@@ -329,6 +369,9 @@ async fn heal_dir(cx: &Cx, source: &ObjectInfo, target: Option<&ObjectInfo>, ite
     let names = cx.state().names.remove(&gfid);
     if item.names || target.is_none() {
         heal_entries(cx, gfid, item.merge && target.is_some()).await?;
+        if target.is_some() && !cx.is_repair && cx.state().touched.contains(&gfid) {
+            seals::renew_names(cx, cx.target, gfid).await?;
+        }
     } else if let Some(names) = names {
         heal_names(cx, gfid, &names).await?;
     }

@@ -7,6 +7,7 @@ use super::protocol::tasks::{DataTask, Tasks, Waiter};
 use super::recovery::{journal::Journal, orphans::OrphanLists};
 use super::{BrickId, ClientRequest, Disk, GroupConfig, Identity, PeerMsg, ReplicaError, ReplicaOutput, ReplicaTiming, Role};
 use crate::checksums::Checksums;
+use crate::store::seals::Stamp;
 use crate::store::{Access, BrickMeta, DataOp, Limits, OpCtx};
 use brickraft_engine::types::Time;
 use brickraft_vocabulary::fop::{Attr, Errno, Fop, FopResult, Gfid, Reply, TimeSpec};
@@ -239,6 +240,23 @@ impl<S: Disk + ?Sized> Context<S> {
 
     pub fn attr(&mut self, gfid: Gfid) -> Result<Attr, Errno> {
         if let Reply::Attr(attr) = self.store.query(&Fop::GetAttr { gfid })? { Ok(attr) } else { Err(Errno::EINVAL) }
+    }
+
+    /// The following changes belong to the operation with this sequence number.
+    pub fn stamp(&mut self, seq: u64) {
+        if let Some(seals) = self.store.seals() {
+            *seals.stamp() = Stamp::Operation(seq);
+        }
+    }
+
+    /// See [`crate::store::seals::SealStore::is_broken`].
+    pub fn has_broken_seal(&mut self, gfid: Gfid, is_thorough: bool) -> bool {
+        self.store.seals().is_some_and(|seals| seals.is_broken(gfid, is_thorough))
+    }
+
+    /// See [`crate::store::seals::SealStore::take_broken`].
+    pub fn take_broken_seals(&mut self) -> Vec<Gfid> {
+        self.store.seals().map(|seals| seals.take_broken()).unwrap_or_default()
     }
 
     /// The group's gate, cached. Only the primary may ask.

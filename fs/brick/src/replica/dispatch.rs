@@ -542,7 +542,8 @@ impl Dispatcher {
         let mut config = cx.group.clone();
         // The bricks of a new group are in sync because they are empty. Only those that have run are shown so.
         config.in_sync.retain(|b| cx.group.incarnations.get(b).is_none_or(|&i| i != 0));
-        let (rotten, standing) = self.local.integrity.status(cx);
+        let (rotten, mut standing) = self.local.integrity.status(cx);
+        standing.extend(self.primary().into_iter().flat_map(|primary| primary.repairs.undecided.reports()));
         GroupInfo {
             brick: cx.brick,
             role: role.to_owned(),

@@ -288,6 +288,9 @@ impl<S: Disk> ReplicaCore<S> {
         if level >= FormatLevel::V4 {
             self.cx.checksums.enable(&mut self.cx.store);
         }
+        if let Some(seals) = self.cx.store.seals().filter(|_| level >= FormatLevel::V5) {
+            seals.enable();
+        }
     }
 
     /// Announces that the brick is about to be closed. It no longer asks to be healed, and answers the next [`ReplicaEvent::Leave`]

@@ -65,7 +65,8 @@ impl Names {
         path
     }
 
-    fn parent_of(&mut self, cx: &mut Cx, gfid: Gfid) -> Option<Place> {
+    /// Searches the directories of the file's bucket.
+    pub fn parent_of(&mut self, cx: &mut Cx, gfid: Gfid) -> Option<Place> {
         let mut left = NAMES_EACH_MAX.min(NAMES_MAX.checked_sub(self.looked)?);
         let mut dirs = cx.store.sample_objects(gfid.bucket(), left).ok()?;
         dirs.push(Gfid::ROOT);

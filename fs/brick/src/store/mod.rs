@@ -49,14 +49,16 @@ mod limits;
 mod objects;
 mod place;
 mod pointer;
+pub(crate) mod seals;
 mod sim;
 mod sums;
 mod watch;
 
 pub use bucket_set::{BUCKET_COUNT, BucketSet};
-pub use dir::{ColdReads, DirStore, PlainBrick, far_overflow_path, gfid_of, pointer_of};
+pub use dir::{ColdReads, DirStore, HeldObject, PlainBrick, far_overflow_path, gfid_of, pointer_of};
 pub use limits::{Limits, xattr_cost};
 pub use place::{Place, file_system, has_data_disk, locate};
+pub use seals::HELD;
 pub use sim::SimStore;
 pub use sums::{SumPart, SumSource, SumStore, XATTR_CHECKSUMS};
 
@@ -72,7 +74,7 @@ use std::path::PathBuf;
 pub const PRIVATE_DIR: &[u8] = b".brickraft";
 /// Extended attributes that start with this are ours: invisible and refused (`EPERM`) through a mount.
 pub const PRIVATE_XATTR_PREFIX: &[u8] = b"trusted.brickraft.";
-/// Every object carries its gfid here, 16 raw bytes.
+/// Every object carries its gfid here, 16 raw bytes. From format level 5 its seal follows.
 pub const XATTR_GFID: &str = "trusted.brickraft.gfid";
 /// The content signature (see [`crate::heal::scrub`]).
 pub const XATTR_SUM: &str = "trusted.brickraft.sum";
@@ -281,6 +283,12 @@ pub trait BrickStore: HealStore {
 
     /// Where block checksums are kept; `None`: this store keeps none.
     fn sums(&mut self) -> Option<&mut dyn SumStore> {
+        None
+    }
+
+    /// Seals and held objects; `None`: this store keeps none.
+    #[doc(hidden)]
+    fn seals(&mut self) -> Option<&mut dyn seals::SealStore> {
         None
     }
 

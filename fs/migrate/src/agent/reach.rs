@@ -22,7 +22,7 @@ impl Reach {
     /// A brick is known by the ID of its root. Nothing inside it is proof, because a caller can create subdirectories anywhere.
     pub(super) fn check(self, tree: &Tree<'_>) -> Result<()> {
         let root = tree.object(b"", FileType::Directory)?;
-        let is_brick_of = |format: Format| root.get(format.id_xattr()).is_ok_and(|id| id[..] == Gfid::ROOT.0);
+        let is_brick_of = |format: Format| root.get(format.id_xattr()).is_ok_and(|id| id.starts_with(&Gfid::ROOT.0));
         ensure!(
             self == Self::Everything
                 || is_brick_of(Format::Gluster)

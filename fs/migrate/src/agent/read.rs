@@ -150,12 +150,21 @@ fn read_xattrs(object: &Object, source: &Source, node: &mut Node) -> Result<()> 
             "it is a striped file of a brickraft volume; converting those is not supported yet, so copy it through a mount"
         );
         ensure!(name != b"trusted.glusterfs.cs.remote"[..], "cloudsync has moved its data off the brick; read it in GlusterFS first");
+        // A seal follows the gfid, and may hold the checksums.
+        if name == Format::Brickraft.id_xattr()
+            && format != Format::Gluster
+            && node.attributes.kind() == FileType::RegularFile
+            && object.get(&name)?.len() > size_of::<Gfid>()
+        {
+            node.mark(HAS_CHECKSUMS);
+        }
         if marks_damage(format, &name) {
             node.mark(DAMAGED);
         } else if holds_checksums(format, &name) && node.attributes.kind() == FileType::RegularFile {
             node.mark(HAS_CHECKSUMS);
         } else if name == format.id_xattr() && format != Format::Plain {
-            node.id = object.get(&name)?[..].try_into().ok().map(Gfid);
+            let value = object.get(&name)?;
+            node.id = value.first_chunk().filter(|id| format == Format::Brickraft || id.len() == value.len()).copied().map(Gfid);
         } else if format == Format::Gluster && format.owns_xattr(&name) {
             read_gluster_xattr(object, source, &name, node).with_context(|| format!("invalid attribute {}", name.escape_ascii()))?;
         } else if !format.owns_xattr(&name) && !format.target().owns_xattr(&name) {

@@ -12,9 +12,11 @@ use crate::heal::cx::Cx;
 use crate::heal::filled::filled;
 use crate::heal::healer::{Direction, HealItem, HealPlan, Progress};
 use crate::heal::leg::Leg;
+use crate::heal::seals;
 use crate::heal::task::{Task, Work};
 use crate::heal::wire::{self, Side, Window, Wire};
 use crate::heal::work::{Lister, merge_items, peek_either};
+use crate::store::seals::SealCall;
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -54,6 +56,18 @@ pub struct Finding {
     data: Vec<(u64, u64)>,
     /// What both were when they were compared.
     seen: [Option<Seal>; 2],
+}
+
+impl Finding {
+    /// An object that all copies have to be asked about.
+    const fn suspect(gfid: Gfid) -> Self {
+        let verdict = Verdict::Undecidable(Doubt::Attributes);
+        Self { gfid, name: None, difference: Difference::Content, verdict, data: Vec::new(), seen: [None; 2] }
+    }
+
+    pub(crate) const fn concerns_data(&self) -> bool {
+        !self.data.is_empty()
+    }
 }
 
 /// What changes with an object: size, mtime, ctime, mode, sum of its extended attributes. The ctime shows a change whose mtime was
@@ -230,7 +244,30 @@ impl Scrub {
         counts.units_left = counts.units_left.saturating_sub(1);
     }
 
+    /// An object that a disk cannot read is a finding, and does not end the scrub.
+    fn go_past_damage(&self, gfid: Gfid, result: Result<(), Errno>) -> Result<(), Errno> {
+        let is_unlisted = self.cx.refused().lock().unwrap_or_else(PoisonError::into_inner).remove(&gfid).is_some();
+        if result != Err(Errno::EIO) && !is_unlisted {
+            return result;
+        }
+        self.add(Finding::suspect(gfid));
+        Ok(())
+    }
+
+    fn add(&self, finding: Finding) {
+        let mut report = self.report();
+        if report.findings.len() < FINDINGS_MAX {
+            report.findings.push(finding);
+        } else {
+            report.findings_left_out += 1;
+        }
+    }
+
     async fn item(&self, gfid: Gfid) -> Result<(), Errno> {
+        self.go_past_damage(gfid, self.compare_item(gfid).await).inspect(|()| self.unit_done())
+    }
+
+    async fn compare_item(&self, gfid: Gfid) -> Result<(), Errno> {
         let local = self.cx.stat(Side::Local, gfid).await?;
         let remote = self.cx.stat(Side::Remote, gfid).await?;
         match self.found.get(&gfid) {
@@ -238,7 +275,6 @@ impl Scrub {
             Some(_) => self.busy()?,
             None => self.pair(gfid, local, remote).await?,
         }
-        self.unit_done();
         Ok(())
     }
 
@@ -246,7 +282,7 @@ impl Scrub {
         let [mut local, mut remote] = [Side::Local, Side::Remote].map(|side| Lister::new(&self.cx, side, bucket, self.cx.span));
         while let Some(gfid) = peek_either(&mut local, &mut remote).await? {
             let (l, r) = (local.take(gfid).flatten(), remote.take(gfid).flatten());
-            self.pair(gfid, l, r).await?;
+            self.go_past_damage(gfid, self.pair(gfid, l, r).await)?;
         }
         self.unit_done();
         Ok(())
@@ -272,15 +308,7 @@ impl Scrub {
         if again != [seal(&local), seal(&remote)] {
             return self.busy();
         }
-        let mut report = self.report();
-        for mut f in found {
-            f.seen = again;
-            if report.findings.len() < FINDINGS_MAX {
-                report.findings.push(f);
-            } else {
-                report.findings_left_out += 1;
-            }
-        }
+        found.into_iter().for_each(|finding| self.add(Finding { seen: again, ..finding }));
         Ok(())
     }
 
@@ -289,7 +317,34 @@ impl Scrub {
         Ok(())
     }
 
+    /// Also verifies the seals, and seals the copies that agree.
     async fn compare(&self, l: &ObjectInfo, r: &ObjectInfo) -> Result<Vec<Finding>, Errno> {
+        let (cx, gfid, is_dir) = (&self.cx, l.attr.gfid, l.attr.kind == FileKind::Dir && r.attr.kind == FileKind::Dir);
+        let ours = seals::inspect_fully(cx, Side::Local, gfid, is_dir).await?;
+        let theirs = seals::inspect_fully(cx, Side::Remote, gfid, is_dir).await?;
+        let is_sealed = ours.seal.or(theirs.seal).is_some();
+        let is_suspect =
+            ours.is_broken() || theirs.is_broken() || (is_sealed && (ours.digests, ours.names) != (theirs.digests, theirs.names));
+        if is_suspect && (is_dir || !self.repairs) {
+            return Ok(vec![Finding::suspect(gfid)]);
+        }
+        for side in [Side::Local, Side::Remote].into_iter().filter(|_| self.repairs && l.attr.kind == FileKind::File) {
+            seals::call(cx, side, SealCall::Evict { gfid }).await?;
+        }
+        let found = self.compare_content(l, r, !is_sealed).await?;
+        if is_suspect {
+            return Ok(vec![Finding { data: found.into_iter().flat_map(|finding| finding.data).collect(), ..Finding::suspect(gfid) }]);
+        }
+        for (side, own, other) in
+            [(Side::Local, ours, theirs), (Side::Remote, theirs, ours)].into_iter().filter(|_| self.sign && found.is_empty())
+        {
+            let version = if own.recorded().version == 0 { other.recorded().version } else { 0 };
+            seals::renew(cx, side, l, own, version).await?;
+        }
+        Ok(found)
+    }
+
+    async fn compare_content(&self, l: &ObjectInfo, r: &ObjectInfo, signs: bool) -> Result<Vec<Finding>, Errno> {
         let gfid = l.attr.gfid;
         let finding = |difference, verdict| Finding { gfid, name: None, difference, verdict, data: Vec::new(), seen: [None; 2] };
         if l.attr.kind != r.attr.kind {
@@ -321,6 +376,7 @@ impl Scrub {
         let (local, remote) = (self.seen(Side::Local, l, content_l).await?, self.seen(Side::Remote, r, content_r).await?);
         let verdict = decide(&local, &remote, None);
         match verdict {
+            Verdict::Same if !signs => Ok(Vec::new()),
             Verdict::Same => {
                 self.sign(Side::Local, &local).await?;
                 self.sign(Side::Remote, &remote).await?;

@@ -174,6 +174,7 @@ impl Flight {
     /// The outcome, once it is certain. Where the results differ, the bricks that failed have to leave the in-sync set first.
     pub fn decide(&mut self, cx: &mut Cx, health: &mut Health) -> Option<Outcome> {
         let (seq, all_answered) = (self.op.seq, self.results.values().all(Option::is_some));
+        cx.stamp(seq);
         if let (Some(ticket), Some(fop)) = (self.others_first.take_if(|_| all_answered), self.op.fop()) {
             let too_much = self.refusals().map(|(_, e)| e).find(|e| TOO_MUCH.contains(e));
             self.local = Some(too_much.map_or_else(|| cx.apply(fop, self.op.time, &[]), Err));

@@ -137,6 +137,7 @@ impl Secondary {
     /// An operation has its turn.
     pub fn start(&mut self, cx: &mut Cx, LocalCopy { accounts, .. }: &mut LocalCopy, ticket: Ticket) {
         let Some(Task::Replicated(op)) = cx.tasks.remove(ticket) else { return cx.order.done(ticket) };
+        cx.stamp(op.seq);
         let result = match op.data_op() {
             Some(sync) if op.is_sync() => {
                 cx.order.done(ticket);

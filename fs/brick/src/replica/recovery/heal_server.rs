@@ -1,5 +1,6 @@
 //! The far end of a heal: executes each call once, and answers a repeated one from memory.
 
+use super::heal_session::answer_seal_call;
 use crate::heal::{HealCall, HealResult, HealReturn, Leg, Pass, SPREAD_MAX};
 use crate::replica::dispatch::RoleState;
 use crate::replica::protocol::tasks::{DataTask, Waiter};
@@ -84,7 +85,7 @@ impl HealServer {
             }
             Err(_) => Err(Errno::EINVAL),
         };
-        let answer = Bytes::from(postcard::to_allocvec(&result).unwrap_or_default());
+        let answer = answer_seal_call(cx, payload).unwrap_or_else(|| postcard::to_allocvec(&result).unwrap_or_default().into());
         if let Some(answers) = self.of((tag.epoch, tag.heal)) {
             answers.insert(tag.id, answer.clone());
             *answers = answers.split_off(&newest.max(tag.id).saturating_sub(ANSWERS_MAX));

@@ -1,12 +1,13 @@
 //! Runs a heal or a comparison between the primary and one other brick, and retransmits its calls.
 
 use crate::checksums::calls::{BlockCall, Fix};
-use crate::heal::{HealCall, HealResult, SPREAD_MAX, Step, Work};
+use crate::heal::{HealCall, SPREAD_MAX, Side, Step, Work, seals};
 use crate::replica::protocol::tasks::Waiter;
 use crate::replica::{BrickId, Cx, HealTag, LocalCopy, PeerMsg};
 use crate::store::Access;
+use crate::store::seals::SealCall;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::Gfid;
+use brickraft_vocabulary::fop::{Errno, Gfid};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -20,6 +21,17 @@ fn changes_content(call: &HealCall) -> bool {
         HealCall::Batch(calls) => calls.iter().any(changes_content),
         _ => !call.is_query() && !matches!(call, HealCall::Sign { .. }),
     }
+}
+
+/// Executes a message that is a [`SealCall`], and returns its encoded result.
+pub fn answer_seal_call(cx: &mut Cx, message: &[u8]) -> Option<Bytes> {
+    let call = seals::decode(message)?;
+    if let SealCall::Disown { gfid } = call {
+        cx.journal.note(|set| set.note_whole(gfid));
+        cx.journal.log_noted(&mut cx.store);
+    }
+    let result = cx.store.seals().map_or(Err(Errno::EOPNOTSUPP), |seals| seals.execute(&call));
+    Some(postcard::to_allocvec(&result).expect("plain data").into())
 }
 
 /// Numbers and paces the sessions of one primary.
@@ -38,7 +50,7 @@ pub struct Heals {
 }
 
 impl Heals {
-    /// `attempt` is 0 between in-sync bricks.
+    /// `attempt` is 0 between in-sync bricks. If `peer` is this brick, it answers for both sides.
     pub fn open<W>(&mut self, peer: BrickId, attempt: u64, work: W) -> HealSession<W> {
         self.last += 1;
         let number = Arc::new(self.last);
@@ -79,7 +91,7 @@ impl Heals {
 pub struct HealReply {
     pub from: BrickId,
     pub tag: HealTag,
-    pub result: HealResult,
+    pub payload: Bytes,
 }
 
 pub struct HealSession<W: ?Sized> {
@@ -111,7 +123,11 @@ impl<W: Work + ?Sized> HealSession<W> {
                 self.work.retry_call(id, call);
             }
         }
-        let step = self.work.step_or_defer(cx.now, &mut |id, call| {
+        let wire = self.work.task().wire().clone();
+        if cx.store.seals().is_some() {
+            wire.allow_messages();
+        }
+        let mut step = self.work.step_or_defer(cx.now, &mut |id, call| {
             if !self.prefetched.remove(&id)
                 && call.is_query()
                 && let Some(token) = cx.start_prefetch(Access::Heal(call), || Waiter::LocalHeal)
@@ -122,15 +138,35 @@ impl<W: Work + ?Sized> HealSession<W> {
             heals.changed_disk |= changes_content(call);
             Some(local.integrity.execute_heal_call(cx, call))
         });
+        let mut has_more = false;
+        while let Some((id, side, message)) = wire.pop_message() {
+            if side == Side::Local || self.peer == cx.brick {
+                wire.put_answer(id, answer_seal_call(cx, &message).unwrap_or_default());
+                has_more = true;
+            } else {
+                self.send(cx, heals, id, message);
+            }
+        }
         while let Some((id, call)) = self.work.poll_call() {
+            if self.peer == cx.brick {
+                self.work.retry_call(id, call);
+                has_more = true;
+                continue;
+            }
             if self.attempt != 0 {
                 heals.note_creations(&call);
             }
-            let payload = Bytes::from(postcard::to_allocvec(&call).unwrap_or_default());
-            self.calls.insert(id, (payload.clone(), cx.now));
-            cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..self.tag(cx, heals) }), payload);
+            self.send(cx, heals, id, postcard::to_allocvec(&call).unwrap_or_default().into());
+        }
+        if has_more && step == Step::Waiting {
+            step = Step::More;
         }
         step
+    }
+
+    fn send(&mut self, cx: &mut Cx, heals: &Heals, id: u64, payload: Bytes) {
+        self.calls.insert(id, (payload.clone(), cx.now));
+        cx.send_with(self.peer, PeerMsg::Heal(HealTag { id, ..self.tag(cx, heals) }), payload);
     }
 
     fn tag(&self, cx: &Cx, heals: &Heals) -> HealTag {
@@ -146,10 +182,12 @@ impl<W: Work + ?Sized> HealSession<W> {
     }
 
     /// Returns whether the reply belongs to this session.
-    pub fn on_reply(&mut self, HealReply { from, tag, result }: &HealReply) -> bool {
+    pub fn on_reply(&mut self, HealReply { from, tag, payload }: &HealReply) -> bool {
         let is_ours = (*from, tag.attempt, tag.heal) == (self.peer, self.attempt, *self.number);
-        if is_ours && self.calls.remove(&tag.id).is_some() {
-            self.work.on_return(tag.id, result.clone());
+        match is_ours.then(|| self.calls.remove(&tag.id)).flatten() {
+            Some((call, _)) if seals::decode(&call).is_some() => self.work.task().wire().put_answer(tag.id, payload.clone()),
+            Some(_) => self.work.on_return(tag.id, postcard::from_bytes(payload).unwrap_or(Err(Errno::EIO))),
+            None => {}
         }
         is_ours
     }

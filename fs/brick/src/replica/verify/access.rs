@@ -62,6 +62,9 @@ pub fn query(cx: &mut Cx, fop: &Fop) -> FopResult {
 
 /// The reply to a direct read. It has the stored checksums, which the mount verifies.
 pub fn direct_reply(cx: &mut Cx, read: &DirectRead) -> FopResult {
+    if cx.has_broken_seal(read.gfid, false) {
+        return Err(Errno::EIO);
+    }
     let sums = cx.checksums.sums_for_read(&mut cx.store, read.gfid, read.offset, read.bytes())?;
     Ok(sums.map_or(Reply::Payload, |sums| Reply::Data(checksum::encode(&sums).into())))
 }

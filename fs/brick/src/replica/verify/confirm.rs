@@ -1,6 +1,6 @@
 //! Checks the primary's answers with a second brick, in case somebody has altered a brick's directory.
 //!
-//! This covers negative answers, the mtime of a listed directory, and the size and mtime of an opened file. A mismatch is
+//! This covers negative answers, and the attributes of a listed directory or an opened file. A mismatch is
 //! [repaired](super::repair) before the request runs again.
 
 use super::repair::Repairs;
@@ -29,8 +29,8 @@ pub enum Purpose {
     Confirm { request: ClientRequest, mine: FopResult, by_name: bool },
     /// Find the brick with the least free space. Those in `left` are still to be asked.
     FreeSpace { request: ClientRequest, least: StatFs, left: Vec<BrickId> },
-    /// The running repair needs an object's attributes, or its parent's.
-    Repair { of_parent: bool },
+    /// The running repair compares again.
+    Repair,
 }
 
 /// How a request continues after its probe.
@@ -80,7 +80,7 @@ fn probe_of(fop: &Fop) -> Option<Fop> {
 pub fn agree(mine: &FopResult, theirs: &FopResult) -> bool {
     match (mine, theirs) {
         (Ok(Reply::Attr(a)), Ok(Reply::Attr(b))) => {
-            let same = a.gfid == b.gfid && a.kind == b.kind && a.mtime == b.mtime;
+            let same = a.gfid == b.gfid && a.kind == b.kind && !brickraft_copy::attr_differs(a, b);
             same && (a.kind != FileKind::File || a.size == b.size)
         }
         (Err(Errno::ENOENT), Ok(_)) | (Ok(_), Err(Errno::ENOENT)) => false,
@@ -148,7 +148,7 @@ impl Confirmer {
     pub fn on_reply(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, id: u64, theirs: FopResult) -> Option<Resume> {
         let probe = self.probes.remove(&id)?;
         match probe.purpose {
-            Purpose::Repair { of_parent } => repairs.on_probe_reply(of_parent, theirs),
+            Purpose::Repair => repairs.on_probe_reply(theirs),
             Purpose::FreeSpace { request, least, left } => {
                 let bytes = |s: &StatFs| u128::from(s.bavail) * u128::from(s.frsize);
                 let least = match theirs {
@@ -169,11 +169,11 @@ impl Confirmer {
                 let is_changing = !is_own_lookup && named_objects(&request.fop).any(|gfid| pipeline.is_changing(gfid));
                 if (has_changed || !agrees || matches!(theirs, Err(e) if e != Errno::ENOENT)) && !cx.check_intact() {
                     pipeline.busy(cx, &request);
-                } else if agrees || has_changed || is_changing {
+                } else if agrees || has_changed || is_changing || named_objects(&probe.fop).any(|gfid| repairs.undecided.contains(gfid)) {
                     // An object that is being changed differs for a moment, which is no damage.
                     return Some(Resume::Confirmed(request));
                 } else {
-                    repairs.queue_mismatch(cx, pipeline, probe.peer, probe.fop, Some(request));
+                    repairs.queue_mismatch(cx, pipeline, probe.peer, probe.fop, request);
                 }
             }
         }
@@ -214,7 +214,7 @@ impl Confirmer {
     pub fn cancel(&mut self) -> impl Iterator<Item = ClientRequest> {
         std::mem::take(&mut self.probes).into_values().filter_map(|probe| match probe.purpose {
             Purpose::Confirm { request, .. } | Purpose::FreeSpace { request, .. } => Some(request),
-            Purpose::Repair { .. } => None,
+            Purpose::Repair => None,
         })
     }
 }

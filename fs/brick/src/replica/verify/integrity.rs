@@ -30,8 +30,8 @@ pub struct Integrity {
     prefetch: Option<u64>,
     /// At the primary: the paths of files with blocks that no copy in sync has.
     lost: BTreeMap<Gfid, String>,
-    /// The store's last report of files that it has set aside.
-    set_aside: Option<String>,
+    /// The store's last reports of files that it has set aside.
+    set_aside: Vec<String>,
     /// Checksum errors from before the brick was opened.
     earlier_errors: u64,
     /// The total that is stored.
@@ -45,7 +45,7 @@ impl Integrity {
             patrol: Patrol::new(seed),
             prefetch: None,
             lost: BTreeMap::new(),
-            set_aside: None,
+            set_aside: Vec::new(),
             earlier_errors: errors,
             saved_errors: errors,
         }
@@ -150,7 +150,7 @@ impl Integrity {
                 self.patrol.remove_rotten(&mut cx.store, gfid);
             }
         }
-        self.set_aside = cx.store.set_aside();
+        self.set_aside = cx.store.set_aside().into_iter().chain(cx.store.seals().and_then(|seals| seals.expire_held(cx.wall))).collect();
     }
 
     /// Before this brick is healed: its damaged files must be compared whole, whatever has changed in them.

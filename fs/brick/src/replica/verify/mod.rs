@@ -1,6 +1,7 @@
 //! Finds and repairs differences between copies that are supposed to be in sync.
 
 pub mod access;
+pub mod arbitration;
 pub mod blocks;
 pub mod confirm;
 pub mod integrity;
@@ -8,3 +9,4 @@ pub mod regions;
 pub mod repair;
 pub mod scrub;
 pub mod scrub_outcome;
+pub mod undecided;

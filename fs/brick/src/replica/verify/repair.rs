@@ -1,31 +1,42 @@
 //! Repairs single objects between in-sync bricks: locks them in the order, compares them again, and heals them.
 //!
-//! Bricks set every mtime exactly, so an outside change shows in the mtime. The copy with the mtime that the group last set is right.
-//! If this primary does not remember that, the older one is. With equal mtimes, data is kept rather than lost.
+//! Damage is left to an [`Arbitration`] among all copies. What a failed operation has left is undone from the primary's copy.
 
+use super::arbitration::{Arbitration, Outcome};
 use super::confirm::{Confirmer, Purpose, agree};
-use crate::heal::{Direction, HealItem, HealPlan, Healer, Step, heal_objects};
+use super::undecided::Undecided;
+use crate::heal::{Direction, HealItem, HealPlan, Healer, Step, Work, heal_objects};
+use crate::replica::paths::Names;
 use crate::replica::protocol::{flight::Op, membership::Health, order::Mode::Exclusive, order::Ticket, pipeline::Pipeline, tasks::Task};
 use crate::replica::recovery::heal_session::{HealReply, HealSession, Heals};
 use crate::replica::{BrickId, ClientRequest, Cx, LocalCopy};
-use crate::touches::{named_objects, touches};
+use crate::touches::named_objects;
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply, TimeSpec};
+use brickraft_vocabulary::fop::{FALLOC_KEEP_SIZE, FileKind, Fop, FopResult, Gfid, Reply};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Most repairs that wait.
 const REPAIRS_MAX: usize = 256;
-/// Most directories whose mtime the primary remembers.
-const SET_TIMES_MAX: usize = 65_536;
 const NO_DATA: (u64, u64) = (0, 0);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Heals the peer from this brick.
+    Push,
+    /// Repeats the probe under the lock, and has the objects arbitrated if the peer still disagrees.
+    Recheck,
+    Arbitrate {
+        gfid: Gfid,
+        reads_data: bool,
+    },
+}
 
 /// A queued repair. Its request runs again afterwards.
 struct RepairJob {
     request: Option<ClientRequest>,
     probe: Fop,
     peer: BrickId,
-    /// The mtimes decide which copy is right. Otherwise this brick's is.
-    judge: bool,
+    kind: Kind,
     /// What may differ of a file's data; all of it, unless known. [`NO_DATA`]: only attributes and disk space.
     data: Option<(u64, u64)>,
     /// The ops whose traces it removes.
@@ -34,12 +45,12 @@ struct RepairJob {
 
 impl RepairJob {
     const fn new(peer: BrickId, probe: Fop) -> Self {
-        Self { request: None, probe, peer, judge: false, data: None, undoes: Vec::new() }
+        Self { request: None, probe, peer, kind: Kind::Push, data: None, undoes: Vec::new() }
     }
 
     /// Whether it comes from [`Repairs::queue_verification`].
     const fn is_verification(&self) -> bool {
-        !self.judge && self.undoes.is_empty()
+        matches!(self.kind, Kind::Push) && self.undoes.is_empty()
     }
 }
 
@@ -56,14 +67,25 @@ struct Repair {
 #[allow(clippy::large_enum_variant, reason = "there is only one")]
 enum Stage {
     Waiting,
-    Probing { object: Option<FopResult>, parent: Option<FopResult> },
-    Healing(HealSession<Healer>, Direction),
+    Probing(Option<FopResult>),
+    Healing(HealSession<Healer>),
+    Arbitrating(Arbitration),
+}
+
+impl Stage {
+    fn session(&mut self) -> Option<&mut HealSession<dyn Work>> {
+        match self {
+            Self::Healing(session) => Some(session),
+            Self::Arbitrating(arbitration) => Some(&mut arbitration.running.as_mut()?.0),
+            Self::Waiting | Self::Probing(_) => None,
+        }
+    }
 }
 
 /// What [`Repairs::advance`] has done.
 pub enum RepairStep {
     Continued,
-    /// It is about to overwrite these objects on this brick.
+    /// It may overwrite these objects on this brick.
     Pulling(Vec<Gfid>),
     Finished(Option<Box<ClientRequest>>),
 }
@@ -72,8 +94,7 @@ pub enum RepairStep {
 pub struct Repairs {
     queue: VecDeque<RepairJob>,
     running: Option<Repair>,
-    /// The mtimes that this primary last set.
-    mtimes: BTreeMap<Gfid, TimeSpec>,
+    pub undecided: Undecided,
 }
 
 impl Repairs {
@@ -96,23 +117,13 @@ impl Repairs {
 
     /// Since when `brick` owes an answer.
     pub fn waits_for(&self, brick: BrickId) -> Option<Time> {
-        let Repair { job, stage: Stage::Healing(session, _), began, .. } = self.running.as_ref()? else { return None };
-        (job.peer == brick && session.waits()).then_some(*began)
-    }
-
-    /// Remembers the mtimes that a change sets.
-    pub fn note_change(&mut self, op: &Op) {
-        let Some(fop) = op.fop() else { return };
-        for &gfid in &op.touches {
-            if !touches(fop).any(|(object, touch)| object == gfid && touch.sets_mtime()) {
-                self.mtimes.remove(&gfid);
-                continue;
-            }
-            if self.mtimes.len() >= SET_TIMES_MAX {
-                self.mtimes.pop_first();
-            }
-            self.mtimes.insert(gfid, op.time);
-        }
+        let Repair { stage, began, .. } = self.running.as_ref()?;
+        let session: &HealSession<dyn Work> = match stage {
+            Stage::Healing(session) => session,
+            Stage::Arbitrating(arbitration) => &arbitration.running.as_ref()?.0,
+            Stage::Waiting | Stage::Probing(_) => return None,
+        };
+        (session.peer == brick && session.waits()).then_some(*began)
     }
 
     fn push(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, job: RepairJob) {
@@ -126,9 +137,33 @@ impl Repairs {
         }
     }
 
-    /// Two bricks answer `probe` differently, and the mtimes are to decide.
-    pub fn queue_mismatch(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, peer: BrickId, probe: Fop, request: Option<ClientRequest>) {
-        self.push(cx, pipeline, RepairJob { request, judge: true, ..RepairJob::new(peer, probe) });
+    /// Two bricks answer `probe` differently.
+    pub fn queue_mismatch(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, peer: BrickId, probe: Fop, request: ClientRequest) {
+        self.push(cx, pipeline, RepairJob { request: Some(request), kind: Kind::Recheck, ..RepairJob::new(peer, probe) });
+    }
+
+    /// Whether damage may be queued. The rest of the queue is for failed operations, whose repair cannot wait.
+    pub fn has_room(&self) -> bool {
+        self.queue.len() < REPAIRS_MAX / 2
+    }
+
+    /// Has all copies of these objects judged in turn. The request runs again afterwards.
+    pub fn queue_suspects(&mut self, cx: &mut Cx, suspects: &[Gfid], reads_data: bool, mut request: Option<ClientRequest>) {
+        let mut objects = Vec::new();
+        for &gfid in suspects {
+            // A link with another text is created again, and then gets its name back.
+            let is_replaceable = cx.attr(gfid).is_ok_and(|attr| !matches!(attr.kind, FileKind::File | FileKind::Dir));
+            objects.push(gfid);
+            objects.extend(is_replaceable.then(|| Names::default().parent_of(cx, gfid)).flatten().map(|(parent, _)| parent));
+        }
+        for (index, &gfid) in objects.iter().enumerate() {
+            let request = request.take_if(|_| index + 1 == objects.len());
+            self.queue.push_back(RepairJob {
+                request,
+                kind: Kind::Arbitrate { gfid, reads_data },
+                ..RepairJob::new(cx.brick, Fop::GetAttr { gfid })
+            });
+        }
     }
 
     /// A failed change may have left the copies different. The primary's wins.
@@ -144,7 +179,7 @@ impl Repairs {
         for peer in cx.others() {
             // Writes to a full disk fail in series, so their repairs are merged.
             let alike = |j: &RepairJob| (j.data == Some(NO_DATA)) == (data == Some(NO_DATA));
-            let known = self.queue.iter_mut().find(|j| !j.judge && j.peer == peer && j.probe == probe && alike(j));
+            let known = self.queue.iter_mut().find(|j| j.kind == Kind::Push && j.peer == peer && j.probe == probe && alike(j));
             if let Some(job) = known {
                 job.undoes.push(op.seq);
                 job.data = job.data.zip(data).map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
@@ -162,8 +197,7 @@ impl Repairs {
     /// Heals a file to each other brick. A heal verifies its source, and repairs it from the target.
     pub fn queue_verification(&mut self, cx: &Cx, gfid: Gfid) {
         // Repairs that find no room cost a brick its place in the in-sync set.
-        let has_room = self.queue.len() < REPAIRS_MAX / 2;
-        if has_room && !self.is_being_verified(gfid) {
+        if self.has_room() && !self.is_being_verified(gfid) {
             self.queue.extend(cx.others().into_iter().map(|peer| RepairJob::new(peer, Fop::GetAttr { gfid })));
         }
     }
@@ -194,31 +228,47 @@ impl Repairs {
         let Repair { job, started, stage, began, .. } = self.running.as_mut()?;
         let mut objects: Vec<_> = named_objects(&job.probe).collect();
         match stage {
-            _ if !cx.others().contains(&job.peer) => {}
+            _ if !cx.group.in_sync.contains(&job.peer) => {}
             _ if !*started || objects.iter().any(|gfid| pipeline.is_changing(*gfid)) => return None,
             Stage::Waiting => {
-                let mut parent = Some(Err(Errno::ENOENT));
-                probes.probe(cx, pipeline, job.peer, job.probe.clone(), Purpose::Repair { of_parent: false });
-                if let Fop::Lookup { parent: gfid, .. } = job.probe {
-                    probes.probe(cx, pipeline, job.peer, Fop::GetAttr { gfid }, Purpose::Repair { of_parent: true });
-                    parent = None;
-                }
-                (*stage, *began) = (Stage::Probing { object: None, parent }, cx.now);
+                *began = cx.now;
+                *stage = if let Kind::Arbitrate { gfid, reads_data } = job.kind {
+                    Stage::Arbitrating(Arbitration::new(cx, gfid, reads_data))
+                } else {
+                    probes.probe(cx, pipeline, job.peer, job.probe.clone(), Purpose::Repair);
+                    Stage::Probing(None)
+                };
                 return Some(RepairStep::Continued);
             }
-            Stage::Probing { object, parent } => {
-                let (theirs, parent, mine) = (object.as_ref()?, parent.as_ref()?, cx.store.query(&job.probe));
-                if !job.judge || !agree(&mine, theirs) {
-                    let pulls = job.judge && is_peer_right(cx, &self.mtimes, &job.probe, [&mine, theirs, parent]);
-                    let direction = if pulls { Direction::Pull } else { Direction::Push };
-                    objects.extend([&mine, theirs].into_iter().flatten().filter_map(Reply::object));
-                    *stage = Stage::Healing(pipeline.heals.open(job.peer, 0, healer(direction, &objects, job.data)), direction);
-                    return Some(if pulls { RepairStep::Pulling(objects) } else { RepairStep::Continued });
+            Stage::Probing(theirs) => {
+                let (theirs, mine) = (theirs.as_ref()?, cx.store.query(&job.probe));
+                objects.extend([&mine, theirs].into_iter().flatten().filter_map(Reply::object));
+                objects.dedup();
+                if job.kind == Kind::Push {
+                    *stage = Stage::Healing(pipeline.heals.open(job.peer, 0, healer(&objects, job.data)));
+                    return Some(RepairStep::Continued);
+                }
+                if !agree(&mine, theirs) {
+                    let request = job.request.take();
+                    self.queue_suspects(cx, &objects, false, request);
                 }
             }
-            Stage::Healing(session, direction) => match session.step(cx, local, &mut pipeline.heals) {
-                Step::Finished => report(cx, &mut pipeline.health, job, &session.work, *direction),
+            Stage::Healing(session) => match session.step(cx, local, &mut pipeline.heals) {
+                Step::Finished => report(cx, &mut pipeline.health, job, &session.work),
                 step => return (step == Step::More).then_some(RepairStep::Continued),
+            },
+            Stage::Arbitrating(arbitration) => match arbitration.step(cx, local, pipeline) {
+                Step::Finished => {
+                    // The request must not come back for ever.
+                    let outcome =
+                        arbitration.outcome.filter(|outcome| *outcome != Outcome::Settled || !cx.has_broken_seal(objects[0], true));
+                    self.undecided.record(cx, objects[0], outcome.unwrap_or(Outcome::Unverified));
+                }
+                Step::More => {
+                    *began = cx.now;
+                    return Some(RepairStep::Pulling(objects));
+                }
+                Step::Waiting => return None,
             },
         }
         let Repair { job, ticket, .. } = self.running.take()?;
@@ -227,15 +277,15 @@ impl Repairs {
         Some(RepairStep::Finished(job.request.map(Box::new)))
     }
 
-    pub fn on_probe_reply(&mut self, of_parent: bool, theirs: FopResult) {
-        if let Some(Repair { stage: Stage::Probing { object, parent }, .. }) = &mut self.running {
-            *(if of_parent { parent } else { object }) = Some(theirs);
+    pub fn on_probe_reply(&mut self, theirs: FopResult) {
+        if let Some(Repair { stage: Stage::Probing(answer), .. }) = &mut self.running {
+            *answer = Some(theirs);
         }
     }
 
     pub fn on_heal_reply(&mut self, now: Time, reply: &HealReply) {
-        if let Some(Repair { stage: Stage::Healing(session, _), began, .. }) = &mut self.running
-            && session.on_reply(reply)
+        if let Some(Repair { stage, began, .. }) = &mut self.running
+            && stage.session().is_some_and(|session| session.on_reply(reply))
         {
             // A large file takes long, and the other brick is not stuck while it answers.
             *began = now;
@@ -243,7 +293,7 @@ impl Repairs {
     }
 
     pub fn resend(&mut self, cx: &mut Cx, heals: &Heals) {
-        if let Some(Repair { stage: Stage::Healing(session, _), .. }) = &mut self.running {
+        if let Some(session) = self.running.as_mut().and_then(|repair| repair.stage.session()) {
             session.resend(cx, heals);
         }
     }
@@ -251,43 +301,21 @@ impl Repairs {
     /// Calls of the old epoch will be refused, so the running repair starts over.
     pub fn on_new_epoch(&mut self) {
         self.running.iter_mut().for_each(|r| r.stage = Stage::Waiting);
+        self.undecided = Undecided::default();
     }
 }
 
-fn is_peer_right(cx: &mut Cx, mtimes: &BTreeMap<Gfid, TimeSpec>, probe: &Fop, [mine, theirs, their_parent]: [&FopResult; 3]) -> bool {
-    let attr = |r: &FopResult| if let Ok(Reply::Attr(a)) = r { Some(a.clone()) } else { None };
-    let attrs = match probe {
-        Fop::Lookup { parent, .. } => (cx.attr(*parent).ok(), attr(their_parent)),
-        _ => (attr(mine), attr(theirs)),
-    };
-    match attrs {
-        (Some(a), Some(b)) if a.mtime != b.mtime => {
-            let known = mtimes.get(&a.gfid).copied();
-            known != Some(a.mtime) && (known == Some(b.mtime) || a.mtime > b.mtime)
-        }
-        (Some(a), Some(b)) => (a.kind == FileKind::File && a.size < b.size) || (mine.is_err() && theirs.is_ok()),
-        (_, theirs) => theirs.is_some(),
-    }
-}
-
-fn healer(direction: Direction, objects: &[Gfid], data: Option<(u64, u64)>) -> Healer {
-    let Some(range) = data else { return Healer::new(direction, HealPlan::objects(objects.iter().copied())) };
+fn healer(objects: &[Gfid], data: Option<(u64, u64)>) -> Healer {
+    let Some(range) = data else { return Healer::new(Direction::Push, HealPlan::objects(objects.iter().copied())) };
     let item = HealItem { data: if range == NO_DATA { Vec::new() } else { vec![range] }, ..HealItem::default() };
-    heal_objects(direction, objects.iter().map(|gfid| (*gfid, item.clone())).collect::<BTreeMap<_, _>>())
+    heal_objects(Direction::Push, objects.iter().map(|gfid| (*gfid, item.clone())).collect::<BTreeMap<_, _>>())
 }
 
 /// Reports the outcome of a repair. A brick that could not be repaired leaves the in-sync set.
-fn report(cx: &mut Cx, health: &mut Health, job: &RepairJob, healer: &Healer, direction: Direction) {
-    let progress = healer.progress(cx.now);
-    if job.judge && progress.objects_healed + progress.objects_removed > 0 {
-        let right = if direction == Direction::Push { "this brick's" } else { "the other brick's" };
-        cx.note_damage(format!("{:?} differs from brick {:016x}; using {right} copy", job.probe, job.peer));
-    }
+fn report(cx: &mut Cx, health: &mut Health, job: &RepairJob, healer: &Healer) {
     let Some(e) = healer.finished().and_then(Result::err).or_else(|| healer.refused().first().map(|r| r.1)) else { return };
     cx.note_damage(format!("repair with brick {:016x} failed: {e}", job.peer));
-    match direction {
-        _ if job.is_verification() => {}
-        Direction::Push => _ = health.evict(job.peer),
-        Direction::Pull => health.step_down(cx.others()),
+    if !job.is_verification() {
+        health.evict(job.peer);
     }
 }

@@ -6,7 +6,7 @@
 //! A scrub of all objects compares and repairs one [`Leg`] at a time. All in-sync bricks store its cursor, so any primary resumes it.
 
 use super::repair::Repairs;
-use crate::heal::scrub::{Doubt, Finding, ScrubReport, Scrubber, Verdict};
+use crate::heal::scrub::{Difference, Doubt, Finding, Reason, ScrubReport, Scrubber, Verdict};
 use crate::heal::{Direction, HealPlan, Healer, Leg, Pass, Step, Work, heal_objects};
 use crate::replica::paths::{note_about, paths};
 use crate::replica::protocol::pipeline::Pipeline;
@@ -14,7 +14,7 @@ use crate::replica::recovery::heal_session::{HealSession, Heals};
 use crate::replica::recovery::{checkpoint::Checkpoints, join::FREEZE_MAX};
 use crate::replica::{BrickId, Cx, HealInfo, LocalCopy};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Fop, Gfid};
+use brickraft_vocabulary::fop::Gfid;
 use brickraft_vocabulary::level::FormatLevel;
 use brickraft_vocabulary::walk::Walker;
 use std::collections::{BTreeSet, VecDeque};
@@ -32,6 +32,8 @@ enum Stage {
     Draining(Time),
     Rechecking(HealSession<Scrubber>),
     Healing(Option<HealSession<Healer>>),
+    /// Since then it has waited, without a freeze, for the repairs of what it has found.
+    Awaiting(Time),
 }
 
 struct Scrub {
@@ -73,7 +75,7 @@ impl Scrubs {
     }
 
     pub fn is_frozen(&self) -> bool {
-        self.running.as_ref().is_some_and(|s| !matches!(s.stage, Stage::Scanning(_)))
+        self.running.as_ref().is_some_and(|s| !matches!(s.stage, Stage::Scanning(_) | Stage::Awaiting(_)))
     }
 
     pub fn is_due(&self) -> bool {
@@ -105,7 +107,7 @@ impl Scrubs {
         (self.running, self.compared) = (None, None);
     }
 
-    /// Returns false if a scrub is running, or no other brick is in sync. The caller ensures that no brick is joining.
+    /// Returns false if a scrub is running. The caller ensures that no brick is joining.
     /// A plan with buckets stands for all objects.
     pub fn begin(&mut self, cx: &mut Cx, heals: &mut Heals, plan: HealPlan, precedes: Option<BrickId>) -> bool {
         let (plan, walker) = if plan.buckets.is_empty() { (plan, None) } else { (HealPlan::default(), Some(Walker::default())) };
@@ -113,7 +115,7 @@ impl Scrubs {
     }
 
     fn start(&mut self, cx: &mut Cx, heals: &mut Heals, plan: HealPlan, walker: Option<Walker>, precedes: Option<BrickId>) -> bool {
-        let mut left = cx.others();
+        let mut left = peers(cx);
         let (None, Some(peer)) = (&self.running, left.pop()) else { return false };
         let leg = walker.map(|walker| begin_leg(cx, walker));
         let stage = Stage::Scanning(heals.open(peer, 0, scanner(cx, &plan, leg.clone())));
@@ -124,12 +126,15 @@ impl Scrubs {
     }
 
     pub fn begin_if_due(&mut self, cx: &mut Cx, heals: &mut Heals) {
+        if cx.others().is_empty() && cx.group.members.len() > 1 {
+            return;
+        }
         if self.has_loss {
             // Others in sync may have what was lost, or lack what came back.
             self.begin(cx, heals, HealPlan::full(), None);
         } else if !self.rotten.is_empty() && self.begin(cx, heals, HealPlan::objects(self.rotten.iter().copied()), None) {
             self.rotten.clear();
-        } else if !self.is_settled && !cx.others().is_empty() {
+        } else if !self.is_settled {
             self.is_settled = true;
             if let Some(walker) = stored_cursor(cx) {
                 tracing::info!(brick = cx.brick, "resuming the scrub: {}", walker.estimate());
@@ -149,12 +154,17 @@ impl Scrubs {
     }
 
     /// Works on the present stage. Returns true when it has ended, and [`Self::next_stage`] is to be called.
-    pub fn step(&mut self, cx: &mut Cx, local: &mut LocalCopy, heals: &mut Heals, is_drained: bool) -> bool {
+    pub fn step(&mut self, cx: &mut Cx, local: &mut LocalCopy, heals: &mut Heals, is_drained: bool, repairs: &Repairs) -> bool {
         let Some(s) = &mut self.running else { return false };
         let (step, outcome) = match &mut s.stage {
             Stage::Draining(since) if cx.now.since(*since) > FREEZE_MAX => return self.give_up(cx),
             Stage::Draining(_) => return is_drained,
             Stage::Healing(None) => return true,
+            Stage::Awaiting(since) => {
+                let suspects = &cx.checksums.suspects;
+                let are_blocks_settled = || s.peer == cx.brick || suspects.damaged_files().iter().all(|gfid| suspects.is_lost(*gfid));
+                return !repairs.jobs_left() && (cx.now.since(*since) > FREEZE_MAX || are_blocks_settled());
+            }
             _ if heals.yields => return false,
             Stage::Scanning(session) | Stage::Rechecking(session) => (session.step(cx, local, heals), session.work.finished()),
             Stage::Healing(Some(session)) => (session.step(cx, local, heals), session.work.finished()),
@@ -190,7 +200,7 @@ impl Scrubs {
         match &mut self.running.as_mut()?.stage {
             Stage::Scanning(session) | Stage::Rechecking(session) => Some(session),
             Stage::Healing(Some(session)) => Some(session),
-            Stage::Draining(_) | Stage::Healing(None) => None,
+            Stage::Draining(_) | Stage::Healing(None) | Stage::Awaiting(_) => None,
         }
     }
 
@@ -206,6 +216,11 @@ impl Scrubs {
         let (state, elapsed_us) = ("scrub".to_owned(), u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
         Some(HealInfo { brick: s.peer, state, buckets_done, buckets_left, objects: s.healed, elapsed_us, ..HealInfo::default() })
     }
+}
+
+/// A brick without another one in sync is compared with itself, which verifies its checksums and seals.
+fn peers(cx: &Cx) -> Vec<BrickId> {
+    Some(cx.others()).filter(|others| !others.is_empty()).unwrap_or_else(|| vec![cx.brick])
 }
 
 /// The position of a scrub that has not ended.
@@ -247,6 +262,8 @@ impl Scrub {
                 let report = session.work.report();
                 self.left_out |= report.findings_left_out > 0;
                 self.suspects = report.findings.into();
+                // Its directory decides whether a missing object was deleted.
+                self.suspects.make_contiguous().sort_by_key(|finding| finding.difference == Difference::Missing);
             }
             Stage::Draining(_) => {
                 let batch: Vec<_> = self.suspects.drain(..self.suspects.len().min(PORTION)).collect();
@@ -255,19 +272,21 @@ impl Scrub {
             }
             Stage::Rechecking(session) => {
                 checkpoints.cancel();
-                self.plan_repairs(cx, pipeline, repairs, &session.work.report());
+                self.plan_repairs(cx, repairs, session.work.report());
             }
-            Stage::Healing(_) => {}
+            Stage::Healing(_) | Stage::Awaiting(_) => {}
         }
         self.stage = if matches!(self.stage, Stage::Rechecking(_)) || !self.healers.is_empty() {
             Stage::Healing(self.healers.pop_front().map(|healer| pipeline.heals.open(self.peer, 0, healer)))
+        } else if matches!(self.stage, Stage::Healing(_)) {
+            Stage::Awaiting(cx.now)
         } else if !self.suspects.is_empty() {
             Stage::Draining(cx.now)
         } else {
             // A last, empty leg tells the other bricks that the scrub has ended.
             if let Some(leg) = self.leg.as_mut().filter(|leg| self.left.is_empty() && !leg.start.is_done()) {
                 let start = leg.end(cx.now);
-                (*leg, self.left) = (begin_leg(cx, start), cx.others());
+                (*leg, self.left) = (begin_leg(cx, start), peers(cx));
             }
             let Some(peer) = self.left.pop() else { return false };
             self.peer = peer;
@@ -276,10 +295,22 @@ impl Scrub {
         true
     }
 
-    fn plan_repairs(&mut self, cx: &mut Cx, pipeline: &mut Pipeline, repairs: &mut Repairs, report: &ScrubReport) {
+    fn plan_repairs(&mut self, cx: &mut Cx, repairs: &mut Repairs, mut report: ScrubReport) {
+        // Data that its checksum or signature decides is healed at once. Everything else needs all copies.
+        let needs_all_copies = |f: &mut Finding| match f.verdict {
+            Verdict::Local(reason) | Verdict::Remote(reason) => !f.concerns_data() && reason != Reason::UnalteredTime,
+            verdict => matches!(verdict, Verdict::Undecidable(Doubt::NoWitness | Doubt::Attributes | Doubt::Identity)),
+        };
+        let mut suspects: Vec<_> = report.findings.extract_if(.., needs_all_copies).collect();
+        suspects.sort_by_key(|f| (f.difference == Difference::Missing, f.gfid));
+        suspects.dedup_by_key(|f| f.gfid);
+        suspects.retain(|f| !repairs.undecided.contains(f.gfid));
+        suspects.iter().for_each(|f| repairs.queue_suspects(cx, &[f.gfid], f.concerns_data(), None));
+        self.healed += suspects.len() as u64;
         for f in report.undecided() {
-            if f.verdict == Verdict::Undecidable(Doubt::NoWitness) {
-                repairs.queue_mismatch(cx, pipeline, self.peer, Fop::GetAttr { gfid: f.gfid }, None);
+            if self.peer == cx.brick {
+                note_about(cx, f.gfid, "does not match its checksum");
+                continue;
             }
             let path = paths(cx, &[f.gfid]).concat();
             cx.note_damage(format!(

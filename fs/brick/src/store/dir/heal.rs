@@ -129,10 +129,10 @@ impl HealStore for DirStore {
         }
         self.mark_dirty(gfid.bucket())?;
         let at = obj.at(self.index.private());
-        at.chown(Some(attr.uid), Some(attr.gid))?;
-        if sys::kind(&stat) != FileKind::Symlink {
-            at.chmod(attr.mode)?;
-        }
+        self.index.sealer.change_attributes(at, || {
+            at.chown(Some(attr.uid), Some(attr.gid))?;
+            if sys::kind(&stat) == FileKind::Symlink { Ok(()) } else { at.chmod(attr.mode) }
+        })?;
         at.set_times(Some(attr.atime), Some(attr.mtime))
     }
 
@@ -145,10 +145,10 @@ impl HealStore for DirStore {
         let obj = self.index.find(gfid)?.0;
         self.mark_dirty(gfid.bucket())?;
         let at = obj.at(self.index.private());
-        match value {
+        self.index.sealer.change_attributes(at, || match value {
             Some(value) => set_xattr_over_signature(at, name, value, 0),
             None => sys::except(Errno::ENODATA, at.remove_xattr(name)).map(drop),
-        }
+        })
     }
 
     fn heal_write(&mut self, gfid: Gfid, offset: u64, data: &Bytes) -> Res<()> {

@@ -9,6 +9,7 @@ mod cache_policy;
 mod data;
 mod durability;
 mod heal;
+mod held;
 mod lifecycle;
 mod namespace;
 mod own;
@@ -17,6 +18,7 @@ mod prefetch;
 mod probe;
 mod queue;
 mod redo;
+mod seal;
 mod sums;
 mod sys;
 #[cfg(test)]
@@ -26,6 +28,7 @@ mod workers;
 mod xattr_at;
 
 pub use cache_policy::ColdReads;
+pub use held::HeldObject;
 pub use namespace::far::far_overflow_path;
 pub use plain::{PlainBrick, gfid_of, pointer_of};
 
@@ -222,6 +225,10 @@ impl BrickStore for DirStore {
     }
 
     fn sums(&mut self) -> Option<&mut dyn crate::store::SumStore> {
+        Some(self)
+    }
+
+    fn seals(&mut self) -> Option<&mut dyn crate::store::seals::SealStore> {
         Some(self)
     }
 

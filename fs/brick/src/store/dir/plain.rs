@@ -2,13 +2,15 @@
 
 use super::namespace::far::{self, far_overflow_path};
 use super::namespace::index::{DirPlace, decode_places, leaf_path, place_path};
+use super::seal::record::{RECORD_BYTES, Record, read_header};
 use super::sums::{GENERATIONS_FILE, PlainFile};
 use super::{durability::history::HistoryFile, own, sys, sys::At, sys::LIST_BYTES_MAX};
-use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_CHECKSUMS, XATTR_GFID};
+use crate::store::{BrickMeta, PRIVATE_DIR, StoreError, XATTR_GFID};
 use brickraft_vocabulary::checksum::{self, BLOCK_BYTES};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 use brickraft_vocabulary::gate::{GATE, Gate, Passage};
 use brickraft_vocabulary::pointer::{Pointer, parse_far_name};
+use brickraft_vocabulary::stripe::XATTR_LAYOUT;
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -70,7 +72,13 @@ impl PlainBrick {
     /// The disk's.
     pub fn verify(&self, file: &File) -> std::io::Result<Option<bool>> {
         let (private, io_error) = (File::open(&self.private)?, |e: Errno| std::io::Error::from_raw_os_error(e.0));
-        let Some(gfid) = At::Fd(file).gfid().map_err(io_error)? else { return Ok(Some(true)) };
+        let Some(Record { gfid, seal, .. }) = Record::read(At::Fd(file)).map_err(io_error)? else { return Ok(Some(true)) };
+        // Without its layout, a striped file would read as zeros.
+        if seal.and_then(|seal| seal.digests).is_some_and(|digests| digests.layout != 0)
+            && At::Fd(file).get_xattr(XATTR_LAYOUT) == Err(Errno::ENODATA)
+        {
+            return Ok(Some(false));
+        }
         let verdict = crate::checksums::verify_file(&mut PlainFile::open(&private, gfid, file)?, gfid).map_err(io_error)?;
         Ok(if verdict == Some(false) || crate::heal::scrub::is_damaged(file)? { Some(false) } else { verdict })
     }
@@ -91,7 +99,7 @@ impl PlainBrick {
     /// The disk's.
     pub fn contradicts_attributes(file: &File) -> std::io::Result<bool> {
         let io_error = |e: Errno| std::io::Error::from_raw_os_error(e.0);
-        let header = sys::except(Errno::ENODATA, At::Fd(file).get_xattr(XATTR_CHECKSUMS.as_bytes())).map_err(io_error)?;
+        let header = read_header(At::Fd(file)).map_err(io_error)?;
         let (recorded, sums) = crate::checksums::layout::header_content(&header.unwrap_or_default());
         let (size, start) = (file.metadata()?.len(), sys::read_up_to(file, 0, sums.len() * BLOCK_BYTES as usize)?);
         Ok(recorded.is_some_and(|recorded| recorded != size)
@@ -125,6 +133,14 @@ impl PlainBrick {
     /// The file cannot be read.
     pub fn history(&self) -> std::io::Result<bytes::Bytes> {
         super::durability::history::HistoryFile::peek(&File::open(&self.private)?)
+    }
+
+    /// The objects that repairs have put aside.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn held(&self) -> std::io::Result<Vec<super::HeldObject>> {
+        super::held::list(&self.private).map_err(|e| std::io::Error::from_raw_os_error(e.0))
     }
 
     /// What its group says of its buckets; `None`: it was never told.
@@ -182,8 +198,9 @@ impl PlainBrick {
 /// The gfid of what lies at `path`; `None`: it is no object of a volume.
 #[must_use]
 pub fn gfid_of(path: &Path) -> Option<Gfid> {
-    let mut gfid = [0; 16];
-    (rustix::fs::lgetxattr(path, XATTR_GFID, &mut gfid) == Ok(16)).then_some(Gfid(gfid))
+    let mut value = [0; RECORD_BYTES];
+    let len = rustix::fs::lgetxattr(path, XATTR_GFID, &mut value).ok()?;
+    Record::decode(&value[..len]).map(|record| record.gfid)
 }
 
 /// What the object at `path` points to, if it is a pointer.

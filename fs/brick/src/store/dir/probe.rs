@@ -75,7 +75,7 @@ fn xattr_limits(file: &File) -> Result<(u64, u64)> {
         fits(fs::fsetxattr(file, name, &vec![1; bytes as usize], XattrFlags::empty()), &[Errno::NOSPC, Errno::TOOBIG, Errno::RANGE])
     };
     // Every object has this one.
-    fs::fsetxattr(file, XATTR_GFID, &[0; 16], XattrFlags::empty())?;
+    fs::fsetxattr(file, XATTR_GFID, &[0; super::seal::record::RECORD_BYTES], XattrFlags::empty())?;
     let value_bytes = largest(XATTR_VALUE_BYTES_MAX, |bytes| set(NAMES[0], bytes))?;
     let one = if value_bytes == XATTR_VALUE_BYTES_MAX { u64::MAX } else { xattr_cost(NAMES[0].as_bytes(), value_bytes as usize) };
     // Where a second one of that size does not fit, they all share the space.

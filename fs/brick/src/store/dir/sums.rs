@@ -3,8 +3,9 @@
 use super::DirStore;
 use super::durability::history::HistoryFile;
 use super::queue::Job;
+use super::seal::record::read_header;
 use super::sys::{self, At, Res};
-use crate::store::{BrickStore, DataDone, DataOp, SumPart, SumSource, SumStore, XATTR_CHECKSUMS};
+use crate::store::{BrickStore, DataDone, DataOp, SumPart, SumSource, SumStore};
 use brickraft_engine::io::ring::FileOp;
 use brickraft_vocabulary::checksum::{BLOCK_BYTES, ZEROS};
 use brickraft_vocabulary::fop::{Errno, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, Gfid, if_any};
@@ -77,7 +78,7 @@ impl Companions {
 }
 
 fn header_of(file: &File) -> Res<(u64, Option<Bytes>)> {
-    let header = sys::except(Errno::ENODATA, At::Fd(file).get_xattr(XATTR_CHECKSUMS.as_bytes()))?;
+    let header = read_header(At::Fd(file))?;
     Ok((sys::stat_fd(file)?.st_size.cast_unsigned(), header.map(Bytes::from)))
 }
 
@@ -129,11 +130,7 @@ impl SumStore for DirStore {
     }
 
     fn set_header(&mut self, gfid: Gfid, header: Option<&[u8]>) -> Res<()> {
-        let (file, name) = (self.index.file(gfid)?, XATTR_CHECKSUMS.as_bytes());
-        match header {
-            Some(header) => At::Fd(&file).set_xattr(name, header, 0),
-            None => sys::except(Errno::ENODATA, At::Fd(&file).remove_xattr(name)).map(drop),
-        }
+        self.index.sealer.set_header(At::Fd(&*self.index.file(gfid)?), header.unwrap_or_default())
     }
 
     fn write_companion(&mut self, gfid: Gfid, offset: u64, bytes: &[u8]) -> Res<()> {

@@ -4,8 +4,8 @@
 //! the components before it are our own directories. Every call that changes something passes
 //! [`point`], where the tests cut a change in two.
 
+use super::seal::record::Record;
 use super::xattr_at;
-use crate::store::XATTR_GFID;
 use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Gfid, TimeSpec, if_any};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use std::borrow::Borrow;
@@ -20,6 +20,8 @@ fn errno(e: rustix::io::Errno) -> Errno {
     match e {
         rustix::io::Errno::LOOP => Errno::ENOTDIR,
         rustix::io::Errno::MFILE | rustix::io::Errno::NFILE => Errno::EIO,
+        // So ext4 and XFS report damaged metadata.
+        rustix::io::Errno::BADMSG | rustix::io::Errno::UCLEAN => Errno::EIO,
         e => Errno(e.raw_os_error()),
     }
 }
@@ -226,8 +228,15 @@ impl At<'_> {
     }
 
     pub(super) fn list_xattr(self) -> Res<Vec<Vec<u8>>> {
-        let mut buf = vec![0; 65_536];
-        let n = self.xattr_names(&mut buf).map_err(errno)?;
+        let mut buf = vec![0; 512];
+        let n = match self.xattr_names(&mut buf) {
+            Err(rustix::io::Errno::RANGE) => {
+                buf = vec![0; 65_536];
+                self.xattr_names(&mut buf)
+            }
+            listed => listed,
+        }
+        .map_err(errno)?;
         Ok(buf[..n].split(|b| *b == 0).filter(|n| !n.is_empty()).map(<[u8]>::to_vec).collect())
     }
 
@@ -266,16 +275,7 @@ impl At<'_> {
 
     /// The gfid that the object carries; `None` when it is not ours.
     pub(super) fn gfid(self) -> Res<Option<Gfid>> {
-        let mut buf = [0; 16];
-        let got = match self {
-            At::Fd(f) => fs::fgetxattr(f, XATTR_GFID, &mut buf),
-            At::Path(dir, path) => xattr_at::get(dir, path, XATTR_GFID.as_bytes(), &mut buf),
-        };
-        match got {
-            Ok(16) => Ok(Some(Gfid(buf))),
-            Ok(_) | Err(rustix::io::Errno::NODATA | rustix::io::Errno::RANGE | rustix::io::Errno::OPNOTSUPP) => Ok(None),
-            Err(e) => Err(errno(e)),
-        }
+        Ok(Record::read(self)?.map(|record| record.gfid))
     }
 }
 

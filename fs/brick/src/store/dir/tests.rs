@@ -21,6 +21,7 @@ mod overflow;
 mod power;
 mod redo;
 mod restart;
+mod seals;
 
 /// Opens a brick. A process that another test starts has all descriptors for a moment, and the lock of one that was just closed with them.
 fn open(path: &Path) -> DirStore {

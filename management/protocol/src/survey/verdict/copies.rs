@@ -3,7 +3,7 @@
 use super::{count, list};
 use crate::survey::{Brick, BrickState, Finding, Group, Heal, Kind, Remedy, Severity, Survey, Volume};
 use brickraft_brick::replica::Conflict;
-use brickraft_brick::store::{NO_GOOD_COPY, SET_ASIDE};
+use brickraft_brick::store::{HELD, NO_GOOD_COPY, SET_ASIDE};
 use brickraft_volume::rebalance::RebalanceState;
 
 pub(super) fn findings(survey: &Survey) -> Vec<Finding> {
@@ -233,7 +233,7 @@ fn damage(volume: &Volume, group: &Group, good: usize) -> Vec<Finding> {
         let what = format!("{}: {} of {} changed on the disk; {then}", volume.name, count(rotten, "file"), copy.name);
         found.push(about(volume, severity, Kind::Damage, what, look()));
     }
-    let (set_aside, recent): (Vec<_>, Vec<_>) = group.damage.iter().partition(|line| line.starts_with(SET_ASIDE));
+    let (set_aside, recent): (Vec<_>, Vec<_>) = group.damage.iter().partition(|line| line.starts_with(SET_ASIDE) || line.starts_with(HELD));
     let (lost, recent): (Vec<_>, Vec<_>) = recent.into_iter().partition(|line| line.starts_with(NO_GOOD_COPY));
     for line in lost {
         let what = format!("{}: {line}. Reads of its damaged blocks fail. If all bricks are in sync, restore or remove it", volume.name);

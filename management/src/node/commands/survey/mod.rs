@@ -122,7 +122,9 @@ fn group(view: &ClusterView, config: &GroupConfig, bricks: &[BrickId], servers: 
     let copies = bricks.iter().map(|&id| copy((view, config), id, told(id), primary, servers)).collect();
     let others = bricks.iter().filter_map(|&id| told(id)).filter(|b| primary.is_none_or(|p| p.id != b.id));
     let on_host = |brick: &HostBrick, line: &String| match view.bricks.get(&brick.id) {
-        Some(record) if line.starts_with(brickraft_brick::store::SET_ASIDE) => format!("{line} (brick {record})"),
+        Some(record) if [brickraft_brick::store::SET_ASIDE, brickraft_brick::store::HELD].iter().any(|start| line.starts_with(start)) => {
+            format!("{line} (brick {record})")
+        }
         _ => line.clone(),
     };
     let damage = others.chain(primary).flat_map(|b| b.damage.iter().map(move |line| on_host(b, line))).collect();

@@ -1,6 +1,7 @@
 //! The primary's role. It connects the parts that exist only while this brick is the primary; [`requests`] is the path of a request.
 
 mod requests;
+mod seals;
 mod transfer;
 
 use super::pipeline::Pipeline;
@@ -16,7 +17,7 @@ use crate::replica::verify::repair::{RepairStep, Repairs};
 use crate::replica::verify::scrub::Scrubs;
 use crate::replica::{AdminRequest, BrickId, ClientRequest, Cx, GroupConfig, HealInfo, LocalCopy, PeerMsg, RepOp, changes};
 use brickraft_engine::types::Time;
-use brickraft_vocabulary::fop::{Errno, Fop, Gfid, Reply};
+use brickraft_vocabulary::fop::{Fop, Gfid, Reply};
 use std::collections::{BTreeMap, VecDeque};
 use transfer::Transfer;
 
@@ -31,7 +32,7 @@ pub struct Primary {
     pub joins: Joins,
     scrubs: Scrubs,
     pub confirmer: Confirmer,
-    repairs: Repairs,
+    pub repairs: Repairs,
     blocks: BlockRepairs,
     /// Clients wait until it has ended.
     takeover: Option<TakeOver>,
@@ -156,7 +157,7 @@ impl Primary {
         self.blocks.take_finished().into_iter().for_each(|request| self.resume(cx, Resume::Confirmed(request)));
         let is_drained = self.is_drained(cx);
         moved |= self.joins.advance(cx, local, &mut self.pipeline, &mut self.scrubs, is_drained);
-        if self.scrubs.step(cx, local, &mut self.pipeline.heals, is_drained) {
+        if self.scrubs.step(cx, local, &mut self.pipeline.heals, is_drained, &self.repairs) {
             moved |= self.scrubs.next_stage(cx, &mut self.pipeline, &mut self.repairs, &mut self.checkpoints);
         }
         if self.pipeline.heals.take_changed_disk() {
@@ -198,6 +199,7 @@ impl Primary {
                 .min()
         });
         self.repairs.resend(cx, &self.pipeline.heals);
+        self.repairs.undecided.refresh(cx);
         self.blocks.tick(cx, &self.pipeline.heals);
         self.confirmer.resend(cx);
         self.takeover.iter_mut().for_each(|takeover| takeover.resend(cx, lineage, &self.pipeline));
@@ -235,7 +237,7 @@ impl Primary {
                 }
             }
             (PeerMsg::HealReturn(tag), takeover) => {
-                let reply = HealReply { from, tag, result: postcard::from_bytes(payload).unwrap_or(Err(Errno::EIO)) };
+                let reply = HealReply { from, tag, payload: bytes::Bytes::copy_from_slice(payload) };
                 takeover.iter_mut().for_each(|takeover| takeover.on_heal_reply(cx.now, &reply));
                 self.repairs.on_heal_reply(cx.now, &reply);
                 self.blocks.on_heal_reply(cx.now, &reply);
@@ -292,8 +294,9 @@ impl Primary {
             AdminRequest::Info | AdminRequest::Scrub => {}
         }
         // For the bricks that are in sync, a full heal is a scrub.
-        if matches!(request, AdminRequest::Scrub | AdminRequest::HealFull) && self.may_scrub() {
-            self.scrubs.begin(cx, &mut self.pipeline.heals, HealPlan::full(), None);
+        let scrubs = matches!(request, AdminRequest::Scrub) || (matches!(request, AdminRequest::HealFull) && !cx.others().is_empty());
+        if scrubs && self.may_scrub() && self.scrubs.begin(cx, &mut self.pipeline.heals, HealPlan::full(), None) {
+            self.repairs.undecided = Default::default();
         }
     }
 

@@ -1,6 +1,7 @@
 //! A request's path through the primary: admission to the order, the guards, the local disk, replication and the answer.
 
 use super::Primary;
+use super::seals::{broken_entries, broken_objects};
 use crate::checksums::FileBlocks;
 use crate::replica::guards::snapshots::{names_hidden, objects, retire};
 use crate::replica::guards::stripes::{has_chunks, stripe_payload};
@@ -112,6 +113,7 @@ impl Primary {
 
     /// An operation has its turn.
     pub fn start(&mut self, cx: &mut Cx, local: &mut LocalCopy, ticket: Ticket) {
+        cx.stamp(self.pipeline.last_seq() + 1);
         match cx.tasks.remove(ticket) {
             Some(Task::Query(r, confirmed)) => self.start_query(cx, ticket, r, confirmed),
             Some(Task::Change(r, confirmed)) => self.start_change(cx, local, ticket, r, confirmed),
@@ -142,6 +144,10 @@ impl Primary {
             cx.order.done(ticket);
             return self.answer_unapplied(cx, &r, Err(Errno::ENOENT));
         }
+        let broken = broken_objects(cx, &r.fop, &behind);
+        if self.repairs_first(cx, &r, broken) {
+            return cx.order.done(ticket);
+        }
         let admission = self.guards.admit(cx, &mut self.pipeline, &mut r, &behind);
         self.launch_prepared(cx, local);
         match admission.map(|()| access::check_change(cx, &r)) {
@@ -167,6 +173,7 @@ impl Primary {
 
     /// Starts an admitted change. After an error nothing has changed, and the caller still has the ticket.
     fn execute(&mut self, cx: &mut Cx, local: &mut LocalCopy, ticket: Ticket, r: &mut ClientRequest, behind: &[Attr]) -> Result<(), Errno> {
+        cx.stamp(self.pipeline.last_seq() + 1);
         let (gfid, size_before, others_first) = match r.fop {
             Fop::Write { gfid, .. } | Fop::Append { gfid } => (gfid, place_write(cx, r, gfid)?, None),
             Fop::Fsync { gfid, .. } => cx.store.query(&Fop::GetAttr { gfid }).map(|_| (gfid, 0, None))?,
@@ -286,7 +293,7 @@ impl Primary {
         local.record_change(cx, &flight.op);
         if !flight.op.is_sync() {
             self.observe(cx, Event::Started(&flight));
-            self.repairs.note_change(&flight.op);
+
             self.joins.note_started(&flight.op);
             if flight.local.is_some() {
                 self.joins.note_applied(&flight.op);
@@ -323,6 +330,10 @@ impl Primary {
     }
 
     fn start_query(&mut self, cx: &mut Cx, ticket: Ticket, r: ClientRequest, confirmed: bool) {
+        let broken = broken_objects(cx, &r.fop, &[]);
+        if self.repairs_first(cx, &r, broken) {
+            return cx.order.done(ticket);
+        }
         if let Err(refusal) = self.guards.check_access(cx, &r) {
             cx.order.done(ticket);
             return cx.refuse(&r, refusal);
@@ -350,7 +361,12 @@ impl Primary {
         if let Fop::Inspect { gfid, query: Inspection::REPAIR } = r.fop {
             self.repairs.queue_verification(cx, gfid);
         }
+        cx.take_broken_seals();
         let mut result = objects(cx, &r).unwrap_or_else(|| access::query(cx, &r.fop));
+        let broken = broken_entries(cx, &r.fop);
+        if self.repairs_first(cx, &r, broken) {
+            return cx.order.done(ticket);
+        }
         if let Ok(Reply::Objects(objects)) = &mut result {
             objects.iter_mut().for_each(|(gfid, _, open)| *open = cx.sessions.is_open(*gfid));
         }

@@ -42,11 +42,14 @@ pub fn set_attr(index: &mut Index, durability: &mut Durability, gfid: Gfid, set:
     }
     let open = index.linked_file(gfid);
     let at = open.as_ref().map_or_else(|| obj.at(index.private()), |(file, _)| sys::At::Fd(file));
-    if set.uid.is_some() || set.gid.is_some() {
-        at.chown(set.uid, set.gid)?;
-    }
-    if let Some(mode) = set.mode {
-        at.chmod(mode)?;
+    let changes_owner = set.uid.is_some() || set.gid.is_some();
+    if changes_owner || set.mode.is_some() {
+        index.sealer.change_attributes(at, || {
+            if changes_owner {
+                at.chown(set.uid, set.gid)?;
+            }
+            set.mode.map_or(Ok(()), |mode| at.chmod(mode))
+        })?;
     }
     if set.atime.is_some() || mtime.is_some() {
         at.set_times(set.atime, mtime)?;
@@ -71,12 +74,14 @@ pub fn set_xattr(index: &mut Index, durability: &mut Durability, gfid: Gfid, nam
     check::xattr(name, value)?;
     let obj = index.find(gfid)?.0;
     durability.note(&[gfid.bucket()])?;
-    set_xattr_over_signature(obj.at(index.private()), name, value, flags)
+    let at = obj.at(index.private());
+    index.sealer.change_attributes(at, || set_xattr_over_signature(at, name, value, flags))
 }
 
 pub fn remove_xattr(index: &mut Index, durability: &mut Durability, gfid: Gfid, name: &[u8]) -> Res<()> {
     check::xattr(name, b"")?;
     let obj = index.find(gfid)?.0;
     durability.note(&[gfid.bucket()])?;
-    obj.at(index.private()).remove_xattr(name)
+    let at = obj.at(index.private());
+    index.sealer.change_attributes(at, || at.remove_xattr(name))
 }

@@ -6,10 +6,11 @@ use super::foreign::displace;
 use super::index::{DirPlace, Index, leaf_path, orphan_path};
 use super::pointer::refuse_pointer;
 use super::{Entry, Name, touch};
+use crate::store::check;
 use crate::store::dir::durability::Durability;
+use crate::store::dir::seal::sealer::{Sealer, entry_hash};
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::pointer::pointer;
-use crate::store::{XATTR_GFID, check};
 use brickraft_vocabulary::acl;
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Fop, Gfid, RENAME_NOREPLACE, TimeSpec};
 use brickraft_vocabulary::lru::Lru;
@@ -195,7 +196,7 @@ impl NewNode {
     }
 
     /// Sets the owner, then the mode (a change of owner clears set-id bits), then times, gfid and extended attributes.
-    fn initialize(&self, at: At<'_>, known: Option<Fixups>) -> Res<Fixups> {
+    fn initialize(&self, sealer: Sealer, at: At<'_>, known: Option<Fixups>) -> Res<Fixups> {
         // A stat costs less than a change.
         let compare = || {
             at.stat().map(|s| Fixups { chown: (s.st_uid, s.st_gid) != (self.uid, self.gid), chmod: (s.st_mode ^ self.mode) & 0o7777 != 0 })
@@ -210,8 +211,10 @@ impl NewNode {
         if self.time.is_some() {
             at.set_times(self.time, self.time)?;
         }
-        at.set_xattr(XATTR_GFID.as_bytes(), &self.gfid.0, 0)?;
-        self.xattrs.iter().try_for_each(|(name, value)| at.set_xattr(name, value, 0))?;
+        sealer.create(self.gfid, at)?;
+        if !self.xattrs.is_empty() {
+            sealer.change_attributes(at, || self.xattrs.iter().try_for_each(|(name, value)| at.set_xattr(name, value, 0)))?;
+        }
         Ok(fixups)
     }
 
@@ -242,7 +245,7 @@ impl NewNode {
         };
         index.forget(self.gfid);
         let at = file.as_ref().map_or(At::Path(index.private(), &path), At::Fd);
-        let fixups = self.initialize(at, known).inspect_err(|_| _ = sys::unlink(index.private(), &path))?;
+        let fixups = self.initialize(index.sealer, at, known).inspect_err(|_| _ = sys::unlink(index.private(), &path))?;
         // It will be written soon.
         file.into_iter().for_each(|file| index.remember_file(self.gfid, file));
         Ok(fixups)
@@ -259,10 +262,10 @@ impl NewNode {
     /// Gives the object its name. `displaces`: any file with that name is known not to belong to the volume.
     fn link_or_remove(&self, index: &mut Index, dir: &File, name: &[u8], displaces: bool) -> Res<()> {
         let path = leaf_path(self.gfid);
-        let linked = match sys::link(index.private(), &path, dir, name) {
+        let linked = index.sealer.change_names(dir, entry_hash(name, self.gfid), || match sys::link(index.private(), &path, dir, name) {
             Err(Errno::EEXIST) if displaces => displace(index, dir, name).and_then(|()| sys::link(index.private(), &path, dir, name)),
             other => other,
-        };
+        });
         if linked.is_err() {
             let _ = sys::unlink(index.private(), &path);
             index.forget(self.gfid);
@@ -286,9 +289,10 @@ impl NewNode {
         self.check_unused(index, parent)?;
         displace(index, dir, name)?;
         index.set_place(self.gfid, &[DirPlace::At(parent, name_of(name).to_vec())])?;
-        let initialize = |new: File| self.initialize(At::Fd(&new), None).map(|_| new);
+        let initialize = |new: File| self.initialize(index.sealer, At::Fd(&new), None).map(|_| new);
         let finish = |()| sys::open_dir(dir, name).and_then(initialize).inspect_err(|_| _ = sys::rmdir(dir, name));
-        let new = sys::mkdir_with(dir, name, self.mode).and_then(finish).inspect_err(|_| _ = index.remove_place(self.gfid))?;
+        let create = || sys::mkdir_with(dir, name, self.mode).and_then(finish);
+        let new = index.sealer.change_names(dir, entry_hash(name, self.gfid), create).inspect_err(|_| _ = index.remove_place(self.gfid))?;
         index.remember_dir(self.gfid, Arc::new(new));
         Ok(())
     }
@@ -302,9 +306,12 @@ impl NewNode {
             other => other?,
         }
         let placed = sys::open_dir(private, &tmp).and_then(|new| {
-            self.initialize(At::Fd(&new), None)?;
+            self.initialize(index.sealer, At::Fd(&new), None)?;
             index.set_place(self.gfid, &[DirPlace::At(parent, name_of(name).to_vec())])?;
-            sys::rename(private, &tmp, dir, name, RENAME_NOREPLACE).map(|()| new)
+            index
+                .sealer
+                .change_names(dir, entry_hash(name, self.gfid), || sys::rename(private, &tmp, dir, name, RENAME_NOREPLACE))
+                .map(|()| new)
         });
         if placed.is_err() {
             let _ = sys::rmdir(private, &tmp);
@@ -328,11 +335,14 @@ pub fn link(index: &mut Index, durability: &mut Durability, gfid: Gfid, (parent,
     }
     durability.note(&[parent.bucket(), gfid.bucket()])?;
     displace(index, &dir, name)?;
-    sys::link(index.private(), &path, &dir, name)?;
-    if path != leaf_path(gfid) {
-        // An open file without a name (O_TMPFILE) returns to the index. After a crash here, the sweep does that.
-        index.restore_orphan(gfid).inspect_err(|_| _ = sys::unlink(&dir, name))?;
-    }
+    index.sealer.change_names(&dir, entry_hash(name, gfid), || {
+        sys::link(index.private(), &path, &dir, name)?;
+        if path != leaf_path(gfid) {
+            // An open file without a name (O_TMPFILE) returns to the index. After a crash here, the sweep does that.
+            index.restore_orphan(gfid).inspect_err(|_| _ = sys::unlink(&dir, name))?;
+        }
+        Ok(())
+    })?;
     touch(&dir, time);
     durability.syncs.new_names().add(gfid, parent, name);
     index.attr(gfid)

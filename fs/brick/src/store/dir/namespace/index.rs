@@ -3,6 +3,8 @@
 use super::far::Far;
 use super::listing::Listings;
 use crate::hints::HintCache;
+use crate::store::dir::held::Held;
+use crate::store::dir::seal::{digests, findings::Findings, record::Record, sealer::Sealer};
 use crate::store::dir::sums::Companions;
 use crate::store::dir::sys::{self, At, Res};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, if_any};
@@ -48,6 +50,9 @@ pub struct Index {
     dirs: Lru<Gfid, Arc<File>>,
     files: Lru<Gfid, Arc<File>>,
     pub companions: Companions,
+    pub sealer: Sealer,
+    pub findings: Findings,
+    pub held: Held,
     /// Directories that were found by name and not through the index. Only queries use them, so changes and heals notice a damaged index.
     hints: HintCache<Arc<File>>,
 }
@@ -150,6 +155,9 @@ impl Index {
             may_have_orphans: true,
             root: Arc::new(root),
             companions: Companions::new(Arc::clone(&private)),
+            sealer: Sealer::default(),
+            findings: Findings::new(),
+            held: Held::new(Arc::clone(&private)),
             private,
             far,
             dirs: Lru::new(OPEN_DIRS_MAX),
@@ -381,6 +389,21 @@ impl Index {
         self.settle(gfid, places).map(|(place, _)| place)
     }
 
+    /// The path of a name as far as this brick knows it, for the operator.
+    pub fn path_of(&mut self, mut parent: Gfid, name: &[u8]) -> Vec<u8> {
+        const PATH_BYTES_MAX: usize = 2048;
+        let mut path = [b"/", name].concat();
+        while parent != Gfid::ROOT {
+            match self.places(parent).ok().and_then(|mut places| places.pop()) {
+                Some(DirPlace::At(above, name)) if above != Gfid::FAR && path.len() < PATH_BYTES_MAX => {
+                    (parent, path) = (above, [b"/", &name[..], &path].concat())
+                }
+                _ => return [self.held.last_path(parent).unwrap_or_else(|| format!("<gfid:{parent}>").into()), path].concat(),
+            }
+        }
+        path
+    }
+
     /// A directory's descriptor and attributes; notices that somebody removed it behind our back.
     pub fn live_dir(&mut self, gfid: Gfid) -> Res<(Arc<File>, Stat)> {
         let dir = self.dir(gfid)?;
@@ -453,7 +476,10 @@ impl Index {
     /// As [`Self::entry`], for a caller that has the name's `stat` already.
     pub fn identify(&self, dir: &File, name: &[u8], stat: Option<Stat>) -> Res<Option<(Gfid, Stat)>> {
         let Some(stat) = stat else { return Ok(None) };
-        let Some(gfid) = if_any(At::Path(dir, name).gfid())?.flatten() else { return Ok(None) };
+        let Some(record @ Record { gfid, .. }) = if_any(Record::read(At::Path(dir, name)))?.flatten() else { return Ok(None) };
+        if digests::contradict(&record, At::Path(dir, name), &stat, false) {
+            self.findings.note(gfid);
+        }
         if stat.st_nlink == 1 && !sys::is_dir(&stat) {
             let path = leaf_path(gfid);
             return match self.in_bucket(gfid, |private| sys::link(dir, name, private, &path)) {

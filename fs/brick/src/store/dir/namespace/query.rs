@@ -4,6 +4,7 @@ use super::far;
 use super::index::{Index, Obj, leaf_path};
 use super::pointer::pointer_at;
 use crate::hints::for_each_subdir;
+use crate::store::dir::seal::sealer::entry_hash;
 use crate::store::dir::sys::{self, At, Res};
 use crate::store::{bits, check};
 use brickraft_vocabulary::acl::is_xfs_alias;
@@ -97,7 +98,7 @@ pub fn get_xattr(index: &mut Index, gfid: Gfid, name: &[u8]) -> Res<Vec<u8>> {
 
 fn read_dir(index: &mut Index, gfid: Gfid, dir: &Arc<File>, cookie: u64, bytes: usize, plus: bool) -> FopResult {
     let bytes = bytes.min(LISTING_BYTES_MAX);
-    let (mut entries, mut used) = (Vec::new(), 0);
+    let (mut entries, mut used, mut sum) = (Vec::<DirEntry>::new(), 0, 0);
     for raw in far::entries(gfid, dir, cookie, bytes) {
         let raw = raw?;
         if check::is_private(gfid, &raw.name) {
@@ -106,6 +107,7 @@ fn read_dir(index: &mut Index, gfid: Gfid, dir: &Arc<File>, cookie: u64, bytes: 
         let name_bytes = far::name_of(&raw.name).len();
         let cost = name_bytes + if plus { ENTRY_PLUS_BYTES } else { ENTRY_BYTES };
         if !entries.is_empty() && used + cost > bytes {
+            index.findings.listed((gfid, dir), (cookie, entries.last().map(|entry| entry.cookie)), sum);
             return Ok(Reply::Entries { entries, end: false });
         }
         // What vanished meanwhile, or is not ours, is left out.
@@ -114,12 +116,14 @@ fn read_dir(index: &mut Index, gfid: Gfid, dir: &Arc<File>, cookie: u64, bytes: 
                 Some(Pointer { to, kind }) => (to, kind, None),
                 None => (id, sys::kind(&stat), plus.then(|| sys::attr(id, &stat))),
             };
+            sum ^= entry_hash(&raw.name, id);
             let mut name = raw.name;
             name.drain(..name.len() - name_bytes);
             entries.push(DirEntry { cookie: raw.cookie, name: name.into(), gfid, kind, attr });
             used += cost;
         }
     }
+    index.findings.listed((gfid, dir), (cookie, None), sum);
     Ok(Reply::Entries { entries, end: true })
 }
 

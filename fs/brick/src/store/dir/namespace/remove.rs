@@ -7,7 +7,8 @@ use super::pointer::{end, pointer_at};
 use super::{Name, touch};
 use crate::store::check;
 use crate::store::dir::durability::Durability;
-use crate::store::dir::sys::{self, Res};
+use crate::store::dir::seal::sealer::entry_hash;
+use crate::store::dir::sys::{self, At, Res};
 use crate::store::pointer::{self, Way};
 use brickraft_vocabulary::fop::{Errno, Fop, FopResult, Gfid, RENAME_EXCHANGE, Reply, TimeSpec, if_any};
 use rustix::fs::Stat;
@@ -48,7 +49,8 @@ impl Remover {
             _ => {}
         }
         durability.note(&[parent.bucket(), gfid.bucket()])?;
-        self.drop_link(index, durability, (gfid, stat), |_| if is_dir { sys::rmdir(&dir, name) } else { sys::unlink(&dir, name) })?;
+        let remove = || if is_dir { sys::rmdir(&dir, name) } else { sys::unlink(&dir, name) };
+        self.drop_link(index, durability, (gfid, stat), |index| index.sealer.change_names(&dir, entry_hash(name, gfid), remove))?;
         touch(&dir, time);
         Ok(())
     }
@@ -105,12 +107,25 @@ impl Remover {
                     .map_err(|e| if e == Errno::EEXIST && flags == 0 { Errno::ENOTEMPTY } else { e })
             })
         };
+        let difference =
+            |name, other: Option<(Gfid, Stat)>| entry_hash(name, source.0) ^ other.map_or(0, |(gfid, _)| entry_hash(name, gfid));
+        let ends = [(parent, dir, difference(name, exchanged)), (new_parent, new_dir, difference(new_name, target))];
+        let rename = |index: &Index| index.sealer.move_names(ends, || rename(index));
         match replaced {
             Some(replaced) => self.drop_link(index, durability, replaced, rename)?,
             None => rename(index)?,
         }
         touch(dir, time);
         if new_parent != parent {
+            // XFS sets the mtime of a directory that an exchange has given another parent.
+            let moved = [
+                (Some(source).filter(|_| exchanged.is_some() || is_dir_over_pointer), At::Path(new_dir, new_name)),
+                (exchanged, At::Path(dir, name)),
+            ];
+            for (object, at) in moved {
+                let _ =
+                    object.filter(|(_, stat)| sys::is_dir(stat)).map(|(gfid, stat)| at.set_times(None, Some(sys::attr(gfid, &stat).mtime)));
+            }
             touch(new_dir, time);
         }
         durability.syncs.new_names().add(source.0, new_parent, new_name);
@@ -119,7 +134,7 @@ impl Remover {
 }
 
 /// Drops what is cached of a deleted object, and its checksums.
-pub(super) fn forget(index: &mut Index, durability: &mut Durability, gfid: Gfid) {
+pub fn forget(index: &mut Index, durability: &mut Durability, gfid: Gfid) {
     index.forget(gfid);
     if let Err(error) = index.companions.remove(gfid) {
         tracing::warn!(%gfid, %error, "cannot remove the checksums of a deleted file");

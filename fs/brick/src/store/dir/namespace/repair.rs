@@ -7,6 +7,7 @@ use super::{far, query, remove};
 use crate::heal::{NameEntry, Place, STRANGER};
 use crate::store::check;
 use crate::store::dir::durability::Durability;
+use crate::store::dir::seal::sealer::entry_hash;
 use crate::store::dir::sys::{self, At, LIST_BYTES_MAX, Res, is_same_inode};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, RENAME_NOREPLACE, if_any};
 use bytes::Bytes;
@@ -27,6 +28,10 @@ pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, path: &[u8]) -> Res<O
     let Some(stat) = sys::stat_opt(dir, path)? else { return Ok(None) };
     let (name, is_dir) = (far::name_of(path), sys::is_dir(&stat));
     let gfid = match index.identify(dir, path, Some(stat))? {
+        // The directory itself shows what its damaged index entry should say.
+        Some((gfid, _)) if is_dir && index.places(gfid) == Err(Errno::EIO) => {
+            index.set_place(gfid, &[DirPlace::At(parent, name.to_vec())]).map(|()| gfid)?
+        }
         Some((gfid, _)) if is_dir && if_any(index.place(gfid))? == Some(DirPlace::At(parent, name.to_vec())) => gfid,
         Some((gfid, _)) if !is_dir && index.indexed_leaf(gfid)?.is_some_and(|indexed| is_same_inode(&indexed, &stat)) => gfid,
         _ => STRANGER,
@@ -141,7 +146,8 @@ pub fn link(index: &mut Index, durability: &mut Durability, parent: Gfid, name: 
     if path == orphan_path(gfid) {
         index.restore_orphan(gfid)?;
     }
-    sys::link(index.private(), &leaf_path(gfid), &dir, name)?;
+    index.sealer.change_names(&dir, entry_hash(name, gfid), || sys::link(index.private(), &leaf_path(gfid), &dir, name))?;
+    index.held.forget(gfid);
     durability.syncs.new_names().add(gfid, parent, name);
     Ok(())
 }
@@ -156,7 +162,8 @@ pub fn unlink(index: &mut Index, durability: &mut Durability, parent: Gfid, name
     }
     durability.mark(&[parent.bucket(), entry.gfid.bucket()])?;
     if entry.gfid != STRANGER {
-        return sys::unlink(&dir, name);
+        note_unlinked(index, entry.gfid, parent, &entry.name);
+        return index.sealer.change_names(&dir, entry_hash(name, entry.gfid), || sys::unlink(&dir, name));
     }
     rescue(index, durability, &dir, name, 0)?;
     // An interrupted mkdir leaves an empty directory.
@@ -172,15 +179,16 @@ pub fn remove(index: &mut Index, durability: &mut Durability, gfid: Gfid) -> Res
             return Err(Errno::ENOTEMPTY);
         }
         durability.mark(&[gfid.bucket()])?;
-        sys::unlink(index.private(), &path)?;
+        if path == orphan_path(gfid) { sys::unlink(index.private(), &path) } else { index.held.take(gfid, &path) }?;
     } else {
         if let Some(place) = live_place(index, gfid)? {
             durability.mark(&[gfid.bucket(), bucket_of(&place, gfid)])?;
             let (dir, name) = resolve_to_change(index, gfid, &place)?;
-            sys::rmdir(&dir, &name)?;
+            index.sealer.change_names(&dir, entry_hash(&name, gfid), || sys::rmdir(&dir, &name))?;
         }
         durability.mark(&[gfid.bucket()])?;
         index.remove_place(gfid)?;
+        index.held.forget(gfid);
     }
     remove::forget(index, durability, gfid);
     Ok(())
@@ -192,7 +200,7 @@ fn live_place(index: &mut Index, gfid: Gfid) -> Res<Option<DirPlace>> {
 }
 
 /// A descriptor and a relative path for a directory's place.
-fn resolve(index: &mut Index, gfid: Gfid, place: &DirPlace) -> Res<(Arc<File>, Vec<u8>)> {
+pub fn resolve(index: &mut Index, gfid: Gfid, place: &DirPlace) -> Res<(Arc<File>, Vec<u8>)> {
     match place {
         DirPlace::Limbo => Ok((Arc::clone(index.private()), limbo_path(gfid))),
         DirPlace::At(parent, name) => Ok((index.dir(*parent)?, index.far.path(*parent, name)?.into())),
@@ -205,6 +213,11 @@ fn resolve_to_change(index: &mut Index, gfid: Gfid, place: &DirPlace) -> Res<(Ar
     Ok((index.dir(*parent)?, index.far.path_to_change(*parent, name)?.into()))
 }
 
+fn note_unlinked(index: &mut Index, gfid: Gfid, parent: Gfid, name: &[u8]) {
+    let path = index.path_of(parent, name);
+    index.held.note_unlinked(gfid, parent, path);
+}
+
 fn bucket_of(place: &DirPlace, gfid: Gfid) -> Bucket {
     if let DirPlace::At(parent, _) = place { parent.bucket() } else { gfid.bucket() }
 }
@@ -214,7 +227,13 @@ fn move_dir(index: &mut Index, durability: &mut Durability, gfid: Gfid, from: &D
     let (to_dir, to_name) = resolve_to_change(index, gfid, to)?;
     durability.mark(&[gfid.bucket(), bucket_of(from, gfid), bucket_of(to, gfid)])?;
     index.set_place(gfid, &[to.clone(), from.clone()])?;
-    let moved = sys::rename(&from_dir, &from_name, &to_dir, &to_name, RENAME_NOREPLACE);
+    let parent_of = |place: &DirPlace| if let DirPlace::At(parent, _) = place { *parent } else { STRANGER };
+    let ends = [(parent_of(from), &*from_dir, entry_hash(&from_name, gfid)), (parent_of(to), &*to_dir, entry_hash(&to_name, gfid))];
+    let moved = index.sealer.move_names(ends, || sys::rename(&from_dir, &from_name, &to_dir, &to_name, RENAME_NOREPLACE));
+    match (from, to) {
+        (DirPlace::At(parent, name), DirPlace::Limbo) => note_unlinked(index, gfid, *parent, name),
+        _ => index.held.forget(gfid),
+    }
     index.set_place(gfid, std::slice::from_ref(if moved.is_ok() { to } else { from }))?;
     if let DirPlace::At(parent, _) = to {
         durability.syncs.new_names().add(gfid, *parent, &to_name);

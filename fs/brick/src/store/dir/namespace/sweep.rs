@@ -235,7 +235,11 @@ fn delete_swept(index: &mut Index, name: &[u8]) -> Res<()> {
     if let Some(gfid) = parse_name(name).filter(|gfid| index.leaf(*gfid).err() == Some(Errno::ENOENT)) {
         index.companions.remove(gfid)?;
     }
-    sys::unlink(index.private(), &swept_path(name))
+    let has_data = sys::stat_at(index.private(), &swept_path(name)).is_ok_and(|stat| stat.st_size > 0 && stat.st_nlink == 1);
+    match parse_name(name).filter(|_| has_data && !name.ends_with(b".dir")) {
+        Some(gfid) => index.held.take(gfid, &swept_path(name)),
+        None => sys::unlink(index.private(), &swept_path(name)),
+    }
 }
 
 /// What is in `tmp` never got its name: empty files and directories, and links to places. The change log goes too; the redo log stays.

@@ -1,0 +1,123 @@
+//! The source of a heal has to prove by its seals that it is intact, before the target loses attributes or names.
+
+use super::calls::{NameEntry, OBJECTS_MAX, ObjectInfo, STRANGER};
+use super::cx::{Cx, lock};
+use super::judge::{Candidate, Integrity, Standing, judge};
+use super::loss::Loss;
+use super::seals::{self, inspect, inspect_fully, integrity};
+use crate::store::seals::{Digests, Evidence, Retention, Seal, SealCall, name_hash};
+use brickraft_copy::{Copier, Purpose};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+
+/// With more names, some subset could match a 64-bit sum by chance.
+const COMBINED_MAX: usize = 32;
+
+/// Repairs the source's attributes if the target has the recorded ones. Returns the source's digests if they are still not met.
+pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Option<&ObjectInfo>) -> Result<Option<Digests>, Errno> {
+    let gfid = source.attr.gfid;
+    let ours = inspect(cx, cx.source, gfid, false).await?;
+    let shrinks =
+        |target: &ObjectInfo| cx.loss != Loss::Ignore && target.attr.kind == FileKind::File && target.attr.size > source.attr.size;
+    let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
+    let Some(target) = target.filter(|target| unmet.is_some() || (ours.seal.is_some() && shrinks(target))) else { return Ok(unmet) };
+    let theirs = inspect(cx, cx.target, gfid, false).await?;
+    let candidate = |found: &Evidence, standing| Candidate {
+        recorded: found.recorded().digests,
+        ..Candidate::new(Some(found.digests), integrity(found), standing)
+    };
+    let path = format!("<gfid:{gfid}>");
+    match judge(&[candidate(&ours, Standing::Source), candidate(&theirs, Standing::Stale)]).map(|verdict| verdict.winner()) {
+        // A lost write of the source's inode looks like a power cut.
+        Some(0) if theirs.recorded().version > ours.recorded().version => {
+            let _ = seals::save(cx, gfid, &path, Retention::Temporary, u64::MAX).await;
+        }
+        Some(0) => {}
+        // What never changes is left to the repair between copies in sync, which locks the object.
+        _ if source.target != target.target && theirs.is_verified() => source.clone_from(target),
+        Some(_) => {
+            let mut right = target.clone();
+            right.attr.mtime = source.attr.mtime;
+            Copier::new(cx.wire.clone(), cx.target, Purpose::Heal).copy_attributes(&right, Some(source), false).await?;
+            *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
+            cx.counts().objects_restored += 1;
+        }
+        // Only the seal is damaged.
+        None if theirs.is_verified() && theirs.digests == ours.digests && unmet.is_some_and(|recorded| recorded.rights == 0) => {}
+        None if theirs.digests == ours.digests || target.attr.kind != FileKind::File => return Ok(unmet),
+        None => return seals::save(cx, gfid, &path, Retention::Permanent, 0).await.map(|()| unmet),
+    }
+    Ok(None)
+}
+
+/// A copy of a damaged object must not verify.
+pub(super) async fn pass_on_damage(cx: &Cx, gfid: Gfid, digests: Digests) -> Result<(), Errno> {
+    let found = inspect(cx, cx.target, gfid, false).await?;
+    seals::replace(cx, cx.target, gfid, &found, Seal { digests: Some(digests), ..found.recorded() }).await.map(drop)
+}
+
+/// The indexes of the hashes whose XOR is `sum`: any of a few, or else one or all.
+fn subset_with_sum(hashes: &[u64], sum: u64) -> Option<Vec<usize>> {
+    if hashes.len() > COMBINED_MAX {
+        let all = || (hashes.iter().fold(sum, |rest, hash| rest ^ hash) == 0).then(|| (0..hashes.len()).collect());
+        return hashes.iter().position(|hash| *hash == sum).map(|index| vec![index]).or_else(all);
+    }
+    // Gaussian elimination. Each value comes with the set of hashes that it combines.
+    let reduce = |basis: &[(u64, u32)], start: (u64, u32)| basis.iter().fold(start, |row, by| row.min((row.0 ^ by.0, row.1 ^ by.1)));
+    let mut basis = Vec::new();
+    for (index, hash) in hashes.iter().enumerate() {
+        basis.push(reduce(&basis, (*hash, 1 << index)));
+    }
+    let (rest, set) = reduce(&basis, (sum, 0));
+    (rest == 0).then(|| (0..hashes.len()).filter(|index| set >> index & 1 != 0).collect())
+}
+
+/// Decides about the target's `names` that the source's directory lacks. Those that its seal misses are noted as lost, and the objects
+/// of the others are held unless the seal is whole. Returns false if they have to wait for a comparison of the whole directory.
+pub(super) async fn review_removals(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>, is_listed: bool) -> Result<bool, Errno> {
+    names.retain(|entry| entry.gfid != STRANGER);
+    if names.is_empty() || lock(&cx.restored).contains(&dir) {
+        return Ok(true);
+    }
+    // A large directory is compared in parts.
+    let known = cx.state().listed.get(&dir).copied();
+    let found = match known {
+        Some(found) => found,
+        None if is_listed => inspect_fully(cx, cx.source, dir, true).await.inspect(|found| _ = cx.state().listed.insert(dir, *found))?,
+        None => inspect(cx, cx.source, dir, true).await?,
+    };
+    let integrity = found.imbalance().map_or(Integrity::Unverified, |sum| if sum == 0 { Integrity::Verified } else { Integrity::Damaged });
+    let retention = match judge(&[Candidate::new(found.names, integrity, Standing::Source)]) {
+        _ if cx.is_repair => Retention::Permanent,
+        Some(_) if integrity == Integrity::Verified => Retention::None,
+        Some(_) => return Ok(true),
+        None if !is_listed && cx.loss != Loss::Ignore => {
+            cx.look_at(dir, true);
+            return Ok(false);
+        }
+        None => {
+            let hashes: Vec<_> = names.iter().map(|entry| name_hash(&entry.name, entry.gfid)).collect();
+            let lost = found.imbalance().and_then(|sum| subset_with_sum(&hashes, sum)).filter(|_| cx.loss != Loss::Ignore);
+            cx.state().missed_by_seal.extend(lost.iter().flatten().map(|&index| (dir, names[index].clone())));
+            if lost.is_some() { Retention::Temporary } else { Retention::Permanent }
+        }
+    };
+    for part in names.chunks(OBJECTS_MAX) {
+        seals::call(cx, cx.target, SealCall::Retain { gfids: part.iter().map(|entry| entry.gfid).collect(), retention }).await?;
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lost_names_are_told_from_the_deleted_ones() {
+        let hashes: Vec<_> = (0..100).map(|byte| name_hash(&[byte], Gfid::ROOT)).collect();
+        for (count, lost) in [(COMBINED_MAX, vec![0, 7, 31]), (100, vec![50]), (100, (0..100).collect())] {
+            let sum = lost.iter().fold(0, |sum, &index: &usize| sum ^ hashes[index]);
+            assert_eq!(subset_with_sum(&hashes[..count], sum), Some(lost));
+            assert_eq!(subset_with_sum(&hashes[..count], sum ^ 1), None);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Reads and renews the seals of either brick. A brick without seals, as of an earlier release, gives no evidence.
+
+use super::calls::{ObjectInfo, STRANGER};
+use super::cx::Cx;
+use super::judge::Integrity;
+use super::tree::some_entries;
+use super::wire::{PROTOCOL, Side};
+use crate::store::seals::{Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
+
+/// The first byte of a [`SealCall`] in a message. No `HealCall` begins with it.
+const TAG: u8 = 0x40;
+
+/// `None` for any other message.
+pub(crate) fn decode(message: &[u8]) -> Option<SealCall> {
+    postcard::from_bytes(message.strip_prefix(&[TAG])?).ok()
+}
+
+/// `None`: that brick does not know the call.
+pub(super) async fn call(cx: &Cx, side: Side, call: SealCall) -> Result<Option<SealReturn>, Errno> {
+    let message = postcard::to_allocvec(&(TAG, call)).expect("plain data");
+    let Some(answer) = cx.wire.exchange(side, message.into()).await else { return Ok(None) };
+    match postcard::from_bytes(&answer).unwrap_or(Err(PROTOCOL)) {
+        Err(Errno::EINVAL | Errno::EOPNOTSUPP) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+pub(super) fn integrity(evidence: &Evidence) -> Integrity {
+    match (evidence.is_broken(), evidence.is_verified()) {
+        (true, _) => Integrity::Damaged,
+        (_, true) => Integrity::Verified,
+        _ => Integrity::Unverified,
+    }
+}
+
+/// See [`SealCall::Inspect`].
+pub(super) async fn inspect(cx: &Cx, side: Side, gfid: Gfid, lists: bool) -> Result<Evidence, Errno> {
+    match call(cx, side, SealCall::Inspect { gfid, lists }).await {
+        Ok(Some(SealReturn::Evidence(evidence))) => Ok(evidence),
+        Ok(_) | Err(Errno::ENOENT | Errno::ENOTDIR) => Ok(Evidence::default()),
+        Err(e) => Err(e),
+    }
+}
+
+pub(super) async fn sum_of_names(cx: &Cx, side: Side, dir: Gfid) -> Result<u64, Errno> {
+    let (mut sum, mut cookie, mut last) = (0, 0, super::tree::Names::new());
+    loop {
+        let (names, next) = some_entries(cx, side, dir, cookie).await?;
+        let new = names.values().filter(|entry| entry.gfid != STRANGER && !last.contains_key(&entry.name));
+        sum = new.fold(sum, |sum, entry| sum ^ name_hash(&entry.name, entry.gfid));
+        if next == 0 {
+            return Ok(sum);
+        }
+        (cookie, last) = (next, names);
+    }
+}
+
+/// Also lists a large directory that has a seal. That counts only if it has not changed meanwhile.
+pub(super) async fn inspect_fully(cx: &Cx, side: Side, gfid: Gfid, is_dir: bool) -> Result<Evidence, Errno> {
+    let before = inspect(cx, side, gfid, is_dir).await?;
+    if !is_dir || before.names.is_some() || before.seal.is_none() {
+        return Ok(before);
+    }
+    let (sum, after) = (sum_of_names(cx, side, gfid).await?, inspect(cx, side, gfid, false).await?);
+    Ok(Evidence { names: (before.seal == after.seal).then_some(sum), ..after })
+}
+
+/// Replaces a seal, unless its object has changed since `found` or has no room for one. Returns whether it did.
+pub(super) async fn replace(cx: &Cx, side: Side, gfid: Gfid, found: &Evidence, seal: Seal) -> Result<bool, Errno> {
+    match call(cx, side, SealCall::Reseal { gfid, expected: found.seal, seal }).await {
+        Err(Errno::ESTALE | Errno::ENOENT | Errno::ENOSPC | Errno::EDQUOT) => Ok(false),
+        result => Ok(result?.is_some()),
+    }
+}
+
+/// Seals a copy that is known to be right, as it was `found`.
+pub(super) async fn renew(cx: &Cx, side: Side, object: &ObjectInfo, mut found: Evidence, version: u64) -> Result<(), Errno> {
+    let (gfid, is_dir) = (object.attr.gfid, object.attr.kind == FileKind::Dir);
+    if found.seal.is_none() {
+        // Only a seal shows whether the object changes meanwhile.
+        if !replace(cx, side, gfid, &found, Seal::default()).await? || !is_dir {
+            return Ok(());
+        }
+        found = inspect_fully(cx, side, gfid, is_dir).await?;
+    }
+    if !found.is_verified() || found.recorded().version < version {
+        let seal = Seal { version: version.max(found.recorded().version), digests: None, names: found.names.or(found.recorded().names) };
+        replace(cx, side, gfid, &found, seal).await?;
+    }
+    Ok(())
+}
+
+/// Seals the names of a directory that a heal has made right.
+pub(super) async fn renew_names(cx: &Cx, side: Side, dir: Gfid) -> Result<(), Errno> {
+    let found = inspect_fully(cx, side, dir, true).await?;
+    if let Some(seal) = found.seal.filter(|seal| found.names.is_some() && seal.names != found.names) {
+        replace(cx, side, dir, &found, Seal { names: found.names, ..seal }).await?;
+    }
+    Ok(())
+}
+
+/// Puts a copy of the target's file aside, with its data up to `end`.
+pub(super) async fn save(cx: &Cx, gfid: Gfid, path: &str, retention: Retention, end: u64) -> Result<(), Errno> {
+    let mut offset = 0;
+    while let Some(SealReturn::Next(next)) = call(cx, cx.target, SealCall::Save { gfid, path: path.into(), retention, offset, end }).await?
+    {
+        offset = Some(next).filter(|next| *next > offset).ok_or(PROTOCOL)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,48 @@
+//! Keeps requests from using objects that contradict their seals. Such a request runs again after the repair.
+
+use super::Primary;
+use crate::replica::{ClientRequest, Cx, ReplicaError};
+use crate::touches::named_objects;
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid};
+
+/// The objects of a request that are damaged. `behind`: those whose names it removes or moves.
+pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfid> {
+    // A directory that has lost its names would be taken for an empty one.
+    let dirs = behind.iter().filter(|attr| attr.kind == FileKind::Dir).map(|attr| (attr.gfid, true));
+    let uses_object = fop.names().next().is_none() && !matches!(fop, Fop::Fsync { .. } | Fop::Lookup { .. });
+    let is_thorough = matches!(fop, Fop::Open { .. } | Fop::ListXattr { .. } | Fop::Inspect { .. });
+    let objects = named_objects(fop).filter(|_| uses_object).map(|gfid| (gfid, is_thorough));
+    objects.chain(dirs).filter(|&(gfid, is_thorough)| cx.has_broken_seal(gfid, is_thorough)).map(|(gfid, _)| gfid).collect()
+}
+
+/// Those that a lookup or a listing has just come across. Their directory follows, since an entry may have the wrong gfid.
+pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop) -> Vec<Gfid> {
+    let mut broken = cx.take_broken_seals();
+    let (Fop::Lookup { parent: dir, .. } | Fop::ReadDir { gfid: dir, .. }) = *fop else { return Vec::new() };
+    let count = broken.len();
+    broken.retain(|gfid| *gfid == dir || cx.has_broken_seal(*gfid, false));
+    broken.extend((broken.len() < count).then_some(dir));
+    broken
+}
+
+impl Primary {
+    /// Returns whether it has taken charge of the request.
+    pub(super) fn repairs_first(&mut self, cx: &mut Cx, r: &ClientRequest, mut broken: Vec<Gfid>) -> bool {
+        broken.retain(|gfid| !self.repairs.undecided.contains(*gfid));
+        if self.repairs.undecided.forbids(&r.fop) {
+            self.pipeline.end_request(r);
+            cx.refuse(r, ReplicaError::Errno(Errno::EIO));
+        } else if broken.is_empty() {
+            return false;
+        } else if !self.repairs.has_room() || !cx.check_intact() {
+            self.pipeline.busy(cx, r);
+        } else if matches!(r.fop, Fop::ReadDir { gfid, cookie: 1.., .. } if broken.contains(&gfid)) {
+            // The earlier pages may have lacked a name.
+            self.repairs.queue_suspects(cx, &broken, false, None);
+            cx.refuse(r, ReplicaError::Errno(Errno::EIO));
+        } else {
+            self.repairs.queue_suspects(cx, &broken, false, Some(r.clone()));
+        }
+        true
+    }
+}

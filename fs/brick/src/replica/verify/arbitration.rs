@@ -1,0 +1,162 @@
+//! Repairs one locked object: observes its copies on all bricks in sync, asks the [`judge`], and overwrites those that have lost.
+
+use crate::heal::copies::{CopyStep, Observation};
+use crate::heal::judge::{Verdict, judge};
+use crate::heal::{Direction, Step};
+use crate::replica::paths::paths;
+use crate::replica::protocol::pipeline::Pipeline;
+use crate::replica::recovery::heal_session::HealSession;
+use crate::replica::{BrickId, Cx, LocalCopy};
+use brickraft_vocabulary::fop::{FileKind, Gfid};
+use std::collections::VecDeque;
+
+/// How an arbitration has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The copies are right now, or the bricks with wrong ones leave the in-sync set.
+    Settled,
+    /// No copy is known to have the right attributes or names. The primary's is served.
+    Unverified,
+    /// No copy is known to have the right content, so reads fail.
+    Unreadable,
+}
+
+struct Action {
+    peer: BrickId,
+    step: CopyStep,
+    /// The brick that it changes, which is not in sync if it fails.
+    changes: Option<BrickId>,
+}
+
+pub struct Arbitration {
+    gfid: Gfid,
+    /// This brick comes first.
+    bricks: Vec<BrickId>,
+    /// In the same order.
+    copies: Vec<Observation>,
+    reads_data: bool,
+    has_merged: bool,
+    actions: VecDeque<Action>,
+    pub running: Option<(HealSession<CopyStep>, Option<BrickId>)>,
+    /// What holds once the actions are done.
+    pub outcome: Option<Outcome>,
+}
+
+impl Arbitration {
+    /// `reads_data`: the data may differ although sizes and times agree.
+    pub fn new(cx: &Cx, gfid: Gfid, reads_data: bool) -> Self {
+        let (bricks, (copies, actions)) = ([vec![cx.brick], cx.others()].concat(), Default::default());
+        let mut arbitration = Self { gfid, bricks, copies, reads_data, has_merged: false, actions, running: None, outcome: None };
+        arbitration.observe();
+        arbitration
+    }
+
+    fn observe(&mut self) {
+        self.copies.clear();
+        let observe = |&peer| Action { peer, step: CopyStep::observe(self.gfid, self.reads_data), changes: None };
+        self.actions.extend(self.bricks.iter().map(observe));
+    }
+
+    pub fn step(&mut self, cx: &mut Cx, local: &mut LocalCopy, pipeline: &mut Pipeline) -> Step {
+        let Some((session, changes)) = &mut self.running else {
+            match self.actions.pop_front() {
+                Some(Action { peer, step, changes }) => self.running = Some((pipeline.heals.open(peer, 0, step), changes)),
+                None if self.outcome.is_some() => return Step::Finished,
+                None => self.outcome = self.plan(cx),
+            }
+            return Step::More;
+        };
+        let step = session.step(cx, local, &mut pipeline.heals);
+        let Some(result) = session.work.finished() else { return step };
+        self.copies.extend(session.work.observation());
+        if let Err(e) = result {
+            let (path, brick) = (paths(cx, &[self.gfid]).concat(), changes.unwrap_or(session.peer));
+            cx.note_damage(format!("the repair of {path} on brick {brick:016x} failed: {e}"));
+            self.outcome = Some(if brick == cx.brick || changes.is_none() { Outcome::Unreadable } else { Outcome::Settled });
+            self.actions.clear();
+            match changes {
+                Some(_) if brick == cx.brick => pipeline.health.step_down(cx.others()),
+                Some(_) => _ = pipeline.health.evict(brick),
+                None => {}
+            }
+        }
+        self.running = None;
+        Step::More
+    }
+
+    fn all_have_the_same<T: PartialEq>(&self, part: impl Fn(&Observation) -> T) -> bool {
+        self.copies.iter().all(|copy| part(copy) == part(&self.copies[0]))
+    }
+
+    /// `None`: the copies are observed again.
+    fn plan(&mut self, cx: &mut Cx) -> Option<Outcome> {
+        let may_differ = !self.all_have_the_same(|copy| copy.info.as_ref().map(|info| (info.attr.size, info.attr.mtime)));
+        if may_differ && self.copies.iter().any(|copy| copy.is(FileKind::File)) && !std::mem::replace(&mut self.reads_data, true) {
+            self.observe();
+            return None;
+        }
+        // That another copy is absent does not make a damaged one superfluous.
+        let is_safe = |verdict: &Verdict| self.copies[verdict.winner()].info.is_some() || !self.copies.iter().any(Observation::is_damaged);
+        let candidates: Vec<_> = self.copies.iter().map(|copy| copy.candidate(copy.value())).collect();
+        if let Some(verdict) = judge(&candidates).filter(is_safe) {
+            // The times are chosen in the same way, if that leads to the same value.
+            let timed: Vec<_> = self.copies.iter().map(|copy| copy.candidate(copy.value().zip(copy.mtime()))).collect();
+            let timed = judge(&timed).filter(|timed| candidates[timed.winner()].value == candidates[verdict.winner()].value);
+            self.carry_out(cx, timed.unwrap_or(verdict));
+            return Some(Outcome::Settled);
+        }
+        self.plan_without_winner(cx)
+    }
+
+    fn carry_out(&mut self, cx: &mut Cx, verdict: Verdict) {
+        let (gfid, winner, source) = (self.gfid, &self.copies[verdict.winner()], self.bricks[verdict.winner()]);
+        // The other bricks get their copies from this one, so it goes first.
+        for (index, (copy, &brick)) in self.copies.iter().zip(&self.bricks).enumerate() {
+            if (copy.value(), copy.mtime()) == (winner.value(), winner.mtime()) && !copy.is_damaged() {
+                continue;
+            }
+            let path = paths(cx, &[gfid]).concat();
+            cx.note_damage(format!("{path} is damaged on brick {brick:016x}; using the copy of brick {source:016x}"));
+            if let Some((lost, won)) = copy.value().zip(winner.value()).filter(|(lost, won)| lost != won && copy.is(FileKind::File)) {
+                let has_other_data = !lost.reads_like(&won);
+                let is_proven = if has_other_data { copy.has_errors } else { copy.is_damaged() };
+                self.actions.extend((!is_proven).then(|| Action {
+                    peer: brick,
+                    step: CopyStep::save(gfid, path, has_other_data),
+                    changes: None,
+                }));
+            }
+            let (direction, peer) = if brick == cx.brick { (Direction::Pull, source) } else { (Direction::Push, brick) };
+            self.actions.push_back(Action {
+                peer,
+                step: CopyStep::overwrite(direction, gfid, &self.copies, verdict, index),
+                changes: Some(brick),
+            });
+        }
+    }
+
+    fn plan_without_winner(&mut self, cx: &Cx) -> Option<Outcome> {
+        let (gfid, own) = (self.gfid, &self.copies[0]);
+        let read_alike = self.copies.iter().all(|copy| copy.value().zip(own.value()).is_some_and(|(a, b)| a.reads_like(&b)));
+        let are_dirs = self.copies.iter().all(|copy| copy.is(FileKind::Dir) && !copy.has_errors);
+        if are_dirs && !read_alike && !std::mem::replace(&mut self.has_merged, true) {
+            for (direction, &peer) in
+                [Direction::Pull, Direction::Push].into_iter().flat_map(|way| self.bricks[1..].iter().map(move |b| (way, b)))
+            {
+                let changes = Some(if direction == Direction::Pull { cx.brick } else { peer });
+                self.actions.push_back(Action { peer, step: CopyStep::merge(direction, gfid), changes });
+            }
+            self.observe();
+            return None;
+        }
+        // Reads of bad blocks fail by themselves.
+        if !are_dirs && (own.evidence.is_unreadable() || !(read_alike || own.has_errors)) {
+            return Some(Outcome::Unreadable);
+        }
+        // No better copy can turn up, and a broken seal would hide further damage.
+        if self.bricks.len() == cx.group.members.len() && self.all_have_the_same(Observation::value) && !own.has_errors {
+            self.actions.extend(self.bricks.iter().map(|&peer| Action { peer, step: CopyStep::accept(gfid), changes: None }));
+        }
+        Some(Outcome::Unverified)
+    }
+}

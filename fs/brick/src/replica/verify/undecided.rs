@@ -1,0 +1,67 @@
+//! The objects of which no copy in sync is known to be right. They are judged again by the next scrub, or when the bricks change.
+
+use super::arbitration::Outcome;
+use crate::replica::Cx;
+use crate::replica::paths::paths;
+use crate::store::NO_GOOD_COPY;
+use brickraft_vocabulary::fop::{Errno, Fop, Gfid};
+use std::collections::BTreeMap;
+
+/// Beyond this number the list starts over.
+const OBJECTS_MAX: usize = 1 << 16;
+/// Objects that are reported by their paths.
+const NAMED_MAX: usize = 16;
+
+#[derive(Default)]
+pub struct Undecided {
+    objects: BTreeMap<Gfid, Outcome>,
+    named: BTreeMap<Gfid, String>,
+}
+
+impl Undecided {
+    pub fn record(&mut self, cx: &mut Cx, gfid: Gfid, outcome: Outcome) {
+        if self.objects.len() >= OBJECTS_MAX {
+            *self = Self::default();
+        }
+        if outcome == Outcome::Settled {
+            self.objects.remove(&gfid);
+        } else if self.objects.insert(gfid, outcome).is_none() && self.named.len() < NAMED_MAX {
+            let path = paths(cx, &[gfid]).concat();
+            let what = if outcome == Outcome::Unreadable { "content; reads fail" } else { "attributes or names" };
+            cx.note_damage(format!("{path}: no checksum shows which copy is correct in its {what}"));
+        }
+        self.refresh(cx);
+    }
+
+    /// Forgets the reported objects that were deleted, and reports another one.
+    pub fn refresh(&mut self, cx: &mut Cx) {
+        for gfid in self.named.keys().filter(|gfid| cx.attr(**gfid).map_or_else(|e| e == Errno::ENOENT, |attr| attr.nlink == 0)) {
+            self.objects.remove(gfid);
+        }
+        self.named.retain(|gfid, _| self.objects.contains_key(gfid));
+        let next = self.objects.keys().find(|gfid| !self.named.contains_key(gfid)).filter(|_| self.named.len() < NAMED_MAX);
+        self.named.extend(next.map(|gfid| (*gfid, paths(cx, &[*gfid]).concat())));
+    }
+
+    pub fn contains(&self, gfid: Gfid) -> bool {
+        self.objects.contains_key(&gfid)
+    }
+
+    /// Whether an operation would use content that may be wrong. Such an object can still be renamed and removed.
+    pub fn forbids(&self, fop: &Fop) -> bool {
+        let (Fop::Open { gfid, .. }
+        | Fop::Read { gfid, .. }
+        | Fop::ReadLink { gfid }
+        | Fop::Write { gfid, .. }
+        | Fop::Append { gfid }
+        | Fop::Inspect { gfid, .. }) = fop
+        else {
+            return false;
+        };
+        self.objects.get(gfid) == Some(&Outcome::Unreadable)
+    }
+
+    pub fn reports(&self) -> impl Iterator<Item = String> {
+        self.named.values().map(|path| format!("{NO_GOOD_COPY}: {path}"))
+    }
+}

@@ -1,0 +1,144 @@
+//! The [seals](crate::store::seals) of a brick in a directory.
+
+pub mod digests;
+pub mod findings;
+pub mod record;
+pub mod sealer;
+
+use super::DirStore;
+use super::namespace::index::{Index, Obj};
+use super::namespace::{far, remove, repair};
+use super::sys::{self, At, Res};
+use crate::heal::STRANGER;
+use crate::store::seals::{Evidence, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
+use crate::store::{BrickStore, XATTR_GFID};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec, if_any};
+use record::{BROKEN, Record};
+use rustix::fs::{Advice, fadvise};
+
+/// A directory with more names, or a larger size, is not listed in one call.
+const LISTED_MAX: usize = 1024;
+const LISTED_BYTES_MAX: i64 = 64 << 10;
+
+/// Gives its gfid back to the object that the index has under it. The intact record of another object stays.
+fn restore_gfid(index: &mut Index, gfid: Gfid) -> Res<()> {
+    let (dir, path, is_dir) = match if_any(index.leaf(gfid))? {
+        Some((path, _)) => (index.private().clone(), path, false),
+        None => index.place(gfid).and_then(|place| repair::resolve(index, gfid, &place)).map(|(dir, path)| (dir, path, true))?,
+    };
+    let at = At::Path(&dir, &path);
+    let (record, stat) = (Record::read(at)?, at.stat()?);
+    let is_whole = |record: Record| record.gfid == gfid || (is_dir && !digests::contradict(&record, at, &stat, false));
+    if sys::is_dir(&stat) != is_dir || record.is_some_and(is_whole) {
+        return Ok(());
+    }
+    Record { gfid, seal: Some(BROKEN), header: None }.write(at)
+}
+
+fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
+    let read = |index: &mut Index| index.find(gfid).and_then(|(obj, stat)| Ok((Record::read(obj.at(index.private()))?, obj, stat)));
+    let (record, obj, stat) = match read(index) {
+        Ok(found) if found.0.as_ref().is_some_and(|record| record.gfid == gfid) => found,
+        _ if index.sealer.is_on && !gfid.is_top() => restore_gfid(index, gfid).and_then(|()| read(index))?,
+        found => found?,
+    };
+    let digests = digests::compute(gfid, obj.at(index.private()), &stat, true)?;
+    let lists = lists && index.sealer.is_on && sys::is_dir(&stat) && stat.st_size <= LISTED_BYTES_MAX;
+    let listing = lists.then(|| repair::entries(index, gfid, 0, LISTED_MAX)).transpose()?.filter(|(_, next)| *next == 0);
+    let names = listing.map(|(all, _)| all.iter().filter(|e| e.gfid != STRANGER).fold(0, |sum, e| sum ^ name_hash(&e.name, e.gfid)));
+    Ok(Evidence { seal: record.and_then(|record| record.seal), digests, names })
+}
+
+fn reseal(index: &mut Index, gfid: Gfid, expected: Option<Seal>, mut seal: Seal) -> Res<()> {
+    let (obj, stat) = index.find(gfid)?;
+    let at = obj.at(index.private());
+    let record = Record::read(at)?.unwrap_or(Record { gfid, seal: None, header: None });
+    if !index.sealer.is_on || record.seal != expected {
+        return Err(if index.sealer.is_on { Errno::ESTALE } else { Errno::EOPNOTSUPP });
+    }
+    seal.digests = Some(seal.digests.map_or_else(|| digests::compute(gfid, at, &stat, true), Ok)?);
+    seal.names.take_if(|_| !sys::is_dir(&stat));
+    let sealed = Record { gfid, seal: Some(seal), ..record };
+    sealed.write(at)?;
+    if expected.is_none() && sys::kind(&stat) == FileKind::File {
+        // A short header moves into the record, which then fits into the inode again.
+        let (sealer, header) = (sealer::Sealer { stamp: Stamp::Keep, ..index.sealer }, record::read_header(at)?.unwrap_or_default());
+        sealer.set_header(at, &header)?;
+    }
+    Ok(())
+}
+
+impl SealStore for DirStore {
+    fn enable(&mut self) {
+        if std::mem::replace(&mut self.index.sealer.is_on, true) {
+            return;
+        }
+        // These exist before the level is known. If they have names, the scrub seals them.
+        for gfid in [Gfid::ROOT, Gfid::FAR] {
+            if let Ok(Evidence { seal: None, names: names @ Some(0), .. }) = inspect(&mut self.index, gfid, true)
+                && self.meta.synced_epoch == 0
+            {
+                let _ = reseal(&mut self.index, gfid, None, Seal { names, ..Seal::default() });
+            }
+        }
+    }
+
+    fn stamp(&mut self) -> &mut Stamp {
+        &mut self.index.sealer.stamp
+    }
+
+    fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool {
+        let index = &mut self.index;
+        let check = |at: At<'_>, stat: &rustix::fs::Stat| {
+            let record = Record::read(at).ok()?;
+            let is_broken = record.as_ref().map_or(!gfid.is_top(), |r| r.gfid != gfid || digests::contradict(r, at, stat, is_thorough));
+            Some((is_broken, record.and_then(|record| record.seal?.names)))
+        };
+        if !index.sealer.is_on {
+            return false;
+        }
+        if let Some((file, stat)) = &index.linked_file(gfid) {
+            return check(At::Fd(file), stat).is_some_and(|(is_broken, _)| is_broken);
+        }
+        let Ok((obj, stat)) = index.find_hinted(gfid).map_or_else(|| index.find(gfid), Ok) else { return false };
+        match (check(obj.at(index.private()), &stat), &obj) {
+            (Some((false, Some(1..))), Obj::Dir(dir)) => is_thorough && far::entries(gfid, dir, 0, 0).next().is_none(),
+            (found, _) => found.is_some_and(|(is_broken, _)| is_broken),
+        }
+    }
+
+    fn take_broken(&mut self) -> Vec<Gfid> {
+        self.index.findings.take()
+    }
+
+    fn execute(&mut self, call: &SealCall) -> Res<SealReturn> {
+        match *call {
+            SealCall::Inspect { gfid, lists } => return inspect(&mut self.index, gfid, lists).map(SealReturn::Evidence),
+            SealCall::Reseal { gfid, expected, seal } => reseal(&mut self.index, gfid, expected, seal)?,
+            SealCall::Retain { ref gfids, retention } => gfids.iter().for_each(|gfid| self.index.held.announce(*gfid, retention)),
+            SealCall::Save { gfid, ref path, retention, offset, end } => {
+                let file = self.index.file(gfid)?;
+                let next = self.index.held.save((gfid, &file), (path.as_bytes(), retention), offset..end)?;
+                return Ok(next.map_or(SealReturn::Done, SealReturn::Next));
+            }
+            SealCall::Disown { gfid } => {
+                let (path, _) = self.index.leaf(gfid)?;
+                self.mark_dirty(gfid.bucket())?;
+                sys::except(Errno::ENODATA, At::Path(self.index.private(), &path).remove_xattr(XATTR_GFID.as_bytes()))?;
+                self.index.held.take(gfid, &path)?;
+                remove::forget(&mut self.index, &mut self.durability, gfid);
+            }
+            SealCall::Evict { gfid } => {
+                for file in self.index.companions.get(gfid)?.into_iter().chain([self.index.file(gfid)?]) {
+                    fadvise(&file, 0, None, Advice::DontNeed)?;
+                }
+            }
+        }
+        Ok(SealReturn::Done)
+    }
+
+    fn expire_held(&mut self, now: TimeSpec) -> Option<String> {
+        self.index.held.expire(now.sec);
+        self.index.held.report(self.index.path())
+    }
+}

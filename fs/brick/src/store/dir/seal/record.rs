@@ -1,0 +1,108 @@
+//! The value of `trusted.brickraft.gfid` (FORMAT.md, "Seals"). With a seal it fills the free space of a 256-byte ext4 inode, so it also
+//! takes a short checksum header. Its length never changes, so updates need no space.
+
+use crate::store::dir::sys::{self, At, Res};
+use crate::store::seals::{Digests, Seal};
+use crate::store::{XATTR_CHECKSUMS, XATTR_GFID};
+use brickraft_vocabulary::fop::{Errno, Gfid};
+use bytes::{Buf, BufMut};
+
+pub const RECORD_BYTES: usize = 56;
+/// The room for a directory's sum or a file's header.
+pub const TAIL_BYTES: usize = 13;
+const CHECKED_BYTES: usize = RECORD_BYTES - 2;
+/// The flags. Their lower half is the length of the header in the tail.
+const HAS_DIGESTS: u8 = 0x10;
+const HAS_NAMES: u8 = 0x20;
+const HEADER_IS_APART: u8 = 0x40;
+
+/// No object matches this.
+pub const BROKEN: Seal = Seal { version: 0, digests: Some(Digests { identity: 0, rights: 0, xattrs: 0, layout: 0 }), names: None };
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub gfid: Gfid,
+    pub seal: Option<Seal>,
+    /// A file's checksum header, which is empty if it has none. `None`: it is in `trusted.brickraft.ck`.
+    pub header: Option<Vec<u8>>,
+}
+
+fn crc(bytes: &[u8]) -> [u8; 2] {
+    (crc32fast::hash(bytes) as u16).to_le_bytes()
+}
+
+impl Record {
+    /// `None` if it is not ours.
+    pub fn decode(value: &[u8]) -> Option<Self> {
+        let (gfid, mut rest) = value.split_first_chunk().map(|(gfid, rest)| (Gfid(*gfid), rest))?;
+        if value.len() != RECORD_BYTES {
+            return rest.is_empty().then_some(Self { gfid, seal: None, header: None });
+        }
+        let (flags, version) = (rest.get_u8(), rest.get_u64_le());
+        let [identity, rights, xattrs, layout] = [(); 4].map(|()| rest.get_u32_le());
+        let header = (flags & HEADER_IS_APART == 0).then(|| rest[..usize::from(flags & 15).min(TAIL_BYTES)].to_vec());
+        let digests = (flags & HAS_DIGESTS != 0).then_some(Digests { identity, rights, xattrs, layout });
+        let seal = Seal { version, digests, names: (flags & HAS_NAMES != 0).then(|| rest.get_u64_le()) };
+        let is_valid = crc(&value[..CHECKED_BYTES]) == value[CHECKED_BYTES..];
+        // The digests may still show that the layout is whole.
+        let damaged = Seal { digests: Some(Digests { rights: 0, ..digests.unwrap_or_default() }), ..BROKEN };
+        Some(Self { gfid, seal: Some(if is_valid { seal } else { damaged }), header })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut value = Vec::with_capacity(RECORD_BYTES);
+        value.put_slice(&self.gfid.0);
+        let Some(Seal { version, digests, names }) = self.seal else { return value };
+        let header = self.header.as_ref().map_or(HEADER_IS_APART, |header| header.len() as u8);
+        value.put_u8(header | digests.map_or(0, |_| HAS_DIGESTS) | names.map_or(0, |_| HAS_NAMES));
+        value.put_u64_le(version);
+        let Digests { identity, rights, xattrs, layout } = digests.unwrap_or_default();
+        [identity, rights, xattrs, layout].into_iter().for_each(|digest| value.put_u32_le(digest));
+        match names {
+            Some(sum) => value.put_u64_le(sum),
+            None => value.put_slice(self.header.as_deref().unwrap_or_default()),
+        }
+        value.resize(CHECKED_BYTES, 0);
+        value.extend(crc(&value));
+        value
+    }
+
+    pub fn read(at: At<'_>) -> Res<Option<Self>> {
+        match at.get_xattr(XATTR_GFID.as_bytes()) {
+            Err(Errno::ENODATA | Errno::EOPNOTSUPP) => Ok(None),
+            value => Ok(Self::decode(&value?)),
+        }
+    }
+
+    pub fn write(&self, at: At<'_>) -> Res<()> {
+        at.set_xattr(XATTR_GFID.as_bytes(), &self.encode(), 0)
+    }
+}
+
+/// A file's checksum header, wherever it is.
+pub fn read_header(at: At<'_>) -> Res<Option<Vec<u8>>> {
+    match Record::read(at)?.and_then(|record| record.header) {
+        Some(header) => Ok(Some(header).filter(|header| !header.is_empty())),
+        None => sys::except(Errno::ENODATA, at.get_xattr(XATTR_CHECKSUMS.as_bytes())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_flipped_bit_breaks_the_seal() {
+        let digests = Some(Digests { identity: 1, rights: 2, xattrs: 3, layout: 4 });
+        for (names, header) in [(Some(5), Some(vec![])), (None, Some(vec![6; TAIL_BYTES])), (None, None)] {
+            let record = Record { gfid: Gfid([7; 16]), seal: Some(Seal { version: 8, digests, names }), header };
+            assert_eq!(Record::decode(&record.encode()).as_ref(), Some(&record));
+            for bit in 0..RECORD_BYTES * 8 {
+                let mut value = record.encode();
+                value[bit / 8] ^= 1 << (bit % 8);
+                let found = Record::decode(&value).and_then(|record| record.seal?.digests);
+                assert!(found.is_some() && found != digests, "bit {bit}");
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Keeps seals up to date. The part that changes is marked as unknown first, and recorded afterwards. The file system's journal keeps
+//! the three steps in order, so none needs a sync.
+
+use super::digests::compute;
+use super::record::{Record, TAIL_BYTES};
+use crate::store::XATTR_CHECKSUMS;
+use crate::store::dir::namespace::far::name_of;
+use crate::store::dir::sys::{self, At, Res};
+use crate::store::seals::{Digests, Seal, Stamp, name_hash};
+use brickraft_vocabulary::fop::{Errno, Gfid};
+use std::fs::File;
+
+/// As [`name_hash`], for a name's path.
+pub fn entry_hash(path: &[u8], gfid: Gfid) -> u64 {
+    name_hash(name_of(path), gfid)
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Sealer {
+    /// New objects get seals.
+    pub is_on: bool,
+    pub stamp: Stamp,
+}
+
+impl Sealer {
+    const fn stamped(self, seal: Seal) -> Seal {
+        match self.stamp {
+            Stamp::Operation(version) => Seal { version, ..seal },
+            Stamp::Keep => seal,
+            Stamp::Unknown => Seal { version: 0, ..seal },
+        }
+    }
+
+    /// Gives its gfid to a new object, which has no names and no extended attributes yet.
+    pub fn create(self, gfid: Gfid, at: At<'_>) -> Res<()> {
+        let seal = |stat| {
+            let digests = Some(compute(gfid, at, &stat, false)?);
+            Ok(self.stamped(Seal { version: 0, digests, names: sys::is_dir(&stat).then_some(0) }))
+        };
+        Record { gfid, seal: self.is_on.then(|| at.stat().and_then(seal)).transpose()?, header: Some(Vec::new()) }.write(at)
+    }
+
+    /// Runs a change of a directory's names. `difference` is the sum of those that it adds and removes if it succeeds.
+    pub fn change_names<T>(self, dir: &File, difference: u64, change: impl FnOnce() -> Res<T>) -> Res<T> {
+        let at = At::Fd(dir);
+        let Some(record @ Record { seal: Some(seal), .. }) = Record::read(at)? else { return change() };
+        Record { seal: Some(self.stamped(Seal { names: None, ..seal })), ..record.clone() }.write(at)?;
+        let result = change();
+        let seal = if result.is_ok() { self.stamped(Seal { names: seal.names.map(|sum| sum ^ difference), ..seal }) } else { seal };
+        // After a failure that part stays unknown.
+        let _ = Record { seal: Some(seal), ..record }.write(at);
+        result
+    }
+
+    /// The same for a rename. The two directories may be the same.
+    pub fn move_names<T>(self, [from, to]: [(Gfid, &File, u64); 2], change: impl FnOnce() -> Res<T>) -> Res<T> {
+        if from.0 == to.0 {
+            self.change_names(from.1, from.2 ^ to.2, change)
+        } else {
+            self.change_names(from.1, from.2, || self.change_names(to.1, to.2, change))
+        }
+    }
+
+    /// Runs a change of the mode, the owner or extended attributes.
+    pub fn change_attributes<T>(self, at: At<'_>, change: impl FnOnce() -> Res<T>) -> Res<T> {
+        let Some(record @ Record { gfid, seal: Some(seal), .. }) = Record::read(at)? else { return change() };
+        let actual = || compute(gfid, at, &at.stat()?, true);
+        let before = actual()?;
+        Record { seal: Some(Seal { digests: None, ..seal }), ..record.clone() }.write(at)?;
+        let (result, after) = (change(), actual()?);
+        let digests = seal.digests.map(|recorded| {
+            // A change that restores what is recorded has repaired it.
+            let next =
+                |part: fn(Digests) -> u32| part(recorded) ^ if part(after) == part(recorded) { 0 } else { part(before) ^ part(after) };
+            Digests { rights: next(|d| d.rights), xattrs: next(|d| d.xattrs), layout: next(|d| d.layout), ..recorded }
+        });
+        let seal = if before == after { seal } else { self.stamped(Seal { digests, ..seal }) };
+        let _ = Record { seal: Some(seal), ..record }.write(at);
+        result
+    }
+
+    /// Stores a file's checksum header, which changes with its size. An empty one is none.
+    pub fn set_header(self, at: At<'_>, header: &[u8]) -> Res<()> {
+        let set_apart = |header: &[u8]| match header {
+            [] => sys::except(Errno::ENODATA, at.remove_xattr(XATTR_CHECKSUMS.as_bytes())).map(drop),
+            _ => at.set_xattr(XATTR_CHECKSUMS.as_bytes(), header, 0),
+        };
+        let Some(Record { gfid, seal: Some(seal), header: old }) = Record::read(at)? else { return set_apart(header) };
+        let fits = header.len() <= TAIL_BYTES;
+        if !fits {
+            set_apart(header)?;
+        }
+        Record { gfid, seal: Some(self.stamped(seal)), header: fits.then(|| header.to_vec()) }.write(at)?;
+        if fits && old.is_none() { set_apart(&[]) } else { Ok(()) }
+    }
+}

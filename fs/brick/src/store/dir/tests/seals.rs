@@ -1,0 +1,102 @@
+//! Seals and held objects.
+
+use super::*;
+use crate::store::seals::{Evidence, Retention, SealCall, SealReturn, SealStore};
+use std::os::unix::fs::PermissionsExt;
+
+fn evidence(b: &mut InDir, gfid: Gfid) -> Evidence {
+    match b.store().execute(&SealCall::Inspect { gfid, lists: true }) {
+        Ok(SealReturn::Evidence(evidence)) => evidence,
+        other => panic!("{gfid}: {other:?}"),
+    }
+}
+
+fn set_xattr(gfid: Gfid, key: &str) -> Fop {
+    Fop::SetXattr { gfid, name: name(key), value: name("value"), flags: 0 }
+}
+
+fn chown(gfid: Gfid) -> Fop {
+    Fop::SetAttr { gfid, set: SetAttr { uid: Some(5), ..SetAttr::default() } }
+}
+
+fn sealed() -> InDir {
+    let mut b = new();
+    b.store().enable();
+    let dirs = [mkdir(Gfid::ROOT, "d", id(1)), mkdir(id(1), "sub", id(2))];
+    for fop in dirs.into_iter().chain([create(id(1), "f", id(3)), create(Gfid::ROOT, "g", id(4)), set_xattr(id(3), "user.a")]) {
+        b.store().apply(&fop, &CTX).unwrap();
+    }
+    b
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_change_keeps_the_seals_and_a_crash_breaks_none() {
+    let changes = [
+        create(id(1), "new", id(5)),
+        create(id(1), "f", id(5)),
+        mkdir(id(1), "new", id(5)),
+        Fop::Link { gfid: id(4), parent: id(1), name: name("new") },
+        Fop::Unlink { parent: id(1), name: name("f") },
+        Fop::RmDir { parent: id(1), name: name("sub") },
+        Fop::RmDir { parent: Gfid::ROOT, name: name("d") },
+        rename(id(1), "f", id(1), "new", 0),
+        rename(id(1), "f", Gfid::ROOT, "g", 0),
+        rename(id(1), "sub", Gfid::ROOT, "g", RENAME_EXCHANGE),
+        set_xattr(id(1), "user.b"),
+        Fop::RemoveXattr { gfid: id(3), name: name("user.a") },
+        chown(id(3)),
+    ];
+    for fop in changes {
+        for n in 0.. {
+            let mut b = sealed();
+            crash::arm(Some(n));
+            let is_killed = catch_unwind(AssertUnwindSafe(|| b.store().apply(&fop, &CTX))).is_err();
+            crash::arm(None);
+            b.reopen();
+            b.store().enable();
+            for gfid in tree(b.store()).into_values().map(|(attr, ..)| attr.gfid).chain([Gfid::ROOT]) {
+                let found = evidence(&mut b, gfid);
+                assert!(!found.is_broken() && (is_killed || found.is_verified()), "{fop:?} at {n}: {gfid} has {found:?}");
+            }
+            if !is_killed {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn later_changes_do_not_hide_damage() {
+    type Damage = fn(&Path);
+    let cases: [(Damage, Gfid, Fop); 4] = [
+        (|file| std::fs::remove_file(file).unwrap(), id(1), create(id(1), "new", id(5))),
+        (|file| std::fs::set_permissions(file, PermissionsExt::from_mode(0o666)).unwrap(), id(3), chown(id(3))),
+        (|file| rustix::fs::removexattr(file, "user.a").unwrap(), id(3), set_xattr(id(3), "user.b")),
+        (|file| rustix::fs::removexattr(file, crate::store::XATTR_GFID).unwrap(), id(3), chown(id(3))),
+    ];
+    for (damage, gfid, change) in cases {
+        let mut b = sealed();
+        damage(&b.path().join("d/f"));
+        b.store().apply(&change, &CTX).unwrap();
+        assert!(evidence(&mut b, gfid).is_broken(), "{change:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn what_a_heal_removes_is_held_with_its_path_until_it_expires() {
+    for (retention, expected) in [(Some(Retention::None), ["", ""]), (None, ["/d/f", ""]), (Some(Retention::Permanent), ["/d/f"; 2])] {
+        let mut b = sealed();
+        let (brick, store) = (PlainBrick::look(&b.path()).unwrap(), b.store());
+        retention.map(|retention| store.execute(&SealCall::Retain { gfids: vec![id(1)], retention })).transpose().unwrap();
+        store.heal_to_limbo(id(1)).unwrap();
+        store.heal_unlink(id(1), b"f").and_then(|()| store.heal_remove(id(3))).unwrap();
+        let held = [0, i64::MAX].map(|sec| {
+            assert_eq!(store.expire_held(TimeSpec { sec, nsec: 0 }).is_some(), retention == Some(Retention::Permanent));
+            brick.held().unwrap().into_iter().map(|object| object.path).collect::<String>()
+        });
+        assert_eq!(held, expected);
+    }
+}

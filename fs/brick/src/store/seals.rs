@@ -1,0 +1,141 @@
+//! What a store offers to a repair beyond [`HealStore`](crate::heal::HealStore): seals, and a place for what the repair replaces.
+//!
+//! From format level 5 each object has a *seal*, by which a copy can show that its attributes, layout and names are whole. A change
+//! updates the seal by the difference that it makes, so earlier damage stays visible.
+
+use brickraft_vocabulary::fop::{Errno, Gfid, TimeSpec};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// Begins the report of a brick that holds objects because of damage.
+pub const HELD: &str = "a repair has put objects aside";
+
+/// One name's part in its directory's sum, which is their XOR.
+pub(crate) fn name_hash(name: &[u8], gfid: Gfid) -> u64 {
+    xxh3_64_with_seed(name, xxh3_64(&gfid.0))
+}
+
+/// CRCs of an object's metadata.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digests {
+    /// What never changes: gfid, kind, device and link text.
+    pub identity: u32,
+    /// Mode, owner and group.
+    pub rights: u32,
+    /// The extended attributes but the layout; 0 without any.
+    pub xattrs: u32,
+    /// The layout of a striped file; 0 without one.
+    pub layout: u32,
+}
+
+/// What is recorded of an object. A part is unknown while it changes, so a crash never looks like damage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seal {
+    /// The sequence number of its last change; 0: unknown.
+    pub version: u64,
+    pub digests: Option<Digests>,
+    /// The sum of a directory's names.
+    pub names: Option<u64>,
+}
+
+/// A seal, and what its object has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evidence {
+    pub seal: Option<Seal>,
+    pub digests: Digests,
+    /// `None` unless it is a directory that was listed.
+    pub names: Option<u64>,
+}
+
+impl Evidence {
+    pub fn recorded(&self) -> Seal {
+        self.seal.unwrap_or_default()
+    }
+
+    /// The sum of the names that were lost or added.
+    pub fn imbalance(&self) -> Option<u64> {
+        Some(self.recorded().names? ^ self.names?)
+    }
+
+    pub fn is_broken(&self) -> bool {
+        self.recorded().digests.is_some_and(|recorded| recorded != self.digests) || self.imbalance().is_some_and(|sum| sum != 0)
+    }
+
+    /// Whether all that was looked at is recorded, and matches.
+    pub fn is_verified(&self) -> bool {
+        self.recorded().digests == Some(self.digests) && self.names.is_none_or(|_| self.imbalance() == Some(0))
+    }
+
+    /// Whether reading the object could return wrong bytes.
+    pub fn is_unreadable(&self) -> bool {
+        self.recorded().digests.is_some_and(|recorded| (recorded.identity, recorded.layout) != (self.digests.identity, self.digests.layout))
+    }
+}
+
+/// How long an object is held after a repair has removed or replaced it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Retention {
+    /// A seal proves that a user has deleted it.
+    None,
+    /// Until it expires.
+    #[default]
+    Temporary,
+    /// Until the operator removes it, because damage was seen.
+    Permanent,
+}
+
+/// A call of a repair (FORMAT.md, "Heal messages"). New variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SealCall {
+    /// Returns the [`Evidence`]. `lists`: with the names, if they are few. An object that has lost its gfid gets it back, with a broken seal.
+    Inspect { gfid: Gfid, lists: bool },
+    /// Replaces the seal; `ESTALE` unless it is the `expected` one. Missing digests are computed.
+    Reseal { gfid: Gfid, expected: Option<Seal>, seal: Seal },
+    /// These objects are about to lose a name. A directory passes this on to its entries.
+    Retain { gfids: Vec<Gfid>, retention: Retention },
+    /// Copies a file's attributes and a part of its data up to `end` to the held objects. Returns the offset of the next call, if any.
+    Save { gfid: Gfid, path: String, retention: Retention, offset: u64, end: u64 },
+    /// Makes an object of the wrong kind or link text a foreign one, so that it can be created again.
+    Disown { gfid: Gfid },
+    /// Drops a file's cached pages, so that it is read from the disk.
+    Evict { gfid: Gfid },
+}
+
+/// The result of a [`SealCall`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SealReturn {
+    Done,
+    Evidence(Evidence),
+    Next(u64),
+}
+
+/// What the following changes do to the versions of their objects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Stamp {
+    /// They belong to the operation with this sequence number.
+    Operation(u64),
+    /// They repair blocks, and leave the version.
+    Keep,
+    /// They belong to a heal, whose intermediate states must not win against another copy.
+    #[default]
+    Unknown,
+}
+
+/// See the module's text.
+pub trait SealStore {
+    /// New objects get seals from now on. Existing seals are always kept up to date.
+    fn enable(&mut self);
+
+    fn stamp(&mut self) -> &mut Stamp;
+
+    /// Whether an object contradicts its seal. `is_thorough`: also if it has gained its first attribute, or lost its last name.
+    fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool;
+
+    /// The objects that lookups and listings have found to do so since the last call.
+    fn take_broken(&mut self) -> Vec<Gfid>;
+
+    fn execute(&mut self, call: &SealCall) -> Result<SealReturn, Errno>;
+
+    /// Deletes the held objects that have expired. Returns a report, which begins with [`HELD`], if there are permanent ones.
+    fn expire_held(&mut self, now: TimeSpec) -> Option<String>;
+}
