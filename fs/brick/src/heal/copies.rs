@@ -76,7 +76,10 @@ impl Observation {
     }
 
     async fn take(&mut self, cx: &Cx, gfid: Gfid, reads_data: bool) -> Result<(), Errno> {
-        self.evidence = inspect(cx, cx.source, gfid, false).await?;
+        self.evidence = match inspect(cx, cx.source, gfid, false).await {
+            Err(Errno::ESTALE) => Evidence::default(),
+            evidence => evidence?,
+        };
         self.info = cx.stat(cx.source, gfid).await?;
         if self.is(FileKind::Dir) {
             let sum = seals::sum_of_names(cx, cx.source, gfid).await?;
@@ -153,7 +156,7 @@ impl CopyStep {
     /// Puts the other brick's file aside, with its data if that is going to change.
     pub fn save(gfid: Gfid, path: String, has_other_data: bool) -> Self {
         let (path, end) = if has_other_data { (path, u64::MAX) } else { (format!("{path} (attributes only)"), 0) };
-        Self::new(Direction::Push, async move |cx: Cx| seals::save(&cx, gfid, &path, Retention::Permanent, end).await)
+        Self::new(Direction::Push, async move |cx: Cx| seals::save(&cx, cx.target, gfid, &path, Retention::Permanent, end).await)
     }
 
     /// Makes the target's copy, which is `copies[loser]`, equal to the winner. The source must have that by now.

@@ -36,6 +36,8 @@ pub(super) struct State {
     pub lost: BTreeSet<(Gfid, Gfid, NameEntry)>,
     /// Names that the source lacks although the seals of their directories count them.
     pub missed_by_seal: BTreeSet<(Gfid, NameEntry)>,
+    /// Names that it has although they do not.
+    pub unknown_to_seal: BTreeSet<(Gfid, NameEntry)>,
     /// The source's directories that have got names back.
     pub refilled: BTreeSet<Gfid>,
     /// The source's directories that are being compared whole, once they are verified.
@@ -150,7 +152,7 @@ impl Cx {
     }
 
     pub fn look_at(&self, gfid: Gfid, whole: bool) {
-        if gfid == STRANGER || gfid == Gfid::ROOT {
+        if gfid == STRANGER || (gfid == Gfid::ROOT && !whole) {
             return;
         }
         let mut state = self.state();

@@ -38,6 +38,12 @@ pub enum Loss {
     Restore,
 }
 
+/// The error that ends a heal under [`Loss::Refuse`].
+pub(super) fn refuse(cx: &Cx) -> Errno {
+    cx.counts().refused = true;
+    Errno::EBUSY
+}
+
 /// Whether a name in the target's directory `dir` that the source's lacks is one that the source lost.
 pub(super) async fn is_lost(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<bool, Errno> {
     let gfid = found.gfid;
@@ -49,8 +55,7 @@ pub(super) async fn is_lost(cx: &Cx, dir: Gfid, found: &NameEntry) -> Result<boo
     let is_missed = cx.state().missed_by_seal.contains(&(dir, found.clone()));
     let lost = is_missed || !wire::gfids(cx.ask(HealCall::Lost { gfids: vec![gfid], named }).await?)?.is_empty();
     if lost && cx.loss == Loss::Refuse {
-        cx.counts().refused = true;
-        return Err(Errno::EBUSY);
+        return Err(refuse(cx));
     }
     Ok(lost)
 }

@@ -1,11 +1,11 @@
 //! The source of a heal has to prove by its seals that it is intact, before the target loses attributes or names.
 
-use super::calls::{NameEntry, OBJECTS_MAX, ObjectInfo, STRANGER};
+use super::calls::{HealCall, HealReturn, NameEntry, OBJECTS_MAX, ObjectInfo, STRANGER};
 use super::cx::{Cx, lock};
 use super::judge::{Candidate, Integrity, Standing, judge};
-use super::loss::Loss;
+use super::loss::{Loss, refuse};
 use super::seals::{self, inspect, inspect_fully, integrity};
-use crate::store::seals::{Digests, Evidence, Retention, Seal, SealCall, name_hash};
+use crate::store::seals::{Digests, Evidence, Retention, Seal, SealCall, SealReturn, name_hash};
 use brickraft_copy::{Copier, Purpose};
 use brickraft_vocabulary::fop::{Errno, FileKind, Gfid};
 
@@ -16,35 +16,49 @@ const COMBINED_MAX: usize = 32;
 pub(super) async fn verify_source(cx: &Cx, source: &mut ObjectInfo, target: Option<&ObjectInfo>) -> Result<Option<Digests>, Errno> {
     let gfid = source.attr.gfid;
     let ours = inspect(cx, cx.source, gfid, false).await?;
-    let shrinks =
-        |target: &ObjectInfo| cx.loss != Loss::Ignore && target.attr.kind == FileKind::File && target.attr.size > source.attr.size;
+    let key = |o: &ObjectInfo| (o.attr.mode, o.attr.uid, o.attr.gid, o.xattr_sum, (o.attr.kind == FileKind::File).then_some(o.attr.size));
+    let may_be_newer = |target: &ObjectInfo| cx.loss != Loss::Ignore && ours.recorded().version != 0 && key(target) != key(source);
     let unmet = ours.recorded().digests.filter(|_| ours.is_broken());
-    let Some(target) = target.filter(|target| unmet.is_some() || (ours.seal.is_some() && shrinks(target))) else { return Ok(unmet) };
+    let Some(target) = target.filter(|target| unmet.is_some() || may_be_newer(target)) else { return Ok(unmet) };
     let theirs = inspect(cx, cx.target, gfid, false).await?;
     let candidate = |found: &Evidence, standing| Candidate {
         recorded: found.recorded().digests,
+        version: found.recorded().version,
         ..Candidate::new(Some(found.digests), integrity(found), standing)
     };
-    let path = format!("<gfid:{gfid}>");
-    match judge(&[candidate(&ours, Standing::Source), candidate(&theirs, Standing::Stale)]).map(|verdict| verdict.winner()) {
-        // A lost write of the source's inode looks like a power cut.
-        Some(0) if theirs.recorded().version > ours.recorded().version => {
-            let _ = seals::save(cx, gfid, &path, Retention::Temporary, u64::MAX).await;
+    let (path, version) = (format!("<gfid:{gfid}>"), theirs.recorded().version);
+    let is_behind = unmet.is_none() && theirs.is_verified() && version > ours.recorded().version;
+    let has_lost_write =
+        is_behind && seals::call(cx, cx.source, SealCall::HasApplied { seq: version }).await? == Some(SealReturn::Answer(true));
+    let standing = if has_lost_write { Standing::Current } else { Standing::Stale };
+    match judge(&[candidate(&ours, Standing::Source), candidate(&theirs, standing)]).map(|verdict| verdict.winner()) {
+        // A lost write since the last sync looks like a power cut.
+        Some(0) if is_behind && key(target).4 > key(source).4 => {
+            let _ = seals::save(cx, cx.target, gfid, &path, Retention::Temporary, u64::MAX).await;
         }
         Some(0) => {}
         // What never changes is left to the repair between copies in sync, which locks the object.
         _ if source.target != target.target && theirs.is_verified() => source.clone_from(target),
+        Some(_) if cx.loss == Loss::Refuse => return Err(refuse(cx)),
         Some(_) => {
-            let mut right = target.clone();
-            right.attr.mtime = source.attr.mtime;
-            Copier::new(cx.wire.clone(), cx.target, Purpose::Heal).copy_attributes(&right, Some(source), false).await?;
+            let (copier, mut right) = (Copier::new(cx.wire.clone(), cx.target, Purpose::Heal), target.clone());
+            if has_lost_write && source.attr.kind == FileKind::File {
+                if right.attr.size < source.attr.size {
+                    seals::save(cx, cx.source, gfid, &path, Retention::Permanent, u64::MAX).await?;
+                }
+                // The data that the source has may have been overwritten since.
+                copier.copy(&right, Some(source), &[(source.attr.size, u64::MAX)]).await?;
+            } else {
+                right.attr.mtime = source.attr.mtime;
+                copier.copy_attributes(&right, Some(source), false).await?;
+            }
             *source = cx.stat(cx.source, gfid).await?.ok_or(Errno::ENOENT)?;
             cx.counts().objects_restored += 1;
         }
         // Only the seal is damaged.
         None if theirs.is_verified() && theirs.digests == ours.digests && unmet.is_some_and(|recorded| recorded.rights == 0) => {}
         None if theirs.digests == ours.digests || target.attr.kind != FileKind::File => return Ok(unmet),
-        None => return seals::save(cx, gfid, &path, Retention::Permanent, 0).await.map(|()| unmet),
+        None => return seals::save(cx, cx.target, gfid, &path, Retention::Permanent, 0).await.map(|()| unmet),
     }
     Ok(None)
 }
@@ -71,11 +85,53 @@ fn subset_with_sum(hashes: &[u64], sum: u64) -> Option<Vec<usize>> {
     (rest == 0).then(|| (0..hashes.len()).filter(|index| set >> index & 1 != 0).collect())
 }
 
+/// Looks for the `missing` and `added` names that the source's seal contradicts. Returns how long the other missing ones are held.
+async fn explain_imbalance(cx: &Cx, dir: Gfid, found: &Evidence, missing: &[&NameEntry], added: &[&NameEntry]) -> Result<Retention, Errno> {
+    let hashes: Vec<_> = missing.iter().chain(added).map(|entry| name_hash(&entry.name, entry.gfid)).collect();
+    let sum = found.imbalance().unwrap_or_default();
+    let Some(wrong) = subset_with_sum(&hashes[..missing.len()], sum).or_else(|| subset_with_sum(&hashes, sum)) else {
+        return Ok(Retention::Permanent);
+    };
+    let (lost, extra) = wrong.split_at(wrong.partition_point(|index| *index < missing.len()));
+    let extra: Vec<_> = extra.iter().map(|index| added[index - missing.len()]).collect();
+    for entry in extra.iter().filter(|entry| lost.iter().all(|&index| missing[index].gfid != entry.gfid)) {
+        // An object that is newer than the seal shows that it is the seal that went back.
+        let version = inspect(cx, cx.source, entry.gfid, false).await?.recorded().version;
+        if entry.is_dir || !(1..=found.recorded().version).contains(&version) {
+            return Ok(Retention::Permanent);
+        }
+    }
+    let mut state = cx.state();
+    state.missed_by_seal.extend(lost.iter().map(|&index| (dir, missing[index].clone())));
+    state.unknown_to_seal.extend(extra.into_iter().map(|entry| (dir, entry.clone())));
+    Ok(Retention::Temporary)
+}
+
+/// Removes the source's names that no operation has created, once the lost ones are back. An object without another name is held.
+pub(super) async fn remove_unknown_names(cx: &Cx) -> Result<(), Errno> {
+    let unknown = std::mem::take(&mut cx.state().unknown_to_seal);
+    for (parent, entry @ NameEntry { gfid, .. }) in unknown {
+        let name = entry.name.clone();
+        if entry.is_dir || cx.ask(HealCall::Lookup { parent, name: name.clone() }).await != Ok(HealReturn::Entry(Some(entry))) {
+            continue;
+        }
+        seals::call(cx, cx.source, SealCall::Retain { gfids: vec![gfid], retention: Retention::Permanent }).await?;
+        // The removal fails while it has other names.
+        cx.ask(HealCall::Batch(vec![HealCall::Unlink { parent, name }, HealCall::Remove { gfid }])).await?;
+        cx.state().refilled.insert(parent);
+        cx.touch(parent);
+        cx.look_at(gfid, false);
+    }
+    Ok(())
+}
+
 /// Decides about the target's `names` that the source's directory lacks. Those that its seal misses are noted as lost, and the objects
 /// of the others are held unless the seal is whole. Returns false if they have to wait for a comparison of the whole directory.
-pub(super) async fn review_removals(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>, is_listed: bool) -> Result<bool, Errno> {
-    names.retain(|entry| entry.gfid != STRANGER);
-    if names.is_empty() || lock(&cx.restored).contains(&dir) {
+/// `added` are the source's names that the target lacks, if the directory was listed.
+pub(super) async fn review_names(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntry>, added: Option<Vec<&NameEntry>>) -> Result<bool, Errno> {
+    let (is_listed, mut added) = (added.is_some(), added.unwrap_or_default());
+    [&mut names, &mut added].into_iter().for_each(|entries| entries.retain(|entry| entry.gfid != STRANGER));
+    if (names.is_empty() && added.is_empty()) || lock(&cx.restored).contains(&dir) {
         return Ok(true);
     }
     // A large directory is compared in parts.
@@ -94,12 +150,9 @@ pub(super) async fn review_removals(cx: &Cx, dir: Gfid, mut names: Vec<&NameEntr
             cx.look_at(dir, true);
             return Ok(false);
         }
-        None => {
-            let hashes: Vec<_> = names.iter().map(|entry| name_hash(&entry.name, entry.gfid)).collect();
-            let lost = found.imbalance().and_then(|sum| subset_with_sum(&hashes, sum)).filter(|_| cx.loss != Loss::Ignore);
-            cx.state().missed_by_seal.extend(lost.iter().flatten().map(|&index| (dir, names[index].clone())));
-            if lost.is_some() { Retention::Temporary } else { Retention::Permanent }
-        }
+        None if cx.loss == Loss::Ignore => Retention::Permanent,
+        None if cx.loss == Loss::Refuse => return Err(refuse(cx)),
+        None => explain_imbalance(cx, dir, &found, &names, &added).await?,
     };
     for part in names.chunks(OBJECTS_MAX) {
         seals::call(cx, cx.target, SealCall::Retain { gfids: part.iter().map(|entry| entry.gfid).collect(), retention }).await?;

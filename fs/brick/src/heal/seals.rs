@@ -100,11 +100,10 @@ pub(super) async fn renew_names(cx: &Cx, side: Side, dir: Gfid) -> Result<(), Er
     Ok(())
 }
 
-/// Puts a copy of the target's file aside, with its data up to `end`.
-pub(super) async fn save(cx: &Cx, gfid: Gfid, path: &str, retention: Retention, end: u64) -> Result<(), Errno> {
+/// Puts a copy of a file aside, with its data up to `end`.
+pub(super) async fn save(cx: &Cx, side: Side, gfid: Gfid, path: &str, retention: Retention, end: u64) -> Result<(), Errno> {
     let mut offset = 0;
-    while let Some(SealReturn::Next(next)) = call(cx, cx.target, SealCall::Save { gfid, path: path.into(), retention, offset, end }).await?
-    {
+    while let Some(SealReturn::Next(next)) = call(cx, side, SealCall::Save { gfid, path: path.into(), retention, offset, end }).await? {
         offset = Some(next).filter(|next| *next > offset).ok_or(PROTOCOL)?;
     }
     Ok(())

@@ -7,7 +7,7 @@
 use super::calls::{BATCH_CALLS_MAX, ENTRIES_MAX, HealCall, HealReturn, NameEntry, Place, STRANGER};
 use super::cx::Cx;
 use super::loss::{bring_back, bring_back_dir, is_lost, remember};
-use super::proof::review_removals;
+use super::proof::review_names;
 use super::seals;
 use super::wire::{self, Side, Window};
 use super::work::limit_touched;
@@ -139,7 +139,7 @@ pub(super) async fn look_up(cx: &Cx, side: Side, dir: Gfid, names: Vec<&Bytes>) 
     Ok(there)
 }
 
-/// The target's entries that the source lacks.
+/// The entries of `found` that `wanted` lacks.
 fn surplus<'a>(wanted: &Names, found: &'a Names) -> Vec<&'a NameEntry> {
     found.values().filter(|entry| wanted.get(&entry.name) != Some(entry)).collect()
 }
@@ -166,8 +166,8 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
         if identify_foreign(cx, &wanted, &found).await? {
             (wanted, found) = (some_entries(cx, cx.source, dir, 0).await?.0, some_entries(cx, cx.target, dir, 0).await?.0);
         }
-        if !merge {
-            review_removals(cx, dir, surplus(&wanted, &found), true).await?;
+        if !merge && !found.is_empty() {
+            review_names(cx, dir, surplus(&wanted, &found), Some(surplus(&found, &wanted))).await?;
         }
         changed |= take_away_others(cx, dir, &wanted, &found, merge).await?;
         changed |= add_missing(cx, dir, &wanted, &found, merge).await?;
@@ -176,7 +176,7 @@ pub(super) async fn heal_entries(cx: &Cx, dir: Gfid, merge: bool) -> Result<(), 
         loop {
             let there = look_up(cx, cx.source, dir, found.keys().collect()).await?;
             if !merge {
-                review_removals(cx, dir, surplus(&there, &found), true).await?;
+                review_names(cx, dir, surplus(&there, &found), Some(Vec::new())).await?;
             }
             changed |= take_away_others(cx, dir, &there, &found, merge).await?;
             if found_next == 0 {
@@ -208,7 +208,7 @@ pub(super) async fn heal_names(cx: &Cx, dir: Gfid, names: &BTreeSet<Bytes>) -> R
     for part in names.iter().collect::<Vec<_>>().chunks(NAMES_MAX) {
         let wanted = look_up(cx, cx.source, dir, part.to_vec()).await?;
         let found = look_up(cx, cx.target, dir, part.to_vec()).await?;
-        if !review_removals(cx, dir, surplus(&wanted, &found), false).await? {
+        if !review_names(cx, dir, surplus(&wanted, &found), None).await? {
             break;
         }
         changed |= take_away_others(cx, dir, &wanted, &found, false).await?;
@@ -227,6 +227,11 @@ async fn take_away_others(cx: &Cx, dir: Gfid, wanted: &Names, found: &Names, mer
     for (name, t) in found {
         match wanted.get(name) {
             Some(s) if s == t && t.gfid != STRANGER => continue,
+            // A foreign file has taken the name of a lost one, and is set aside.
+            Some(s) if s.gfid == STRANGER && cx.state().missed_by_seal.contains(&(dir, t.clone())) => {
+                cx.ask(HealCall::Unlink { parent: dir, name: name.clone() }).await?;
+                remember(cx, dir, t);
+            }
             // The source itself is damaged there: nothing to learn from it.
             Some(s) if s.gfid == STRANGER => cx.tolerate(Err(Errno::ESTALE))?,
             _ if merge => {}
@@ -254,7 +259,7 @@ async fn add_missing(cx: &Cx, dir: Gfid, wanted: &Names, found: &Names, merge: b
     let mut links = Window::new(LINKS_MAX);
     for (name, s) in wanted {
         let taken = merge && found.get(name).is_some_and(|t| t.gfid != STRANGER);
-        if s.gfid == STRANGER || taken || found.get(name) == Some(s) {
+        if s.gfid == STRANGER || taken || found.get(name) == Some(s) || cx.state().unknown_to_seal.contains(&(dir, s.clone())) {
             continue;
         }
         changed = true;
@@ -318,6 +323,17 @@ pub(super) async fn remove(cx: &Cx, gfid: Gfid) -> Result<(), Errno> {
         return Ok(());
     }
     let target = cx.stat(cx.target, gfid).await?;
+    if let Some(Place::At { parent, name }) = target.as_ref().and_then(|t| t.place.clone()) {
+        // Its name was not compared. The lookup restores a lost index entry.
+        let entry = NameEntry { name: name.clone(), gfid, is_dir: true };
+        if cx.ask(HealCall::Lookup { parent, name }).await == Ok(HealReturn::Entry(Some(entry.clone()))) {
+            cx.look_at(gfid, true);
+            return Ok(());
+        }
+        if !review_names(cx, parent, vec![&entry], None).await? {
+            return Ok(());
+        }
+    }
     if target.as_ref().is_some_and(|t| t.place.is_some()) && bring_back_dir(cx, gfid).await? {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use super::filled::filled;
 use super::healer::HealItem;
 use super::leg::{Leg, Span};
 use super::loss::restore;
-use super::proof::{pass_on_damage, verify_source};
+use super::proof::{pass_on_damage, remove_unknown_names, verify_source};
 use super::seals;
 use super::tree::{ensure_dir, heal_entries, heal_names, remove};
 use super::wire::{self, Side, Window};
@@ -65,6 +65,7 @@ pub(super) async fn run(mut cx: Cx, leg: Option<Leg>) -> Result<(), Errno> {
 async fn settle(cx: &Cx) -> Result<(), Errno> {
     for _ in 0..ROUNDS_MAX {
         restore(cx).await?;
+        remove_unknown_names(cx).await?;
         let extra = std::mem::take(&mut cx.state().extra);
         if !extra.is_empty() {
             let items: Vec<_> =

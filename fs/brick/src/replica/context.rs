@@ -69,6 +69,9 @@ pub struct Context<S: ?Sized> {
     /// This process's incarnation. `meta.incarnation` is the last one that was offered to the group.
     pub incarnation: u64,
     pub journal: Journal,
+    /// The last operation that has begun here, and the same at the last sync of the brick.
+    pub last_begun: u64,
+    begun_at_sync: u64,
     pub checksums: Checksums,
     pub leaving: bool,
     /// The brick is about to be closed, so it does not return after it has left.
@@ -111,6 +114,8 @@ impl<S: Disk> Context<S> {
             meta,
             journal: Journal::load(&mut store),
             checksums: Checksums::load(&mut store),
+            last_begun: 0,
+            begun_at_sync: 0,
             leaving: false,
             closing: false,
             wiped: false,
@@ -337,6 +342,12 @@ impl<S: Disk + ?Sized> Context<S> {
 /// Content changes only through these, which keep its checksums.
 impl Cx<'_> {
     pub fn submit(&mut self, task: DataTask, op: DataOp) {
+        if op == DataOp::SyncAll {
+            // While operations are under way, only those from before the previous sync count.
+            let earlier = std::mem::replace(&mut self.begun_at_sync, self.last_begun);
+            let applied = if self.tasks.has_changes() { earlier } else { self.last_begun };
+            self.store.seals().into_iter().for_each(|seals| seals.note_applied(applied));
+        }
         self.store.set_drop_behind(self.role != Role::Primary);
         self.checksums.submit(&mut self.store, self.tasks.begin(task), op);
     }

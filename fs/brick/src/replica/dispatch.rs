@@ -63,6 +63,7 @@ impl LocalCopy {
         cx.journal.note(|set| op.note_in(set));
         cx.journal.log_noted(&mut cx.store);
         if op.fop().is_some() && !op.is_sync() {
+            cx.last_begun = op.seq;
             self.sync.note_change(cx.now);
             self.lineage.record_change(cx, op);
         }

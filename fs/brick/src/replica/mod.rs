@@ -378,7 +378,9 @@ impl<S: Disk> ReplicaCore<S> {
     /// What this brick's disk says at once, if it is the primary and serves: enough to judge rights by, and perhaps a moment ahead of
     /// the other bricks.
     pub fn look(&mut self, fop: &Fop) -> Option<FopResult> {
-        self.parts.as_primary(|p| p.is_serving() && !is_change(fop)).then(|| self.cx.store.query(fop))
+        let RoleState::Primary(primary) = &mut self.parts.role else { return None };
+        let damaged = Err(brickraft_vocabulary::fop::Errno::EIO);
+        (primary.is_serving() && !is_change(fop)).then(|| primary.query_verified(&mut self.cx, fop).unwrap_or(damaged))
     }
 
     /// `None` unless this brick is the primary.

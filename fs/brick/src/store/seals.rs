@@ -99,6 +99,8 @@ pub enum SealCall {
     Disown { gfid: Gfid },
     /// Drops a file's cached pages, so that it is read from the disk.
     Evict { gfid: Gfid },
+    /// Whether [`SealStore::note_applied`] has covered this operation.
+    HasApplied { seq: u64 },
 }
 
 /// The result of a [`SealCall`].
@@ -107,6 +109,7 @@ pub enum SealReturn {
     Done,
     Evidence(Evidence),
     Next(u64),
+    Answer(bool),
 }
 
 /// What the following changes do to the versions of their objects.
@@ -126,10 +129,16 @@ pub trait SealStore {
     /// New objects get seals from now on. Existing seals are always kept up to date.
     fn enable(&mut self);
 
+    /// The operations of this primary up to `seq` have been applied.
+    fn note_applied(&mut self, seq: u64);
+
     fn stamp(&mut self) -> &mut Stamp;
 
     /// Whether an object contradicts its seal. `is_thorough`: also if it has gained its first attribute, or lost its last name.
     fn is_broken(&mut self, gfid: Gfid, is_thorough: bool) -> bool;
+
+    /// Whether it is a small directory whose names contradict its seal. It is listed only if it has changed since the last call.
+    fn has_wrong_names(&mut self, gfid: Gfid) -> bool;
 
     /// The objects that lookups and listings have found to do so since the last call.
     fn take_broken(&mut self) -> Vec<Gfid>;

@@ -50,7 +50,7 @@ impl Job {
 
     pub fn view<T>(&self, work: impl FnOnce(&mut SnapshotView<'_>) -> Result<T, Errno>) -> Res<T> {
         let result = self.server.snapshot_view(|view| {
-            let result = (view.tenure() == Some(self.tenure)).then(|| work(view));
+            let result = (view.tenure() == Some(self.tenure)).then(|| work(view)).filter(|_| view.tenure() == Some(self.tenure));
             result.filter(|result| !(matches!(result, Err(Errno::EIO)) && view.fail_over()))
         });
         result.flatten().ok_or(ReplicaError::Busy)?.map_err(|e| error(if e == record::DAMAGED { Errno::EIO } else { e }))

@@ -308,8 +308,14 @@ impl Scrub {
         suspects.iter().for_each(|f| repairs.queue_suspects(cx, &[f.gfid], f.concerns_data(), None));
         self.healed += suspects.len() as u64;
         for f in report.undecided() {
+            // Block checksums have reports of their own.
+            if f.verdict == Verdict::Undecidable(Doubt::BothSigned)
+                || (f.verdict == Verdict::Undecidable(Doubt::BothDamaged) && !cx.checksums.is_on())
+            {
+                repairs.undecided.record(cx, f.gfid, super::arbitration::Outcome::Unverified);
+            }
             if self.peer == cx.brick {
-                note_about(cx, f.gfid, "does not match its checksum");
+                note_about(cx, f.gfid, "is damaged, and no other copy is in sync");
                 continue;
             }
             let path = paths(cx, &[f.gfid]).concat();

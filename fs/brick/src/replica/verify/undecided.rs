@@ -27,8 +27,8 @@ impl Undecided {
             self.objects.remove(&gfid);
         } else if self.objects.insert(gfid, outcome).is_none() && self.named.len() < NAMED_MAX {
             let path = paths(cx, &[gfid]).concat();
-            let what = if outcome == Outcome::Unreadable { "content; reads fail" } else { "attributes or names" };
-            cx.note_damage(format!("{path}: no checksum shows which copy is correct in its {what}"));
+            let what = if outcome == Outcome::Unreadable { "; reads fail" } else { "" };
+            cx.note_damage(format!("{path}: no checksum shows which copy is correct{what}"));
         }
         self.refresh(cx);
     }

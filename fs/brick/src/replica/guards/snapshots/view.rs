@@ -110,9 +110,12 @@ impl SnapshotView<'_> {
         self.primary.guards.snapshots.index.next_bucket(self.cx, from, is_wanted)
     }
 
-    /// Asks this brick's disk.
+    /// Asks this brick's disk. Damage ends the tenure, so that the job starts again after the repair.
     pub fn query(&mut self, fop: &Fop) -> FopResult {
-        self.cx.store.query(fop)
+        self.primary.query_verified(self.cx, fop).unwrap_or_else(|| {
+            self.primary.guards.snapshots.generation += 1;
+            Err(Errno::ESTALE)
+        })
     }
 
     /// An object's label.

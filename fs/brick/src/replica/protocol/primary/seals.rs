@@ -3,7 +3,7 @@
 use super::Primary;
 use crate::replica::{ClientRequest, Cx, ReplicaError};
 use crate::touches::named_objects;
-use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, Gfid};
+use brickraft_vocabulary::fop::{Attr, Errno, FileKind, Fop, FopResult, Gfid};
 
 /// The objects of a request that are damaged. `behind`: those whose names it removes or moves.
 pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfid> {
@@ -12,7 +12,13 @@ pub(super) fn broken_objects(cx: &mut Cx, fop: &Fop, behind: &[Attr]) -> Vec<Gfi
     let uses_object = fop.names().next().is_none() && !matches!(fop, Fop::Fsync { .. } | Fop::Lookup { .. });
     let is_thorough = matches!(fop, Fop::Open { .. } | Fop::ListXattr { .. } | Fop::Inspect { .. });
     let objects = named_objects(fop).filter(|_| uses_object).map(|gfid| (gfid, is_thorough));
-    objects.chain(dirs).filter(|&(gfid, is_thorough)| cx.has_broken_seal(gfid, is_thorough)).map(|(gfid, _)| gfid).collect()
+    let mut broken: Vec<_> =
+        objects.chain(dirs).filter(|&(gfid, is_thorough)| cx.has_broken_seal(gfid, is_thorough)).map(|(gfid, _)| gfid).collect();
+    // Readers of snapshots open the directories of versions, where a lost name would look like an unchanged object.
+    if let (Fop::Open { gfid, .. }, Some(seals)) = (fop, cx.store.seals()) {
+        broken.extend(seals.has_wrong_names(*gfid).then_some(*gfid));
+    }
+    broken
 }
 
 /// Those that a lookup or a listing has just come across. Their directory follows, since an entry may have the wrong gfid.
@@ -26,6 +32,18 @@ pub(super) fn broken_entries(cx: &mut Cx, fop: &Fop) -> Vec<Gfid> {
 }
 
 impl Primary {
+    /// Asks this brick's disk outside the order. `None`: that has met damage, which is being repaired.
+    pub fn query_verified(&mut self, cx: &mut Cx, fop: &Fop) -> Option<FopResult> {
+        cx.take_broken_seals();
+        let result = cx.store.query(fop);
+        let mut broken = [broken_entries(cx, fop), broken_objects(cx, fop, &[])].concat();
+        broken.retain(|gfid| !self.repairs.undecided.contains(*gfid));
+        if !broken.is_empty() && self.repairs.has_room() {
+            self.repairs.queue_suspects(cx, &broken, false, None);
+        }
+        broken.is_empty().then_some(result)
+    }
+
     /// Returns whether it has taken charge of the request.
     pub(super) fn repairs_first(&mut self, cx: &mut Cx, r: &ClientRequest, mut broken: Vec<Gfid>) -> bool {
         broken.retain(|gfid| !self.repairs.undecided.contains(*gfid));

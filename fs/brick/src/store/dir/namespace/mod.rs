@@ -20,7 +20,7 @@ use std::fs::File;
 /// A directory, and a name in it.
 type Name<'a> = (Gfid, &'a [u8]);
 /// A directory, its descriptor, and the [path](far) of a name in it.
-type Entry<'a> = (Gfid, &'a File, &'a [u8]);
+pub type Entry<'a> = (Gfid, &'a File, &'a [u8]);
 
 /// Sets the mtime of a directory whose entries have changed.
 fn touch(dir: &File, time: TimeSpec) {

@@ -7,7 +7,7 @@ use super::{far, query, remove};
 use crate::heal::{NameEntry, Place, STRANGER};
 use crate::store::check;
 use crate::store::dir::durability::Durability;
-use crate::store::dir::seal::sealer::entry_hash;
+use crate::store::dir::seal::{reindex, sealer::entry_hash};
 use crate::store::dir::sys::{self, At, LIST_BYTES_MAX, Res, is_same_inode};
 use brickraft_vocabulary::fop::{Attr, Bucket, Errno, FileKind, Gfid, RENAME_NOREPLACE, if_any};
 use bytes::Bytes;
@@ -34,6 +34,7 @@ pub fn lookup(index: &mut Index, parent: Gfid, dir: &File, path: &[u8]) -> Res<O
         }
         Some((gfid, _)) if is_dir && if_any(index.place(gfid))? == Some(DirPlace::At(parent, name.to_vec())) => gfid,
         Some((gfid, _)) if !is_dir && index.indexed_leaf(gfid)?.is_some_and(|indexed| is_same_inode(&indexed, &stat)) => gfid,
+        Some(_) if parent != STRANGER => reindex::restore_entry(index, (parent, dir, path), is_dir)?.unwrap_or(STRANGER),
         _ => STRANGER,
     };
     Ok(Some(NameEntry { name: Bytes::copy_from_slice(name), gfid, is_dir }))

@@ -2,7 +2,9 @@
 
 pub mod digests;
 pub mod findings;
+mod positions;
 pub mod record;
+pub mod reindex;
 pub mod sealer;
 
 use super::DirStore;
@@ -12,34 +14,19 @@ use super::sys::{self, At, Res};
 use crate::heal::STRANGER;
 use crate::store::seals::{Evidence, Seal, SealCall, SealReturn, SealStore, Stamp, name_hash};
 use crate::store::{BrickStore, XATTR_GFID};
-use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec, if_any};
-use record::{BROKEN, Record};
+use brickraft_vocabulary::fop::{Errno, FileKind, Gfid, TimeSpec};
+use record::Record;
 use rustix::fs::{Advice, fadvise};
 
 /// A directory with more names, or a larger size, is not listed in one call.
 const LISTED_MAX: usize = 1024;
 const LISTED_BYTES_MAX: i64 = 64 << 10;
 
-/// Gives its gfid back to the object that the index has under it. The intact record of another object stays.
-fn restore_gfid(index: &mut Index, gfid: Gfid) -> Res<()> {
-    let (dir, path, is_dir) = match if_any(index.leaf(gfid))? {
-        Some((path, _)) => (index.private().clone(), path, false),
-        None => index.place(gfid).and_then(|place| repair::resolve(index, gfid, &place)).map(|(dir, path)| (dir, path, true))?,
-    };
-    let at = At::Path(&dir, &path);
-    let (record, stat) = (Record::read(at)?, at.stat()?);
-    let is_whole = |record: Record| record.gfid == gfid || (is_dir && !digests::contradict(&record, at, &stat, false));
-    if sys::is_dir(&stat) != is_dir || record.is_some_and(is_whole) {
-        return Ok(());
-    }
-    Record { gfid, seal: Some(BROKEN), header: None }.write(at)
-}
-
 fn inspect(index: &mut Index, gfid: Gfid, lists: bool) -> Res<Evidence> {
     let read = |index: &mut Index| index.find(gfid).and_then(|(obj, stat)| Ok((Record::read(obj.at(index.private()))?, obj, stat)));
     let (record, obj, stat) = match read(index) {
         Ok(found) if found.0.as_ref().is_some_and(|record| record.gfid == gfid) => found,
-        _ if index.sealer.is_on && !gfid.is_top() => restore_gfid(index, gfid).and_then(|()| read(index))?,
+        _ if index.sealer.is_on && !gfid.is_top() => reindex::restore_gfid(index, gfid).and_then(|()| read(index))?,
         found => found?,
     };
     let digests = digests::compute(gfid, obj.at(index.private()), &stat, true)?;
@@ -83,6 +70,12 @@ impl SealStore for DirStore {
         }
     }
 
+    fn note_applied(&mut self, seq: u64) {
+        if self.index.sealer.is_on && seq != 0 {
+            positions::advance(self.index.private(), seq);
+        }
+    }
+
     fn stamp(&mut self) -> &mut Stamp {
         &mut self.index.sealer.stamp
     }
@@ -107,6 +100,17 @@ impl SealStore for DirStore {
         }
     }
 
+    fn has_wrong_names(&mut self, gfid: Gfid) -> bool {
+        let index = &mut self.index;
+        let Some(Ok(stat)) = index.cached_dir(gfid).or_else(|| index.hint(gfid)).map(|dir| sys::stat_fd(&dir)) else { return false };
+        let ctime = sys::attr(gfid, &stat).ctime;
+        let is_wrong = index.findings.verified.get(gfid) != Some(ctime) && inspect(index, gfid, true).is_ok_and(|found| found.is_broken());
+        if !is_wrong {
+            index.findings.verified.put(gfid, ctime);
+        }
+        is_wrong
+    }
+
     fn take_broken(&mut self) -> Vec<Gfid> {
         self.index.findings.take()
     }
@@ -121,6 +125,7 @@ impl SealStore for DirStore {
                 let next = self.index.held.save((gfid, &file), (path.as_bytes(), retention), offset..end)?;
                 return Ok(next.map_or(SealReturn::Done, SealReturn::Next));
             }
+            SealCall::HasApplied { seq } => return Ok(SealReturn::Answer(positions::contains(self.index.private(), seq))),
             SealCall::Disown { gfid } => {
                 let (path, _) = self.index.leaf(gfid)?;
                 self.mark_dirty(gfid.bucket())?;

@@ -1,0 +1,54 @@
+//! The index and the seals both say which object has a gfid, so each can restore the other.
+
+use super::digests;
+use super::record::{BROKEN, Record};
+use crate::store::dir::namespace::index::{DirPlace, Index, leaf_path};
+use crate::store::dir::namespace::{Entry, far::name_of, repair};
+use crate::store::dir::sys::{self, At, Res};
+use brickraft_vocabulary::fop::{Errno, Gfid, if_any};
+
+/// The gfid in an object's record, if its seal confirms that.
+fn sealed_gfid(at: At<'_>) -> Res<Option<Gfid>> {
+    let (record, stat) = (Record::read(at)?, at.stat()?);
+    let is_whole =
+        |record: &Record| record.seal.is_some_and(|seal| seal.digests.is_some()) && !digests::contradict(record, at, &stat, false);
+    Ok(record.filter(is_whole).map(|record| record.gfid))
+}
+
+/// Enters a sealed object that the index has lost. Returns its gfid if it did.
+pub fn restore_entry(index: &mut Index, (parent, dir, path): Entry<'_>, is_dir: bool) -> Res<Option<Gfid>> {
+    let Some(gfid) = sealed_gfid(At::Path(dir, path))?.filter(|gfid| repair::stat(index, *gfid).err() == Some(Errno::ENOENT)) else {
+        return Ok(None);
+    };
+    index.forget(gfid);
+    if is_dir {
+        index.set_place(gfid, &[DirPlace::At(parent, name_of(path).to_vec())])?;
+    } else {
+        index.in_bucket(gfid, |private| sys::link(dir, path, private, &leaf_path(gfid)))?;
+    }
+    Ok(Some(gfid))
+}
+
+/// For an index entry whose object lacks that gfid. `ESTALE`: it was the entry that was wrong, and it is gone. Otherwise the object
+/// gets its gfid back, with a broken seal.
+pub fn restore_gfid(index: &mut Index, gfid: Gfid) -> Res<()> {
+    let (dir, path, is_dir) = match if_any(index.leaf(gfid))? {
+        Some((path, _)) => (index.private().clone(), path, false),
+        None => index.place(gfid).and_then(|place| repair::resolve(index, gfid, &place)).map(|(dir, path)| (dir, path, true))?,
+    };
+    let at = At::Path(&dir, &path);
+    let (claimed, stat) = (at.gfid()?, at.stat()?);
+    if sys::is_dir(&stat) != is_dir || claimed == Some(gfid) {
+        return Ok(());
+    }
+    let owner = claimed.map(|other| if_any(index.find(other))).transpose()?.flatten().map(|(_, other)| sys::is_same_inode(&other, &stat));
+    match (owner, sealed_gfid(at)?) {
+        (Some(false), _) | (None, None) => return Record { gfid, seal: Some(BROKEN), header: None }.write(at),
+        // Another directory has taken its name.
+        _ if is_dir => return Ok(()),
+        (Some(true), _) => sys::unlink(&dir, &path)?,
+        (None, Some(right)) => index.in_bucket(right, |private| sys::rename(private, &path, private, &leaf_path(right), 0))?,
+    }
+    index.forget(gfid);
+    Err(Errno::ESTALE)
+}
